@@ -3,11 +3,11 @@
 
 use raft::Config;
 
-use super::{election::Stagger, replica::ReplicaConfig};
+use super::replica::ReplicaConfig;
 use crate::limits;
 
 impl ReplicaConfig {
-    pub(super) fn raft(&self, stagger: &Stagger, applied: u64) -> Config {
+    pub(super) fn raft(&self, applied: u64) -> Config {
         Config {
             id: self.id,
             election_tick: self.election_ticks,
@@ -18,7 +18,8 @@ impl ReplicaConfig {
             check_quorum: true,
             pre_vote: !kv::mutants::is("removed-are-heard"),
             min_election_tick: self.election_ticks,
-            max_election_tick: stagger.upper_bound(),
+            // The replica chooses each timeout itself. See `election.rs`.
+            max_election_tick: usize::MAX,
             // With `batch_append`, raft-rs can send an append whose entries have an index gap. See `step_raft`.
             batch_append: false,
             // Under load, followers learn the commit index from the next append. See `announce_commit`.

@@ -1,6 +1,8 @@
 //! Leader-dependent behaviour: handling pending requests when the leader changes, expiring leases, and transferring
 //! leadership.
 
+use std::cmp::Reverse;
+
 use proto::{
     Error,
     node::{Command, Forward, Lane, LeaseExpire, command::Op, peer_request::Body as RequestBody},
@@ -12,8 +14,10 @@ use raft::{
 
 use super::{
     Answer, Time,
+    election::LeaderTimers,
     replica::Replica,
     succession::{Departure, Vacancy},
+    timing::ticks,
 };
 use crate::{limits, log::LogReader};
 
@@ -33,6 +37,7 @@ pub(super) struct LeadershipState<W> {
     /// The latest term whose leader has confirmed that it records, in each entry, which peer requests the entry holds.
     pub(super) origins_recorded_in: u64,
     pub(super) vacancy: Option<Vacancy>,
+    pub(super) timers: LeaderTimers,
     /// The last pre-vote request that arrived while this member had a leader. It is replayed if the leader is lost.
     pub(super) early_pre_vote: Option<Message>,
     /// The last leader that resigned, and its term.
@@ -56,6 +61,7 @@ impl<W> Default for LeadershipState<W> {
             heard_at: Time::ZERO,
             origins_recorded_in: 0,
             vacancy: None,
+            timers: LeaderTimers::default(),
             early_pre_vote: None,
             resigned: (0, 0),
             leaving: None,
@@ -77,6 +83,7 @@ impl<W, R: LogReader> Replica<W, R> {
         if leader != 0 && elected != self.leaders.last_elected {
             self.leaders.last_elected = elected;
             self.status.leader_changes += 1;
+            self.observe_leader(leader);
         }
         let doubted_since = if self.leaders.last == 0 {
             self.now
@@ -91,6 +98,7 @@ impl<W, R: LogReader> Replica<W, R> {
         if leader == self.id {
             self.lessor.promote(self.now);
             self.members.leads_since(self.now);
+            self.leaders.timers = LeaderTimers::default();
         } else {
             self.lessor.expiry_failed();
             self.leaders.handed_over_at = None;
@@ -114,7 +122,10 @@ impl<W, R: LogReader> Replica<W, R> {
     pub(super) fn notice_transfer(&mut self, message: &Message) {
         let term = match message.get_msg_type() {
             MessageType::MsgTimeoutNow => message.term + 1,
-            MessageType::MsgRequestVote if message.context == CAMPAIGN_TRANSFER => message.term,
+            MessageType::MsgRequestVote if message.context == CAMPAIGN_TRANSFER => {
+                self.expect_leader(message.from);
+                message.term
+            }
             _ => return,
         };
         if term > self.leaders.transfer_term {
@@ -126,7 +137,8 @@ impl<W, R: LogReader> Replica<W, R> {
     /// Fails pending reads and sent writes if this member has had no leader for too long, so that clients try another
     /// member. Does nothing before the first leader after startup is known, so those requests keep waiting.
     pub(super) fn abandon_if_leaderless(&mut self) {
-        let timeout = limits::LEADERLESS_MAX.max(self.timing.election / 2);
+        let election = self.status.round_trip * limits::ELECTION_ROUND_TRIPS;
+        let timeout = limits::LEADERLESS_MAX.max(self.flags.election / 2) + election;
         if self
             .leaders
             .none_since
@@ -203,13 +215,22 @@ impl<W, R: LogReader> Replica<W, R> {
     }
 
     /// Returns the best target for a leadership transfer: the other voter with the highest match index, preferring
-    /// recently active voters. Inactive voters are not excluded, because check-quorum clears every `recent_active` flag
-    /// several times a second.
+    /// recently active voters, and among those the healthy ones in the best zone. Inactive voters are not excluded,
+    /// because check-quorum clears every `recent_active` flag several times a second.
     pub(super) fn best_follower(&self) -> Option<u64> {
         let others = self.voters().into_iter().filter(|voter| *voter != self.id);
         others
             .filter_map(|voter| Some((voter, self.raw.raft.prs().get(voter)?)))
-            .max_by_key(|(voter, progress)| (progress.recent_active, progress.matched, std::cmp::Reverse(*voter)))
+            .max_by_key(|&(voter, progress)| {
+                let zone = self.rank_if_healthy(voter).map(Reverse);
+                let distance = ticks(self.round_trips.to(voter));
+                (
+                    progress.recent_active,
+                    zone,
+                    progress.matched,
+                    Reverse((distance, voter)),
+                )
+            })
             .map(|(voter, _)| voter)
     }
 
@@ -236,7 +257,7 @@ impl<W, R: LogReader> Replica<W, R> {
     pub(super) fn check_disk_stall(&mut self) {
         self.abandon_if_hung();
         let since = self.disk.unpersisted.front().map(|(_, since, _)| *since);
-        let hangs = since.is_some_and(|since| self.now.saturating_sub(since) >= self.timing.scaled(limits::SLOW_SYNC));
+        let hangs = since.is_some_and(|since| self.now.saturating_sub(since) >= self.flags.scaled(limits::SLOW_SYNC));
         if !hangs || !self.leads() || !self.are_followers_ahead() {
             self.leaders.handed_over_at = None;
             return;

@@ -15,6 +15,7 @@
 
 mod admission;
 pub mod auto;
+mod campaign;
 mod change_rules;
 mod checkpoints;
 mod config;
@@ -27,6 +28,7 @@ pub mod log;
 mod members;
 mod peers;
 mod pending;
+mod placement;
 mod proposals;
 mod reads;
 mod ready;
@@ -34,6 +36,7 @@ mod recovery;
 mod renewals;
 mod replica;
 mod rollback;
+mod round_trips;
 mod snapshot;
 mod storage;
 mod succession;
@@ -61,7 +64,7 @@ pub use renewals::LEASE_UNDECIDED;
 pub use replica::{Replica, ReplicaConfig};
 pub use rollback::{Watermarks, covers};
 pub use succession::Departure;
-pub use timing::{request_timeout, scale_timeout};
+pub use timing::{Derived, request_timeout, scale_timeout};
 
 use crate::log::{EntryId, LogWrite};
 
@@ -97,6 +100,8 @@ pub enum Input<W> {
     },
     /// A frame from a peer.
     Frame { from: u64, frame: PeerFrame },
+    /// A peer responded to a ping after `time`.
+    RoundTrip { peer: u64, time: Duration },
     /// A forwarded request could not be sent. The peer has not received it and never will.
     NotForwarded { request: u64 },
     /// The connection to a peer broke, so frames in flight may be lost.
@@ -311,6 +316,15 @@ pub struct RaftStatus {
     pub departures: u64,
     pub departure: Option<Departure>,
     pub appends_refused: u64,
+    /// The election timeout and heartbeat interval in effect, whether set by flags or derived from round trips.
+    pub election_timeout: Duration,
+    pub heartbeat_interval: Duration,
+    /// The round trip to the farthest voter.
+    pub round_trip: Duration,
+    /// Number of transfers to a better zone that this member started.
+    pub placement_transfers: u64,
+    /// Number of times that this member saw a member in a better zone lose leadership or fail to take it over.
+    pub placement_failures: u64,
 }
 
 impl RaftStatus {

@@ -104,8 +104,9 @@ pub const FORMER_LEADER_SILENCE: Duration = Duration::from_millis(400);
 /// leader has already responded to every request that it received. Scales with the election timeout.
 pub const RESIGNED_RESPONSES_WITHIN: Duration = Duration::from_millis(100);
 /// How long a member may have no leader before it fails pending reads and sent writes. The outcome of those writes is
-/// unknown. The limit is this value or half an election timeout, whichever is longer. The other members have held an
-/// election by then, so this member must be partitioned from them. The value lets clients fail over within 1 s.
+/// unknown. The limit is this value or half of `--election-timeout`, whichever is longer, plus [`ELECTION_ROUND_TRIPS`]
+/// round trips to the farthest voter. The other members have held an election by then, so this member must be
+/// partitioned from them. The value lets clients fail over within 1 s.
 pub const LEADERLESS_MAX: Duration = Duration::from_millis(250);
 /// Delay between the campaigns of successive voters when the leader is known to be gone. On a good disk, this is long
 /// enough for a pre-vote, a vote and two fsyncs. Scales with the timing flags.
@@ -125,7 +126,7 @@ pub const MEMBER_STABLE_FOR: Duration = Duration::from_secs(5);
 pub const MEMBERS_MAX: usize = 64;
 
 /// A leader transfers leadership if its oldest log write is still not durable after this time, while the followers keep
-/// committing entries. Scales with the election timeout.
+/// committing entries. Scales with `--election-timeout`.
 pub const SLOW_SYNC: Duration = Duration::from_millis(300);
 /// Timeout of a leadership transfer caused by [`SLOW_SYNC`]. If the transfer times out, the leader steps down and the
 /// other members hold an election. Scales with the election timeout.
@@ -136,9 +137,33 @@ pub const HAND_OVER_SLOW_DISK: Duration = Duration::from_millis(150);
 /// timeout.
 pub const HUNG_SYNC: Duration = Duration::from_millis(600);
 
+/// Number of recent pings whose minimum is a peer's round trip. Members ping once per second.
+pub const ROUND_TRIP_SAMPLES: usize = 5;
+/// Longer round trips count as this value, which limits a derived election timeout to 5 s.
+pub const ROUND_TRIP_MAX: Duration = Duration::from_millis(1_250);
+/// A derived election timeout in round trips. An election takes two, and one TCP retransmission takes another two.
+pub const ELECTION_ROUND_TRIPS: u32 = 4;
+/// Number of heartbeats per round trip at a derived interval. It keeps about 16 heartbeats in an election timeout.
+pub const HEARTBEATS_PER_ROUND_TRIP: u32 = 4;
+/// Maximum derived heartbeat interval. It is safe for a follower that has measured no round trip yet.
+pub const HEARTBEAT_DERIVED_MAX: Duration = Duration::from_millis(100);
+/// A peer that has not responded to a ping for this long does not count toward the quorum that a future leader needs.
+pub const PONG_WITHIN: Duration = Duration::from_secs(3);
+
+/// How long a voter in a better zone must have been healthy before it gets leadership. Each failure doubles the delay.
+pub const PLACEMENT_DELAY: Duration = Duration::from_secs(5);
+pub const PLACEMENT_DELAY_MAX: Duration = Duration::from_mins(5);
+/// A member's failures are forgotten after this time without another.
+pub const PLACEMENT_FAILURES_KEPT: Duration = Duration::from_mins(30);
+/// How long placement waits for a voter in a still better zone whose delay is about to end.
+pub const PLACEMENT_LOOKAHEAD: Duration = Duration::from_secs(1);
+/// A voter whose log or state machine lags by this much is not healthy. It equals [`SLOW_SYNC`], so that placement does
+/// not choose a member that would give up leadership again. Scales with `--election-timeout`.
+pub const PLACEMENT_LAG_MAX: Duration = SLOW_SYNC;
+
 /// Capacity of the raft thread's input queue. It holds the inputs of a few `Replica::step` calls at full load.
 pub const RAFT_INBOX_MAX: usize = 100_000;
-/// How long a leader that is shutting down waits for a successor.
+/// How long a leader that is shutting down waits for a successor, in addition to the round trips of the transfer.
 pub const HAND_OVER_MAX: Duration = Duration::from_secs(1);
 
 /// Interval at which a member announces its watermark. A rollback by less than this may go unnoticed.

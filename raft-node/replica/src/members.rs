@@ -245,6 +245,10 @@ impl<W, R: LogReader> Replica<W, R> {
             // This cluster has stopped replicating another cluster and now expires leases itself, so restart all TTLs.
             self.lessor.promote(self.now);
         }
+        let old = &self.members.table;
+        if (&old.preferred_zones, &old.drained_zones) != (&table.preferred_zones, &table.drained_zones) {
+            self.placement.forget_failures();
+        }
         self.members.table = table;
         self.members.has_changed = true;
         if self.members.is_removed(self.id) {

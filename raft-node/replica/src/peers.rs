@@ -56,7 +56,10 @@ impl<W, R: LogReader> Replica<W, R> {
             self.leaders.heard_at = now;
         }
         match frame.body {
-            Some(Body::Raft(bytes)) => self.raft_frame(now, from, &bytes),
+            Some(Body::Raft(bytes)) => {
+                self.placement.record_fitness(from, frame.is_unfit_to_lead);
+                self.raft_frame(now, from, &bytes);
+            }
             Some(Body::Request(request)) => self.request(now, from, request),
             Some(Body::Reply(reply)) => self.reply(reply),
             Some(Body::Resigned(term)) => self.resigned(from, term),
@@ -426,7 +429,7 @@ impl<W, R: LogReader> Replica<W, R> {
             let frame = PeerFrame {
                 body: Some(Body::Raft(encode(&message))),
                 receiver_watermark: self.rollback.watermark_of(message.to),
-                is_unfit_to_lead: false,
+                is_unfit_to_lead: self.placement.is_unfit,
             };
             self.frames.push(Outgoing {
                 to: message.to,

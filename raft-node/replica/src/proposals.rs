@@ -29,7 +29,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 
 use prost::Message as _;
 
-use super::{Time, pending::Waiting, replica::Replica};
+use super::{Time, pending::Waiting, replica::Replica, timing};
 use crate::{
     limits,
     log::{EntryId, LogReader},
@@ -170,13 +170,14 @@ impl<W, R: LogReader> Replica<W, R> {
         if !has_nothing_open || !is_settled {
             return 1;
         }
+        let heartbeat = timing::ticks(self.timing.heartbeat);
         let ticks = if self.leads() {
-            self.raw.raft.heartbeat_timeout()
+            heartbeat
         } else {
             let to_election = self.election_timeout().saturating_sub(self.raw.raft.election_elapsed);
             // Sleep for at most 2 heartbeat intervals. A heartbeat normally arrives sooner. Otherwise, the regular
             // wake-ups let this member distinguish a silent leader from a stall of its own process.
-            let missed = 2 * self.raw.raft.heartbeat_timeout();
+            let missed = 2 * heartbeat;
             to_election.saturating_sub(1).clamp(1, missed)
         } as u32;
         let is_due = !self.members.table.follows && self.lessor.is_due(self.now + limits::TICK * ticks);

@@ -16,21 +16,22 @@ use slog::Logger;
 use super::{
     Answer, Input, Outgoing, Output, RaftStatus, Role, Time,
     checkpoints::Checkpoints,
-    election::Stagger,
     leadership::LeadershipState,
     lessor::Lessor,
     members::{Members, conf_state},
     pending::{Failed, Pending, Waiting},
+    placement::Placement,
     proposals::{BatchDelay, FromPeer},
     reads::{Read, ReadKind, ReadOrigin, Reads},
     ready::{OnDisk, Unapplied},
     renewals::UnappliedLeases,
     rollback::Rollback,
+    round_trips::RoundTrips,
     snapshot::Snapshots,
     storage::{LogView, start_of},
-    succession::{Departure, Vacancy},
+    succession::Vacancy,
     ticks::Ticks,
-    timing::Timing,
+    timing::{Derived, Timing},
 };
 use crate::{
     limits,
@@ -43,6 +44,8 @@ pub struct ReplicaConfig {
     /// Election timeout, in ticks of [`limits::TICK`].
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
+    /// Which of the two values above are only minimums, to be raised on a slow network.
+    pub derived: Derived,
     /// Number of already applied entries kept for lagging members.
     pub catch_up_entries: u64,
     /// Whether to reject membership changes that would leave no reachable quorum.
@@ -80,10 +83,16 @@ pub struct Replica<W, R: LogReader> {
     pub(super) status: RaftStatus,
     next_request: u64,
     next_context: u64,
-    pub(super) stagger: Stagger,
+    pub(super) seed: u64,
+    /// The configured timing. Timeouts of the disk scale with it.
+    pub(super) flags: Timing,
+    /// The timing in effect. Timeouts of the network scale with it.
     pub(super) timing: Timing,
+    pub(super) derived: Derived,
+    pub(super) round_trips: RoundTrips,
+    pub(super) placement: Placement,
     catch_up_entries: u64,
-    is_short_of_space: bool,
+    pub(super) is_short_of_space: bool,
     pub(super) wall_clock_ms: u64,
     pub(super) disk: OnDisk,
     pub(super) announced_commit: u64,
@@ -97,10 +106,6 @@ pub struct Replica<W, R: LogReader> {
 impl<W, R: LogReader> Replica<W, R> {
     /// Creates a replica from its log and state. The log must already be replayed (see `recovery.rs`).
     pub fn new<E: Engine>(config: &ReplicaConfig, found: &Recovered, reader: R, store: &Store<E>) -> Self {
-        let stagger = Stagger {
-            base: config.election_ticks,
-            seed: config.seed,
-        };
         let applied = store.applied().index;
         let timing = Timing::from_ticks(config.heartbeat_ticks, config.election_ticks);
         let members = Members::new(Arc::clone(store.membership()), applied, timing.peer_silence_max());
@@ -108,7 +113,7 @@ impl<W, R: LogReader> Replica<W, R> {
         // The commit index is persisted lazily, but an applied entry is certainly committed.
         start.hard_state.commit = start.hard_state.commit.max(applied);
         let hard_state = start.hard_state.clone();
-        let raft_config = config.raft(&stagger, applied);
+        let raft_config = config.raft(applied);
         let view = LogView::new(reader, start, limits::LOG_CACHE_BYTES);
         let raw = RawNode::new(&raft_config, view, &config.logger)
             .expect("the configuration was checked, and the log view answers initial_state");
@@ -118,7 +123,7 @@ impl<W, R: LogReader> Replica<W, R> {
         lessor.replace(&leases, Time::ZERO);
         let is_alone = conf_state(&members.table.members).voters == [config.id];
         let leaders = LeadershipState {
-            vacancy: is_alone.then(|| Vacancy::new(raw.raft.term, Time::ZERO, 0, 1, timing)),
+            vacancy: is_alone.then(|| Vacancy::new(raw.raft.term, Time::ZERO, 1, timing)),
             last_elected: (0, raw.raft.term),
             ..LeadershipState::default()
         };
@@ -144,8 +149,12 @@ impl<W, R: LogReader> Replica<W, R> {
             status: RaftStatus::default(),
             next_request: config.seed,
             next_context: 0,
-            stagger,
+            seed: config.seed,
+            flags: timing,
             timing,
+            derived: config.derived,
+            round_trips: RoundTrips::default(),
+            placement: Placement::default(),
             catch_up_entries: config.catch_up_entries,
             is_short_of_space: false,
             wall_clock_ms: 0,
@@ -196,6 +205,7 @@ impl<W, R: LogReader> Replica<W, R> {
                 deadline,
             } => self.move_leader(target, waiter, deadline),
             Input::Frame { from, frame } => self.frame(self.now, from, frame),
+            Input::RoundTrip { peer, time } => self.round_trips.record(peer, time, self.now),
             Input::NotForwarded { request } => {
                 self.pending.not_done(request);
                 self.forwards_pause = true;
@@ -338,13 +348,6 @@ impl<W, R: LogReader> Replica<W, R> {
         [self.raw.raft.term.to_be_bytes(), self.next_context.to_be_bytes()].concat()
     }
 
-    /// Returns the number of ticks without a leader after which this member campaigns.
-    pub(super) fn election_timeout(&self) -> usize {
-        let led_term = self.leaders.last_elected.1;
-        self.stagger
-            .timeout(self.id, &self.voters(), self.raw.raft.term, led_term)
-    }
-
     /// Returns whether this member may start an election. A member that is installing a snapshot cannot, because raft-rs
     /// would look for unapplied entries that the snapshot has replaced.
     pub(super) fn may_campaign(&self) -> bool {
@@ -352,20 +355,13 @@ impl<W, R: LogReader> Replica<W, R> {
     }
 
     fn tick(&mut self) {
-        let timeout = self.election_timeout();
-        self.raw.raft.set_randomized_election_timeout(timeout);
+        self.derive_timing();
         self.forwards_pause = false;
-        if self.leads() || self.may_campaign() {
-            let led = self.leads();
-            self.raw.tick();
-            if led && !self.leads() {
-                self.announce_resignation(Departure::NoMajority);
-            }
-            self.check_majority();
-        }
+        self.tick_timers();
         self.campaign_if_due();
         self.announce_watermark();
         self.check_disk_stall();
+        self.place_leader();
         self.expire(self.now);
         self.abandon_if_leaderless();
         self.resend_reads();

@@ -10,13 +10,13 @@
 //! ```
 //!
 //! On either signal, a member forgets the leader so that it can vote again. It then campaigns after a delay that
-//! depends on its rank among the voters. A sole voter also campaigns immediately at startup. One broken link cannot
+//! depends on the campaign order. A sole voter also campaigns immediately at startup. One broken link cannot
 //! depose a leader, because members that are still in contact with the leader reject the pre-vote.
 
 use proto::node::{Lane, PeerFrame, peer_frame::Body};
 use raft::{INVALID_ID, StateRole};
 
-use super::{Outgoing, Time, election::Stagger, replica::Replica, timing::Timing};
+use super::{Outgoing, Time, replica::Replica, timing::Timing};
 use crate::{limits, log::LogReader};
 
 /// The reason why a member lost leadership.
@@ -25,6 +25,7 @@ pub enum Departure {
     NoMajority,
     SlowDisk,
     Asked,
+    Placed,
     Removed,
     Deposed,
 }
@@ -36,6 +37,7 @@ impl Departure {
             Self::NoMajority => "it had no contact with a quorum for an election timeout",
             Self::SlowDisk => "a WAL fsync is hanging while the other members keep committing",
             Self::Asked => "it was asked to transfer leadership, or is shutting down",
+            Self::Placed => "a voter in a better zone is healthy",
             Self::Removed => "it was removed from the cluster",
             Self::Deposed => "other members have elected a leader in a later term",
         }
@@ -57,14 +59,12 @@ pub(super) struct Vacancy {
 }
 
 impl Vacancy {
-    /// Creates the schedule. `rank` is this member's position in the campaign order, and `voters` is the number of
-    /// voters.
-    pub fn new(term: u64, now: Time, rank: u32, voters: usize, timing: Timing) -> Self {
-        let spacing = timing.campaign_spacing();
+    /// Creates the schedule. `voters` is the number of voters.
+    pub fn new(term: u64, campaigns_at: Time, voters: usize, timing: Timing) -> Self {
         Self {
             term,
-            campaigns_at: now + spacing * rank,
-            round: spacing * (voters as u32).max(2),
+            campaigns_at,
+            round: timing.campaign_spacing() * (voters as u32).max(2),
             rounds_left: ROUNDS,
         }
     }
@@ -96,7 +96,7 @@ impl<W, R: LogReader> Replica<W, R> {
         let (leader, term) = (self.leader(), self.raw.raft.term);
         let mut left = self.voters();
         left.retain(|voter| *voter != leader);
-        let rank = Stagger::rank(self.id, &left, term);
+        let delay = self.campaign_delay(&left, self.flags.campaign_spacing());
         self.raw.raft.become_follower(term, INVALID_ID);
         // A peer that noticed the loss earlier may already have requested a pre-vote. Replaying that request is safe:
         // Raft treats it as a delayed message, and a pre-vote is not binding.
@@ -105,7 +105,7 @@ impl<W, R: LogReader> Replica<W, R> {
         {
             self.step_raft(self.now, pre_vote);
         }
-        self.leaders.vacancy = Some(Vacancy::new(term, self.now, rank, left.len(), self.timing));
+        self.leaders.vacancy = Some(Vacancy::new(term, self.now + delay, left.len(), self.flags));
         self.campaign_if_due();
     }
 
@@ -136,10 +136,10 @@ impl<W, R: LogReader> Replica<W, R> {
             return;
         }
         let voters = self.voters();
-        let timeout = self.timing.election;
+        let timeout = |voter| self.election_timeout_at(self.round_trips.to(voter));
         let reachable = voters
             .iter()
-            .filter(|voter| **voter == self.id || self.members.was_heard_within(**voter, self.now, timeout));
+            .filter(|voter| **voter == self.id || self.members.was_heard_within(**voter, self.now, timeout(**voter)));
         if reachable.count() <= voters.len() / 2 && voters.contains(&self.id) {
             self.resign(Departure::NoMajority);
         }

@@ -5,6 +5,7 @@ mod members;
 mod rollback;
 mod slow;
 mod succession;
+mod zones;
 
 use std::collections::VecDeque;
 
@@ -92,6 +93,7 @@ impl Peer {
             id,
             election_ticks,
             heartbeat_ticks,
+            derived: Derived::ElectionTimeoutAndHeartbeat,
             catch_up_entries: 1000,
             checks_members: true,
             seed: id,

@@ -1,11 +1,21 @@
-//! Timeouts that scale with `--heartbeat-interval` and `--election-timeout`.
+//! The heartbeat interval and the election timeout, and the timeouts that scale with them.
 //!
-//! Operators raise those flags for slow networks and disks, so every timeout that assumes a fast network or disk must
-//! grow with them. The constants in `limits.rs` are the values for the default flags, and are also the minimums.
+//! Operators raise `--heartbeat-interval` and `--election-timeout` for slow networks and disks, so every timeout that
+//! assumes a fast network or disk must grow with them. The constants in `limits.rs` are the values for the default
+//! flags, and are also the minimums.
+//!
+//! Where the flags are not set, their defaults are raised to fit the measured round trips:
+//!
+//! | value | follows the round trip to | reason |
+//! |---|---|---|
+//! | a follower's election timeout | the leader | near followers detect a failure quickly although others are far |
+//! | any other member's election timeout | the farthest voter | a quorum or a transfer may need that voter |
+//! | the heartbeat interval | the nearest voter | that voter has the shortest election timeout |
 
 use std::time::Duration;
 
-use crate::limits;
+use super::replica::Replica;
+use crate::{limits, log::LogReader};
 
 /// The election timeout for which the constants in the `limits.rs` files are chosen.
 const ELECTION_TIMEOUT_DEFAULT: Duration = Duration::from_millis(500);
@@ -25,7 +35,21 @@ pub fn request_timeout(election_timeout: Duration) -> Duration {
     (Duration::from_secs(5) + 2 * election_timeout).max(Duration::from_secs(7))
 }
 
-/// The timing flags of a member.
+/// Returns the number of whole ticks in `time`.
+pub(crate) fn ticks(time: Duration) -> usize {
+    (time.as_millis() / limits::TICK.as_millis()) as usize
+}
+
+/// The values that a member derives from round trips, because no flag sets them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Derived {
+    /// The election timeout is set. It also fixes the heartbeat interval, which must stay well below it.
+    Nothing,
+    ElectionTimeout,
+    ElectionTimeoutAndHeartbeat,
+}
+
+/// A heartbeat interval and an election timeout.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
     pub heartbeat: Duration,
@@ -58,6 +82,40 @@ impl Timing {
     /// to about one round trip.
     pub fn campaign_spacing(self) -> Duration {
         limits::CAMPAIGN_SPACING.max(self.heartbeat).max(self.election / 20)
+    }
+}
+
+impl<W, R: LogReader> Replica<W, R> {
+    /// Returns the election timeout that suits a peer at a distance of `round_trip`.
+    pub(super) fn election_timeout_at(&self, round_trip: Duration) -> Duration {
+        if self.derived == Derived::Nothing {
+            return self.flags.election;
+        }
+        self.flags.election.max(round_trip * limits::ELECTION_ROUND_TRIPS)
+    }
+
+    /// Updates `timing` from the round trips and this member's role.
+    pub(super) fn derive_timing(&mut self) {
+        let others = self.members.table.voters().filter(|voter| voter.id != self.id);
+        let round_trips = others.map(|voter| self.round_trips.to(voter.id));
+        let (nearest, farthest) = round_trips.fold((limits::ROUND_TRIP_MAX, Duration::ZERO), |(min, max), time| {
+            (min.min(time), max.max(time))
+        });
+        let is_following = !self.leads() && self.leader() != 0;
+        let distance = if is_following {
+            self.round_trips.to(self.leader())
+        } else {
+            farthest
+        };
+        self.timing.election = self.election_timeout_at(distance);
+        if self.derived == Derived::ElectionTimeoutAndHeartbeat {
+            let wanted = (nearest.min(farthest) / limits::HEARTBEATS_PER_ROUND_TRIP).min(limits::HEARTBEAT_DERIVED_MAX);
+            self.timing.heartbeat = self.flags.heartbeat.max(limits::TICK * ticks(wanted) as u32);
+        }
+        self.members.silence_max = self.timing.peer_silence_max();
+        self.status.round_trip = farthest;
+        self.status.election_timeout = self.timing.election;
+        self.status.heartbeat_interval = self.timing.heartbeat;
     }
 }
 

@@ -129,6 +129,7 @@ pub struct Config {
     pub force_new_cluster: bool,
     pub heartbeat_interval: Duration,
     pub election_timeout: Duration,
+    pub derived_timing: replica::Derived,
     pub snapshot_count: u64,
     /// Log entries retained for lagging followers.
     pub snapshot_catchup_entries: u64,
@@ -292,6 +293,7 @@ impl Config {
             force_new_cluster: values.read("force-new-cluster", values::switch)?,
             heartbeat_interval,
             election_timeout,
+            derived_timing: derived_timing(values),
             snapshot_count: values.bounded("snapshot-count", 1, SNAPSHOT_COUNT_MAX)?,
             snapshot_catchup_entries: catchup_entries(values)?,
             max_txn_ops: values.bounded("max-txn-ops", 1, TXN_OPS_MAX)? as usize,
@@ -378,6 +380,14 @@ fn intervals(values: &Values) -> Result<(Duration, Duration), StartError> {
     let election = values.read("election-timeout", values::whole)?;
     checks::intervals(heartbeat, election)?;
     Ok((Duration::from_millis(heartbeat), Duration::from_millis(election)))
+}
+
+fn derived_timing(values: &Values) -> replica::Derived {
+    match ["election-timeout", "heartbeat-interval"].map(|name| values.get(name).given) {
+        [true, _] => replica::Derived::Nothing,
+        [false, true] => replica::Derived::ElectionTimeout,
+        [false, false] => replica::Derived::ElectionTimeoutAndHeartbeat,
+    }
 }
 
 fn catchup_entries(values: &Values) -> Result<u64, StartError> {

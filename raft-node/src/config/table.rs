@@ -152,8 +152,9 @@ pub const FLAGS: &[Flag] = flags! {
     Read "max-learners" older "experimental-max-learners" "1" "Maximum number of learners in the cluster";
     Read "force-new-cluster" "false"
         "Force a one-member cluster from this member's data after permanent quorum loss; see docs/failures";
-    Read "heartbeat-interval" "30" "Interval between leader heartbeats, in milliseconds";
-    Read "election-timeout" "500" "Milliseconds without a leader before an election; if unset, at least 5 heartbeats";
+    Read "heartbeat-interval" "30" "Milliseconds between leader heartbeats; if unset, raised on a slow network";
+    Read "election-timeout" "500"
+        "Milliseconds without a leader before an election; if unset, at least 5 heartbeats and 4 round trips";
     Read "snapshot-count" "10000" "Committed entries between flushes of the state to disk";
     Read "snapshot-catchup-entries" older "experimental-snapshot-catchup-entries" "${snapshot-count}/2"
         "Log entries retained for lagging followers";

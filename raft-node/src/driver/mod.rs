@@ -300,6 +300,13 @@ impl PeerSink for Sink {
 
     fn connected(&self, _peer: u64) {}
 
+    fn round_trip(&self, peer: u64, time: std::time::Duration) {
+        drop(
+            self.inbox
+                .push(Input::RoundTrip { peer, time }, Bounded, Wake::Batched(Quiet)),
+        );
+    }
+
     fn unreachable(&self, member: u64) {
         drop(
             self.inbox

@@ -278,7 +278,8 @@ impl Node {
         if !status.is_leader() || status.raft.voters.len() < 2 {
             return false;
         }
-        let deadline = tokio::time::Instant::now() + replica::limits::HAND_OVER_MAX;
+        let round_trips = status.raft.round_trip * replica::limits::ELECTION_ROUND_TRIPS;
+        let deadline = tokio::time::Instant::now() + replica::limits::HAND_OVER_MAX + round_trips;
         let moved = self.query(deadline, |waiter, deadline| Input::MoveLeader {
             target: None,
             waiter,

@@ -326,6 +326,7 @@ fn replica_config(member: MemberId, config: &Config, logger: &Logger) -> Replica
         id: member.0,
         election_ticks: ticks(config.election_timeout),
         heartbeat_ticks: ticks(config.heartbeat_interval),
+        derived: config.derived_timing,
         catch_up_entries: config.snapshot_catchup_entries,
         checks_members: config.strict_reconfig_check,
         seed: random(),

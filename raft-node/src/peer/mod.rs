@@ -102,6 +102,8 @@ pub trait PeerSink: Send + Sync + 'static {
     fn flush_inbox(&self);
     /// Reports that both lanes to `peer` are open.
     fn connected(&self, peer: u64);
+    /// Reports that `peer` responded to a ping on `Lane::Urgent` after `time`.
+    fn round_trip(&self, peer: u64, time: Duration);
     /// Reports that a dial failed, or that a stream in either direction ended. Queued and in-flight frames may be lost.
     fn unreachable(&self, peer: u64);
     /// Reports that the peer's process has exited: its streams are closed in both directions, and its port refuses

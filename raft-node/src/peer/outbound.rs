@@ -211,7 +211,7 @@ async fn run_stream(local: &Local, link: &Link, lane: Lane, stream: Stream) -> S
             Ok(()) => None,
             Err(error) => Some(error.to_string()),
         },
-        why = read_pongs(link, timeouts.silence(lane), &mut reader, epoch) => Some(why),
+        why = read_pongs(local, link, lane, &mut reader, epoch) => Some(why),
     };
     let why = if let Some(why) = why {
         why
@@ -220,7 +220,7 @@ async fn run_stream(local: &Local, link: &Link, lane: Lane, stream: Stream) -> S
         // peer has not read yet.
         queue.hang_up();
         writer.finish(timeouts.stall(lane)).await;
-        read_pongs(link, timeouts.silence(lane), &mut reader, epoch).await
+        read_pongs(local, link, lane, &mut reader, epoch).await
     };
     drop(open);
     link.count(|counts| counts.disconnects += 1);
@@ -293,8 +293,9 @@ fn encode(batch: &mut VecDeque<PeerFrame>, buffer: &mut BytesMut) {
 }
 
 /// Reads pongs, the only frames that a peer sends on an outbound stream. Returns the reason once the stream fails or no
-/// pong arrives for `silence`.
-async fn read_pongs(link: &Link, silence: Duration, stream: &mut Reader, epoch: Instant) -> String {
+/// pong arrives in time.
+async fn read_pongs(local: &Local, link: &Link, lane: Lane, stream: &mut Reader, epoch: Instant) -> String {
+    let silence = local.timeouts.silence(lane);
     let mut buffer = BytesMut::new();
     loop {
         let read = frame::read::<PeerFrame>(stream, &mut buffer, limits::PEER_HANDSHAKE_BYTES_MAX);
@@ -304,9 +305,12 @@ async fn read_pongs(link: &Link, silence: Duration, stream: &mut Reader, epoch: 
                 ..
             })) => {
                 let now = epoch.elapsed();
-                // The timestamp is not validated, because a wrong value only distorts this peer's round-trip histogram.
+                // The timestamp is not validated, because the replica bounds the timeouts that it derives from it.
                 let took = now.saturating_sub(Duration::from_micros(micros));
                 link.count(|counts| counts.round_trips.observe(took));
+                if lane == Lane::Urgent {
+                    local.sink.round_trip(link.id, took);
+                }
             }
             Ok(Ok(_)) => return "expected a pong, received another frame".into(),
             Ok(Err(error)) => return error.to_string(),

@@ -1368,6 +1368,7 @@ fn linearizable_read_times_out_when_read_index_is_never_applied() {
         id: 1,
         election_ticks: 15,
         heartbeat_ticks: 3,
+        derived: replica::Derived::Nothing,
         catch_up_entries: 1_000,
         checks_members: true,
         seed: 1,

@@ -66,6 +66,7 @@ impl PeerSink for EventSink {
     fn connected(&self, peer: u64) {
         self.hear(Event::Connected(peer));
     }
+    fn round_trip(&self, _peer: u64, _time: Duration) {}
     fn unreachable(&self, peer: u64) {
         self.hear(Event::Unreachable(peer));
     }

@@ -160,6 +160,7 @@ impl World {
             id: id_of(index),
             election_ticks: self.swarm.election.div_duration_f32(TICK).round() as usize,
             heartbeat_ticks: self.swarm.heartbeat.div_duration_f32(TICK).round() as usize,
+            derived: replica::Derived::Nothing,
             catch_up_entries: self.swarm.catch_up,
             checks_members: true,
             seed: self.rng.number(),

@@ -202,6 +202,7 @@ fn joining_member_rejects_entries_and_requests_snapshot() {
         id: NEWCOMER,
         election_ticks: 15,
         heartbeat_ticks: 3,
+        derived: Derived::Nothing,
         catch_up_entries: 1000,
         checks_members: true,
         seed: 1,
