@@ -97,7 +97,7 @@ pub use txn::{Compare, Comparison, Txn};
 pub use watch::{Batch, Watch, Watcher};
 
 /// The protobuf request and response types, and [`ServerError`], the enum of known server errors.
-pub use proto::{Error as ServerError, authpb, etcdserverpb, history, mvccpb, usage};
+pub use proto::{Error as ServerError, authpb, cluster, etcdserverpb, history, mvccpb, usage};
 /// The gRPC status code of an [`Error::Server`].
 pub use tonic::Code;
 

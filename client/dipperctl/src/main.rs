@@ -39,7 +39,7 @@ use crate::{
         alarm,
         auth::{self, role, user},
         bench, check, completion, defrag, doctor, downgrade, endpoint, follow, history, keys, lease, lock, man, member,
-        mirror, offline, snapshot, top, txn, undo, watch,
+        mirror, offline, snapshot, top, txn, undo, watch, zone,
     },
     failure::{Exit, Failure},
     output::{print_line, print_note},
@@ -92,6 +92,9 @@ enum Command {
     /// List, add, remove and replace members
     #[command(subcommand)]
     Member(member::Member),
+    /// List zones, choose the leader's zone, and drain a zone for maintenance
+    #[command(subcommand)]
+    Zone(zone::Zone),
     /// Enable or disable authentication
     #[command(subcommand)]
     Auth(auth::Auth),
@@ -247,6 +250,7 @@ fn dispatch(command: Command, global: &Global) -> Result<(), Failure> {
             Command::Lock(lock) => lock.run(global).await,
             Command::Elect(elect) => elect.run(global).await,
             Command::Member(member) => member.run(global).await,
+            Command::Zone(zone) => zone.run(global).await,
             Command::Auth(auth) => auth.run(global).await,
             Command::User(user) => user.run(global).await,
             Command::Role(role) => role.run(global).await,

@@ -28,8 +28,9 @@ macro_rules! change {
             .await
     }};
 }
+pub(super) use change;
 
-fn owned<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Vec<String> {
+pub(super) fn owned<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Vec<String> {
     urls.into_iter().map(|url| url.as_ref().to_owned()).collect()
 }
 

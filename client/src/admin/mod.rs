@@ -1,4 +1,4 @@
-//! Cluster administration: users and roles, membership, maintenance, backups and monitoring.
+//! Cluster administration: users and roles, membership, zones, maintenance, backups and monitoring.
 
 mod auth;
 mod cluster;
@@ -6,3 +6,4 @@ mod http;
 mod maintenance;
 pub(crate) mod snapshot;
 pub(crate) mod top;
+mod zones;

@@ -268,3 +268,16 @@ fn auto_sync(builder: ClientBuilder) -> Result<Vec<String>, Error> {
     let builder: ClientBuilder = builder.auto_sync(Duration::from_secs(30));
     Ok(builder.lazy()?.active_endpoints())
 }
+
+/// Uses the zone API, which was added after version 0.2.0.
+#[expect(dead_code, reason = "this only has to compile")]
+async fn zones(client: &Client) -> Result<(), Error> {
+    use dipper_client::cluster::{ZoneListRequest, ZoneListResponse, ZoneMember};
+
+    let _: Vec<ZoneMember> = client.zone_list().await?.members;
+    let _: ZoneListResponse = client.zone_list_with(ZoneListRequest::default()).await?;
+    let _: ZoneListResponse = client.zone_prefer(["a", "b"]).await?;
+    let _: ZoneListResponse = client.zone_drain("a").await?;
+    let _: ZoneListResponse = client.zone_undrain("a").await?;
+    Ok(())
+}

@@ -24,6 +24,7 @@ mod text;
 mod tls;
 mod values;
 mod warnings;
+mod zone;
 
 use std::{
     collections::BTreeMap,
@@ -103,6 +104,8 @@ pub struct Config {
     /// The effective flag values, for diagnostics.
     pub flags: BTreeMap<&'static str, String>,
     pub name: String,
+    /// This member's zone. With `None`, the member has no label.
+    pub zone: Option<String>,
     pub data_dir: PathBuf,
     /// The directory of the Raft log. With `None`, the log is in the data directory.
     pub wal_dir: Option<PathBuf>,
@@ -273,6 +276,7 @@ impl Config {
         let initial_cluster = initial_cluster(values, &name, &data_dir, &peer_urls)?;
         Ok(Self {
             flags: values.effective(),
+            zone: values.read("zone", |text| zone::read(text, &name))?,
             data_dir,
             wal_dir,
             listen_peer_urls: checks::not_empty(values.get("listen-peer-urls"), values.listen("listen-peer-urls")?)?,

@@ -24,6 +24,7 @@ const LISTS: &[&str] = &[
     "cors",
     "host-whitelist",
     "backup-recipients",
+    "zone",
 ];
 
 /// The effect of setting a flag.
@@ -127,6 +128,7 @@ const PEER_TIMEOUTS: &str = "connections between members have fixed timeouts";
 pub const FLAGS: &[Flag] = flags! {
     Read "config-file" "" "YAML or JSON configuration file; all other flags and variables are then ignored";
     Read "name" "default" "Human-readable name of this member";
+    Read "zone" "" "Failure domain of this member, or of each member: name=zone,name=zone,...; see docs/multi-zone";
     Read "data-dir" "${name}.dipper" "Path to the data directory";
     Read "wal-dir" "" "Path to a dedicated WAL directory, to put the log on another disk";
     Read "listen-peer-urls" "http://localhost:2380" "URLs to listen on for peer traffic";

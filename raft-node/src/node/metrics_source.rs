@@ -7,7 +7,7 @@ use std::{
 
 use api::{
     member::Member as _,
-    metrics::{ClientBytes, MetricsSnapshot, PeerMetrics, RoundTrips, StoreMetrics, WatchMetrics},
+    metrics::{ClientBytes, MetricsSnapshot, PeerMetrics, RoundTrips, StoreMetrics, WatchMetrics, ZoneMetrics},
     status::Status,
     web::http::HealthSource,
 };
@@ -115,8 +115,10 @@ impl Node {
             snapshot_receives: counts.snapshot_receives,
             snapshot_syncs: counts.snapshot_syncs,
         });
+        let status = self.status();
         MetricsSnapshot {
-            status: self.status(),
+            zone: ZoneMetrics::of(view.membership(), &status),
+            status,
             store: self.store(&view),
             peers: peers.collect(),
             rpcs: self.counters.per_rpc(),

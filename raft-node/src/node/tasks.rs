@@ -3,8 +3,8 @@
 //! Submodules compact history (`compaction`), monitor free space (`space`), raise the cluster version (`version`),
 //! generate a restored cluster's token key (`token_key`), exchange token clocks (`token_clocks`), finish member
 //! replacements (`replacement`), reload certificates (`certificates`), write backups (`backups`, `archive`), detect
-//! corruption (`integrity`) and store the peers' `watermarks`. This module publishes the member's name and URLs,
-//! maintains the NOSPACE alarm, and scrubs files to find bit rot before a read does.
+//! corruption (`integrity`), store the peers' `watermarks` and publish the member's `zone`. This module publishes the
+//! member's name and URLs, maintains the NOSPACE alarm, and scrubs files to find bit rot before a read does.
 
 pub mod archive;
 pub mod backups;
@@ -17,6 +17,7 @@ pub mod token_clocks;
 mod token_key;
 pub(super) mod version;
 mod watermarks;
+mod zone;
 
 use std::{
     net::SocketAddr,
@@ -95,6 +96,7 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Startu
         ));
     }
     runtime.spawn(version::raise(Arc::clone(node), has_founded));
+    runtime.spawn(zone::keep_label(Arc::clone(node), config.zone.clone(), has_founded));
     runtime.spawn(token_clocks::exchange(Arc::clone(node)));
     runtime.spawn(token_key::make(Arc::clone(node)));
     if let Some(password) = config.initial_root_password.clone() {

@@ -51,3 +51,4 @@ mod transcript;
 mod upgrade;
 mod users;
 mod wall_clock;
+mod zones;

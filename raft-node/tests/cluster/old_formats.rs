@@ -11,7 +11,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::backup::{restore_with, save};
+use crate::{
+    backup::{restore_with, save},
+    zones::{await_labels, await_zones},
+};
 use dipper_client::{
     Client,
     follow::{ArchivedEntry, ArchivedEvent, FollowRequest, Journal, Place},
@@ -38,7 +41,7 @@ use testkit::{
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
 const RAISED_WITHIN: Duration = Duration::from_secs(20);
 /// The format version that older directories are upgraded to. Format 6 is used only by clusters restored with
-/// `--follow`.
+/// `--follow`, and format 7 only by clusters with zones.
 const RAISED_TO: u64 = 5;
 /// Maximum size of a fixture. It is small because fixtures are checked into the repository.
 const FIXTURE_BYTES_MAX: u64 = 200 << 10;
@@ -51,6 +54,8 @@ const OLD: i64 = 9;
 /// ID of the fixture's lease, whose TTL is too long to ever expire.
 const LEASE: i64 = 7;
 const LEASE_SECONDS: i64 = 8_000_000_000;
+/// The zone of the member, and the preferred zone, in fixtures from format 7 on.
+const ZONE: &str = "east";
 
 fn fixture(version: u64) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/data-v{version}"))
@@ -211,6 +216,13 @@ fn data_dir_of_every_format_version_opens_and_returns_the_recorded_responses() {
     }
 }
 
+#[test]
+fn data_dir_of_format_7_keeps_its_preferred_zone() {
+    let mut cluster = member_with_fixture(7);
+    cluster.restart_ready(0);
+    await_zones(&cluster, 0, |zones| zones.preferred == [ZONE]);
+}
+
 fn says(version: u64) -> String {
     format!("\nformat: {version}\n")
 }
@@ -290,7 +302,7 @@ fn log_entry_from_newer_version_fails_startup_with_a_clear_error() {
 }
 
 /// Returns a running member that was restored with `--follow`, received `a = 1` from another cluster, and then stopped
-/// following, so it accepts writes.
+/// following, so it accepts writes. It is in the preferred zone `ZONE`.
 fn member_that_followed() -> Cluster {
     let (mut source, mut cluster) = (member(), member());
     let client = |of: &Cluster| block_on(Client::builder().endpoints([of.client_url(0)]).connect()).expect("a client");
@@ -298,7 +310,10 @@ fn member_that_followed() -> Cluster {
     let snapshot = source.directory().join("snapshot");
     save(&client(&source), &snapshot);
     restore_with(&cluster, 0, &snapshot, Import::default(), true).expect("a restore");
+    cluster.member_mut(0).arguments.push(format!("--zone={ZONE}"));
     cluster.restart_ready(0);
+    await_labels(&cluster, 0, &[ZONE]);
+    block_on(client(&cluster).zone_prefer([ZONE])).expect("a preferred zone");
     let put = ArchivedEvent {
         revision: 2,
         key: "a".into(),

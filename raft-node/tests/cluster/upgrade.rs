@@ -19,8 +19,12 @@ use testkit::{
     rpc::{Rpc, block_on, within},
 };
 
-/// The data directory format that this build writes.
+use crate::zones::{await_labels, await_log, await_zones, refusal};
+
+/// The data directory format that this build writes in a cluster without zones.
 const FORMAT: u64 = 5;
+/// The data directory format of a cluster with zones.
+const ZONES_FORMAT: u64 = 7;
 const WRITERS: usize = 16;
 const STOPS_WITHIN: Duration = Duration::from_secs(20);
 /// How long the load runs after each upgrade or rollback step. It is longer than a leader needs to raise the cluster
@@ -30,7 +34,7 @@ const RAISED_WITHIN: Duration = Duration::from_secs(20);
 /// A snapshot count low enough that restarted members need snapshots from members of the other release.
 const SNAPSHOT_COUNT: &str = "--snapshot-count=500";
 
-fn format_of(cluster: &Cluster, member: usize) -> u64 {
+pub fn format_of(cluster: &Cluster, member: usize) -> u64 {
     let text = fs::read_to_string(cluster.member(member).data_dir.join("FORMAT")).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix("format: "));
     line.unwrap().parse().unwrap()
@@ -74,6 +78,50 @@ fn rolling_upgrade_from_second_release_and_rollback_lose_no_writes() {
 #[ignore = "make test-compat: needs an earlier release"]
 fn rolling_upgrade_from_latest_release_and_rollback_lose_no_writes() {
     upgrade_from(&programs::last_release(), FORMAT);
+}
+
+#[test]
+#[ignore = "make test-compat: needs an earlier release"]
+fn zone_flag_takes_effect_only_after_the_last_member_is_upgraded() {
+    const ZONES: &str = "--zone=m0=a,m1=b,m2=c";
+    const WAITING: &str = "--zone takes effect once every member";
+    let (previous, new) = (programs::last_release(), Kind::Dipper.binary());
+    let binary = previous.clone();
+    let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[]);
+    await_format(&cluster, FORMAT);
+    let switch = |cluster: &mut Cluster, i: usize, binary: &PathBuf| {
+        assert!(cluster.stop(i, STOPS_WITHIN).success());
+        let member = cluster.member_mut(i);
+        member.binary.clone_from(binary);
+        member.arguments.retain(|flag| flag != ZONES);
+        member.arguments.extend((*binary == new).then(|| ZONES.to_owned()));
+        cluster.restart_ready(i);
+    };
+    switch(&mut cluster, 0, &new);
+    switch(&mut cluster, 1, &new);
+    await_log(&cluster, 1, "m2 (older release)");
+    thread::sleep(MIXED_FOR);
+    assert_eq!(cluster.member(1).log_text().matches(WAITING).count(), 1);
+    assert!(refusal(&cluster, 0, async |client| client.zone_prefer(["a"]).await).contains("zones are not enabled"));
+    // A member that has run with the flag can still be rolled back.
+    switch(&mut cluster, 1, &previous);
+    for i in 0..3 {
+        Rpc::connect(cluster.client_url(i)).put(b"k", b"mixed").unwrap();
+        assert_eq!(format_of(&cluster, i), FORMAT);
+    }
+    await_zones(&cluster, 0, |zones| zones.members.iter().all(|one| one.zone.is_empty()));
+
+    switch(&mut cluster, 1, &new);
+    switch(&mut cluster, 2, &new);
+    await_labels(&cluster, 0, &["a", "b", "c"]);
+    await_format(&cluster, ZONES_FORMAT);
+    assert!(cluster.stop(0, STOPS_WITHIN).success());
+    cluster.member_mut(0).binary = previous;
+    cluster.member_mut(0).arguments.retain(|flag| flag != ZONES);
+    let started = start(cluster.member_mut(0));
+    let is_refused =
+        matches!(&started, Started::Refused(text) if text.contains("written by a newer dipper (format 7)"));
+    assert!(is_refused, "{started:?}");
 }
 
 /// Upgrades from the release `previous`, whose data directories have the version `format`.

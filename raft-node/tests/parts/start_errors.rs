@@ -53,6 +53,16 @@ const COMMAND_LINES: &[(&str, &str)] = &[
         r#"invalid value "exist" for --initial-cluster-state: new, existing or auto is needed; did you mean existing?"#,
     ),
     (
+        "ETCD_ZONE=east/1",
+        "invalid value \"east/1\" for ETCD_ZONE: \"east/1\" is not a zone name: use at most 63 ASCII letters, digits, \
+         '-', '_' and '.', and begin and end with a letter or digit",
+    ),
+    (
+        "--name=m2 --zone=m0=a,m1=b",
+        "invalid value \"m0=a,m1=b\" for --zone: the list has no entry for this member, \"m2\". Add m2=ZONE, or \
+         correct --name",
+    ),
+    (
         "--log-level=loud",
         r#"invalid value "loud" for --log-level: debug, info, warn, error, panic or fatal is needed"#,
     ),
@@ -330,7 +340,7 @@ const DIRECTORIES: &[DirectoryCase] = &[
             fs::write(d.join("a/FORMAT"), "dipper data directory\nformat: 99\nwho: knows\n").unwrap();
             open(&d.join("a"), None).unwrap_err()
         },
-        "D/a/FORMAT: written by a newer dipper (format 99); this build reads up to 6. Start the newer version again",
+        "D/a/FORMAT: written by a newer dipper (format 99); this build reads up to 7. Start the newer version again",
     ),
     (
         "another member's log",

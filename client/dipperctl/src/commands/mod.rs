@@ -29,3 +29,4 @@ pub mod top;
 pub mod txn;
 pub mod undo;
 pub mod watch;
+pub mod zone;

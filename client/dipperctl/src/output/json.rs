@@ -47,7 +47,7 @@ impl Object {
     }
 
     /// Adds a cluster or member ID unless it is zero. With `hex`, the ID is a hexadecimal string.
-    fn id(self, name: &str, id: u64, hex: bool) -> Self {
+    pub fn id(self, name: &str, id: u64, hex: bool) -> Self {
         if hex && id != 0 {
             self.text(name, &format!("{id:x}"))
         } else {
@@ -75,7 +75,8 @@ impl Object {
         self.header_with_ids(&header.copied().unwrap_or_default(), false)
     }
 
-    fn header_with_ids(self, header: &ResponseHeader, hex: bool) -> Self {
+    /// Adds the header's fields inline. With `hex`, the IDs are hexadecimal strings.
+    pub fn header_with_ids(self, header: &ResponseHeader, hex: bool) -> Self {
         self.id("cluster_id", header.cluster_id, hex)
             .id("member_id", header.member_id, hex)
             .number("revision", header.revision)

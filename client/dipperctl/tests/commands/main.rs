@@ -28,3 +28,4 @@ mod top;
 mod tutorial;
 mod undo;
 mod usability;
+mod zone;

@@ -3,7 +3,7 @@
 //!
 //! Values for which etcd has a metric are exported elsewhere, under etcd's name.
 
-use super::{ArchiveMetrics, BackupMetrics, MembershipMetrics, exposition::Page};
+use super::{ArchiveMetrics, BackupMetrics, MembershipMetrics, ZoneMetrics, exposition::Page};
 use crate::status::{Queue, Status};
 
 /// Writes the metrics that are derived from `Status`.
@@ -159,6 +159,26 @@ pub(super) fn membership(page: &mut Page, membership: Option<&MembershipMetrics>
     );
     for (step, count) in &membership.steps {
         family.series(&[("step", step)], *count);
+    }
+}
+
+/// Writes the member's zone and the leader's placement.
+pub(super) fn zone(page: &mut Page, zone: &ZoneMetrics) {
+    if !zone.label.is_empty() {
+        page.family("dipper_zone_info", "gauge", "1, with the member's zone as a label.")
+            .series(&[("zone", &zone.label)], 1);
+    }
+    page.gauge(
+        "dipper_zone_drained",
+        "Whether the member's zone is drained.",
+        u8::from(zone.is_drained),
+    );
+    if let Some(is_best) = zone.is_leader_in_best_zone {
+        page.gauge(
+            "dipper_leader_in_best_zone",
+            "Whether no voter is in a better zone than the leader, given the preferred and drained zones.",
+            u8::from(is_best),
+        );
     }
 }
 

@@ -26,6 +26,7 @@ use std::sync::Arc;
 
 use exposition::Page;
 use process::Process;
+use proto::node::Membership;
 
 use crate::{status::Status, work::Work};
 
@@ -61,6 +62,37 @@ pub struct MetricsSnapshot {
     pub archive: Option<ArchiveMetrics>,
     /// Automatic membership, if it is configured.
     pub membership: Option<MembershipMetrics>,
+    /// The member's zone and the leader's placement.
+    pub zone: ZoneMetrics,
+}
+
+/// The member's zone and the leader's placement, according to the member's copy of the membership.
+#[derive(Clone, Debug, Default)]
+pub struct ZoneMetrics {
+    /// The replicated label, or an empty string if the member has none.
+    pub label: String,
+    /// Whether the member's zone is drained.
+    pub is_drained: bool,
+    /// Whether no voter is in a better zone than the leader. `None` if no leader is known.
+    pub is_leader_in_best_zone: Option<bool>,
+}
+
+impl ZoneMetrics {
+    /// Returns the values of the member that has `status`.
+    pub fn of(membership: &Membership, status: &Status) -> Self {
+        let own = membership.member(status.member_id);
+        let is_best = |id| {
+            let rank = membership.leader_rank(id);
+            membership
+                .voters()
+                .all(|voter| membership.leader_rank(voter.id) >= rank)
+        };
+        Self {
+            label: own.map(|own| own.zone.clone()).unwrap_or_default(),
+            is_drained: membership.is_drained(status.member_id),
+            is_leader_in_best_zone: membership.member(status.raft.leader).map(|leader| is_best(leader.id)),
+        }
+    }
 }
 
 /// Statistics of automatic membership.
@@ -147,6 +179,7 @@ pub fn render(page: &mut Page, snapshot: &MetricsSnapshot, process: &Process) {
     dipper::certificates(page, &snapshot.certificates);
     dipper::backups(page, snapshot.backups, snapshot.archive);
     dipper::membership(page, snapshot.membership.as_ref());
+    dipper::zone(page, &snapshot.zone);
     process::render(page, process);
 }
 

@@ -130,6 +130,11 @@ fn busy_member() -> MetricsSnapshot {
         watches: Some(WatchMetrics::default()),
         quota_bytes: Some(2 << 30),
         certificates: vec![("client", 7)],
+        zone: ZoneMetrics {
+            label: "east".to_owned(),
+            is_drained: true,
+            is_leader_in_best_zone: Some(false),
+        },
         membership: Some(MembershipMetrics {
             declared: 3,
             steps: vec![("add", 1)],
@@ -287,6 +292,9 @@ fn rendered_values_and_labels_match_the_metrics_snapshot() {
         ("etcd_server_is_leader", 1.0),
         ("etcd_server_id{server_id=\"abc\"}", 1.0),
         ("dipper_snapshots_installed_total", 4.0),
+        ("dipper_zone_info{zone=\"east\"}", 1.0),
+        ("dipper_zone_drained", 1.0),
+        ("dipper_leader_in_best_zone", 0.0),
         ("etcd_network_snapshot_send_success{To=\"2\"}", 1.0),
         ("dipper_queue_dropped_total{queue=\"raft\"}", 1.0),
         ("etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.001\"}", 3.0),
@@ -311,6 +319,37 @@ fn rendered_values_and_labels_match_the_metrics_snapshot() {
     }
     let put = "grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}";
     assert_eq!(series.get(put), Some(&5.0));
+}
+
+#[test]
+fn best_zone_is_the_best_one_that_has_a_voter_and_is_not_drained() {
+    let member = |id, zone: &str| proto::node::Member {
+        id,
+        zone: zone.to_owned(),
+        is_learner: id == 3,
+        ..Default::default()
+    };
+    let names = |zones: &str| zones.chars().map(String::from).collect();
+    for (leader, preferred, drained, wanted) in [
+        (1, "", "", Some(true)),
+        (1, "ab", "", Some(true)),
+        (1, "ba", "", Some(false)),
+        (1, "ba", "b", Some(true)),
+        (1, "", "a", Some(false)),
+        (1, "ca", "", Some(true)),
+        (0, "a", "", None),
+    ] {
+        let membership = Membership {
+            members: vec![member(1, "a"), member(2, "b"), member(3, "c")],
+            preferred_zones: names(preferred),
+            drained_zones: names(drained),
+            ..Membership::default()
+        };
+        let mut status = Status::default();
+        status.raft.leader = leader;
+        let found = ZoneMetrics::of(&membership, &status).is_leader_in_best_zone;
+        assert_eq!(found, wanted, "{leader}, {preferred:?}, {drained:?}");
+    }
 }
 
 /// Evaluates the etcd mixin's `etcdDatabaseQuotaLowSpace` and `etcdDatabaseHighFragmentationRatio` alerts.

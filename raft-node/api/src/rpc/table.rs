@@ -89,6 +89,11 @@ macro_rules! rpc_table {
             }
             "dipper.cluster.Cluster" {
                 MemberReplace unary root (async cluster::member_replace);
+                // Learners serve only requests that are not linearizable.
+                ZoneList unary user (async zones::list) learner;
+                ZonePrefer unary root (async zones::prefer);
+                ZoneDrain unary root (async zones::drain);
+                ZoneUndrain unary root (async zones::undrain);
             }
             "dipper.follow.Following" {
                 Follow unary root (async follow::follow);

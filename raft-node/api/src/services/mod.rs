@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   kv, lease, auth, cluster, maintenance, lock, election   etcd's services
-//!   follow, history, overview, usage                        Dipper's own services
+//!   follow, history, overview, usage, zones                 Dipper's own services
 //!
 //!   snapshot     Maintenance.Snapshot
 //!   validate     quota, validity and size checks before a write is proposed
@@ -26,3 +26,4 @@ pub(crate) mod overview;
 pub(crate) mod snapshot;
 pub(crate) mod usage;
 pub(crate) mod validate;
+pub(crate) mod zones;

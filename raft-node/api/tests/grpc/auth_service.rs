@@ -185,6 +185,8 @@ fn matrix_row(rpc: Rpc) -> (Allowed, Vec<u8>) {
         Rpc::UserGet => (Allowed::App, AuthUserGetRequest { name: "app".into() }.encode_to_vec()),
         Rpc::RoleGet => (Allowed::App, AuthRoleGetRequest { role: "app".into() }.encode_to_vec()),
         Rpc::MemberReplace => (Allowed::Root, MemberReplaceRequest::default().encode_to_vec()),
+        Rpc::ZoneList => (Allowed::Users, none()),
+        Rpc::ZonePrefer | Rpc::ZoneDrain | Rpc::ZoneUndrain => (Allowed::Root, none()),
         Rpc::Top => {
             let top = TopRequest {
                 interval_ms: 100,

@@ -18,7 +18,7 @@ use crate::node::Node;
 
 /// Interval between checks whether this member is the leader and all peers support the new version.
 const POLL_EVERY: Duration = Duration::from_millis(100);
-/// How long a leader waits for the other initial members to connect before it raises the version without them. Members
+/// How long a member waits for the other initial members to connect before it raises the version without them. Members
 /// rarely start at the same moment.
 const FOUNDERS_AWAITED: Duration = Duration::from_secs(2);
 
@@ -32,12 +32,8 @@ pub async fn raise(node: Arc<Node>, has_founded: bool) {
             leads_since = None;
             continue;
         }
-        let founders_are_late = leads_since.get_or_insert_with(Instant::now).elapsed() >= FOUNDERS_AWAITED;
-        let is_new = |other: &Member| {
-            !other.has_served() || has_founded && node.peers.last_version_of(other.id) >= CLUSTER_VERSION
-        };
-        let is_late = |other: &Member| founders_are_late && is_gone(&node, other.id) && is_new(other);
-        if !can_others_run(&node, CLUSTER_VERSION, is_late) {
+        let waited = leads_since.get_or_insert_with(Instant::now).elapsed();
+        if !blockers(&node, CLUSTER_VERSION, has_founded, waited).is_empty() {
             continue;
         }
         match propose(&node, CLUSTER_VERSION).await {
@@ -48,13 +44,22 @@ pub async fn raise(node: Arc<Node>, has_founded: bool) {
     }
 }
 
+/// Returns the members that keep the cluster below `version`, after this member has `waited` for its peers to connect.
+pub(super) fn blockers(node: &Node, version: u32, has_founded: bool, waited: Duration) -> Vec<Member> {
+    let is_new = |other: &Member| !other.has_served() || has_founded && node.peers.last_version_of(other.id) >= version;
+    let is_late = |other: &Member| waited >= FOUNDERS_AWAITED && is_gone(node, other.id) && is_new(other);
+    let mut others = others_without(node, version);
+    others.retain(|other| !is_late(other));
+    others
+}
+
 /// Raises the cluster version to `MEMBERS_CHANGE_FROM` so that the unreachable member `gone` can be removed. Does
 /// nothing unless all other members support that version.
 pub async fn raise_without(node: &Node, gone: u64) -> Result<(), Error> {
     let version = MEMBERS_CHANGE_FROM;
     let is_due = node.latest().membership().version < version
         && is_gone(node, gone)
-        && can_others_run(node, version, |other| other.id == gone);
+        && others_without(node, version).iter().all(|other| other.id == gone);
     if is_due {
         propose(node, version).await?;
         info!(node.logger, "raising the cluster version without waiting for a member that is being removed";
@@ -63,7 +68,7 @@ pub async fn raise_without(node: &Node, gone: u64) -> Result<(), Error> {
     Ok(())
 }
 
-async fn propose(node: &Node, version: u32) -> Result<(), Error> {
+pub(super) async fn propose(node: &Node, version: u32) -> Result<(), Error> {
     let command = Command::from(Op::RaiseVersion(RaiseVersion { version }));
     node.propose_own(command).await.map(drop)
 }
@@ -72,9 +77,9 @@ fn is_gone(node: &Node, id: u64) -> bool {
     id != node.identity.member_id && node.peers.connected_for(id).is_none()
 }
 
-fn can_others_run(node: &Node, version: u32, except: impl Fn(&Member) -> bool) -> bool {
+/// Returns the other members that are unreachable or do not support `version`.
+fn others_without(node: &Node, version: u32) -> Vec<Member> {
     let view = node.latest();
-    let mut others = view.membership().members.iter();
-    others
-        .all(|other| other.id == node.identity.member_id || node.peers.version_of(other.id) >= version || except(other))
+    let is_without = |other: &&Member| other.id != node.identity.member_id && node.peers.version_of(other.id) < version;
+    view.membership().members.iter().filter(is_without).cloned().collect()
 }

@@ -1,0 +1,140 @@
+//! `zone list`, `prefer`, `drain` and `undrain`.
+//!
+//! `drain` checks the cluster and waits for the zone to empty; `report` prints the zones. These commands send only the
+//! zone RPCs, which a drained member still serves.
+
+mod drain;
+mod report;
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use dipper_client::{
+    Client, Code, Error,
+    cluster::{ZoneListRequest, ZoneListResponse},
+};
+
+use crate::{
+    args::{global::Global, parse::duration},
+    failure::{Exit, Failure},
+    output::{Format, Output, print_note},
+};
+
+/// A request that a member answers from its own state, even without a leader.
+const LOCAL: ZoneListRequest = ZoneListRequest { linearizable: false };
+
+#[derive(Debug, Subcommand)]
+pub enum Zone {
+    /// List the zones with their members, and show which are preferred or drained
+    List {
+        /// Linearizable(l) or Serializable(s)
+        #[arg(long, default_value = "l", value_parser = ["l", "s"])]
+        consistency: String,
+    },
+    /// Choose the zones in which the leader should be
+    Prefer {
+        /// Zones, best first
+        #[arg(value_name = "ZONE", value_delimiter = ',', required_unless_present = "none")]
+        zones: Vec<String>,
+        /// Remove the preference
+        #[arg(long, conflicts_with = "zones")]
+        none: bool,
+    },
+    /// Move the leader and the clients out of a zone, and wait until they have left
+    Drain {
+        /// Zone to drain
+        zone: String,
+        /// How long to wait; the zone stays drained after a timeout
+        #[arg(long, default_value = "2m", value_parser = duration)]
+        timeout: Duration,
+        /// Drain even if voters in other zones are down
+        #[arg(long)]
+        force: bool,
+    },
+    /// Let a drained zone serve clients and hold the leader again
+    Undrain {
+        /// Zone to put back into service
+        zone: String,
+    },
+}
+
+impl Zone {
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        let (output, client) = (global.output()?, global.client()?);
+        if !matches!(self, Self::List { .. }) {
+            output.require(Format::EXCEPT_TABLE)?;
+        }
+        match self {
+            Self::List { consistency } => report::list(output, &list(&client, consistency == "l").await?),
+            Self::Prefer { zones, none: _ } => prefer(&client, output, &zones).await,
+            Self::Drain { zone, timeout, force } => {
+                let options = drain::Options { timeout, force };
+                drain::run(global, client, &zone, options).await
+            }
+            Self::Undrain { zone } => match client.zone_undrain(&zone).await {
+                Ok(zones) => report::change(output, &zones, &format!("Zone {zone} is in service")),
+                Err(error) => Err(explain(&client, error, &[zone]).await),
+            },
+        }
+    }
+}
+
+async fn list(client: &Client, linearizable: bool) -> Result<ZoneListResponse, Failure> {
+    match client.zone_list_with(ZoneListRequest { linearizable }).await {
+        Ok(zones) => Ok(zones),
+        Err(error) => Err(explain(client, error, &[]).await),
+    }
+}
+
+async fn prefer(client: &Client, output: Output, wanted: &[String]) -> Result<(), Failure> {
+    let zones = match client.zone_prefer(wanted).await {
+        Ok(zones) => zones,
+        Err(error) => return Err(explain(client, error, wanted).await),
+    };
+    for zone in &zones.preferred {
+        if zones.drained.contains(zone) {
+            print_note(&format!(
+                "Warning: zone {zone} is drained, so the leader avoids it until 'dipperctl zone undrain {zone}'"
+            ));
+        } else if !zones.members.iter().any(|one| one.zone == *zone && !one.is_learner) {
+            print_note(&format!("Warning: zone {zone} has only learners, which cannot lead"));
+        }
+    }
+    let text = match &zones.preferred[..] {
+        [] => "No zone is preferred for the leader".to_owned(),
+        preferred => format!("Preferred leader zones: {}", preferred.join(", ")),
+    };
+    report::change(output, &zones, &text)
+}
+
+/// Converts the error of a request that named the zones `named`. Adds the details that the server's fixed texts lack.
+async fn explain(client: &Client, error: Error, named: &[String]) -> Failure {
+    match &error {
+        Error::Server {
+            code: Code::Unimplemented,
+            ..
+        } => {
+            let text = "the endpoint does not support zones: it runs etcd or an older release of Dipper";
+            Failure::new(Exit::Error, text)
+        }
+        Error::Server {
+            code: Code::FailedPrecondition,
+            ..
+        } => {
+            let zones = client.zone_list_with(LOCAL).await.unwrap_or_default();
+            let unknown = named.iter().find_map(|zone| check_known(&zones, zone).err());
+            unknown.unwrap_or_else(|| error.into())
+        }
+        _ => error.into(),
+    }
+}
+
+/// Fails if members have zones, but none is in `zone`. If no member has a zone, the server's error explains why.
+fn check_known(zones: &ZoneListResponse, zone: &str) -> Result<(), Failure> {
+    let known = report::labels(zones);
+    if known.is_empty() || known.contains(&zone) {
+        return Ok(());
+    }
+    let text = format!("no member is in zone {zone:?}; the zones are {}", known.join(", "));
+    Err(Failure::new(Exit::Error, text))
+}

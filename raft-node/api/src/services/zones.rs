@@ -1,0 +1,87 @@
+//! The zone RPCs of Dipper's Cluster service: list the zones, set the preferred leader zones, drain and undrain.
+//!
+//! Changes are validated in `kv/src/store/apply/members.rs`. Each response describes the zones after the change.
+
+use proto::{
+    Error, ZONES_FROM,
+    cluster::{ZoneDrainRequest, ZoneListRequest, ZoneListResponse, ZoneMember, ZonePreferRequest},
+    node::{ChangeZones, ZoneNames, change_zones::Change, command::Op},
+};
+
+use super::membership::write_since;
+use crate::{
+    member::Member,
+    rpc::{caller::Caller, response_header::header},
+};
+
+const NOT_ENABLED: Error = Error::FailedPrecondition(
+    "dipper: zones are not enabled: start the members with --zone, and check that all of them are running a release \
+     that supports it",
+);
+
+pub async fn list<M: Member>(member: &M, request: ZoneListRequest, caller: &Caller) -> Result<ZoneListResponse, Error> {
+    if request.linearizable {
+        if member.is_learner() {
+            return Err(Error::NotSupportedForLearner);
+        }
+        member.read_index(caller.deadline).await?;
+    }
+    Ok(response(member))
+}
+
+pub async fn prefer<M: Member>(
+    member: &M,
+    request: ZonePreferRequest,
+    caller: &Caller,
+) -> Result<ZoneListResponse, Error> {
+    change(member, Change::Prefer(ZoneNames { zones: request.zones }), caller).await
+}
+
+pub async fn drain<M: Member>(
+    member: &M,
+    request: ZoneDrainRequest,
+    caller: &Caller,
+) -> Result<ZoneListResponse, Error> {
+    change(member, Change::Drain(request.zone), caller).await
+}
+
+pub async fn undrain<M: Member>(
+    member: &M,
+    request: ZoneDrainRequest,
+    caller: &Caller,
+) -> Result<ZoneListResponse, Error> {
+    change(member, Change::Undrain(request.zone), caller).await
+}
+
+async fn change<M: Member>(member: &M, change: Change, caller: &Caller) -> Result<ZoneListResponse, Error> {
+    // This member may lag, so it catches up before it reports that the version is too low.
+    let is_enabled = member.view().membership().version >= ZONES_FROM;
+    if !is_enabled && member.read_index(caller.deadline).await?.membership().version < ZONES_FROM {
+        return Err(NOT_ENABLED);
+    }
+    let op = Op::ChangeZones(ChangeZones { change: Some(change) });
+    write_since(ZONES_FROM, member, op, caller).await?;
+    Ok(response(member))
+}
+
+fn response<M: Member>(member: &M) -> ZoneListResponse {
+    let view = member.view();
+    let membership = view.membership();
+    let members = membership.members.iter().map(|listed| ZoneMember {
+        id: listed.id,
+        name: listed.name.clone(),
+        zone: listed.zone.clone(),
+        client_ur_ls: listed.client_urls.clone(),
+        is_learner: listed.is_learner,
+    });
+    let mut members: Vec<_> = members.collect();
+    members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+    ZoneListResponse {
+        header: Some(header(member, 0)),
+        members,
+        preferred: membership.preferred_zones.clone(),
+        drained: membership.drained_zones.clone(),
+        leader: member.cluster_status().leader,
+        clients_remaining: 0,
+    }
+}
