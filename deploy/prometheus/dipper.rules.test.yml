@@ -97,6 +97,54 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="etcdMemberCommunicationSlow", alertstate="firing", severity="warning", job="etcd", instance="m1:2379", To="a2"}', value: 1}
 
+  - name: a round trip of 200 ms raises no alert until the link is congested
+    interval: 1m
+    input_series:
+      - {series: 'etcd_network_peer_round_trip_time_seconds_bucket{job="etcd", instance="m1:2379", To="a2", le="0.1024"}', values: '0x60'}
+      - {series: 'etcd_network_peer_round_trip_time_seconds_bucket{job="etcd", instance="m1:2379", To="a2", le="0.2048"}', values: '0+60x30 1800x30'}
+      - {series: 'etcd_network_peer_round_trip_time_seconds_bucket{job="etcd", instance="m1:2379", To="a2", le="0.4096"}', values: '0+100x30 3000x30'}
+      - {series: 'etcd_network_peer_round_trip_time_seconds_bucket{job="etcd", instance="m1:2379", To="a2", le="0.8192"}', values: '0+100x61'}
+      - {series: 'etcd_network_peer_round_trip_time_seconds_bucket{job="etcd", instance="m1:2379", To="a2", le="+Inf"}', values: '0+100x61'}
+      - {series: 'etcd_server_request_duration_seconds_bucket{job="etcd", instance="m1:2379", type="Put", success="true", le="0.256"}', values: '0x60'}
+      - {series: 'etcd_server_request_duration_seconds_bucket{job="etcd", instance="m1:2379", type="Put", success="true", le="0.512"}', values: '0+100x30 3000x30'}
+      - {series: 'etcd_server_request_duration_seconds_bucket{job="etcd", instance="m1:2379", type="Put", success="true", le="1.024"}', values: '0+100x61'}
+      - {series: 'etcd_server_request_duration_seconds_bucket{job="etcd", instance="m1:2379", type="Put", success="true", le="+Inf"}', values: '0+100x61'}
+    promql_expr_test:
+      - {expr: 'ALERTS', eval_time: 29m, exp_samples: []}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 50m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="etcdMemberCommunicationSlow", alertstate="firing", severity="warning", job="etcd", instance="m1:2379", To="a2"}', value: 1}
+          - {labels: 'ALERTS{alertname="etcdGRPCRequestsSlow", alertstate="firing", severity="warning", job="etcd", instance="m1:2379", type="Put", success="true"}', value: 1}
+
+  - name: transfers between zones do not count as leader changes, but elections do
+    interval: 1m
+    input_series:
+      - {series: 'etcd_server_leader_changes_seen_total{job="etcd", instance="m1:2379"}', values: '1x20 2 3 4 5x20 6 7 8 9x10'}
+      - {series: 'dipper_placement_transfers_total{job="etcd", instance="m1:2379"}', values: '0x20 1 1 2 2x34'}
+      - {series: 'dipper_placement_transfers_total{job="etcd", instance="m2:2379"}', values: '0x20 0 1 1 2x34'}
+    promql_expr_test:
+      - {expr: 'ALERTS', eval_time: 25m, exp_samples: []}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 50m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="etcdHighNumberOfLeaderChanges", alertstate="firing", severity="warning", job="etcd"}', value: 1}
+
+  - name: a zone stays drained, and the leader stays outside the best zone
+    interval: 1m
+    input_series:
+      - {series: 'dipper_zone_drained{job="etcd", instance="m1:2379"}', values: '1x250'}
+      - {series: 'dipper_zone_drained{job="etcd", instance="m2:2379"}', values: '0x250'}
+      - {series: 'dipper_leader_in_best_zone{job="etcd", instance="m1:2379"}', values: '1x200 0x50'}
+      - {series: 'dipper_leader_in_best_zone{job="etcd", instance="m2:2379"}', values: '1x200 0x50'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 225m, exp_samples: []}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 245m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="dipperLeaderOutsideBestZone", alertstate="firing", severity="warning", job="etcd"}', value: 1}
+          - {labels: 'ALERTS{alertname="dipperZoneDrained", alertstate="firing", severity="warning", job="etcd", instance="m1:2379"}', value: 1}
+
   - name: requests fail, and others are slow
     interval: 1m
     input_series:

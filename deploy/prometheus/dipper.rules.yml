@@ -46,27 +46,60 @@ groups:
             port and theirs.
 
       - alert: etcdHighNumberOfLeaderChanges
-        # A member that was down has missed some changes, so the one that has seen most of them counts.
-        expr: max without (instance) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4
+        # A member that was down has missed some changes, so the one that has seen most of them counts. Transfers to a
+        # preferred zone or out of a drained one are left out. The `or` covers members that lack their counter.
+        expr: >-
+          (max without (instance) (increase(etcd_server_leader_changes_seen_total[15m]))
+          - sum without (instance) (increase(dipper_placement_transfers_total[15m]))
+          or max without (instance) (increase(etcd_server_leader_changes_seen_total[15m]))) >= 4
         labels:
           severity: warning
         annotations:
           summary: '{{ $labels.job }}: {{ $value | printf "%.0f" }} changes of the leader in 15 minutes'
           description: >-
             Writes wait during each change. A leader hands leadership over when its disk is slow, and loses it when the
-            network is: compare the log syncs and the round trips of all members. If the members are far apart, raise the
-            election timeout (docs/configuration.md#timing).
+            network is: compare the log syncs and the round trips of all members. If the members are far apart, remove
+            --election-timeout so that the timing follows the network (docs/configuration.md#timing).
 
       - alert: etcdMemberCommunicationSlow
-        expr: histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket[5m])) > 0.1
+        # The fastest 1% of the round trips since the member started show the distance, which is no fault.
+        expr: >-
+          histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket[5m])) > 0.1
+          > 4 * histogram_quantile(0.01, etcd_network_peer_round_trip_time_seconds_bucket)
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.job }}: round trips from {{ $labels.instance }} to {{ $labels.To }} take {{ $value | humanizeDuration }}"
           description: >-
-            This is the 99th percentile; each write waits for one round trip at least. Look at the network and at the
-            load of both machines. If the members are far apart, raise their timeouts (docs/configuration.md#timing).
+            This is the 99th percentile, and more than the distance between the members explains. Check for packet loss, a
+            saturated link, and CPU contention on both hosts.
+
+  - name: dipper-zones
+    rules:
+      - alert: dipperLeaderOutsideBestZone
+        expr: min without (instance) (dipper_leader_in_best_zone) == 0
+        # After repeated failures, a member must be healthy for up to 5 minutes before it becomes the leader again.
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }}: the leader has been outside the best zone for 30 minutes"
+          description: >-
+            Writes may take longer. `dipperctl doctor` shows whether the members of the preferred zone are down, lag or
+            have slow disks. If the preference is outdated, change it with `dipperctl zone prefer` (docs/multi-zone.md).
+
+      - alert: dipperZoneDrained
+        expr: dipper_zone_drained == 1
+        # Longer than a usual maintenance window.
+        for: 4h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }}: the zone of {{ $labels.instance }} has been drained for 4 hours"
+          description: >-
+            Clients and leadership avoid this member. If the maintenance is finished, run `dipperctl zone undrain ZONE`
+            (docs/multi-zone.md).
 
   - name: dipper-requests
     rules:
@@ -90,7 +123,13 @@ groups:
 
       - alert: etcdGRPCRequestsSlow
         # Not grpc_server_handling_seconds, which a member has only with --metrics=extensive.
-        expr: histogram_quantile(0.99, rate(etcd_server_request_duration_seconds_bucket{success="true"}[5m])) > 0.15
+        # A request through a follower takes 2 round trips. The factor is 8, because each histogram is exact only to a
+        # factor of 2.
+        expr: >-
+          histogram_quantile(0.99, rate(etcd_server_request_duration_seconds_bucket{success="true"}[5m])) > 0.15
+          unless histogram_quantile(0.99, rate(etcd_server_request_duration_seconds_bucket{success="true"}[5m]))
+          <= ignoring (type, success) group_left ()
+          8 * max without (To) (histogram_quantile(0.01, etcd_network_peer_round_trip_time_seconds_bucket))
         for: 10m
         labels:
           severity: warning

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use proto::etcdserverpb::AlarmMember;
+use proto::{ZONES_FROM, etcdserverpb::AlarmMember};
 
 use crate::Metrics;
 
@@ -11,6 +11,9 @@ use crate::Metrics;
 pub struct Cluster {
     pub members: Vec<Member>,
     pub alarms: Vec<AlarmMember>,
+    /// The preferred leader zones, best first.
+    pub preferred_zones: Vec<String>,
+    pub drained_zones: Vec<String>,
 }
 
 /// A member's identity and its report.
@@ -20,6 +23,8 @@ pub struct Member {
     pub name: String,
     pub has_started: bool,
     pub is_learner: bool,
+    /// Empty if the member has no label.
+    pub zone: String,
     /// Client URL.
     pub endpoint: String,
     pub peer_url: String,
@@ -114,15 +119,22 @@ impl Cluster {
         }
     }
 
-    /// Returns the number of voters that are running. A voter of unknown state counts while there is a leader, because
-    /// a leader without a quorum steps down.
-    pub(crate) fn running_voters(&self) -> usize {
-        let is_running = |member: &&Member| match self.liveness(member) {
+    /// Returns whether `member` is running. A member of unknown state counts while there is a leader, because a leader
+    /// without a quorum steps down.
+    pub(crate) fn is_running(&self, member: &Member) -> bool {
+        match self.liveness(member) {
             Liveness::Reported | Liveness::Connected => true,
             Liveness::Down => false,
             Liveness::Unknown => self.has_leader(),
-        };
-        self.voters().filter(is_running).count()
+        }
+    }
+
+    pub(crate) fn running_voters(&self) -> usize {
+        self.voters().filter(|voter| self.is_running(voter)).count()
+    }
+
+    pub(crate) fn is_drained(&self, member: &Member) -> bool {
+        self.drained_zones.contains(&member.zone)
     }
 
     pub(crate) fn quorum(&self) -> usize {
@@ -174,6 +186,11 @@ impl MemberReport {
     /// Returns whether the member is known to run Dipper instead of etcd.
     pub fn is_dipper(&self) -> bool {
         self.now.get("dipper_ready").is_some()
+    }
+
+    /// Returns whether the member's cluster version supports zones.
+    pub fn supports_zones(&self) -> bool {
+        self.now.get("dipper_cluster_version") >= Some(f64::from(ZONES_FROM))
     }
 
     /// Returns the member's clock offset from the local clock, and its uncertainty, in milliseconds.

@@ -15,7 +15,7 @@ pub enum Fix {
 }
 
 /// A `dipperctl` command that resolves a finding. All of them need a quorum.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Has placeholders for the name and the host, so it is printed as a comment.
     AddLearner {
@@ -25,6 +25,8 @@ pub enum Command {
     Remove(u64),
     Replace(u64),
     DisarmAlarms,
+    /// Ends the drain of the named zone.
+    Undrain(String),
 }
 
 /// How a suggested command reaches the cluster.
@@ -43,8 +45,8 @@ impl Connection {
         let comment = |text: &str| format!("# {}", escape(text));
         let line = |fix: &Fix| match fix {
             Fix::Manual(text) => comment(text),
-            Fix::Run(command @ Command::AddLearner { .. }) => comment(&self.command_line(*command)),
-            Fix::Run(command) => self.command_line(*command),
+            Fix::Run(command @ Command::AddLearner { .. }) => comment(&self.command_line(command)),
+            Fix::Run(command) => self.command_line(command),
         };
         let mut lines: Vec<_> = fixes.iter().map(line).collect();
         if fixes.iter().any(|fix| matches!(fix, Fix::Run(_))) {
@@ -53,16 +55,17 @@ impl Connection {
         lines
     }
 
-    fn command_line(&self, command: Command) -> String {
+    fn command_line(&self, command: &Command) -> String {
         let arguments = match command {
             Command::AddLearner { has_peer_tls } => {
-                let scheme = if has_peer_tls { "https" } else { "http" };
+                let scheme = if *has_peer_tls { "https" } else { "http" };
                 format!("member add NAME --learner --peer-urls {scheme}://HOST:2380")
             }
             Command::Promote(id) => format!("member promote {id:x}"),
             Command::Remove(id) => format!("member remove {id:x}"),
             Command::Replace(id) => format!("member replace {id:x} --no-wait"),
             Command::DisarmAlarms => "alarm disarm".to_owned(),
+            Command::Undrain(zone) => format!("zone undrain {}", quote(&escape(zone))),
         };
         let words: Vec<_> = self.words.iter().map(|word| quote(word)).collect();
         format!("{} {arguments}", words.join(" "))
@@ -83,6 +86,7 @@ mod tests {
             Fix::Manual("Start a\nreboot".to_owned()),
             Fix::Run(Command::AddLearner { has_peer_tls: true }),
             Fix::Run(Command::Remove(0xab)),
+            Fix::Run(Command::Undrain("a; reboot\n".to_owned())),
         ];
         assert_eq!(
             connection.script(&fixes),
@@ -90,6 +94,7 @@ mod tests {
                 r"# Start a\nreboot",
                 "# dipperctl '--cacert=my ca.pem' member add NAME --learner --peer-urls https://HOST:2380",
                 "dipperctl '--cacert=my ca.pem' member remove ab",
+                r"dipperctl '--cacert=my ca.pem' zone undrain 'a; reboot\n'",
                 "# Add --user.",
             ]
         );

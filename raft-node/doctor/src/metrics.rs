@@ -71,14 +71,7 @@ impl Metrics {
     /// `RECENT_OBSERVATIONS_MIN` new observations, returns the p99 of all observations. `labels` has the form `a="b",`,
     /// with a trailing comma.
     pub fn p99(&self, before: &Self, histogram: &str, labels: &str) -> Option<P99Bounds> {
-        let prefix = format!("{histogram}_bucket{{{labels}le=\"");
-        let earlier: BTreeMap<_, _> = before.with_prefix(&prefix).collect();
-        let buckets = self.with_prefix(&prefix).filter_map(|(bound, count)| {
-            let since = count - earlier.get(bound).copied().unwrap_or(0.0);
-            Some((bound.trim_end_matches("\"}").parse::<f64>().ok()?, count, since))
-        });
-        let mut buckets: Vec<_> = buckets.collect();
-        buckets.sort_by(|(a, ..), (b, ..)| a.total_cmp(b));
+        let buckets = self.buckets(before, histogram, labels);
         let (_, total, recent) = *buckets.last()?;
         let is_recent = recent >= RECENT_OBSERVATIONS_MIN;
         let rank = if is_recent { recent } else { total } * 0.99;
@@ -88,6 +81,27 @@ impl Metrics {
             lower: index.checked_sub(1).map_or(0.0, |before| buckets[before].0),
             upper: buckets[index].0,
         })
+    }
+
+    /// Returns the lower and upper bound of the bucket that holds the smallest of all observations.
+    pub(crate) fn minimum(&self, histogram: &str, labels: &str) -> Option<(f64, f64)> {
+        let buckets = self.buckets(self, histogram, labels);
+        let index = buckets.iter().position(|(_, count, _)| *count > 0.0)?;
+        let lower = index.checked_sub(1).map_or(0.0, |before| buckets[before].0);
+        Some((lower, buckets[index].0))
+    }
+
+    /// Returns each bucket's upper bound, its cumulative count, and that count's increase since `before`, by bound.
+    fn buckets(&self, before: &Self, histogram: &str, labels: &str) -> Vec<(f64, f64, f64)> {
+        let prefix = format!("{histogram}_bucket{{{labels}le=\"");
+        let earlier: BTreeMap<_, _> = before.with_prefix(&prefix).collect();
+        let buckets = self.with_prefix(&prefix).filter_map(|(bound, count)| {
+            let since = count - earlier.get(bound).copied().unwrap_or(0.0);
+            Some((bound.trim_end_matches("\"}").parse::<f64>().ok()?, count, since))
+        });
+        let mut buckets: Vec<_> = buckets.collect();
+        buckets.sort_by(|(a, ..), (b, ..)| a.total_cmp(b));
+        buckets
     }
 }
 

@@ -177,6 +177,7 @@ mod tests {
             name: String::new(),
             has_started: true,
             is_learner: false,
+            zone: String::new(),
             endpoint: String::new(),
             peer_url: String::new(),
             report,
@@ -185,7 +186,7 @@ mod tests {
         let sent = MemberReport::parse(page, 1000, 1200).unwrap();
         let cluster = Cluster {
             members: vec![member(u64::MAX, Ok(sent.clone())), member(2, Err(no_report.clone()))],
-            alarms: Vec::new(),
+            ..Cluster::default()
         };
         let reports = parse_members_page(members_page(&cluster).as_bytes(), (200, 9));
         let report = reports[&u64::MAX].as_ref().unwrap();

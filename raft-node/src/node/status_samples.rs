@@ -104,6 +104,7 @@ impl Node {
                     member.name
                 },
                 is_learner: member.is_learner,
+                zone: member.zone,
                 endpoint: member.client_urls.into_iter().next().unwrap_or_default(),
                 peer_url,
                 report,
@@ -112,10 +113,15 @@ impl Node {
         };
         let mut members: Vec<_> = view.membership().members.iter().cloned().map(described).collect();
         members.sort_by(|a, b| a.name.cmp(&b.name));
-        let alarms = view.alarms().clone();
+        let cluster = Cluster {
+            members,
+            alarms: view.alarms().clone(),
+            preferred_zones: view.membership().preferred_zones.clone(),
+            drained_zones: view.membership().drained_zones.clone(),
+        };
         Sample {
             at,
-            cluster: Arc::new(Cluster { members, alarms }),
+            cluster: Arc::new(cluster),
         }
     }
 

@@ -40,6 +40,7 @@ fn check_flag_mismatch_and_dead_member(ignored: &[&str]) {
             "no {check}: {report:#?}"
         );
     }
+    assert!(report.find("zone").is_none(), "{report:#?}");
     members.kill(2);
     let report = doctor.until_reports("m2 is unreachable at http://127.0.0.1:");
     assert!(report.find("No quorum").is_none(), "{report:#?}");

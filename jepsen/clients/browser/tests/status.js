@@ -122,6 +122,29 @@ exports.chartsHaveAxesUnitsAndALegend = async ({ tab, page, start }) => {
   }
 };
 
+exports.zonesAppearOnlyWithLabels = async ({ tab, page, start }) => {
+  const column = page.getByRole("columnheader", { name: "Zone", exact: true });
+  await tab.open(await start());
+  await page.getByRole("cell", { name: "Leader", exact: true }).waitFor();
+  assert.equal(await column.count(), 0);
+
+  await tab.open(await start("--zone=east"));
+  await column.waitFor();
+  await page.getByRole("cell", { name: "east", exact: true }).waitFor();
+  await tab.see("The loss of zone east would stop the cluster");
+
+  const markup = "<i>west</i>";
+  const members = [
+    { ID: "1", name: "m1", zone: "east" },
+    { ID: "2", name: "m2", zone: markup, silent: "timed out" },
+    { ID: "3", name: "m3" },
+  ];
+  const json = { members, preferred_zones: [markup, "east"], drained_zones: [markup] };
+  await page.route(LOOK, (route) => route.fulfill({ json }));
+  await tab.see(`Preferred zones: ${markup}, east · Drained zones: ${markup}`);
+  assert.deepEqual(await page.locator("tbody td:nth-child(2)").allTextContents(), ["east", `${markup} Drained`, "–"]);
+};
+
 exports.onlyCommandsOfAFindingCanBeCopied = async ({ tab, page, start }) => {
   const member = await start();
   const findings = [

@@ -7,6 +7,8 @@ import { toast } from "../ui/dialog.js";
 import { button, element, numberCell, patch, table } from "../ui/dom.js";
 import { keepFresh } from "../ui/live.js";
 
+/** @typedef {{preferred: string[], drained: string[]}} Zones Undefined if no member has a zone. */
+
 const SERIES_COLORS = 6;
 /** A member reports a latency of 0 if it has no samples. */
 const milliseconds = (seconds) => (seconds ? seconds * 1000 : undefined);
@@ -33,7 +35,9 @@ export function overviewView(root, signal) {
   const head = (...children) => element("div", { class: "page-head" }, element("h1", {}, "Overview"), children);
   patch(root, element("div", { class: "stack" }, head()));
   keepFresh(signal, async (options) => {
-    const { findings = [], members = [], asked } = await call("dipper.overview.Overview/Look", {}, options);
+    const overview = await call("dipper.overview.Overview/Look", {}, options);
+    const { findings = [], members = [], asked, preferred_zones = [], drained_zones = [] } = overview;
+    const zones = members.some(({ zone }) => zone) ? { preferred: preferred_zones, drained: drained_zones } : undefined;
     const atMs = performance.now();
     samples = [...samples.filter((sample) => atMs - sample.atMs <= WINDOW_SECONDS_MAX * 1000), { atMs, members }];
     patch(
@@ -41,9 +45,9 @@ export function overviewView(root, signal) {
       element(
         "div",
         { class: "stack" },
-        head(totals(members)),
+        head(totals(members, zones)),
         health(findings),
-        element("section", { class: "card flush" }, element("h2", {}, "Members"), memberTable(members, asked)),
+        element("section", { class: "card flush" }, element("h2", {}, "Members"), memberTable(members, asked, zones)),
         element(
           "div",
           { class: "charts" },
@@ -54,15 +58,17 @@ export function overviewView(root, signal) {
   });
 }
 
-/** @type {(members: any[]) => HTMLElement | undefined} */
-function totals(members) {
+/** @type {(members: any[], zones?: Zones) => HTMLElement | undefined} */
+function totals(members, zones) {
   const source = members.find((member) => member.is_leader) ?? members.find((member) => !member.silent);
   const parts = source && [
     plural(members.length, "member"),
     plural(source.keys, "key"),
     plural(source.leases, "lease"),
+    zones?.preferred.length > 0 && `Preferred zones: ${zones.preferred.join(", ")}`,
+    zones?.drained.length > 0 && `Drained zones: ${zones.drained.join(", ")}`,
   ];
-  return parts && element("p", { class: "muted" }, parts.join(" · "));
+  return parts && element("p", { class: "muted" }, parts.filter(Boolean).join(" · "));
 }
 
 /** @type {(findings: any[]) => HTMLElement} */
@@ -130,10 +136,9 @@ function fixView(fix) {
   return element("div", {}, element("code", {}, fix), button("Copy", copy));
 }
 
-/** @type {(members: any[], servingId: string) => HTMLElement} */
-function memberTable(members, servingId) {
-  const headings = [
-    "Member",
+/** @type {(members: any[], servingId: string, zones?: Zones) => HTMLElement} */
+function memberTable(members, servingId, zones) {
+  const statusHeadings = [
     "Role",
     "Storage",
     ">Memory",
@@ -146,7 +151,7 @@ function memberTable(members, servingId) {
   ];
   return table(
     "Members",
-    headings,
+    ["Member", ...(zones ? ["Zone"] : []), ...statusHeadings],
     members.map((member, at) =>
       element(
         "tr",
@@ -159,15 +164,22 @@ function memberTable(members, servingId) {
           member.ID === servingId && element("span", { class: "muted" }, " (serves this page)"),
           element("small", {}, [formatId(member.ID), member.version].filter(Boolean).join(" · ")),
         ),
+        zones && zoneCell(member.zone, zones),
         member.silent
           ? [
               element("td", {}, element("span", { class: "badge bad" }, "No status")),
-              element("td", { colspan: headings.length - 2, class: "wrap" }, member.silent),
+              element("td", { colspan: statusHeadings.length - 1, class: "wrap" }, member.silent),
             ]
           : statusCells(member),
       ),
     ),
   );
+}
+
+/** @type {(zone: string | undefined, zones: Zones) => HTMLElement} */
+function zoneCell(zone, { drained }) {
+  const badge = drained.includes(zone) && [" ", element("span", { class: "badge warn" }, "Drained")];
+  return element("td", {}, zone || "–", badge);
 }
 
 /** @type {(member: any) => HTMLElement[]} */

@@ -30,8 +30,8 @@ pub async fn look<M: Member>(member: &M, _: LookRequest, _: &Caller) -> Result<L
             .map(|one| member_overview(&cluster, one))
             .collect(),
         asked: member.identity().member_id,
-        preferred_zones: member.view().membership().preferred_zones.clone(),
-        drained_zones: member.view().membership().drained_zones.clone(),
+        preferred_zones: cluster.preferred_zones.clone(),
+        drained_zones: cluster.drained_zones.clone(),
     })
 }
 
@@ -91,6 +91,7 @@ fn member_overview(cluster: &Cluster, member: &doctor::Member) -> overview::Memb
         name: member.name.clone(),
         endpoint: member.endpoint.clone(),
         is_learner: member.is_learner,
+        zone: member.zone.clone(),
         ..overview::Member::default()
     };
     match &member.report {

@@ -1,13 +1,12 @@
-//! Checks the members' machines: disk, CPU, network, load, clocks and file descriptors.
+//! Checks the members' machines: disk, CPU, load, clocks and file descriptors.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::{Finding, ROLLING_RESTART, bad, leader::is_frequent, ok, quoted_name};
-use crate::{Cluster, Member, P99Bounds, units::seconds};
+use crate::{Cluster, Member, units::seconds};
 
 /// Threshold for the WAL fsync p99. A healthy disk takes less than 10% of this.
 const FSYNC_SECONDS_MAX: f64 = 0.064;
-const ROUND_TRIP_SECONDS_MAX: f64 = 0.1;
 /// Threshold for the p99 of the time that a committed write waits for a thread.
 const QUEUE_WAIT_SECONDS_MAX: f64 = 0.1;
 const CLOCK_SKEW_MS_MAX: i64 = 500;
@@ -84,39 +83,6 @@ pub fn cpu(cluster: &Cluster) -> Vec<Finding> {
         },
     };
     queue_wait.run(cluster)
-}
-
-/// Checks peer round-trip latency. If all slow links involve one member, the finding names that member.
-pub fn network(cluster: &Cluster) -> Vec<Finding> {
-    let check = "network";
-    let mut links: Vec<(P99Bounds, [&str; 2])> = Vec::new();
-    for (from, report) in cluster.reports() {
-        for (to, _) in cluster.reports() {
-            let labels = format!("To=\"{:x}\",", to.id);
-            let histogram = "etcd_network_peer_round_trip_time_seconds";
-            let p99 = report.now.p99(&report.before, histogram, &labels);
-            links.extend(p99.map(|p99| (p99, [from.name.as_str(), to.name.as_str()])));
-        }
-    }
-    let Some((longest, _)) = links.iter().max_by(|(a, _), (b, _)| a.upper.total_cmp(&b.upper)) else {
-        return Vec::new();
-    };
-    let slow = || links.iter().filter(|(p99, _)| p99.lower >= ROUND_TRIP_SECONDS_MAX);
-    let Some(shortest_slow) = slow().map(|(p99, _)| p99.lower).reduce(f64::min) else {
-        let text = format!("Peer round-trip time p99 is at most {}", seconds(longest.upper));
-        return vec![ok(check, text)];
-    };
-    let names: BTreeSet<_> = slow().flat_map(|(_, ends)| *ends).collect();
-    let is_common = |name: &&&str| names.len() > 2 && slow().all(|(_, ends)| ends.contains(name));
-    let between = match names.iter().find(is_common) {
-        Some(name) => format!("{name} and its peers"),
-        None => names.iter().copied().collect::<Vec<_>>().join(" and "),
-    };
-    let text = format!(
-        "Peer round-trip time p99 is above {} between {between}",
-        seconds(shortest_slow)
-    );
-    vec![bad(check, text).step("Check these hosts for packet loss, a saturated link and CPU contention.")]
 }
 
 pub fn load(cluster: &Cluster) -> Vec<Finding> {

@@ -10,9 +10,11 @@ mod leader;
 mod maintenance;
 mod members;
 mod membership;
+mod network;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod zones;
 
 pub use members::without_login;
 
@@ -87,16 +89,17 @@ fn bad(check: &'static str, text: impl AsRef<str>) -> Finding {
 
 /// Runs all checks and returns their findings, including those that passed.
 pub fn all(cluster: &Cluster) -> Vec<Finding> {
-    let checks: [fn(&Cluster) -> Vec<Finding>; 16] = [
+    let checks: [fn(&Cluster) -> Vec<Finding>; 17] = [
         members::availability,
         members::fault_tolerance,
         membership::membership,
         leader::leader,
+        zones::zones,
         settings::versions,
         settings::flags,
         alarms::alarms,
         hosts::disks,
-        hosts::network,
+        network::network,
         hosts::cpu,
         hosts::load,
         hosts::clocks,

@@ -1,5 +1,7 @@
 //! Tests of the checks on constructed reports. `dipperctl`'s tests run the suggested commands on real clusters.
 
+mod zones;
+
 use std::time::Duration;
 
 use proto::etcdserverpb::{AlarmMember, AlarmType};
@@ -17,6 +19,7 @@ fn cluster(metrics: &[Option<&str>]) -> Cluster {
         name: format!("m{id}"),
         has_started: true,
         is_learner: false,
+        zone: String::new(),
         endpoint: format!("http://m{id}:2379"),
         peer_url: format!("http://m{id}:2380"),
         is_relayed: false,
@@ -27,7 +30,7 @@ fn cluster(metrics: &[Option<&str>]) -> Cluster {
     };
     Cluster {
         members: (1..).zip(metrics.iter().copied()).map(member).collect(),
-        alarms: Vec::new(),
+        ..Cluster::default()
     }
 }
 
@@ -187,6 +190,40 @@ fn thresholds() {
         let found = problems(&unhealthy);
         assert!(found.len() == 1 && found[0].starts_with(text), "{found:?}");
     }
+}
+
+#[test]
+fn round_trips_are_compared_with_the_distance_and_the_election_timeout() {
+    // 90 round trips fall into the bucket that ends at `fastest_ms`, and 10 into the one that ends at `slowest_ms`.
+    let measured_by_m2 = |fastest_ms: f64, slowest_ms: f64, election_timeout: Option<f64>| {
+        let buckets = (0..16).map(|bucket| {
+            let bound_ms = 0.1 * f64::from(1 << bucket);
+            let count = 90 * u32::from(bound_ms >= fastest_ms) + 10 * u32::from(bound_ms >= slowest_ms);
+            let bound = bound_ms / 1000.0;
+            format!("etcd_network_peer_round_trip_time_seconds_bucket{{To=\"1\",le=\"{bound}\"}} {count}\n")
+        });
+        let timeout = election_timeout.map(|seconds| format!("dipper_election_timeout_seconds {seconds}"));
+        let metrics: String = buckets.chain(timeout).collect();
+        cluster(&[Some(DIPPER), Some(&metrics), Some(DIPPER)])
+    };
+    let mut far = measured_by_m2(800.0, 800.0, Some(0.5));
+    report_of(&mut far, 1).status.leader = 3;
+    assert_eq!(problems(&far), [""; 0]);
+    report_of(&mut far, 1).status.leader = 2;
+    let too_short = "The election timeout of m2 is 500 ms, but every round trip to m1 takes more than 410 ms";
+    assert_eq!(problems(&far), [too_short]);
+    far.members[0].is_learner = true;
+    assert_eq!(problems(&far), [""; 0]);
+
+    let problems = |fastest_ms, slowest_ms, timeout| problems(&measured_by_m2(fastest_ms, slowest_ms, timeout));
+    let slow = |ms| [format!("Peer round-trip time p99 is above {ms} ms between m1 and m2")];
+    assert_eq!(problems(200.0, 200.0, Some(0.8)), [""; 0]);
+    assert_eq!(problems(400.0, 800.0, Some(1.6)), [""; 0]);
+    assert_eq!(problems(400.0, 1600.0, Some(1.6)), slow(819));
+    assert_eq!(problems(30.0, 200.0, Some(0.5)), slow(102));
+    assert_eq!(problems(0.2, 200.0, Some(0.5)), slow(102));
+    // etcd does not adapt its timing to the distance.
+    assert_eq!(problems(200.0, 200.0, None), slow(102));
 }
 
 #[test]

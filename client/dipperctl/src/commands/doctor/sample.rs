@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use dipper_client::{
     Client,
+    cluster::{ZoneListRequest, ZoneListResponse},
     etcdserverpb::{AlarmMember, AlarmType, StatusResponse},
 };
 use doctor::{Cluster, Member, MemberReport, NoReport, Status, unix_ms};
@@ -40,24 +41,36 @@ pub async fn sample_cluster(global: &Global, members: &[MemberClient], watch: Du
     }
     sleep_until(due).await;
     let now = sample_all(global, members).await?;
-    let alarms = alarms(global, members, &now).await?;
+    let client = match best_member(members, &now) {
+        Some((client, _)) => client.clone(),
+        None => global.client()?,
+    };
+    let client = client.with_deadline(global.options().call_deadline);
+    let (alarms, zones) = (alarms(&client).await?, zones(&client, &now).await?);
     let samples = members.iter().zip(before).zip(now);
     Ok(Cluster {
         members: samples
-            .map(|((member, before), now)| to_member(member, before, now))
+            .map(|((member, before), now)| to_member(member, &zones, before, now))
             .collect(),
         alarms,
+        preferred_zones: zones.preferred,
+        drained_zones: zones.drained,
     })
 }
 
 /// Returns the active alarms. They are read from a status response, because the Alarm RPC needs a quorum.
-async fn alarms(global: &Global, members: &[MemberClient], samples: &[Sample]) -> Result<Vec<AlarmMember>, Failure> {
-    let client = match best_member(members, samples) {
-        Some((client, _)) => client.clone(),
-        None => global.client()?,
-    };
-    let status = client.with_deadline(global.options().call_deadline).status().await?;
+async fn alarms(client: &Client) -> Result<Vec<AlarmMember>, Failure> {
+    let status = client.status().await?;
     Ok(status.errors.iter().filter_map(|text| parse_alarm(text)).collect())
+}
+
+/// Returns the zones, without needing a quorum. There are none on etcd and on earlier releases, which lack the RPC.
+async fn zones(client: &Client, samples: &[Sample]) -> Result<ZoneListResponse, Failure> {
+    let mut reports = samples.iter().flat_map(|sample| &sample.report);
+    if !reports.any(MemberReport::supports_zones) {
+        return Ok(ZoneListResponse::default());
+    }
+    Ok(client.zone_list_with(ZoneListRequest { linearizable: false }).await?)
 }
 
 /// Returns the directly reachable member that knows the most: it has a leader, and has applied the most entries.
@@ -67,16 +80,18 @@ fn best_member<'a>(members: &'a [MemberClient], samples: &'a [Sample]) -> Option
     reached.max_by_key(|(_, report)| (report.status.leader != 0, report.status.applied_index))
 }
 
-fn to_member(member: &MemberClient, before: Sample, mut now: Sample) -> Member {
+fn to_member(member: &MemberClient, zones: &ZoneListResponse, before: Sample, mut now: Sample) -> Member {
     if let (Ok(before), Ok(now)) = (before.report, &mut now.report) {
         now.interval = Duration::from_millis((now.received_ms - before.received_ms).max(0) as u64);
         now.before = before.now;
     }
+    let labelled = zones.members.iter().find(|other| other.id == member.listed.id);
     Member {
         id: member.listed.id,
         name: member.name(),
         has_started: !member.listed.client_ur_ls.is_empty(),
         is_learner: member.listed.is_learner,
+        zone: labelled.map(|labelled| labelled.zone.clone()).unwrap_or_default(),
         endpoint: member.endpoint.clone(),
         peer_url: member.listed.peer_ur_ls.first().cloned().unwrap_or_default(),
         is_relayed: now.is_relayed && now.report.is_ok(),

@@ -18,12 +18,13 @@ use crate::members::{DIPPERCTL, dipperctl, run, wait_for};
 
 /// Returns the test that runs `command`. A new command does not compile until it is listed here.
 #[expect(dead_code, reason = "only the exhaustive match matters")]
-fn test_of(command: Command) -> fn() {
+fn test_of(command: &Command) -> fn() {
     match command {
         Command::AddLearner { .. } | Command::Promote(_) => one_member_grows_to_three_without_refusing_a_write,
         Command::Remove(_) => unstarted_voter_and_dead_learner_are_removed,
         Command::Replace(_) => lost_member_is_replaced,
         Command::DisarmAlarms => corrupt_member_is_replaced_and_its_alarm_disarmed,
+        Command::Undrain(_) => zones_are_diagnosed_through_a_drain_and_an_outage,
     }
 }
 
@@ -169,6 +170,42 @@ fn corrupt_member_is_replaced_and_its_alarm_disarmed() {
         .until_offers("still active for the removed member", "alarm disarm")
         .paste();
     assert_healthy(&doctor, &cluster);
+}
+
+#[test]
+fn zones_are_diagnosed_through_a_drain_and_an_outage() {
+    const SURVIVES: &str = "survives the loss of any one zone. Voting members: 1 in a, 1 in b, 1 in c";
+    let mut cluster = Cluster::start(Kind::Dipper, 3, &[STEADY, "--zone=m0=a,m1=b,m2=c"]);
+    let endpoint = cluster.client_url(0).to_owned();
+    let doctor = Doctor::at(&endpoint);
+    doctor.until_reports(SURVIVES);
+    paste(&format!("dipperctl --endpoints {endpoint} zone prefer c a"));
+    doctor.until_reports("The leader, m2, is in the preferred zone c");
+
+    paste(&format!("dipperctl --endpoints {endpoint} zone drain c"));
+    let report = doctor.until_reports("The leader, m0, is in the preferred zone a");
+    assert_eq!(report.problems_except(&LOAD_CHECKS), [""; 0], "{report:#?}");
+    report.get("All 3 members are running");
+    doctor.until_reports("Without m2 (drained), the loss of zone a or b would stop the cluster");
+    let in_console = console_advice(&cluster, "Zone c is drained");
+    assert!(
+        in_console.script.concat().ends_with(" zone undrain c"),
+        "{in_console:?}"
+    );
+
+    cluster.kill(1);
+    let report = doctor.until_reports("The quorum depends on a drained zone");
+    report.get("Zone c is drained").paste();
+    let report = doctor.until_reports("Without m1 (unavailable), the loss of zone a or c would stop the cluster");
+    assert!(report.find("drained").is_none(), "{report:#?}");
+    assert_writes_work(&["--endpoints", &endpoint]);
+
+    // The zones are readable without a quorum.
+    cluster.kill(2);
+    doctor.until_reports("No quorum");
+    cluster.restart(1);
+    cluster.restart(2);
+    doctor.until_reports(SURVIVES);
 }
 
 #[test]

@@ -1,0 +1,95 @@
+//! Checks the round trips between members, allowing for the distance between them.
+
+use std::collections::BTreeSet;
+
+use super::{Finding, ROLLING_RESTART, bad, ok};
+use crate::{Cluster, P99Bounds, units::seconds};
+
+const CHECK: &str = "network";
+const HISTOGRAM: &str = "etcd_network_peer_round_trip_time_seconds";
+/// Threshold for the p99 between members that are close to each other.
+const ROUND_TRIP_SECONDS_MAX: f64 = 0.1;
+
+/// The round trips that one member has measured to another.
+struct Link<'a> {
+    /// The names of the measuring member and of its peer.
+    ends: [&'a str; 2],
+    p99: P99Bounds,
+    /// The bounds of the fastest round trip since the member started. It shows the distance, without any queueing.
+    fastest: (f64, f64),
+    /// `None` for etcd and for releases that do not adapt their timing to the distance.
+    election_timeout: Option<f64>,
+    /// Whether the link leads from the leader to a voter. Only such links must fit the election timeout, because a
+    /// follower derives its own from the distance to the leader alone.
+    is_leader_to_voter: bool,
+}
+
+impl Link<'_> {
+    fn is_slow(&self) -> bool {
+        let explained_by_distance = self.election_timeout.map_or(0.0, |_| 2.0 * self.fastest.1);
+        self.p99.lower >= ROUND_TRIP_SECONDS_MAX.max(explained_by_distance)
+    }
+}
+
+pub fn network(cluster: &Cluster) -> Vec<Finding> {
+    let links = links(cluster);
+    let problems: Vec<_> = slow_links(&links).into_iter().chain(short_timeout(&links)).collect();
+    match links.iter().map(|link| link.p99.upper).reduce(f64::max) {
+        Some(p99) if problems.is_empty() => {
+            vec![ok(
+                CHECK,
+                format!("Peer round-trip time p99 is at most {}", seconds(p99)),
+            )]
+        }
+        _ => problems,
+    }
+}
+
+fn links(cluster: &Cluster) -> Vec<Link<'_>> {
+    let mut links = Vec::new();
+    for (from, report) in cluster.reports() {
+        links.extend(cluster.reports().filter_map(|(to, _)| {
+            let labels = format!("To=\"{:x}\",", to.id);
+            Some(Link {
+                ends: [&from.name, &to.name],
+                p99: report.now.p99(&report.before, HISTOGRAM, &labels)?,
+                fastest: report.now.minimum(HISTOGRAM, &labels)?,
+                election_timeout: report.now.get("dipper_election_timeout_seconds"),
+                is_leader_to_voter: report.status.leader == from.id && !to.is_learner,
+            })
+        }));
+    }
+    links
+}
+
+/// Reports the slow links. If all of them involve one member, the finding names that member.
+fn slow_links(links: &[Link]) -> Option<Finding> {
+    let slow = || links.iter().filter(|link| link.is_slow());
+    let shortest = slow().map(|link| link.p99.lower).reduce(f64::min)?;
+    let names: BTreeSet<_> = slow().flat_map(|link| link.ends).collect();
+    let is_common = |name: &&&str| names.len() > 2 && slow().all(|link| link.ends.contains(name));
+    let between = match names.iter().find(is_common) {
+        Some(name) => format!("{name} and its peers"),
+        None => names.iter().copied().collect::<Vec<_>>().join(" and "),
+    };
+    let text = format!(
+        "Peer round-trip time p99 is above {} between {between}",
+        seconds(shortest)
+    );
+    Some(bad(CHECK, text).step("Check these hosts for packet loss, a saturated link and CPU contention."))
+}
+
+/// Reports an election timeout that is shorter than an election, which takes 2 round trips.
+fn short_timeout(links: &[Link]) -> Option<Finding> {
+    links.iter().filter(|link| link.is_leader_to_voter).find_map(|link| {
+        let ([from, to], (round_trip, _)) = (link.ends, link.fastest);
+        let timeout = link.election_timeout.filter(|timeout| *timeout < 2.0 * round_trip)?;
+        let text = format!(
+            "The election timeout of {from} is {}, but every round trip to {to} takes more than {}",
+            seconds(timeout),
+            seconds(round_trip)
+        );
+        let step = "Remove --election-timeout so that the timing follows the network, or set it to 4 round trips.";
+        Some(bad(CHECK, text).step(step).step(ROLLING_RESTART))
+    })
+}
