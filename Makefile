@@ -73,7 +73,7 @@ test-compat: ## etcd's own tests, comparisons with etcd, clients, upgrades, othe
 	scripts/part "test-compat: etcd's tests, builds and linters" \
 		scripts/beside $(MAKE) test-builds ::: scripts/etcd-tests $(DEV)/dipper
 	scripts/part "test-compat: Rust tests" scripts/test compat
-	scripts/part "test-compat: Python, Go and browser clients" scripts/clients $(DEV)/dipper python grpcio go browser
+	scripts/part "test-compat: Python, Go and browser clients" scripts/clients $(DEV)/dipper python grpcio go go-drain browser
 
 test-builds:
 	scripts/lint

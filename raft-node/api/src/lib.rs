@@ -10,6 +10,7 @@
 //!   operations   Dipper's own service that multiplexes KV operations over one stream
 //!   rpc          the RPC table, and the steps that all handlers share
 //!   member       the interface to the rest of the node
+//!   drain        moves clients away while the member's zone is drained
 //!   auth, tls    passwords and tokens; TLS handshakes and certificate checks
 //!   mailbox, wake   queues and batched wake-ups between threads
 //!   limits       limits and timeouts, with their reasons
@@ -37,6 +38,7 @@
 
 pub mod auth;
 mod dispatch;
+pub mod drain;
 pub mod histogram;
 pub mod limits;
 pub mod mailbox;

@@ -12,6 +12,9 @@ pub const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 pub const CLUSTER_VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum wait for a member that is being removed to drain its clients.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Age at which a drained member sends a GOAWAY on a connection that it admitted after evicting its clients. A drain
+/// waits this long for an idle connection, and a client without another endpoint reconnects this often.
+pub const DRAINED_CONNECTION_AGE_MAX: Duration = Duration::from_secs(5);
 
 // gRPC.
 /// Maximum number of watches on one member, so that a client that creates watches in a loop cannot exhaust memory. At

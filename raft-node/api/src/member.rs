@@ -5,6 +5,7 @@
 
 use crate::{
     auth::{Passwords, Tokens},
+    drain::Drain,
     mailbox::Mailbox,
     watch::Watchers,
 };
@@ -137,6 +138,8 @@ pub trait Member: Send + Sync + 'static {
     fn members(&self) -> watch::Receiver<Arc<Membership>>;
     /// Subscribes to a flag that is set when the member starts to shut down.
     fn stopping(&self) -> watch::Receiver<bool>;
+    /// Returns the state of moving clients away. The server updates it from [`Self::members`].
+    fn drain(&self) -> &Drain;
     /// Returns the token issuer and verifier.
     fn tokens(&self) -> &Tokens;
     /// Returns the password hasher.

@@ -8,8 +8,8 @@
 //! service. For backpressure, the stream stops reading requests while too many operations or bytes are in flight, or
 //! while the client is not reading responses.
 //!
-//! On shutdown, the member sends a response with `closing` set. It then keeps responding to every request until the
-//! client half-closes the stream.
+//! On shutdown, and when a zone drain evicts the connection, the member sends a response with `closing` set. It then
+//! keeps responding to every request until the client half-closes the stream.
 
 use crate::{
     limits::{OPERATIONS_BYTES_MAX, OPERATIONS_IN_FLIGHT_MAX, OUTCOMES_CHUNK_BYTES},
@@ -65,7 +65,11 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     let tracker = call.into_stream();
     let session = Session {
         tracker,
-        shutdown: Some(StreamShutdown::new(&*head.context.member, false)),
+        shutdown: Some(StreamShutdown::new(
+            &*head.context.member,
+            head.context.generation,
+            false,
+        )),
         context: head.context,
         caller,
         requests: Some(requests),

@@ -142,6 +142,8 @@ pub struct Config {
     pub max_concurrent_streams: u32,
     /// Interval and timeout of pings to idle clients. `None` disables them.
     pub grpc_keepalive: Option<(Duration, Duration)>,
+    /// Time between failing readiness and evicting clients when the member's zone is drained.
+    pub drain_delay: Duration,
     pub ports: Ports,
     /// The storage quota. `None` disables it.
     pub quota_backend_bytes: Option<u64>,
@@ -304,6 +306,7 @@ impl Config {
             max_request_bytes: values.bounded("max-request-bytes", 1, REQUEST_BYTES_MAX)? as usize,
             max_concurrent_streams: values.bounded("max-concurrent-streams", 1, u64::from(u32::MAX))? as u32,
             grpc_keepalive: grpc_keepalive(values)?,
+            drain_delay: values.read("drain-delay", values::duration)?,
             ports: ports(values)?,
             quota_backend_bytes: quota(values.read("quota-backend-bytes", values::signed)?),
             auto_compaction: auto_compaction(values)?,

@@ -165,6 +165,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "max-concurrent-streams" "100000" "Maximum concurrent requests per client connection";
     Read "grpc-keepalive-interval" "2h" "Idle time after which a client is pinged (0: never)";
     Read "grpc-keepalive-timeout" "20s" "Time to wait for a ping response before closing the connection (0: no pings)";
+    Read "drain-delay" "10s" "Time that a member of a drained zone fails readiness before it disconnects its clients";
     Read "socket-reuse-port" "false" "Let other processes listen on the same ports";
     Read "quota-backend-bytes" "0" "Bytes of live data before writes are refused (0: 2 GiB, negative: no quota)";
     Read "auto-compaction-mode" "periodic" "Unit of the retention: time (periodic) or revisions (revision)";

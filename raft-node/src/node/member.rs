@@ -7,6 +7,7 @@ use std::{
 
 use api::{
     auth::{Passwords, Tokens},
+    drain::Drain,
     mailbox::Mailbox,
     member::{ClusterStatus, Identity, Limits, Member},
     watch::Watchers,
@@ -145,6 +146,10 @@ impl Member for Node {
 
     fn stopping(&self) -> watch::Receiver<bool> {
         self.stopping.subscribe()
+    }
+
+    fn drain(&self) -> &Drain {
+        &self.drain
     }
 
     fn tokens(&self) -> &Tokens {

@@ -54,6 +54,10 @@ impl HealthSource for Source {
         names.filter(|name| *name != CORRUPT || view.is_stopped()).collect()
     }
 
+    fn is_drained(&self) -> bool {
+        self.0.drain.is_drained()
+    }
+
     async fn read_local(&self) -> Result<(), Error> {
         let view = self.0.latest();
         self.0.blocking(move || read_one(&view)).await?

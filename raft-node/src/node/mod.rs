@@ -39,6 +39,7 @@ use std::{
 
 use api::{
     auth::{Passwords, Tokens},
+    drain::Drain,
     member::{Identity, Limits},
     rpc::RpcCounters,
     tls::{Handshakes, Tls, TlsSettings},
@@ -85,6 +86,7 @@ pub struct Node {
     /// Keeps compacted history until it is archived. Inactive without `--backup-to`.
     history_hold: kv::HistoryHold,
     stopping: watch::Sender<bool>,
+    drain: Drain,
     /// Set once this member's name and client URLs are in the replicated member list. As in etcd, reads wait until
     /// then.
     introduced: SetOnce<()>,

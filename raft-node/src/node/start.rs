@@ -12,6 +12,7 @@ use std::{
 
 use api::{
     auth::{Passwords, Tokens},
+    drain::Drain,
     member::Identity,
     rpc::{CallObservers, RpcCounters},
     status::Status,
@@ -334,6 +335,7 @@ impl Core {
             published: Arc::clone(&self.published),
             history_hold,
             stopping: watch::Sender::new(false),
+            drain: Drain::new(config.drain_delay, logger.clone()),
             introduced: SetOnce::new(),
             disk_full: watch::Sender::new(false),
             quota_is_reached: AtomicBool::new(false),

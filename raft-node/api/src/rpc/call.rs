@@ -21,6 +21,7 @@ use super::{
     usage_record::UsageRecord,
 };
 use crate::{
+    drain::Generation,
     limits::{AUTH_CATCH_UP_TIMEOUT, DEADLINE_MARGIN},
     member::Member,
     usage,
@@ -50,6 +51,8 @@ pub struct Context<M> {
     pub client_name: Bytes,
     /// Collects usage statistics for this request. Set only while there is a usage subscriber.
     pub usage_record: Option<Arc<UsageRecord>>,
+    /// The connection's generation, which decides whether a zone drain ends its streams.
+    pub generation: Generation,
 }
 
 impl<M> Clone for Context<M> {
@@ -61,6 +64,7 @@ impl<M> Clone for Context<M> {
             client: self.client,
             client_name: self.client_name.clone(),
             usage_record: self.usage_record.clone(),
+            generation: self.generation,
         }
     }
 }

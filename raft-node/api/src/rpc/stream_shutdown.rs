@@ -1,9 +1,10 @@
-//! Detects when the server must close a stream: either the member is shutting down, or the client requires a leader and
-//! the member has been without a leader for too long. In both cases clients resume on another member.
+//! Detects when the server must close a stream: the member is shutting down, a zone drain evicts the stream's
+//! connection, or the client requires a leader and the member has been without one for too long. In all cases clients
+//! resume on another member.
 
-use crate::member::Member;
+use crate::{drain::Generation, member::Member};
 use proto::Error;
-use std::{future::pending, time::Duration};
+use std::{future::pending, pin::Pin, time::Duration};
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
@@ -11,7 +12,9 @@ use tokio::{
 
 /// The server-side conditions that close a stream.
 pub struct StreamShutdown {
-    stopping: watch::Receiver<bool>,
+    /// Resolves on shutdown or eviction, and is `None` afterwards. It is kept between calls of `wait`, which would
+    /// otherwise subscribe to both signals again for each message.
+    leave: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
     /// The current leader's ID. Set only if the client requires a leader.
     leader: Option<watch::Receiver<u64>>,
     leaderless_since: Option<Instant>,
@@ -19,10 +22,18 @@ pub struct StreamShutdown {
 }
 
 impl StreamShutdown {
-    /// Creates the conditions for a newly opened stream.
-    pub fn new<M: Member>(member: &M, requires_leader: bool) -> Self {
+    /// Creates the conditions for a newly opened stream on a connection of `generation`.
+    pub fn new<M: Member>(member: &M, generation: Generation, requires_leader: bool) -> Self {
+        let (mut stopping, evicted) = (member.stopping(), member.drain().evicted(generation));
+        let leave = async move {
+            tokio::select! {
+                // A dropped sender also means that the member has stopped.
+                () = async { drop(stopping.wait_for(|&stopping| stopping).await) } => {}
+                () = evicted => {}
+            }
+        };
         Self {
-            stopping: member.stopping(),
+            leave: Some(Box::pin(leave)),
             leader: requires_leader.then(|| member.leader()),
             leaderless_since: None,
             require_leader_after: member.limits().require_leader_after,
@@ -31,10 +42,15 @@ impl StreamShutdown {
 
     /// Waits until the stream must close and returns the reason. This method is cancel safe.
     pub async fn wait(&mut self) -> Error {
+        let Some(leave) = &mut self.leave else {
+            return Error::Stopped;
+        };
         let leader = leaderless(&mut self.leader, &mut self.leaderless_since, self.require_leader_after);
         tokio::select! {
-            // A dropped sender also means that the member has stopped.
-            _ = self.stopping.wait_for(|&stopping| stopping) => Error::Stopped,
+            () = leave => {
+                self.leave = None;
+                Error::Stopped
+            }
             () = leader => Error::NoLeader,
         }
     }

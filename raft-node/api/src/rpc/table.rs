@@ -212,6 +212,21 @@ impl Rpc {
         self.kind() != "unary"
     }
 
+    /// Returns whether this RPC is an application's traffic, which a zone drain waits for, rather than an operator's.
+    pub fn is_client_traffic(self) -> bool {
+        matches!(
+            self.service(),
+            "etcdserverpb.KV"
+                | "etcdserverpb.Watch"
+                | "etcdserverpb.Lease"
+                | "v3lockpb.Lock"
+                | "v3electionpb.Election"
+                | "dipper.follow.Following"
+                | "dipper.history.History"
+                | "dipper.operations.Operations"
+        )
+    }
+
     /// Looks up an RPC by its path, `/package.Service/Method`.
     pub fn of(path: &str) -> Option<Self> {
         let (service, method) = path.strip_prefix('/')?.split_once('/')?;

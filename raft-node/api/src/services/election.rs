@@ -176,9 +176,16 @@ impl<M: Member> Source for Observer<M> {
                 self.tracker.sent(1, 0);
                 return Some(Ok(unsent));
             }
-            let result = match self.leader.take() {
-                None => self.find_leader().await,
-                Some((key, next)) => self.follow(key, next).await,
+            let evicted = self.context.member.drain().evicted(self.context.generation);
+            let observed = async {
+                match self.leader.take() {
+                    None => self.find_leader().await,
+                    Some((key, next)) => self.follow(key, next).await,
+                }
+            };
+            let result = tokio::select! {
+                result = observed => result,
+                () = evicted => Err(Error::Stopped),
             };
             if let Err(error) = result {
                 let status = self.context.status(&error);

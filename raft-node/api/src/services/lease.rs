@@ -45,7 +45,7 @@ pub(crate) async fn handle_keep_alives<M: Member>(request: Request<M>) -> Result
     let call = head.begin().await?;
     let caller = call.caller.clone();
     let tracker = call.into_stream();
-    let shutdown = StreamShutdown::new(&*head.context.member, caller.requires_leader);
+    let shutdown = StreamShutdown::new(&*head.context.member, head.context.generation, caller.requires_leader);
     Ok(ResponseBody::stream(KeepAlives {
         context: head.context,
         tracker,

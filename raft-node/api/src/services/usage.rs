@@ -10,6 +10,7 @@ use proto::usage::{Order, TopRequest, TopResponse};
 use tonic::Status;
 
 use crate::{
+    drain::Generation,
     limits::{USAGE_INTERVAL, USAGE_INTERVAL_MIN, USAGE_PEER_ROWS, USAGE_ROWS, USAGE_ROWS_MAX},
     member::Member,
     rpc::{
@@ -34,7 +35,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
         given => Duration::from_millis(given.into()).max(USAGE_INTERVAL_MIN),
     };
     Ok(ResponseBody::stream(Top {
-        shutdown: StreamShutdown::new(&*head.context.member, false),
+        shutdown: StreamShutdown::new(&*head.context.member, Generation::EXEMPT, false),
         tracker,
         interval,
         rows: match request.rows {

@@ -9,8 +9,9 @@
 //! client that got the reset before reading its last responses would treat those requests as lost.
 
 use super::authority::{AuthorityFilter, Protocol};
-use crate::limits::{
-    FIRST_BYTES_TIMEOUT, LINGER_TIMEOUT, TCP_KEEPALIVE_IDLE, TCP_KEEPALIVE_INTERVAL, TCP_KEEPALIVE_PROBES,
+use crate::{
+    drain::ClientMark,
+    limits::{FIRST_BYTES_TIMEOUT, LINGER_TIMEOUT, TCP_KEEPALIVE_IDLE, TCP_KEEPALIVE_INTERVAL, TCP_KEEPALIVE_PROBES},
 };
 use hyper_util::server::graceful::Watcher;
 use proto::{socket::Socket, stream::Moving};
@@ -19,7 +20,7 @@ use rustix::{
     net::{AddressFamily, getpeername, sockopt},
 };
 use std::{
-    future::Future,
+    future::{Future, poll_fn},
     io::{self, IoSlice},
     net::SocketAddr,
     pin::Pin,
@@ -100,6 +101,15 @@ impl Drop for ConnectionPermit {
     }
 }
 
+/// The input that [`Connection::read_ahead`] waits for.
+#[derive(Clone, Copy)]
+pub(super) enum Received {
+    /// Enough bytes to tell HTTP/2 from HTTP/1.1.
+    Protocol,
+    /// The start of a request, or a PING.
+    Request,
+}
+
 /// An open client connection and its permit.
 pub(crate) struct Connection {
     stream: Socket,
@@ -114,6 +124,8 @@ pub(crate) struct Connection {
     lingering: Option<Pin<Box<Sleep>>>,
     /// A guard that makes graceful shutdown wait for this connection, even after an upgrade to WebSocket.
     _open: Watcher,
+    /// Keeps the connection counted as a client's until it closes, even after an upgrade to WebSocket.
+    pub(super) client_mark: Option<Arc<ClientMark>>,
 }
 
 impl Connection {
@@ -141,6 +153,7 @@ impl Connection {
             uncounted: 0,
             lingering: None,
             _open: open,
+            client_mark: None,
         })
     }
 
@@ -152,6 +165,31 @@ impl Connection {
     /// Returns a handle to the socket for the task that drives the connection.
     pub(crate) fn socket(&self) -> Socket {
         self.stream.clone()
+    }
+
+    /// Buffers input until `wanted` has arrived or the client has closed its half. Later reads return the buffered
+    /// input. This method is cancel safe.
+    pub(super) async fn read_ahead(&mut self, wanted: Received) -> io::Result<()> {
+        poll_fn(|cx| {
+            while !match wanted {
+                Received::Protocol => self.filter.protocol().is_some(),
+                Received::Request => self.filter.has_request(),
+            } {
+                let mut scratch = [0; 4096];
+                let mut read = ReadBuf::new(&mut scratch);
+                match Pin::new(&mut self.stream).poll_read(cx, &mut read) {
+                    Poll::Ready(result) => result?,
+                    Poll::Pending => return self.poll_first_bytes_timer(cx),
+                }
+                if read.filled().is_empty() {
+                    break;
+                }
+                self.filter.hold(read.filled());
+                self.count_received(read.filled().len());
+            }
+            Poll::Ready(Ok(()))
+        })
+        .await
     }
 
     fn count_sent(&self, sent: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {

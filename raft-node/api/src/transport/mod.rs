@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   server           the accept thread and the worker runtimes; startup and shutdown
+//!   lifecycle        admits a connection, and closes it gracefully on shutdown or during a zone drain
 //!   connection       one connection: limits, byte counters and lingering close
 //!   authority        repairs the invalid `:authority` headers that some etcd clients send
 //!   fair_scheduler   keeps one connection's requests from delaying other connections
@@ -12,6 +13,7 @@
 mod authority;
 pub(crate) mod connection;
 mod fair_scheduler;
+mod lifecycle;
 mod router;
 mod server;
 

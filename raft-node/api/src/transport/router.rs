@@ -2,6 +2,7 @@
 
 use crate::{
     dispatch::{ResponseFuture, dispatch},
+    drain::{ClientMark, Generation},
     limits::{FOLLOW_REQUEST_BYTES_MAX, GRPC_OVERHEAD_BYTES},
     member::Member,
     rpc::{
@@ -28,6 +29,9 @@ use tonic::{
 };
 use tonic_health::{pb::health_server::HealthServer, server::HealthService};
 
+/// The header with which a drained member marks its responses. `dipper-client` then moves to another member.
+const DRAINED: http::HeaderName = http::HeaderName::from_static("dipper-drained");
+
 /// Everything that the client port serves.
 pub(super) struct RequestRouter<M: Member> {
     context: Context<M>,
@@ -37,6 +41,8 @@ pub(super) struct RequestRouter<M: Member> {
     /// Whether the connection is plaintext. The `Host` header is checked only on plaintext connections (see
     /// `web/origin_checks.rs`).
     is_plain: bool,
+    /// `None` if a drain does not wait for this connection.
+    client_mark: Option<Arc<ClientMark>>,
 }
 
 impl<M: Member> Clone for RequestRouter<M> {
@@ -47,6 +53,7 @@ impl<M: Member> Clone for RequestRouter<M> {
             others: self.others.clone(),
             web: Arc::clone(&self.web),
             is_plain: self.is_plain,
+            client_mark: self.client_mark.clone(),
         }
     }
 }
@@ -64,16 +71,36 @@ impl<M: Member> RequestRouter<M> {
                 .merge(http),
             web: Arc::new(web),
             is_plain: true,
+            client_mark: None,
         }
     }
 }
 
 impl<M: Member> RequestRouter<M> {
     /// Returns the router for one connection. `user` is the name from the client certificate, if any.
-    pub(super) fn for_client(mut self, client: Option<SocketAddr>, user: Option<Bytes>, is_plain: bool) -> Self {
+    pub(super) fn for_client(
+        mut self,
+        client: Option<SocketAddr>,
+        user: Option<Bytes>,
+        is_plain: bool,
+        (generation, client_mark): (Generation, Option<Arc<ClientMark>>),
+    ) -> Self {
         (self.context.client, self.context.certificate_user, self.is_plain) = (client, user, is_plain);
         self.context.client_name = usage::client_label(client).into();
+        (self.context.generation, self.client_mark) = (generation, client_mark);
         self
+    }
+
+    pub(super) fn member(&self) -> &Arc<M> {
+        &self.context.member
+    }
+
+    fn mark_client(&self, rpc: Rpc) {
+        if let Some(mark) = &self.client_mark
+            && rpc.is_client_traffic()
+        {
+            mark.set();
+        }
     }
 
     /// Handles a non-gRPC request.
@@ -83,6 +110,8 @@ impl<M: Member> RequestRouter<M> {
             return refusal;
         }
         if self.web.has_console && console::matches(request.uri().path()) {
+            // An operator who opens the console of a drained member wants to see that member.
+            self.context.generation = Generation::EXEMPT;
             // Console responses get no CORS headers.
             return console::reply(
                 self.context,
@@ -101,6 +130,9 @@ impl<M: Member> RequestRouter<M> {
         } else if self.web.has_gateway && gateway::matches(request.uri().path()) {
             // Ignore the client certificate, which may belong to a proxy. Gateway users authenticate with tokens.
             self.context.certificate_user = None;
+            if let Some(rpc) = gateway::rpc_of(request.uri().path()) {
+                self.mark_client(rpc);
+            }
             gateway::reply(self.context, request, self.request_bytes_max).await
         } else {
             let Ok(reply) = self.others.call(request).await;
@@ -119,7 +151,29 @@ impl<M: Member> Service<http::Request<Incoming>> for RequestRouter<M> {
     type Future = ResponseFuture;
 
     fn call(&self, request: http::Request<Incoming>) -> Self::Future {
+        if !self.context.member.drain().is_drained() {
+            return self.route(request);
+        }
+        let is_http1 = request.version() < http::Version::HTTP_2;
+        let response = self.route(request);
+        Box::pin(async move {
+            let Ok(mut response) = response.await;
+            // HTTP/1.1 has no GOAWAY, and closing an idle connection later could race with the client's next request.
+            let closes = is_http1 && response.status() != http::StatusCode::SWITCHING_PROTOCOLS;
+            let headers = response.headers_mut();
+            headers.insert(DRAINED, http::HeaderValue::from_static("true"));
+            if closes {
+                headers.insert(http::header::CONNECTION, http::HeaderValue::from_static("close"));
+            }
+            Ok(response)
+        })
+    }
+}
+
+impl<M: Member> RequestRouter<M> {
+    fn route(&self, request: http::Request<Incoming>) -> ResponseFuture {
         if let Some(rpc) = Rpc::of(request.uri().path()) {
+            self.mark_client(rpc);
             let bytes_max = if rpc == Rpc::Follow && self.context.member.view().membership().follows {
                 self.request_bytes_max.max(FOLLOW_REQUEST_BYTES_MAX)
             } else {

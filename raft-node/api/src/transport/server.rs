@@ -10,10 +10,12 @@
 
 use super::{
     connection::{Connection, ConnectionPermit, Traffic},
-    fair_scheduler::{ConnectionExecutor, FairScheduler},
+    fair_scheduler::ConnectionExecutor,
+    lifecycle,
     router::RequestRouter,
 };
 use crate::{
+    drain::Generation,
     limits::{
         ACCEPT_PAUSE, CONNECTION_WINDOW_BYTES, CONNECTIONS_WAITING_MAX, FRAME_BYTES_MAX, HEADER_BLOCK_BYTES_MAX,
         RESET_STREAMS_MAX, STREAM_WINDOW_BYTES,
@@ -25,7 +27,7 @@ use crate::{
 };
 use bytes::Bytes;
 use hyper_util::{
-    rt::{TokioIo, TokioTimer},
+    rt::TokioTimer,
     server::{conn::auto, graceful::GracefulShutdown},
 };
 use std::{
@@ -89,6 +91,8 @@ pub fn serve<M: Member>(
     let (stop, stopping) = watch::channel(None);
     let traffic = Arc::new(Traffic::default());
     let health = HealthReporter::new();
+    let membership = Arc::clone(&member.members().borrow());
+    member.drain().start(&membership, member.identity().member_id);
     let context = Context {
         member: Arc::clone(&member),
         counters,
@@ -96,6 +100,7 @@ pub fn serve<M: Member>(
         client: None,
         client_name: Bytes::new(),
         usage_record: None,
+        generation: Generation::EXEMPT,
     };
     let mut handles = Vec::new();
     let mut workers = Vec::new();
@@ -109,7 +114,7 @@ pub fn serve<M: Member>(
         );
         let stopping = stopping.clone();
         let flush_inbox = Arc::clone(&member);
-        let http = http2(member.limits());
+        let http = Arc::new(http2(member.limits()));
         handles.push(spawn(
             &format!("grpc-{number}"),
             move || flush_inbox.flush_inbox(),
@@ -154,23 +159,19 @@ fn spawn<F: Future<Output = io::Result<()>>>(
 /// Runs one worker runtime, which serves the connections assigned to it.
 async fn work<M: Member>(
     router: RequestRouter<M>,
-    http: auto::Builder<ConnectionExecutor>,
+    http: Arc<auto::Builder<ConnectionExecutor>>,
     mut waiting: mpsc::Receiver<Admitted>,
     stopping: watch::Receiver<StopAt>,
 ) -> io::Result<()> {
     let open = GracefulShutdown::new();
-    let mut stop = pin!(shutdown_requested(stopping));
+    let mut stop = pin!(shutdown_requested(stopping.clone()));
     let deadline = loop {
         tokio::select! {
             deadline = &mut stop => break deadline,
             Some((accepted, permit)) = waiting.recv() => {
                 let Ok(connection) = Connection::new(accepted.stream, permit, open.watcher()) else { continue };
-                let router = router.clone().for_client(connection.client(), accepted.user, accepted.is_plain);
-                let socket = connection.socket();
-                let served = http.serve_connection_with_upgrades(TokioIo::new(connection), router);
-                let served = socket.drive(FairScheduler::new(open.watch(served.into_owned())));
-                // Connection errors are ignored: each request and stream has recorded its own outcome.
-                tokio::spawn(async move { drop(served.await) });
+                let (tls, stop) = ((accepted.user, accepted.is_plain), shutdown_requested(stopping.clone()));
+                tokio::spawn(lifecycle::serve(connection, tls, router.clone(), Arc::clone(&http), stop));
             }
         }
     };
@@ -251,7 +252,9 @@ async fn accept<M: Member>(
         tasks.spawn(async move { dispatcher.accept_from_socket(&listener, &acceptor).await });
     }
     drop(dispatcher);
-    tasks.spawn(report_health(health, member));
+    tasks.spawn(report_health(health, Arc::clone(&member)));
+    let id = member.identity().member_id;
+    tasks.spawn(async move { member.drain().follow(member.members(), id).await });
     shutdown_requested(stopping).await;
     tasks.shutdown().await;
     Ok(())
@@ -316,12 +319,14 @@ impl Dispatcher {
 /// without a leader stays `SERVING` because its requests wait for the next leader.
 async fn report_health<M: Member>(health: HealthReporter, member: Arc<M>) {
     let (mut serving, mut stopping, mut members) = (member.serving(), member.stopping(), member.members());
+    let mut drain = member.drain().subscribe();
     loop {
         // Mark the membership as seen before reading the state, so that any later change wakes this loop.
         members.mark_unchanged();
+        drain.mark_unchanged();
         let is_serving = *serving.borrow_and_update() && !*stopping.borrow_and_update() && !member.is_learner();
         let awaits_root_user = member.awaits_root_user();
-        let status = if is_serving && !awaits_root_user {
+        let status = if is_serving && !awaits_root_user && !member.drain().is_drained() {
             ServingStatus::Serving
         } else {
             ServingStatus::NotServing
@@ -331,6 +336,7 @@ async fn report_health<M: Member>(health: HealthReporter, member: Arc<M>) {
             changed = serving.changed() => changed,
             changed = stopping.changed() => changed,
             changed = members.changed() => changed,
+            changed = drain.changed() => changed,
             () = tokio::time::sleep(ROOT_USER_POLL_EVERY), if awaits_root_user => Ok(()),
         };
         if changed.is_err() {

@@ -3,6 +3,7 @@
 
 use api::{
     auth::{Passwords, Signing, Tokens},
+    drain::Drain,
     mailbox::{Mailbox, Written},
     member::{ClusterStatus, Identity, Limits, Member},
     rpc::RpcCounters,
@@ -22,6 +23,7 @@ use proto::{
 use std::{
     collections::BTreeMap,
     net::TcpListener,
+    os::unix::net::UnixListener,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
@@ -47,7 +49,8 @@ pub struct Fake {
     pub leader: watch::Sender<u64>,
     pub serving: watch::Sender<bool>,
     pub stopping: watch::Sender<bool>,
-    members: watch::Sender<Arc<Membership>>,
+    pub members: watch::Sender<Arc<Membership>>,
+    pub drain: Drain,
     lease_ids: AtomicI64,
     /// While set, watchers are not notified of new views, and the outcomes of submitted commands are held back.
     pub silent: AtomicBool,
@@ -163,6 +166,7 @@ impl Fake {
             serving: watch::Sender::new(true),
             stopping: watch::Sender::new(false),
             members: watch::Sender::default(),
+            drain: Drain::new(Duration::ZERO, slog::Logger::root(slog::Discard, slog::o!())),
             lease_ids: AtomicI64::new(100),
             silent: AtomicBool::new(false),
             read_index_times_out: AtomicBool::new(false),
@@ -360,6 +364,10 @@ impl Member for Fake {
         self.stopping.subscribe()
     }
 
+    fn drain(&self) -> &Drain {
+        &self.drain
+    }
+
     fn tokens(&self) -> &Tokens {
         &self.tokens
     }
@@ -427,7 +435,12 @@ impl Served {
     /// Starts a server that admits connections through `acceptor`. The `channel` field is always plaintext, so TLS
     /// tests must replace it.
     pub fn behind(limits: Limits, event_cache_bytes: usize, acceptor: Acceptor) -> Self {
-        let fake = Arc::new(Fake::new(limits, event_cache_bytes));
+        Self::serve(Fake::new(limits, event_cache_bytes), acceptor, Vec::new())
+    }
+
+    /// Starts a server for `fake` that also listens on the Unix `sockets`.
+    pub fn serve(fake: Fake, acceptor: Acceptor, sockets: Vec<Listener<UnixListener>>) -> Self {
+        let fake = Arc::new(fake);
         let counters = Arc::new(RpcCounters::default());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -440,7 +453,7 @@ impl Served {
                     socket: listener,
                     acceptor,
                 }],
-                Vec::new(),
+                sockets,
             ),
             (http, api::web::Web::default()),
             2,

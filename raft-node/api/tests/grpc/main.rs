@@ -5,6 +5,7 @@
 
 mod auth_service;
 mod cluster_service;
+mod drain;
 mod fake;
 mod kv_service;
 mod lease_service;

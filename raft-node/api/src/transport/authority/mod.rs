@@ -28,6 +28,7 @@ use tokio::io::ReadBuf;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
 const HEADERS: u8 = 1;
+const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
 const END_STREAM: u8 = 0x1;
 const END_HEADERS: u8 = 0x4;
@@ -44,6 +45,7 @@ pub struct AuthorityFilter {
     ready: usize,
     next: Next,
     protocol: Option<Protocol>,
+    has_request: bool,
     table: Table,
 }
 
@@ -83,6 +85,11 @@ impl AuthorityFilter {
         self.protocol
     }
 
+    /// Returns whether the client has sent a request or a PING, or more bytes than any client sends before either.
+    pub fn has_request(&self) -> bool {
+        self.has_request || self.next == Next::Passthrough || self.buffered.len() > HEADER_BLOCK_BYTES_MAX
+    }
+
     /// Inspects the bytes of `buffer` after offset `before`. Incomplete frames and frames that need repair are moved to
     /// the internal buffer, along with everything after them. An empty read means end of stream.
     pub fn inspect(&mut self, buffer: &mut ReadBuf<'_>, before: usize) {
@@ -97,8 +104,13 @@ impl AuthorityFilter {
             };
             passed += bytes;
         }
-        self.buffered.extend_from_slice(&read[passed..]);
+        self.hold(&read[passed..]);
         buffer.set_filled(before + passed);
+    }
+
+    /// Inspects `bytes` and keeps them in the internal buffer until [`Self::release`].
+    pub fn hold(&mut self, bytes: &[u8]) {
+        self.buffered.extend_from_slice(bytes);
         let mut buffered = std::mem::take(&mut self.buffered);
         while self.ready < buffered.len() {
             match self.step(&buffered[self.ready..]) {
@@ -162,6 +174,7 @@ impl AuthorityFilter {
         let Some(header) = Header::of(bytes) else {
             return Step::Wait;
         };
+        self.has_request |= matches!(header.kind, HEADERS | PING);
         if header.kind != HEADERS {
             self.next = Next::Payload(header.length);
             return Step::Pass(FRAME_HEADER_BYTES);

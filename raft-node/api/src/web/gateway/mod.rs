@@ -57,14 +57,19 @@ fn below_root(path: &str) -> Option<&str> {
     ROOTS.iter().find_map(|root| path.strip_prefix(root))
 }
 
+/// Returns the RPC that the gateway serves at `path`.
+pub(crate) fn rpc_of(path: &str) -> Option<Rpc> {
+    let path = below_root(path)?;
+    Rpc::ALL.iter().copied().find(|rpc| rpc.paths().contains(&path))
+}
+
 /// Handles a gateway request. `bytes_max` limits the size of a request message.
 pub(crate) async fn reply<M: Member>(
     context: Context<M>,
     request: http::Request<Incoming>,
     bytes_max: usize,
 ) -> HttpResponse {
-    let path = below_root(request.uri().path()).unwrap_or_default();
-    let Some(rpc) = Rpc::ALL.iter().copied().find(|rpc| rpc.paths().contains(&path)) else {
+    let Some(rpc) = rpc_of(request.uri().path()) else {
         return error_response(&Status::not_found("Not Found"));
     };
     if websocket::is_upgrade(request.headers()) {

@@ -79,7 +79,7 @@ pub fn open<M: Member>(
     let texts = ReceiverStream::new(texts).map(Ok::<Bytes, Infallible>);
     let body = Body::new(axum::body::Body::from_stream(texts));
     let session = Session {
-        shutdown: StreamShutdown::new(&*context.member, false),
+        shutdown: StreamShutdown::new(&*context.member, context.generation, false),
         text_bytes_max: TEXT_FACTOR * bytes_max,
         objects,
         lines: Lines::new(async move { call_rpc(context, rpc, metadata, body, bytes_max).await }),

@@ -43,6 +43,7 @@ pub(super) enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
+    NotDrained,
 }
 
 /// The checks of each endpoint, in output order.
@@ -55,6 +56,7 @@ pub(super) const CHECKS_BY_KIND: [(Kind, &[Check]); 2] = [
             Check::SerializableRead,
             Check::LinearizableRead,
             Check::NonLearner,
+            Check::NotDrained,
         ],
     ),
 ];
@@ -174,6 +176,8 @@ async fn run<S: HealthSource>(
         failed |= outcome.is_err();
         // Writing into a String cannot fail.
         let _ = match outcome {
+            // etcd has no such check, so it is listed only if it fails.
+            Ok(()) if *check == Check::NotDrained => Ok(()),
             Ok(()) => writeln!(details, "[+]{} ok", check.name()),
             Err(reason) => writeln!(details, "[-]{} failed: {reason}", check.name()),
         };
@@ -232,6 +236,7 @@ impl Check {
             Check::SerializableRead => "serializable_read",
             Check::LinearizableRead => "linearizable_read",
             Check::NonLearner => "non_learner",
+            Check::NotDrained => "not_drained",
         }
     }
 
@@ -239,7 +244,10 @@ impl Check {
         match self {
             Check::DataCorruption if source.alarms().contains(&"CORRUPT") => Err("alarm activated: CORRUPT".to_owned()),
             Check::NonLearner if source.status().is_learner => Err("not supported for learner".to_owned()),
-            Check::DataCorruption | Check::NonLearner => Ok(()),
+            Check::NotDrained if source.is_drained() => {
+                Err("the member's zone is drained; `dipperctl zone undrain` ends that".to_owned())
+            }
+            Check::DataCorruption | Check::NonLearner | Check::NotDrained => Ok(()),
             Check::SerializableRead => read_local(source).await.map_err(|error| error.to_string()),
             Check::LinearizableRead => read_linearizable(source).await.map_err(|error| error.to_string()),
         }

@@ -45,6 +45,11 @@ pub trait HealthSource: Send + Sync + 'static {
     /// included only if the alarm stops the whole cluster.
     fn alarms(&self) -> Vec<&'static str>;
 
+    /// Returns whether the member's zone is drained.
+    fn is_drained(&self) -> bool {
+        false
+    }
+
     /// Reads one key from local state, with the same errors as a serializable range.
     fn read_local(&self) -> impl Future<Output = Result<(), proto::Error>> + Send;
 

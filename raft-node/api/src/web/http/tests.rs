@@ -15,6 +15,7 @@ struct Fake(Arc<Mutex<Fields>>);
 struct Fields {
     status: Status,
     alarms: Vec<&'static str>,
+    is_drained: bool,
     local: Result<(), proto::Error>,
     linearizable: ReadResult,
 }
@@ -31,6 +32,9 @@ impl HealthSource for Fake {
     }
     fn alarms(&self) -> Vec<&'static str> {
         self.0.lock().unwrap().alarms.clone()
+    }
+    fn is_drained(&self) -> bool {
+        self.0.lock().unwrap().is_drained
     }
     async fn read_local(&self) -> Result<(), proto::Error> {
         self.0.lock().unwrap().local.clone()
@@ -77,6 +81,7 @@ impl Server {
         let fields = Fields {
             status,
             alarms: vec![],
+            is_drained: false,
             local: Ok(()),
             linearizable: ReadResult::Now(Ok(())),
         };
@@ -219,6 +224,21 @@ fn failed_health_checks_report_reasons_and_can_be_excluded() {
     // NOSPACE does not fail the corruption check.
     server.set(|fields| fields.alarms = vec!["NOSPACE"]);
     server.assert("/readyz/data_corruption", 200, "ok\n");
+}
+
+#[test]
+fn drained_member_fails_only_readiness() {
+    let server = Server::start();
+    server.set(|fields| fields.is_drained = true);
+    let (code, details) = server.get("/readyz");
+    assert_eq!(code, 503);
+    assert!(
+        details.contains("[-]not_drained failed: the member's zone is drained"),
+        "{details}"
+    );
+    for path in ["/readyz?exclude=not_drained", "/livez", "/health"] {
+        assert_eq!(server.get(path).0, 200, "{path}");
+    }
 }
 
 #[test]
