@@ -3,6 +3,7 @@
 
 mod auto_sync;
 mod calls;
+mod drained_members;
 mod elections;
 mod link;
 mod local_server;
