@@ -8,7 +8,7 @@ use crate::{
     results::{Mutant as Caught, ResultLine},
     world::sim::{
         Plan,
-        mutant::{Mutant, SEEDED, Seeded},
+        mutant::{Mutant, SEEDED, Seeded, by_number},
     },
 };
 use clap::Args;
@@ -37,11 +37,19 @@ pub struct Mutants {
     #[arg(long, default_value_t = 1)]
     jobs: usize,
     /// Test only these bugs, by number (for example m1,m4).
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',', value_parser = parse_number)]
     only: Vec<String>,
     /// Instead of the table, print a JSON line per bug as it finishes, in the format of `results.jsonl`.
     #[arg(long)]
     json: bool,
+}
+
+fn parse_number(text: &str) -> Result<String, String> {
+    if by_number(text).is_some() {
+        return Ok(text.to_owned());
+    }
+    let known: Vec<&str> = SEEDED.iter().map(|seeded| seeded.number).collect();
+    Err(format!("no such seeded bug; choose from {}", known.join(", ")))
 }
 
 impl Mutants {
@@ -147,6 +155,17 @@ impl Mutants {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unknown_bug_number_is_an_error() {
+        let parse = |only| {
+            let command = Mutants::augment_args(clap::Command::new("mutants"));
+            command.try_get_matches_from(["mutants", "--only", only])
+        };
+        assert!(parse("m1,b4").is_ok());
+        let error = parse("m1,m99").unwrap_err().to_string();
+        assert!(error.contains("'m99'") && error.contains("choose from m1, "), "{error}");
+    }
 
     #[test]
     fn injected_bug_ids_are_unique_and_include_m1_to_m24() {

@@ -9,7 +9,7 @@
 use jepsen::{
     campaign::{progress, regressions, run_all, run_and_check},
     scenarios::ALL,
-    world::sim::{AUTO_SEEDS, Counts, Plan},
+    world::sim::{AUTO_SEEDS, Counts, Plan, ZONE_SEEDS},
 };
 use std::time::Duration;
 
@@ -50,6 +50,37 @@ fn check_auto_seeds(seeds: u64) {
         counts.wipes > seeds / 2 && counts.repairs > seeds / 4 && counts.rollbacks > seeds / 4,
         "too few wiped, repaired or rolled-back disks"
     );
+}
+
+#[test]
+fn leadership_settles_in_the_best_zone_in_a_small_seed_range() {
+    check_zone_seeds(QUICK_SEEDS / 2);
+}
+
+#[test]
+#[ignore = "make test-faults: runs 200 seeds with zones"]
+fn leadership_settles_in_the_best_zone_in_every_seed() {
+    check_zone_seeds(200);
+}
+
+fn check_zone_seeds(seeds: u64) {
+    let plans: Vec<Plan> = (0..seeds).map(|seed| Plan::new(ZONE_SEEDS + seed, FAULTY)).collect();
+    let zones = check_plans(&plans).zones;
+    for (what, count, minimum) in [
+        ("faults of whole zones", zones.faults, 3 * seeds),
+        ("changes of preferred or drained zones", zones.changes, seeds),
+        ("placement transfers", zones.transfers, seeds),
+        ("failed placements", zones.failures, seeds / 4),
+        ("moves to a better zone", zones.moves, seeds / 4),
+        ("placements without a zone", zones.settled_without_zone, seeds / 2),
+        ("quiet periods with a far zone", zones.far_quiet_periods, seeds / 2),
+        ("losses of the leader's zone", zones.failovers, seeds / 2),
+        ("drains of the leader's zone", zones.drains, seeds / 10),
+        ("periods with a flapping zone", zones.flapping_periods, seeds / 20),
+        ("periods with slow disks", zones.slow_disk_periods, seeds / 20),
+    ] {
+        assert!(count >= minimum, "too few {what}: {count} in {seeds} seeds");
+    }
 }
 
 /// Runs the regression seeds and the seeds `0..seeds`.
@@ -122,7 +153,7 @@ fn every_scenario_has_its_expected_result() {
 #[test]
 fn same_seed_gives_the_same_run() {
     let trace = |seed| run_and_check(&Plan::new(seed, Duration::from_secs(20))).map(|ran| (ran.trace, ran.history));
-    for seed in [1, 2, 3] {
+    for seed in [1, 2, 3, ZONE_SEEDS] {
         assert!(trace(seed).is_ok() && trace(seed) == trace(seed), "seed {seed}");
     }
     assert_ne!(trace(1), trace(2));

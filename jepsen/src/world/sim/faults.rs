@@ -30,7 +30,7 @@ impl World {
         let is_stretched = self.swarm.stretched(long) > long && self.rng.permille(300);
         let long = match harm {
             Harm::Sleep => 5 * S + long * 15,
-            Harm::SlowApply => long * 4,
+            Harm::SlowApply | Harm::Zone(_) => long * 4,
             _ if is_stretched => self.swarm.stretched(long),
             _ => long,
         };
@@ -104,6 +104,7 @@ impl World {
             Harm::Corrupt => self.corrupt(index),
             Harm::RollBack => self.roll_back(index, long),
             Harm::Resize => self.resize(long),
+            Harm::Zone(harm) => self.harm_zone(harm, index, long),
         }
     }
 
@@ -134,7 +135,7 @@ impl World {
         }
     }
 
-    fn cut_link(&mut self, from: Index, to: Index, delay: Time, long: Time) {
+    pub fn cut_link(&mut self, from: Index, to: Index, delay: Time, long: Time) {
         self.after(delay, Event::Cut(from, to, true));
         self.after(delay + long, Event::Cut(from, to, false));
     }
@@ -215,8 +216,10 @@ impl World {
         let sound = core.iter().filter(|index| voters.contains(&id_of(**index))).count();
         assert!(sound >= quorum, "only {core:?} are left of {voters:x?}");
         // Keep all members running if clients must see no failures, or if the membership can change. A membership
-        // change in progress may depend on the members that were available when it was proposed.
-        let spare = if self.swarm.has_long_timeouts || self.swarm.newcomers > 0 || self.swarm.is_auto {
+        // change in progress may depend on the members that were available when it was proposed. A run with zones
+        // has already chosen the members that stay down.
+        let may_change = self.swarm.newcomers > 0 || self.swarm.is_auto;
+        let spare = if self.swarm.has_long_timeouts || may_change || self.swarm.topology.is_some() {
             0
         } else {
             core.len() - quorum

@@ -41,6 +41,9 @@ impl World {
         if self.auto.is_some() && !self.converge() {
             return self.judge.check_log();
         }
+        if self.swarm.topology.is_some() {
+            self.check_zones();
+        }
         let healed = self.now;
         self.heal();
         // Apply entries quickly until there is a leader, so that the time limit for the election does not depend on how
@@ -196,7 +199,7 @@ impl World {
     }
 }
 
-fn put(value: String) -> Request {
+pub fn put(value: String) -> Request {
     Request::Put(Put {
         key: "probe".to_owned(),
         value,

@@ -9,12 +9,13 @@ use super::{
     mutant::Mutant,
     swarm::{MS, US},
     world::{Event, Index, Node, OpId, World, id_of, index_of, trace_event},
+    zones::{Placements, ZoneEvent},
 };
 use api::watch::Watchers;
 use kv::{Flush, Store, StoreOptions};
 use proto::node::Membership;
 use replica::{
-    Committed, Input, Install, Output, Replica, ReplicaConfig, SnapshotToSend, Time, Watermarks, Write,
+    Committed, Derived, Input, Install, Output, Replica, ReplicaConfig, SnapshotToSend, Time, Watermarks, Write,
     limits::TICK,
     log::{EntryId, Log as _, memory::MemoryReader},
     log_start_after_install, recover,
@@ -66,6 +67,7 @@ pub struct Process {
     pub table: Arc<Membership>,
     /// The latest watermarks. The disk is always one update behind.
     watermarks: Option<Watermarks>,
+    pub placements: Placements,
 }
 
 impl Process {
@@ -90,6 +92,7 @@ impl Process {
             contexts: BTreeSet::new(),
             members_known_at: born,
             watermarks: None,
+            placements: Placements::default(),
         }
     }
 
@@ -160,7 +163,10 @@ impl World {
             id: id_of(index),
             election_ticks: self.swarm.election.div_duration_f32(TICK).round() as usize,
             heartbeat_ticks: self.swarm.heartbeat.div_duration_f32(TICK).round() as usize,
-            derived: replica::Derived::Nothing,
+            derived: match self.swarm.topology {
+                Some(_) => Derived::ElectionTimeoutAndHeartbeat,
+                None => Derived::Nothing,
+            },
             catch_up_entries: self.swarm.catch_up,
             checks_members: true,
             seed: self.rng.number(),
@@ -181,6 +187,9 @@ impl World {
         node.process = Some(Process::new(replica, store, now));
         self.for_node(index, US, Event::Turn(index));
         self.for_node(index, 100 * MS, Event::Mark(index));
+        if self.swarm.topology.is_some() {
+            self.for_node(index, MS, Event::Zone(ZoneEvent::PingTimer(index)));
+        }
     }
 
     /// Stops the process and applies the effects on its disk.
@@ -231,6 +240,7 @@ impl World {
         }
         if let Some(output) = output {
             self.check_status(index);
+            self.count_placements(index, output.members.as_deref());
             self.renewals_arrived(index, renewals);
             self.execute_output(index, output);
         }

@@ -59,6 +59,11 @@ impl Tables {
         Self(vec![(0, founders)])
     }
 
+    /// Records the table that the entry at `index` created.
+    pub fn push(&mut self, index: u64, table: &Arc<Membership>) {
+        self.0.push((index, Arc::clone(table)));
+    }
+
     pub fn last(&self) -> &Arc<Membership> {
         &self.0[self.0.len() - 1].1
     }
@@ -210,7 +215,7 @@ impl World {
         trace_event!(self, "since {index} the members are {:?}", table.members);
         let ids = |table: &Membership| table.members.iter().map(|member| member.id).collect::<Vec<_>>();
         let (before, now) = (ids(self.judge.tables.last()), ids(table));
-        self.judge.tables.0.push((index, Arc::clone(table)));
+        self.judge.tables.push(index, table);
         self.judge.changes += 1;
         for id in now.iter().filter(|id| !before.contains(id)) {
             let newcomer = index_of(*id);

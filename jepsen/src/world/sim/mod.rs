@@ -13,6 +13,7 @@
 //!     members     membership changes
 //!     auto        automatic membership, for seeds from `AUTO_SEEDS`
 //!     repairs     its faults: wiped, damaged and rolled-back disks, and changes of size
+//!     zones       data centres and leader placement, for seeds from `ZONE_SEEDS`
 //!     judge       the 16 invariants, after every event
 //!     renewals    a renewal that reaches the leader in time keeps its lease alive
 //!     liveness    a healed quorum must make progress; then the final states are compared
@@ -46,6 +47,7 @@ mod users;
 mod watching;
 #[allow(clippy::module_inception)]
 mod world;
+mod zones;
 
 use crate::{
     expectations::{Expectations, SearchLimits},
@@ -58,6 +60,7 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, time::Duration};
 use swarm::Swarm;
 use world::World;
+pub use zones::ZoneCounts;
 
 /// Maximum fault phase duration for which the linearizability search runs. The search can take exponential time on an
 /// invalid history, so longer runs use only the other checkers.
@@ -69,8 +72,10 @@ const MEMBERS: u64 = 0x6d65_6d62;
 const USERS: u64 = 0x7573_6572;
 const TIMING: u64 = 0x7469_6d65;
 
-/// The first seed that runs with automatic membership. All higher seeds do too.
+/// The first seed that runs with automatic membership.
 pub const AUTO_SEEDS: u64 = 1_000_000;
+/// The first seed that runs with zones instead. All higher seeds do too.
+pub const ZONE_SEEDS: u64 = 2_000_000;
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
@@ -132,6 +137,8 @@ pub struct Counts {
     pub rollbacks: u64,
     #[serde(default)]
     pub repairs: u64,
+    #[serde(default)]
+    pub zones: ZoneCounts,
 }
 
 impl Counts {
@@ -151,6 +158,7 @@ impl Counts {
         self.wipes += other.wipes;
         self.rollbacks += other.rollbacks;
         self.repairs += other.repairs;
+        self.zones.add(&other.zones);
     }
 }
 
@@ -158,7 +166,9 @@ impl Counts {
 pub fn run(plan: &Plan) -> RunResult {
     let mut rng = Rng::new(plan.seed);
     let mut swarm = Swarm::of(&mut rng);
-    if plan.seed >= AUTO_SEEDS && plan.world.is_none() {
+    if plan.seed >= ZONE_SEEDS && plan.world.is_none() {
+        swarm.spread_over_zones(&mut rng);
+    } else if plan.seed >= AUTO_SEEDS && plan.world.is_none() {
         swarm.automate_membership(&mut rng);
     } else if mix(plan.seed ^ MEMBERS).is_multiple_of(3) {
         swarm.change_members();
@@ -166,6 +176,7 @@ pub fn run(plan: &Plan) -> RunResult {
     swarm.has_guest = mix(plan.seed ^ USERS).is_multiple_of(2);
     match plan.world {
         Some(world) => world(&mut swarm),
+        None if swarm.topology.is_some() => {}
         None => swarm.draw_timing(&mut Rng::new(plan.seed ^ TIMING)),
     }
     if let Mutant::Core(name) = plan.mutant {
@@ -218,6 +229,7 @@ fn ran(world: World) -> RunResult {
         wipes: judge.wipes,
         rollbacks: judge.rollbacks,
         repairs: judge.repairs,
+        zones: world.zones.counts,
     };
     RunResult {
         trace: world.trace(),

@@ -38,6 +38,7 @@ impl Mutant {
     pub fn first_seed(self) -> u64 {
         match self {
             Self::Core("watermarks-ignored" | "silence-means-empty") => super::AUTO_SEEDS,
+            Self::Core("timing-ignores-round-trips" | "placement-without-backoff") => super::ZONE_SEEDS,
             _ => 0,
         }
     }
@@ -242,6 +243,18 @@ pub const SEEDED: &[Seeded] = &[
         "a silent member counts as empty",
         "core: replica",
         Mutant::Core("silence-means-empty"),
+    ),
+    seeded(
+        "m31",
+        "the timing ignores the measured round trips",
+        "core: replica",
+        Mutant::Core("timing-ignores-round-trips"),
+    ),
+    seeded(
+        "m32",
+        "leader placement retries without backoff",
+        "core: replica",
+        Mutant::Core("placement-without-backoff"),
     ),
     seeded(
         "b1",

@@ -88,19 +88,30 @@ impl World {
 
     /// Returns the one-way delay of a healthy link.
     pub fn latency(&self, from: Index, to: Index) -> Time {
+        if let Some(topology) = &self.swarm.topology {
+            return topology.delay(from, to);
+        }
         match self.swarm.far_member {
             Some(far) if far != self.machine_of(from) && far != self.machine_of(to) => Time::ZERO,
             _ => self.swarm.latency,
         }
     }
 
-    fn deliver(&mut self, from: Index, to: Index, lane: Lane, frame: PeerFrame) {
+    /// Draws the time that one frame takes.
+    pub fn transit_time(&mut self, from: Index, to: Index) -> Time {
         let most = if self.is_faulty { self.swarm.delay } else { MS };
         let mut delay = self.rng.between(30 * US, most.max(50 * US));
         if self.is_faulty && self.rng.permille(self.swarm.spike) {
             delay += self.rng.between(5 * MS, 800 * MS);
         }
-        let mut at = self.now + delay + self.latency(from, to);
+        if let Some(topology) = &self.swarm.topology {
+            delay += self.rng.between(Time::ZERO, topology.jitter_max(from, to));
+        }
+        delay + self.latency(from, to)
+    }
+
+    fn deliver(&mut self, from: Index, to: Index, lane: Lane, frame: PeerFrame) {
+        let mut at = self.now + self.transit_time(from, to);
         if self.swarm.ordered || !self.is_faulty {
             // Keep frames in order only within a connection class, because each class has its own TCP connection.
             let (sender, receiver) = (self.machine_of(from), self.machine_of(to));

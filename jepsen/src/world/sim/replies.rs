@@ -72,7 +72,7 @@ pub fn reply_of(response: &Response) -> Reply {
             ttl_s: reply.ttl,
         },
         Response::LeaseRevoke(_) => Reply::LeaseRevoke { revision },
-        Response::ChangeMembers | Response::ChangeAuth(_) => Reply::MoveLeader,
+        Response::ChangeMembers | Response::RaiseVersion | Response::ChangeAuth(_) => Reply::MoveLeader,
         other => panic!("unexpected response: {other:?}"),
     }
 }

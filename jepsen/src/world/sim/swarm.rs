@@ -2,6 +2,7 @@
 //! every fault were always enabled, the cluster would make too little progress to expose bugs that need a long sequence
 //! of events.
 
+use super::zones::{Topology, ZoneHarm};
 use crate::{rng::Rng, workload::Kind};
 use kv::StoreOptions;
 use std::time::Duration;
@@ -54,6 +55,7 @@ pub enum Harm {
     RollBack,
     /// The operator declares another number of members.
     Resize,
+    Zone(ZoneHarm),
 }
 
 const HARMS: &[Harm] = &[
@@ -96,6 +98,8 @@ pub struct Swarm {
     pub latency: Duration,
     /// If set, `latency` applies only to this member's links. Otherwise it applies to all links.
     pub far_member: Option<usize>,
+    /// If set, the members are in zones and run without timing flags, and `latency` is the longest delay.
+    pub topology: Option<Topology>,
     /// Maximum time to apply one batch of committed entries after the faults are healed.
     pub healthy_apply: Duration,
     pub loss: u64,
@@ -141,6 +145,7 @@ impl Swarm {
             election: ELECTION_DEFAULT,
             latency: Duration::ZERO,
             far_member: None,
+            topology: None,
             healthy_apply: 50 * US,
             loss: rng.pick(&[0, 0, 5, 30, 150]),
             duplicates: rng.pick(&[0, 5, 30, 300]),
@@ -193,6 +198,23 @@ impl Swarm {
         for harm in [Harm::Wipe, Harm::Corrupt, Harm::RollBack, Harm::Resize] {
             self.harms.extend(std::iter::repeat_n(harm, rng.pick(&[0, 1, 1, 3])));
         }
+    }
+
+    /// Spreads the members over zones, and enables the faults of whole zones.
+    pub fn spread_over_zones(&mut self, rng: &mut Rng) {
+        let topology = Topology::of(rng);
+        (self.members, self.latency) = (topology.zone_of.len(), topology.delay_max());
+        self.topology = Some(topology);
+        // Corruption can stop a member permanently, and the checks lose whole zones in addition.
+        self.harms.retain(|harm| *harm != Harm::Rot && rng.permille(300));
+        let of_zones = ZoneHarm::all();
+        self.harms.push(Harm::Zone(rng.pick(&of_zones)));
+        self.harms
+            .extend(of_zones.into_iter().filter(|_| rng.permille(600)).map(Harm::Zone));
+        // Placement waits for a member that has been healthy for 5 s.
+        self.fault_every = MS * rng.pick(&[1_500, 5_000, 5_000, 10_000]);
+        // The checks need minutes of simulated time, so a light load keeps the run short.
+        (self.clients, self.think) = (3, MS * rng.pick(&[60, 200, 500]));
     }
 
     /// Randomly chooses the timing flags, the network latency and the apply speed, and enables the related faults.

@@ -210,7 +210,9 @@ impl World {
     fn apply_entries(&mut self, index: Index, committed: Vec<Committed<u64>>) {
         let entries: Vec<LogEntry> = committed.iter().map(|committed| committed.entry.clone()).collect();
         let mut store = self.process(index).store.take().expect("one apply at a time");
+        let table = Arc::clone(store.membership());
         let outcomes = self.checked_apply(index, &mut store, &entries, &committed);
+        let has_new_table = !Arc::ptr_eq(&table, store.membership());
         let process = self.process(index);
         process.store = Some(store);
         process.publish();
@@ -239,7 +241,7 @@ impl World {
             process.store().engine().flush();
             self.report_flushed(index);
         }
-        let has_changed = entries.iter().any(|entry| entry.changes_members);
+        let has_changed = has_new_table || entries.iter().any(|entry| entry.changes_members);
         let members = has_changed.then(|| Arc::clone(self.process(index).store().membership()));
         if has_changed {
             self.process(index).members_known_at = self.now;
@@ -282,7 +284,7 @@ impl World {
                 entry.data = bytes::Bytes::new();
             }
             self.check_entry(index, &entry);
-            let revision = store.view().revision();
+            let (revision, table) = (store.view().revision(), Arc::clone(store.membership()));
             let outcome = store
                 .apply_and_respond(std::slice::from_ref(&entry), |_| waiters.iter().map(|(at, _)| *at))
                 .pop()
@@ -296,6 +298,8 @@ impl World {
             if self.is_first(entry.index) {
                 if entry.changes_members {
                     self.members_changed(entry.index, store.membership());
+                } else if !Arc::ptr_eq(&table, store.membership()) {
+                    self.zones_changed(entry.index, store.membership());
                 }
                 self.first_applied(&entry, &outcome);
             }

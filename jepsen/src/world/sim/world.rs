@@ -12,6 +12,7 @@ use super::{
     mutant::Mutant,
     swarm::{MS, S, Swarm, US},
     watching::Watcher,
+    zones::{ZoneEvent, Zones},
 };
 use crate::rng::{Rng, mix};
 use bytes::Bytes;
@@ -96,6 +97,7 @@ pub enum Event {
     Watch(usize),
     Guest,
     Auto(AutoEvent),
+    Zone(ZoneEvent),
     Fault,
     Start(Index),
     Retire(Index),
@@ -139,6 +141,7 @@ pub struct World {
     pub nodes: Vec<Node>,
     /// The machines, if membership is automatic. Otherwise each node is a machine.
     pub auto: Option<Auto>,
+    pub zones: Zones,
     /// Number of active cuts on each link, indexed by the sender's and the receiver's machine.
     pub cut: [[u32; MEMBERS_MAX]; MEMBERS_MAX],
     /// Arrival time of the last frame, indexed by sender, receiver and connection class.
@@ -188,6 +191,7 @@ impl World {
             made: 0,
             nodes,
             auto: None,
+            zones: Zones::default(),
             cut: Default::default(),
             delivered: Default::default(),
             is_faulty: true,
@@ -204,6 +208,9 @@ impl World {
         }
         if world.swarm.is_auto {
             world.lay_out_machines();
+        }
+        if world.swarm.topology.is_some() {
+            world.after(S, Event::Zone(ZoneEvent::SetUp));
         }
         for client in 0..world.swarm.clients {
             let delay = world.rng.between(S / 4, S);
@@ -324,6 +331,7 @@ impl World {
             Event::Watch(watcher) => self.watch(watcher),
             Event::Guest => self.guest(),
             Event::Auto(event) => self.auto_event(&event),
+            Event::Zone(event) => self.zone_event(&event),
             Event::Fault => self.fault(),
             Event::Start(index) => self.start(index),
             Event::Retire(index) => self.retire(index),
@@ -393,6 +401,7 @@ impl Event {
             | Self::Mark(index)
             | Self::Apply(index)
             | Self::Installed(index)
+            | Self::Zone(ZoneEvent::PingTimer(index))
             | Self::Input(index, _) => Some(*index),
             _ => None,
         }
