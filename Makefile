@@ -18,7 +18,7 @@ SIMULATIONS := binary(judge) & test(/^sim::/)
 
 .PHONY: help setup build build-arm64 dist run kubernetes clean lint msrv test test-compat test-builds test-faults test-simulated test-full \
 	judge judge-full sim test-archive test-move test-etcd test-kubernetes test-large test-clients test-monitoring \
-	test-packages test-helm test-arm64 test-patroni null bench bench-large bench-nodes bench-backup bench-flood curve soak
+	test-packages test-helm test-arm64 test-patroni null bench bench-large bench-nodes bench-backup bench-flood bench-zones curve soak
 .DEFAULT_GOAL := help
 
 help:
@@ -191,6 +191,12 @@ bench-backup: build ## puts while a snapshot of 2 GB is saved, beside etcd 3.5.1
 
 bench-flood: build ## writes and renewals beside a flood of lists and one of puts, beside etcd 3.7 (needs h2load)
 	python3 -B bench/flood.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --peer $$(scripts/etcd-3.7)
+
+# Set ZONES to pass options, such as ZONES="--stores dipper --delays 100 --losses 5".
+bench-zones: build ## latency and 20 losses of the leader's zone, with five members in three zones, beside etcd 3.7 (needs root)
+	@scripts/setup test
+	$(BUILD_TESTED)
+	etcd=$$(scripts/etcd-3.7) && $(DEV)/jepsen zones --dipper $(BIN)/dipper --etcd "$$etcd" $(ZONES)
 
 MEASURED = --dipper $(BIN)/dipper --load $(BIN)/dipperctl --svg $(CARGO_TARGET_DIR)
 curve: null ## plot the cost per operation against the number of keys, connections and watches

@@ -1,6 +1,9 @@
 //! The subcommands of `jepsen`. Each reports success or failure through its exit code.
 
-use crate::{campaign, full, judge_file, report, scenarios, seeded, world::process::entry};
+use crate::{
+    campaign, full, judge_file, report, scenarios, seeded,
+    world::process::{entry, zones},
+};
 use clap::Subcommand;
 use std::process::ExitCode;
 
@@ -11,6 +14,8 @@ pub enum Command {
     Sim(campaign::Sim),
     /// Run real Dipper or etcd processes under injected faults.
     Process(entry::Process),
+    /// Measure latency and the loss of a zone, with five real members in three zones.
+    Zones(zones::Zones),
     /// Run the named simulation scenarios.
     Scenarios(scenarios::Scenarios),
     /// Check a recorded history and draw its first anomaly.
@@ -29,6 +34,7 @@ impl Command {
         match self {
             Self::Sim(sim) => sim.run(),
             Self::Process(process) => entry::main(&process),
+            Self::Zones(zones) => zones.run(),
             Self::Scenarios(scenarios) => scenarios.run(),
             Self::Check(check) => check.run(),
             Self::Mutants(mutants) => mutants.run(),

@@ -53,6 +53,17 @@ fn injected_lock_cleanup_bug_is_reported_as_two_holders() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs root"]
+fn zone_losses_keep_writes_reads_and_leader_placement() {
+    let status = Command::new(JEPSEN)
+        .args(["zones", "--stores", "dipper", "--delays", "100", "--losses", "2"])
+        .args(["--idle-seconds", "5", "--latency-seconds", "2"])
+        .status()
+        .unwrap();
+    assert!(status.success(), "see above");
+}
+
+#[test]
 fn run_fails_if_the_binary_is_missing() {
     let ran = Command::new(JEPSEN)
         .args(["process", "--binary", "no-such-dipper", "run", "--set", "short"])

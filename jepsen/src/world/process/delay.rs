@@ -1,7 +1,7 @@
 //! Network delay through NFQUEUE: the kernel passes packets to a thread, which releases them later.
 //!
 //! This works on kernels without netem. A queue belongs to a network namespace, so a delay affects only the packets
-//! that one member receives. Jitter reorders packets. Packet loss is in `network`.
+//! that one namespace receives or forwards. Jitter reorders packets. Packet loss is in `network`.
 
 use std::{
     cmp::Reverse,
@@ -28,12 +28,12 @@ use crate::rng::Rng;
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// Capacity of the kernel's queue. Further packets are dropped, as on a saturated link.
 const PACKETS_MAX: u32 = 8192;
-const RULE: &str = "INPUT -s 10.99.0.0/24 -j NFQUEUE --queue-num 0";
 
 /// An active network delay. Dropping this value ends the delay.
 #[derive(Debug)]
 pub struct Delay {
     namespace: String,
+    rules: Vec<String>,
     stop: Arc<AtomicBool>,
     thread: Option<thread::JoinHandle<()>>,
 }
@@ -46,6 +46,18 @@ struct DelayedPacket {
 impl Delay {
     /// Delays every packet that arrives in `namespace` by `time` plus up to `jitter`.
     pub fn begin(namespace: &str, time: Duration, jitter: Duration) -> Result<Self> {
+        let mut rng = Rng::new(1);
+        let rules = vec!["INPUT -s 10.99.0.0/24".to_owned()];
+        Self::per_packet(namespace, rules, move |_| Some(rng.between(time, time + jitter)))
+    }
+
+    /// Passes every IP packet that matches one of `rules` to `delay_of`, which returns its delay, or `None` to drop it.
+    /// A rule is an iptables chain followed by its matches.
+    pub fn per_packet(
+        namespace: &str,
+        rules: Vec<String>,
+        delay_of: impl FnMut(&[u8]) -> Option<Duration> + Send + 'static,
+    ) -> Result<Self> {
         need(&["iptables-legacy"])?;
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
@@ -55,7 +67,7 @@ impl Delay {
                 Ok(queue) => {
                     // The send cannot fail, because the calling thread waits on the receiver below.
                     let _ = ready.send(Ok(()));
-                    hold_back(queue, time, jitter, &stopped);
+                    hold_back(queue, delay_of, &stopped);
                 }
                 Err(error) => drop(ready.send(Err(error))),
             }
@@ -65,20 +77,33 @@ impl Delay {
             Ok(Err(error)) => return Err(Error::Skipped(format!("no NFQUEUE here: {error}"))),
             Err(_) => return failed("the thread that delays packets is gone"),
         }
-        // Add the iptables rule only after the queue is open, because a queue without a reader blocks all traffic.
-        run(&format!("ip netns exec {namespace} iptables-legacy -A {RULE}"))?;
-        Ok(Self {
+        let delay = Self {
             namespace: namespace.to_owned(),
+            rules,
             stop,
             thread: Some(thread),
-        })
+        };
+        // Add the iptables rules only after the queue is open, because a queue without a reader blocks all traffic.
+        delay.change_rules("--append")?;
+        Ok(delay)
+    }
+
+    fn change_rules(&self, action: &str) -> Result<()> {
+        for rule in &self.rules {
+            // All namespaces share one iptables lock.
+            run(&format!(
+                "ip netns exec {} iptables-legacy --wait {action} {rule} -j NFQUEUE --queue-num 0",
+                self.namespace
+            ))?;
+        }
+        Ok(())
     }
 }
 
 impl Drop for Delay {
     fn drop(&mut self) {
         // Ignore errors, because the namespace and its rules may already have been removed.
-        let _ = run(&format!("ip netns exec {} iptables-legacy -D {RULE}", self.namespace));
+        let _ = self.change_rules("--delete");
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             // Ignore a panic in the thread. Such a panic blocks the member's traffic, so the run detects it anyway.
@@ -95,13 +120,14 @@ fn open() -> io::Result<Queue> {
     Ok(queue)
 }
 
-fn hold_back(mut queue: Queue, time: Duration, jitter: Duration, stop: &AtomicBool) {
-    let mut rng = Rng::new(1);
+fn hold_back(mut queue: Queue, mut delay_of: impl FnMut(&[u8]) -> Option<Duration>, stop: &AtomicBool) {
     let mut held: BinaryHeap<Reverse<DelayedPacket>> = BinaryHeap::new();
     loop {
-        while let Ok(message) = queue.recv() {
+        while let Ok(mut message) = queue.recv() {
+            let delay = delay_of(message.get_payload());
+            message.set_verdict(delay.map_or(Verdict::Drop, |_| Verdict::Accept));
             held.push(Reverse(DelayedPacket {
-                due: Instant::now() + rng.between(time, time + jitter),
+                due: Instant::now() + delay.unwrap_or_default(),
                 message,
             }));
         }
@@ -110,17 +136,17 @@ fn hold_back(mut queue: Queue, time: Duration, jitter: Duration, stop: &AtomicBo
             .peek()
             .is_some_and(|Reverse(late)| is_over || late.due <= Instant::now())
         {
-            let Some(Reverse(DelayedPacket { mut message, .. })) = held.pop() else {
+            let Some(Reverse(DelayedPacket { message, .. })) = held.pop() else {
                 break;
             };
-            message.set_verdict(Verdict::Accept);
             // A packet that cannot be released counts as ordinary packet loss.
             let _ = queue.verdict(message);
         }
         if is_over {
             return;
         }
-        thread::sleep(POLL_INTERVAL);
+        let until_due = |Reverse(next): &Reverse<DelayedPacket>| next.due.saturating_duration_since(Instant::now());
+        thread::sleep(held.peek().map_or(POLL_INTERVAL, until_due).min(POLL_INTERVAL));
     }
 }
 

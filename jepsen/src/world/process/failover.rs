@@ -184,7 +184,7 @@ pub fn gaps(writes: &[Write], clients: usize, windows: &[(u64, u64)]) -> Gaps {
 
 /// Returns the longest gap between acknowledgements in the window `from..=until`. The first gap is measured from the
 /// last acknowledgement before the window, so that a gap that starts with the fault counts in full.
-fn longest_gap_ms(mut acks: Vec<u64>, from: u64, until: u64) -> f64 {
+pub fn longest_gap_ms(mut acks: Vec<u64>, from: u64, until: u64) -> f64 {
     acks.sort_unstable();
     let mut last = acks.iter().copied().rev().find(|at| *at <= from).unwrap_or(from);
     let mut longest = 0;

@@ -15,7 +15,10 @@ use std::{
     io::Write,
     path::{Path, PathBuf},
     process,
-    sync::atomic::{AtomicU32, Ordering},
+    sync::{
+        PoisonError, RwLock, RwLockReadGuard,
+        atomic::{AtomicU32, Ordering},
+    },
     thread,
     time::Duration,
 };
@@ -30,6 +33,7 @@ use super::command::{Result, run};
 
 const PREFIX: &str = "jepsen-";
 static WORLDS: AtomicU32 = AtomicU32::new(0);
+static CREATION: RwLock<()> = RwLock::new(());
 
 /// A system resource that outlives the process that created it.
 #[derive(Clone, Debug)]
@@ -53,6 +57,7 @@ impl Footprint {
     /// Removes the resources of dead runs, then creates a new directory for this cluster.
     pub fn begin() -> Result<Self> {
         sweep();
+        let _creating = creating();
         let number = WORLDS.fetch_add(1, Ordering::Relaxed);
         let directory = std::env::temp_dir().join(format!("{PREFIX}{}-{number}", process::id()));
         fs::create_dir(&directory)?;
@@ -114,8 +119,16 @@ fn sweep_in(parent: &Path) {
     }
 }
 
-/// Removes the resources of this process. The signal handler calls this before it exits.
+/// Holds off [`remove_own`] while the caller creates and records a resource. Never returns once that cleanup has begun,
+/// because a resource that is created afterwards would be left behind. Calls must not be nested.
+pub fn creating() -> RwLockReadGuard<'static, ()> {
+    CREATION.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Removes the resources of this process, and blocks the creation of new ones. The signal handler calls this before it
+/// exits.
 pub fn remove_own() {
+    std::mem::forget(CREATION.write());
     let own = format!("{PREFIX}{}-", process::id());
     for directory in worlds(&std::env::temp_dir()) {
         if directory

@@ -23,7 +23,7 @@ use nix::{
 
 use super::{
     command::{Error, Result, failed},
-    footprint::{Footprint, Resource, state},
+    footprint::{Footprint, Resource, creating, state},
     network::{CLIENT_PORT, PEER_PORT, client_address, peer_address},
 };
 
@@ -84,6 +84,8 @@ pub struct Member {
     pub data: PathBuf,
     /// Environment variables, as `NAME=value`.
     pub environment: Vec<String>,
+    /// Command-line flags of this member, in addition to `System::flags`.
+    pub flags: Vec<String>,
     /// The cgroup that the process joins before it starts.
     pub cgroup: Option<PathBuf>,
     /// Whether the member joins an existing cluster.
@@ -104,6 +106,7 @@ impl Member {
             namespace: namespace.to_owned(),
             data,
             environment: Vec::new(),
+            flags: Vec::new(),
             cgroup: None,
             joins: false,
             binary: None,
@@ -122,6 +125,7 @@ impl Member {
     /// Starts the process. `cluster` lists the indexes of all members, including this one.
     pub fn start(&mut self, system: &System, cluster: &[usize], footprint: &Footprint) -> Result<()> {
         assert!(self.child.is_none(), "member {} runs already", self.index);
+        let _creating = creating();
         let log = OpenOptions::new().create(true).append(true).open(&self.log)?;
         let child = self.command(system, cluster, log)?.spawn()?;
         footprint.note(&Resource::Process(child.id()))?;
@@ -163,6 +167,7 @@ impl Member {
             .arg(format!("--listen-client-urls=http://{client}:{CLIENT_PORT}"))
             .arg(format!("--advertise-client-urls=http://{client}:{CLIENT_PORT}"))
             .args(&system.flags)
+            .args(&self.flags)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)

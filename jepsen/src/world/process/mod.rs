@@ -8,6 +8,7 @@
 //!   footprint  resources to clean up                       faultfs/   a fault-injecting disk
 //!   finale     the final reads and hashes
 //!   feature    locks, auth or mixed versions, in addition to the load
+//!   zones/     latency and failover of a cluster in three zones
 //! ```
 //! Requires Linux and root. If a prerequisite is missing, the scenario reports `skipped: why` and the run fails.
 //! Requests come from `workload`, and `checkers` validates the history.
@@ -40,3 +41,4 @@ pub mod steady;
 pub mod wall_clock;
 pub mod watcher;
 pub mod writers;
+pub mod zones;

@@ -16,11 +16,12 @@ use nix::sched::{CloneFlags, setns};
 
 use super::{
     command::{Error, Result, failed, need, run, run_with},
-    footprint::{Footprint, Resource},
+    footprint::{Footprint, Resource, creating},
 };
 
 pub const PEER_PORT: u16 = 2380;
 pub const CLIENT_PORT: u16 = 2379;
+pub const HUB_ADDRESS: &str = "10.99.0.254";
 
 /// One direction of a network link to cut. All clients together count as one network node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +50,7 @@ impl Network {
             members: (0..members).map(|i| footprint.name(&format!("m{i}"))).collect(),
         };
         for name in network.all() {
+            let _creating = creating();
             footprint.note(&Resource::Namespace(name.clone()))?;
             run(&format!("ip netns add {name}"))
                 .map_err(|error| Error::Skipped(format!("no network namespaces here: {error}")))?;
@@ -205,6 +207,6 @@ pub fn client_address(member: usize) -> String {
 fn addresses(node: Node) -> String {
     match node {
         Node::Member(member) => format!("{}, {}", peer_address(member), client_address(member)),
-        Node::Clients => "10.99.0.254".to_owned(),
+        Node::Clients => HUB_ADDRESS.to_owned(),
     }
 }
