@@ -22,6 +22,9 @@ pub const FLUSHED_POLL_BYTES: usize = 8 << 20;
 /// Maximum size of the compacted history that a member keeps until it is archived. At 10 MB/s of changes, that covers
 /// 100 s. The limit is lower while the disk has less space left for writes.
 pub const HELD_HISTORY_BYTES_MAX: u64 = 1 << 30;
+/// Size of the log that the leader keeps for followers that are catching up, even if its disk is full. Deletions and
+/// lease renewals continue then, and must not force one snapshot after another.
+pub const CATCH_UP_LOG_BYTES_MIN: u64 = 16 << 20;
 /// Delay before a failed checkpoint is retried. A full disk needs a moment to free space.
 pub const CHECKPOINT_RETRY: Duration = Duration::from_secs(1);
 /// Maximum expected time between making a checkpoint and starting to send it. Raft asks for the checkpoint with the
@@ -158,6 +161,11 @@ pub const LOG_LINES_QUEUED_MAX: usize = 4096;
 /// Timeout of a TCP connect. It covers the kernel's first SYN retransmission, after 1 s. Later retransmissions are so
 /// far apart that dialling again is faster.
 pub const PEER_DIAL: Duration = Duration::from_millis(1_500);
+/// Time that a new peer connection has to identify itself, so that idle connections cannot hold file descriptors. It
+/// covers 3 round trips of 1 s, for TLS and the Hello, and an fsync.
+pub const PEER_HELLO: Duration = Duration::from_secs(4);
+/// Longest measured round trip with which the stall and silence timeouts grow. A longer one indicates a stalled peer.
+pub const PEER_ROUND_TRIP_MAX: Duration = Duration::from_millis(2_500);
 /// Timeout of a DNS lookup. It only guards against a resolver that hangs: by default, the C library gives up after 30 s
 /// (2 attempts of 5 s for each of 3 name servers). A shorter timeout would discard a slow response and then repeat the
 /// same lookup.
@@ -204,6 +212,9 @@ pub const PEER_PAGE_BYTES_MAX: u64 = 1 << 20;
 pub const PEER_PING_URGENT: Duration = Duration::from_secs(1);
 /// Ping interval on peer connections other than `Lane::Urgent`.
 pub const PEER_PING: Duration = Duration::from_secs(3);
+/// Interval at which the receiver on a `Lane::Bulk` connection confirms that bytes are arriving. It is well below
+/// [`PEER_STALL_BULK`].
+pub const PEER_KEEPALIVE: Duration = Duration::from_secs(1);
 /// How long a write on a `Lane::Urgent` connection may stall before the connection is redialled. The timeout is short
 /// so that stale heartbeats do not pile up.
 pub const PEER_STALL_URGENT: Duration = Duration::from_secs(1);

@@ -23,7 +23,7 @@ pub const STATE_FILES_UNBOUNDED: i32 = 16_384;
 pub const SMALL_FILE_BYTES_MAX: u64 = 64 << 10;
 /// Maximum number of peers in the PEERS file. Only cluster members are recorded there.
 pub const KNOWN_PEERS_MAX: usize = 512;
-/// Time that a new peer connection has to identify itself, so that idle connections cannot hold file descriptors.
+/// Time in which a peer normally responds on a new connection, including its DNS check of the certificate.
 pub const PEER_HANDSHAKE: Duration = Duration::from_secs(2);
 /// Timeout for connecting to a peer during startup, and for each read of the peer's response. It allows for slow
 /// networks, lost SYNs and the peer's DNS check of this member's certificate. Peers are queried concurrently, so a dead

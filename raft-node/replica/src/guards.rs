@@ -61,8 +61,7 @@ impl<W, R: LogReader> Replica<W, R> {
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse && self.leads() {
             self.end_probe_if_caught_up(from);
         }
-        // An error only means that raft-rs ignored the message (unknown sender, dropped proposal).
-        let _ = self.raw.step(message);
+        self.step_with_flow_control(message);
         if let Some(progress) = self.raw.raft.prs().get(from)
             && self.leads()
         {

@@ -15,6 +15,13 @@ pub const ENTRY_BYTES_MAX: usize = 128 << 10;
 pub const APPEND_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of unacknowledged `MsgAppend`s per peer.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 256;
+/// Bytes of unacknowledged entries at which the leader stops sending to a peer. This is 4 times Linux's default limit on
+/// a TCP send buffer, so on a fast link with a long round trip, TCP limits the throughput first. It is also well below
+/// the capacity of the peer's send queue, which drops appends when it is full.
+pub const APPEND_BYTES_IN_FLIGHT_MAX: usize = 16 << 20;
+/// Maximum bytes of old entries that one call to `Replica::step` reads for a lagging peer, so that each call stays
+/// short. With less than a step may propose, the peer could fall further behind.
+pub const BACKLOG_BYTES_PER_STEP_MAX: usize = PROPOSED_BYTES_PER_STEP_MAX;
 /// Maximum bytes of uncommitted entries on a leader. Further proposals wait until entries commit.
 pub const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 /// Maximum bytes proposed in one call to `Replica::step`, so that each call stays short.
@@ -35,9 +42,12 @@ pub const TRUNCATE_STEP_MEBIBYTES: usize = 4;
 /// takes precedence over the configured number of catch-up entries.
 pub const FOLLOWER_LOG_MEBIBYTES: usize = 16;
 
-/// Maximum time that the leader keeps the entries after a transferred snapshot, so that the receiver can install the
-/// snapshot and catch up. Opening a 100 GB snapshot takes seconds, and 30 s of log is cheap to keep.
-pub const SNAPSHOT_CATCH_UP_MAX: Duration = Duration::from_secs(30);
+/// Time without progress after which the leader stops keeping entries for a lagging follower. Opening a 100 GB snapshot
+/// takes seconds, and one append arrives within this time at 35 KB/s.
+pub const CATCH_UP_STALL_MAX: Duration = Duration::from_secs(30);
+/// Maximum size of the log that the leader keeps for followers that are catching up, unless the state is larger or the
+/// disk is nearly full. See `Replica::set_catch_up_bytes_max`.
+pub const CATCH_UP_LOG_BYTES: u64 = 1 << 30;
 
 /// Maximum number of writes waiting for a leader. Far fewer writes accumulate during an election, even at full load.
 pub const PROPOSALS_WAITING_MAX: usize = 20_000;

@@ -423,7 +423,10 @@ impl<W, R: LogReader> Replica<W, R> {
                 continue;
             }
             let lane = match message.get_msg_type() {
-                MessageType::MsgAppend => Lane::Bulk,
+                MessageType::MsgAppend => {
+                    self.record_append(&message);
+                    Lane::Bulk
+                }
                 _ => Lane::Urgent,
             };
             let frame = PeerFrame {

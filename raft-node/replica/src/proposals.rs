@@ -161,10 +161,7 @@ impl<W, R: LogReader> Replica<W, R> {
     /// ticks before inputs, so a longer sleep could trigger an election although a heartbeat has arrived.
     pub(super) fn idle_ticks(&self) -> u32 {
         let open = self.pending.waiting() + self.pending.changes() + self.pending.sent() + self.reads.open();
-        let has_nothing_open = open == 0
-            && self.disk.unpersisted.is_empty()
-            && self.leaders.moves.is_empty()
-            && self.snapshots.in_flight.is_empty();
+        let has_nothing_open = open == 0 && self.disk.unpersisted.is_empty() && self.leaders.moves.is_empty();
         let is_settled =
             self.leader() != 0 && self.leaders.handed_over_at.is_none() && self.snapshots.installing.is_none();
         if !has_nothing_open || !is_settled {

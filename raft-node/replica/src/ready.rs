@@ -254,37 +254,6 @@ impl<W, R: LogReader> Replica<W, R> {
         let (persisted, applied) = (self.raw.raft.raft_log.persisted, self.raw.raft.raft_log.applied);
         self.raw.mut_store().evict(persisted, applied);
     }
-
-    /// Truncates the log view if enough entries can be removed. Returns the last removed entry, or `None` if nothing
-    /// was removed.
-    pub(super) fn truncate(&mut self) -> Option<EntryId> {
-        let view = self.raw.store();
-        let (first, last) = (view.truncated().index, view.last().index);
-        let mut keep_from = last.saturating_sub(self.catch_up_entries());
-        let progress = self.raw.raft.prs();
-        // Drop the catch-up entries early only if every member is active. An inactive member may be down only briefly,
-        // or check-quorum may just have reset `recent_active`, which it does several times a second.
-        if self.leads() && progress.iter().all(|(_, p)| p.recent_active) {
-            let slowest = progress.iter().map(|(_, p)| p.matched).min();
-            keep_from = keep_from.max(slowest.unwrap_or(0).min(last));
-        } else if !self.leads() {
-            // A follower keeps few old entries, because it needs them only if it becomes leader. At that point, each
-            // peer either lags only slightly or lags so far that it needs a snapshot anyway.
-            keep_from = keep_from.max(view.mebibytes().last_before(limits::FOLLOWER_LOG_MEBIBYTES));
-        }
-        let in_flight = self.kept_for_snapshots(last);
-        let view = self.raw.store();
-        let to = keep_from.min(self.disk.flushed.index).min(in_flight);
-        // Truncate many entries at a time, because each truncation costs a disk write.
-        let is_step = to >= first + limits::TRUNCATE_STEP.min(self.catch_up_entries().max(1));
-        if !is_step && view.mebibytes().until(to) < limits::TRUNCATE_STEP_MEBIBYTES {
-            return None;
-        }
-        let term = raft::Storage::term(view, to).expect("the entry lies between the first and the last");
-        let to = EntryId { index: to, term };
-        self.raw.mut_store().truncate(to);
-        Some(to)
-    }
 }
 
 fn is_heartbeat_response(message: &Message) -> bool {

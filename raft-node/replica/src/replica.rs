@@ -16,6 +16,7 @@ use slog::Logger;
 use super::{
     Answer, Input, Outgoing, Output, RaftStatus, Role, Time,
     checkpoints::Checkpoints,
+    flow_control::Windows,
     leadership::LeadershipState,
     lessor::Lessor,
     members::{Members, conf_state},
@@ -25,6 +26,7 @@ use super::{
     reads::{Read, ReadKind, ReadOrigin, Reads},
     ready::{OnDisk, Unapplied},
     renewals::UnappliedLeases,
+    retention::Retention,
     rollback::Rollback,
     round_trips::RoundTrips,
     snapshot::Snapshots,
@@ -72,6 +74,8 @@ pub struct Replica<W, R: LogReader> {
     pub(super) rollback: Rollback,
     pub(super) snapshots: Snapshots,
     pub(super) checkpoints: Checkpoints,
+    pub(super) windows: Windows,
+    pub(super) retention: Retention,
     /// Whether forwarding is paused until the next tick, because a request could not be sent to the leader.
     pub(super) forwards_pause: bool,
     pub(super) unapplied: Unapplied,
@@ -91,7 +95,7 @@ pub struct Replica<W, R: LogReader> {
     pub(super) derived: Derived,
     pub(super) round_trips: RoundTrips,
     pub(super) placement: Placement,
-    catch_up_entries: u64,
+    pub(super) catch_up_entries: u64,
     pub(super) is_short_of_space: bool,
     pub(super) wall_clock_ms: u64,
     pub(super) disk: OnDisk,
@@ -140,6 +144,8 @@ impl<W, R: LogReader> Replica<W, R> {
             rollback: Rollback::default(),
             snapshots: Snapshots::default(),
             checkpoints: Checkpoints::new(config.seed >> 1),
+            windows: Windows::new(),
+            retention: Retention::default(),
             forwards_pause: false,
             unapplied: Unapplied::behind(applied),
             frames: Vec::new(),
@@ -266,6 +272,7 @@ impl<W, R: LogReader> Replica<W, R> {
 
     pub(super) fn take_output(&mut self) -> Output<W> {
         self.notice_leader();
+        self.send_backlogs();
         self.expire_leases();
         self.propose_waiting();
         self.change_members();

@@ -5,8 +5,6 @@
 //! `MsgSnapshot`, which is sent together with the checkpoint's files. The receiver passes the message to raft-rs only
 //! after verifying every file.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use proto::node::Membership;
 use protobuf::Message as _;
@@ -16,29 +14,17 @@ use raft::{
 };
 
 use super::{SnapshotToSend, Time, members::conf_state, replica::Replica};
-use crate::{
-    limits,
-    log::{EntryId, LogReader},
-};
+use crate::log::{EntryId, LogReader};
 
 /// The outgoing and incoming snapshots of this member.
 #[derive(Default)]
 pub(super) struct Snapshots {
-    /// Outgoing snapshots by receiver.
-    pub(super) in_flight: BTreeMap<u64, InFlight>,
     pub(super) to_send: Vec<(u64, EntryId, Bytes)>,
     /// Received snapshots that raft-rs ignored.
     pub(super) ignored: Vec<EntryId>,
     /// Write number of the snapshot that is being installed. It is set when the snapshot replaces the in-memory log,
     /// and cleared when the snapshot has also replaced the state machine.
     pub(super) installing: Option<u64>,
-}
-
-/// A snapshot whose receiver has not caught up yet.
-pub(super) struct InFlight {
-    index: u64,
-    /// When the transfer finished.
-    sent_at: Option<Time>,
 }
 
 impl<W, R: LogReader> Replica<W, R> {
@@ -65,29 +51,6 @@ impl<W, R: LogReader> Replica<W, R> {
                 SnapshotStatus::Failure
             },
         );
-        let now = self.now();
-        match self.snapshots.in_flight.get_mut(&to) {
-            Some(snapshot) if ok => snapshot.sent_at = Some(now),
-            _ => drop(self.snapshots.in_flight.remove(&to)),
-        }
-    }
-
-    /// Returns the index after which the log must be kept for members that are receiving or installing a snapshot.
-    /// Otherwise the entries written meanwhile would be truncated, and the member would need another snapshot.
-    pub(super) fn kept_for_snapshots(&mut self, last: u64) -> u64 {
-        let (now, leads, catch_up) = (self.now(), self.leads(), self.catch_up_entries());
-        let progress = self.raw.raft.prs();
-        self.snapshots.in_flight.retain(|member, snapshot| {
-            let Some(sent_at) = snapshot.sent_at else { return true };
-            let has_caught_up = progress.get(*member).is_none_or(|p| p.matched + catch_up >= last);
-            leads && !has_caught_up && now.saturating_sub(sent_at) < limits::SNAPSHOT_CATCH_UP_MAX
-        });
-        self.snapshots
-            .in_flight
-            .values()
-            .map(|snapshot| snapshot.index)
-            .min()
-            .unwrap_or(u64::MAX)
     }
 
     /// If `message` is a `MsgSnapshot`, queues it for a snapshot transfer and returns `true`. Otherwise returns
@@ -97,8 +60,6 @@ impl<W, R: LogReader> Replica<W, R> {
             return false;
         }
         let at = end_of(message);
-        let (index, sent_at) = (at.index, None);
-        self.snapshots.in_flight.insert(message.to, InFlight { index, sent_at });
         self.snapshots.to_send.push((message.to, at, encode(message)));
         true
     }

@@ -156,7 +156,7 @@ impl<R: LogReader> LogView<R> {
     }
 }
 
-/// The log indexes at which each MiB of entries ends. An entry larger than 1 MiB counts as 1 MiB.
+/// The log indexes at which each MiB of entries ends. The index of an entry that spans several MiB is repeated.
 #[derive(Default)]
 pub struct Mebibytes {
     ends: VecDeque<u64>,
@@ -177,8 +177,8 @@ impl Mebibytes {
 
     fn append(&mut self, entry: &Entry) {
         self.begun_bytes += cost(entry);
-        if self.begun_bytes >= 1 << 20 {
-            self.begun_bytes = 0;
+        while self.begun_bytes >= 1 << 20 {
+            self.begun_bytes -= 1 << 20;
             self.ends.push_back(entry.index);
         }
     }
@@ -192,7 +192,8 @@ impl Mebibytes {
     }
 }
 
-fn cost(entry: &Entry) -> usize {
+/// Returns the approximate size of an entry.
+pub(super) fn cost(entry: &Entry) -> usize {
     entry.data.len() + size_of::<Entry>()
 }
 
@@ -302,7 +303,7 @@ mod tests {
         for index in 1..=12 {
             let entry = Entry {
                 index,
-                data: vec![0; 400 << 10].into(),
+                data: vec![0; 350 << 10].into(),
                 ..Entry::default()
             };
             mebibytes.append(&entry);

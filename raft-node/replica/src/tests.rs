@@ -1,6 +1,7 @@
 //! Regression tests for pitfalls that would cause data loss, stale reads or unavailability. Replicas exchange messages
 //! directly here, and a test can delay or drop any of them. Randomized testing is left to the simulator (`jepsen`).
 
+mod catch_up;
 mod members;
 mod rollback;
 mod slow;

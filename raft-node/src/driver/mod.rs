@@ -85,6 +85,8 @@ pub struct Published {
     pub is_short_of_space: AtomicBool,
     /// Disk space that the state will need even without new writes. See [`host::disks::owed_bytes`].
     pub owed_bytes: AtomicU64,
+    /// Maximum size of the log that the leader keeps for followers that are catching up.
+    pub catch_up_bytes_max: AtomicU64,
     /// The reason why this member must stop, if any.
     pub fatal: watch::Sender<Option<host::FatalError>>,
     /// Set when this member learns that it has been removed. The string describes how the member found out.
@@ -119,6 +121,7 @@ impl Published {
             watchers,
             is_short_of_space: AtomicBool::new(false),
             owed_bytes: AtomicU64::new(0),
+            catch_up_bytes_max: AtomicU64::new(replica::limits::CATCH_UP_LOG_BYTES),
             fatal: watch::Sender::new(None),
             removed: watch::Sender::new(None),
             members: watch::Sender::new(members),

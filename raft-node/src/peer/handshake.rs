@@ -113,7 +113,8 @@ pub(super) async fn dial(local: &Local, link: &Link, lane: Lane, greeting: Greet
 async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result<Stream, DialError> {
     let peer = link.id;
     let mut stream = connect(local, url).await?;
-    prepare(&stream, local.timeouts.stall(hello.lane())).map_err(|error| DialError::Unreachable(error.to_string()))?;
+    let stall = local.timeouts_of(link).stall(hello.lane());
+    prepare(&stream, stall).map_err(|error| DialError::Unreachable(error.to_string()))?;
     let welcome = match timeout(local.timeouts.handshake(), greet(&mut stream, &hello)).await {
         Ok(Ok(welcome)) => welcome,
         Ok(Err(error)) => return Err(DialError::Unreachable(format!("no welcome: {error}"))),
@@ -220,11 +221,15 @@ pub(super) fn welcome(local: &Local, refusal: Refusal, reason: &str) -> Welcome 
     }
 }
 
-/// Disables Nagle's algorithm, and makes the kernel close the connection when bytes stay unacknowledged for `stall`.
+/// Disables Nagle's algorithm, and calls [`set_stall`].
 pub(super) fn prepare(stream: &impl AsFd, stall: Duration) -> io::Result<()> {
     sockopt::set_tcp_nodelay(stream, true)?;
-    sockopt::set_tcp_user_timeout(stream, stall.as_millis() as u32)?;
-    Ok(())
+    set_stall(stream, stall)
+}
+
+/// Makes the kernel close the connection when bytes stay unacknowledged for `stall`.
+pub(super) fn set_stall(stream: &impl AsFd, stall: Duration) -> io::Result<()> {
+    Ok(sockopt::set_tcp_user_timeout(stream, stall.as_millis() as u32)?)
 }
 
 /// Converts a stream to blocking I/O with timeouts, for a snapshot thread. The returned handle can shut the stream down

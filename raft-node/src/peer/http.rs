@@ -51,7 +51,7 @@ pub fn http_get(url: &str, path: &str, tls: Option<&Arc<Tls>>, election_timeout:
 /// Returns the timeouts for connecting and for each read or write.
 fn request_timeouts(election: Duration) -> (Duration, Duration) {
     let timeouts = Timeouts { election };
-    (timeouts.connect(), timeouts.handshake())
+    (timeouts.connect(), timeouts.http())
 }
 
 /// Like [`http_get`], with the given timeouts for connecting and for each read or write.

@@ -39,6 +39,7 @@ use super::{
     frame::{self, FrameError},
     handshake, http,
     link::{Accepted, Link},
+    liveness::{KEEPALIVE, KEEPALIVE_FROM},
     snapshot_receiver,
 };
 use crate::limits;
@@ -136,7 +137,7 @@ impl Inbound {
             Lane::Snapshot => self.streams.spawn(snapshot_receiver::receive(local, link, stream)),
             Lane::Urgent | Lane::Bulk => {
                 let accepted = link.accept();
-                self.streams.spawn(read(local, (link, accepted), stream))
+                self.streams.spawn(read(local, (link, accepted), lane, stream))
             }
         };
         // Snapshot connections are not replaced here, because `snapshot_receiver` decides which of them may proceed.
@@ -192,7 +193,7 @@ async fn identify(local: &Local, mut stream: Stream) -> Result<Option<Greeted>, 
     stream.flush().await?;
     match validated {
         Ok((link, lane)) => {
-            handshake::prepare(&stream, local.timeouts.stall(lane))?;
+            handshake::prepare(&stream, local.timeouts_of(&link).stall(lane))?;
             Ok(Some(Greeted { link, lane, stream }))
         }
         Err((refusal, reason)) => {
@@ -205,8 +206,8 @@ async fn identify(local: &Local, mut stream: Stream) -> Result<Option<Greeted>, 
 }
 
 /// Passes a peer's frames to the sink until the stream ends.
-async fn read(local: Arc<Local>, (link, accepted): (Arc<Link>, Accepted), mut stream: Stream) {
-    let Err(error) = pump(&local, &link, &mut stream).await else {
+async fn read(local: Arc<Local>, (link, accepted): (Arc<Link>, Accepted), lane: Lane, mut stream: Stream) {
+    let Err(error) = pump(&local, &link, lane, &mut stream).await else {
         return;
     };
     if error.is_garbage() {
@@ -222,11 +223,12 @@ async fn read(local: Arc<Local>, (link, accepted): (Arc<Link>, Accepted), mut st
 }
 
 /// Reads frames and answers pings. Returns `Ok` only if the peer has been removed.
-async fn pump(local: &Local, link: &Link, stream: &mut Stream) -> Result<(), FrameError> {
+async fn pump(local: &Local, link: &Link, lane: Lane, stream: &mut Stream) -> Result<(), FrameError> {
     let silent = || FrameError::Io(io::Error::new(io::ErrorKind::TimedOut, "no ping"));
     let mut buffer = BytesMut::new();
     // Keep a single timer for the silence timeout. Resetting it for each frame would cost more than handling the frame.
     let mut heard = Instant::now();
+    let mut ponged = heard;
     let silence_max = local.timeouts.silence(Lane::Bulk);
     let mut silence = pin!(sleep(silence_max));
     loop {
@@ -248,11 +250,20 @@ async fn pump(local: &Local, link: &Link, stream: &mut Stream) -> Result<(), Fra
         }
         while let Some(frame) = frame::take::<PeerFrame>(&mut buffer, local.frame_bytes_max)? {
             match frame.body {
-                Some(Body::Ping(micros)) => pong(stream, micros, local.timeouts.stall(Lane::Urgent)).await?,
+                Some(Body::Ping(micros)) => {
+                    let stall = local.timeouts_of(link).stall(lane);
+                    handshake::set_stall(stream, stall)?;
+                    pong(stream, micros, stall).await?;
+                    ponged = heard;
+                }
                 // A message type from a newer release, or an unsolicited pong.
                 None | Some(Body::Pong(_)) => {}
                 Some(_) => local.sink.frame(link.id, frame),
             }
+        }
+        if lane == Lane::Bulk && heard - ponged >= limits::PEER_KEEPALIVE && link.last_version() >= KEEPALIVE_FROM {
+            pong(stream, KEEPALIVE, local.timeouts_of(link).stall(lane)).await?;
+            ponged = heard;
         }
     }
 }

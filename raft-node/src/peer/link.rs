@@ -110,6 +110,8 @@ pub(super) struct Link {
     connected_at: Mutex<Option<Instant>>,
     /// The newest cluster version that the peer supports, or 0 before the first handshake.
     version: AtomicU32,
+    /// The latest round-trip time on the urgent lane in microseconds, or 0 before the first pong.
+    pub round_trip_us: AtomicU64,
     counts: Mutex<PeerCounts>,
     // Bytes sent to the peer. This is updated for every frame, so it is an atomic rather than behind the lock.
     sent_bytes: AtomicU64,
@@ -132,6 +134,7 @@ impl Link {
             accepted: AtomicU32::new(0),
             connected_at: Mutex::default(),
             version: AtomicU32::new(0),
+            round_trip_us: AtomicU64::new(0),
             counts: Mutex::default(),
             sent_bytes: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),

@@ -40,6 +40,7 @@ mod handshake;
 mod http;
 mod inbound;
 mod link;
+mod liveness;
 mod outbound;
 mod progress;
 mod provisional;
@@ -163,6 +164,12 @@ struct Local {
 impl Local {
     fn link(&self, peer: u64) -> Option<Arc<Link>> {
         self.links.load().get(&peer).cloned()
+    }
+
+    /// Returns the timeouts for an open connection to or from `link`'s peer.
+    fn timeouts_of(&self, link: &Link) -> Timeouts {
+        let round_trip = Duration::from_micros(link.round_trip_us.load(Ordering::Relaxed));
+        self.timeouts.for_round_trip(round_trip)
     }
 
     /// Durably records a peer's incarnation. If a different incarnation is already recorded, returns an error that

@@ -6,7 +6,11 @@
 //!
 //! Frames are never retried, and there is no ordering between lanes.
 
-use std::{collections::VecDeque, io, sync::Arc};
+use std::{
+    collections::VecDeque,
+    io,
+    sync::{Arc, atomic::Ordering},
+};
 
 use bytes::{Buf, BytesMut};
 use proto::{
@@ -24,7 +28,7 @@ use super::{
     Local, PeerNet, Sent, frame,
     handshake::{self, DialError, Greeting},
     link::{Link, Queue},
-    timeouts::Timeouts,
+    liveness::{KEEPALIVE, Liveness},
 };
 use crate::limits;
 
@@ -158,26 +162,25 @@ fn halves(stream: Stream) -> (Reader, Writer) {
 }
 
 impl Writer {
-    /// Writes the whole buffer. Fails if there is no progress for `stall`.
-    async fn write_all(&mut self, buffer: &mut BytesMut, stall: Duration) -> io::Result<()> {
-        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "the peer does not read");
+    /// Writes the whole buffer. Fails if the connection stalls.
+    async fn write_all(&mut self, buffer: &mut BytesMut, liveness: &Liveness<'_>) -> io::Result<()> {
         while buffer.has_remaining() {
             match self {
                 Self::Plain(stream) => match stream.try_write(buffer) {
                     Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                     Ok(written) => buffer.advance(written),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                        timeout(stall, stream.writable()).await.map_err(late)??;
+                        liveness.unless_stalled(stream.writable()).await?;
                     }
                     Err(error) => return Err(error),
                 },
                 Self::Tls(stream) => {
-                    timeout(stall, stream.write_buf(buffer)).await.map_err(late)??;
+                    liveness.unless_stalled(stream.write_buf(buffer)).await?;
                 }
             }
         }
         if let Self::Tls(stream) = self {
-            timeout(stall, stream.flush()).await.map_err(late)??;
+            liveness.unless_stalled(stream.flush()).await?;
         }
         buffer.clear();
         Ok(())
@@ -196,6 +199,10 @@ impl Writer {
 /// Runs an open stream until it ends, and returns the reason.
 async fn run_stream(local: &Local, link: &Link, lane: Lane, stream: Stream) -> String {
     let queue = link.queue(lane).expect("only lanes with a queue are kept open");
+    let liveness = match Liveness::new(local, link, lane, &stream) {
+        Ok(liveness) => liveness,
+        Err(error) => return error.to_string(),
+    };
     let (mut reader, mut writer) = halves(stream);
     let open = Open { link, lane };
     queue.open(match &writer {
@@ -205,13 +212,13 @@ async fn run_stream(local: &Local, link: &Link, lane: Lane, stream: Stream) -> S
     if link.opened() {
         local.sink.connected(link.id);
     }
-    let (epoch, timeouts) = (Instant::now(), local.timeouts);
+    let epoch = Instant::now();
     let why = tokio::select! {
-        result = write_frames(link, lane, queue, &mut writer, epoch, timeouts) => match result {
+        result = write_frames(link, lane, queue, &mut writer, epoch, &liveness) => match result {
             Ok(()) => None,
             Err(error) => Some(error.to_string()),
         },
-        why = read_pongs(local, link, lane, &mut reader, epoch) => Some(why),
+        why = read_pongs(local, link, lane, &liveness, &mut reader, epoch) => Some(why),
     };
     let why = if let Some(why) = why {
         why
@@ -219,8 +226,8 @@ async fn run_stream(local: &Local, link: &Link, lane: Lane, stream: Stream) -> S
         // Half-close and keep reading. Closing with an unread pong would reset the connection and discard data that the
         // peer has not read yet.
         queue.hang_up();
-        writer.finish(timeouts.stall(lane)).await;
-        read_pongs(local, link, lane, &mut reader, epoch).await
+        writer.finish(liveness.stall()).await;
+        read_pongs(local, link, lane, &liveness, &mut reader, epoch).await
     };
     drop(open);
     link.count(|counts| counts.disconnects += 1);
@@ -246,7 +253,7 @@ async fn write_frames(
     queue: &Queue,
     stream: &mut Writer,
     epoch: Instant,
-    timeouts: Timeouts,
+    liveness: &Liveness<'_>,
 ) -> io::Result<()> {
     let ping_every = if lane == Lane::Urgent {
         limits::PEER_PING_URGENT
@@ -274,7 +281,7 @@ async fn write_frames(
                 frame::put(&mut buffer, &PeerFrame::from(Body::Ping(micros)));
             }
             link.count_sent(buffer.len());
-            stream.write_all(&mut buffer, timeouts.stall(lane)).await?;
+            stream.write_all(&mut buffer, liveness).await?;
             queue.written(bytes);
             if batch.is_empty() {
                 break;
@@ -294,22 +301,34 @@ fn encode(batch: &mut VecDeque<PeerFrame>, buffer: &mut BytesMut) {
 
 /// Reads pongs, the only frames that a peer sends on an outbound stream. Returns the reason once the stream fails or no
 /// pong arrives in time.
-async fn read_pongs(local: &Local, link: &Link, lane: Lane, stream: &mut Reader, epoch: Instant) -> String {
-    let silence = local.timeouts.silence(lane);
+async fn read_pongs(
+    local: &Local,
+    link: &Link,
+    lane: Lane,
+    liveness: &Liveness<'_>,
+    stream: &mut Reader,
+    epoch: Instant,
+) -> String {
     let mut buffer = BytesMut::new();
     loop {
         let read = frame::read::<PeerFrame>(stream, &mut buffer, limits::PEER_HANDSHAKE_BYTES_MAX);
+        let silence = liveness.silence();
         match timeout(silence, read).await {
             Ok(Ok(PeerFrame {
                 body: Some(Body::Pong(micros)),
                 ..
             })) => {
-                let now = epoch.elapsed();
-                // The timestamp is not validated, because the replica bounds the timeouts that it derives from it.
-                let took = now.saturating_sub(Duration::from_micros(micros));
-                link.count(|counts| counts.round_trips.observe(took));
-                if lane == Lane::Urgent {
-                    local.sink.round_trip(link.id, took);
+                if micros != KEEPALIVE {
+                    // The timestamp is not validated, because every timeout that depends on it has an upper bound.
+                    let took = epoch.elapsed().saturating_sub(Duration::from_micros(micros));
+                    link.count(|counts| counts.round_trips.observe(took));
+                    if lane == Lane::Urgent {
+                        link.round_trip_us.store(took.as_micros() as u64, Ordering::Relaxed);
+                        local.sink.round_trip(link.id, took);
+                    }
+                }
+                if let Err(error) = liveness.record_pong() {
+                    return error.to_string();
                 }
             }
             Ok(Ok(_)) => return "expected a pong, received another frame".into(),

@@ -170,6 +170,14 @@ impl Cluster {
         }
     }
 
+    /// Replaces `old` by `new` in the peer URLs that the members of a prepared cluster advertise.
+    pub fn advertise(&mut self, old: &str, new: &str) {
+        let arguments = self.members.iter_mut().flat_map(|member| &mut member.arguments);
+        for argument in arguments.filter(|argument| argument.starts_with("--initial-")) {
+            *argument = argument.replace(old, new);
+        }
+    }
+
     /// Prepares an additional member and returns its index. Add its peer URL to the cluster before starting it.
     pub fn lay_out_newcomer(&mut self) -> usize {
         let (i, ports) = (self.members.len(), reserve(2));

@@ -10,6 +10,7 @@ pub mod load;
 pub mod member;
 pub mod ports;
 pub mod programs;
+pub mod proxy;
 pub mod raw;
 pub mod rpc;
 pub mod s3;

@@ -188,8 +188,8 @@ fn put_values(urls: &[String]) {
     println!("{megabytes} MB in {:?}", began.elapsed());
 }
 
-/// Returns incompressible bytes (SplitMix64).
-fn noise(seed: u64) -> Vec<u8> {
+/// Returns 4 KiB of incompressible bytes (SplitMix64).
+pub fn noise(seed: u64) -> Vec<u8> {
     // Space the seeds far apart. Overlapping sequences would make blocks that hold two values compressible.
     let mut state = (seed + 1) << 32;
     let mut next = || {
@@ -212,7 +212,7 @@ fn count_values(url: &str) -> i64 {
 }
 
 /// Returns a metric's value, summed over its labels.
-fn metric(cluster: &Cluster, member: usize, name: &str) -> f64 {
+pub fn metric(cluster: &Cluster, member: usize, name: &str) -> f64 {
     let (code, page) = cluster.http(member, "/metrics").expect("the metrics page");
     assert_eq!(code, 200, "{page}");
     let values: Vec<f64> = page

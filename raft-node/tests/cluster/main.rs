@@ -41,6 +41,7 @@ mod refused_files;
 mod rolled_back;
 mod settle;
 mod slow;
+mod slow_link;
 mod stop;
 mod streams;
 mod supervisor;

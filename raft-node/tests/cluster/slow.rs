@@ -10,20 +10,13 @@ use std::{
 use proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberAddRequest,
 };
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{
-        TcpListener, TcpStream,
-        tcp::{OwnedReadHalf, OwnedWriteHalf},
-    },
-    sync::mpsc,
-    task::JoinSet,
-};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use testkit::{
     Cluster, Kind, programs,
-    rpc::{Rpc, block_on, runtime, within},
+    proxy::Proxy,
+    rpc::{Rpc, block_on, within},
 };
 
 const READY_WITHIN: Duration = Duration::from_mins(1);
@@ -32,67 +25,11 @@ fn grant(rpc: &Rpc, id: i64, ttl: i64) {
     block_on(within(rpc.lease.clone().lease_grant(LeaseGrantRequest { ttl, id }))).unwrap();
 }
 
-/// Replaces `old` by `new` in the peer URLs that the members advertise.
-fn advertise(cluster: &mut Cluster, old: &str, new: &str) {
-    for i in 0..cluster.len() {
-        let arguments = cluster.member_mut(i).arguments.iter_mut();
-        for argument in arguments.filter(|argument| argument.starts_with("--initial-")) {
-            *argument = argument.replace(old, new);
-        }
-    }
-}
-
-/// Forwards each connection to `target`, and delays the bytes of both directions by `delay`.
-async fn delaying_proxy(listener: TcpListener, target: String, delay: Duration) {
-    let mut pumps = JoinSet::new();
-    while let Ok((client, _)) = listener.accept().await {
-        if let Ok(server) = TcpStream::connect(&target).await {
-            let ((from_client, to_client), (from_server, to_server)) = (client.into_split(), server.into_split());
-            pumps.spawn(pump(from_client, to_server, delay));
-            pumps.spawn(pump(from_server, to_client, delay));
-        }
-    }
-}
-
-async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) {
-    let (queue, mut queued) = mpsc::channel(1024);
-    let read = async move {
-        let mut buffer = vec![0; 64 << 10];
-        while let Ok(length @ 1..) = from.read(&mut buffer).await {
-            let due = tokio::time::Instant::now() + delay;
-            if queue.send((due, buffer[..length].to_vec())).await.is_err() {
-                break;
-            }
-        }
-    };
-    let write = async move {
-        while let Some((due, bytes)) = queued.recv().await {
-            tokio::time::sleep_until(due).await;
-            if to.write_all(&bytes).await.is_err() {
-                break;
-            }
-        }
-    };
-    tokio::join!(read, write);
-}
-
 #[test]
 fn every_member_serves_over_links_with_300_ms_delay() {
     let flags = ["--heartbeat-interval=300", "--election-timeout=3000"];
-    let listeners = [(); 3].map(|()| block_on(TcpListener::bind("127.0.0.1:0")).unwrap());
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &flags);
-    let mut proxies = JoinSet::new();
-    for (i, listener) in listeners.into_iter().enumerate() {
-        let url = cluster.member(i).peer_url.clone();
-        advertise(
-            &mut cluster,
-            &url,
-            &format!("http://{}", listener.local_addr().unwrap()),
-        );
-        let target = url.trim_start_matches("http://").to_owned();
-        let proxy = delaying_proxy(listener, target, Duration::from_millis(300));
-        proxies.spawn_on(proxy, runtime().handle());
-    }
+    let _proxies = [0, 1, 2].map(|i| Proxy::for_member(&mut cluster, i, Duration::from_millis(300)));
     cluster.start_all();
     grant(&Rpc::connect(cluster.client_url(0)), 1, 60);
     for i in 0..3 {
@@ -136,7 +73,7 @@ int getaddrinfo(const char *name, const char *service, const struct addrinfo *hi
 #[test]
 fn members_connect_when_dns_lookups_take_3_s() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
-    advertise(&mut cluster, "127.0.0.1", "localhost");
+    cluster.advertise("127.0.0.1", "localhost");
     cluster.start_all();
     let (source, library) = (cluster.directory().join("slow.c"), cluster.directory().join("slow.so"));
     std::fs::write(&source, SLOW_RESOLVER).unwrap();

@@ -373,6 +373,26 @@ fn send_queue_to_stalled_peer_is_bounded_and_peer_is_disconnected() {
     member.wait_stats(|stats| stats.peers[&2].queued_bytes == 0);
 }
 
+/// The frames exceed the socket buffers, and each takes longer to arrive than a write may stall.
+#[test]
+fn slow_link_stays_connected_while_bytes_arrive() {
+    let (mut a, mut b) = (MemberState::new(1), MemberState::new(2));
+    let between = testkit::proxy::Proxy::start(&b.address.to_string(), Duration::ZERO);
+    let first = a.start(&[(2, vec![format!("http://{}", between.address())])]);
+    let second = b.start(&[(1, a.url())]);
+    first.wait_connected(2);
+    second.wait_connected(1);
+    between.limit_rate(200_000);
+    for _ in 0..7 {
+        let frame = PeerFrame::from(Body::Raft(vec![0; 1_150_000].into()));
+        assert_eq!(send(&first.net, 2, Lane::Bulk, frame), Sent::Queued);
+    }
+    for _ in 0..2 {
+        second.wait(|heard| matches!(heard, Event::Frame(1, _)).then_some(()));
+    }
+    assert_eq!(first.net.stats().peers[&2].disconnects, 0);
+}
+
 #[test]
 fn refused_connections_are_retried_with_a_delay() {
     let closed = Port::reserve();

@@ -8,6 +8,7 @@ use std::{
 };
 
 use host::disks::Disks;
+use replica::limits::CATCH_UP_LOG_BYTES;
 use tokio::time::{Instant, sleep};
 
 use super::blocking;
@@ -22,6 +23,8 @@ pub async fn watch(node: Arc<Node>, mut disks: Disks) {
         // Held history gives way as the disk fills, so that it is released before writes are rejected.
         node.history_hold
             .set_bytes_max(left.min(limits::HELD_HISTORY_BYTES_MAX));
+        let catch_up = catch_up_bytes_max(node.disk_bytes.load(Ordering::Relaxed), left);
+        node.published.catch_up_bytes_max.store(catch_up, Ordering::Relaxed);
         node.disk_full
             .send_if_modified(|is_full| std::mem::replace(is_full, left == 0) != (left == 0));
         if disks.want_change() {
@@ -43,10 +46,33 @@ pub async fn watch(node: Arc<Node>, mut disks: Disks) {
     }
 }
 
+/// Returns the maximum size of the log that the leader keeps for followers that are catching up. If a link is faster
+/// than the write rate, the entries written during a snapshot transfer are smaller than the snapshot. Twice the state's
+/// size leaves a margin. The log never exceeds the space that is `left`, so it is released before writes are rejected.
+fn catch_up_bytes_max(state_bytes: u64, left: u64) -> u64 {
+    (2 * state_bytes)
+        .max(CATCH_UP_LOG_BYTES)
+        .min(left)
+        .max(limits::CATCH_UP_LOG_BYTES_MIN)
+}
+
 /// Estimates the bytes that are about to be written to the state. On a leader, this is the number of pending proposals
 /// times the average value size. On a follower, it is the size of the unapplied entries.
 fn pending_bytes(node: &Node) -> u64 {
     let (view, status) = (node.latest(), node.published.status.load());
     let value_bytes = view.live_bytes() / view.keys_total().max(1);
     (value_bytes * status.raft.proposals_pending()).max(status.raft.unapplied_bytes as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_kept_for_followers_grows_with_the_state_and_shrinks_with_the_free_space() {
+        for (state_mib, left_mib, kept_mib) in [(10, 50_000, 1024), (4000, 50_000, 8000), (4000, 300, 300), (10, 0, 16)]
+        {
+            assert_eq!(catch_up_bytes_max(state_mib << 20, left_mib << 20), kept_mib << 20);
+        }
+    }
 }

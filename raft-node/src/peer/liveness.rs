@@ -1,0 +1,79 @@
+//! Distinguishes a slow outbound connection from a dead one.
+//!
+//! On a slow link, a ping waits behind megabytes of appends, and the socket accepts no writes for seconds. Redialling
+//! would discard those appends, so a large one might never arrive. The receiver therefore sends keepalives while bytes
+//! arrive, and the sender gives up only when it hears nothing.
+
+use std::{
+    io,
+    os::fd::{AsFd as _, OwnedFd},
+    pin::pin,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use proto::{node::Lane, stream::Stream};
+use tokio::time::{Duration, Instant, timeout_at};
+
+use super::{Local, handshake, link::Link};
+
+/// The timestamp of a keepalive, which is a pong that answers no ping.
+pub(super) const KEEPALIVE: u64 = u64::MAX;
+/// The oldest version of a peer that is sent keepalives. Earlier releases would record them as round trips.
+pub(super) const KEEPALIVE_FROM: u32 = proto::ZONES_FROM;
+
+/// The timeouts of one outbound connection, and the time of its last pong.
+pub(super) struct Liveness<'a> {
+    local: &'a Local,
+    link: &'a Link,
+    lane: Lane,
+    /// A second handle to the socket, for changing its timeout.
+    socket: OwnedFd,
+    heard_at: Mutex<Instant>,
+}
+
+impl<'a> Liveness<'a> {
+    pub fn new(local: &'a Local, link: &'a Link, lane: Lane, stream: &Stream) -> io::Result<Self> {
+        Ok(Self {
+            local,
+            link,
+            lane,
+            socket: stream.as_fd().try_clone_to_owned()?,
+            heard_at: Mutex::new(Instant::now()),
+        })
+    }
+
+    /// Returns how long a write may make no progress.
+    pub fn stall(&self) -> Duration {
+        self.local.timeouts_of(self.link).stall(self.lane)
+    }
+
+    /// Returns how long the peer may send no pong.
+    pub fn silence(&self) -> Duration {
+        self.local.timeouts_of(self.link).silence(self.lane)
+    }
+
+    /// Records a pong, and adapts the kernel's timeout to the latest round trip.
+    pub fn record_pong(&self) -> io::Result<()> {
+        *self.heard_at() = Instant::now();
+        handshake::set_stall(&self.socket, self.stall())
+    }
+
+    /// Waits for `write`. Fails if neither the write completes nor a pong arrives for [`Self::stall`].
+    pub async fn unless_stalled<T>(&self, write: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        let (mut write, mut since) = (pin!(write), Instant::now());
+        loop {
+            if let Ok(written) = timeout_at(since + self.stall(), &mut write).await {
+                return written;
+            }
+            let heard_at = *self.heard_at();
+            if heard_at <= since {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "the peer does not read"));
+            }
+            since = heard_at;
+        }
+    }
+
+    fn heard_at(&self) -> MutexGuard<'_, Instant> {
+        self.heard_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
