@@ -76,12 +76,17 @@ fn response<M: Member>(member: &M) -> ZoneListResponse {
     });
     let mut members: Vec<_> = members.collect();
     members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+    let is_drained = membership.is_drained(member.identity().member_id);
     ZoneListResponse {
         header: Some(header(member, 0)),
         members,
         preferred: membership.preferred_zones.clone(),
         drained: membership.drained_zones.clone(),
         leader: member.cluster_status().leader,
-        clients_remaining: 0,
+        clients_remaining: if is_drained {
+            member.drain().clients_remaining()
+        } else {
+            0
+        },
     }
 }
