@@ -44,6 +44,7 @@ pub(super) fn render(page: &mut Page, status: &Status) {
         &status.timings.proposal,
     );
     raft_log(page, status);
+    elections(page, status);
     queues(
         page,
         status,
@@ -180,6 +181,30 @@ pub(super) fn zone(page: &mut Page, zone: &ZoneMetrics) {
             u8::from(is_best),
         );
     }
+}
+
+/// Writes the timing in effect and the counters of leader placement.
+fn elections(page: &mut Page, status: &Status) {
+    page.gauge(
+        "dipper_election_timeout_seconds",
+        "Election timeout in effect, set by a flag or derived from round trips.",
+        status.raft.election_timeout.as_secs_f64(),
+    );
+    page.gauge(
+        "dipper_heartbeat_interval_seconds",
+        "Heartbeat interval in effect, set by a flag or derived from round trips.",
+        status.raft.heartbeat_interval.as_secs_f64(),
+    );
+    page.counter(
+        "dipper_placement_transfers_total",
+        "Number of leadership transfers to a better zone that this member started.",
+        status.raft.placement_transfers,
+    );
+    page.counter(
+        "dipper_placement_failures_total",
+        "Number of times that a member in a better zone lost leadership or failed to take it over.",
+        status.raft.placement_failures,
+    );
 }
 
 fn raft_log(page: &mut Page, status: &Status) {
