@@ -163,7 +163,7 @@ pub const PONG_WITHIN: Duration = Duration::from_secs(3);
 /// How long a voter in a better zone must have been healthy before it gets leadership. Each failure doubles the delay.
 pub const PLACEMENT_DELAY: Duration = Duration::from_secs(5);
 pub const PLACEMENT_DELAY_MAX: Duration = Duration::from_mins(5);
-/// A member's failures are forgotten after this time without another.
+/// A zone's failures are forgotten after this time without another.
 pub const PLACEMENT_FAILURES_KEPT: Duration = Duration::from_mins(30);
 /// How long placement waits for a voter in a still better zone whose delay is about to end.
 pub const PLACEMENT_LOOKAHEAD: Duration = Duration::from_secs(1);

@@ -5,9 +5,10 @@
 //! keeps up with the log, and does not report itself as unfit to lead.
 //!
 //! A voter fails when a transfer to it does not complete, or when it loses leadership to a worse zone for any reason: a
-//! crash, a partition, a hanging disk or an operator's `move-leader`. Each failure doubles its delay, so a flapping
-//! member causes a logarithmic number of transfers. Every member counts the failures that it observes, because any of
-//! them may be the next leader.
+//! crash, a partition, a hanging disk or an operator's `move-leader`. Each failure doubles the delay of its whole
+//! zone, because the members of a zone may pass leadership to each other before it leaves the zone. A flapping zone thus
+//! causes a logarithmic number of transfers. Every member counts the failures that it observes, because any of them may
+//! be the next leader.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +20,8 @@ use crate::{limits, log::LogReader};
 pub(super) struct Placement {
     /// The other voters. Only a leader tracks them.
     voters: BTreeMap<u64, Voter>,
-    /// The number of failures of each member, and the time of the last one.
-    failures: BTreeMap<u64, (u32, Time)>,
+    /// The number of failures of each zone, by rank, and the time of the last one.
+    failures: BTreeMap<usize, (u32, Time)>,
     /// The last leader, or the member in a better zone that leadership is being transferred to.
     expected: u64,
     /// The progress of this member's apply thread.
@@ -68,10 +69,10 @@ impl Placement {
         self.failures.clear();
     }
 
-    fn failures(&self, member: u64, now: Time) -> u32 {
+    fn failures(&self, rank: usize, now: Time) -> u32 {
         let is_recent = |(_, at): &&(u32, Time)| now.saturating_sub(*at) < limits::PLACEMENT_FAILURES_KEPT;
         self.failures
-            .get(&member)
+            .get(&rank)
             .filter(is_recent)
             .map_or(0, |(count, _)| *count)
     }
@@ -94,8 +95,9 @@ impl<W, R: LogReader> Replica<W, R> {
         self.placement.voters.clear();
         let expected = std::mem::replace(&mut self.placement.expected, leader);
         if self.members.table.member(expected).is_some() && self.rank(expected) < self.rank(leader) {
-            let count = self.placement.failures(expected, self.now) + 1;
-            self.placement.failures.insert(expected, (count, self.now));
+            let rank = self.rank(expected);
+            let count = self.placement.failures(rank, self.now) + 1;
+            self.placement.failures.insert(rank, (count, self.now));
             self.status.placement_failures += 1;
         }
     }
@@ -179,7 +181,7 @@ impl<W, R: LogReader> Replica<W, R> {
 
     /// Returns how long `voter` must have been healthy before it gets leadership.
     fn placement_delay(&self, voter: u64) -> Time {
-        match self.placement.failures(voter, self.now) {
+        match self.placement.failures(self.rank(voter), self.now) {
             0 if self.members.table.is_drained(self.id) => Time::ZERO,
             _ if kv::mutants::is("placement-without-backoff") => limits::PLACEMENT_DELAY,
             failures => (limits::PLACEMENT_DELAY * (1 << failures.min(16))).min(limits::PLACEMENT_DELAY_MAX),

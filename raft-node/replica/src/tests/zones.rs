@@ -241,6 +241,16 @@ fn placement_delay_doubles_after_each_failure_until_the_zones_change() {
 }
 
 #[test]
+fn failure_delays_all_members_of_the_zone() {
+    let mut sites = Sites::new("aabbc", "ab", near_and_far::<15>);
+    sites.cut = |id, _| id <= 2;
+    sites.await_leader_in('b');
+    sites.run(S);
+    sites.cut = |_, _| false;
+    assert!(sites.await_leader_in('a') >= 2 * limits::PLACEMENT_DELAY);
+}
+
+#[test]
 fn unhealthy_voters_do_not_get_leadership() {
     let faults: [fn(&mut Sites, bool); 3] = [
         |sites, is_on| sites.peer(1).apply_stalls = is_on,

@@ -60,12 +60,9 @@ impl World {
                 fail(self, zone);
             }
         }
-        // Each member of the zone has its own backoff, and n waits take at least HEALTHY_FOR * (2^n - 1).
-        let waits = (PERIOD.as_secs() / HEALTHY_FOR.as_secs() + 1).ilog2();
-        let (transfers, most) = (
-            self.zones.counts.transfers - before,
-            u64::from(waits) * members.len() as u64,
-        );
+        // n waits take at least HEALTHY_FOR * (2^n - 1).
+        let most = u64::from((PERIOD.as_secs() / HEALTHY_FOR.as_secs() + 1).ilog2());
+        let transfers = self.zones.counts.transfers - before;
         assert!(
             transfers <= most,
             "{transfers} placement transfers in {PERIOD:?} to a zone that keeps failing, more than {most}"
