@@ -54,7 +54,7 @@ fn check_auto_seeds(seeds: u64) {
 
 #[test]
 fn leadership_settles_in_the_best_zone_in_a_small_seed_range() {
-    check_zone_seeds(QUICK_SEEDS / 2);
+    check_zone_seeds(QUICK_SEEDS);
 }
 
 #[test]

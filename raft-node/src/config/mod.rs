@@ -263,10 +263,7 @@ impl Config {
 
     fn from_values(values: &Values) -> Result<Self, StartError> {
         let name = initial_cluster::check_name(values.text("name"))?;
-        let data_dir = match values.get("data-dir") {
-            value if value.given && !value.text.is_empty() => PathBuf::from(&value.text),
-            _ => PathBuf::from(format!("{name}.dipper")),
-        };
+        let data_dir = data_directory(values, &name);
         let wal_dir = Some(values.text("wal-dir"))
             .filter(|text| !text.is_empty())
             .map(PathBuf::from);
@@ -387,6 +384,13 @@ fn intervals(values: &Values) -> Result<(Duration, Duration), StartError> {
     let election = values.read("election-timeout", values::whole)?;
     checks::intervals(heartbeat, election)?;
     Ok((Duration::from_millis(heartbeat), Duration::from_millis(election)))
+}
+
+fn data_directory(values: &Values, name: &str) -> PathBuf {
+    match values.get("data-dir") {
+        value if value.given && !value.text.is_empty() => PathBuf::from(&value.text),
+        _ => PathBuf::from(format!("{name}.dipper")),
+    }
 }
 
 fn derived_timing(values: &Values) -> replica::Derived {

@@ -156,7 +156,8 @@ fn initial_member_that_never_started_does_not_delay_the_labels() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[ZONES]);
     cluster.restart(0);
     cluster.restart_ready(1);
-    await_labels(&cluster, 1, &["a", "b", ""]);
+    // A member has no name until its first start, so it is listed first.
+    await_labels(&cluster, 1, &["", "a", "b"]);
     cluster.restart(2);
     await_labels(&cluster, 1, &["a", "b", "c"]);
 }

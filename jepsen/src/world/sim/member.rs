@@ -159,19 +159,7 @@ impl World {
         if let Some(table) = founded.filter(|_| store.is_empty()) {
             store.bootstrap((**table).clone());
         }
-        let config = ReplicaConfig {
-            id: id_of(index),
-            election_ticks: self.swarm.election.div_duration_f32(TICK).round() as usize,
-            heartbeat_ticks: self.swarm.heartbeat.div_duration_f32(TICK).round() as usize,
-            derived: match self.swarm.topology {
-                Some(_) => Derived::ElectionTimeoutAndHeartbeat,
-                None => Derived::Nothing,
-            },
-            catch_up_entries: self.swarm.catch_up,
-            checks_members: true,
-            seed: self.rng.number(),
-            logger: slog::Logger::root(slog::Discard, slog::o!()),
-        };
+        let config = self.replica_config(index);
         let reader = self.nodes[index].disk.log.reader();
         let replica = recover(&config, &recovered, reader, &mut store, |store, entries| {
             self.checked_apply(index, store, entries, &[]);
@@ -189,6 +177,22 @@ impl World {
         self.for_node(index, 100 * MS, Event::Mark(index));
         if self.swarm.topology.is_some() {
             self.for_node(index, MS, Event::Zone(ZoneEvent::PingTimer(index)));
+        }
+    }
+
+    fn replica_config(&mut self, index: Index) -> ReplicaConfig {
+        ReplicaConfig {
+            id: id_of(index),
+            election_ticks: self.swarm.election.div_duration_f32(TICK).round() as usize,
+            heartbeat_ticks: self.swarm.heartbeat.div_duration_f32(TICK).round() as usize,
+            derived: match self.swarm.topology {
+                Some(_) => Derived::ElectionTimeoutAndHeartbeat,
+                None => Derived::Nothing,
+            },
+            catch_up_entries: self.swarm.catch_up,
+            checks_members: true,
+            seed: self.rng.number(),
+            logger: slog::Logger::root(slog::Discard, slog::o!()),
         }
     }
 
