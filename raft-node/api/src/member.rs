@@ -69,6 +69,9 @@ impl Limits {
 pub struct ClusterStatus {
     /// The leader's id, or 0 if no leader is known.
     pub leader: u64,
+    /// Whether requests that require a leader must be refused. They are accepted during a leadership transfer, and wait
+    /// for the new leader.
+    pub is_leaderless: bool,
     /// The Raft term.
     pub term: u64,
     /// Index of the last entry in this member's log.

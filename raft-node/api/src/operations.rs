@@ -253,7 +253,7 @@ impl<M: Member> Session<M> {
                 in_flight.is_wanted = false;
             }
         }
-        let is_leaderless = self.context.member.cluster_status().leader == 0;
+        let is_leaderless = self.context.member.cluster_status().is_leaderless;
         if self.context.counters.usage().has_subscribers() {
             request
                 .operations

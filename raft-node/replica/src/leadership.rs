@@ -134,6 +134,12 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
+    /// Returns whether this member is between two leaders because of a transfer that has not timed out.
+    pub(super) fn awaits_transfer(&self) -> bool {
+        let is_recent = |since: Time| self.now.saturating_sub(since) < self.timing.election;
+        self.leaders.transfer_term == self.raw.raft.term && self.leaders.none_since.is_some_and(is_recent)
+    }
+
     /// Fails pending reads and sent writes if this member has had no leader for too long, so that clients try another
     /// member. Does nothing before the first leader after startup is known, so those requests keep waiting.
     pub(super) fn abandon_if_leaderless(&mut self) {

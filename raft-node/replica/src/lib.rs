@@ -279,11 +279,14 @@ pub enum Role {
 
 /// A copy of a replica's status, updated once per step. Metrics and health checks read it directly.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools)] // The flags are independent.
 pub struct RaftStatus {
     pub role: Role,
     pub term: u64,
     /// The leader's id, or 0 if none is known.
     pub leader: u64,
+    /// Whether no leader is known only because a leadership transfer is about to complete.
+    pub awaits_transfer: bool,
     pub last_index: u64,
     pub committed: u64,
     pub applied: u64,

@@ -453,6 +453,7 @@ impl<W, R: LogReader> Replica<W, R> {
 
     fn note_status(&mut self) {
         let (voters, learners) = (self.voters(), self.learners());
+        self.status.awaits_transfer = self.awaits_transfer();
         let raft = &self.raw.raft;
         let status = &mut self.status;
         status.role = match raft.state {

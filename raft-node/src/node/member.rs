@@ -124,6 +124,7 @@ impl Member for Node {
         let status = self.published.status.load();
         ClusterStatus {
             leader: status.raft.leader,
+            is_leaderless: status.raft.leader == 0 && !status.raft.awaits_transfer,
             term: status.raft.term,
             raft_index: status.raft.last_index,
             applied_index: status.raft.applied,

@@ -166,7 +166,7 @@ impl<M: Member> Context<M> {
         if !client_api_version_is_valid(metadata) {
             return Err(Error::InvalidClientAPIVersion);
         }
-        if caller.requires_leader && self.member.cluster_status().leader == 0 {
+        if caller.requires_leader && self.member.cluster_status().is_leaderless {
             return Err(Error::NoLeader);
         }
         if self.member.awaits_root_user() {

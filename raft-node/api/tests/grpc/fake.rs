@@ -338,8 +338,10 @@ impl Member for Fake {
 
     fn cluster_status(&self) -> ClusterStatus {
         let state = self.state.lock().unwrap();
+        let leader = *self.leader.borrow();
         ClusterStatus {
-            leader: *self.leader.borrow(),
+            leader,
+            is_leaderless: leader == 0,
             term: TERM,
             raft_index: state.index,
             applied_index: state.index,
