@@ -37,6 +37,8 @@
 //! | watermarks-ignored | a member whose disk was rolled back votes although its peers remember more |
 //! | silence-means-empty | automatic membership founds a cluster although a declared member does not respond |
 //! | every-member-builds-responses | followers and replay read the ranges and previous values of every write |
+//! | timing-ignores-round-trips | timeouts and campaign delays stay at their minimums on a slow network |
+//! | placement-without-backoff | leadership returns to a failing preferred zone after a fixed delay |
 
 #![allow(
     clippy::disallowed_types,
