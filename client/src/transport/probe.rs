@@ -1,6 +1,6 @@
 //! Status probes, and the owner of the background tasks that send them.
 //!
-//! The tasks are in `leader`, `nearest` and `silence`. Calls start them on demand and each ends by itself, so an idle
+//! The tasks are in `leader`, `nearest` and `silence`. Calls start them on demand and they exit automatically, so an idle
 //! client sends no probes. A probe is a `Status` RPC and not an HTTP/2 ping, because etcd penalizes frequent pings.
 
 use std::{
