@@ -1,11 +1,16 @@
 //! Listing zones, choosing the leader's zone, and draining a zone for maintenance.
+//!
+//! etcd and earlier releases of Dipper return `Unimplemented`.
 
 use proto::cluster::{
     ZoneDrainRequest, ZoneListRequest, ZoneListResponse, ZonePreferRequest, cluster_client::ClusterClient,
 };
 
 use super::cluster::{change, owned};
-use crate::{Client, Error, client::request_under};
+use crate::{Client, Code, Error, client::request_under};
+
+const UNSUPPORTED: &str = "zones are not enabled: a member runs etcd or a release of Dipper without zones. Upgrade all \
+                           members, and start them with --zone";
 
 impl Client {
     /// Returns each member's zone and the preferred and drained zones, using a linearizable read. Dipper only.
@@ -22,6 +27,7 @@ impl Client {
                 .await
         })
         .await
+        .map_err(explain_unsupported)
     }
 
     /// Sets the zones in which the leader should be, best first. An empty list removes the preference. Fails if one of
@@ -31,22 +37,28 @@ impl Client {
         zones: impl IntoIterator<Item = Z>,
     ) -> Result<ZoneListResponse, Error> {
         let request = ZonePreferRequest { zones: owned(zones) };
-        change!(self, ClusterClient, zone_prefer, request)
+        change!(self, ClusterClient, zone_prefer, request).map_err(explain_unsupported)
     }
 
     /// Starts moving leadership and clients out of a zone, and returns without waiting for them. Fails if the voters
     /// outside the drained zones would not be a quorum. Idempotent. Dipper only.
     pub async fn zone_drain(&self, zone: impl Into<String>) -> Result<ZoneListResponse, Error> {
-        change!(self, ClusterClient, zone_drain, ZoneDrainRequest { zone: zone.into() })
+        let request = ZoneDrainRequest { zone: zone.into() };
+        change!(self, ClusterClient, zone_drain, request).map_err(explain_unsupported)
     }
 
     /// Lets a drained zone serve clients and hold the leader again. Idempotent. Dipper only.
     pub async fn zone_undrain(&self, zone: impl Into<String>) -> Result<ZoneListResponse, Error> {
-        change!(
-            self,
-            ClusterClient,
-            zone_undrain,
-            ZoneDrainRequest { zone: zone.into() }
-        )
+        let request = ZoneDrainRequest { zone: zone.into() };
+        change!(self, ClusterClient, zone_undrain, request).map_err(explain_unsupported)
+    }
+}
+
+/// Replaces the text of `Unimplemented`. During an upgrade, even a client of an upgraded member can get that error,
+/// because changes go to the leader.
+fn explain_unsupported(error: Error) -> Error {
+    match error {
+        Error::Server { code, .. } if code == Code::Unimplemented => Error::from_text(code, UNSUPPORTED),
+        other => other,
     }
 }

@@ -102,7 +102,13 @@ fn zone_flag_takes_effect_only_after_the_last_member_is_upgraded() {
     await_log(&cluster, 1, "m2 (older release)");
     thread::sleep(MIXED_FOR);
     assert_eq!(cluster.member(1).log_text().matches(WAITING).count(), 1);
-    assert!(refusal(&cluster, 0, async |client| client.zone_prefer(["a"]).await).contains("zones are not enabled"));
+    // The change goes to the leader, which may run either release. The list goes to the older release.
+    for refused in [
+        refusal(&cluster, 0, async |client| client.zone_prefer(["a"]).await),
+        refusal(&cluster, 2, async |client| client.zone_list().await),
+    ] {
+        assert!(refused.contains("zones are not enabled"), "{refused}");
+    }
     // A member that has run with the flag can still be rolled back.
     switch(&mut cluster, 1, &previous);
     for i in 0..3 {

@@ -48,7 +48,9 @@ pub async fn run(global: &Global, client: Client, zone: &str, options: Options) 
     let (up, down) = probe(&others).await;
     // Repeating the command only resumes the wait, so there is nothing to refuse.
     let is_resumed = before.drained.iter().any(|drained| drained == zone);
-    if !down.is_empty() && !options.force && !is_resumed {
+    // Without labels the cluster refuses the drain and says why. Members of an older release would count as down here.
+    let has_labels = !report::labels(&before).is_empty();
+    if !down.is_empty() && !options.force && !is_resumed && has_labels {
         let text = format!(
             "zone {zone} was not drained, because the cluster would depend on voters that are down: {}. Start them, or \
              use --force",

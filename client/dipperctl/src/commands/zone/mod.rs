@@ -112,11 +112,9 @@ async fn explain(client: &Client, error: Error, named: &[String]) -> Failure {
     match &error {
         Error::Server {
             code: Code::Unimplemented,
+            text,
             ..
-        } => {
-            let text = "the endpoint does not support zones: it runs etcd or an older release of Dipper";
-            Failure::new(Exit::Error, text)
-        }
+        } => Failure::new(Exit::Error, text),
         Error::Server {
             code: Code::FailedPrecondition,
             ..
