@@ -18,7 +18,7 @@ SIMULATIONS := binary(judge) & test(/^sim::/)
 
 .PHONY: help setup build build-arm64 dist run kubernetes clean lint msrv test test-compat test-builds test-faults test-simulated test-full \
 	judge judge-full sim test-archive test-move test-etcd test-kubernetes test-large test-clients test-monitoring \
-	test-packages test-helm test-arm64 test-patroni null bench bench-large bench-nodes bench-backup bench-flood bench-zones curve soak
+	test-packages test-helm test-arm64 test-patroni null bench bench-latency bench-large bench-nodes bench-backup bench-flood bench-zones curve soak
 .DEFAULT_GOAL := help
 
 help:
@@ -181,6 +181,9 @@ bench: null ## compare with etcd 3.7 in one run; BENCH=--quick takes 5 minutes
 
 bench-large: null ## the same with 20 GB, 10 million keys and 5 million revisions; GB=4 uses less data
 	BENCH="--large $(or $(GB),20) $(BENCH)" scripts/bench $(BIN)
+
+bench-latency: build ## plot p99 latency against offered load, beside etcd 3.7; takes about 3 minutes
+	BENCH="--latency --no-checks --seconds 14 --svg $(CARGO_TARGET_DIR)/latency.svg $(BENCH)" scripts/bench $(BIN)
 
 bench-nodes: build ## a million nodes, leases and pods on one member in 4 GB, and 300,000 on three (needs root and 40 GB of disk)
 	python3 -B bench/nodes.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --nodes 1000000 --members 1

@@ -1,20 +1,26 @@
-"""Side by side: see scripts/bench. One load program (dipperctl bench) for both systems.
+"""Side by side: see scripts/bench. A row uses one load program (clientv3 or dipperctl bench) for all systems.
 
 Every round starts from an empty directory. No ratio is printed at all unless both systems were seen to sync (at least
 once per acknowledged put on a majority, one client), and what they had acknowledged was there after a kill -9 of all
 members; none of a row that had an error, or a round that did not begin on an idle machine.
 """
 
-import argparse, json, pathlib, signal, subprocess, sys, time
+import argparse, json, pathlib, shutil, signal, subprocess, sys, time
 
 from cluster import Cluster, Null, disk_syncs_per_second, wait_idle
-from report import markdown, svg
+from report import markdown, side_by_side, svg, threads, with_clients
 from load import PUT, Bench
-from rows import ROWS
-import large
+from rows import ROWS, Row
+import kubernetes, large, latency
 
 BUSY_MAX = 0.10
 KEYS = 20_000
+SWEEP_RATES = [1_000, 2_000, 3_000, 4_000, 6_000, 8_000, 10_000, 15_000]
+
+
+def product(name: str) -> str:
+    """Returns the kind of server that a system runs."""
+    return "dipper" if name == "baseline" else name
 
 
 def syncs_per_put(program, binary):
@@ -49,7 +55,7 @@ def kept_after_kill(program, name, binary):
     """How many of KEYS acknowledged keys each member holds after all were killed right behind the load."""
     cluster = Cluster(binary)
     try:
-        bench = Bench(program, name, cluster, 2)
+        bench = Bench(program, product(name), cluster, 2)
         bench.fill(KEYS)
         cluster.kill()
         cluster.start()
@@ -70,7 +76,7 @@ def trust(options, systems):
         print(f"{name}: of {KEYS} acknowledged keys, members hold after a kill -9 of all: {kept}", file=sys.stderr)
         # etcd 3.5.0 to 3.5.2 lose writes on a member that is killed under load (etcd #13766): the write was durable
         # on a majority all the same. Of ours every member must have everything.
-        if sorted(kept)[0 if name == "dipper" else 1] != KEYS:
+        if sorted(kept)[0 if product(name) == "dipper" else 1] != KEYS:
             problems.append(f"{name}'s members held {kept} of {KEYS} acknowledged keys after all were killed")
     return problems
 
@@ -82,7 +88,9 @@ def measure(options, row, name, binary):
         # What a start brings with it is over then, too.
         share = wait_idle()
         problems = [f"the machine was {share:.0%} busy before a round"] if share >= BUSY_MAX else []
-        result = row.run(Bench(options.load, name, cluster, options.seconds))
+        seconds = options.steady_seconds if row.steady else options.seconds
+        flags = ["--timeline"] if options.timeline else []
+        result = row.run(Bench(options.load, product(name), cluster, seconds, options.clientv3, flags))
         if name != "limit":
             result.setdefault("rss_mb", cluster.rss_mb())
     except (RuntimeError, subprocess.SubprocessError) as error:
@@ -96,16 +104,30 @@ def measure(options, row, name, binary):
 
 def arguments():
     parser = argparse.ArgumentParser(prog="make bench BENCH=..", description=__doc__,
-                                     formatter_class=argparse.RawDescriptionHelpFormatter)
-    for name in ("dipper", "load", "peer", "null", "results"):
+                                     formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False)
+    for name in ("dipper", "load", "clientv3", "null", "results"):
         parser.add_argument(f"--{name}", required=True, help=argparse.SUPPRESS)
+    parser.add_argument("--peer", help=argparse.SUPPRESS)
     parser.add_argument("--rounds", type=int, default=3, help="of each system")
     parser.add_argument("--seconds", type=int, default=5, help="of load in each round")
     parser.add_argument("--rows", help="only these, by name: " + ", ".join(row.name for row in ROWS))
     parser.add_argument("--quick", action="store_true", help="fewer rows, two rounds of 3 s: five minutes")
     parser.add_argument("--large", type=float, metavar="GB", help="the large rows, on one member, with so much data")
     parser.add_argument("--svg", help="where the picture goes")
+    parser.add_argument("--steady-seconds", type=int, default=30, help="duration of the renewal rows with a fixed rate")
+    parser.add_argument("--baseline", metavar="PATH", help="another dipper binary to measure in the same run")
+    parser.add_argument("--no-etcd", action="store_true", help="measure neither etcd nor the null service")
+    parser.add_argument("--no-checks", action="store_true", help="skip the durability checks")
+    parser.add_argument("--timeline", action="store_true", help="print the maximum latency of each 100 ms of clientv3 rows")
+    parser.add_argument("--latency", action="store_true", help="plot p99 against offered load instead of running the rows")
+    parser.add_argument("--rates", type=int, nargs="+", default=SWEEP_RATES, help="renewals/s that --latency offers")
     options = parser.parse_args()
+    if not options.peer and not options.no_etcd:
+        parser.error("pass --peer or --no-etcd")
+    if options.baseline and not shutil.which(options.baseline):
+        parser.error(f"--baseline: {options.baseline} is not an executable file")
+    if min(options.rates) < 1:
+        parser.error("--rates must be at least 1")
     rows = large.rows(options.large) if options.large else ROWS
     if options.rows:
         wanted = options.rows.split(",")
@@ -120,22 +142,49 @@ def arguments():
     options.members, options.flags = 3, ()
     if options.large:
         options.rounds, options.members, options.flags = 1, 1, large.FLAGS
+    if options.latency:
+        rows = [Row("latency", "renewals at rising rates", kubernetes.renew_sweep(options.rates), {}, rounds=1)]
     return options, rows
+
+
+def publish(options: argparse.Namespace, results: dict, rows: list[Row], titles: dict[str, str], unsound: set[str]) -> None:
+    """Prints the tables and writes the plot. `titles` has the display name of each system."""
+    rows, plot = with_clients(results, rows), None
+    if options.no_checks:
+        print("The durability checks were skipped.\n")
+    if options.latency:
+        curves = {titles[name]: rounds[0]["steps"] for (_, name), rounds in results.items()}
+        print(latency.markdown(curves))
+        plot = latency.svg(curves)
+    elif options.no_etcd:
+        print(side_by_side(results, rows, titles, unsound), "", *threads(results, rows), sep="\n")
+    else:
+        print(markdown(results, rows, titles["etcd"], unsound))
+        if options.baseline:
+            print("", side_by_side(results, rows, titles, unsound), sep="\n")
+        plot = svg(results, rows, titles["etcd"], unsound)
+    if options.svg and plot:
+        pathlib.Path(options.svg).write_text(plot)
 
 
 def main():
     options, rows = arguments()
-    version = subprocess.run([options.peer, "--version"], stdout=subprocess.PIPE, text=True).stdout.splitlines()[0]
-    version = version.replace(" Version:", "")
-    systems = {"dipper": options.dipper, "etcd": options.peer}
+    systems, titles = {"dipper": options.dipper}, {"dipper": "Dipper"}
+    if options.baseline:
+        systems["baseline"], titles["baseline"] = options.baseline, "Baseline"
+    if not options.no_etcd:
+        version = subprocess.run([options.peer, "--version"], stdout=subprocess.PIPE, text=True).stdout.splitlines()[0]
+        systems["etcd"], titles["etcd"] = options.peer, version.replace(" Version:", "")
     print(f"the disk: {disk_syncs_per_second('.'):,.0f} appends of 4 KiB and fdatasync a second, one after another",
           file=sys.stderr)
-    general, problems, results = trust(options, systems), {}, {}
+    general, problems, results = [] if options.no_checks else trust(options, systems), {}, {}
     began = time.monotonic()
     with open(options.results, "a") as record:
         for number, row in enumerate(rows, 1):
             rounds = min(options.rounds, row.rounds)
-            order = (["dipper", "etcd", "etcd", "dipper"] * rounds)[: 2 * rounds] + ["limit"] * row.limit
+            order = ([*systems, *reversed(systems)] * rounds)[: len(systems) * rounds]
+            if row.limit and not options.no_etcd:
+                order.append("limit")
             for name in order:
                 result, found = measure(options, row, name, systems.get(name, options.null))
                 if found:
@@ -146,12 +195,11 @@ def main():
                 record.write(json.dumps({"row": row.name, "system": name, **result}) + "\n")
                 record.flush()
                 figures = ", ".join(f"{key} {result[key]:,.1f}" for key in row.targets if key in result)
+                figures += ", overloaded" if result.get("overloaded") else ""
                 minutes = (time.monotonic() - began) / 60
                 print(f"{number}/{len(rows)} {minutes:4.1f} min  {row.name} | {name}: {figures}", file=sys.stderr)
     unsound = {row.name for row in rows} if general else set(problems)
-    print(markdown(results, rows, version, unsound))
-    if options.svg:
-        pathlib.Path(options.svg).write_text(svg(results, rows, version, unsound))
+    publish(options, results, rows, titles, unsound)
     for problem in general:
         print(f"no ratios: {problem}", file=sys.stderr)
     for name, found in problems.items():

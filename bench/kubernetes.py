@@ -1,15 +1,20 @@
 """What Kubernetes asks of its store: the objects, and the rows of `make bench` that use them."""
 
 import collections, time
+from collections.abc import Callable
 
-from load import sized
+from load import Bench, sized
 
 Kind = collections.namedtuple("Kind", "prefix bytes")
 LEASE = Kind("/registry/leases/kube-node-lease/", 400)
 NODE = Kind("/registry/minions/", 10 << 10)
 POD = Kind("/registry/pods/default/", 4 << 10)
-# Of the rows that renew: each comes round again within seconds, with etcd too.
+# Of the rows that renew in the background: each comes round again within seconds, with etcd too.
 NODES = 20_000
+# Number of keys in the rows that measure renewals.
+LEASES = 100_000
+# Pause after preloading, in which followers finish applying it.
+PRELOAD_PAUSE_SECONDS = 2
 
 
 def objects(kind, count):
@@ -21,9 +26,39 @@ def renewals(nodes, rate=0, conns=100):
 
 
 def renew(bench):
-    bench.ctl("bench", *renewals(NODES), "--total", str(NODES))
-    with bench.watched(LEASE.prefix):
-        return bench.load(*renewals(NODES))
+    preload_leases(bench)
+    return bench.load(*renewals(LEASES), "--watchers", "3", client="clientv3")
+
+
+def renew_at(rate: int) -> Callable[[Bench], dict]:
+    """Returns a workload that renews leases at a fixed rate."""
+    def run(bench: Bench) -> dict:
+        preload_leases(bench)
+        return offer_renewals(bench, rate)
+    return run
+
+
+def renew_sweep(rates: list[int]) -> Callable[[Bench], dict]:
+    """Returns a workload that offers each rate in turn to one cluster, until it is overloaded or a request fails."""
+    def run(bench: Bench) -> dict:
+        preload_leases(bench)
+        steps = []
+        for rate in sorted(rates):
+            steps.append(offer_renewals(bench, rate))
+            if steps[-1]["overloaded"] or steps[-1]["errors"]:
+                break
+        return {"steps": steps, "errors": steps[-1]["errors"]}
+    return run
+
+
+def preload_leases(bench: Bench) -> None:
+    bench.clientv3("fill", *objects(LEASE, LEASES))
+    time.sleep(PRELOAD_PAUSE_SECONDS)
+
+
+def offer_renewals(bench: Bench, rate: int) -> dict:
+    """Measures the load of three API servers, each with one connection for its renewals and one watch."""
+    return bench.load(*renewals(LEASES, rate, conns=3), "--watchers", "3", client="clientv3")
 
 
 def pods(bench):

@@ -1,6 +1,6 @@
-"""How `dipperctl bench` is run against a cluster, and what is counted meanwhile."""
+"""How `dipperctl bench` or the clientv3 load generator is run against a cluster, and what is counted meanwhile."""
 
-import contextlib, json, re, subprocess
+import contextlib, json, re, subprocess, sys
 
 from cluster import disk_bytes_written, thread_seconds
 
@@ -10,7 +10,8 @@ SIZES = {"--key-size": "32", "--val-size": "256", "--key-space-size": "100000"}
 class Bench:
     """One round: a fresh cluster of one system, and the load program."""
 
-    def __init__(self, program, system, cluster, seconds):
+    def __init__(self, program, system, cluster, seconds, clientv3_program=None, clientv3_flags=()):
+        self.clientv3_program, self.clientv3_flags = clientv3_program, clientv3_flags
         self.program, self.system, self.cluster, self.seconds = program, system, cluster, seconds
         self.flags = ["--insecure-skip-tls-verify"] if cluster.endpoints.startswith("https") else []
 
@@ -37,6 +38,15 @@ class Bench:
         """What it prints as JSON."""
         return json.loads(self.run(*arguments, at=at).strip().splitlines()[-1])
 
+    def clientv3(self, *arguments: str, at: str | None = None) -> str:
+        """Runs the clientv3 load generator and returns its output."""
+        command = [self.clientv3_program, *arguments, "--endpoints", at or self.cluster.endpoints, *self.clientv3_flags]
+        done = subprocess.run(command, capture_output=True, text=True)
+        if done.returncode != 0:
+            raise RuntimeError(f"bench-clientv3 {' '.join(arguments)}: {done.stderr.strip()[-400:]}")
+        sys.stderr.write(done.stderr)
+        return done.stdout
+
     def count(self, endpoint=None):
         """All keys, as one member or any says."""
         found = self.run("get", "", "--prefix", "--count-only", at=endpoint, form="fields")
@@ -50,7 +60,7 @@ class Bench:
         leader = status[0]["Status"]["leader"]
         return next(one["Endpoint"] for one in status if one["Status"]["header"]["member_id"] == leader)
 
-    def load(self, *arguments, seconds=None, at=None):
+    def load(self, *arguments, seconds=None, at=None, client="dipperctl"):
         """With what the disk had to do per operation, where the kernel lets us count it."""
         pids = ",".join(map(str, self.cluster.pids()))
         length = [] if seconds == 0 else ["--seconds", str(seconds or self.seconds)]
@@ -58,7 +68,10 @@ class Bench:
         written = directory and disk_bytes_written(directory)
         threads = thread_seconds(self.cluster.pids())
         with self.cluster.syncs() as syncs:
-            result = self.ctl("bench", *arguments, *length, "--server-pids", pids, at=at)
+            if client == "clientv3":
+                result = json.loads(self.clientv3(*arguments, *length, "--server-pids", pids, at=at))
+            else:
+                result = self.ctl("bench", *arguments, *length, "--server-pids", pids, at=at)
         if self.system == "dipper":
             result["threads"] = busiest(thread_seconds(self.cluster.pids()) - threads, result["operations"])
         if written is not None:

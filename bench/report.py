@@ -13,6 +13,8 @@ MEASURES = {
     "disk_bytes_per_op": ("written to the disk, bytes/op", False, 1),
     "syncs_per_op": ("syncs/op", False, 1),
     "rss_mb": ("peak RSS of all, MB", False, 1),
+    "server_cpu_cores": ("CPU of all members, cores", False, 1),
+    "member_rss_mb": ("peak RSS of the largest member, MB", False, 1),
     "rss_now_mb": ("RSS of a member, MB", False, 1),
     "rss_extra_mb": ("RSS more at the peak, MB", False, 1),
     "cpu_percent": ("CPU of all, % of a core", False, 1),
@@ -36,6 +38,19 @@ def median(results, key, divisor):
     return (statistics.median(values), min(values), max(values)) if values else (None, None, None)
 
 
+def overload_note(results: dict, row_name: str, system: str) -> str:
+    """Returns the suffix for the figures of a system that did not keep up with a fixed rate, or an empty string."""
+    rounds = results.get((row_name, system), ())
+    count = sum(result.get("overloaded", False) for result in rounds)
+    return f" (overloaded in {count} of {len(rounds)})" if count else ""
+
+
+def with_clients(results: dict, rows: list) -> list:
+    """Returns the rows with the name of the client that drove each one appended to its description."""
+    clients = {name: rounds[0].get("client", "dipperctl") for (name, _), rounds in results.items()}
+    return [row._replace(what=f"{row.what} ({clients[row.name]})") if row.name in clients else row for row in rows]
+
+
 def lines(results, rows):
     """One for each row and measure: medians, and the spread of ours."""
     for row in rows:
@@ -57,6 +72,11 @@ def lines(results, rows):
                 # None of it at all beats any factor.
                 holds = ratio >= target[0] if ratio else (ours == 0 if not more_is_better else False)
                 target = f"{target[0]}x ({target[1]}x)"
+            # An overloaded system did less work than the other, so no ratio is meaningful.
+            if overload_note(results, row.name, "dipper"):
+                ratio, holds = None, False
+            elif overload_note(results, row.name, "etcd"):
+                ratio, holds = None, holds or not (target or "").startswith("at most")
             yield Line(row, title, limit, ours, low, high, theirs, ratio, target, holds)
 
 
@@ -135,7 +155,8 @@ def behind(lines):
 def markdown(results, rows, version, unsound):
     """The tables of bench/results.md. `unsound` names the rows whose figures are not to be compared."""
     all_lines = list(lines(results, rows))
-    both = lambda line: f"{number(line.ours)} / {number(line.theirs)}"
+    both = lambda line: (f"{number(line.ours)}{overload_note(results, line.row.name, 'dipper')} / "
+                         f"{number(line.theirs)}{overload_note(results, line.row.name, 'etcd')}")
     text = [f"Dipper / {version}:", "", *table(all_lines, SPEED, both), "", *table(all_lines, COST, both), ""]
     text += [*threads(results, rows), "", *memory(results, rows)]
     text += [f"Behind etcd by more than the spread of the rounds: {', '.join(behind(all_lines)) or 'no row'}.", ""]
@@ -154,6 +175,28 @@ def markdown(results, rows, version, unsound):
                         f"{line.target}{verdict} |")
     limit = lambda line: "" if line.limit is None else number(line.limit)
     return "\n".join([*text, "", "A service that does nothing:", "", *table(all_lines, SPEED + COST[:1], limit)])
+
+
+def side_by_side(results: dict, rows: list, titles: dict[str, str], unsound: set[str]) -> str:
+    """Returns a table with the median and range of each system in `titles`, and Dipper's change from the baseline."""
+    columns = ["load", "measure", *titles.values(), *(["change from baseline"] if "baseline" in titles else [])]
+    text = [f"| {' | '.join(columns)} |", "|" + "---|" * len(columns)]
+    for row in rows:
+        notes = {name: overload_note(results, row.name, name) for name in titles}
+        for key in dict.fromkeys([*row.targets, *COSTS]):
+            measure, _, divisor = MEASURES[key]
+            medians, cells = {}, []
+            for name in titles:
+                medians[name], low, high = median(results.get((row.name, name)), key, divisor)
+                spread = f" ({number(low)} to {number(high)})" if low != high else ""
+                cells.append("" if low is None else number(medians[name]) + spread + notes[name])
+            if "baseline" in titles:
+                before, after = medians["baseline"], medians["dipper"]
+                is_comparable = row.name not in unsound and not notes["baseline"] and not notes["dipper"]
+                cells.append(f"{after / before - 1:+.0%}" if is_comparable and before and after is not None else "")
+            if any(cells):
+                text.append(f"| {row.what} | {measure} | {' | '.join(cells)} |")
+    return "\n".join(text)
 
 
 def svg(results, rows, version, unsound):

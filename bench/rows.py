@@ -1,16 +1,17 @@
 """The rows: what is prepared, what is run, what of it counts, and what we want of it.
 
-Each row runs a function of (Bench) to a result: what `dipperctl bench` printed, or a dictionary with figures of its own.
+Each row runs a function of (Bench) to a result: what the load generator printed, or a dictionary with figures of its own.
 """
 
 import collections, json, subprocess, time
 
 import kubernetes
-from load import PUT, sized, sound
+from load import PUT, Bench, sized, sound
 
 RESTART_KEYS = 300_000
 # Seconds in which memory that a fill took is given back: by Go's collector, and by our flush.
 SETTLING = 10
+CLIENTS_100 = ("--clients", "100", "--conns", "10", *PUT)
 
 
 def load(*arguments):
@@ -26,6 +27,20 @@ def put_leader(clients, conns):
     """All to the leader, as our own client does by itself."""
     arguments = ("put", "--clients", str(clients), "--conns", str(conns), *PUT)
     return lambda bench: bench.load(*arguments, at=bench.leader())
+
+
+def clientv3_put_leader(bench: Bench) -> dict:
+    return bench.load("put", *CLIENTS_100, at=bench.leader(), client="clientv3")
+
+
+def clientv3_put_all(bench: Bench) -> dict:
+    return bench.load("put", *CLIENTS_100, client="clientv3")
+
+
+def clientv3_range(bench: Bench) -> dict:
+    bench.clientv3("fill", *PUT)
+    time.sleep(kubernetes.PRELOAD_PAUSE_SECONDS)
+    return bench.load("range", *CLIENTS_100, client="clientv3")
 
 
 def put_stream(bench):
@@ -132,11 +147,13 @@ def restart(bench):
 
 RATES = ("ops_per_second", "p50_us", "p99_us", "p999_us", "server_cpu_us_per_op")
 LATE = RATES[1:]
+STEADY = ("p99_us", "p50_us", "p999_us", "ops_per_second", "server_cpu_us_per_op", "server_cpu_cores", "member_rss_mb")
 
 # name; what it is; how it runs; what of it is printed, each with (floor, aim) where we have set one: how many times
 # better, or ("at most", floor, aim) in its own unit; whether --quick has it; whether the null service is asked too;
-# rounds at most, of rows that take minutes; "https" for TLS between all
-Row = collections.namedtuple("Row", "name what run targets quick limit rounds scheme", defaults=(False, False, 100, "http"))
+# rounds at most, of rows that take minutes; "https" for TLS between all; whether it runs for --steady-seconds
+Row = collections.namedtuple("Row", "name what run targets quick limit rounds scheme steady",
+                             defaults=(False, False, 100, "http", False))
 
 
 def row(name, what, run, measures, targets=None, **more):
@@ -150,10 +167,11 @@ PUT_LARGE = {"ops_per_second": (1.3, 2)}
 ROWS = [
     row("put-1", "put, 1 client", put_leader(1, 1), RATES, {"p50_us": (1.6, 2.5)}, quick=True, limit=True),
     row("put-64", "put, 64 clients on 16 connections, all members", put(64, 16), RATES, quick=True, limit=True),
-    row("put-100", "put, 100 clients on 10 connections", put_leader(100, 10), RATES, PUT_100, limit=True),
+    row("put-100", "put, 100 clients on 10 connections", clientv3_put_leader, RATES, PUT_100, limit=True),
+    row("put-100-ctl", "put, 100 clients on 10 connections", put_leader(100, 10), RATES, PUT_100),
     row("put-tls", "put, 100 clients, over TLS", put_leader(100, 10), RATES, scheme="https"),
     row("put-user", "put, 100 clients, over TLS, as a user", as_user(put_leader(100, 10)), RATES, scheme="https"),
-    row("put-100-all", "put, 100 clients on 10 connections, all members", put(100, 10), RATES, PUT_100),
+    row("put-100-all", "put, 100 clients on 10 connections, all members", clientv3_put_all, RATES, PUT_100),
     row("put-1000", "put, 1,000 clients on 100 connections", put_leader(1000, 100), RATES, PUT_1000, limit=True),
     row("put-1000-all", "put, 1,000 clients on 100 connections, all members", put(1000, 100), RATES, PUT_1000),
     row("put-stream", "put over one stream, 6,000 clients; etcd: calls of 1,000", put_stream, RATES,
@@ -172,6 +190,10 @@ ROWS = [
         {"ops_per_second": (2.5, 5)}, limit=True),
     row("renew", "renewal of a node's lease, 400 B, 1,000 clients and three watches", kubernetes.renew, RATES,
         {"ops_per_second": (4, 8), "server_cpu_us_per_op": (6, 8)}),
+    row("renew-2k", "2,000 renewals/s over 100,000 keys, three watches", kubernetes.renew_at(2_000), STEADY,
+        {"p99_us": ("at most", 19, 19), "server_cpu_cores": (3, 3), "member_rss_mb": (1, 1)}, rounds=2, steady=True),
+    row("renew-10k", "10,000 renewals/s over 100,000 keys, three watches", kubernetes.renew_at(10_000), STEADY,
+        {"p99_us": ("at most", 30, 30)}, rounds=2, steady=True),
     row("pods", "pod of 4 KiB created, bound or deleted, 100 clients and three watches", kubernetes.pods, RATES),
     row("first-list", "object of a RangeStream over 1 M of 512 B, beside 2,000 renewals/s", kubernetes.first_list,
         ("ops_per_second", "server_cpu_us_per_op"), rounds=2),
@@ -184,9 +206,10 @@ ROWS = [
         filled(100_000, 256, "mix", "--clients", "100", "--conns", "10", "--reads", "95", *PUT), RATES),
     row("range-1", "range of one key, linearizable, 1 client",
         filled(100_000, 256, "range", "--clients", "1", "--conns", "1"), RATES, limit=True),
-    row("range-l", "range of one key, linearizable, 100 clients",
-        filled(100_000, 256, "range", "--clients", "100", "--conns", "10"), RATES,
+    row("range-l", "range of one key, linearizable, 100 clients", clientv3_range, RATES,
         {"server_cpu_us_per_op": (2, 4)}, quick=True, limit=True),
+    row("range-l-ctl", "range of one key, linearizable, 100 clients",
+        filled(100_000, 256, "range", "--clients", "100", "--conns", "10"), RATES, {"server_cpu_us_per_op": (2, 4)}),
     row("range-tls", "range of one key, linearizable, 100 clients, over TLS",
         filled(100_000, 256, "range", "--clients", "100", "--conns", "10"), RATES, scheme="https"),
     row("range-user", "range of one key, linearizable, 100 clients, over TLS, as a user",

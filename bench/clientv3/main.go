@@ -1,0 +1,151 @@
+// Command clientv3 generates load with etcd's Go client and prints the result as one line of JSON. Flags and JSON keys
+// that `dipperctl bench` also has keep their names. See ../README.md.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"runtime/debug"
+	"slices"
+	"strings"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+)
+
+const (
+	usage = "usage: bench-clientv3 fill|put|range|renew --endpoints URLS [flags]"
+	// Time limit of each request before the run, and of the requests and events outstanding after it.
+	timeout = 10 * time.Second
+	// The generator shares its CPUs with the members, so it trades memory for fewer garbage collections.
+	gcPercent = 1000
+)
+
+type settings struct {
+	workload, keyPrefix                  string
+	endpoints, serverPIDs                []string
+	clients, conns, watchers             uint
+	rate, keySize, valSize, keySpaceSize uint
+	duration                             time.Duration
+	timeline                             bool
+}
+
+func main() {
+	if os.Getenv("GOGC") == "" {
+		debug.SetGCPercent(gcPercent)
+	}
+	s, err := parseSettings(os.Args[1:])
+	if err == nil {
+		err = run(s)
+	}
+	if err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		os.Exit(1)
+	}
+}
+
+func parseSettings(args []string) (*settings, error) {
+	s := &settings{}
+	flags := flag.NewFlagSet("bench-clientv3", flag.ExitOnError)
+	flags.Usage = func() {
+		fmt.Fprintln(os.Stderr, usage)
+		flags.PrintDefaults()
+	}
+	endpoints := flags.String("endpoints", "", "client URLs, separated by commas")
+	pids := flags.String("server-pids", "", "processes whose CPU time and memory to report, separated by commas")
+	seconds := flags.Uint("seconds", 5, "duration of the load")
+	flags.UintVar(&s.clients, "clients", 100, "maximum number of concurrent requests")
+	flags.UintVar(&s.conns, "conns", 10, "number of connections, spread over the endpoints")
+	flags.UintVar(&s.watchers, "watchers", 0, "number of watches of --key-prefix with prev_kv, each on its own connection")
+	flags.UintVar(&s.rate, "rate", 0, "requests/s of an open loop (0: closed loop)")
+	flags.StringVar(&s.keyPrefix, "key-prefix", "", "prefix of all keys")
+	flags.UintVar(&s.keySize, "key-size", 32, "key size in bytes, excluding --key-prefix")
+	flags.UintVar(&s.valSize, "val-size", 256, "value size in bytes")
+	flags.UintVar(&s.keySpaceSize, "key-space-size", 100_000, "number of distinct keys")
+	flags.BoolVar(&s.timeline, "timeline", false, "print the responses and maximum latency of each 100 ms to stderr")
+	if len(args) > 0 && !strings.HasPrefix(args[0], "-") {
+		s.workload, args = args[0], args[1:]
+	}
+	if err := flags.Parse(args); err != nil {
+		return nil, err
+	}
+	isComma := func(r rune) bool { return r == ',' }
+	s.endpoints, s.serverPIDs = strings.FieldsFunc(*endpoints, isComma), strings.FieldsFunc(*pids, isComma)
+	s.duration = time.Duration(*seconds) * time.Second
+	switch {
+	case !slices.Contains([]string{"fill", "put", "range", "renew"}, s.workload), len(s.endpoints) == 0, flags.NArg() > 0:
+		return nil, errors.New(usage)
+	case min(s.clients, s.conns, s.keySpaceSize, *seconds) == 0:
+		return nil, errors.New("--clients, --conns, --key-space-size and --seconds must be at least 1")
+	case s.watchers > 0 && s.workload != "put" && s.workload != "renew":
+		return nil, errors.New("--watchers needs the workload put or renew")
+	}
+	return s, nil
+}
+
+func run(s *settings) error {
+	conns, err := connect(s.endpoints, min(s.conns, s.clients))
+	if err != nil {
+		return err
+	}
+	data := newDataset(s)
+	var op operation
+	switch s.workload {
+	case "fill":
+		return data.fill(conns[0])
+	case "put":
+		op = data.put
+	case "range":
+		op = data.get
+	case "renew":
+		op = data.renew
+		if err := data.loadRevisions(conns[0]); err != nil {
+			return err
+		}
+	}
+	watches, err := openWatches(s)
+	if err != nil {
+		return err
+	}
+	monitor, err := startMonitor(s.serverPIDs)
+	if err != nil {
+		return err
+	}
+	results := generate(s, conns, op)
+	// Delivering the events is part of the cost of the writes.
+	if missing := watches.await(results.operations); missing > 0 {
+		results.errors["watch events not delivered"] = missing
+	}
+	report := results.report(s)
+	if err := monitor.finish(report, results.operations); err != nil {
+		return err
+	}
+	if s.timeline {
+		results.printTimeline(os.Stderr)
+	}
+	return json.NewEncoder(os.Stdout).Encode(report)
+}
+
+// connect returns count clients, each with an established connection to one endpoint, assigned round-robin.
+func connect(endpoints []string, count uint) ([]*clientv3.Client, error) {
+	conns := make([]*clientv3.Client, count)
+	for i := range conns {
+		endpoint := endpoints[i%len(endpoints)]
+		conn, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, Logger: zap.NewNop()})
+		if err == nil {
+			ctx, cancel := context.WithTimeout(context.Background(), timeout)
+			_, err = conn.Get(ctx, "connect", clientv3.WithSerializable())
+			cancel()
+		}
+		if err != nil {
+			return nil, fmt.Errorf("cannot connect to %s: %w. Check --endpoints", endpoint, err)
+		}
+		conns[i] = conn
+	}
+	return conns, nil
+}
