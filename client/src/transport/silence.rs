@@ -172,8 +172,12 @@ impl Check {
                     let silent_member = self.endpoint.health().member_id.load(Relaxed);
                     if reported.number > known.number && ![0, silent_member].contains(&report.leader) {
                         self.route.record_term(report.cluster_id, report.term);
-                        if report.is_from_leader() {
-                            self.route.set_leader(Some(Arc::clone(other)), report.term);
+                        // The check may end with this report, so do not wait for the leader's own. A later lookup
+                        // could be slow: "no leader" errors move the client to the member that notices the failure
+                        // last, which is the most distant one.
+                        let leads = |each: &&Arc<Endpoint>| each.health().member_id.load(Relaxed) == report.leader;
+                        if let Some(leader) = self.others.iter().find(leads) {
+                            self.route.set_leader(Some(Arc::clone(leader)), report.term);
                         }
                         election.send_replace(Some(report));
                     }
