@@ -68,6 +68,9 @@ impl Client {
         loop {
             let mut hedge_after = self.options.hedge_after;
             if let Some(endpoint) = idle.pop_front() {
+                if self.options.connect_timeout < hedge_after && !endpoint.wire.is_open() {
+                    hedge_after = self.options.connect_timeout;
+                }
                 hedge_after += match read {
                     Read::Linearizable => endpoint.health().read_latency(),
                     Read::Serializable | Read::Other => endpoint.health().round_trip(),

@@ -184,10 +184,12 @@ async fn call_does_not_wait_for_the_connect_timeout_of_an_unreachable_endpoint()
     // The attempt to connect to the first endpoint outlasts this deadline.
     let options = ConnectOptions {
         call_deadline: Duration::from_millis(2900),
+        hedge_after: Duration::from_mins(1),
         ..ConnectOptions::default()
     };
     let client = || Client::lazy([unreachable.port.url(), sites.links[0].port.url()], options.clone()).unwrap();
     client().put("k", "v").await.unwrap();
+    client().get("k").await.unwrap();
     client().watch("k").await.unwrap();
 }
 

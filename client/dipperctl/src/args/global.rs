@@ -41,7 +41,7 @@ pub struct Global {
     /// Print keys and values (simple format) or IDs (fields format, and JSON of member commands) in hexadecimal
     #[arg(long, env = "ETCDCTL_HEX", global = true)]
     hex: bool,
-    /// Timeout for each connection attempt
+    /// Time to wait for a connection before the next endpoint is also tried
     #[arg(long, env = "ETCDCTL_DIAL_TIMEOUT", default_value = "2s", value_parser = duration, global = true)]
     dial_timeout: Duration,
     /// Command timeout [default: 5s] (does not apply to watch, lock, elect and keep-alive; applies to snapshot save
