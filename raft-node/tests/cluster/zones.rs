@@ -179,6 +179,30 @@ fn joining_learner_enables_zones_and_publishes_its_label() {
 }
 
 #[test]
+fn leader_moves_to_the_preferred_zone_and_returns_after_its_restart() {
+    // On a loaded machine, the default timeout could cause elections, each of which doubles the placement delay.
+    let mut cluster = Cluster::start(Kind::Dipper, 3, &[ZONES, "--election-timeout=3000"]);
+    let zones = ["a", "b", "c"];
+    await_labels(&cluster, 0, &zones);
+    let preferred = (cluster.await_leader(SETTLES_WITHIN) + 1) % 3;
+    let await_placement = |cluster: &Cluster| {
+        wait_for(|| match cluster.leader() {
+            Some(leader) if leader == preferred => Ok(()),
+            other => Err(format!("the leader is {other:?}, not {preferred}")),
+        });
+    };
+    block_on(client(&cluster, 0).zone_prefer([zones[preferred]])).unwrap();
+    await_placement(&cluster);
+
+    assert!(cluster.stop(preferred, STOPS_WITHIN).success());
+    let successor = cluster.await_leader(SETTLES_WITHIN);
+    await_metric(&cluster, successor, "dipper_leader_in_best_zone", 0.0);
+    cluster.restart(preferred);
+    await_placement(&cluster);
+    await_metric(&cluster, successor, "dipper_leader_in_best_zone", 1.0);
+}
+
+#[test]
 fn changes_that_name_an_unknown_zone_or_leave_no_quorum_are_refused() {
     let cluster = three_zones();
     let admin = client(&cluster, 0);

@@ -1,5 +1,7 @@
 //! `dipperctl zone` against a cluster with one member in each of the zones `a`, `b` and `c`.
 
+use std::time::Duration;
+
 use dipper_client::cluster::ZoneListResponse;
 use prost::Message as _;
 use serde_json::{Value, json};
@@ -9,6 +11,8 @@ use super::members::{DIPPERCTL, dipperctl, refusal, run, wait_for};
 
 /// Allows for a loaded machine.
 const TIMEOUT: &str = "--command-timeout=20s";
+/// Keeps a loaded machine from causing an election.
+const STABLE: &str = "--election-timeout=3000";
 
 fn start(flags: &[&str]) -> Cluster {
     let cluster = Cluster::start(Kind::Dipper, 3, &[&["--zone=m0=a,m1=b,m2=c"], flags].concat());
@@ -78,6 +82,51 @@ fn zones_and_preferences_are_printed_in_every_format() {
     assert_eq!(list(at)["preferred"], json!(["c", "a"]));
     assert_eq!(zone(at, "prefer --none"), "No zone is preferred for the leader\n");
     assert_eq!(list(at)["preferred"], Value::Null);
+}
+
+#[test]
+fn drain_needs_force_while_a_voter_in_another_zone_is_down() {
+    let mut cluster = start(&["--drain-delay=0s", STABLE]);
+    let leader = cluster.await_leader(Duration::from_mins(1));
+    let (up, down) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.kill(down);
+    let (at, drained) = (cluster.client_url(up), ["a", "b", "c"][leader]);
+    // Each command waits a whole timeout for the voter that is down. The timeout is therefore short, and a command that
+    // exceeds it elsewhere is repeated.
+    let await_drain = |flags: &[&str], exit_code: i32, words: &str| {
+        let arguments = [&["--command-timeout=2s", "zone", "drain", drained], flags].concat();
+        wait_for(words, || {
+            let output = run(DIPPERCTL, at, &arguments, "");
+            let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            println!("{printed}");
+            output.status.code() == Some(exit_code) && printed.contains(words)
+        });
+    };
+    await_drain(&[], 1, &format!("voters that are down: m{down} at"));
+    assert_eq!(list(at)["drained"], Value::Null);
+
+    await_drain(&["--force"], 0, &format!("Zone {drained} is drained"));
+    let zones = list(at);
+    assert_eq!(zones["drained"], json!([drained]));
+    assert_eq!(zones["leader"], zones["members"][up]["ID"]);
+}
+
+#[test]
+fn zone_stays_drained_after_a_timeout_and_force_cannot_drain_a_quorum() {
+    // A member reports a remaining client until its delay has passed.
+    let cluster = start(&["--drain-delay=10m", STABLE]);
+    let leader = cluster.await_leader(Duration::from_mins(1));
+    let at = cluster.client_url(leader);
+    let [first, second] = [1, 2].map(|offset| ["a", "b", "c"][(leader + offset) % 3]);
+    let timed_out = format!("zone {first} is not empty after 1s");
+    assert_refused(at, &format!("drain {first} --timeout=1s"), &timed_out);
+    assert_refused(at, &format!("drain {second} --force"), "would not be a quorum");
+    assert_eq!(list(at)["drained"], json!([first]));
+    assert_eq!(
+        zone(at, &format!("undrain {first}")),
+        format!("Zone {first} is in service\n")
+    );
+    assert_eq!(list(at)["drained"], Value::Null);
 }
 
 #[test]
