@@ -10,6 +10,9 @@
 //! | 4 | state comparison between members, isolating one that diverges; out-of-line values |
 //! | 5 | `Follow`; used only by clusters created to follow another, so that all others can still roll back |
 //! | 6 | zones; used only once a member is started with `--zone`, for the same reason |
+//!
+//! Keepalive pongs on peer connections store nothing, so they do not wait for the cluster version. A member sends them
+//! to any peer whose handshake reports support for version 6.
 
 /// The version that a cluster is raised to once all members support it.
 pub const CLUSTER_VERSION: u32 = 4;

@@ -143,7 +143,7 @@ impl<W, R: LogReader> Replica<W, R> {
     /// Fails pending reads and sent writes if this member has had no leader for too long, so that clients try another
     /// member. Does nothing before the first leader after startup is known, so those requests keep waiting.
     pub(super) fn abandon_if_leaderless(&mut self) {
-        let election = self.status.round_trip * limits::ELECTION_ROUND_TRIPS;
+        let election = self.timing.round_trip * limits::ELECTION_ROUND_TRIPS;
         let timeout = limits::LEADERLESS_MAX.max(self.flags.election / 2) + election;
         if self
             .leaders

@@ -49,11 +49,13 @@ pub enum Derived {
     ElectionTimeoutAndHeartbeat,
 }
 
-/// A heartbeat interval and an election timeout.
+/// A heartbeat interval, an election timeout and the round trip that an election may need.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
     pub heartbeat: Duration,
     pub election: Duration,
+    /// The round trip to the farthest voter, or zero if none was measured.
+    pub round_trip: Duration,
 }
 
 impl Timing {
@@ -61,6 +63,7 @@ impl Timing {
         Self {
             heartbeat: limits::TICK * heartbeat_ticks as u32,
             election: limits::TICK * election_ticks as u32,
+            round_trip: Duration::ZERO,
         }
     }
 
@@ -107,13 +110,14 @@ impl<W, R: LogReader> Replica<W, R> {
         } else {
             farthest
         };
+        self.timing.round_trip = farthest;
         self.timing.election = self.election_timeout_at(distance);
         if self.derived == Derived::ElectionTimeoutAndHeartbeat {
             let wanted = (nearest.min(farthest) / limits::HEARTBEATS_PER_ROUND_TRIP).min(limits::HEARTBEAT_DERIVED_MAX);
             self.timing.heartbeat = self.flags.heartbeat.max(limits::TICK * ticks(wanted) as u32);
         }
         self.members.silence_max = self.timing.peer_silence_max();
-        self.status.round_trip = farthest;
+        self.status.round_trip = self.timing.round_trip;
         self.status.election_timeout = self.timing.election;
         self.status.heartbeat_interval = self.timing.heartbeat;
     }

@@ -110,7 +110,8 @@ pub(super) struct Link {
     connected_at: Mutex<Option<Instant>>,
     /// The newest cluster version that the peer supports, or 0 before the first handshake.
     version: AtomicU32,
-    /// The latest round-trip time on the urgent lane in microseconds, or 0 before the first pong.
+    /// The latest round-trip time on the urgent lane in microseconds, or 0 before the first pong. Connection timeouts
+    /// must allow for queueing, so they use this sample and not the replica's estimate, which is a minimum.
     pub round_trip_us: AtomicU64,
     counts: Mutex<PeerCounts>,
     // Bytes sent to the peer. This is updated for every frame, so it is an atomic rather than behind the lock.

@@ -8,7 +8,10 @@ use std::{
     io,
     os::fd::{AsFd as _, OwnedFd},
     pin::pin,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use proto::{node::Lane, stream::Stream};
@@ -28,6 +31,8 @@ pub(super) struct Liveness<'a> {
     lane: Lane,
     /// A second handle to the socket, for changing its timeout.
     socket: OwnedFd,
+    /// The timeout that the last pong set on the socket, or 0.
+    socket_timeout_ms: AtomicU64,
     heard_at: Mutex<Instant>,
 }
 
@@ -38,6 +43,7 @@ impl<'a> Liveness<'a> {
             link,
             lane,
             socket: stream.as_fd().try_clone_to_owned()?,
+            socket_timeout_ms: AtomicU64::new(0),
             heard_at: Mutex::new(Instant::now()),
         })
     }
@@ -52,10 +58,26 @@ impl<'a> Liveness<'a> {
         self.local.timeouts_of(self.link).silence(self.lane)
     }
 
+    /// Records the round trip of a ping. Only the urgent lane's samples affect timeouts.
+    pub fn record_round_trip(&self, time: Duration) {
+        self.link.count(|counts| counts.round_trips.observe(time));
+        if self.lane == Lane::Urgent {
+            self.link
+                .round_trip_us
+                .store(time.as_micros() as u64, Ordering::Relaxed);
+            self.local.sink.round_trip(self.link.id, time);
+        }
+    }
+
     /// Records a pong, and adapts the kernel's timeout to the latest round trip.
     pub fn record_pong(&self) -> io::Result<()> {
         *self.heard_at() = Instant::now();
-        handshake::set_stall(&self.socket, self.stall())
+        let stall = self.stall();
+        let stall_ms = stall.as_millis() as u64;
+        if self.socket_timeout_ms.swap(stall_ms, Ordering::Relaxed) != stall_ms {
+            handshake::set_stall(&self.socket, stall)?;
+        }
+        Ok(())
     }
 
     /// Waits for `write`. Fails if neither the write completes nor a pong arrives for [`Self::stall`].

@@ -6,11 +6,7 @@
 //!
 //! Frames are never retried, and there is no ordering between lanes.
 
-use std::{
-    collections::VecDeque,
-    io,
-    sync::{Arc, atomic::Ordering},
-};
+use std::{collections::VecDeque, io, sync::Arc};
 
 use bytes::{Buf, BytesMut};
 use proto::{
@@ -218,7 +214,7 @@ async fn run_stream(local: &Local, link: &Link, lane: Lane, stream: Stream) -> S
             Ok(()) => None,
             Err(error) => Some(error.to_string()),
         },
-        why = read_pongs(local, link, lane, &liveness, &mut reader, epoch) => Some(why),
+        why = read_pongs(&liveness, &mut reader, epoch) => Some(why),
     };
     let why = if let Some(why) = why {
         why
@@ -227,7 +223,7 @@ async fn run_stream(local: &Local, link: &Link, lane: Lane, stream: Stream) -> S
         // peer has not read yet.
         queue.hang_up();
         writer.finish(liveness.stall()).await;
-        read_pongs(local, link, lane, &liveness, &mut reader, epoch).await
+        read_pongs(&liveness, &mut reader, epoch).await
     };
     drop(open);
     link.count(|counts| counts.disconnects += 1);
@@ -301,14 +297,7 @@ fn encode(batch: &mut VecDeque<PeerFrame>, buffer: &mut BytesMut) {
 
 /// Reads pongs, the only frames that a peer sends on an outbound stream. Returns the reason once the stream fails or no
 /// pong arrives in time.
-async fn read_pongs(
-    local: &Local,
-    link: &Link,
-    lane: Lane,
-    liveness: &Liveness<'_>,
-    stream: &mut Reader,
-    epoch: Instant,
-) -> String {
+async fn read_pongs(liveness: &Liveness<'_>, stream: &mut Reader, epoch: Instant) -> String {
     let mut buffer = BytesMut::new();
     loop {
         let read = frame::read::<PeerFrame>(stream, &mut buffer, limits::PEER_HANDSHAKE_BYTES_MAX);
@@ -320,12 +309,7 @@ async fn read_pongs(
             })) => {
                 if micros != KEEPALIVE {
                     // The timestamp is not validated, because every timeout that depends on it has an upper bound.
-                    let took = epoch.elapsed().saturating_sub(Duration::from_micros(micros));
-                    link.count(|counts| counts.round_trips.observe(took));
-                    if lane == Lane::Urgent {
-                        link.round_trip_us.store(took.as_micros() as u64, Ordering::Relaxed);
-                        local.sink.round_trip(link.id, took);
-                    }
+                    liveness.record_round_trip(epoch.elapsed().saturating_sub(Duration::from_micros(micros)));
                 }
                 if let Err(error) = liveness.record_pong() {
                     return error.to_string();
