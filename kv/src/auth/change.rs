@@ -1,6 +1,6 @@
 //! Applies changes to users, roles and the authentication setting, following etcd's rules.
 
-use super::{Auth, ROOT, User, initial_state};
+use super::{Auth, ROOT, initial_state};
 use crate::{
     engine::Engine,
     format::{layout, state::header},
@@ -21,7 +21,7 @@ use proto::{
     },
     node::{AuthState, AuthUser, ChangeAuth, change_auth::Change},
 };
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 /// Applies a change and writes the records that it modifies.
 pub(crate) fn change<E: Engine>(writer: &mut Writer<'_, E>, request: &ChangeAuth) -> Result<Response, Error> {
@@ -30,7 +30,7 @@ pub(crate) fn change<E: Engine>(writer: &mut Writer<'_, E>, request: &ChangeAuth
     let before = Arc::clone(&writer.registry.auth);
     let mut after = (*before).clone();
     after.change(change)?;
-    for (row, old, new) in differences(&before, &after) {
+    for (row, old, new) in differences(&before, &after, change) {
         if let Some(old) = old {
             remove_hashed(writer, row.clone(), &old);
         }
@@ -51,32 +51,44 @@ pub(crate) fn state_row(state: &AuthState) -> Option<(Bytes, Bytes)> {
     (*state != initial_state()).then(row)
 }
 
-fn differences(before: &Auth, after: &Auth) -> Vec<Difference> {
+/// Returns the records that `change` modified.
+fn differences(before: &Auth, after: &Auth, change: &Change) -> Vec<Difference> {
     let old = state_row(&before.state).map(|(_, row)| row);
     let new = after.state.encode_to_vec().into();
     let mut found = vec![(Bytes::from_static(layout::AUTH), old, Some(new))];
-    differing(&before.users, &after.users, |user| &user.row, layout::user, &mut found);
-    differing(&before.roles, &after.roles, |role| role, layout::role, &mut found);
+    let (users, role) = affected(before, change);
+    for name in users {
+        let [old, new] = [before, after].map(|auth| auth.users.get(&name).map(|user| &user.row));
+        found.extend(difference(layout::user(&name), old, new));
+    }
+    if let Some(name) = role.map(str::as_bytes) {
+        let [old, new] = [before, after].map(|auth| auth.roles.get(name));
+        found.extend(difference(layout::role(name), old, new));
+    }
     found
 }
 
-fn differing<V, M: Message>(
-    before: &BTreeMap<Bytes, V>,
-    after: &BTreeMap<Bytes, V>,
-    row: impl Fn(&V) -> &Arc<M>,
-    key: impl Fn(&[u8]) -> Bytes,
-    found: &mut Vec<Difference>,
-) {
-    let encoded = |value: &V| Bytes::from(row(value).encode_to_vec());
-    for (name, old) in before {
-        let new = after.get(name);
-        if new.is_none_or(|new| !Arc::ptr_eq(row(old), row(new))) {
-            found.push((key(name), Some(encoded(old)), new.map(encoded)));
-        }
+/// Returns the names of the users and of the role whose records `change` can modify.
+fn affected<'a>(before: &Auth, change: &'a Change) -> (Vec<Bytes>, Option<&'a str>) {
+    let user = |name: &str| (vec![Bytes::copy_from_slice(name.as_bytes())], None);
+    let role = |name: &'a str| (Vec::new(), Some(name));
+    match change {
+        Change::Enable(_) | Change::Disable(_) => (Vec::new(), None),
+        Change::AddUser(request) => user(&request.name),
+        Change::DeleteUser(request) => user(&request.name),
+        Change::ChangePassword(request) => user(&request.name),
+        Change::GrantRole(request) => user(&request.user),
+        Change::RevokeRole(request) => user(&request.name),
+        Change::AddRole(request) => role(&request.name),
+        Change::DeleteRole(request) => (before.groups.users_with(&request.role), Some(&request.role)),
+        Change::GrantPermission(request) => role(&request.name),
+        Change::RevokePermission(request) => role(&request.role),
     }
-    for (name, new) in after.iter().filter(|(name, _)| !before.contains_key(*name)) {
-        found.push((key(name), None, Some(encoded(new))));
-    }
+}
+
+fn difference<M: Message>(key: Bytes, old: Option<&M>, new: Option<&M>) -> Option<Difference> {
+    let [old, new] = [old, new].map(|row| row.map(|row| Bytes::from(row.encode_to_vec())));
+    (old != new).then_some((key, old, new))
 }
 
 impl Auth {
@@ -86,12 +98,7 @@ impl Auth {
             Change::Disable(_) if !self.is_enabled() => return Ok(()),
             Change::Disable(_) => self.state.is_enabled = false,
             Change::AddUser(request) => self.add_user(request)?,
-            Change::DeleteUser(request) if self.is_enabled() && request.name == ROOT => {
-                return Err(Error::InvalidAuthMgmt);
-            }
-            Change::DeleteUser(request) => {
-                self.users.remove(request.name.as_bytes()).ok_or(Error::UserNotFound)?;
-            }
+            Change::DeleteUser(request) => self.delete_user(&request.name)?,
             Change::ChangePassword(request) => self.change_password(request)?,
             Change::GrantRole(request) => return self.grant_role(request),
             Change::RevokeRole(request) => self.revoke_role(request)?,
@@ -119,15 +126,14 @@ impl Auth {
         Ok(())
     }
 
-    /// Modifies a user's record and recomputes the user's permissions.
-    fn change_user(&mut self, name: &str, how: impl FnOnce(&mut AuthUser, &mut authpb::User)) -> Result<(), Error> {
-        let user = self.users.get_mut(name.as_bytes()).ok_or(Error::UserNotFound)?;
-        let mut row = (*user.row).clone();
+    /// Modifies a user's record.
+    fn change_user(&mut self, name: &[u8], how: impl FnOnce(&mut AuthUser, &mut authpb::User)) -> Result<(), Error> {
+        let (name, user) = self.users.get_key_value(name).ok_or(Error::UserNotFound)?;
+        let mut row = user.row.clone();
         let mut inner = row.user.take().unwrap_or_default();
         how(&mut row, &mut inner);
         row.user = Some(inner);
-        user.row = Arc::new(row);
-        self.recompute_permissions(|changed| changed.user.as_ref().is_some_and(|user| user.name == name.as_bytes()));
+        self.set_user(name.clone(), row);
         Ok(())
     }
 
@@ -154,15 +160,24 @@ impl Auth {
             }),
             changed_at: self.state.revision + 1,
         };
-        let (row, permissions) = (Arc::new(row), Arc::default());
-        self.users.insert(name, User { row, permissions });
+        self.set_user(name, row);
+        Ok(())
+    }
+
+    fn delete_user(&mut self, name: &str) -> Result<(), Error> {
+        if self.is_enabled() && name == ROOT {
+            return Err(Error::InvalidAuthMgmt);
+        }
+        let user = self.users.get(name.as_bytes()).ok_or(Error::UserNotFound)?;
+        self.groups.leave(name.as_bytes(), user.group);
+        self.users.remove_mut(name.as_bytes());
         Ok(())
     }
 
     fn change_password(&mut self, request: &AuthUserChangePasswordRequest) -> Result<(), Error> {
         let password = hash(&request.hashed_password)?;
         let changed_at = self.state.revision + 1;
-        self.change_user(&request.name, |row, user| {
+        self.change_user(request.name.as_bytes(), |row, user| {
             if !user.options.is_some_and(|options| options.no_password) {
                 user.password = password;
             }
@@ -180,7 +195,9 @@ impl Auth {
             return Ok(());
         };
         self.state.revision += 1;
-        self.change_user(&request.user, |_, user| user.roles.insert(place, request.role.clone()))
+        self.change_user(request.user.as_bytes(), |_, user| {
+            user.roles.insert(place, request.role.clone());
+        })
     }
 
     fn revoke_role(&mut self, request: &AuthUserRevokeRoleRequest) -> Result<(), Error> {
@@ -191,7 +208,9 @@ impl Auth {
         if !user.roles().contains(&request.role) {
             return Err(Error::RoleNotGranted);
         }
-        self.change_user(&request.name, |_, user| user.roles.retain(|role| *role != request.role))
+        self.change_user(request.name.as_bytes(), |_, user| {
+            user.roles.retain(|role| *role != request.role);
+        })
     }
 
     fn add_role(&mut self, name: &str) -> Result<(), Error> {
@@ -206,7 +225,7 @@ impl Auth {
             name: name.clone(),
             key_permission: Vec::new(),
         };
-        self.roles.insert(name, Arc::new(role));
+        self.roles.insert_mut(name, role);
         Ok(())
     }
 
@@ -215,29 +234,21 @@ impl Auth {
         if self.is_enabled() && name == ROOT {
             return Err(Error::InvalidAuthMgmt);
         }
-        self.roles.remove(name.as_bytes()).ok_or(Error::RoleNotFound)?;
-        for user in self.users.values_mut() {
-            if user.roles().iter().any(|role| role == name) {
-                let mut row = (*user.row).clone();
-                if let Some(inner) = &mut row.user {
-                    inner.roles.retain(|role| role != name);
-                }
-                user.row = Arc::new(row);
-                user.permissions = Arc::default();
-            }
+        if !self.roles.remove_mut(name.as_bytes()) {
+            return Err(Error::RoleNotFound);
         }
-        self.recompute_permissions(|_| true);
+        for user in self.groups.users_with(name) {
+            self.change_user(&user, |_, user| user.roles.retain(|role| role != name))?;
+        }
         Ok(())
     }
 
+    /// Modifies a role's permissions. The cost is linear in their number, because they are stored and hashed as one
+    /// record.
     fn change_role(&mut self, name: &str, how: impl FnOnce(&mut Vec<Permission>)) -> Result<(), Error> {
         let role = self.roles.get_mut(name.as_bytes()).ok_or(Error::RoleNotFound)?;
-        how(&mut Arc::make_mut(role).key_permission);
-        let has_it = |row: &AuthUser| {
-            let roles = row.user.iter().flat_map(|user| &user.roles);
-            roles.into_iter().any(|role| role == name)
-        };
-        self.recompute_permissions(has_it);
+        how(&mut role.key_permission);
+        self.groups.recompute_permissions(name, &self.roles);
         Ok(())
     }
 

@@ -6,10 +6,11 @@
 //!   when it is applied             may(principal, op), checking leases    the state may have changed since
 //!   before a View is read          may_read(principal, range)
 //! ```
-//! `change` applies changes to users and roles, and `key_ranges` holds the keys that a user may access. The server
-//! authenticates clients, using the token key stored here.
+//! `change` applies changes to users and roles, `groups` combines the permissions of a user's roles, and `key_ranges`
+//! holds the keys that a user may access. The server authenticates clients, using the token key stored here.
 
 mod change;
+mod groups;
 mod key_ranges;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ mod tests;
 pub(crate) use self::change::{change, state_row};
 pub use self::{change::encoded, key_ranges::KeyRanges};
 
+use self::groups::{GroupId, Groups};
 use crate::{
     engine::{Family, Rows},
     format::layout,
@@ -30,7 +32,7 @@ use proto::{
     etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request},
     node::{AuthState, AuthUser, Command, command::Op},
 };
-use std::{collections::BTreeMap, sync::Arc};
+use rpds::RedBlackTreeMapSync;
 
 /// Name of the user and the role that have all permissions.
 pub const ROOT: &str = "root";
@@ -71,21 +73,28 @@ impl Principal {
 }
 
 /// Users, roles and their permissions.
+///
+/// Every change creates a new version, because existing views keep theirs. The maps are persistent, so a clone takes
+/// constant time and a change copies only the tree paths to the entries that it modifies.
 #[derive(Clone, Debug)]
 pub struct Auth {
     state: AuthState,
-    users: BTreeMap<Bytes, User>,
-    roles: BTreeMap<Bytes, Arc<Role>>,
+    users: RedBlackTreeMapSync<Bytes, User>,
+    roles: Roles,
+    groups: Groups,
 }
 
-/// A user and the combined permissions of the user's roles.
+type Roles = RedBlackTreeMapSync<Bytes, Role>;
+
+/// A user's credentials and roles.
 #[derive(Clone, Debug)]
 pub struct User {
-    row: Arc<AuthUser>,
-    permissions: Arc<Permissions>,
+    row: AuthUser,
+    group: GroupId,
 }
 
-#[derive(Debug, Default)]
+/// The combined permissions of a user's roles.
+#[derive(Debug, PartialEq)]
 struct Permissions {
     is_root: bool,
     read: KeyRanges,
@@ -107,8 +116,9 @@ impl Default for Auth {
     fn default() -> Self {
         Self {
             state: initial_state(),
-            users: BTreeMap::new(),
-            roles: BTreeMap::new(),
+            users: RedBlackTreeMapSync::default(),
+            roles: Roles::default(),
+            groups: Groups::default(),
         }
     }
 }
@@ -127,14 +137,11 @@ impl Auth {
         };
         auth.roles = all(layout::ROLE)
             .into_iter()
-            .map(|(name, row)| (name, Arc::new(decoded(row))))
+            .map(|(name, row)| (name, decoded(row)))
             .collect();
-        let users = all(layout::USER).into_iter().map(|(name, row)| {
-            let (row, permissions) = (Arc::new(decoded(row)), Arc::default());
-            (name, User { row, permissions })
-        });
-        auth.users = users.collect();
-        auth.recompute_permissions(|_| true);
+        for (name, row) in all(layout::USER) {
+            auth.set_user(name, decoded(row));
+        }
         auth
     }
 
@@ -205,23 +212,23 @@ impl Auth {
         if !self.is_enabled() || askers == Askers::Members {
             return Ok(());
         }
-        let user = self.authenticated_user(principal)?;
+        let permissions = self.permissions_of(principal)?;
         let may = match askers {
             Askers::Users | Askers::Members => true,
-            Askers::Root => user.is_root(),
-            Askers::KeyHolders => user.is_root() || user.may_access_keys_of(op, attached),
+            Askers::Root => permissions.is_root,
+            Askers::KeyHolders => permissions.is_root || permissions.may_access_keys_of(op, attached),
         };
         allowed(may)
     }
 
     /// Checks that `principal` may read or watch `range`.
     pub fn may_read(&self, principal: &Principal, range: &KeyRange) -> Result<(), Error> {
-        self.authorize(principal, |user| user.may_read(range))
+        self.authorize(principal, |permissions| permissions.may_read(range))
     }
 
     /// Checks that `principal` may execute every operation of `txn`. Skips the check of keys attached to leases.
     pub fn may_txn(&self, principal: &Principal, txn: &TxnRequest) -> Result<(), Error> {
-        self.authorize(principal, |user| user.may_txn(txn, &|_, _| true))
+        self.authorize(principal, |permissions| permissions.may_txn(txn, &|_, _| true))
     }
 
     /// Checks that `principal` is an existing user whose password has not changed since authentication.
@@ -252,19 +259,20 @@ impl Auth {
         if !self.is_enabled() {
             return Ok(None);
         }
-        let user = self.authenticated_user(principal)?;
-        Ok((!user.is_root()).then(|| which(&user.permissions).clone()))
+        let permissions = self.permissions_of(principal)?;
+        Ok((!permissions.is_root).then(|| which(permissions).clone()))
     }
 
-    fn authorize(&self, principal: &Principal, may: impl FnOnce(&User) -> bool) -> Result<(), Error> {
+    fn authorize(&self, principal: &Principal, may: impl FnOnce(&Permissions) -> bool) -> Result<(), Error> {
         if !self.is_enabled() {
             return Ok(());
         }
-        let user = self.authenticated_user(principal)?;
-        allowed(user.is_root() || may(user))
+        let permissions = self.permissions_of(principal)?;
+        allowed(permissions.is_root || may(permissions))
     }
 
-    fn authenticated_user(&self, principal: &Principal) -> Result<&User, Error> {
+    /// Checks the credentials of `principal` and returns its permissions.
+    fn permissions_of(&self, principal: &Principal) -> Result<&Permissions, Error> {
         if principal.name.is_empty() {
             return Err(Error::UserEmpty);
         }
@@ -274,23 +282,21 @@ impl Auth {
         if user.row.changed_at > principal.revision {
             return Err(Error::AuthOldRevision);
         }
-        Ok(user)
+        Ok(self.groups.permissions(user.group))
     }
 
-    /// Recomputes the permissions of each user for whom `has_changed` returns true. Users with the same roles share one
-    /// `Permissions` value.
-    fn recompute_permissions(&mut self, has_changed: impl Fn(&AuthUser) -> bool) {
-        let mut found: BTreeMap<Vec<String>, Arc<Permissions>> = BTreeMap::new();
-        for user in self.users.values_mut().filter(|user| has_changed(&user.row)) {
-            let roles = user.roles();
-            let cached = found.get(roles).cloned();
-            user.permissions = cached.unwrap_or_else(|| {
-                let permissions = Arc::new(Permissions::of(roles, &self.roles));
-                found.insert(roles.to_vec(), Arc::clone(&permissions));
-                permissions
-            });
+    /// Adds or replaces a user's record, and moves the user to the group for its roles.
+    fn set_user(&mut self, name: Bytes, row: AuthUser) {
+        let group = self.groups.join(name.clone(), role_names(&row), &self.roles);
+        if let Some(old) = self.users.get(&name).filter(|old| old.group != group) {
+            self.groups.leave(&name, old.group);
         }
+        self.users.insert_mut(name, User { row, group });
     }
+}
+
+fn role_names(row: &AuthUser) -> &[String] {
+    row.user.as_ref().map_or(&[], |user| &user.roles)
 }
 
 fn allowed(may: bool) -> Result<(), Error> {
@@ -301,28 +307,10 @@ fn decoded<M: Message + Default>(row: Bytes) -> M {
     M::decode(row).unwrap_or_else(|error| panic!("corrupt row of a user, a role or their state: {error}"))
 }
 
-impl Permissions {
-    fn of(names: &[String], roles: &BTreeMap<Bytes, Arc<Role>>) -> Self {
-        let granted = |wanted: [Type; 2]| {
-            let roles = names.iter().filter_map(|name| roles.get(name.as_bytes()));
-            let permissions = roles.flat_map(|role| &role.key_permission);
-            let permissions = permissions.filter(move |permission| wanted.contains(&permission.perm_type()));
-            KeyRanges::new(
-                permissions.map(|permission| KeyRange::new(permission.key.clone(), permission.range_end.clone())),
-            )
-        };
-        Self {
-            is_root: names.iter().any(|name| name == ROOT),
-            read: granted([Type::Read, Type::Readwrite]),
-            write: granted([Type::Write, Type::Readwrite]),
-        }
-    }
-}
-
 impl User {
     /// Returns the user's role names, sorted.
     pub fn roles(&self) -> &[String] {
-        self.row.user.as_ref().map_or(&[], |user| &user.roles)
+        role_names(&self.row)
     }
 
     /// Returns the auth revision at which the password was last set.
@@ -339,7 +327,25 @@ impl User {
 
     /// Returns whether the user has the root role.
     pub fn is_root(&self) -> bool {
-        self.permissions.is_root
+        self.roles().iter().any(|role| role == ROOT)
+    }
+}
+
+impl Permissions {
+    fn of(names: &[String], roles: &Roles) -> Self {
+        let granted = |wanted: [Type; 2]| {
+            let roles = names.iter().filter_map(|name| roles.get(name.as_bytes()));
+            let permissions = roles.flat_map(|role| &role.key_permission);
+            let permissions = permissions.filter(move |permission| wanted.contains(&permission.perm_type()));
+            KeyRanges::new(
+                permissions.map(|permission| KeyRange::new(permission.key.clone(), permission.range_end.clone())),
+            )
+        };
+        Self {
+            is_root: names.iter().any(|name| name == ROOT),
+            read: granted([Type::Read, Type::Readwrite]),
+            write: granted([Type::Write, Type::Readwrite]),
+        }
     }
 
     /// Returns whether the user has permission for every key that `op` touches. Returns false for any operation other
@@ -349,26 +355,26 @@ impl User {
             Op::Put(put) => self.may_put(put, attached),
             Op::DeleteRange(delete) => self.may_delete(delete),
             Op::Txn(txn) => self.may_txn(txn, attached),
-            Op::LeaseRevoke(revoke) => attached(revoke.id, &self.permissions.write),
+            Op::LeaseRevoke(revoke) => attached(revoke.id, &self.write),
             _ => false,
         }
     }
 
     fn may_read(&self, range: &KeyRange) -> bool {
-        self.permissions.read.cover(range)
+        self.read.cover(range)
     }
 
     /// Returns whether the user may execute a put. Attaching the key to a lease requires write permission for all keys
     /// of that lease, because the user could let the lease expire.
     fn may_put(&self, put: &PutRequest, attached: &Attached<'_>) -> bool {
-        self.permissions.write.contains(&put.key)
-            && (!put.prev_kv || self.permissions.read.contains(&put.key))
-            && (put.lease == 0 || attached(put.lease, &self.permissions.write))
+        self.write.contains(&put.key)
+            && (!put.prev_kv || self.read.contains(&put.key))
+            && (put.lease == 0 || attached(put.lease, &self.write))
     }
 
     fn may_delete(&self, delete: &DeleteRangeRequest) -> bool {
         let range = KeyRange::new(delete.key.clone(), delete.range_end.clone());
-        self.permissions.write.cover(&range) && (!delete.prev_kv || self.may_read(&range))
+        self.write.cover(&range) && (!delete.prev_kv || self.may_read(&range))
     }
 
     /// Returns whether the user may execute a transaction. Checks the comparisons and both branches, including nested

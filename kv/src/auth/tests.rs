@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::{LogEntry, MemoryEngine, Store, StoreOptions, format::record::row_hash};
+use proptest::prelude::*;
 use proto::{
     authpb::UserAddOptions,
     etcdserverpb::{
@@ -136,6 +137,62 @@ fn txn(txn: TxnRequest) -> Op {
     Op::Txn(proto::ReplicatedTxn::new(txn).unwrap())
 }
 
+/// Describes the records and each user's permissions, omitting group IDs and the shape of the trees.
+fn contents(auth: &Auth) -> String {
+    let users = auth.users.iter();
+    let users: Vec<_> = users
+        .map(|(name, user)| (name, &user.row, auth.groups.permissions(user.group)))
+        .collect();
+    format!("{:?} {users:?} {:?}", auth.state, Vec::from_iter(&auth.roles))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 50, rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() })]
+
+    #[test]
+    fn incremental_changes_match_the_stored_records_and_leave_older_views_intact(
+        steps in prop::collection::vec((0..16, "[a-d]", "r|s|root", "[k-m]"), 150),
+    ) {
+        let mut fixture = Fixture::new();
+        for (kind, name, role, key) in steps {
+            let old_view = fixture.store.view();
+            let old_contents = contents(old_view.auth());
+            let deleted_role = (kind == 0).then(|| role.clone());
+            let result = match kind {
+                0 => fixture.change(Change::DeleteRole(AuthRoleDeleteRequest { role })),
+                1 => fixture.change(Change::DeleteUser(AuthUserDeleteRequest { name })),
+                2 => fixture.change(Change::ChangePassword(AuthUserChangePasswordRequest {
+                    name,
+                    ..Default::default()
+                })),
+                3 => fixture.change(Change::RevokePermission(AuthRoleRevokePermissionRequest {
+                    role,
+                    key: key.into(),
+                    range_end: Bytes::new(),
+                })),
+                4 => fixture.revoke_role(&name, &role),
+                5 => fixture.grant(&role, Type::Read, &key, ""),
+                6 => fixture.grant(&role, Type::Write, &key, ""),
+                7 | 8 => fixture.add_role(&role),
+                9 | 10 => fixture.add_user(&name),
+                _ => fixture.grant_role(&name, &role),
+            };
+            let view = fixture.store.view();
+            let auth = view.auth();
+            prop_assert_eq!(contents(old_view.auth()), old_contents);
+            prop_assert_eq!(contents(auth), contents(&Auth::open(&view.snapshot)));
+            for user in auth.users.values() {
+                prop_assert_eq!(auth.groups.permissions(user.group), &Permissions::of(user.roles(), &auth.roles));
+                prop_assert!(result.is_err() || deleted_role.iter().all(|role| !user.roles().contains(role)));
+            }
+            let rows = view.snapshot.scan(Family::Meta, &[], None);
+            let rows = rows.filter(|(key, _)| [layout::AUTH[0], layout::USER, layout::ROLE].contains(&key[0]));
+            let hash = rows.map(|(key, row)| row_hash(&key, &row)).fold(0, u64::wrapping_add);
+            prop_assert_eq!(view.state.other_hash, hash);
+        }
+    }
+}
+
 #[test]
 fn user_and_role_changes_follow_etcd_rules() {
     let mut fixture = Fixture::new();
@@ -215,10 +272,7 @@ fn user_and_role_changes_follow_etcd_rules() {
     // Only flushed state survives a crash.
     fixture.store.flush();
     let reopened = Store::open(fixture.store.engine().crash(), StoreOptions::default());
-    assert_eq!(
-        format!("{:?}", reopened.view().auth()),
-        format!("{:?}", fixture.store.view().auth())
-    );
+    assert_eq!(contents(reopened.view().auth()), contents(fixture.store.view().auth()));
     assert_eq!(reopened.state_hash(), fixture.store.state_hash());
     assert_eq!(reopened.view().auth().token_key(), "key");
 
