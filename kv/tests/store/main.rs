@@ -5,3 +5,4 @@ mod bounded;
 mod engines;
 mod full;
 mod properties;
+mod scaling;

@@ -331,10 +331,10 @@ pub(crate) fn delete_attached<E: Engine>(writer: &mut Writer<'_, E>, id: i64) {
         } else {
             0
         };
+        writer.prefetch_for_delete(&keys);
         for key in keys[order..].iter().chain(&keys[..order]) {
-            let record = history::latest(&*writer, key)
-                .unwrap_or_else(|| panic!("the key {key:?} is attached to lease {id}, but does not exist"));
-            writer.delete(key, &record);
+            let existed = writer.delete_key(key);
+            assert!(existed, "the key {key:?} is attached to lease {id}, but does not exist");
         }
     }
 }

@@ -20,12 +20,16 @@
 //! | `overlay` | the rows that the batch has read or changed |
 //! | `batch_events` | the events that the batch has appended |
 //! | `rows` | reads that merge both with the engine's snapshot |
+//! | `prefetch` | bulk reads into the overlay |
 //! | `key_cache` | metadata of recently changed keys, which outlives the batch and lets most writes skip a read |
 
 mod batch_events;
 pub(crate) mod key_cache;
 mod overlay;
+mod prefetch;
 mod rows;
+
+pub(crate) use self::prefetch::PrefetchKey;
 
 use self::{
     batch_events::BatchEvents,
@@ -54,25 +58,12 @@ use std::collections::BTreeMap;
 
 /// Maximum bytes per engine write. This bounds the memory that a large batch needs.
 pub const WRITE_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of bytes that a batch prefetches. The last lookup may exceed the limit. Commands read any remaining
-/// rows one at a time.
-const PREFETCH_BYTES_MAX: usize = 16 << 20;
-/// Keys per prefetch lookup. RocksDB splits larger lookups into batches of this size anyway.
-const PREFETCH_KEYS: usize = 32;
 /// Memory overhead of a row beyond its key and value.
 const ROW_BYTES: usize = 96;
 
 /// Events for the event cache.
 type Recent = Vec<Change>;
 type Changes = BTreeMap<Bytes, MaybeRow>;
-
-/// A key to prefetch for a command.
-#[derive(Debug, PartialEq)]
-pub(crate) struct PrefetchKey {
-    pub(crate) key: Bytes,
-    /// Whether the command needs the key's value as well as its metadata.
-    pub(crate) value: bool,
-}
 
 /// The state of a key before a change.
 struct PreviousState {
@@ -187,40 +178,6 @@ impl<'s, E: Engine> Writer<'s, E> {
         }
     }
 
-    /// Prefetches in bulk the rows that the commands will need. Skips keys whose cached metadata is sufficient.
-    pub(crate) fn prefetch(&mut self, mut keys: Vec<PrefetchKey>) {
-        // Remove adjacent duplicates, because a transaction usually puts the key that it compares.
-        keys.dedup();
-        // Each put writes one record and one event.
-        self.overlays[Family::Cur as usize] = BatchOverlay::with_capacity(keys.len());
-        self.events = BatchEvents::with_capacity(keys.len());
-        self.key_cache.warm(keys.iter().map(|wanted| &wanted.key));
-        let (mut cur, mut gone) = (Vec::new(), Vec::new());
-        for PrefetchKey { key, value } in keys {
-            match self.key_cache.get(&key) {
-                Lookup::Live(metadata) if !value && metadata.modified.main >= self.reference_rules.floor => {}
-                Lookup::Live(_) | Lookup::Unknown => cur.push(key),
-                Lookup::Absent => gone.push(key),
-            }
-        }
-        self.read(Family::Cur, cur, &mut gone);
-        self.read(Family::Gone, gone, &mut Vec::new());
-    }
-
-    fn read(&mut self, family: Family, keys: Vec<Bytes>, missing: &mut Vec<Bytes>) {
-        let (mut keys, mut bytes) = (overlay::sorted(keys).into_iter(), 0);
-        while keys.len() > 0 && bytes < PREFETCH_BYTES_MAX {
-            let next = &keys.as_slice()[..keys.len().min(PREFETCH_KEYS)];
-            for (row, key) in self.engine.multi_get(family, next).into_iter().zip(&mut keys) {
-                match &row {
-                    Some(row) => bytes += row.len(),
-                    None => missing.push(key.clone()),
-                }
-                self.overlays[family as usize].cache_read(key, row);
-            }
-        }
-    }
-
     /// Returns the store's revision, including the current request's changes so far.
     pub(crate) fn revision(&self) -> i64 {
         self.state.revision + i64::from(self.sub > 0)
@@ -268,15 +225,43 @@ impl<'s, E: Engine> Writer<'s, E> {
         self.change(at, key, Some(&record), &was);
     }
 
-    /// Deletes a live key.
+    /// Deletes a live key whose record the caller has read.
     pub(crate) fn delete(&mut self, key: &Bytes, record: &Record) {
         let at = self.next_change();
+        let row = record.encode();
+        let live = KeyMetadata::new(record, row_hash(key, &row));
+        let embedded = self.should_embed(at, record, row.len()).then_some(row);
+        self.write_delete(at, key, live, embedded);
+    }
+
+    /// Deletes a key, without reading its record if the cached metadata is sufficient. Returns whether the key existed.
+    pub(crate) fn delete_key(&mut self, key: &Bytes) -> bool {
+        if let Some(live) = self.cached_within_window(key) {
+            let at = self.next_change();
+            self.write_delete(at, key, live, None);
+        } else if let Some(row) = self.get(Family::Cur, key) {
+            self.delete(key, &Record::decode(row));
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Returns a live key's cached metadata if its last event is in the back-reference window. The key's next event
+    /// then needs no copy of the value.
+    fn cached_within_window(&self, key: &[u8]) -> Option<KeyMetadata> {
+        match self.key_cache.get(key) {
+            Lookup::Live(live) if live.modified.main >= self.reference_rules.floor => Some(live),
+            _ => None,
+        }
+    }
+
+    fn write_delete(&mut self, at: Revision, key: &Bytes, live: KeyMetadata, embedded: Option<Bytes>) {
         self.set(Family::Gone, key.clone(), Some(layout::event_key(at)));
         self.set(Family::Meta, layout::tombstone_at(at), Some(key.clone()));
-        let row = record.encode();
         let was = PreviousState {
-            live: Some(KeyMetadata::new(record, row_hash(key, &row))),
-            row: self.should_embed(at, record, row.len()).then_some(row),
+            live: Some(live),
+            row: embedded,
             deleted: None,
         };
         self.change(at, key, None, &was);

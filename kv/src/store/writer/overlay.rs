@@ -176,10 +176,11 @@ fn order<T>(items: &[T], key_of: fn(&T) -> &Bytes) -> Vec<usize> {
     };
     let numbered = items.iter().map(key_of).map(number);
     let mut order: Vec<(u64, usize)> = numbered.zip(0..).collect();
-    order.sort_unstable_by(|(a, at_a), (b, at_b)| {
-        let keys = || key_of(&items[*at_a]).cmp(key_of(&items[*at_b]));
-        a.cmp(b).then_with(keys)
-    });
+    order.sort_unstable();
+    // Ties are now in insertion order. A large delete inserts them in key order, which the sort detects in one pass.
+    for ties in order.chunk_by_mut(|(a, _), (b, _)| a == b) {
+        ties.sort_unstable_by_key(|(_, position)| key_of(&items[*position]));
+    }
     order.into_iter().map(|(_, position)| position).collect()
 }
 
