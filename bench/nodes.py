@@ -90,7 +90,7 @@ def main():
     parser.add_argument("--minutes", type=int, default=10)
     options = parser.parse_args()
     print(f"| {options.nodes:,} nodes, members: {options.members} | |\n|---|---|", flush=True)
-    cluster = Cluster(options.dipper, ["--quota-backend-bytes", "-1"], options.members, memory_bytes=MEMORY_BYTES)
+    cluster = Cluster(options.dipper, ["--quota-backend-bytes", "-1", "--memory-budget", "3GiB"], options.members, memory_bytes=MEMORY_BYTES)
     try:
         bench = Bench(options.load, "dipper", cluster, 0)
         store(bench, options.nodes)

@@ -1,162 +1,92 @@
-//! Tunes the allocators to keep freed memory for a while.
+//! Controls when freed memory returns to the kernel. mimalloc serves Rust, and the C library serves RocksDB.
 //!
-//! A member under load frees and allocates megabytes per second (entries, frames, the event cache, memtables). By
-//! default both allocators return freed memory to the kernel immediately and then fault it back in page by page, which
-//! costs about 8% of a put's CPU time.
-//!
-//! `driver/flusher` releases the retained memory when a burst of writes ends. `main` selects mimalloc as the allocator.
-//!
-//! | allocator | serves | kept |
-//! |---|---|---|
-//! | mimalloc | Rust | freed pages, for [`PURGE_DELAY_MS`] |
-//! | the C library's | RocksDB: memtables are most of it | up to [`KEPT_BYTES`] at the end of each thread's heap, while there are writes |
-//!
-//! Transparent huge pages are disabled. A member's memory grows in small steps, and zeroing a 2 MiB page stalls the
-//! Raft or apply thread for 1 ms (put p99: 12 ms with huge pages, 8 ms without).
+//! mimalloc does not replace `malloc`, because it then crashes with preloaded libraries such as libfaketime.
 
 use std::{
-    ffi::{c_int, c_long, c_void},
-    mem,
-    sync::{Mutex, PoisonError, atomic::AtomicPtr},
-    thread::{self, ThreadId},
+    alloc::{GlobalAlloc, Layout},
+    ops::Range,
+    sync::atomic::{AtomicBool, Ordering},
 };
 
-/// How long mimalloc keeps freed pages: longer than the pause between two batches, but short enough to release memory
-/// soon after a burst of large requests.
-const PURGE_DELAY_MS: c_long = 1_000;
-/// Maximum free memory that the C library keeps at the end of a heap. The value is the size of two full memtables,
-/// which is the amount that a flush frees.
-const KEPT_BYTES: c_int = 64 << 20;
-/// The C library's mmap threshold. It exceeds a memtable's 1 MiB blocks, so those blocks come from the heap and can be
-/// reused after they are freed.
-const MAPPED_BYTES: c_int = 32 << 20;
-/// Heap growth step, so that one system call serves several blocks.
-const GROWTH_BYTES: c_int = 4 << 20;
-/// Size of an `Anchor`. This is the smallest block for which `free` makes the C library trim the end of a heap.
-const ANCHOR_BYTES: usize = 64 << 10;
+use host::memory::MemoryBudget;
+use mimalloc::MiMalloc;
 
+/// Budget below which freed pages are returned immediately. mimalloc otherwise keeps them for 1 s, which saves page
+/// faults but holds tens of megabytes under load.
+const TIGHT_BUDGET_BYTES: u64 = 256 << 20;
 /// mimalloc's `mi_option_purge_delay`. `libmimalloc_sys` has no constant for this option.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
-/// One `Anchor` for each thread that has written to a memtable since memory was last released. Only the Raft, log and
-/// apply threads write to memtables.
-static ANCHORS: Mutex<Vec<Anchor>> = Mutex::new(Vec::new());
+/// Block sizes for which mimalloc keeps 4 MiB per size class and thread. Requests of mixed sizes fill tens of megabytes
+/// that way.
+const POOLED_BYTES: Range<usize> = (64 << 10) + 1..(512 << 10) + 1;
 
-/// Configures both allocators. Must be called before any thread is spawned.
-pub fn keep_freed_memory() {
-    // SAFETY: these calls only store settings, and no other thread runs yet.
-    #[allow(unsafe_code)]
-    unsafe {
-        libmimalloc_sys::mi_option_set(PURGE_DELAY, PURGE_DELAY_MS);
-        for (option, value) in [
-            (libc::M_TRIM_THRESHOLD, KEPT_BYTES),
-            (libc::M_MMAP_THRESHOLD, MAPPED_BYTES),
-            (libc::M_TOP_PAD, GROWTH_BYTES),
-        ] {
-            libc::mallopt(option, value);
+static IS_TIGHT: AtomicBool = AtomicBool::new(false);
+
+/// The global allocator: mimalloc, which suits small allocations on many threads. With a tight budget, it pads blocks
+/// of [`POOLED_BYTES`] so that mimalloc frees them individually. The padding is never touched, so it uses no memory.
+pub struct Allocator;
+
+#[inline]
+fn padded(layout: Layout) -> Layout {
+    if POOLED_BYTES.contains(&layout.size()) && IS_TIGHT.load(Ordering::Relaxed) {
+        return Layout::from_size_align(POOLED_BYTES.end, layout.align()).unwrap_or(layout);
+    }
+    layout
+}
+
+// SAFETY: every block comes from mimalloc with the requested alignment and at least the requested size. mimalloc finds
+// a block's size from its address, so the padding does not matter when the block is resized or freed.
+#[allow(unsafe_code)]
+unsafe impl GlobalAlloc for Allocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        unsafe { MiMalloc.alloc(padded(layout)) }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        unsafe { MiMalloc.alloc_zeroed(layout) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        unsafe {
+            let resized = Layout::from_size_align_unchecked(size, layout.align());
+            MiMalloc.realloc(block, layout, padded(resized).size())
         }
-        libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0);
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        unsafe { MiMalloc.dealloc(block, layout) }
     }
 }
 
-/// Makes the C library keep freed memory again, and allocates an `Anchor` in the calling thread's heap if it has none.
-/// Call this function before writing to a memtable.
-pub fn keep_for_writes() {
-    let thread = thread::current().id();
-    let mut anchors = ANCHORS.lock().unwrap_or_else(PoisonError::into_inner);
-    if anchors.iter().all(|anchor| anchor.thread != thread) {
-        keep_at_heap_ends(KEPT_BYTES);
-        // SAFETY: the block is never read or written, and its anchor frees it.
+/// Configures the allocators. Must be called before the member's threads are spawned.
+pub fn configure(memory: MemoryBudget) {
+    // A member's memory grows in small steps, and zeroing a 2 MiB page stalls the Raft or apply thread for 1 ms (put
+    // p99: 12 ms with huge pages, 8 ms without). Only a sandbox makes the call fail, and the member works either way.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    if memory.bytes() < TIGHT_BUDGET_BYTES {
+        IS_TIGHT.store(true, Ordering::Relaxed);
+        // SAFETY: these calls only store settings, and no other thread allocates yet.
         #[allow(unsafe_code)]
-        let block = AtomicPtr::new(unsafe { libc::malloc(ANCHOR_BYTES) });
-        anchors.push(Anchor { thread, block });
+        unsafe {
+            libmimalloc_sys::mi_option_set(PURGE_DELAY, 0);
+            // This is the initial value. Setting it stops the C library from moving large blocks into per-thread heaps.
+            libc::mallopt(libc::M_MMAP_THRESHOLD, 128 << 10);
+        }
     }
 }
 
-/// Returns all retained memory of all threads to the kernel. This takes a few milliseconds and makes the next
-/// allocations slower, so call it only after a burst.
+/// Returns free memory to the kernel. This takes a few milliseconds and makes the next allocations slower, so call it
+/// only after a burst.
 pub fn release_freed_memory() {
-    let anchors = {
-        let mut anchors = ANCHORS.lock().unwrap_or_else(PoisonError::into_inner);
-        keep_at_heap_ends(GROWTH_BYTES);
-        mem::take(&mut *anchors)
-    };
     // SAFETY: both calls only return unused pages to the kernel, and any thread may make them at any time.
     #[allow(unsafe_code)]
     unsafe {
         libmimalloc_sys::mi_collect(true);
         libc::malloc_trim(0);
-    }
-    // Drop the anchors last, because `malloc_trim` coalesces free blocks, which may extend the free end of a heap.
-    drop(anchors);
-}
-
-/// A block that is allocated in a thread's heap only so that freeing it later trims that heap. `malloc_trim` does not
-/// release the free end of a per-thread heap. The C library releases that memory only when a large block of that heap
-/// is freed.
-struct Anchor {
-    thread: ThreadId,
-    block: AtomicPtr<c_void>,
-}
-
-impl Drop for Anchor {
-    fn drop(&mut self) {
-        // SAFETY: the pointer came from `malloc`, and this anchor is its only owner.
-        #[allow(unsafe_code)]
-        unsafe {
-            libc::free(*self.block.get_mut());
-        }
-    }
-}
-
-fn keep_at_heap_ends(bytes: c_int) {
-    // SAFETY: this stores a number under the C library's lock. A concurrent reader may see either value.
-    #[allow(unsafe_code)]
-    unsafe {
-        libc::mallopt(libc::M_TRIM_THRESHOLD, bytes);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::{env, fs::File, os::unix::fs::FileExt, process::Command};
-
-    use super::*;
-
-    /// Environment variable that marks the test's child process. The test needs its own process because allocator
-    /// settings are global.
-    const IS_ALONE: &str = "DIPPER_TEST_IS_ALONE";
-
-    fn is_resident(address: usize) -> bool {
-        let mut entry = [0; 8];
-        let at = address / rustix::param::page_size() * entry.len();
-        let pages = File::open("/proc/self/pagemap").unwrap();
-        pages.read_exact_at(&mut entry, at as u64).unwrap();
-        u64::from_ne_bytes(entry) >> 63 == 1
-    }
-
-    #[test]
-    fn memory_freed_by_another_thread_stays_resident_until_explicitly_released() {
-        if env::var_os(IS_ALONE).is_none() {
-            let name = thread::current().name().unwrap().to_owned();
-            let mut alone = Command::new(env::current_exe().unwrap());
-            let output = alone.args(["--exact", &name]).env(IS_ALONE, "1").output().unwrap();
-            let printed = String::from_utf8_lossy(&output.stdout);
-            return assert!(printed.contains("ok. 1 passed"), "{printed}");
-        }
-        keep_freed_memory();
-        for burst in 0..2 {
-            let fill_and_free = || {
-                keep_for_writes();
-                // Tests do not use mimalloc, so the C library allocates this vector, just as it allocates a real
-                // memtable.
-                let memtable = vec![1_u8; 24 << 20];
-                std::hint::black_box(&memtable)[20 << 20..].as_ptr().addr()
-            };
-            let freed = thread::spawn(fill_and_free).join().unwrap();
-            assert!(is_resident(freed), "burst {burst} was not kept");
-            release_freed_memory();
-            assert!(!is_resident(freed), "burst {burst} was not given back");
-        }
     }
 }

@@ -1,8 +1,9 @@
 //! The `dipper` binary, which runs one cluster member.
 
-/// mimalloc suits a member's workload of mostly small allocations on many threads.
+use raft_node::allocator::Allocator;
+
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> std::process::ExitCode {
     raft_node::process::main()

@@ -13,6 +13,7 @@ use host::{
     data_dir::{UnusedDir, directory_warnings, holds_member},
     dns::NameServers,
     import_etcd_restore,
+    memory::MemoryBudget,
     open_files::{check_open_files, raise_open_files},
 };
 use slog::{Logger, error, info, warn};
@@ -30,7 +31,6 @@ use crate::{
 /// Runs `dipper`. Must be called before any thread is spawned.
 pub fn main() -> ExitCode {
     signals::exit_on_signal();
-    allocator::keep_freed_memory();
     // Abort on panic, so that no thread keeps serving after another broke an invariant. The backup storage's threads
     // share no state with the member, and turn a panic into an error.
     let print = std::panic::take_hook();
@@ -50,6 +50,7 @@ pub fn main() -> ExitCode {
         }
         Ok(Parsed::Check { config, notes }) => check(&config, &notes),
         Ok(Parsed::Run { config, notes }) => {
+            allocator::configure(config.memory);
             signals::treat_signal_as_clean_stop();
             let (logger, lines) = match start_log(&config.log) {
                 Ok(started) => started,
@@ -113,7 +114,12 @@ fn run(config: &Config, logger: &Logger) -> ExitCode {
 
 fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result<ExitCode, StartError> {
     info!(logger, "starting"; "version" => env!("CARGO_PKG_VERSION"), "etcd_api" => proto::ETCD_VERSION,
-        "name" => &config.name, "data_dir" => %config.data_dir.display());
+        "name" => &config.name, "data_dir" => %config.data_dir.display(), "memory_budget_bytes" => config.memory.bytes());
+    let usable_bytes = host::memory::usable_bytes();
+    if usable_bytes < config.memory.bytes().saturating_add(MemoryBudget::OVERHEAD_BYTES) {
+        warn!(logger, "the member may run out of memory: raise its memory limit or lower --memory-budget";
+            "usable_bytes" => usable_bytes, "memory_budget_bytes" => config.memory.bytes());
+    }
     check_open_files(raise_open_files()?)?;
     supervisor.extend_timeout_during(|| import_etcd_restore(&config.data_dir, config.wal_dir.as_deref(), logger))?;
     for directory in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {

@@ -75,7 +75,7 @@ persistence:
   # Empty selects the default StorageClass.
   storageClass: ""
 
-# A member sizes its cache from the memory limit. There is no CPU limit, because throttling delays heartbeats.
+# A member sizes its caches from the memory limit. There is no CPU limit, because throttling delays heartbeats.
 resources:
   requests:
     cpu: 250m

@@ -67,7 +67,7 @@ impl<E: Engine> Export<E> {
     pub fn begin(latest: impl Fn() -> Arc<View<E>>, directory: &Path, pace: Pace<'_>) -> io::Result<Self> {
         loop {
             let view = latest();
-            let mut changes = Sorter::new(directory);
+            let mut changes = Sorter::new(view.shared.read_buffer_bytes / 4, directory);
             let mut keys = Content::default();
             deletes(&view, &mut changes, &mut keys)?;
             // A compaction beyond the view's revision removes events even from an open snapshot, unless they are held

@@ -17,8 +17,6 @@ use crate::format::{
     record::Revision,
 };
 
-/// Maximum size of the in-memory run.
-const RUN_BYTES: usize = 32 << 20;
 /// I/O buffer size for each run on disk.
 const READ_BYTES: usize = 64 << 10;
 /// Size of a change's header: main and sub revision, delete flag, record length and key length.
@@ -44,12 +42,8 @@ pub struct Sorter {
 }
 
 impl Sorter {
-    /// Creates a sorter that spills runs to unnamed temporary files in `directory`.
-    pub fn new(directory: &Path) -> Self {
-        Self::with_runs_of(RUN_BYTES, directory)
-    }
-
-    pub fn with_runs_of(run_bytes: usize, directory: &Path) -> Self {
+    /// Creates a sorter that spills runs of `run_bytes` to unnamed temporary files in `directory`.
+    pub fn new(run_bytes: usize, directory: &Path) -> Self {
         Self {
             directory: directory.to_owned(),
             run_bytes,
@@ -197,7 +191,7 @@ mod tests {
     fn spilled_runs_merge_with_the_in_memory_run() {
         let directory = tempfile::tempdir().expect("a directory");
         for count in [0, 1, 1000] {
-            let mut sorter = Sorter::with_runs_of(2000, directory.path());
+            let mut sorter = Sorter::new(2000, directory.path());
             let change = |number: i64| Change {
                 at: Revision {
                     main: number / 3,

@@ -31,9 +31,15 @@ type DB = DBWithThreadMode<MultiThreaded>;
 const MEMTABLES_MAX: i32 = 4;
 /// Target size of the base level, as a number of SST files.
 const LEVEL_FILES: u64 = 4;
+/// Limit on the base level, as a number of memtables. With small memtables, every few flushes would otherwise rewrite a
+/// far larger level.
+const LEVEL_MEMTABLES_MAX: u64 = 16;
 /// Maximum number of SST files in the input of one compaction. A compaction temporarily needs that much free disk
 /// space.
 pub const COMPACTION_FILES_MAX: u64 = 12;
+/// Maximum part of the block cache that is set aside for `ev`. Its blocks are read in order and rarely again, and its
+/// files live long, so in a shared cache they would accumulate until it is full.
+const EVENT_BLOCK_CACHE_BYTES_MAX: usize = 8 << 20;
 /// Subdirectory that holds hard links to obsolete files.
 const OBSOLETE_DIRECTORY: &str = "void";
 /// Seconds after which RocksDB rewrites a bottommost file that holds obsolete versions. The delay is shorter for
@@ -98,13 +104,17 @@ impl RocksEngine {
     /// Opens the RocksDB instance in `path`. Creates a new instance if `path` holds none.
     pub fn open(path: &Path, options: &RocksOptions) -> Result<Self, FileError> {
         let is_new = is_new(path)?;
-        let cache = Cache::new_hyper_clock_cache(options.block_cache_bytes, 0);
+        let event_bytes = EVENT_BLOCK_CACHE_BYTES_MAX.min(options.block_cache_bytes / 4);
+        let event_blocks = Cache::new_hyper_clock_cache(event_bytes, 0);
+        let cache = Cache::new_hyper_clock_cache(options.block_cache_bytes - event_bytes, 0);
+        let cache_of = |family| if family == Family::Ev { &event_blocks } else { &cache };
         // Ignore errors here: opening the instance reports them.
         let found = DB::list_cf(&Options::default(), path).unwrap_or_default();
         let exists = |family: &Family| Family::ALL.contains(family) || found.iter().any(|name| name == family.name());
         let families = Family::KNOWN.into_iter().filter(exists);
-        let families =
-            families.map(|family| ColumnFamilyDescriptor::new(family.name(), family_options(family, options, &cache)));
+        let families = families.map(|family| {
+            ColumnFamilyDescriptor::new(family.name(), family_options(family, options, cache_of(family)))
+        });
         let db = DB::open_cf_descriptors(&instance_options(options, is_new), path, families);
         let db = db.map_err(|error| {
             FileError::of_rocksdb(error.as_ref()).map(|message| format!("{}: {message}", path.display()))
@@ -370,7 +380,8 @@ fn family_options(family: Family, chosen: &RocksOptions, cache: &Cache) -> Optio
     // Allows writes to continue while memtables are flushed.
     options.set_max_write_buffer_number(MEMTABLES_MAX);
     options.set_target_file_size_base(chosen.file_bytes);
-    options.set_max_bytes_for_level_base(LEVEL_FILES * chosen.file_bytes);
+    let level_bytes_max = LEVEL_MEMTABLES_MAX * chosen.memtable_bytes as u64;
+    options.set_max_bytes_for_level_base(level_bytes_max.min(LEVEL_FILES * chosen.file_bytes));
     options.set_max_compaction_bytes(COMPACTION_FILES_MAX * chosen.file_bytes);
     // Data in the upper levels is soon merged or dropped, so only the lower levels are worth compressing.
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);

@@ -18,6 +18,11 @@ use std::{
     },
 };
 
+/// Number of revisions that are cached even if no reader requests old events. A watch can lag by this much merely
+/// because its client is waiting for a CPU.
+pub const RECENT_REVISIONS: i64 = 12 << 10;
+/// Maximum size of the [`RECENT_REVISIONS`], and of the events of one batch. It holds several batches of large values.
+pub const RECENT_BYTES_MAX: usize = 16 << 20;
 /// Decay rate of `EventCache::stretch`: the number of new revisions after which it decreases by 1.
 const SHRINKS_EVERY: i64 = 8;
 
@@ -84,12 +89,9 @@ impl EventCache {
         }
     }
 
-    /// Adds the events of one batch. Evicts the oldest segments while the cache exceeds its size limit or they are at
-    /// least `revisions_max` revisions old.
-    ///
-    /// Segments as old as the events that readers recently requested are exempt from eviction, as long as the cache
-    /// stays within `stretch_max` times its size limit.
-    pub fn push(&mut self, mut changes: Vec<Change>, revisions_max: i64, stretch_max: usize) {
+    /// Adds the events of one batch. Within its size limit, the cache keeps the last `revisions_max` revisions, and
+    /// segments as old as the events that readers recently requested.
+    pub fn push(&mut self, mut changes: Vec<Change>, revisions_max: i64) {
         let Some(last) = changes.last().map(|change| change.at.main) else {
             return;
         };
@@ -104,8 +106,8 @@ impl EventCache {
         self.segments.push_back(Arc::new(segment));
         while let Some(oldest) = self.segments.front() {
             let age = last - oldest.last;
-            let is_recent = age < revisions_max && self.bytes <= self.bytes_max;
-            if is_recent || (age < self.stretch && self.bytes <= self.bytes_max.saturating_mul(stretch_max)) {
+            let is_recent = age < revisions_max && self.bytes <= RECENT_BYTES_MAX;
+            if (is_recent || age < self.stretch) && self.bytes <= self.bytes_max {
                 break;
             }
             self.bytes -= oldest.bytes;
@@ -161,7 +163,7 @@ mod tests {
     #[test]
     fn cached_segment_returns_all_events_in_the_requested_revision_range() {
         let mut cache = EventCache::new(2, 64 << 10);
-        cache.push(vec![any(2), change("a", 3, 0), change("b", 3, 1), any(4)], 1, 1);
+        cache.push(vec![any(2), change("a", 3, 0), change("b", 3, 1), any(4)], 1);
         let segments: Vec<_> = cache.since(2).expect("the last batch is kept").collect();
         let changes = segments[0].between(3, 3).iter();
         let seen: Vec<_> = changes.map(|change| (change.at.main, change.at.sub)).collect();
@@ -173,23 +175,23 @@ mod tests {
     fn old_segments_are_evicted_even_below_size_limit() {
         let mut cache = EventCache::new(2, 64 << 10);
         for revision in 2..=5 {
-            cache.push(vec![any(revision)], 2, 1);
+            cache.push(vec![any(revision)], 2);
         }
         assert!(cache.since(3).is_none() && cache.since(4).is_some());
     }
 
     #[test]
     fn cache_grows_up_to_a_limit_while_readers_request_old_events() {
-        for (stretch_max, is_found) in [(20, true), (5, false)] {
-            let mut cache = EventCache::new(100, 10 * any(0).bytes());
+        for (capacity, is_found) in [(200, true), (50, false)] {
+            let mut cache = EventCache::new(100, capacity * any(0).bytes());
             for revision in 100..400 {
-                cache.push(vec![any(revision)], 4, stretch_max);
+                cache.push(vec![any(revision)], 4);
                 let found = cache.look_back(any(revision - 80).at);
                 assert_eq!(found.is_some(), is_found && revision >= 180, "{revision}");
-                assert!(cache.segments.len() <= 90.min(10 * stretch_max));
+                assert!(cache.segments.len() <= 90.min(capacity));
             }
             for revision in 400..1200 {
-                cache.push(vec![any(revision)], 4, stretch_max);
+                cache.push(vec![any(revision)], 4);
             }
             assert_eq!(cache.segments.len(), 4);
         }
@@ -201,7 +203,7 @@ mod tests {
         assert!(cache.since(1).is_none());
         assert!(cache.since(2).is_some_and(|segments| segments.count() == 0));
         for revision in 2..=5 {
-            cache.push(vec![any(revision)], i64::MAX, 1);
+            cache.push(vec![any(revision)], i64::MAX);
         }
         assert!(cache.since(2).is_none());
         assert_eq!(cache.since(3).expect("it is kept").count(), 3);

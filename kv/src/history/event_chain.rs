@@ -30,6 +30,8 @@ use std::{cmp::Ordering, collections::VecDeque, iter::Peekable, ops::ControlFlow
 const AHEAD_MAX: usize = 128;
 /// Maximum total size of the values in one batch of a historical scan.
 const AHEAD_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of keys that a read without the shared cache locates by scanning. They are freed with the read.
+const UNSHARED_LOCATIONS_MAX: usize = 1 << 18;
 
 /// A key that is live at the requested revision, and its record.
 pub type Live = (Bytes, Record);
@@ -252,7 +254,12 @@ impl<'a, R: Rows> HistoricalRead<'a, R> {
         }
         let locations = self.locations.get_or_insert_with(|| match cache {
             Some(cache) => cache.locations(self.revision, self.from, self.to),
-            None => Arc::new(RecordLocations::new(self.revision, self.from, self.to)),
+            None => Arc::new(RecordLocations::new(
+                self.revision,
+                self.from,
+                self.to,
+                UNSHARED_LOCATIONS_MAX,
+            )),
         });
         let cached = locations.locate(self.rows, key, self.newest);
         cached.map_or(at, |cached| at.min(cached))
@@ -349,7 +356,7 @@ mod tests {
         let counted = after((1..=KEYS * CHANGES).map(|main| (Revision { main, sub: 0 }, main % KEYS)));
         let rows = CachedRows {
             rows: &counted,
-            historical_cache: &HistoricalCache::default(),
+            historical_cache: &HistoricalCache::new(32 << 20),
         };
         let revision = 2 * KEYS;
         let then = |from: &[u8]| -> Vec<_> {
@@ -381,7 +388,7 @@ mod tests {
             at: layout::revision_of(&key),
             row,
         });
-        let historical_cache = HistoricalCache::default();
+        let historical_cache = HistoricalCache::new(32 << 20);
         historical_cache.pointers.push(&changes.collect::<Vec<_>>(), 1 << 20);
         let rows = CachedRows {
             rows: &counted,

@@ -38,16 +38,18 @@ pub(crate) const EVENTS_PER_LOOKUP: i64 = 32;
 /// Number of events scanned per step. A frequently updated key is likely to change soon after the requested revision,
 /// so the first few steps usually find that key.
 pub(crate) const STEP_EVENTS: i64 = 1 << 10;
-/// Maximum cached keys over all ranges, about 30 MB.
-const LOCATIONS_MAX: usize = 1 << 18;
+/// Approximate memory per cached key.
+const LOCATION_BYTES: usize = 128;
 /// Maximum number of cached ranges, and of cached page counts.
 const ENTRIES_MAX: usize = 64;
 /// Maximum combined length of the `from` and `to` keys of a cached `PageRemainder`.
 const KEY_BYTES_MAX: usize = 4 << 10;
 
 /// The historical-read cache and the previous-revision pointers, which all readers of a store share.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct HistoricalCache {
+    /// Maximum number of cached keys over all ranges.
+    keys_max: usize,
     entries: Mutex<Entries>,
     /// Previous-revision pointers. Only the writer adds to them.
     pub(crate) pointers: RevisionPointers,
@@ -73,6 +75,15 @@ pub(crate) struct PageRemainder {
 }
 
 impl HistoricalCache {
+    /// Creates a cache whose record locations use about `bytes_max` bytes at most.
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self {
+            keys_max: bytes_max / LOCATION_BYTES,
+            entries: Mutex::default(),
+            pointers: RevisionPointers::default(),
+        }
+    }
+
     /// Returns the cache entry that covers a range at a revision, and creates it if necessary.
     pub(crate) fn locations(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> Arc<RecordLocations> {
         let mut entries = self.lock();
@@ -81,9 +92,9 @@ impl HistoricalCache {
             .iter()
             .position(|locations| locations.covers(revision, from, to));
         let locations = existing.and_then(|existing| entries.locations.remove(existing));
-        let locations = locations.unwrap_or_else(|| Arc::new(RecordLocations::new(revision, from, to)));
+        let locations = locations.unwrap_or_else(|| Arc::new(RecordLocations::new(revision, from, to, self.keys_max)));
         let mut key_count: usize = entries.locations.iter().map(|locations| locations.key_count()).sum();
-        while entries.locations.len() >= ENTRIES_MAX || key_count + locations.key_count() > LOCATIONS_MAX {
+        while entries.locations.len() >= ENTRIES_MAX || key_count + locations.key_count() > self.keys_max {
             let Some(oldest) = entries.locations.pop_front() else {
                 break;
             };
@@ -147,6 +158,7 @@ pub(crate) struct RecordLocations {
     by_key: RwLock<HashMap<Bytes, Revision>>,
     /// The length of `by_key`, readable without the lock.
     key_count: AtomicUsize,
+    keys_max: usize,
     /// The last revision whose events were scanned.
     read: AtomicI64,
     /// Cache misses since the last scan step.
@@ -155,8 +167,9 @@ pub(crate) struct RecordLocations {
 
 impl RecordLocations {
     /// Creates an empty entry.
-    pub(crate) fn new(revision: i64, from: &[u8], to: Option<&[u8]>) -> Self {
+    pub(crate) fn new(revision: i64, from: &[u8], to: Option<&[u8]>, keys_max: usize) -> Self {
         Self {
+            keys_max,
             revision,
             from: Bytes::copy_from_slice(from),
             to: to.map(Bytes::copy_from_slice),
@@ -178,7 +191,7 @@ impl RecordLocations {
         }
         let unread = newest - self.read.load(Ordering::Relaxed);
         let lookups = self.lookups.fetch_add(1, Ordering::Relaxed);
-        if unread <= 0 || lookups * EVENTS_PER_LOOKUP < unread.min(STEP_EVENTS) || self.key_count() == LOCATIONS_MAX {
+        if unread <= 0 || lookups * EVENTS_PER_LOOKUP < unread.min(STEP_EVENTS) || self.key_count() == self.keys_max {
             return None;
         }
         self.scan_step(rows);
@@ -205,7 +218,7 @@ impl RecordLocations {
             left = left.saturating_sub(1);
             let event = EventRef::read(row);
             let is_in_range = event.key >= &self.from[..] && self.to.as_ref().is_none_or(|to| event.key < &to[..]);
-            if is_in_range && by_key.len() < LOCATIONS_MAX && !by_key.contains_key(event.key) {
+            if is_in_range && by_key.len() < self.keys_max && !by_key.contains_key(event.key) {
                 let location = match event.before() {
                     Before::Referenced(then) if then.main <= self.revision => then,
                     _ => at,

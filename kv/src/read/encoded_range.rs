@@ -36,9 +36,6 @@ use std::{ops::ControlFlow, sync::Arc};
 const PIECES_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of bytes that one call to `RangeTail::next_pieces` encodes.
 const STEP_BYTES: usize = 1 << 20;
-/// Approximate limit on the total encoded bytes that all large responses hold in memory. When hundreds of responses are
-/// in flight, each response encodes fewer bytes per step.
-const ALL_BYTES_MAX: usize = 128 << 20;
 /// Minimum number of bytes encoded per step. The overhead of smaller steps would outweigh the memory saved.
 const STEP_BYTES_MIN: usize = 64 << 10;
 
@@ -62,11 +59,11 @@ pub struct RangeTail<E: Engine> {
 }
 
 impl<E: Engine> View<E> {
-    /// Returns how many bytes one large response may encode now. `ALL_BYTES_MAX` is divided equally among the responses
+    /// Returns how many bytes one large response may encode now. The read buffer is divided equally among the responses
     /// in flight, and the result is capped at `most`.
     fn share(&self, most: usize) -> usize {
         let responses = Arc::strong_count(&self.shared.large_responses);
-        (ALL_BYTES_MAX / responses).clamp(STEP_BYTES_MIN, most)
+        (self.shared.read_buffer_bytes / responses).clamp(STEP_BYTES_MIN, most)
     }
 
     /// Reads a range like [`View::range`], and encodes its rows. May read the disk.

@@ -60,7 +60,10 @@ use crate::{
         record::{EventRef, Revision},
         state::{Applied, State},
     },
-    history::reference_window::{FAR_REFERENCES_FROM, FarReferences, ReferenceRules, ReferenceWindow},
+    history::{
+        event_cache::{RECENT_BYTES_MAX, RECENT_REVISIONS},
+        reference_window::{FAR_REFERENCES_FROM, FarReferences, ReferenceRules, ReferenceWindow},
+    },
     mutants,
     read::view::View,
 };
@@ -68,6 +71,8 @@ use crate::{
 /// Maximum total size of the entries that are decoded together. The last entry may exceed the limit. Decoded commands
 /// can take 40 times as much memory as their encoding.
 const DECODED_BYTES_MAX: usize = 2 << 20;
+/// Maximum size of the previous-revision pointers, enough for 4 million revisions.
+const POINTER_BYTES_MAX: usize = 16 << 20;
 
 /// A Raft log entry to apply.
 #[derive(Clone, Debug, Default)]
@@ -154,7 +159,7 @@ impl<E: Engine> Store<E> {
         let snapshot = engine.snapshot();
         let state = recovery::state(&snapshot);
         let registry = Registry::open(&snapshot);
-        let shared = recovery::shared(&snapshot, state, options.event_cache_bytes);
+        let shared = recovery::shared(&snapshot, state, &options);
         let far = snapshot
             .get(Family::Meta, layout::FAR_REFERENCES)
             .map(|row| FarReferences::decode(&row));
@@ -253,11 +258,6 @@ impl<E: Engine> Store<E> {
     /// Returns whether a compaction has made files obsolete since the last flush. The next flush reclaims them.
     pub fn has_obsolete_files(&self) -> bool {
         self.state.compact_revision > self.reclaimed.max(1)
-    }
-
-    /// Returns the maximum number of unflushed revisions. A flush is due at this count even if the revisions are small.
-    pub fn buffered_revisions(&self) -> i64 {
-        options::buffered_revisions(&self.state)
     }
 
     /// Makes everything applied so far durable.
@@ -413,7 +413,7 @@ impl<E: Engine> Store<E> {
             usize::MAX
         };
         let bounds = (
-            self.options.event_cache_bytes,
+            self.options.event_cache_bytes.min(RECENT_BYTES_MAX),
             self.options.write_bytes_max,
             out_of_line_bytes_min,
         );
@@ -463,7 +463,7 @@ impl<E: Engine> Store<E> {
             self.shared
                 .historical_cache
                 .pointers
-                .push(changes, self.options.event_cache_bytes / 2);
+                .push(changes, POINTER_BYTES_MAX.min(self.options.event_cache_bytes / 8));
         }
         let mut recent = self.shared.write();
         recent.hashes.extend(hashes);
@@ -475,7 +475,7 @@ impl<E: Engine> Store<E> {
             ..
         } = &mut *recent;
         match written.recent {
-            Some(changes) => event_cache.push(changes, self.buffered_revisions(), 2 * self.key_cache.growth()),
+            Some(changes) => event_cache.push(changes, RECENT_REVISIONS),
             None => event_cache.restart(self.state.revision + 1),
         }
         (*revision, *compact_revision) = (self.state.revision, self.state.compact_revision);

@@ -3,6 +3,7 @@
 //! can be older than the other rows.
 
 use crate::{
+    StoreOptions,
     engine::{Batch, Engine, Family, Rows},
     format::{
         layout,
@@ -23,7 +24,7 @@ use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
 /// Maximum events rolled back per write.
 const UNDO_EVENTS: usize = 1024;
 /// Maximum total size of the events rolled back per write. The last event may exceed the limit.
-const UNDO_BYTES: usize = 16 << 20;
+const UNDO_BYTES: usize = 2 << 20;
 
 /// Reads the state row.
 pub(crate) fn state<R: Rows>(rows: &R) -> State {
@@ -87,13 +88,13 @@ fn undo(event: &Event, batch: &mut Batch) {
 }
 
 /// Builds the shared state: an empty event cache and an up-to-date count index.
-pub(crate) fn shared<R: Rows>(rows: &R, state: State, event_cache_bytes: usize) -> Arc<Shared> {
+pub(crate) fn shared<R: Rows>(rows: &R, state: State, options: &StoreOptions) -> Arc<Shared> {
     let State {
         revision,
         compact_revision,
         ..
     } = state;
-    let event_cache = EventCache::new(revision + 1, event_cache_bytes);
+    let event_cache = EventCache::new(revision + 1, options.event_cache_bytes);
     let counted_at = rows
         .get(Family::Meta, layout::COUNT_INDEX_REVISION)
         .map(|row| layout::number_at(&row, 0));
@@ -103,25 +104,31 @@ pub(crate) fn shared<R: Rows>(rows: &R, state: State, event_cache_bytes: usize) 
                 .map(|(_, row)| row),
         ),
         _ => {
-            let shared = Shared::new(Recent {
-                event_cache,
-                count_index: rescanned(rows),
-                revision,
-                compact_revision,
-                hold_floor: None,
-                hashes: Hashes::default(),
-            });
+            let shared = Shared::new(
+                options.read_buffer_bytes,
+                Recent {
+                    event_cache,
+                    count_index: rescanned(rows),
+                    revision,
+                    compact_revision,
+                    hold_floor: None,
+                    hashes: Hashes::default(),
+                },
+            );
             return checked(shared, state);
         }
     };
-    let shared = Shared::new(Recent {
-        event_cache,
-        count_index,
-        revision,
-        compact_revision,
-        hold_floor: None,
-        hashes: Hashes::default(),
-    });
+    let shared = Shared::new(
+        options.read_buffer_bytes,
+        Recent {
+            event_cache,
+            count_index,
+            revision,
+            compact_revision,
+            hold_floor: None,
+            hashes: Hashes::default(),
+        },
+    );
     let deltas = since(rows, &shared, counted_at.unwrap_or_default());
     let counted = CountUpdate::new(&shared, rows, deltas);
     counted.add_to(&mut shared.write().count_index);

@@ -40,14 +40,17 @@ pub struct Shared {
     pub(crate) historical_cache: HistoricalCache,
     /// Counts the large responses in flight. Each of them holds a clone of this `Arc`.
     pub(crate) large_responses: Arc<()>,
+    /// See [`crate::StoreOptions::read_buffer_bytes`].
+    pub(crate) read_buffer_bytes: usize,
 }
 
 impl Shared {
     /// Wraps the initial state of an opened store.
-    pub fn new(recent: Recent) -> Self {
+    pub fn new(read_buffer_bytes: usize, recent: Recent) -> Self {
         Self {
             recent: RwLock::new(recent),
-            historical_cache: HistoricalCache::default(),
+            historical_cache: HistoricalCache::new(read_buffer_bytes / 4),
+            read_buffer_bytes,
             large_responses: Arc::default(),
         }
     }

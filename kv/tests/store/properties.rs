@@ -430,6 +430,7 @@ fn options(
         // Small enough to cause evictions.
         cached_keys: 4,
         growth_max: 2,
+        read_buffer_bytes: 1 << 20,
         write_bytes_max,
         out_of_line_bytes_min,
     }

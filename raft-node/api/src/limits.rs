@@ -38,7 +38,8 @@ pub const WATCH_ITERATION_BYTES: usize = 16 << 10;
 /// default. An event of this size or more is sent without a copy.
 pub const WATCH_CHUNK_BYTES: usize = 16 << 10;
 /// Smaller chunk size that replaces `WATCH_CHUNK_BYTES` while the unsent chunks of all streams total at least
-/// `WATCH_COPIED_BYTES`. At this size, 10,000 stalled clients with 2 chunks each add 20 MB.
+/// `WATCH_COPIED_BYTES`, or their share of the memory budget. At this size, 10,000 stalled clients with 2 chunks each
+/// add 20 MB.
 pub const WATCH_CHUNK_BYTES_MIN: usize = 1 << 10;
 pub const WATCH_COPIED_BYTES: usize = 32 << 20;
 /// Size of the cache of recently encoded events, not counting older events that streams still reference. The cache
@@ -80,24 +81,26 @@ pub const GATEWAY_INLINE_BYTES: usize = 64 << 10;
 pub const GATEWAY_RESPONSE_BYTES_MAX: usize = 128 << 20;
 /// Size of the read buffer of each open WebSocket.
 pub const WEBSOCKET_BUFFER_BYTES: usize = 4 << 10;
+/// Largest request that is not charged to the memory budget on arrival. Reads and lease renewals are smaller, so a flood
+/// of large writes does not get them rejected. The replica's queues limit small writes.
+pub const SMALL_REQUEST_BYTES_MAX: usize = 16 << 10;
+/// Time without a frame after which a large request fails, so that a stalled client does not keep its memory reserved.
+pub const LARGE_REQUEST_STALL_MAX: Duration = Duration::from_secs(30);
 /// Maximum large responses built in memory concurrently, each on a thread; see `rpc/response_budget.rs`.
 pub const LARGE_RESPONSES_CONCURRENT_MAX: usize = 4;
-/// Limit on the total unsent bytes of large responses. At this limit, requests wait before building another large
-/// response.
-pub const LARGE_RESPONSES_UNSENT_BYTES_MAX: usize = 512 << 20;
 /// Largest `RangeRequest.limit` for which a response is assumed to be small, and so needs no large-response permit.
 /// Kubernetes requests 500 keys per page.
 pub const SMALL_RANGE_LIMIT_MAX: i64 = 1_000;
-/// Interval at which a waiting request rechecks whether unsent responses total less than
-/// `LARGE_RESPONSES_UNSENT_BYTES_MAX`.
+/// Interval at which a waiting request rechecks whether unsent responses are within their share of the memory
+/// budget.
 pub const UNSENT_POLL_EVERY: Duration = Duration::from_millis(20);
 /// Target size of one `RangeStream` message. It keeps the per-message overhead low, yet the member can buffer a message
 /// for each of 1,000 slow clients.
 pub const RANGE_CHUNK_BYTES: usize = 128 << 10;
 /// HTTP/2 receive window of one request. It is large enough for common requests to arrive in one round trip.
 pub const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-/// HTTP/2 receive window of one connection, which bounds the request bytes that have not been read yet.
-pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+/// Maximum HTTP/2 receive window of one connection, which bounds the request bytes that have not been read yet.
+pub const CONNECTION_WINDOW_BYTES: usize = 16 << 20;
 /// Largest HTTP/2 frame that the server accepts. A high limit lets clients send large requests in fewer frames.
 pub const FRAME_BYTES_MAX: u32 = 1 << 20;
 /// Maximum size of a request's headers, which are buffered until complete. Any auth token fits. `h2` accepts at most 6

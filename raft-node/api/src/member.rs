@@ -9,7 +9,7 @@ use crate::{
     mailbox::Mailbox,
     watch::Watchers,
 };
-use host::backup::Outgoing;
+use host::{backup::Outgoing, memory::MemoryBudget};
 use kv::{Response, View, engine::Engine};
 use proto::{
     Error,
@@ -35,6 +35,8 @@ pub struct Limits {
     pub max_txn_ops: usize,
     /// Maximum bytes of one proposal.
     pub max_request_bytes: usize,
+    /// The budget that limits requests in progress and unsent responses.
+    pub memory: MemoryBudget,
     /// Maximum concurrent client connections.
     pub connections_max: usize,
     /// Maximum concurrent requests per connection.

@@ -39,19 +39,12 @@ pub const PASSWORD_SLEEP_RATIO: u32 = 10;
 /// burst of 20 logins (1 s of CPU) on a busy machine.
 pub const PASSWORD_SLEEP_DEBT_MAX: Duration = Duration::from_secs(10);
 
-/// The block cache size is the usable memory divided by this value. The cache holds only blocks that were read, plus
-/// the filters and indexes of the latest key versions.
-pub const BLOCK_CACHE_SHARE: usize = 8;
-pub const BLOCK_CACHE_BYTES_MIN: usize = 64 << 20;
 /// Number of distinct memtable sizes in a cluster. Members use different sizes so that they flush at different times.
 pub const MEMTABLE_SIZES: usize = 3;
 /// Minimum interval between flushes whose only purpose is to free memory. Under heavy load, the memtables fill up
 /// within this interval anyway. Two flushes per second would double the bytes written to disk and raise p99 write
 /// latency.
 pub const FLUSH_PAUSE: Duration = Duration::from_secs(6);
-/// The maximum growth factor of the key and event caches is the usable memory divided by this value. Each unit of that
-/// factor lets the caches use up to 100 MB.
-pub const MEMORY_PER_GROWTH: usize = 224 << 20;
 /// Maximum number of concurrent RocksDB compactions in the state machine. The lease renewals of 1 million Kubernetes
 /// nodes keep one compaction thread busy, which leaves the other threads for the remaining writes.
 pub const COMPACTIONS_MAX: u64 = 4;

@@ -21,6 +21,7 @@ use crate::{
     backup::SnapshotFile,
     data_dir::{NewIdentity, Restoring},
     disks::{Disks, free_bytes},
+    memory::MemoryBudget,
     state_directory::{self, StateDirectory},
 };
 
@@ -75,11 +76,12 @@ pub(crate) fn fill(
     let disks = Disks::find(&paths.kv, &paths.raft)
         .map_err(|error| StartError::refused(&FileError::refused(&paths.kv, "checking its disk", &error)))?;
     let (state_disk, log_disk) = disks.shares();
-    drop(RocksLog::open_sized(&paths.raft, log_disk.file_bytes).map_err(StartError::of_log)?);
+    let memory = MemoryBudget::detect();
+    drop(RocksLog::open_sized(&paths.raft, log_disk.file_bytes, memory.memtable_bytes()).map_err(StartError::of_log)?);
     let ids: Vec<MemberId> = member.members.iter().map(|member| member.id).collect();
     let own = member.members.iter().find(|listed| listed.name == member.name);
     let own = own.expect("the initial cluster has this member").id;
-    let options = state_directory::options(own, &ids, state_disk);
+    let options = state_directory::options(own, &ids, state_disk, memory);
     let directory = StateDirectory::open(&paths.kv, options, None).map_err(StartError::of_state)?;
     let engine: RocksEngine = directory.open_store().map_err(StartError::of_state)?.engine().clone();
     let version = if member.follows { FOLLOWS_FROM } else { CLUSTER_VERSION };

@@ -30,7 +30,7 @@ use kv::{
 };
 use replica::log::EntryId;
 
-use crate::{MemberId, disks, limits, memory, open_files::Shares};
+use crate::{MemberId, disks, limits, memory::MemoryBudget, open_files::Shares};
 
 const ACTIVE: &str = "ACTIVE";
 pub(crate) const FIRST: &str = "state-0";
@@ -38,11 +38,19 @@ const INCOMING: &str = "incoming";
 const OUTGOING: &str = "outgoing-";
 const OBSOLETE: &str = "void-";
 
+/// The sizes with which a member opens its state. See [`options`].
+#[derive(Clone, Debug)]
+pub struct StateOptions {
+    engine: RocksOptions,
+    store: StoreOptions,
+    flush_pause: Duration,
+}
+
 /// A member's `kv` directory.
 #[derive(Clone, Debug)]
 pub struct StateDirectory {
     root: PathBuf,
-    options: RocksOptions,
+    options: StateOptions,
     history_hold: HistoryHold,
 }
 
@@ -72,7 +80,7 @@ impl StateDirectory {
     /// Opens the `kv` directory at `root`, and removes the leftovers of crashes and earlier snapshots. `arriving` names
     /// the directory of a snapshot whose installation was interrupted. That directory is kept, so that the installation
     /// can be finished.
-    pub fn open(root: &Path, options: RocksOptions, arriving: Option<&str>) -> Result<Self, FileError> {
+    pub fn open(root: &Path, options: StateOptions, arriving: Option<&str>) -> Result<Self, FileError> {
         let directory = Self {
             root: root.to_owned(),
             options,
@@ -122,22 +130,8 @@ impl StateDirectory {
 
     /// Opens the store in the active state directory.
     pub fn open_store(&self) -> Result<Store<RocksEngine>, FileError> {
-        let engine = RocksEngine::open(&Self::active_path(&self.root)?, &self.options)?;
-        let default = StoreOptions::default();
-        let options = StoreOptions {
-            // Compacted events stay on disk while later events may reference them, so shrink the window on a small
-            // disk.
-            reference_window_bytes: default.reference_window_bytes.min(self.options.file_bytes as usize),
-            growth_max: if self.options.file_bytes < RocksOptions::default().file_bytes {
-                1
-            } else {
-                default
-                    .growth_max
-                    .min(memory::usable_bytes() as usize / limits::MEMORY_PER_GROWTH)
-            },
-            ..default
-        };
-        let mut store = Store::open(engine, options);
+        let engine = RocksEngine::open(&Self::active_path(&self.root)?, &self.options.engine)?;
+        let mut store = Store::open(engine, self.options.store);
         store.hold_history(&self.history_hold);
         Ok(store)
     }
@@ -145,14 +139,13 @@ impl StateDirectory {
     /// Returns the minimum delay before a flush whose only purpose is to free memory or disk space. The delay is
     /// proportional to the memtable size, so members do not all flush at the same time.
     pub fn flush_pause(&self) -> Duration {
-        let share = self.options.memtable_bytes as f64 / memtable_bytes_max(self.options.file_bytes) as f64;
-        limits::FLUSH_PAUSE.mul_f64(share)
+        self.options.flush_pause
     }
 
     /// Returns how many bytes of entries are applied between two flushes. A restart replays at most about this many
     /// bytes.
     pub fn flush_bytes(&self) -> usize {
-        self.options.file_bytes as usize
+        self.options.engine.file_bytes as usize
     }
 
     /// Returns the directory for incoming snapshots.
@@ -289,25 +282,28 @@ impl StateDirectory {
     }
 }
 
-fn memtable_bytes_max(file_bytes: u64) -> usize {
-    RocksOptions::default().memtable_bytes.min(file_bytes as usize)
-}
-
-/// Returns the RocksDB options of member `own`. Members get different memtable sizes. All members write the same
-/// records at the same time, so with equal sizes they would all flush and compact together, and all would respond
-/// slowly.
-pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares) -> RocksOptions {
+/// Returns the options of member `own`. Members get different memtable sizes. All members write the same records at the
+/// same time, so with equal sizes they would all flush and compact together, and all would respond slowly.
+pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares, memory: MemoryBudget) -> StateOptions {
     let before = members.iter().filter(|other| **other < own);
-    let memtable_bytes = memtable_bytes_max(disk.file_bytes);
-    let smaller = memtable_bytes / 8 * (before.count() % limits::MEMTABLE_SIZES);
-    RocksOptions {
-        block_cache_bytes: (memory::usable_bytes() as usize / limits::BLOCK_CACHE_SHARE)
-            .max(limits::BLOCK_CACHE_BYTES_MIN),
-        memtable_bytes: memtable_bytes - smaller,
-        file_bytes: disk.file_bytes,
-        open_files_max: Shares::of_this_process().state_files,
-        // With fewer than 8 background jobs, RocksDB reserves exactly one job for flushes.
-        background_jobs: 1 + disk.compactions as i32,
+    let eighths = 8 - before.count() % limits::MEMTABLE_SIZES;
+    let mut store = StoreOptions::default();
+    // Compacted events stay on disk while later events may reference them, so shrink the window on a small disk.
+    if disk.file_bytes < RocksOptions::default().file_bytes {
+        store.reference_window_bytes = disk.file_bytes as usize;
+        store.growth_max = 1;
+    }
+    StateOptions {
+        engine: RocksOptions {
+            block_cache_bytes: memory.block_cache_bytes(),
+            memtable_bytes: memory.memtable_bytes().min(disk.file_bytes as usize) / 8 * eighths,
+            file_bytes: disk.file_bytes,
+            open_files_max: Shares::of_this_process().state_files,
+            // With fewer than 8 background jobs, RocksDB reserves exactly one job for flushes.
+            background_jobs: 1 + disk.compactions as i32,
+        },
+        store: memory.limit(store),
+        flush_pause: limits::FLUSH_PAUSE / 8 * eighths as u32,
     }
 }
 

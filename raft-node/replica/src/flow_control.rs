@@ -47,13 +47,13 @@ impl Window {
     }
 
     /// Frees the appends up to index `matched`. Returns the number of bytes that may be sent now.
-    fn acknowledge(&mut self, matched: u64) -> usize {
+    fn acknowledge(&mut self, matched: u64, in_flight_max: usize) -> usize {
         while let Some(&(index, bytes)) = self.appends.front()
             && index <= matched
         {
             self.appends.pop_front();
             self.bytes -= bytes;
-            self.bytes_max = (self.bytes_max + bytes).min(limits::APPEND_BYTES_IN_FLIGHT_MAX);
+            self.bytes_max = (self.bytes_max + bytes).min(in_flight_max);
         }
         self.bytes_max.saturating_sub(self.bytes)
     }
@@ -83,7 +83,9 @@ impl<W, R: LogReader> Replica<W, R> {
         let last = raft.raft_log.last_index();
         let has_backlog = |progress: Option<&Progress>| progress.is_some_and(|p| p.next_idx <= last);
         let matched = raft.prs().get(to).map_or(0, |p| p.matched);
-        let mut room = window.acknowledge(matched).min(limits::BACKLOG_BYTES_PER_STEP_MAX);
+        let mut room = window
+            .acknowledge(matched, self.queue_bytes.in_flight)
+            .min(limits::BACKLOG_BYTES_PER_STEP_MAX);
         if room > 0 && (!window.is_open || has_backlog(raft.prs().get(to))) {
             raft.adjust_max_inflight_msgs(to, limits::APPENDS_IN_FLIGHT_MAX);
             // Without a backlog, this sends one empty append with the commit index, which the follower may have missed.

@@ -7,7 +7,7 @@ use raft::{
 };
 
 use super::{Replica, Time};
-use crate::{limits, log::LogReader};
+use crate::log::LogReader;
 
 impl<W, R: LogReader> Replica<W, R> {
     /// Passes `message` to raft-rs, after dropping or correcting anything that version 0.7.0 would mishandle.
@@ -30,9 +30,7 @@ impl<W, R: LogReader> Replica<W, R> {
             message.reject_hint = message.reject_hint.max(matched);
             message.log_term = 0;
         }
-        if message.get_msg_type() == MessageType::MsgAppend
-            && !message.entries.is_empty()
-            && self.unapplied.bytes > limits::UNAPPLIED_BYTES_MAX
+        if message.get_msg_type() == MessageType::MsgAppend && !message.entries.is_empty() && self.is_apply_queue_full()
         {
             // Backpressure: apply is lagging, so drop the append to bound memory. The leader resends it later.
             self.status.appends_refused += 1;

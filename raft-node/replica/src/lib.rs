@@ -58,6 +58,7 @@ use proto::{
 use raft::eraftpb::{HardState, MessageType};
 
 pub use admission::{joined_later, member_ids};
+pub use config::QueueBytes;
 pub use election::mix;
 pub use members::initial_membership;
 pub use proposals::Idle;

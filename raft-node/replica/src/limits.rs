@@ -15,23 +15,13 @@ pub const ENTRY_BYTES_MAX: usize = 128 << 10;
 pub const APPEND_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of unacknowledged `MsgAppend`s per peer.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 256;
-/// Bytes of unacknowledged entries at which the leader stops sending to a peer. This is 4 times Linux's default limit on
-/// a TCP send buffer, so on a fast link with a long round trip, TCP limits the throughput first. It is also well below
-/// the capacity of the peer's send queue, which drops appends when it is full.
-pub const APPEND_BYTES_IN_FLIGHT_MAX: usize = 16 << 20;
 /// Maximum bytes of old entries that one call to `Replica::step` reads for a lagging peer, so that each call stays
 /// short. With less than a step may propose, the peer could fall further behind.
 pub const BACKLOG_BYTES_PER_STEP_MAX: usize = PROPOSED_BYTES_PER_STEP_MAX;
-/// Maximum bytes of uncommitted entries on a leader. Further proposals wait until entries commit.
-pub const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 /// Maximum bytes proposed in one call to `Replica::step`, so that each call stays short.
 pub const PROPOSED_BYTES_PER_STEP_MAX: usize = 4 << 20;
-/// Maximum bytes that one `Ready` passes to the apply thread.
-pub const COMMITTED_BYTES_PER_READY_MAX: u64 = 16 << 20;
-/// Maximum bytes of committed but unapplied entries. Above this limit, a member drops incoming appends.
-pub const UNAPPLIED_BYTES_MAX: usize = 256 << 20;
-/// Size of the in-memory cache of recent entries, which serves replication to followers and the apply thread.
-pub const LOG_CACHE_BYTES: usize = 8 << 20;
+/// Maximum bytes that one `Ready` passes to the apply thread, and that one step of the replay at startup reads.
+pub const COMMITTED_BYTES_PER_READY_MAX: u64 = 2 << 20;
 /// Number of removable entries that triggers a log truncation.
 pub const TRUNCATE_STEP: u64 = 1_000;
 /// Size in MiB of removable entries that triggers a log truncation, even if there are fewer than [`TRUNCATE_STEP`]
@@ -51,7 +41,6 @@ pub const CATCH_UP_LOG_BYTES: u64 = 1 << 30;
 
 /// Maximum number of writes waiting for a leader. Far fewer writes accumulate during an election, even at full load.
 pub const PROPOSALS_WAITING_MAX: usize = 20_000;
-pub const PROPOSALS_WAITING_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of committed but unapplied entries before new writes are rejected. Matches etcd's
 /// `maxGapBetweenApplyAndCommitIndex`.
 pub const APPLY_GAP_MAX: u64 = 5_000;

@@ -131,7 +131,7 @@ pub struct Idle {
 impl<W, R: LogReader> Replica<W, R> {
     /// Returns which inputs can be deferred, and until when.
     pub fn idle(&self) -> Idle {
-        let applied = self.reads.open() == 0;
+        let applied = self.reads.open() == 0 && !self.was_throttled && !self.is_throttled();
         let tick = self.ticks.next();
         let rest = |until: Time, writes| Idle {
             until: until.min(tick),
@@ -142,7 +142,7 @@ impl<W, R: LogReader> Replica<W, R> {
             let is_waiting = self.forwards_pause || self.pending.forwards(self.now) >= limits::FORWARDS_MAX;
             return rest(Time::MAX, if is_waiting { usize::MAX } else { 1 });
         }
-        if self.is_writing() {
+        if self.is_blocked() {
             return rest(Time::MAX, usize::MAX);
         }
         let until = self.batch_delay.until();
@@ -181,20 +181,26 @@ impl<W, R: LogReader> Replica<W, R> {
         if is_due { 1 } else { ticks }
     }
 
-    /// Returns whether a batch is being written to disk. If so, new writes wait until `Input::Persisted` arrives.
-    fn is_writing(&self) -> bool {
-        self.disk.unpersisted.len() >= limits::WRITES_IN_FLIGHT_MAX
+    /// Returns whether new writes must wait for an fsync, a commit or the apply thread.
+    fn is_blocked(&self) -> bool {
+        self.disk.unpersisted.len() >= limits::WRITES_IN_FLIGHT_MAX || self.is_throttled()
+    }
+
+    /// Returns whether the uncommitted or the unapplied entries have reached their limit in bytes.
+    fn is_throttled(&self) -> bool {
+        self.leads() && (self.is_apply_queue_full() || self.raw.raft.uncommitted_size() >= self.queue_bytes.uncommitted)
     }
 
     /// Returns whether writes are waiting out the batching delay.
     pub(super) fn is_delaying_batch(&self) -> bool {
-        let is_free = self.leads() && self.raw.raft.lead_transferee.is_none() && !self.is_writing();
+        let is_free = self.leads() && self.raw.raft.lead_transferee.is_none() && !self.is_blocked();
         is_free && self.batch_delay.seen > 0 && self.batch_delay.until() > self.now
     }
 
     /// Closes and proposes a batch if one is due.
     pub(super) fn propose_waiting(&mut self) {
-        if !self.leads() || self.raw.raft.lead_transferee.is_some() || self.is_writing() {
+        self.was_throttled = self.is_throttled();
+        if !self.leads() || self.raw.raft.lead_transferee.is_some() || self.is_blocked() {
             return;
         }
         let is_awaited = !self.from_peers.is_empty();
@@ -205,7 +211,7 @@ impl<W, R: LogReader> Replica<W, R> {
             return;
         }
         let (mut bytes, mut writes) = (0, 0);
-        while bytes < limits::PROPOSED_BYTES_PER_STEP_MAX {
+        while bytes < limits::PROPOSED_BYTES_PER_STEP_MAX && !self.is_throttled() {
             let (commands, parts) = self.take_batch();
             if commands.is_empty() {
                 break;

@@ -219,6 +219,10 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
+    pub(super) fn is_apply_queue_full(&self) -> bool {
+        self.unapplied.bytes > self.queue_bytes.unapplied
+    }
+
     pub(super) fn is_persisted(&self, number: u64) -> bool {
         self.disk
             .unpersisted

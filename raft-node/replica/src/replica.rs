@@ -16,6 +16,7 @@ use slog::Logger;
 use super::{
     Answer, Input, Outgoing, Output, RaftStatus, Role, Time,
     checkpoints::Checkpoints,
+    config::QueueBytes,
     flow_control::Windows,
     leadership::LeadershipState,
     lessor::Lessor,
@@ -50,6 +51,7 @@ pub struct ReplicaConfig {
     pub derived: Derived,
     /// Number of already applied entries kept for lagging members.
     pub catch_up_entries: u64,
+    pub queue_bytes: QueueBytes,
     /// Whether to reject membership changes that would leave no reachable quorum.
     pub checks_members: bool,
     /// Seed for election timeouts, request IDs and checkpoint numbers. A real member picks a new seed at every start,
@@ -96,6 +98,10 @@ pub struct Replica<W, R: LogReader> {
     pub(super) round_trips: RoundTrips,
     pub(super) placement: Placement,
     pub(super) catch_up_entries: u64,
+    pub(super) queue_bytes: QueueBytes,
+    /// Whether a full queue held back writes in the last step. A commit later in that step may have made space, so the
+    /// next `Input::Applied` must not be deferred.
+    pub(super) was_throttled: bool,
     pub(super) is_short_of_space: bool,
     pub(super) wall_clock_ms: u64,
     pub(super) disk: OnDisk,
@@ -118,7 +124,7 @@ impl<W, R: LogReader> Replica<W, R> {
         start.hard_state.commit = start.hard_state.commit.max(applied);
         let hard_state = start.hard_state.clone();
         let raft_config = config.raft(applied);
-        let view = LogView::new(reader, start, limits::LOG_CACHE_BYTES);
+        let view = LogView::new(reader, start, config.queue_bytes.log_cache);
         let raw = RawNode::new(&raft_config, view, &config.logger)
             .expect("the configuration was checked, and the log view answers initial_state");
         let mut lessor = Lessor::default();
@@ -162,6 +168,8 @@ impl<W, R: LogReader> Replica<W, R> {
             round_trips: RoundTrips::default(),
             placement: Placement::default(),
             catch_up_entries: config.catch_up_entries,
+            queue_bytes: config.queue_bytes,
+            was_throttled: false,
             is_short_of_space: false,
             wall_clock_ms: 0,
             disk: OnDisk::new(hard_state),
@@ -409,7 +417,7 @@ impl<W, R: LogReader> Replica<W, R> {
             .committed
             .saturating_sub(self.raw.raft.raft_log.applied);
         if self.pending.waiting() >= limits::PROPOSALS_WAITING_MAX
-            || self.pending.waiting_bytes() >= limits::PROPOSALS_WAITING_BYTES_MAX
+            || self.pending.waiting_bytes() >= self.queue_bytes.waiting
             || behind > limits::APPLY_GAP_MAX
         {
             self.fail(vec![(waiter, Error::RequestTooManyRequests)]);

@@ -1,6 +1,7 @@
 //! Regression tests for pitfalls that would cause data loss, stale reads or unavailability. Replicas exchange messages
 //! directly here, and a test can delay or drop any of them. Randomized testing is left to the simulator (`jepsen`).
 
+mod backpressure;
 mod catch_up;
 mod members;
 mod rollback;
@@ -96,6 +97,7 @@ impl Peer {
             heartbeat_ticks,
             derived: Derived::ElectionTimeoutAndHeartbeat,
             catch_up_entries: 1000,
+            queue_bytes: QueueBytes::MAX,
             checks_members: true,
             seed: id,
             logger: logger(),

@@ -47,6 +47,7 @@ use host::{
     backup::Schedule,
     data_dir::{self, AutoDir, holds_member},
     initial_cluster,
+    memory::MemoryBudget,
 };
 
 pub use self::{
@@ -145,6 +146,7 @@ pub struct Config {
     /// Time between failing readiness and evicting clients when the member's zone is drained.
     pub drain_delay: Duration,
     pub ports: Ports,
+    pub memory: MemoryBudget,
     /// The storage quota. `None` disables it.
     pub quota_backend_bytes: Option<u64>,
     /// How much history automatic compaction keeps. `None` disables automatic compaction.
@@ -305,6 +307,7 @@ impl Config {
             grpc_keepalive: grpc_keepalive(values)?,
             drain_delay: values.read("drain-delay", values::duration)?,
             ports: ports(values)?,
+            memory: values.read("memory-budget", values::memory_budget)?,
             quota_backend_bytes: quota(values.read("quota-backend-bytes", values::signed)?),
             auto_compaction: auto_compaction(values)?,
             watch_progress_notify_interval: values

@@ -167,6 +167,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "grpc-keepalive-timeout" "20s" "Time to wait for a ping response before closing the connection (0: no pings)";
     Read "drain-delay" "10s" "Time that a member of a drained zone fails readiness before it disconnects its clients";
     Read "socket-reuse-port" "false" "Let other processes listen on the same ports";
+    Read "memory-budget" "0" "Memory for caches, memtables and queues, such as 512MiB (0: about half of the usable memory)";
     Read "quota-backend-bytes" "0" "Bytes of live data before writes are refused (0: 2 GiB, negative: no quota)";
     Read "auto-compaction-mode" "periodic" "Unit of the retention: time (periodic) or revisions (revision)";
     Read "auto-compaction-retention" "1h" "History to keep (a bare number means hours, or revisions; 0: keep all)";

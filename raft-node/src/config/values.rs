@@ -4,6 +4,9 @@
 
 use std::{fmt, time::Duration};
 
+use bytesize::ByteSize;
+use host::memory::MemoryBudget;
+
 /// Parses a non-negative integer.
 pub fn whole(text: &str) -> Result<u64, String> {
     match text.parse::<u64>() {
@@ -19,6 +22,17 @@ pub fn whole(text: &str) -> Result<u64, String> {
 pub fn signed(text: &str) -> Result<i64, String> {
     text.parse()
         .map_err(|_| "a positive or negative integer is needed".to_owned())
+}
+
+/// Parses `--memory-budget`: a number of bytes with an optional unit. Zero selects the default.
+pub fn memory_budget(text: &str) -> Result<MemoryBudget, String> {
+    let budget = match text.trim().parse() {
+        Ok(ByteSize(0)) => Some(MemoryBudget::detect()),
+        Ok(ByteSize(bytes)) => MemoryBudget::new(bytes),
+        Err(_) => None,
+    };
+    let min = MemoryBudget::MIN.bytes() >> 20;
+    budget.ok_or_else(|| format!("a size of at least {min}MiB is needed, such as 512MiB or 2GiB"))
 }
 
 /// Reads a boolean.
@@ -128,6 +142,18 @@ mod tests {
         }
         for text in ["", "5", "h", "1x", "-1s", "1h5", "1..5s", "1e400h", ".s"] {
             assert!(duration(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn memory_budget_accepts_common_size_units() {
+        for text in ["536870912", "512MiB", "512Mi", "512 MiB", "512mib", "0.5GiB", " 512Mi "] {
+            assert_eq!(memory_budget(text).map(MemoryBudget::bytes), Ok(512 << 20), "{text}");
+        }
+        assert_eq!(memory_budget("2GB").map(MemoryBudget::bytes), Ok(2_000_000_000));
+        assert_eq!(memory_budget("0"), Ok(MemoryBudget::detect()));
+        for text in ["", "512", "31MiB", "-1", "50%", "1,5GiB", "GiB", "2 gigs"] {
+            assert!(memory_budget(text).unwrap_err().contains("at least 32MiB"), "{text}");
         }
     }
 

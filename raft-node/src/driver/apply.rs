@@ -42,7 +42,6 @@ use super::{
     unreported_flush::UnreportedFlush,
 };
 use crate::{
-    allocator,
     inbox::{
         Inbox,
         Priority::{Quiet, Urgent},
@@ -58,7 +57,7 @@ pub struct Installed {
     pub members: Arc<Membership>,
 }
 
-/// A task for the apply thread. The replica bounds the queue: see `UNAPPLIED_BYTES_MAX`.
+/// A task for the apply thread. The replica bounds the queue: see `QueueBytes::unapplied`.
 pub enum ApplyTask {
     Entries(Vec<Committed<Waiter>>, Instant),
     /// Make a checkpoint in this directory.
@@ -230,8 +229,7 @@ impl ApplyThread {
         bytes: usize,
         committed_at: Instant,
     ) {
-        allocator::keep_for_writes();
-        let began = Instant::now();
+        let (began, live_bytes) = (Instant::now(), self.store.view().live_bytes());
         let awaited = |entry: usize| waiters[entry].iter().map(|(position, _)| *position);
         let applied = self.store.apply_and_respond(entries, awaited);
         self.format.raise_for_cluster_version(self.store.membership().version);
@@ -242,7 +240,8 @@ impl ApplyThread {
         self.record_apply(took, entries.len());
         self.published.note(|work| work.add(&applied, took));
         self.unflushed_bytes += bytes;
-        self.burst_bytes += bytes;
+        // A large delete is a small entry, but until it is flushed a restart must roll it back and repeat it.
+        self.burst_bytes += bytes + live_bytes.saturating_sub(view.live_bytes()) as usize;
         self.unpolled_bytes += bytes;
         self.applied_at = Instant::now();
         let (mut lease_changes, mut outcomes) = (Vec::new(), Outcomes::default());
@@ -414,7 +413,7 @@ impl ApplyThread {
         Thresholds {
             entries: self.snapshot_count,
             bytes: self.state_directory.flush_bytes(),
-            revisions: self.store.buffered_revisions(),
+            revisions: limits::FLUSH_REVISIONS,
             pause: self.state_directory.flush_pause(),
         }
     }

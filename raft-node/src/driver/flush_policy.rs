@@ -35,7 +35,7 @@ pub struct Backlog {
     pub since_poll: Duration,
 }
 
-/// The thresholds that depend on the configuration or on the size of the state.
+/// The amounts of unflushed work at which a flush is due.
 #[derive(Clone, Copy, Debug)]
 pub struct Thresholds {
     pub entries: u64,

@@ -24,7 +24,6 @@ use replica::{
 
 use super::{ApplyTask, Published, RaftInbox, apply::Installed, scheduler::Writer};
 use crate::{
-    allocator,
     inbox::{Inbox, Priority::Urgent, Unbounded, Wake},
     limits,
 };
@@ -51,6 +50,9 @@ pub struct LogWriter<L: Log> {
     pub written_at: Instant,
     /// Bytes written since the log's memtables were last flushed by `settle`.
     pub written_bytes: usize,
+    pub settled_at: Instant,
+    /// Interval at which the memtables are flushed under load, so that a moderate load does not fill them.
+    pub settle_every: Duration,
 }
 
 impl<L: Log> Writer for LogWriter<L> {
@@ -88,10 +90,10 @@ impl<L: Log> Writer for LogWriter<L> {
         // Flush early when space is low. The WAL keeps the space of truncated entries until the log's memtables are
         // flushed.
         let is_short = self.written_bytes > 0 && self.published.is_short_of_space.load(Ordering::Relaxed);
-        let is_over =
-            self.written_bytes >= limits::SETTLE_BYTES && self.written_at.elapsed() >= limits::SETTLE_LOG_AFTER;
-        if is_short || is_over {
-            self.written_bytes = 0;
+        let is_due =
+            self.written_at.elapsed() >= limits::SETTLE_LOG_AFTER || self.settled_at.elapsed() >= self.settle_every;
+        if is_short || (is_due && self.written_bytes >= limits::SETTLE_BYTES) {
+            (self.written_bytes, self.settled_at) = (0, Instant::now());
             self.log.settle();
         }
         self.is_marked
@@ -108,7 +110,6 @@ impl<L: Log> LogWriter<L> {
             .iter()
             .all(|group| group.entries.is_empty() && group.hard_state.is_none());
         if !is_empty {
-            allocator::keep_for_writes();
             let began = Instant::now();
             self.log.write(groups);
             self.published

@@ -204,6 +204,7 @@ pub struct Driver {
 
 impl Driver {
     pub fn start<L: Log>(parts: DriverParts<L>) -> io::Result<Self> {
+        let flush_pause = parts.state_directory.flush_pause();
         let apply_inbox = Arc::new(Inbox::new(usize::MAX));
         let (stop, stopping) = watch::channel(false);
         let state_directory = parts.state_directory.clone();
@@ -225,6 +226,8 @@ impl Driver {
             is_marked: true,
             written_at: Instant::now(),
             written_bytes: 0,
+            settled_at: Instant::now(),
+            settle_every: flush_pause,
         };
         let log_queue = Arc::new(LogQueue::default());
         let parker = Arc::clone(&parts.inbox);

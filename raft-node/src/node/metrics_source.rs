@@ -137,6 +137,7 @@ impl Node {
                 watchers: self.published.watchers.watches() as u64,
             }),
             quota_bytes: self.limits.quota_bytes,
+            memory_budget_bytes: self.limits.memory.bytes(),
             backups: self.backup_history.facts(),
             archive: self.archive_progress.metrics(),
             membership: self.auto.as_ref().map(|auto| auto.metrics()),

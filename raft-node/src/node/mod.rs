@@ -344,6 +344,7 @@ fn request_limits(config: &Config) -> Limits {
     Limits {
         max_txn_ops: config.max_txn_ops,
         max_request_bytes: config.max_request_bytes,
+        memory: config.memory,
         learners_max: config.max_learners,
         connections_max: Shares::of_this_process().connections,
         streams_per_connection_max: config.max_concurrent_streams,

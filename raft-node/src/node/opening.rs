@@ -19,7 +19,7 @@ use host::{
 use kv::{HistoryHold, RocksEngine, Store, engine::FileError};
 use proto::node::Membership;
 use replica::{
-    Replica, ReplicaConfig, initial_membership,
+    QueueBytes, Replica, ReplicaConfig, initial_membership,
     log::{Log, rocks::RocksLog},
     log_start_after_install, replay,
 };
@@ -246,7 +246,10 @@ fn open_files(
     (state_disk, log_disk): (Shares, Shares),
     logger: &Logger,
 ) -> Result<(RocksLog, StateDirectory), StartError> {
-    let open_log = || RocksLog::open_sized(&data_dir.raft, log_disk.file_bytes).map_err(StartError::of_log);
+    let open_log = || {
+        RocksLog::open_sized(&data_dir.raft, log_disk.file_bytes, config.memory.memtable_bytes())
+            .map_err(StartError::of_log)
+    };
     let mut log = open_log()?;
     let arriving = log
         .recovered()
@@ -260,7 +263,7 @@ fn open_files(
     let others = if known.is_empty() { &founders } else { &known };
     let state_directory = StateDirectory::open(
         &data_dir.kv,
-        state_directory::options(data_dir.member, others, state_disk),
+        state_directory::options(data_dir.member, others, state_disk, config.memory),
         arriving.as_deref(),
     )
     .map_err(StartError::of_state)?;
@@ -328,6 +331,7 @@ fn replica_config(member: MemberId, config: &Config, logger: &Logger) -> Replica
         heartbeat_ticks: ticks(config.heartbeat_interval),
         derived: config.derived_timing,
         catch_up_entries: config.snapshot_catchup_entries,
+        queue_bytes: QueueBytes::for_requests(config.memory.request_bytes()),
         checks_members: config.strict_reconfig_check,
         seed: random(),
         logger: logger.clone(),

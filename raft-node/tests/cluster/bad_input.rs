@@ -1370,6 +1370,7 @@ fn linearizable_read_times_out_when_read_index_is_never_applied() {
         heartbeat_ticks: 3,
         derived: replica::Derived::Nothing,
         catch_up_entries: 1_000,
+        queue_bytes: replica::QueueBytes::MAX,
         checks_members: true,
         seed: 1,
         logger: slog::Logger::root(slog::Discard, slog::o!()),

@@ -32,6 +32,7 @@ mod leases;
 mod locks;
 mod members;
 mod memory;
+mod memory_limit;
 mod metrics;
 mod minority;
 mod neighbours;

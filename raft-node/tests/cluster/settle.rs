@@ -94,3 +94,29 @@ fn many_small_writes_are_flushed_once_the_minimum_flush_interval_elapses() {
     let after = began.elapsed();
     assert!(after >= host::limits::FLUSH_PAUSE, "they were flushed after {after:?}");
 }
+
+#[test]
+fn idle_member_flushes_a_large_delete() {
+    let cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    let mut rpc = Rpc::connect(cluster.client_url(0));
+    let read = |name| metric(&cluster.http(0, "/metrics").unwrap().1, name).unwrap();
+    let await_flush_after = |index: f64| {
+        let end = Instant::now() + 3 * WITHIN;
+        while read("dipper_flushed_index") <= index {
+            assert!(Instant::now() < end, "nothing after entry {index} is flushed");
+            thread::sleep(Duration::from_millis(100));
+        }
+        read("dipper_flushed_index")
+    };
+    for i in 0..20 {
+        rpc.put(&[b'k', i], &vec![i; VALUE_BYTES]).unwrap();
+    }
+    let flushed = await_flush_after(10.0);
+    let delete = proto::etcdserverpb::DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: false,
+    };
+    testkit::rpc::block_on(rpc.kv.delete_range(delete)).unwrap();
+    await_flush_after(flushed);
+}

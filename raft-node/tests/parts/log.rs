@@ -315,7 +315,7 @@ fn memory_log_keeps_synced_writes_and_a_prefix_of_unsynced_writes_after_a_crash(
 #[test]
 fn writes_after_wal_rotation_do_not_touch_the_manifest() {
     let directory = tempfile::tempdir().unwrap();
-    let mut log = RocksLog::open_sized(directory.path(), 16 << 20).unwrap();
+    let mut log = RocksLog::open_sized(directory.path(), 16 << 20, usize::MAX).unwrap();
     let first = wal::last(directory.path()).unwrap();
     let mut index = 0;
     let mut append = |bytes: usize| {

@@ -190,6 +190,7 @@ impl World {
                 None => Derived::Nothing,
             },
             catch_up_entries: self.swarm.catch_up,
+            queue_bytes: replica::QueueBytes::MAX,
             checks_members: true,
             seed: self.rng.number(),
             logger: slog::Logger::root(slog::Discard, slog::o!()),

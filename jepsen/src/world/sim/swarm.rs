@@ -170,6 +170,7 @@ impl Swarm {
                 reference_window_bytes: rng.pick(&[0, 1 << 10, 64 << 20]),
                 cached_keys: rng.pick(&[2, 16, 1 << 10]),
                 growth_max: 2,
+                read_buffer_bytes: 1 << 20,
                 write_bytes_max: rng.pick(&[100, 1 << 10, 64 << 20]),
                 out_of_line_bytes_min: rng.pick(&[1, 1 << 20]),
             },

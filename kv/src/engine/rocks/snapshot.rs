@@ -18,8 +18,8 @@ use crate::{
 const LOOKUP_KEYS: usize = 128;
 /// Target size of the out-of-line values that a scan prefetches in one batch.
 const PREFETCH_BYTES: usize = 1 << 20;
-/// Readahead size for full scans.
-const READAHEAD_BYTES: usize = 2 << 20;
+/// Readahead size for full scans. RocksDB allocates a buffer for each level and each level-0 file.
+const READAHEAD_BYTES: usize = 256 << 10;
 
 /// Whether the blocks of a read are likely to be read again, and so are worth caching.
 #[derive(Clone, Copy, PartialEq)]

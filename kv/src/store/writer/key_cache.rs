@@ -15,8 +15,10 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Bytes that each live key counts against the quota in addition to its key and value. They account for the record's
 /// numeric fields and for index space.
 const LIVE_ROW_BYTES: i64 = 48;
-/// Maximum bytes of keys in a generation of the initial size.
-const KEYS_BYTES_MAX: usize = 16 << 20;
+/// Average key length for which a generation has space. With longer keys, it holds fewer.
+const KEY_BYTES_AVERAGE: usize = 80;
+/// Maximum memory per unit of the cache's capacity: a key, its slot and up to 4 buckets.
+pub(crate) const BYTES_PER_KEY: usize = KEY_BYTES_AVERAGE + size_of::<Slot>() + 4 * size_of::<u32>();
 /// Maximum length of a cached key.
 const KEY_BYTES_MAX: usize = 1 << 10;
 /// Number of low bits in a bucket that hold the slot's position. The remaining bits hold part of the key's hash.
@@ -104,7 +106,7 @@ impl Generation {
         Self {
             // Reserve the full capacity now: untouched pages use no memory, and reallocating 100 MB would stall all
             // writes.
-            keys: Vec::with_capacity(keys * size_of::<Slot>()),
+            keys: Vec::with_capacity(keys * KEY_BYTES_AVERAGE + KEY_BYTES_MAX),
             slots: Vec::with_capacity(keys),
             buckets: vec![0; (2 * keys).next_power_of_two()],
         }
@@ -254,7 +256,7 @@ impl KeyCache {
         if self.young.slots.len() > slots_before && metadata.version > 1 && self.old.find(hash, key).is_err() {
             self.misses += 1;
         }
-        if self.young.slots.len() >= self.keys_max || self.young.keys.len() >= self.growth * KEYS_BYTES_MAX {
+        if self.young.slots.len() >= self.keys_max || self.young.keys.len() >= self.keys_max * KEY_BYTES_AVERAGE {
             self.begin_generation();
         }
     }

@@ -57,7 +57,7 @@ use proto::etcdserverpb::AlarmType;
 use std::collections::BTreeMap;
 
 /// Maximum bytes per engine write. This bounds the memory that a large batch needs.
-pub const WRITE_BYTES_MAX: usize = 64 << 20;
+pub const WRITE_BYTES_MAX: usize = 8 << 20;
 /// Memory overhead of a row beyond its key and value.
 const ROW_BYTES: usize = 96;
 

@@ -9,9 +9,6 @@ use super::{
 use crate::engine::{Engine, Family};
 use bytes::Bytes;
 
-/// Maximum number of bytes that one prefetch reads. The last lookup may exceed the limit. Commands read any remaining
-/// rows one at a time.
-const PREFETCH_BYTES_MAX: usize = 16 << 20;
 /// Keys per prefetch lookup. RocksDB splits larger lookups into batches of this size anyway.
 const PREFETCH_KEYS: usize = 32;
 
@@ -48,7 +45,7 @@ impl<E: Engine> Writer<'_, E> {
     /// so that a run of large values is not read all at once.
     pub(crate) fn prefetch_for_delete(&mut self, mut keys: &[Bytes]) {
         let (mut count, mut bytes) = (1, 0);
-        while !keys.is_empty() && bytes < PREFETCH_BYTES_MAX.min(self.write_bytes_max) {
+        while !keys.is_empty() && bytes < self.write_bytes_max {
             let (next, rest) = keys.split_at(count.min(keys.len()));
             let needed = next.iter().filter(|key| self.cached_within_window(key).is_none());
             bytes += self.read(Family::Cur, needed.cloned().collect(), &mut Vec::new());
@@ -57,9 +54,10 @@ impl<E: Engine> Writer<'_, E> {
     }
 
     /// Reads rows into the overlay and returns their total size. Adds the keys that have no row to `missing`.
+    /// Stops once it has read `write_bytes_max` bytes. Commands read any remaining rows one at a time.
     fn read(&mut self, family: Family, keys: Vec<Bytes>, missing: &mut Vec<Bytes>) -> usize {
         let (mut keys, mut bytes) = (overlay::sorted(keys).into_iter(), 0);
-        while keys.len() > 0 && bytes < PREFETCH_BYTES_MAX {
+        while keys.len() > 0 && bytes < self.write_bytes_max {
             let next = &keys.as_slice()[..keys.len().min(PREFETCH_KEYS)];
             for (row, key) in self.engine.multi_get(family, next).into_iter().zip(&mut keys) {
                 match &row {

@@ -54,6 +54,7 @@ pub struct MetricsSnapshot {
     pub watches: Option<WatchMetrics>,
     /// The storage quota, if any. Writes that would exceed it are rejected.
     pub quota_bytes: Option<u64>,
+    pub memory_budget_bytes: u64,
     /// Certificate expiry time in Unix seconds for each side (client, peer) that uses TLS.
     pub certificates: Vec<(&'static str, i64)>,
     /// Automatic backups, if they are configured.
@@ -161,6 +162,11 @@ pub struct WatchMetrics {
 /// Writes all metrics to `page`, except the HTTP server's health check counters.
 pub fn render(page: &mut Page, snapshot: &MetricsSnapshot, process: &Process) {
     server(page, &snapshot.status, snapshot.quota_bytes);
+    page.gauge(
+        "dipper_memory_budget_bytes",
+        "Memory that the member divides among its caches, memtables and queues.",
+        snapshot.memory_budget_bytes,
+    );
     outcomes(page, &snapshot.status);
     disk(page, &snapshot.status);
     store(page, &snapshot.store, snapshot.status.member_id);

@@ -129,6 +129,7 @@ fn busy_member() -> MetricsSnapshot {
         client_bytes: Some(ClientBytes::default()),
         watches: Some(WatchMetrics::default()),
         quota_bytes: Some(2 << 30),
+        memory_budget_bytes: 1 << 30,
         certificates: vec![("client", 7)],
         zone: ZoneMetrics {
             label: "east".to_owned(),

@@ -4,6 +4,7 @@
 //!   table                  every RPC with its required access, handler and gateway path
 //!
 //!   request                reads a request's messages
+//!   request_budget         bounds the memory of large requests
 //!   call                   admission checks, the deadline, and conversion of errors to gRPC statuses
 //!   caller                 the identity and deadline that a handler receives
 //!   metadata_keys          pre-parsed header names
@@ -28,6 +29,7 @@ pub(crate) mod incremental_encoding;
 pub(crate) mod lazy_stream;
 pub(crate) mod metadata_keys;
 pub(crate) mod request;
+mod request_budget;
 pub(crate) mod response_body;
 pub(crate) mod response_budget;
 pub(crate) mod response_header;

@@ -6,9 +6,13 @@
 use super::{
     call::{Call, Context},
     grpc_go_errors, metadata_keys,
+    request_budget::{IN_PROGRESS, Reservation},
     table::Rpc,
 };
-use crate::member::Member;
+use crate::{
+    limits::{LARGE_REQUEST_STALL_MAX, SMALL_REQUEST_BYTES_MAX},
+    member::Member,
+};
 use bytes::{Buf, Bytes, BytesMut};
 use http_body::Frame;
 use hyper::body::Incoming;
@@ -19,6 +23,7 @@ use std::{
     pin::Pin,
     task::{self, Poll},
 };
+use tokio::time::timeout;
 use tonic::{
     Status, Streaming,
     body::Body as AnyBody,
@@ -44,6 +49,23 @@ impl<M: Member> Head<M> {
     /// Counts the call and runs the admission checks.
     pub async fn begin(&self) -> Result<Call<'_, M>, Status> {
         self.context.begin(self.rpc, &self.metadata).await
+    }
+
+    /// Charges a message of `bytes` to the memory budget, unless it is small. Counts a rejection as a failed call.
+    fn reserve(&self, bytes: usize) -> Result<Option<Reservation>, Status> {
+        if bytes <= SMALL_REQUEST_BYTES_MAX {
+            return Ok(None);
+        }
+        let total_max = self.context.member.limits().memory.request_bytes();
+        IN_PROGRESS.reserve(bytes, total_max).map(Some).map_err(|error| {
+            let status = self.context.status(&error);
+            self.context
+                .counters
+                .start(self.rpc, &self.metadata)
+                .0
+                .end(status.code());
+            status
+        })
     }
 }
 
@@ -102,16 +124,22 @@ impl<M: Member> Request<M> {
 
     /// Reads the only message of a unary or server-streaming request.
     pub async fn message(self) -> Result<(Head<M>, Bytes), Status> {
-        let message = match compression(self.head.metadata.as_ref())? {
-            None => message(self.body, self.bytes_max).await?,
+        let reserve = |bytes| self.head.reserve(bytes);
+        let (mut message, reservation) = match compression(self.head.metadata.as_ref())? {
+            None => message(self.body, self.bytes_max, reserve).await?,
             encoding => {
                 let mut messages = Streaming::new_request(Raw, self.body, encoding, Some(self.bytes_max));
                 let message = messages.message().await.map_err(grpc_go_errors::grpc_go_status)?;
-                message.ok_or_else(missing)?
+                let message = message.ok_or_else(missing)?;
+                let reservation = reserve(message.len())?;
+                (message, reservation)
             }
         };
         if let Some(usage_record) = &self.head.context.usage_record {
             usage_record.set_request(self.head.rpc, &message);
+        }
+        if let Some(reservation) = reservation {
+            message = reservation.attach(message);
         }
         Ok((self.head, message))
     }
@@ -157,11 +185,27 @@ pub(crate) fn decoded<R: Message + Default>(message: Bytes) -> Result<R, Status>
 }
 
 /// Reads a single uncompressed message. A message that arrives in one frame, as almost all do, is returned without
-/// copying.
-async fn message(mut body: RequestBody, bytes_max: usize) -> Result<Bytes, Status> {
+/// copying. Calls `reserve` with the message's size as soon as that is known.
+async fn message(
+    mut body: RequestBody,
+    bytes_max: usize,
+    reserve: impl Fn(usize) -> Result<Option<Reservation>, Status>,
+) -> Result<(Bytes, Option<Reservation>), Status> {
+    let mut reservation = None;
     let mut read = Bytes::new();
     let mut more = BytesMut::new();
-    while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+    loop {
+        let next = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx));
+        let frame = if reservation.is_some() {
+            // The timer is boxed to keep the future of a small request small.
+            let stalled = |_| Status::deadline_exceeded("dipper: the client stopped sending its request");
+            Box::pin(timeout(LARGE_REQUEST_STALL_MAX, next))
+                .await
+                .map_err(stalled)?
+        } else {
+            next.await
+        };
+        let Some(frame) = frame else { break };
         let frame = frame.map_err(Status::from_error)?;
         // Request trailers are ignored.
         let Ok(data) = frame.into_data() else { continue };
@@ -177,7 +221,19 @@ async fn message(mut body: RequestBody, bytes_max: usize) -> Result<Bytes, Statu
             more.extend_from_slice(&data);
         }
         let begun = if more.is_empty() { &read[..] } else { &more[..] };
-        check_prefix(begun, bytes_max)?;
+        let bytes = check_prefix(begun, bytes_max)?;
+        if reservation.is_none() {
+            match reserve(bytes) {
+                Ok(reserved) => reservation = reserved,
+                Err(status) => {
+                    drop((read, more));
+                    Box::pin(discard(body)).await;
+                    return Err(status);
+                }
+            }
+        }
+        // Bytes after the message are ignored, so they must not accumulate.
+        more.truncate(bytes);
     }
     let mut read = if more.is_empty() { read } else { more.freeze() };
     if read.is_empty() {
@@ -188,9 +244,17 @@ async fn message(mut body: RequestBody, bytes_max: usize) -> Result<Bytes, Statu
         read.get_u32() as usize
     });
     match length {
-        Some(length) if length <= read.len() => Ok(read.split_to(length)),
+        Some(length) if length <= read.len() => Ok((read.split_to(length), reservation)),
         _ => Err(Status::internal("Unexpected EOF decoding stream.")),
     }
+}
+
+/// Reads and drops the rest of a rejected request. An earlier response would reset the stream, and `h2` closes a
+/// connection on which many frames arrive for reset streams. Clients may also report the reset instead of the status.
+async fn discard(mut body: RequestBody) {
+    let frames = async { while let Some(Ok(_)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {} };
+    // The request is rejected either way.
+    let _ = timeout(LARGE_REQUEST_STALL_MAX, frames).await;
 }
 
 /// Validates the message prefix before more of the body is read. Returns the message size including the prefix.

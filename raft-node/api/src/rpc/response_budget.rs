@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use host::memory::MemoryBudget;
 use proto::{
     Error,
     etcdserverpb::{RangeRequest, TxnRequest, range_request::SortOrder, request_op::Request as Op},
@@ -21,9 +22,7 @@ use super::{
     incremental_encoding::{Large, PIECE_BYTES},
     response_body::Pieces,
 };
-use crate::limits::{
-    LARGE_RESPONSES_CONCURRENT_MAX, LARGE_RESPONSES_UNSENT_BYTES_MAX, SMALL_RANGE_LIMIT_MAX, UNSENT_POLL_EVERY,
-};
+use crate::limits::{LARGE_RESPONSES_CONCURRENT_MAX, SMALL_RANGE_LIMIT_MAX, UNSENT_POLL_EVERY};
 
 /// Total unsent bytes of all large responses.
 static BYTES: AtomicUsize = AtomicUsize::new(0);
@@ -93,14 +92,27 @@ pub(crate) fn may_be_large(request: &RangeRequest) -> bool {
 
 /// Waits for a permit if the range is sorted or historical and its response may be large. Returns `None` if no permit
 /// is needed.
-pub(crate) async fn permit_for_range(request: &RangeRequest, deadline: Instant) -> Result<Option<Permit>, Error> {
+pub(crate) async fn permit_for_range(
+    request: &RangeRequest,
+    memory: MemoryBudget,
+    deadline: Instant,
+) -> Result<Option<Permit>, Error> {
     let is_sorted = request.sort_order != i32::from(SortOrder::None);
-    permit_if(may_be_large(request) && (is_sorted || request.revision > 0), deadline).await
+    permit_if(
+        may_be_large(request) && (is_sorted || request.revision > 0),
+        memory,
+        deadline,
+    )
+    .await
 }
 
 /// Waits for a permit if any range of the transaction may be large.
-pub(crate) async fn permit_for_txn(request: &TxnRequest, deadline: Instant) -> Result<Option<Permit>, Error> {
-    permit_if(has_large_range(request), deadline).await
+pub(crate) async fn permit_for_txn(
+    request: &TxnRequest,
+    memory: MemoryBudget,
+    deadline: Instant,
+) -> Result<Option<Permit>, Error> {
+    permit_if(has_large_range(request), memory, deadline).await
 }
 
 /// Returns whether a read-only transaction has a range that may be large.
@@ -109,13 +121,13 @@ pub(crate) fn has_large_range(request: &TxnRequest) -> bool {
     operations.any(|operation| matches!(&operation.request, Some(Op::RequestRange(range)) if may_be_large(range)))
 }
 
-async fn permit_if(is_needed: bool, deadline: Instant) -> Result<Option<Permit>, Error> {
+async fn permit_if(is_needed: bool, memory: MemoryBudget, deadline: Instant) -> Result<Option<Permit>, Error> {
     if !is_needed {
         return Ok(None);
     }
     let permit = async {
         let permit = PERMITS.acquire().await;
-        while BYTES.load(Ordering::Relaxed) >= LARGE_RESPONSES_UNSENT_BYTES_MAX {
+        while BYTES.load(Ordering::Relaxed) >= memory.response_bytes() {
             sleep(UNSENT_POLL_EVERY).await;
         }
         permit.ok()
@@ -147,15 +159,16 @@ mod tests {
             revision: 0,
             ..list.clone()
         };
+        let memory = MemoryBudget::MIN;
         let soon = || Instant::now() + 3 * UNSENT_POLL_EVERY;
-        assert!(permit_for_range(&list, soon()).await.unwrap().is_some());
-        let piece = track_unsent(vec![0; LARGE_RESPONSES_UNSENT_BYTES_MAX].into());
+        assert!(permit_for_range(&list, memory, soon()).await.unwrap().is_some());
+        let piece = track_unsent(vec![0; memory.response_bytes()].into());
         assert_eq!(
-            permit_for_range(&list, soon()).await.unwrap_err(),
+            permit_for_range(&list, memory, soon()).await.unwrap_err(),
             Error::RequestTooManyRequests
         );
         for other in [page, latest.clone()] {
-            assert!(permit_for_range(&other, soon()).await.unwrap().is_none());
+            assert!(permit_for_range(&other, memory, soon()).await.unwrap().is_none());
         }
         let reads = TxnRequest {
             failure: vec![RequestOp {
@@ -163,10 +176,10 @@ mod tests {
             }],
             ..TxnRequest::default()
         };
-        let late = permit_for_txn(&reads, soon()).await.unwrap_err();
+        let late = permit_for_txn(&reads, memory, soon()).await.unwrap_err();
         assert_eq!(late, Error::RequestTooManyRequests);
         drop(piece);
-        assert!(permit_for_range(&list, soon()).await.unwrap().is_some());
-        assert!(permit_for_txn(&reads, soon()).await.unwrap().is_some());
+        assert!(permit_for_range(&list, memory, soon()).await.unwrap().is_some());
+        assert!(permit_for_txn(&reads, memory, soon()).await.unwrap().is_some());
     }
 }

@@ -98,7 +98,7 @@ pub(crate) async fn handle_txn<M: Member>(request: Request<M>) -> Result<Respons
         Ok(request) if validate::txn_read(&request) == TxnRead::No => txn(member, request, &call.caller).await,
         Ok(request) => {
             call.mark_read_only();
-            match response_budget::permit_for_txn(&request, call.caller.deadline).await {
+            match response_budget::permit_for_txn(&request, member.limits().memory, call.caller.deadline).await {
                 Ok(found) => {
                     permit = found;
                     let result = txn(member, request, &call.caller).await;
@@ -276,7 +276,7 @@ async fn range_with_permit<M: Member>(
     request: RangeRequest,
     caller: &Caller,
 ) -> Result<(EncodedRange<M::Engine>, Option<response_budget::Permit>), Error> {
-    let permit = response_budget::permit_for_range(&request, caller.deadline).await?;
+    let permit = response_budget::permit_for_range(&request, member.limits().memory, caller.deadline).await?;
     let mut range = range_encoded(member, view, request).await?;
     if permit.is_some() {
         range.pieces = range.pieces.into_iter().map(response_budget::track_unsent).collect();

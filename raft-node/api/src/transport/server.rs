@@ -191,7 +191,7 @@ fn http2(limits: &Limits) -> auto::Builder<ConnectionExecutor> {
         // gRPC does not use the `date` header, which would be encoded into every response.
         .auto_date_header(false)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_connection_window_size((limits.memory.request_bytes() / 8).min(CONNECTION_WINDOW_BYTES) as u32)
         .max_frame_size(FRAME_BYTES_MAX)
         .max_header_list_size(HEADER_BLOCK_BYTES_MAX as u32)
         .max_pending_accept_reset_streams(RESET_STREAMS_MAX)

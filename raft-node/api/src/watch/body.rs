@@ -14,6 +14,7 @@ use crate::rpc::{
     response_body::trailers,
 };
 use bytes::Bytes;
+use host::memory::MemoryBudget;
 use http_body::Frame;
 use std::{
     collections::VecDeque,
@@ -29,6 +30,7 @@ pub struct WatchBody<S: Source<Item = VecDeque<EventsResponse>>> {
     source: LazyStream<S>,
     chunks: Chunks,
     encodings: Arc<Encodings>,
+    memory: MemoryBudget,
     /// The final status, which is sent after all responses.
     status: Option<Status>,
     has_ended: bool,
@@ -36,11 +38,12 @@ pub struct WatchBody<S: Source<Item = VecDeque<EventsResponse>>> {
 
 impl<S: Source<Item = VecDeque<EventsResponse>>> WatchBody<S> {
     /// Creates a body that sends the responses of `source`.
-    pub fn new(source: S, encodings: Arc<Encodings>) -> Self {
+    pub fn new(source: S, encodings: Arc<Encodings>, memory: MemoryBudget) -> Self {
         Self {
             source: LazyStream::new(source),
             chunks: Chunks::default(),
             encodings,
+            memory,
             status: None,
             has_ended: false,
         }
@@ -65,7 +68,7 @@ impl<S: Source<Item = VecDeque<EventsResponse>>> Body for WatchBody<S> {
             return Poll::Ready(None);
         }
         while this.status.is_none() {
-            match this.chunks.next_full(this.encodings.chunk_bytes()) {
+            match this.chunks.next_full(this.encodings.chunk_bytes(this.memory)) {
                 Ok(Some(chunk)) => return this.frame(chunk),
                 Ok(None) => {}
                 Err(status) => {

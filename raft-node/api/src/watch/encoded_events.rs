@@ -15,6 +15,7 @@ use crate::limits::{
     WATCH_CHUNK_BYTES, WATCH_CHUNK_BYTES_MIN, WATCH_COPIED_BYTES, WATCH_RECENT_BYTES, WATCH_RECENT_EVENTS,
 };
 use bytes::{Bytes, BytesMut};
+use host::memory::MemoryBudget;
 use kv::{Event, PrevKv};
 use prost::{
     Message,
@@ -99,8 +100,8 @@ impl Encodings {
     }
 
     /// Returns the maximum size that a stream may copy into one chunk. Larger events are sent by reference.
-    pub fn chunk_bytes(&self) -> usize {
-        if self.copied.load(Ordering::Relaxed) < WATCH_COPIED_BYTES {
+    pub fn chunk_bytes(&self, memory: MemoryBudget) -> usize {
+        if self.copied.load(Ordering::Relaxed) < WATCH_COPIED_BYTES.min(memory.response_bytes()) {
             WATCH_CHUNK_BYTES
         } else {
             WATCH_CHUNK_BYTES_MIN
@@ -222,10 +223,10 @@ mod tests {
     #[test]
     fn watch_responses_use_smaller_chunks_while_unsent_bytes_are_at_the_memory_limit() {
         let encodings = Arc::new(Encodings::default());
-        assert_eq!(encodings.chunk_bytes(), WATCH_CHUNK_BYTES);
-        let unsent = encodings.copied(BytesMut::zeroed(WATCH_COPIED_BYTES));
-        assert_eq!(encodings.chunk_bytes(), WATCH_CHUNK_BYTES_MIN);
+        assert_eq!(encodings.chunk_bytes(MemoryBudget::MIN), WATCH_CHUNK_BYTES);
+        let unsent = encodings.copied(BytesMut::zeroed(MemoryBudget::MIN.response_bytes()));
+        assert_eq!(encodings.chunk_bytes(MemoryBudget::MIN), WATCH_CHUNK_BYTES_MIN);
         drop(unsent);
-        assert_eq!(encodings.chunk_bytes(), WATCH_CHUNK_BYTES);
+        assert_eq!(encodings.chunk_bytes(MemoryBudget::MIN), WATCH_CHUNK_BYTES);
     }
 }

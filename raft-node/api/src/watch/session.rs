@@ -69,9 +69,12 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     let shutdown = StreamShutdown::new(member, head.context.generation, call.caller.requires_leader);
     let trace = call.caller.trace.clone();
     let encodings = Arc::clone(member.watchers().encodings());
+    let memory = member.limits().memory;
     let tracker = call.into_stream();
     let session = Session::new(head.context, (tracker, trace), requests, (shutdown, auth));
-    Ok(ResponseBody::Other(Body::new(WatchBody::new(session, encodings))))
+    Ok(ResponseBody::Other(Body::new(WatchBody::new(
+        session, encodings, memory,
+    ))))
 }
 
 /// One client stream with its watches.

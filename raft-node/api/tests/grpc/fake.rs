@@ -104,6 +104,7 @@ pub fn get(key: &str) -> RangeRequest {
 
 pub fn limits() -> Limits {
     Limits {
+        memory: host::memory::MemoryBudget::new(8 << 30).unwrap(),
         streams_per_connection_max: 100_000,
         keep_alive: None,
         learners_max: 1,

@@ -29,6 +29,7 @@ use crate::{
     Cause, MemberId, StartError,
     data_dir::StoppedDir,
     disks::{Disks, free_bytes},
+    memory::MemoryBudget,
     state_directory::{self, StateDirectory},
 };
 
@@ -127,7 +128,7 @@ fn open_copy(
     let copy = kv.join(state_directory::FIRST);
     copy_files(&state, &copy, OfflineStep::CopyState, progress)?;
     let disks = Disks::find(&kv, &raft).map_err(|error| StartError::unusable(scratch, "checking its disk", &error))?;
-    let options = state_directory::options(source.member, &[], disks.shares().0);
+    let options = state_directory::options(source.member, &[], disks.shares().0, MemoryBudget::detect());
     let store = StateDirectory::open(&kv, options, None).and_then(|directory| directory.open_store());
     let store = store.map_err(|error| StartError::of_state(name_original(error, &copy, &state)))?;
     Ok((log, store))

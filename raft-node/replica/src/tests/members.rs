@@ -204,6 +204,7 @@ fn joining_member_rejects_entries_and_requests_snapshot() {
         heartbeat_ticks: 3,
         derived: Derived::Nothing,
         catch_up_entries: 1000,
+        queue_bytes: QueueBytes::MAX,
         checks_members: true,
         seed: 1,
         logger: logger(),

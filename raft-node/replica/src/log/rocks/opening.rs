@@ -21,8 +21,8 @@ use crate::log::{
 
 /// Size of an SST file when disk space is ample.
 const FILE_BYTES: u64 = 64 << 20;
-/// Ratio of the SST file size to the memtable size. Each memtable has its own WAL file, and most entries are truncated
-/// before their memtable is flushed.
+/// Minimum ratio of the SST file size to the memtable size. Each memtable has its own WAL file, and at a high write rate
+/// most entries are truncated before their memtable is flushed.
 const MEMTABLES_PER_FILE: u64 = 2;
 /// Maximum number of memtables. Writes stall when all of them are waiting for a flush.
 const WRITE_BUFFER_COUNT_MAX: i32 = 4;
@@ -34,8 +34,12 @@ const SPARE_WALS_MAX: usize = 4;
 /// because a recycled file never shrinks. Every flush also triggers a compaction, to reclaim the space of truncated
 /// entries in the newest files.
 const THRIFTY_FILE_BYTES: u64 = 16 << 20;
-/// Size of level 1, as a number of SST files.
-const LEVEL_FILES: u64 = 4;
+/// Memtable size below which memory is tight, and the number of level-0 files at which writes then slow down. They stop
+/// at twice as many. A read or a compaction holds one block of each file, and a block is as large as its entry.
+const SMALL_MEMTABLE_BYTES: usize = 4 << 20;
+const SMALL_LEVEL_0_FILES: i32 = 8;
+/// Size of level 1, as a number of memtables.
+const LEVEL_MEMTABLES: u64 = 8;
 /// Maximum input size of one compaction, as a number of SST files.
 const COMPACTION_FILES_MAX: u64 = 12;
 /// Interval in bytes at which RocksDB writes back an SST file, so that a WAL fsync does not wait behind a whole flush.
@@ -49,13 +53,14 @@ impl RocksLog {
     /// Opens the log in `directory`, or creates a log if the directory is empty or missing. If the log is corrupt, the
     /// error message explains how to recover.
     pub fn open(directory: &Path) -> Result<RocksLog, FileError> {
-        Self::open_sized(directory, FILE_BYTES)
+        Self::open_sized(directory, FILE_BYTES, usize::MAX)
     }
 
-    /// Like [`Self::open`], with SST files of `file_bytes`.
-    pub fn open_sized(directory: &Path, file_bytes: u64) -> Result<RocksLog, FileError> {
+    /// Like [`Self::open`], with SST files of `file_bytes` and memtables of at most `memtable_bytes_max`.
+    pub fn open_sized(directory: &Path, file_bytes: u64, memtable_bytes_max: usize) -> Result<RocksLog, FileError> {
+        let memtable_bytes = memtable_bytes_max.min((file_bytes / MEMTABLES_PER_FILE) as usize);
         let complaints = Arc::new(Mutex::new(Vec::new()));
-        Self::open_validated(directory, file_bytes, &complaints).map_err(|error| {
+        Self::open_validated(directory, file_bytes, memtable_bytes, &complaints).map_err(|error| {
             let complaints = complaints.lock().unwrap_or_else(PoisonError::into_inner);
             // If RocksDB lacks permission to read some records, it reports that only as a warning in its info log.
             let refusals = complaints.iter().map(|complaint| FileError::of_rocksdb(complaint));
@@ -73,7 +78,12 @@ impl RocksLog {
         })
     }
 
-    fn open_validated(directory: &Path, file_bytes: u64, complaints: &RocksWarnings) -> Result<RocksLog, FileError> {
+    fn open_validated(
+        directory: &Path,
+        file_bytes: u64,
+        memtable_bytes: usize,
+        complaints: &RocksWarnings,
+    ) -> Result<RocksLog, FileError> {
         let refused = |error: io::Error| FileError::refused(directory, "reading its files", &error);
         let mark_file = MarkFile::open_or_create(directory)?;
         let files_found = files_found(directory).map_err(refused)?;
@@ -82,7 +92,7 @@ impl RocksLog {
         let wal_tail = wal::last_tail(directory).map_err(refused)?;
         let is_mark_empty = mark_file.written() == Mark::default();
         // Create a database only if MARK is empty. Otherwise the member would forget its earlier votes and entries.
-        let options = options(is_mark_empty, file_bytes, complaints);
+        let options = options(is_mark_empty, file_bytes, memtable_bytes, complaints);
         let db = DB::open(&options, directory).map_err(|error| {
             FileError::of_rocksdb(error.as_ref())
                 .map(|words| format!("RocksDB cannot open what CURRENT points to: {words}"))
@@ -90,7 +100,7 @@ impl RocksLog {
         let reader = RocksReader {
             db: Arc::new(db),
             directory: directory.into(),
-            memtable_bytes: memtable_bytes(file_bytes),
+            memtable_bytes,
             is_thrifty: file_bytes < THRIFTY_FILE_BYTES,
         };
         let metadata = reader.metadata()?;
@@ -134,11 +144,7 @@ impl RocksLog {
 /// warnings.
 type RocksWarnings = Arc<Mutex<Vec<String>>>;
 
-fn memtable_bytes(file_bytes: u64) -> usize {
-    (file_bytes / MEMTABLES_PER_FILE) as usize
-}
-
-fn options(create: bool, file_bytes: u64, complaints: &RocksWarnings) -> Options {
+fn options(create: bool, file_bytes: u64, memtable_bytes: usize, complaints: &RocksWarnings) -> Options {
     // `max_bgerror_resume_count` has no setter. Setting it to 0 stops RocksDB from resuming after a failed write.
     let options = Options::default().get_options_from_string("max_bgerror_resume_count=0");
     let mut options = options.expect("RocksDB knows the option");
@@ -151,12 +157,16 @@ fn options(create: bool, file_bytes: u64, complaints: &RocksWarnings) -> Options
     } else {
         options.set_recycle_log_file_num(SPARE_WALS_MAX);
     }
-    options.set_write_buffer_size(memtable_bytes(file_bytes));
+    if memtable_bytes < SMALL_MEMTABLE_BYTES && file_bytes >= THRIFTY_FILE_BYTES {
+        options.set_level_zero_slowdown_writes_trigger(SMALL_LEVEL_0_FILES);
+        options.set_level_zero_stop_writes_trigger(2 * SMALL_LEVEL_0_FILES);
+    }
+    options.set_write_buffer_size(memtable_bytes);
     options.set_max_write_buffer_number(WRITE_BUFFER_COUNT_MAX);
     options.set_min_write_buffer_number_to_merge(WRITE_BUFFERS_PER_FLUSH);
     options.set_allow_concurrent_memtable_write(false);
     options.set_target_file_size_base(file_bytes);
-    options.set_max_bytes_for_level_base(LEVEL_FILES * file_bytes);
+    options.set_max_bytes_for_level_base(LEVEL_MEMTABLES * memtable_bytes as u64);
     options.set_max_compaction_bytes(COMPACTION_FILES_MAX * file_bytes);
     options.set_bytes_per_sync(BYTES_PER_SYNC);
     options.set_max_background_jobs(BACKGROUND_JOBS_MAX);

@@ -1,0 +1,52 @@
+//! Tests that a full queue delays writes, and that they continue when it drains.
+
+use super::*;
+
+const WRITE_BYTES: usize = 200 << 10;
+const WRITES: u64 = 30;
+
+/// Creates a cluster with the queues of a 64 MiB memory budget, applies `stall` and proposes 6 MB of writes.
+fn flooded(stall: impl Fn(&mut Trio)) -> Trio {
+    let mut trio = Trio::led();
+    for id in IDS {
+        trio.peer(id).replica.queue_bytes = QueueBytes::for_requests(8 << 20);
+    }
+    stall(&mut trio);
+    for waiter in 0..WRITES {
+        trio.propose(1, put(&"x".repeat(WRITE_BYTES)), waiter);
+        trio.settle();
+    }
+    trio
+}
+
+fn assert_drains(mut trio: Trio) {
+    for id in IDS {
+        (trio.peer(id).hangs, trio.peer(id).apply_stalls) = (false, false);
+        trio.turn(id);
+    }
+    trio.run_until(trio.now + S);
+    assert_eq!(trio.versions(), [WRITES as i64; 3]);
+    assert_eq!(trio.written.len() as u64, WRITES);
+}
+
+#[test]
+fn stalled_apply_bounds_unapplied_entries_on_leader_and_follower() {
+    for id in [1, 2] {
+        let mut trio = flooded(|trio| trio.peer(id).apply_stalls = true);
+        let bytes = trio.status(id).unapplied_bytes;
+        assert!(bytes <= (4 << 20) + 2 * WRITE_BYTES, "member {id} holds {bytes} bytes");
+        assert_drains(trio);
+    }
+}
+
+#[test]
+fn stalled_quorum_bounds_uncommitted_entries() {
+    let mut trio = flooded(|trio| (trio.peer(2).hangs, trio.peer(3).hangs) = (true, true));
+    let status = trio.status(1);
+    assert_eq!(status.last_index - status.committed, 11);
+    assert!(
+        !trio.peer(1).replica.idle().applied,
+        "the waiting writes need a step after the next apply"
+    );
+    assert_drains(trio);
+}

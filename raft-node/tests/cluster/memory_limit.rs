@@ -1,0 +1,179 @@
+//! Members with a small memory budget, and in cgroups of 128 MiB.
+
+use std::{
+    fs,
+    path::PathBuf,
+    sync::atomic::{AtomicUsize, Ordering},
+    thread,
+    time::{Duration, Instant},
+};
+
+use proto::{
+    Error,
+    etcdserverpb::{
+        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest, request_op::Request,
+    },
+};
+use testkit::{
+    Cluster, Kind,
+    files::{metric, resident_bytes_peak},
+    load::assert_hashes_equal,
+    rpc::{Rpc, block_on, within},
+};
+
+const LIMIT_BYTES: u64 = 128 << 20;
+const WITHIN: Duration = Duration::from_mins(2);
+
+#[test]
+fn large_requests_beyond_the_budget_are_rejected_without_being_applied() {
+    let cluster = Cluster::start(Kind::Dipper, 3, &["--memory-budget=64MiB", "--election-timeout=5000"]);
+    let leader = cluster.await_leader(WITHIN);
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    let (rpc, rejected) = (Rpc::connect(cluster.client_url(leader)), AtomicUsize::new(0));
+    // Without a quorum, the admitted requests stay in memory.
+    for i in followers {
+        cluster.pause(i);
+    }
+    thread::scope(|scope| {
+        for _ in 0..12 {
+            scope.spawn(|| {
+                if let Err(status) = rpc.put(b"key", &vec![0; 1 << 20]) {
+                    assert_eq!(status.message(), Error::RequestTooManyRequests.text());
+                    rejected.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+        }
+        let began = Instant::now();
+        while rejected.load(Ordering::Relaxed) < 4 && began.elapsed() < WITHIN {
+            thread::sleep(Duration::from_millis(10));
+        }
+        for i in followers {
+            cluster.resume(i);
+        }
+    });
+    assert_eq!((rejected.into_inner(), rpc.get(b"key").unwrap().kvs[0].version), (4, 8));
+    rpc.put(b"key", &vec![0; 1 << 20]).unwrap();
+}
+
+#[test]
+#[ignore = "make test-faults: needs root for cgroups"]
+fn cluster_survives_load_restarts_and_catch_up_in_128_mib() {
+    let groups = [0, 1, 2].map(Cgroup::new);
+    // The members share one disk, and its stalls must not cause elections.
+    let flags = ["--election-timeout=5000", "--snapshot-catchup-entries=100"];
+    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &flags);
+    for (i, group) in groups.iter().enumerate() {
+        let member = cluster.member_mut(i);
+        let binary = std::mem::replace(&mut member.binary, "sh".into());
+        let enter = format!("echo $$ > {}/cgroup.procs && exec \"$0\" \"$@\"", group.0.display());
+        member
+            .arguments
+            .splice(..0, ["-c".to_owned(), enter, binary.display().to_string()]);
+    }
+    cluster.start_all();
+    let budget = metric(&cluster.http(0, "/metrics").unwrap().1, "dipper_memory_budget_bytes");
+    assert_eq!(budget, Some((LIMIT_BYTES / 4) as f64));
+    let leader = cluster.await_leader(WITHIN);
+    let [follower, lagging] = [(leader + 1) % 3, (leader + 2) % 3];
+    let rpcs = [leader, follower].map(|i| Rpc::connect(cluster.client_url(i)));
+
+    let mut keys = write(&rpcs, 16, 100, (100, 200));
+    cluster.kill(lagging);
+    keys += write(&rpcs, 8, 100, (50, 4_000));
+    cluster.restart(lagging);
+    keys += write(&rpcs, 100, 4, (1, 256 << 10));
+    cluster.await_ready(WITHIN).unwrap();
+
+    for i in 0..3 {
+        assert_eq!(cluster.member_mut(i).exited(), None, "member {i}");
+        println!("member {i}: peak RSS {} MiB", resident_bytes_peak(cluster.pid(i)) >> 20);
+        cluster.kill(i);
+    }
+    cluster.start_all();
+
+    let mut rpc = Rpc::connect(cluster.client_url(leader));
+    let all = RangeRequest {
+        key: "k/".into(),
+        range_end: "k0".into(),
+        ..RangeRequest::default()
+    };
+    assert_eq!(rpc.range(all.clone()).unwrap().kvs.len(), keys);
+    let mut snapshot = block_on(within(rpc.maintenance.snapshot(SnapshotRequest {}))).unwrap();
+    while block_on(snapshot.message()).unwrap().is_some() {}
+    let delete = DeleteRangeRequest {
+        key: all.key,
+        range_end: all.range_end,
+        prev_kv: false,
+    };
+    let deleted = block_on(rpc.kv.delete_range(patient(delete))).unwrap().into_inner();
+    assert_eq!(deleted.deleted, keys as i64);
+
+    cluster.await_ready(WITHIN).unwrap();
+    let urls = [0, 1, 2].map(|i| cluster.client_url(i).to_owned());
+    assert_hashes_equal(&urls, deleted.header.unwrap().revision);
+}
+
+/// Has each client write `txns` transactions of new keys, and returns the number of keys. A client repeats only the
+/// requests that backpressure rejected.
+fn write(rpcs: &[Rpc], clients: usize, txns: usize, (puts, value_bytes): (usize, usize)) -> usize {
+    let (value, began) = (bytes::Bytes::from(vec![7; value_bytes]), Instant::now());
+    let run = |client: usize| {
+        let mut kv = rpcs[client % rpcs.len()].kv.clone();
+        for txn in 0..txns {
+            let put = |put| RequestOp {
+                request: Some(Request::RequestPut(PutRequest {
+                    key: format!("k/{value_bytes}/{client}/{txn}/{put}").into(),
+                    value: value.clone(),
+                    ..PutRequest::default()
+                })),
+            };
+            let request = TxnRequest {
+                success: (0..puts).map(put).collect(),
+                ..TxnRequest::default()
+            };
+            while let Err(status) = block_on(kv.txn(patient(request.clone()))) {
+                assert_eq!(status.message(), Error::RequestTooManyRequests.text());
+                assert!(began.elapsed() < WITHIN, "the writes make no progress");
+                thread::sleep(Duration::from_millis(100));
+            }
+        }
+    };
+    thread::scope(|scope| {
+        for client in 0..clients {
+            scope.spawn(move || run(client));
+        }
+    });
+    println!("values of {value_bytes} bytes took {:?}", began.elapsed());
+    clients * txns * puts
+}
+
+/// Returns a request whose deadline allows for a loaded machine.
+fn patient<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(WITHIN);
+    request
+}
+
+/// A cgroup with a memory limit of [`LIMIT_BYTES`], removed on drop.
+struct Cgroup(PathBuf);
+
+impl Cgroup {
+    fn new(member: usize) -> Self {
+        let own = fs::read_to_string("/proc/self/cgroup").unwrap();
+        // In cgroup v2, a group with processes cannot have children with limits, so use the root there.
+        let (parent, file) = match own.lines().find_map(|line| line.split_once(":memory:")) {
+            Some((_, path)) => (format!("/sys/fs/cgroup/memory{path}"), "memory.limit_in_bytes"),
+            None => ("/sys/fs/cgroup".to_owned(), "memory.max"),
+        };
+        let group = Self(format!("{parent}/dipper-test-{}-{member}", std::process::id()).into());
+        fs::create_dir(&group.0).unwrap();
+        fs::write(group.0.join(file), LIMIT_BYTES.to_string()).unwrap();
+        group
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        drop(fs::remove_dir(&self.0));
+    }
+}
