@@ -18,7 +18,7 @@ SIMULATIONS := binary(judge) & test(/^sim::/)
 
 .PHONY: help setup build build-arm64 dist run kubernetes clean lint msrv test test-compat test-builds test-faults test-simulated test-full \
 	judge judge-full sim test-archive test-move test-etcd test-kubernetes test-large test-clients test-monitoring \
-	test-packages test-helm test-arm64 test-patroni null bench bench-latency bench-large bench-nodes bench-backup bench-flood bench-zones curve soak
+	test-packages test-helm test-arm64 test-patroni null bench bench-latency bench-apiserver bench-large bench-nodes bench-backup bench-flood bench-zones curve soak
 .DEFAULT_GOAL := help
 
 help:
@@ -178,6 +178,9 @@ null: build
 
 bench: null ## compare with etcd 3.7 in one run; BENCH=--quick takes 5 minutes
 	scripts/bench $(BIN)
+
+bench-apiserver: build ## latency of each Kubernetes verb, beside etcd 3.7 (needs kube-apiserver in PATH, or APISERVER=path)
+	python3 -B bench/apiserver.py --apiserver $(or $(APISERVER),kube-apiserver) --load $(BIN)/dipperctl $(BIN)/dipper $$(scripts/etcd-3.7)
 
 bench-large: null ## the same with 20 GB, 10 million keys and 5 million revisions; GB=4 uses less data
 	BENCH="--large $(or $(GB),20) $(BENCH)" scripts/bench $(BIN)

@@ -46,6 +46,13 @@ pub const WATCH_COPIED_BYTES: usize = 32 << 20;
 /// spans many pages, because streams that read the same events are usually within a few pages of each other.
 pub const WATCH_RECENT_BYTES: usize = 4 << 20;
 pub const WATCH_RECENT_EVENTS: usize = 2 << 10;
+/// How long a stream gets follow-up progress notifications after a requested one. It covers the 100 ms for which the
+/// Kubernetes API server sends no further request.
+pub const FOLLOW_UP_PERIOD: Duration = Duration::from_millis(120);
+/// Minimum interval between follow-ups. One request thus causes at most 30 messages per watch.
+pub const FOLLOW_UP_EVERY: Duration = Duration::from_millis(4);
+/// Maximum number of watches on a stream that gets follow-ups. The API server opens a stream per resource type.
+pub const FOLLOW_UP_WATCHES_MAX: usize = 16;
 /// Maximum connections on each listener that serves only metrics and health checks. Scrapers and probes are few.
 pub const METRICS_CONNECTIONS_MAX: usize = 64;
 /// Maximum accepted connections that wait for one worker thread. Further connections are closed immediately.

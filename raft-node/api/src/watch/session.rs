@@ -7,10 +7,10 @@
 //!             page's fragments are contiguous, `created` precedes the first event, and the server stops reading
 //!             requests from a client that does not read responses
 //! ```
-//!
-//! A progress notification carries the index's `notified` revision, and is sent only after every marked watch has
-//! pulled its events; see `index`.
 
+mod progress;
+
+use self::progress::Progress;
 use super::{
     authorization::{self, WatchAuth},
     body::WatchBody,
@@ -45,11 +45,9 @@ use proto::{
 use std::{
     collections::{HashMap, HashSet, VecDeque},
     future::ready,
-    pin::Pin,
     sync::Arc,
-    time::Duration,
 };
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::sleep;
 use tonic::{Status, Streaming, body::Body};
 
 /// The watch id of a response that refers to no single watch: a failed creation, or stream-wide progress.
@@ -97,11 +95,7 @@ pub struct Session<M: Member> {
     lagging: VecDeque<i64>,
     outbox: Outbox,
     next_id: i64,
-    /// The revision at which the client sent its pending progress request, if any.
-    progress_requested_at: Option<i64>,
-    /// The progress timer. It is reused, because creating a timer costs more than the rest of an iteration.
-    tick: Pin<Box<Sleep>>,
-    tick_interval: Duration,
+    progress: Progress,
 }
 
 impl<M: Member> Source for Session<M> {
@@ -139,7 +133,7 @@ impl<M: Member> Session<M> {
         context.member.watchers().stream_opened();
         let stream = Arc::new(Stream::on_this_runtime(context.client));
         let number = context.member.watchers().streams();
-        let tick_interval = spread(context.member.limits().progress_interval, number);
+        let progress = Progress::new(context.member.limits().progress_interval, number);
         Self {
             context,
             tracker,
@@ -154,9 +148,7 @@ impl<M: Member> Session<M> {
             lagging: VecDeque::new(),
             outbox: Outbox::default(),
             next_id: 0,
-            progress_requested_at: None,
-            tick: Box::pin(sleep(tick_interval)),
-            tick_interval,
+            progress,
         }
     }
 
@@ -175,7 +167,7 @@ impl<M: Member> Session<M> {
                 Err(status) => return Err(grpc_go_status(status)),
             },
             () = self.stream.woken() => {}
-            () = &mut self.tick => self.notify_idle_watches(),
+            () = &mut self.progress.timer => self.send_due_progress(),
             () = ready(()), if has_pending_work => {}
         }
         if self.auth.refresh_auth(&self.context) {
@@ -199,7 +191,7 @@ impl<M: Member> Session<M> {
             Some(RequestUnion::CreateRequest(create)) => self.create(&create),
             Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => {
-                self.progress_requested_at = Some(self.context.member.view().revision());
+                self.progress.requested_at = Some(self.context.member.view().revision());
             }
             // An unknown request from a newer client. etcd also ignores it.
             None => {}
@@ -412,50 +404,6 @@ impl<M: Member> Session<M> {
         });
     }
 
-    /// Responds to a progress request once all events up to the revision of that request have been sent.
-    fn respond_to_progress(&mut self) {
-        let Some(requested) = self.progress_requested_at else {
-            return;
-        };
-        if self.cursors.is_empty() {
-            self.progress_requested_at = None;
-            return;
-        }
-        if !self.lagging.is_empty() {
-            return;
-        }
-        // Read `notified` before checking the marks, so that all marks up to that revision are already set.
-        let notified = self.context.member.watchers().notified();
-        let needed = self
-            .cursors
-            .values()
-            .try_fold(requested, |needed, cursor| Some(needed.max(cursor.progress_from()?)));
-        match needed {
-            Some(needed) if needed <= notified => {
-                self.progress_requested_at = None;
-                self.outbox.push(self.response(NO_WATCH, notified));
-            }
-            Some(needed) => self.context.member.watchers().wake_after(&self.stream, needed),
-            // A watch has a pending mark. That mark has also woken the stream, so the next iteration tries again.
-            None => {}
-        }
-    }
-
-    fn notify_idle_watches(&mut self) {
-        self.tick.as_mut().reset(Instant::now() + self.tick_interval);
-        let notified = self.context.member.watchers().notified();
-        let mut quiet = Vec::new();
-        for (&watch_id, cursor) in self.cursors.iter_mut().filter(|(_, cursor)| cursor.wants_progress()) {
-            let has_seen_all = cursor.progress_from().is_some_and(|needed| needed <= notified);
-            if cursor.take_quiet() && has_seen_all {
-                quiet.push(watch_id);
-            }
-        }
-        for watch_id in quiet {
-            self.outbox.push(self.response(watch_id, notified));
-        }
-    }
-
     fn response(&self, watch_id: i64, revision: i64) -> WatchResponse {
         let header = Some(header(&*self.context.member, revision));
         WatchResponse {
@@ -489,10 +437,4 @@ async fn next_request(requests: &mut Option<Streaming<WatchRequest>>) -> Result<
         Some(requests) => requests.message().await,
         None => std::future::pending().await,
     }
-}
-
-/// Adds up to 10% of jitter to `interval`, derived from the stream's number, so that streams do not all send progress
-/// notifications together.
-fn spread(interval: Duration, stream: usize) -> Duration {
-    interval + interval * u32::try_from(stream % 11).expect("it is below 11") / 100
 }

@@ -399,6 +399,43 @@ async fn progress_response_follows_all_earlier_events() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn follow_up_progress_reports_new_revisions_without_overtaking_events() {
+    let served = Served::start();
+    let mut stream = Stream::open(&served).await;
+    stream
+        .create(WatchCreateRequest {
+            progress_notify: true,
+            ..on("a")
+        })
+        .await;
+    stream.create(on("no progress")).await;
+    let (mut follow_ups, mut reported) = (0, 0);
+    for _ in 0..100 {
+        stream.ask_progress().await;
+        let (mut is_answered, mut event) = (false, None);
+        while !is_answered || event.is_some() {
+            let response = stream.next().await;
+            if let Some(received) = response.events.first() {
+                assert_eq!(event.take(), Some(summary(received).2));
+                continue;
+            }
+            let revision = header_revision(&response);
+            assert!(event.is_none_or(|event| revision < event), "progress overtook an event");
+            if response.watch_id == -1 {
+                (is_answered, event) = (true, Some(put(&served, "a", "1")));
+                put(&served, "not watched", "1");
+            } else {
+                assert!(response.watch_id == 0 && revision > reported, "{response:?}");
+                follow_ups += 1;
+            }
+            reported = revision;
+        }
+        tokio::time::sleep(2 * api::limits::FOLLOW_UP_EVERY).await;
+    }
+    assert!(follow_ups > 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn idle_watch_gets_periodic_progress_notifications_only_if_it_requested_them() {
     let served = Served::with(
         Limits {

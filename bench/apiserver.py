@@ -1,0 +1,142 @@
+"""Measures the latency of each verb of a Kubernetes API server, on three members of each store in turn.
+
+Clients create, read, update, list and delete ConfigMaps at random times, while 200 other writes per second advance the
+store's revision. No controllers run, so the machine is not saturated.
+"""
+
+# cluster.py and load.py have no type annotations.
+# mypy: allow-untyped-calls
+
+import argparse
+import collections
+import concurrent.futures
+import contextlib
+import http.client
+import json
+import random
+import secrets
+import statistics
+import subprocess
+import time
+from collections.abc import Iterator
+
+from cluster import ANYBODY, Cluster, free_ports
+from load import PUT, Bench
+
+CLIENTS = 8
+PAUSE_SECONDS_MEAN = 0.05
+START_SECONDS_MAX = 120
+OBJECTS = "/api/v1/namespaces/default/configmaps"
+TOKEN = secrets.token_hex()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--apiserver", required=True, help="path of kube-apiserver")
+    parser.add_argument("--load", required=True, help="path of dipperctl")
+    parser.add_argument("--seconds", type=int, default=30)
+    parser.add_argument("stores", nargs="+", help="paths of dipper and etcd binaries")
+    options = parser.parse_args()
+    print("| Store | Verb | Requests | p50, ms | p99, ms |\n|---|---|---:|---:|---:|")
+    for binary in options.stores:
+        for verb, latencies in measure(options, binary).items():
+            percentiles = statistics.quantiles(latencies, n=100)
+            print(f"| {binary} | {verb} | {len(latencies)} | {percentiles[49]:.1f} | {percentiles[98]:.1f} |", flush=True)
+
+
+def measure(options: argparse.Namespace, binary: str) -> dict[str, list[float]]:
+    """Returns the latencies of each verb in ms."""
+    latencies = collections.defaultdict(list)
+    with contextlib.ExitStack() as stack:
+        cluster = Cluster(binary)
+        stack.callback(cluster.stop)
+        port = stack.enter_context(apiserver(options.apiserver, cluster))
+        writes = ["put", "--clients", "10", "--rate", "200", "--seconds", str(options.seconds + 60), *PUT]
+        stack.enter_context(Bench(options.load, "", cluster, 0).meanwhile(*writes))
+        pool = stack.enter_context(concurrent.futures.ThreadPoolExecutor(CLIENTS))
+        for samples in pool.map(lambda client: list(run_client(port, client, options.seconds)), range(CLIENTS)):
+            for verb, latency in samples:
+                latencies[verb].append(latency)
+    return latencies
+
+
+def run_client(port: int, client: int, seconds: int) -> Iterator[tuple[str, float]]:
+    """Yields the verb and the latency in ms of each request. Fails if a list misses the client's last write."""
+    pauses, name, end = random.Random(client), f"client-{client}", time.monotonic() + seconds
+    own = f"{OBJECTS}/{name}"
+    with contextlib.closing(connect(port)) as connection:
+        connection.connect()
+        while time.monotonic() < end:
+            value = secrets.token_hex(500)
+            steps = [
+                ("POST", OBJECTS, {"metadata": {"name": name}}),
+                ("GET", own, None),
+                ("PUT", own, {"metadata": {"name": name}, "data": {"value": value}}),
+                ("LIST", OBJECTS, None),
+                ("DELETE", own, None),
+            ]
+            for verb, path, body in steps:
+                time.sleep(pauses.expovariate(1 / PAUSE_SECONDS_MEAN))
+                began = time.monotonic()
+                response = request(connection, "GET" if verb == "LIST" else verb, path, body)
+                yield verb, 1000 * (time.monotonic() - began)
+                if verb == "LIST" and value not in response:
+                    raise RuntimeError(f"a consistent list lacks the last update of {name}")
+
+
+@contextlib.contextmanager
+def apiserver(binary: str, cluster: Cluster) -> Iterator[int]:
+    """Runs an API server on loopback, and yields its port once it is ready."""
+    (port,) = free_ports(1)
+    key, tokens, log = (cluster.directory / name for name in ("accounts.key", "tokens.csv", "apiserver.log"))
+    subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
+    tokens.write_text(f"{TOKEN},admin,1,system:masters\n")
+    flags = {
+        "etcd-servers": cluster.endpoints,
+        "bind-address": "127.0.0.1",
+        "advertise-address": "127.0.0.1",
+        "endpoint-reconciler-type": "none",
+        "secure-port": port,
+        "cert-dir": cluster.directory,
+        "token-auth-file": tokens,
+        "service-account-key-file": key,
+        "service-account-signing-key-file": key,
+        "service-account-issuer": "https://127.0.0.1",
+    }
+    command = [binary, *(f"--{name}={value}" for name, value in flags.items())]
+    with log.open("w") as output, subprocess.Popen(command, stderr=output) as process:
+        try:
+            deadline = time.monotonic() + START_SECONDS_MAX
+            while not is_ready(port):
+                if process.poll() is not None or time.monotonic() > deadline:
+                    raise SystemExit(f"the API server did not start:\n{log.read_text()[-2000:]}")
+                time.sleep(0.2)
+            yield port
+        finally:
+            process.kill()
+
+
+def is_ready(port: int) -> bool:
+    with contextlib.suppress(OSError, RuntimeError), contextlib.closing(connect(port)) as connection:
+        request(connection, "GET", "/readyz")
+        request(connection, "GET", "/api/v1/namespaces/default")
+        return True
+    return False
+
+
+def connect(port: int) -> http.client.HTTPSConnection:
+    return http.client.HTTPSConnection("127.0.0.1", port, timeout=30, context=ANYBODY)
+
+
+def request(connection: http.client.HTTPSConnection, method: str, path: str, body: object = None) -> str:
+    headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": "application/json"}
+    connection.request(method, path, json.dumps(body) if body else None, headers)
+    response = connection.getresponse()
+    text = response.read().decode()
+    if response.status >= http.client.MULTIPLE_CHOICES:
+        raise RuntimeError(f"{method} {path} failed with status {response.status}: {text[:300]}")
+    return text
+
+
+if __name__ == "__main__":
+    main()
