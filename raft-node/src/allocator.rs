@@ -2,6 +2,8 @@
 //!
 //! mimalloc does not replace `malloc`, because it then crashes with preloaded libraries such as libfaketime.
 
+mod c_heaps;
+
 use std::{
     alloc::{GlobalAlloc, Layout},
     ops::Range,
@@ -10,6 +12,8 @@ use std::{
 
 use host::memory::MemoryBudget;
 use mimalloc::MiMalloc;
+
+pub use self::c_heaps::{keep_for_writes, release_freed_memory};
 
 /// Budget below which freed pages are returned immediately. mimalloc otherwise keeps them for 1 s, which saves page
 /// faults but holds tens of megabytes under load.
@@ -77,16 +81,8 @@ pub fn configure(memory: MemoryBudget) {
             // This is the initial value. Setting it stops the C library from moving large blocks into per-thread heaps.
             libc::mallopt(libc::M_MMAP_THRESHOLD, 128 << 10);
         }
-    }
-}
-
-/// Returns free memory to the kernel. This takes a few milliseconds and makes the next allocations slower, so call it
-/// only after a burst.
-pub fn release_freed_memory() {
-    // SAFETY: both calls only return unused pages to the kernel, and any thread may make them at any time.
-    #[allow(unsafe_code)]
-    unsafe {
-        libmimalloc_sys::mi_collect(true);
-        libc::malloc_trim(0);
+    } else {
+        // A flush frees two memtables.
+        c_heaps::keep_freed_memory(2 * memory.memtable_bytes());
     }
 }

@@ -42,6 +42,7 @@ use super::{
     unreported_flush::UnreportedFlush,
 };
 use crate::{
+    allocator,
     inbox::{
         Inbox,
         Priority::{Quiet, Urgent},
@@ -229,6 +230,7 @@ impl ApplyThread {
         bytes: usize,
         committed_at: Instant,
     ) {
+        allocator::keep_for_writes();
         let (began, live_bytes) = (Instant::now(), self.store.view().live_bytes());
         let awaited = |entry: usize| waiters[entry].iter().map(|(position, _)| *position);
         let applied = self.store.apply_and_respond(entries, awaited);

@@ -24,6 +24,7 @@ use replica::{
 
 use super::{ApplyTask, Published, RaftInbox, apply::Installed, scheduler::Writer};
 use crate::{
+    allocator,
     inbox::{Inbox, Priority::Urgent, Unbounded, Wake},
     limits,
 };
@@ -110,6 +111,7 @@ impl<L: Log> LogWriter<L> {
             .iter()
             .all(|group| group.entries.is_empty() && group.hard_state.is_none());
         if !is_empty {
+            allocator::keep_for_writes();
             let began = Instant::now();
             self.log.write(groups);
             self.published
