@@ -229,6 +229,7 @@ impl World {
     pub fn turn(&mut self, index: Index) {
         let local = self.local(index);
         let renewals = self.renewals_in_inbox(index);
+        let must_fence = self.receives_proof_of_rollback(index);
         let process = self.process(index);
         process.turn_is_due = false;
         let is_awake = !process.inbox.is_empty() || local >= process.replica.idle().until;
@@ -236,6 +237,10 @@ impl World {
             let inputs = std::mem::take(&mut process.inbox);
             process.replica.step(local, inputs)
         });
+        assert!(
+            !must_fence || process.replica.status().rollbacks > 0,
+            "member {index} ignores the proof that its disk was rolled back"
+        );
         let until = process.replica.idle().until;
         if until < process.wakes || process.wakes <= local {
             process.wakes = until;

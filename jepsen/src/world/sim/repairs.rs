@@ -6,7 +6,7 @@
 //! says that a smaller one may go unnoticed.
 
 use proto::node::Watermark;
-use replica::{Time, covers};
+use replica::{Input, Time, covers};
 
 use super::{
     auto::{AutoEvent, MACHINES, Phase},
@@ -121,6 +121,20 @@ impl World {
         node.auto.voters = copy.voters;
         node.asleep_until = self.now + ROLLBACK_TAKES + long;
         self.after(ROLLBACK_TAKES + long, Event::Start(index));
+    }
+
+    /// Returns whether the member's next input proves that its log has lost entries. The member must then fence itself.
+    /// Waiting for a forgotten vote or entry to cause harm would find a missing fence in very few seeds.
+    pub fn receives_proof_of_rollback(&mut self, index: Index) -> bool {
+        let process = self.process(index);
+        let status = process.replica.status();
+        let Some(Input::Frame { from, frame }) = process.inbox.first() else {
+            return false;
+        };
+        status.voters.contains(from)
+            && frame
+                .receiver_watermark
+                .is_some_and(|had| had.index > status.last_index)
     }
 
     /// Declares another number of members. The machines learn of it one by one.
