@@ -7,7 +7,7 @@ use std::{
 
 use testkit::{
     Cluster, Kind,
-    files::{metric, resident_bytes},
+    files::{metric, resident_bytes, resident_bytes_peak},
     rpc::Rpc,
 };
 
@@ -18,9 +18,9 @@ const PUTS: usize = 192;
 /// Minimum memory that the member must release after the burst. The key-value state's memtables are freed, but the
 /// event cache and the other caches are not.
 const GIVEN_BACK_MIN: u64 = 24 << 20;
-/// Maximum memory growth that may remain after the burst. The caches use about 60 MiB. If the Raft log's memtables were
+/// Maximum memory growth that may remain after the burst. The caches use about 30 MiB. If the Raft log's memtables were
 /// not freed, they would add 32 MiB and exceed this limit.
-const KEPT_MAX: u64 = 80 << 20;
+const KEPT_MAX: u64 = 56 << 20;
 /// Maximum time to wait for the memory to be released. It covers two idle periods, a flush, 1 s to notice the flush and
 /// 1 s to release memory.
 const WITHIN: Duration = Duration::from_secs(20);
@@ -41,7 +41,7 @@ fn idle_member_flushes_and_releases_memory_after_a_burst() {
         let key = format!("burst/{i}");
         rpc.put(key.as_bytes(), &vec![i as u8; VALUE_BYTES]).unwrap();
     }
-    let during = resident();
+    let during = resident_bytes_peak(cluster.pid(0));
     assert!(unflushed(&page()) > 0.0, "the state was flushed too early");
     let end = Instant::now() + WITHIN;
     loop {
@@ -49,7 +49,7 @@ fn idle_member_flushes_and_releases_memory_after_a_burst() {
         let (given, kept) = (during.saturating_sub(now), now.saturating_sub(before));
         if left == 0.0 && given >= GIVEN_BACK_MIN && kept <= KEPT_MAX {
             println!(
-                "resident: {} MiB before, {} at the end of the burst, {} settled",
+                "resident: {} MiB before, {} at the peak, {} settled",
                 before >> 20,
                 during >> 20,
                 now >> 20
