@@ -6,14 +6,32 @@
 //! A member waits for one step per voter ahead of it, or for its round trip to that voter if that is longer. That
 //! voter's vote request then arrives before this member has finished its own pre-vote. Near voters thus follow each
 //! other closely, and a distant voter does not slow down an election among the near ones.
+//!
+//! On wide-area links, the voters notice the leader's loss at different times, so two pre-votes can still overlap. Both
+//! would succeed and split the vote. A member that grants a pre-vote therefore yields to that rival for one round trip.
+//! If both are campaigning, the one that comes later in the order yields.
 
 use std::collections::BTreeMap;
 
-use super::{Time, replica::Replica};
+use raft::{INVALID_ID, StateRole, eraftpb::Message};
+
+use super::{Time, replica::Replica, succession::Vacancy};
 use crate::log::LogReader;
 
 /// Maximum number of distinct positions. In a cluster with more voters, several voters share a position.
 const POSITIONS_MAX: usize = 7;
+/// Round trip from which members yield. Below it, the steps keep the campaigns apart.
+const YIELD_FROM_ROUND_TRIP: Time = Time::from_millis(10);
+/// Maximum number of times that a member yields to one rival in a term. A rival that can send but not receive never wins.
+const YIELDS_MAX: u32 = 2;
+
+/// The rivals that a member has yielded to in `term`.
+#[derive(Default)]
+pub(super) struct Yields {
+    term: u64,
+    counts: BTreeMap<u64, u32>,
+    until: Time,
+}
 
 /// Returns the position of `member` among `voters` in `term`, without regard to zones.
 fn rotation(member: u64, voters: &[u64], term: u64) -> u64 {
@@ -39,6 +57,47 @@ impl<W, R: LogReader> Replica<W, R> {
             ahead.insert(position(voter), step.max(round_trip));
         }
         ahead.into_values().sum()
+    }
+
+    /// Returns whether this member is waiting for a rival's vote request instead of campaigning.
+    pub(super) fn is_yielding(&self) -> bool {
+        self.yields.term == self.raw.raft.term && self.now < self.yields.until
+    }
+
+    /// Passes a pre-vote request to raft-rs, and yields to its sender if it is granted.
+    pub(super) fn step_pre_vote(&mut self, request: Message) {
+        let (rival, queued) = (request.from, self.raw.raft.msgs.len());
+        // An error only means that raft-rs ignored the request.
+        drop(self.raw.step(request));
+        if self.raw.raft.msgs.get(queued).is_some_and(|response| !response.reject) {
+            self.yield_to(rival);
+        }
+    }
+
+    /// Postpones this member's campaign after it has granted a pre-vote to `rival`.
+    fn yield_to(&mut self, rival: u64) {
+        let (term, state, voters) = (self.raw.raft.term, self.raw.raft.state, self.voters());
+        let position = |voter| (self.members.table.leader_rank(voter), rotation(voter, &voters, term));
+        let is_campaigning = state == StateRole::PreCandidate;
+        if self.timing.round_trip < YIELD_FROM_ROUND_TRIP || (is_campaigning && position(self.id) <= position(rival)) {
+            return;
+        }
+        if self.yields.term != term {
+            self.yields = Yields {
+                term,
+                ..Yields::default()
+            };
+        }
+        let count = self.yields.counts.entry(rival).or_default();
+        if *count == YIELDS_MAX {
+            return;
+        }
+        *count += 1;
+        self.yields.until = self.now + self.timing.round_trip + self.flags.campaign_spacing();
+        if is_campaigning {
+            self.raw.raft.become_follower(term, INVALID_ID);
+            self.leaders.vacancy = Some(Vacancy::new(term, self.yields.until, voters.len(), self.flags));
+        }
     }
 }
 

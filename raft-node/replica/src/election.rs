@@ -52,7 +52,7 @@ impl<W, R: LogReader> Replica<W, R> {
     pub(super) fn tick_timers(&mut self) {
         if self.leads() {
             self.tick_as_leader();
-        } else if self.may_campaign() {
+        } else if self.may_campaign() && !self.is_yielding() {
             let timeout = self.election_timeout();
             self.raw.raft.set_randomized_election_timeout(timeout);
             self.raw.tick();

@@ -15,6 +15,7 @@ use slog::Logger;
 
 use super::{
     Answer, Input, Outgoing, Output, RaftStatus, Role, Time,
+    campaign::Yields,
     checkpoints::Checkpoints,
     config::QueueBytes,
     flow_control::Windows,
@@ -96,6 +97,7 @@ pub struct Replica<W, R: LogReader> {
     pub(super) timing: Timing,
     pub(super) derived: Derived,
     pub(super) round_trips: RoundTrips,
+    pub(super) yields: Yields,
     pub(super) placement: Placement,
     pub(super) catch_up_entries: u64,
     pub(super) queue_bytes: QueueBytes,
@@ -166,6 +168,7 @@ impl<W, R: LogReader> Replica<W, R> {
             timing,
             derived: config.derived,
             round_trips: RoundTrips::default(),
+            yields: Yields::default(),
             placement: Placement::default(),
             catch_up_entries: config.catch_up_entries,
             queue_bytes: config.queue_bytes,

@@ -112,6 +112,7 @@ impl<W, R: LogReader> Replica<W, R> {
     /// Starts a campaign if this member's scheduled time has come. Cancels the schedule once a leader is known or the
     /// term has advanced, so that the candidate of the new term has a full election timeout to win.
     pub(super) fn campaign_if_due(&mut self) {
+        let is_yielding = self.is_yielding();
         let Some(vacancy) = &mut self.leaders.vacancy else {
             return;
         };
@@ -119,7 +120,7 @@ impl<W, R: LogReader> Replica<W, R> {
             self.leaders.vacancy = None;
             return;
         }
-        if vacancy.campaigns_at <= self.now {
+        if vacancy.campaigns_at <= self.now && !is_yielding {
             vacancy.campaigns_at = self.now + vacancy.round;
             vacancy.rounds_left -= 1;
             if self.raw.raft.promotable() && self.may_campaign() {
