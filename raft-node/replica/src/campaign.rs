@@ -79,7 +79,9 @@ impl<W, R: LogReader> Replica<W, R> {
         let (term, state, voters) = (self.raw.raft.term, self.raw.raft.state, self.voters());
         let position = |voter| (self.members.table.leader_rank(voter), rotation(voter, &voters, term));
         let is_campaigning = state == StateRole::PreCandidate;
-        if self.timing.round_trip < YIELD_FROM_ROUND_TRIP || (is_campaigning && position(self.id) <= position(rival)) {
+        // The last leader has just lost its quorum, so it is not worth abandoning a campaign for.
+        let is_ahead = position(self.id) <= position(rival) || (rival, term) == self.leaders.last_elected;
+        if self.timing.round_trip < YIELD_FROM_ROUND_TRIP || (is_campaigning && is_ahead) {
             return;
         }
         if self.yields.term != term {
