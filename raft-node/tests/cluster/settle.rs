@@ -18,9 +18,9 @@ const PUTS: usize = 192;
 /// Minimum memory that the member must release after the burst. The key-value state's memtables are freed, but the
 /// event cache and the other caches are not.
 const GIVEN_BACK_MIN: u64 = 24 << 20;
-/// Maximum memory growth that may remain after the burst. The caches use about 30 MiB. If the Raft log's memtables were
+/// Maximum memory growth that may remain after the burst. The caches use about 40 MiB. If the Raft log's memtables were
 /// not freed, they would add 32 MiB and exceed this limit.
-const KEPT_MAX: u64 = 56 << 20;
+const KEPT_MAX: u64 = 64 << 20;
 /// Maximum time to wait for the memory to be released. It covers two idle periods, a flush, 1 s to notice the flush and
 /// 1 s to release memory.
 const WITHIN: Duration = Duration::from_secs(20);
