@@ -43,7 +43,7 @@ impl<W, R: LogReader> Replica<W, R> {
     /// Returns how long this member waits for the `voters` that campaign before it in the current term.
     pub(super) fn campaign_delay(&self, voters: &[u64], step: Time) -> Time {
         let term = self.raw.raft.term;
-        let position = |voter| (self.members.table.leader_rank(voter), rotation(voter, voters, term));
+        let position = |voter| self.campaign_position(voter, voters);
         let own = position(self.id);
         let mut ahead = BTreeMap::new();
         for &voter in voters.iter().filter(|voter| position(**voter) < own) {
@@ -57,6 +57,12 @@ impl<W, R: LogReader> Replica<W, R> {
             ahead.insert(position(voter), step.max(round_trip));
         }
         ahead.into_values().sum()
+    }
+
+    /// Returns the sort key of `voter` in the campaign order of the current term.
+    fn campaign_position(&self, voter: u64, voters: &[u64]) -> (usize, u64) {
+        let zone = self.members.table.leader_rank(voter);
+        (zone, rotation(voter, voters, self.raw.raft.term))
     }
 
     /// Returns whether this member is waiting for a rival's vote request instead of campaigning.
@@ -77,7 +83,7 @@ impl<W, R: LogReader> Replica<W, R> {
     /// Postpones this member's campaign after it has granted a pre-vote to `rival`.
     fn yield_to(&mut self, rival: u64) {
         let (term, state, voters) = (self.raw.raft.term, self.raw.raft.state, self.voters());
-        let position = |voter| (self.members.table.leader_rank(voter), rotation(voter, &voters, term));
+        let position = |voter| self.campaign_position(voter, &voters);
         let is_campaigning = state == StateRole::PreCandidate;
         // The last leader has just lost its quorum, so it is not worth abandoning a campaign for.
         let is_ahead = position(self.id) <= position(rival) || (rival, term) == self.leaders.last_elected;

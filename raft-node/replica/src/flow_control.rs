@@ -123,7 +123,6 @@ impl<W, R: LogReader> Replica<W, R> {
         match message.get_msg_type() {
             MessageType::MsgAppendResponse if is_current => self.step_append_response(message),
             MessageType::MsgHeartbeatResponse if is_current => self.step_heartbeat_response(message),
-            MessageType::MsgRequestPreVote => self.step_pre_vote(message),
             // An error only means that raft-rs ignored the message (unknown sender, dropped proposal).
             _ => drop(self.raw.step(message)),
         }

@@ -59,7 +59,10 @@ impl<W, R: LogReader> Replica<W, R> {
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse && self.leads() {
             self.end_probe_if_caught_up(from);
         }
-        self.step_with_flow_control(message);
+        match message.get_msg_type() {
+            MessageType::MsgRequestPreVote => self.step_pre_vote(message),
+            _ => self.step_with_flow_control(message),
+        }
         if let Some(progress) = self.raw.raft.prs().get(from)
             && self.leads()
         {
