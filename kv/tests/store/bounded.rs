@@ -2,15 +2,14 @@
 //! whether the entry takes effect.
 
 use bytes::Bytes;
-use kv::{EntryOutcome, LogEntry, MemoryEngine, Response, Store, StoreOptions};
-use prost::Message;
+use kv::{EntryOutcome, MemoryEngine, Response, Store, StoreOptions};
 use proto::{
     Error, ReplicatedTxn,
     etcdserverpb::{
         Compare, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
         request_op::Request,
     },
-    node::{ArchivedEntry, ChangeAuth, Command, CommandBatch, Follow, Journal, Membership, Place, command::Op},
+    node::{ArchivedEntry, ChangeAuth, Follow, Journal, Membership, Place, command::Op},
 };
 
 fn store(follows: bool) -> Store<MemoryEngine> {
@@ -25,17 +24,7 @@ fn store(follows: bool) -> Store<MemoryEngine> {
 
 /// Applies one entry, and responds to the commands at the `awaited` positions.
 fn apply(store: &mut Store<MemoryEngine>, ops: Vec<Op>, awaited: &[usize]) -> EntryOutcome {
-    let batch = CommandBatch {
-        version: proto::COMMAND_VERSION,
-        commands: ops.into_iter().map(Command::from).collect(),
-        ..CommandBatch::default()
-    };
-    let entry = LogEntry {
-        index: store.applied().index + 1,
-        term: 1,
-        data: batch.encode_to_vec().into(),
-        changes_members: false,
-    };
+    let entry = crate::entry(store.applied().index + 1, ops);
     store.apply_and_respond(&[entry], |_| awaited.to_vec()).remove(0)
 }
 

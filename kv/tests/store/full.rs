@@ -3,13 +3,12 @@
 
 use bytes::Bytes;
 use kv::{
-    LogEntry, MemoryEngine, Store, StoreOptions,
+    MemoryEngine, Store, StoreOptions,
     engine::{Engine, Family, Rows},
 };
-use prost::Message;
 use proto::{
     etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest},
-    node::{Command, CommandBatch, Membership, command::Op},
+    node::{Membership, command::Op},
 };
 
 const KEYS: usize = 40;
@@ -44,17 +43,7 @@ impl Full {
     }
 
     fn apply(&mut self, op: Op) {
-        let batch = CommandBatch {
-            version: proto::COMMAND_VERSION,
-            commands: vec![Command::from(op)],
-            ..CommandBatch::default()
-        };
-        let entry = LogEntry {
-            index: self.store.applied().index + 1,
-            term: 1,
-            data: batch.encode_to_vec().into(),
-            changes_members: false,
-        };
+        let entry = crate::entry(self.store.applied().index + 1, [op]);
         for outcome in self.store.apply(&[entry]) {
             outcome.results.into_iter().for_each(|result| drop(result.unwrap()));
         }

@@ -6,3 +6,22 @@ mod engines;
 mod full;
 mod properties;
 mod scaling;
+
+use kv::LogEntry;
+use prost::Message;
+use proto::node::{Command, CommandBatch, command::Op};
+
+/// Returns a log entry of term 1 that holds `ops`.
+fn entry(index: u64, ops: impl IntoIterator<Item = Op>) -> LogEntry {
+    let batch = CommandBatch {
+        version: proto::COMMAND_VERSION,
+        commands: ops.into_iter().map(Command::from).collect(),
+        ..CommandBatch::default()
+    };
+    LogEntry {
+        index,
+        term: 1,
+        data: batch.encode_to_vec().into(),
+        changes_members: false,
+    }
+}

@@ -3,10 +3,9 @@
 
 use bytes::Bytes;
 use kv::{
-    LogEntry, MemoryEngine, Store, StoreOptions,
+    MemoryEngine, Store, StoreOptions,
     engine::{Batch, Cached, Engine, Family, ObsoleteFiles, Row, Rows, Snapshot},
 };
-use prost::Message;
 use proto::{
     authpb::Permission,
     etcdserverpb::{
@@ -14,7 +13,7 @@ use proto::{
         AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
         AuthUserRevokeRoleRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
     },
-    node::{ChangeAuth, Command, CommandBatch, LeaseExpire, Membership, change_auth::Change, command::Op},
+    node::{ChangeAuth, LeaseExpire, Membership, change_auth::Change, command::Op},
 };
 use std::{cell::Cell, path::Path};
 
@@ -167,17 +166,7 @@ struct Cost {
 
 /// Applies `ops` as one entry, checks that they succeed, and returns the cost.
 fn apply(store: &mut TestStore, ops: impl IntoIterator<Item = Op>) -> Cost {
-    let batch = CommandBatch {
-        version: proto::COMMAND_VERSION,
-        commands: ops.into_iter().map(Command::from).collect(),
-        ..CommandBatch::default()
-    };
-    let entry = LogEntry {
-        index: store.applied().index + 1,
-        term: 1,
-        data: batch.encode_to_vec().into(),
-        changes_members: false,
-    };
+    let entry = crate::entry(store.applied().index + 1, ops);
     READS.take();
     let allocations = allocation_counter::measure(|| {
         for result in store.apply(&[entry]).remove(0).results {
