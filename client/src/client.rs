@@ -14,7 +14,7 @@ use crate::{
         auto_sync::AutoSync,
         login::Login,
         probe::Probes,
-        route::{Credentials, Route},
+        route::{Credentials, Read, Route},
     },
 };
 
@@ -267,7 +267,16 @@ impl Client {
 
     /// Returns the error for a call that reached its deadline. `last` is the error of its last failed attempt.
     pub(crate) fn deadline_error(&self, last: Option<Error>) -> Error {
-        let error = last.unwrap_or_else(|| Error::timeout(self.options.call_deadline));
+        let error = last.unwrap_or_else(|| {
+            // A connection attempt can outlast `connect_timeout`, so it may not have failed yet.
+            let endpoints = self.route.order(Read::Linearizable);
+            let is_connected = endpoints.iter().any(|endpoint| endpoint.wire.is_open());
+            if is_connected || self.options.call_deadline <= self.options.connect_timeout {
+                return Error::timeout(self.options.call_deadline);
+            }
+            let cause = "connect timed out".to_owned();
+            Error::Unavailable { cause }
+        });
         error.at(&self.active_endpoints())
     }
 }

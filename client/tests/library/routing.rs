@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dipper_client::{Client, ConnectOptions, Tls, Writes};
+use dipper_client::{Client, ConnectOptions, Error, Tls, Writes};
 use testkit::{Cluster, Kind, ca::Authority, ports::Port};
 
 use crate::{
@@ -216,4 +216,12 @@ async fn leader_url_that_leads_to_another_cluster_gets_no_writes() {
         assert_eq!(writer(&client).await, follower_id);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+#[tokio::test]
+async fn read_is_unavailable_if_no_endpoint_connects_within_the_connect_timeout() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let client = Client::lazy([silent.local_addr().unwrap().to_string()], ConnectOptions::default()).unwrap();
+    let error = client.with_deadline(Duration::from_secs(1)).get("k").await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
 }
