@@ -91,8 +91,12 @@ pub const WEBSOCKET_BUFFER_BYTES: usize = 4 << 10;
 /// Largest request that is not charged to the memory budget on arrival. Reads and lease renewals are smaller, so a flood
 /// of large writes does not get them rejected. The replica's queues limit small writes.
 pub const SMALL_REQUEST_BYTES_MAX: usize = 16 << 10;
-/// Time without a frame after which a large request fails, so that a stalled client does not keep its memory reserved.
-pub const LARGE_REQUEST_STALL_MAX: Duration = Duration::from_secs(30);
+/// A large request is stalled if fewer bytes arrive in [`UPLOAD_PROGRESS_INTERVAL`]. This is one HTTP/2 frame, and the
+/// interval covers several TCP retransmissions.
+pub const UPLOAD_PROGRESS_BYTES_MIN: usize = 16 << 10;
+pub const UPLOAD_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum time for reading the rest of a rejected request before the response is sent.
+pub const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum large responses built in memory concurrently, each on a thread; see `rpc/response_budget.rs`.
 pub const LARGE_RESPONSES_CONCURRENT_MAX: usize = 4;
 /// Largest `RangeRequest.limit` for which a response is assumed to be small, and so needs no large-response permit.

@@ -8,6 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
+use h2::{SendStream, client::ResponseFuture};
 use proto::{
     Error,
     etcdserverpb::{
@@ -53,6 +55,45 @@ fn large_requests_beyond_the_budget_are_rejected_without_being_applied() {
     });
     assert_eq!((rejected.into_inner(), rpc.get(b"key").unwrap().kvs[0].version), (4, 8));
     rpc.put(b"key", &vec![0; 1 << 20]).unwrap();
+}
+
+#[test]
+fn announced_but_unsent_requests_use_none_of_the_budget() {
+    let cluster = Cluster::start(Kind::Dipper, 1, &["--memory-budget=32MiB"]);
+    let _uploads: Vec<_> = (0..20).map(|_| block_on(begin_put(&cluster, 1 << 20, 10))).collect();
+    let rpc = Rpc::connect(cluster.client_url(0));
+    rpc.put(b"key", &vec![0; 1 << 20]).unwrap();
+}
+
+#[test]
+fn trickling_request_loses_its_memory_to_other_requests() {
+    let flags = ["--memory-budget=32MiB", "--max-request-bytes=10000000"];
+    let cluster = Cluster::start(Kind::Dipper, 1, &flags);
+    let (response, mut upload) = block_on(begin_put(&cluster, 9 << 20, 8 << 20));
+    let (rpc, began) = (Rpc::connect(cluster.client_url(0)), Instant::now());
+    // The upload first fills the budget, and is then rejected.
+    for succeeds in [false, true] {
+        while rpc.put(b"key", &vec![0; 100 << 10]).is_ok() != succeeds {
+            assert!(began.elapsed() < WITHIN, "no put has succeeds = {succeeds}");
+            drop(upload.send_data(vec![0].into(), false));
+            thread::sleep(Duration::from_millis(50));
+        }
+    }
+    let status = tonic::Status::from_header_map(block_on(response).unwrap().headers()).unwrap();
+    assert_eq!(status.message(), Error::RequestTooManyRequests.text());
+}
+
+/// Opens a connection to member 0 and sends the first `sent` bytes of a put of `announced` bytes.
+async fn begin_put(cluster: &Cluster, announced: u32, sent: usize) -> (ResponseFuture, SendStream<Bytes>) {
+    let stream = tokio::net::TcpStream::connect(cluster.address(0)).await.unwrap();
+    let (mut client, connection) = h2::client::handshake(stream).await.unwrap();
+    tokio::spawn(connection);
+    let url = format!("{}/etcdserverpb.KV/Put", cluster.client_url(0));
+    let request = tonic::codegen::http::Request::post(url).header("content-type", "application/grpc");
+    let (response, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();
+    let begun = [&[0], &announced.to_be_bytes()[..], &vec![0; sent]].concat();
+    body.send_data(begun.into(), false).unwrap();
+    (response, body)
 }
 
 #[test]
@@ -116,7 +157,7 @@ fn cluster_survives_load_restarts_and_catch_up_in_128_mib() {
 /// Has each client write `txns` transactions of new keys, and returns the number of keys. A client repeats only the
 /// requests that backpressure rejected.
 fn write(rpcs: &[Rpc], clients: usize, txns: usize, (puts, value_bytes): (usize, usize)) -> usize {
-    let (value, began) = (bytes::Bytes::from(vec![7; value_bytes]), Instant::now());
+    let (value, began) = (Bytes::from(vec![7; value_bytes]), Instant::now());
     let run = |client: usize| {
         let mut kv = rpcs[client % rpcs.len()].kv.clone();
         for txn in 0..txns {

@@ -10,7 +10,7 @@ use super::{
     table::Rpc,
 };
 use crate::{
-    limits::{LARGE_REQUEST_STALL_MAX, SMALL_REQUEST_BYTES_MAX},
+    limits::{DISCARD_TIMEOUT, SMALL_REQUEST_BYTES_MAX, UPLOAD_PROGRESS_INTERVAL},
     member::Member,
 };
 use bytes::{Buf, Bytes, BytesMut};
@@ -23,7 +23,7 @@ use std::{
     pin::Pin,
     task::{self, Poll},
 };
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::{
     Status, Streaming,
     body::Body as AnyBody,
@@ -51,21 +51,16 @@ impl<M: Member> Head<M> {
         self.context.begin(self.rpc, &self.metadata).await
     }
 
-    /// Charges a message of `bytes` to the memory budget, unless it is small. Counts a rejection as a failed call.
-    fn reserve(&self, bytes: usize) -> Result<Option<Reservation>, Status> {
-        if bytes <= SMALL_REQUEST_BYTES_MAX {
-            return Ok(None);
-        }
-        let total_max = self.context.member.limits().memory.request_bytes();
-        IN_PROGRESS.reserve(bytes, total_max).map(Some).map_err(|error| {
-            let status = self.context.status(&error);
-            self.context
-                .counters
-                .start(self.rpc, &self.metadata)
-                .0
-                .end(status.code());
-            status
-        })
+    fn reservation(&self) -> Reservation {
+        IN_PROGRESS.reservation(self.context.member.limits().memory.request_bytes())
+    }
+
+    /// Counts a request that the memory budget rejected as a failed call, and returns its status.
+    fn rejected(&self, error: &proto::Error) -> Status {
+        let status = self.context.status(error);
+        let (mut tracker, _) = self.context.counters.start(self.rpc, &self.metadata);
+        tracker.end(status.code());
+        status
     }
 }
 
@@ -84,6 +79,15 @@ impl Body for RequestBody {
             Self::Wire(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
             Self::Gateway(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
         }
+    }
+}
+
+impl RequestBody {
+    /// Returns the next chunk, or `None` at the end of the request. Trailers are ignored. This method is cancel safe.
+    async fn data(&mut self) -> Result<Option<Bytes>, Status> {
+        let frame = poll_fn(|cx| Pin::new(&mut *self).poll_frame(cx)).await;
+        let frame = frame.transpose().map_err(Status::from_error)?;
+        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 }
 
@@ -124,14 +128,18 @@ impl<M: Member> Request<M> {
 
     /// Reads the only message of a unary or server-streaming request.
     pub async fn message(self) -> Result<(Head<M>, Bytes), Status> {
-        let reserve = |bytes| self.head.reserve(bytes);
         let (mut message, reservation) = match compression(self.head.metadata.as_ref())? {
-            None => message(self.body, self.bytes_max, reserve).await?,
+            None => message(&self.head, self.body, self.bytes_max).await?,
             encoding => {
                 let mut messages = Streaming::new_request(Raw, self.body, encoding, Some(self.bytes_max));
                 let message = messages.message().await.map_err(grpc_go_errors::grpc_go_status)?;
                 let message = message.ok_or_else(missing)?;
-                let reservation = reserve(message.len())?;
+                let mut reservation = (message.len() > SMALL_REQUEST_BYTES_MAX).then(|| self.head.reservation());
+                if let Some(reservation) = &mut reservation {
+                    reservation
+                        .grow(message.len())
+                        .map_err(|error| self.head.rejected(&error))?;
+                }
                 (message, reservation)
             }
         };
@@ -185,33 +193,38 @@ pub(crate) fn decoded<R: Message + Default>(message: Bytes) -> Result<R, Status>
 }
 
 /// Reads a single uncompressed message. A message that arrives in one frame, as almost all do, is returned without
-/// copying. Calls `reserve` with the message's size as soon as that is known.
-async fn message(
+/// copying.
+async fn message<M: Member>(
+    head: &Head<M>,
     mut body: RequestBody,
     bytes_max: usize,
-    reserve: impl Fn(usize) -> Result<Option<Reservation>, Status>,
 ) -> Result<(Bytes, Option<Reservation>), Status> {
-    let mut reservation = None;
+    let mut reservation: Option<Reservation> = None;
+    let mut next_check = None;
     let mut read = Bytes::new();
     let mut more = BytesMut::new();
     loop {
-        let next = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx));
-        let frame = if reservation.is_some() {
-            // The timer is boxed to keep the future of a small request small.
-            let stalled = |_| Status::deadline_exceeded("dipper: the client stopped sending its request");
-            Box::pin(timeout(LARGE_REQUEST_STALL_MAX, next))
-                .await
-                .map_err(stalled)?
-        } else {
-            next.await
+        let data = match &mut reservation {
+            None => body.data().await?,
+            Some(upload) => {
+                // The timer is boxed to keep the future of a small request small.
+                let check = next_check.get_or_insert_with(|| Box::pin(sleep(UPLOAD_PROGRESS_INTERVAL)));
+                tokio::select! {
+                    biased;
+                    data = body.data() => data?,
+                    () = check => {
+                        upload.check_progress().map_err(|error| head.rejected(&error))?;
+                        next_check = None;
+                        continue;
+                    }
+                }
+            }
         };
-        let Some(frame) = frame else { break };
-        let frame = frame.map_err(Status::from_error)?;
-        // Request trailers are ignored.
-        let Ok(data) = frame.into_data() else { continue };
-        if read.is_empty() && more.is_empty() {
+        let Some(data) = data else { break };
+        let received = read.len() + more.len();
+        if received == 0 {
             read = data;
-        } else {
+        } else if !data.is_empty() {
             if more.is_empty() {
                 // Reserve the exact message size. A value stored from this request keeps the whole buffer alive, so
                 // spare capacity would waste memory.
@@ -222,18 +235,17 @@ async fn message(
         }
         let begun = if more.is_empty() { &read[..] } else { &more[..] };
         let bytes = check_prefix(begun, bytes_max)?;
-        if reservation.is_none() {
-            match reserve(bytes) {
-                Ok(reserved) => reservation = reserved,
-                Err(status) => {
-                    drop((read, more));
-                    Box::pin(discard(body)).await;
-                    return Err(status);
-                }
-            }
-        }
         // Bytes after the message are ignored, so they must not accumulate.
         more.truncate(bytes);
+        let added = (read.len() + more.len()).saturating_sub(received);
+        if bytes > SMALL_REQUEST_BYTES_MAX
+            && added > 0
+            && let Err(error) = reservation.get_or_insert_with(|| head.reservation()).grow(added)
+        {
+            drop((read, more, reservation));
+            Box::pin(discard(body)).await;
+            return Err(head.rejected(&error));
+        }
     }
     let mut read = if more.is_empty() { read } else { more.freeze() };
     if read.is_empty() {
@@ -252,9 +264,9 @@ async fn message(
 /// Reads and drops the rest of a rejected request. An earlier response would reset the stream, and `h2` closes a
 /// connection on which many frames arrive for reset streams. Clients may also report the reset instead of the status.
 async fn discard(mut body: RequestBody) {
-    let frames = async { while let Some(Ok(_)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {} };
+    let frames = async { while let Ok(Some(_)) = body.data().await {} };
     // The request is rejected either way.
-    let _ = timeout(LARGE_REQUEST_STALL_MAX, frames).await;
+    let _ = timeout(DISCARD_TIMEOUT, frames).await;
 }
 
 /// Validates the message prefix before more of the body is read. Returns the message size including the prefix.
