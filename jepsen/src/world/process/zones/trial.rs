@@ -187,7 +187,8 @@ impl Trial {
 
         let from = self.cluster.clock.now();
         self.cut_power(lost)?;
-        let first = self.await_leader()?;
+        // A new etcd leader reports the old term until it has applied its first entry.
+        let first = require("a new leader", || self.leader().filter(|leader| leader.term > old.term))?;
         require("writes in the surviving zones", || {
             let has_resumed = |(zone, kind): &(Zone, Kind)| self.traffic.has_succeeded_since(from, *zone, *kind);
             probes.iter().all(has_resumed).then_some(())
