@@ -7,7 +7,7 @@ use std::{
 
 use testkit::{
     Cluster, Kind,
-    files::{metric, resident_bytes, resident_bytes_peak},
+    files::{metric, resident_bytes},
     rpc::Rpc,
 };
 
@@ -41,7 +41,7 @@ fn idle_member_flushes_and_releases_memory_after_a_burst() {
         let key = format!("burst/{i}");
         rpc.put(key.as_bytes(), &vec![i as u8; VALUE_BYTES]).unwrap();
     }
-    let during = resident_bytes_peak(cluster.pid(0));
+    let during = resident();
     assert!(unflushed(&page()) > 0.0, "the state was flushed too early");
     let end = Instant::now() + WITHIN;
     loop {
@@ -49,7 +49,7 @@ fn idle_member_flushes_and_releases_memory_after_a_burst() {
         let (given, kept) = (during.saturating_sub(now), now.saturating_sub(before));
         if left == 0.0 && given >= GIVEN_BACK_MIN && kept <= KEPT_MAX {
             println!(
-                "resident: {} MiB before, {} at the peak, {} settled",
+                "resident: {} MiB before, {} after the burst, {} settled",
                 before >> 20,
                 during >> 20,
                 now >> 20
