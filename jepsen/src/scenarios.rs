@@ -14,6 +14,7 @@
 //! | ring | 5 members, each connected only to its neighbours |
 //! | rot | logs are corrupted while their members are down |
 //! | renewals | leases renewed over changes of leaders and full disks (etcd #15247) |
+//! | small-queues | every Raft queue is full after a few writes, as with large values and a small memory budget |
 
 use crate::{
     campaign::{Verdict, run_and_check},
@@ -174,6 +175,14 @@ pub const ALL: &[Scenario] = &[
                 Harm::ClockJump,
             ];
             swarm.workloads = vec![Kind::Lease];
+        },
+    },
+    Scenario {
+        name: "small-queues",
+        shows: Expected::Sound,
+        world: |swarm| {
+            swarm.queue_bytes = replica::QueueBytes::for_requests(1 << 10);
+            swarm.harms.push(Harm::SlowApply);
         },
     },
 ];

@@ -281,6 +281,20 @@ impl<W, R: LogReader> Replica<W, R> {
         self.leaders.handed_over_at = None;
     }
 
+    /// Transfers leadership if this leader's apply queue is full and stalled, because it then holds back the writes of
+    /// all members. One large entry can stall every member, so a member that leads again during the same stall stays.
+    pub(super) fn check_apply_stall(&mut self) {
+        if !self.leads() || !self.is_apply_queue_full() {
+            return;
+        }
+        let term = self.raw.raft.term;
+        let (since, first_term) = *self.unapplied.stalled_since.get_or_insert((self.now, term));
+        if term == first_term && self.now.saturating_sub(since) >= self.flags.scaled(limits::APPLY_STALL_MAX) {
+            self.set_departure_reason(Departure::StalledApply);
+            self.hand_over();
+        }
+    }
+
     /// Returns whether entries have committed that this member has not persisted, which means that the followers' disks
     /// are faster.
     fn are_followers_ahead(&self) -> bool {

@@ -135,6 +135,9 @@ pub const HAND_OVER_SLOW_DISK: Duration = Duration::from_millis(150);
 /// and that disk may never recover. The other members have had time to elect a leader by then. Scales with the election
 /// timeout.
 pub const HUNG_SYNC: Duration = Duration::from_millis(600);
+/// A leader transfers leadership if its apply queue is full and no entry is applied for this long. Scales with
+/// `--election-timeout`.
+pub const APPLY_STALL_MAX: Duration = Duration::from_secs(1);
 
 /// Number of recent pings whose minimum is a peer's round trip. Members ping once per second.
 pub const ROUND_TRIP_SAMPLES: usize = 5;

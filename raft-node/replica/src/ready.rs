@@ -70,6 +70,8 @@ pub(super) struct Unapplied {
     /// Index and payload of each entry. The payload buffers are shared with the apply thread's queue.
     pub(super) entries: VecDeque<(u64, Bytes)>,
     pub(super) bytes: usize,
+    /// The time and term at which this member, as leader, first found the queue full. Applying an entry clears it.
+    pub(super) stalled_since: Option<(Time, u64)>,
 }
 
 impl Unapplied {
@@ -78,6 +80,7 @@ impl Unapplied {
             handed_out: applied,
             entries: VecDeque::new(),
             bytes: 0,
+            stalled_since: None,
         }
     }
 }
@@ -243,6 +246,7 @@ impl<W, R: LogReader> Replica<W, R> {
 
     pub(super) fn applied(&mut self, index: u64) {
         self.raw.advance_apply_to(index);
+        self.unapplied.stalled_since = None;
         while self.unapplied.entries.front().is_some_and(|(own, _)| *own <= index) {
             self.unapplied.bytes -= self.unapplied.entries.pop_front().map_or(0, |(_, data)| data.len());
         }

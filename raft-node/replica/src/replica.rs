@@ -379,6 +379,7 @@ impl<W, R: LogReader> Replica<W, R> {
         self.campaign_if_due();
         self.announce_watermark();
         self.check_disk_stall();
+        self.check_apply_stall();
         self.place_leader();
         self.expire(self.now);
         self.abandon_if_leaderless();

@@ -24,6 +24,7 @@ use crate::{limits, log::LogReader};
 pub enum Departure {
     NoMajority,
     SlowDisk,
+    StalledApply,
     Asked,
     Placed,
     Removed,
@@ -36,6 +37,7 @@ impl Departure {
         match self {
             Self::NoMajority => "it had no contact with a quorum for an election timeout",
             Self::SlowDisk => "a WAL fsync is hanging while the other members keep committing",
+            Self::StalledApply => "its apply queue is full and makes no progress",
             Self::Asked => "it was asked to transfer leadership, or is shutting down",
             Self::Placed => "a voter in a better zone is healthy",
             Self::Removed => "it was removed from the cluster",

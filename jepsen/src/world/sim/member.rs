@@ -190,7 +190,7 @@ impl World {
                 None => Derived::Nothing,
             },
             catch_up_entries: self.swarm.catch_up,
-            queue_bytes: replica::QueueBytes::MAX,
+            queue_bytes: self.swarm.queue_bytes,
             checks_members: true,
             seed: self.rng.number(),
             logger: slog::Logger::root(slog::Discard, slog::o!()),

@@ -5,6 +5,7 @@
 use super::zones::{Topology, ZoneHarm};
 use crate::{rng::Rng, workload::Kind};
 use kv::StoreOptions;
+use replica::QueueBytes;
 use std::time::Duration;
 
 pub const US: Duration = Duration::from_micros(1);
@@ -123,6 +124,7 @@ pub struct Swarm {
     /// Average number of storage engine writes per spontaneous flush. A value of 0 disables spontaneous flushes.
     pub engine_flush_every: u64,
     pub store: StoreOptions,
+    pub queue_bytes: QueueBytes,
     /// Whether clients always use long timeouts. If false, some requests have very short timeouts.
     pub has_long_timeouts: bool,
     /// Whether authentication gets enabled, and a guest attempts forbidden writes.
@@ -174,6 +176,7 @@ impl Swarm {
                 write_bytes_max: rng.pick(&[100, 1 << 10, 64 << 20]),
                 out_of_line_bytes_min: rng.pick(&[1, 1 << 20]),
             },
+            queue_bytes: QueueBytes::MAX,
             has_long_timeouts: false,
             has_guest: false,
         }

@@ -50,3 +50,25 @@ fn stalled_quorum_bounds_uncommitted_entries() {
     );
     assert_drains(trio);
 }
+
+#[test]
+fn leader_with_a_stalled_and_full_apply_queue_transfers_leadership() {
+    let mut trio = flooded(|trio| trio.peer(1).apply_stalls = true);
+    trio.run_until(trio.now + 2 * S);
+    assert_eq!(trio.status(1).departure, Some(Departure::StalledApply));
+    assert_eq!(trio.versions()[1..], [WRITES as i64; 2]);
+    assert_drains(trio);
+}
+
+#[test]
+fn apply_stall_on_all_members_causes_at_most_one_transfer_each() {
+    let mut trio = flooded(|trio| {
+        for id in IDS {
+            trio.peer(id).apply_stalls = true;
+        }
+    });
+    let term = trio.status(1).term;
+    trio.run_until(trio.now + 20 * S);
+    assert!(trio.status(1).term <= term + 3);
+    assert_ne!(trio.status(1).leader, 0);
+}
