@@ -51,9 +51,12 @@ pub const READS_WAITING_MAX: usize = 60_000;
 pub const READS_RESERVED_FOR_RENEWALS: usize = 10_000;
 /// Maximum concurrent `ReadIndex` rounds. With a second round, a new read need not wait for the first to finish.
 pub const READ_ROUNDS_MAX: usize = 2;
-/// Maximum number of requests in flight that forward writes to the leader. Each request carries the writes that arrived
-/// while the previous requests were in flight.
-pub const FORWARDS_MAX: usize = 2;
+/// Maximum number of requests in flight that forward writes to the leader. The leader responds when it closes a batch, so
+/// with a low limit, writes would miss the batch that is waiting for them.
+pub const FORWARDS_MAX: usize = 32;
+/// Size of the forwarded writes in flight at which no further request is sent, provided that 2 are in flight. It bounds
+/// the leader's memory.
+pub const FORWARD_BYTES_MAX: usize = 2 * ENTRY_BYTES_MAX;
 /// How long a forward request without a response counts towards [`FORWARDS_MAX`]. After this time another request may
 /// be sent, but the writes in the old request still wait until their deadlines.
 pub const FORWARD_SLOT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -64,9 +67,9 @@ pub const WRITES_IN_FLIGHT_MAX: usize = 1;
 pub const BATCH_TARGET_WRITES: usize = 96;
 /// A leader delays batches only if recent batches had at least this many writes. With fewer clients, a delay would only
 /// add latency.
-pub const BATCH_DELAY_FROM_WRITES: usize = 8;
-/// A delayed batch closes when no write has arrived for this long.
-pub const BATCH_IDLE_GAP: Duration = Duration::from_millis(1);
+pub const BATCH_DELAY_FROM_WRITES: usize = 4;
+/// A delayed batch closes when no write has arrived for this long. It exceeds the 1 ms resolution of clients' timers.
+pub const BATCH_IDLE_GAP: Duration = Duration::from_micros(1_500);
 /// Maximum batching delay, measured from when the previous batch closed. It is shorter than the CPU scheduling delay on
 /// a busy machine.
 pub const BATCH_DELAY_MAX: Duration = Duration::from_millis(3);

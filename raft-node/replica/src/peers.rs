@@ -236,7 +236,7 @@ impl<W, R: LogReader> Replica<W, R> {
         if leader == 0 || leader == self.id || leader == self.leaders.unheard || self.forwards_pause {
             return;
         }
-        while self.pending.waiting() > 0 && self.pending.forwards(self.now()) < limits::FORWARDS_MAX {
+        while self.pending.waiting() > 0 && self.pending.may_forward(self.now()) {
             let writes = self.pending.take_waiting(limits::ENTRY_BYTES_MAX);
             self.forward(leader, writes);
         }

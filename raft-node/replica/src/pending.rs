@@ -37,6 +37,7 @@ pub struct Waiting<W> {
 struct Forwarded<W> {
     to: u64,
     at: Time,
+    bytes: usize,
     /// The term of leader `to`, if that leader records the origins of forwarded writes in its entries.
     origins_term: Option<u64>,
     /// When the outcome became uncertain, because `to` stopped being the known leader or the connection to `to` broke.
@@ -155,6 +156,7 @@ impl<W> Pending<W> {
             Forwarded {
                 to,
                 at,
+                bytes: writes.iter().map(|write| write.command.encoded_len()).sum(),
                 origins_term,
                 doubted_at: None,
                 writes: writes.into_iter().enumerate().collect(),
@@ -162,12 +164,14 @@ impl<W> Pending<W> {
         );
     }
 
-    /// Returns the number of recent forward requests in flight. Requests to a former leader do not count.
-    pub fn forwards(&self, now: Time) -> usize {
+    /// Returns whether another forward request may be sent. Old requests and those to a former leader do not count.
+    pub fn may_forward(&self, now: Time) -> bool {
         let is_fresh = |forwarded: &&Forwarded<W>| {
             forwarded.doubted_at.is_none() && now.saturating_sub(forwarded.at) < limits::FORWARD_SLOT_TIMEOUT
         };
-        self.forwarded.values().filter(is_fresh).count()
+        let fresh = self.forwarded.values().filter(is_fresh);
+        let (count, bytes) = fresh.fold((0, 0), |(count, bytes), one| (count + 1, bytes + one.bytes));
+        count < 2 || (count < limits::FORWARDS_MAX && bytes < limits::FORWARD_BYTES_MAX)
     }
 
     /// Records that the leader put the writes of `request` into entry `id` (index, term), starting at `offset`.

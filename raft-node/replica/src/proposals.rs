@@ -6,14 +6,14 @@
 //! disk. So under load the leader adds a short batching delay:
 //!
 //! ```text
-//!   close now      recent batches were small (no more writes are expected), or the batch has 3/4 of the
+//!   close now      recent batches were small (no more writes are expected), or the batch has the
 //!                  largest recent size, counting at most BATCH_TARGET_WRITES
 //!   else wait      until it has, or no write arrived for BATCH_IDLE_GAP, or BATCH_DELAY_MAX after the previous batch
 //! ```
 //!
 //! The largest recent batch estimates the number of clients: each client waits for its response, so a batch cannot have
-//! more writes than there are clients. Measured on 2 cores with 3 members and 64 clients, writes per entry rose from
-//! 8.8 to 31, and CPU per write fell from 140 to 100 us.
+//! more writes than there are clients. A steady stream of independent writes instead settles at one batch per
+//! `BATCH_DELAY_MAX`. Waiting for only a fraction of that size would make its batches shrink until the delay is off.
 //!
 //! If batches follow each other closely and no client of a follower is waiting, the commit index is piggybacked on the
 //! next batch. Sending it separately would cost a message, its responses and an apply on each follower. That work would
@@ -89,18 +89,17 @@ impl BatchDelay {
         self.cut += 1;
     }
 
-    /// Returns the batch size worth waiting for: 3/4 of the largest recent batch. Waiting for the full size would make
-    /// every client wait for the slowest.
+    /// Returns the batch size worth waiting for: that of the largest recent batch.
     fn wanted(&self) -> usize {
         match self.cuts.iter().fold(0, |most, writes| most.max(*writes)) {
             most if most < limits::BATCH_DELAY_FROM_WRITES => 0,
-            most => most.min(limits::BATCH_TARGET_WRITES) * 3 / 4,
+            most => most.min(limits::BATCH_TARGET_WRITES),
         }
     }
 
     /// Returns the latest time at which to send the last batch's commit index to the followers. Until then, the leader
     /// waits for a next batch that can carry the index. A time in the past means that the index must be sent now.
-    pub(super) fn announce_by(&self) -> Time {
+    fn announce_by(&self) -> Time {
         if self.is_awaited || self.interval > limits::COMMIT_ANNOUNCE_DELAY_MAX {
             return Time::ZERO;
         }
@@ -139,7 +138,7 @@ impl<W, R: LogReader> Replica<W, R> {
             applied,
         };
         if !self.leads() {
-            let is_waiting = self.forwards_pause || self.pending.forwards(self.now) >= limits::FORWARDS_MAX;
+            let is_waiting = self.forwards_pause || !self.pending.may_forward(self.now);
             return rest(Time::MAX, if is_waiting { usize::MAX } else { 1 });
         }
         if self.is_blocked() {
@@ -191,10 +190,13 @@ impl<W, R: LogReader> Replica<W, R> {
         self.leads() && (self.is_apply_queue_full() || self.raw.raft.uncommitted_size() >= self.queue_bytes.uncommitted)
     }
 
-    /// Returns whether writes are waiting out the batching delay.
-    pub(super) fn is_delaying_batch(&self) -> bool {
-        let is_free = self.leads() && self.raw.raft.lead_transferee.is_none() && !self.is_blocked();
-        is_free && self.batch_delay.seen > 0 && self.batch_delay.until() > self.now
+    /// Returns whether the commit index should be left for the next batch to carry. A follower's clients do not wait
+    /// for that batch.
+    pub(super) fn defers_commit_notice(&self) -> bool {
+        let delay = &self.batch_delay;
+        let is_free = self.raw.raft.lead_transferee.is_none() && !self.is_blocked();
+        let is_delaying_batch = is_free && delay.seen > 0 && delay.until() > self.now;
+        (is_delaying_batch && !delay.is_awaited) || delay.announce_by() > self.now
     }
 
     /// Closes and proposes a batch if one is due.
@@ -371,6 +373,19 @@ mod tests {
         assert_eq!(batch_delay.until(), later + limits::BATCH_IDLE_GAP);
         batch_delay.record_arrival(later, LARGE);
         assert!(batch_delay.until() <= later, "all expected writes arrived");
+    }
+
+    #[test]
+    fn steady_stream_of_writes_keeps_its_batch_size() {
+        let mut batch_delay = after(&[6]);
+        for write in 1..=600 {
+            let (now, writes) = (NOW + Duration::from_micros(500) * write, batch_delay.seen + 1);
+            batch_delay.record_arrival(now, writes);
+            if batch_delay.until() <= now {
+                batch_delay.cut(now, writes, false);
+            }
+        }
+        assert_eq!(batch_delay.cuts, [6; RECENT_BATCHES]);
     }
 
     #[test]

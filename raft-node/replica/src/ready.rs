@@ -193,7 +193,7 @@ impl<W, R: LogReader> Replica<W, R> {
     pub(super) fn announce_commit(&mut self, output: &mut Output<W>) {
         let committed = self.raw.raft.raft_log.committed;
         let is_news = committed != self.announced_commit && committed == self.raw.raft.raft_log.last_index();
-        if !self.leads() || !is_news || self.is_delaying_batch() || self.batch_delay.announce_by() > self.now {
+        if !self.leads() || !is_news || self.defers_commit_notice() {
             return;
         }
         self.announced_commit = committed;

@@ -1053,7 +1053,7 @@ fn forwarded_write_rejected_by_former_leader_goes_to_next_leader() {
 #[test]
 fn forwarded_write_without_response_does_not_block_later_writes() {
     let mut trio = Trio::led();
-    for waiter in 50..50 + limits::FORWARDS_MAX as u64 {
+    for waiter in 100..100 + limits::FORWARDS_MAX as u64 {
         trio.propose(2, put("lost"), waiter);
         trio.wire.clear();
     }
@@ -1062,13 +1062,13 @@ fn forwarded_write_without_response_does_not_block_later_writes() {
     trio.tick(2);
     trio.settle();
     assert!(matches!(trio.outcome(60), Some(Ok(_))));
-    assert_eq!(trio.answer(50), None, "the write may still commit");
+    assert_eq!(trio.answer(100), None, "the write may still commit");
 }
 
 #[test]
 fn write_forwarded_to_former_leader_does_not_block_later_writes() {
     let mut trio = Trio::led();
-    for waiter in 50..50 + limits::FORWARDS_MAX as u64 {
+    for waiter in 100..100 + limits::FORWARDS_MAX as u64 {
         trio.propose(3, put("lost"), waiter);
         trio.wire.clear();
     }

@@ -19,12 +19,24 @@ fn flooded(stall: impl Fn(&mut Trio)) -> Trio {
     trio
 }
 
+/// Ticks all members for `duration`.
+fn run_all(trio: &mut Trio, duration: Time) {
+    let end = trio.now + duration;
+    while trio.now < end {
+        trio.now += limits::TICK;
+        for id in IDS {
+            trio.ask(id, Input::Tick);
+            trio.settle();
+        }
+    }
+}
+
 fn assert_drains(mut trio: Trio) {
     for id in IDS {
         (trio.peer(id).hangs, trio.peer(id).apply_stalls) = (false, false);
         trio.turn(id);
     }
-    trio.run_until(trio.now + S);
+    run_all(&mut trio, S);
     assert_eq!(trio.versions(), [WRITES as i64; 3]);
     assert_eq!(trio.written.len() as u64, WRITES);
 }
@@ -54,7 +66,7 @@ fn stalled_quorum_bounds_uncommitted_entries() {
 #[test]
 fn leader_with_a_stalled_and_full_apply_queue_transfers_leadership() {
     let mut trio = flooded(|trio| trio.peer(1).apply_stalls = true);
-    trio.run_until(trio.now + 2 * S);
+    run_all(&mut trio, 2 * S);
     assert_eq!(trio.status(1).departure, Some(Departure::StalledApply));
     assert_eq!(trio.versions()[1..], [WRITES as i64; 2]);
     assert_drains(trio);
@@ -68,7 +80,34 @@ fn apply_stall_on_all_members_causes_at_most_one_transfer_each() {
         }
     });
     let term = trio.status(1).term;
-    trio.run_until(trio.now + 20 * S);
+    run_all(&mut trio, 20 * S);
     assert!(trio.status(1).term <= term + 3);
     assert_ne!(trio.status(1).leader, 0);
+}
+
+#[test]
+fn follower_forwards_many_small_writes_concurrently_but_few_large_ones() {
+    for (bytes, forwarded) in [(10, 32), (100 << 10, 3), (1 << 20, 2)] {
+        let mut trio = Trio::led();
+        for waiter in 0..40 {
+            trio.propose(2, put(&"x".repeat(bytes)), waiter);
+        }
+        assert_eq!(trio.status(2).proposals_waiting, 40 - forwarded, "{bytes} bytes");
+    }
+}
+
+#[test]
+fn forwarded_write_completes_while_the_next_batch_is_delayed() {
+    let mut trio = Trio::led();
+    // The writes queue behind an fsync, and form a batch that is large enough to enable the delay.
+    trio.peer(1).hangs = true;
+    for waiter in 0..10 {
+        trio.propose(2, put("batched"), waiter);
+        trio.settle();
+    }
+    trio.peer(1).hangs = false;
+    trio.turn(1);
+    trio.propose(1, put("delayed"), 10);
+    trio.settle();
+    assert_eq!((trio.written.len(), trio.status(1).proposals_waiting), (10, 1));
 }
