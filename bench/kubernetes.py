@@ -34,7 +34,8 @@ def renew_at(rate: int) -> Callable[[Bench], dict]:
     """Returns a workload that renews leases at a fixed rate."""
     def run(bench: Bench) -> dict:
         preload_leases(bench)
-        return offer_renewals(bench, rate)
+        result = offer_renewals(bench, rate)
+        return {**result, "rss_now_mb": bench.cluster.rss_mb("VmRSS") / len(bench.cluster.pids())}
     return run
 
 

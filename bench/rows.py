@@ -147,7 +147,8 @@ def restart(bench):
 
 RATES = ("ops_per_second", "p50_us", "p99_us", "p999_us", "server_cpu_us_per_op")
 LATE = RATES[1:]
-STEADY = ("p99_us", "p50_us", "p999_us", "ops_per_second", "server_cpu_us_per_op", "server_cpu_cores", "member_rss_mb")
+STEADY = ("p99_us", "p50_us", "p999_us", "ops_per_second", "server_cpu_us_per_op", "server_cpu_cores", "member_rss_mb",
+          "rss_now_mb")
 
 # name; what it is; how it runs; what of it is printed, each with (floor, aim) where we have set one: how many times
 # better, or ("at most", floor, aim) in its own unit; whether --quick has it; whether the null service is asked too;

@@ -14,9 +14,6 @@ pub const APPLY_SLICE_BYTES: usize = 1 << 20;
 pub const SETTLE_BYTES: usize = 4 << 20;
 pub const SETTLE_LOG_AFTER: Duration = Duration::from_secs(1);
 pub const SETTLE_AFTER: Duration = Duration::from_secs(4);
-/// Number of revisions that are worth an SST file. With this many, the state is flushed before its memtables are full,
-/// so that a moderate load needs little memory.
-pub const FLUSH_REVISIONS: i64 = 8 << 10;
 /// Interval between polls of the state's durable index.
 pub const FLUSHED_POLL_EVERY: Duration = Duration::from_secs(1);
 /// Number of applied bytes after which the durable index is polled early. Obsolete log entries are then truncated

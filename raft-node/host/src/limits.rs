@@ -45,6 +45,9 @@ pub const MEMTABLE_SIZES: usize = 3;
 /// within this interval anyway. Two flushes per second would double the bytes written to disk and raise p99 write
 /// latency.
 pub const FLUSH_PAUSE: Duration = Duration::from_secs(6);
+/// Number of revisions that are worth an SST file. With this many, the state is flushed before its memtables are full,
+/// so that a moderate load needs little memory.
+pub const FLUSH_REVISIONS: i64 = 8 << 10;
 /// Maximum number of concurrent RocksDB compactions in the state machine. The lease renewals of 1 million Kubernetes
 /// nodes keep one compaction thread busy, which leaves the other threads for the remaining writes.
 pub const COMPACTIONS_MAX: u64 = 4;

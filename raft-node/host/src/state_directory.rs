@@ -44,6 +44,7 @@ pub struct StateOptions {
     engine: RocksOptions,
     store: StoreOptions,
     flush_pause: Duration,
+    flush_revisions: i64,
 }
 
 /// A member's `kv` directory.
@@ -140,6 +141,11 @@ impl StateDirectory {
     /// proportional to the memtable size, so members do not all flush at the same time.
     pub fn flush_pause(&self) -> Duration {
         self.options.flush_pause
+    }
+
+    /// Returns the number of revisions that trigger a flush after the pause. It also differs between members.
+    pub fn flush_revisions(&self) -> i64 {
+        self.options.flush_revisions
     }
 
     /// Returns how many bytes of entries are applied between two flushes. A restart replays at most about this many
@@ -304,6 +310,7 @@ pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares, memory:
         },
         store: memory.limit(store),
         flush_pause: limits::FLUSH_PAUSE / 8 * eighths as u32,
+        flush_revisions: limits::FLUSH_REVISIONS / 8 * eighths as i64,
     }
 }
 

@@ -382,7 +382,7 @@ impl ApplyThread {
         match flush_policy::next_job(&self.backlog(now), &self.thresholds()) {
             Some(Job::Flush(load)) => {
                 self.flushing_bytes = std::mem::take(&mut self.unflushed_bytes);
-                if load == ExpectedLoad::Idle {
+                if load == ExpectedLoad::Light {
                     self.burst_bytes = 0;
                 }
                 self.flusher.flush(&mut self.store, load);
@@ -415,7 +415,7 @@ impl ApplyThread {
         Thresholds {
             entries: self.snapshot_count,
             bytes: self.state_directory.flush_bytes(),
-            revisions: limits::FLUSH_REVISIONS,
+            revisions: self.state_directory.flush_revisions(),
             pause: self.state_directory.flush_pause(),
         }
     }

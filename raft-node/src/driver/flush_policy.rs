@@ -49,18 +49,22 @@ pub struct Thresholds {
 pub fn next_job(backlog: &Backlog, thresholds: &Thresholds) -> Option<Job> {
     let is_burst_over = backlog.burst_bytes >= limits::SETTLE_BYTES && backlog.since_apply >= limits::SETTLE_AFTER;
     if is_burst_over {
-        return Some(Job::Flush(ExpectedLoad::Idle));
+        return Some(Job::Flush(ExpectedLoad::Light));
     }
     let is_log_long = backlog.entries >= thresholds.entries || backlog.bytes >= thresholds.bytes;
     // When space is low, flush any pending change. Deletions free disk space only once they are flushed, and they are
     // too small to reach the size threshold.
     let frees_space = backlog.is_short_of_space && (backlog.entries > 0 || backlog.has_obsolete_files);
+    if is_log_long || frees_space {
+        return Some(Job::Flush(ExpectedLoad::Heavy));
+    }
     // All members apply a compaction at the same time. If they all flushed immediately, every possible quorum would be
     // slow, so wait for `thresholds.pause`.
     let has_paused = backlog.since_flush >= thresholds.pause;
     let has_many_revisions = backlog.revisions >= thresholds.revisions;
-    if is_log_long || frees_space || (has_paused && (has_many_revisions || backlog.has_obsolete_files)) {
-        return Some(Job::Flush(ExpectedLoad::Writes));
+    if has_paused && (has_many_revisions || backlog.has_obsolete_files) {
+        // A member under a steady load is never idle, and would otherwise keep the memory of its largest burst.
+        return Some(Job::Flush(ExpectedLoad::Light));
     }
     let is_poll_due =
         backlog.since_poll >= limits::FLUSHED_POLL_EVERY || backlog.unpolled_bytes >= limits::FLUSHED_POLL_BYTES;
@@ -79,8 +83,8 @@ mod tests {
         revisions: 30,
         pause: PAUSE,
     };
-    const FLUSH: Option<Job> = Some(Job::Flush(ExpectedLoad::Writes));
-    const RELEASE: Option<Job> = Some(Job::Flush(ExpectedLoad::Idle));
+    const FLUSH: Option<Job> = Some(Job::Flush(ExpectedLoad::Heavy));
+    const RELEASE: Option<Job> = Some(Job::Flush(ExpectedLoad::Light));
     const POLL: Option<Job> = Some(Job::PollDurable);
 
     fn just_under(threshold: Duration) -> Duration {
@@ -111,10 +115,10 @@ mod tests {
 
             { revisions: 29, since_flush: PAUSE } => None,
             { revisions: 30, since_flush: just_under(PAUSE) } => None,
-            { revisions: 30, since_flush: PAUSE } => FLUSH,
+            { revisions: 30, since_flush: PAUSE } => RELEASE,
 
             { has_obsolete_files: true, since_flush: just_under(PAUSE) } => None,
-            { has_obsolete_files: true, since_flush: PAUSE } => FLUSH,
+            { has_obsolete_files: true, since_flush: PAUSE } => RELEASE,
 
             { burst_bytes: SETTLE_BYTES - 1, since_apply: SETTLE_AFTER } => None,
             { burst_bytes: SETTLE_BYTES, since_apply: just_under(SETTLE_AFTER) } => None,

@@ -40,10 +40,10 @@ use crate::{
 /// The load expected after a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpectedLoad {
-    /// More writes are expected. They will reuse the freed memory.
-    Writes,
-    /// No writes are expected, so the freed memory is returned to the kernel.
-    Idle,
+    /// Writes will soon reuse the freed memory.
+    Heavy,
+    /// The writes do not fill a memtable, so the freed memory is returned to the kernel.
+    Light,
 }
 
 /// Pause after each 1 MiB of file deletion. Deleting 1 MiB takes about 10% of this time. Even with the pauses, files
@@ -240,7 +240,7 @@ impl<E: Engine> Worker<E> {
 
     fn flush(&mut self, flush: Flush<E>, engine: &E, load: ExpectedLoad) {
         self.obsolete_files.push(flush.run());
-        if load == ExpectedLoad::Idle {
+        if load == ExpectedLoad::Light {
             self.release_memory_at = Some(Instant::now() + RELEASE_MEMORY_AFTER);
         }
         self.report(Done::Flushed(engine::flushed(engine)));
@@ -398,7 +398,7 @@ mod tests {
         let mut flusher = flusher();
         let hangs = engine.flush.lock().unwrap();
         store.apply(&[entry(1)]);
-        flusher.flush(&mut store, ExpectedLoad::Idle);
+        flusher.flush(&mut store, ExpectedLoad::Light);
         store.apply(&[entry(2)]);
         assert_eq!((store.applied().index, store.flushed().index), (2, 0));
         assert!(flusher.take_done().is_none() && flusher.is_busy());
@@ -464,10 +464,10 @@ mod tests {
         };
         store.apply(&[command(4, Op::Compact(compaction))]);
         let mut flusher = flusher();
-        flusher.flush(&mut store, ExpectedLoad::Writes);
+        flusher.flush(&mut store, ExpectedLoad::Heavy);
         flusher.wait();
         store.apply(&[entry(5)]);
-        flusher.flush(&mut store, ExpectedLoad::Writes);
+        flusher.flush(&mut store, ExpectedLoad::Heavy);
         assert_eq!(flusher.wait(), Some(Done::Flushed(Applied { index: 5, term: 1 })));
         let began = Instant::now();
         while files.iter().any(|file| file.exists()) {

@@ -91,10 +91,14 @@ impl<L: Log> Writer for LogWriter<L> {
         // Flush early when space is low. The WAL keeps the space of truncated entries until the log's memtables are
         // flushed.
         let is_short = self.written_bytes > 0 && self.published.is_short_of_space.load(Ordering::Relaxed);
-        let is_due =
-            self.written_at.elapsed() >= limits::SETTLE_LOG_AFTER || self.settled_at.elapsed() >= self.settle_every;
+        // Check the size only once per interval. All members reach it with the same entry, but their intervals differ.
+        let is_interval_over = self.settled_at.elapsed() >= self.settle_every;
+        if is_interval_over {
+            self.settled_at = Instant::now();
+        }
+        let is_due = is_interval_over || self.written_at.elapsed() >= limits::SETTLE_LOG_AFTER;
         if is_short || (is_due && self.written_bytes >= limits::SETTLE_BYTES) {
-            (self.written_bytes, self.settled_at) = (0, Instant::now());
+            self.written_bytes = 0;
             self.log.settle();
         }
         self.is_marked

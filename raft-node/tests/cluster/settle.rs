@@ -68,24 +68,11 @@ fn idle_member_flushes_and_releases_memory_after_a_burst() {
 
 #[test]
 fn many_small_writes_are_flushed_once_the_minimum_flush_interval_elapses() {
-    /// Number of writers. Together they exceed the number of unflushed revisions allowed for a small database, but
-    /// write too few bytes to trigger any other kind of flush.
-    const WRITERS: usize = 50;
-    const PUTS_OF_EACH: usize = 170;
     let began = Instant::now();
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     cluster.await_leader(WITHIN);
     let read = |name| metric(&cluster.http(0, "/metrics").unwrap().1, name).unwrap();
-    thread::scope(|scope| {
-        for _ in 0..WRITERS {
-            let rpc = Rpc::connect(cluster.client_url(0));
-            scope.spawn(move || {
-                for _ in 0..PUTS_OF_EACH {
-                    rpc.put(b"key", b"value").unwrap();
-                }
-            });
-        }
-    });
+    put_small_values(&cluster, 8_500);
     let (applied, end) = (read("etcd_server_proposals_applied_total"), Instant::now() + WITHIN);
     while read("dipper_flushed_index") < applied / 2.0 {
         assert!(Instant::now() < end, "the writes are not flushed");
@@ -93,6 +80,41 @@ fn many_small_writes_are_flushed_once_the_minimum_flush_interval_elapses() {
     }
     let after = began.elapsed();
     assert!(after >= host::limits::FLUSH_PAUSE, "they were flushed after {after:?}");
+}
+
+#[test]
+fn members_flush_at_different_revisions() {
+    let cluster = Cluster::start(Kind::Dipper, 3, &["--election-timeout=5000"]);
+    cluster.await_leader(WITHIN);
+    let read = |i, name| metric(&cluster.http(i, "/metrics").unwrap().1, name).unwrap();
+    for (puts, expected) in [(6_500, 1), (1_000, 2)] {
+        put_small_values(&cluster, puts);
+        let (applied, end) = (read(0, "etcd_server_proposals_applied_total"), Instant::now() + WITHIN);
+        let flushed = || {
+            (0..3)
+                .filter(|i| read(*i, "dipper_flushed_index") > applied / 2.0)
+                .count()
+        };
+        while flushed() < expected && Instant::now() < end {
+            thread::sleep(Duration::from_millis(100));
+        }
+        assert_eq!(flushed(), expected);
+    }
+}
+
+/// Creates `revisions` revisions, with too few bytes to trigger a flush by size.
+fn put_small_values(cluster: &Cluster, revisions: usize) {
+    const WRITERS: usize = 50;
+    thread::scope(|scope| {
+        for _ in 0..WRITERS {
+            let rpc = Rpc::connect(cluster.client_url(0));
+            scope.spawn(move || {
+                for _ in 0..revisions / WRITERS {
+                    rpc.put(b"key", b"value").unwrap();
+                }
+            });
+        }
+    });
 }
 
 #[test]
