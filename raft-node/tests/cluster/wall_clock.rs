@@ -198,8 +198,10 @@ fn newest_backups_are_kept_after_clock_jumps() {
         wait_for("another backup", || written_backups(&cluster).len() > before);
         wait_for("pruning", || backup_count(directory.path()) == KEEP);
         let written = written_backups(&cluster);
-        let left: Vec<_> = written.iter().filter(|path| path.exists()).cloned().collect();
-        assert_eq!(left, written[written.len() - KEEP..], "skew {skew_s} s");
+        // The directory has exactly `KEEP` files. One of them may reuse the name of a pruned backup of the same second.
+        let newest = &written[written.len() - KEEP..];
+        assert_ne!(newest[0], newest[1]);
+        assert!(newest.iter().all(|path| path.exists()), "skew {skew_s} s: {written:?}");
     }
 }
 
