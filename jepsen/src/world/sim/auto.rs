@@ -14,7 +14,7 @@ use proto::node::{
 };
 use replica::{
     Time,
-    auto::{EmptyPlan, Poll, is_abandoned, is_removed, is_wanted, next_step, plan_empty, repair_delay},
+    auto::{EmptyPlan, Poll, Removal, Step, is_abandoned, is_removed, is_wanted, next_step, plan_empty, repair_delay},
     initial_membership, mix,
 };
 
@@ -93,6 +93,8 @@ pub struct Auto {
     pub has_lost_founder: bool,
     /// Whether the nemesis has wiped more disks than the cluster can survive.
     pub is_overwhelmed: bool,
+    /// The last undeclared member that a leader tried to remove. The removal may commit after the list has grown again.
+    pub removing: Option<u64>,
 }
 
 pub enum AutoEvent {
@@ -346,6 +348,9 @@ impl World {
             .and_then(|(table, applied)| next_step(table, *applied, poll, is_connected))
         {
             trace_event!(self, "{index} takes the step {step:?}");
+            if let Step::Remove(id, Removal::Undeclared) = step {
+                self.auto().removing = Some(id);
+            }
             self.submit_operator_command(index, reconfigure(step.change()));
         }
         let own = self.identity(index);

@@ -206,7 +206,9 @@ impl World {
                 return false;
             }
         }
-        let may_shrink = auto.size < MACHINES || auto.machines.iter().any(|machine| machine.declares < MACHINES);
+        let may_shrink = auto.size < MACHINES
+            || auto.machines.iter().any(|machine| machine.declares < MACHINES)
+            || auto.removing.is_some_and(|id| voters.contains(&id));
         2 * lost_voters < voters.len() && 2 * lost <= voters.len() && (lost < 2 || !may_shrink)
     }
 
