@@ -43,7 +43,7 @@ impl Full {
     }
 
     fn apply(&mut self, op: Op) {
-        let entry = crate::entry(self.store.applied().index + 1, [op]);
+        let entry = crate::entry(self.store.applied().index + 1, vec![op]);
         for outcome in self.store.apply(&[entry]) {
             outcome.results.into_iter().for_each(|result| drop(result.unwrap()));
         }

@@ -12,7 +12,7 @@ use prost::Message;
 use proto::node::{Command, CommandBatch, command::Op};
 
 /// Returns a log entry of term 1 that holds `ops`.
-fn entry(index: u64, ops: impl IntoIterator<Item = Op>) -> LogEntry {
+fn entry(index: u64, ops: Vec<Op>) -> LogEntry {
     let batch = CommandBatch {
         version: proto::COMMAND_VERSION,
         commands: ops.into_iter().map(Command::from).collect(),

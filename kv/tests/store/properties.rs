@@ -6,6 +6,7 @@
 mod held;
 mod model;
 
+use crate::entry;
 use bytes::Bytes;
 use kv::{
     LeaseChange, LogEntry, MemoryEngine, PrevKv, Response, RocksEngine, RocksOptions, Store, StoreOptions,
@@ -821,23 +822,6 @@ fn memory_only_event_read_returns_none_if_prev_kv_is_only_on_disk() {
     let page = store.view().events(&range, 3, 1000, PrevKv::With).unwrap();
     assert_eq!(page.events[0].prev.as_ref().unwrap().value, "old");
     assert_eq!(in_memory(&store, PrevKv::With), old, "it was read a moment ago");
-}
-
-fn entry(index: u64, commands: Vec<Op>) -> LogEntry {
-    let commands = commands.into_iter().map(Command::from).collect();
-    let data = CommandBatch {
-        version: COMMAND_VERSION,
-        commands,
-        ..CommandBatch::default()
-    }
-    .encode_to_vec()
-    .into();
-    LogEntry {
-        index,
-        term: 1,
-        data,
-        changes_members: false,
-    }
 }
 
 fn numbered(number: u64) -> Bytes {

@@ -166,7 +166,7 @@ struct Cost {
 
 /// Applies `ops` as one entry, checks that they succeed, and returns the cost.
 fn apply(store: &mut TestStore, ops: impl IntoIterator<Item = Op>) -> Cost {
-    let entry = crate::entry(store.applied().index + 1, ops);
+    let entry = crate::entry(store.applied().index + 1, ops.into_iter().collect());
     READS.take();
     let allocations = allocation_counter::measure(|| {
         for result in store.apply(&[entry]).remove(0).results {

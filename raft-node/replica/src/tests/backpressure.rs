@@ -19,24 +19,12 @@ fn flooded(stall: impl Fn(&mut Trio)) -> Trio {
     trio
 }
 
-/// Ticks all members for `duration`.
-fn run_all(trio: &mut Trio, duration: Time) {
-    let end = trio.now + duration;
-    while trio.now < end {
-        trio.now += limits::TICK;
-        for id in IDS {
-            trio.ask(id, Input::Tick);
-            trio.settle();
-        }
-    }
-}
-
 fn assert_drains(mut trio: Trio) {
     for id in IDS {
         (trio.peer(id).hangs, trio.peer(id).apply_stalls) = (false, false);
         trio.turn(id);
     }
-    run_all(&mut trio, S);
+    trio.run_all(S);
     assert_eq!(trio.versions(), [WRITES as i64; 3]);
     assert_eq!(trio.written.len() as u64, WRITES);
 }
@@ -66,7 +54,7 @@ fn stalled_quorum_bounds_uncommitted_entries() {
 #[test]
 fn leader_with_a_stalled_and_full_apply_queue_transfers_leadership() {
     let mut trio = flooded(|trio| trio.peer(1).apply_stalls = true);
-    run_all(&mut trio, 2 * S);
+    trio.run_all(2 * S);
     assert_eq!(trio.status(1).departure, Some(Departure::StalledApply));
     assert_eq!(trio.versions()[1..], [WRITES as i64; 2]);
     assert_drains(trio);
@@ -80,7 +68,7 @@ fn apply_stall_on_all_members_causes_at_most_one_transfer_each() {
         }
     });
     let term = trio.status(1).term;
-    run_all(&mut trio, 20 * S);
+    trio.run_all(20 * S);
     assert!(trio.status(1).term <= term + 3);
     assert_ne!(trio.status(1).leader, 0);
 }

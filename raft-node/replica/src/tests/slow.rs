@@ -20,7 +20,7 @@ impl Trio {
         }
     }
 
-    fn run_all(&mut self, time: Time) {
+    pub(super) fn run_all(&mut self, time: Time) {
         self.run_all_if(time, |_| true);
     }
 
