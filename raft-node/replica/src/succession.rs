@@ -189,7 +189,7 @@ impl<W, R: LogReader> Replica<W, R> {
     }
 
     /// Handles a stall of this process that lasted for `late`. Messages and disk completions from that period have not
-    /// been read yet, so the period must not count as peer silence or as a slow fsync.
+    /// been read yet, so the period must not count as peer silence, a slow fsync or a stalled apply thread.
     pub(super) fn handle_stall(&mut self, late: Time) {
         if self.raw.raft.state != StateRole::Leader {
             self.raw.raft.election_elapsed = 0;
@@ -202,6 +202,7 @@ impl<W, R: LogReader> Replica<W, R> {
         let later = |at: &mut Time| *at = (*at + late).min(now);
         self.disk.unpersisted.iter_mut().for_each(|(_, since, _)| later(since));
         self.leaders.none_since.iter_mut().for_each(later);
+        self.unapplied.stalled_since.iter_mut().for_each(|(at, _)| later(at));
         self.members.handle_stall(later);
     }
 }

@@ -61,6 +61,19 @@ fn leader_with_a_stalled_and_full_apply_queue_transfers_leadership() {
 }
 
 #[test]
+fn process_pause_does_not_count_as_an_apply_stall() {
+    let mut trio = flooded(|trio| trio.peer(1).apply_stalls = true);
+    trio.run_until(trio.now + S / 10);
+    trio.now += 2 * S;
+    let now = trio.now;
+    drop(trio.peer(1).replica.step(now, []));
+    trio.run_until(trio.now + S / 10);
+    assert_eq!((trio.status(1).role, trio.status(1).departure), (Role::Leader, None));
+    trio.run_until(trio.now + S);
+    assert_eq!(trio.status(1).departure, Some(Departure::StalledApply));
+}
+
+#[test]
 fn apply_stall_on_all_members_causes_at_most_one_transfer_each() {
     let mut trio = flooded(|trio| {
         for id in IDS {
