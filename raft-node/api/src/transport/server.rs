@@ -5,8 +5,8 @@
 //! (measured: 8 us of CPU per call, against 13 us on a multi-threaded runtime). One listener per thread was rejected:
 //! the kernel balances a small number of connections unevenly, and Kubernetes opens only a few.
 //!
-//! On shutdown, the server stops accepting connections and asks the open ones to finish. Streams end when the member's
-//! `stopping` signal is set. Connections still open at the deadline are dropped.
+//! On shutdown, the server closes its listeners and then asks the open connections to finish. Streams end when the
+//! member's `stopping` signal is set. Connections still open at the deadline are dropped.
 
 use super::{
     connection::{Connection, ConnectionPermit, Traffic},
@@ -58,9 +58,24 @@ type StopAt = Option<Instant>;
 
 /// Handle to the running server threads.
 pub struct ServerHandle {
-    stop: watch::Sender<StopAt>,
-    threads: Vec<JoinHandle<()>>,
+    acceptor: Threads,
+    workers: Threads,
     traffic: Arc<Traffic>,
+}
+
+/// Threads that share a shutdown signal.
+struct Threads {
+    stop: watch::Sender<StopAt>,
+    handles: Vec<JoinHandle<()>>,
+}
+
+impl Threads {
+    fn stop(self, deadline: Instant) {
+        self.stop.send_replace(Some(deadline));
+        for thread in self.handles {
+            thread.join().expect("a panic on a server thread aborts the process");
+        }
+    }
 }
 
 impl ServerHandle {
@@ -71,10 +86,10 @@ impl ServerHandle {
 
     /// Shuts the server down, letting in-flight requests finish until `deadline`. Blocks until all threads have exited.
     pub fn stop(self, deadline: Instant) {
-        self.stop.send_replace(Some(deadline));
-        for thread in self.threads {
-            thread.join().expect("a panic on a server thread aborts the process");
-        }
+        // Clients reconnect as soon as they see a GOAWAY. A listener that is still open would let them send a request
+        // and then reset the connection, so they could not tell that the request was not executed.
+        self.acceptor.stop(deadline);
+        self.workers.stop(deadline);
     }
 }
 
@@ -127,14 +142,18 @@ pub fn serve<M: Member>(
         connections_max: member.limits().connections_max,
         traffic: Arc::clone(&traffic),
     };
-    handles.push(spawn(
+    let (stop_accepting, stopping) = watch::channel(None);
+    let acceptor = spawn(
         "grpc-accept",
         || {},
         move || accept((listeners, sockets), dispatcher, health, member, stopping),
-    )?);
+    )?;
     Ok(ServerHandle {
-        stop,
-        threads: handles,
+        acceptor: Threads {
+            stop: stop_accepting,
+            handles: vec![acceptor],
+        },
+        workers: Threads { stop, handles },
         traffic,
     })
 }

@@ -361,6 +361,44 @@ async fn shutdown_drops_open_streams_at_the_deadline() {
     drop(requests);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn client_that_reconnects_after_the_shutdown_goaway_is_refused() {
+    const SETTINGS: u8 = 4;
+    const GOAWAY: u8 = 7;
+    async fn read_until_frame(stream: &mut tokio::net::TcpStream, kind: u8) {
+        let mut header = [0; 9];
+        while header[3] != kind {
+            stream.read_exact(&mut header).await.unwrap();
+            let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
+            stream.read_exact(&mut vec![0; length as usize]).await.unwrap();
+        }
+    }
+    let mut served = Served::start();
+    let mut client = tokio::net::TcpStream::connect(served.address).await.unwrap();
+    let preface_and_settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    client.write_all(preface_and_settings).await.unwrap();
+    read_until_frame(&mut client, SETTINGS).await;
+
+    let (fake, handle) = (served.fake.clone(), served.handle.take().unwrap());
+    let stopping = std::thread::spawn(move || {
+        let mut stop = None;
+        // The accept thread reads `serving` whenever `stopping` is set, so holding this lock delays that thread.
+        fake.serving.send_modify(|_| {
+            fake.stopping.send_replace(true);
+            std::thread::sleep(Duration::from_millis(100));
+            let deadline = std::time::Instant::now() + Duration::from_secs(5);
+            stop = Some(std::thread::spawn(move || handle.stop(deadline)));
+            std::thread::sleep(Duration::from_millis(300));
+        });
+        stop.unwrap().join().unwrap();
+    });
+    read_until_frame(&mut client, GOAWAY).await;
+    let reconnected = tokio::net::TcpStream::connect(served.address).await;
+    drop(client);
+    stopping.join().unwrap();
+    assert_eq!(reconnected.unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
+}
+
 /// etcdctl 3.4 sends a URL as `:authority` when it targets one member. These four commands fail unless the server
 /// replaces that invalid header.
 #[tokio::test(flavor = "multi_thread")]
