@@ -14,6 +14,8 @@ pub const APPLY_SLICE_BYTES: usize = 1 << 20;
 pub const SETTLE_BYTES: usize = 4 << 20;
 pub const SETTLE_LOG_AFTER: Duration = Duration::from_secs(1);
 pub const SETTLE_AFTER: Duration = Duration::from_secs(4);
+/// Highest write rate at which the log's memtables are flushed periodically, about 3,500 lease renewals/s.
+pub const MODERATE_LOG_BYTES_PER_SECOND: usize = 2 << 20;
 /// Interval between polls of the state's durable index.
 pub const FLUSHED_POLL_EVERY: Duration = Duration::from_secs(1);
 /// Number of applied bytes after which the durable index is polled early. Obsolete log entries are then truncated

@@ -22,11 +22,10 @@ use replica::{
     log::{EntryId, InstallIntent, Log, LogWrite},
 };
 
-use super::{ApplyTask, Published, RaftInbox, apply::Installed, scheduler::Writer};
+use super::{ApplyTask, Published, RaftInbox, apply::Installed, log_flush_policy::LogFlushPolicy, scheduler::Writer};
 use crate::{
     allocator,
     inbox::{Inbox, Priority::Urgent, Unbounded, Wake},
-    limits,
 };
 
 /// Maximum time by which the durable-index file (MARK) lags the fsynced log under load.
@@ -48,12 +47,7 @@ pub struct LogWriter<L: Log> {
     pub published: Arc<Published>,
     pub marked_at: Instant,
     pub is_marked: bool,
-    pub written_at: Instant,
-    /// Bytes written since the log's memtables were last flushed by `settle`.
-    pub written_bytes: usize,
-    pub settled_at: Instant,
-    /// Interval at which the memtables are flushed under load, so that a moderate load does not fill them.
-    pub settle_every: Duration,
+    pub flush_policy: LogFlushPolicy,
 }
 
 impl<L: Log> Writer for LogWriter<L> {
@@ -88,17 +82,8 @@ impl<L: Log> Writer for LogWriter<L> {
             self.marked_at = Instant::now();
             self.is_marked = true;
         }
-        // Flush early when space is low. The WAL keeps the space of truncated entries until the log's memtables are
-        // flushed.
-        let is_short = self.written_bytes > 0 && self.published.is_short_of_space.load(Ordering::Relaxed);
-        // Check the size only once per interval. All members reach it with the same entry, but their intervals differ.
-        let is_interval_over = self.settled_at.elapsed() >= self.settle_every;
-        if is_interval_over {
-            self.settled_at = Instant::now();
-        }
-        let is_due = is_interval_over || self.written_at.elapsed() >= limits::SETTLE_LOG_AFTER;
-        if is_short || (is_due && self.written_bytes >= limits::SETTLE_BYTES) {
-            self.written_bytes = 0;
+        let is_short_of_space = self.published.is_short_of_space.load(Ordering::Relaxed);
+        if self.flush_policy.take_due(is_short_of_space, Instant::now()) {
             self.log.settle();
         }
         self.is_marked
@@ -125,10 +110,9 @@ impl<L: Log> LogWriter<L> {
                 self.published.fsync_times.add(last, began);
             }
             self.is_marked = false;
-            self.written_at = Instant::now();
             let bytes = |group: &LogWrite| group.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
             let bytes = groups.iter().map(bytes).sum::<usize>();
-            self.written_bytes += bytes;
+            self.flush_policy.record_write(bytes, Instant::now());
             self.published.note(|work| work.log_bytes += bytes as u64);
         }
         groups.clear();

@@ -16,6 +16,7 @@ mod flush_policy;
 mod flusher;
 mod fsync_times;
 mod log;
+mod log_flush_policy;
 mod outcomes;
 mod raft_loop;
 mod scheduler;
@@ -224,10 +225,7 @@ impl Driver {
             published: Arc::clone(&parts.published),
             marked_at: Instant::now(),
             is_marked: true,
-            written_at: Instant::now(),
-            written_bytes: 0,
-            settled_at: Instant::now(),
-            settle_every: flush_pause,
+            flush_policy: log_flush_policy::LogFlushPolicy::new(flush_pause, Instant::now()),
         };
         let log_queue = Arc::new(LogQueue::default());
         let parker = Arc::clone(&parts.inbox);
