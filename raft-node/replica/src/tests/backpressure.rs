@@ -66,7 +66,9 @@ fn process_pause_does_not_count_as_an_apply_stall() {
     trio.run_until(trio.now + S / 10);
     trio.now += 2 * S;
     let now = trio.now;
-    drop(trio.peer(1).replica.step(now, []));
+    let frames = trio.peer(1).replica.step(now, []).frames.into_iter();
+    trio.wire
+        .extend(frames.map(|Outgoing { to, frame, .. }| Sent { from: 1, to, frame }));
     trio.run_until(trio.now + S / 10);
     assert_eq!((trio.status(1).role, trio.status(1).departure), (Role::Leader, None));
     trio.run_until(trio.now + S);
