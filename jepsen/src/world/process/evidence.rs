@@ -93,7 +93,7 @@ impl Proof {
             }
             Self::FailedSync(member) => {
                 let seen = cluster.disks[*member].seen();
-                unless(seen.failed_syncs > 0, format!("no sync failed: {seen:?}"))
+                unless(!seen.failed_syncs.is_empty(), format!("no sync failed: {seen:?}"))
             }
             Self::DiskIsFull(member) => small_disk::prove(&cluster.members[*member]).map(|()| None),
             Self::MemoryRefused(member, before) => {
@@ -120,7 +120,10 @@ impl Undo {
                 Ok(())
             }
             Self::ReplaceDisk(member) => {
-                cluster.await_exit(member)?;
+                if let Err(error) = cluster.await_exit(member) {
+                    let files = cluster.disks[member].seen().failed_syncs;
+                    return failed(format!("{error}; these fsyncs failed: {files:?}"));
+                }
                 cluster.disks[member].fail_syncs(0);
                 cluster.disks[member].lose_unsynced(Loss::All, rng)?;
                 cluster.start_member(member)

@@ -61,7 +61,8 @@ pub enum Fault {
     ClockJump(Victims, i64),
     /// Makes every fsync take this many milliseconds.
     SlowDisk(Victims, u64),
-    /// Makes the next fsync fail. The writes that this fsync covers never become durable.
+    /// Makes the next fsync of the log or the state fail. The writes that it covers never become durable, so the member
+    /// must exit.
     SyncError(Victims),
     /// `kill -9`, followed by the loss of unsynced data.
     PowerLoss(Victims, Loss),

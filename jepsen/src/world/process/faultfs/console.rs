@@ -3,7 +3,7 @@
 //! ```text
 //!   $ jepsen process disk --at /tmp/m0           then: dipper --data-dir /tmp/m0/data ...
 //!   slow 2000        every sync takes 2000 ms; `slow 0` ends it
-//!   fail 1           the next sync fails
+//!   fail 1           the next sync fails, unless it is of WATERMARKS or a snapshot in transfer
 //!   lose             discard unsynced data (kill the member first)
 //!   torn             discard some unsynced sectors
 //!   seen             print the fsync counters

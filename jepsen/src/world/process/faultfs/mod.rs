@@ -48,12 +48,41 @@ pub struct Disk {
     pub seen: Seen,
 }
 
+impl Disk {
+    fn new(removed: PathBuf) -> Self {
+        Self {
+            journal: Journal::new(removed),
+            sync_time: Duration::ZERO,
+            failing_syncs: 0,
+            seen: Seen::default(),
+        }
+    }
+
+    /// Returns whether this fsync of `path` fails, and if so, counts it.
+    fn take_failure(&mut self, path: &Path) -> bool {
+        let fails = self.failing_syncs > 0 && !is_expendable(path);
+        if fails {
+            self.failing_syncs -= 1;
+            self.seen.failed_syncs.push(path.to_owned());
+        }
+        fails
+    }
+}
+
+/// Returns whether `path` is WATERMARKS or part of a snapshot in transfer. If the fsync of such a file fails, Dipper
+/// writes the file again instead of exiting.
+fn is_expendable(path: &Path) -> bool {
+    let mut names = path.iter().filter_map(|name| name.to_str());
+    names.any(|name| name == "WATERMARKS.tmp" || name == "incoming" || name.starts_with("outgoing-"))
+}
+
 /// Counters that prove that a fault took effect.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Seen {
     pub syncs: u64,
     pub slow_syncs: u64,
-    pub failed_syncs: u64,
+    /// The files whose fsync failed.
+    pub failed_syncs: Vec<PathBuf>,
     pub longest_sync: Duration,
 }
 
@@ -76,12 +105,7 @@ impl FaultFs {
         let (backing, removed) = (beside("backing"), beside("removed"));
         fs::create_dir(&backing)?;
         fs::create_dir(&removed)?;
-        let disk = Arc::new(Mutex::new(Disk {
-            journal: Journal::new(removed),
-            sync_time: Duration::ZERO,
-            failing_syncs: 0,
-            seen: Seen::default(),
-        }));
+        let disk = Arc::new(Mutex::new(Disk::new(removed)));
         footprint.note(&Resource::Mount(at.to_owned()))?;
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("jepsen-faultfs".to_owned())];
@@ -106,12 +130,13 @@ impl FaultFs {
         lock(&self.disk).sync_time = time;
     }
 
+    /// Makes the next `count` fsyncs fail, except those of files that Dipper can write again.
     pub fn fail_syncs(&self, count: u32) {
         lock(&self.disk).failing_syncs = count;
     }
 
     pub fn seen(&self) -> Seen {
-        lock(&self.disk).seen
+        lock(&self.disk).seen.clone()
     }
 
     /// Makes all directory entries durable, but not file contents. Common file systems make a file's directory entry
@@ -128,4 +153,26 @@ impl FaultFs {
 
 fn lock(disk: &Mutex<Disk>) -> MutexGuard<'_, Disk> {
     disk.lock().expect("no code that holds this lock panics")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn injected_failure_skips_expendable_files_and_hits_the_next_durable_one() {
+        for durable in ["data/raft/000004.log", "data/kv/state-0/000017.sst", "data/PEERS.tmp"] {
+            let mut disk = Disk::new(PathBuf::new());
+            disk.failing_syncs = 1;
+            for expendable in [
+                "data/WATERMARKS.tmp",
+                "data/kv/incoming/7/000017.sst",
+                "data/kv/outgoing-3.tmp/MANIFEST-000005",
+            ] {
+                assert!(!disk.take_failure(Path::new(expendable)), "{expendable}");
+            }
+            assert!(disk.take_failure(Path::new(durable)), "{durable}");
+            assert!(!disk.take_failure(Path::new(durable)), "only one fsync fails");
+        }
+    }
 }

@@ -106,7 +106,7 @@ impl Server {
     }
 
     /// Sleeps for the configured fsync latency, then makes the file durable or fails.
-    fn sync(&self, file: Arc<File>, reply: ReplyEmpty) {
+    fn sync(&self, file: Arc<File>, path: PathBuf, reply: ReplyEmpty) {
         let disk = Arc::clone(&self.disk);
         thread::spawn(move || {
             let began = Instant::now();
@@ -119,9 +119,7 @@ impl Server {
             disk.seen.syncs += 1;
             disk.seen.slow_syncs += u64::from(!slow.is_zero());
             disk.seen.longest_sync = disk.seen.longest_sync.max(began.elapsed());
-            if disk.failing_syncs > 0 {
-                disk.failing_syncs -= 1;
-                disk.seen.failed_syncs += 1;
+            if disk.take_failure(&path) {
                 let noted = disk.journal.sync_failed(&file, newest);
                 drop(disk);
                 return reply.error(noted.err().map_or(Errno::EIO, Errno::from));
@@ -375,9 +373,9 @@ impl Filesystem for Server {
         reply.ok();
     }
 
-    fn fsync(&self, _: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
+    fn fsync(&self, _: &Request, number: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
         match self.file(handle) {
-            Ok(file) => self.sync(file, reply),
+            Ok(file) => self.sync(file, self.path(number).unwrap_or_default(), reply),
             Err(error) => reply.error(error.into()),
         }
     }
