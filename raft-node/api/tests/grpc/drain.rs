@@ -68,7 +68,7 @@ async fn handshake<S: AsyncWrite + Unpin>(mut stream: S) -> S {
     stream
 }
 
-async fn connect(served: &Served) -> TcpStream {
+pub async fn connect(served: &Served) -> TcpStream {
     handshake(TcpStream::connect(served.address).await.unwrap()).await
 }
 

@@ -374,9 +374,7 @@ async fn client_that_reconnects_after_the_shutdown_goaway_is_refused() {
         }
     }
     let mut served = Served::start();
-    let mut client = tokio::net::TcpStream::connect(served.address).await.unwrap();
-    let preface_and_settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-    client.write_all(preface_and_settings).await.unwrap();
+    let mut client = crate::drain::connect(&served).await;
     read_until_frame(&mut client, SETTINGS).await;
 
     let (fake, handle) = (served.fake.clone(), served.handle.take().unwrap());
