@@ -98,7 +98,18 @@ impl Journal {
         }
     }
 
-    /// Records how to undo a write. Must be called before writing, truncating or extending the file.
+    /// Records how to undo a change of the file's length to `length`. Must be called before the change.
+    pub fn before_resize(&mut self, file: &Arc<File>, length: u64) -> io::Result<()> {
+        let old = file.metadata()?.len();
+        if length > old {
+            // The new part has no data that could tear, so its last byte stands for all of it.
+            self.before_write(file, length - 1, 1)
+        } else {
+            self.before_write(file, length, old - length)
+        }
+    }
+
+    /// Records how to undo a write. Must be called before the write.
     pub fn before_write(&mut self, file: &Arc<File>, offset: u64, length: u64) -> io::Result<()> {
         let metadata = file.metadata()?;
         let end = metadata.len().min(offset + length);
@@ -435,6 +446,21 @@ mod tests {
         fixture.1.synced_directory(fixture.0.path()).unwrap();
         fixture.lose(Loss::All);
         assert_eq!(fs::read(fixture.path("f")).unwrap(), b"");
+    }
+
+    #[test]
+    fn power_loss_undoes_a_resize_and_does_not_count_preallocated_space_as_data() {
+        for (length, lost_bytes) in [(1, 2), (1 << 20, 1)] {
+            let mut fixture = Fixture::new();
+            let file = fixture.create("f", b"old");
+            let newest = fixture.1.newest();
+            fixture.1.synced(&file, newest).unwrap();
+            fixture.1.synced_directory(fixture.0.path()).unwrap();
+            fixture.1.before_resize(&file, length).unwrap();
+            file.set_len(length).unwrap();
+            assert_eq!(fixture.lose(Loss::All).bytes, lost_bytes);
+            assert_eq!(fs::read(fixture.path("f")).unwrap(), b"old");
+        }
     }
 
     #[test]

@@ -98,10 +98,7 @@ impl Server {
             Some(handle) => self.file(handle)?,
             None => Arc::new(OpenOptions::new().read(true).write(true).open(path)?),
         };
-        let old = file.metadata()?.len();
-        lock(&self.disk)
-            .journal
-            .before_write(&file, length.min(old), old.abs_diff(length))?;
+        lock(&self.disk).journal.before_resize(&file, length)?;
         file.set_len(length)
     }
 
