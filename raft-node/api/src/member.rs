@@ -78,8 +78,6 @@ pub struct ClusterStatus {
     pub term: u64,
     /// Index of the last entry in this member's log.
     pub raft_index: u64,
-    /// Index of the last applied entry.
-    pub applied_index: u64,
     /// Whether free space is so low that writes that add data must be rejected.
     pub disk_full: bool,
     /// Whether this member has caught up with a current leader's commit index since startup. While this is `false`, a

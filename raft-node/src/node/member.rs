@@ -127,7 +127,6 @@ impl Member for Node {
             is_leaderless: status.raft.leader == 0 && !status.raft.awaits_transfer,
             term: status.raft.term,
             raft_index: status.raft.last_index,
-            applied_index: status.raft.applied,
             disk_full: *self.disk_full.borrow(),
             serving: status.raft.serving,
         }

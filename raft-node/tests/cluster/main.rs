@@ -43,6 +43,7 @@ mod rolled_back;
 mod settle;
 mod slow;
 mod slow_link;
+mod status;
 mod stop;
 mod streams;
 mod supervisor;

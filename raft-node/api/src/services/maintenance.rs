@@ -70,14 +70,16 @@ pub fn status<M: Member>(member: &M, _: StatusRequest) -> StatusResponse {
     errors.extend(view.alarms().iter().map(alarm_text));
     // Size, size in use and quota all count live bytes. etcdctl divides by the size, so it must never be 0.
     let size = view.live_bytes().max(1) as i64;
+    // The Raft thread publishes its indexes later than the view, so they may not cover an acknowledged write yet.
+    let applied_index = view.applied().index;
     StatusResponse {
         header: Some(header(member, view.revision())),
         version: proto::ETCD_VERSION.to_owned(),
         db_size: size,
         leader: cluster.leader,
-        raft_index: cluster.raft_index,
+        raft_index: cluster.raft_index.max(applied_index),
         raft_term: cluster.term,
-        raft_applied_index: cluster.applied_index,
+        raft_applied_index: applied_index,
         errors,
         db_size_in_use: size,
         is_learner: member.is_learner(),

@@ -345,7 +345,6 @@ impl Member for Fake {
             is_leaderless: leader == 0,
             term: TERM,
             raft_index: state.index,
-            applied_index: state.index,
             disk_full: false,
             serving: true,
         }
