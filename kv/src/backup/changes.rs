@@ -173,14 +173,15 @@ fn damaged(revision: i64) -> FileError {
 
 fn replay<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry, last_revision: i64) -> Result<(), FileError> {
     let first = entry.journal.as_ref().map_or(0, |journal| journal.first);
-    if first > last_revision {
+    let is_whole = entry.place.is_some_and(|place| place.revision <= last_revision);
+    // An entry that changes only users, roles or leases creates no revision, so its `first` is past its own position.
+    if first > last_revision && !is_whole {
         return Ok(());
     }
     if first != writer.revision() + 1 {
         return Err(damaged(first));
     }
     follow::replay(writer, entry, last_revision, &mut Vec::new()).map_err(|_| damaged(first))?;
-    let is_whole = entry.place.is_some_and(|place| place.revision <= last_revision);
     if is_whole {
         follow::replay_users(writer, entry).map_err(|_| damaged(first))?;
     }

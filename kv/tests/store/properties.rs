@@ -684,7 +684,7 @@ proptest! {
         Import::default().run(&engine, &file, members, |_| {}).unwrap();
         let mut made = start(engine.clone(), options(1000, 1000, 300, large));
         for page in changes.chunks(3) {
-            made.replay(page, if back == 0 { i64::MAX } else { last }).unwrap();
+            made.replay(page, last).unwrap();
         }
         made.finish_restore(0, place, members);
         let made = start(engine.crash(), options(1000, 1000, 300, large)).view();

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
     thread::sleep,
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use serde_json::Value;
@@ -14,7 +14,7 @@ use testkit::{Cluster, Kind, programs};
 
 use super::{
     archive::await_revision,
-    members::{DIPPERCTL, dipperctl, refusal, run, wait_for},
+    members::{DIPPERCTL, dipperctl, refusal, run, start_member, wait_for},
 };
 
 struct Archived {
@@ -289,6 +289,55 @@ fn restore_to_a_relative_time_prints_commands_that_give_other_members_the_same_s
         "{command}: {text}"
     );
     assert!(archived.restore(refusal, &["--at", "2999-01-01"]).contains("future"));
+}
+
+#[tokio::test]
+async fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
+    let mut archived = Archived::start(1, |_| {});
+    archived.put_archived("key");
+    let endpoints = archived.cluster.endpoints();
+    for change in [
+        "lease grant 600",
+        "role add reader",
+        "role grant-permission reader read key",
+        "user add root:secret",
+        "user grant-role root root",
+        "auth enable",
+    ] {
+        dipperctl(&[vec!["--endpoints", &endpoints], change.split(' ').collect()].concat());
+    }
+    let state = |endpoints: &str| {
+        let reads = [
+            "auth status",
+            "user get root",
+            "role get reader",
+            "lease list",
+            "get key",
+        ];
+        reads.map(|read| {
+            let login = vec!["--endpoints", endpoints, "--user=root:secret"];
+            dipperctl(&[login, read.split(' ').collect()].concat())
+        })
+    };
+    let expected = state(&endpoints);
+    assert!(expected[0].contains("Status: true") && expected[3].contains("found 1 leases"));
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    let at = format!("--at=@{}.{:03}", now.as_secs(), now.subsec_millis());
+
+    // The restore by time comes first, because it waits until the archive covers that time.
+    for (name, flags) in [("by-time", &[at.as_str()][..]), ("newest", &[])] {
+        let to = archived.directory.path().join(name).display().to_string();
+        let restore = ["snapshot", "restore", "--from", &archived.archive, "--data-dir", &to];
+        dipperctl(&[&restore[..], flags].concat());
+        let (restored, _) = start_member(&["--data-dir", &to]);
+        wait_for("the restored member to serve logins", || {
+            let status = ["--user=root:secret", "auth", "status"];
+            run(DIPPERCTL, &restored.endpoints(), &status, "").status.success()
+        });
+        assert_eq!(state(&restored.endpoints()), expected, "{name}");
+    }
+    archived.cluster.kill(0);
+    dipperctl(&["snapshot", "verify", "--from", &archived.archive]);
 }
 
 #[test]
