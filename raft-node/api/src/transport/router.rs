@@ -173,6 +173,12 @@ impl<M: Member> Service<http::Request<Incoming>> for RequestRouter<M> {
 impl<M: Member> RequestRouter<M> {
     fn route(&self, request: http::Request<Incoming>) -> ResponseFuture {
         if let Some(rpc) = Rpc::of(request.uri().path()) {
+            // A web page can send a gRPC content type only after a CORS preflight, or to its own origin through DNS
+            // rebinding, which works only in plaintext, where browsers do not speak HTTP/2. So this response must not
+            // come from `handle_http`, which would approve the preflight.
+            if request.version() != http::Version::HTTP_2 || !grpc_go_errors::is_grpc(request.headers()) {
+                return Box::pin(async { Ok(origin_checks::not_grpc()) });
+            }
             self.mark_client(rpc);
             let bytes_max = if rpc == Rpc::Follow && self.context.member.view().membership().follows {
                 self.request_bytes_max.max(FOLLOW_REQUEST_BYTES_MAX)

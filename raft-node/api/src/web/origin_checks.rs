@@ -1,5 +1,5 @@
 //! Origin and host checks for the JSON gateway and the other HTTP routes on the client port, following etcd's rules for
-//! `--cors` and `--host-whitelist`. They do not apply to gRPC, which browsers cannot use.
+//! `--cors` and `--host-whitelist`. They do not apply to gRPC, which the router keeps browsers from using.
 
 use std::net::IpAddr;
 
@@ -119,6 +119,12 @@ impl Web {
 /// Returns the response to a CORS preflight request.
 pub(crate) fn preflight() -> HttpResponse {
     reply(StatusCode::OK, String::new())
+}
+
+/// Returns the response to a request at a gRPC path that is not a gRPC request. It has etcd's status, and no CORS headers.
+pub(crate) fn not_grpc() -> HttpResponse {
+    let text = "This path serves only gRPC: HTTP/2 with Content-Type application/grpc. The JSON gateway is at /v3/.\n";
+    reply(StatusCode::NOT_FOUND, text.to_owned())
 }
 
 /// Adds the CORS headers that let scripts from `origin` read the response.
