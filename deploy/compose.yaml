@@ -10,7 +10,7 @@
 name: dipper
 
 x-member: &member
-  image: ${DIPPER_IMAGE:-localhost/dipper:0.3.0}
+  image: ${DIPPER_IMAGE:-localhost/dipper:0.4.0}
   restart: unless-stopped
   read_only: true
   cap_drop: [ALL]

@@ -17,7 +17,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: dipper
-      image: localhost/dipper:0.3.0
+      image: localhost/dipper:0.4.0
       # With its default URLs, the member listens only on the pod's loopback address.
       command: [dipper, --name=dipper-0, --data-dir=/var/lib/dipper/data, --force-new-cluster]
       securityContext:
