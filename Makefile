@@ -16,7 +16,7 @@ ARM64 := aarch64-unknown-linux-gnu
 ARM64_BIN := $(CARGO_TARGET_DIR)/$(ARM64)/$(PROFILE:dev=debug)
 SIMULATIONS := binary(judge) & test(/^sim::/)
 
-.PHONY: help setup build build-arm64 dist run kubernetes clean lint msrv test test-compat test-builds test-faults test-simulated test-full \
+.PHONY: help setup build build-arm64 dist run kubernetes clean lint msrv test test-compat test-builds test-faults test-simulated test-full test-old-releases \
 	judge judge-full sim test-archive test-move test-etcd test-kubernetes test-large test-clients test-monitoring \
 	test-packages test-helm test-arm64 test-patroni null bench bench-latency bench-apiserver bench-large bench-nodes bench-backup bench-flood bench-zones curve soak
 .DEFAULT_GOAL := help
@@ -78,7 +78,7 @@ test-compat: ## etcd's own tests, comparisons with etcd, clients, upgrades, othe
 test-builds:
 	scripts/lint
 	$(TEST) --no-run
-	scripts/age && scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release first && scripts/release second && scripts/release last
+	scripts/age && scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release last
 
 # Simulations write little, so they can run at idle priority without delaying the fsyncs of the other tests.
 test-faults: ## disk and network faults, latency and memory bounds, injected bugs, 1,000 seeds; needs root
@@ -98,7 +98,12 @@ msrv: setup ## check that the minimum Rust version compiles everything; needs ru
 
 ### Long tests
 
-test-full: test test-compat test-faults judge test-archive test-move test-etcd test-kubernetes test-packages test-helm test-arm64 test-large test-clients test-monitoring test-patroni judge-full ## every test; takes hours and needs root and 30 GB of disk
+test-full: test test-compat test-faults test-old-releases judge test-archive test-move test-etcd test-kubernetes test-packages test-helm test-arm64 test-large test-clients test-monitoring test-patroni judge-full ## every test; takes hours and needs root and 30 GB of disk
+
+test-old-releases: ## upgrades from the releases before the last one, and the tests that run only etcd
+	@scripts/setup test
+	scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release first && scripts/release second && scripts/release third
+	scripts/test full
 
 # The judge profile recompiles every crate, so no other target uses it. Traces that differ between the two builds
 # would mean that the simulation is not deterministic.

@@ -62,6 +62,11 @@ pub fn second_release() -> PathBuf {
     made_by("release", &["second"])
 }
 
+/// Returns the path of the third release's `dipper`, the last one without zones.
+pub fn third_release() -> PathBuf {
+    made_by("release", &["third"])
+}
+
 /// Returns the path of the latest release's `dipper`.
 pub fn last_release() -> PathBuf {
     made_by("release", &["last"])

@@ -74,7 +74,7 @@ fn console_serves_all_of_its_files_under_a_strict_policy() {
 }
 
 #[test]
-#[ignore = "make test-compat: needs an earlier release"]
+#[ignore = "make test-full: needs an earlier release"]
 fn console_overview_omits_status_only_for_members_on_an_older_release() {
     let binary = programs::second_release();
     let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[]);

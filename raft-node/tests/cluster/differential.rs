@@ -96,7 +96,7 @@ fn dipper_matches_etcd_35() {
 
 /// Checks that the comparison has no false positives.
 #[test]
-#[ignore = "make test-compat: needs Debian's etcd"]
+#[ignore = "make test-full: runs only etcd, to check the test itself"]
 fn differential_test_finds_no_differences_between_two_etcd_clusters() {
     let _alone = alone();
     let etcd = programs::etcd();
@@ -109,7 +109,7 @@ fn differential_test_finds_no_differences_between_two_etcd_clusters() {
 
 /// Checks that the table of allowed differences covers everything that changed between etcd 3.4 and 3.5.
 #[test]
-#[ignore = "make test-compat: needs etcd 3.5 and Debian's etcd"]
+#[ignore = "make test-full: runs only etcd, to check the test itself"]
 fn differential_test_finds_only_allowed_differences_between_etcd_34_and_35() {
     let _alone = alone();
     let (etcd, newer) = (programs::etcd(), programs::etcd_35());

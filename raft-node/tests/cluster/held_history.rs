@@ -1,6 +1,6 @@
-//! A data directory that holds compacted history for the archive stays usable by the last release.
+//! A data directory that holds compacted history for the archive stays usable by earlier releases.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use proto::etcdserverpb::{CompactionRequest, RangeRequest};
 use testkit::{
@@ -9,15 +9,22 @@ use testkit::{
 };
 
 #[test]
-#[ignore = "make test-compat: needs an earlier release"]
+#[ignore = "make test-compat: needs the last release"]
 fn previous_release_opens_data_dir_that_retains_compacted_history_for_the_archive() {
+    roll_back_to(programs::last_release());
+}
+
+#[test]
+#[ignore = "make test-full: needs an earlier release"]
+fn third_release_opens_data_dir_that_retains_compacted_history_for_the_archive() {
+    roll_back_to(programs::third_release());
+}
+
+fn roll_back_to(release: PathBuf) {
     let archive = tempfile::tempdir().unwrap();
     let flag = format!("--backup-to={}", archive.path().display());
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[&flag]);
-    for (round, next) in [programs::last_release(), Kind::Dipper.binary()]
-        .into_iter()
-        .enumerate()
-    {
+    for (round, next) in [release, Kind::Dipper.binary()].into_iter().enumerate() {
         let rpc = Rpc::connect(cluster.client_url(0));
         let value = vec![round as u8; 10_000];
         rpc.put(b"k", &value).unwrap();

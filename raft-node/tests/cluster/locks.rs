@@ -74,7 +74,7 @@ fn lock_is_granted_in_request_order_across_members() {
 }
 
 #[test]
-#[ignore = "make test-compat: needs etcd 3.7"]
+#[ignore = "make test-full: runs only etcd, to check the test itself"]
 fn etcd_grants_lock_in_the_same_order_as_dipper() {
     on_cluster(etcd(), take_turns);
 }
@@ -185,7 +185,7 @@ fn election_has_one_leader_visible_to_all_observers() {
 }
 
 #[test]
-#[ignore = "make test-compat: needs etcd 3.7"]
+#[ignore = "make test-full: runs only etcd, to check the test itself"]
 fn etcd_election_service_behaves_like_dippers() {
     on_cluster(etcd(), elect);
 }

@@ -63,29 +63,35 @@ fn add_member(url: &str) -> Result<(), String> {
 }
 
 #[test]
-#[ignore = "make test-compat: needs an earlier release"]
+#[ignore = "make test-full: needs an earlier release"]
 fn rolling_upgrade_from_first_release_and_rollback_lose_no_writes() {
     upgrade_from(&programs::first_release(), 2);
 }
 
 #[test]
-#[ignore = "make test-compat: needs an earlier release"]
+#[ignore = "make test-full: needs an earlier release"]
 fn rolling_upgrade_from_second_release_and_rollback_lose_no_writes() {
     upgrade_from(&programs::second_release(), FORMAT);
 }
 
 #[test]
-#[ignore = "make test-compat: needs an earlier release"]
+#[ignore = "make test-full: needs an earlier release"]
+fn rolling_upgrade_from_third_release_and_rollback_lose_no_writes() {
+    upgrade_from(&programs::third_release(), FORMAT);
+}
+
+#[test]
+#[ignore = "make test-compat: needs the last release"]
 fn rolling_upgrade_from_latest_release_and_rollback_lose_no_writes() {
     upgrade_from(&programs::last_release(), FORMAT);
 }
 
 #[test]
-#[ignore = "make test-compat: needs an earlier release"]
+#[ignore = "make test-full: needs an earlier release"]
 fn zone_flag_takes_effect_only_after_the_last_member_is_upgraded() {
     const ZONES: &str = "--zone=m0=a,m1=b,m2=c";
     const WAITING: &str = "--zone takes effect once every member";
-    let (previous, new) = (programs::last_release(), Kind::Dipper.binary());
+    let (previous, new) = (programs::third_release(), Kind::Dipper.binary());
     let binary = previous.clone();
     let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[]);
     await_format(&cluster, FORMAT);

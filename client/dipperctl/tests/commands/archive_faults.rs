@@ -343,7 +343,17 @@ async fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
 #[test]
 #[ignore = "make test-compat: needs the last release"]
 fn archive_written_by_the_previous_release_can_be_restored_and_appended_to() {
-    let mut archived = Archived::start(1, |cluster| cluster.member_mut(0).binary = programs::last_release());
+    upgrade_and_roll_back(&programs::last_release());
+}
+
+#[test]
+#[ignore = "make test-full: needs an earlier release"]
+fn archive_written_by_the_third_release_can_be_restored_and_appended_to() {
+    upgrade_and_roll_back(&programs::third_release());
+}
+
+fn upgrade_and_roll_back(release: &Path) {
+    let mut archived = Archived::start(1, |cluster| cluster.member_mut(0).binary = release.into());
     wait_for("a snapshot", || {
         Path::new(&archived.archive).is_dir() && !archived.spans().is_empty()
     });
@@ -357,7 +367,7 @@ fn archive_written_by_the_previous_release_can_be_restored_and_appended_to() {
     archived.put_archived("new");
     // Roll back, and upgrade again.
     archived.cluster.kill(0);
-    archived.cluster.member_mut(0).binary = programs::last_release();
+    archived.cluster.member_mut(0).binary = release.into();
     archived.cluster.restart_ready(0);
     await_revision(&archived.archive, archived.put("rolled back"));
     archived.cluster.kill(0);

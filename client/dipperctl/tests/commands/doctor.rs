@@ -127,6 +127,13 @@ fn doctor_tells_dead_from_unreachable_members_of_the_last_release() {
     check_server_that_relays_no_reports(&Kind::Other { binary });
 }
 
+#[test]
+#[ignore = "make test-full: needs an earlier release"]
+fn doctor_tells_dead_from_unreachable_members_of_the_third_release() {
+    let binary = programs::third_release();
+    check_server_that_relays_no_reports(&Kind::Other { binary });
+}
+
 fn check_server_that_relays_no_reports(kind: &Kind) {
     let closed = Port::reserve();
     let mut cluster = start_advertising(kind, |_, _| closed.url());
