@@ -1,8 +1,9 @@
 //! Protobuf messages for the client API, the peer protocol and the Raft log.
 //!
 //! The crate also holds definitions that all other crates share: key ranges ([`KeyRange`]), client-visible errors
-//! ([`Error`]), and socket and TLS code. The state machine is in `kv`.
+//! ([`Error`]), retry delays ([`Backoff`]), and socket and TLS code. The state machine is in `kv`.
 
+mod backoff;
 #[cfg(any(feature = "server", feature = "client"))]
 pub mod codec;
 mod command;
@@ -20,6 +21,7 @@ mod txn;
 mod usage_stats;
 mod version;
 
+pub use backoff::Backoff;
 pub use command::{Askers, CommandRow, Counted, Growth, Subject, batch_version, is_known_to_all};
 pub use error::{Code, Error};
 pub use range::KeyRange;
