@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use proto::Backoff;
+
 /// Maximum size of a configuration file. This is about 100 times the size of a file that sets every flag.
 pub const CONFIG_FILE_BYTES_MAX: u64 = 1 << 20;
 /// Bytes of entries applied before a new `View` is published.
@@ -176,10 +178,12 @@ pub const PEER_LOOKUP_MAX: Duration = Duration::from_mins(1);
 /// dials are needed because the kernel closes a process's listener after its streams, so the first dial is often
 /// accepted and then reset.
 pub const PEER_IMMEDIATE_DIALS: u32 = 2;
-/// Backoff after the first failed dial. It prevents a busy loop when the peer refuses connections.
-pub const PEER_REDIAL_MIN: Duration = Duration::from_millis(50);
-/// Maximum backoff between dials, so that a returning member is reached within one election timeout.
-pub const PEER_REDIAL_MAX: Duration = Duration::from_millis(500);
+/// Backoff between dials. The minimum prevents a busy loop when the peer refuses connections. The maximum lets a
+/// returning member be reached within one election timeout.
+pub const PEER_REDIAL: Backoff = Backoff {
+    min: Duration::from_millis(50),
+    max: Duration::from_millis(500),
+};
 /// Backoff after a rejected handshake, which usually needs an operator to fix.
 pub const PEER_REFUSED: Duration = Duration::from_secs(2);
 /// Maximum size of a Welcome or Pong message. Both are below 200 bytes in practice. Earlier releases also apply this

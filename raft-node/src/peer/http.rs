@@ -104,7 +104,7 @@ pub async fn serve_pages(listener: Listener, pages: Pages) -> Result<(), String>
     let (socket, mut requests) = (super::into_tokio(listener.socket)?, JoinSet::new());
     loop {
         let Ok((stream, _)) = socket.accept().await else {
-            sleep(limits::PEER_REDIAL_MIN).await;
+            sleep(limits::PEER_REDIAL.min).await;
             continue;
         };
         while requests.try_join_next().is_some() {}

@@ -107,7 +107,7 @@ async fn accept(
             Err(error) => {
                 // The process is most likely out of file descriptors. Wait briefly, so that some can be closed.
                 warn!(local.logger, "cannot accept a peer"; "error" => %error);
-                sleep(limits::PEER_REDIAL_MIN).await;
+                sleep(limits::PEER_REDIAL.min).await;
             }
         }
     }

@@ -48,12 +48,13 @@ impl PeerNet {
 /// Keeps one lane to a peer connected for as long as the peer is a member.
 pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
     let queue = link.queue(lane).expect("only lanes with a queue are kept open");
-    let mut pause = limits::PEER_REDIAL_MIN;
+    let mut retries = 0;
     let mut last_failure = String::new();
     let mut immediate_dials = 0;
     loop {
         let began = Instant::now();
         let mut was_open = false;
+        let mut pause = limits::PEER_REDIAL.delay(retries);
         let dialled = dial(&local, &link, lane).await;
         link.set_dial_refused(matches!(dialled, Err(DialError::Closed(_))));
         let failure = match dialled {
@@ -77,7 +78,8 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
                     local.sink.removed(reason.clone());
                 }
                 if !matches!(error, DialError::Unreachable(_) | DialError::Closed(_)) {
-                    (pause, immediate_dials) = (limits::PEER_REFUSED, 0);
+                    // Later dials continue at the maximum backoff.
+                    (pause, retries, immediate_dials) = (limits::PEER_REFUSED, u32::MAX, 0);
                 }
                 error.to_string()
             }
@@ -95,9 +97,9 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
             last_failure = failure;
         }
         if began.elapsed() > limits::PEER_REFUSED {
-            pause = limits::PEER_REDIAL_MIN;
+            (pause, retries) = (limits::PEER_REDIAL.min, 0);
         }
-        if was_open && !link.is_finishing() && began.elapsed() > limits::PEER_REDIAL_MIN {
+        if was_open && !link.is_finishing() && began.elapsed() > limits::PEER_REDIAL.min {
             immediate_dials = limits::PEER_IMMEDIATE_DIALS;
         }
         if immediate_dials > 0 {
@@ -105,7 +107,7 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
             continue;
         }
         wait(queue, pause).await;
-        pause = (pause * 2).min(limits::PEER_REDIAL_MAX);
+        retries = retries.saturating_add(1);
     }
 }
 
@@ -121,8 +123,8 @@ async fn dial(local: &Local, link: &Link, lane: Lane) -> Result<Stream, DialErro
 
 /// Waits `pause` before the next dial. If the peer connects to this member, the wait is cut to the minimum backoff.
 async fn wait(queue: &Queue, pause: Duration) {
-    sleep(limits::PEER_REDIAL_MIN).await;
-    let rest = pause.saturating_sub(limits::PEER_REDIAL_MIN);
+    sleep(limits::PEER_REDIAL.min).await;
+    let rest = pause.saturating_sub(limits::PEER_REDIAL.min);
     let _heard_or_over = timeout(rest, queue.heard.notified()).await;
 }
 

@@ -128,14 +128,13 @@ pub(super) async fn send(local: Arc<Local>, link: Arc<Link>, source: SnapshotSou
 
 async fn send_until_received(local: &Arc<Local>, link: &Arc<Link>, source: &SnapshotSource) -> Result<(), String> {
     let (mut had_most, mut attempts) = (0, 0);
-    let mut pause = limits::PEER_REDIAL_MIN;
     loop {
         let why = match send_once(local, link, source).await {
             Outcome::Received => return Ok(()),
             Outcome::Refused(why) => return Err(why),
             Outcome::Broken { had, why } => {
                 if had > had_most {
-                    (had_most, attempts, pause) = (had, 0, limits::PEER_REDIAL_MIN);
+                    (had_most, attempts) = (had, 0);
                 }
                 why
             }
@@ -144,8 +143,7 @@ async fn send_until_received(local: &Arc<Local>, link: &Arc<Link>, source: &Snap
         if attempts == limits::SNAPSHOT_ATTEMPTS_MAX {
             return Err(why);
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(limits::PEER_REDIAL_MAX);
+        sleep(limits::PEER_REDIAL.delay(attempts - 1)).await;
     }
 }
 

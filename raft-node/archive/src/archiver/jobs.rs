@@ -1,15 +1,18 @@
 //! The archiver's background jobs, snapshots and cleanups: when they start, and what their results change.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
+use proto::Backoff;
 use tokio::task::JoinSet;
 
 use super::{Open, Settings};
 use crate::{Error, Event, Incarnation, Snapshot, Source, Timeline, names::SnapshotName};
 
-/// Minimum delay before a snapshot is tried again. It doubles up to the maximum.
-const SNAPSHOT_BACKOFF_MIN_MS: u64 = 2_000;
-const SNAPSHOT_BACKOFF_MAX_MS: u64 = 300_000;
+/// Delay before a snapshot is tried again.
+const SNAPSHOT_BACKOFF: Backoff = Backoff {
+    min: Duration::from_secs(2),
+    max: Duration::from_mins(5),
+};
 /// Maximum interval between cleanups. A shorter retention shortens it, but not after a failure.
 const CLEANUP_INTERVAL_MS: u64 = 3_600_000;
 const CLEANUP_INTERVAL_MIN_MS: u64 = 10_000;
@@ -32,7 +35,8 @@ pub struct Jobs {
     /// Monotonic times before which the jobs do not start.
     snapshot_after_ms: u64,
     cleanup_after_ms: u64,
-    snapshot_backoff_ms: u64,
+    /// Number of snapshots that have finished since one was last recorded.
+    snapshot_retries: u32,
     /// Whether the last snapshot has become the head's base but no object records that yet.
     is_base_unrecorded: bool,
 }
@@ -51,9 +55,8 @@ impl Jobs {
             return;
         };
         // The backoff grows until a snapshot is recorded, whatever keeps that from happening.
-        self.snapshot_backoff_ms =
-            (2 * self.snapshot_backoff_ms).clamp(SNAPSHOT_BACKOFF_MIN_MS, SNAPSHOT_BACKOFF_MAX_MS);
-        self.snapshot_after_ms = now_ms + self.snapshot_backoff_ms;
+        self.snapshot_after_ms = now_ms + SNAPSHOT_BACKOFF.delay(self.snapshot_retries).as_millis() as u64;
+        self.snapshot_retries = self.snapshot_retries.saturating_add(1);
         self.is_base_unrecorded = false;
         let (start, snapshot) = match finished {
             Ok((start, Ok(snapshot))) => (start, snapshot),
@@ -83,7 +86,7 @@ impl Jobs {
     /// Called after an object was written, which records the head's base.
     pub fn reset_snapshot_backoff(&mut self) {
         if std::mem::take(&mut self.is_base_unrecorded) {
-            (self.snapshot_backoff_ms, self.snapshot_after_ms) = (0, 0);
+            (self.snapshot_retries, self.snapshot_after_ms) = (0, 0);
         }
     }
 
