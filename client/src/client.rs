@@ -1,90 +1,24 @@
-//! [`Client`], its builder and options, and per-call deadlines.
+//! [`Client`] and its builder.
 //!
 //! See `transport::route` for endpoint selection and `transport::retry` for the retry policy.
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::time::Instant;
-use tonic::{Request, metadata::MetadataValue};
+use bytes::Bytes;
+use tonic::{Response, Status};
 
 use crate::{
-    Error, Tls,
-    namespace::Namespace,
+    ConnectOptions, Error, Tls,
+    namespace::{AddPrefix, Namespace, StripPrefix},
     transport::{
-        auto_sync::AutoSync,
+        Transport,
+        attempt::Attempt,
+        leader,
         login::Login,
-        probe::Probes,
-        route::{Credentials, Read, Route},
+        retry,
+        route::{Credentials, Endpoint, Read, Route},
     },
 };
-
-/// The routing policy for writes, and whether reads go to the nearest member.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Writes {
-    /// Send writes directly to the leader, which saves one network hop. While the leader is unknown, use any endpoint.
-    /// The client may connect to a leader that is not among the configured endpoints, but never without TLS if any of
-    /// them uses TLS, and only after checking that it belongs to the same cluster.
-    ///
-    /// Reads go to the nearest healthy endpoint, or to the leader if that is faster for a linearizable read.
-    #[default]
-    ToLeader,
-    /// Use only the configured endpoints, in order, as etcdctl does, and any that [`ClientBuilder::auto_sync`] adds.
-    ToEndpoints,
-}
-
-/// Timeouts and routing options for a [`Client`].
-#[derive(Clone, Debug)]
-pub struct ConnectOptions {
-    /// Total time limit for one call, including retries and backoff. Default 5 s.
-    pub call_deadline: Duration,
-    /// Time that a call waits for a connection to one endpoint before it also tries the next. Default 500 ms.
-    ///
-    /// The connection attempt itself gets at least 3 s, which allows for TLS at a round-trip time of 1 s.
-    pub connect_timeout: Duration,
-    /// Delay, beyond the endpoint's usual latency, after which a pending read is also sent to the next endpoint. The
-    /// first response wins. Default 150 ms.
-    pub hedge_after: Duration,
-    /// Interval between HTTP/2 pings on a connection with open calls or streams. Default 6 s, because etcd disconnects
-    /// clients that ping more often than every 5 s (`--grpc-keepalive-min-time`). Dipper has no such limit.
-    pub keepalive_interval: Duration,
-    /// Time to wait for a ping response before closing the connection. Default 2 s.
-    pub keepalive_timeout: Duration,
-    /// The routing policy for writes. Default [`Writes::ToLeader`].
-    pub writes: Writes,
-    /// Whether to multiplex puts, gets, deletes and transactions over one long-lived stream per endpoint. Default
-    /// false.
-    ///
-    /// With many concurrent requests, a shared stream uses much less CPU than unary calls. The client falls back to
-    /// unary calls if the server does not support the stream, as is the case with etcd.
-    pub streams: bool,
-}
-
-impl Default for ConnectOptions {
-    fn default() -> Self {
-        Self {
-            call_deadline: Duration::from_secs(5),
-            connect_timeout: Duration::from_millis(500),
-            hedge_after: Duration::from_millis(150),
-            keepalive_interval: Duration::from_secs(6),
-            keepalive_timeout: Duration::from_secs(2),
-            writes: Writes::ToLeader,
-            streams: false,
-        }
-    }
-}
-
-impl ConnectOptions {
-    /// Shortens the keepalive settings to detect an unresponsive member within 400 ms.
-    ///
-    /// Do not use this with etcd, which rejects such frequent pings with `too_many_pings` and closes the connection.
-    /// Do not use it at round-trip times near 200 ms or above.
-    #[must_use]
-    pub fn for_dipper_only(mut self) -> Self {
-        self.keepalive_interval = Duration::from_millis(200);
-        self.keepalive_timeout = Duration::from_millis(200);
-        self
-    }
-}
 
 /// A builder for a [`Client`], created by [`Client::builder`].
 ///
@@ -179,22 +113,17 @@ impl ClientBuilder {
     pub async fn connect(self) -> Result<Client, Error> {
         let client = self.lazy()?;
         client.status().await?;
-        client.learn_leader().await;
+        leader::learn(&client.transport).await;
         Ok(client)
     }
 
     /// Creates a client that connects on its first call, or in the background with [`ClientBuilder::auto_sync`]. Must
     /// be called within a tokio runtime.
     pub fn lazy(self) -> Result<Client, Error> {
-        let route = Arc::new(Route::new(self.endpoints, &self.options, self.credentials)?);
-        let (options, interval) = (Arc::new(self.options), self.auto_sync_interval);
-        let auto_sync = (!interval.is_zero()).then(|| Arc::new(AutoSync::start(&route, &options, interval)));
+        let route = Route::new(self.endpoints, &self.options, self.credentials)?;
         Ok(Client {
-            route,
-            options,
+            transport: Transport::new(route, self.options, self.auto_sync_interval),
             namespace: None,
-            auto_sync,
-            probes: Arc::default(),
         })
     }
 }
@@ -205,11 +134,8 @@ impl ClientBuilder {
 /// documentation](crate) for an example and the retry policy.
 #[derive(Clone, Debug)]
 pub struct Client {
-    pub(crate) route: Arc<Route>,
-    pub(crate) options: Arc<ConnectOptions>,
-    pub(crate) namespace: Option<Namespace>,
-    pub(crate) auto_sync: Option<Arc<AutoSync>>,
-    pub(crate) probes: Arc<Probes>,
+    pub(crate) transport: Transport,
+    namespace: Option<Namespace>,
 }
 
 impl Client {
@@ -239,77 +165,95 @@ impl Client {
     /// Returns a client that shares these connections but has a different [`ConnectOptions::call_deadline`].
     #[must_use]
     pub fn with_deadline(&self, call_deadline: Duration) -> Self {
-        let options = ConnectOptions {
-            call_deadline,
-            ..(*self.options).clone()
-        };
         Self {
-            options: Arc::new(options),
-            ..self.clone()
+            transport: self.transport.with_deadline(call_deadline),
+            namespace: self.namespace.clone(),
         }
     }
 
     /// Returns the endpoints as they were configured.
     pub fn endpoints(&self) -> impl Iterator<Item = &str> {
-        self.route.configured().iter().map(String::as_str)
+        self.transport.route.configured().iter().map(String::as_str)
     }
 
     /// Returns the endpoints in use: those that [`ClientBuilder::auto_sync`] has found in the member list, followed by
     /// the remaining configured ones. Without auto-sync, this equals [`Client::endpoints`].
     pub fn active_endpoints(&self) -> Vec<String> {
-        let endpoints = self.route.endpoints();
-        endpoints.iter().map(|endpoint| endpoint.name.clone()).collect()
+        self.transport.active_endpoints()
     }
 
-    pub(crate) fn deadline(&self) -> Instant {
-        Instant::now() + self.options.call_deadline
+    /// Returns a client that shares these connections but sees only the keys under `prefix`.
+    ///
+    /// It adds the prefix to every key that it sends and strips it from every key that it receives, like etcd's
+    /// `clientv3/namespace` package. This covers gets, puts, deletes, transactions, watches, key history, the keys
+    /// listed by [`Client::lease_time_to_live`], locks and elections. An unbounded range stops at the end of the
+    /// namespace. Calling `namespace` on the result appends to the prefix, and an empty prefix changes nothing.
+    ///
+    /// End the prefix with a separator such as `/`. Otherwise the namespace `app` would contain the keys of the
+    /// namespace `apple`. A key equal to the prefix is outside the namespace, because it would map to the invalid empty
+    /// key.
+    ///
+    /// ```no_run
+    /// # async fn tenant(client: dipper_client::Client) -> Result<(), dipper_client::Error> {
+    /// let staging = client.namespace("staging/");
+    /// staging.put("config", "debug").await?;
+    ///
+    /// assert_eq!(staging.get("").prefix().await?.kvs[0].key, "config");
+    /// assert_eq!(client.get("staging/config").await?.kvs[0].value, "debug");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Calls that are not confined
+    ///
+    /// A namespace is not a security boundary: use roles and permissions for that. Revisions and lease IDs are shared
+    /// by all namespaces, and these calls still act on the whole cluster:
+    ///
+    /// * [`Client::lease_list`] lists every lease, and [`Client::lease_revoke`] deletes a lease's keys in every
+    ///   namespace.
+    /// * [`Client::compact`], [`Client::snapshot`] and [`Client::hash_kv`] cover all keys.
+    /// * Role permissions, [`Client::top`] and [`Client::follow`] take and return full keys.
+    /// * All other user, role, membership and maintenance calls ignore the namespace.
+    #[must_use]
+    #[doc(alias = "prefix")]
+    pub fn namespace(&self, prefix: impl Into<Bytes>) -> Self {
+        Self {
+            namespace: Namespace::nested(self.namespace.as_ref(), &prefix.into()),
+            ..self.clone()
+        }
     }
 
-    /// Returns the error for a call that reached its deadline. `last` is the error of its last failed attempt.
-    pub(crate) fn deadline_error(&self, last: Option<Error>) -> Error {
-        let error = last.unwrap_or_else(|| {
-            // A connection attempt can outlast `connect_timeout`, so it may not have failed yet.
-            let endpoints = self.route.order(Read::Linearizable);
-            let is_connected = endpoints.iter().any(|endpoint| endpoint.wire.is_open());
-            if is_connected || self.options.call_deadline <= self.options.connect_timeout {
-                return Error::timeout(self.options.call_deadline);
-            }
-            let cause = "connect timed out".to_owned();
-            Error::Unavailable { cause }
-        });
-        error.at(&self.active_endpoints())
-    }
-}
-
-/// Parameters for one attempt of a call.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Attempt {
-    pub deadline: Instant,
-    /// Whether a member that has no leader should reject the request immediately, so that the client can try another
-    /// member.
-    pub requires_leader: bool,
-}
-
-impl Attempt {
-    /// Returns the timeout to send to the server: the remaining time plus 1 s, so that the client's deadline expires
-    /// first.
-    pub fn left(&self) -> Duration {
-        self.deadline.saturating_duration_since(Instant::now()) + Duration::from_secs(1)
+    /// Adds the namespace's prefix, if any, to the keys of `request`. In a namespace, an empty key is an error.
+    pub(crate) fn add_prefix(&self, request: &mut impl AddPrefix) -> Result<(), Error> {
+        match &self.namespace {
+            Some(namespace) => request.add_prefix(namespace),
+            None => Ok(()),
+        }
     }
 
-    pub fn millis_left(&self) -> u32 {
-        self.left().as_millis().try_into().unwrap_or(u32::MAX)
+    /// Strips the namespace's prefix, if any, from the keys of `response`.
+    pub(crate) fn strip_prefix<R: StripPrefix>(&self, mut response: R) -> R {
+        if let Some(namespace) = &self.namespace {
+            response.strip_prefix(namespace);
+        }
+        response
     }
-}
 
-/// Wraps `message` in a request with the attempt's timeout and `hasleader` metadata.
-pub(crate) fn request_under<M>(message: M, attempt: Attempt) -> Request<M> {
-    let mut request = Request::new(message);
-    // tonic also enforces this timeout on the client side.
-    request.set_timeout(attempt.left());
-    if attempt.requires_leader {
-        let yes = MetadataValue::from_static("true");
-        request.metadata_mut().insert("hasleader", yes);
+    /// Sends a call that is safe to repeat. See [`retry::read`].
+    pub(crate) fn read<T, C, F>(&self, call: C) -> impl Future<Output = Result<T, Error>>
+    where
+        C: Fn(Arc<Endpoint>, Attempt) -> F,
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        retry::read(&self.transport, Read::Other, call)
     }
-    request
+
+    /// Sends a call that must not be executed twice. See [`retry::write`].
+    pub(crate) fn write<T, C, F>(&self, call: C) -> impl Future<Output = Result<T, Error>>
+    where
+        C: Fn(Arc<Endpoint>, Attempt) -> F,
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        retry::write(&self.transport, call)
+    }
 }

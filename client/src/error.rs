@@ -15,6 +15,9 @@ use std::{error, fmt, time::Duration};
 
 use tonic::{Code, Status};
 
+/// Metadata key under which a Dipper member attaches the leader's client URL to an error.
+pub(crate) const LEADER_HINT: &str = "dipper-leader";
+
 /// An error returned by a [`Client`](crate::Client) call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {

@@ -22,7 +22,7 @@ pub use proto::node::Journal;
 /// A position in the source cluster's history: a revision and a log index.
 pub use proto::node::Place;
 
-use crate::{Client, Error, client::request_under};
+use crate::{Client, Error, transport::attempt::request_under};
 
 impl Client {
     /// Applies entries from the source cluster, and returns the position of the last entry applied. Dipper only.

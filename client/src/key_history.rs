@@ -9,8 +9,7 @@ use proto::history::{
 
 use crate::{
     Client, Error,
-    client::request_under,
-    transport::{route::Endpoint, wire::Wire},
+    transport::{attempt::request_under, route::Endpoint, wire::Wire},
 };
 
 fn history(endpoint: &Endpoint) -> HistoryClient<Wire> {

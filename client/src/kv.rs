@@ -11,40 +11,14 @@ use tonic::Code;
 
 use crate::{
     Client, Error,
-    client::request_under,
+    keys::{first_key, prefix_pair},
     transport::{
+        attempt::request_under,
+        operation, retry,
         route::{Endpoint, Read},
         wire::Wire,
     },
 };
-
-/// Returns the exclusive range end that selects all keys starting with `prefix`.
-///
-/// The range end is the smallest key greater than every key with that prefix. If no such key exists, the result is
-/// `"\0"`, which means unbounded.
-///
-/// ```
-/// assert_eq!(dipper_client::prefix_end(b"ship/"), "ship0");
-/// ```
-pub fn prefix_end(prefix: &[u8]) -> Bytes {
-    let Some(last) = prefix.iter().rposition(|byte| *byte != 0xff) else {
-        return Bytes::from_static(&[0]);
-    };
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    end.into()
-}
-
-/// Returns the `(key, range_end)` pair that selects a prefix. An empty prefix selects all keys.
-pub(crate) fn prefix_pair(key: Bytes) -> (Bytes, Bytes) {
-    let end = prefix_end(&key);
-    (first_key(key), end)
-}
-
-/// Replaces an empty start key, which etcd rejects, with `"\0"`, the smallest valid key.
-pub(crate) fn first_key(key: Bytes) -> Bytes {
-    if key.is_empty() { Bytes::from_static(&[0]) } else { key }
-}
 
 impl Client {
     /// Builds a request that sets `key` to `value`. Await it to send it.
@@ -101,7 +75,7 @@ impl Client {
 
     pub(crate) fn record_header(&self, header: Option<&ResponseHeader>) {
         if let Some(header) = header {
-            self.route.record_term(header.cluster_id, header.raft_term);
+            self.transport.route.record_term(header.cluster_id, header.raft_term);
         }
     }
 }
@@ -165,7 +139,7 @@ impl Put<'_> {
         let response = client
             .write(|endpoint, attempt| {
                 let request = request.clone();
-                async move { client.attempt(&endpoint, request, attempt).await }
+                async move { operation::send(&client.transport, &endpoint, request, attempt).await }
             })
             .await?;
         client.record_header(response.header.as_ref());
@@ -259,13 +233,12 @@ impl<'a> Get<'a> {
     pub async fn send(self) -> Result<RangeResponse, Error> {
         let Self { client, mut request } = self;
         client.add_prefix(&mut request)?;
-        client
-            .read_as(read_kind(&request), |endpoint, attempt| {
-                let request = request.clone();
-                async move { client.attempt(&endpoint, request, attempt).await }
-            })
-            .await
-            .map(|response| client.strip_prefix(response))
+        retry::read(&client.transport, read_kind(&request), |endpoint, attempt| {
+            let request = request.clone();
+            async move { operation::send(&client.transport, &endpoint, request, attempt).await }
+        })
+        .await
+        .map(|response| client.strip_prefix(response))
     }
 
     /// Fetches the result in chunks with the `RangeStream` RPC and merges them into one response.
@@ -274,24 +247,23 @@ impl<'a> Get<'a> {
     pub async fn send_streamed(self) -> Result<RangeResponse, Error> {
         let Self { client, mut request } = self;
         client.add_prefix(&mut request)?;
-        client
-            .read_as(read_kind(&request), |endpoint, attempt| {
-                let request = request.clone();
-                async move {
-                    let mut stream = kv(&endpoint).range_stream(request_under(request, attempt)).await?;
-                    let mut merged = RangeResponse::default();
-                    while let Some(chunk) = stream.get_mut().message().await? {
-                        let chunk = chunk.range_response.unwrap_or_default();
-                        merged.kvs.extend(chunk.kvs);
-                        merged.header = chunk.header.or(merged.header);
-                        merged.more |= chunk.more;
-                        merged.count = merged.count.max(chunk.count);
-                    }
-                    Ok(stream.map(|_| merged))
+        retry::read(&client.transport, read_kind(&request), |endpoint, attempt| {
+            let request = request.clone();
+            async move {
+                let mut stream = kv(&endpoint).range_stream(request_under(request, attempt)).await?;
+                let mut merged = RangeResponse::default();
+                while let Some(chunk) = stream.get_mut().message().await? {
+                    let chunk = chunk.range_response.unwrap_or_default();
+                    merged.kvs.extend(chunk.kvs);
+                    merged.header = chunk.header.or(merged.header);
+                    merged.more |= chunk.more;
+                    merged.count = merged.count.max(chunk.count);
                 }
-            })
-            .await
-            .map(|response| client.strip_prefix(response))
+                Ok(stream.map(|_| merged))
+            }
+        })
+        .await
+        .map(|response| client.strip_prefix(response))
     }
 
     /// Paginates the range, with at most `keys` keys per page.
@@ -409,27 +381,10 @@ impl Delete<'_> {
         let response = client
             .write(|endpoint, attempt| {
                 let request = request.clone();
-                async move { client.attempt(&endpoint, request, attempt).await }
+                async move { operation::send(&client.transport, &endpoint, request, attempt).await }
             })
             .await?;
         client.record_header(response.header.as_ref());
         Ok(client.strip_prefix(response))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn prefix_end_increments_last_byte_below_0xff() {
-        assert_eq!(prefix_end(b"a"), "b");
-        assert_eq!(prefix_end(b"a\xff"), "b");
-        assert_eq!(prefix_end(b"\xff\xff"), "\0");
-        assert_eq!(prefix_end(b""), "\0");
-        assert_eq!(
-            prefix_pair(Bytes::new()),
-            (Bytes::from_static(&[0]), Bytes::from_static(&[0]))
-        );
     }
 }

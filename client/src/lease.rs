@@ -26,11 +26,13 @@ use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
 
 use crate::{
     Client, Error,
-    client::request_under,
     error::from_status,
     transport::{
-        retry::{ROUND_PAUSE, failure_of},
-        route::{Endpoint, Failure},
+        attempt::request_under,
+        leader,
+        retry::{self, ROUND_PAUSE},
+        route::{Endpoint, Failure, failure_of},
+        silence,
         wire::Wire,
     },
 };
@@ -237,12 +239,12 @@ struct Renewal {
 impl Renewal {
     async fn run(self) {
         // The TTL is unknown until the first response, so use the call deadline as the limit for the first renewal.
-        let mut lost_at = self.client.deadline();
+        let mut lost_at = self.client.transport.deadline();
         let mut last_error = None;
         let mut response_timeout = RESPONSE_TIMEOUT;
         while Instant::now() < lost_at {
-            let mut endpoint = self.client.write_endpoint().await;
-            let connected = timeout_at(lost_at, self.client.connected(&endpoint)).await;
+            let mut endpoint = leader::write_endpoint(&self.client.transport).await;
+            let connected = timeout_at(lost_at, retry::connected(&self.client.transport, &endpoint)).await;
             let (began, was_lost_at) = (Instant::now(), lost_at);
             let mut failure = Failure::Unresponsive;
             let end = match connected {
@@ -251,7 +253,7 @@ impl Renewal {
                     let mut evictions = endpoint.health().evictions();
                     tokio::select! {
                         end = self.renew_on(&endpoint, &mut lost_at, response_timeout) => end,
-                        () = self.client.evicted(&endpoint, &mut evictions) => continue,
+                        () = silence::evicted(&self.client.transport, &endpoint, &mut evictions) => continue,
                     }
                 }
                 Ok(Err(status)) => StreamEnd::Failed(status),
@@ -272,14 +274,14 @@ impl Renewal {
                     }
                     failure = failure_of(&status);
                     let error = last_error.insert(from_status(&status));
-                    self.client.route.invalidate_token(error, began);
+                    self.client.transport.route.invalidate_token(error, began);
                 }
                 StreamEnd::TtlElapsed => {}
             }
-            self.client.route.failed(&endpoint, failure);
+            self.client.transport.route.failed(&endpoint, failure);
             sleep(ROUND_PAUSE).await;
         }
-        let error = self.client.deadline_error(last_error);
+        let error = self.client.transport.deadline_error(last_error);
         self.state.send_replace(KeepAliveState::Lost(error));
     }
 
@@ -288,13 +290,14 @@ impl Renewal {
     async fn renew_on(&self, endpoint: &Arc<Endpoint>, lost_at: &mut Instant, response_timeout: Duration) -> StreamEnd {
         let mut sent_at = Instant::now();
         let open = KeepAliveStream::open(endpoint, self.id, response_timeout);
-        let mut stream = match timeout_at(*lost_at, self.client.supervised(endpoint, open)).await {
+        let mut stream = match timeout_at(*lost_at, silence::supervised(&self.client.transport, endpoint, open)).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(status)) => return StreamEnd::Failed(status),
             Err(_) => return StreamEnd::TtlElapsed,
         };
         loop {
-            let response = match timeout_at(*lost_at, self.client.supervised(endpoint, stream.receive())).await {
+            let receive = silence::supervised(&self.client.transport, endpoint, stream.receive());
+            let response = match timeout_at(*lost_at, receive).await {
                 Ok(Ok(response)) if response.ttl <= 0 => return StreamEnd::LeaseGone,
                 Ok(Ok(response)) => response,
                 Ok(Err(status)) => return StreamEnd::Failed(status),

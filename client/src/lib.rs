@@ -72,6 +72,7 @@ mod error;
 pub mod follow;
 mod into_future;
 mod key_history;
+mod keys;
 mod kv;
 mod lease;
 mod namespace;
@@ -82,17 +83,21 @@ mod txn;
 mod watch;
 
 pub use admin::{snapshot::Snapshot, top::Top};
-pub use client::{Client, ClientBuilder, ConnectOptions, Writes};
+pub use client::{Client, ClientBuilder};
 pub use concurrency::{
     election::{Election, Leadership},
     lock::{Lock, LockGuard},
     queue::{Leaders, Place},
 };
 pub use error::Error;
-pub use kv::{Delete, Get, Pages, Put, prefix_end};
+pub use keys::prefix_end;
+pub use kv::{Delete, Get, Pages, Put};
 pub use lease::{KeepAlive, KeepAliveState};
 pub use test_server::TestServer;
-pub use transport::tls::{BadCertificate, Tls};
+pub use transport::{
+    options::{ConnectOptions, Writes},
+    tls::{BadCertificate, Tls},
+};
 pub use txn::{Compare, Comparison, Txn};
 pub use watch::{Batch, Watch, Watcher};
 

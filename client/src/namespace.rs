@@ -26,74 +26,23 @@ use proto::{
 };
 use tonic::Code;
 
-use crate::{Client, Error, ServerError, kv::first_key, prefix_end};
-
-impl Client {
-    /// Returns a client that shares these connections but sees only the keys under `prefix`.
-    ///
-    /// It adds the prefix to every key that it sends and strips it from every key that it receives, like etcd's
-    /// `clientv3/namespace` package. This covers gets, puts, deletes, transactions, watches, key history, the keys
-    /// listed by [`Client::lease_time_to_live`], locks and elections. An unbounded range stops at the end of the
-    /// namespace. Calling `namespace` on the result appends to the prefix, and an empty prefix changes nothing.
-    ///
-    /// End the prefix with a separator such as `/`. Otherwise the namespace `app` would contain the keys of the
-    /// namespace `apple`. A key equal to the prefix is outside the namespace, because it would map to the invalid empty
-    /// key.
-    ///
-    /// ```no_run
-    /// # async fn tenant(client: dipper_client::Client) -> Result<(), dipper_client::Error> {
-    /// let staging = client.namespace("staging/");
-    /// staging.put("config", "debug").await?;
-    ///
-    /// assert_eq!(staging.get("").prefix().await?.kvs[0].key, "config");
-    /// assert_eq!(client.get("staging/config").await?.kvs[0].value, "debug");
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Calls that are not confined
-    ///
-    /// A namespace is not a security boundary: use roles and permissions for that. Revisions and lease IDs are shared
-    /// by all namespaces, and these calls still act on the whole cluster:
-    ///
-    /// * [`Client::lease_list`] lists every lease, and [`Client::lease_revoke`] deletes a lease's keys in every
-    ///   namespace.
-    /// * [`Client::compact`], [`Client::snapshot`] and [`Client::hash_kv`] cover all keys.
-    /// * Role permissions, [`Client::top`] and [`Client::follow`] take and return full keys.
-    /// * All other user, role, membership and maintenance calls ignore the namespace.
-    #[must_use]
-    #[doc(alias = "prefix")]
-    pub fn namespace(&self, prefix: impl Into<Bytes>) -> Self {
-        let outer = self.namespace.as_ref().map_or(&[][..], |outer| &outer.0);
-        let prefix = [outer, &prefix.into()].concat();
-        Self {
-            namespace: (!prefix.is_empty()).then(|| Namespace(prefix.into())),
-            ..self.clone()
-        }
-    }
-
-    /// Adds the namespace's prefix, if any, to the keys of `request`. In a namespace, an empty key is an error.
-    pub(crate) fn add_prefix(&self, request: &mut impl AddPrefix) -> Result<(), Error> {
-        match &self.namespace {
-            Some(namespace) => request.add_prefix(namespace),
-            None => Ok(()),
-        }
-    }
-
-    /// Strips the namespace's prefix, if any, from the keys of `response`.
-    pub(crate) fn strip_prefix<R: StripPrefix>(&self, mut response: R) -> R {
-        if let Some(namespace) = &self.namespace {
-            response.strip_prefix(namespace);
-        }
-        response
-    }
-}
+use crate::{
+    Error, ServerError,
+    keys::{first_key, prefix_end},
+};
 
 /// A non-empty key prefix.
 #[derive(Clone, Debug)]
 pub(crate) struct Namespace(Arc<[u8]>);
 
 impl Namespace {
+    /// Returns the namespace of `prefix` within `outer`, or `None` if the whole prefix is empty.
+    pub fn nested(outer: Option<&Self>, prefix: &[u8]) -> Option<Self> {
+        let outer = outer.map_or(&[][..], |outer| &outer.0);
+        let prefix = [outer, prefix].concat();
+        (!prefix.is_empty()).then(|| Self(prefix.into()))
+    }
+
     /// Adds the prefix to `key`. The empty key is rejected here, because the server could not detect it after
     /// prefixing.
     fn add_to_key(&self, key: &mut Bytes) -> Result<(), Error> {

@@ -38,8 +38,10 @@ use crate::{
     Client, Error,
     error::{Disposition, classify_read, from_status},
     transport::{
-        retry::ROUND_PAUSE,
+        nearest,
+        retry::{self, ROUND_PAUSE},
         route::{Endpoint, Failure},
+        silence,
     },
 };
 
@@ -141,15 +143,15 @@ impl Reader {
     /// Waits up to the call deadline for a member to confirm the watch. Returns the response header and the watch's
     /// start revision.
     pub async fn open(&mut self) -> Result<(ResponseHeader, i64), Error> {
-        let deadline = self.client.deadline();
+        let deadline = self.client.transport.deadline();
         let mut last = None;
         loop {
-            let endpoint = self.client.route.first();
+            let endpoint = self.client.transport.route.first();
             match timeout_at(deadline, self.connect(&endpoint)).await {
                 Ok(Ok(())) => return Ok((self.header, self.request.start_revision)),
                 Ok(Err(Stop::Final(error))) => return Err(error),
                 Ok(Err(Stop::Resume(error))) => last = Some(error),
-                Err(_) => return Err(self.client.deadline_error(last)),
+                Err(_) => return Err(self.client.transport.deadline_error(last)),
             }
             sleep(ROUND_PAUSE).await;
         }
@@ -206,7 +208,7 @@ impl Reader {
                 open.request_progress();
                 Ok(None)
             }
-            () = self.client.evicted(&open.endpoint, &mut open.evictions) => {
+            () = silence::evicted(&self.client.transport, &open.endpoint, &mut open.evictions) => {
                 self.open = None;
                 Ok(None)
             }
@@ -233,10 +235,10 @@ impl Reader {
     /// Reopens the stream. If the member does not confirm the watch within the call deadline, the next attempt uses
     /// another member.
     async fn reconnect(&mut self) -> Result<(), Stop> {
-        let time_limit = self.client.options.call_deadline;
-        let endpoint = self.client.route.first();
+        let time_limit = self.client.transport.options.call_deadline;
+        let endpoint = self.client.transport.route.first();
         timeout(time_limit, self.connect(&endpoint)).await.unwrap_or_else(|_| {
-            self.client.route.failed(&endpoint, Failure::Unresponsive);
+            self.client.transport.route.failed(&endpoint, Failure::Unresponsive);
             Err(Stop::Resume(Error::timeout(time_limit)))
         })
     }
@@ -245,15 +247,15 @@ impl Reader {
     async fn connect(&mut self, preferred: &Arc<Endpoint>) -> Result<(), Stop> {
         let began = Instant::now();
         let mut endpoint = Arc::clone(preferred);
-        let result = match self.client.connected(preferred).await {
+        let result = match retry::connected(&self.client.transport, preferred).await {
             Ok(connected) => {
                 endpoint = connected;
                 let mut evictions = endpoint.health().evictions();
                 let opening = WatchStream::open(&endpoint, self.request.clone());
                 let opened = tokio::select! {
                     biased;
-                    opened = self.client.supervised(&endpoint, opening) => opened,
-                    () = self.client.evicted(&endpoint, &mut evictions) => {
+                    opened = silence::supervised(&self.client.transport, &endpoint, opening) => opened,
+                    () = silence::evicted(&self.client.transport, &endpoint, &mut evictions) => {
                         let cause = "the member is drained or does not respond".to_owned();
                         return Err(Stop::Resume(Error::Unavailable { cause }));
                     }
@@ -267,18 +269,20 @@ impl Reader {
                 if self.awaits_progress {
                     open.request_progress();
                 }
-                self.client.survey_if_due(&endpoint, began);
+                nearest::survey_if_due(&self.client.transport, &endpoint, began);
                 self.open = Some(open);
                 self.has_renewed_token = false;
                 Ok(())
             }
-            Err(Stop::Final(error)) if !self.has_renewed_token && self.client.route.invalidate_token(&error, began) => {
+            Err(Stop::Final(error))
+                if !self.has_renewed_token && self.client.transport.route.invalidate_token(&error, began) =>
+            {
                 self.has_renewed_token = true;
                 Err(Stop::Resume(error))
             }
             Err(stop) => {
                 if let Stop::Resume(error) = &stop {
-                    self.client.route.failed(&endpoint, failure_of(error));
+                    self.client.transport.route.failed(&endpoint, failure_of(error));
                 }
                 Err(stop)
             }
@@ -329,7 +333,7 @@ impl Reader {
 
     fn abandon_stream(&mut self, error: &Error) {
         if let Some(open) = self.open.take() {
-            self.client.route.failed(&open.endpoint, failure_of(error));
+            self.client.transport.route.failed(&open.endpoint, failure_of(error));
         }
     }
 }

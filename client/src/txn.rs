@@ -14,9 +14,12 @@ use proto::etcdserverpb::{
 
 use crate::{
     Client, Error,
-    client::Attempt,
-    kv::{first_key, prefix_pair},
-    transport::route::{Endpoint, Read},
+    keys::{first_key, prefix_pair},
+    transport::{
+        attempt::Attempt,
+        operation, retry,
+        route::{Endpoint, Read},
+    },
 };
 
 /// A condition of a transaction, for [`Txn::when`].
@@ -236,10 +239,10 @@ impl Client {
         self.add_prefix(&mut request)?;
         let call = |endpoint: Arc<Endpoint>, attempt: Attempt| {
             let request = request.clone();
-            async move { self.attempt(&endpoint, request, attempt).await }
+            async move { operation::send(&self.transport, &endpoint, request, attempt).await }
         };
         if is_read_only(&request) {
-            let response = self.read_as(read_kind(&request), call).await;
+            let response = retry::read(&self.transport, read_kind(&request), call).await;
             return response.map(|response| self.strip_prefix(response));
         }
         let response = self.write(call).await?;

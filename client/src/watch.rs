@@ -10,7 +10,7 @@ use proto::{
 
 use crate::{
     Client, Error,
-    kv::{first_key, prefix_pair},
+    keys::{first_key, prefix_pair},
     read_ahead::{ReadAhead, Reader},
 };
 

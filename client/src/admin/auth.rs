@@ -14,7 +14,7 @@ use proto::{
     },
 };
 
-use crate::{Client, Error, client::request_under};
+use crate::{Client, Error, transport::attempt::request_under};
 
 /// Defines `Client` methods for unary auth RPCs. Each entry starts with `read` or `write`, which selects its retry
 /// policy.

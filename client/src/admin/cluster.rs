@@ -9,7 +9,7 @@ use proto::{
     },
 };
 
-use crate::{Client, Error, client::request_under};
+use crate::{Client, Error, transport::attempt::request_under};
 
 /// Sends a membership change with the write retry policy, so a change that may have been executed is never repeated.
 /// After `Error::UnknownOutcome`, the caller can list the members to see whether the change was applied.

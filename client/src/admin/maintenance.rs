@@ -10,8 +10,7 @@ use proto::etcdserverpb::{
 
 use crate::{
     Client, Error,
-    client::request_under,
-    transport::{route::Endpoint, wire::Wire},
+    transport::{attempt::request_under, route::Endpoint, wire::Wire},
 };
 
 fn maintenance(endpoint: &Endpoint) -> MaintenanceClient<Wire> {

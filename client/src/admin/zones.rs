@@ -7,7 +7,7 @@ use proto::cluster::{
 };
 
 use super::cluster::{change, owned};
-use crate::{Client, Code, Error, client::request_under};
+use crate::{Client, Code, Error, transport::attempt::request_under};
 
 const UNSUPPORTED: &str = "zones are not enabled: a member runs etcd or a release of Dipper without zones. Upgrade all \
                            members, and start them with --zone";

@@ -52,7 +52,7 @@ impl Holder {
 /// Grants a lease, retrying after an unknown outcome. That is safe because a duplicate lease has no keys, so it blocks
 /// no client and eventually expires.
 async fn grant(client: &Client, ttl_seconds: i64) -> Result<LeaseGrantResponse, Error> {
-    let deadline = client.deadline();
+    let deadline = client.transport.deadline();
     loop {
         match client.lease_grant(ttl_seconds).await {
             Err(Error::UnknownOutcome { .. }) if Instant::now() < deadline => {}

@@ -22,11 +22,10 @@ use tonic::Status;
 
 use crate::{
     ConnectOptions,
-    client::{Attempt, request_under},
     error::{Disposition, classify_read, from_status},
     transport::{
-        retry::failure_of,
-        route::{Endpoint, Failure, Read, Route},
+        attempt::{Attempt, request_under},
+        route::{Endpoint, Failure, Read, Route, failure_of},
     },
 };
 
@@ -60,7 +59,7 @@ impl Drop for AutoSync {
     }
 }
 
-/// The task's state. It holds no `Client`, which would keep the task alive forever.
+/// The task's state. It holds no `Transport`, which would keep the task alive forever.
 struct Syncer {
     route: Arc<Route>,
     options: Arc<ConnectOptions>,

@@ -19,15 +19,14 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use crate::{
-    Client, ConnectOptions, Writes,
+    ConnectOptions, Writes,
+    error::LEADER_HINT,
     transport::{
+        Transport,
         probe::{Job, PROBE_TIMEOUT, Report, probe},
         route::{Endpoint, Lookup, Route},
     },
 };
-
-/// Metadata key under which a Dipper member attaches the leader's client URL to an error.
-pub(crate) const LEADER_HINT: &str = "dipper-leader";
 
 /// Maximum time that a write waits for the lookup that it started. A longer lookup continues in the background.
 const LOOKUP_WAIT_MAX: Duration = Duration::from_millis(150);
@@ -41,45 +40,43 @@ enum LeaderUrl {
     Known,
 }
 
-impl Client {
-    /// Returns the endpoint for the next attempt of a write.
-    pub(crate) async fn write_endpoint(&self) -> Arc<Endpoint> {
-        if self.options.writes == Writes::ToEndpoints {
-            return self.route.first();
-        }
-        if let Some(leader) = self.route.leader() {
-            return leader;
-        }
-        self.learn_leader().await;
-        self.route.leader().unwrap_or_else(|| self.route.first())
+/// Returns the endpoint for the next attempt of a write.
+pub(crate) async fn write_endpoint(transport: &Transport) -> Arc<Endpoint> {
+    if transport.options.writes == Writes::ToEndpoints {
+        return transport.route.first();
     }
-
-    /// Starts a lookup if one is due. Failures are ignored, because any member accepts writes.
-    pub(crate) async fn learn_leader(&self) {
-        if self.options.writes == Writes::ToEndpoints {
-            return;
-        }
-        let Some(lookup) = self.route.begin_lookup() else {
-            return;
-        };
-        let allowed = match self.auto_sync {
-            Some(_) => LeaderUrl::Known,
-            None => LeaderUrl::Advertised,
-        };
-        let task = look_up(Arc::clone(&self.route), Arc::clone(&self.options), allowed);
-        if let (Some(task), Lookup::First) = (self.probes.start(Job::LeaderLookup, task), lookup) {
-            drop(timeout(LOOKUP_WAIT_MAX, task).await);
-        }
+    if let Some(leader) = transport.route.leader() {
+        return leader;
     }
+    learn(transport).await;
+    transport.route.leader().unwrap_or_else(|| transport.route.first())
+}
 
-    /// Follows the hint that a Dipper member attaches to an error. A URL that is not in use needs a lookup first.
-    pub(crate) fn follow_hint(&self, status: &Status) {
-        let hint = status.metadata().get(LEADER_HINT).and_then(|value| value.to_str().ok());
-        if let (Some(url), Writes::ToLeader) = (hint, self.options.writes) {
-            self.route.forget_leader();
-            if let Some(known) = endpoint_at(&self.route, url, &self.options, LeaderUrl::Known) {
-                self.route.set_leader(Some(known), 0);
-            }
+/// Starts a lookup if one is due. Failures are ignored, because any member accepts writes.
+pub(crate) async fn learn(transport: &Transport) {
+    if transport.options.writes == Writes::ToEndpoints {
+        return;
+    }
+    let Some(lookup) = transport.route.begin_lookup() else {
+        return;
+    };
+    let allowed = match transport.auto_sync {
+        Some(_) => LeaderUrl::Known,
+        None => LeaderUrl::Advertised,
+    };
+    let task = look_up(Arc::clone(&transport.route), Arc::clone(&transport.options), allowed);
+    if let (Some(task), Lookup::First) = (transport.probes.start(Job::LeaderLookup, task), lookup) {
+        drop(timeout(LOOKUP_WAIT_MAX, task).await);
+    }
+}
+
+/// Follows the hint that a Dipper member attaches to an error. A URL that is not in use needs a lookup first.
+pub(crate) fn follow_hint(transport: &Transport, status: &Status) {
+    let hint = status.metadata().get(LEADER_HINT).and_then(|value| value.to_str().ok());
+    if let (Some(url), Writes::ToLeader) = (hint, transport.options.writes) {
+        transport.route.forget_leader();
+        if let Some(known) = endpoint_at(&transport.route, url, &transport.options, LeaderUrl::Known) {
+            transport.route.set_leader(Some(known), 0);
         }
     }
 }

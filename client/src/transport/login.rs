@@ -3,28 +3,17 @@
 
 use std::{
     fmt,
-    future::Future,
-    pin::Pin,
     sync::{PoisonError, RwLock},
-    time::Duration,
 };
 
 use proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use tokio::time::Instant;
-use tonic::{Code, Response, Status, codegen::http::HeaderValue};
+use tonic::{Response, Status, codegen::http::HeaderValue};
 
 use crate::{
     Error,
-    client::Attempt,
     error::{Disposition, NotSent, classify_write, from_status, with_sources},
-    transport::{unary, wire::Wire},
 };
-
-/// Path of the login RPC, which needs no token.
-pub(crate) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
-
-/// Login timeout. It is generous because the member may have a queue of passwords to verify.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A user's credentials and cached token.
 pub(crate) struct Login {
@@ -75,10 +64,19 @@ impl Login {
         self.token.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Logs in and caches the token. A failed login never causes an unknown outcome, because the request that needs the
-    /// token has not been sent yet.
-    pub async fn log_in(&self, wire: &Wire) -> Result<Option<HeaderValue>, Status> {
-        let text = match self.authenticate(wire).await {
+    /// Returns the request that logs in.
+    pub fn request(&self) -> AuthenticateRequest {
+        let (name, password) = self.user.clone().unwrap_or_default();
+        AuthenticateRequest { name, password }
+    }
+
+    /// Caches and returns the token from the result of a login. A failed login never causes an unknown outcome, because
+    /// the request that needs the token has not been sent yet.
+    pub fn accept(
+        &self,
+        result: Result<Response<AuthenticateResponse>, Status>,
+    ) -> Result<Option<HeaderValue>, Status> {
+        let text = match result {
             Ok(response) => {
                 let text = HeaderValue::try_from(response.into_inner().token);
                 Some(
@@ -98,27 +96,6 @@ impl Login {
         };
         *self.token.write().unwrap_or_else(PoisonError::into_inner) = Some(token);
         Ok(text)
-    }
-
-    /// Sends the `Authenticate` RPC. The future is boxed to break a type cycle: logging in makes a call, and any call
-    /// may log in.
-    fn authenticate<'a>(
-        &'a self,
-        wire: &'a Wire,
-    ) -> Pin<Box<dyn Future<Output = Result<Response<AuthenticateResponse>, Status>> + Send + 'a>> {
-        let (name, password) = self.user.clone().unwrap_or_default();
-        let request = AuthenticateRequest { name, password };
-        let attempt = Attempt {
-            deadline: Instant::now() + LOGIN_TIMEOUT,
-            requires_leader: false,
-        };
-        Box::pin(async move {
-            let response =
-                tokio::time::timeout_at(attempt.deadline, unary::call(wire, AUTHENTICATE, &request, attempt));
-            response
-                .await
-                .unwrap_or_else(|_| Err(Status::new(Code::DeadlineExceeded, "no response")))
-        })
     }
 
     /// Returns whether logging in again might fix `error`, and if so drops the cached token. `began` is the start time

@@ -16,8 +16,9 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use tokio::time::Instant;
 
 use crate::{
-    Client, Writes,
+    Writes,
     transport::{
+        Transport,
         health::ROUND_TRIP_SAMPLES,
         probe::{Job, Report, probe},
         route::{Endpoint, Route},
@@ -56,24 +57,22 @@ enum Linearizable {
     AtLeader,
 }
 
-impl Client {
-    /// Starts a survey if one is due. `served` has just responded to a call that began at `now`.
-    pub(crate) fn survey_if_due(&self, served: &Endpoint, now: Instant) {
-        let interval = if is_unwell(served) {
-            URGENT_SURVEY_INTERVAL
-        } else {
-            SURVEY_INTERVAL
-        };
-        if self.route.begin_survey(now, interval) {
-            let (route, writes) = (Arc::clone(&self.route), self.options.writes);
-            self.probes.start(Job::Survey, async move {
-                if writes == Writes::ToLeader {
-                    tokio::join!(survey(&route), notice_undrain(&route));
-                } else {
-                    notice_undrain(&route).await;
-                }
-            });
-        }
+/// Starts a survey if one is due. `served` has just responded to a call that began at `now`.
+pub(crate) fn survey_if_due(transport: &Transport, served: &Endpoint, now: Instant) {
+    let interval = if is_unwell(served) {
+        URGENT_SURVEY_INTERVAL
+    } else {
+        SURVEY_INTERVAL
+    };
+    if transport.route.begin_survey(now, interval) {
+        let (route, writes) = (Arc::clone(&transport.route), transport.options.writes);
+        transport.probes.start(Job::Survey, async move {
+            if writes == Writes::ToLeader {
+                tokio::join!(survey(&route), notice_undrain(&route));
+            } else {
+                notice_undrain(&route).await;
+            }
+        });
     }
 }
 

@@ -14,11 +14,7 @@ use proto::{
 };
 use tonic::{Response, Status};
 
-use crate::{
-    Client,
-    client::Attempt,
-    transport::{operation_stream::OperationError, route::Endpoint, unary, wire::Wire},
-};
+use crate::transport::{Transport, attempt::Attempt, operation_stream::OperationError, route::Endpoint, wire::Wire};
 
 type CallResult<R> = Result<Response<R>, Status>;
 
@@ -37,7 +33,7 @@ macro_rules! operations {
             type Reply = $reply;
 
             async fn call(&self, wire: &Wire, attempt: Attempt) -> CallResult<$reply> {
-                unary::call(wire, concat!("/etcdserverpb.KV/", stringify!($op)), self, attempt).await
+                wire.unary(concat!("/etcdserverpb.KV/", stringify!($op)), self, attempt).await
             }
 
             fn into_op(self) -> Op {
@@ -64,30 +60,28 @@ operations! {
     TxnRequest => Txn, TxnResponse, |txn| txn.encode_to_vec().into();
 }
 
-impl Client {
-    /// Sends `operation` to one endpoint, without retries.
-    pub(crate) async fn attempt<O: Operation>(
-        &self,
-        endpoint: &Endpoint,
-        operation: O,
-        attempt: Attempt,
-    ) -> CallResult<O::Reply> {
-        // A drained member gets unary calls, because each of their responses says whether it is still drained.
-        if self.options.streams
-            && !endpoint.streams_unsupported.load(Ordering::Relaxed)
-            && !endpoint.health().is_drained()
-        {
-            let op = operation.clone().into_op();
-            match endpoint.operations.operate(&endpoint.wire, op, attempt).await {
-                Ok(result) => {
-                    let reply = O::reply(result).map(Response::new);
-                    return reply.ok_or_else(|| Status::internal("the response type does not match the request"));
-                }
-                Err(OperationError::Status(status)) => return Err(status),
-                Err(OperationError::Unsupported) => endpoint.streams_unsupported.store(true, Ordering::Relaxed),
+/// Sends `operation` to one endpoint, without retries.
+pub(crate) async fn send<O: Operation>(
+    transport: &Transport,
+    endpoint: &Endpoint,
+    operation: O,
+    attempt: Attempt,
+) -> CallResult<O::Reply> {
+    // A drained member gets unary calls, because each of their responses says whether it is still drained.
+    if transport.options.streams
+        && !endpoint.streams_unsupported.load(Ordering::Relaxed)
+        && !endpoint.health().is_drained()
+    {
+        let op = operation.clone().into_op();
+        match endpoint.operations.operate(&endpoint.wire, op, attempt).await {
+            Ok(result) => {
+                let reply = O::reply(result).map(Response::new);
+                return reply.ok_or_else(|| Status::internal("the response type does not match the request"));
             }
+            Err(OperationError::Status(status)) => return Err(status),
+            Err(OperationError::Unsupported) => endpoint.streams_unsupported.store(true, Ordering::Relaxed),
         }
-        // Box this large future. Otherwise it would enlarge the caller's future even when the stream is used.
-        Box::pin(operation.call(&endpoint.wire, attempt)).await
     }
+    // Box this large future. Otherwise it would enlarge the caller's future even when the stream is used.
+    Box::pin(operation.call(&endpoint.wire, attempt)).await
 }

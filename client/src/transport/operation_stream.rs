@@ -30,9 +30,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming, metadata::MetadataValue};
 
 use crate::{
-    client::Attempt,
-    error::{NotSent, with_sources},
-    transport::{leader::LEADER_HINT, wire::Wire},
+    error::{LEADER_HINT, NotSent, with_sources},
+    transport::{attempt::Attempt, wire::Wire},
 };
 
 /// Maximum total size of the operations in one message. A single larger operation is still sent.

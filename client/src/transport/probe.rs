@@ -16,10 +16,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::{
-    client::Attempt,
-    transport::{route::Endpoint, unary},
-};
+use crate::transport::{attempt::Attempt, route::Endpoint};
 
 /// Timeout of a probe on an established connection. It allows for a round trip of 1 s and one retransmission.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -51,7 +48,7 @@ pub(crate) async fn probe(endpoint: &Endpoint) -> Option<Report> {
         requires_leader: false,
     };
     let method = "/etcdserverpb.Maintenance/Status";
-    let call = unary::call(&endpoint.wire, method, &StatusRequest {}, attempt);
+    let call = endpoint.wire.unary(method, &StatusRequest {}, attempt);
     let status: StatusResponse = timeout_at(attempt.deadline, call).await.ok()?.ok()?.into_inner();
     let (header, health) = (status.header?, endpoint.health());
     health.record_round_trip(began.elapsed());
@@ -75,7 +72,7 @@ pub(crate) enum Job {
     SilenceCheck(String),
 }
 
-/// The running tasks, which all clones of a client share. Dropping it ends them, so a task must hold no `Client`.
+/// The running tasks, which all clones of a client share. Dropping it ends them, so a task must hold no `Transport`.
 #[derive(Debug, Default)]
 pub(crate) struct Probes(Mutex<BTreeMap<Job, AbortHandle>>);
 

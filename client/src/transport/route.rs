@@ -18,9 +18,11 @@ use std::{
 };
 
 use tokio::{sync::Notify, time::Instant};
+use tonic::Status;
 
 use crate::{
     ConnectOptions, Error,
+    error::is_from_server,
     transport::{
         address::Address, health::Health, login::Login, operation_stream::OperationStream, tls::Tls, wire::Wire,
     },
@@ -40,6 +42,15 @@ pub(crate) enum Failure {
     Refused,
     /// The connection failed or was lost, or the member did not respond.
     Unresponsive,
+}
+
+/// Returns the kind of failure that `status` shows.
+pub(crate) fn failure_of(status: &Status) -> Failure {
+    if is_from_server(status) {
+        Failure::Refused
+    } else {
+        Failure::Unresponsive
+    }
 }
 
 /// One member's client URL and the connection to it.

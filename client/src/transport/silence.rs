@@ -25,12 +25,10 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{
-    Client,
-    transport::{
-        probe::{Job, Report, probe},
-        route::{Endpoint, Failure, Route, Term},
-    },
+use crate::transport::{
+    Transport,
+    probe::{Job, Report, probe},
+    route::{Endpoint, Failure, Route, Term},
 };
 
 /// The unit of the waits in the diagram.
@@ -42,46 +40,46 @@ const CHECK_DURATION_MAX: Duration = Duration::from_secs(10);
 /// Pause after a member has proved to be alive on a second connection, which limits the rate of such connections.
 const PAUSE_AFTER_DIAL: Duration = Duration::from_secs(1);
 
-impl Client {
-    /// Awaits `call`, and checks on `endpoint` for as long as the call is slow.
-    pub(crate) async fn supervised<F: Future>(&self, endpoint: &Arc<Endpoint>, call: F) -> F::Output {
-        let (mut call, term) = (pin!(call), self.route.term());
-        loop {
-            match timeout(quiet_limit(endpoint), &mut call).await {
-                Ok(output) => return output,
-                Err(_) => self.check_if_silent(endpoint, term),
-            }
+/// Awaits `call`, and checks on `endpoint` for as long as the call is slow.
+pub(crate) async fn supervised<F: Future>(transport: &Transport, endpoint: &Arc<Endpoint>, call: F) -> F::Output {
+    let (mut call, term) = (pin!(call), transport.route.term());
+    loop {
+        match timeout(quiet_limit(endpoint), &mut call).await {
+            Ok(output) => return output,
+            Err(_) => check_if_silent(transport, endpoint, term),
         }
     }
+}
 
-    /// Starts a check if `endpoint` has sent nothing for a while. `term` is the term known when the slow call began.
-    pub(crate) fn check_if_silent(&self, endpoint: &Arc<Endpoint>, term: Option<Term>) {
-        if !endpoint.wire.is_open() || endpoint.health().last_heard().elapsed() < quiet_limit(endpoint) {
-            return;
-        }
-        let mut others = self.route.endpoints();
-        others.retain(|other| !Arc::ptr_eq(other, endpoint));
-        if !others.is_empty() {
-            let check = Check {
-                route: Arc::clone(&self.route),
-                endpoint: Arc::clone(endpoint),
-                others,
-                began: Instant::now(),
-            };
-            self.probes.start(Job::SilenceCheck(endpoint.name.clone()), async move {
+/// Starts a check if `endpoint` has sent nothing for a while. `term` is the term known when the slow call began.
+pub(crate) fn check_if_silent(transport: &Transport, endpoint: &Arc<Endpoint>, term: Option<Term>) {
+    if !endpoint.wire.is_open() || endpoint.health().last_heard().elapsed() < quiet_limit(endpoint) {
+        return;
+    }
+    let mut others = transport.route.endpoints();
+    others.retain(|other| !Arc::ptr_eq(other, endpoint));
+    if !others.is_empty() {
+        let check = Check {
+            route: Arc::clone(&transport.route),
+            endpoint: Arc::clone(endpoint),
+            others,
+            began: Instant::now(),
+        };
+        transport
+            .probes
+            .start(Job::SilenceCheck(endpoint.name.clone()), async move {
                 drop(timeout(CHECK_DURATION_MAX, check.run(term)).await);
             });
-        }
     }
+}
 
-    /// Returns once a stream should leave `endpoint`, because that member is silent or drained and another is not.
-    /// `evictions` must come from the endpoint's health, from before the stream was opened. This is cancel safe.
-    pub(crate) async fn evicted(&self, endpoint: &Arc<Endpoint>, evictions: &mut watch::Receiver<()>) {
-        loop {
-            evictions.changed().await.expect("the endpoint owns the sender");
-            if self.route.has_better_than(endpoint) {
-                return;
-            }
+/// Returns once a stream should leave `endpoint`, because that member is silent or drained and another is not.
+/// `evictions` must come from the endpoint's health, from before the stream was opened. This is cancel safe.
+pub(crate) async fn evicted(transport: &Transport, endpoint: &Arc<Endpoint>, evictions: &mut watch::Receiver<()>) {
+    loop {
+        evictions.changed().await.expect("the endpoint owns the sender");
+        if transport.route.has_better_than(endpoint) {
+            return;
         }
     }
 }

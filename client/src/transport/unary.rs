@@ -1,7 +1,7 @@
-//! A fast path for unary gRPC calls.
+//! Encodes and decodes unary gRPC calls, for their fast path in `wire`.
 //!
-//! tonic's client adds boxing, tasks and 8 KiB buffers, which makes a call twice as expensive as plain HTTP/2. This
-//! module sends one frame each way instead. Streams and infrequent calls still use tonic.
+//! tonic's client adds boxing, tasks and 8 KiB buffers, which makes a call twice as expensive as plain HTTP/2. The
+//! fast path sends one frame each way instead. Streams and infrequent calls still use tonic.
 
 use std::{future::poll_fn, pin::Pin, time::Duration};
 
@@ -14,10 +14,7 @@ use tonic::{
     metadata::{GRPC_CONTENT_TYPE, MetadataMap},
 };
 
-use crate::{
-    client::Attempt,
-    transport::wire::{Incoming, Wire},
-};
+use crate::transport::attempt::Attempt;
 
 /// Size of the gRPC message prefix: a compression flag and the message length.
 const PREFIX_BYTES: usize = 5;
@@ -29,25 +26,12 @@ const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
 /// which HPACK encodes in one byte.
 const TIMEOUT_STEP: Duration = Duration::from_millis(100);
 
-/// Calls the RPC at the path `method`.
-pub(crate) async fn call<Q: Message, R: Message + Default>(
-    wire: &Wire,
+/// Returns the head and the body of a request to the RPC at the path `method`.
+pub(super) fn request<Q: Message>(
     method: &'static str,
     message: &Q,
     attempt: Attempt,
-) -> Result<Response<R>, Status> {
-    let (request, message) = request(method, message, attempt)?;
-    let (head, body) = wire.call(request, message).await?.into_parts();
-    let message = reply(&head, body).await?;
-    let message = R::decode(message).map_err(|error| Status::internal(error.to_string()))?;
-    Ok(Response::from_parts(
-        MetadataMap::from_headers(head.headers),
-        message,
-        head.extensions,
-    ))
-}
-
-fn request<Q: Message>(method: &'static str, message: &Q, attempt: Attempt) -> Result<(Request<()>, Bytes), Status> {
+) -> Result<(Request<()>, Bytes), Status> {
     let length = message.encoded_len();
     let Ok(prefix) = u32::try_from(length) else {
         return Err(Status::resource_exhausted("the request is larger than 4 GiB"));
@@ -70,6 +54,20 @@ fn request<Q: Message>(method: &'static str, message: &Q, attempt: Attempt) -> R
     Ok((request, body.freeze()))
 }
 
+/// Reads and decodes a response.
+pub(super) async fn response<R: Message + Default>(
+    head: response::Parts,
+    body: impl Body<Data = Bytes, Error = Status> + Unpin,
+) -> Result<Response<R>, Status> {
+    let message = reply(&head, body).await?;
+    let message = R::decode(message).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(Response::from_parts(
+        MetadataMap::from_headers(head.headers),
+        message,
+        head.extensions,
+    ))
+}
+
 /// Formats the remaining time `left`, rounded up, as a `grpc-timeout` value. The format allows at most eight digits and
 /// a unit.
 fn timeout(left: Duration) -> HeaderValue {
@@ -83,7 +81,10 @@ fn timeout(left: Duration) -> HeaderValue {
 }
 
 /// Reads a unary response and returns its message. A gRPC status other than OK is returned as the error.
-async fn reply(head: &response::Parts, mut body: Incoming) -> Result<Bytes, Status> {
+async fn reply(
+    head: &response::Parts,
+    mut body: impl Body<Data = Bytes, Error = Status> + Unpin,
+) -> Result<Bytes, Status> {
     let mut status = Status::from_header_map(&head.headers);
     if status.is_none() && head.status != StatusCode::OK {
         return Err(status_of_http(head.status));

@@ -25,8 +25,16 @@ use h2::{
     client::{Builder, SendRequest},
 };
 use http_body::{Body as _, Frame};
-use proto::{socket::Socket, stream::Stream};
-use tokio::{task::AbortHandle, time::timeout};
+use prost::Message;
+use proto::{
+    etcdserverpb::{AuthenticateRequest, AuthenticateResponse},
+    socket::Socket,
+    stream::Stream,
+};
+use tokio::{
+    task::AbortHandle,
+    time::{timeout, timeout_at},
+};
 use tonic::{
     Status,
     body::Body,
@@ -38,12 +46,20 @@ use crate::{
     error::NotSent,
     transport::{
         address::Address,
+        attempt::Attempt,
         health::{Health, Observed},
         keepalive::{CallGuard, CloseGuard, State, keep_alive},
-        login::{AUTHENTICATE, Login},
+        login::Login,
         tls::Tls,
+        unary,
     },
 };
+
+/// Path of the login RPC, which needs no token.
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+
+/// Login timeout. It is generous because the member may have a queue of passwords to verify.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The header in which etcd's clients send the auth token.
 const TOKEN: http::HeaderName = http::HeaderName::from_static("token");
@@ -116,6 +132,18 @@ impl Wire {
         }))
     }
 
+    /// Calls the unary RPC at the path `method`.
+    pub async fn unary<Q: Message, R: Message + Default>(
+        &self,
+        method: &'static str,
+        message: &Q,
+        attempt: Attempt,
+    ) -> Result<tonic::Response<R>, Status> {
+        let (request, message) = unary::request(method, message, attempt)?;
+        let (head, body) = self.call(request, message).await?.into_parts();
+        unary::response(head, body).await
+    }
+
     /// Sends a request with a single message. The request's URI must have a path and no host.
     pub async fn call(&self, mut request: http::Request<()>, message: Bytes) -> Result<Response, Status> {
         self.add_token(&mut request).await?;
@@ -151,7 +179,7 @@ impl Wire {
                 let _guard = self.0.logging_in.lock().await;
                 match login.cached_token() {
                     Some(token) => token.text,
-                    None => login.log_in(self).await?,
+                    None => login.accept(self.authenticate(login.request()).await)?,
                 }
             }
         };
@@ -159,6 +187,22 @@ impl Wire {
             request.headers_mut().insert(TOKEN, token);
         }
         Ok(())
+    }
+
+    /// Sends the `Authenticate` RPC. The future is boxed to break a type cycle: logging in makes a call, and any call
+    /// may log in.
+    fn authenticate(
+        &self,
+        request: AuthenticateRequest,
+    ) -> Pin<Box<dyn Future<Output = Result<tonic::Response<AuthenticateResponse>, Status>> + Send + '_>> {
+        let attempt = Attempt {
+            deadline: tokio::time::Instant::now() + LOGIN_TIMEOUT,
+            requires_leader: false,
+        };
+        Box::pin(async move {
+            let response = timeout_at(attempt.deadline, self.unary(AUTHENTICATE, &request, attempt)).await;
+            response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
+        })
     }
 
     async fn begin(
