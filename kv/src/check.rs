@@ -2,7 +2,7 @@
 //! as from etcd. They run before a request is proposed, and again when it is applied, because the state machine must
 //! not trust the proposer.
 //!
-//! See `txn` and `apply` for the checks that depend on the state: unknown leases, missing keys, compacted revisions.
+//! See `store::apply` for the checks that depend on the state: unknown leases, missing keys, compacted revisions.
 
 use bytes::Bytes;
 use proto::{

@@ -15,16 +15,11 @@ use std::{
     ops::ControlFlow,
 };
 
-use proto::{
-    INTEGRITY_FROM,
-    etcdserverpb::{AlarmMember, AlarmType},
-    node::Membership,
-};
+use proto::{INTEGRITY_FROM, etcdserverpb::AlarmType, node::Membership};
 
 use crate::{
-    engine::{Engine, Family, Snapshot},
+    engine::{Family, Snapshot},
     format::record::row_hash,
-    read::view::View,
 };
 
 /// Number of entries between two recorded hashes.
@@ -44,6 +39,11 @@ pub(crate) struct Hashes(VecDeque<IndexedHash>);
 impl Hashes {
     pub(crate) fn is_due(index: u64) -> bool {
         index.is_multiple_of(HASH_INTERVAL)
+    }
+
+    /// Returns the hashes, oldest first.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = IndexedHash> {
+        self.0.iter().copied()
     }
 
     pub(crate) fn extend(&mut self, hashes: Vec<IndexedHash>) {
@@ -66,43 +66,19 @@ pub(crate) fn stops_cluster(alarms: impl Iterator<Item = (i32, u64)>, membership
     corrupt.contains(&0) || healthy.len() <= others.len()
 }
 
-impl<E: Engine> View<E> {
-    /// Returns the recorded state hashes of recent entries, oldest first. The last element is the hash of this view.
-    pub fn recent_state_hashes(&self) -> Vec<IndexedHash> {
-        let mut hashes: Vec<IndexedHash> = self.shared.read().hashes.0.iter().copied().collect();
-        hashes.retain(|(index, _)| *index < self.applied().index);
-        hashes.push((self.applied().index, self.state_hash()));
-        hashes
-    }
-
-    /// Returns whether `member` has a CORRUPT alarm while the rest of the cluster keeps serving. Returns false if the
-    /// whole cluster is stopped.
-    pub fn is_marked_corrupt(&self, member: u64) -> bool {
-        let is_corrupt = |alarm: &AlarmMember| alarm.alarm == AlarmType::Corrupt as i32 && alarm.member_id == member;
-        self.alarms.iter().any(is_corrupt) && !self.is_stopped()
-    }
-
-    /// Returns whether CORRUPT alarms stop the whole cluster from serving.
-    pub fn is_stopped(&self) -> bool {
-        let alarms = self.alarms.iter().map(|alarm| (alarm.alarm, alarm.member_id));
-        stops_cluster(alarms, &self.membership)
-    }
-
-    /// Scans all live keys and returns whether their hash equals the incrementally updated hash in the state row. Calls
-    /// `pause` every 4 MiB. May read the disk for a long time.
-    pub fn verify_rows(&self, mut pause: impl FnMut()) -> bool {
-        let (mut sum, mut read) = (0_u64, 0);
-        self.snapshot.visit_once(Family::Cur, |key, row| {
-            sum = sum.wrapping_add(row_hash(key, row));
-            read += key.len() + row.len();
-            if read >= STEP_BYTES {
-                read = 0;
-                pause();
-            }
-            ControlFlow::Continue(())
-        });
-        sum == self.state.rows_hash
-    }
+/// Scans all live keys and sums their hashes. Calls `pause` after every [`STEP_BYTES`].
+pub(crate) fn sum_of_latest_rows(snapshot: &impl Snapshot, mut pause: impl FnMut()) -> u64 {
+    let (mut sum, mut read) = (0_u64, 0);
+    snapshot.visit_once(Family::Cur, |key, row| {
+        sum = sum.wrapping_add(row_hash(key, row));
+        read += key.len() + row.len();
+        if read >= STEP_BYTES {
+            read = 0;
+            pause();
+        }
+        ControlFlow::Continue(())
+    });
+    sum
 }
 
 #[cfg(test)]

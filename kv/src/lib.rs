@@ -11,25 +11,31 @@
 //! | [`engine`] | the storage interface, implemented on RocksDB and in memory | `Family`, `Engine` |
 //! | `format` | the stored rows | `layout`, `record` |
 //! | `store` | the write path, from a log entry to one atomic write | `Store::apply`, then `apply` and `writer` |
-//! | `read` | the read path | `view`, `range` |
-//! | `history` | events for watches, and reads at an earlier revision | `events`, `event_chain` |
+//! | `read` | the read path, and events for watches | `view`, `range`, `events` |
+//! | `history` | recent events, the journal, and reads at an earlier revision | `event_chain` |
 //!
-//! The other modules can be read when needed: [`auth`] has users, roles and permissions, [`backup`] converts the state
-//! to and from etcd's snapshot files, and [`bolt`] implements their file format. [`mutants`] lists the bugs that tests
-//! inject, and `arena` packs small rows into shared allocations.
+//! Dependencies point one way: `store` uses `read`, which uses `history`, which uses `format` and `engine`.
+//!
+//! The other modules can be read when needed: `check` validates requests, `integrity` detects corruption, [`auth`] has
+//! users, roles and permissions, [`backup`] converts the state to and from etcd's snapshot files, and [`bolt`]
+//! implements their file format. [`mutants`] lists the bugs that tests inject, and `arena` packs small rows into shared
+//! allocations.
 
 mod arena;
 pub mod auth;
 pub mod backup;
 pub mod bolt;
+mod check;
 pub mod engine;
 mod format;
 mod history;
+mod integrity;
 pub mod mutants;
 mod read;
 mod store;
 
 pub use auth::{Auth, Principal};
+pub use check::{check_delete, check_put, check_range, check_txn, quota_cost};
 pub use engine::{
     memory::MemoryEngine,
     rocks::{RocksEngine, RocksOptions, VerifyProgress},
@@ -39,12 +45,11 @@ pub use format::{
     record::{Event, PrevKv, Record, Revision},
     state::Applied,
 };
-pub use history::{
-    events::{Compacted, EventsPage},
-    journal::{AtTime, Origin},
-};
+pub use history::journal::{AtTime, Origin};
+pub use integrity::IndexedHash;
 pub use read::{
     encoded_range::{EncodedRange, RangeTail},
+    events::{Compacted, EventsPage},
     range::REPLY_BYTES_MAX,
     range_chunks::{RangeChunks, check_range_stream},
     view::{LeaseRow, View},
@@ -52,12 +57,10 @@ pub use read::{
 pub use store::{
     EntryOutcome, Flush, LogEntry, Store, StoreOptions,
     apply::{
-        LeaseChange, Response,
         budget::applied_without_response,
-        check::{check_delete, check_put, check_range, check_txn, quota_cost},
         follow::NOT_FOLLOWING,
+        response::{LeaseChange, Response},
         tally::Tally,
     },
     hold::HistoryHold,
-    integrity::IndexedHash,
 };

@@ -1,14 +1,7 @@
 //! Applies changes to users, roles and the authentication setting, following etcd's rules.
 
 use super::{Auth, ROOT, initial_state};
-use crate::{
-    engine::Engine,
-    format::{layout, state::header},
-    store::{
-        apply::{Response, remove_hashed, set_hashed},
-        writer::Writer,
-    },
-};
+use crate::format::layout;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use prost::Message;
@@ -19,31 +12,11 @@ use proto::{
         AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
         AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
     },
-    node::{AuthState, AuthUser, ChangeAuth, change_auth::Change},
+    node::{AuthState, AuthUser, change_auth::Change},
 };
-use std::sync::Arc;
-
-/// Applies a change and writes the records that it modifies.
-pub(crate) fn change<E: Engine>(writer: &mut Writer<'_, E>, request: &ChangeAuth) -> Result<Response, Error> {
-    let change = request.change.as_ref();
-    let change = change.expect("a change of users was written by a newer dipper: this build does not know its kind");
-    let before = Arc::clone(&writer.registry.auth);
-    let mut after = (*before).clone();
-    after.change(change)?;
-    for (row, old, new) in differences(&before, &after, change) {
-        if let Some(old) = old {
-            remove_hashed(writer, row.clone(), &old);
-        }
-        if let Some(new) = new {
-            set_hashed(writer, row, new);
-        }
-    }
-    writer.registry.auth = Arc::new(after);
-    Ok(Response::ChangeAuth(header(writer.revision())))
-}
 
 /// A record's key, old value and new value.
-type Difference = (Bytes, Option<Bytes>, Option<Bytes>);
+pub(crate) type Difference = (Bytes, Option<Bytes>, Option<Bytes>);
 
 /// Returns the key and encoded value under which `state` is stored, or `None` if `state` is still the initial state.
 pub(crate) fn state_row(state: &AuthState) -> Option<(Bytes, Bytes)> {
@@ -92,6 +65,14 @@ fn difference<M: Message>(key: Bytes, old: Option<&M>, new: Option<&M>) -> Optio
 }
 
 impl Auth {
+    /// Returns the version that results from `change`, and the records in which it differs.
+    pub(crate) fn changed(&self, change: &Change) -> Result<(Self, Vec<Difference>), Error> {
+        let mut after = self.clone();
+        after.change(change)?;
+        let differences = differences(self, &after, change);
+        Ok((after, differences))
+    }
+
     fn change(&mut self, change: &Change) -> Result<(), Error> {
         match change {
             Change::Enable(enable) => return self.enable(&enable.token_key),

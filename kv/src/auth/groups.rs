@@ -8,7 +8,7 @@
 //! ```
 //! Groups are derived from the records of users and roles, and are not stored.
 
-use super::{Permissions, Roles};
+use super::permissions::{Permissions, Roles};
 use bytes::Bytes;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use std::sync::Arc;

@@ -6,36 +6,41 @@
 //!   when it is applied             may(principal, op), checking leases    the state may have changed since
 //!   before a View is read          may_read(principal, range)
 //! ```
-//! `change` applies changes to users and roles, `groups` combines the permissions of a user's roles, and `key_ranges`
-//! holds the keys that a user may access. The server authenticates clients, using the token key stored here.
+//! `change` applies changes to users and roles, `permissions` decides which requests a set of roles allows, `groups`
+//! shares those permissions between users, and `key_ranges` holds the keys that a user may access. The server
+//! authenticates clients, using the token key stored here.
 
 mod change;
 mod groups;
 mod key_ranges;
+mod permissions;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::change::{change, state_row};
-pub use self::{change::encoded, key_ranges::KeyRanges};
+pub(crate) use self::change::state_row;
+pub use self::{
+    change::encoded,
+    key_ranges::KeyRanges,
+    permissions::{Attached, ROOT},
+};
 
-use self::groups::{GroupId, Groups};
+use self::{
+    groups::{GroupId, Groups},
+    permissions::{Permissions, Roles},
+};
 use crate::{
     engine::{Family, Rows},
     format::layout,
-    mutants,
 };
 use bytes::Bytes;
 use prost::Message;
 use proto::{
     Askers, Error, KeyRange,
-    authpb::{Permission, Role, permission::Type},
-    etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request},
+    authpb::{Permission, permission::Type},
+    etcdserverpb::TxnRequest,
     node::{AuthState, AuthUser, Command, command::Op},
 };
 use rpds::RedBlackTreeMapSync;
-
-/// Name of the user and the role that have all permissions.
-pub const ROOT: &str = "root";
 
 /// The identity of the user who sent a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -84,25 +89,12 @@ pub struct Auth {
     groups: Groups,
 }
 
-type Roles = RedBlackTreeMapSync<Bytes, Role>;
-
 /// A user's credentials and roles.
 #[derive(Clone, Debug)]
 pub struct User {
     row: AuthUser,
     group: GroupId,
 }
-
-/// The combined permissions of a user's roles.
-#[derive(Debug, PartialEq)]
-struct Permissions {
-    is_root: bool,
-    read: KeyRanges,
-    write: KeyRanges,
-}
-
-/// A callback that takes a lease ID and key ranges, and returns whether all keys of that lease are in those ranges.
-pub type Attached<'a> = dyn Fn(i64, &KeyRanges) -> bool + 'a;
 
 /// Returns the state of a store whose auth settings have never changed.
 fn initial_state() -> AuthState {
@@ -328,71 +320,6 @@ impl User {
     /// Returns whether the user has the root role.
     pub fn is_root(&self) -> bool {
         self.roles().iter().any(|role| role == ROOT)
-    }
-}
-
-impl Permissions {
-    fn of(names: &[String], roles: &Roles) -> Self {
-        let granted = |wanted: [Type; 2]| {
-            let roles = names.iter().filter_map(|name| roles.get(name.as_bytes()));
-            let permissions = roles.flat_map(|role| &role.key_permission);
-            let permissions = permissions.filter(move |permission| wanted.contains(&permission.perm_type()));
-            KeyRanges::new(
-                permissions.map(|permission| KeyRange::new(permission.key.clone(), permission.range_end.clone())),
-            )
-        };
-        Self {
-            is_root: names.iter().any(|name| name == ROOT),
-            read: granted([Type::Read, Type::Readwrite]),
-            write: granted([Type::Write, Type::Readwrite]),
-        }
-    }
-
-    /// Returns whether the user has permission for every key that `op` touches. Returns false for any operation other
-    /// than a put, delete, transaction or lease revoke.
-    fn may_access_keys_of(&self, op: &Op, attached: &Attached<'_>) -> bool {
-        match op {
-            Op::Put(put) => self.may_put(put, attached),
-            Op::DeleteRange(delete) => self.may_delete(delete),
-            Op::Txn(txn) => self.may_txn(txn, attached),
-            Op::LeaseRevoke(revoke) => attached(revoke.id, &self.write),
-            _ => false,
-        }
-    }
-
-    fn may_read(&self, range: &KeyRange) -> bool {
-        self.read.cover(range)
-    }
-
-    /// Returns whether the user may execute a put. Attaching the key to a lease requires write permission for all keys
-    /// of that lease, because the user could let the lease expire.
-    fn may_put(&self, put: &PutRequest, attached: &Attached<'_>) -> bool {
-        self.write.contains(&put.key)
-            && (!put.prev_kv || self.read.contains(&put.key))
-            && (put.lease == 0 || attached(put.lease, &self.write))
-    }
-
-    fn may_delete(&self, delete: &DeleteRangeRequest) -> bool {
-        let range = KeyRange::new(delete.key.clone(), delete.range_end.clone());
-        self.write.cover(&range) && (!delete.prev_kv || self.may_read(&range))
-    }
-
-    /// Returns whether the user may execute a transaction. Checks the comparisons and both branches, including nested
-    /// transactions, regardless of which branch would run.
-    fn may_txn(&self, txn: &TxnRequest, attached: &Attached<'_>) -> bool {
-        let may_op = |op: &RequestOp| match &op.request {
-            Some(Request::RequestRange(range)) => {
-                self.may_read(&KeyRange::new(range.key.clone(), range.range_end.clone()))
-            }
-            Some(Request::RequestPut(put)) => self.may_put(put, attached),
-            Some(Request::RequestDeleteRange(delete)) => self.may_delete(delete),
-            Some(Request::RequestTxn(txn)) => mutants::is("nested-unchecked") || self.may_txn(txn, attached),
-            None => true,
-        };
-        let compared = |compare: &proto::etcdserverpb::Compare| {
-            self.may_read(&KeyRange::new(compare.key.clone(), compare.range_end.clone()))
-        };
-        txn.compare.iter().all(compared) && txn.success.iter().chain(&txn.failure).all(may_op)
     }
 }
 

@@ -8,8 +8,8 @@ use proto::{
     etcdserverpb::{
         AuthDisableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest,
         AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
-        AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, CompactionRequest, Compare, LeaseGrantRequest,
-        LeaseRevokeRequest, RangeRequest,
+        AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, CompactionRequest, Compare, DeleteRangeRequest,
+        LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, request_op::Request,
     },
     node::{ChangeAuth, CommandBatch, EnableAuth, Membership, change_auth::Change},
 };

@@ -21,7 +21,6 @@ pub use self::{
     file_error::FileError,
     out_of_line::{encode_reference, value_key},
 };
-use crate::history::historical_cache::HistoricalCache;
 use bytes::Bytes;
 use std::{
     fs::{self, OpenOptions},
@@ -160,11 +159,6 @@ pub trait Rows {
     /// Returns the number of records that a scan would yield.
     fn count(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> usize {
         self.keys(family, from, to).count()
-    }
-
-    /// Returns the historical-read cache that readers share, or `None` if these rows do not come from a `View`.
-    fn historical_cache(&self) -> Option<&HistoricalCache> {
-        None
     }
 }
 

@@ -11,21 +11,19 @@
 //! `val` keeps its large values in blob files, which compactions of keys do not rewrite.
 
 mod blob_gc;
+mod db;
 mod snapshot;
 
 pub use self::snapshot::RocksSnapshot;
 
+use self::db::{DB, column, columns, copied, found};
 use super::{Batch, Engine, Family, FileError, ObsoleteFiles, Op, out_of_line::resolve};
 use bytes::Bytes;
 use rocksdb::{
     BlockBasedOptions, BlockBasedTablePinningTier, BoundColumnFamily, Cache, ColumnFamilyDescriptor, DBCompressionType,
-    DBPinnableSlice, DBWithThreadMode, DataBlockIndexType, FlushOptions, MultiThreaded, Options, ReadOptions, ReadTier,
-    WriteBatch, WriteOptions, checkpoint::Checkpoint,
+    DataBlockIndexType, FlushOptions, Options, ReadOptions, ReadTier, WriteBatch, WriteOptions, checkpoint::Checkpoint,
 };
 use std::{fs, io, path::Path, sync::Arc};
-
-/// The RocksDB handle type. Multi-threaded mode allows adding a column family while the instance is in use.
-type DB = DBWithThreadMode<MultiThreaded>;
 
 /// Limit on the total size of all memtables, as a multiple of `memtable_bytes`. RocksDB flushes at this limit.
 const MEMTABLES_MAX: i32 = 4;
@@ -304,25 +302,6 @@ fn op_bytes(op: &Op) -> usize {
         Op::Delete(_, key) => key.len(),
     };
     NUMBERS_BYTES + slices
-}
-
-fn found(family: Family, row: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>) -> Option<DBPinnableSlice<'_>> {
-    row.unwrap_or_else(|error| panic!("reading {} failed: {error}", family.name()))
-}
-
-fn copied(family: Family, row: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>) -> Option<Bytes> {
-    found(family, row).map(|row| Bytes::copy_from_slice(&row))
-}
-
-/// Returns the instance's column families in discriminant order.
-fn columns(db: &DB) -> impl Iterator<Item = (Family, Arc<BoundColumnFamily<'_>>)> {
-    let column = |family: Family| Some((family, db.cf_handle(family.name())?));
-    Family::KNOWN.into_iter().filter_map(column)
-}
-
-fn column(db: &DB, family: Family) -> Arc<BoundColumnFamily<'_>> {
-    db.cf_handle(family.name())
-        .expect("every referenced column family exists")
 }
 
 /// Returns whether a new instance must be created in `path`. Fails if `path` has database files but no `CURRENT` file,

@@ -9,16 +9,7 @@
 //!
 //! A sum is independent of row order, and removing a row from it is as cheap as adding one.
 
-use crate::{
-    engine::Rows,
-    format::{
-        layout,
-        record::{Revision, row_hash},
-        state::State,
-    },
-    history::MissingEvent,
-    read::range::{self, At},
-};
+use crate::format::{layout, record::Revision, state::State};
 use prost::Message;
 use proto::node::Membership;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -32,14 +23,6 @@ pub struct HashKv {
     pub compact_revision: i64,
     /// The revision whose keys were hashed.
     pub hash_revision: i64,
-}
-
-/// Scans the live keys at a revision and sums their hashes.
-pub fn sum_of_rows<R: Rows>(rows: &R, at: At) -> Result<u64, MissingEvent> {
-    range::scan(rows, &[], None, at).try_fold(0_u64, |sum, live| {
-        let (key, record) = live?;
-        Ok(sum.wrapping_add(row_hash(&key, &record.encode())))
-    })
 }
 
 /// Folds a sum into the 32 bits that HashKV reports.

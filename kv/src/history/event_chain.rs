@@ -20,7 +20,7 @@ use crate::{
         layout,
         record::{Before, Event, EventRef, Record, Revision},
     },
-    history::historical_cache::RecordLocations,
+    history::historical_cache::{HistoricalRows, RecordLocations},
 };
 use bytes::Bytes;
 use std::{cmp::Ordering, collections::VecDeque, iter::Peekable, ops::ControlFlow, sync::Arc};
@@ -57,7 +57,7 @@ pub(crate) fn change_before(row: &[u8]) -> Option<Revision> {
 }
 
 /// Returns the record that `key` had at `revision`. The revision must not be compacted.
-pub fn record_at<R: Rows>(rows: &R, key: &[u8], revision: i64) -> Result<Option<Record>, MissingEvent> {
+pub fn record_at<R: HistoricalRows>(rows: &R, key: &[u8], revision: i64) -> Result<Option<Record>, MissingEvent> {
     let (record, at) = match latest(rows, key) {
         Some(record) => {
             let modified = record.modified;
@@ -86,7 +86,7 @@ pub fn scan_latest<'a, R: Rows>(
 }
 
 /// Returns the keys in `[from, to)` that were live at `revision`, in order. The revision must not be compacted.
-pub fn scan_at<'a, R: Rows>(
+pub fn scan_at<'a, R: HistoricalRows>(
     rows: &'a R,
     from: &'a [u8],
     to: Option<&'a [u8]>,
@@ -164,7 +164,7 @@ struct HistoricalRead<'a, R> {
     locations: Option<Arc<RecordLocations>>,
 }
 
-impl<'a, R: Rows> HistoricalRead<'a, R> {
+impl<'a, R: HistoricalRows> HistoricalRead<'a, R> {
     /// Starts a read of keys in `[from, to)`.
     fn new(rows: &'a R, revision: i64, from: &'a [u8], to: Option<&'a [u8]>) -> Self {
         Self {
@@ -320,6 +320,8 @@ mod tests {
             self.rows.scan(family, from, to).inspect(count)
         }
     }
+
+    impl<R: Rows> HistoricalRows for CountingRows<R> {}
 
     /// Builds a test store by applying `puts`, each a revision and a key number, and returns its rows. The value of
     /// each put is its revision as text.

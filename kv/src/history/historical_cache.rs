@@ -15,7 +15,7 @@
 )]
 
 use crate::{
-    engine::{Family, Rows},
+    engine::{Family, Rows, Snapshot},
     format::{
         layout,
         record::{Before, EventRef, Revision},
@@ -246,6 +246,16 @@ impl RecordLocations {
     }
 }
 
+/// Rows that can be read at an earlier revision.
+pub(crate) trait HistoricalRows: Rows {
+    /// Returns the historical-read cache that readers share, or `None` if these rows do not come from a `View`.
+    fn historical_cache(&self) -> Option<&HistoricalCache> {
+        None
+    }
+}
+
+impl<S: Snapshot> HistoricalRows for S {}
+
 /// A [`Rows`] wrapper that gives historical reads access to the shared historical-read cache.
 pub(crate) struct CachedRows<'a, R> {
     pub(crate) rows: &'a R,
@@ -283,7 +293,9 @@ impl<R: Rows> Rows for CachedRows<'_, R> {
     fn count(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> usize {
         self.rows.count(family, from, to)
     }
+}
 
+impl<R: Rows> HistoricalRows for CachedRows<'_, R> {
     fn historical_cache(&self) -> Option<&HistoricalCache> {
         Some(self.historical_cache)
     }

@@ -13,105 +13,15 @@
 
 use bytes::Bytes;
 use prost::Message;
-use proto::{
-    Error,
-    node::{Author, ChangeAuth, ChangedLease, Command, CommandBatch, Journal, change_auth::Change, command::Op},
-};
+use proto::node::{Author, Journal};
 
 use crate::{
-    engine::{Engine, Family, Rows},
-    format::{layout, record::Revision},
-    read::view::View,
-    store::apply::{LeaseChange, Response},
+    engine::{Family, Rows},
+    format::{layout, record::Revision, state::State},
 };
 
-/// Number of revisions that `View::at_time` scans in its first step. The step size then doubles.
+/// Number of revisions that [`at_time`] scans in its first step. The step size then doubles.
 const STEP_BACK: i64 = 1024;
-
-/// Builds the journal row of the entry being applied.
-pub(crate) struct Entry {
-    row: Journal,
-    /// The store's revision before the next command.
-    revision: i64,
-    /// Whether the entry replays another cluster's changes. The journal rows of such changes are copied from that
-    /// cluster.
-    is_replay: bool,
-}
-
-impl Entry {
-    /// Starts the journal row for the entry that holds `batch`. `revision` is the store's revision before the entry.
-    pub(crate) fn new(batch: &CommandBatch, revision: i64) -> Self {
-        Self {
-            row: Journal {
-                time_ms: batch.time_ms,
-                first: revision + 1,
-                ..Journal::default()
-            },
-            revision,
-            is_replay: false,
-        }
-    }
-
-    /// Records the author and any user or role change of an applied command. `revision` is the store's revision after
-    /// the command.
-    pub(crate) fn add_command(&mut self, command: &Command, result: &Result<Response, Error>, revision: i64) {
-        if let (Some(Op::ChangeAuth(change)), Ok(_)) = (&command.op, result) {
-            self.row.users.push(without_token_key(change));
-        }
-        if matches!(command.op, Some(Op::Follow(_))) && (result.is_ok() || revision != self.revision) {
-            (self.row.first, self.revision, self.is_replay) = (revision + 1, revision, true);
-            return;
-        }
-        if revision == self.revision {
-            return;
-        }
-        let is_expiry = matches!(command.op, Some(Op::LeaseExpire(_)));
-        let is_same =
-            |last: &Author| last.user == command.user && last.client == command.client && last.is_expiry == is_expiry;
-        if !self.row.authors.last().is_some_and(is_same) {
-            self.row.authors.push(Author {
-                behind: (self.revision + 1 - self.row.first) as u32,
-                user: command.user.clone(),
-                client: command.client.clone(),
-                is_expiry,
-            });
-        }
-        self.revision = revision;
-    }
-
-    /// Finishes the journal row and returns its key and value, or `None` if the entry has nothing to record.
-    pub(crate) fn end(mut self, index: u64, leases: &[LeaseChange]) -> Option<(Bytes, Bytes)> {
-        if !self.is_replay {
-            self.row.leases = leases.iter().map(changed).collect();
-        }
-        let Journal {
-            authors, leases, users, ..
-        } = &self.row;
-        let is_empty = authors.is_empty() && leases.is_empty() && users.is_empty();
-        let at = Revision {
-            main: self.revision,
-            sub: index as i64,
-        };
-        (!is_empty).then(|| (layout::journal(at), self.row.encode_to_vec().into()))
-    }
-}
-
-fn changed(change: &LeaseChange) -> ChangedLease {
-    match *change {
-        LeaseChange::Granted { id, ttl } => ChangedLease { id, ttl },
-        LeaseChange::Revoked { id } => ChangedLease { id, ttl: 0 },
-    }
-}
-
-/// Returns a copy of `change` without the token signing key. That key would let a reader of the journal impersonate any
-/// user.
-fn without_token_key(change: &ChangeAuth) -> ChangeAuth {
-    let mut change = change.clone();
-    if let Some(Change::Enable(enable)) = &mut change.change {
-        enable.token_key = Bytes::new();
-    }
-    change
-}
 
 /// The time and author of a revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -136,59 +46,52 @@ pub enum AtTime {
     Before(u64),
 }
 
-impl<E: Engine> View<E> {
-    /// Returns the time and author of `revision`. Returns the default `Origin` if the revision is compacted or was
-    /// applied by a release without a journal. May read the disk.
-    pub fn origin(&self, revision: i64) -> Origin {
-        let from = layout::journal(Revision { main: revision, sub: 0 });
-        let row = self
-            .snapshot
-            .scan(Family::Meta, &from, Some(&[layout::JOURNAL + 1]))
-            .next();
-        let row = row.map(|(_, row)| read(&row));
-        let Some(row) = row.filter(|row| row.first <= revision) else {
-            return Origin::default();
-        };
-        let has_started = |author: &&Author| row.first + i64::from(author.behind) <= revision;
-        let author = row.authors.iter().take_while(has_started).last();
-        author.map_or_else(Origin::default, |author| Origin {
-            time_ms: row.time_ms,
-            user: author.user.clone(),
-            client: author.client.clone(),
-            is_expiry: author.is_expiry,
-        })
-    }
+/// Returns the time and author of `revision`, or the default `Origin` if no row covers it.
+pub(crate) fn origin(rows: &impl Rows, revision: i64) -> Origin {
+    let from = layout::journal(Revision { main: revision, sub: 0 });
+    let row = rows.scan(Family::Meta, &from, Some(&[layout::JOURNAL + 1])).next();
+    let row = row.map(|(_, row)| read(&row));
+    let Some(row) = row.filter(|row| row.first <= revision) else {
+        return Origin::default();
+    };
+    let has_started = |author: &&Author| row.first + i64::from(author.behind) <= revision;
+    let author = row.authors.iter().take_while(has_started).last();
+    author.map_or_else(Origin::default, |author| Origin {
+        time_ms: row.time_ms,
+        user: author.user.clone(),
+        client: author.client.clone(),
+        is_expiry: author.is_expiry,
+    })
+}
 
-    /// Returns the last revision created at or before `time_ms`. The search starts at the newest revision, so future
-    /// timestamps from a former leader with a fast clock do not hide later revisions. May read the disk, and takes
-    /// longer for older times.
-    pub fn at_time(&self, time_ms: u64) -> AtTime {
-        let first = self.compact_revision().max(0);
-        let (mut end, mut step, mut earliest) = (self.revision() + 1, STEP_BACK, 0);
-        while end > first {
-            let begin = (end - step).max(first);
-            let [from, to] = [begin, end].map(|main| layout::journal(Revision { main, sub: 0 }));
-            let rows = self.snapshot.scan(Family::Meta, &from, Some(&to));
-            let rows = rows.map(|(key, row)| (layout::revision_of(&key[1..]).main, read(&row)));
-            let (mut found, mut earliest_here) = (None, 0);
-            for (revision, row) in rows.filter(|(_, row)| row.time_ms > 0 && !row.authors.is_empty()) {
-                if row.time_ms <= time_ms {
-                    found = Some(AtTime::Revision(revision, row.time_ms));
-                }
-                if earliest_here == 0 {
-                    earliest_here = row.time_ms;
-                }
+/// Returns the last revision created at or before `time_ms`. The search starts at the newest revision, so future
+/// timestamps from a former leader with a fast clock do not hide later revisions.
+pub(crate) fn at_time(rows: &impl Rows, state: &State, time_ms: u64) -> AtTime {
+    let first = state.compact_revision.max(0);
+    let (mut end, mut step, mut earliest) = (state.revision + 1, STEP_BACK, 0);
+    while end > first {
+        let begin = (end - step).max(first);
+        let [from, to] = [begin, end].map(|main| layout::journal(Revision { main, sub: 0 }));
+        let rows = rows.scan(Family::Meta, &from, Some(&to));
+        let rows = rows.map(|(key, row)| (layout::revision_of(&key[1..]).main, read(&row)));
+        let (mut found, mut earliest_here) = (None, 0);
+        for (revision, row) in rows.filter(|(_, row)| row.time_ms > 0 && !row.authors.is_empty()) {
+            if row.time_ms <= time_ms {
+                found = Some(AtTime::Revision(revision, row.time_ms));
             }
-            if let Some(found) = found {
-                return found;
+            if earliest_here == 0 {
+                earliest_here = row.time_ms;
             }
-            if earliest_here > 0 {
-                earliest = earliest_here;
-            }
-            (end, step) = (begin, 2 * step);
         }
-        AtTime::Before(earliest)
+        if let Some(found) = found {
+            return found;
+        }
+        if earliest_here > 0 {
+            earliest = earliest_here;
+        }
+        (end, step) = (begin, 2 * step);
     }
+    AtTime::Before(earliest)
 }
 
 /// Decodes a journal row.
@@ -201,7 +104,7 @@ mod tests {
     use proto::{
         COMMAND_VERSION,
         etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutRequest},
-        node::{EnableAuth, LeaseExpire, Membership},
+        node::{Command, CommandBatch, LeaseExpire, Membership, command::Op},
     };
 
     use super::*;
@@ -331,16 +234,5 @@ mod tests {
         ] {
             assert_eq!(view.at_time(time_ms), expected, "at {time_ms}");
         }
-    }
-
-    #[test]
-    fn journal_omits_the_token_signing_key() {
-        let enable = ChangeAuth {
-            change: Some(Change::Enable(EnableAuth {
-                token_key: "secret".into(),
-            })),
-        };
-        let recorded = without_token_key(&enable);
-        assert!(!recorded.encode_to_vec().windows(6).any(|bytes| bytes == b"secret"));
     }
 }

@@ -4,7 +4,6 @@
 //!
 //! | module | role |
 //! |---|---|
-//! | `events` | reads pages of events for watches |
 //! | `event_cache` | keeps the most recent events in memory |
 //! | `reference_window` | decides whether a new event references the previous value or embeds a copy |
 //! | `journal` | records the time and author of each revision, and changes to leases and users |
@@ -28,12 +27,14 @@
 
 pub(crate) mod event_cache;
 mod event_chain;
-pub(crate) mod events;
 pub(crate) mod historical_cache;
 pub(crate) mod journal;
 pub(crate) mod reference_window;
 mod revision_pointers;
 
-pub(crate) use self::event_chain::{
-    Live, MissingEvent, change_before, event, last_change, latest, record_at, record_of, scan_at, scan_latest,
+pub(crate) use self::{
+    event_chain::{
+        Live, MissingEvent, change_before, event, last_change, latest, record_at, record_of, scan_at, scan_latest,
+    },
+    historical_cache::HistoricalRows,
 };

@@ -19,8 +19,8 @@ use crate::{
     history::{self, MissingEvent},
     read::{
         key_value_ref::KeyValueRef,
-        range::{self, At, REPLY_BYTES_MAX, RESPONSE_ROW_BYTES, UNMEASURED_BYTES_MAX},
-        range_size::{self, Cost},
+        range::{self, At, Cost, REPLY_BYTES_MAX, RESPONSE_ROW_BYTES, UNMEASURED_BYTES_MAX},
+        range_size,
         view::View,
     },
 };

@@ -1,4 +1,4 @@
-//! The read path: a [`View`](view::View) of the state at one revision, and the range requests that it serves.
+//! The read path: a [`View`](view::View) of the state at one revision, and the ranges and events that it serves.
 //!
 //! | module | role |
 //! |---|---|
@@ -8,15 +8,18 @@
 //! | `range_chunks` | splits a range into the chunks of a RangeStream response |
 //! | `range_size` | computes a response's size without building it |
 //! | `count_index` | counts the keys of a range without scanning all of them |
+//! | `events` | reads pages of events for watches |
+//! | `shared` | the caches and the count index that the store shares with its views |
 //! | `key_value_ref` | encodes a stored row as a protobuf `KeyValue` without allocating |
 //!
-//! Transactions also use `range`, on top of the uncommitted write batch. Watches and reads at an earlier revision are
-//! in `history`.
+//! Transactions also use `range`, on top of the uncommitted write batch. Reads at an earlier revision are in `history`.
 
 pub(crate) mod count_index;
 pub(crate) mod encoded_range;
+pub(crate) mod events;
 pub(crate) mod key_value_ref;
 pub(crate) mod range;
 pub(crate) mod range_chunks;
 pub(crate) mod range_size;
+pub(crate) mod shared;
 pub(crate) mod view;

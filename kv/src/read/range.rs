@@ -14,11 +14,10 @@
 
 use crate::{
     arena::Arena,
-    engine::{Family, Rows},
+    engine::Family,
     format::{record::Record, state::header},
-    history::{self, Live, MissingEvent},
+    history::{self, HistoricalRows, Live, MissingEvent},
     mutants,
-    read::range_size::Cost,
 };
 use bytes::Bytes;
 use proto::{
@@ -70,7 +69,7 @@ pub fn at(requested: i64, current: i64, compact: i64) -> Result<At, Error> {
 }
 
 /// Returns the live keys of a range, in order.
-pub fn scan<'a, R: Rows>(
+pub fn scan<'a, R: HistoricalRows>(
     rows: &'a R,
     from: &'a [u8],
     to: Option<&'a [u8]>,
@@ -83,7 +82,7 @@ pub fn scan<'a, R: Rows>(
 }
 
 /// Returns the record of one key.
-pub fn get<R: Rows>(rows: &R, key: &[u8], at: At) -> Result<Option<Record>, MissingEvent> {
+pub fn get<R: HistoricalRows>(rows: &R, key: &[u8], at: At) -> Result<Option<Record>, MissingEvent> {
     match at {
         At::Latest => Ok(history::latest(rows, key)),
         At::Revision(revision) => history::record_at(rows, key, revision),
@@ -91,11 +90,47 @@ pub fn get<R: Rows>(rows: &R, key: &[u8], at: At) -> Result<Option<Record>, Miss
 }
 
 /// Counts the live keys in `[from, to)` by scanning them.
-pub fn walk<R: Rows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result<i64, MissingEvent> {
+pub fn walk<R: HistoricalRows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result<i64, MissingEvent> {
     if at == At::Latest {
         return Ok(rows.count(Family::Cur, from, to) as i64);
     }
     scan(rows, from, to, at).try_fold(0, |keys, live| live.map(|_| keys + 1))
+}
+
+/// A rule for how many bytes a key-value pair counts toward a size limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Cost {
+    pub(crate) overhead_bytes: usize,
+    pub(crate) counts_value: bool,
+}
+
+impl Cost {
+    /// The cost of a whole pair in memory. The overhead covers its struct and the numbers in its record.
+    pub(crate) const PAIR: Self = Self {
+        overhead_bytes: 128,
+        counts_value: true,
+    };
+
+    /// Returns the cost in a response that is built in memory. Sorting by value needs the values even with `keys_only`.
+    pub(crate) fn in_memory(request: &RangeRequest) -> Self {
+        Self {
+            counts_value: !request.keys_only || request.sort_target() == SortTarget::Value,
+            ..Self::PAIR
+        }
+    }
+
+    /// Returns the cost in an encoded response. Apply uses this cost to reject oversized transactions, so changing it
+    /// requires a new cluster version.
+    pub(crate) fn encoded(request: &RangeRequest) -> Self {
+        Self {
+            overhead_bytes: RESPONSE_ROW_BYTES,
+            counts_value: !request.keys_only,
+        }
+    }
+
+    pub(crate) fn of(self, key: &[u8], value: &[u8]) -> usize {
+        self.overhead_bytes + key.len() + if self.counts_value { value.len() } else { 0 }
+    }
 }
 
 /// The reason why a range failed.
@@ -115,7 +150,7 @@ impl From<MissingEvent> for Failure {
 
 /// Executes a validated range request. `current` is the revision for the response header. Calls `count` to count the
 /// range's keys if the scan did not see all of them.
-pub fn range<R: Rows>(
+pub fn range<R: HistoricalRows>(
     rows: &R,
     request: &RangeRequest,
     at: At,

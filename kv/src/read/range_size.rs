@@ -1,10 +1,10 @@
 //! Computes the size of a range's response without building it.
 
 use crate::{
-    engine::{Family, Rows},
+    engine::Family,
     format::{record::RecordRef, state::State},
-    history::{self, MissingEvent},
-    read::range::{self, At, Order},
+    history::{self, HistoricalRows, MissingEvent},
+    read::range::{self, At, Cost, Order},
 };
 use bytes::Bytes;
 use proto::{
@@ -20,42 +20,6 @@ use std::{borrow::Cow, cell::Cell, cmp::Ordering, collections::BinaryHeap, ops::
 /// kept is read again for each comparison.
 const RANKED_VALUES_BYTES_MAX: usize = 32 << 20;
 
-/// A rule for how many bytes a key-value pair counts toward a size limit.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Cost {
-    overhead_bytes: usize,
-    pub(crate) counts_value: bool,
-}
-
-impl Cost {
-    /// The cost of a whole pair in memory. The overhead covers its struct and the numbers in its record.
-    pub(crate) const PAIR: Self = Self {
-        overhead_bytes: 128,
-        counts_value: true,
-    };
-
-    /// Returns the cost in a response that is built in memory. Sorting by value needs the values even with `keys_only`.
-    pub(crate) fn in_memory(request: &RangeRequest) -> Self {
-        Self {
-            counts_value: !request.keys_only || request.sort_target() == SortTarget::Value,
-            ..Self::PAIR
-        }
-    }
-
-    /// Returns the cost in an encoded response. Apply uses this cost to reject oversized transactions, so changing it
-    /// requires a new cluster version.
-    pub(crate) fn encoded(request: &RangeRequest) -> Self {
-        Self {
-            overhead_bytes: range::RESPONSE_ROW_BYTES,
-            counts_value: !request.keys_only,
-        }
-    }
-
-    pub(crate) fn of(self, key: &[u8], value: &[u8]) -> usize {
-        self.overhead_bytes + key.len() + if self.counts_value { value.len() } else { 0 }
-    }
-}
-
 /// Returns an upper bound for the size of any range, at any [`Cost`], without reading a key.
 pub(crate) fn upper_bound(state: &State, at: At) -> usize {
     match at {
@@ -66,7 +30,7 @@ pub(crate) fn upper_bound(state: &State, at: At) -> usize {
 
 /// Returns whether the size that [`measure`] computes exceeds `bytes_max`. Skips sorting if the range would fit in any
 /// order.
-pub(crate) fn exceeds<R: Rows>(
+pub(crate) fn exceeds<R: HistoricalRows>(
     rows: &R,
     request: &RangeRequest,
     at: At,
@@ -92,7 +56,7 @@ pub(crate) fn exceeds<R: Rows>(
 ///
 /// A sorted range with a limit keeps the `limit + 1` pairs that sort first among those scanned so far. Its size is the
 /// peak size of those pairs during the scan.
-pub(crate) fn measure<R: Rows>(
+pub(crate) fn measure<R: HistoricalRows>(
     rows: &R,
     request: &RangeRequest,
     at: At,
@@ -116,7 +80,7 @@ pub(crate) fn measure<R: Rows>(
     Ok(bytes)
 }
 
-fn measure_best<R: Rows>(
+fn measure_best<R: HistoricalRows>(
     rows: &R,
     request: &RangeRequest,
     at: At,
@@ -251,7 +215,7 @@ enum Values {
 }
 
 /// Calls `see` for each key of the range that passes the request's filters.
-fn visit<R: Rows>(
+fn visit<R: HistoricalRows>(
     rows: &R,
     request: &RangeRequest,
     at: At,

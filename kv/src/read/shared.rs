@@ -11,8 +11,8 @@
 
 use crate::{
     history::{event_cache::EventCache, historical_cache::HistoricalCache},
+    integrity::Hashes,
     read::count_index::CountIndex,
-    store::integrity::Hashes,
 };
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 

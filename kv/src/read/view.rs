@@ -4,36 +4,36 @@
 //! A view holds an engine snapshot and its state row. It also uses the shared event cache and count index. Those may
 //! include later revisions, so the view subtracts the effect of changes after its own revision.
 //!
-//! Methods that may read the disk say so; call them on a thread that may block. See `history::events` for watches and
+//! Methods that may read the disk say so; call them on a thread that may block. See `events` for watches and
 //! `range_chunks` for streaming.
 
 use crate::{
     auth::{self, Auth, KeyRanges},
+    check,
     engine::{Cached, Engine, Family, Rows, Snapshot},
     format::{
         hash::{self, HashKv},
         layout,
-        record::{EventRef, Record},
+        record::{EventRef, Record, row_hash},
         state::{Applied, State, header},
     },
     history::{
-        MissingEvent,
+        HistoricalRows, MissingEvent,
         historical_cache::{CachedRows, PageRemainder},
+        journal::{self, AtTime, Origin},
     },
+    integrity::{self, IndexedHash},
     read::{
         count_index::WholeGaps,
-        range::{self, At, Failure, REPLY_BYTES_MAX, UNMEASURED_BYTES_MAX},
-        range_size::{self, Cost},
-    },
-    store::{
-        apply::{check, txn},
+        range::{self, At, Cost, Failure, REPLY_BYTES_MAX, UNMEASURED_BYTES_MAX},
+        range_size,
         shared::Shared,
     },
 };
 use bytes::Bytes;
 use proto::{
     Error, KeyRange,
-    etcdserverpb::{AlarmMember, RangeRequest, RangeResponse, TxnRequest, TxnResponse},
+    etcdserverpb::{AlarmMember, AlarmType, RangeRequest, RangeResponse},
     node::Membership,
 };
 use std::sync::Arc;
@@ -166,17 +166,10 @@ impl<E: Engine> View<E> {
         Some(Ok(reply))
     }
 
-    /// Executes a read-only transaction at this view's revision. May read the disk.
-    pub fn txn_read_only(&self, request: &TxnRequest) -> Result<TxnResponse, Error> {
-        self.refuse_if_corrupt()?;
-        check::check_txn(request, usize::MAX)?;
-        txn::read_only(self, request)
-    }
-
     /// Scans and hashes all keys that were live at `revision`. A `revision` of 0 means the latest revision.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
         let at = range::at(revision, self.revision(), self.compact_revision())?;
-        let sum = self.check_compacted(at, hash::sum_of_rows(&self.snapshot, at))?;
+        let sum = self.check_compacted(at, sum_of_rows(&self.snapshot, at))?;
         // As in etcd, report the requested revision, or the current one for 0.
         let hash_revision = if revision == 0 { self.revision() } else { revision };
         Ok(HashKv {
@@ -199,6 +192,44 @@ impl<E: Engine> View<E> {
     /// Returns a hash that is equal on all members that applied the same entries.
     pub fn state_hash(&self) -> u64 {
         hash::of_state(&self.state, &self.membership)
+    }
+
+    /// Returns the recorded state hashes of recent entries, oldest first. The last element is the hash of this view.
+    pub fn recent_state_hashes(&self) -> Vec<IndexedHash> {
+        let mut hashes: Vec<IndexedHash> = self.shared.read().hashes.iter().collect();
+        hashes.retain(|(index, _)| *index < self.applied().index);
+        hashes.push((self.applied().index, self.state_hash()));
+        hashes
+    }
+
+    /// Returns whether `member` has a CORRUPT alarm while the rest of the cluster keeps serving. Returns false if the
+    /// whole cluster is stopped.
+    pub fn is_marked_corrupt(&self, member: u64) -> bool {
+        let is_corrupt = |alarm: &AlarmMember| alarm.alarm == AlarmType::Corrupt as i32 && alarm.member_id == member;
+        self.alarms.iter().any(is_corrupt) && !self.is_stopped()
+    }
+
+    /// Returns whether CORRUPT alarms stop the whole cluster from serving.
+    pub fn is_stopped(&self) -> bool {
+        let alarms = self.alarms.iter().map(|alarm| (alarm.alarm, alarm.member_id));
+        integrity::stops_cluster(alarms, &self.membership)
+    }
+
+    /// Scans all live keys and returns whether their hash equals the incrementally updated hash in the state row. Calls
+    /// `pause` every 4 MiB. May read the disk for a long time.
+    pub fn verify_rows(&self, pause: impl FnMut()) -> bool {
+        integrity::sum_of_latest_rows(&self.snapshot, pause) == self.state.rows_hash
+    }
+
+    /// Returns the time and author of `revision`. Returns the default `Origin` if the revision is compacted or was
+    /// applied by a release without a journal. May read the disk.
+    pub fn origin(&self, revision: i64) -> Origin {
+        journal::origin(&self.snapshot, revision)
+    }
+
+    /// Returns the last revision created at or before `time_ms`. May read the disk, and takes longer for older times.
+    pub fn at_time(&self, time_ms: u64) -> AtTime {
+        journal::at_time(&self.snapshot, &self.state, time_ms)
     }
 
     /// Returns the IDs of all leases, in order. May read the disk.
@@ -366,7 +397,7 @@ impl<E: Engine> View<E> {
         revision < recent.hold_floor.unwrap_or(recent.compact_revision)
     }
 
-    fn refuse_if_corrupt(&self) -> Result<(), Error> {
+    pub(crate) fn refuse_if_corrupt(&self) -> Result<(), Error> {
         if self.is_stopped() { Err(Error::Corrupt) } else { Ok(()) }
     }
 
@@ -385,6 +416,14 @@ impl<E: Engine> View<E> {
     }
 }
 
+/// Scans the live keys at a revision and sums their hashes.
+fn sum_of_rows<R: HistoricalRows>(rows: &R, at: At) -> Result<u64, MissingEvent> {
+    range::scan(rows, &[], None, at).try_fold(0_u64, |sum, live| {
+        let (key, record) = live?;
+        Ok(sum.wrapping_add(row_hash(&key, &record.encode())))
+    })
+}
+
 /// Returns all leases in `rows`, ordered by ID.
 pub(crate) fn lease_rows<R: Rows>(rows: &R) -> Vec<LeaseRow> {
     let rows = rows.scan(Family::Meta, &[layout::LEASE], Some(&[layout::LEASE + 1]));
@@ -397,7 +436,7 @@ pub(crate) fn lease_rows<R: Rows>(rows: &R) -> Vec<LeaseRow> {
 /// Returns the bounds of `range`, each moved outward to the nearest count-index boundary if that adds no keys. Counting
 /// then needs no scan at that end. This helps for a range over the whole store, and for most prefixes at the end of the
 /// key space.
-pub(crate) fn widened<R: Rows>(
+pub(crate) fn widened<R: HistoricalRows>(
     rows: &R,
     range: &KeyRange,
     at: At,
@@ -417,7 +456,7 @@ pub(crate) fn widened<R: Rows>(
     Ok((from, to))
 }
 
-fn has_no_keys<R: Rows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result<bool, MissingEvent> {
+fn has_no_keys<R: HistoricalRows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result<bool, MissingEvent> {
     let live = range::scan(rows, from, to, at).next().transpose()?;
     Ok(live.is_none())
 }

@@ -1,23 +1,58 @@
 //! Decodes one log entry, applies its commands, and collects their results.
 
-use super::{EntryOutcome, LogEntry};
 use crate::{
     engine::Engine,
     format::state::Applied,
-    history::journal,
     mutants,
     read::range::REPLY_BYTES_MAX,
     store::{
         apply::{
-            self, Response,
+            self,
             budget::{Budget, applied_without_response},
+            response::{LeaseChange, Response},
             tally::Tally,
         },
+        journal,
         writer::Writer,
     },
 };
+use bytes::Bytes;
 use prost::Message;
 use proto::{COMMAND_VERSION, Error, node::CommandBatch};
+
+/// A Raft log entry to apply.
+#[derive(Clone, Debug, Default)]
+pub struct LogEntry {
+    /// The entry's index, which must follow the last applied index.
+    pub index: u64,
+    /// The entry's term.
+    pub term: u64,
+    /// An encoded `CommandBatch`; empty for Raft's own entries.
+    pub data: Bytes,
+    /// Whether the entry changes the membership. Such an entry must be applied alone, see
+    /// [`Store::apply`](crate::Store::apply).
+    pub changes_members: bool,
+}
+
+/// The outcome of applying an entry.
+#[derive(Debug)]
+pub struct EntryOutcome {
+    /// The entry's index.
+    pub index: u64,
+    /// The entry's term.
+    pub term: u64,
+    /// The result of each command, in order. For a command that no client awaits on this member, the result omits
+    /// key-value pairs and the responses to a transaction's operations.
+    pub results: Vec<Result<Response, Error>>,
+    /// Number of bytes of memory that the key-value pairs in `results` use.
+    pub response_bytes: usize,
+    /// Leases that were granted or revoked, in order.
+    pub lease_changes: Vec<LeaseChange>,
+    /// Counts of the commands and operations, for metrics.
+    pub tally: Tally,
+    /// The position and trace context of each traced command.
+    pub traces: Vec<(usize, Bytes)>,
+}
 
 pub(super) fn decode(entry: &LogEntry) -> CommandBatch {
     let batch = CommandBatch::decode(entry.data.clone())

@@ -38,9 +38,9 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Store, sweep::delete_blob};
+use super::sweep::delete_blob;
 use crate::{
-    engine::{Batch, Engine, Family, Rows, value_bytes},
+    engine::{Batch, Family, Rows, value_bytes},
     format::{layout, record::Revision},
 };
 
@@ -80,7 +80,8 @@ impl HistoryHold {
         }
     }
 
-    /// Changes the size limit, from the next [`Store::sweep`] on. A limit of 0 releases all compacted history.
+    /// Changes the size limit, from the next [`Store::sweep`](crate::Store::sweep) on. A limit of 0 releases all
+    /// compacted history.
     pub fn set_bytes_max(&self, bytes_max: u64) {
         if let Some(limits) = &self.0 {
             limits.bytes_max.store(bytes_max, Ordering::Relaxed);
@@ -121,8 +122,45 @@ pub(super) struct HeldHistory {
 }
 
 impl HeldHistory {
-    /// Advances the floor, and measures some more rows. Returns whether unmeasured rows are left.
-    fn advance(&mut self, rows: &impl Rows, compacted: i64, batch: &mut Batch) -> bool {
+    /// Takes over the history that `rows` already hold, and adds the rows that record the hold to `batch`. Returns
+    /// `None` if `hold` is inactive.
+    pub(super) fn open(hold: &HistoryHold, rows: &impl Rows, compacted: i64, batch: &mut Batch) -> Option<Self> {
+        let limits = hold.0.clone()?;
+        let stored = rows
+            .keys(Family::Meta, &[layout::TOMBSTONE_AT], Some(&first_tombstone()))
+            .next();
+        let unmarked = rows
+            .get(Family::Meta, layout::COUNT_INDEX_REVISION)
+            .filter(|row| row.len() == size_of::<i64>());
+        let floor = match (&stored, &unmarked) {
+            (Some(key), None) => layout::revision_of(&key[1..]).sub,
+            _ => compacted.max(0),
+        };
+        if let Some(key) = stored {
+            batch.delete(Family::Meta, key);
+        }
+        batch.put(Family::Meta, floor_key(floor), Bytes::new());
+        if let Some(row) = unmarked {
+            let marked = [&row[..], FLUSH_MARK].concat().into();
+            batch.put(Family::Meta, Bytes::from_static(layout::COUNT_INDEX_REVISION), marked);
+        }
+        Some(Self {
+            limits,
+            floor,
+            buckets: BTreeMap::new(),
+            bytes: 0,
+            unmeasured: [Revision { main: 0, sub: 0 }; 3],
+        })
+    }
+
+    pub(super) fn floor(&self) -> i64 {
+        self.floor
+    }
+
+    /// Advances the floor, and measures some more rows. Adds the resulting changes to `batch`. Returns whether
+    /// unmeasured rows are left.
+    pub(super) fn advance(&mut self, rows: &impl Rows, compacted: i64, batch: &mut Batch) -> bool {
+        let before = self.floor;
         let bytes_max = self.limits.bytes_max.load(Ordering::Relaxed);
         let released = match bytes_max {
             0 => compacted,
@@ -135,6 +173,10 @@ impl HeldHistory {
             has_more |= self.measure(kind, rows, compacted, bytes_max / BUCKETS, batch);
         }
         self.trim(bytes_max);
+        if self.floor != before {
+            batch.delete(Family::Meta, floor_key(before));
+            batch.put(Family::Meta, floor_key(self.floor), Bytes::new());
+        }
         has_more
     }
 
@@ -204,66 +246,7 @@ fn floor_key(floor: i64) -> Bytes {
     layout::tombstone_at(Revision { main: 0, sub: floor })
 }
 
-impl<E: Engine> Store<E> {
-    /// Keeps the compacted history that `hold` has not released, including any that the state already holds. Call it
-    /// once, directly after [`Store::open`]: a sweep or flush without a hold discards that history.
-    pub fn hold_history(&mut self, hold: &HistoryHold) {
-        let Some(limits) = hold.0.clone() else { return };
-        let (rows, mut batch) = (self.engine.snapshot(), Batch::default());
-        let first_tombstone = layout::tombstone_at(Revision { main: 1, sub: 0 });
-        let stored = rows
-            .keys(Family::Meta, &[layout::TOMBSTONE_AT], Some(&first_tombstone))
-            .next();
-        let unmarked = rows
-            .get(Family::Meta, layout::COUNT_INDEX_REVISION)
-            .filter(|row| row.len() == size_of::<i64>());
-        let floor = match (&stored, &unmarked) {
-            (Some(key), None) => layout::revision_of(&key[1..]).sub,
-            _ => self.state.compact_revision.max(0),
-        };
-        if let Some(key) = stored {
-            batch.delete(Family::Meta, key);
-        }
-        batch.put(Family::Meta, floor_key(floor), Bytes::new());
-        if let Some(row) = unmarked {
-            let marked = [&row[..], FLUSH_MARK].concat().into();
-            batch.put(Family::Meta, Bytes::from_static(layout::COUNT_INDEX_REVISION), marked);
-        }
-        self.engine.write(&batch);
-        // This store's own sweeps skip the floor's row.
-        self.swept[0] = first_tombstone;
-        self.shared.write().hold_floor = Some(floor);
-        self.held = Some(HeldHistory {
-            limits,
-            floor,
-            buckets: BTreeMap::new(),
-            bytes: 0,
-            unmeasured: [Revision { main: 0, sub: 0 }; 3],
-        });
-    }
-
-    /// Returns the revision after which all changes are kept: the hold's floor, or else the compacted revision.
-    pub(super) fn history_floor(&self) -> i64 {
-        let held = self.held.as_ref();
-        held.map_or(self.state.compact_revision, |held| held.floor)
-    }
-
-    /// Advances the hold's floor, if there is a hold. Returns whether the held history is not fully measured yet.
-    pub(super) fn advance_hold(&mut self) -> bool {
-        let Some(held) = &mut self.held else { return false };
-        let (before, mut batch) = (held.floor, Batch::default());
-        let has_more = held.advance(&self.view.snapshot, self.state.compact_revision, &mut batch);
-        if held.floor != before {
-            // Readers and the stored state learn of the new floor before anything below it is deleted.
-            self.shared.write().hold_floor = Some(held.floor);
-            batch.delete(Family::Meta, floor_key(before));
-            batch.put(Family::Meta, floor_key(held.floor), Bytes::new());
-            (self.is_swept, self.reclaimed) = (false, -1);
-        }
-        if !batch.is_empty() {
-            self.engine.write(&batch);
-            self.publish_view(self.engine.snapshot());
-        }
-        has_more
-    }
+/// Returns the first key after those of [`floor_key`]. A store with a hold starts its sweeps there, to keep that row.
+pub(super) fn first_tombstone() -> Bytes {
+    layout::tombstone_at(Revision { main: 1, sub: 0 })
 }

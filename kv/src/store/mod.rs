@@ -11,48 +11,48 @@
 //! |---|---|
 //! | `entry` | decodes a log entry and collects the results of its commands |
 //! | `apply` | the semantics of each command |
+//! | `journal` | builds the journal row of an entry |
 //! | `writer` | turns puts and deletes into rows, and writes a batch to the engine |
 //! | `registry` | the leases, alarms, members, users and roles that commands consult in memory |
-//! | `shared` | the caches and the count index that the store shares with its views |
+//! | `flush` | the disk work of a flush |
 //! | `recovery` | crash recovery when the store opens |
 //! | `sweep` | deletes obsolete rows after a compaction |
 //! | `hold` | keeps compacted history until the archive has it |
-//! | `integrity` | corruption checks |
 //! | `options` | cache sizes and other limits |
 
 pub(crate) mod apply;
 mod entry;
+mod flush;
 pub(crate) mod hold;
-pub(crate) mod integrity;
+mod journal;
 mod options;
 mod recovery;
 mod registry;
-pub(crate) mod shared;
 mod sweep;
 pub(crate) mod writer;
 
-pub use self::options::StoreOptions;
+pub use self::{
+    entry::{EntryOutcome, LogEntry},
+    flush::Flush,
+    options::StoreOptions,
+};
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use proto::{
-    Error,
-    node::{CommandBatch, Membership},
-};
+use proto::node::{CommandBatch, Membership};
 
 use self::{
-    apply::{LeaseChange, Response, members, tally::Tally},
-    hold::{FLUSH_MARK, HeldHistory},
-    integrity::{Hashes, IndexedHash},
+    apply::members,
+    hold::{FLUSH_MARK, HeldHistory, HistoryHold},
     registry::Registry,
-    shared::{Recent, Shared},
+    sweep::Sweeper,
     writer::{Writer, Written, key_cache::KeyCache},
 };
 use crate::{
     arena::Arena,
-    engine::{Batch, Engine, Family, ObsoleteFiles, Rows},
+    engine::{Batch, Engine, Family, Rows},
     format::{
         hash,
         large_values::OUT_OF_LINE_FROM,
@@ -64,8 +64,12 @@ use crate::{
         event_cache::{RECENT_BYTES_MAX, RECENT_REVISIONS},
         reference_window::{FAR_REFERENCES_FROM, FarReferences, ReferenceRules, ReferenceWindow},
     },
+    integrity::{Hashes, IndexedHash},
     mutants,
-    read::view::View,
+    read::{
+        shared::{Recent, Shared},
+        view::View,
+    },
 };
 
 /// Maximum total size of the entries that are decoded together. The last entry may exceed the limit. Decoded commands
@@ -73,59 +77,6 @@ use crate::{
 const DECODED_BYTES_MAX: usize = 2 << 20;
 /// Maximum size of the previous-revision pointers, enough for 4 million revisions.
 const POINTER_BYTES_MAX: usize = 16 << 20;
-
-/// A Raft log entry to apply.
-#[derive(Clone, Debug, Default)]
-pub struct LogEntry {
-    /// The entry's index, which must follow the last applied index.
-    pub index: u64,
-    /// The entry's term.
-    pub term: u64,
-    /// An encoded `CommandBatch`; empty for Raft's own entries.
-    pub data: Bytes,
-    /// Whether the entry changes the membership. Such an entry must be applied alone, see [`Store::apply`].
-    pub changes_members: bool,
-}
-
-/// The outcome of applying an entry.
-#[derive(Debug)]
-pub struct EntryOutcome {
-    /// The entry's index.
-    pub index: u64,
-    /// The entry's term.
-    pub term: u64,
-    /// The result of each command, in order. For a command that no client awaits on this member, the result omits
-    /// key-value pairs and the responses to a transaction's operations.
-    pub results: Vec<Result<Response, Error>>,
-    /// Number of bytes of memory that the key-value pairs in `results` use.
-    pub response_bytes: usize,
-    /// Leases that were granted or revoked, in order.
-    pub lease_changes: Vec<LeaseChange>,
-    /// Counts of the commands and operations, for metrics.
-    pub tally: Tally,
-    /// The position and trace context of each traced command.
-    pub traces: Vec<(usize, Bytes)>,
-}
-
-/// A prepared flush. [`Flush::run`] makes all entries durable that were applied before the flush was prepared.
-#[must_use = "nothing is durable before it runs"]
-pub struct Flush<E> {
-    engine: E,
-    /// The key of the last event that a compaction made obsolete.
-    reclaim: Option<Bytes>,
-}
-
-impl<E: Engine> Flush<E> {
-    /// Flushes to disk and returns the files that became obsolete. Blocks until the flush is durable.
-    pub fn run(self) -> ObsoleteFiles {
-        if let Some(last) = &self.reclaim {
-            self.engine.prepare_reclaim(Family::Ev, last);
-        }
-        self.engine.flush();
-        let reclaimed = self.reclaim.map(|last| self.engine.reclaim(Family::Ev, &last));
-        reclaimed.unwrap_or_else(|| ObsoleteFiles::new(Vec::new()))
-    }
-}
 
 /// The state machine.
 pub struct Store<E: Engine> {
@@ -142,11 +93,7 @@ pub struct Store<E: Engine> {
     reference_rules: ReferenceRules,
     /// Whether the engine is set up for out-of-line values.
     allows_blobs: bool,
-    /// Whether `sweep` has deleted all rows that compactions made obsolete.
-    is_swept: bool,
-    /// The last key that `sweep` deleted among the rows for tombstones, replaced blobs and the journal. Resuming at
-    /// these keys avoids scanning over deleted rows.
-    swept: [Bytes; 3],
+    sweeper: Sweeper,
     /// The last compacted revision whose files were reclaimed. Reset when the hold releases more of them.
     reclaimed: i64,
     held: Option<HeldHistory>,
@@ -165,16 +112,7 @@ impl<E: Engine> Store<E> {
             .map(|row| FarReferences::decode(&row));
         let allows_far_references = registry.membership.version >= FAR_REFERENCES_FROM;
         let reference_rules = ReferenceRules::new(state.revision + 1, far, allows_far_references, &state);
-        let membership = registry.membership.clone();
-        let alarms = Arc::new(registry.alarm_members());
-        let view = Arc::new(View {
-            snapshot,
-            state,
-            membership,
-            alarms,
-            auth: registry.auth.clone(),
-            shared: shared.clone(),
-        });
+        let view = registry.view(snapshot, state, &shared);
         Self {
             engine,
             options,
@@ -187,11 +125,21 @@ impl<E: Engine> Store<E> {
             reference_window: ReferenceWindow::new(state.revision + 1, options.reference_window_bytes),
             reference_rules,
             allows_blobs: false,
-            is_swept: false,
-            swept: [layout::TOMBSTONE_AT, layout::REPLACED_AT, layout::JOURNAL]
-                .map(|kind| Bytes::copy_from_slice(&[kind])),
+            sweeper: Sweeper::new(),
             reclaimed: -1,
             held: None,
+        }
+    }
+
+    /// Keeps the compacted history that `hold` has not released, including any that the state already holds. Call it
+    /// once, directly after [`Store::open`]: a sweep or flush without a hold discards that history.
+    pub fn hold_history(&mut self, hold: &HistoryHold) {
+        let (rows, mut batch) = (self.engine.snapshot(), Batch::default());
+        if let Some(held) = HeldHistory::open(hold, &rows, self.state.compact_revision, &mut batch) {
+            self.engine.write(&batch);
+            self.sweeper.skip_tombstones_before(hold::first_tombstone());
+            self.shared.write().hold_floor = Some(held.floor());
+            self.held = Some(held);
         }
     }
 
@@ -303,6 +251,50 @@ impl<E: Engine> Store<E> {
         let far = self.reference_rules.far.and_then(|far| far.needed(compacted));
         let kept = compacted.min(self.history_floor() + 1);
         floor.into_iter().chain(far).fold(kept, i64::min)
+    }
+
+    /// Returns the revision after which all changes are kept: the hold's floor, or else the compacted revision.
+    fn history_floor(&self) -> i64 {
+        self.held
+            .as_ref()
+            .map_or(self.state.compact_revision, HeldHistory::floor)
+    }
+
+    /// Deletes some of the tombstones, replaced blobs and journal rows that a compaction made obsolete. Returns false
+    /// when none are left. Neither the timing of a sweep nor losing it in a crash changes any result or hash.
+    ///
+    /// With a [`HistoryHold`], call it periodically: it also applies changes to the hold.
+    pub fn sweep(&mut self) -> bool {
+        let is_measuring = self.advance_hold();
+        let (compacted, floor) = (self.state.compact_revision, self.history_floor());
+        let mut batch = Batch::default();
+        let has_more = self.sweeper.step(&self.view.snapshot, compacted, floor, &mut batch);
+        self.write_cleanup(&batch);
+        has_more || is_measuring
+    }
+
+    /// Advances the hold's floor, if there is a hold. Returns whether the held history is not fully measured yet.
+    fn advance_hold(&mut self) -> bool {
+        let Some(held) = &mut self.held else { return false };
+        let (before, mut batch) = (held.floor(), Batch::default());
+        let has_more = held.advance(&self.view.snapshot, self.state.compact_revision, &mut batch);
+        if held.floor() != before {
+            // Readers and the stored state learn of the new floor before anything below it is deleted.
+            self.shared.write().hold_floor = Some(held.floor());
+            self.sweeper.resume();
+            self.reclaimed = -1;
+        }
+        self.write_cleanup(&batch);
+        has_more
+    }
+
+    /// Writes `batch` and publishes a new view. The current view's snapshot pins the deleted rows, and would otherwise
+    /// do so until the next write.
+    fn write_cleanup(&mut self, batch: &Batch) {
+        if !batch.is_empty() {
+            self.engine.write(batch);
+            self.publish_view(self.engine.snapshot());
+        }
     }
 
     /// Applies the entries that follow the last applied one, and publishes a view with their changes. The results omit
@@ -443,7 +435,7 @@ impl<E: Engine> Store<E> {
                 self.reference_rules.allows_far_references,
                 &self.state,
             );
-            self.is_swept = false;
+            self.sweeper.resume();
         }
         self.sweep();
         done
@@ -484,14 +476,7 @@ impl<E: Engine> Store<E> {
     }
 
     fn publish_view(&mut self, snapshot: E::Snapshot) {
-        self.view = Arc::new(View {
-            snapshot,
-            state: self.state,
-            membership: self.registry.membership.clone(),
-            alarms: Arc::new(self.registry.alarm_members()),
-            auth: self.registry.auth.clone(),
-            shared: self.shared.clone(),
-        });
+        self.view = self.registry.view(snapshot, self.state, &self.shared);
     }
 }
 

@@ -11,12 +11,12 @@ use crate::{
         state::State,
     },
     history::{self, event_cache::EventCache},
-    read::count_index::CountIndex,
-    store::{
-        integrity::Hashes,
+    integrity::Hashes,
+    read::{
+        count_index::CountIndex,
         shared::{Recent, Shared},
-        writer::CountUpdate,
     },
+    store::writer::CountUpdate,
 };
 use bytes::Bytes;
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};

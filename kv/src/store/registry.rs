@@ -2,13 +2,16 @@
 //! keys), alarms, the membership, users and roles.
 //!
 //! This state is also stored in the `meta` column family. Code that changes a lease, alarm, user or role must also
-//! update `State::other_hash`, using `apply::set_hashed` and `apply::remove_hashed`.
+//! update `State::other_hash`, using `Writer::set_hashed` and `Writer::remove_hashed`.
 
 use crate::{
     auth::Auth,
-    engine::{Family, Rows},
-    format::layout,
-    read::view,
+    engine::{Engine, Family, Rows},
+    format::{layout, state::State},
+    read::{
+        shared::Shared,
+        view::{self, View},
+    },
 };
 use prost::Message;
 use proto::{
@@ -60,8 +63,20 @@ impl Registry {
         }
     }
 
+    /// Returns a view of `snapshot`, which must have the same state as this registry.
+    pub(crate) fn view<E: Engine>(&self, snapshot: E::Snapshot, state: State, shared: &Arc<Shared>) -> Arc<View<E>> {
+        Arc::new(View {
+            snapshot,
+            state,
+            membership: self.membership.clone(),
+            alarms: Arc::new(self.alarm_members()),
+            auth: self.auth.clone(),
+            shared: shared.clone(),
+        })
+    }
+
     /// Returns the active alarms in the API's format.
-    pub(crate) fn alarm_members(&self) -> Vec<AlarmMember> {
+    fn alarm_members(&self) -> Vec<AlarmMember> {
         self.alarms
             .iter()
             .map(|&(alarm, member_id)| AlarmMember { member_id, alarm })

@@ -2,9 +2,8 @@
 
 use bytes::Bytes;
 
-use super::Store;
 use crate::{
-    engine::{Batch, Engine, Family, Row, Rows},
+    engine::{Batch, Family, Row, Rows},
     format::layout,
 };
 
@@ -12,26 +11,44 @@ use crate::{
 /// puts.
 const SWEEP_ROWS_MAX: usize = 1024;
 
-impl<E: Engine> Store<E> {
-    /// Deletes some of the tombstones, replaced blobs and journal rows that a compaction made obsolete. Returns false
-    /// when none are left. Neither the timing of a sweep nor losing it in a crash changes any result or hash.
-    ///
-    /// With a [`HistoryHold`](crate::HistoryHold), call it periodically: it also applies changes to the hold.
-    pub fn sweep(&mut self) -> bool {
-        let is_measuring = self.advance_hold();
-        self.delete_obsolete_rows() || is_measuring
+/// The progress of deleting obsolete tombstones, replaced blobs and journal rows.
+pub(super) struct Sweeper {
+    /// Whether all rows that compactions made obsolete are deleted.
+    is_done: bool,
+    /// The last deleted key among the rows for tombstones, replaced blobs and the journal. Resuming at these keys
+    /// avoids scanning over deleted rows.
+    swept: [Bytes; 3],
+}
+
+impl Sweeper {
+    pub(super) fn new() -> Self {
+        Self {
+            is_done: false,
+            swept: [layout::TOMBSTONE_AT, layout::REPLACED_AT, layout::JOURNAL]
+                .map(|kind| Bytes::copy_from_slice(&[kind])),
+        }
     }
 
-    fn delete_obsolete_rows(&mut self) -> bool {
-        if self.is_swept || self.state.compact_revision <= 0 {
+    /// Leaves the tombstone rows before `first` alone.
+    pub(super) fn skip_tombstones_before(&mut self, first: Bytes) {
+        self.swept[0] = first;
+    }
+
+    /// Records that more rows may have become obsolete.
+    pub(super) fn resume(&mut self) {
+        self.is_done = false;
+    }
+
+    /// Adds the deletion of some obsolete rows to `batch`, and returns whether more are left. All changes after the
+    /// revision `floor` are kept.
+    pub(super) fn step(&mut self, rows: &impl Rows, compacted: i64, floor: i64, batch: &mut Batch) -> bool {
+        if self.is_done || compacted <= 0 {
             return false;
         }
-        let floor = self.history_floor();
-        let mut batch = Batch::default();
         let mut left = SWEEP_ROWS_MAX;
         // The values that the floor's revision wrote stay readable, but those that it replaced do not.
         let kinds = [
-            (Some(Family::Gone), self.state.compact_revision),
+            (Some(Family::Gone), compacted),
             (Some(Family::Val), floor + 1),
             (None, floor),
         ];
@@ -40,11 +57,11 @@ impl<E: Engine> Store<E> {
             let mut last = None;
             // Nested transactions can replace a value in the revision that set it. A watch still needs both events.
             let is_obsolete = |(_, key): &Row| family != Some(Family::Val) || layout::number_at(key, 0) < floor;
-            let rows = self.view.snapshot.scan(Family::Meta, swept, Some(&end));
+            let rows = rows.scan(Family::Meta, swept, Some(&end));
             for (row, key) in rows.take_while(is_obsolete).take(left) {
                 left -= 1;
                 match family {
-                    Some(Family::Val) => delete_blob(&mut batch, key),
+                    Some(Family::Val) => delete_blob(batch, key),
                     Some(family) => batch.delete(family, key),
                     None => {}
                 }
@@ -55,14 +72,8 @@ impl<E: Engine> Store<E> {
                 *swept = Bytes::copy_from_slice(&last);
             }
         }
-        self.is_swept = left > 0;
-        if !batch.is_empty() {
-            self.engine.write(&batch);
-            // Publish a new view. The current view's snapshot pins the deleted rows, and would otherwise do so until
-            // the next write.
-            self.publish_view(self.engine.snapshot());
-        }
-        !self.is_swept
+        self.is_done = left > 0;
+        !self.is_done
     }
 }
 

@@ -5,7 +5,7 @@ use std::{collections::VecDeque, iter, mem, ops::ControlFlow, sync::Arc};
 use bytes::Bytes;
 use rocksdb::{BoundColumnFamily, DBRawIteratorWithThreadMode, ReadOptions, ReadTier, SnapshotWithThreadMode};
 
-use super::{DB, columns, copied, found};
+use super::db::{DB, columns, copied, found};
 use crate::{
     arena::Arena,
     engine::{

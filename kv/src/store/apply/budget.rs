@@ -3,7 +3,7 @@
 //! A budget decides only which pairs are collected. It never decides whether a command applies or what it changes, so
 //! members with different budgets for the same command reach the same state.
 
-use crate::read::{range::REPLY_BYTES_MAX, range_size::Cost};
+use crate::read::range::{Cost, REPLY_BYTES_MAX};
 use proto::{Error, mvccpb::KeyValue};
 
 /// The memory budget that all ranges and previous values (`prev_kv`) in one response share.

@@ -20,11 +20,16 @@ use proto::{
 };
 
 use crate::{
-    auth,
     engine::{Engine, Family, Rows},
     format::{layout, record::Revision},
     store::{
-        apply::{LeaseChange, Response, budget::Budget, delete_attached, members, remove_hashed, set_hashed, txn},
+        apply::{
+            budget::Budget,
+            leases::delete_attached,
+            members,
+            response::{LeaseChange, Response},
+            txn, users,
+        },
         writer::Writer,
     },
 };
@@ -131,7 +136,7 @@ pub(crate) fn replay_users<E: Engine>(writer: &mut Writer<'_, E>, entry: &Archiv
     changes.try_for_each(|change| {
         // These changes come from a client. Treat an unknown kind of change as bad input instead of panicking.
         change.change.as_ref().ok_or(StateMismatch)?;
-        auth::change(writer, change).map(drop).map_err(|_| StateMismatch)
+        users::change(writer, change).map(drop).map_err(|_| StateMismatch)
     })
 }
 
@@ -196,11 +201,11 @@ fn set_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, ttl: i64, changes: 
     }
     if let Some(before) = before {
         writer.registry.leases.remove(&id);
-        remove_hashed(writer, layout::lease(id), &row(before));
+        writer.remove_hashed(layout::lease(id), &row(before));
     }
     if ttl > 0 {
         writer.registry.leases.insert(id, ttl);
-        set_hashed(writer, layout::lease(id), row(ttl));
+        writer.set_hashed(layout::lease(id), row(ttl));
         changes.push(LeaseChange::Granted { id, ttl });
     } else {
         changes.push(LeaseChange::Revoked { id });

@@ -7,7 +7,7 @@
 use crate::{
     engine::Engine,
     format::layout,
-    store::{apply::Response, writer::Writer},
+    store::{apply::response::Response, writer::Writer},
 };
 use bytes::Bytes;
 use prost::Message;

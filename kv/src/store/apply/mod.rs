@@ -4,102 +4,51 @@
 //! A command yields a response or an error for the client. Either way it counts as applied, identically on every
 //! member. See `store` for batching and publishing, and `writer` for the rows.
 //!
-//! This file dispatches commands, and applies those for compactions, leases and alarms.
+//! This file dispatches commands, and applies those for compactions and alarms.
 //!
 //! | module | role |
 //! |---|---|
-//! | `check` | stateless request validation |
+//! | `response` | the results of a command |
 //! | `txn` | puts, deletes and transactions |
 //! | `compare` | evaluates a transaction's compares |
+//! | `leases` | lease grants, revokes and expiry |
+//! | `users` | changes to users and roles |
 //! | `members` | membership changes |
 //! | `follow` | replays the changes of another cluster |
 //! | `budget` | limits the memory of a response |
 //! | `tally` | counts applied commands for metrics |
 
 pub(crate) mod budget;
-pub(crate) mod check;
 mod compare;
 pub(crate) mod follow;
+mod leases;
 pub(crate) mod members;
+pub(crate) mod response;
 pub(crate) mod tally;
-pub(crate) mod txn;
+mod txn;
+mod users;
 
-use self::budget::Budget;
+use self::{
+    budget::Budget,
+    response::{LeaseChange, Response},
+};
 use crate::{
     auth::{self, KeyRanges, Principal},
-    engine::{Engine, Family, Rows},
-    format::{layout, record::row_hash, state::header},
-    history, mutants,
-    store::{
-        integrity,
-        writer::{PrefetchKey, Writer},
-    },
+    check,
+    engine::Engine,
+    format::{layout, state::header},
+    history, integrity,
+    store::writer::{PrefetchKey, Writer},
 };
 use bytes::Bytes;
 use proto::{
     Error, Subject,
     etcdserverpb::{
         AlarmMember, AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest,
-        DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse,
-        PutRequest, PutResponse, ResponseHeader, TxnResponse, alarm_request::AlarmAction, compare::CompareTarget,
-        request_op::Request,
+        PutRequest, PutResponse, alarm_request::AlarmAction, compare::CompareTarget, request_op::Request,
     },
-    node::{Command, LeaseExpire, Place, command::Op},
+    node::{Command, command::Op},
 };
-
-/// Maximum number of a lease's keys that are read at a time during a revoke.
-const REVOKE_PAGE_KEYS: usize = 4096;
-/// Maximum total size of the keys that a lease revoke reads at a time. The last key read may exceed the limit.
-const REVOKE_PAGE_BYTES: usize = 4 << 20;
-
-/// The response to a command. Its header contains only the revision; the member fills in the other fields.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Response {
-    /// The response to a put.
-    Put(PutResponse),
-    /// The response to a delete.
-    DeleteRange(DeleteRangeResponse),
-    /// The response to a transaction.
-    Txn(TxnResponse),
-    /// The response to a compaction.
-    Compact(CompactionResponse),
-    /// The response to a lease grant.
-    LeaseGrant(LeaseGrantResponse),
-    /// The response to a lease revoke.
-    LeaseRevoke(LeaseRevokeResponse),
-    /// The IDs of the leases that an expiry command revoked.
-    LeaseExpire(Vec<i64>),
-    /// The response to an alarm request.
-    Alarm(AlarmResponse),
-    /// A member published its name and client URLs.
-    PublishMember,
-    /// The leader raised the cluster version.
-    RaiseVersion,
-    /// A member was added, removed, promoted, updated or marked as draining.
-    ChangeMembers,
-    /// Users or roles changed, or authentication was enabled or disabled.
-    ChangeAuth(Option<ResponseHeader>),
-    /// Changes from the followed cluster were applied. Contains this cluster's new revision and the position reached in
-    /// the followed cluster's archive.
-    Follow(i64, Place),
-}
-
-/// A lease change that the lease expiry timer must know about.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseChange {
-    /// A lease was granted.
-    Granted {
-        /// The lease ID.
-        id: i64,
-        /// The TTL in seconds.
-        ttl: i64,
-    },
-    /// A lease was revoked or expired.
-    Revoked {
-        /// The lease ID.
-        id: i64,
-    },
-}
 
 /// Applies one command from an entry of `term`. `budget` limits the key-value pairs in the response.
 pub(crate) fn command<E: Engine>(
@@ -132,9 +81,9 @@ pub(crate) fn command<E: Engine>(
             txn::apply(writer, request, budget).map(Response::Txn)
         }
         Op::Compact(request) => compact(writer, request).map(Response::Compact),
-        Op::LeaseGrant(request) => lease_grant(writer, request, changes).map(Response::LeaseGrant),
-        Op::LeaseRevoke(request) => lease_revoke(writer, *request, changes).map(Response::LeaseRevoke),
-        Op::LeaseExpire(request) => Ok(Response::LeaseExpire(lease_expire(writer, term, request, changes))),
+        Op::LeaseGrant(request) => leases::grant(writer, request, changes).map(Response::LeaseGrant),
+        Op::LeaseRevoke(request) => leases::revoke(writer, *request, changes).map(Response::LeaseRevoke),
+        Op::LeaseExpire(request) => Ok(Response::LeaseExpire(leases::expire(writer, term, request, changes))),
         Op::Alarm(request) => Ok(Response::Alarm(alarm(writer, request))),
         Op::PublishMember(request) => {
             members::publish(writer, request);
@@ -149,7 +98,7 @@ pub(crate) fn command<E: Engine>(
         Op::DismissMember(request) => members::dismiss(writer, request.id),
         Op::LabelMember(request) => members::label(writer, request),
         Op::ChangeZones(request) => members::change_zones(writer, request),
-        Op::ChangeAuth(request) => auth::change(writer, request),
+        Op::ChangeAuth(request) => users::change(writer, request),
         Op::Follow(request) => follow::apply(writer, request, changes),
     };
     writer.end_request();
@@ -242,115 +191,18 @@ fn compact<E: Engine>(writer: &mut Writer<'_, E>, request: &CompactionRequest) -
     })
 }
 
-fn lease_grant<E: Engine>(
-    writer: &mut Writer<'_, E>,
-    request: &LeaseGrantRequest,
-    changes: &mut Vec<LeaseChange>,
-) -> Result<LeaseGrantResponse, Error> {
-    let (id, ttl) = (request.id, request.ttl);
-    if writer.registry.leases.contains_key(&id) {
-        return Err(Error::LeaseExist);
-    }
-    writer.registry.leases.insert(id, ttl);
-    set_hashed(writer, layout::lease(id), Bytes::copy_from_slice(&ttl.to_be_bytes()));
-    changes.push(LeaseChange::Granted { id, ttl });
-    Ok(LeaseGrantResponse {
-        header: header(writer.revision()),
-        id,
-        ttl,
-        error: String::new(),
-    })
-}
-
-fn lease_revoke<E: Engine>(
-    writer: &mut Writer<'_, E>,
-    request: LeaseRevokeRequest,
-    changes: &mut Vec<LeaseChange>,
-) -> Result<LeaseRevokeResponse, Error> {
-    if !end_lease(writer, request.id, changes) {
-        return Err(Error::LeaseNotFound);
-    }
-    Ok(LeaseRevokeResponse {
-        header: header(writer.revision()),
-    })
-}
-
-/// Revokes expired leases, each in its own revision.
-///
-/// The command is ignored if the term in which it was proposed differs from the term of its log entry, because a
-/// deposed leader does not know which leases its successor renewed. Leases never expire in a cluster that follows
-/// another one.
-fn lease_expire<E: Engine>(
-    writer: &mut Writer<'_, E>,
-    term: u64,
-    request: &LeaseExpire,
-    changes: &mut Vec<LeaseChange>,
-) -> Vec<i64> {
-    let mut ended = Vec::new();
-    let is_deposed = request.term != term && !mutants::is("stale-leader-revokes");
-    if is_deposed || writer.registry.membership.follows {
-        return ended;
-    }
-    for id in &request.ids {
-        if end_lease(writer, *id, changes) {
-            ended.push(*id);
-        }
-        writer.end_request();
-    }
-    ended
-}
-
-/// Deletes a lease and its keys. Returns whether the lease existed.
-fn end_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, changes: &mut Vec<LeaseChange>) -> bool {
-    let Some(ttl) = writer.registry.leases.remove(&id) else {
-        return false;
-    };
-    delete_attached(writer, id);
-    remove_hashed(writer, layout::lease(id), &ttl.to_be_bytes());
-    changes.push(LeaseChange::Revoked { id });
-    true
-}
-
-/// Deletes the keys of a lease, in order.
-pub(crate) fn delete_attached<E: Engine>(writer: &mut Writer<'_, E>, id: i64) {
-    let prefix = layout::lease_keys(id);
-    let end = layout::prefix_end(&prefix);
-    let mut from = Some(prefix);
-    while let Some(start) = from.take() {
-        let (mut keys, mut bytes) = (Vec::new(), 0);
-        for (row, _) in writer.scan(Family::Meta, &start, Some(&end)) {
-            if keys.len() == REVOKE_PAGE_KEYS || bytes >= REVOKE_PAGE_BYTES {
-                from = Some(row);
-                break;
-            }
-            bytes += row.len();
-            keys.push(row.slice(layout::LEASE_KEY_PREFIX_BYTES..));
-        }
-        let order = if mutants::is("unordered-apply") {
-            mutants::draw() % keys.len().max(1)
-        } else {
-            0
-        };
-        writer.prefetch_for_delete(&keys);
-        for key in keys[order..].iter().chain(&keys[..order]) {
-            let existed = writer.delete_key(key);
-            assert!(existed, "the key {key:?} is attached to lease {id}, but does not exist");
-        }
-    }
-}
-
 fn alarm<E: Engine>(writer: &mut Writer<'_, E>, request: &AlarmRequest) -> AlarmResponse {
     let alarm = (request.alarm, request.member_id);
     let row = layout::alarm(request.alarm, request.member_id);
     let is_reported = match request.action() {
         AlarmAction::Activate if request.alarm != AlarmType::None as i32 => {
             if writer.registry.alarms.insert(alarm) {
-                set_hashed(writer, row, Bytes::new());
+                writer.set_hashed(row, Bytes::new());
             }
             true
         }
         AlarmAction::Deactivate if writer.registry.alarms.remove(&alarm) => {
-            remove_hashed(writer, row, &[]);
+            writer.remove_hashed(row, &[]);
             true
         }
         _ => false,
@@ -363,14 +215,4 @@ fn alarm<E: Engine>(writer: &mut Writer<'_, E>, request: &AlarmRequest) -> Alarm
         header: header(writer.revision()),
         alarms: is_reported.then_some(member).into_iter().collect(),
     }
-}
-
-pub(crate) fn set_hashed<E: Engine>(writer: &mut Writer<'_, E>, key: Bytes, row: Bytes) {
-    writer.state.other_hash = writer.state.other_hash.wrapping_add(row_hash(&key, &row));
-    writer.set_with_state(key, Some(row));
-}
-
-pub(crate) fn remove_hashed<E: Engine>(writer: &mut Writer<'_, E>, key: Bytes, row: &[u8]) {
-    writer.state.other_hash = writer.state.other_hash.wrapping_sub(row_hash(&key, row));
-    writer.set_with_state(key, None);
 }

@@ -1,6 +1,6 @@
 //! Counts applied commands for metrics. The state machine does not read the counts.
 
-use crate::Response;
+use super::response::Response;
 use proto::{
     Counted, Error,
     etcdserverpb::{TxnResponse, response_op::Response as Inner},

@@ -14,13 +14,14 @@
 
 use super::compare::{Latest, holds};
 use crate::{
+    check::check_txn,
     engine::{Engine, Rows},
     format::state::{State, header},
-    history::{self, Live, MissingEvent},
+    history::{self, HistoricalRows, Live, MissingEvent},
     mutants,
     read::{
-        range::{self, At, Failure, REPLY_BYTES_MAX},
-        range_size::{self, Cost},
+        range::{self, At, Cost, Failure, REPLY_BYTES_MAX},
+        range_size,
         view::{self, View},
     },
     store::{
@@ -69,8 +70,16 @@ pub(crate) fn apply<E: Engine>(
     Ok(reply)
 }
 
-/// Executes a read-only transaction at a view's revision.
-pub(crate) fn read_only<E: Engine>(view: &View<E>, request: &TxnRequest) -> Result<TxnResponse, Error> {
+impl<E: Engine> View<E> {
+    /// Executes a read-only transaction at this view's revision. May read the disk.
+    pub fn txn_read_only(&self, request: &TxnRequest) -> Result<TxnResponse, Error> {
+        self.refuse_if_corrupt()?;
+        check_txn(request, usize::MAX)?;
+        read_only(self, request)
+    }
+}
+
+fn read_only<E: Engine>(view: &View<E>, request: &TxnRequest) -> Result<TxnResponse, Error> {
     let mut path = Path::new();
     let latest = |key: &[u8]| history::latest(&view.snapshot, key);
     choose(&view.snapshot, &latest, request, &mut path);
@@ -194,7 +203,7 @@ fn check_range_sizes<E: Engine>(writer: &Writer<'_, E>, request: &TxnRequest, pa
 /// Returns whether the combined response to all operations would be too large, so that it need not be built. The size
 /// is measured on the state before the transaction. The transaction's own puts can make the response larger, so the
 /// budget still enforces the limit later.
-fn is_response_too_large<R: Rows>(rows: &R, state: &State, request: &TxnRequest, path: &[bool]) -> bool {
+fn is_response_too_large<R: HistoricalRows>(rows: &R, state: &State, request: &TxnRequest, path: &[bool]) -> bool {
     let sum_exceeds = |size: &dyn Fn(&RangeRequest, At, usize) -> usize| {
         let mut left = REPLY_BYTES_MAX;
         let mut add = |range: &RangeRequest| {

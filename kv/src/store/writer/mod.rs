@@ -49,8 +49,11 @@ use crate::{
         reference_window::{EMBEDDED_BYTES_MAX, FarReferences, ReferenceRules},
     },
     mutants,
-    read::count_index::{self, CountIndex},
-    store::{registry::Registry, shared::Shared},
+    read::{
+        count_index::{self, CountIndex},
+        shared::Shared,
+    },
+    store::registry::Registry,
 };
 use bytes::Bytes;
 use proto::etcdserverpb::AlarmType;
@@ -288,6 +291,18 @@ impl<'s, E: Engine> Writer<'s, E> {
     /// Sets a row of `meta`, or deletes it if `row` is `None`. The change is written atomically with the state row.
     pub(crate) fn set_with_state(&mut self, key: Bytes, row: Option<Bytes>) {
         self.deferred.insert(key, row);
+    }
+
+    /// Adds the row of a lease, alarm, user or role, and includes it in the state hash.
+    pub(crate) fn set_hashed(&mut self, key: Bytes, row: Bytes) {
+        self.state.other_hash = self.state.other_hash.wrapping_add(row_hash(&key, &row));
+        self.set_with_state(key, Some(row));
+    }
+
+    /// Removes a row that [`Writer::set_hashed`] added with the value `row`.
+    pub(crate) fn remove_hashed(&mut self, key: Bytes, row: &[u8]) {
+        self.state.other_hash = self.state.other_hash.wrapping_sub(row_hash(&key, row));
+        self.set_with_state(key, None);
     }
 
     /// Returns the count-index boundaries on both sides of a key.

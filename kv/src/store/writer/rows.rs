@@ -3,10 +3,13 @@
 use super::Writer;
 use crate::{
     engine::{Engine, Family, Row, Rows},
+    history::HistoricalRows,
     store::writer::overlay::MaybeRow,
 };
 use bytes::Bytes;
 use std::{cmp::Ordering, iter::Peekable, ops::ControlFlow};
+
+impl<E: Engine> HistoricalRows for Writer<'_, E> {}
 
 impl<E: Engine> Rows for Writer<'_, E> {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {

@@ -1,0 +1,33 @@
+//! The RocksDB handle, and the lookups that the engine and its snapshots share.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rocksdb::{BoundColumnFamily, DBPinnableSlice, DBWithThreadMode, MultiThreaded};
+
+use crate::engine::Family;
+
+/// The RocksDB handle type. Multi-threaded mode allows adding a column family while the instance is in use.
+pub(super) type DB = DBWithThreadMode<MultiThreaded>;
+
+pub(super) fn found(
+    family: Family,
+    row: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>,
+) -> Option<DBPinnableSlice<'_>> {
+    row.unwrap_or_else(|error| panic!("reading {} failed: {error}", family.name()))
+}
+
+pub(super) fn copied(family: Family, row: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>) -> Option<Bytes> {
+    found(family, row).map(|row| Bytes::copy_from_slice(&row))
+}
+
+/// Returns the instance's column families in discriminant order.
+pub(super) fn columns(db: &DB) -> impl Iterator<Item = (Family, Arc<BoundColumnFamily<'_>>)> {
+    let column = |family: Family| Some((family, db.cf_handle(family.name())?));
+    Family::KNOWN.into_iter().filter_map(column)
+}
+
+pub(super) fn column(db: &DB, family: Family) -> Arc<BoundColumnFamily<'_>> {
+    db.cf_handle(family.name())
+        .expect("every referenced column family exists")
+}

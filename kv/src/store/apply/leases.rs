@@ -1,0 +1,116 @@
+//! Grants, revokes and expires leases.
+
+use crate::{
+    engine::{Engine, Family, Rows},
+    format::{layout, state::header},
+    mutants,
+    store::{apply::response::LeaseChange, writer::Writer},
+};
+use bytes::Bytes;
+use proto::{
+    Error,
+    etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse},
+    node::LeaseExpire,
+};
+
+/// Maximum number of a lease's keys that are read at a time during a revoke.
+const REVOKE_PAGE_KEYS: usize = 4096;
+/// Maximum total size of the keys that a lease revoke reads at a time. The last key read may exceed the limit.
+const REVOKE_PAGE_BYTES: usize = 4 << 20;
+
+pub(super) fn grant<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    request: &LeaseGrantRequest,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<LeaseGrantResponse, Error> {
+    let (id, ttl) = (request.id, request.ttl);
+    if writer.registry.leases.contains_key(&id) {
+        return Err(Error::LeaseExist);
+    }
+    writer.registry.leases.insert(id, ttl);
+    writer.set_hashed(layout::lease(id), Bytes::copy_from_slice(&ttl.to_be_bytes()));
+    changes.push(LeaseChange::Granted { id, ttl });
+    Ok(LeaseGrantResponse {
+        header: header(writer.revision()),
+        id,
+        ttl,
+        error: String::new(),
+    })
+}
+
+pub(super) fn revoke<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    request: LeaseRevokeRequest,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<LeaseRevokeResponse, Error> {
+    if !end_lease(writer, request.id, changes) {
+        return Err(Error::LeaseNotFound);
+    }
+    Ok(LeaseRevokeResponse {
+        header: header(writer.revision()),
+    })
+}
+
+/// Revokes expired leases, each in its own revision.
+///
+/// The command is ignored if the term in which it was proposed differs from the term of its log entry, because a
+/// deposed leader does not know which leases its successor renewed. Leases never expire in a cluster that follows
+/// another one.
+pub(super) fn expire<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    term: u64,
+    request: &LeaseExpire,
+    changes: &mut Vec<LeaseChange>,
+) -> Vec<i64> {
+    let mut ended = Vec::new();
+    let is_deposed = request.term != term && !mutants::is("stale-leader-revokes");
+    if is_deposed || writer.registry.membership.follows {
+        return ended;
+    }
+    for id in &request.ids {
+        if end_lease(writer, *id, changes) {
+            ended.push(*id);
+        }
+        writer.end_request();
+    }
+    ended
+}
+
+/// Deletes a lease and its keys. Returns whether the lease existed.
+fn end_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, changes: &mut Vec<LeaseChange>) -> bool {
+    let Some(ttl) = writer.registry.leases.remove(&id) else {
+        return false;
+    };
+    delete_attached(writer, id);
+    writer.remove_hashed(layout::lease(id), &ttl.to_be_bytes());
+    changes.push(LeaseChange::Revoked { id });
+    true
+}
+
+/// Deletes the keys of a lease, in order.
+pub(super) fn delete_attached<E: Engine>(writer: &mut Writer<'_, E>, id: i64) {
+    let prefix = layout::lease_keys(id);
+    let end = layout::prefix_end(&prefix);
+    let mut from = Some(prefix);
+    while let Some(start) = from.take() {
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        for (row, _) in writer.scan(Family::Meta, &start, Some(&end)) {
+            if keys.len() == REVOKE_PAGE_KEYS || bytes >= REVOKE_PAGE_BYTES {
+                from = Some(row);
+                break;
+            }
+            bytes += row.len();
+            keys.push(row.slice(layout::LEASE_KEY_PREFIX_BYTES..));
+        }
+        let order = if mutants::is("unordered-apply") {
+            mutants::draw() % keys.len().max(1)
+        } else {
+            0
+        };
+        writer.prefetch_for_delete(&keys);
+        for key in keys[order..].iter().chain(&keys[..order]) {
+            let existed = writer.delete_key(key);
+            assert!(existed, "the key {key:?} is attached to lease {id}, but does not exist");
+        }
+    }
+}
