@@ -24,8 +24,8 @@ use tonic::codegen::http::{HeaderValue, Request, Response};
 
 use crate::{
     auto_sync::wait_for,
-    link::Sites,
     routing::{STABLE, reader, unhedged, writer},
+    sites::Sites,
 };
 
 #[derive(Default)]
@@ -123,7 +123,7 @@ async fn client_leaves_a_drained_member_and_returns_after_the_undrain() {
             streams,
             ..unhedged()
         };
-        let client = Client::connect([url, sites.links[leader].port.url()], options);
+        let client = Client::connect([url, sites.links[leader].url()], options);
         let client = client.await.unwrap();
         let mut watcher = client.watch("k").await.unwrap();
         let mut keep_alive = client.lease_keep_alive(client.lease_grant(10).await.unwrap().id);

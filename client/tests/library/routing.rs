@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use dipper_client::{Client, ConnectOptions, Error, Tls, Writes};
-use testkit::{Cluster, Kind, ca::Authority, ports::Port};
+use testkit::{Cluster, Kind, ca::Authority, ports::Port, proxy::Proxy};
 
 use crate::{
     auto_sync::{options, wait_for},
-    link::{Link, Sites},
+    sites::Sites,
 };
 
 /// Keeps a loaded machine from causing an election.
@@ -88,24 +88,14 @@ async fn client_of_a_local_member_reads_without_contacting_the_others() {
         reader(&client).await;
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(sites.links.iter().map(Link::accepted).collect::<Vec<_>>(), [1, 0, 0]);
+    assert_eq!(sites.links.iter().map(Proxy::accepted).collect::<Vec<_>>(), [1, 0, 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn serializable_reads_leave_a_member_without_a_leader_only_for_a_healthy_one() {
     let mut peer_links = Vec::new();
     let mut sites = Sites::start_with(3, &[], |cluster| {
-        for i in 0..3 {
-            let url = cluster.member(i).peer_url.clone();
-            let link = Link::to(url.trim_start_matches("http://"));
-            for member in 0..3 {
-                let flags = cluster.member_mut(member).arguments.iter_mut();
-                for flag in flags.filter(|flag| flag.starts_with("--initial-")) {
-                    *flag = flag.replace(&url, &link.port.url());
-                }
-            }
-            peer_links.push(link);
-        }
+        peer_links.extend((0..3).map(|i| Proxy::for_member(cluster, i, Duration::ZERO)));
     });
     let [leader, near, far] = sites.leader_first();
     let near_id = sites.id(near).await;
@@ -164,10 +154,10 @@ async fn default_timeouts_allow_tls_at_a_round_trip_of_one_second() {
             format!("--key-file={}", files.key.display()),
         ]);
     });
-    let link = Link::to(&secure.address());
+    let link = Proxy::start(&secure.address(), Duration::ZERO);
     link.set_round_trip_ms(1000);
     let tls = Tls::signed_by(authority.pem().as_bytes()).unwrap();
-    let client = Client::builder().endpoints([link.port.address()]).tls(tls);
+    let client = Client::builder().endpoints([link.address()]).tls(tls);
     let client = client.connect().await.unwrap();
     let lease = client.lease_grant(60).await.unwrap().id;
     let mut watcher = client.watch("k").await.unwrap();
@@ -179,7 +169,7 @@ async fn default_timeouts_allow_tls_at_a_round_trip_of_one_second() {
 #[tokio::test(flavor = "multi_thread")]
 async fn call_does_not_wait_for_the_connect_timeout_of_an_unreachable_endpoint() {
     let sites = Sites::start(1, &[]);
-    let unreachable = Link::to(sites.cluster.address(0));
+    let unreachable = Proxy::start(sites.cluster.address(0), Duration::ZERO);
     unreachable.set_cut(true);
     // The attempt to connect to the first endpoint outlasts this deadline.
     let options = ConnectOptions {
@@ -187,7 +177,7 @@ async fn call_does_not_wait_for_the_connect_timeout_of_an_unreachable_endpoint()
         hedge_after: Duration::from_mins(1),
         ..ConnectOptions::default()
     };
-    let client = || Client::lazy([unreachable.port.url(), sites.links[0].port.url()], options.clone()).unwrap();
+    let client = || Client::lazy([unreachable.url(), sites.links[0].url()], options.clone()).unwrap();
     client().put("k", "v").await.unwrap();
     client().get("k").await.unwrap();
     client().watch("k").await.unwrap();
@@ -196,12 +186,12 @@ async fn call_does_not_wait_for_the_connect_timeout_of_an_unreachable_endpoint()
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_url_that_leads_to_another_cluster_gets_no_writes() {
     let other = Cluster::start(Kind::Dipper, 1, &[]);
-    let misleading = Link::to(other.address(0));
+    let misleading = Proxy::start(other.address(0), Duration::ZERO);
     let sites = Sites::start_with(3, STABLE, |cluster| {
         for i in 0..3 {
             let arguments = &mut cluster.member_mut(i).arguments;
             arguments.retain(|flag| !flag.starts_with("--advertise-client-urls="));
-            arguments.push(format!("--advertise-client-urls={}", misleading.port.url()));
+            arguments.push(format!("--advertise-client-urls={}", misleading.url()));
         }
     });
     let [_, follower, _] = sites.leader_first();

@@ -7,8 +7,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     auto_sync::{options, wait_for},
-    link::Sites,
     routing::{STABLE, reader, writer},
+    sites::Sites,
 };
 
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -108,7 +108,7 @@ async fn large_request_and_response_on_a_slow_link_outlast_a_leader_change() {
     for upload in [value.clone(), Vec::new()] {
         let members: [usize; 3] = sites.leader_first();
         let client = connect(&sites, &members, patient(false)).await;
-        sites.links[members[0]].limit_rate(200_000);
+        sites.links[members[0]].limit_connection_rate(200_000);
         // The first round sends the large value, and the second receives it.
         let (response, ()) = tokio::join!(client.put("large", upload.clone()).prev_kv(), async {
             let successor = sites.id(members[1]).await;
@@ -116,7 +116,7 @@ async fn large_request_and_response_on_a_slow_link_outlast_a_leader_change() {
             sites.direct(members[0]).move_leader(successor).await.unwrap();
         });
         assert_eq!(response.unwrap().prev_kv.is_some(), upload.is_empty());
-        sites.links[members[0]].limit_rate(0);
+        sites.links[members[0]].limit_connection_rate(0);
     }
 }
 
