@@ -1,12 +1,14 @@
 //! Protobuf messages for the client API, the peer protocol and the Raft log.
 //!
 //! The crate also holds definitions that all other crates share: key ranges ([`KeyRange`]), client-visible errors
-//! ([`Error`]), retry delays ([`Backoff`]), and socket and TLS code. The state machine is in `kv`.
+//! ([`Error`]), retry delays ([`Backoff`]), the syntax of durations ([`duration`]), and socket and TLS code. The state
+//! machine is in `kv`.
 
 mod backoff;
 #[cfg(any(feature = "server", feature = "client"))]
 pub mod codec;
 mod command;
+pub mod duration;
 pub mod error;
 mod membership;
 pub mod range;

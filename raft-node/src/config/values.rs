@@ -6,6 +6,7 @@ use std::{fmt, time::Duration};
 
 use bytesize::ByteSize;
 use host::memory::MemoryBudget;
+use proto::duration::ParseError;
 
 /// Parses a non-negative integer.
 pub fn whole(text: &str) -> Result<u64, String> {
@@ -52,27 +53,10 @@ pub fn list(text: &str) -> Vec<String> {
 
 /// Reads a duration such as `10m`, `1h30m`, `1.5s` or `100ms`; a bare `0` is zero.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || "a duration such as 10m, 1h30m or 500ms is needed".to_owned();
-    if text == "0" {
-        return Ok(Duration::ZERO);
-    }
-    let mut rest = text;
-    let mut seconds = 0.0;
-    while !rest.is_empty() {
-        let unit_at = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(wrong)?;
-        let (number, tail) = rest.split_at(unit_at);
-        let unit_end = tail
-            .find(|c: char| c.is_ascii_digit() || c == '.')
-            .unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(unit_end);
-        let number: f64 = number.parse().map_err(|_| wrong())?;
-        seconds += number * unit_seconds(unit).ok_or_else(wrong)?;
-        rest = tail;
-    }
-    if text.is_empty() {
-        return Err(wrong());
-    }
-    Duration::try_from_secs_f64(seconds).map_err(|_| "value out of range".to_owned())
+    proto::duration::parse(text).map_err(|error| match error {
+        ParseError::Invalid => "a duration such as 10m, 1h30m or 500ms is needed".to_owned(),
+        ParseError::OutOfRange => "value out of range".to_owned(),
+    })
 }
 
 /// The amount of history that automatic compaction keeps.
@@ -111,39 +95,9 @@ pub fn retention(text: &str) -> Result<Option<Retention>, String> {
     Ok((!retention.is_zero()).then_some(Retention::Time(retention)))
 }
 
-fn unit_seconds(unit: &str) -> Option<f64> {
-    Some(match unit {
-        "ns" => 1e-9,
-        "us" | "µs" | "μs" => 1e-6,
-        "ms" => 1e-3,
-        "s" => 1.0,
-        "m" => 60.0,
-        "h" => 3600.0,
-        _ => return None,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn durations_are_parsed_in_go_syntax() {
-        let cases = [
-            ("10m", 600_000),
-            ("1h30m", 5_400_000),
-            ("1.5s", 1500),
-            ("100ms", 100),
-            ("0", 0),
-            ("0s", 0),
-        ];
-        for (text, ms) in cases {
-            assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
-        }
-        for text in ["", "5", "h", "1x", "-1s", "1h5", "1..5s", "1e400h", ".s"] {
-            assert!(duration(text).is_err(), "{text}");
-        }
-    }
 
     #[test]
     fn memory_budget_accepts_common_size_units() {

@@ -4,35 +4,9 @@ use std::time::Duration;
 
 use crate::output::go_format::unquoted;
 
-/// Parses a Go duration with one or more units: `500ms`, `2s`, `1m30s`.
+/// Parses a Go duration, such as `500ms`, `1m30s` or `0`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let bad = || format!("time: invalid duration {text:?}");
-    let mut total = 0.0;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let digits = rest
-            .find(|char: char| !char.is_ascii_digit() && char != '.')
-            .ok_or_else(bad)?;
-        let (number, tail) = rest.split_at(digits);
-        let unit_end = tail.find(|char: char| char.is_ascii_digit()).unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(unit_end);
-        let seconds = match unit {
-            "ns" => 1e-9,
-            "us" | "µs" => 1e-6,
-            "ms" => 1e-3,
-            "s" => 1.0,
-            "m" => 60.0,
-            "h" => 3600.0,
-            _ => return Err(bad()),
-        };
-        total += number.parse::<f64>().map_err(|_| bad())? * seconds;
-        rest = tail;
-    }
-    if text.is_empty() {
-        Err(bad())
-    } else {
-        Duration::try_from_secs_f64(total).map_err(|_| bad())
-    }
+    proto::duration::parse(text).map_err(|_| format!("time: invalid duration {text:?}"))
 }
 
 /// Parses a signed integer. Errors have the exact text of Go's `strconv`.
@@ -102,14 +76,5 @@ mod tests {
         let words = words(r#"put "a \"b" 'c d' e"#).unwrap();
         assert_eq!(words, ["put", "a \"b", "c d", "e"]);
         assert!(super::words("put \"a").is_none());
-    }
-
-    #[test]
-    fn parses_go_durations() {
-        assert_eq!(duration("1m30s"), Ok(Duration::from_secs(90)));
-        assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1500)));
-        for bad in ["", "5", "s", "5 s", "5x"] {
-            assert!(duration(bad).is_err(), "{bad}");
-        }
     }
 }
