@@ -1,9 +1,10 @@
-//! Source rules, run as ordinary tests: file and function lengths, the independence of Jepsen's checkers from the code
-//! under test, and test coverage of every client-visible error.
+//! Source rules, run as ordinary tests: file and function lengths, import cycles, the independence of Jepsen's checkers
+//! from the code under test, and test coverage of every client-visible error.
 //!
-//! This file reads the repository and prints violations. `rules` defines the rules and `source` lexes Rust. rustfmt and
-//! clippy check formatting and lints, and cargo-deny checks dependencies.
+//! This file reads the repository and prints violations. `rules` and `imports` define the rules, and `source` lexes
+//! Rust. rustfmt and clippy check formatting and lints, and cargo-deny checks dependencies.
 
+mod imports;
 mod rules;
 mod source;
 
@@ -106,6 +107,13 @@ fn assert_none(broken: &[String]) {
 fn every_rust_file_passes_the_source_lints() {
     let broken: Vec<_> = rust_files().iter().flat_map(rules::broken_by).collect();
     assert_none(&broken);
+}
+
+#[test]
+fn files_of_a_crate_have_no_import_cycle() {
+    let sources = rust_files();
+    let crates = ["client/src", "kv/src"];
+    assert_none(&crates.map(|directory| imports::cycles(directory, &sources)).concat());
 }
 
 #[test]
