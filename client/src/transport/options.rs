@@ -30,7 +30,8 @@ pub struct ConnectOptions {
     /// first response wins. Default 150 ms.
     pub hedge_after: Duration,
     /// Interval between HTTP/2 pings on a connection with open calls or streams. Default 6 s, because etcd disconnects
-    /// clients that ping more often than every 5 s (`--grpc-keepalive-min-time`). Dipper has no such limit.
+    /// clients that ping more often than every 5 s (`--grpc-keepalive-min-time`). Dipper has no such limit. Zero
+    /// disables the pings.
     pub keepalive_interval: Duration,
     /// Time to wait for a ping response before closing the connection. Default 2 s.
     pub keepalive_timeout: Duration,

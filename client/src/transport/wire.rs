@@ -432,10 +432,12 @@ impl Shared {
         });
         let (watched, abort) = (Arc::clone(&state), Arc::new(task.abort_handle()));
         let (interval, ping_timeout) = (self.keepalive_interval, self.keepalive_timeout);
-        tokio::spawn(async move {
-            keep_alive(pings, &watched, interval, ping_timeout).await;
-            task.abort();
-        });
+        if !interval.is_zero() {
+            tokio::spawn(async move {
+                keep_alive(pings, &watched, interval, ping_timeout).await;
+                task.abort();
+            });
+        }
         let task = abort;
         Ok((Connection { sender, state, task }, round_trip))
     }

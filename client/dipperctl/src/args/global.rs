@@ -19,6 +19,10 @@ use crate::{
 
 /// Default of `--command-timeout`, the same as in etcdctl.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// Default of `--dial-timeout`. It also replaces 0, with which every check of a member's reachability would fail.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The meaning of `--keepalive-timeout=0`, which is gRPC's default, as in etcdctl.
+const GRPC_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Flags accepted before or after any command.
 #[allow(clippy::struct_excessive_bools)] // These mirror etcdctl's flags.
@@ -41,17 +45,17 @@ pub struct Global {
     /// Print keys and values (simple format) or IDs (fields format, and JSON of member commands) in hexadecimal
     #[arg(long, env = "ETCDCTL_HEX", global = true)]
     hex: bool,
-    /// Time to wait for a connection before the next endpoint is also tried
+    /// Time to wait for a connection before the next endpoint is also tried (0: the default)
     #[arg(long, env = "ETCDCTL_DIAL_TIMEOUT", default_value = "2s", value_parser = duration, global = true)]
     dial_timeout: Duration,
     /// Command timeout [default: 5s] (does not apply to watch, lock, elect and keep-alive; applies to snapshot save
     /// only if set)
     #[arg(long, env = "ETCDCTL_COMMAND_TIMEOUT", value_parser = duration, global = true)]
     pub command_timeout: Option<Duration>,
-    /// Interval between keepalive pings on an active connection; etcd requires at least 5s
+    /// Interval between keepalive pings on an active connection; etcd requires at least 5s (0: no pings)
     #[arg(long, env = "ETCDCTL_KEEPALIVE_TIME", default_value = "6s", value_parser = duration, global = true)]
     keepalive_time: Duration,
-    /// Timeout for the response to a keepalive ping
+    /// Timeout for the response to a keepalive ping (0: 20s)
     #[arg(long, env = "ETCDCTL_KEEPALIVE_TIMEOUT", default_value = "6s", value_parser = duration, global = true)]
     keepalive_timeout: Duration,
     /// Maximum request size in bytes (0: only the server's limit applies)
@@ -283,11 +287,12 @@ impl Global {
     }
 
     pub fn options(&self) -> ConnectOptions {
+        let unless_zero = |given: Duration, default| if given.is_zero() { default } else { given };
         ConnectOptions {
             call_deadline: self.command_timeout.unwrap_or(COMMAND_TIMEOUT),
-            connect_timeout: self.dial_timeout,
+            connect_timeout: unless_zero(self.dial_timeout, DIAL_TIMEOUT),
             keepalive_interval: self.keepalive_time,
-            keepalive_timeout: self.keepalive_timeout,
+            keepalive_timeout: unless_zero(self.keepalive_timeout, GRPC_KEEPALIVE_TIMEOUT),
             // Send writes to the endpoints that the user named, instead of routing them to the leader.
             writes: Writes::ToEndpoints,
             ..Default::default()

@@ -5,9 +5,10 @@ use std::{
     net::Shutdown,
     os::{fd::OwnedFd, unix::net::UnixStream},
     process::{Command, Stdio},
+    time::Duration,
 };
 
-use testkit::{Kind, ports::Port};
+use testkit::{Kind, ports::Port, proxy::Proxy};
 
 use super::members::{DIPPERCTL, dipperctl, refusal, start};
 
@@ -35,6 +36,20 @@ fn typo_gets_a_suggestion() {
     ] {
         let text = refusal(args);
         assert!(text.contains(wanted), "{text}");
+    }
+}
+
+#[test]
+fn zero_keepalive_settings_do_not_close_the_connection() {
+    let cluster = start(&Kind::Dipper, 1);
+    // The put lasts long enough for a ping, and no ping gets its response within 1 ms.
+    let link = Proxy::start(cluster.address(0), Duration::from_millis(50));
+    for flags in [
+        ["--keepalive-time=0", "--keepalive-timeout=1ms"],
+        ["--keepalive-time=1ms", "--keepalive-timeout=0"],
+    ] {
+        let put = ["--endpoints", &link.url(), "--command-timeout=1m", "put", "k", "v"];
+        assert_eq!(dipperctl(&[&put[..], &flags].concat()), "OK\n", "{flags:?}");
     }
 }
 

@@ -134,7 +134,8 @@ impl Top {
             Sort::Time => Order::Time,
         };
         TopRequest {
-            interval_ms: self.interval.as_millis().try_into().unwrap_or(u32::MAX),
+            // A member takes 0 for its default interval, but raises any other short interval only to its minimum.
+            interval_ms: self.interval.as_millis().max(1).try_into().unwrap_or(u32::MAX),
             // Request 4 times as many rows as are shown, because a cluster-wide top entry may rank lower on some
             // members.
             rows: (rows * 4).try_into().unwrap_or(u32::MAX),
