@@ -82,7 +82,7 @@ pub struct Timings {
 impl Status {
     /// Returns whether a leader is known.
     pub fn has_leader(&self) -> bool {
-        self.raft.leader != 0
+        self.raft.leader.is_some()
     }
 
     /// Returns whether this member is the leader.

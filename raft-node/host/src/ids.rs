@@ -6,37 +6,32 @@
 
 use std::fmt;
 
+use replica::MemberId;
 use sha1::{Digest, Sha1};
-
-/// A member ID, as used by Raft, etcd's API and FORMAT.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct MemberId(pub u64);
 
 /// A cluster ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u64);
 
-impl MemberId {
-    /// Returns a random ID for a member that is added to a running cluster. etcd makes such IDs unique by hashing the
-    /// current time instead.
-    pub fn random() -> Self {
-        let mut bytes = [0; 8];
-        getrandom::fill(&mut bytes).expect("the OS provides random bytes");
-        // 0 means "no member".
-        Self(u64::from_le_bytes(bytes).max(1))
-    }
+/// Returns a random ID for a member that is added to a running cluster. etcd makes such IDs unique by hashing the
+/// current time instead.
+pub fn random_member_id() -> MemberId {
+    let mut bytes = [0; 8];
+    getrandom::fill(&mut bytes).expect("the OS provides random bytes");
+    // 0 means "no member".
+    MemberId(u64::from_le_bytes(bytes).max(1))
+}
 
-    /// Returns the ID of an initial member. The ID depends on the exact text of `peer_urls`, but not on their order.
-    pub fn of_initial(peer_urls: &[impl AsRef<str>], token: &str) -> Self {
-        let mut urls: Vec<&str> = peer_urls.iter().map(AsRef::as_ref).collect();
-        urls.sort_unstable();
-        let mut hash = Sha1::new();
-        for url in urls {
-            hash.update(url.as_bytes());
-        }
-        hash.update(token.as_bytes());
-        Self(first_eight_bytes(hash))
+/// Returns the ID of an initial member. The ID depends on the exact text of `peer_urls`, but not on their order.
+pub fn initial_member_id(peer_urls: &[impl AsRef<str>], token: &str) -> MemberId {
+    let mut urls: Vec<&str> = peer_urls.iter().map(AsRef::as_ref).collect();
+    urls.sort_unstable();
+    let mut hash = Sha1::new();
+    for url in urls {
+        hash.update(url.as_bytes());
     }
+    hash.update(token.as_bytes());
+    MemberId(first_eight_bytes(hash))
 }
 
 impl ClusterId {
@@ -71,12 +66,6 @@ fn first_eight_bytes(hash: Sha1) -> u64 {
 }
 
 // etcd prints ids in lower-case hexadecimal without prefix and without leading zeros.
-impl fmt::Display for MemberId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}", self.0)
-    }
-}
-
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:x}", self.0)
@@ -88,7 +77,7 @@ mod tests {
     use super::*;
 
     fn ids(members: &[&[&str]], token: &str) -> (Vec<String>, String) {
-        let members: Vec<MemberId> = members.iter().map(|urls| MemberId::of_initial(urls, token)).collect();
+        let members: Vec<MemberId> = members.iter().map(|urls| initial_member_id(urls, token)).collect();
         (
             members.iter().map(ToString::to_string).collect(),
             ClusterId::of_initial(&members).to_string(),

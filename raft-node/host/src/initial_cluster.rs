@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use proto::node::Member;
 
 use crate::{
-    Cause, MemberId, StartError,
+    Cause, MemberId, StartError, initial_member_id,
     url::{Url, parse_peers},
 };
 
@@ -82,7 +82,7 @@ pub fn with_ids(
         .map(|(name, mut peer_urls)| {
             peer_urls.sort();
             InitialMember {
-                id: MemberId::of_initial(&peer_urls, token),
+                id: initial_member_id(&peer_urls, token),
                 name,
                 peer_urls,
             }

@@ -25,11 +25,13 @@ mod restoring;
 pub mod state_directory;
 pub mod url;
 
+pub use replica::MemberId;
+
 pub use self::{
     discovery::Discovery,
     error::{Cause, FatalError, StartError},
     etcd_import::import_etcd_restore,
-    ids::{ClusterId, MemberId},
+    ids::{ClusterId, initial_member_id, random_member_id},
     initial_cluster::InitialMember,
     restoring::{NewMember, restore},
     url::{ListenSocket, ListenUrl, Url},

@@ -1,10 +1,36 @@
-//! Sizes the replica's queues and builds the raft-rs configuration. The raft-rs defaults are unsafe for production: one
-//! entry per message, no pre-vote, and no size limits.
+//! The configuration of a replica, and the sizes of its queues.
 
-use raft::Config;
+use slog::Logger;
 
-use super::replica::ReplicaConfig;
-use crate::limits;
+use crate::member_id::MemberId;
+
+/// The configuration of a replica.
+pub struct ReplicaConfig {
+    pub id: MemberId,
+    /// Election timeout, in ticks of `limits::TICK`.
+    pub election_ticks: usize,
+    pub heartbeat_ticks: usize,
+    /// Which of the two values above are only minimums, to be raised on a slow network.
+    pub derived: Derived,
+    /// Number of already applied entries kept for lagging members.
+    pub catch_up_entries: u64,
+    pub queue_bytes: QueueBytes,
+    /// Whether to reject membership changes that would leave no reachable quorum.
+    pub checks_members: bool,
+    /// Seed for election timeouts, request IDs and checkpoint numbers. A real member picks a new seed at every start,
+    /// whereas the simulator uses fixed seeds.
+    pub seed: u64,
+    pub logger: Logger,
+}
+
+/// The values that a member derives from round trips, because no flag sets them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Derived {
+    /// The election timeout is set. It also fixes the heartbeat interval, which must stay well below it.
+    Nothing,
+    ElectionTimeout,
+    ElectionTimeoutAndHeartbeat,
+}
 
 /// Limits in bytes on each stage of a write. An empty stage accepts a write of any size.
 #[derive(Clone, Copy, Debug)]
@@ -41,32 +67,6 @@ impl QueueBytes {
             in_flight: Self::MAX.in_flight.min(request_bytes / 4),
             unapplied: Self::MAX.unapplied.min(request_bytes / 2),
             log_cache: Self::MAX.log_cache.min(request_bytes / 8),
-        }
-    }
-}
-
-impl ReplicaConfig {
-    pub(super) fn raft(&self, applied: u64) -> Config {
-        Config {
-            id: self.id,
-            election_tick: self.election_ticks,
-            heartbeat_tick: self.heartbeat_ticks,
-            applied,
-            max_size_per_msg: limits::APPEND_BYTES_MAX,
-            max_inflight_msgs: limits::APPENDS_IN_FLIGHT_MAX,
-            check_quorum: true,
-            pre_vote: !kv::mutants::is("removed-are-heard"),
-            min_election_tick: self.election_ticks,
-            // The replica chooses each timeout itself. See `election.rs`.
-            max_election_tick: usize::MAX,
-            // With `batch_append`, raft-rs can send an append whose entries have an index gap. See `step_raft`.
-            batch_append: false,
-            // Under load, followers learn the commit index from the next append. See `announce_commit`.
-            skip_bcast_commit: true,
-            // raft-rs counts uncommitted bytes only if it has a limit. `is_throttled` applies a lower one to writes.
-            max_uncommitted_size: 2 * QueueBytes::MAX.uncommitted as u64,
-            max_committed_size_per_ready: limits::COMMITTED_BYTES_PER_READY_MAX,
-            ..Config::default()
         }
     }
 }

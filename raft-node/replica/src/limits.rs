@@ -1,7 +1,7 @@
 //! Limits and timeouts of the replica and its log.
 //!
 //! Some timeouts below are documented as scaling with the timing flags or the election timeout. For those, the constant
-//! is the value at the default flags. See `timing.rs`.
+//! is the value at the default flags. See `elections/timing.rs`.
 
 use std::time::Duration;
 

@@ -8,10 +8,12 @@ use kv::{
 };
 use raft::eraftpb::HardState;
 
-use super::{Replica, ReplicaConfig, members::to_apply};
 use crate::{
+    config::ReplicaConfig,
+    consensus::codec::to_apply,
     limits,
     log::{EntryId, LogReader, Recovered},
+    replica::Replica,
 };
 
 /// Returns the entry and hard state to reset the log to after a crash interrupted a snapshot installation, or `None` if
@@ -34,7 +36,7 @@ pub fn recover<W, R: LogReader, E: Engine>(
     reader: R,
     store: &mut Store<E>,
     apply: impl FnMut(&mut Store<E>, &[LogEntry]),
-) -> Result<Replica<W, R>, FileError> {
+) -> Result<Replica<W>, FileError> {
     replay(found, &reader, store, apply)?;
     Ok(Replica::new(config, found, reader, store))
 }

@@ -9,13 +9,18 @@ mod slow;
 mod succession;
 mod zones;
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, sync::Arc};
 
-use kv::{MemoryEngine, Response, Store, StoreOptions};
+use bytes::Bytes;
+use kv::{LogEntry, MemoryEngine, Response, Store, StoreOptions};
 use prost::Message as _;
 use proto::{
+    Error,
     etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest},
-    node::{CommandBatch, LeaseExpire, Member, Membership, command::Op, peer_reply::Body as ReplyBody},
+    node::{
+        Command, CommandBatch, LeaseExpire, Member, Membership, PeerFrame, command::Op, peer_frame::Body,
+        peer_reply::Body as ReplyBody,
+    },
 };
 use protobuf::Message as _;
 use raft::{
@@ -28,10 +33,7 @@ use slog::{Discard, Logger, o};
 use super::*;
 use crate::{
     limits,
-    log::{
-        Log as _,
-        memory::{MemoryLog, MemoryReader},
-    },
+    log::{EntryId, Log as _, LogWrite, memory::MemoryLog},
 };
 
 const MS: Time = Time::from_millis(1);
@@ -40,6 +42,20 @@ const IDS: [u64; 3] = [1, 2, 3];
 
 fn logger() -> Logger {
     Logger::root(Discard, o!())
+}
+
+fn config(id: u64) -> ReplicaConfig {
+    ReplicaConfig {
+        id: MemberId(id),
+        election_ticks: 15,
+        heartbeat_ticks: 3,
+        derived: Derived::ElectionTimeoutAndHeartbeat,
+        catch_up_entries: 1000,
+        queue_bytes: QueueBytes::MAX,
+        checks_members: true,
+        seed: id,
+        logger: logger(),
+    }
 }
 
 fn founders() -> Membership {
@@ -66,7 +82,7 @@ fn put(value: &str) -> Command {
 
 /// One member with its disk and its state machine.
 struct Peer {
-    replica: Replica<u64, MemoryReader>,
+    replica: Replica<u64>,
     log: MemoryLog,
     store: Store<MemoryEngine>,
     /// Log writes that are queued while `hangs` is set.
@@ -79,30 +95,14 @@ struct Peer {
 
 impl Peer {
     fn new(id: u64, log: MemoryLog, store: Store<MemoryEngine>) -> Self {
-        Self::with_ticks(id, log, store, (3, 15))
+        Self::with_config(&config(id), log, store)
     }
 
-    fn with_ticks(
-        id: u64,
-        log: MemoryLog,
-        mut store: Store<MemoryEngine>,
-        (heartbeat_ticks, election_ticks): (usize, usize),
-    ) -> Self {
+    fn with_config(config: &ReplicaConfig, log: MemoryLog, mut store: Store<MemoryEngine>) -> Self {
         if store.is_empty() {
             store.bootstrap(founders());
         }
-        let config = ReplicaConfig {
-            id,
-            election_ticks,
-            heartbeat_ticks,
-            derived: Derived::ElectionTimeoutAndHeartbeat,
-            catch_up_entries: 1000,
-            queue_bytes: QueueBytes::MAX,
-            checks_members: true,
-            seed: id,
-            logger: logger(),
-        };
-        let replica = Replica::new(&config, log.recovered(), log.reader(), &store);
+        let replica = Replica::new(config, log.recovered(), log.reader(), &store);
         Self {
             replica,
             log,
@@ -124,6 +124,10 @@ struct Sent {
 }
 
 impl Sent {
+    fn new(from: u64, Outgoing { to, frame, .. }: Outgoing) -> Self {
+        Self { from, to: to.0, frame }
+    }
+
     fn raft(&self) -> Option<Message> {
         match &self.frame.body {
             Some(Body::Raft(bytes)) => Some(Message::parse_from_bytes(bytes).unwrap()),
@@ -152,7 +156,12 @@ struct Trio {
 impl Trio {
     /// Creates a cluster with member 1 as leader.
     fn led() -> Self {
-        let mut trio = Self::new();
+        Self::led_with(config)
+    }
+
+    /// Like [`Self::led`], with the configuration that `config` returns for each member.
+    fn led_with(config: impl Fn(u64) -> ReplicaConfig) -> Self {
+        let mut trio = Self::new(config);
         for _ in 0..60 {
             trio.tick(1);
             trio.settle();
@@ -162,11 +171,13 @@ impl Trio {
         trio
     }
 
-    fn new() -> Self {
+    fn new(config: impl Fn(u64) -> ReplicaConfig) -> Self {
         let store = || Store::open(MemoryEngine::new(), StoreOptions::default());
         Self {
             now: 10 * S,
-            peers: IDS.map(|id| Peer::new(id, MemoryLog::new(), store())).into(),
+            peers: IDS
+                .map(|id| Peer::with_config(&config(id), MemoryLog::new(), store()))
+                .into(),
             wire: VecDeque::new(),
             answers: Vec::new(),
             written: Vec::new(),
@@ -201,8 +212,7 @@ impl Trio {
         for _ in 0..10 {
             let output = self.peer(id).replica.take_output();
             let frames = output.frames.into_iter();
-            self.wire
-                .extend(frames.map(|Outgoing { to, frame, .. }| Sent { from: id, to, frame }));
+            self.wire.extend(frames.map(|outgoing| Sent::new(id, outgoing)));
             self.answers.extend(output.answers);
             let peer = self.peer(id);
             peer.unsynced.extend(output.writes);
@@ -241,7 +251,13 @@ impl Trio {
 
     fn deliver(&mut self, sent: Sent) {
         let Sent { from, to, frame } = sent;
-        self.ask(to, Input::Frame { from, frame });
+        self.ask(
+            to,
+            Input::Frame {
+                from: MemberId(from),
+                frame,
+            },
+        );
     }
 
     /// Delivers the frames for which `passes` is true, and drops the rest.
@@ -302,7 +318,7 @@ impl Trio {
             self.tick(id);
             // Advance the election timer of `other` far enough that it grants its vote, but not so far that it starts
             // its own campaign.
-            self.peer(other).replica.raw.raft.election_elapsed = 15;
+            self.peer(other).replica.raft().raw().raft.election_elapsed = 15;
             self.settle_if(|sent| sent.from != without && sent.to != without && passes(sent));
             if self.status(id).role == Role::Leader {
                 return;
@@ -482,7 +498,7 @@ fn reusing_a_read_index_context_causes_a_stale_read_in_raft_rs_but_not_in_dipper
     trio.give(
         1,
         Input::Frame {
-            from: 2,
+            from: MemberId(2),
             frame: question.clone(),
         },
     );
@@ -514,7 +530,7 @@ fn reusing_a_read_index_context_causes_a_stale_read_in_raft_rs_but_not_in_dipper
     trio.give(
         1,
         Input::Frame {
-            from: 2,
+            from: MemberId(2),
             frame: question,
         },
     );
@@ -529,17 +545,23 @@ fn reusing_a_read_index_context_causes_a_stale_read_in_raft_rs_but_not_in_dipper
 #[test]
 fn delayed_append_rejection_leaves_next_index_above_match_index() {
     let mut trio = Trio::led();
-    let matched = trio.peer(1).replica.raw.raft.prs().get(2).unwrap().matched;
+    let matched = trio.peer(1).replica.raft().raw().raft.prs().get(2).unwrap().matched;
     assert!(matched > 0);
     // Put member 2 in the probe state, in which raft-rs acts on a rejection of index `next - 1`.
-    trio.ask(1, Input::Unreachable { member: 2 });
+    trio.ask(1, Input::Unreachable { member: MemberId(2) });
     let mut late = Message::default();
     late.set_msg_type(MessageType::MsgAppendResponse);
     (late.from, late.to, late.term) = (2, 1, trio.status(1).term);
     (late.index, late.reject, late.reject_hint, late.log_term) = (matched, true, 0, 0);
     let frame = PeerFrame::from(Body::Raft(Bytes::from(late.write_to_bytes().unwrap())));
-    trio.ask(1, Input::Frame { from: 2, frame });
-    let progress = trio.peer(1).replica.raw.raft.prs().get(2).unwrap().clone();
+    trio.ask(
+        1,
+        Input::Frame {
+            from: MemberId(2),
+            frame,
+        },
+    );
+    let progress = trio.peer(1).replica.raft().raw().raft.prs().get(2).unwrap().clone();
     assert!(
         progress.next_idx > progress.matched,
         "next {} is not above {}",
@@ -565,7 +587,13 @@ fn an_append_with_a_gap_is_not_acknowledged() {
     (append.index, append.log_term) = (last_index, term);
     append.set_entries(vec![entry(last_index)].into());
     let frame = PeerFrame::from(Body::Raft(Bytes::from(append.write_to_bytes().unwrap())));
-    trio.ask(2, Input::Frame { from: 1, frame });
+    trio.ask(
+        2,
+        Input::Frame {
+            from: MemberId(1),
+            frame,
+        },
+    );
     let told = trio.hold(|sent| sent.is(MessageType::MsgAppendResponse));
     let most = told.iter().filter_map(Sent::raft).map(|message| message.index).max();
     assert!(
@@ -579,7 +607,7 @@ fn up_to_date_member_is_not_probed_after_reconnect() {
     // Counts how many of 3 writes are sent to member 3 while it acknowledges none.
     let sent_after = |away_for: &[&str]| {
         let mut trio = Trio::led();
-        trio.ask(1, Input::Unreachable { member: 3 });
+        trio.ask(1, Input::Unreachable { member: MemberId(3) });
         for value in away_for {
             trio.propose(1, put(value), 0);
         }
@@ -662,7 +690,7 @@ fn lagging_member_receives_missing_entries_in_one_message() {
         trio.settle_if(|sent| sent.to != 3 && sent.from != 3);
     }
     // Member 3 reconnects. Its missing entries come in one message, not one message each.
-    trio.ask(1, Input::Unreachable { member: 3 });
+    trio.ask(1, Input::Unreachable { member: MemberId(3) });
     for _ in 0..4 {
         trio.tick(1);
         for heartbeat in trio.hold(|sent| sent.to == 3 && sent.is(MessageType::MsgHeartbeat)) {
@@ -674,14 +702,17 @@ fn lagging_member_receives_missing_entries_in_one_message() {
         trio.settle_if(|sent| sent.to != 3 || sent.from == 3 || sent.is(MessageType::MsgAppend));
     }
     assert_eq!(trio.status(3).last_index, trio.status(1).last_index);
-    let view = trio.peer(1).replica.raw.store().entries(
+    let view = trio.peer(1).replica.raft().log().entries(
         2,
         12,
         limits::APPEND_BYTES_MAX,
         raft::GetEntriesContext::empty(false),
     );
     assert!(view.unwrap().len() >= 10, "a message may hold many entries");
-    assert_eq!(trio.peer(1).replica.raw.raft.max_msg_size, limits::APPEND_BYTES_MAX);
+    assert_eq!(
+        trio.peer(1).replica.raft().raw().raft.max_msg_size,
+        limits::APPEND_BYTES_MAX
+    );
 }
 
 #[test]
@@ -794,7 +825,7 @@ fn leader_with_slow_disk_transfers_leadership_even_right_after_check_quorum_rese
     trio.settle();
     trio.run_until(begun_at + limits::SLOW_SYNC.saturating_sub(limits::TICK));
     assert_eq!(trio.status(1).role, Role::Leader);
-    let progress = trio.peer(1).replica.raw.raft.mut_prs();
+    let progress = trio.peer(1).replica.raft().raw().raft.mut_prs();
     for id in [2, 3] {
         progress.get_mut(id).unwrap().recent_active = false;
     }
@@ -841,12 +872,12 @@ fn idle_member_sleeps_between_heartbeats() {
     let now = trio.now;
     trio.peer(1).replica.step(now, None);
     assert_eq!(trio.peer(1).replica.idle_ticks(), 1, "a lease is about to end");
-    trio.ask(2, Input::Unreachable { member: 1 });
+    trio.ask(2, Input::Unreachable { member: MemberId(1) });
     trio.now += S;
     for _ in 0..40 {
         trio.tick(2);
     }
-    assert_eq!(trio.status(2).leader, 0);
+    assert_eq!(trio.status(2).leader, None);
     assert_eq!(trio.peer(2).replica.idle_ticks(), 1, "an election");
 }
 
@@ -897,7 +928,7 @@ fn broken(what_arrives: impl Fn(&Sent) -> bool) -> Trio {
         trio.deliver(forward);
     }
     trio.settle_if(|sent| !sent.is_reply() && what_arrives(sent));
-    trio.ask(2, Input::Unreachable { member: 1 });
+    trio.ask(2, Input::Unreachable { member: MemberId(1) });
     for _ in 0..30 {
         trio.tick(2);
     }
@@ -933,7 +964,7 @@ fn succeeded(what_arrives: impl Fn(&Sent) -> bool) -> (Trio, Vec<Sent>) {
         trio.deliver(forwards[0].clone());
     }
     trio.settle_if(|sent| !sent.is_reply() && what_arrives(sent));
-    trio.ask(3, Input::Unreachable { member: 1 });
+    trio.ask(3, Input::Unreachable { member: MemberId(1) });
     trio.elect(2, 1);
     (trio, forwards)
 }
@@ -987,7 +1018,7 @@ fn move_leader_fails_when_another_member_wins() {
     trio.ask(
         1,
         Input::MoveLeader {
-            target,
+            target: target.map(MemberId),
             waiter,
             deadline,
         },
@@ -1025,7 +1056,7 @@ fn write_forwarded_to_dead_leader_fails_if_no_leader_is_elected() {
         }
     };
     alone_for(&mut trio, limits::FORMER_LEADER_SILENCE + 2 * limits::TICK);
-    assert_eq!(trio.status(3).leader, 0);
+    assert_eq!(trio.status(3).leader, None);
     assert_eq!(trio.answer(43), None);
     alone_for(&mut trio, limits::FORMER_LEADER_SILENCE + limits::LEADERLESS_MAX);
     assert_eq!(trio.answer(43), Some(Answer::Failed(Error::TimeoutDueToLeaderFail)));
@@ -1101,7 +1132,7 @@ fn deposed_leader_retries_a_write_only_after_its_log_entry_is_overwritten() {
     for heartbeat in trio.hold(|sent| sent.to == 1 && sent.is(MessageType::MsgHeartbeat)) {
         trio.deliver(heartbeat);
     }
-    assert_eq!(trio.status(1).leader, 2);
+    assert_eq!(trio.status(1).leader, Some(MemberId(2)));
     assert_eq!(trio.answer(70), None, "it may still be committed");
     for _ in 0..8 {
         trio.tick(2);
@@ -1127,11 +1158,11 @@ fn leaderless_member_fails_pending_requests() {
     };
     trio.ask(1, renewal);
     let until = trio.now + S;
-    while trio.now < until && trio.status(1).leader != 0 {
+    while trio.now < until && trio.status(1).leader.is_some() {
         trio.tick(1);
         trio.wire.clear();
     }
-    assert_eq!(trio.status(1).leader, 0, "a partitioned leader steps down");
+    assert_eq!(trio.status(1).leader, None, "a partitioned leader steps down");
     trio.propose(1, put("waits"), 75);
     let lost_at = trio.now;
     while trio.now + 2 * limits::TICK < lost_at + limits::LEADERLESS_MAX {
@@ -1177,14 +1208,14 @@ fn reconnecting_to_same_leader_is_not_a_leader_change() {
     let mut trio = Trio::led();
     let seen = trio.status(2).leader_changes;
     assert_eq!(seen, 1);
-    while trio.status(2).leader != 0 {
+    while trio.status(2).leader.is_some() {
         trio.tick(1);
         trio.ask(2, Input::Tick);
         trio.settle_if(|sent| sent.from != 2 && sent.to != 2);
     }
     let now = trio.now;
     trio.run_until(now + 5 * limits::TICK);
-    assert_eq!(trio.status(2).leader, 1);
+    assert_eq!(trio.status(2).leader, Some(MemberId(1)));
     assert_eq!(trio.status(2).leader_changes, seen);
     trio.elect(3, 1);
     trio.settle();
@@ -1223,7 +1254,7 @@ fn lease_renewal_waits_until_a_pending_expiry_of_that_lease_is_decided() {
         "a renewal was acknowledged for an expiring lease"
     );
     // Dropping an unrelated expiry proposal must not make this lease renewable again.
-    trio.peer(1).replica.lessor.expiry_refused(&[]);
+    trio.peer(1).replica.leases().expiry_refused(&[]);
     for append in appends {
         trio.deliver(append);
     }
@@ -1286,13 +1317,22 @@ fn snapshot_ignored_for_its_stale_term_keeps_its_files_so_a_resent_copy_can_be_i
         let mut message = Message::parse_from_bytes(&snapshot_at(100, term, 2)).unwrap();
         message.term = sent_in;
         let message = Bytes::from(message.write_to_bytes().unwrap());
-        Input::SnapshotArrived { from: 1, message }
+        Input::SnapshotArrived {
+            from: MemberId(1),
+            message,
+        }
     };
     let mut heartbeat = Message::default();
     heartbeat.set_msg_type(MessageType::MsgHeartbeat);
     (heartbeat.from, heartbeat.to, heartbeat.term) = (1, 2, term + 1);
     let frame = PeerFrame::from(Body::Raft(Bytes::from(heartbeat.write_to_bytes().unwrap())));
-    trio.give(2, Input::Frame { from: 1, frame });
+    trio.give(
+        2,
+        Input::Frame {
+            from: MemberId(1),
+            frame,
+        },
+    );
     trio.give(2, arrives(term));
     let output = trio.peer(2).replica.take_output();
     assert!(output.install.is_none(), "the snapshot is from a stale term");
@@ -1314,7 +1354,13 @@ fn snapshot_ignored_for_its_stale_term_keeps_its_files_so_a_resent_copy_can_be_i
     assert!(trio.peer(2).replica.take_output().discard_snapshots.is_empty());
     // A snapshot below the commit index is discarded.
     let late = snapshot_at(7, term, 2);
-    trio.give(2, Input::SnapshotArrived { from: 1, message: late });
+    trio.give(
+        2,
+        Input::SnapshotArrived {
+            from: MemberId(1),
+            message: late,
+        },
+    );
     let of_no_use = EntryId { index: 7, term };
     assert_eq!(trio.peer(2).replica.take_output().discard_snapshots, [of_no_use]);
 }
@@ -1335,8 +1381,20 @@ fn entries_received_together_with_snapshot_survive_its_installation() {
     };
     append.set_entries(vec![entry(101), entry(102), entry(103)].into());
     let frame = PeerFrame::from(Body::Raft(Bytes::from(append.write_to_bytes().unwrap())));
-    trio.give(2, Input::SnapshotArrived { from: 1, message });
-    trio.give(2, Input::Frame { from: 1, frame });
+    trio.give(
+        2,
+        Input::SnapshotArrived {
+            from: MemberId(1),
+            message,
+        },
+    );
+    trio.give(
+        2,
+        Input::Frame {
+            from: MemberId(1),
+            frame,
+        },
+    );
     let output = trio.peer(2).replica.take_output();
     let install = output.install.expect("the snapshot is accepted");
     assert!(output.writes.is_empty(), "nothing is written before the installation");
@@ -1385,7 +1443,7 @@ fn member_installing_snapshot_does_not_campaign() {
     trio.give(
         2,
         Input::SnapshotArrived {
-            from: 1,
+            from: MemberId(1),
             message: message.clone(),
         },
     );
@@ -1403,10 +1461,22 @@ fn member_installing_snapshot_does_not_campaign() {
     now.set_msg_type(MessageType::MsgTimeoutNow);
     (now.from, now.to, now.term) = (1, 2, term);
     let frame = PeerFrame::from(Body::Raft(Bytes::from(now.write_to_bytes().unwrap())));
-    trio.ask(2, Input::Frame { from: 1, frame });
+    trio.ask(
+        2,
+        Input::Frame {
+            from: MemberId(1),
+            frame,
+        },
+    );
     assert_eq!(trio.status(2).role, Role::Follower);
     // A duplicate of the snapshot does not remove the files being installed.
-    trio.give(2, Input::SnapshotArrived { from: 1, message });
+    trio.give(
+        2,
+        Input::SnapshotArrived {
+            from: MemberId(1),
+            message,
+        },
+    );
     assert!(trio.peer(2).replica.take_output().discard_snapshots.is_empty());
     trio.wire.clear();
     let number = install.number;
@@ -1460,6 +1530,12 @@ fn replies_to_unknown_requests_are_dropped() {
     };
     let frame = PeerFrame::from(Body::Reply(reply));
     trio.now += MS;
-    trio.ask(2, Input::Frame { from: 1, frame });
+    trio.ask(
+        2,
+        Input::Frame {
+            from: MemberId(1),
+            frame,
+        },
+    );
     assert_eq!(trio.status(2).proposals_sent, 0);
 }

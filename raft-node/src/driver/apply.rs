@@ -27,7 +27,7 @@ use api::{
     tracing::{PhaseTimes, Tracer},
 };
 use host::{data_dir::FormatFile, disks::owed_bytes, state_directory::StateDirectory};
-use kv::{Applied, LogEntry, RocksEngine, Store};
+use kv::{Applied, LeaseRow, LogEntry, RocksEngine, Store};
 use proto::node::Membership;
 use replica::{Committed, Input, log::EntryId};
 use slog::{Logger, info, warn};
@@ -54,7 +54,7 @@ use crate::{
 /// The parts of a newly installed snapshot that the Raft thread needs.
 pub struct Installed {
     /// The id and TTL of each lease.
-    pub leases: Vec<(i64, i64)>,
+    pub leases: Vec<LeaseRow>,
     pub members: Arc<Membership>,
 }
 
@@ -469,7 +469,7 @@ impl ApplyThread {
         self.flushed_revision = self.store.view().revision();
         self.unflushed_bytes = 0;
         let view = self.store.view();
-        let leases = view.lease_rows().iter().map(|lease| (lease.id, lease.ttl)).collect();
+        let leases = view.lease_rows();
         self.published.engine.store(Arc::new(self.store.engine().clone()));
         self.published.view.store(Arc::clone(&view));
         self.published.watchers.published(&view);

@@ -171,7 +171,7 @@ pub type RaftInbox = Inbox<Input<Waiter>>;
 
 /// Arguments of [`Driver::start`].
 pub struct DriverParts<L: Log> {
-    pub replica: Replica<Waiter, L::Reader>,
+    pub replica: Replica<Waiter>,
     pub log: L,
     pub store: Store<RocksEngine>,
     pub state_directory: StateDirectory,
@@ -289,7 +289,10 @@ impl PeerSink for Sink {
     fn frame(&self, from: u64, frame: PeerFrame) {
         let writes = forwarded_writes(&frame);
         let can_wait = is_heartbeat_response_frame(&frame) || matches!(frame.body, Some(Body::Watermark(_)));
-        let input = Input::Frame { from, frame };
+        let input = Input::Frame {
+            from: MemberId(from),
+            frame,
+        };
         let priority = match writes {
             0 if can_wait => Quiet,
             0 => Urgent,
@@ -305,21 +308,25 @@ impl PeerSink for Sink {
     fn connected(&self, _peer: u64) {}
 
     fn round_trip(&self, peer: u64, time: std::time::Duration) {
-        drop(
-            self.inbox
-                .push(Input::RoundTrip { peer, time }, Bounded, Wake::Batched(Quiet)),
-        );
+        let input = Input::RoundTrip {
+            peer: MemberId(peer),
+            time,
+        };
+        drop(self.inbox.push(input, Bounded, Wake::Batched(Quiet)));
     }
 
     fn unreachable(&self, member: u64) {
-        drop(
-            self.inbox
-                .push(Input::Unreachable { member }, Bounded, Wake::Inline(Urgent)),
-        );
+        let input = Input::Unreachable {
+            member: MemberId(member),
+        };
+        drop(self.inbox.push(input, Bounded, Wake::Inline(Urgent)));
     }
 
     fn gone(&self, member: u64) {
-        drop(self.inbox.push(Input::Gone { member }, Bounded, Wake::Inline(Urgent)));
+        let input = Input::Gone {
+            member: MemberId(member),
+        };
+        drop(self.inbox.push(input, Bounded, Wake::Inline(Urgent)));
     }
 
     fn amnesia(&self, reason: String) {
@@ -345,12 +352,15 @@ impl PeerSink for Sink {
             return;
         }
         let message = snapshot.install;
-        self.inbox
-            .push(Input::SnapshotArrived { from, message }, Unbounded, Wake::Now(Urgent));
+        let input = Input::SnapshotArrived {
+            from: MemberId(from),
+            message,
+        };
+        self.inbox.push(input, Unbounded, Wake::Now(Urgent));
     }
 
     fn snapshot_sent(&self, to: u64, ok: bool) {
-        self.inbox
-            .push(Input::SnapshotSent { to, ok }, Unbounded, Wake::Now(Urgent));
+        let input = Input::SnapshotSent { to: MemberId(to), ok };
+        self.inbox.push(input, Unbounded, Wake::Now(Urgent));
     }
 }

@@ -11,7 +11,7 @@ use api::status::{Queue, Status};
 use doctor::unix_ms;
 use host::state_directory::StateDirectory;
 use proto::node::Lane;
-use replica::{Committed, Input, Output, RaftStatus, Replica, SnapshotToSend, Time, log::LogReader};
+use replica::{Committed, Input, MemberId, Output, RaftStatus, Replica, SnapshotToSend, Time};
 use slog::{Logger, info, warn};
 use tokio::sync::watch;
 
@@ -30,8 +30,8 @@ use crate::{
 const PUBLISH_EVERY: Duration = Duration::from_secs(1);
 
 /// The Raft event loop.
-pub struct RaftLoop<R: LogReader> {
-    pub replica: Replica<Waiter, R>,
+pub struct RaftLoop {
+    pub replica: Replica<Waiter>,
     pub inbox: Arc<RaftInbox>,
     pub inputs: Vec<Input<Waiter>>,
     pub outcomes: Outcomes,
@@ -48,7 +48,7 @@ pub struct RaftLoop<R: LogReader> {
     pub logger: Logger,
 }
 
-impl<R: LogReader> EventLoop for RaftLoop<R> {
+impl EventLoop for RaftLoop {
     /// Runs one iteration. Returns false when the member is stopping.
     fn run_once(&mut self) -> bool {
         if *self.stopping.borrow() {
@@ -86,7 +86,7 @@ impl Parker for RaftInbox {
     }
 }
 
-impl<R: LogReader> RaftLoop<R> {
+impl RaftLoop {
     fn execute(&mut self, output: Output<Waiter>) {
         let mut committed = output.committed;
         if !committed.is_empty() && !can_wait(&committed, !output.writes.is_empty()) {
@@ -97,7 +97,7 @@ impl<R: LogReader> RaftLoop<R> {
         for frame in output.frames {
             let urgent = frame.lane == Lane::Urgent;
             let forward = frame.forward();
-            let sent = self.peers.send(frame.to, frame.lane, frame.frame);
+            let sent = self.peers.send(frame.to.0, frame.lane, frame.frame);
             if sent == crate::peer::Sent::Dropped {
                 self.heartbeats_dropped += u64::from(urgent);
                 if let Some(request) = forward {
@@ -164,7 +164,7 @@ impl<R: LogReader> RaftLoop<R> {
             at,
             message,
         } = snapshot;
-        info!(self.logger, "sending snapshot"; "to" => format!("{to:x}"), "index" => at.index);
+        info!(self.logger, "sending snapshot"; "to" => %to, "index" => at.index);
         let source = SnapshotSource {
             id: checkpoint,
             index: at.index,
@@ -172,7 +172,7 @@ impl<R: LogReader> RaftLoop<R> {
             directory: self.state_directory.outgoing(checkpoint),
             install: message,
         };
-        self.peers.send_snapshot(to, source);
+        self.peers.send_snapshot(to.0, source);
     }
 
     fn publish(&mut self) {
@@ -195,12 +195,12 @@ impl<R: LogReader> RaftLoop<R> {
         self.log_rollback(raft);
         if raft.leader != self.last.leader || raft.role != self.last.role {
             info!(self.logger, "raft status changed"; "role" => format!("{:?}", raft.role),
-                "term" => raft.term, "leader" => format!("{:x}", raft.leader),
+                "term" => raft.term, "leader" => format!("{:x}", MemberId::to_raw(raft.leader)),
                 "committed" => raft.committed, "last" => raft.last_index);
         }
         self.last = raft.clone();
         self.published.status.store(Arc::new(self.status()));
-        set_if_new(&self.published.leader, self.last.leader);
+        set_if_new(&self.published.leader, MemberId::to_raw(self.last.leader));
         set_if_new(&self.published.serving, self.last.serving);
     }
 

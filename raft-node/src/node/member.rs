@@ -19,7 +19,7 @@ use proto::{
     node::{Command, Membership},
     usage::{Order, TopResponse},
 };
-use replica::{Answer, Input};
+use replica::{Answer, Input, MemberId};
 use tokio::{
     sync::{oneshot, watch},
     time::Instant,
@@ -123,8 +123,8 @@ impl Member for Node {
     fn cluster_status(&self) -> ClusterStatus {
         let status = self.published.status.load();
         ClusterStatus {
-            leader: status.raft.leader,
-            is_leaderless: status.raft.leader == 0 && !status.raft.awaits_transfer,
+            leader: MemberId::to_raw(status.raft.leader),
+            is_leaderless: status.raft.leader.is_none() && !status.raft.awaits_transfer,
             term: status.raft.term,
             raft_index: status.raft.last_index,
             disk_full: *self.disk_full.borrow(),
@@ -183,7 +183,7 @@ impl Member for Node {
     }
 
     async fn move_leader(&self, target: u64, deadline: Instant) -> Result<(), Error> {
-        let target = Some(target);
+        let target = Some(MemberId(target));
         self.query(deadline, |waiter, deadline| Input::MoveLeader {
             target,
             waiter,

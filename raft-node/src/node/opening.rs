@@ -38,7 +38,7 @@ pub(super) struct Opened {
     pub(super) data_dir: DataDir,
     pub(super) log: RocksLog,
     pub(super) store: Store<RocksEngine>,
-    pub(super) replica: Replica<Waiter, <RocksLog as Log>::Reader>,
+    pub(super) replica: Replica<Waiter>,
     pub(super) state_directory: StateDirectory,
     pub(super) disks: Disks,
     /// The other members.
@@ -326,7 +326,7 @@ fn membership(config: &Config) -> Membership {
 fn replica_config(member: MemberId, config: &Config, logger: &Logger) -> ReplicaConfig {
     let ticks = |interval: Duration| (interval.as_millis() / replica::limits::TICK.as_millis()).max(1) as usize;
     ReplicaConfig {
-        id: member.0,
+        id: member,
         election_ticks: ticks(config.election_timeout),
         heartbeat_ticks: ticks(config.heartbeat_interval),
         derived: config.derived_timing,

@@ -14,6 +14,7 @@ use api::{
 };
 use doctor::{Cluster, MemberReport, Metrics, NoReport, Status, unix_ms};
 use proto::node::Member;
+use replica::MemberId;
 use tokio::{sync::Mutex, time::sleep};
 
 use super::{Node, others::Peer};
@@ -129,7 +130,7 @@ impl Node {
     pub fn status_page(&self) -> String {
         let snapshot = self.metrics_snapshot();
         let status = Status {
-            leader: snapshot.status.raft.leader,
+            leader: MemberId::to_raw(snapshot.status.raft.leader),
             term: snapshot.status.raft.term,
             applied_index: snapshot.status.raft.applied,
             used_bytes: snapshot.store.live_bytes,

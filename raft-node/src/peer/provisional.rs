@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 
 use proto::node::{Hello, MemberIds, Membership};
-use replica::{joined_later, limits::MEMBERS_MAX};
+use replica::{MemberId, joined_later, limits::MEMBERS_MAX};
 use tokio::sync::watch;
 
 use super::PeerUrls;
@@ -45,7 +45,7 @@ impl ProvisionalPeers {
     /// Returns whether the sender was added.
     pub fn admit(&self, table: &Membership, hello: &Hello) -> bool {
         let Some(ids) = &hello.member_ids else { return false };
-        if hello.peer_urls.is_empty() || !joined_later(self.own_id, table, hello.from, ids) {
+        if hello.peer_urls.is_empty() || !joined_later(MemberId(self.own_id), table, MemberId(hello.from), ids) {
             return false;
         }
         self.peers.send_if_modified(|peers| {
@@ -67,7 +67,9 @@ impl ProvisionalPeers {
     pub fn prune(&self, table: &Membership) -> Vec<u64> {
         let mut rejected = Vec::new();
         self.peers.send_if_modified(|peers| {
-            let decided = peers.extract_if(.., |id, claim| !joined_later(self.own_id, table, *id, &claim.ids));
+            let decided = peers.extract_if(.., |id, claim| {
+                !joined_later(MemberId(self.own_id), table, MemberId(*id), &claim.ids)
+            });
             rejected.extend(decided.map(|(id, _)| id).filter(|id| table.member(*id).is_none()));
             // Do not notify: the only subscriber is the caller.
             false

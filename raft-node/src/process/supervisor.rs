@@ -244,9 +244,9 @@ fn describe_progress(before: &Progress, now: &Progress) -> String {
 
 fn status_text(status: &Status) -> String {
     match status.raft.leader {
-        0 => "no leader".to_owned(),
-        leader if leader == status.member_id => "leader".to_owned(),
-        leader => format!("follower of {leader:x}"),
+        None => "no leader".to_owned(),
+        Some(leader) if leader.0 == status.member_id => "leader".to_owned(),
+        Some(leader) => format!("follower of {leader}"),
     }
 }
 

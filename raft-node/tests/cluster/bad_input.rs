@@ -1365,7 +1365,7 @@ fn leaderless_member_rejects_writes_once_its_queue_is_full() {
 fn linearizable_read_times_out_when_read_index_is_never_applied() {
     let mut log = MemoryLog::new();
     let config = ReplicaConfig {
-        id: 1,
+        id: replica::MemberId(1),
         election_ticks: 15,
         heartbeat_ticks: 3,
         derived: replica::Derived::Nothing,
@@ -1381,10 +1381,10 @@ fn linearizable_read_times_out_when_read_index_is_never_applied() {
         ..NodeMember::default()
     };
     store.bootstrap(initial_membership(7, vec![alone]));
-    let mut replica = Replica::<u32, _>::new(&config, log.recovered(), log.reader(), &store);
+    let mut replica = Replica::<u32>::new(&config, log.recovered(), log.reader(), &store);
     let mut inputs = Vec::new();
     let (mut now, mut applied, mut answers) = (Time::ZERO, 0, Vec::new());
-    let mut turn = |replica: &mut Replica<u32, _>, input, applies: bool| {
+    let mut turn = |replica: &mut Replica<u32>, input, applies: bool| {
         now += replica::limits::TICK;
         let output = replica.step(now, inputs.drain(..).chain(input));
         for write in output.writes {

@@ -3,7 +3,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use host::{Cause, MemberId, Url};
+use host::{Cause, Url, initial_member_id};
 use raft_node::config::{ClusterState, Config, Effect, FLAGS, LogNote, LogOutput, Parsed, Retention};
 
 fn parse(args: &[&str], env: &[(&str, &str)]) -> (Config, Vec<LogNote>) {
@@ -369,7 +369,7 @@ fn initial_cluster_host_is_resolved_for_url_check_but_member_id_uses_the_unresol
     config.check_advertised_urls(resolve).unwrap();
     assert_eq!(
         config.member_id(),
-        MemberId::of_initial(&["http://node-a:2380"], "etcd-cluster")
+        initial_member_id(&["http://node-a:2380"], "etcd-cluster")
     );
 }
 

@@ -242,7 +242,7 @@ impl World {
             .process
             .as_ref()
             .map(|process| process.replica.status());
-        status.is_some_and(|status| status.serving && status.leader != 0)
+        status.is_some_and(|status| status.serving && status.leader.is_some())
     }
 
     fn identity(&self, index: Index) -> DamagedMember {

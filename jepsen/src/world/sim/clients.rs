@@ -28,7 +28,7 @@ use proto::{
     etcdserverpb::{CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest},
     node::{Command, command::Op},
 };
-use replica::{Answer, Input, LEASE_UNDECIDED, Time};
+use replica::{Answer, Input, LEASE_UNDECIDED, MemberId, Time};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The kind of a pending request.
@@ -270,7 +270,7 @@ impl World {
             }
             Request::LeaseTimeToLive { id } => read(RequestKind::Lease(*id)),
             Request::MoveLeader { to } => {
-                let target = Some(id_of(self.node_at(*to as usize % self.machines())));
+                let target = Some(MemberId(id_of(self.node_at(*to as usize % self.machines()))));
                 let input = move |waiter, deadline| Input::MoveLeader {
                     target,
                     waiter,
@@ -291,7 +291,7 @@ impl World {
         self.push(
             at,
             Input::MoveLeader {
-                target,
+                target: target.map(MemberId),
                 waiter: op,
                 deadline,
             },

@@ -2,7 +2,7 @@
 //! compared with all acknowledged writes.
 
 use proto::Error;
-use replica::{RaftStatus, Time};
+use replica::{MemberId, RaftStatus, Time};
 
 use super::{
     clients::{PROBES, PendingOp, RequestKind},
@@ -117,7 +117,7 @@ impl World {
     }
 
     fn check_leader(&self, within: Time) {
-        let leaders: BTreeSet<u64> = self.statuses().map(|status| status.leader).collect();
+        let leaders: BTreeSet<u64> = self.statuses().map(|status| MemberId::to_raw(status.leader)).collect();
         assert!(
             leaders.len() == 1 && !leaders.contains(&0),
             "no leader {within:?} after everything was healed: {leaders:x?}"

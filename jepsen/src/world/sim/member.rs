@@ -15,9 +15,10 @@ use api::watch::Watchers;
 use kv::{Flush, Store, StoreOptions};
 use proto::node::Membership;
 use replica::{
-    Committed, Derived, Input, Install, Output, Replica, ReplicaConfig, SnapshotToSend, Time, Watermarks, Write,
+    Committed, Derived, Input, Install, MemberId, Output, Replica, ReplicaConfig, SnapshotToSend, Time, Watermarks,
+    Write,
     limits::TICK,
-    log::{EntryId, Log as _, memory::MemoryReader},
+    log::{EntryId, Log as _},
     log_start_after_install, recover,
 };
 use std::{
@@ -40,7 +41,7 @@ pub enum ApplyTask {
 
 /// A running member.
 pub struct Process {
-    pub replica: Replica<OpId, MemoryReader>,
+    pub replica: Replica<OpId>,
     /// The key-value store. `None` only while entries are being applied.
     pub store: Option<Store<SimEngine>>,
     pub born: Time,
@@ -71,7 +72,7 @@ pub struct Process {
 }
 
 impl Process {
-    fn new(replica: Replica<OpId, MemoryReader>, store: Store<SimEngine>, born: Time) -> Self {
+    fn new(replica: Replica<OpId>, store: Store<SimEngine>, born: Time) -> Self {
         Self {
             replica,
             flushed: store.flushed().index,
@@ -107,11 +108,6 @@ impl Process {
     /// Notifies the watchers, as the apply thread does after publishing a `View`.
     pub fn publish(&self) {
         self.watchers.published(&self.store().view());
-    }
-
-    pub fn leases(&self) -> Vec<(i64, i64)> {
-        let rows = self.store().view().lease_rows();
-        rows.iter().map(|lease| (lease.id, lease.ttl)).collect()
     }
 }
 
@@ -182,7 +178,7 @@ impl World {
 
     fn replica_config(&mut self, index: Index) -> ReplicaConfig {
         ReplicaConfig {
-            id: id_of(index),
+            id: MemberId(id_of(index)),
             election_ticks: self.swarm.election.div_duration_f32(TICK).round() as usize,
             heartbeat_ticks: self.swarm.heartbeat.div_duration_f32(TICK).round() as usize,
             derived: match self.swarm.topology {
@@ -311,8 +307,8 @@ impl World {
         let (made, image) = found.cloned().expect("the checkpoint exists");
         assert_eq!(at, made, "the checkpoint is for another entry");
         let delay = self.rng.between(MS, 300 * MS);
-        trace_event!(self, "{from} sends {to:x} a snapshot at {at:?}");
-        let to = index_of(to);
+        trace_event!(self, "{from} sends {to} a snapshot at {at:?}");
+        let to = index_of(to.0);
         self.after(
             delay + 3 * self.latency(from, to),
             Event::Snapshot {

@@ -17,7 +17,7 @@ use super::{
 use crate::history::Request;
 use kv::LogEntry;
 use proto::node::{AddMember, Command, Member, Membership, Reconfigure, command::Op, reconfigure::Change};
-use replica::{Input, Time, initial_membership, joined_later, member_ids};
+use replica::{Input, MemberId, Time, initial_membership, joined_later, member_ids};
 use std::sync::Arc;
 
 /// Maximum time that a removed member keeps running.
@@ -167,7 +167,7 @@ impl World {
         own.members.is_empty()
             || own.member(peer).is_some()
             || own.removed.contains(&peer)
-            || joined_later(id_of(to), own, peer, &member_ids(&sender.table))
+            || joined_later(MemberId(id_of(to)), own, MemberId(peer), &member_ids(&sender.table))
     }
 
     fn draw_change(&mut self) -> Change {

@@ -11,11 +11,11 @@ use bytes::Bytes;
 use kv::engine::{Batch, Engine as _, Family, Rows as _};
 use prost::Message as _;
 use proto::node::{Lane, PeerFrame, peer_frame::Body};
-use replica::{Input, Outgoing, Time, log::EntryId};
+use replica::{Input, MemberId, Outgoing, Time, log::EntryId};
 
 impl World {
     pub fn send(&mut self, from: Index, outgoing: Outgoing) {
-        let (to, forward) = (index_of(outgoing.to), outgoing.forward());
+        let (to, forward) = (index_of(outgoing.to.0), outgoing.forward());
         let Outgoing { lane, frame, .. } = outgoing;
         self.note(xxhash_rust::xxh3::xxh3_64(&frame.encode_to_vec()));
         if let Some(Body::Raft(message)) = &frame.body {
@@ -48,7 +48,7 @@ impl World {
     /// course of a regression seed.
     fn deliver_quietly(&mut self, from: Index, to: Index, frame: PeerFrame) {
         if !self.is_cut(from, to) && self.is_admitted(from, to) && self.is_up(to) {
-            let from = id_of(from);
+            let from = MemberId(id_of(from));
             self.process(to).inbox.push(Input::Frame { from, frame });
         }
     }
@@ -64,7 +64,7 @@ impl World {
         // Sometimes simulate a broken connection: the sender learns, after a delay, that the peer is unreachable.
         if self.rng.permille(200) {
             let delay = self.rng.between(US, 500 * MS);
-            let member = id_of(to);
+            let member = MemberId(id_of(to));
             self.for_node(from, delay, Event::Input(from, Box::new(Input::Unreachable { member })));
         }
     }
@@ -75,7 +75,7 @@ impl World {
         for other in 0..self.members() {
             if other != ended && self.is_up(other) && !self.is_cut(ended, other) && !self.is_cut(other, ended) {
                 let delay = self.rng.between(50 * US, 5 * MS) + self.latency(ended, other);
-                let member = id_of(ended);
+                let member = MemberId(id_of(ended));
                 self.for_node(
                     other,
                     delay,
@@ -127,7 +127,7 @@ impl World {
             return;
         }
         let input = Input::Frame {
-            from: id_of(from),
+            from: MemberId(id_of(from)),
             frame,
         };
         if self.nodes[to].paused_until > self.now {
@@ -150,14 +150,17 @@ impl World {
                 rot(&image);
             }
             self.nodes[to].disk.staged.insert(at, image);
-            let from = id_of(from);
+            let from = MemberId(id_of(from));
             self.push(to, Input::SnapshotArrived { from, message });
         }
         // The sender may see a failure even if the snapshot arrived, because the acknowledgement can be lost.
         let ok = arrives && !self.is_cut(to, from) && !(self.is_faulty && self.rng.permille(100));
         let delay = self.rng.between(US, 20 * MS);
         if self.nodes[from].process.is_some() {
-            let input = Input::SnapshotSent { to: id_of(to), ok };
+            let input = Input::SnapshotSent {
+                to: MemberId(id_of(to)),
+                ok,
+            };
             self.for_node(from, delay, Event::Input(from, Box::new(input)));
         }
     }

@@ -29,8 +29,7 @@ impl World {
     /// Returns the lease renewals in a leader's inbox. Must be called before the replica processes the inbox.
     pub fn renewals_in_inbox(&self, index: Index) -> Option<Arriving> {
         let process = self.nodes[index].process.as_ref().filter(|_| self.leads(index))?;
-        let is_heard =
-            |input: &&Input<OpId>| !matches!(input, Input::Frame { from, .. } if process.table.removed.contains(from));
+        let is_heard = |input: &&Input<OpId>| !matches!(input, Input::Frame { from, .. } if process.table.removed.contains(&from.0));
         let ids = process
             .inbox
             .iter()

@@ -6,7 +6,7 @@
 //! says that a smaller one may go unnoticed.
 
 use proto::node::Watermark;
-use replica::{Input, Time, covers};
+use replica::{Input, MemberId, Time, covers};
 
 use super::{
     auto::{AutoEvent, MACHINES, Phase},
@@ -99,7 +99,7 @@ impl World {
             *peer != index && is_relevant && self.nodes[*peer].auto.phase == Phase::Data
         };
         let remembers = |peer: Index| {
-            let stored = self.nodes[peer].disk.watermarks.get(&id_of(index));
+            let stored = self.nodes[peer].disk.watermarks.get(&MemberId(id_of(index)));
             stored.is_some_and(|stored| !covers(copy.position, *stored))
         };
         if !(0..MACHINES)

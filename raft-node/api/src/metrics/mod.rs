@@ -88,10 +88,11 @@ impl ZoneMetrics {
                 .voters()
                 .all(|voter| membership.leader_rank(voter.id) >= rank)
         };
+        let leader = status.raft.leader.and_then(|leader| membership.member(leader.0));
         Self {
             label: own.map(|own| own.zone.clone()).unwrap_or_default(),
             is_drained: membership.is_drained(status.member_id),
-            is_leader_in_best_zone: membership.member(status.raft.leader).map(|leader| is_best(leader.id)),
+            is_leader_in_best_zone: leader.map(|leader| is_best(leader.id)),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Renders the metrics page and parses it as Prometheus would.
 
 use super::*;
-use replica::{RaftStatus, Role};
+use replica::{MemberId, RaftStatus, Role};
 
 use crate::status::{Queue, SlowHistogram};
 use std::{
@@ -52,10 +52,10 @@ fn busy_member() -> MetricsSnapshot {
     let mut status = Status {
         member_id: 0xabc,
         raft: RaftStatus {
-            leader: 0xabc,
+            leader: Some(MemberId(0xabc)),
             role: Role::Leader,
             serving: true,
-            voters: vec![1, 2, 0xabc],
+            voters: [1, 2, 0xabc].map(MemberId).into(),
             ..RaftStatus::default()
         },
         queues: vec![
@@ -347,7 +347,7 @@ fn best_zone_is_the_best_one_that_has_a_voter_and_is_not_drained() {
             ..Membership::default()
         };
         let mut status = Status::default();
-        status.raft.leader = leader;
+        status.raft.leader = MemberId::from_raw(leader);
         let found = ZoneMetrics::of(&membership, &status).is_leader_in_best_zone;
         assert_eq!(found, wanted, "{leader}, {preferred:?}, {drained:?}");
     }

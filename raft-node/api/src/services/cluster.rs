@@ -1,6 +1,6 @@
 //! The Cluster service, which lists and changes members. As in etcd, its response headers have revision 0.
 //!
-//! Changes are carried out in `membership`, and validated in `replica/src/change_rules.rs` and
+//! Changes are carried out in `membership`, and validated in `replica/src/membership/change_rules.rs` and
 //! `kv/src/store/apply/members.rs`.
 
 use super::membership;

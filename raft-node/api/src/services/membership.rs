@@ -5,11 +5,11 @@
 //! remove          a reachable member first drains its clients to the others, then removes itself
 //! replace         adds a learner that names the old member; the leader finishes once the learner has caught up
 //! ```
-//! The leader decides whether a change is safe now, in `replica/src/change_rules.rs`.
+//! The leader decides whether a change is safe now, in `replica/src/membership/change_rules.rs`.
 
 use std::{sync::Arc, time::Duration};
 
-use host::MemberId;
+use host::random_member_id;
 use kv::Response as Applied;
 use proto::{
     Error, MEMBERS_CHANGE_FROM,
@@ -35,7 +35,7 @@ fn members<M: Member>(member: &M) -> Arc<Membership> {
 
 /// Assigns a random ID to `new` and adds it to the cluster.
 pub async fn add<M: Member>(member: &M, mut new: NodeMember, caller: &Caller) -> Result<NodeMember, Error> {
-    new.id = MemberId::random().0;
+    new.id = random_member_id().0;
     let change = Change::Add(AddMember {
         member: Some(new.clone()),
         learners_max: member.limits().learners_max,

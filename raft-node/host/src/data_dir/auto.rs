@@ -24,6 +24,7 @@ use super::{
 use crate::{
     Cause, MemberId, StartError,
     disks::{bytes_below, free_bytes},
+    random_member_id,
 };
 
 const FILE: &str = "AUTO";
@@ -91,7 +92,7 @@ impl AutoRecord {
     /// Creates the record of an empty directory, with a new ID.
     pub fn new(repairs: u32) -> Self {
         Self {
-            id: MemberId::random(),
+            id: random_member_id(),
             is_founder: false,
             restored_from: 0,
             repairs,

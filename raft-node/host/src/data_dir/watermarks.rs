@@ -1,12 +1,12 @@
 //! The WATERMARKS file, which records how far each peer's log has come, so that a rolled-back peer is detected after a
-//! restart too. `replica/src/rollback.rs` describes the protocol.
+//! restart too. `replica/src/replication/rollback.rs` describes the protocol.
 //!
 //! An older or missing file only weakens the detection, so the file is optional, and earlier releases may ignore it.
 
 use std::{io, path::PathBuf};
 
 use proto::node::Watermark;
-use replica::Watermarks;
+use replica::{MemberId, Watermarks};
 
 use super::{DataDir, small_file};
 use crate::StartError;
@@ -45,13 +45,13 @@ impl WatermarksFile {
     pub fn write(&self, watermarks: &Watermarks) -> io::Result<()> {
         let lines = watermarks
             .iter()
-            .map(|(peer, mark)| format!("{peer:x}: {} {} {}\n", mark.term, mark.entry_term, mark.index));
+            .map(|(peer, mark)| format!("{peer}: {} {} {}\n", mark.term, mark.entry_term, mark.index));
         let body = format!("{}\n{}", self.first_line, lines.collect::<String>());
         small_file::replace(&self.path, &body)
     }
 }
 
-fn parse_line(line: &str) -> Option<(u64, Watermark)> {
+fn parse_line(line: &str) -> Option<(MemberId, Watermark)> {
     let (peer, numbers) = line.split_once(": ")?;
     let mut numbers = numbers.split(' ').map(|number| number.parse().ok());
     let watermark = Watermark {
@@ -59,5 +59,5 @@ fn parse_line(line: &str) -> Option<(u64, Watermark)> {
         entry_term: numbers.next()??,
         index: numbers.next()??,
     };
-    Some((u64::from_str_radix(peer, 16).ok()?, watermark))
+    Some((MemberId(u64::from_str_radix(peer, 16).ok()?), watermark))
 }

@@ -4,7 +4,7 @@
 
 use proto::node::{AddMember, DeclaredMember, Member, Membership, membership_report::State, reconfigure::Change};
 
-use super::{Poll, is_at};
+use super::poll::{Poll, is_at};
 use crate::limits;
 
 /// A membership change that the leader makes without an operator.

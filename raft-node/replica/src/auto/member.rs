@@ -2,9 +2,12 @@
 
 use std::{fmt, time::Duration};
 
-use proto::node::{DamagedMember, DeclaredMember, Member, RunningMember, membership_report::State};
+use proto::{
+    Backoff,
+    node::{DamagedMember, DeclaredMember, Member, RunningMember, membership_report::State},
+};
 
-use super::{Poll, is_at};
+use super::poll::{Poll, is_at};
 use crate::limits;
 
 /// The next action of a member without data.
@@ -148,7 +151,10 @@ pub fn is_abandoned(cluster_id: u64, poll: &Poll) -> bool {
 
 /// Returns how long a damaged member waits before it sets its data aside, if it has had `repairs` recent repairs.
 pub fn repair_delay(repairs: u32) -> Duration {
-    repairs.checked_sub(1).map_or(Duration::ZERO, |doublings| {
-        (limits::REPAIR_DELAY_MIN * 2u32.pow(doublings.min(16))).min(limits::REPAIR_DELAY_MAX)
-    })
+    let backoff = Backoff {
+        min: limits::REPAIR_DELAY_MIN,
+        max: limits::REPAIR_DELAY_MAX,
+    };
+    let retries = repairs.checked_sub(1);
+    retries.map_or(Duration::ZERO, |retries| backoff.delay(retries))
 }

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use proto::node::{DamagedMember, Membership, RemovedMember};
+use proto::node::{
+    DamagedMember, DeclaredMember, Member, Membership, MembershipReport, RemovedMember, RunningMember,
+    membership_report::State,
+};
 
 use super::*;
 

@@ -23,8 +23,9 @@
 //! The drawback is that a corrupt slot looks like a torn write, so the previous MARK is used. A vote is lost undetected
 //! only if both the newest slot and the log are corrupt.
 
-use super::{EntryId, HardState, row::Link};
+use super::{interface::EntryId, row::Link};
 use kv::engine::FileError;
+use raft::eraftpb::HardState;
 use std::{
     fs::{File, OpenOptions},
     io::Write as _,

@@ -14,7 +14,7 @@
     reason = "the writer and its readers share one log, so that a simulator can crash and reopen it"
 )]
 
-use super::{EntryId, InstallIntent, Log, LogReader, LogWrite, MergedWrite, Recovered};
+use super::interface::{EntryId, InstallIntent, Log, LogReader, LogWrite, MergedWrite, Recovered};
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState};
 use std::{

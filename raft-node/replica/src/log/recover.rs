@@ -14,11 +14,12 @@
 //! not checked, because the state machine already contains their effects.
 
 use super::{
-    HardState, InstallIntent,
+    interface::InstallIntent,
     mark::Mark,
     row::{Link, decode_entry},
 };
 use kv::engine::FileError;
+use raft::eraftpb::HardState;
 use std::path::Path;
 
 /// The log's metadata records.
@@ -140,7 +141,7 @@ pub(super) fn damage_text(directory: &Path, what: &str, complaints: &[String]) -
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{EntryId, row::encode_entry},
+        super::{interface::EntryId, row::encode_entry},
         *,
     };
     use raft::eraftpb::Entry;

@@ -10,7 +10,7 @@
 //! the entry and the previous entry's chain hash, so the 8-byte hash in MARK identifies all entries up to that point. A
 //! log with a different history has a different hash, even if it has an entry with the same index and term.
 
-use super::{EntryId, InstallIntent};
+use super::interface::{EntryId, InstallIntent};
 use protobuf::Message;
 use raft::eraftpb::{Entry, HardState};
 use xxhash_rust::xxh3::xxh3_64_with_seed;

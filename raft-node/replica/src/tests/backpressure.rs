@@ -7,10 +7,10 @@ const WRITES: u64 = 30;
 
 /// Creates a cluster with the queues of a 64 MiB memory budget, applies `stall` and proposes 6 MB of writes.
 fn flooded(stall: impl Fn(&mut Trio)) -> Trio {
-    let mut trio = Trio::led();
-    for id in IDS {
-        trio.peer(id).replica.queue_bytes = QueueBytes::for_requests(8 << 20);
-    }
+    let mut trio = Trio::led_with(|id| ReplicaConfig {
+        queue_bytes: QueueBytes::for_requests(8 << 20),
+        ..config(id)
+    });
     stall(&mut trio);
     for waiter in 0..WRITES {
         trio.propose(1, put(&"x".repeat(WRITE_BYTES)), waiter);
@@ -67,8 +67,7 @@ fn process_pause_does_not_count_as_an_apply_stall() {
     trio.now += 2 * S;
     let now = trio.now;
     let frames = trio.peer(1).replica.step(now, []).frames.into_iter();
-    trio.wire
-        .extend(frames.map(|Outgoing { to, frame, .. }| Sent { from: 1, to, frame }));
+    trio.wire.extend(frames.map(|outgoing| Sent::new(1, outgoing)));
     trio.run_until(trio.now + S / 10);
     assert_eq!((trio.status(1).role, trio.status(1).departure), (Role::Leader, None));
     trio.run_until(trio.now + S);
@@ -85,7 +84,7 @@ fn apply_stall_on_all_members_causes_at_most_one_transfer_each() {
     let term = trio.status(1).term;
     trio.run_all(20 * S);
     assert!(trio.status(1).term <= term + 3);
-    assert_ne!(trio.status(1).leader, 0);
+    assert_ne!(trio.status(1).leader, None);
 }
 
 #[test]

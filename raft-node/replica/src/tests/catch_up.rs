@@ -16,8 +16,13 @@ struct SlowLink {
 
 impl SlowLink {
     fn new() -> Self {
-        let mut trio = Trio::led();
-        trio.peer(1).replica.catch_up_entries = 2;
+        let trio = Trio::led_with(|id| match id {
+            1 => ReplicaConfig {
+                catch_up_entries: 2,
+                ..config(id)
+            },
+            _ => config(id),
+        });
         Self {
             trio,
             queued: VecDeque::new(),
@@ -83,7 +88,7 @@ impl SlowLink {
 
     fn disconnect(&mut self) {
         self.queued.clear();
-        self.trio.ask(1, Input::Unreachable { member: 3 });
+        self.trio.ask(1, Input::Unreachable { member: MemberId(3) });
     }
 
     /// Flushes the leader's state, and returns the last truncated index.
@@ -94,7 +99,7 @@ impl SlowLink {
     }
 
     fn last(&mut self) -> EntryId {
-        self.trio.peer(1).replica.raw.store().last()
+        self.trio.peer(1).replica.raft().log().last()
     }
 
     /// Makes the leader start a snapshot transfer to member 3, and returns the snapshot's index.
@@ -105,7 +110,7 @@ impl SlowLink {
         let (at, members) = (self.last(), Arc::new(founders()));
         self.trio.ask(1, Input::SnapshotMade { at, members });
         self.run(100 * MS);
-        let progress = self.trio.peer(1).replica.raw.raft.prs().get(3).unwrap();
+        let progress = self.trio.peer(1).replica.raft().raw().raft.prs().get(3).unwrap();
         assert_eq!(progress.state, ProgressState::Snapshot);
         at.index
     }
@@ -160,7 +165,13 @@ fn one_step_reads_a_limited_part_of_the_backlog() {
     // The last acknowledgement frees the whole window.
     let Sent { from, frame, .. } = link.trio.wire.pop_back().unwrap();
     link.trio.wire.clear();
-    link.trio.ask(1, Input::Frame { from, frame });
+    link.trio.ask(
+        1,
+        Input::Frame {
+            from: MemberId(from),
+            frame,
+        },
+    );
     link.settle();
     assert_eq!(link.queued_mebibytes(), limits::BACKLOG_BYTES_PER_STEP_MAX / MIB);
 }
@@ -195,7 +206,13 @@ fn log_after_a_snapshot_is_kept_during_the_transfer_and_the_catch_up() {
     link.write(10, MIB);
     link.run(2 * limits::CATCH_UP_STALL_MAX);
     assert_eq!(link.truncate(), snapshot);
-    link.trio.ask(1, Input::SnapshotSent { to: 3, ok: true });
+    link.trio.ask(
+        1,
+        Input::SnapshotSent {
+            to: MemberId(3),
+            ok: true,
+        },
+    );
     // The test responds in place of member 3, which has not installed the snapshot.
     link.delays_all = true;
     for index in snapshot..snapshot + 3 {
@@ -208,8 +225,14 @@ fn log_after_a_snapshot_is_kept_during_the_transfer_and_the_catch_up() {
             index,
             ..Message::default()
         };
-        let frame = PeerFrame::from(Body::Raft(crate::snapshot::encode(&response)));
-        link.trio.ask(1, Input::Frame { from: 3, frame });
+        let frame = PeerFrame::from(Body::Raft(crate::consensus::codec::encode(&response)));
+        link.trio.ask(
+            1,
+            Input::Frame {
+                from: MemberId(3),
+                frame,
+            },
+        );
         assert!(link.truncate() <= index);
     }
 }
@@ -224,7 +247,13 @@ fn log_is_released_when_it_exceeds_its_limit_or_the_snapshot_fails() {
         link.write(3, 1);
         assert_eq!(link.truncate(), snapshot);
         if fails {
-            link.trio.ask(1, Input::SnapshotSent { to: 3, ok: false });
+            link.trio.ask(
+                1,
+                Input::SnapshotSent {
+                    to: MemberId(3),
+                    ok: false,
+                },
+            );
         } else {
             link.write(2, 2 * MIB);
         }

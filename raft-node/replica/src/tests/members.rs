@@ -51,7 +51,7 @@ fn concurrent_membership_changes_are_proposed_one_at_a_time() {
     trio.propose(2, change(Change::Remove(3)), 2);
     let mut pending_max = 0;
     for _ in 0..20 {
-        let raft = &trio.peer(1).replica.raw.raft;
+        let raft = &trio.peer(1).replica.raft().raw().raft;
         let unapplied = raft.raft_log.last_index() - raft.raft_log.applied;
         pending_max = pending_max.max(unapplied);
         trio.tick(1);
@@ -64,8 +64,13 @@ fn concurrent_membership_changes_are_proposed_one_at_a_time() {
     );
     assert_eq!(ids(&mut trio, 1), [1, 2, NEWCOMER]);
     let status = trio.status(1);
-    assert_eq!((status.voters, status.learners), (vec![1, 2], vec![(NEWCOMER, 0)]));
-    assert_eq!(trio.status(2).voters, [1, 2]);
+    let voters = [1, 2].map(MemberId);
+    let learner = LearnerProgress {
+        id: MemberId(NEWCOMER),
+        matched: 0,
+    };
+    assert_eq!((status.voters, status.learners), (voters.to_vec(), vec![learner]));
+    assert_eq!(trio.status(2).voters, voters);
 }
 
 #[test]
@@ -79,7 +84,7 @@ fn membership_change_rejected_at_apply_leaves_voters_unchanged() {
     }
     assert_eq!(trio.outcome(1), Some(Err(Error::MemberNotLearner)));
     assert_eq!(trio.outcome(2), Some(Err(Error::MemberNotFound)));
-    assert_eq!(trio.status(1).voters, IDS);
+    assert_eq!(trio.status(1).voters, IDS.map(MemberId));
     trio.propose(2, put("x"), 3);
     trio.settle();
     assert!(matches!(trio.outcome(3), Some(Ok(_))));
@@ -108,7 +113,7 @@ fn dead_member_can_be_removed_right_after_another_member_reconnects() {
     trio.propose(1, change(Change::Remove(3)), 1);
     trio.settle();
     assert_eq!(trio.answer(1), Some(Answer::Failed(Error::Unhealthy)));
-    trio.ask(1, Input::Gone { member: 3 });
+    trio.ask(1, Input::Gone { member: MemberId(3) });
     trio.propose(1, change(Change::Remove(3)), 2);
     run_without(&mut trio, 3);
     assert_eq!(trio.outcome(2), Some(Ok(Response::ChangeMembers)));
@@ -146,7 +151,7 @@ fn cluster_is_limited_to_64_members() {
         id,
         ..Member::default()
     }));
-    trio.peer(1).replica.members.table = Arc::new(full);
+    trio.peer(1).replica.members().set_table(full);
     trio.propose(1, add(true), 1);
     trio.settle();
     assert!(matches!(
@@ -176,7 +181,7 @@ fn leader_transfers_leadership_before_it_is_removed() {
         }
     }
     assert_eq!((ids(&mut trio, 2), ids(&mut trio, 3)), (vec![2, 3], vec![2, 3]));
-    let leader = trio.status(2).leader;
+    let leader = trio.status(2).leader.unwrap().0;
     assert!([2, 3].contains(&leader), "{leader} leads");
     assert_ne!(trio.status(1).role, Role::Leader);
 }
@@ -199,7 +204,7 @@ fn messages_from_removed_member_are_ignored() {
 #[test]
 fn joining_member_rejects_entries_and_requests_snapshot() {
     let config = ReplicaConfig {
-        id: NEWCOMER,
+        id: MemberId(NEWCOMER),
         election_ticks: 15,
         heartbeat_ticks: 3,
         derived: Derived::Nothing,
@@ -213,7 +218,7 @@ fn joining_member_rejects_entries_and_requests_snapshot() {
         MemoryLog::new(),
         Store::open(MemoryEngine::new(), StoreOptions::default()),
     );
-    let mut newcomer = Replica::<u64, _>::new(&config, log.recovered(), log.reader(), &store);
+    let mut newcomer = Replica::<u64>::new(&config, log.recovered(), log.reader(), &store);
     for (index, log_term) in [(0, 0), (7, 1)] {
         let mut append = Message::default();
         append.set_msg_type(MessageType::MsgAppend);
@@ -225,7 +230,13 @@ fn joining_member_rejects_entries_and_requests_snapshot() {
         };
         append.set_entries(vec![entry].into());
         let frame = PeerFrame::from(Body::Raft(Bytes::from(append.write_to_bytes().unwrap())));
-        let output = newcomer.step(S, [Input::Frame { from: 1, frame }]);
+        let output = newcomer.step(
+            S,
+            [Input::Frame {
+                from: MemberId(1),
+                frame,
+            }],
+        );
         for write in &output.writes {
             assert!(
                 write.group.entries.is_empty(),
@@ -239,11 +250,7 @@ fn joining_member_rejects_entries_and_requests_snapshot() {
         let numbers: Vec<_> = numbers.collect();
         let later = newcomer.step(S, numbers);
         let frames = output.frames.into_iter().chain(later.frames);
-        let answers = frames.map(|Outgoing { to, frame, .. }| Sent {
-            from: NEWCOMER,
-            to,
-            frame,
-        });
+        let answers = frames.map(|outgoing| Sent::new(NEWCOMER, outgoing));
         let answers: Vec<Message> = answers.filter_map(|sent| sent.raft()).collect();
         assert!(
             answers
@@ -267,7 +274,7 @@ fn command_requiring_a_newer_cluster_version_is_rejected_before_it_reaches_the_l
     let mut trio = Trio::led();
     let mut old = founders();
     old.version = proto::AUTH_FROM - 1;
-    trio.peer(1).replica.members.table = Arc::new(old);
+    trio.peer(1).replica.members().set_table(old);
     let last = trio.status(1).last_index;
     let change = || Command::from(Op::ChangeAuth(proto::node::ChangeAuth::default()));
     trio.propose(1, change(), 1);

@@ -47,7 +47,7 @@ fn rolled_back_member_does_not_elect_a_peer_that_lacks_an_acknowledged_write() {
     trio.roll_back();
     trio.run_only(&[2, 3], 200);
     assert!(trio.status(3).is_fenced);
-    assert_eq!((trio.status(2).leader, trio.status(3).leader), (0, 0));
+    assert_eq!((trio.status(2).leader, trio.status(3).leader), (None, None));
 
     trio.run_only(&IDS, 200);
     assert!(!trio.status(3).is_fenced);

@@ -130,7 +130,9 @@ fn leader_resuming_from_a_stall_waits_for_renewals_before_it_expires_overdue_lea
     trio.grant(LEASE);
     trio.now += 3 * S;
     let now = trio.now;
-    trio.peer(1).replica.handle(now, Input::Unreachable { member: 3 });
+    trio.peer(1)
+        .replica
+        .handle(now, Input::Unreachable { member: MemberId(3) });
     trio.peer(1).replica.handle_stall(3 * S);
     trio.run_all(30 * MS);
     trio.renew(1, &[LEASE], 1);
@@ -184,14 +186,15 @@ fn timeout_of_one_lease_renewal_does_not_fail_another_in_the_same_batch() {
 
 #[test]
 fn idle_cluster_with_slow_heartbeats_accepts_a_membership_change() {
-    let mut trio = Trio::new();
-    let store = || Store::open(MemoryEngine::new(), StoreOptions::default());
-    let peer = |id| Peer::with_ticks(id, MemoryLog::new(), store(), (30, 500));
-    trio.peers = IDS.map(peer).into();
+    let mut trio = Trio::new(|id| ReplicaConfig {
+        heartbeat_ticks: 30,
+        election_ticks: 500,
+        ..config(id)
+    });
     trio.run_all(15 * S);
     let follower = IDS.into_iter().find(|id| trio.status(*id).role == Role::Follower);
     let change = Some(Change::Remove(follower.unwrap()));
-    let leader = trio.status(1).leader;
+    let leader = trio.status(1).leader.unwrap().0;
     trio.propose(leader, Command::from(Op::Reconfigure(Reconfigure { change })), 1);
     trio.run_all(S);
     assert_eq!(

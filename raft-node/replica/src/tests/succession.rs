@@ -20,8 +20,7 @@ impl Trio {
     fn step(&mut self, id: u64, now: Time) {
         let output = self.peer(id).replica.step(now, None);
         let frames = output.frames.into_iter();
-        self.wire
-            .extend(frames.map(|Outgoing { to, frame, .. }| Sent { from: id, to, frame }));
+        self.wire.extend(frames.map(|outgoing| Sent::new(id, outgoing)));
         self.peer(id).unsynced.extend(output.writes);
         assert!(output.committed.is_empty(), "these tests commit no writes");
         self.turn(id);
@@ -41,8 +40,8 @@ fn exited_leader_is_replaced_immediately() {
     let mut trio = Trio::led();
     let without_1 = |sent: &Sent| sent.from != 1 && sent.to != 1;
     let died_at = trio.now;
-    trio.ask(2, Input::Gone { member: 1 });
-    trio.ask(3, Input::Gone { member: 1 });
+    trio.ask(2, Input::Gone { member: MemberId(1) });
+    trio.ask(3, Input::Gone { member: MemberId(1) });
     trio.settle_if(without_1);
     while ![2, 3].into_iter().any(|id| trio.status(id).role == Role::Leader) {
         trio.now += limits::TICK;
@@ -62,7 +61,7 @@ fn new_leader_is_elected_immediately_whichever_follower_notices_the_leader_exit_
     for order in [[2, 3], [3, 2]] {
         let mut trio = Trio::led();
         for id in order {
-            trio.ask(id, Input::Gone { member: 1 });
+            trio.ask(id, Input::Gone { member: MemberId(1) });
             trio.settle_if(|sent| sent.from != 1 && sent.to != 1);
         }
         let roles = order.map(|id| trio.status(id).role);
@@ -77,12 +76,15 @@ fn one_broken_link_does_not_depose_leader() {
         let term = trio.status(1).term;
         // Member `witness` wrongly believes that the leader's process has exited.
         for _ in 0..20 {
-            trio.ask(witness, Input::Gone { member: 1 });
+            trio.ask(witness, Input::Gone { member: MemberId(1) });
             trio.go_on(limits::TICK * 5, |sent| !is_between(sent, 1, witness));
         }
         assert_eq!((trio.status(1).role, trio.status(1).term), (Role::Leader, term));
         trio.go_on(limits::TICK * 10, |_| true);
-        assert_eq!((trio.status(witness).leader, trio.status(witness).term), (1, term));
+        assert_eq!(
+            (trio.status(witness).leader, trio.status(witness).term),
+            (Some(MemberId(1)), term)
+        );
     }
 }
 

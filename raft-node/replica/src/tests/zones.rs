@@ -44,7 +44,11 @@ impl Sites {
         let peer = |id| {
             let mut store = Store::open(MemoryEngine::new(), StoreOptions::default());
             store.bootstrap(table.clone());
-            Peer::with_ticks(id, MemoryLog::new(), store, (3, 50))
+            let config = ReplicaConfig {
+                election_ticks: 50,
+                ..config(id)
+            };
+            Peer::with_config(&config, MemoryLog::new(), store)
         };
         let mut sites = Self {
             now: Time::ZERO,
@@ -80,8 +84,20 @@ impl Sites {
         let output = self.peer(id).replica.step(now, input);
         self.answers
             .extend(output.answers.into_iter().map(|(_, answer)| answer));
-        for Outgoing { to, frame, .. } in output.frames {
-            self.send((id, to), self.delay(id, to), Input::Frame { from: id, frame });
+        for Outgoing {
+            to: MemberId(to),
+            frame,
+            ..
+        } in output.frames
+        {
+            self.send(
+                (id, to),
+                self.delay(id, to),
+                Input::Frame {
+                    from: MemberId(id),
+                    frame,
+                },
+            );
         }
         for Write { number, group } in output.writes {
             self.peer(id).log.write(&[group]);
@@ -104,7 +120,7 @@ impl Sites {
     fn run(&mut self, time: Time) {
         let (end, count) = (self.now + time, self.peers.len() as u64);
         while self.now < end {
-            let next_tick = limits::TICK * (timing::ticks(self.now) as u32 + 1);
+            let next_tick = limits::TICK * (time::ticks(self.now) as u32 + 1);
             while let Some(entry) = self.wire.first_entry().filter(|entry| entry.key().0 < next_tick) {
                 let ((at, _), (to, input)) = entry.remove_entry();
                 self.now = at;
@@ -116,7 +132,14 @@ impl Sites {
                 let is_ping_due = self.now.subsec_millis() == 10;
                 for peer in (1..=count).filter(|peer| is_ping_due && *peer != id) {
                     let time = 2 * self.delay(id, peer);
-                    self.send((peer, id), time, Input::RoundTrip { peer, time });
+                    self.send(
+                        (peer, id),
+                        time,
+                        Input::RoundTrip {
+                            peer: MemberId(peer),
+                            time,
+                        },
+                    );
                 }
             }
         }
@@ -127,7 +150,7 @@ impl Sites {
         let statuses = self.peers.iter().map(|peer| peer.replica.status());
         let leaders = statuses.filter(|status| status.role == Role::Leader);
         let newest = leaders.max_by_key(|status| status.term);
-        newest.map_or((0, 0), |status| (status.leader, status.term))
+        newest.map_or((0, 0), |status| (status.leader.unwrap().0, status.term))
     }
 
     fn leader_zone(&self) -> Option<char> {
@@ -167,7 +190,7 @@ fn timing_follows_the_distance_to_the_leader_and_ignores_slow_pings() {
     let mut sites = Sites::new("aabbc", "a", near_and_far::<200>);
     let follower = 3 - sites.leader().0;
     let slow = Input::RoundTrip {
-        peer: sites.leader().0,
+        peer: MemberId(sites.leader().0),
         time: S,
     };
     sites.step(follower, Some(slow));
@@ -183,7 +206,7 @@ fn timing_follows_the_distance_to_the_leader_and_ignores_slow_pings() {
     assert_eq!(timing(&mut sites, 3 - follower), (30, 1_600));
     assert_eq!(timing(&mut sites, 5), (100, 1_600));
 
-    sites.peer(5).replica.derived = Derived::Nothing;
+    sites.peer(5).replica.timing().set_derived(Derived::Nothing);
     sites.run(limits::TICK);
     assert_eq!(timing(&mut sites, 5).1, 500);
 }

@@ -70,6 +70,6 @@ async fn step(node: &Node, learner: &Member, replaced: Option<&Member>) -> Resul
 
 fn has_caught_up(node: &Node, learner: u64) -> bool {
     let status = node.published.status.load();
-    let matched = status.raft.learners.iter().find(|(id, _)| *id == learner);
-    matched.is_some_and(|(_, matched)| matched + PROMOTION_LAG_MAX >= status.raft.last_index)
+    let progress = status.raft.learners.iter().find(|progress| progress.id.0 == learner);
+    progress.is_some_and(|progress| progress.matched + PROMOTION_LAG_MAX >= status.raft.last_index)
 }

@@ -1,4 +1,4 @@
-//! Stores the peers' watermarks when they change. See `replica/src/rollback.rs`.
+//! Stores the peers' watermarks when they change. See `replica/src/replication/rollback.rs`.
 
 use std::sync::Arc;
 

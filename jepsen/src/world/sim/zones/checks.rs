@@ -9,7 +9,7 @@
 //! The bounds restate docs/multi-zone.md. They do not use the replica's constants, so that a change there is noticed.
 
 use proto::node::change_zones::Change;
-use replica::{RaftStatus, Time};
+use replica::{MemberId, RaftStatus, Time};
 
 use super::{Outage, operator::PREFERRED_MAX, zone_name};
 use crate::world::sim::{
@@ -210,7 +210,11 @@ impl World {
     /// Returns the leader, if it is healthy and all healthy members follow it.
     pub(super) fn agreed_leader(&self) -> Option<Index> {
         let healthy = self.healthy();
-        let is_followed = |leader: &Index| healthy.iter().all(|index| self.status(*index).leader == id_of(*leader));
+        let is_followed = |leader: &Index| {
+            healthy
+                .iter()
+                .all(|index| self.status(*index).leader == Some(MemberId(id_of(*leader))))
+        };
         healthy.iter().copied().find(is_followed)
     }
 

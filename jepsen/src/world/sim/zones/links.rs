@@ -1,6 +1,6 @@
 //! The layout of the zones, the delays between them, and a model of the peer transport's pings (`peer/outbound.rs`).
 
-use replica::{Input, Time};
+use replica::{Input, MemberId, Time};
 
 use super::{Ping, Zone, ZoneEvent};
 use crate::{
@@ -121,7 +121,7 @@ impl World {
             // The pause becomes part of the measured time.
             return self.after(node.paused_until - self.now, Event::Zone(ZoneEvent::Pong(ping)));
         }
-        let peer = id_of(ping.to);
+        let peer = MemberId(id_of(ping.to));
         self.push(index, Input::RoundTrip { peer, time });
     }
 

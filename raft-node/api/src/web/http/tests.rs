@@ -1,6 +1,6 @@
 //! Tests the exact response of every route over a real socket, against a fake member.
 
-use replica::RaftStatus;
+use replica::{MemberId, RaftStatus};
 
 use super::*;
 use std::{
@@ -72,7 +72,7 @@ impl Server {
     fn start() -> Server {
         let status = Status {
             raft: RaftStatus {
-                leader: 1,
+                leader: Some(MemberId(1)),
                 serving: true,
                 ..RaftStatus::default()
             },
@@ -158,7 +158,7 @@ fn health_endpoint_reports_alarms_before_missing_leader_before_failed_read() {
     server.set(|fields| fields.linearizable = ReadResult::Now(Err(proto::Error::LeaderChanged)));
     server.assert("/health", 503, &unhealthy("RANGE ERROR:etcdserver: leader changed"));
     server.assert("/health?serializable=true", 200, HEALTHY);
-    server.set(|fields| fields.status.raft.leader = 0);
+    server.set(|fields| fields.status.raft.leader = None);
     server.assert("/health", 503, &unhealthy("RAFT NO LEADER"));
     server.assert("/health?serializable=true", 200, HEALTHY);
     server.set(|fields| fields.local = Err(proto::Error::Stopped));
@@ -291,7 +291,7 @@ fn health_check_results_are_counted_in_metrics() {
     let never = "etcd_server_healthchecks_total{type=\"readyz\",name=\"linearizable_read\",status=\"error\"} 0";
     assert!(before.lines().any(|line| line == never), "{never} in\n{before}");
     server.get("/health");
-    server.set(|fields| fields.status.raft.leader = 0);
+    server.set(|fields| fields.status.raft.leader = None);
     server.get("/health");
     server.get("/livez");
     server.set(|fields| fields.local = Err(proto::Error::Stopped));

@@ -11,9 +11,12 @@ use std::{
 use kv::engine::{FileError, rocks::MANIFEST_STEP_BYTES};
 use rocksdb::{BlockBasedOptions, DB, DBCompressionType, DBRecoveryMode, InfoLogger, LogLevel, Options, WriteBatch};
 
-use super::{BLOCK_BYTES, RocksLog, RocksReader, wal};
+use super::{
+    database::{BLOCK_BYTES, RocksLog, RocksReader},
+    wal,
+};
 use crate::log::{
-    Recovered,
+    interface::Recovered,
     mark::{Mark, MarkFile},
     recover::{LogMetadata, ValidatedLog, damage_text, validate},
     row::{ENTRIES_END, entry_key},

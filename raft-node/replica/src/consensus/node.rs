@@ -1,0 +1,351 @@
+//! One member's Raft state, with named operations on its role, its timers, its log and its configuration.
+
+use proto::node::{Command, Member, Origin, reconfigure::Change};
+use raft::{
+    Config, INVALID_ID, RaftState, RawNode, StateRole,
+    eraftpb::{ConfChangeType, Entry, Message, MessageType, SnapshotMetadata},
+};
+
+use super::{
+    codec::{batch_entry, change_entry, conf_change, conf_state},
+    log_view::LogView,
+};
+use crate::{
+    config::{QueueBytes, ReplicaConfig},
+    limits,
+    log::{EntryId, LogReader, Recovered},
+    member_id::MemberId,
+    status::Role,
+};
+
+/// A raft-rs node and its view of the log.
+pub struct Raft {
+    pub(super) raw: RawNode<LogView>,
+    /// The Unix time that proposed batches record.
+    wall_clock_ms: u64,
+}
+
+impl Raft {
+    /// Creates the node from its recovered log, and from the `members` and `applied` index of its state machine.
+    pub fn new(
+        config: &ReplicaConfig,
+        found: &Recovered,
+        reader: impl LogReader,
+        members: &[Member],
+        applied: u64,
+    ) -> Self {
+        let mut start = RaftState::new(found.hard_state.clone(), conf_state(members));
+        // The commit index is persisted lazily, but an applied entry is certainly committed.
+        start.hard_state.commit = start.hard_state.commit.max(applied);
+        let view = LogView::new(Box::new(reader), start, found, config.queue_bytes.log_cache);
+        Self::with_view(config, view, applied)
+    }
+
+    /// Holds the part of `new` that is not generic, so that raft-rs is instantiated in this crate only.
+    fn with_view(config: &ReplicaConfig, view: LogView, applied: u64) -> Self {
+        let raw = RawNode::new(&raft_config(config, applied), view, &config.logger)
+            .expect("the configuration was checked, and the log view answers initial_state");
+        Self { raw, wall_clock_ms: 0 }
+    }
+
+    /// Passes a peer's message to raft-rs.
+    pub fn step(&mut self, message: Message) {
+        // An error only means that raft-rs ignored the message (unknown sender, dropped proposal).
+        drop(self.raw.step(message));
+    }
+
+    #[cfg(test)]
+    pub fn raw(&mut self) -> &mut RawNode<impl raft::Storage + use<>> {
+        &mut self.raw
+    }
+}
+
+/// The role and elections.
+impl Raft {
+    pub fn id(&self) -> MemberId {
+        MemberId(self.raw.raft.id)
+    }
+
+    pub fn term(&self) -> u64 {
+        self.raw.raft.term
+    }
+
+    pub fn leader(&self) -> Option<MemberId> {
+        MemberId::from_raw(self.raw.raft.leader_id)
+    }
+
+    pub fn leads(&self) -> bool {
+        self.raw.raft.state == StateRole::Leader
+    }
+
+    pub fn role(&self) -> Role {
+        match self.raw.raft.state {
+            StateRole::Follower => Role::Follower,
+            StateRole::PreCandidate => Role::PreCandidate,
+            StateRole::Candidate => Role::Candidate,
+            StateRole::Leader => Role::Leader,
+        }
+    }
+
+    /// Makes this member a follower without a leader, in `term` or in its current term if that is later.
+    pub fn become_follower_in(&mut self, term: u64) {
+        self.raw.raft.become_follower(term.max(self.term()), INVALID_ID);
+    }
+
+    /// Makes this member a follower without a leader in its current term.
+    pub fn become_follower(&mut self) {
+        self.become_follower_in(self.term());
+    }
+
+    /// Advances the election timer of a member that is not leader. The member campaigns after `timeout_ticks`.
+    pub fn tick_election_timer(&mut self, timeout_ticks: usize) {
+        self.raw.raft.set_randomized_election_timeout(timeout_ticks);
+        self.raw.tick();
+    }
+
+    pub fn election_elapsed_ticks(&self) -> usize {
+        self.raw.raft.election_elapsed
+    }
+
+    /// Restarts the election timer, unless this member is leader.
+    pub fn restart_election_timer(&mut self) {
+        if !self.leads() {
+            self.raw.raft.election_elapsed = 0;
+        }
+    }
+
+    /// Starts a pre-vote if this member is a voter.
+    pub fn campaign(&mut self) {
+        if self.raw.raft.promotable() {
+            // An error means that raft-rs cannot campaign yet.
+            let _ = self.raw.campaign();
+        }
+    }
+
+    /// Passes a pre-vote request to raft-rs, and returns whether it was granted.
+    pub fn step_pre_vote(&mut self, request: Message) -> bool {
+        let queued = self.raw.raft.msgs.len();
+        self.step(request);
+        self.raw.raft.msgs.get(queued).is_some_and(|response| !response.reject)
+    }
+
+    /// Returns whether raft-rs has restarted this leader's election timer since the last call, as it does when a
+    /// transfer starts. Leaves the timer at 1 tick, which makes raft-rs refuse vote requests.
+    pub fn take_timer_restart(&mut self) -> bool {
+        std::mem::replace(&mut self.raw.raft.election_elapsed, 1) == 0
+    }
+
+    /// Steps down unless a quorum has been active since the last call.
+    pub fn check_quorum(&mut self) {
+        let mut check = Message::default();
+        check.set_msg_type(MessageType::MsgCheckQuorum);
+        // This local message cannot fail.
+        let _ = self.raw.raft.step(check);
+    }
+
+    pub fn send_heartbeats(&mut self) {
+        self.raw.ping();
+    }
+
+    /// Returns the target of the leadership transfer that is running.
+    pub fn transferee(&self) -> Option<MemberId> {
+        self.raw.raft.lead_transferee.map(MemberId)
+    }
+
+    pub fn transfer_leader(&mut self, target: MemberId) {
+        self.raw.transfer_leader(target.0);
+    }
+
+    pub fn abort_transfer(&mut self) {
+        self.raw.raft.abort_leader_transfer();
+    }
+}
+
+/// The log.
+impl Raft {
+    pub fn last_index(&self) -> u64 {
+        self.raw.raft.raft_log.last_index()
+    }
+
+    pub fn last_term(&self) -> u64 {
+        self.raw.raft.raft_log.last_term()
+    }
+
+    pub fn term_at(&self, index: u64) -> Option<u64> {
+        self.raw.raft.raft_log.term(index).ok()
+    }
+
+    pub fn persisted(&self) -> u64 {
+        self.raw.raft.raft_log.persisted
+    }
+
+    pub fn committed(&self) -> u64 {
+        self.raw.raft.raft_log.committed
+    }
+
+    pub fn applied(&self) -> u64 {
+        self.raw.raft.raft_log.applied
+    }
+
+    pub fn has_committed_in_term(&self) -> bool {
+        self.raw.raft.commit_to_current_term()
+    }
+
+    pub fn has_applied_in_term(&self) -> bool {
+        self.raw.raft.apply_to_current_term()
+    }
+
+    pub fn uncommitted_bytes(&self) -> usize {
+        self.raw.raft.uncommitted_size()
+    }
+
+    /// Returns the entries that raft-rs has handed out for writing.
+    pub fn log(&self) -> &LogView {
+        self.raw.store()
+    }
+
+    /// Drops the entries up to and including `index` from the log view, and returns the last of them.
+    pub fn truncate(&mut self, index: u64) -> EntryId {
+        let term = raft::Storage::term(self.log(), index).expect("the entry lies between the first and the last");
+        let to = EntryId { index, term };
+        self.raw.mut_store().truncate(to);
+        to
+    }
+
+    pub fn set_wall_clock(&mut self, ms: u64) {
+        self.wall_clock_ms = ms;
+    }
+
+    /// Appends one entry with `commands` and returns its ID, or `None` if raft-rs drops the proposal.
+    pub fn propose(&mut self, commands: Vec<Command>, origins: Vec<Origin>) -> Option<EntryId> {
+        self.append(batch_entry(commands, origins, self.wall_clock_ms))
+    }
+
+    /// Like [`Self::propose`], for an entry without commands.
+    pub fn propose_empty(&mut self) -> Option<EntryId> {
+        self.append(Entry::default())
+    }
+
+    fn append(&mut self, entry: Entry) -> Option<EntryId> {
+        let mut message = Message::default();
+        message.set_msg_type(MessageType::MsgPropose);
+        message.from = self.id().0;
+        message.mut_entries().push(entry);
+        // Bypass `RawNode`, which rejects `MsgPropose` as a message from the network.
+        self.raw.raft.step(message).ok()?;
+        Some(EntryId {
+            index: self.last_index(),
+            term: self.term(),
+        })
+    }
+
+    /// Starts a `ReadIndex` round, and returns whether raft-rs has accepted it.
+    pub fn read_index(&mut self, context: Vec<u8>) -> bool {
+        let rounds = |raw: &RawNode<LogView>| raw.raft.pending_read_count() + raw.raft.ready_read_count();
+        let before = rounds(&self.raw);
+        self.raw.read_index(context);
+        rounds(&self.raw) > before
+    }
+
+    /// Offers lagging peers a snapshot that ends at entry `at` and has `members`.
+    pub fn offer_snapshot(&mut self, at: EntryId, members: &[Member]) {
+        let mut metadata = SnapshotMetadata {
+            index: at.index,
+            term: at.term,
+            ..SnapshotMetadata::default()
+        };
+        metadata.set_conf_state(conf_state(members));
+        self.raw.mut_store().set_snapshot(Some(metadata));
+    }
+
+    pub fn withdraw_snapshot(&mut self) {
+        self.raw.mut_store().set_snapshot(None);
+    }
+
+    /// Returns whether raft-rs has accepted a snapshot that no `Ready` has handed out yet.
+    pub fn has_accepted_snapshot(&self) -> bool {
+        let snapshot = self.raw.snap();
+        snapshot.is_some_and(|snapshot| snapshot.get_metadata().index > 0)
+    }
+}
+
+/// The configuration.
+impl Raft {
+    /// Returns the voters in ascending order.
+    pub fn voters(&self) -> Vec<MemberId> {
+        let mut voters: Vec<_> = self.raw.raft.prs().conf().voters().ids().iter().map(MemberId).collect();
+        voters.sort_unstable();
+        voters
+    }
+
+    /// Returns whether the log may hold a configuration change that is not applied yet.
+    pub fn has_pending_change(&self) -> bool {
+        self.raw.raft.has_pending_conf()
+    }
+
+    /// Like [`Self::propose`], for a `command` that makes the configuration change `change`.
+    pub fn propose_change(&mut self, command: &Command, change: &Change) -> Option<EntryId> {
+        if kv::mutants::is("changes-overlap") {
+            self.raw.raft.pending_conf_index = 0;
+        }
+        let id = self.append(change_entry(command, change))?;
+        // raft-rs silently turns a change that it rejects into an empty entry.
+        assert_eq!(
+            self.raw.raft.pending_conf_index, id.index,
+            "raft-rs rejected a membership change that passed the checks"
+        );
+        Some(id)
+    }
+
+    /// Makes the configuration match `members`. A lagging member may need several changes.
+    pub fn reconfigure(&mut self, members: &[Member]) {
+        let wanted = conf_state(members);
+        let known = self.raw.raft.prs().conf().to_conf_state();
+        let add_learner = if kv::mutants::is("learner-votes") {
+            ConfChangeType::AddNode
+        } else {
+            ConfChangeType::AddLearnerNode
+        };
+        // Apply one change at a time, additions before removals, so that there is always a voter.
+        let mut apply = |id: &u64, kind| {
+            let applied = self.raw.apply_conf_change(&conf_change(*id, kind));
+            applied.expect("a single change of a configuration with voters");
+        };
+        for id in wanted.voters.iter().filter(|id| !known.voters.contains(id)) {
+            apply(id, ConfChangeType::AddNode);
+        }
+        for id in wanted.learners.iter().filter(|id| !known.learners.contains(id)) {
+            apply(id, add_learner);
+        }
+        let is_gone = |id: &&u64| !wanted.voters.contains(id) && !wanted.learners.contains(id);
+        for id in known.voters.iter().chain(&known.learners).filter(is_gone) {
+            apply(id, ConfChangeType::RemoveNode);
+        }
+    }
+}
+
+/// Builds the raft-rs configuration. The defaults are unsafe for production: one entry per message, no pre-vote, and no
+/// size limits.
+fn raft_config(config: &ReplicaConfig, applied: u64) -> Config {
+    Config {
+        id: config.id.0,
+        election_tick: config.election_ticks,
+        heartbeat_tick: config.heartbeat_ticks,
+        applied,
+        max_size_per_msg: limits::APPEND_BYTES_MAX,
+        max_inflight_msgs: limits::APPENDS_IN_FLIGHT_MAX,
+        check_quorum: true,
+        pre_vote: !kv::mutants::is("removed-are-heard"),
+        min_election_tick: config.election_ticks,
+        // The replica chooses each timeout itconfig. See `elections/candidacy.rs`.
+        max_election_tick: usize::MAX,
+        // With `batch_append`, raft-rs can send an append whose entries have an index gap. See `replication/guards.rs`.
+        batch_append: false,
+        // Under load, followers learn the commit index from the next append. See `Proposer::announce_commit`.
+        skip_bcast_commit: true,
+        // raft-rs counts uncommitted bytes only if it has a limit. `is_throttled` applies a lower one to writes.
+        max_uncommitted_size: 2 * QueueBytes::MAX.uncommitted as u64,
+        max_committed_size_per_ready: limits::COMMITTED_BYTES_PER_READY_MAX,
+        ..Config::default()
+    }
+}

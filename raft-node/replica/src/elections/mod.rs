@@ -1,0 +1,26 @@
+//! Decides which member leads.
+//!
+//! | File | Runs on | Decides |
+//! |---|---|---|
+//! | `known_leader` | every member | that the leader has changed, resigned or become unreachable |
+//! | `candidacy` | a follower | when to campaign |
+//! | `campaign_order` | a follower | which voters campaign first |
+//! | `leader_timers` | the leader | when to send heartbeats and to check for a quorum |
+//! | `contacts` | the leader | which peers are reachable |
+//! | `stalls` | the leader | that its disk or its apply thread is too slow to lead |
+//! | `placement` | the leader | that a voter in a better zone should lead |
+//! | `transfer` | the leader | which follower takes over |
+//! | `step_down` | the leader | what to tell the voters and the operator when it stops leading |
+//! | `timing`, `round_trips` | every member | the timeouts that all of these use |
+
+pub mod campaign_order;
+pub mod candidacy;
+pub mod contacts;
+pub mod known_leader;
+pub mod leader_timers;
+pub mod placement;
+mod round_trips;
+pub mod stalls;
+pub mod step_down;
+pub mod timing;
+pub mod transfer;

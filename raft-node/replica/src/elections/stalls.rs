@@ -1,0 +1,113 @@
+//! Decides that a leader should give up leadership because its disk hangs or its apply thread makes no progress.
+
+use super::timing::AdaptiveTiming;
+use crate::{
+    consensus::Raft,
+    limits,
+    replication::durability::UnsyncedWrite,
+    time::{ProcessStall, Time},
+};
+
+/// The stalls that this member has had as leader, and that may not be over.
+#[derive(Default)]
+pub struct Stalls {
+    /// When the transfer away from a hanging disk began.
+    transferring_since: Option<Time>,
+    /// Number of the log write whose hanging fsync made this member transfer leadership.
+    hung_write: Option<u64>,
+    apply: Option<ApplyStall>,
+}
+
+/// The time and term at which the leader first found the apply queue full.
+#[derive(Clone, Copy)]
+struct ApplyStall {
+    since: Time,
+    term: u64,
+}
+
+/// The next action of a leader whose disk hangs.
+pub enum SlowDiskAction {
+    StartTransfer,
+    ContinueTransfer,
+    /// No follower has taken over in time.
+    Resign,
+}
+
+impl Stalls {
+    /// Returns what to do if this leader's `oldest` log write hangs. The leader stays if the followers are not
+    /// committing entries either: their disks also hang, so an election would be as slow as a write.
+    pub fn check_disk(
+        &mut self,
+        oldest: Option<UnsyncedWrite>,
+        raft: &Raft,
+        timing: &AdaptiveTiming,
+        now: Time,
+    ) -> Option<SlowDiskAction> {
+        let hangs = |write: &UnsyncedWrite| now.saturating_sub(write.since) >= timing.flags().scaled(limits::SLOW_SYNC);
+        let are_followers_ahead = raft.committed() > raft.persisted();
+        let Some(hung) = oldest.filter(|write| hangs(write) && raft.leads() && are_followers_ahead) else {
+            self.transferring_since = None;
+            return None;
+        };
+        let Some(since) = self.transferring_since else {
+            self.transferring_since = Some(now);
+            self.hung_write = Some(hung.number);
+            return Some(SlowDiskAction::StartTransfer);
+        };
+        if now.saturating_sub(since) < timing.current().scaled(limits::HAND_OVER_SLOW_DISK) {
+            return Some(SlowDiskAction::ContinueTransfer);
+        }
+        self.transferring_since = None;
+        Some(SlowDiskAction::Resign)
+    }
+
+    /// Returns whether this member is a former leader whose disk still hangs, so that it cannot learn the outcome of
+    /// its writes. Returns `true` once per hang. Afterwards the member behaves like any slow follower, and new requests
+    /// wait.
+    pub fn take_lasting_hang(
+        &mut self,
+        oldest: Option<UnsyncedWrite>,
+        raft: &Raft,
+        timing: &AdaptiveTiming,
+        now: Time,
+    ) -> bool {
+        let Some(hung) = oldest.filter(|write| self.hung_write == Some(write.number)) else {
+            self.hung_write = None;
+            return false;
+        };
+        let lasts = !raft.leads() && now.saturating_sub(hung.since) >= timing.current().scaled(limits::HUNG_SYNC);
+        if lasts {
+            self.hung_write = None;
+        }
+        lasts
+    }
+
+    /// Returns whether a transfer away from a hanging disk is running.
+    pub fn is_transferring(&self) -> bool {
+        self.transferring_since.is_some()
+    }
+
+    /// Records that this member does not lead.
+    pub fn end_transfer(&mut self) {
+        self.transferring_since = None;
+    }
+
+    /// Records that this leader's apply queue is full in `term`. Returns whether it should transfer leadership, because
+    /// it has been holding back the writes of all members. One large entry can stall every member, so a member that
+    /// leads again during the same stall stays.
+    pub fn check_full_apply_queue(&mut self, term: u64, timing: &AdaptiveTiming, now: Time) -> bool {
+        let first = *self.apply.get_or_insert(ApplyStall { since: now, term });
+        term == first.term && now.saturating_sub(first.since) >= timing.flags().scaled(limits::APPLY_STALL_MAX)
+    }
+
+    /// Records that an entry was applied.
+    pub fn end_apply_stall(&mut self) {
+        self.apply = None;
+    }
+
+    pub fn discount(&mut self, stall: ProcessStall) {
+        if let Some(apply) = &mut self.apply {
+            stall.discount(&mut apply.since);
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Passes the frames and snapshots of peers, and the news of broken connections, to the concerns.
+
+use bytes::Bytes;
+use proto::{
+    Error,
+    node::{
+        Forward, Lane, PeerFrame, PeerReply, PeerRequest, peer_frame::Body, peer_reply::Body as ReplyBody,
+        peer_request::Body as RequestBody,
+    },
+};
+use raft::eraftpb::{Message, MessageType};
+
+use super::state::Replica;
+use crate::{
+    elections::{campaign_order::CampaignOrder, timing::request_timeout},
+    member_id::MemberId,
+    outbox::Requester,
+    replication::{
+        guards::{self, Guards, Screening},
+        rollback::FenceCheck,
+        snapshots::ArrivedSnapshot,
+    },
+    requests::{proposer::ForwardedWrites, read::Read},
+};
+
+impl<W> Replica<W> {
+    pub(super) fn frame(&mut self, from: MemberId, frame: PeerFrame) {
+        if self.members.is_removed(from) && !kv::mutants::is("removed-are-heard") {
+            return;
+        }
+        if let Some(evidence) = frame.receiver_watermark
+            && self
+                .rollback
+                .check_watermark(evidence, &mut self.raft, &mut self.outbox)
+        {
+            self.candidacy.cancel_fast_campaigns();
+        }
+        // These frames do not show that the sender takes part in Raft, so they do not count as contact.
+        match frame.body {
+            Some(Body::Watermark(watermark)) => return self.rollback.record_watermark(from, watermark),
+            Some(Body::Recover(nonce)) => return self.recover_peer(from, nonce),
+            Some(Body::Recovered(recovered)) => return self.rollback.finish_recovery(recovered, &mut self.raft),
+            _ => {}
+        }
+        self.known_leader.record_contact(from, &self.raft, self.now);
+        if self.raft.leads() {
+            self.contacts.record(from, self.now);
+        }
+        match frame.body {
+            Some(Body::Raft(bytes)) => {
+                self.placement.record_fitness(from, frame.is_unfit_to_lead);
+                self.raft_frame(from, &bytes);
+            }
+            Some(Body::Request(request)) => self.request(from, request),
+            Some(Body::Reply(reply)) => self.reply(reply),
+            Some(Body::Resigned(term)) => self.resigned(from, term),
+            // The peer transport handles snapshot files.
+            _ => {}
+        }
+    }
+
+    fn recover_peer(&mut self, peer: MemberId, nonce: u64) {
+        let is_changing = self.members.are_changing();
+        if let Some(recovered) = self.rollback.recover_peer(peer, nonce, &mut self.raft, is_changing) {
+            self.outbox.send(peer, Lane::Urgent, Body::Recovered(recovered).into());
+        }
+    }
+
+    /// Handles a broken connection to `member`.
+    pub(super) fn unreachable(&mut self, member: MemberId) {
+        self.raft.report_unreachable(member);
+        self.known_leader.connection_lost(member);
+        self.responses.fail_writes(self.pending.lost(member, self.now));
+        self.reads.connection_lost(member);
+    }
+
+    /// Handles the exit of a member's process.
+    pub(super) fn gone(&mut self, member: MemberId) {
+        self.contacts.forget(member);
+        if self.raft.leader() == Some(member) && !self.raft.leads() {
+            self.leader_lost(member);
+        }
+    }
+
+    fn resigned(&mut self, peer: MemberId, term: u64) {
+        if self
+            .known_leader
+            .record_resignation(peer, term, &self.raft, &self.timing, self.now)
+        {
+            self.leader_lost(peer);
+        }
+    }
+
+    /// Starts a fast failover, because `leader` is known to be gone.
+    fn leader_lost(&mut self, leader: MemberId) {
+        let order = CampaignOrder::new(&self.raft, self.members.table(), self.known_leader.last_elected());
+        let order = order.without(leader);
+        // Replay the pre-vote first, because granting it may postpone this member's own campaign.
+        if let Some(pre_vote) = self
+            .candidacy
+            .leader_lost(&mut self.raft, &order, &self.timing, self.now)
+            && !self.members.is_removed(MemberId(pre_vote.from))
+        {
+            self.step_raft(pre_vote);
+        }
+        self.campaign_if_due();
+    }
+}
+
+/// Raft messages.
+impl<W> Replica<W> {
+    fn raft_frame(&mut self, from: MemberId, bytes: &Bytes) {
+        let Some(message) = guards::decode(bytes, from, self.raft.id()) else {
+            return;
+        };
+        match message.get_msg_type() {
+            // Drop a message that the leader sent before it resigned. Accepting the message would make this member
+            // follow that leader again.
+            MessageType::MsgAppend | MessageType::MsgHeartbeat
+                if self.known_leader.has_resigned(from, message.term) =>
+            {
+                return;
+            }
+            MessageType::MsgRequestPreVote if self.raft.leader().is_some() => {
+                self.candidacy.keep_pre_vote(message.clone());
+            }
+            _ => {}
+        }
+        self.step_raft(message);
+    }
+
+    /// Handles a snapshot whose files have arrived and are verified. raft-rs decides whether to install it.
+    pub(super) fn snapshot_arrived(&mut self, from: MemberId, bytes: &Bytes) {
+        let Some(snapshot) = ArrivedSnapshot::decode(bytes, from, self.raft.id()) else {
+            return;
+        };
+        if let Some(message) = snapshot.message {
+            self.step_raft(message);
+        }
+        self.snapshots.arrived(snapshot.at, &self.raft);
+    }
+
+    /// Passes `message` to raft-rs, unless the fence or the guards drop it.
+    fn step_raft(&mut self, mut message: Message) {
+        match self
+            .rollback
+            .check_message(&mut message, &mut self.raft, &mut self.outbox)
+        {
+            FenceCheck::Pass => {}
+            FenceCheck::Drop => return,
+            FenceCheck::NewlyFenced => return self.candidacy.cancel_fast_campaigns(),
+        }
+        let guards = Guards {
+            is_apply_queue_full: self.apply_queue.is_full(),
+            is_joining: self.members.is_joining(),
+            is_installing: self.snapshots.is_installing(),
+        };
+        match guards.screen(&mut message, &self.raft) {
+            Screening::Pass => {}
+            Screening::Drop => return,
+            Screening::Backpressure => {
+                self.status.appends_refused += 1;
+                return;
+            }
+        }
+        let (from, table) = (MemberId(message.from), self.members.table());
+        if let Some(candidate) = self.known_leader.notice_transfer(&message) {
+            self.placement.expect_leader(candidate, table);
+        }
+        if message.get_msg_type() != MessageType::MsgRequestPreVote {
+            self.flow_control.step(message, &mut self.raft);
+        } else if self.raft.step_pre_vote(message) {
+            let order = CampaignOrder::new(&self.raft, table, self.known_leader.last_elected());
+            self.candidacy
+                .yield_to(from, &mut self.raft, &order, &self.timing, self.now);
+        }
+        guards::assert_progress_is_valid(from, &self.raft);
+    }
+}
+
+/// Requests between members.
+impl<W> Replica<W> {
+    fn request(&mut self, member: MemberId, request: PeerRequest) {
+        let from = Requester {
+            member,
+            request: request.id,
+        };
+        match request.body {
+            Some(RequestBody::Forward(forward)) => self.forwarded_writes(from, forward),
+            Some(body) => self.relayed_read(from, body),
+            None => {}
+        }
+    }
+
+    fn forwarded_writes(&mut self, from: Requester, forward: Forward) {
+        match ForwardedWrites::new(from, forward) {
+            Some(writes) if self.raft.leads() => {
+                if let Some(writes) = self.changes.intercept(writes, &mut self.outbox) {
+                    self.proposer.queue(writes);
+                }
+            }
+            _ => self.outbox.redirect(from, self.raft.leader()),
+        }
+    }
+
+    fn relayed_read(&mut self, from: Requester, body: RequestBody) {
+        let deadline = self.now + request_timeout(self.timing.current().election);
+        let Some(read) = Read::of_peer(from, body, self.now, deadline) else {
+            return;
+        };
+        self.leases.extend_on_arrival(&read.kind, &self.raft, self.now);
+        if !self.raft.leads() {
+            self.outbox.redirect(from, self.raft.leader());
+        } else if self.reads.is_full_for(&read.kind) {
+            self.outbox.busy(from, self.raft.leader());
+        } else {
+            self.reads.push(read);
+        }
+    }
+
+    fn reply(&mut self, reply: PeerReply) {
+        match reply.body {
+            Some(ReplyBody::Accepted(accepted)) => {
+                self.forwarder.record_response(&accepted);
+                let failed = self
+                    .pending
+                    .accepted(reply.id, &accepted, self.apply_queue.handed_out());
+                self.responses.fail_writes(failed);
+            }
+            Some(ReplyBody::NotDone(_)) => {
+                self.pending.not_done(reply.id);
+                self.reads.not_done(reply.id);
+            }
+            Some(ReplyBody::ReadIndex(index)) => {
+                self.reads.index_received(reply.id, index);
+                self.answer_applied_reads();
+            }
+            Some(ReplyBody::LeaseTimes(times)) => {
+                self.reads.ttls_received(reply.id, &times.seconds, &mut self.responses);
+            }
+            Some(ReplyBody::Refused(text)) => {
+                let error = Error::TABLE.iter().find(|error| error.text() == text);
+                let failed = self.pending.refused(reply.id, error.unwrap_or(&Error::Unhealthy));
+                self.responses.fail_writes(failed);
+            }
+            None => {}
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Carries out the decisions in `elections`, and tells the other concerns when the leader changes.
+
+use proto::Error;
+
+use super::state::Replica;
+use crate::{
+    elections::{
+        campaign_order::CampaignOrder, leader_timers::LeaderTimers, placement::PlacementFacts, stalls::SlowDiskAction,
+        transfer,
+    },
+    member_id::MemberId,
+    status::Departure,
+    time::Time,
+};
+
+impl<W> Replica<W> {
+    /// Detects a leader change inside raft-rs and updates the state that depends on the leader.
+    pub(super) fn notice_leader(&mut self) {
+        let (own, leader, now) = (Some(self.raft.id()), self.raft.leader(), self.now);
+        let Some(change) = self.known_leader.observe(&self.raft, now) else {
+            return;
+        };
+        if let Some(elected) = change.elected {
+            self.placement.observe_leader(elected, self.members.table(), now);
+        }
+        self.pending.mark_in_doubt(leader, change.doubted_since);
+        // Requeue the reads before `redirect_peers`, which rejects only those that are waiting.
+        self.reads.requeue_after_leader_change();
+        if change.previous == own {
+            let last_elected = self.known_leader.last_elected();
+            self.departures
+                .record(self.raft.term(), last_elected, self.timing.current(), now);
+        }
+        if leader == own {
+            self.leases.promote(now);
+            self.contacts.restart(now);
+            self.leader_timers = LeaderTimers::default();
+        } else {
+            self.leases.demote();
+            self.stalls.end_transfer();
+            self.redirect_peers();
+        }
+        if let Some(leader) = leader {
+            self.transfer_requests.complete(leader, &mut self.responses);
+        }
+    }
+
+    /// Advances the leader's timers or the election timer by one tick.
+    pub(super) fn tick_timers(&mut self) {
+        if self.raft.leads() {
+            if self.leader_timers.tick(&mut self.raft, self.timing.current()) {
+                self.resign(Departure::NoMajority);
+            }
+        } else if self.may_campaign() {
+            let order = CampaignOrder::new(&self.raft, self.members.table(), self.known_leader.last_elected());
+            self.candidacy.tick(&mut self.raft, &order, &self.timing, self.now);
+        }
+        if self.raft.leads() && self.contacts.has_lost_quorum(&self.raft, &self.timing, self.now) {
+            self.resign(Departure::NoMajority);
+        }
+    }
+
+    pub(super) fn campaign_if_due(&mut self) {
+        if self.candidacy.take_due_campaign(&self.raft, self.now) && self.may_campaign() {
+            self.raft.campaign();
+        }
+    }
+
+    /// Returns whether this member may start an election. A member that is installing a snapshot cannot, because
+    /// raft-rs would look for unapplied entries that the snapshot has replaced.
+    fn may_campaign(&self) -> bool {
+        !self.snapshots.is_installing() && !self.members.is_self_removed() && !self.rollback.is_fenced()
+    }
+
+    pub(super) fn check_disk_stall(&mut self) {
+        let oldest = self.durability.oldest_unsynced();
+        if self
+            .stalls
+            .take_lasting_hang(oldest, &self.raft, &self.timing, self.now)
+        {
+            // Use a plain timeout error, because a leader-failure error makes clients retry on this member.
+            self.responses.fail_writes(self.pending.abandon_sent(&Error::Timeout));
+            // These writes arrived while this member was leader. If they were forwarded now, their responses would
+            // still wait for this member's disk.
+            self.responses
+                .fail_writes(self.pending.abandon_waiting(&Error::NoLeader));
+        }
+        match self.stalls.check_disk(oldest, &self.raft, &self.timing, self.now) {
+            Some(SlowDiskAction::StartTransfer) => {
+                self.departures.expect(Departure::SlowDisk, self.now);
+                self.hand_over();
+            }
+            Some(SlowDiskAction::ContinueTransfer) => self.hand_over(),
+            Some(SlowDiskAction::Resign) => self.resign(Departure::SlowDisk),
+            None => {}
+        }
+    }
+
+    pub(super) fn check_apply_stall(&mut self) {
+        if self.raft.leads()
+            && self.apply_queue.is_full()
+            && self
+                .stalls
+                .check_full_apply_queue(self.raft.term(), &self.timing, self.now)
+        {
+            self.departures.expect(Departure::StalledApply, self.now);
+            self.hand_over();
+        }
+    }
+
+    pub(super) fn place_leader(&mut self) {
+        let facts = PlacementFacts {
+            raft: &self.raft,
+            table: self.members.table(),
+            timing: &self.timing,
+            contacts: &self.contacts,
+            is_eligible: self.may_campaign() && !self.retention.is_short_of_space(),
+            now: self.now,
+        };
+        if let Some(target) = self.placement.tick(&facts) {
+            self.departures.expect(Departure::Placed, self.now);
+            self.raft.transfer_leader(target);
+        }
+    }
+
+    pub(super) fn move_leader(&mut self, target: Option<MemberId>, waiter: W, deadline: Time) {
+        match transfer::check_request(&self.raft, target.or_else(|| self.best_follower())) {
+            Ok(target) => {
+                self.departures.expect(Departure::Asked, self.now);
+                self.raft.transfer_leader(target);
+                self.transfer_requests.push(target, waiter, deadline);
+            }
+            Err(answer) => self.responses.push(waiter, answer),
+        }
+    }
+
+    /// Starts or continues a leadership transfer to the best follower.
+    pub(super) fn hand_over(&mut self) {
+        if let Some(best) = self.best_follower() {
+            transfer::hand_over(&mut self.raft, best);
+        }
+    }
+
+    fn best_follower(&self) -> Option<MemberId> {
+        transfer::best_follower(&self.raft, self.members.table(), &self.placement, &self.timing)
+    }
+
+    fn resign(&mut self, why: Departure) {
+        self.departures.resign(why, &mut self.raft, &mut self.outbox, self.now);
+    }
+}

@@ -1,0 +1,415 @@
+//! Pending writes, which wait for a leader, for the leader's response, or for their entry to commit.
+//!
+//! ```text
+//!   waiting ----> forwarded to the leader ----> sent: known by (index, term) ----> applied
+//!      ^  \________ this member is leader __________/     |
+//!      |                     |                            |
+//!      +------ NotDone ------+                            |
+//!      +------ in no entry of its term -------------------+--- another term's entry took its index
+//!
+//!                            +--- no leader for too long, or the leader's own disk hangs: outcome unknown
+//! ```
+//!
+//! A write is resent only when it is certain that the write was not executed. It then moves back to the waiting state.
+//! Every write has a deadline.
+//!
+//! If a leader dies, its responses are lost. However, each entry records which forwarded requests it holds (`Origins`).
+//! Once an entry of a later term commits, no more entries of earlier terms can commit, and later leaders reject
+//! requests meant for an earlier term. So a forwarded write that is not in a committed entry by then was never
+//! executed. Leaders that run an earlier release record no origins, so writes forwarded to them fail with an unknown
+//! outcome.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use prost::Message as _;
+use proto::{
+    Error,
+    node::{Accepted, Command, Origins, command::Op},
+};
+use raft::eraftpb::Entry;
+
+use crate::{limits, log::EntryId, member_id::MemberId, outbox::Failed, time::Time};
+
+/// A client write that has not been proposed or forwarded yet.
+pub struct Waiting<W> {
+    pub command: Command,
+    pub waiter: W,
+    pub deadline: Time,
+}
+
+/// The receiver of forwarded writes.
+#[derive(Clone, Copy)]
+pub struct Destination {
+    pub leader: MemberId,
+    /// The leader's term, if its entries record the origins of these writes.
+    pub origins_term: Option<u64>,
+}
+
+struct Forwarded<W> {
+    to: MemberId,
+    at: Time,
+    bytes: usize,
+    /// The term of leader `to`, if that leader records the origins of forwarded writes in its entries.
+    origins_term: Option<u64>,
+    /// When the outcome became uncertain, because `to` stopped being the known leader or the connection to `to` broke.
+    doubted_at: Option<Time>,
+    /// The writes, each with its position in the request. Positions are stored because timed-out writes are removed.
+    writes: Vec<(usize, Waiting<W>)>,
+}
+
+struct Sent<W> {
+    offset: usize,
+    write: Waiting<W>,
+}
+
+/// All writes from this member's clients that have no outcome yet.
+pub struct Pending<W> {
+    waiting: VecDeque<Waiting<W>>,
+    /// Waiting membership changes. They are queued separately, because each needs its own entry and must not block
+    /// other writes.
+    changes: VecDeque<Waiting<W>>,
+    waiting_bytes: usize,
+    waiting_bytes_max: usize,
+    forwarded: BTreeMap<u64, Forwarded<W>>,
+    sent: BTreeMap<EntryId, Vec<Sent<W>>>,
+    sent_count: usize,
+}
+
+impl<W> Pending<W> {
+    pub fn new(waiting_bytes_max: usize) -> Self {
+        Self {
+            waiting: VecDeque::new(),
+            changes: VecDeque::new(),
+            waiting_bytes: 0,
+            waiting_bytes_max,
+            forwarded: BTreeMap::new(),
+            sent: BTreeMap::new(),
+            sent_count: 0,
+        }
+    }
+
+    pub fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty() && self.changes.is_empty() && self.sent() == 0
+    }
+
+    /// Returns whether a new write must be rejected, because too many writes wait or apply lags too far.
+    pub fn is_full(&self, unapplied_entries: u64) -> bool {
+        self.waiting.len() >= limits::PROPOSALS_WAITING_MAX
+            || self.waiting_bytes >= self.waiting_bytes_max
+            || unapplied_entries > limits::APPLY_GAP_MAX
+    }
+
+    pub fn sent(&self) -> usize {
+        self.sent_count
+            + self
+                .forwarded
+                .values()
+                .map(|forwarded| forwarded.writes.len())
+                .sum::<usize>()
+    }
+
+    pub fn wait(&mut self, write: Waiting<W>) {
+        if reconfigures(&write.command) {
+            return self.changes.push_back(write);
+        }
+        self.waiting_bytes += write.command.encoded_len();
+        self.waiting.push_back(write);
+    }
+
+    /// Takes waiting writes totalling at most `bytes_max`. The first write is taken whatever its size.
+    pub fn take_waiting(&mut self, bytes_max: usize) -> Vec<Waiting<W>> {
+        let mut taken = Vec::new();
+        let mut bytes = 0;
+        while let Some(next) = self.waiting.front() {
+            let cost = next.command.encoded_len();
+            if bytes + cost > bytes_max && !taken.is_empty() {
+                break;
+            }
+            bytes += cost;
+            self.waiting_bytes -= cost;
+            taken.extend(self.waiting.pop_front());
+        }
+        taken
+    }
+
+    /// Takes the oldest waiting membership change.
+    pub fn take_change(&mut self) -> Option<Waiting<W>> {
+        self.changes.pop_front()
+    }
+
+    /// Puts `writes` back at the front of the queue. The caller must be certain that they were not executed.
+    pub fn put_back(&mut self, writes: Vec<Waiting<W>>) {
+        for write in writes.into_iter().rev() {
+            if reconfigures(&write.command) {
+                self.changes.push_front(write);
+                continue;
+            }
+            self.waiting_bytes += write.command.encoded_len();
+            self.waiting.push_front(write);
+        }
+    }
+
+    /// Records that writes were forwarded in `request`.
+    pub fn forwarded(&mut self, request: u64, to: Destination, at: Time, writes: Vec<Waiting<W>>) {
+        self.forwarded.insert(
+            request,
+            Forwarded {
+                to: to.leader,
+                at,
+                bytes: writes.iter().map(|write| write.command.encoded_len()).sum(),
+                origins_term: to.origins_term,
+                doubted_at: None,
+                writes: writes.into_iter().enumerate().collect(),
+            },
+        );
+    }
+
+    /// Returns whether another forward request may be sent. Old requests and those to a former leader do not count.
+    pub fn may_forward(&self, now: Time) -> bool {
+        let is_fresh = |forwarded: &&Forwarded<W>| {
+            forwarded.doubted_at.is_none() && now.saturating_sub(forwarded.at) < limits::FORWARD_SLOT_TIMEOUT
+        };
+        let fresh = self.forwarded.values().filter(is_fresh);
+        let (count, bytes) = fresh.fold((0, 0), |(count, bytes), one| (count + 1, bytes + one.bytes));
+        count < 2 || (count < limits::FORWARDS_MAX && bytes < limits::FORWARD_BYTES_MAX)
+    }
+
+    /// Records the entry and the offset at which the leader put the writes of `request`.
+    /// `handed_out` is the last index passed to the apply thread. If the entry is at or below `handed_out`, its results
+    /// can no longer be delivered, so this function returns the writes as failed with an unknown outcome.
+    pub fn accepted(&mut self, request: u64, accepted: &Accepted, handed_out: u64) -> Vec<Failed<W>> {
+        let Accepted {
+            index, term, offset, ..
+        } = *accepted;
+        if index <= handed_out {
+            return self.refused(request, &Error::Timeout);
+        }
+        self.found(request, EntryId { index, term }, offset as usize);
+        Vec::new()
+    }
+
+    /// Records that the writes of `request` start at `offset` in entry `id`. The entry must not have been passed to
+    /// the apply thread yet.
+    fn found(&mut self, request: u64, id: EntryId, offset: usize) {
+        for (position, write) in self
+            .forwarded
+            .remove(&request)
+            .into_iter()
+            .flat_map(|forwarded| forwarded.writes)
+        {
+            self.record_sent(id, offset + position, write);
+        }
+    }
+
+    /// Requeues the writes that were forwarded in terms before `term` to a leader that records origins. Call this when
+    /// an entry of `term` commits. From then on, a write that is not yet in a committed entry can never commit.
+    fn settle_before(&mut self, term: u64) {
+        let is_settled = |forwarded: &Forwarded<W>| forwarded.origins_term.is_some_and(|own| own < term);
+        let settled = self.forwarded.extract_if(.., |_, forwarded| is_settled(forwarded));
+        let writes = settled.flat_map(|(_, forwarded)| forwarded.writes);
+        let writes = writes.map(|(_, write)| write).collect();
+        self.put_back(writes);
+    }
+
+    /// Requeues the writes of `request`. Call this only if the leader has not executed the request and never will.
+    pub fn not_done(&mut self, request: u64) {
+        if let Some(forwarded) = self.forwarded.remove(&request) {
+            self.put_back(forwarded.writes.into_iter().map(|(_, write)| write).collect());
+        }
+    }
+
+    /// Fails the writes of a request with `error`.
+    pub fn refused(&mut self, request: u64, error: &Error) -> Vec<Failed<W>> {
+        let forwarded = self.forwarded.remove(&request);
+        forwarded.map_or_else(Vec::new, |forwarded| fail(forwarded.writes, error))
+    }
+
+    /// Marks the requests that were forwarded to any member other than `leader` as having an uncertain outcome. They do
+    /// not fail yet, because a former leader that is still alive will respond.
+    pub fn mark_in_doubt(&mut self, leader: Option<MemberId>, now: Time) {
+        for forwarded in self
+            .forwarded
+            .values_mut()
+            .filter(|forwarded| Some(forwarded.to) != leader)
+        {
+            forwarded.doubted_at.get_or_insert(now);
+        }
+    }
+
+    /// Fails the requests whose outcome became uncertain at or before the time `before`. A request keeps waiting if it
+    /// was sent in a term before `term` to a leader that records origins, because the committed entries will reveal its
+    /// outcome.
+    pub fn expire_in_doubt(&mut self, before: Time, term: u64) -> Vec<Failed<W>> {
+        let is_resolved_by_log = |forwarded: &Forwarded<W>| forwarded.origins_term.is_some_and(|own| own < term);
+        self.take_forwarded(
+            |forwarded| forwarded.doubted_at.is_some_and(|at| at <= before) && !is_resolved_by_log(forwarded),
+            &Error::TimeoutDueToLeaderFail,
+        )
+    }
+
+    /// Handles a broken connection to `member`. Marks the requests forwarded to `member` as having an uncertain
+    /// outcome, and fails those whose origins `member` does not record in its entries.
+    pub fn lost(&mut self, member: MemberId, now: Time) -> Vec<Failed<W>> {
+        for forwarded in self.forwarded.values_mut().filter(|forwarded| forwarded.to == member) {
+            forwarded.doubted_at.get_or_insert(now);
+        }
+        self.take_forwarded(
+            |forwarded| forwarded.to == member && forwarded.origins_term.is_none(),
+            &Error::TimeoutDueToConnectionLost,
+        )
+    }
+
+    /// Fails all sent writes with `error`, because this member will not learn their outcome soon. Unsent writes keep
+    /// waiting.
+    pub fn abandon_sent(&mut self, error: &Error) -> Vec<Failed<W>> {
+        let mut failed = self.take_forwarded(|_| true, error);
+        let sent = std::mem::take(&mut self.sent).into_values().flatten();
+        failed.extend(sent.map(|sent| (sent.write.waiter, error.clone())));
+        self.sent_count = 0;
+        failed
+    }
+
+    /// Fails all unsent writes, which were certainly not executed.
+    pub fn abandon_waiting(&mut self, error: &Error) -> Vec<Failed<W>> {
+        self.waiting_bytes = 0;
+        let mut waiting = std::mem::take(&mut self.waiting);
+        waiting.append(&mut self.changes);
+        waiting.into_iter().map(|write| (write.waiter, error.clone())).collect()
+    }
+
+    fn take_forwarded(&mut self, matches: impl Fn(&Forwarded<W>) -> bool, error: &Error) -> Vec<Failed<W>> {
+        let requests: Vec<u64> = self
+            .forwarded
+            .iter()
+            .filter(|(_, forwarded)| matches(forwarded))
+            .map(|(request, _)| *request)
+            .collect();
+        requests
+            .iter()
+            .filter_map(|request| self.forwarded.remove(request))
+            .flat_map(|forwarded| fail(forwarded.writes, error))
+            .collect()
+    }
+
+    /// Records that a write is the command at `offset` of entry `id`.
+    pub fn record_sent(&mut self, id: EntryId, offset: usize, write: Waiting<W>) {
+        self.sent_count += 1;
+        self.sent.entry(id).or_default().push(Sent { offset, write });
+    }
+
+    /// Returns the waiters that member `own` has for a committed entry, each with the offset of its command. Also
+    /// requeues the writes of entries that were overwritten at or before its index, because those writes were not
+    /// executed.
+    pub fn committed(&mut self, entry: &Entry, own: MemberId) -> Vec<(usize, W)> {
+        let (index, term) = (entry.index, entry.term);
+        self.find_forwarded(EntryId { index, term }, &entry.context, own);
+        self.settle_before(term);
+        let (mut done, mut undone) = (Vec::new(), Vec::new());
+        while self.sent.first_key_value().is_some_and(|(id, _)| id.index <= index) {
+            let Some((id, writes)) = self.sent.pop_first() else {
+                break;
+            };
+            self.sent_count -= writes.len();
+            if id == (EntryId { index, term }) {
+                done.extend(writes.into_iter().map(|sent| (sent.offset, sent.write.waiter)));
+            } else {
+                undone.extend(writes.into_iter().map(|sent| sent.write));
+            }
+        }
+        self.put_back(undone);
+        done
+    }
+
+    /// Checks whether the committed entry `id` holds writes that member `own` forwarded, using the request IDs recorded
+    /// in the entry's `context`. This identifies the writes even if the leader's response was lost.
+    fn find_forwarded(&mut self, id: EntryId, context: &[u8], own: MemberId) {
+        if context.is_empty() || self.forwarded.is_empty() {
+            return;
+        }
+        // The context of an entry only ever holds `Origins`.
+        let Ok(named) = Origins::decode(context) else { return };
+        for origin in named.origins.iter().filter(|origin| origin.member == own.0) {
+            self.found(origin.request, id, origin.offset as usize);
+        }
+    }
+
+    /// Fails the writes in entries up to `index`. A snapshot replaced those entries, so their outcome is unknown.
+    pub fn skipped(&mut self, index: u64) -> Vec<Failed<W>> {
+        for forwarded in self.forwarded.values_mut() {
+            forwarded.origins_term = None;
+        }
+        let behind = self.sent.split_off(&EntryId {
+            index: index + 1,
+            term: 0,
+        });
+        let skipped = std::mem::replace(&mut self.sent, behind);
+        let failed: Vec<_> = skipped
+            .into_values()
+            .flatten()
+            .map(|sent| (sent.write.waiter, Error::Timeout))
+            .collect();
+        self.sent_count -= failed.len();
+        failed
+    }
+
+    /// Fails the writes that are past their deadline. An unsent write was certainly not executed and fails with the
+    /// error `unsent`. A sent write has an unknown outcome and fails with a timeout.
+    pub fn expire(&mut self, now: Time, unsent: &Error) -> Vec<Failed<W>> {
+        let mut failed = Vec::new();
+        for write in extract(&mut self.waiting, |write| write.deadline <= now) {
+            self.waiting_bytes -= write.command.encoded_len();
+            failed.push((write.waiter, unsent.clone()));
+        }
+        for change in extract(&mut self.changes, |write| write.deadline <= now) {
+            failed.push((change.waiter, unsent.clone()));
+        }
+        for forwarded in self.forwarded.values_mut() {
+            let late = forwarded
+                .writes
+                .extract_if(.., |(_, write)| write.deadline <= now)
+                .collect();
+            failed.extend(fail(late, &Error::Timeout));
+        }
+        self.forwarded.retain(|_, forwarded| !forwarded.writes.is_empty());
+        for writes in self.sent.values_mut() {
+            for sent in writes.extract_if(.., |sent| sent.write.deadline <= now) {
+                self.sent_count -= 1;
+                failed.push((sent.write.waiter, Error::Timeout));
+            }
+        }
+        self.sent.retain(|_, writes| !writes.is_empty());
+        failed
+    }
+}
+
+/// Returns whether a command changes the Raft configuration.
+pub fn changes_raft(command: &Command) -> bool {
+    matches!(command.op, Some(Op::Reconfigure(_)))
+}
+
+/// Returns whether a command changes the Raft configuration or starts draining a member. Both kinds of command must
+/// pass the checks in `change_rules`.
+pub fn reconfigures(command: &Command) -> bool {
+    changes_raft(command) || matches!(command.op, Some(Op::DismissMember(_)))
+}
+
+fn fail<W>(writes: Vec<(usize, Waiting<W>)>, error: &Error) -> Vec<Failed<W>> {
+    writes
+        .into_iter()
+        .map(|(_, write)| (write.waiter, error.clone()))
+        .collect()
+}
+
+/// Removes the items that match, keeping the order of the rest.
+pub(super) fn extract<T>(queue: &mut VecDeque<T>, matches: impl Fn(&T) -> bool) -> Vec<T> {
+    if !queue.iter().any(&matches) {
+        return Vec::new();
+    }
+    let (gone, kept): (Vec<T>, Vec<T>) = std::mem::take(queue).into_iter().partition(matches);
+    *queue = kept.into();
+    gone
+}
