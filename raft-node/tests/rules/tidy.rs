@@ -8,7 +8,7 @@ mod imports;
 mod rules;
 mod source;
 
-use source::{Source, is_test};
+use source::{Source, is_test, words};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -112,8 +112,19 @@ fn every_rust_file_passes_the_source_lints() {
 #[test]
 fn files_of_a_crate_have_no_import_cycle() {
     let sources = rust_files();
-    let crates = ["client/src", "kv/src"];
+    let crates = ["client/src", "kv/src", "raft-node/replica/src"];
     assert_none(&crates.map(|directory| imports::cycles(directory, &sources)).concat());
+}
+
+#[test]
+fn only_the_replicas_consensus_module_names_raw_node() {
+    let mut sources = rust_files();
+    sources.retain(|source| words(&source.shipped).any(|word| word.text == "RawNode"));
+    let outside = sources.iter().map(|source| &source.path).filter(|path| {
+        path.starts_with("raft-node/replica/src/") && !path.starts_with("raft-node/replica/src/consensus/")
+    });
+    let broken = outside.map(|path| format!("{path}: use raft-rs's `RawNode` through the `consensus` module"));
+    assert_none(&broken.collect::<Vec<_>>());
 }
 
 #[test]
