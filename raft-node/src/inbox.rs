@@ -9,12 +9,11 @@
 //! consumer ([`Wake`]).
 
 use std::{
-    sync::{
-        Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::{Duration, Instant},
+    sync::{OnceLock, PoisonError, Weak, atomic::Ordering},
+    time::Duration,
 };
+
+use crate::sync::{AtomicU64, Condvar, Instant, Mutex, MutexGuard};
 
 /// A bounded multi-producer queue with one consumer.
 pub struct Inbox<T> {

@@ -16,3 +16,4 @@ pub mod log_output;
 pub mod node;
 pub mod peer;
 pub mod process;
+mod sync;

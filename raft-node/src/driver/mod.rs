@@ -253,10 +253,14 @@ impl Driver {
         let raft = Arc::clone(&scheduler);
         Ok(Self {
             raft: spawn("raft", move || {
+                host::priority::raise_priority();
                 raft.run_raft();
                 apply_inbox.push(ApplyTask::Stop, Unbounded, Wake::Now(Urgent));
             })?,
-            log: spawn("log", move || scheduler.run_log())?,
+            log: spawn("log", move || {
+                host::priority::raise_priority();
+                scheduler.run_log();
+            })?,
             apply: spawn("apply", move || apply.run())?,
             stop,
         })

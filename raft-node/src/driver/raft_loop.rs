@@ -19,7 +19,7 @@ use super::{
     ApplyTask, Outcome, Published, RaftInbox, Waiter,
     log::LogTask,
     outcomes::Outcomes,
-    scheduler::{EventLoop, LogQueue, Parker},
+    scheduler::{EventLoop, LogQueue},
 };
 use crate::{
     inbox::{Inbox, Priority::Urgent, Unbounded, Wake, WakePolicy},
@@ -73,16 +73,6 @@ impl EventLoop for RaftLoop {
         };
         self.inbox.plan_sleep(self.clock + idle.until, policy);
         true
-    }
-}
-
-impl Parker for RaftInbox {
-    fn sleep(&self) {
-        Self::sleep(self);
-    }
-
-    fn wake(&self) {
-        Self::wake(self);
     }
 }
 

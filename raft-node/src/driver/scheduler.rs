@@ -21,20 +21,18 @@
 //! Only the holder of the writer lock takes tasks from the queue, so the tasks run in order.
 
 use std::{
-    sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
-    thread::{
-        Thread, {self},
-    },
-    time::{Duration, Instant},
+    sync::{Arc, OnceLock, PoisonError, atomic::Ordering},
+    time::Duration,
 };
 
-use host::priority;
-
 use super::log::LogTask;
-use crate::inbox::InlineRunner;
+use crate::{
+    inbox::{Inbox, InlineRunner},
+    sync::{
+        AtomicBool, AtomicU64, Instant, Mutex, MutexGuard,
+        thread::{self, Thread},
+    },
+};
 
 /// How long a log write may take before the log thread takes over the event loop. The value is one Raft tick, far below
 /// an election timeout.
@@ -57,6 +55,16 @@ pub trait Parker: Send + Sync {
 
     /// Wakes the thread that is in `sleep`.
     fn wake(&self);
+}
+
+impl<T: Send> Parker for Inbox<T> {
+    fn sleep(&self) {
+        Self::sleep(self);
+    }
+
+    fn wake(&self) {
+        Self::wake(self);
+    }
 }
 
 /// An executor of log tasks.
@@ -129,7 +137,6 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
 
     /// Runs the Raft thread: iterations of the event loop and their log writes.
     pub fn run_raft(&self) {
-        priority::raise_priority();
         while lock(&self.event_loop).run_once() {
             self.write_queued();
             self.parker.sleep();
@@ -168,7 +175,6 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
 
     /// Runs the log thread.
     pub fn run_log(&self) {
-        priority::raise_priority();
         self.queue.log_thread.get_or_init(thread::current);
         let mut is_watching = false;
         loop {
