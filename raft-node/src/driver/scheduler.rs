@@ -175,7 +175,8 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
 
     /// Runs the log thread.
     pub fn run_log(&self) {
-        self.queue.log_thread.get_or_init(thread::current);
+        // The Raft thread may already have tried to wake this thread, so do not sleep before the first pass.
+        self.queue.log_thread.get_or_init(thread::current).unpark();
         let mut is_watching = false;
         loop {
             self.is_watched.store(is_watching, Ordering::SeqCst);
