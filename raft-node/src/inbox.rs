@@ -15,13 +15,12 @@ use std::{
 
 use crate::sync::{AtomicU64, Condvar, Instant, Mutex, MutexGuard};
 
-/// A bounded multi-producer queue with one consumer.
+/// A bounded multi-producer queue with one consumer. Threads may take turns as the consumer, but only one may sleep at
+/// a time.
 pub struct Inbox<T> {
     capacity: usize,
     items: Mutex<Items<T>>,
     arrived: Condvar,
-    /// Ensures that only one thread sleeps on this queue at a time. Two threads may take turns as the consumer.
-    sleep_lock: Mutex<()>,
     inline_runner: OnceLock<Weak<dyn InlineRunner>>,
     refused: AtomicU64,
 }
@@ -115,8 +114,10 @@ struct Items<T> {
     weight: usize,
     /// Whether a quiet item is queued.
     has_quiet: bool,
-    /// Whether an urgent item is queued, or [`Inbox::wake`] was called.
+    /// Whether an urgent item is queued.
     has_urgent: bool,
+    /// Whether [`Inbox::wake`] was called since the last sleep ended. An inline run does not reset it.
+    is_woken: bool,
     policy: WakePolicy,
     /// Deadline for the consumer's current or next sleep, as set by [`Inbox::plan_sleep`].
     until: Option<Instant>,
@@ -127,7 +128,10 @@ struct Items<T> {
 
 impl<T> Items<T> {
     fn are_due(&self) -> bool {
-        self.has_urgent || self.weight >= self.policy.weight_min || (self.has_quiet && !self.policy.ignores_quiet)
+        self.is_woken
+            || self.has_urgent
+            || self.weight >= self.policy.weight_min
+            || (self.has_quiet && !self.policy.ignores_quiet)
     }
 }
 
@@ -139,6 +143,7 @@ impl<T> Inbox<T> {
             weight: 0,
             has_quiet: false,
             has_urgent: false,
+            is_woken: false,
             policy: WakePolicy::NONE,
             until: None,
             asleep: None,
@@ -147,7 +152,6 @@ impl<T> Inbox<T> {
             capacity,
             items: Mutex::new(items),
             arrived: Condvar::new(),
-            sleep_lock: Mutex::new(()),
             inline_runner: OnceLock::new(),
             refused: AtomicU64::new(0),
         }
@@ -217,10 +221,10 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Wakes the consumer without adding an item.
+    /// Ends the consumer's current or next sleep without adding an item.
     pub fn wake(&self) {
         let mut items = self.lock();
-        items.has_urgent = true;
+        items.is_woken = true;
         self.notify_if_due(items);
     }
 
@@ -247,7 +251,6 @@ impl<T> Inbox<T> {
 
     /// Sleeps until an item is due or the deadline set by [`Self::plan_sleep`] has passed.
     pub fn sleep(&self) {
-        let _sleep_lock = self.sleep_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut items = self.lock();
         // An inline run on another thread may have postponed the deadline.
         while let Some(until) = items.until
@@ -262,6 +265,7 @@ impl<T> Inbox<T> {
             items = woken.unwrap_or_else(PoisonError::into_inner).0;
             items.asleep = None;
         }
+        items.is_woken = false;
     }
 
     /// Moves all queued items into `out`.

@@ -53,7 +53,7 @@ pub trait Parker: Send + Sync {
     /// Blocks until there is work for an iteration.
     fn sleep(&self);
 
-    /// Wakes the thread that is in `sleep`.
+    /// Makes the current or the next call of `sleep` return.
     fn wake(&self);
 }
 
@@ -112,6 +112,8 @@ pub struct Scheduler<W, T> {
     parker: Arc<dyn Parker>,
     writer: Mutex<W>,
     event_loop: Mutex<T>,
+    /// Held by the log thread while it stands in for the Raft thread. Only one of them may sleep on the `parker`.
+    takeover: Mutex<()>,
     clock: Instant,
     /// Start of the Raft thread's current write, in microseconds since `clock`, or 0 if it is not writing.
     writing_since: AtomicU64,
@@ -128,6 +130,7 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
             parker,
             writer: Mutex::new(writer),
             event_loop: Mutex::new(event_loop),
+            takeover: Mutex::new(()),
             clock: Instant::now(),
             writing_since: AtomicU64::new(0),
             is_slow: AtomicBool::new(false),
@@ -170,6 +173,16 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
             // The log thread may queue more tasks during this write. The next iteration of this loop executes them.
             self.execute(&mut writer);
             self.writing_since.store(0, Ordering::Relaxed);
+            self.end_takeover();
+        }
+    }
+
+    /// Waits until the log thread has left the event loop, if it took over during a write. While it sleeps on the
+    /// parker, [`LogQueue::wake_log_thread`] does not reach it.
+    fn end_takeover(&self) {
+        if self.takeover.try_lock().is_err() {
+            self.parker.wake();
+            drop(lock(&self.takeover));
         }
     }
 
@@ -182,8 +195,11 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
             self.is_watched.store(is_watching, Ordering::SeqCst);
             is_watching |= self.writing_since.load(Ordering::SeqCst) != 0;
             thread::park_timeout(if is_watching { STUCK_AFTER } else { IDLE_SLEEP });
-            while self.is_stuck() && lock(&self.event_loop).run_once() {
-                self.parker.sleep();
+            if self.is_stuck() {
+                let _takeover = lock(&self.takeover);
+                while self.is_stuck() && lock(&self.event_loop).run_once() {
+                    self.parker.sleep();
+                }
             }
             is_watching = true;
             let Ok(mut writer) = self.writer.try_lock() else {
