@@ -119,7 +119,8 @@ pub struct Scheduler<W, T> {
     writing_since: AtomicU64,
     /// Whether the last write was slow.
     is_slow: AtomicBool,
-    /// Whether the log thread is polling for a stalled write of the Raft thread.
+    /// Whether the log thread is polling, for a stalled write of the Raft thread or for the next update of MARK. It
+    /// becomes false only under the writer lock, so a write cannot miss that the log thread must be woken.
     is_watched: AtomicBool,
 }
 
@@ -166,8 +167,8 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
                 };
                 writer
             };
-            self.writing_since.store(self.now() | 1, Ordering::SeqCst);
-            if !self.is_watched.load(Ordering::SeqCst) {
+            self.writing_since.store(self.now() | 1, Ordering::Relaxed);
+            if !self.is_watched.load(Ordering::Relaxed) {
                 self.queue.wake_log_thread();
             }
             // The log thread may queue more tasks during this write. The next iteration of this loop executes them.
@@ -190,10 +191,8 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
     pub fn run_log(&self) {
         // The Raft thread may already have tried to wake this thread, so do not sleep before the first pass.
         self.queue.log_thread.get_or_init(thread::current).unpark();
-        let mut is_watching = false;
         loop {
-            self.is_watched.store(is_watching, Ordering::SeqCst);
-            is_watching |= self.writing_since.load(Ordering::SeqCst) != 0;
+            let is_watching = self.is_watched.load(Ordering::Relaxed);
             thread::park_timeout(if is_watching { STUCK_AFTER } else { IDLE_SLEEP });
             if self.is_stuck() {
                 let _takeover = lock(&self.takeover);
@@ -201,15 +200,15 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
                     self.parker.sleep();
                 }
             }
-            is_watching = true;
             let Ok(mut writer) = self.writer.try_lock() else {
                 // The Raft thread is writing. It will wake this thread if any tasks remain afterwards.
+                self.is_watched.store(true, Ordering::Relaxed);
                 continue;
             };
             if !self.execute(&mut writer) {
                 return;
             }
-            is_watching = !writer.mark_if_due();
+            self.is_watched.store(!writer.mark_if_due(), Ordering::Relaxed);
         }
     }
 
