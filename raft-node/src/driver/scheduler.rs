@@ -155,8 +155,8 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
     /// write was slow, or if the writer is in use.
     fn write_queued(&self) {
         loop {
-            let mut writer = {
-                let tasks = lock(&self.queue.tasks);
+            let (mut writer, tasks) = {
+                let mut tasks = lock(&self.queue.tasks);
                 if tasks.is_empty() {
                     return;
                 }
@@ -165,14 +165,15 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
                 let Some(writer) = self.writer.try_lock().ok().filter(writes_here) else {
                     return self.queue.wake_log_thread();
                 };
-                writer
+                // Take the tasks under the same lock, because an inline iteration may add one that is not a write.
+                (writer, std::mem::take(&mut *tasks))
             };
             self.writing_since.store(self.now() | 1, Ordering::Relaxed);
             if !self.is_watched.load(Ordering::Relaxed) {
                 self.queue.wake_log_thread();
             }
             // The log thread may queue more tasks during this write. The next iteration of this loop executes them.
-            self.execute(&mut writer);
+            self.execute(&mut writer, tasks);
             self.writing_since.store(0, Ordering::Relaxed);
             self.end_takeover();
         }
@@ -205,15 +206,14 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
                 self.is_watched.store(true, Ordering::Relaxed);
                 continue;
             };
-            if !self.execute(&mut writer) {
+            if !self.execute(&mut writer, self.queue.take()) {
                 return;
             }
             self.is_watched.store(!writer.mark_if_due(), Ordering::Relaxed);
         }
     }
 
-    fn execute(&self, writer: &mut W) -> bool {
-        let tasks = self.queue.take();
+    fn execute(&self, writer: &mut W, tasks: Vec<LogTask>) -> bool {
         if tasks.is_empty() {
             return true;
         }
