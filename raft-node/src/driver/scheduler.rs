@@ -19,6 +19,8 @@
 //! there, so the extra wake-ups cost little.
 //!
 //! Only the holder of the writer lock takes tasks from the queue, so the tasks run in order.
+//!
+//! The tests in `raft-node/handoff` run these hand-offs under many schedules.
 
 use std::{
     sync::{Arc, OnceLock, PoisonError, atomic::Ordering},
