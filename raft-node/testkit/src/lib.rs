@@ -15,5 +15,6 @@ pub mod raw;
 pub mod rpc;
 pub mod s3;
 pub mod small_disk;
+pub mod state;
 
 pub use cluster::{Cluster, Kind, http_get};

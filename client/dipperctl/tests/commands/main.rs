@@ -23,6 +23,7 @@ mod move_limits;
 mod move_recovery;
 mod moving;
 mod offline;
+mod old_archives;
 mod replace;
 mod top;
 mod tutorial;

@@ -1,0 +1,327 @@
+//! Archive format compatibility. An archive of an earlier release restores to the state that the release reported.
+//!
+//! ```text
+//!   raft-node/tests/fixtures/archive-v2-encrypted/
+//!     archive/     what `--backup-to` wrote: one snapshot, and the change objects after it
+//!     identity     the private key of an encrypted archive, made for this fixture only
+//!     *.answers    the flags that restore one moment, one line for each way, and the member's state at that moment
+//! ```
+//! Fixtures are never regenerated. Each format change adds new ones.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    thread::sleep,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use dipper_client::{
+    Client, Compare, Error,
+    authpb::{Permission, permission::Type},
+    etcdserverpb::{AlarmRequest, AlarmType, LeaseGrantRequest, alarm_request::AlarmAction},
+};
+use testkit::{
+    Cluster, Kind,
+    files::{copy_tree, files_below},
+    rpc::{block_on, runtime},
+    state,
+};
+
+use super::{
+    archive::await_revision,
+    members::{DIPPERCTL, dipperctl, wait_for, wait_for_async},
+};
+
+/// The names of a fixture's `.answers` files.
+const MOMENTS: [&str; 4] = ["snapshot", "last-key-write", "auth-enabled", "newest"];
+/// Every password that a user of the fixtures ever had.
+const LOGINS: &[(&str, &str)] = &[
+    ("root", "root-1"),
+    ("ann", "ann-1"),
+    ("ann", "ann-2"),
+    ("ann", "ann-3"),
+    ("bob", "bob-1"),
+    ("cat", "cat-1"),
+    ("dan", "dan-1"),
+];
+/// Maximum size of a fixture. It is small because fixtures are checked into the repository.
+const FIXTURE_BYTES_MAX: u64 = 100 << 10;
+
+/// `9c3444b` wrote this fixture.
+#[test]
+fn archive_of_format_1_restores_the_recorded_states() {
+    assert_restores("archive-v1");
+}
+
+/// Release 0.3.0 wrote this fixture.
+#[test]
+fn archive_of_format_2_restores_the_recorded_states() {
+    assert_restores("archive-v2");
+}
+
+/// Release 0.3.0 wrote this fixture.
+#[test]
+fn encrypted_archive_of_format_2_restores_the_recorded_states() {
+    assert_restores("archive-v2-encrypted");
+}
+
+fn fixture(name: &str) -> PathBuf {
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../raft-node/tests/fixtures");
+    fixtures.join(name)
+}
+
+fn assert_restores(name: &str) {
+    let directory = tempfile::tempdir().unwrap();
+    let copy = directory.path().join(name);
+    copy_tree(&fixture(name), &copy);
+    backdate(&copy);
+    let (archive, identity) = (copy.join("archive"), copy.join("identity"));
+    let mut source = vec!["--from", archive.to_str().unwrap()];
+    if name.ends_with("-encrypted") {
+        source.extend(["--identity", identity.to_str().unwrap()]);
+    }
+    dipperctl(&[&["snapshot", "verify"], &source[..]].concat());
+    for moment in MOMENTS {
+        let answers = fs::read_to_string(copy.join(moment).with_extension("answers")).unwrap();
+        let (restores, rest) = answers.split_once("history from ").unwrap();
+        let (history_from, expected) = rest.split_once('\n').unwrap();
+        assert!(!restores.is_empty());
+        for restore in restores.lines() {
+            let mut cluster = Cluster::prepare(directory.path(), &Kind::Dipper, 1, &[]);
+            let arguments = ["snapshot"].into_iter().chain(restore.split(' '));
+            let arguments: Vec<&str> = arguments.chain(source.iter().copied()).collect();
+            cluster.restore_all(Path::new(DIPPERCTL), &arguments);
+            cluster.start_all_and_probe("/readyz");
+            let found = state::dump(cluster.client_url(0), history_from.parse().unwrap(), LOGINS);
+            let difference = similar::TextDiff::from_lines(expected, &found);
+            assert!(found == expected, "{moment}, {restore}:\n{}", difference.unified_diff());
+        }
+    }
+}
+
+/// Sets the modification times, which Git does not keep, to the time of the snapshot. A restore to a time checks them
+/// against the archived timestamps. It tolerates 1 minute of skew, and a fixture spans less than that.
+fn backdate(fixture: &Path) {
+    let answers = fs::read_to_string(fixture.join("snapshot.answers")).unwrap();
+    let (seconds, _) = answers.split_once("--at=@").unwrap().1.split_once('.').unwrap();
+    let time = UNIX_EPOCH + Duration::from_secs(seconds.parse().unwrap());
+    for file in files_below(fixture) {
+        fs::File::open(fixture.join(file)).unwrap().set_modified(time).unwrap();
+    }
+}
+
+/// Writes the fixture `$FIXTURE` with the `dipper` at `$RELEASE`. A name that ends in `-encrypted` selects encryption.
+/// Run it manually, once per format, for example:
+///
+/// ```text
+/// FIXTURE=archive-v2 RELEASE=$(scripts/release last) \
+///     scripts/cargo test --workspace --test commands -- --ignored generate_archive_fixture
+/// ```
+/// A restore to a time in the future is refused. The existing fixtures were therefore written with libfaketime's clock
+/// set to 2025, so that they also restore on a machine whose clock is behind.
+#[test]
+#[ignore = "writes a fixture that the other tests read"]
+fn generate_archive_fixture() {
+    let name = std::env::var("FIXTURE").expect("FIXTURE names the fixture");
+    let binary = std::env::var_os("RELEASE")
+        .expect("RELEASE is the path of a dipper")
+        .into();
+    assert!(!fixture(&name).exists(), "a fixture is never written again");
+    let cluster = Cluster::start(Kind::Other { binary }, 1, &["--bcrypt-cost=4"]);
+    let directory = cluster.directory().join("fixture");
+    fs::create_dir(&directory).unwrap();
+    let mut generator = Generator { cluster, directory };
+
+    let anonymous = generator.client(None);
+    let snapshot = block_on(write_before_snapshot(&anonymous)).unwrap();
+    generator.start_archiving(name.ends_with("-encrypted"));
+    generator.record("snapshot", snapshot, &[&format!(" --revision={snapshot}"), &at_now()]);
+
+    let root = generator.client(Some(LOGINS[0]));
+    let anonymous = generator.client(None);
+    let last = block_on(write_after_snapshot(&root, &anonymous)).unwrap();
+    await_revision(&generator.archive(), last);
+    // The archive does not record compactions, so a restored member has more history than its source.
+    let compacted = snapshot + 1;
+    block_on(anonymous.compact(compacted)).unwrap();
+    generator.record(
+        "last-key-write",
+        compacted,
+        &[&format!(" --revision={last}"), &at_now()],
+    );
+
+    block_on(write_after_last_key(&anonymous)).unwrap();
+    generator.record("auth-enabled", compacted, &[&at_now()]);
+
+    block_on(root.user_change_password("ann", "ann-3")).unwrap();
+    block_on(root.lease_revoke(5)).unwrap();
+    generator.record("newest", compacted, &[""]);
+    generator.finish(&fixture(&name));
+}
+
+/// A member of an earlier release, and the fixture that it is writing.
+struct Generator {
+    cluster: Cluster,
+    directory: PathBuf,
+}
+
+impl Generator {
+    fn archive(&self) -> String {
+        self.directory.join("archive").display().to_string()
+    }
+
+    fn client(&self, login: Option<(&str, &str)>) -> Client {
+        let _inside = runtime().enter();
+        let builder = Client::builder().endpoints([self.cluster.client_url(0)]);
+        let builder = match login {
+            Some((name, password)) => builder.user(name, password),
+            None => builder,
+        };
+        builder.lazy().unwrap()
+    }
+
+    /// Restarts the member with an archive, which begins with a snapshot of the current state.
+    fn start_archiving(&mut self, is_encrypted: bool) {
+        let mut flags = vec![format!("--backup-to={}", self.archive())];
+        if is_encrypted {
+            let identity = self.directory.join("identity");
+            let output = dipperctl(&["snapshot", "keygen", identity.to_str().unwrap()]);
+            flags.push(format!("--backup-recipients={}", output.lines().next().unwrap()));
+        }
+        self.cluster.stop(0, Duration::from_mins(1));
+        self.cluster.member_mut(0).arguments.extend(flags);
+        self.cluster.start_all_and_probe("/readyz");
+        let log = || self.cluster.member(0).log_text();
+        wait_for("a snapshot", || log().contains("wrote a snapshot"));
+    }
+
+    /// Writes the `.answers` file of the current state, which `snapshot restore` must reach with each of `flags`.
+    fn record(&self, moment: &str, history_from: i64, flags: &[&str]) {
+        let restores: String = flags.iter().map(|flag| format!("restore{flag}\n")).collect();
+        let state = state::dump(self.cluster.client_url(0), history_from, LOGINS);
+        let answers = format!("{restores}history from {history_from}\n{state}");
+        fs::write(self.directory.join(moment).with_extension("answers"), answers).unwrap();
+    }
+
+    fn finish(mut self, fixture: &Path) {
+        // No request shows whether a change without a revision is archived. The documented limit is 5 s.
+        sleep(Duration::from_secs(6));
+        self.cluster.kill(0);
+        let bytes = |file: &PathBuf| fs::metadata(self.directory.join(file)).unwrap().len();
+        let bytes: u64 = files_below(&self.directory).iter().map(bytes).sum();
+        assert!(bytes < FIXTURE_BYTES_MAX, "{bytes} bytes");
+        copy_tree(&self.directory, fixture);
+    }
+}
+
+/// Returns the flag that restores the current time. Pauses keep that time apart from the changes around it.
+fn at_now() -> String {
+    sleep(Duration::from_millis(300));
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    sleep(Duration::from_millis(300));
+    format!(" --at=@{}.{:03}", now.as_secs(), now.subsec_millis())
+}
+
+/// Writes every kind of state and enables authentication. Returns the revision.
+async fn write_before_snapshot(client: &Client) -> Result<i64, Error> {
+    for id in [1, 2, 3] {
+        grant_lease(client, id).await?;
+    }
+    for (key, value) in [("a", "1"), ("b/1", "1"), ("b/2", "1"), ("a", "2"), ("gone", "1")] {
+        client.put(key, value).await?;
+    }
+    client.put(&b"\0binary\xff"[..], &b"\0\n\xff"[..]).await?;
+    client.put("empty", "").await?;
+    client.compact(4).await?;
+    for (key, lease) in [("leased/1a", 1), ("leased/1b", 1), ("leased/2a", 2), ("leased/2b", 2)] {
+        client.put(key, "1").lease(lease).await?;
+    }
+    client.delete("gone").await?;
+    let txn = client.txn().then_put("t/1", "1").then_put("t/2", "1").send().await?;
+    for (user, role) in [(LOGINS[0], "root"), (LOGINS[1], "writer"), (LOGINS[4], "reader")] {
+        client.user_add(user.0, user.1).await?;
+        client.role_add(role).await?;
+        client.user_grant_role(user.0, role).await?;
+    }
+    client.user_add_without_password("service").await?;
+    permit(client, "reader", Type::Read, "a", "z").await?;
+    permit(client, "writer", Type::Write, "a", "").await?;
+    permit(client, "writer", Type::Readwrite, "b/", "b0").await?;
+    set_alarm(client, AlarmAction::Activate).await?;
+    client.auth_enable().await?;
+    Ok(txn.header.unwrap().revision)
+}
+
+/// Changes every kind of state and disables authentication. Returns the revision of the last put.
+async fn write_after_snapshot(root: &Client, client: &Client) -> Result<i64, Error> {
+    set_alarm(root, AlarmAction::Deactivate).await?;
+    root.put("a", "3").await?;
+    root.put("a", "4").await?;
+    root.delete("b/").prefix().await?;
+    root.user_change_password("ann", "ann-2").await?;
+    root.user_add("cat", "cat-1").await?;
+    root.role_add("auditor").await?;
+    permit(root, "auditor", Type::Read, "\0", "\0").await?;
+    root.user_grant_role("cat", "auditor").await?;
+    root.role_revoke_permission("writer", b"a", b"").await?;
+    root.auth_disable().await?;
+    grant_lease(client, 4).await?;
+    client.put("leased/4a", "1").lease(4).await?;
+    client.put("leased/1b", "moved").lease(4).await?;
+    client.lease_revoke(2).await?;
+    let txn = client.txn().when(Compare::value("a").equal("4"));
+    txn.then_put("t/1", "2")
+        .then_delete("t/2")
+        .then_put("gone", "back")
+        .send()
+        .await?;
+    let expiring = client.lease_grant_with(LeaseGrantRequest { id: 9, ttl: 2 }).await?;
+    client.put("expired", "1").lease(expiring.id).await?;
+    wait_for_async("an expiry", async || client.get("expired").await.unwrap().count == 0).await;
+    let last = client.put("z", "last").await?;
+    set_alarm(client, AlarmAction::Activate).await?;
+    Ok(last.header.unwrap().revision)
+}
+
+/// Changes leases, users and roles, and enables authentication. None of these creates a revision.
+async fn write_after_last_key(client: &Client) -> Result<(), Error> {
+    set_alarm(client, AlarmAction::Deactivate).await?;
+    grant_lease(client, 5).await?;
+    grant_lease(client, 6).await?;
+    client.lease_revoke(3).await?;
+    client.user_delete("bob").await?;
+    client.role_delete("reader").await?;
+    client.user_revoke_role("cat", "auditor").await?;
+    client.user_add("dan", "dan-1").await?;
+    client.role_add("late").await?;
+    permit(client, "late", Type::Readwrite, "t/", "t0").await?;
+    client.user_grant_role("dan", "late").await?;
+    set_alarm(client, AlarmAction::Activate).await?;
+    client.auth_enable().await.map(drop)
+}
+
+/// Grants a lease that outlives any test. Each lease has another TTL.
+async fn grant_lease(client: &Client, id: i64) -> Result<(), Error> {
+    let request = LeaseGrantRequest { id, ttl: id * 10_000 };
+    client.lease_grant_with(request).await.map(drop)
+}
+
+async fn permit(client: &Client, role: &str, kind: Type, key: &'static str, end: &'static str) -> Result<(), Error> {
+    let permission = Permission {
+        perm_type: kind.into(),
+        key: key.into(),
+        range_end: end.into(),
+    };
+    client.role_grant_permission(role, permission).await.map(drop)
+}
+
+/// Raises or clears a NOSPACE alarm. Only snapshots hold alarms, so every restore has the snapshot's. The alarm blocks
+/// writes, so it is cleared for them and raised again before the state is recorded.
+async fn set_alarm(client: &Client, action: AlarmAction) -> Result<(), Error> {
+    let request = AlarmRequest {
+        action: action.into(),
+        member_id: 5,
+        alarm: AlarmType::Nospace.into(),
+    };
+    client.alarm_with(request).await.map(drop)
+}
