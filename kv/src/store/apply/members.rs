@@ -2,7 +2,7 @@
 //! applying the entry, so a change that is rejected here never reaches Raft.
 //!
 //! Checks that depend on runtime state, such as which members are reachable and how far a learner lags, are not done
-//! here. The leader does them before it proposes the change, in `replica/src/change_rules.rs`.
+//! here. The leader does them before it proposes the change, in `replica/src/membership/change_rules.rs`.
 
 use crate::{
     engine::Engine,
