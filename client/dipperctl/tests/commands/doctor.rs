@@ -17,7 +17,7 @@ fn doctor_reports_flag_mismatch_and_dead_member() {
 }
 
 #[tokio::test]
-#[ignore = "make test-faults: asserts that fsync and network latency are low"]
+#[ignore = "make test-faults, alone: asserts that fsync and network latency are low"]
 async fn doctor_has_no_false_positives_on_a_quiet_machine() {
     check_flag_mismatch_and_dead_member(&[]);
     let (server, _client) = test_server_with_a_key().await;
@@ -101,7 +101,18 @@ fn doctor_checks_every_member_through_one_forwarded_port() {
 
 #[test]
 fn doctor_finds_a_dead_member_behind_a_shared_client_url() {
-    let mut cluster = start_advertising(&Kind::Dipper, |cluster, _| cluster.client_url(0).to_owned());
+    check_dead_member_behind_a_shared_client_url(&Kind::Dipper);
+}
+
+#[test]
+#[ignore = "make test-compat: needs the last release"]
+fn doctor_finds_a_dead_member_of_the_last_release() {
+    let binary = programs::last_release();
+    check_dead_member_behind_a_shared_client_url(&Kind::Other { binary });
+}
+
+fn check_dead_member_behind_a_shared_client_url(kind: &Kind) {
+    let mut cluster = start_advertising(kind, |cluster, _| cluster.client_url(0).to_owned());
     cluster.kill(2);
     let dead = format!("m2 is unreachable at {}: ", cluster.member(2).peer_url);
     let report = Doctor::at(cluster.client_url(0)).until_reports(&dead);
@@ -118,13 +129,6 @@ fn doctor_finds_a_dead_member_behind_a_shared_client_url() {
 #[ignore = "make test-compat: needs etcd"]
 fn doctor_tells_dead_from_unreachable_members_of_etcd() {
     check_server_that_relays_no_reports(&Kind::etcd());
-}
-
-#[test]
-#[ignore = "make test-compat: needs the last release"]
-fn doctor_tells_dead_from_unreachable_members_of_the_last_release() {
-    let binary = programs::last_release();
-    check_server_that_relays_no_reports(&Kind::Other { binary });
 }
 
 #[test]
