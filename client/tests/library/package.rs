@@ -19,12 +19,14 @@ async fn main() -> Result<(), dipper_client::Error> {
 }
 "#;
 
-/// Returns the program's manifest. It copies the workspace's dev profile to reuse compiled dependencies.
+/// Returns the program's manifest. It copies the workspace's dev profile to reuse the compiled build dependencies. Most
+/// other dependencies have fewer features than in the workspace, so they are compiled again, without optimization.
 fn manifest(workspace: &str) -> String {
     let (_, rest) = workspace
         .split_once("\n[profile.dev]\n")
         .expect("Cargo.toml has a dev profile");
     let profile = rest.split_once("\n[").map_or(rest, |(table, _)| table);
+    let profile = profile.replace("opt-level = 1", "opt-level = 0");
     let version = env!("CARGO_PKG_VERSION");
     format!(
         r#"
@@ -42,6 +44,7 @@ fn manifest(workspace: &str) -> String {
         dipper-proto = {{ path = "../dipper-proto-{version}" }}
 
         [profile.dev]
+        package."*".codegen-units = 1
         {profile}"#
     )
 }
