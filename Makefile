@@ -14,7 +14,7 @@ PROFILE = dist
 CROSS := $(filter-out $(shell dpkg --print-architecture 2>/dev/null),$(ARCH))
 ARM64 := aarch64-unknown-linux-gnu
 ARM64_BIN := $(CARGO_TARGET_DIR)/$(ARM64)/$(PROFILE:dev=debug)
-SIMULATIONS := binary(judge) & test(/^sim::/)
+SIMULATIONS := binary(judge) & test(/^sim::/) | test(/^simulation::/)
 
 .PHONY: help setup build build-arm64 dist run kubernetes clean lint msrv test test-compat test-builds test-faults test-simulated test-full test-old-releases \
 	judge judge-full sim test-archive test-move test-etcd test-kubernetes test-large test-clients test-monitoring \

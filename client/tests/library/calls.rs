@@ -488,7 +488,7 @@ async fn writes_reach_a_leader_outside_the_endpoint_list() {
 }
 
 #[tokio::test]
-#[ignore = "make test-faults: asserts latency, and needs etcd"]
+#[ignore = "make test-faults, alone: asserts latency, and needs etcd"]
 async fn read_is_hedged_when_a_member_hangs() {
     let cluster = start(&Kind::etcd(), 3);
     let client = Client::lazy(cluster.addresses(), ConnectOptions::default()).unwrap();

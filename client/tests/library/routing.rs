@@ -80,7 +80,7 @@ async fn reads_stay_at_the_first_endpoint_if_all_are_equally_near_or_their_order
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make test-faults: needs an idle machine, where a round trip takes less than 1 ms"]
+#[ignore = "make test-faults, alone: needs an idle machine, where a round trip takes less than 1 ms"]
 async fn client_of_a_local_member_reads_without_contacting_the_others() {
     let sites = Sites::start(3, STABLE);
     let client = Client::lazy(sites.urls(&[0, 1, 2]), unhedged()).unwrap();

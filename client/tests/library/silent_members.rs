@@ -121,7 +121,7 @@ async fn large_request_and_response_on_a_slow_link_outlast_a_leader_change() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make test-faults: asserts latency"]
+#[ignore = "make test-faults, alone: asserts latency"]
 async fn writes_resume_within_a_second_of_losing_the_leaders_zone() {
     let sites = Sites::start(5, &[]);
     let mut outages = Vec::new();

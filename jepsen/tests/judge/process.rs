@@ -9,7 +9,7 @@ use testkit::programs;
 const JEPSEN: &str = env!("CARGO_BIN_EXE_jepsen");
 
 #[test]
-#[ignore = "make test-faults: needs root"]
+#[ignore = "make test-faults, alone: needs root"]
 fn short_scenario_set_finds_no_anomalies() {
     let status = Command::new(JEPSEN)
         .args(["process", "run", "--set", "short"])
@@ -19,7 +19,7 @@ fn short_scenario_set_finds_no_anomalies() {
 }
 
 #[test]
-#[ignore = "make test-faults: needs root and the latest release"]
+#[ignore = "make test-faults, alone: needs root and the latest release"]
 fn lock_auth_and_mixed_version_scenarios_pass_under_faults() {
     let status = Command::new(JEPSEN)
         .args(["process", "run", "--set", "features", "--previous"])
@@ -30,7 +30,7 @@ fn lock_auth_and_mixed_version_scenarios_pass_under_faults() {
 }
 
 #[test]
-#[ignore = "make test-faults: needs root, and injects a bug"]
+#[ignore = "make test-faults, alone: needs root, and injects a bug"]
 fn injected_lock_cleanup_bug_is_reported_as_two_holders() {
     let ran = Command::new(JEPSEN)
         .args([
@@ -53,7 +53,7 @@ fn injected_lock_cleanup_bug_is_reported_as_two_holders() {
 }
 
 #[test]
-#[ignore = "make test-faults: needs root"]
+#[ignore = "make test-faults, alone: needs root"]
 fn zone_losses_keep_writes_reads_and_leader_placement() {
     let status = Command::new(JEPSEN)
         .args(["zones", "--stores", "dipper", "--delays", "100", "--losses", "2"])

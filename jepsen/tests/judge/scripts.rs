@@ -114,7 +114,7 @@ fn rot_script_flips_one_bit_and_restores_the_file() {
 }
 
 #[test]
-#[ignore = "make test-faults: needs root"]
+#[ignore = "make test-faults, alone: needs root"]
 fn partition_script_drops_packets_until_healed() {
     let name = format!("jepsen-scripts-{}", std::process::id());
     let made = Command::new("ip").args(["netns", "add", &name]).status();
@@ -155,7 +155,7 @@ fn partition_script_drops_packets_until_healed() {
 }
 
 #[test]
-#[ignore = "make test-faults: needs libfaketime"]
+#[ignore = "make test-faults, alone: needs libfaketime"]
 fn clock_script_shifts_only_processes_that_use_its_environment() {
     let directory = directory("clock");
     let file = directory.join("clock");
@@ -182,7 +182,7 @@ fn clock_script_shifts_only_processes_that_use_its_environment() {
 }
 
 #[test]
-#[ignore = "make test-faults: needs root"]
+#[ignore = "make test-faults, alone: needs root"]
 fn disk_script_fills_the_disk_and_then_frees_the_space() {
     let directory = directory("disk");
     let disk = directory.join("small");

@@ -1055,7 +1055,7 @@ fn write_large(rpc: &Rpc, count: usize) {
 const UNREAD_LARGE: usize = 60;
 
 #[test]
-#[ignore = "make test-faults: long run that asserts resident memory"]
+#[ignore = "make test-faults, alone: long run that asserts resident memory"]
 fn clients_that_never_read_use_little_memory_and_block_no_other_client() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
@@ -1299,7 +1299,7 @@ fn forwarded_write_succeeds_when_the_leader_dies() {
 }
 
 #[test]
-#[ignore = "make test-faults: asserts resident memory, and needs to send 90 MiB before a write times out"]
+#[ignore = "make test-faults, alone: asserts resident memory, and needs to send 90 MiB before a write times out"]
 fn leaderless_member_rejects_writes_once_its_queue_is_full() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let alone = cluster.await_leader(LEADER_WITHIN);

@@ -33,7 +33,7 @@ fn leader_failover_keeps_acknowledged_writes() {
 }
 
 #[test]
-#[ignore = "make test-faults: long run that asserts latency"]
+#[ignore = "make test-faults, alone: long run that asserts latency"]
 fn twenty_leader_failovers_lose_no_writes_and_recover_within_a_second() {
     let (writes, kills) = check_failovers(20);
     check_gaps(&writes, &kills);

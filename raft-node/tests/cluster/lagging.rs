@@ -24,7 +24,7 @@ const WRITERS: usize = 32;
 const INSTALLED_WITHIN: Duration = Duration::from_mins(2);
 
 #[test]
-#[ignore = "make test-faults: long run that kills members in the middle of a transfer"]
+#[ignore = "make test-faults, alone: long run that kills members in the middle of a transfer"]
 fn lagging_member_catches_up_from_a_snapshot() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[SNAPSHOT_COUNT]);
     let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();

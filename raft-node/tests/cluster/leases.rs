@@ -70,7 +70,7 @@ async fn move_leader(members: &[Rpc]) {
 }
 
 #[test]
-#[ignore = "make test-faults: needs to grant and renew 20,000 leases within their 5 s TTL"]
+#[ignore = "make test-faults, alone: needs to grant and renew 20,000 leases within their 5 s TTL"]
 fn many_leases_on_one_stream_survive_a_leader_change() {
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(Duration::from_secs(20));

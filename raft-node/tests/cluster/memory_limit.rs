@@ -97,7 +97,7 @@ async fn begin_put(cluster: &Cluster, announced: u32, sent: usize) -> (ResponseF
 }
 
 #[test]
-#[ignore = "make test-faults: needs root for cgroups"]
+#[ignore = "make test-faults, alone: needs root for cgroups"]
 fn cluster_survives_load_restarts_and_catch_up_in_128_mib() {
     let groups = [0, 1, 2].map(Cgroup::new);
     // The members share one disk, and its stalls must not cause elections.

@@ -69,25 +69,25 @@ fn follower_without_quorum_rejects_requests_and_recovers() {
 }
 
 #[test]
-#[ignore = "make test-faults: asserts latency"]
+#[ignore = "make test-faults, alone: asserts latency"]
 fn follower_rejects_requests_after_peers_are_killed() {
     one_member_left(Fault::Killed, Survivor::Follower, Timing::Checked);
 }
 
 #[test]
-#[ignore = "make test-faults: asserts latency"]
+#[ignore = "make test-faults, alone: asserts latency"]
 fn leader_rejects_requests_after_peers_are_killed() {
     one_member_left(Fault::Killed, Survivor::Leader, Timing::Checked);
 }
 
 #[test]
-#[ignore = "make test-faults: asserts latency"]
+#[ignore = "make test-faults, alone: asserts latency"]
 fn follower_rejects_requests_after_peers_are_paused() {
     one_member_left(Fault::Stopped, Survivor::Follower, Timing::Checked);
 }
 
 #[test]
-#[ignore = "make test-faults: asserts latency"]
+#[ignore = "make test-faults, alone: asserts latency"]
 fn leader_rejects_requests_after_peers_are_paused() {
     one_member_left(Fault::Stopped, Survivor::Leader, Timing::Checked);
 }

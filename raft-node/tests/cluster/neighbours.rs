@@ -222,7 +222,7 @@ async fn list(mut channel: Channel, url: String, body: Vec<u8>) {
 }
 
 #[test]
-#[ignore = "make test-faults: saturates the machine and asserts resident memory"]
+#[ignore = "make test-faults, alone: saturates the machine and asserts resident memory"]
 fn flood_of_range_requests_and_writes_does_not_starve_other_clients() {
     const BYTES: usize = 100 << 20;
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
@@ -267,7 +267,7 @@ fn flood_of_range_requests_and_writes_does_not_starve_other_clients() {
 }
 
 #[test]
-#[ignore = "make test-faults: saturates the machine and asserts resident memory"]
+#[ignore = "make test-faults, alone: saturates the machine and asserts resident memory"]
 fn concurrent_large_historical_ranges_use_bounded_memory() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     cluster.await_leader(LEADER_WITHIN);

@@ -297,7 +297,7 @@ fn watch_closed_by_shutdown_resumes_on_another_member_without_gaps() {
 }
 
 #[test]
-#[ignore = "make test-faults: asserts latency"]
+#[ignore = "make test-faults, alone: asserts latency"]
 fn second_signal_forces_an_immediate_exit() {
     // Give the graceful shutdown something to wait for: a write that cannot commit.
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
@@ -342,7 +342,7 @@ fn second_signal_forces_an_immediate_exit() {
 }
 
 #[test]
-#[ignore = "make test-faults: asserts latency"]
+#[ignore = "make test-faults, alone: asserts latency"]
 fn member_without_quorum_stops_within_the_time_limit() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let alone = cluster.await_leader(LEADER_WITHIN);

@@ -140,7 +140,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream, pause: Duration) {
 }
 
 #[test]
-#[ignore = "make test-faults: needs a snapshot transfer to start within 2 s"]
+#[ignore = "make test-faults, alone: needs a snapshot transfer to start within 2 s"]
 fn systemd_start_timeout_is_extended_only_while_receiving_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");

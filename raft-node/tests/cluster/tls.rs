@@ -282,7 +282,7 @@ fn every_port_rejects_missing_untrusted_and_revoked_certificates() {
 }
 
 #[test]
-#[ignore = "make test-faults: asserts latency"]
+#[ignore = "make test-faults, alone: asserts latency"]
 fn stalled_handshakes_do_not_block_other_clients() {
     require_open_files(2_048);
     let directory = tempfile::tempdir().unwrap();

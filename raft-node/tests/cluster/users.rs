@@ -132,7 +132,7 @@ fn login(url: &str, name: &str) -> Duration {
 }
 
 #[test]
-#[ignore = "make test-faults: saturates the machine and asserts latency"]
+#[ignore = "make test-faults, alone: saturates the machine and asserts latency"]
 fn login_takes_under_2_s_while_every_cpu_core_is_busy() {
     const LOGINS: usize = 10;
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
@@ -146,7 +146,7 @@ fn login_takes_under_2_s_while_every_cpu_core_is_busy() {
 }
 
 #[test]
-#[ignore = "make test-faults: saturates the machine and asserts latency"]
+#[ignore = "make test-faults, alone: saturates the machine and asserts latency"]
 fn password_guessing_does_not_block_other_clients() {
     const GUESSERS: usize = 300;
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);

@@ -189,7 +189,7 @@ fn lookup_skips_unresponsive_dns_servers() {
 }
 
 #[test]
-#[ignore = "make test-faults: asserts latency"]
+#[ignore = "make test-faults, alone: asserts latency"]
 fn lookup_skips_unresponsive_dns_servers_within_the_peer_handshake_timeout() {
     let took = look_up_past_silent_servers();
     assert!(took < PEER_HANDSHAKE, "{took:?}");

@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "make test-faults: asserts latency"]
+    #[ignore = "make test-faults, alone: asserts latency"]
     fn parses_relative_times() {
         let ago = |text| Timestamp::now().as_millisecond() as u64 - parse(text).expect("a valid time");
         assert!((600_000..601_000).contains(&ago("10 minutes ago")));

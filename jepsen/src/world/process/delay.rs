@@ -179,7 +179,7 @@ mod tests {
     };
 
     #[test]
-    #[ignore = "make test-faults: needs root, and asserts latency"]
+    #[ignore = "make test-faults, alone: needs root, and asserts latency"]
     fn delay_applies_in_both_directions_until_dropped() {
         let footprint = Footprint::begin().unwrap();
         let network = Network::new(&footprint, 2).unwrap();

@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "make test-faults: asserts latency"]
+    #[ignore = "make test-faults, alone: asserts latency"]
     fn immediate_calls_fall_into_the_first_latency_bucket() {
         let metrics = counters_after_two_puts().per_rpc();
         let handling = metrics[Rpc::Put as usize].handling.as_ref().unwrap();

@@ -608,7 +608,7 @@ async fn unauthenticated_streams_are_closed_gradually_after_auth_is_enabled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make test-faults: asserts that the first stream closes promptly"]
+#[ignore = "make test-faults, alone: asserts that the first stream closes promptly"]
 async fn unauthenticated_streams_are_closed_one_login_interval_apart_on_average() {
     let (first, last) = close_anonymous_streams().await;
     let between = last.saturating_sub(first);

@@ -290,7 +290,7 @@ async fn rapid_reset_flood_does_not_block_other_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make test-faults: asserts latency"]
+#[ignore = "make test-faults, alone: asserts latency"]
 async fn put_latency_stays_below_1_s_during_rapid_reset_flood() {
     put_during_rapid_reset_flood(Duration::from_secs(1)).await;
 }

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "make test-faults: needs root for FUSE"]
+    #[ignore = "make test-faults, alone: needs root for FUSE"]
     fn power_loss_exposes_known_fsync_bugs_in_sample_logs() {
         let footprint = Footprint::begin().unwrap();
         prove(&footprint).unwrap();

@@ -339,7 +339,7 @@ fn stalled_client_does_not_block_shutdown() {
 }
 
 #[test]
-#[ignore = "make test-faults: asserts latency"]
+#[ignore = "make test-faults, alone: asserts latency"]
 fn stalled_client_delays_shutdown_only_by_the_grace_period() {
     assert!(shut_down_with_stalled_client() < SHUTDOWN_GRACE_PERIOD + Duration::from_secs(4));
 }
