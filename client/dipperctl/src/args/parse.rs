@@ -4,9 +4,13 @@ use std::time::Duration;
 
 use crate::output::go_format::unquoted;
 
-/// Parses a Go duration, such as `500ms`, `1m30s` or `0`.
+/// Go's longest duration, about 292 years. Unlike a longer one, it can be added to any `Instant`.
+const DURATION_MAX: Duration = Duration::from_nanos(i64::MAX as u64);
+
+/// Parses a Go duration, such as `500ms`, `1m30s` or `0`. A longer one than Go allows is shortened to that.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    proto::duration::parse(text).map_err(|_| format!("time: invalid duration {text:?}"))
+    let parsed = proto::duration::parse(text).map_err(|_| format!("time: invalid duration {text:?}"))?;
+    Ok(parsed.min(DURATION_MAX))
 }
 
 /// Parses a signed integer. Errors have the exact text of Go's `strconv`.

@@ -54,6 +54,14 @@ fn zero_keepalive_settings_do_not_close_the_connection() {
 }
 
 #[test]
+fn timeout_beyond_the_range_of_the_clock_is_accepted() {
+    let cluster = start(&Kind::Dipper, 1);
+    let timeout = "--command-timeout=5000000000000000h";
+    let put = ["--endpoints", cluster.client_url(0), timeout, "put", "k", "v"];
+    assert_eq!(dipperctl(&put), "OK\n");
+}
+
+#[test]
 fn connection_error_names_the_endpoint_and_the_cause() {
     let (cluster, port) = (start(&Kind::Dipper, 1), Port::reserve());
     let (plain, closed) = (cluster.client_url(0), port.url());
