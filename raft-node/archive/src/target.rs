@@ -37,6 +37,14 @@ impl Target {
         Self::at(snapshot.position(), snapshot.time_ms(), snapshot.name.number)
     }
 
+    /// Returns the revision and the log index. Entries that change no key share their revision with an earlier one.
+    pub fn position(&self) -> Place {
+        Place {
+            revision: self.revision,
+            index: self.index,
+        }
+    }
+
     pub(crate) fn at(position: Place, time_ms: u64, end: u64) -> Self {
         Self {
             revision: position.revision,

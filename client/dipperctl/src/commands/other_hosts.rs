@@ -14,12 +14,18 @@ const SECRET: [&str; 2] = ["--user", "--password"];
 /// Prints one command per other member, which restores `timeline` to `until`.
 pub fn print_commands_for_other_hosts(own: &NewMember<'_>, timeline: u64, until: Until) {
     let moment = match until {
-        Until::Time(time_ms) => format!("--at={}", timestamp::format(time_ms)),
-        Until::Revision(revision) => format!("--revision={revision}"),
-        Until::End => return,
+        Until::Time(time_ms) => Some(format!("--at={}", timestamp::format(time_ms))),
+        Until::Revision(revision) => Some(format!("--revision={revision}")),
+        Until::End => None,
     };
     let others: Vec<_> = own.members.iter().filter(|member| member.name != own.name).collect();
     if !others.is_empty() {
+        if moment.is_none() {
+            print_note(
+                "No time or revision names the newest state, so these commands agree only while the archive does not \
+                 change. If the old cluster still runs, stop it and restore again.",
+            );
+        }
         print_note("All members must be restored to the same state. Run these commands on the other hosts:");
     }
     let given = std::env::args_os()
@@ -29,12 +35,16 @@ pub fn print_commands_for_other_hosts(own: &NewMember<'_>, timeline: u64, until:
     for member in others {
         let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();
         let flags = [
-            moment.clone(),
             format!("--cluster={timeline:016x}"),
             format!("--name={}", member.name),
             format!("--initial-advertise-peer-urls={}", urls.join(",")),
         ];
-        let words: Vec<String> = common.iter().chain(&flags).map(|word| quote(word)).collect();
+        let words: Vec<String> = common
+            .iter()
+            .chain(&moment)
+            .chain(&flags)
+            .map(|word| quote(word))
+            .collect();
         print_note(&format!("  dipperctl {}", words.join(" ")));
     }
 }

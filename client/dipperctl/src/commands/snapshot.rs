@@ -364,11 +364,14 @@ impl Restore {
         let mut target = reader.resolve(until)?;
         if until == Until::End && member.members.len() > 1 {
             // All hosts must also start from the same snapshot, so this one uses the flag that it prints for the others.
-            until = Until::Time(target.time_ms);
-            if !reader.resolve(until).is_ok_and(|at| at.revision == target.revision) {
-                until = Until::Revision(target.revision);
+            // After a wrong clock, neither flag may name the changes that follow the last write to a key.
+            let flags = [Until::Time(target.time_ms), Until::Revision(target.revision)];
+            let mut resolved = flags
+                .into_iter()
+                .filter_map(|flag| Some((flag, reader.resolve(flag).ok()?)));
+            if let Some(exact) = resolved.find(|(_, at)| at.position() == target.position()) {
+                (until, target) = exact;
             }
-            target = reader.resolve(until)?;
         }
         if let Until::Time(time_ms) = until {
             print_note(&format!(

@@ -14,7 +14,7 @@ use testkit::{Cluster, Kind, programs};
 
 use super::{
     archive::await_revision,
-    members::{DIPPERCTL, dipperctl, refusal, run, start_member, wait_for},
+    members::{DIPPERCTL, Members, dipperctl, refusal, run, start_member, wait_for},
 };
 
 struct Archived {
@@ -307,6 +307,10 @@ async fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
         dipperctl(&[vec!["--endpoints", &endpoints], change.split(' ').collect()].concat());
     }
     let state = |endpoints: &str| {
+        wait_for("a login to succeed", || {
+            let status = ["--user=root:secret", "auth", "status"];
+            run(DIPPERCTL, endpoints, &status, "").status.success()
+        });
         let reads = [
             "auth status",
             "user get root",
@@ -330,14 +334,22 @@ async fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
         let restore = ["snapshot", "restore", "--from", &archived.archive, "--data-dir", &to];
         dipperctl(&[&restore[..], flags].concat());
         let (restored, _) = start_member(&["--data-dir", &to]);
-        wait_for("the restored member to serve logins", || {
-            let status = ["--user=root:secret", "auth", "status"];
-            run(DIPPERCTL, &restored.endpoints(), &status, "").status.success()
-        });
         assert_eq!(state(&restored.endpoints()), expected, "{name}");
     }
     archived.cluster.kill(0);
     dipperctl(&["snapshot", "verify", "--from", &archived.archive]);
+
+    // Several members are restored to a time, so that they agree. That fails if the storage's clock was wrong.
+    for storage_lag in [Duration::ZERO, Duration::from_hours(1)] {
+        for file in archived.files("changes") {
+            let file = fs::File::open(file).unwrap();
+            let modified = file.metadata().unwrap().modified().unwrap();
+            file.set_modified(modified - storage_lag).unwrap();
+        }
+        let restore = [DIPPERCTL, "snapshot", "restore", "--from", &archived.archive];
+        let restored = Members::of(&Kind::Dipper, &restore);
+        assert_eq!(state(&restored.endpoints()), expected, "{storage_lag:?}");
+    }
 }
 
 #[test]
