@@ -341,11 +341,13 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "make test-faults, alone: asserts latency"]
     fn parses_relative_times() {
-        let ago = |text| Timestamp::now().as_millisecond() as u64 - parse(text).expect("a valid time");
-        assert!((600_000..601_000).contains(&ago("10 minutes ago")));
-        assert!(ago("now") < 1_000);
+        let now_ms = || Timestamp::now().as_millisecond() as u64;
+        for (text, ago_ms) in [("10 minutes ago", 600_000), ("now", 0)] {
+            let before = now_ms();
+            let parsed = parse(text).expect("a valid time");
+            assert!((before..=now_ms()).contains(&(parsed + ago_ms)), "{text}");
+        }
     }
 
     proptest! {
