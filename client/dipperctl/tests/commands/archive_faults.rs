@@ -14,7 +14,7 @@ use testkit::{Cluster, Kind, programs};
 
 use super::{
     archive::await_revision,
-    members::{DIPPERCTL, Members, dipperctl, refusal, run, start_member, wait_for},
+    members::{DIPPERCTL, Members, dipperctl, refusal, run, wait_for},
 };
 
 struct Archived {
@@ -291,10 +291,10 @@ fn restore_to_a_relative_time_prints_commands_that_give_other_members_the_same_s
     assert!(archived.restore(refusal, &["--at", "2999-01-01"]).contains("future"));
 }
 
-#[tokio::test]
-async fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
+#[test]
+fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
     let mut archived = Archived::start(1, |_| {});
-    archived.put_archived("key");
+    let revision = archived.put_archived("key");
     let endpoints = archived.cluster.endpoints();
     for change in [
         "lease grant 600",
@@ -306,35 +306,20 @@ async fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
     ] {
         dipperctl(&[vec!["--endpoints", &endpoints], change.split(' ').collect()].concat());
     }
-    let state = |endpoints: &str| {
-        wait_for("a login to succeed", || {
-            let status = ["--user=root:secret", "auth", "status"];
-            run(DIPPERCTL, endpoints, &status, "").status.success()
-        });
-        let reads = [
-            "auth status",
-            "user get root",
-            "role get reader",
-            "lease list",
-            "get key",
-        ];
-        reads.map(|read| {
-            let login = vec!["--endpoints", endpoints, "--user=root:secret"];
-            dipperctl(&[login, read.split(' ').collect()].concat())
-        })
-    };
-    let expected = state(&endpoints);
-    assert!(expected[0].contains("Status: true") && expected[3].contains("found 1 leases"));
+    let state = |url: &str| testkit::state::dump(url, revision, &[("root", "secret")]);
+    let expected = state(archived.cluster.client_url(0));
+    let has_one_lease = expected.matches("\nlease ").count() == 1;
+    assert!(expected.contains("enabled true") && has_one_lease, "{expected}");
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let at = format!("--at=@{}.{:03}", now.as_secs(), now.subsec_millis());
 
     // The restore by time comes first, because it waits until the archive covers that time.
     for (name, flags) in [("by-time", &[at.as_str()][..]), ("newest", &[])] {
-        let to = archived.directory.path().join(name).display().to_string();
-        let restore = ["snapshot", "restore", "--from", &archived.archive, "--data-dir", &to];
-        dipperctl(&[&restore[..], flags].concat());
-        let (restored, _) = start_member(&["--data-dir", &to]);
-        assert_eq!(state(&restored.endpoints()), expected, "{name}");
+        let mut restored = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+        let restore = ["snapshot", "restore", "--from", &archived.archive];
+        restored.restore_all(Path::new(DIPPERCTL), &[&restore[..], flags].concat());
+        restored.start_all_and_probe("/readyz");
+        assert_eq!(state(restored.client_url(0)), expected, "{name}");
     }
     archived.cluster.kill(0);
     dipperctl(&["snapshot", "verify", "--from", &archived.archive]);
@@ -348,7 +333,7 @@ async fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
         }
         let restore = [DIPPERCTL, "snapshot", "restore", "--from", &archived.archive];
         let restored = Members::of(&Kind::Dipper, &restore);
-        assert_eq!(state(&restored.endpoints()), expected, "{storage_lag:?}");
+        assert_eq!(state(&restored.urls[0]), expected, "{storage_lag:?}");
     }
 }
 
