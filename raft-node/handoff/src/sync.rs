@@ -1,6 +1,6 @@
 //! A replacement for the member's `sync.rs`: shuttle's primitives, plus timeouts, which shuttle lacks.
 //!
-//! The clock is virtual. It stands still while any thread can run, and then jumps to the next timeout. A lost wake-up
+//! The clock is virtual. It advances only when every thread is blocked, and then to the next timeout. A lost wake-up
 //! therefore shows as elapsed time. Threads whose timeouts expire at the same instant race with each other.
 
 use std::{

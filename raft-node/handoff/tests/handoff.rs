@@ -126,7 +126,7 @@ enum Input {
     Persisted,
 }
 
-/// What the checks know about the current schedule.
+/// The state of the current schedule, as the checks observe it.
 #[derive(Default)]
 struct Observed {
     /// Number of inputs that were pushed and not yet processed.

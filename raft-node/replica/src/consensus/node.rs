@@ -337,7 +337,7 @@ fn raft_config(config: &ReplicaConfig, applied: u64) -> Config {
         check_quorum: true,
         pre_vote: !kv::mutants::is("removed-are-heard"),
         min_election_tick: config.election_ticks,
-        // The replica chooses each timeout itconfig. See `elections/candidacy.rs`.
+        // The replica chooses each timeout itself. See `elections/candidacy.rs`.
         max_election_tick: usize::MAX,
         // With `batch_append`, raft-rs can send an append whose entries have an index gap. See `replication/guards.rs`.
         batch_append: false,
