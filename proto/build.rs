@@ -2,7 +2,7 @@
 
 use std::{env, fs, io, path::PathBuf};
 
-const PROTOS: [&str; 18] = [
+const PROTOS: [&str; 19] = [
     "etcd/kv.proto",
     "etcd/auth.proto",
     "etcd/lease.proto",
@@ -13,6 +13,7 @@ const PROTOS: [&str; 18] = [
     "node/auto.proto",
     "node/command.proto",
     "node/journal.proto",
+    "node/lineage.proto",
     "node/peer.proto",
     "node/users.proto",
     "dipper/cluster.proto",
@@ -49,6 +50,7 @@ fn main() -> io::Result<()> {
     prost.bytes(["."]);
     // `src/secrets.rs` implements a redacted `Debug` for the messages in `SECRET`.
     prost.skip_debug(SECRET);
+    prost.type_attribute(".dipper.node.Lineage", "#[derive(Eq, Hash)]");
     prost.extern_path(".dipper.node.ReplicatedTxn", "crate::ReplicatedTxn");
     let out = PathBuf::from(env::var("OUT_DIR").map_err(io::Error::other)?);
     fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;

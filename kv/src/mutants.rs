@@ -35,6 +35,10 @@
 //! | unknown-members-refused | a returning member refuses the members that joined while it was down |
 //! | late-responses-dropped | a follower resends a read under a new id, and drops the late response |
 //! | watermarks-ignored | a member whose disk was rolled back votes although its peers remember more |
+//! | histories-not-compared | members count an entry as the same if it has the same index and term |
+//! | force-rearmed | a leftover `--force-new-cluster` applies again after the member was rebuilt |
+//! | lost-writes-discarded | a member sets its data aside for deletion although the cluster lacks its writes |
+//! | dismissal-is-removal | a draining member records its removal before that is committed |
 //! | silence-means-empty | automatic membership founds a cluster although a declared member does not respond |
 //! | every-member-builds-responses | followers and replay read the ranges and previous values of every write |
 //! | timing-ignores-round-trips | timeouts and campaign delays stay at their minimums on a slow network |

@@ -10,6 +10,7 @@ pub mod codec;
 mod command;
 pub mod duration;
 pub mod error;
+mod lineage;
 mod membership;
 pub mod range;
 mod secrets;

@@ -5,6 +5,7 @@
 //! ev    main (8), sub (8)                    the event
 //! meta  s                                    the state row: see `state`
 //!       m                                    the membership
+//!       t                                    the recent terms of the applied entries: see `proto::node::Lineage`
 //!       a alarm (4) member (8)               an active alarm
 //!       l lease (8)                          its TTL
 //!       k lease (8) key                      the key is attached to the lease
@@ -30,6 +31,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 pub const STATE: &[u8] = b"s";
 /// Key in `meta` of the membership.
 pub const MEMBERSHIP: &[u8] = b"m";
+/// Key in `meta` of the lineage.
+pub const LINEAGE: &[u8] = b"t";
 /// Key in `meta` of the revision at which the count index was stored.
 pub const COUNT_INDEX_REVISION: &[u8] = b"r";
 /// Key in `meta` of the `FarReferences` row, which records the old events that deletes still reference.

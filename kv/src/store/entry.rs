@@ -2,7 +2,7 @@
 
 use crate::{
     engine::Engine,
-    format::state::Applied,
+    format::{layout, state::Applied},
     mutants,
     read::range::REPLY_BYTES_MAX,
     store::{
@@ -18,7 +18,10 @@ use crate::{
 };
 use bytes::Bytes;
 use prost::Message;
-use proto::{COMMAND_VERSION, Error, node::CommandBatch};
+use proto::{
+    COMMAND_VERSION, Error,
+    node::{CommandBatch, TermStart},
+};
 
 /// A Raft log entry to apply.
 #[derive(Clone, Debug, Default)]
@@ -85,6 +88,9 @@ pub(super) fn apply<E: Engine>(
         "entry {} is to be applied after entry {after}",
         entry.index
     );
+    if entry.term != writer.state.applied.term {
+        begin_term(writer, entry, batch.term_id);
+    }
     let mut lease_changes = Vec::new();
     let (mut tally, mut traces) = (Tally::default(), Vec::new());
     let mut journal = journal::Entry::new(batch, writer.state.revision);
@@ -123,6 +129,18 @@ pub(super) fn apply<E: Engine>(
         tally,
         traces,
     }
+}
+
+/// Records that `entry` is the first of its term, which has the random ID `id`.
+fn begin_term<E: Engine>(writer: &mut Writer<'_, E>, entry: &LogEntry, id: u64) {
+    let (term, index) = (entry.term, entry.index);
+    let mut lineage = writer.registry.lineage_at(writer.state.applied);
+    lineage.begin_term(TermStart { term, index, id });
+    writer.set_with_state(
+        Bytes::from_static(layout::LINEAGE),
+        Some(lineage.encode_to_vec().into()),
+    );
+    writer.registry.lineage = lineage;
 }
 
 /// Returns the error that replaces the response to a write that exceeded its budget.

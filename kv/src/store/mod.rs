@@ -41,7 +41,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use proto::node::{CommandBatch, Membership};
+use proto::node::{CommandBatch, Lineage, Membership};
 
 use self::{
     apply::members,
@@ -166,10 +166,17 @@ impl<E: Engine> Store<E> {
     }
 
     /// Durably removes all members except `id`, to recover a cluster that has permanently lost its quorum. This
-    /// bypasses the log, so the state no longer matches that of any other member.
-    pub fn keep_only(&mut self, id: u64) {
+    /// bypasses the log, so the state no longer matches that of any other member. `now_ms` is the Unix time.
+    pub fn keep_only(&mut self, id: u64, now_ms: u64) {
         let membership = members::only(&self.registry.membership, id);
         let mut batch = Batch::default();
+        let lineage = &mut self.registry.lineage;
+        lineage.forced_ms = now_ms.max(lineage.forced_ms + 1);
+        batch.put(
+            Family::Meta,
+            Bytes::from_static(layout::LINEAGE),
+            lineage.encode_to_vec().into(),
+        );
         batch.put(
             Family::Meta,
             Bytes::from_static(layout::MEMBERSHIP),
@@ -184,6 +191,11 @@ impl<E: Engine> Store<E> {
     /// Returns the last applied entry.
     pub fn applied(&self) -> Applied {
         self.state.applied
+    }
+
+    /// Returns the lineage of the applied entries.
+    pub fn lineage(&self) -> Lineage {
+        self.registry.lineage_at(self.state.applied)
     }
 
     /// Returns the membership as of the last applied entry.

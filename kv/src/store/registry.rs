@@ -7,7 +7,10 @@
 use crate::{
     auth::Auth,
     engine::{Engine, Family, Rows},
-    format::{layout, state::State},
+    format::{
+        layout,
+        state::{Applied, State},
+    },
     read::{
         shared::Shared,
         view::{self, View},
@@ -16,7 +19,7 @@ use crate::{
 use prost::Message;
 use proto::{
     etcdserverpb::{AlarmMember, AlarmType},
-    node::{Membership, Place},
+    node::{Lineage, Membership, Place},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,6 +39,8 @@ pub(crate) struct Registry {
     pub(crate) auth: Arc<Auth>,
     /// The position of the last entry replayed from the followed cluster's archive.
     pub(crate) followed: Place,
+    /// The lineage as of the last change of term. Use [`Registry::lineage_at`] to read it.
+    pub(crate) lineage: Lineage,
 }
 
 impl Registry {
@@ -53,6 +58,9 @@ impl Registry {
         let followed = rows
             .get(Family::Meta, layout::FOLLOWED)
             .map(|row| Place::decode(row).unwrap_or_else(|error| panic!("corrupt follow position row: {error}")));
+        let lineage = rows
+            .get(Family::Meta, layout::LINEAGE)
+            .map(|row| Lineage::decode(row).unwrap_or_else(|error| panic!("corrupt lineage row: {error}")));
         Self {
             leases,
             alarms,
@@ -60,7 +68,19 @@ impl Registry {
             is_bootstrapped,
             auth: Arc::new(Auth::open(rows)),
             followed: followed.unwrap_or_default(),
+            lineage: lineage.unwrap_or_default(),
         }
+    }
+
+    /// Returns the lineage of the entries up to `applied`. An earlier release does not update the stored lineage, so
+    /// its terms count only if they end in the term of `applied`.
+    pub(crate) fn lineage_at(&self, applied: Applied) -> Lineage {
+        let mut lineage = Lineage::ending_at(applied.index, applied.term);
+        if self.lineage.terms.last().is_some_and(|last| last.term == applied.term) {
+            lineage.terms.clone_from(&self.lineage.terms);
+        }
+        lineage.forced_ms = self.lineage.forced_ms;
+        lineage
     }
 
     /// Returns a view of `snapshot`, which must have the same state as this registry.

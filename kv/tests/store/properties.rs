@@ -627,7 +627,7 @@ proptest! {
             // The second request simulates a delayed duplicate.
             let requests = [&sent[known.saturating_sub(again)..], &sent[..known / 2]];
             let commands = requests.map(|entries| Op::Follow(Follow { entries: entries.to_vec(), ends: false }).into());
-            let batch = CommandBatch { version: COMMAND_VERSION, commands: commands.to_vec(), time_ms: 1 };
+            let batch = CommandBatch { version: COMMAND_VERSION, commands: commands.to_vec(), time_ms: 1, term_id: 0 };
             follower.apply(&[LogEntry { data: batch.encode_to_vec().into(), ..entry.clone() }]);
             if entry.index % 3 == 0 {
                 follower.flush();

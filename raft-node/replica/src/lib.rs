@@ -34,8 +34,10 @@ pub mod limits;
 pub mod log;
 mod member_id;
 mod membership;
+mod mix;
 mod outbox;
 mod output;
+pub mod quorum_loss;
 mod recovery;
 mod replica;
 mod replication;
@@ -47,8 +49,8 @@ mod time;
 
 pub use config::{Derived, QueueBytes, ReplicaConfig};
 pub use elections::{
-    candidacy::mix,
     timing::{request_timeout, scale_timeout},
+    unanimous::{Standing, unanimous_term},
 };
 pub use input::{Idle, Input, forwarded_writes, is_heartbeat_response_frame};
 pub use member_id::MemberId;
@@ -56,9 +58,13 @@ pub use membership::{
     admission::{joined_later, member_ids},
     table::initial_membership,
 };
+pub use mix::mix;
 pub use output::{Answer, Committed, Install, LEASE_UNDECIDED, Outgoing, Output, SnapshotToSend, Watermarks, Write};
 pub use recovery::{log_start_after_install, recover, replay};
 pub use replica::Replica;
-pub use replication::rollback::covers;
+pub use replication::{
+    history::{Kinship, kinship},
+    rollback::{covers, has_lost},
+};
 pub use status::{Departure, LearnerProgress, RaftStatus, Role};
 pub use time::Time;

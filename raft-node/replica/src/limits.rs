@@ -173,6 +173,13 @@ pub const HAND_OVER_MAX: Duration = Duration::from_secs(1);
 
 /// Interval at which a member announces its watermark. A rollback by less than this may go unnoticed.
 pub const WATERMARK_EVERY: Duration = Duration::from_millis(500);
+/// Interval at which a member without a leader tells its peers what it holds. It is far below the election timeout, so
+/// that members that start together learn of a rollback before they elect a leader.
+pub const LEADERLESS_EVERY: Duration = Duration::from_millis(100);
+/// How long a member's join or repair may keep other members from theirs.
+pub const REPAIR_TURN_MAX: Duration = Duration::from_mins(1);
+/// How long a refused `--force-new-cluster` stays in effect. An operator who forgot to stop the other members needs less.
+pub const FORCE_PENDING_MAX: Duration = Duration::from_mins(10);
 /// Maximum number of entries by which a learner may lag when it is promoted without an operator.
 pub const PROMOTION_LAG_MAX: u64 = 1_000;
 /// Delay before a member's second repair. It doubles with each further repair, so that a failing disk does not make the

@@ -1,6 +1,8 @@
 //! The status that a replica publishes after each step.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
+
+use proto::node::Lineage;
 
 use crate::member_id::MemberId;
 
@@ -28,6 +30,8 @@ pub struct RaftStatus {
     pub is_removed: bool,
     /// Whether this member's disk was rolled back, so that it must not vote or count toward a quorum yet.
     pub is_fenced: bool,
+    /// Whether the cluster has continued with another history. This member takes no further part, and must be replaced.
+    pub is_diverged: bool,
     /// Number of times that this member was fenced.
     pub rollbacks: u64,
     /// Whether this member has caught up since it started, by applying a commit index confirmed by the current leader.
@@ -57,9 +61,20 @@ pub struct RaftStatus {
     pub placement_transfers: u64,
     /// Number of times that this member saw a member in a better zone lose leadership or fail to take it over.
     pub placement_failures: u64,
+    /// The log's terms. Its indexes are out of date, so read it through [`RaftStatus::lineage`].
+    pub terms: Arc<Lineage>,
 }
 
 impl RaftStatus {
+    /// Returns the lineage of this member's log.
+    pub fn lineage(&self) -> Lineage {
+        Lineage {
+            last_index: self.last_index,
+            committed: self.committed,
+            ..(*self.terms).clone()
+        }
+    }
+
     /// Returns the number of accepted writes that have no response yet.
     pub fn proposals_pending(&self) -> u64 {
         (self.proposals_waiting + self.proposals_sent) as u64

@@ -65,7 +65,7 @@ pub fn force(data_dir: &DataDir, store: &mut Store<RocksEngine>, logger: &Logger
     );
     eprintln!("dipper: {warning}");
     warn!(logger, "{}", warning);
-    store.keep_only(data_dir.member.0);
+    store.keep_only(data_dir.member.0, doctor::unix_ms() as u64);
     data_dir.record_forced(true)
 }
 

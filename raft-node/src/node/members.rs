@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use host::{Cause, FatalError};
 use proto::{
     Error,
-    node::{Command, Member, Membership, Reconfigure, command::Op, reconfigure::Change},
+    node::{Command, Member, Membership, Reconfigure, RunningMember, command::Op, reconfigure::Change},
 };
 use slog::{info, warn};
 use tokio::time::{Instant, sleep, timeout};
@@ -43,6 +43,23 @@ impl ExitReason {
 }
 
 impl Node {
+    /// Returns what this member holds, for automatic membership and for the recovery from a lost quorum.
+    pub fn report(&self) -> RunningMember {
+        let (status, view) = (self.published.status.load(), self.latest());
+        RunningMember {
+            cluster_id: self.identity.cluster_id,
+            id: self.identity.member_id,
+            table: Some((**self.published.members.borrow()).clone()),
+            applied: view.applied().index,
+            is_healthy: status.raft.serving && status.has_leader(),
+            // The status has no lineage until the first iteration of the Raft loop.
+            lineage: Some(status.raft.lineage()).filter(|lineage| !lineage.terms.is_empty()),
+            is_fenced: status.raft.is_fenced,
+            revision: view.revision(),
+            ..RunningMember::default()
+        }
+    }
+
     fn own<'a>(&self, members: &'a Membership) -> Option<&'a Member> {
         members.member(self.identity.member_id)
     }

@@ -6,7 +6,7 @@
 //!
 //! This module checks two invariants: all leaders belong to one cluster, and a voter never sets its data aside.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use proto::node::{
     DamagedMember, DeclaredMember, Member, Membership, MembershipReport, RemovedMember, RunningMember,
@@ -14,13 +14,16 @@ use proto::node::{
 };
 use replica::{
     Time,
-    auto::{EmptyPlan, Poll, Removal, Step, is_abandoned, is_removed, is_wanted, next_step, plan_empty, repair_delay},
+    auto::{
+        Disposal, EmptyPlan, Poll, Removal, Step, dispose, is_abandoned, is_removed, next_steps, plan_empty,
+        repair_delay,
+    },
     initial_membership, mix,
 };
 
 use super::{
     disk::CrashKind,
-    members::{MachineRole, Tables, reconfigure, voters},
+    members::{MachineRole, Tables, voters},
     repairs::DiskCopy,
     swarm::{MS, US},
     world::{Event, Index, Node, World, id_of, index_of, trace_event},
@@ -266,7 +269,8 @@ impl World {
                     table: Some((*process.table).clone()),
                     applied: process.store().applied().index,
                     is_healthy: self.is_healthy(index),
-                    restored_from: 0,
+                    lineage: Some(process.replica.status().lineage()),
+                    ..RunningMember::default()
                 })
             }),
             _ if !node.auto.is_waiting => None,
@@ -296,7 +300,9 @@ impl World {
                 self.nodes[index].auto.phase = Phase::Removed { until };
                 self.auto().machines[machine].repairs += 1;
             }
-            Phase::Removed { until } if now >= until && is_wanted(&name, poll) => self.set_aside(index),
+            Phase::Removed { until } if now >= until && dispose(&name, None, poll) != Disposal::Wait => {
+                self.set_aside(index);
+            }
             Phase::Data if self.is_up(index) => self.act_as_running(index, &round),
             _ => {}
         }
@@ -343,15 +349,16 @@ impl World {
 
     fn act_as_running(&mut self, index: Index, Round { poll, led, .. }: &Round) {
         let is_connected = |id| self.is_up(index_of(id)) && !self.is_cut(index, index_of(id));
-        if let Some(step) = led
-            .as_ref()
-            .and_then(|(table, applied)| next_step(table, *applied, poll, is_connected))
-        {
+        if let Some(step) = led.as_ref().and_then(|(table, applied)| {
+            next_steps((table, *applied), poll, &BTreeSet::new(), is_connected)
+                .into_iter()
+                .next()
+        }) {
             trace_event!(self, "{index} takes the step {step:?}");
             if let Step::Remove(id, Removal::Undeclared) = step {
                 self.auto().removing = Some(id);
             }
-            self.submit_operator_command(index, reconfigure(step.change()));
+            self.submit_operator_command(index, step.op().into());
         }
         let own = self.identity(index);
         let is_founder = self.nodes[index].auto.founded.is_some();

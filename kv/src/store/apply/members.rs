@@ -361,7 +361,7 @@ mod tests {
 
         let mut store = Store::open(MemoryEngine::new(), StoreOptions::default());
         store.bootstrap(members_of(&[1, 2, 3]));
-        store.keep_only(2);
+        store.keep_only(2, 1);
         let reopened = Store::open(store.engine().crash(), StoreOptions::default());
         assert_eq!(
             (reopened.membership().members.len(), &reopened.membership().removed[..]),

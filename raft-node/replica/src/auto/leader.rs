@@ -2,10 +2,15 @@
 //!
 //! Every change is an ordinary membership change, so it needs a quorum and passes the checks in `change_rules`.
 
-use proto::node::{AddMember, DeclaredMember, Member, Membership, membership_report::State, reconfigure::Change};
+use std::collections::{BTreeMap, BTreeSet};
+
+use proto::node::{
+    AddMember, DeclaredMember, Member, Membership, Reconfigure, UpdateMember, command::Op, membership_report::State,
+    reconfigure::Change,
+};
 
 use super::poll::{Poll, is_at};
-use crate::limits;
+use crate::{limits, time::Time};
 
 /// A membership change that the leader makes without an operator.
 #[derive(Clone, Debug, PartialEq)]
@@ -14,6 +19,8 @@ pub enum Step {
     Add(Member),
     Promote(u64),
     Remove(u64, Removal),
+    /// Give this member the peer URLs at which it is declared and running.
+    Move(u64, Vec<String>),
 }
 
 /// The reason for removing a member.
@@ -27,35 +34,72 @@ pub enum Removal {
 }
 
 impl Step {
-    /// Returns the Raft configuration change.
-    pub fn change(&self) -> Change {
-        match self {
+    /// Returns the command that makes the change.
+    pub fn op(&self) -> Op {
+        let change = match self.clone() {
             Self::Add(member) => Change::Add(AddMember {
-                member: Some(member.clone()),
-                // `next_step` adds one learner at a time. A learner that has gone silent must not block the next one.
+                member: Some(member),
+                // `next_steps` adds one learner at a time. A learner that is stuck must not block the next one.
                 learners_max: limits::MEMBERS_MAX as u32,
             }),
-            Self::Promote(id) => Change::Promote(*id),
-            Self::Remove(id, _) => Change::Remove(*id),
-        }
+            Self::Promote(id) => Change::Promote(id),
+            Self::Remove(id, _) => Change::Remove(id),
+            Self::Move(id, peer_urls) => return Op::UpdateMember(UpdateMember { id, peer_urls }),
+        };
+        Op::Reconfigure(Reconfigure { change: Some(change) })
     }
 }
 
-/// Returns the next step, or `None` if the leader must wait. `table` and `applied` are the leader's member table and
-/// applied index from *before* the poll. Otherwise an old report could be mistaken for news about a newer member.
-/// `is_connected` tells whether the leader has a Raft connection to a member, and is true for the leader itself.
-pub fn next_step(table: &Membership, applied: u64, poll: &Poll, is_connected: impl Fn(u64) -> bool) -> Option<Step> {
+/// Returns the steps that are due, most urgent first. The leader takes the first one that succeeds, and polls again.
+///
+/// `table` and `applied` are the leader's member table and applied index from *before* the poll. Otherwise an old report
+/// could be mistaken for news about a newer member. `stuck` comes from [`RepairClock`]. `is_connected` tells whether the
+/// leader has a Raft connection to a member, and is true for the leader itself.
+pub fn next_steps(
+    (table, applied): (&Membership, u64),
+    poll: &Poll,
+    stuck: &BTreeSet<String>,
+    is_connected: impl Fn(u64) -> bool,
+) -> Vec<Step> {
     let cluster = Cluster { table, poll };
-    let lost = || Some(Step::Remove(cluster.lost()?, Removal::Lost));
-    let caught_up = || cluster.caught_up_learner(applied).map(Step::Promote);
-    let empty = || cluster.next_learner().map(Step::Add);
-    let damaged = || Some(Step::Remove(cluster.damaged()?, Removal::Damaged));
-    let undeclared = || Some(Step::Remove(cluster.undeclared(is_connected)?, Removal::Undeclared));
-    lost()
-        .or_else(caught_up)
-        .or_else(empty)
-        .or_else(damaged)
-        .or_else(undeclared)
+    let busy: Vec<_> = cluster.busy().filter(|(name, _)| !stuck.contains(*name)).collect();
+    let is_joining = busy.iter().any(|(_, busy)| *busy == Busy::Joining);
+    let mut steps: Vec<Step> = cluster.moved().collect();
+    steps.extend(cluster.lost().map(|id| Step::Remove(id, Removal::Lost)));
+    steps.extend(cluster.caught_up_learners(applied).map(Step::Promote));
+    // Members join one at a time, because each needs a snapshot from the leader.
+    steps.extend(cluster.newcomers().filter(|_| !is_joining).map(Step::Add));
+    let damaged = cluster.damaged().filter(|_| busy.is_empty());
+    steps.extend(damaged.map(|id| Step::Remove(id, Removal::Damaged)));
+    steps.extend(
+        cluster
+            .undeclared(is_connected)
+            .map(|id| Step::Remove(id, Removal::Undeclared)),
+    );
+    steps
+}
+
+/// Tracks for how long each declared member has been joining or in repair, so that a stuck one blocks no other.
+#[derive(Clone, Debug, Default)]
+pub struct RepairClock(BTreeMap<String, Time>);
+
+impl RepairClock {
+    /// Returns the names of the members that have been busy for longer than [`limits::REPAIR_TURN_MAX`].
+    pub fn stuck(&mut self, table: &Membership, poll: &Poll, now: Time) -> BTreeSet<String> {
+        let since = |name: &String| (name.clone(), self.0.get(name).copied().unwrap_or(now));
+        self.0 = Cluster { table, poll }.busy().map(|(name, _)| since(name)).collect();
+        let is_stuck = |(_, since): &(&String, &Time)| now.saturating_sub(**since) >= limits::REPAIR_TURN_MAX;
+        self.0.iter().filter(is_stuck).map(|(name, _)| name.clone()).collect()
+    }
+}
+
+/// The reason why other members wait for a member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Busy {
+    /// It has been added and is no voter yet, or it may be adding members to a rival cluster with the same ID.
+    Joining,
+    /// It has been removed and still has its data.
+    Leaving,
 }
 
 struct Cluster<'a> {
@@ -63,7 +107,7 @@ struct Cluster<'a> {
     poll: &'a Poll,
 }
 
-impl Cluster<'_> {
+impl<'a> Cluster<'a> {
     fn member_at(&self, declared: &DeclaredMember) -> Option<&Member> {
         self.table.members.iter().find(|member| is_at(member, declared))
     }
@@ -78,16 +122,59 @@ impl Cluster<'_> {
         }
     }
 
-    fn lost(&self) -> Option<u64> {
-        self.poll.states().find_map(|(declared, state)| {
+    fn busy(&self) -> impl Iterator<Item = (&'a String, Busy)> {
+        self.poll.states().filter_map(|(declared, state)| {
+            let busy = match state? {
+                State::Empty(id) => self.table.member(*id).map(|_| Busy::Joining),
+                State::Running(running) if running.cluster_id == self.table.cluster_id => {
+                    let member = self.table.member(running.id);
+                    member
+                        .map_or(running.is_healthy, |member| member.is_learner)
+                        .then_some(Busy::Joining)
+                }
+                State::Running(_) => None,
+                State::Removed(removed) => (!removed.is_backing_off).then_some(Busy::Leaving),
+                State::Damaged(damaged) if damaged.id == 0 => {
+                    self.member_at(declared).is_none().then_some(Busy::Leaving)
+                }
+                State::Damaged(damaged) => {
+                    let is_own = damaged.cluster_id == self.table.cluster_id;
+                    (is_own && self.table.removed.contains(&damaged.id)).then_some(Busy::Leaving)
+                }
+            };
+            Some((&declared.name, busy?))
+        })
+    }
+
+    /// Returns the moves of members that run at other URLs than the table has. All lists must agree on those URLs, so
+    /// that two leaders cannot move a member back and forth.
+    fn moved(&self) -> impl Iterator<Item = Step> {
+        self.poll.states().filter_map(|(declared, state)| {
+            let member = self.running_member(state)?;
+            let is_agreed = self
+                .poll
+                .reports
+                .values()
+                .all(|report| report.declared.contains(declared));
+            // The same disk may be running under another name too, as a copy.
+            let copies = self.poll.running().filter(|peer| peer.id == member.id).count();
+            let has_moved = !declared.peer_urls.iter().all(|url| member.peer_urls.contains(url));
+            (has_moved && is_agreed && copies == 1).then(|| Step::Move(member.id, declared.peer_urls.clone()))
+        })
+    }
+
+    /// Returns the members at whose address an empty member responds, unless they are running elsewhere.
+    fn lost(&self) -> impl Iterator<Item = u64> {
+        self.poll.states().filter_map(|(declared, state)| {
             let Some(State::Empty(id)) = state else { return None };
-            let is_lost = |member: &&Member| is_at(member, declared) && member.id != *id;
+            let is_running = |id: u64| self.poll.running().any(|peer| peer.id == id);
+            let is_lost = |member: &&Member| is_at(member, declared) && member.id != *id && !is_running(member.id);
             Some(self.table.members.iter().find(is_lost)?.id)
         })
     }
 
-    fn caught_up_learner(&self, applied: u64) -> Option<u64> {
-        self.poll.states().find_map(|(_, state)| {
+    fn caught_up_learners(&self, applied: u64) -> impl Iterator<Item = u64> {
+        self.poll.states().filter_map(move |(_, state)| {
             let learner = self.running_member(state).filter(|member| member.is_learner)?;
             let has_caught_up = matches!(state, Some(State::Running(running))
                 if running.is_healthy && running.applied + limits::PROMOTION_LAG_MAX >= applied);
@@ -95,47 +182,36 @@ impl Cluster<'_> {
         })
     }
 
-    /// Returns whether a member has been added and is still on its way to becoming a voter.
-    fn is_one_joining(&self) -> bool {
-        self.poll.states().any(|(_, state)| match state {
-            Some(State::Empty(id)) => self.table.member(*id).is_some(),
-            _ => self.running_member(state).is_some_and(|member| member.is_learner),
-        })
-    }
-
-    /// Returns the next empty member to add. Members join one at a time, because each needs a snapshot from the leader.
-    fn next_learner(&self) -> Option<Member> {
-        if self.is_one_joining() {
-            return None;
-        }
-        self.poll.states().find_map(|(declared, state)| match state {
-            Some(State::Empty(id)) if !self.table.removed.contains(id) => Some(Member {
-                id: *id,
-                peer_urls: declared.peer_urls.clone(),
-                is_learner: true,
-                ..Member::default()
-            }),
+    /// Returns the empty members that can be added.
+    fn newcomers(&self) -> impl Iterator<Item = Member> {
+        self.poll.states().filter_map(|(declared, state)| match state {
+            Some(State::Empty(id)) if !self.table.removed.contains(id) && self.member_at(declared).is_none() => {
+                Some(Member {
+                    id: *id,
+                    peer_urls: declared.peer_urls.clone(),
+                    is_learner: true,
+                    ..Member::default()
+                })
+            }
             _ => None,
         })
     }
 
-    /// Returns a damaged member, unless another one is being repaired. Its removal permits it to set its data aside.
-    fn damaged(&self) -> Option<u64> {
-        let mut next = None;
-        for (declared, state) in self.poll.states() {
-            match state {
-                Some(State::Removed(removed)) if !removed.is_backing_off => return None,
-                Some(State::Damaged(damaged)) if damaged.id == 0 => next = next.or(Some(self.member_at(declared)?)),
-                Some(State::Damaged(damaged)) if damaged.cluster_id == self.table.cluster_id => {
-                    if self.table.removed.contains(&damaged.id) {
-                        return None;
-                    }
-                    next = next.or(self.table.member(damaged.id));
-                }
-                _ => {}
+    /// Returns the damaged members. Their removal permits them to set their data aside.
+    fn damaged(&self) -> impl Iterator<Item = u64> {
+        self.poll.states().filter_map(|(declared, state)| {
+            let Some(State::Damaged(damaged)) = state else {
+                return None;
+            };
+            if damaged.id == 0 {
+                return Some(self.member_at(declared)?.id);
             }
-        }
-        next.filter(|_| !self.is_one_joining()).map(|member| member.id)
+            let member = self.table.member(damaged.id)?;
+            // The files may be those of another declared member, such as a `--wal-dir` that is shared by mistake.
+            let is_other = |other: &DeclaredMember| other != declared && is_at(member, other);
+            let is_own = damaged.cluster_id == self.table.cluster_id && !self.poll.declared.iter().any(is_other);
+            is_own.then_some(member.id)
+        })
     }
 
     /// Returns a member that no declared member lists. All of them must be running voters, so that members whose lists

@@ -1,13 +1,13 @@
-//! A member's own part of automatic membership: when to found or join a cluster, and when to set its data aside.
+//! A member's own part of automatic membership: when to found or join a cluster, and how long to delay a repair.
 
 use std::{fmt, time::Duration};
 
 use proto::{
     Backoff,
-    node::{DamagedMember, DeclaredMember, Member, RunningMember, membership_report::State},
+    node::{DeclaredMember, Member, RunningMember, membership_report::State},
 };
 
-use super::poll::{Poll, is_at};
+use super::poll::Poll;
 use crate::limits;
 
 /// The next action of a member without data.
@@ -47,7 +47,7 @@ impl fmt::Display for Wait {
             Self::ToBeAdded => write!(f, "a cluster is running, and its leader has not added this member yet"),
             Self::NoQuorum(name) => write!(
                 f,
-                "{name} has data but no leader. A lost quorum is never repaired automatically; see docs/failures"
+                "{name} has data but no leader. If a quorum is lost for good, run `dipperctl recover`"
             ),
             Self::Silent(name) => write!(f, "{name} does not respond, and may have data"),
             Self::OtherList(name) => write!(f, "{name} declares a different list of members"),
@@ -119,27 +119,6 @@ fn all_empty(poll: &Poll) -> Result<Vec<Member>, Wait> {
 /// Returns whether a declared member is part of a cluster that has a leader.
 pub fn has_leader(poll: &Poll) -> bool {
     poll.running().any(|peer| peer.is_healthy)
-}
-
-/// Returns whether a peer has applied the removal of the member `name`, whose IDs are `own`.
-pub fn is_removed(name: &str, own: DamagedMember, poll: &Poll) -> bool {
-    let declared = poll.declared.iter().find(|member| member.name == name);
-    poll.running().any(|peer| match (&peer.table, declared) {
-        (Some(table), _) if own.id != 0 => peer.cluster_id == own.cluster_id && table.removed.contains(&own.id),
-        // The member's ID is unreadable, so only its address can identify it.
-        (Some(table), Some(own)) => peer.is_healthy && !table.members.iter().any(|member| is_at(member, own)),
-        _ => false,
-    })
-}
-
-/// Returns whether a cluster with a leader declares the member `name`. Only then may a removed member set its data
-/// aside. Until then the data might be the last copy, or the member might have been removed on purpose.
-pub fn is_wanted(name: &str, poll: &Poll) -> bool {
-    let declares = |list: &[DeclaredMember]| list.iter().any(|member| member.name == name);
-    declares(&poll.declared)
-        && poll.reports.values().any(|report| {
-            matches!(&report.state, Some(State::Running(peer)) if peer.is_healthy) && declares(&report.declared)
-        })
 }
 
 /// Returns whether a founder of `cluster_id` that has never had a Raft term should give that cluster up. This happens

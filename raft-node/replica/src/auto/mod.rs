@@ -16,13 +16,15 @@
 //! that loses its disk also loses the ID, so it can never take the place of a member that has voted.
 
 mod leader;
+mod leaving;
 mod member;
 mod poll;
 #[cfg(test)]
 mod tests;
 
 pub use self::{
-    leader::{Removal, Step, next_step},
-    member::{EmptyPlan, Wait, has_leader, is_abandoned, is_removed, is_wanted, plan_empty, repair_delay},
+    leader::{Removal, RepairClock, Step, next_steps},
+    leaving::{Disposal, Fate, dispose, fate, is_removed, may_record_removal},
+    member::{EmptyPlan, Wait, has_leader, is_abandoned, plan_empty, repair_delay},
     poll::{Poll, is_at},
 };

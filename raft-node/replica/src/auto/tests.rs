@@ -1,6 +1,6 @@
 //! Tests of the decisions on single polls. The simulator tests their sequences.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use proto::node::{
     DamagedMember, DeclaredMember, Member, Membership, MembershipReport, RemovedMember, RunningMember,
@@ -56,7 +56,7 @@ fn poll(states: &str, table: &Membership) -> Poll {
                 table: Some(table.clone()),
                 applied: 5,
                 is_healthy: kind != "s",
-                restored_from: 0,
+                ..RunningMember::default()
             }),
         };
         let report = MembershipReport {
@@ -68,6 +68,11 @@ fn poll(states: &str, table: &Membership) -> Poll {
     };
     let reports = declared.iter().zip(words).filter_map(report).collect();
     Poll { declared, reports }
+}
+
+fn next_step(table: &Membership, applied: u64, poll: &Poll, is_connected: impl Fn(u64) -> bool) -> Option<Step> {
+    let steps = next_steps((table, applied), poll, &BTreeSet::new(), is_connected);
+    steps.into_iter().next()
 }
 
 #[test]
@@ -165,9 +170,9 @@ fn data_is_set_aside_only_after_removal_from_a_cluster_with_a_leader() {
         let own = DamagedMember { cluster_id, id };
         assert_eq!(is_removed("m3", own, &poll(states, table)), wanted, "{own:?} {states}");
     }
-    assert!(is_wanted("m3", &poll("r1 - x", &pair)));
-    assert!(!is_wanted("m3", &poll("s1 e12 x", &pair)));
-    assert!(!is_wanted("m3", &poll("r1 r2", &pair)));
+    assert_eq!(dispose("m3", None, &poll("r1 - x", &pair)), Disposal::SetAside);
+    assert_eq!(dispose("m3", None, &poll("s1 e12 x", &pair)), Disposal::Wait);
+    assert_eq!(dispose("m3", None, &poll("r1 r2", &pair)), Disposal::Wait);
 }
 
 #[test]

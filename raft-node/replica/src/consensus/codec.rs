@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kv::LogEntry;
 use prost::Message as _;
-use proto::node::{Command, CommandBatch, Member, Origin, Origins, reconfigure::Change};
+use proto::node::{Command, CommandBatch, Member, Origin, Origins, TermStart, reconfigure::Change};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, Message, Snapshot};
 
@@ -42,8 +42,28 @@ fn encode_batch(commands: Vec<Command>, time_ms: u64) -> Bytes {
         version: proto::batch_version(&commands),
         commands,
         time_ms,
+        term_id: 0,
     };
     batch.encode_to_vec().into()
+}
+
+/// Returns the payload of the first entry of a term whose random ID is `term_id`.
+pub(super) fn first_of_term(term_id: u64) -> Bytes {
+    let batch = CommandBatch {
+        term_id,
+        ..CommandBatch::default()
+    };
+    batch.encode_to_vec().into()
+}
+
+/// Returns the start of the term whose first entry is `entry`.
+pub(super) fn term_start(entry: &Entry) -> TermStart {
+    let batch = CommandBatch::decode(entry.data.clone()).ok();
+    TermStart {
+        term: entry.term,
+        index: entry.index,
+        id: batch.filter(|_| !is_change(entry)).map_or(0, |batch| batch.term_id),
+    }
 }
 
 /// Returns a configuration change that affects a single member.

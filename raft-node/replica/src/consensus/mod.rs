@@ -1,9 +1,11 @@
 //! The wrapper around raft-rs. No other module touches the state of raft-rs, so an upgrade of it is reviewed here.
 //!
 //! `node` has [`Raft`] and its operations on the role and the log, `progress` its operations on the leader's view of
-//! the followers, and `ready` those that hand out work. `log_view` is the storage, and `codec` converts formats.
+//! the followers, and `ready` those that hand out work. `log_view` is the storage, `lineage` tracks the log's
+//! terms, and `codec` converts formats.
 
 pub mod codec;
+mod lineage;
 mod log_view;
 mod node;
 mod progress;

@@ -1,13 +1,15 @@
 //! One member's Raft state, with named operations on its role, its timers, its log and its configuration.
 
-use proto::node::{Command, Member, Origin, reconfigure::Change};
+use std::sync::Arc;
+
+use proto::node::{Command, Lineage, Member, Origin, reconfigure::Change};
 use raft::{
-    Config, INVALID_ID, RaftState, RawNode, StateRole,
+    CAMPAIGN_ELECTION, Config, INVALID_ID, RaftState, RawNode, StateRole,
     eraftpb::{ConfChangeType, Entry, Message, MessageType, SnapshotMetadata},
 };
 
 use super::{
-    codec::{batch_entry, change_entry, conf_change, conf_state},
+    codec::{batch_entry, change_entry, conf_change, conf_state, term_start},
     log_view::LogView,
 };
 use crate::{
@@ -23,35 +25,46 @@ pub struct Raft {
     pub(super) raw: RawNode<LogView>,
     /// The Unix time that proposed batches record.
     wall_clock_ms: u64,
+    /// The log's terms. Its indexes are out of date, so read it through [`Raft::lineage`].
+    pub(super) terms: Arc<Lineage>,
+    /// The source of the IDs of the terms that this member leads.
+    pub(super) seed: u64,
 }
 
 impl Raft {
-    /// Creates the node from its recovered log, and from the `members` and `applied` index of its state machine.
+    /// Creates the node from its recovered log, and from the `members` and the `applied` entries of its state machine.
     pub fn new(
         config: &ReplicaConfig,
         found: &Recovered,
         reader: impl LogReader,
         members: &[Member],
-        applied: u64,
+        applied: Lineage,
     ) -> Self {
+        let (applied, terms) = (applied.last_index, extend_with_log(applied, found.last, &reader));
         let mut start = RaftState::new(found.hard_state.clone(), conf_state(members));
         // The commit index is persisted lazily, but an applied entry is certainly committed.
         start.hard_state.commit = start.hard_state.commit.max(applied);
         let view = LogView::new(Box::new(reader), start, found, config.queue_bytes.log_cache);
-        Self::with_view(config, view, applied)
+        Self::with_view(config, view, applied, terms)
     }
 
     /// Holds the part of `new` that is not generic, so that raft-rs is instantiated in this crate only.
-    fn with_view(config: &ReplicaConfig, view: LogView, applied: u64) -> Self {
+    fn with_view(config: &ReplicaConfig, view: LogView, applied: u64, terms: Lineage) -> Self {
         let raw = RawNode::new(&raft_config(config, applied), view, &config.logger)
             .expect("the configuration was checked, and the log view answers initial_state");
-        Self { raw, wall_clock_ms: 0 }
+        Self {
+            raw,
+            wall_clock_ms: 0,
+            terms: Arc::new(terms),
+            seed: config.seed ^ config.id.0.rotate_left(32),
+        }
     }
 
     /// Passes a peer's message to raft-rs.
     pub fn step(&mut self, message: Message) {
         // An error only means that raft-rs ignored the message (unknown sender, dropped proposal).
         drop(self.raw.step(message));
+        self.track_terms();
     }
 
     #[cfg(test)]
@@ -101,6 +114,7 @@ impl Raft {
     pub fn tick_election_timer(&mut self, timeout_ticks: usize) {
         self.raw.raft.set_randomized_election_timeout(timeout_ticks);
         self.raw.tick();
+        self.track_terms();
     }
 
     pub fn election_elapsed_ticks(&self) -> usize {
@@ -119,7 +133,15 @@ impl Raft {
         if self.raw.raft.promotable() {
             // An error means that raft-rs cannot campaign yet.
             let _ = self.raw.campaign();
+            self.track_terms();
         }
+    }
+
+    /// Starts an election in `term` without a pre-vote. Every committed entry must be applied.
+    pub fn campaign_in(&mut self, term: u64) {
+        self.become_follower_in(term - 1);
+        self.raw.raft.campaign(CAMPAIGN_ELECTION);
+        self.track_terms();
     }
 
     /// Passes a pre-vote request to raft-rs, and returns whether it was granted.
@@ -322,6 +344,28 @@ impl Raft {
             apply(id, ConfChangeType::RemoveNode);
         }
     }
+}
+
+/// Extends `lineage`, that of the applied entries, with the log's entries up to `last`.
+fn extend_with_log(mut lineage: Lineage, last: EntryId, reader: &impl LogReader) -> Lineage {
+    while lineage.last_term().term < last.term && lineage.last_index < last.index {
+        let term = lineage.last_term().term;
+        // Terms never decrease, so bisect for the first entry of the next one.
+        let (mut same, mut later) = (lineage.last_index, last.index);
+        while later - same > 1 {
+            let middle = same.midpoint(later);
+            if reader.term(middle) > Some(term) {
+                later = middle;
+            } else {
+                same = middle;
+            }
+        }
+        let entries = reader.entries(later, later + 1, 0);
+        lineage.begin_term(term_start(
+            entries.first().expect("the log holds its unapplied entries"),
+        ));
+    }
+    lineage
 }
 
 /// Builds the raft-rs configuration. The defaults are unsafe for production: one entry per message, no pre-vote, and no

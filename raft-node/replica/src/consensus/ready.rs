@@ -40,6 +40,7 @@ impl Raft {
         if !self.raw.has_ready() {
             return None;
         }
+        self.track_terms();
         let mut raw = self.raw.ready();
         let ready = Ready {
             number: raw.number(),

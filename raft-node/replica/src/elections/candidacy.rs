@@ -49,6 +49,7 @@ use crate::{
     consensus::Raft,
     limits,
     member_id::MemberId,
+    mix::mix,
     status::Role,
     time::{Time, ticks},
 };
@@ -188,10 +189,6 @@ impl Candidacy {
         }
     }
 
-    pub fn cancel_fast_campaigns(&mut self) {
-        self.vacancy = None;
-    }
-
     /// Postpones this member's campaign after it has granted a pre-vote to `rival`.
     pub fn yield_to(
         &mut self,
@@ -229,12 +226,4 @@ impl Candidacy {
     fn is_yielding(&self, raft: &Raft, now: Time) -> bool {
         self.yields.term == raft.term() && now < self.yields.until
     }
-}
-
-/// Hashes `value` with one round of splitmix64, which spreads a counter over all bits.
-pub fn mix(value: u64) -> u64 {
-    let mut z = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }

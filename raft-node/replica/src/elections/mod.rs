@@ -5,6 +5,7 @@
 //! | `known_leader` | every member | that the leader has changed, resigned or become unreachable |
 //! | `candidacy` | a follower | when to campaign |
 //! | `campaign_order` | a follower | which voters campaign first |
+//! | `unanimous` | every member | who leads when too many voters are fenced for an ordinary election |
 //! | `leader_timers` | the leader | when to send heartbeats and to check for a quorum |
 //! | `contacts` | the leader | which peers are reachable |
 //! | `stalls` | the leader | that its disk or its apply thread is too slow to lead |
@@ -24,3 +25,4 @@ pub mod stalls;
 pub mod step_down;
 pub mod timing;
 pub mod transfer;
+pub mod unanimous;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proto::{
     Error,
     node::{
-        Forward, Lane, PeerFrame, PeerReply, PeerRequest, peer_frame::Body, peer_reply::Body as ReplyBody,
+        Forward, PeerFrame, PeerReply, PeerRequest, peer_frame::Body, peer_reply::Body as ReplyBody,
         peer_request::Body as RequestBody,
     },
 };
@@ -17,7 +17,7 @@ use crate::{
     outbox::Requester,
     replication::{
         guards::{self, Guards, Screening},
-        rollback::FenceCheck,
+        history::Stamp,
         snapshots::ArrivedSnapshot,
     },
     requests::{proposer::ForwardedWrites, read::Read},
@@ -28,18 +28,23 @@ impl<W> Replica<W> {
         if self.members.is_removed(from) && !kv::mutants::is("removed-are-heard") {
             return;
         }
-        if let Some(evidence) = frame.receiver_watermark
-            && self
-                .rollback
-                .check_watermark(evidence, &mut self.raft, &mut self.outbox)
-        {
-            self.candidacy.cancel_fast_campaigns();
+        let stamp = Stamp {
+            term_id: frame.term_id,
+            lineage: frame.lineage,
+        };
+        if !self.is_of_same_history(from, &stamp) {
+            return;
+        }
+        if let Some(evidence) = frame.receiver_watermark {
+            self.check_watermark(from, evidence);
         }
         // These frames do not show that the sender takes part in Raft, so they do not count as contact.
         match frame.body {
             Some(Body::Watermark(watermark)) => return self.rollback.record_watermark(from, watermark),
             Some(Body::Recover(nonce)) => return self.recover_peer(from, nonce),
             Some(Body::Recovered(recovered)) => return self.rollback.finish_recovery(recovered, &mut self.raft),
+            Some(Body::Leaderless(state)) => return self.unanimous.record(from, state, stamp.lineage, self.now),
+            Some(Body::Endorsement(vote)) => return self.count_vote(from, vote.term, Some(vote.nonce)),
             _ => {}
         }
         self.known_leader.record_contact(from, &self.raft, self.now);
@@ -49,20 +54,13 @@ impl<W> Replica<W> {
         match frame.body {
             Some(Body::Raft(bytes)) => {
                 self.placement.record_fitness(from, frame.is_unfit_to_lead);
-                self.raft_frame(from, &bytes);
+                self.raft_frame(from, &bytes, &stamp);
             }
             Some(Body::Request(request)) => self.request(from, request),
             Some(Body::Reply(reply)) => self.reply(reply),
             Some(Body::Resigned(term)) => self.resigned(from, term),
             // The peer transport handles snapshot files.
             _ => {}
-        }
-    }
-
-    fn recover_peer(&mut self, peer: MemberId, nonce: u64) {
-        let is_changing = self.members.are_changing();
-        if let Some(recovered) = self.rollback.recover_peer(peer, nonce, &mut self.raft, is_changing) {
-            self.outbox.send(peer, Lane::Urgent, Body::Recovered(recovered).into());
         }
     }
 
@@ -100,6 +98,7 @@ impl<W> Replica<W> {
             .candidacy
             .leader_lost(&mut self.raft, &order, &self.timing, self.now)
             && !self.members.is_removed(MemberId(pre_vote.from))
+            && !self.rollback.is_fenced()
         {
             self.step_raft(pre_vote);
         }
@@ -109,8 +108,8 @@ impl<W> Replica<W> {
 
 /// Raft messages.
 impl<W> Replica<W> {
-    fn raft_frame(&mut self, from: MemberId, bytes: &Bytes) {
-        let Some(message) = guards::decode(bytes, from, self.raft.id()) else {
+    fn raft_frame(&mut self, from: MemberId, bytes: &Bytes, stamp: &Stamp) {
+        let Some(mut message) = guards::decode(bytes, from, self.raft.id()) else {
             return;
         };
         match message.get_msg_type() {
@@ -121,6 +120,7 @@ impl<W> Replica<W> {
             {
                 return;
             }
+            _ if !self.is_safe_after_restore(&mut message, stamp) => return,
             MessageType::MsgRequestPreVote if self.raft.leader().is_some() => {
                 self.candidacy.keep_pre_vote(message.clone());
             }
@@ -134,22 +134,18 @@ impl<W> Replica<W> {
         let Some(snapshot) = ArrivedSnapshot::decode(bytes, from, self.raft.id()) else {
             return;
         };
-        if let Some(message) = snapshot.message {
-            self.step_raft(message);
+        if let Some(mut message) = snapshot.message {
+            let stamp = Stamp::of_snapshot(&message);
+            if self.is_of_same_history(from, &stamp) && self.is_safe_after_restore(&mut message, &stamp) {
+                self.step_raft(message);
+                self.raft.adopt_terms(snapshot.at, stamp.lineage);
+            }
         }
         self.snapshots.arrived(snapshot.at, &self.raft);
     }
 
-    /// Passes `message` to raft-rs, unless the fence or the guards drop it.
+    /// Passes `message` to raft-rs, unless the guards drop it.
     fn step_raft(&mut self, mut message: Message) {
-        match self
-            .rollback
-            .check_message(&mut message, &mut self.raft, &mut self.outbox)
-        {
-            FenceCheck::Pass => {}
-            FenceCheck::Drop => return,
-            FenceCheck::NewlyFenced => return self.candidacy.cancel_fast_campaigns(),
-        }
         let guards = Guards {
             is_apply_queue_full: self.apply_queue.is_full(),
             is_joining: self.members.is_joining(),

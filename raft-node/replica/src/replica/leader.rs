@@ -69,7 +69,12 @@ impl<W> Replica<W> {
     /// Returns whether this member may start an election. A member that is installing a snapshot cannot, because
     /// raft-rs would look for unapplied entries that the snapshot has replaced.
     fn may_campaign(&self) -> bool {
-        !self.snapshots.is_installing() && !self.members.is_self_removed() && !self.rollback.is_fenced()
+        self.may_lead() && !self.rollback.is_fenced()
+    }
+
+    /// Like [`Self::may_campaign`], but also true for a fenced member, which can win a unanimous election.
+    pub(super) fn may_lead(&self) -> bool {
+        !self.snapshots.is_installing() && !self.members.is_self_removed() && !self.history.is_diverged()
     }
 
     pub(super) fn check_disk_stall(&mut self) {

@@ -17,7 +17,10 @@ use crate::{
     log::EntryId,
     member_id::MemberId,
     output::{Committed, Install, Output, Write},
-    replication::guards,
+    replication::{
+        guards,
+        history::{self, Stamp},
+    },
     requests::read::{Read, ReadKind},
 };
 
@@ -60,6 +63,7 @@ impl<W> Replica<W> {
             }
             let lane = match message.get_msg_type() {
                 MessageType::MsgSnapshot => {
+                    history::attach_to_snapshot(&mut message, &self.raft);
                     self.snapshots.queue(message);
                     continue;
                 }
@@ -70,8 +74,13 @@ impl<W> Replica<W> {
                 _ => Lane::Urgent,
             };
             let to = MemberId(message.to);
+            let Some(Stamp { term_id, lineage }) = history::stamp(&message, &self.raft) else {
+                continue;
+            };
             let frame = PeerFrame {
                 body: Some(Body::Raft(encode(&message))),
+                term_id,
+                lineage,
                 receiver_watermark: self.rollback.watermark_of(to),
                 is_unfit_to_lead: self.placement.is_unfit(),
             };

@@ -10,15 +10,15 @@ use crate::{
     elections::{
         candidacy::Candidacy, contacts::Contacts, known_leader::KnownLeader, leader_timers::LeaderTimers,
         placement::Placement, stalls::Stalls, step_down::Departures, timing::AdaptiveTiming,
-        transfer::TransferRequests,
+        transfer::TransferRequests, unanimous::Unanimous,
     },
     log::{LogReader, Recovered},
     membership::{changes::Changes, table::Members},
     outbox::{Outbox, Responses},
     output::Watermarks,
     replication::{
-        apply_queue::ApplyQueue, durability::Durability, flow_control::FlowControl, retention::Retention,
-        rollback::Rollback, snapshots::Snapshots,
+        apply_queue::ApplyQueue, durability::Durability, flow_control::FlowControl, history::History,
+        retention::Retention, rollback::Rollback, snapshots::Snapshots,
     },
     requests::{forwarder::Forwarder, leases::Leases, pending::Pending, proposer::Proposer, reads::Reads},
     status::RaftStatus,
@@ -40,6 +40,7 @@ pub struct Replica<W> {
     pub(super) retention: Retention,
     pub(super) snapshots: Snapshots,
     pub(super) rollback: Rollback,
+    pub(super) history: History,
 
     pub(super) timing: AdaptiveTiming,
     pub(super) known_leader: KnownLeader,
@@ -50,6 +51,7 @@ pub struct Replica<W> {
     pub(super) placement: Placement,
     pub(super) transfer_requests: TransferRequests<W>,
     pub(super) departures: Departures,
+    pub(super) unanimous: Unanimous,
 
     pub(super) pending: Pending<W>,
     pub(super) forwarder: Forwarder,
@@ -67,7 +69,7 @@ impl<W> Replica<W> {
     /// Creates a replica from its log and state. The log must already be replayed (see `recovery.rs`).
     pub fn new<E: Engine>(config: &ReplicaConfig, found: &Recovered, reader: impl LogReader, store: &Store<E>) -> Self {
         let (applied, table) = (store.applied().index, store.membership());
-        let raft = Raft::new(config, found, reader, &table.members, applied);
+        let raft = Raft::new(config, found, reader, &table.members, store.lineage());
         let timing = AdaptiveTiming::new(config);
         let mut leases = Leases::default();
         leases.replace(&store.view().lease_rows(), Time::ZERO);
@@ -83,6 +85,7 @@ impl<W> Replica<W> {
             retention: Retention::new(config.catch_up_entries),
             snapshots: Snapshots::new(config.seed >> 1),
             rollback: Rollback::default(),
+            history: History::default(),
             known_leader: KnownLeader::new(raft.term()),
             candidacy: Candidacy::new(&raft, &timing, config.seed),
             leader_timers: LeaderTimers::default(),
@@ -91,6 +94,7 @@ impl<W> Replica<W> {
             placement: Placement::default(),
             transfer_requests: TransferRequests::new(),
             departures: Departures::default(),
+            unanimous: Unanimous::default(),
             pending: Pending::new(config.queue_bytes.waiting),
             forwarder: Forwarder::default(),
             proposer: Proposer::new(config.queue_bytes.uncommitted),
@@ -138,6 +142,8 @@ impl<W> Replica<W> {
         status.committed = raft.committed();
         status.applied = raft.applied();
         status.truncated = raft.log().truncated().index;
+        status.terms = Arc::clone(raft.terms());
+        status.is_diverged = self.history.is_diverged();
         status.voters = raft.voters();
         status.learners = raft.learners();
         status.awaits_transfer = self.known_leader.awaits_transfer(raft, &self.timing, self.now);

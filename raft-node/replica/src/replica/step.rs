@@ -123,7 +123,7 @@ impl<W> Replica<W> {
         // The timers can change this member's role, so they run before everything that depends on the role.
         self.tick_timers();
         self.campaign_if_due();
-        self.announce_watermark();
+        self.tick_recovery();
 
         // Placement starts no transfer while another is running, so a leader that must leave does so first.
         self.check_disk_stall();
@@ -224,16 +224,6 @@ impl<W> Replica<W> {
         } as u32;
         let is_expiry_due = self.leases.is_expiry_due(table, self.now + limits::TICK * ticks);
         if is_expiry_due { 1 } else { ticks }
-    }
-
-    fn announce_watermark(&mut self) {
-        if let Some(term) = self.durability.durable_term()
-            && !self.snapshots.is_installing()
-        {
-            let table = self.members.table();
-            self.rollback
-                .announce(term, &self.raft, table, &mut self.outbox, self.now);
-        }
     }
 }
 

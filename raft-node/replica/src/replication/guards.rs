@@ -54,6 +54,11 @@ impl Guards {
                 message.reject_hint = message.reject_hint.max(matched);
                 message.log_term = 0;
             }
+            // A follower acknowledges its commit index without comparing entries. One of an earlier release does not
+            // notice that it has another history, and raft-rs would count it as holding every future entry up to there.
+            MessageType::MsgAppendResponse if message.index > raft.last_index() && message.term == raft.term() => {
+                return Screening::Drop;
+            }
             MessageType::MsgAppend if !message.entries.is_empty() && self.is_apply_queue_full => {
                 return Screening::Backpressure;
             }

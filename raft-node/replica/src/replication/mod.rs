@@ -8,6 +8,7 @@
 //! | `retention` | how much of the log to keep |
 //! | `snapshots`, `checkpoints` | which snapshots to create, send, install and discard |
 //! | `rollback` | whether this member has lost data that it acknowledged |
+//! | `history` | whether a peer has another history, and whether this member's was abandoned |
 //! | `guards` | which messages raft-rs must not see |
 
 pub mod apply_queue;
@@ -15,6 +16,7 @@ mod checkpoints;
 pub mod durability;
 pub mod flow_control;
 pub mod guards;
+pub mod history;
 pub mod retention;
 pub mod rollback;
 pub mod snapshots;

@@ -17,13 +17,20 @@
 //! acknowledged, so the member is an ordinary lagging follower. A voter that is itself fenced is not waited for,
 //! because it is no candidate.
 //!
-//! The fence is not stored. A fenced member writes nothing, so the same watermark fences it again after a restart.
+//! If too many voters are fenced for any such leader, `elections/unanimous.rs` elects the one with the newest log. The
+//! fenced members then follow it, and each stays fenced until it has that leader's first entry.
+//!
+//! The fence is not stored. A fenced member writes nothing until it has a leader, so the same watermark fences it again
+//! after a restart.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use proto::node::{Lane, Membership, PeerFrame, Recovered, Watermark, peer_frame::Body};
+use proto::node::{
+    Endorsement, Lane, Leaderless, Lineage, Membership, PeerFrame, Recovered, Watermark, peer_frame::Body,
+};
 use raft::eraftpb::{Message, MessageType};
 
+use super::history::is_from_leader;
 use crate::{
     consensus::Raft, limits, log::EntryId, member_id::MemberId, outbox::Outbox, output::Watermarks, status::RaftStatus,
     time::Time,
@@ -32,6 +39,15 @@ use crate::{
 /// Returns whether a member that has reached `own` still has everything that `wanted` stands for.
 pub fn covers(own: Watermark, wanted: Watermark) -> bool {
     higher(own, wanted) == own
+}
+
+/// Returns whether a member in `term` whose log is `own` has lost something that `evidence`, its watermark, stands for.
+pub fn has_lost(term: u64, own: &Lineage, evidence: Watermark) -> bool {
+    let term_at = |index| own.term_at(index).map(|start| start.term);
+    // An uncommitted entry of a later term proves nothing, because it may have been written after the rollback.
+    let has_entry = (term_at(own.committed), own.committed) >= (Some(evidence.entry_term), evidence.index)
+        || term_at(evidence.index) == Some(evidence.entry_term);
+    (term < evidence.term || !has_entry) && !kv::mutants::is("watermarks-ignored")
 }
 
 /// Returns the lowest watermark that covers both arguments. Entries are ordered by term and then by index, as in Raft's
@@ -63,12 +79,17 @@ pub struct Rollback {
 }
 
 /// The reason why this member is fenced.
-#[derive(Clone, Copy)]
 struct Fence {
     /// Identifies this recovery, so that the response to an earlier one cannot end it.
     nonce: u64,
     /// The highest watermark that a peer has presented.
     evidence: Watermark,
+    /// The peers that have shown the rollback.
+    witnesses: BTreeSet<MemberId>,
+    /// The response of the unanimously elected leader that this member is catching up with.
+    follows: Option<Recovered>,
+    /// When that leader's last message arrived.
+    heard_at: Time,
 }
 
 #[derive(Clone, Copy)]
@@ -76,14 +97,18 @@ struct Recovery {
     nonce: u64,
     barrier: EntryId,
     is_finished: bool,
+    is_unanimous: bool,
 }
 
-/// The decision about an incoming Raft message.
-pub enum FenceCheck {
-    Pass,
-    Drop,
-    /// The message has revealed a rollback. It is dropped, and the member is now fenced.
-    NewlyFenced,
+impl Recovery {
+    fn response(self) -> Recovered {
+        Recovered {
+            nonce: self.nonce,
+            term: self.barrier.term,
+            barrier: self.barrier.index,
+            is_unanimous: self.is_unanimous,
+        }
+    }
 }
 
 /// Exchanging watermarks.
@@ -129,6 +154,7 @@ impl Rollback {
         for peer in members.filter(|peer| *peer != raft.id()) {
             let frame = PeerFrame {
                 receiver_watermark: self.watermark_of(peer),
+                lineage: raft.leader().is_none().then(|| raft.lineage()),
                 ..Body::Watermark(own).into()
             };
             outbox.send(peer, Lane::Bulk, frame);
@@ -142,73 +168,147 @@ impl Rollback {
         self.fence.is_some()
     }
 
-    /// Fences this member if it has less than `evidence`, a watermark that a peer has stored for it. Returns whether
-    /// the member is newly fenced.
-    pub fn check_watermark(&mut self, evidence: Watermark, raft: &mut Raft, outbox: &mut Outbox) -> bool {
-        let own = Watermark {
-            term: raft.term(),
-            entry_term: raft.last_term(),
-            index: raft.last_index(),
-        };
-        let has_lost = !covers(higher(own, self.excused), evidence) && !kv::mutants::is("watermarks-ignored");
-        has_lost && self.fence(evidence, raft, outbox)
+    /// Fences this member if it has less than `evidence`, the watermark that `witness` has stored for it.
+    pub fn check_watermark(&mut self, witness: MemberId, evidence: Watermark, raft: &mut Raft, outbox: &mut Outbox) {
+        // The first test spares almost every frame the copy of the lineage.
+        let is_plain = raft.term() >= evidence.term && raft.term_at(evidence.index) == Some(evidence.entry_term);
+        if !is_plain && !covers(self.excused, evidence) && has_lost(raft.term(), &raft.lineage(), evidence) {
+            self.fence(witness, evidence, raft, outbox);
+        }
     }
 
-    /// Returns whether `message` may be passed to raft-rs. A fenced member answers a heartbeat by requesting recovery.
-    pub fn check_message(&mut self, message: &mut Message, raft: &mut Raft, outbox: &mut Outbox) -> FenceCheck {
-        let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
+    /// Returns whether `message` may be passed to raft-rs. `is_forgotten` tells that it relies on an entry that this
+    /// member has acknowledged and no longer has. A fenced member answers a heartbeat by requesting recovery.
+    pub fn admits(
+        &mut self,
+        (message, is_forgotten): (&mut Message, bool),
+        raft: &mut Raft,
+        outbox: &mut Outbox,
+        now: Time,
+    ) -> bool {
+        let (from, kind) = (MemberId(message.from), message.get_msg_type());
+        let is_heartbeat = kind == MessageType::MsgHeartbeat;
         // A leader never sends a commit index above what this member has acknowledged. This detects a rollback by
         // less than one announcement interval, provided that the leader has not changed.
-        let has_lost = is_heartbeat && message.term >= raft.term() && message.commit > raft.last_index();
-        let is_newly_fenced = has_lost && self.fence(Watermark::default(), raft, outbox);
-        if is_heartbeat && let Some(Fence { nonce, .. }) = self.fence {
-            outbox.send(MemberId(message.from), Lane::Urgent, Body::Recover(nonce).into());
+        if is_forgotten || (is_heartbeat && message.term >= raft.term() && message.commit > raft.last_index()) {
+            self.fence(from, Watermark::default(), raft, outbox);
+            self.request_recovery(message, outbox);
+            return false;
         }
-        if is_newly_fenced {
-            return FenceCheck::NewlyFenced;
-        }
-        if has_lost || self.is_fenced() {
-            return FenceCheck::Drop;
+        self.lift_if_caught_up(raft);
+        if let Some(fence) = &mut self.fence {
+            if !is_from_leader(message) || fence.follows.is_none_or(|leader| leader.term != message.term) {
+                self.request_recovery(message, outbox);
+                return false;
+            }
+            fence.heard_at = now;
         }
         if is_heartbeat && raft.committed() < self.barrier {
             // A delayed heartbeat may rely on the old match index, and this log may hold other entries there. Appends
             // carry the commit index safely.
             message.commit = message.commit.min(raft.committed());
         }
-        FenceCheck::Pass
-    }
-
-    /// Fences this member, and returns whether it is newly fenced.
-    fn fence(&mut self, evidence: Watermark, raft: &mut Raft, outbox: &mut Outbox) -> bool {
-        if let Some(fence) = &mut self.fence {
-            fence.evidence = higher(fence.evidence, evidence);
-            return false;
-        }
-        // No other member could lead a recovery.
-        if raft.voters() == [raft.id()] {
-            return false;
-        }
-        let nonce = outbox.new_request_id();
-        self.fence = Some(Fence { nonce, evidence });
-        self.times_fenced += 1;
-        raft.become_follower();
         true
     }
 
-    /// Lifts the fence if `recovered` answers this member's current request.
+    fn request_recovery(&self, message: &Message, outbox: &mut Outbox) {
+        if let Some(fence) = &self.fence
+            && message.get_msg_type() == MessageType::MsgHeartbeat
+        {
+            outbox.send(MemberId(message.from), Lane::Urgent, Body::Recover(fence.nonce).into());
+        }
+    }
+
+    fn fence(&mut self, witness: MemberId, evidence: Watermark, raft: &mut Raft, outbox: &mut Outbox) {
+        // No other member could lead a recovery.
+        if raft.voters() == [raft.id()] {
+            return;
+        }
+        let fence = self.fence.get_or_insert_with(|| {
+            self.times_fenced += 1;
+            raft.become_follower();
+            Fence {
+                nonce: outbox.new_request_id(),
+                evidence,
+                witnesses: BTreeSet::new(),
+                follows: None,
+                heard_at: Time::ZERO,
+            }
+        });
+        fence.evidence = higher(fence.evidence, evidence);
+        fence.witnesses.insert(witness);
+    }
+
+    /// Disregards the evidence of `peer`, which has another history. Its watermarks say nothing about this one.
+    pub fn forget_witness(&mut self, peer: MemberId) {
+        self.fence
+            .take_if(|fence| fence.witnesses.remove(&peer) && fence.witnesses.is_empty());
+    }
+
+    /// Handles the leader's response, if it answers this member's current request.
     pub fn finish_recovery(&mut self, recovered: Recovered, raft: &mut Raft) {
-        let Some(fence) = self.fence.take_if(|fence| fence.nonce == recovered.nonce) else {
+        let Some(fence) = self.fence.as_mut().filter(|fence| fence.nonce == recovered.nonce) else {
             return;
         };
+        if recovered.is_unanimous {
+            fence.follows = Some(recovered);
+        } else {
+            self.lift(recovered.term, recovered.barrier);
+            // No vote needs to be restored: all other voters have accepted this term's leader, so none can campaign in
+            // it.
+            raft.become_follower_in(self.excused.term);
+        }
+    }
+
+    /// Lifts the fence once the log reaches the term of a unanimously elected leader. It then has everything that any
+    /// voter had.
+    fn lift_if_caught_up(&mut self, raft: &Raft) {
+        let leader = self.fence.as_ref().and_then(|fence| fence.follows);
+        if let Some(leader) = leader.filter(|leader| raft.last_term() >= leader.term) {
+            self.lift(leader.term, leader.barrier);
+        }
+    }
+
+    fn lift(&mut self, term: u64, barrier: u64) {
+        let Some(fence) = self.fence.take() else { return };
         let reached = Watermark {
-            term: recovered.term,
-            entry_term: recovered.term,
-            index: recovered.barrier,
+            term,
+            entry_term: term,
+            index: barrier,
         };
         self.excused = higher(reached, fence.evidence);
-        self.barrier = recovered.barrier;
-        // No vote needs to be restored: all other voters have accepted this term's leader, so none can campaign in it.
-        raft.become_follower_in(self.excused.term);
+        self.barrier = barrier;
+    }
+
+    /// Makes a fenced member forget a leader that has been silent for `timeout`, because its election timer is stopped.
+    pub fn tick(&mut self, raft: &mut Raft, timeout: Time, now: Time) {
+        self.lift_if_caught_up(raft);
+        let is_silent = |fence: &Fence| now.saturating_sub(fence.heard_at) >= timeout;
+        if raft.leader().is_some() && self.fence.as_ref().is_some_and(is_silent) {
+            raft.become_follower();
+        }
+    }
+
+    /// Returns this member's state for its peers, while it has no leader.
+    pub fn leaderless(&self, raft: &Raft) -> Leaderless {
+        let fence = self.fence.as_ref();
+        Leaderless {
+            term: fence.map_or(0, |fence| fence.evidence.term).max(raft.term()),
+            witnesses: fence
+                .iter()
+                .flat_map(|fence| &fence.witnesses)
+                .map(|peer| peer.0)
+                .collect(),
+        }
+    }
+
+    /// Returns a fenced member's vote for a candidate in `term` whose log is `candidate`. The vote is not stored. It need
+    /// not be, because it counts only together with the stored votes of all other candidates.
+    pub fn endorse(&self, term: u64, candidate: &Lineage, raft: &Raft) -> Option<Endorsement> {
+        let nonce = self.fence.as_ref()?.nonce;
+        let is_granted =
+            raft.leader().is_none() && term > self.leaderless(raft).term && candidate.supersedes(&raft.lineage());
+        is_granted.then_some(Endorsement { term, nonce })
     }
 
     pub fn report(&self, status: &mut RaftStatus) {
@@ -239,6 +339,7 @@ impl Rollback {
                 nonce,
                 barrier: raft.propose_empty()?,
                 is_finished: false,
+                is_unanimous: false,
             };
             self.recoveries.insert(peer, recovery);
             return None;
@@ -252,7 +353,24 @@ impl Rollback {
             recovery.is_finished = true;
             self.recoveries.insert(peer, recovery);
         }
-        Some(Recovered { nonce, term, barrier })
+        Some(recovery.response())
+    }
+
+    /// Handles this member's unanimous election, in which the fenced voters voted with `nonces`.
+    pub fn won_unanimously(&mut self, nonces: &BTreeMap<MemberId, u64>, raft: &Raft, outbox: &mut Outbox) {
+        let (term, index) = (raft.term(), raft.last_index());
+        self.lift(term, index);
+        for (&peer, &nonce) in nonces {
+            let recovery = Recovery {
+                nonce,
+                barrier: EntryId { index, term },
+                is_finished: true,
+                is_unanimous: true,
+            };
+            self.recoveries.insert(peer, recovery);
+            // This connection carries the first append too, which must arrive later.
+            outbox.send(peer, Lane::Bulk, Body::Recovered(recovery.response()).into());
+        }
     }
 
     /// Returns whether every voter that is not fenced has the entry `barrier`. The leader must have applied the entry,

@@ -1,6 +1,7 @@
 //! Tests of a member whose disk was rolled back.
 
 use super::*;
+use crate::log::LogReader as _;
 
 impl Trio {
     fn write(&mut self, waiter: u64) {
@@ -64,4 +65,109 @@ fn fenced_member_does_not_count_until_every_other_voter_has_accepted_the_leader(
     trio.run_only(&[1, 3], 10);
     assert!(trio.status(3).is_fenced);
     assert_eq!(trio.outcome(2), None);
+}
+
+/// A copy of a member's log. A member replays it into an empty state.
+type LogCopy = (Vec<Entry>, HardState);
+
+impl Trio {
+    fn copy(&mut self, id: u64) -> LogCopy {
+        let raft = self.peer(id).replica.raft();
+        let (last, hard_state) = (raft.last_index(), raft.hard_state());
+        (self.peer(id).log.reader().entries(1, last + 1, u64::MAX), hard_state)
+    }
+
+    /// Restarts member `id` from `copy`, with a new seed as a real process has.
+    fn restore(&mut self, id: u64, (entries, hard_state): LogCopy) {
+        let (mut log, hard_state) = (MemoryLog::new(), Some(hard_state));
+        log.write(&[LogWrite { entries, hard_state }]);
+        log.crash(0);
+        let seed = mix(self.now.as_millis() as u64 + id);
+        let store = Store::open(MemoryEngine::new(), StoreOptions::default());
+        *self.peer(id) = Peer::with_config(&ReplicaConfig { seed, ..config(id) }, log, store);
+    }
+
+    fn leader_among(&mut self, ids: &[u64]) -> u64 {
+        let leader = ids.iter().find(|id| self.status(**id).role == Role::Leader);
+        *leader.expect("a leader")
+    }
+}
+
+/// Returns a cluster with 6 writes, in which members 1 and 2 were restored from copies with 1 and 2 writes. Member 3
+/// still runs and remembers their watermarks.
+fn quorum_rolled_back() -> Trio {
+    let mut trio = Trio::led();
+    let copies = [1, 2].map(|id| {
+        trio.write(id);
+        trio.run_only(&IDS, 5);
+        trio.copy(id)
+    });
+    (3..=6).for_each(|waiter| trio.write(waiter));
+    trio.run_only(&IDS, 40);
+    for (id, copy) in (1..).zip(copies) {
+        trio.restore(id, copy);
+    }
+    trio
+}
+
+#[test]
+fn all_voters_together_elect_the_newest_log_although_a_quorum_is_fenced() {
+    let mut trio = quorum_rolled_back();
+    trio.run_only(&[1, 3], 100);
+    trio.run_only(&[2, 3], 100);
+    assert_eq!(IDS.map(|id| trio.status(id).is_fenced), [true, true, false]);
+    assert_eq!(
+        IDS.map(|id| trio.status(id).leader),
+        [None; 3],
+        "one voter was always missing"
+    );
+
+    trio.run_only(&IDS, 100);
+    assert_eq!(trio.leader_among(&IDS), 3);
+    assert_eq!(IDS.map(|id| trio.status(id).is_fenced), [false; 3]);
+    assert_eq!(trio.versions(), [6; 3]);
+}
+
+#[test]
+fn member_with_an_abandoned_history_neither_follows_nor_counts_nor_disturbs() {
+    let mut trio = quorum_rolled_back();
+    trio.run_only(&[1, 2], 100);
+    let (leader, term) = (trio.leader_among(&[1, 2]), trio.status(1).term);
+    // Member 3 notices that it has no leader.
+    trio.peer(3).replica.raft().become_follower();
+    for id in [3, leader].repeat(100) {
+        trio.tick(id);
+        trio.settle();
+    }
+    assert_eq!(IDS.map(|id| trio.status(id).is_diverged), [false, false, true]);
+    assert_eq!((trio.leader_among(&IDS), trio.status(1).term), (leader, term));
+    assert_eq!(trio.status(3).leader, None);
+
+    trio.propose(leader, put("new"), 7);
+    trio.run_only(&[leader, 3], 5);
+    assert_eq!(trio.outcome(7), None);
+}
+
+#[test]
+fn reused_term_and_index_do_not_pass_for_the_same_entry() {
+    let mut trio = Trio::led();
+    trio.write(1);
+    let copies = IDS.map(|id| trio.copy(id));
+    // The same member wins the same term twice, and writes as many entries.
+    for waiter in [2, 3] {
+        let ids = if waiter == 2 { &IDS[..] } else { &IDS[..2] };
+        for id in ids {
+            trio.restore(*id, copies[*id as usize - 1].clone());
+        }
+        trio.elect(1, 3);
+        trio.propose(1, put(&waiter.to_string()), waiter);
+        trio.run_only(ids, 5);
+        assert!(matches!(trio.outcome(waiter), Some(Ok(_))));
+    }
+    let (own, other) = (trio.status(1).lineage(), trio.status(3).lineage());
+    assert_eq!(own.end(), other.end());
+    let copy = trio.copy(3);
+    trio.restore(3, copy);
+    trio.run_only(&IDS, 20);
+    assert_eq!(IDS.map(|id| trio.status(id).is_diverged), [false, false, true]);
 }

@@ -47,10 +47,11 @@ enum Counted {
     RemoveDamaged,
     RemoveUndeclared,
     Disarm,
+    Move,
 }
 
 /// The labels of [`Counted`], in the same order.
-const STEPS: [&str; 10] = [
+const STEPS: [&str; 11] = [
     "found",
     "restore",
     "join",
@@ -61,6 +62,7 @@ const STEPS: [&str; 10] = [
     "remove_damaged",
     "remove_undeclared",
     "disarm",
+    "move",
 ];
 
 /// The state of automatic membership that outlives the member's startup.

@@ -1,11 +1,11 @@
 //! Automatic membership on a running member. The leader brings the member table in line with the declared members, and
 //! a member without a leader finds out whether it was removed. A healthy cluster does not poll.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use api::{
     rpc::Caller,
-    services::membership::{reconfigure, remove},
+    services::membership::{change, remove},
 };
 use host::MemberId;
 use proto::{
@@ -13,7 +13,7 @@ use proto::{
     etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
     node::{Command, DamagedMember, Membership, RunningMember, command::Op, membership_report::State},
 };
-use replica::auto::{Poll, Removal, Step, is_abandoned, is_at, is_removed, next_step};
+use replica::auto::{Poll, Removal, Step, is_abandoned, is_at, is_removed, next_steps};
 use slog::{info, warn};
 use tokio::time::{Instant, sleep};
 
@@ -29,16 +29,12 @@ const IDLE_EVERY: Duration = Duration::from_secs(1);
 /// Returns the response to a `GET` of the membership report.
 pub fn page(node: &Node, path: &str) -> Option<String> {
     let auto = node.auto.as_ref()?;
-    let (status, table) = (node.published.status.load(), table(node));
+    let running = node.report();
     // Only other founders need the timeline, and only until the first entry is committed.
-    let record = (status.raft.applied == 0).then(|| auto.dir.record());
+    let record = (running.applied == 0).then(|| auto.dir.record());
     let running = RunningMember {
-        cluster_id: node.identity.cluster_id,
-        id: node.identity.member_id,
-        table: Some((*table).clone()),
-        applied: node.latest().applied().index,
-        is_healthy: is_healthy(node),
         restored_from: record.map_or(0, |record| record.restored_from),
+        ..running
     };
     auto.page(path, State::Running(running))
 }
@@ -67,7 +63,9 @@ pub async fn run(node: Arc<Node>, auto: Arc<Automatic>) {
         if is_busy {
             let (table, applied, shared) = (table(&node), node.latest().applied().index, Arc::clone(&auto));
             let (poll, failures) = blocking(move || shared.poll()).await;
-            let step = next_step(&table, applied, &poll, |id| is_connected(&node, id));
+            let step = next_steps((&table, applied), &poll, &BTreeSet::new(), |id| is_connected(&node, id))
+                .into_iter()
+                .next();
             let problem = match step.filter(|_| is_leader) {
                 Some(step) => take(&node, &auto, &step).await.err().map(|error| error.to_string()),
                 // A member that is merely down is reported by the peer transport.
@@ -122,6 +120,7 @@ async fn take(node: &Node, auto: &Automatic, step: &Step) -> Result<(), Error> {
     let caller = Caller::member(Instant::now() + node.limits.request_timeout);
     let (id, counted, message) = match *step {
         Step::Add(ref member) => (member.id, Counted::Add, "added a declared member as a learner"),
+        Step::Move(id, _) => (id, Counted::Move, "changed a member's peer URLs to the declared ones"),
         Step::Promote(id) => (id, Counted::Promote, "promoted a learner that has caught up"),
         Step::Remove(id, Removal::Lost) => (id, Counted::RemoveLost, "removed a member that has lost its data"),
         Step::Remove(id, Removal::Damaged) => (id, Counted::RemoveDamaged, "removed a member whose data is damaged"),
@@ -134,7 +133,7 @@ async fn take(node: &Node, auto: &Automatic, step: &Step) -> Result<(), Error> {
     match step {
         // An undeclared member may still be running, and then drains its clients first.
         Step::Remove(..) => remove(node, id, &caller).await?,
-        _ => reconfigure(node, step.change(), &caller).await?,
+        _ => change(node, step.op(), &caller).await?,
     }
     auto.count(counted);
     info!(node.logger, "{message}"; "member" => %MemberId(id), "peer_urls" => urls.unwrap_or_default());

@@ -22,7 +22,7 @@ use host::{
     data_dir::{AutoRecord, Contents, DataDirLock, Phase},
 };
 use proto::node::{Member, RemovedMember, RunningMember, membership_report::State};
-use replica::auto::{EmptyPlan, Poll, has_leader, is_at, is_removed, is_wanted, plan_empty, repair_delay};
+use replica::auto::{Disposal, EmptyPlan, Poll, dispose, has_leader, is_at, is_removed, plan_empty, repair_delay};
 use slog::{error, info, warn};
 use tokio::runtime::Runtime;
 
@@ -171,7 +171,7 @@ impl Waiting {
                 let seconds = delay.as_secs();
                 let reason = format!("it was repaired recently, so this repair waits {seconds} s. Check its disk");
                 self.pause(&reason, &failures);
-            } else if is_wanted(&self.auto.name, &poll) {
+            } else if dispose(&self.auto.name, None, &poll) != Disposal::Wait {
                 break;
             } else {
                 let reason = "it was removed, and keeps its data until a cluster with a leader declares it again";

@@ -1,0 +1,88 @@
+//! Keeps the lineage of the log up to date, and gives each term that this member leads its random ID.
+
+use std::sync::Arc;
+
+use proto::node::Lineage;
+use raft::util::entry_approximate_size;
+
+use super::{
+    codec::{first_of_term, term_start},
+    node::Raft,
+};
+use crate::{log::EntryId, mix::mix};
+
+impl Raft {
+    /// Returns the lineage of the log, including the entries that are not durable yet.
+    pub fn lineage(&self) -> Lineage {
+        Lineage {
+            last_index: self.last_index(),
+            committed: self.committed(),
+            ..(*self.terms).clone()
+        }
+    }
+
+    /// Returns the lineage without copying it. Only its terms are up to date.
+    pub fn terms(&self) -> &Arc<Lineage> {
+        &self.terms
+    }
+
+    /// Takes the terms from the `sender` of the snapshot that ends at `at`, if raft-rs has just accepted that snapshot.
+    pub fn adopt_terms(&mut self, at: EntryId, sender: Option<Lineage>) {
+        if !self.has_accepted_snapshot() || (self.last_index(), self.last_term()) != (at.index, at.term) {
+            return;
+        }
+        let mut terms = sender.unwrap_or_default();
+        terms.truncate(at.index);
+        if terms.end() != (at.term, at.index) {
+            terms.terms = Lineage::ending_at(at.index, at.term).terms;
+        }
+        self.terms = Arc::new(terms);
+    }
+
+    /// Records the terms of the entries that raft-rs has added. It must run after every call that can add an entry of
+    /// another term, while those entries are still unstable.
+    pub(super) fn track_terms(&mut self) {
+        // The histories were compared before any entry was accepted, so the same term means the same leader.
+        if self.last_term() == self.terms.last_term().term {
+            return;
+        }
+        if self.leads() {
+            self.stamp_first_entry();
+        }
+        let unstable = &self.raw.raft.raft_log.unstable;
+        let terms = Arc::make_mut(&mut self.terms);
+        terms.truncate(unstable.offset - 1);
+        if let Some(snapshot) = unstable.snapshot.as_ref().map(raft::eraftpb::Snapshot::get_metadata)
+            && terms.last_term().term != snapshot.term
+        {
+            terms.terms = Lineage::ending_at(snapshot.index, snapshot.term).terms;
+        }
+        for entry in &unstable.entries {
+            if entry.term != terms.last_term().term {
+                terms.begin_term(term_start(entry));
+            }
+        }
+    }
+
+    /// Puts the term's ID into the empty entry that raft-rs appends after an election, and into its copies in the
+    /// appends that raft-rs has queued.
+    fn stamp_first_entry(&mut self) {
+        let raft = &mut self.raw.raft;
+        let term = raft.term;
+        let entries = &raft.raft_log.unstable.entries;
+        let Some(position) = entries.iter().position(|entry| entry.term == term) else {
+            return;
+        };
+        let unstable = &mut raft.raft_log.unstable;
+        let entry = &mut unstable.entries[position];
+        unstable.entries_size -= entry_approximate_size(entry);
+        entry.data = first_of_term(mix(self.seed ^ mix(term)) | 1);
+        unstable.entries_size += entry_approximate_size(entry);
+        let entry = entry.clone();
+        raft.maybe_increase_uncommitted_size(std::slice::from_ref(&entry));
+        let copies = raft.msgs.iter_mut().flat_map(|message| message.entries.iter_mut());
+        for copy in copies.filter(|copy| (copy.index, copy.term) == (entry.index, term)) {
+            copy.data = entry.data.clone();
+        }
+    }
+}

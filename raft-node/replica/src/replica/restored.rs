@@ -1,0 +1,112 @@
+//! Connects the concerns that deal with disks restored from copies: the comparison of histories, the fence of a
+//! rolled-back member, and the unanimous election.
+
+use proto::node::{Lane, PeerFrame, Watermark, peer_frame::Body};
+use raft::eraftpb::{Message, MessageType};
+
+use super::state::Replica;
+use crate::{elections::unanimous::Standing, member_id::MemberId, replication::history::Stamp};
+
+impl<W> Replica<W> {
+    /// Returns whether a frame with `stamp` is of this member's history. Any other frame must be ignored.
+    pub(super) fn is_of_same_history(&mut self, from: MemberId, stamp: &Stamp) -> bool {
+        let is_same = self.history.admits(stamp, &mut self.raft);
+        if !is_same {
+            self.rollback.forget_witness(from);
+        }
+        is_same
+    }
+
+    pub(super) fn check_watermark(&mut self, witness: MemberId, evidence: Watermark) {
+        self.rollback
+            .check_watermark(witness, evidence, &mut self.raft, &mut self.outbox);
+    }
+
+    /// Returns whether `message` may be passed to raft-rs. Handles the votes of a unanimous election.
+    pub(super) fn is_safe_after_restore(&mut self, message: &mut Message, stamp: &Stamp) -> bool {
+        let (from, term) = (MemberId(message.from), message.term);
+        if stamp.would_drop_commits(message, &self.raft) {
+            return false;
+        }
+        match (message.get_msg_type(), &stamp.lineage) {
+            (MessageType::MsgRequestVoteResponse, _)
+                if !message.reject && self.unanimous.is_campaigning(term, &self.raft) =>
+            {
+                self.count_vote(from, term, None);
+                return false;
+            }
+            (MessageType::MsgRequestVote, Some(candidate)) => {
+                if let Some(vote) = self.rollback.endorse(term, candidate, &self.raft) {
+                    self.outbox.send(from, Lane::Urgent, Body::Endorsement(vote).into());
+                }
+            }
+            _ => {}
+        }
+        let is_forgotten = stamp.relies_on_forgotten(message, &self.raft);
+        self.rollback
+            .admits((message, is_forgotten), &mut self.raft, &mut self.outbox, self.now)
+    }
+
+    /// Counts a vote in a unanimous election. `nonce` is set if the voter is fenced.
+    pub(super) fn count_vote(&mut self, voter: MemberId, term: u64, nonce: Option<u64>) {
+        if !self.unanimous.is_campaigning(term, &self.raft) {
+            return;
+        }
+        let Some(nonces) = self.unanimous.count(voter, nonce, &self.raft) else {
+            return;
+        };
+        let own = self.raft.id();
+        for voter in self.raft.voters().into_iter().filter(|voter| *voter != own) {
+            self.raft.step(Message {
+                msg_type: MessageType::MsgRequestVoteResponse,
+                from: voter.0,
+                to: own.0,
+                term,
+                ..Message::default()
+            });
+        }
+        if self.raft.leads() {
+            self.rollback.won_unanimously(&nonces, &self.raft, &mut self.outbox);
+        }
+    }
+
+    pub(super) fn recover_peer(&mut self, peer: MemberId, nonce: u64) {
+        let is_changing = self.members.are_changing();
+        if let Some(recovered) = self.rollback.recover_peer(peer, nonce, &mut self.raft, is_changing) {
+            self.outbox.send(peer, Lane::Urgent, Body::Recovered(recovered).into());
+        }
+    }
+
+    /// Sends the announcements that are due, and starts a unanimous election if one is needed.
+    pub(super) fn tick_recovery(&mut self) {
+        let (timeout, now) = (self.timing.current().election, self.now);
+        self.rollback.tick(&mut self.raft, timeout, now);
+        if self.snapshots.is_installing() || self.history.is_diverged() {
+            return;
+        }
+        let table = self.members.table();
+        if let Some(term) = self.durability.durable_term() {
+            self.rollback.announce(term, &self.raft, table, &mut self.outbox, now);
+        }
+        if self.raft.leader().is_some() || !self.unanimous.take_announcement(now) {
+            return;
+        }
+        let own = Standing {
+            state: self.rollback.leaderless(&self.raft),
+            lineage: self.raft.lineage(),
+        };
+        let peers = table.members.iter().map(|member| MemberId(member.id));
+        for peer in peers.filter(|peer| *peer != self.raft.id()) {
+            let frame = PeerFrame {
+                lineage: Some(own.lineage.clone()),
+                receiver_watermark: self.rollback.watermark_of(peer),
+                ..Body::Leaderless(own.state.clone()).into()
+            };
+            self.outbox.send(peer, Lane::Urgent, frame);
+        }
+        // As in any election, the candidate must know of every committed membership change.
+        if self.may_lead() && self.raft.applied() == self.raft.committed() && !self.members.are_changing() {
+            self.unanimous.campaign_if_due(own, table, &mut self.raft, timeout, now);
+        }
+    }
+}

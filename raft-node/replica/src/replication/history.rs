@@ -1,0 +1,146 @@
+//! Keeps members with different histories apart. `proto/src/lineage.rs` describes how two histories are compared.
+//!
+//! raft-rs takes two entries with the same index and term for the same entry, and acknowledges everything up to its
+//! commit index without comparing it. So no message reaches raft-rs before the sender's history is known to fit:
+//!
+//! ```text
+//!   sender                                          its frames carry   the receiver
+//!   has no leader                                   its lineage        ignores a sender with another history
+//!   leader; the receiver lacks its term             its lineage        follows only if the leader has all its commits
+//!   leader; the receiver has acknowledged its term  the term's ID      was rolled back unless its log ends in that term
+//! ```
+//! A member that learns of a leader which has committed in another history has *diverged*. It takes no further part,
+//! and has never followed that leader, so it has served no linearizable read.
+
+use prost::Message as _;
+use proto::node::{Lineage, TermStart};
+use raft::eraftpb::{Message, MessageType};
+
+use crate::{consensus::Raft, member_id::MemberId};
+
+/// How a peer's history relates to this member's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kinship {
+    /// The peer's log has every entry that this member has committed, so the peer may lead.
+    Complete,
+    /// The peer's log lacks such an entry, as that of any lagging member does.
+    Incomplete,
+    /// The peer has another history.
+    Forked,
+    /// The peer is a leader that has committed in another history, so a quorum has continued without this member's.
+    Supplanting,
+}
+
+/// Compares a member's log `own` with that of a `peer`, which `leads` or not.
+pub fn kinship(own: &Lineage, peer: &Lineage, leads: bool) -> Kinship {
+    if kv::mutants::is("histories-not-compared") {
+        Kinship::Complete
+    } else if !own.is_forked_from(peer) {
+        if peer.lacks_commits_of(own) {
+            Kinship::Incomplete
+        } else {
+            Kinship::Complete
+        }
+    } else if leads && peer.committed >= peer.last_term().index {
+        Kinship::Supplanting
+    } else {
+        Kinship::Forked
+    }
+}
+
+/// The facts about its sender's history that a frame carries. A frame of an earlier release has none.
+#[derive(Default)]
+pub struct Stamp {
+    /// The ID of the sender's term, if it sent the frame as leader.
+    pub term_id: u64,
+    pub lineage: Option<Lineage>,
+}
+
+impl Stamp {
+    /// Reads the stamp of a `MsgSnapshot`, which does not travel in a frame.
+    pub fn of_snapshot(message: &Message) -> Self {
+        let lineage = Lineage::decode(&message.context[..]).ok();
+        let lineage = lineage.filter(|lineage| !lineage.terms.is_empty());
+        Self {
+            term_id: lineage.as_ref().map_or(0, |lineage| lineage.last_term().id),
+            lineage,
+        }
+    }
+
+    /// Returns whether `message` comes from a leader or a likely winner whose log lacks an entry that this member has
+    /// committed. raft-rs itself rejects the other messages of such a peer.
+    pub fn would_drop_commits(&self, message: &Message, raft: &Raft) -> bool {
+        let Some(peer) = &self.lineage else { return false };
+        let own = raft.lineage();
+        let would_lead = match message.get_msg_type() {
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => peer.end() >= own.end(),
+            _ => is_from_leader(message) && message.term >= raft.term(),
+        };
+        would_lead && kinship(&own, peer, false) != Kinship::Complete
+    }
+
+    /// Returns whether the leader that sent `message` relies on an entry of its term that this member does not have.
+    pub fn relies_on_forgotten(&self, message: &Message, raft: &Raft) -> bool {
+        let (term, id) = (message.term, self.term_id);
+        let has_term = raft.terms().last_term().matches(&TermStart { term, index: 0, id });
+        id != 0
+            && self.lineage.is_none()
+            && term >= raft.term()
+            && !has_term
+            && !kv::mutants::is("histories-not-compared")
+    }
+}
+
+/// Returns the stamp for an outgoing `message`, or `None` if it is a former leader's and can no longer be verified.
+pub fn stamp(message: &Message, raft: &Raft) -> Option<Stamp> {
+    if !is_from_leader(message) {
+        let lineage = raft.leader().is_none().then(|| raft.lineage());
+        return Some(Stamp { term_id: 0, lineage });
+    }
+    let own = raft.terms().last_term();
+    let is_verified = raft.leads() && raft.matched(MemberId(message.to)) >= own.index;
+    (own.term == message.term).then(|| Stamp {
+        term_id: own.id,
+        lineage: (!is_verified).then(|| raft.lineage()),
+    })
+}
+
+/// Adds this member's lineage to an outgoing `MsgSnapshot`, whose context raft-rs does not use.
+pub fn attach_to_snapshot(message: &mut Message, raft: &Raft) {
+    message.context = raft.lineage().encode_to_vec().into();
+}
+
+/// Returns whether `message` replicates a leader's log or its commit index.
+pub fn is_from_leader(message: &Message) -> bool {
+    use MessageType::{MsgAppend, MsgHeartbeat, MsgSnapshot};
+    matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat | MsgSnapshot)
+}
+
+/// Whether this member has diverged. That is not stored, because the same leader shows it again after a restart.
+#[derive(Default)]
+pub struct History {
+    is_diverged: bool,
+}
+
+impl History {
+    /// Returns whether the frame with `stamp` is of this member's history, and notices when the member has diverged.
+    pub fn admits(&mut self, stamp: &Stamp, raft: &mut Raft) -> bool {
+        let Some(peer) = &stamp.lineage else {
+            return !self.is_diverged;
+        };
+        match kinship(&raft.lineage(), peer, stamp.term_id != 0) {
+            Kinship::Complete | Kinship::Incomplete => return !self.is_diverged,
+            // While this member has a leader of its own, the sender may be a leader that was paused for long.
+            Kinship::Supplanting if raft.leader().is_none() => {
+                self.is_diverged = true;
+                raft.become_follower();
+            }
+            Kinship::Forked | Kinship::Supplanting => {}
+        }
+        false
+    }
+
+    pub fn is_diverged(&self) -> bool {
+        self.is_diverged
+    }
+}
