@@ -186,6 +186,15 @@ pub const PEER_REDIAL: Backoff = Backoff {
 };
 /// Backoff after a rejected handshake, which usually needs an operator to fix.
 pub const PEER_REFUSED: Duration = Duration::from_secs(2);
+/// Number of unverified processes that are remembered for each peer. There is one for each running copy of the cluster.
+pub const PEER_CLAIMANTS_MAX: usize = 16;
+/// How long a peer must outlive the first Hello of another process with its ID for that process to be a duplicate. The
+/// last pong of a peer that has restarted may arrive a little after the Hello of its successor.
+pub const PEER_DUPLICATE_AFTER: Duration = Duration::from_secs(1);
+/// How long a duplicate is reported after its last Hello. It covers 2 dials at the interval of [`PEER_REFUSED`].
+pub const PEER_DUPLICATE_REPORTED_FOR: Duration = Duration::from_secs(5);
+/// Number of refusals that are remembered, so that each is logged once for each process.
+pub const PEER_REFUSALS_LOGGED_MAX: usize = 64;
 /// Maximum size of a Welcome or Pong message. Both are below 200 bytes in practice. Earlier releases also apply this
 /// limit to a Hello.
 pub const PEER_HANDSHAKE_BYTES_MAX: usize = 4 << 10;

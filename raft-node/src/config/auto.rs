@@ -88,6 +88,12 @@ impl AutoConfig {
         }
     }
 
+    /// Returns whether `url` is a declared peer URL, or the list cannot be read.
+    pub fn may_declare(&self, url: &str) -> bool {
+        let has_url = |member: &DeclaredMember| member.peer_urls.iter().any(|declared| declared == url);
+        self.declared().ok().is_none_or(|members| members.iter().any(has_url))
+    }
+
     /// Reads the shared secret. Whitespace around it is ignored, because editors add a final newline.
     pub fn secret(&self) -> Result<Option<Vec<u8>>, StartError> {
         let Some(path) = &self.secret_file else { return Ok(None) };

@@ -448,6 +448,10 @@ fn peer_config(
             let node = node_slot.get().and_then(Weak::upgrade);
             super::metrics_source::peer_page(path, &published.view.load(), node)
         }),
+        is_declared: Box::new({
+            let auto = config.auto.clone();
+            move |url| auto.as_ref().is_none_or(|auto| auto.may_declare(url))
+        }),
     }
 }
 

@@ -3,6 +3,7 @@
 //! ```text
 //!   dialler                                     acceptor
 //!   "DIPP" Hello{cluster, from, to, incarnation} -> protocol? cluster? addressed to me? a member?
+//!                                                   the process at its URLs? (see `route`)
 //!                                                   incarnation as known, or learnt durably?
 //!          is it `to`? incarnation known/learnt  <- Welcome{accepted | refusal, reason}
 //! ```
@@ -12,7 +13,12 @@
 //!
 //! Authentication is left to TLS. Without TLS, any host that reaches the peer port can claim to be a member.
 
-use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    fmt, io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use api::tls::Tls;
 use bytes::BytesMut;
@@ -22,9 +28,13 @@ use proto::{
 };
 use rustix::{fd::AsFd, net::sockopt};
 use slog::info;
-use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
+use tokio::{
+    io::AsyncWriteExt,
+    net::TcpStream,
+    time::{Instant, timeout},
+};
 
-use super::{Local, frame, link::Link, snapshot::ShutdownHandle};
+use super::{Local, frame, link::Link, route::Destination, snapshot::ShutdownHandle};
 use crate::limits;
 
 /// The first bytes of every peer stream.
@@ -57,6 +67,8 @@ pub(super) enum DialError {
     Closed(String),
     /// The peer rejected the handshake.
     Refused(Refusal, String),
+    /// The peer has not reached this process at this member's peer URLs. That is normal right after a start.
+    Unverified(String),
     /// The responder has an unexpected member ID or incarnation.
     WrongPeer(String),
 }
@@ -64,7 +76,7 @@ pub(super) enum DialError {
 impl fmt::Display for DialError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            DialError::Unreachable(why) | DialError::Closed(why) => write!(f, "{why}"),
+            DialError::Unreachable(why) | DialError::Closed(why) | DialError::Unverified(why) => write!(f, "{why}"),
             DialError::Refused(refusal, reason) => write!(f, "refused ({}): {reason}", refusal.as_str_name()),
             DialError::WrongPeer(why) => write!(f, "not the member that was dialled: {why}"),
         }
@@ -84,10 +96,17 @@ pub(super) enum Greeting {
     WithTable,
 }
 
+/// An accepted outbound connection.
+pub(super) type Dialled = (Stream, Destination);
+
 /// Dials a member, trying its URLs in order until the member responds.
-pub(super) async fn dial(local: &Local, link: &Link, lane: Lane, greeting: Greeting) -> Result<Stream, DialError> {
+pub(super) async fn dial(local: &Local, link: &Link, lane: Lane, greeting: Greeting) -> Result<Dialled, DialError> {
     let (mut failures, mut are_closed, mut wrong_listener) = (Vec::new(), true, None);
-    for url in link.urls() {
+    let (urls, suggested) = {
+        let route = link.route.borrow();
+        (route.urls(), route.suggested())
+    };
+    for url in urls {
         match dial_url(local, link, &url, hello(local, link.id, lane, greeting)).await {
             Err(DialError::Closed(why)) => failures.push(format!("{url}: {why}")),
             Err(DialError::Unreachable(why)) => {
@@ -100,7 +119,17 @@ pub(super) async fn dial(local: &Local, link: &Link, lane: Lane, greeting: Greet
             ) => {
                 wrong_listener = Some(error);
             }
-            reached => return reached,
+            Err(error) => return Err(error),
+            Ok((stream, process)) => {
+                return Ok((
+                    stream,
+                    Destination {
+                        url,
+                        process,
+                        suggested,
+                    },
+                ));
+            }
         }
     }
     Err(wrong_listener.unwrap_or_else(|| match failures.join("; ") {
@@ -110,7 +139,8 @@ pub(super) async fn dial(local: &Local, link: &Link, lane: Lane, greeting: Greet
     }))
 }
 
-async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result<Stream, DialError> {
+/// Returns the stream, and the ID of the process that accepted it.
+async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result<(Stream, u64), DialError> {
     let peer = link.id;
     let mut stream = connect(local, url).await?;
     let stall = local.timeouts_of(link).stall(hello.lane());
@@ -123,6 +153,10 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
     let address = stream
         .peer_addr()
         .map_or_else(|_| "?".into(), |address| address.to_string());
+    if welcome.member_id == peer && welcome.refusal() != Refusal::OtherCluster {
+        link.route.send_modify(|route| route.reach(welcome.process));
+    }
+    let reason = || format!("member {peer:x} at {address}: {}", welcome.reason);
     match welcome.refusal() {
         Refusal::Accepted if welcome.member_id != peer => Err(DialError::WrongPeer(format!(
             "{address} answers as member {:x}, not {peer:x}",
@@ -131,12 +165,16 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
         Refusal::Accepted => {
             local.learn(peer, &welcome.incarnation).map_err(DialError::WrongPeer)?;
             link.set_version(welcome.version.max(1));
-            Ok(stream)
+            link.route.send_modify(|route| route.connect(welcome.process));
+            Ok((stream, welcome.process))
         }
-        refusal => Err(DialError::Refused(
-            refusal,
-            format!("member {peer:x} at {address}: {}", welcome.reason),
-        )),
+        Refusal::Unverified => Err(DialError::Unverified(reason())),
+        // This member may be a copy that has dialled the original cluster, whose verdict is about the original member.
+        Refusal::Removed | Refusal::Amnesia if !(local.is_declared)(url) => Err(DialError::WrongPeer(format!(
+            "{url} is not a declared peer URL, so its refusal is ignored: {}",
+            reason()
+        ))),
+        refusal => Err(DialError::Refused(refusal, reason())),
     }
 }
 
@@ -157,6 +195,7 @@ fn hello(local: &Local, to: u64, lane: Lane, greeting: Greeting) -> Hello {
         lane: lane.into(),
         peer_urls: own_urls.take_while(fits).cloned().collect(),
         member_ids: (greeting == Greeting::WithTable).then(|| replica::member_ids(&table)),
+        process: local.process,
     }
 }
 
@@ -170,7 +209,7 @@ async fn greet(stream: &mut Stream, hello: &Hello) -> Result<Welcome, frame::Fra
 }
 
 /// Validates a Hello. If the peer is accepted, its incarnation has been persisted by the time this returns.
-pub(super) fn validate(local: &Local, hello: &Hello) -> Result<(Arc<Link>, Lane), (Refusal, String)> {
+pub(super) fn validate(local: &Local, hello: &Hello, from: IpAddr) -> Result<(Arc<Link>, Lane), (Refusal, String)> {
     if hello.protocol_version != PROTOCOL_VERSION {
         let reason = format!(
             "peer protocol {PROTOCOL_VERSION} is spoken here, not {}",
@@ -195,18 +234,45 @@ pub(super) fn validate(local: &Local, hello: &Hello) -> Result<(Arc<Link>, Lane)
         return Err((Refusal::Removed, reason));
     }
     let Some(link) = local.link(hello.from) else {
-        if local.provisional.admit(&table, hello) {
+        let is_declared = || hello.peer_urls.iter().any(|url| (local.is_declared)(url));
+        if hello.member_ids.is_some() && is_declared() && local.provisional.admit(&table, hello) {
             info!(local.logger, "connecting to a member that joined after the last membership change applied here";
                 "peer" => format!("{:x}", hello.from), "peer_urls" => hello.peer_urls.join(","));
         }
         let reason = format!("member {:x} knows no other member {:x}", local.member_id, hello.from);
         return Err((Refusal::NotAMember, reason));
     };
+    verify(local, &link, hello, from).map_err(|reason| (Refusal::Unverified, reason))?;
     local
         .learn(hello.from, &hello.incarnation)
         .map_err(|reason| (Refusal::Amnesia, reason))?;
-    link.announce(&hello.peer_urls);
+    link.route
+        .send_if_modified(|route| route.announce(hello.peer_urls.clone()));
     Ok((link, lane))
+}
+
+/// Checks that this member's own dial has reached the sender's process. If not, arranges for a dial that can.
+fn verify(local: &Local, link: &Link, hello: &Hello, from: IpAddr) -> Result<(), String> {
+    let (urls, is_duplicate) = {
+        let route = link.route.borrow();
+        if route.is_verified(hello.process) {
+            return Ok(());
+        }
+        (route.urls(), route.is_duplicate(hello.process))
+    };
+    link.reroute(|route| route.refuse(hello.process, from, Instant::now()));
+    let (id, listed) = (hello.from, urls.join(","));
+    if is_duplicate {
+        return Err(format!("another process runs as member {id:x} at {listed}"));
+    }
+    // The peer may have moved while this member was down.
+    let is_new = |url: &String| !urls.contains(url) && (local.is_declared)(url);
+    if !link.is_connected() && hello.peer_urls.iter().any(is_new) {
+        link.reroute(|route| route.announce(hello.peer_urls.clone()));
+    }
+    Err(format!(
+        "it dials member {id:x} at {listed}, and has not reached this process there"
+    ))
 }
 
 /// Builds the response to a Hello.
@@ -218,6 +284,7 @@ pub(super) fn welcome(local: &Local, refusal: Refusal, reason: &str) -> Welcome 
         refusal: refusal.into(),
         reason: reason.into(),
         version: proto::NEWEST_VERSION,
+        process: local.process,
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::{
     io::{self, Read as _, Write as _},
-    net::{TcpStream as StdTcpStream, ToSocketAddrs as _},
+    net::{SocketAddr, TcpStream as StdTcpStream, ToSocketAddrs as _},
     sync::Arc,
     time::Duration,
 };
@@ -62,16 +62,18 @@ pub fn http_get_within(
     (connect_timeout, io_timeout): (Duration, Duration),
 ) -> Result<Page, String> {
     let DialTarget { authority, tls } = DialTarget::of(url, tls)?;
-    let mut addresses = authority.to_socket_addrs().map_err(|error| error.to_string())?;
-    let address = addresses.next().ok_or("its name has no address")?;
-    let mut response = String::new();
-    let result = StdTcpStream::connect_timeout(&address, connect_timeout).and_then(|stream| {
+    let open = |address: SocketAddr| -> io::Result<Box<dyn Duplex>> {
+        let stream = StdTcpStream::connect_timeout(&address, connect_timeout)?;
         stream.set_read_timeout(Some(io_timeout))?;
         stream.set_write_timeout(Some(io_timeout))?;
-        let mut stream: Box<dyn Duplex> = match tls {
-            Some((tls, host)) => tls.connect_blocking(stream, host)?,
-            None => Box::new(stream),
-        };
+        match tls {
+            Some((tls, host)) => tls.connect_blocking(stream, host),
+            None => Ok(Box::new(stream)),
+        }
+    };
+    let addresses = authority.to_socket_addrs().map_err(|error| error.to_string())?;
+    let mut response = String::new();
+    let result = open_any(addresses, open).and_then(|mut stream| {
         write!(
             stream,
             "GET {path} HTTP/1.1\r\nHost: {authority}\r\nConnection: close\r\n\r\n"
@@ -83,6 +85,23 @@ pub fn http_get_within(
         _ => error.to_string(),
     })?;
     read_page(&response).ok_or_else(|| NOT_A_MEMBER.to_owned())
+}
+
+/// Tries `addresses` in order. If all fail, returns the last error other than "connection refused", which only shows
+/// that the member does not listen on every address of its name.
+fn open_any<T>(
+    addresses: impl Iterator<Item = SocketAddr>,
+    open: impl Fn(SocketAddr) -> io::Result<T>,
+) -> io::Result<T> {
+    let mut failure = None;
+    for address in addresses {
+        match open(address) {
+            Ok(stream) => return Ok(stream),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && failure.is_some() => {}
+            Err(error) => failure = Some(error),
+        }
+    }
+    Err(failure.unwrap_or_else(|| io::Error::other("its name has no address")))
 }
 
 fn read_page(response: &str) -> Option<Page> {
@@ -192,6 +211,17 @@ mod tests {
         assert_eq!(request_timeouts(ms(50)), (ms(1_500), ms(2_000)));
         assert_eq!(request_timeouts(ms(1_000)), (ms(1_500), ms(2_000)));
         assert_eq!(request_timeouts(ms(5_000)), (ms(5_000), ms(10_000)));
+    }
+
+    #[test]
+    fn every_address_of_a_name_is_tried() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (port, open) = (testkit::ports::Port::reserve(), listener.local_addr().unwrap());
+        let closed = SocketAddr::from(([127, 0, 0, 1], port.number()));
+        let stream = open_any([closed, open].into_iter(), StdTcpStream::connect).unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), open);
+        let error = open_any([closed].into_iter(), StdTcpStream::connect).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     io,
     pin::pin,
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, PoisonError, atomic::Ordering},
 };
 
 use api::tls::Acceptor;
@@ -182,7 +182,7 @@ async fn identify(local: &Local, mut stream: Stream) -> Result<Option<Greeted>, 
         Err(error) => return Err(error.into()),
     }
     let hello: Hello = frame::read_one(&mut stream, limits::PEER_HELLO_BYTES_MAX).await?;
-    let validated = handshake::validate(local, &hello);
+    let validated = handshake::validate(local, &hello, stream.peer_addr()?.ip());
     let (refusal, reason) = match &validated {
         Ok(_) => (Refusal::Accepted, ""),
         Err((refusal, reason)) => (*refusal, reason.as_str()),
@@ -196,13 +196,28 @@ async fn identify(local: &Local, mut stream: Stream) -> Result<Option<Greeted>, 
             handshake::prepare(&stream, local.timeouts_of(&link).stall(lane))?;
             Ok(Some(Greeted { link, lane, stream }))
         }
+        // Every restart begins with this refusal. A process is logged once it turns out to be a duplicate.
+        Err((Refusal::Unverified, _)) => Ok(None),
         Err((refusal, reason)) => {
             local.refused.fetch_add(1, Ordering::Relaxed);
-            let from = format!("{:x}", hello.from);
-            warn!(local.logger, "refused a peer"; "peer" => from, "refusal" => refusal.as_str_name(), "error" => reason);
+            if is_first_refusal(local, hello.process, refusal) {
+                warn!(local.logger, "refused a peer"; "peer" => format!("{:x}", hello.from),
+                    "refusal" => refusal.as_str_name(), "error" => reason);
+            }
             Ok(None)
         }
     }
+}
+
+/// Returns whether `process` gets `refusal` for the first time. That is assumed for an earlier release, which has no ID.
+fn is_first_refusal(local: &Local, process: u64, refusal: Refusal) -> bool {
+    let mut logged = local.logged_refusals.lock().unwrap_or_else(PoisonError::into_inner);
+    if logged.contains(&(process, refusal)) {
+        return process == 0;
+    }
+    logged.truncate(limits::PEER_REFUSALS_LOGGED_MAX - 1);
+    logged.push_front((process, refusal));
+    true
 }
 
 /// Passes a peer's frames to the sink until the stream ends.

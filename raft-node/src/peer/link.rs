@@ -17,6 +17,7 @@
 
 use std::{
     collections::VecDeque,
+    net::IpAddr,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
@@ -25,15 +26,18 @@ use std::{
 };
 
 use api::status::{LongHistogram, SlowHistogram};
-use arc_swap::ArcSwap;
 use bytes::{Buf, BytesMut};
 use prost::Message;
 use proto::node::{Lane, PeerFrame};
-use tokio::{net::tcp::OwnedWriteHalf, sync::Notify};
+use tokio::{
+    net::tcp::OwnedWriteHalf,
+    sync::{Notify, watch},
+};
 
 use super::{
     PeerUrls,
     frame::{self, HEADER_BYTES},
+    route::Route,
 };
 use crate::limits;
 
@@ -74,6 +78,8 @@ pub struct PeerCounts {
     pub round_trips: RoundTrips,
     /// Both lanes to the peer are open.
     pub connected: bool,
+    /// The address of a second process that is dialling with the peer's ID.
+    pub duplicate: Option<IpAddr>,
     /// Number of established streams that have since closed.
     pub disconnects: u64,
     pub snapshots_sent: u64,
@@ -92,10 +98,8 @@ pub struct PeerCounts {
 /// The frame queues, connection state and counters for one peer.
 pub(super) struct Link {
     pub id: u64,
-    /// The peer's URLs in the member table.
-    urls: ArcSwap<Vec<String>>,
-    /// The URLs in the peer's last Hello. They can be newer than `urls` if the peer moved while this member was down.
-    announced_urls: ArcSwap<Vec<String>>,
+    /// The peer's URLs and processes. The lanes' tasks watch it.
+    pub route: watch::Sender<Route>,
     frame_bytes_max: usize,
     urgent: Queue,
     bulk: Queue,
@@ -124,8 +128,7 @@ impl Link {
     pub fn new((id, urls): PeerUrls, urgent_bytes_max: usize, bulk_bytes_max: usize, frame_bytes_max: usize) -> Link {
         Link {
             id,
-            urls: ArcSwap::from_pointee(urls),
-            announced_urls: ArcSwap::default(),
+            route: watch::Sender::new(Route::new(urls)),
             frame_bytes_max,
             urgent: Queue::new(urgent_bytes_max),
             bulk: Queue::new(bulk_bytes_max),
@@ -143,24 +146,9 @@ impl Link {
         }
     }
 
-    /// Returns the URLs to dial, in order: those of the member table, then those that the peer announced.
-    pub fn urls(&self) -> Vec<String> {
-        let (listed, announced) = (self.urls.load(), self.announced_urls.load());
-        let unlisted = announced.iter().filter(|url| !listed.contains(url));
-        listed.iter().chain(unlisted).cloned().collect()
-    }
-
-    /// Records the URLs from the peer's Hello.
-    pub fn announce(&self, urls: &[String]) {
-        self.announced_urls.store(Arc::new(urls.to_vec()));
-    }
-
-    /// Updates the peer's URLs. Open streams stay open, so that frames in flight are not lost.
-    pub fn set_urls(&self, urls: Vec<String>) {
-        if **self.urls.load() != urls {
-            self.urls.store(Arc::new(urls));
-            self.announce(&[]);
-            // End the dial backoff, since there is a new address to try.
+    /// Applies `change` to the route. If it returns `true`, there is something new to try, so the dial backoff ends.
+    pub fn reroute(&self, change: impl FnOnce(&mut Route) -> bool) {
+        if self.route.send_if_modified(change) {
             self.urgent.heard.notify_one();
             self.bulk.heard.notify_one();
         }
@@ -293,12 +281,14 @@ impl Link {
 
     pub fn counts(&self) -> PeerCounts {
         let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let duplicate = self.route.borrow().duplicate(Instant::now().into());
         PeerCounts {
             sent_bytes: self.sent_bytes.load(Ordering::Relaxed),
             received_bytes: self.received_bytes.load(Ordering::Relaxed),
             drops: self.drops.load(Ordering::Relaxed),
             queued_bytes: (self.urgent.bytes() + self.bulk.bytes()) as u64,
             connected: self.is_connected(),
+            duplicate,
             ..counts
         }
     }

@@ -15,6 +15,7 @@ use std::{
 };
 
 use proto::{node::Lane, stream::Stream};
+use slog::warn;
 use tokio::time::{Duration, Instant, timeout_at};
 
 use super::{Local, handshake, link::Link};
@@ -46,6 +47,19 @@ impl<'a> Liveness<'a> {
             socket_timeout_ms: AtomicU64::new(0),
             heard_at: Mutex::new(Instant::now()),
         })
+    }
+
+    /// Logs the processes that a pong has shown to be duplicates of the peer.
+    pub fn report_duplicates(&self) {
+        let mut addresses = Vec::new();
+        self.link.route.send_if_modified(|route| {
+            addresses = route.hear(Instant::now());
+            false
+        });
+        for address in addresses {
+            warn!(self.local.logger, "refusing a second process with a peer's ID. It probably runs on a copy of the data";
+                "peer" => format!("{:x}", self.link.id), "address" => %address);
+        }
     }
 
     /// Returns how long a write may make no progress.

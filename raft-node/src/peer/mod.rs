@@ -12,7 +12,7 @@
 //! The replica chooses each message's lane, handles responses and decides when to send a snapshot.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     net::TcpListener,
     path::PathBuf,
     sync::{
@@ -25,7 +25,7 @@ use std::{
 
 use api::tls::{Acceptor, Listener, Tls};
 use arc_swap::ArcSwap;
-use proto::node::{Membership, PeerFrame};
+use proto::node::{Membership, PeerFrame, Refusal};
 use slog::Logger;
 use tokio::{
     sync::{mpsc, watch},
@@ -44,6 +44,7 @@ mod liveness;
 mod outbound;
 mod progress;
 mod provisional;
+mod route;
 mod snapshot;
 mod snapshot_receiver;
 mod timeouts;
@@ -64,6 +65,9 @@ pub type PeerUrls = (u64, Vec<String>);
 
 /// Returns the JSON body for a `GET` of a path, or `None` for 404.
 pub type Pages = Arc<dyn Fn(&str) -> Option<String> + Send + Sync>;
+
+/// Returns whether a peer URL can belong to this cluster. With automatic membership, only the declared URLs can.
+pub type IsDeclared = Box<dyn Fn(&str) -> bool + Send + Sync>;
 
 /// Configuration of a [`PeerNet`].
 pub struct PeerConfig {
@@ -93,6 +97,9 @@ pub struct PeerConfig {
     /// nothing else.
     pub incoming: PathBuf,
     pub pages: Pages,
+    /// Keeps a cluster and its copy apart while the copy's member table lists members of both. An undeclared URL is not
+    /// dialled because a stranger announces it, and a refusal from such a URL does not stop this member.
+    pub is_declared: IsDeclared,
 }
 
 /// Receives events from the peer thread. Calls must not block, because they would delay heartbeats.
@@ -143,6 +150,9 @@ struct Local {
     cluster_id: u64,
     member_id: u64,
     incarnation: [u8; 16],
+    /// Random ID of this process. See `route`.
+    process: u64,
+    is_declared: IsDeclared,
     known: Mutex<Box<dyn Incarnations>>,
     table: ArcSwap<Membership>,
     provisional: ProvisionalPeers,
@@ -159,6 +169,8 @@ struct Local {
     snapshot_receiver: SnapshotReceiver,
     garbage: AtomicU64,
     refused: AtomicU64,
+    /// The latest refusals that were logged, with the process that got each.
+    logged_refusals: Mutex<VecDeque<(u64, Refusal)>>,
 }
 
 impl Local {
@@ -203,6 +215,8 @@ impl PeerNet {
             cluster_id: config.cluster_id,
             member_id: config.member_id,
             incarnation: config.incarnation,
+            process: host::random_member_id().0,
+            is_declared: config.is_declared,
             known: Mutex::new(config.known),
             table: ArcSwap::new(config.table),
             provisional: ProvisionalPeers::new(config.member_id),
@@ -220,6 +234,7 @@ impl PeerNet {
             snapshot_receiver,
             garbage: AtomicU64::new(0),
             refused: AtomicU64::new(0),
+            logged_refusals: Mutex::default(),
         });
         let (peers, peers_changed) = watch::channel(config.peers);
         let (transfers, transfer_requests) = mpsc::channel(limits::PEER_SNAPSHOT_TASKS_MAX);
@@ -258,6 +273,14 @@ impl PeerNet {
     pub fn set_peers(&self, peers: Vec<PeerUrls>, table: Arc<Membership>) {
         self.local.table.store(table);
         self.peers.send_replace(peers);
+    }
+
+    /// Dials a member at `urls` before those of the member table, and closes the connections to its other URLs. The
+    /// caller must have verified that the member runs there. Repeating a call has no effect.
+    pub fn suggest_urls(&self, member: u64, urls: Vec<String>) {
+        if let Some(link) = self.local.link(member) {
+            link.reroute(|route| route.suggest(urls));
+        }
     }
 
     /// Returns how long both lanes to a member have been open.
@@ -399,7 +422,8 @@ fn reconcile(
     });
     for (id, urls) in wanted {
         if let Some(lanes) = lanes.get(&id) {
-            lanes.link.set_urls(urls);
+            // Open streams stay open, so that frames in flight are not lost.
+            lanes.link.reroute(|route| route.list(urls));
             continue;
         }
         lanes.entry(id).or_insert_with(|| {

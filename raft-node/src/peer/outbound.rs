@@ -22,9 +22,10 @@ use tokio::{
 
 use super::{
     Local, PeerNet, Sent, frame,
-    handshake::{self, DialError, Greeting},
+    handshake::{self, DialError, Dialled, Greeting},
     link::{Link, Queue},
     liveness::{KEEPALIVE, Liveness},
+    route::Destination,
 };
 use crate::limits;
 
@@ -55,17 +56,18 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
         let began = Instant::now();
         let mut was_open = false;
         let mut pause = limits::PEER_REDIAL.delay(retries);
-        let dialled = dial(&local, &link, lane).await;
+        let dialled = dial_until_verified(&local, &link, lane).await;
         link.set_dial_refused(matches!(dialled, Err(DialError::Closed(_))));
         let failure = match dialled {
-            Ok(stream) => {
+            Ok(dialled) => {
                 was_open = true;
                 // This is etcd's message, which start scripts wait for.
                 info!(local.logger, "established TCP streaming connection with remote peer";
                     "peer" => format!("{:x}", link.id), "lane" => lane.as_str_name());
                 last_failure.clear();
-                run_stream(&local, &link, lane, stream).await
+                run_stream(&local, &link, lane, dialled).await
             }
+            Err(DialError::Unverified(reason)) => unverified(&reason),
             Err(error) => {
                 // An `Amnesia` refusal (the peer knows this member with another data directory) makes this member exit.
                 // Ignore the refusal if it comes from a provisional peer, which is not in the local member table.
@@ -111,8 +113,23 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
     }
 }
 
+/// Dials a peer. If the peer has yet to verify this process, waits for its dial and tries again, without a failure.
+async fn dial_until_verified(local: &Local, link: &Link, lane: Lane) -> Result<Dialled, DialError> {
+    let queue = link.queue(lane).expect("only lanes with a queue are kept open");
+    let began = Instant::now();
+    loop {
+        match dial(local, link, lane).await {
+            Err(DialError::Unverified(_)) if began.elapsed() < local.timeouts.handshake() => {
+                link.set_dial_refused(false);
+                let _heard_or_over = timeout(limits::PEER_REDIAL.max, queue.heard.notified()).await;
+            }
+            dialled => return dialled,
+        }
+    }
+}
+
 /// Dials a peer. If the peer does not know this member yet, dials again with the member table in the Hello.
-async fn dial(local: &Local, link: &Link, lane: Lane) -> Result<Stream, DialError> {
+async fn dial(local: &Local, link: &Link, lane: Lane) -> Result<Dialled, DialError> {
     match handshake::dial(local, link, lane, Greeting::Plain).await {
         Err(DialError::Refused(Refusal::NotAMember, _)) if local.table.load().member(local.member_id).is_some() => {
             handshake::dial(local, link, lane, Greeting::WithTable).await
@@ -126,6 +143,14 @@ async fn wait(queue: &Queue, pause: Duration) {
     sleep(limits::PEER_REDIAL.min).await;
     let rest = pause.saturating_sub(limits::PEER_REDIAL.min);
     let _heard_or_over = timeout(rest, queue.heard.notified()).await;
+}
+
+fn unverified(reason: &str) -> String {
+    format!(
+        "refused by {reason}. If this process runs on a copy of a data directory, it is dialling the original cluster: \
+         give the copies their own list of members, or restore a snapshot instead. Otherwise, make this member \
+         reachable at that URL, or change the URL with `dipperctl member update`"
+    )
 }
 
 fn amnesia(local: &Local, reason: &str) -> String {
@@ -195,7 +220,7 @@ impl Writer {
 }
 
 /// Runs an open stream until it ends, and returns the reason.
-async fn run_stream(local: &Local, link: &Link, lane: Lane, stream: Stream) -> String {
+async fn run_stream(local: &Local, link: &Link, lane: Lane, (stream, destination): Dialled) -> String {
     let queue = link.queue(lane).expect("only lanes with a queue are kept open");
     let liveness = match Liveness::new(local, link, lane, &stream) {
         Ok(liveness) => liveness,
@@ -217,6 +242,7 @@ async fn run_stream(local: &Local, link: &Link, lane: Lane, stream: Stream) -> S
             Err(error) => Some(error.to_string()),
         },
         why = read_pongs(&liveness, &mut reader, epoch) => Some(why),
+        why = superseded(link, &destination) => Some(why.to_owned()),
     };
     let why = if let Some(why) = why {
         why
@@ -230,6 +256,17 @@ async fn run_stream(local: &Local, link: &Link, lane: Lane, stream: Stream) -> S
     drop(open);
     link.count(|counts| counts.disconnects += 1);
     why
+}
+
+/// Resolves once the peer is known to run elsewhere than at `destination`, and returns how that is known.
+async fn superseded(link: &Link, destination: &Destination) -> &'static str {
+    let mut route = link.route.subscribe();
+    loop {
+        if let Some(why) = route.borrow_and_update().supersedes(destination) {
+            return why;
+        }
+        route.changed().await.expect("the link owns the sender");
+    }
 }
 
 /// A guard that closes a lane's queue on drop, even if its task is aborted.
@@ -313,6 +350,7 @@ async fn read_pongs(liveness: &Liveness<'_>, stream: &mut Reader, epoch: Instant
                     // The timestamp is not validated, because every timeout that depends on it has an upper bound.
                     liveness.record_round_trip(epoch.elapsed().saturating_sub(Duration::from_micros(micros)));
                 }
+                liveness.report_duplicates();
                 if let Err(error) = liveness.record_pong() {
                     return error.to_string();
                 }

@@ -151,8 +151,8 @@ async fn send_until_received(local: &Arc<Local>, link: &Arc<Link>, source: &Snap
 async fn send_once(local: &Arc<Local>, link: &Arc<Link>, source: &SnapshotSource) -> Outcome {
     let broken = |why: String| Outcome::Broken { had: 0, why };
     let stream = match handshake::dial(local, link, Lane::Snapshot, handshake::Greeting::Plain).await {
-        Ok(stream) => stream,
-        Err(DialError::Unreachable(why) | DialError::Closed(why)) => return broken(why),
+        Ok((stream, _)) => stream,
+        Err(DialError::Unreachable(why) | DialError::Closed(why) | DialError::Unverified(why)) => return broken(why),
         Err(error) => return Outcome::Refused(error.to_string()),
     };
     let (stream, _guard) = match handshake::into_blocking(stream) {

@@ -27,6 +27,8 @@ use raft_node::peer::{
 use tempfile::TempDir;
 use testkit::{files::require_open_files, ports::Port};
 
+mod copies;
+
 const CLUSTER: u64 = 0xc1;
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -116,6 +118,8 @@ struct MemberState {
     incarnation: [u8; 16],
     incoming: TempDir,
     table: Arc<Membership>,
+    /// The declared peer URLs, with automatic membership.
+    declared: Option<Vec<String>>,
 }
 
 struct Member {
@@ -136,6 +140,7 @@ impl MemberState {
             incarnation: [id as u8; 16],
             incoming: tempfile::tempdir().unwrap(),
             table: Arc::default(),
+            declared: None,
         }
     }
 
@@ -149,7 +154,9 @@ impl MemberState {
             .listener
             .take()
             .unwrap_or_else(|| TcpListener::bind(self.address).unwrap());
+        let declared = self.declared.clone();
         let config = PeerConfig {
+            is_declared: Box::new(move |url| declared.as_ref().is_none_or(|urls| urls.iter().any(|own| own == url))),
             cluster_id: CLUSTER,
             member_id: self.id,
             incarnation: self.incarnation,
@@ -411,9 +418,12 @@ fn refused_connections_are_retried_with_a_delay() {
 fn peer_that_refuses_connections_is_not_reported_down_while_it_still_sends_frames() {
     let closed = Port::reserve();
     let (mut a, mut b) = (MemberState::new(1), MemberState::new(2));
-    let first = a.start(&[(2, vec![closed.url()])]);
+    let between = testkit::proxy::Proxy::start(&b.address.to_string(), Duration::ZERO);
+    let first = a.start(&[(2, vec![format!("http://{}", between.address())])]);
     let second = b.start(&[(1, a.url())]);
     second.wait_connected(1);
+    first.net.set_peers(vec![(2, vec![closed.url()])], Arc::default());
+    drop(between);
     assert_eq!(send(&second.net, 1, Lane::Urgent, raft("here".into())), Sent::Queued);
     first.wait(|heard| matches!(heard, Event::Frame(2, _)).then_some(()));
     for _ in 0..4 {
