@@ -141,6 +141,10 @@ pub const LEAVE_DRAIN_MAX: Duration = Duration::from_millis(500);
 pub const WATERMARKS_STORED_EVERY: Duration = Duration::from_secs(1);
 /// Interval between the polls of automatic membership, while there is something to do.
 pub const MEMBERSHIP_POLL_EVERY: Duration = Duration::from_millis(250);
+/// Interval between its polls otherwise. They find differing secrets, and a second cluster among the declared members.
+pub const MEMBERSHIP_IDLE_POLL_EVERY: Duration = Duration::from_secs(5);
+/// How long a member that has closed its client ports tries to commit its removal, before it serves clients again.
+pub const LEAVE_MAX: Duration = Duration::from_secs(10);
 /// Interval at which a member that cannot take its next membership step repeats the reason in its log.
 pub const MEMBERSHIP_LOG_EVERY: Duration = Duration::from_secs(30);
 /// A damaged member that finds no leader for this long tries to start with its data again. No repair is possible

@@ -10,7 +10,7 @@ use std::{process::ExitCode, time::Duration};
 
 use host::{
     Cause, StartError,
-    data_dir::{UnusedDir, directory_warnings, holds_member},
+    data_dir::{Held, Phase, UnusedDir, directory_warnings, holds_member},
     dns::NameServers,
     import_etcd_restore,
     memory::MemoryBudget,
@@ -24,7 +24,7 @@ use crate::{
     config::{Config, LogFormat, LogNote, Parsed, look_up},
     log_output::{start_log, start_log_to},
     node::{
-        ExitReason, {self},
+        ExitReason, Left, {self},
     },
 };
 
@@ -172,20 +172,31 @@ async fn serve_until_stopped(
         ending = running.ending() => Some(ending),
         never = supervisor.follow(&running, config.election_timeout) => match never {},
     };
-    let rejoins = ending.as_ref().is_some_and(|ending| rejoin::prepare(ending, &logger));
+    if let Some(ending) = &ending
+        && let Some(phase) = rejoin::phase_after(ending)
+    {
+        // A member that the cluster has rejected must stop voting immediately.
+        if !ending.is_damage() {
+            let restarts = rejoin::prepare(phase, halt(running).await, &logger);
+            return ExitCode::from(u8::from(!restarts));
+        }
+        if rejoin::prepare(phase, running.held().await, &logger) {
+            return stop(running, stops, logger).await;
+        }
+    }
     match ending {
-        _ if rejoins => {}
-        Some(ExitReason::Dismissed | ExitReason::Removed(_)) => supervisor.leaving(),
+        Some(ExitReason::Dismissed) => {}
+        Some(ExitReason::Removed(_)) => supervisor.leaving(),
         _ => supervisor.stopping(),
     }
     let (code, reason, is_rejected) = match ending {
         None => return stop(running, stops, logger).await,
         Some(ExitReason::Dismissed) => return leave(running, supervisor, stops, logger).await,
-        Some(ending) if rejoins && ending.is_damage() => return stop(running, stops, logger).await,
-        Some(_) if rejoins => {
-            // A rejected member must stop voting immediately. `running` owns a runtime, which must not be dropped here.
-            std::mem::forget(running);
-            return ExitCode::SUCCESS;
+        Some(ExitReason::Diverged(says)) => {
+            let reason = diverged(config, &says, halt(running).await);
+            error!(&logger, "this member is exiting"; "reason" => &reason);
+            eprintln!("dipper: {reason}");
+            return ExitCode::FAILURE;
         }
         Some(ExitReason::Corrupt(reason)) => {
             // Stop gracefully, so that clients move to other members without a failed request.
@@ -215,6 +226,33 @@ async fn serve_until_stopped(
     code
 }
 
+/// Stops the member without draining, even if a thread is hung. Returns the history that it holds.
+async fn halt(running: node::Running) -> Option<Held> {
+    let halted = tokio::time::timeout(crate::limits::STOP_MAX, tokio::spawn(running.halt())).await;
+    halted.ok()?.expect("a panic in any task aborts the process")
+}
+
+/// Returns the exit message of a diverged member that an operator must replace.
+fn diverged(config: &Config, says: &str, held: Option<Held>) -> String {
+    let revision = held.map_or_else(
+        || "an unknown revision".to_owned(),
+        |held| format!("revision {}", held.revision),
+    );
+    let wal_dir = config
+        .wal_dir
+        .as_ref()
+        .map(|dir| format!(" --wal-dir {}", dir.display()));
+    format!(
+        "the cluster has continued with another history than this member ({says}). This member has data up to \
+         {revision}, which may include acknowledged writes that the cluster lacks. That data is untouched: save it with \
+         `dipperctl snapshot save --data-dir {}{} FILE`. Then run `dipperctl member replace {}`, and start this member \
+         with empty directories",
+        config.data_dir.display(),
+        wal_dir.unwrap_or_default(),
+        config.name
+    )
+}
+
 /// Removes the files of a first start that the cluster rejected. A signal may interrupt the cleanup, which is no worse
 /// than a crash.
 async fn undo_first_start(running: node::Running, unused: UnusedDir, mut stops: StopSignals, logger: Logger) {
@@ -225,17 +263,26 @@ async fn undo_first_start(running: node::Running, unused: UnusedDir, mut stops: 
     }
 }
 
-/// Waits until a draining member has been removed from the cluster, or until a stop signal.
+/// Waits until a draining member has been removed from the cluster, or until a stop signal. A member that cannot leave
+/// restarts, to serve clients again.
 async fn leave(running: node::Running, mut supervisor: Supervisor, mut stops: StopSignals, logger: Logger) -> ExitCode {
     let member = running.member();
     let task_logger = logger.clone();
     let left = tokio::spawn(async move { running.leave(&task_logger).await });
     tokio::select! {
-        left = left => {
-            left.expect("a panic in any task aborts the process");
-            as_etcd::log_removed(&logger);
-            eprintln!("dipper: {}", StartError::removed(member, "it drained its clients and left"));
-        }
+        left = left => match left.expect("a panic in any task aborts the process") {
+            Left::Yes(held) => {
+                if !rejoin::prepare((Phase::Removed, "it has left the cluster"), held, &logger) {
+                    supervisor.leaving();
+                }
+                as_etcd::log_removed(&logger);
+                eprintln!("dipper: {}", StartError::removed(member, "it drained its clients and left"));
+            }
+            Left::No => {
+                warn!(logger, "this member's removal is not confirmed: restarting, to vote and serve clients until it is");
+                rejoin::restart();
+            }
+        },
         () = stops.next() => info!(logger, "received a stop signal before this member was removed"),
         never = supervisor.wait_for_leave() => match never {},
     }

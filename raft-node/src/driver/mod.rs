@@ -92,6 +92,8 @@ pub struct Published {
     pub fatal: watch::Sender<Option<host::FatalError>>,
     /// Set when this member learns that it has been removed. The string describes how the member found out.
     pub removed: watch::Sender<Option<String>>,
+    /// Set when this member learns that the cluster has continued with another history. The string describes how.
+    pub diverged: watch::Sender<Option<String>>,
     /// The member table that Raft currently uses.
     pub members: watch::Sender<Arc<Membership>>,
     /// The peers' watermarks, for the task that stores them.
@@ -125,6 +127,7 @@ impl Published {
             catch_up_bytes_max: AtomicU64::new(replica::limits::CATCH_UP_LOG_BYTES),
             fatal: watch::Sender::new(None),
             removed: watch::Sender::new(None),
+            diverged: watch::Sender::new(None),
             members: watch::Sender::new(members),
             watermarks: watch::Sender::default(),
             has_no_vote: AtomicBool::new(has_no_vote),

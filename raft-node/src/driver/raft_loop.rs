@@ -192,6 +192,10 @@ impl RaftLoop {
         self.published.status.store(Arc::new(self.status()));
         set_if_new(&self.published.leader, MemberId::to_raw(self.last.leader));
         set_if_new(&self.published.serving, self.last.serving);
+        if self.last.is_diverged {
+            let reason = "a leader has committed entries that conflict with its log";
+            self.published.diverged.send_replace(Some(reason.to_owned()));
+        }
     }
 
     fn log_rollback(&self, raft: &RaftStatus) {

@@ -2,19 +2,22 @@
 
 use std::{sync::Arc, time::Duration};
 
-use host::{Cause, FatalError};
+use host::{Cause, FatalError, data_dir::Held};
 use proto::{
     Error,
     node::{Command, Member, Membership, Reconfigure, RunningMember, command::Op, reconfigure::Change},
 };
+use replica::auto::may_record_removal;
 use slog::{info, warn};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Node;
+use super::{Node, auto::Repeated};
 use crate::limits;
 
 /// Interval between a draining member's attempts to remove itself.
 const LEAVE_EVERY: Duration = Duration::from_millis(200);
+/// Interval between the attempts of a dismissed member that is still serving clients.
+const LEAVE_SERVING_EVERY: Duration = Duration::from_secs(1);
 /// Interval between checks whether the other clients have disconnected.
 const DRAIN_POLL_EVERY: Duration = Duration::from_millis(5);
 
@@ -25,10 +28,21 @@ pub enum ExitReason {
     Fatal(FatalError),
     /// The member was removed from the cluster. The string describes how the member found out.
     Removed(String),
+    /// The cluster has continued with another history. The string describes how the member found out.
+    Diverged(String),
     /// The member must drain and leave the cluster.
     Dismissed,
     /// The member's state is corrupt. The other members continue without it.
     Corrupt(String),
+}
+
+/// Whether a dismissed member has left its cluster.
+#[derive(Debug)]
+pub enum Left {
+    /// Its removal is committed. It holds this history.
+    Yes(Option<Held>),
+    /// The cluster may still need its vote.
+    No,
 }
 
 impl ExitReason {
@@ -37,7 +51,7 @@ impl ExitReason {
         match self {
             Self::Fatal(fatal) => fatal.cause == Some(Cause::DamagedFile),
             Self::Corrupt(_) => true,
-            Self::Removed(_) | Self::Dismissed => false,
+            Self::Removed(_) | Self::Diverged(_) | Self::Dismissed => false,
         }
     }
 }
@@ -60,40 +74,98 @@ impl Node {
         }
     }
 
+    /// Returns the history that this member holds, or `None` before the first iteration of the Raft loop.
+    pub(super) fn held(&self) -> Option<Held> {
+        let report = self.report();
+        Some(Held {
+            cluster_id: report.cluster_id,
+            lineage: report.lineage?,
+            revision: report.revision,
+            is_diverged: self.published.diverged.borrow().is_some(),
+        })
+    }
+
+    /// Waits briefly for the first iteration of the Raft loop, which a peer's refusal can precede.
+    pub(super) async fn until_reported(&self) {
+        let deadline = Instant::now() + limits::STOP_DRAIN;
+        while self.held().is_none() && Instant::now() < deadline {
+            sleep(DRAIN_POLL_EVERY).await;
+        }
+    }
+
     fn own<'a>(&self, members: &'a Membership) -> Option<&'a Member> {
         members.member(self.identity.member_id)
     }
 
     /// Resolves `REMOVAL_CONFIRM_TIMEOUT` after this member has applied its own removal. The delay keeps the member
     /// voting: a peer that crashed may have forgotten that the removal is committed, and may need this member's vote.
+    /// With automatic membership it never resolves, because a member that has recorded its removal cannot vote again.
     pub async fn removal_grace_elapsed(&self) {
         let mut members = self.published.members.subscribe();
-        let is_removed = |members: &Arc<Membership>| members.removed.contains(&self.identity.member_id);
-        if members.wait_for(is_removed).await.is_err() {
+        if members.wait_for(|members| self.has_left(members, false)).await.is_err() {
             std::future::pending::<()>().await;
         }
         sleep(limits::REMOVAL_CONFIRM_TIMEOUT).await;
     }
 
-    /// Resolves when this member is marked as draining and must leave the cluster.
+    fn has_left(&self, members: &Membership, is_confirmed: bool) -> bool {
+        may_record_removal(self.identity.member_id, members, is_confirmed) && (is_confirmed || self.auto.is_none())
+    }
+
+    /// Resolves when this member is marked as draining, and its removal can be committed.
+    ///
+    /// A member that starts with that mark has failed to leave before. It removes itself while it serves clients, so that
+    /// repeated failures do not keep its client ports closed.
     pub async fn dismissed(&self) {
         let mut members = self.published.members.subscribe();
         let is_dismissed = |members: &Arc<Membership>| self.own(members).is_some_and(|own| own.is_dismissed);
-        if members.wait_for(is_dismissed).await.is_err() {
-            std::future::pending::<()>().await;
+        let has_failed = is_dismissed(&members.borrow());
+        let mut logged = Repeated::default();
+        while members.wait_for(is_dismissed).await.is_ok() {
+            let obstacle = match self.obstacle_to_leaving() {
+                Some(obstacle) => Some(obstacle.to_owned()),
+                None if has_failed => self.propose_own_removal().await.err().map(|error| error.to_string()),
+                None => return,
+            };
+            if let Some(obstacle) = obstacle.filter(|obstacle| logged.is_due(obstacle)) {
+                warn!(self.logger, "cannot leave the cluster yet"; "error" => obstacle);
+            }
+            sleep(LEAVE_SERVING_EVERY).await;
+        }
+        std::future::pending().await
+    }
+
+    fn obstacle_to_leaving(&self) -> Option<&'static str> {
+        let members = Arc::clone(&self.published.members.borrow());
+        let others = || members.voters().filter(|voter| voter.id != self.identity.member_id);
+        let connected = others().filter(|voter| self.peers.connected_for(voter.id).is_some());
+        if others().count() == 0 {
+            Some("it is the last voter")
+        } else if !self.published.status.load().has_leader() {
+            Some("it has no leader")
+        } else {
+            (connected.count() <= others().count() / 2).then_some("a quorum of the other voters is unreachable")
         }
     }
 
-    /// Proposes this member's removal until it is committed. Then waits up to `REMOVAL_CONFIRM_TIMEOUT` for a peer to
-    /// confirm the removal, so that this member can still vote in the meantime.
-    pub async fn remove_itself(&self) {
-        while let Err(error) = self.propose_own_removal().await {
-            warn!(self.logger, "cannot leave the cluster yet"; "error" => %error);
-            sleep(LEAVE_EVERY).await;
-        }
+    /// Proposes this member's removal until it is committed, for up to `LEAVE_MAX`. Then waits up to
+    /// `REMOVAL_CONFIRM_TIMEOUT` for a peer to confirm the removal, so that this member can still vote in the meantime.
+    pub async fn remove_itself(&self) -> Left {
+        let propose = async {
+            while let Err(error) = self.propose_own_removal().await {
+                warn!(self.logger, "cannot leave the cluster yet"; "error" => %error);
+                sleep(LEAVE_EVERY).await;
+            }
+        };
         let mut removed = self.published.removed.subscribe();
-        drop(timeout(limits::REMOVAL_CONFIRM_TIMEOUT, removed.wait_for(Option::is_some)).await);
+        if timeout(limits::LEAVE_MAX, propose).await.is_ok() {
+            drop(timeout(limits::REMOVAL_CONFIRM_TIMEOUT, removed.wait_for(Option::is_some)).await);
+        }
+        if !self.has_left(self.latest().membership(), removed.borrow().is_some()) {
+            return Left::No;
+        }
         info!(self.logger, "left the cluster");
+        Left::Yes(self.held())
     }
 
     /// Removes this draining member on behalf of a client that is connected to it.

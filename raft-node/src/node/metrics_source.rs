@@ -141,6 +141,7 @@ impl Node {
             backups: self.backup_history.facts(),
             archive: self.archive_progress.metrics(),
             membership: self.auto.as_ref().map(|auto| auto.metrics()),
+            diverged_copies: self.diverged_copies.borrow().clone(),
             certificates: self
                 .certificates
                 .iter()

@@ -46,7 +46,12 @@ use api::{
     transport::{ServerHandle, Traffic},
 };
 use arc_swap::ArcSwapOption;
-use host::{Cause, StartError, backup::Backups, data_dir::DataDirLock, open_files::Shares};
+use host::{
+    Cause, StartError,
+    backup::Backups,
+    data_dir::{DataDirLock, DivergedCopy, Held},
+    open_files::Shares,
+};
 use kv::Principal;
 use lookups::Lookups;
 use proto::{Error, node::Command};
@@ -70,7 +75,7 @@ use crate::{
 };
 
 pub use self::{
-    members::ExitReason,
+    members::{ExitReason, Left},
     metrics_source::Progress,
     start::{Prepared, prepare},
 };
@@ -101,6 +106,7 @@ pub struct Node {
     lookups: Lookups,
     peers: Arc<PeerNet>,
     auto: Option<Arc<auto::Automatic>>,
+    diverged_copies: watch::Sender<Vec<DivergedCopy>>,
     status_samples: StatusSamples,
     subscribers: UsageSubscribers,
     /// The gRPC server's traffic counters. `None` until the server is running.
@@ -209,10 +215,41 @@ impl Running {
         tokio::select! {
             reason = wait_for_reason(&published.fatal) => ExitReason::Fatal(reason),
             reason = wait_for_reason(&published.removed) => ExitReason::Removed(reason),
+            reason = wait_for_reason(&published.diverged) => ExitReason::Diverged(reason),
             () = self.node.removal_grace_elapsed() => ExitReason::Removed("its own state says so".to_owned()),
             () = self.node.dismissed() => ExitReason::Dismissed,
             () = integrity::wait_until_corrupt(&self.node) => ExitReason::Corrupt(integrity::corrupt_exit_reason()),
         }
+    }
+
+    /// Returns the history that this member holds.
+    pub async fn held(&self) -> Option<Held> {
+        self.node.until_reported().await;
+        self.node.held()
+    }
+
+    /// Stops serving and voting without waiting for any request. Returns the history that this member holds.
+    pub async fn halt(self) -> Option<Held> {
+        let Self {
+            node,
+            server,
+            driver,
+            peers,
+            background,
+            _lock: lock,
+        } = self;
+        // The peer threads use the directory until the process ends.
+        std::mem::forget((peers, lock));
+        node.stopping.send_replace(true);
+        node.until_reported().await;
+        let halt = move || {
+            server.stop(Instant::now());
+            driver.stop();
+            background.shutdown_background();
+            node.held()
+        };
+        let halted = tokio::task::spawn_blocking(halt).await;
+        halted.expect("stopping does not panic")
     }
 
     /// Transfers leadership and stops the member within [`limits::STOP_MAX`]. All acknowledged writes are on disk when
@@ -222,13 +259,13 @@ impl Running {
     }
 
     /// Like [`Self::stop`], but also leaves the cluster after draining the clients. Returns once the other members can
-    /// continue without this member.
-    pub async fn leave(self, logger: &Logger) {
+    /// continue without this member, or after [`limits::LEAVE_MAX`].
+    pub async fn leave(self, logger: &Logger) -> Left {
         info!(logger, "this member was dismissed: it leaves the cluster");
-        self.end(logger, true).await;
+        self.end(logger, true).await
     }
 
-    async fn end(self, logger: &Logger, leaves: bool) {
+    async fn end(self, logger: &Logger, leaves: bool) -> Left {
         info!(logger, "stopping: no new connections are taken");
         let drain_deadline = tokio::time::Instant::now() + limits::STOP_DRAIN;
         let is_former_leader = self.node.transfer_leadership(logger).await;
@@ -241,9 +278,11 @@ impl Running {
         });
         let finish = move || {
             self.server.stop((drain_deadline + limits::RESPONSE_GRACE).into_std());
-            if leaves {
-                self.background.block_on(self.node.remove_itself());
-            }
+            let left = if leaves {
+                self.background.block_on(self.node.remove_itself())
+            } else {
+                Left::No
+            };
             self.node.counters.tracer().stop();
             self.background.shutdown_timeout(Duration::from_millis(500));
             if is_former_leader {
@@ -254,11 +293,13 @@ impl Running {
             if let Ok(peers) = Arc::try_unwrap(self.peers) {
                 peers.stop();
             }
+            left
         };
-        tokio::task::spawn_blocking(finish)
+        let left = tokio::task::spawn_blocking(finish)
             .await
             .expect("stopping does not panic");
         info!(logger, "stopped");
+        left
     }
 }
 

@@ -348,6 +348,7 @@ impl Core {
             lookups: Lookups::new(background.handle().clone()),
             peers: Arc::clone(&self.peers),
             auto,
+            diverged_copies: watch::Sender::default(),
             status_samples: StatusSamples::default(),
             subscribers: UsageSubscribers::default(),
             traffic: ArcSwapOption::empty(),

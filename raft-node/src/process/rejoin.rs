@@ -1,4 +1,4 @@
-//! Restarts a member that automatic membership must replace.
+//! Restarts a member that automatic membership must replace, or that has failed to leave its cluster.
 //!
 //! The member records why it stopped, and then replaces its process image. That releases every file and thread, keeps
 //! the process ID for the service manager, and avoids the restart delay of Kubernetes.
@@ -7,7 +7,7 @@ use std::{os::unix::process::CommandExt as _, path::PathBuf, process::Command, s
 
 use host::{
     Cause,
-    data_dir::{AutoDir, Phase},
+    data_dir::{AutoDir, Held, Phase},
 };
 use slog::{Logger, error, warn};
 
@@ -15,7 +15,7 @@ use crate::{config::Config, node::ExitReason};
 
 /// The member's directories, if it uses automatic membership. The panic hook needs them.
 static DIRECTORIES: OnceLock<AutoDir> = OnceLock::new();
-/// Set once the member has recorded that it must be replaced.
+/// Set once the process must run again.
 static IS_DUE: OnceLock<()> = OnceLock::new();
 
 /// Texts in the panics of a read that found damage: RocksDB's checksums, the state's records and the log's entries.
@@ -38,24 +38,28 @@ pub fn note_panic(message: &str) {
     }
 }
 
-/// Records that the member must be replaced, if `ending` calls for that. Returns whether [`restart_if_due`] will restart it.
-pub fn prepare(ending: &ExitReason, logger: &Logger) -> bool {
+/// Returns the phase that `ending` calls for and its reason, if automatic membership replaces the member then.
+pub fn phase_after(ending: &ExitReason) -> Option<(Phase, &str)> {
+    DIRECTORIES.get()?;
+    match ending {
+        ExitReason::Removed(reason) => Some((Phase::Removed, reason)),
+        ExitReason::Corrupt(reason) | ExitReason::Diverged(reason) => Some((Phase::Damaged, reason)),
+        ExitReason::Fatal(fatal) if matches!(fatal.cause, Some(Cause::DamagedFile | Cause::Amnesia)) => {
+            Some((Phase::Damaged, &fatal.text))
+        }
+        _ => None,
+    }
+}
+
+/// Records that the member, which holds `held`, must be replaced. Returns whether [`restart_if_due`] will restart it.
+pub fn prepare((phase, reason): (Phase, &str), held: Option<Held>, logger: &Logger) -> bool {
     let Some(directories) = DIRECTORIES.get() else {
         return false;
     };
-    let (phase, reason) = match ending {
-        ExitReason::Dismissed => (Phase::Removed, "it is being removed"),
-        ExitReason::Removed(reason) => (Phase::Removed, reason.as_str()),
-        ExitReason::Corrupt(reason) => (Phase::Damaged, reason.as_str()),
-        ExitReason::Fatal(fatal) if matches!(fatal.cause, Some(Cause::DamagedFile | Cause::Amnesia)) => {
-            (Phase::Damaged, fatal.text.as_str())
-        }
-        ExitReason::Fatal(_) => return false,
-    };
-    match directories.mark(phase) {
+    match directories.mark_holding(phase, held) {
         Ok(()) => {
             warn!(logger, "restarting, to rejoin the cluster if this member is declared"; "reason" => reason);
-            IS_DUE.get_or_init(|| ());
+            restart();
             true
         }
         Err(refusal) => {
@@ -65,7 +69,12 @@ pub fn prepare(ending: &ExitReason, logger: &Logger) -> bool {
     }
 }
 
-/// Runs this program again if [`prepare`] has asked for that and no stop signal has arrived. Returns `false` if it
+/// Makes [`restart_if_due`] restart the member.
+pub fn restart() {
+    IS_DUE.get_or_init(|| ());
+}
+
+/// Runs this program again if [`restart`] has asked for that and no stop signal has arrived. Returns `false` if it
 /// should have, but could not.
 pub fn restart_if_due() -> bool {
     if IS_DUE.get().is_none() || super::signals::was_received() {

@@ -146,7 +146,12 @@ pub(super) fn backups(page: &mut Page, backups: Option<BackupMetrics>, archive: 
 }
 
 /// Writes the metrics of automatic membership.
-pub(super) fn membership(page: &mut Page, membership: Option<&MembershipMetrics>) {
+pub(super) fn membership(page: &mut Page, membership: Option<&MembershipMetrics>, diverged_copies: usize) {
+    page.gauge(
+        "dipper_diverged_copies",
+        "Number of former data directories of this member that may hold acknowledged writes which the cluster lacks.",
+        diverged_copies,
+    );
     let Some(membership) = membership else { return };
     page.gauge(
         "dipper_membership_declared",
@@ -160,6 +165,15 @@ pub(super) fn membership(page: &mut Page, membership: Option<&MembershipMetrics>
     );
     for (step, count) in &membership.steps {
         family.series(&[("step", step)], *count);
+    }
+    let mut family = page.family(
+        "dipper_membership_problem",
+        "gauge",
+        "Whether this member sees a problem of this kind with automatic membership.",
+    );
+    for kind in MembershipMetrics::PROBLEMS {
+        let is_present = membership.problems.iter().any(|(present, _)| *present == kind);
+        family.series(&[("kind", kind)], u8::from(is_present));
     }
 }
 

@@ -25,6 +25,7 @@ mod work;
 use std::sync::Arc;
 
 use exposition::Page;
+use host::data_dir::DivergedCopy;
 use process::Process;
 use proto::node::Membership;
 
@@ -63,6 +64,8 @@ pub struct MetricsSnapshot {
     pub archive: Option<ArchiveMetrics>,
     /// Automatic membership, if it is configured.
     pub membership: Option<MembershipMetrics>,
+    /// The member's former data directories that may hold acknowledged writes which the cluster lacks.
+    pub diverged_copies: Vec<DivergedCopy>,
     /// The member's zone and the leader's placement.
     pub zone: ZoneMetrics,
 }
@@ -104,6 +107,13 @@ pub struct MembershipMetrics {
     pub declared: usize,
     /// Number of automatic steps of each kind.
     pub steps: Vec<(&'static str, u64)>,
+    /// The current problems: one of [`Self::PROBLEMS`], and its reason.
+    pub problems: Vec<(&'static str, String)>,
+}
+
+impl MembershipMetrics {
+    /// The values of the `kind` label of `dipper_membership_problem`.
+    pub const PROBLEMS: [&str; 5] = ["invalid_list", "join_secret", "stuck", "not_as_declared", "waiting"];
 }
 
 /// The health of the archive, as this member last read it from the storage.
@@ -185,7 +195,7 @@ pub fn render(page: &mut Page, snapshot: &MetricsSnapshot, process: &Process) {
     dipper::render(page, &snapshot.status);
     dipper::certificates(page, &snapshot.certificates);
     dipper::backups(page, snapshot.backups, snapshot.archive);
-    dipper::membership(page, snapshot.membership.as_ref());
+    dipper::membership(page, snapshot.membership.as_ref(), snapshot.diverged_copies.len());
     dipper::zone(page, &snapshot.zone);
     process::render(page, process);
 }

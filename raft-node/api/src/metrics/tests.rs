@@ -139,7 +139,9 @@ fn busy_member() -> MetricsSnapshot {
         membership: Some(MembershipMetrics {
             declared: 3,
             steps: vec![("add", 1)],
+            problems: vec![("stuck", "m2 is stuck".to_owned())],
         }),
+        diverged_copies: Vec::new(),
         archive: Some(ArchiveMetrics {
             restorable_revision: 3,
             restorable_seconds: 4,

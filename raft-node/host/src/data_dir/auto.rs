@@ -1,75 +1,52 @@
-//! The files of automatic membership: the AUTO file, and the data that a member has set aside.
+//! The files of automatic membership: the AUTO file, and the data that a member has moved out of its way.
 //!
 //! ```text
-//! <data-dir>/ AUTO        the ID of an empty member, the number of recent repairs, and the current phase
-//!             set-aside/  the previous data directory; with --wal-dir, that directory has one too
-//!             download/   a snapshot from the archive, while it is restored
+//! <data-dir>/ AUTO            the ID of an empty member, the number of recent repairs, the current phase, and the owner
+//!             set-aside/      the previous data directory, which the cluster does not need
+//!             diverged/TIME/  a data directory with writes that the cluster may lack, and their REVISION; never deleted
+//!             download/       a snapshot from the archive, while it is restored
 //! ```
-//! Setting data aside and restoring both record their phase first. After a crash, the next start finishes the former and
-//! undoes the latter, so neither can leave a directory that looks valid but is incomplete.
+//! `--wal-dir` has the first three too. Moving data and restoring both record their phase first. After a crash, the next
+//! start finishes the former and undoes the latter, so neither can leave a directory that looks valid but is incomplete.
+
+mod record;
+#[cfg(test)]
+mod tests;
+mod volumes;
 
 use std::{
+    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
 };
 
-use proto::node::DamagedMember;
-
+pub use self::{
+    record::{AutoRecord, Held, Phase},
+    volumes::Volumes,
+};
+use self::{
+    record::{FILE, Owner},
+    volumes::{format_in, ids_of},
+};
 use super::{
     DataDirLock, MemberPaths, check_separate,
-    directory::{check_free, make_directory},
+    directory::{check_free, make_directory, names},
     format::Format,
     lock_directory, small_file,
 };
 use crate::{
-    Cause, MemberId, StartError,
-    disks::{bytes_below, free_bytes},
-    random_member_id,
+    Cause, StartError,
+    disks::{RESERVE, bytes_below, free_bytes},
 };
 
-const FILE: &str = "AUTO";
 const SET_ASIDE: &str = "set-aside";
+const DIVERGED: &str = "diverged";
+const REVISION: &str = "REVISION";
 const DOWNLOAD: &str = "download";
 /// Entries that do not make a directory a member's data directory.
-pub(super) const ENTRIES: [&str; 4] = [FILE, "AUTO.tmp", SET_ASIDE, DOWNLOAD];
-/// The entries that hold a member's data and identity.
-const DATA: [&str; 6] = ["FORMAT", "PEERS", "WATERMARKS", "FORCED", "raft", "kv"];
-
-/// The step that a directory is in.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
-    Normal,
-    /// The running member found damage that a start might not find.
-    Damaged,
-    /// The running member learned of its removal.
-    Removed,
-    SettingAside,
-    Restoring,
-}
-
-const PHASES: [(&str, Phase); 5] = [
-    ("normal", Phase::Normal),
-    ("damaged", Phase::Damaged),
-    ("removed", Phase::Removed),
-    ("setting-aside", Phase::SettingAside),
-    ("restoring", Phase::Restoring),
-];
-
-/// The contents of the AUTO file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AutoRecord {
-    /// The ID that this member takes when it founds or joins a cluster.
-    pub id: MemberId,
-    /// Whether the member founded a cluster under that ID.
-    pub is_founder: bool,
-    /// The archive timeline that it founded the cluster from, or 0.
-    pub restored_from: u64,
-    /// Number of recent repairs.
-    pub repairs: u32,
-    pub phase: Phase,
-    /// The incarnation that `Damaged` and `Removed` refer to. An operator may have replaced the data since.
-    incarnation: String,
-}
+pub(super) const ENTRIES: [&str; 5] = [FILE, "AUTO.tmp", SET_ASIDE, DIVERGED, DOWNLOAD];
+/// The entries that hold a member's data and identity. FORMAT goes last, so that it identifies what a crash has left.
+const DATA: [&str; 5] = ["kv", "raft", "WATERMARKS", "PEERS", "FORMAT"];
 
 /// What a member's directories hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,49 +65,12 @@ pub struct AutoDir {
     pub wal_dir: Option<PathBuf>,
 }
 
-impl AutoRecord {
-    /// Creates the record of an empty directory, with a new ID.
-    pub fn new(repairs: u32) -> Self {
-        Self {
-            id: random_member_id(),
-            is_founder: false,
-            restored_from: 0,
-            repairs,
-            phase: Phase::Normal,
-            incarnation: String::new(),
-        }
-    }
-
-    fn parse(body: &str) -> Option<Self> {
-        let field = |name| {
-            body.lines()
-                .find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
-        };
-        let hex = |name| u64::from_str_radix(field(name)?, 16).ok();
-        let phase = field("phase")?;
-        Some(Self {
-            id: MemberId(hex("id")?),
-            is_founder: field("founder")?.parse().ok()?,
-            restored_from: hex("restored-from")?,
-            repairs: field("repairs")?.parse().ok()?,
-            phase: PHASES.iter().find(|(name, _)| *name == phase)?.1,
-            incarnation: field("incarnation")?.to_owned(),
-        })
-    }
-
-    fn body(&self) -> String {
-        let phase = PHASES.iter().find(|(_, phase)| *phase == self.phase);
-        format!(
-            "dipper automatic membership\nid: {}\nfounder: {}\nrestored-from: {:x}\nrepairs: {}\nphase: {}\n\
-             incarnation: {}\n",
-            self.id,
-            self.is_founder,
-            self.restored_from,
-            self.repairs,
-            phase.expect("every phase has a name").0,
-            self.incarnation
-        )
-    }
+/// A former data directory that may hold acknowledged writes which the cluster lacks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DivergedCopy {
+    pub path: PathBuf,
+    /// The last revision that it holds, or 0 if that is unknown.
+    pub revision: i64,
 }
 
 impl AutoDir {
@@ -145,51 +85,62 @@ impl AutoDir {
         Ok(DataDirLock { files })
     }
 
-    /// Reads the AUTO file. A missing or damaged file gives a new record, which is always safe: a new ID cannot be
-    /// mistaken for an existing member.
+    /// Reads the AUTO file.
     pub fn record(&self) -> AutoRecord {
-        let path = self.data_dir.join(FILE);
-        let text = small_file::read(&path).ok().flatten();
-        let stored = text.and_then(|text| AutoRecord::parse(small_file::verified(&path, &text).ok()?));
-        stored.unwrap_or_else(|| AutoRecord::new(0))
+        AutoRecord::read(&self.data_dir)
     }
 
     /// Durably changes the AUTO file, and returns its new contents.
     pub fn update(&self, change: impl FnOnce(&mut AutoRecord)) -> Result<AutoRecord, StartError> {
-        let (path, mut record) = (self.data_dir.join(FILE), self.record());
-        change(&mut record);
-        small_file::replace(&path, &record.body())
-            .map_err(|error| StartError::unusable(&path, "writing it", &error))?;
-        Ok(record)
+        AutoRecord::update(&self.data_dir, change)
     }
 
     /// Records `phase` for the data that the directory holds now.
     pub fn mark(&self, phase: Phase) -> Result<(), StartError> {
-        let incarnation = self.format().map(|format| format.incarnation.to_string());
-        let marked =
-            self.update(|record| (record.phase, record.incarnation) = (phase, incarnation.unwrap_or_default()));
+        self.mark_holding(phase, None)
+    }
+
+    /// Like [`Self::mark`], and also records the history of that data.
+    pub fn mark_holding(&self, phase: Phase, held: Option<Held>) -> Result<(), StartError> {
+        let marked = self.update(|record| {
+            self.enter(record, phase);
+            record.held = held;
+        });
         marked.map(drop)
     }
 
-    fn format(&self) -> Option<Format> {
-        Format::read(&self.data_dir.join("FORMAT")).ok().flatten()
+    fn enter(&self, record: &mut AutoRecord, phase: Phase) {
+        (record.phase, record.incarnation) = (phase, incarnation_in(&self.data_dir));
+        record.log_incarnation = self.wal_dir.as_deref().map(incarnation_in).unwrap_or_default();
     }
 
-    /// Returns the cluster and member IDs, or zeros if they cannot be read.
-    pub fn identity(&self) -> DamagedMember {
-        self.format()
-            .map_or_else(DamagedMember::default, |format| DamagedMember {
-                cluster_id: format.cluster.0,
-                id: format.member.0,
-            })
+    /// Returns the recorded history of the data that the directory holds now.
+    pub fn held(&self) -> Option<Held> {
+        let record = self.record();
+        let is_current = record.incarnation == incarnation_in(&self.data_dir);
+        record.held.filter(|_| is_current)
+    }
+
+    /// Records in both directories that the running member `name` owns them.
+    pub fn claim(&self, name: &str) -> Result<(), StartError> {
+        for directory in self.directories() {
+            let owner = format_in(directory).map(|format| Owner {
+                ids: ids_of(&format),
+                name: name.to_owned(),
+            });
+            if owner.is_some() && AutoRecord::read(directory).owner != owner {
+                AutoRecord::update(directory, |record| record.owner = owner)?;
+            }
+        }
+        Ok(())
     }
 
     /// Recovers from an interrupted step, and returns what the directories hold. Fails for another program's data.
     pub fn inspect(&self, _lock: &DataDirLock) -> Result<Contents, StartError> {
         let record = self.record();
         match record.phase {
-            Phase::SettingAside => self.move_data()?,
-            Phase::Restoring => self.end_restore()?,
+            Phase::SettingAside => self.move_data(&record)?,
+            Phase::Restoring => self.end_restore(&record)?,
             _ => {}
         }
         let damaged = |error: StartError| Ok(Contents::Damaged(error.to_string()));
@@ -197,15 +148,17 @@ impl AutoDir {
             Err(error) if error.cause() == Cause::DamagedFile => return damaged(error),
             found => found?,
         };
+        let paths = MemberPaths::of(&self.data_dir, self.wal_dir.as_deref());
         if let Some(format) = found.as_ref().filter(|format| format.begun) {
             let is_marked = |phase| record.phase == phase && record.incarnation == format.incarnation.to_string();
-            return Ok(if is_marked(Phase::Damaged) {
-                Contents::Damaged("its previous run found damaged data; see the log of that run".to_owned())
-            } else if is_marked(Phase::Removed) {
-                Contents::Removed
-            } else {
-                Contents::Member
-            });
+            return match paths.check_log_present(format) {
+                Err(error) if error.cause() == Cause::OtherMember => damaged(error),
+                _ if is_marked(Phase::Damaged) => Ok(Contents::Damaged(
+                    "its previous run found damaged data; see the log of that run".to_owned(),
+                )),
+                _ if is_marked(Phase::Removed) => Ok(Contents::Removed),
+                _ => Ok(Contents::Member),
+            };
         }
         if found.is_none() {
             match check_free(&self.data_dir) {
@@ -215,7 +168,7 @@ impl AutoDir {
                 checked => checked?,
             }
         }
-        match MemberPaths::of(&self.data_dir, self.wal_dir.as_deref()).check_wal_dir_is_free(found.as_ref()) {
+        match paths.check_wal_dir_is_free(found.as_ref()) {
             Err(error) if [Cause::WalDirOrphan, Cause::DamagedFile].contains(&error.cause()) => damaged(error),
             checked => checked.map(|()| Contents::Empty),
         }
@@ -224,74 +177,172 @@ impl AutoDir {
     /// Moves the member's data to `set-aside/`, replacing what was there, and chooses a new ID. Deletes the data instead
     /// if the disk could not hold a second copy. Returns where the data is kept.
     pub fn set_aside(&self, _lock: &DataDirLock, repairs: u32) -> Result<Option<PathBuf>, StartError> {
-        self.remove_all(&[SET_ASIDE])?;
-        self.update(|record| {
-            *record = AutoRecord::new(repairs);
-            record.phase = Phase::SettingAside;
-        })?;
-        self.move_data()?;
-        let has_space = |directory: &Path| {
-            let kept = bytes_below(&directory.join(SET_ASIDE)).unwrap_or_default();
-            free_bytes(directory).is_none_or(|free| free >= 2 * kept)
-        };
-        if self.directories().all(has_space) {
+        self.delete_set_aside()?;
+        self.begin_move(repairs, String::new(), None)?;
+        if self.directories().all(|at| has_space_for_two(at, &[SET_ASIDE])) {
             return Ok(Some(self.data_dir.join(SET_ASIDE)));
         }
-        self.remove_all(&[SET_ASIDE]).map(|()| None)
+        self.delete_set_aside().map(|()| None)
     }
 
-    fn move_data(&self) -> Result<(), StartError> {
+    /// Moves the member's data to a new directory below `diverged/` that is named after `time`, and chooses a new ID.
+    /// Returns `None`, and leaves the data in place, if the disk could not hold a second copy.
+    pub fn keep(&self, _lock: &DataDirLock, repairs: u32, time: &str) -> Result<Option<DivergedCopy>, StartError> {
+        let has_space = || self.directories().all(|at| has_space_for_two(at, &DATA));
         for directory in self.directories() {
-            let aside = directory.join(SET_ASIDE);
-            make_directory(&aside)?;
-            let moved = DATA
-                .iter()
-                .try_for_each(|name| unless_missing(fs::rename(directory.join(name), aside.join(name))))
-                .and_then(|()| small_file::sync_dir(&aside))
-                .and_then(|()| small_file::sync_dir(directory));
-            moved.map_err(|error| StartError::unusable(directory, "setting its data aside", &error))?;
+            remove(&directory.join("kv"), &[RESERVE])?;
+            remove(&directory.join("raft"), &[RESERVE])?;
+        }
+        if !has_space() {
+            self.delete_set_aside()?;
+        }
+        if !has_space() {
+            return Ok(None);
+        }
+        let mut name = time.to_owned();
+        // The clock may have gone back.
+        while self.directories().any(|at| at.join(DIVERGED).join(&name).exists()) {
+            name.push('_');
+        }
+        let (path, held) = (self.data_dir.join(DIVERGED).join(&name), self.held());
+        let revision = held.as_ref().map_or(0, |held| held.revision);
+        self.begin_move(repairs, name, held)?;
+        Ok(Some(DivergedCopy { path, revision }))
+    }
+
+    fn begin_move(&self, repairs: u32, copy: String, held: Option<Held>) -> Result<(), StartError> {
+        let record = self.update(|record| {
+            *record = AutoRecord::new(repairs);
+            self.enter(record, Phase::SettingAside);
+            (record.copy, record.held) = (copy, held);
+        })?;
+        self.move_data(&record)
+    }
+
+    fn move_data(&self, record: &AutoRecord) -> Result<(), StartError> {
+        for (directory, incarnation) in self.directories().zip([&record.incarnation, &record.log_incarnation]) {
+            // The directory is done, or another volume has been mounted since a crash.
+            if incarnation_in(directory) != *incarnation {
+                continue;
+            }
+            let target = match record.copy.as_str() {
+                "" => directory.join(SET_ASIDE),
+                copy => directory.join(DIVERGED).join(copy),
+            };
+            make_directory(&target)?;
+            let moved = move_entries(directory, &target, record.held.as_ref());
+            moved.map_err(|error| StartError::unusable(directory, "moving its data", &error))?;
         }
         self.mark(Phase::Normal)
     }
 
+    /// Returns the copies below `diverged/`, oldest first.
+    pub fn diverged_copies(&self) -> Vec<DivergedCopy> {
+        let mut copies = BTreeMap::new();
+        for parent in self.directories().map(|directory| directory.join(DIVERGED)) {
+            for name in names(&parent).unwrap_or_default() {
+                let path = parent.join(&name);
+                let text = fs::read_to_string(path.join(REVISION)).unwrap_or_default();
+                let revision = text.lines().next().and_then(|line| line.parse().ok()).unwrap_or(0);
+                if path.is_dir() {
+                    let path = std::path::absolute(&path).unwrap_or(path);
+                    copies.entry(name).or_insert(DivergedCopy { path, revision });
+                }
+            }
+        }
+        copies.into_values().collect()
+    }
+
+    /// Returns the disk usage of `set-aside/`.
+    pub fn set_aside_bytes(&self) -> u64 {
+        self.directories().map(|at| bytes_of(at, &[SET_ASIDE])).sum()
+    }
+
+    pub fn delete_set_aside(&self) -> Result<(), StartError> {
+        self.directories().try_for_each(|at| remove(at, &[SET_ASIDE]))
+    }
+
     /// Prepares an empty member for a restore from `timeline`. Returns the directory for the downloaded snapshot.
-    pub fn begin_restore(&self, _lock: &DataDirLock, timeline: u64) -> Result<PathBuf, StartError> {
-        self.update(|record| (record.phase, record.restored_from) = (Phase::Restoring, timeline))?;
+    pub fn begin_restore(&self, lock: &DataDirLock, timeline: u64) -> Result<PathBuf, StartError> {
+        if self.inspect(lock)? != Contents::Empty {
+            let text = format!("cannot use the archive: {}", self.volumes().describe());
+            return Err(StartError::new(Cause::Unusable, text));
+        }
+        let own = self.update(|record| (record.phase, record.restored_from) = (Phase::Restoring, timeline))?;
+        // The log has no FORMAT until the restore is complete, so this ID identifies it after a crash.
+        if let Some(wal_dir) = &self.wal_dir {
+            AutoRecord::update(wal_dir, |record| (record.id, record.owner) = (own.id, None))?;
+        }
         // These are left over from an incomplete first start, if they exist.
-        self.remove_all(&DATA)?;
+        self.remove_unfinished(&own)?;
         let download = self.data_dir.join(DOWNLOAD);
         make_directory(&download).map(|()| download)
     }
 
     /// Cleans up after a restore, and undoes it unless it is complete.
-    fn end_restore(&self) -> Result<(), StartError> {
-        let is_complete = super::holds_member(&self.data_dir);
-        self.remove_all(if is_complete { &[] } else { &DATA })?;
-        self.remove_all(&[DOWNLOAD])?;
+    fn end_restore(&self, record: &AutoRecord) -> Result<(), StartError> {
+        if !super::holds_member(&self.data_dir) {
+            self.remove_unfinished(record)?;
+        }
+        remove(&self.data_dir, &[DOWNLOAD])?;
         self.mark(Phase::Normal)
+    }
+
+    fn remove_unfinished(&self, own: &AutoRecord) -> Result<(), StartError> {
+        let log = self.wal_dir.as_deref().filter(|at| AutoRecord::read(at).id == own.id);
+        log.map_or(Ok(()), |log| remove(log, &DATA))?;
+        remove(&self.data_dir, &DATA)
     }
 
     fn directories(&self) -> impl Iterator<Item = &Path> {
         [self.data_dir.as_path()].into_iter().chain(self.wal_dir.as_deref())
     }
+}
 
-    fn remove_all(&self, names: &[&str]) -> Result<(), StartError> {
-        for directory in self.directories() {
-            let remove = |path: PathBuf| {
-                if path.is_dir() {
-                    fs::remove_dir_all(path)
-                } else {
-                    fs::remove_file(path)
-                }
-            };
-            let removed = names
-                .iter()
-                .try_for_each(|name| unless_missing(remove(directory.join(name))))
-                .and_then(|()| small_file::sync_dir(directory));
-            removed.map_err(|error| StartError::unusable(directory, "removing old files", &error))?;
-        }
-        Ok(())
+/// Returns the incarnation of `directory`, or an empty string if it cannot be read.
+fn incarnation_in(directory: &Path) -> String {
+    let format = format_in(directory);
+    format.map(|format| format.incarnation.to_string()).unwrap_or_default()
+}
+
+/// Durably moves a member's data from `directory` to `target`, without replacing anything there.
+fn move_entries(directory: &Path, target: &Path, held: Option<&Held>) -> io::Result<()> {
+    if let Some(held) = held {
+        small_file::replace(&target.join(REVISION), &format!("{}\n", held.revision))?;
     }
+    let mut ancestors = target.ancestors().skip(1).take_while(|at| at.starts_with(directory));
+    ancestors.try_for_each(small_file::sync_dir)?;
+    for name in DATA.iter().filter(|name| !target.join(name).exists()) {
+        unless_missing(fs::rename(directory.join(name), target.join(name)))?;
+        small_file::sync_dir(target)?;
+        small_file::sync_dir(directory)?;
+    }
+    Ok(())
+}
+
+/// Returns whether the free space is twice the size of the entries `names`: a new copy needs space to be compacted.
+fn has_space_for_two(directory: &Path, names: &[&str]) -> bool {
+    free_bytes(directory).is_none_or(|free| free >= 2 * bytes_of(directory, names))
+}
+
+fn bytes_of(directory: &Path, names: &[&str]) -> u64 {
+    let sizes = names.iter().filter_map(|name| bytes_below(&directory.join(name)).ok());
+    sizes.sum()
+}
+
+fn remove(directory: &Path, names: &[&str]) -> Result<(), StartError> {
+    let remove = |path: PathBuf| {
+        if path.is_dir() {
+            fs::remove_dir_all(path)
+        } else {
+            fs::remove_file(path)
+        }
+    };
+    let removed = names
+        .iter()
+        .try_for_each(|name| unless_missing(remove(directory.join(name))))
+        .and_then(|()| unless_missing(small_file::sync_dir(directory)));
+    removed.map_err(|error| StartError::unusable(directory, "removing old files", &error))
 }
 
 fn unless_missing(result: io::Result<()>) -> io::Result<()> {
@@ -302,72 +353,4 @@ fn unless_missing(result: io::Result<()>) -> io::Result<()> {
             Err(error)
         }
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{
-        ClusterId,
-        data_dir::{DataDir, NewIdentity},
-    };
-
-    /// Creates a member with a separate log directory.
-    fn member(parent: &Path) -> AutoDir {
-        let dir = AutoDir {
-            data_dir: parent.join("data"),
-            wal_dir: Some(parent.join("wal")),
-        };
-        let identity = NewIdentity {
-            cluster: ClusterId(7),
-            member: MemberId(3),
-        };
-        let (mut opened, _lock) = DataDir::open(&dir.data_dir, dir.wal_dir.as_deref(), || Ok(identity)).unwrap();
-        fs::write(opened.raft.join("log"), "entries").unwrap();
-        fs::write(opened.kv.join("state"), "keys").unwrap();
-        opened.begin().unwrap();
-        dir
-    }
-
-    #[test]
-    fn setting_aside_is_finished_after_a_crash_at_any_step() {
-        for moved in 0..=DATA.len() {
-            let parent = tempfile::tempdir().unwrap();
-            let dir = member(parent.path());
-            let (lock, aside) = (dir.lock().unwrap(), dir.data_dir.join(SET_ASIDE));
-            dir.mark(Phase::SettingAside).unwrap();
-            fs::create_dir(&aside).unwrap();
-            for name in &DATA[..moved] {
-                unless_missing(fs::rename(dir.data_dir.join(name), aside.join(name))).unwrap();
-            }
-            assert_eq!(dir.inspect(&lock), Ok(Contents::Empty), "after {moved} entries");
-            assert_eq!(fs::read(aside.join("kv/state")).unwrap(), b"keys");
-            assert!(parent.path().join("wal/set-aside/raft/log").exists());
-        }
-    }
-
-    #[test]
-    fn directory_with_part_of_a_member_is_damaged_and_never_empty() {
-        for lost in ["data/FORMAT", "data"] {
-            let parent = tempfile::tempdir().unwrap();
-            let dir = member(parent.path());
-            fs::rename(parent.path().join(lost), parent.path().join("lost")).unwrap();
-            let lock = dir.lock().unwrap();
-            assert!(matches!(dir.inspect(&lock), Ok(Contents::Damaged(_))), "{lost}");
-            assert_eq!(dir.identity(), DamagedMember::default());
-            assert!(dir.set_aside(&lock, 1).unwrap().is_some());
-            assert_eq!((dir.inspect(&lock), dir.record().repairs), (Ok(Contents::Empty), 1));
-        }
-    }
-
-    #[test]
-    fn mark_does_not_apply_to_data_that_an_operator_has_replaced() {
-        let parent = tempfile::tempdir().unwrap();
-        let dir = member(parent.path());
-        dir.mark(Phase::Removed).unwrap();
-        assert_eq!(dir.inspect(&dir.lock().unwrap()), Ok(Contents::Removed));
-        dir.remove_all(&DATA).unwrap();
-        member(parent.path());
-        assert_eq!(dir.inspect(&dir.lock().unwrap()), Ok(Contents::Member));
-    }
 }

@@ -50,7 +50,7 @@ use std::{
 use rustix::fs::{FlockOperation, flock};
 
 pub use self::{
-    auto::{AutoDir, AutoRecord, Contents, Phase},
+    auto::{AutoDir, AutoRecord, Contents, DivergedCopy, Held, Phase, Volumes},
     check::check,
     directory::directory_warnings,
     format::{FORMAT_VERSION, FormatFile, Incarnation},

@@ -1,7 +1,8 @@
 //! Automatic membership (`--initial-cluster-state auto`): the I/O around the decisions in `replica::auto`.
 //!
 //! ```text
-//!   waiting    before the member starts: founds, joins, or sets its data aside
+//!   waiting    before the member starts: founds or joins
+//!   leaving    before that, if it has data that it cannot use: moves the data
 //!   restore    founding from the archive
 //!   running    after it has started: the leader's steps, and noticing the member's own removal
 //!   reports    serves and polls the reports on the peer ports
@@ -9,12 +10,14 @@
 //! A running member that turns out to be damaged or removed records that in its directory and restarts its process, so
 //! that all of these cases take the same path through `waiting`.
 
+mod leaving;
 mod reports;
 mod restore;
 pub(super) mod running;
 pub(super) mod waiting;
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -24,8 +27,11 @@ use std::{
 
 use api::{metrics::MembershipMetrics, tls::Tls};
 use aws_lc_rs::hmac;
-use host::{StartError, data_dir::AutoDir};
-use proto::node::DeclaredMember;
+use host::{
+    StartError,
+    data_dir::{AutoDir, holds_member},
+};
+use proto::node::{DeclaredMember, Member, Membership};
 use slog::{Logger, info, warn};
 
 pub use self::reports::PAGE;
@@ -48,10 +54,11 @@ enum Counted {
     RemoveUndeclared,
     Disarm,
     Move,
+    Keep,
 }
 
 /// The labels of [`Counted`], in the same order.
-const STEPS: [&str; 11] = [
+const STEPS: [&str; 12] = [
     "found",
     "restore",
     "join",
@@ -63,7 +70,18 @@ const STEPS: [&str; 11] = [
     "remove_undeclared",
     "disarm",
     "move",
+    "keep",
 ];
+
+/// A kind of problem, in the order of [`MembershipMetrics::PROBLEMS`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Problem {
+    InvalidList,
+    JoinSecret,
+    Stuck,
+    NotAsDeclared,
+    Waiting,
+}
 
 /// The state of automatic membership that outlives the member's startup.
 pub struct Automatic {
@@ -71,12 +89,14 @@ pub struct Automatic {
     token: String,
     config: AutoConfig,
     dir: AutoDir,
-    /// The last valid list of declared members.
+    /// The last valid list of declared members. It is empty if the list has been invalid since the member started.
     declared: Mutex<Vec<DeclaredMember>>,
     key: Option<hmac::Key>,
     tls: Option<Arc<Tls>>,
     election_timeout: Duration,
     steps: [AtomicU64; STEPS.len()],
+    /// The reason for each current problem.
+    problems: Mutex<BTreeMap<Problem, String>>,
     list_problem: Mutex<Repeated>,
     logger: Logger,
 }
@@ -85,16 +105,22 @@ impl Automatic {
     /// Reads the list and the secret. Returns `None` unless `config` selects automatic membership.
     pub fn new(config: &Config, tls: Option<&Arc<Tls>>, logger: &Logger) -> Result<Option<Arc<Self>>, StartError> {
         let Some(auto) = &config.auto else { return Ok(None) };
+        let declared = match auto.declared() {
+            // A mistyped list must not stop a cluster at its next restart. `reload` reports it.
+            Err(_) if holds_member(&config.data_dir) => Vec::new(),
+            declared => declared?,
+        };
         Ok(Some(Arc::new(Self {
             name: config.name.clone(),
             token: config.initial_cluster_token.clone(),
             config: auto.clone(),
             dir: config.auto_dir(),
-            declared: Mutex::new(auto.declared()?),
+            declared: Mutex::new(declared),
             key: auto.secret()?.map(|secret| hmac::Key::new(hmac::HMAC_SHA256, &secret)),
             tls: tls.cloned(),
             election_timeout: config.election_timeout,
             steps: Default::default(),
+            problems: Mutex::default(),
             list_problem: Mutex::default(),
             logger: logger.clone(),
         })))
@@ -106,7 +132,9 @@ impl Automatic {
 
     /// Reads the list again, and keeps the previous one if the file is unusable.
     fn reload(&self) {
-        match self.config.declared() {
+        let declared = self.config.declared();
+        self.set_problem(Problem::InvalidList, declared.as_ref().err().map(ToString::to_string));
+        match declared {
             Ok(members) if members != self.declared() => {
                 let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
                 info!(self.logger, "the declared members have changed"; "members" => names.join(","));
@@ -122,6 +150,39 @@ impl Automatic {
         }
     }
 
+    /// Declares the members of `table` if there has been no valid list, so that this member can still repair others.
+    fn fall_back_to(&self, table: &Membership) {
+        let mut declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
+        if declared.is_empty() {
+            let declare = |member: &Member| DeclaredMember {
+                name: member.name.clone(),
+                peer_urls: member.peer_urls.clone(),
+            };
+            declared.extend(table.members.iter().filter(|member| member.has_served()).map(declare));
+            declared.sort_by(|a, b| a.name.cmp(&b.name));
+        }
+    }
+
+    fn set_problem(&self, problem: Problem, reason: Option<String>) {
+        let mut problems = self.problems.lock().unwrap_or_else(PoisonError::into_inner);
+        match reason {
+            Some(reason) => problems.insert(problem, reason),
+            None => problems.remove(&problem),
+        };
+    }
+
+    fn problem(&self, problem: Problem) -> Option<String> {
+        let problems = self.problems.lock().unwrap_or_else(PoisonError::into_inner);
+        problems.get(&problem).cloned()
+    }
+
+    /// Returns the kind and the reason of each current problem.
+    pub fn problems(&self) -> Vec<(&'static str, String)> {
+        let problems = self.problems.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let named = |(problem, reason)| (MembershipMetrics::PROBLEMS[problem as usize], reason);
+        problems.into_iter().map(named).collect()
+    }
+
     fn count(&self, step: Counted) {
         self.steps[step as usize].fetch_add(1, Ordering::Relaxed);
     }
@@ -131,16 +192,17 @@ impl Automatic {
         MembershipMetrics {
             declared: self.declared().len(),
             steps: STEPS.into_iter().zip(counts).collect(),
+            problems: self.problems(),
         }
     }
 }
 
 /// Limits how often a polling loop logs the same message.
 #[derive(Default)]
-struct Repeated(Option<(String, Instant)>);
+pub(super) struct Repeated(Option<(String, Instant)>);
 
 impl Repeated {
-    fn is_due(&mut self, message: &str) -> bool {
+    pub(super) fn is_due(&mut self, message: &str) -> bool {
         let is_recent = |(last, at): &(String, Instant)| last == message && at.elapsed() < limits::MEMBERSHIP_LOG_EVERY;
         let is_due = !self.0.as_ref().is_some_and(is_recent);
         if is_due {

@@ -16,7 +16,7 @@ use proto::node::{DeclaredMember, MembershipReport, membership_report::State};
 use replica::auto::Poll;
 use serde_json::{Value, json};
 
-use super::Automatic;
+use super::{Automatic, Problem};
 use crate::{node::others::fan_out, peer::http_get};
 
 /// Path prefix of the report on the peer port.
@@ -24,18 +24,21 @@ pub const PAGE: &str = "/membership/";
 /// Length of a challenge, in hexadecimal digits. It is fixed, so that challenge and report cannot be split differently.
 const CHALLENGE_BYTES: usize = 32;
 
+const OTHER_SECRET: &str = "it does not have the same --join-secret-file";
+const OTHER_TOKEN: &str = "it has a different --initial-cluster-token";
+
 /// The reason why each declared member has no report, by name.
 pub type Failures = BTreeMap<String, String>;
 
 impl Automatic {
-    /// Returns the response to a `GET` of `path`, for a member in `state`.
-    pub(super) fn page(&self, path: &str, state: State) -> Option<String> {
+    /// Returns the response to a `GET` of `path`, for a member in `state`. No peer acts on a report without one.
+    pub(super) fn page(&self, path: &str, state: Option<State>) -> Option<String> {
         let challenge = path.strip_prefix(PAGE).filter(|text| text.len() == CHALLENGE_BYTES)?;
         let report = MembershipReport {
             name: self.name.clone(),
             token: self.token.clone(),
             declared: self.declared(),
-            state: Some(state),
+            state,
         };
         let report = report.encode_to_vec();
         let sign = |key| STANDARD.encode(hmac::sign(key, &[challenge.as_bytes(), &report].concat()));
@@ -52,6 +55,12 @@ impl Automatic {
                 Err(why) => drop(failures.insert(member.name, why)),
             }
         }
+        let mut strangers = failures.clone();
+        strangers.retain(|_, why| why.contains(OTHER_SECRET) || why.contains(OTHER_TOKEN));
+        self.set_problem(
+            Problem::JoinSecret,
+            (!strangers.is_empty()).then(|| describe(&strangers)),
+        );
         (Poll { declared, reports }, failures)
     }
 
@@ -86,12 +95,11 @@ impl Automatic {
         let report = field("report").ok_or(MALFORMED)?;
         if let Some(key) = &self.key {
             let signed = [challenge.as_bytes(), &report].concat();
-            hmac::verify(key, &signed, &field("proof").unwrap_or_default())
-                .map_err(|_| "it does not have the same --join-secret-file")?;
+            hmac::verify(key, &signed, &field("proof").unwrap_or_default()).map_err(|_| OTHER_SECRET)?;
         }
         let report = MembershipReport::decode(&report[..]).map_err(|_| MALFORMED)?;
         if report.token != self.token {
-            return Err("it has a different --initial-cluster-token".to_owned());
+            return Err(OTHER_TOKEN.to_owned());
         }
         if report.name != name {
             return Err(format!("the member at this URL has the name {:?}", report.name));

@@ -3,12 +3,7 @@
 //! A waiting member serves its report, and the health endpoints at `--listen-metrics-urls`. `/livez` succeeds, because a
 //! restart would not help, and `/readyz` fails. Its client ports are closed.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, sync::Arc, thread, time::Duration};
 
 use api::{
     metrics::MetricsSnapshot,
@@ -19,18 +14,18 @@ use api::{
 use arc_swap::ArcSwapOption;
 use host::{
     Cause, ClusterId, InitialMember, MemberId, StartError, Url,
-    data_dir::{AutoRecord, Contents, DataDirLock, Phase},
+    data_dir::{AutoRecord, Contents, DataDirLock, Phase, Volumes},
 };
-use proto::node::{Member, RemovedMember, RunningMember, membership_report::State};
-use replica::auto::{Disposal, EmptyPlan, Poll, dispose, has_leader, is_at, is_removed, plan_empty, repair_delay};
-use slog::{error, info, warn};
+use proto::node::{Member, RunningMember, membership_report::State};
+use replica::auto::{EmptyPlan, Poll, is_at, plan_empty};
+use slog::info;
 use tokio::runtime::Runtime;
 
-use super::{Automatic, Counted, Repeated, reports::describe, restore};
+use super::{Automatic, Counted, Problem, Repeated, reports::describe, restore};
 use crate::{
     config::Config,
     limits,
-    node::{joining, start::Listeners},
+    node::{joining, start::Listeners, status_samples},
     peer,
 };
 
@@ -54,9 +49,27 @@ impl Automatic {
         self: &Arc<Self>,
         config: &mut Config,
         listeners: &Listeners,
-        damage: Option<StartError>,
+        mut damage: Option<StartError>,
     ) -> Result<Start, StartError> {
+        let start = loop {
+            match self.try_wait(config, listeners, damage.take()) {
+                Ok(start) => break start,
+                Err(Interrupt::Failed(error)) => return Err(error),
+                Err(Interrupt::Retry) => {}
+            }
+        };
+        self.set_problem(Problem::Waiting, None);
+        Ok(start)
+    }
+
+    fn try_wait(
+        self: &Arc<Self>,
+        config: &mut Config,
+        listeners: &Listeners,
+        damage: Option<StartError>,
+    ) -> Result<Start, Interrupt> {
         let lock = self.dir.lock()?;
+        let volumes = self.dir.volumes();
         let contents = match (self.dir.inspect(&lock)?, damage) {
             (Contents::Member, Some(damage)) => Contents::Damaged(damage.to_string()),
             (contents, _) => contents,
@@ -66,46 +79,62 @@ impl Automatic {
         }
         // An operator who forces a new cluster has chosen this data, whatever its state.
         if config.force_new_cluster && contents != Contents::Empty {
-            return self.dir.mark(Phase::Normal).map(|()| Start::WithData);
+            return Ok(self.dir.mark(Phase::Normal).map(|()| Start::WithData)?);
         }
-        let mut waiting = Waiting::start(self, config, listeners)?;
-        match contents {
-            Contents::Damaged(why) => {
-                error!(self.logger, "this member's data is damaged: asking the leader to replace it"; "error" => why);
-                if !waiting.until_removed() {
-                    warn!(
-                        self.logger,
-                        "no leader can replace this member: trying to start with its data again"
-                    );
-                    return self.dir.mark(Phase::Normal).map(|()| Start::WithData);
-                }
-                let repairs = self.dir.record().repairs;
-                waiting.set_aside(&lock, repair_delay(repairs), repairs.saturating_add(1))?;
-            }
-            Contents::Removed => waiting.set_aside(&lock, Duration::ZERO, self.dir.record().repairs)?,
-            Contents::Empty | Contents::Member => {}
+        let foreign = volumes.foreign(&self.name);
+        let mut waiting = Waiting::start(self, config, listeners, volumes)?;
+        match (contents, foreign) {
+            (Contents::Empty | Contents::Member, _) => return waiting.until_listed(config, lock),
+            (_, Some(whose)) => waiting.leave_alone(&whose)?,
+            (Contents::Damaged(why), None) => waiting.repair(&lock, &why)?,
+            (Contents::Removed, None) => waiting.rejoin(&lock)?,
         }
-        waiting.until_listed(config, lock)
+        Err(Interrupt::Retry)
+    }
+}
+
+/// The reason why a wait ends without a start.
+pub(super) enum Interrupt {
+    /// The directories must be inspected again.
+    Retry,
+    Failed(StartError),
+}
+
+impl From<StartError> for Interrupt {
+    fn from(error: StartError) -> Self {
+        Self::Failed(error)
     }
 }
 
 /// A waiting member. Dropping it stops its servers, and leaves the listeners open.
-struct Waiting {
-    auto: Arc<Automatic>,
-    state: Arc<ArcSwapOption<State>>,
+pub(super) struct Waiting {
+    pub(super) auto: Arc<Automatic>,
+    /// The files that the member has inspected. Its decisions hold for no others.
+    pub(super) volumes: Volumes,
+    /// The state to report, once there has been a poll.
+    state: Arc<ArcSwapOption<Option<State>>>,
     logged: Repeated,
     runtime: Runtime,
 }
 
 impl Waiting {
-    fn start(auto: &Arc<Automatic>, config: &Config, listeners: &Listeners) -> Result<Self, StartError> {
+    fn start(
+        auto: &Arc<Automatic>,
+        config: &Config,
+        listeners: &Listeners,
+        volumes: Volumes,
+    ) -> Result<Self, StartError> {
         let failed = |error| StartError::new(Cause::Unusable, format!("cannot use the listeners: {error}"));
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(1).enable_all().build().map_err(failed)?;
-        let state = Arc::new(ArcSwapOption::<State>::empty());
+        auto.set_problem(Problem::Waiting, Some("it is polling the declared members".to_owned()));
+        let state = Arc::new(ArcSwapOption::<Option<State>>::empty());
         let pages: peer::Pages = Arc::new({
             let (auto, state) = (Arc::clone(auto), Arc::clone(&state));
-            move |path| auto.page(path, (*state.load_full()?).clone())
+            move |path| match path {
+                status_samples::PAGE => Some(format!("waiting: {}", auto.problem(Problem::Waiting)?)),
+                _ => auto.page(path, (*state.load_full()?).clone()),
+            }
         });
         let routes = http::router(NotStarted(Arc::clone(auto), config.flags.clone()));
         let copy = |listener: &Listener| {
@@ -124,73 +153,39 @@ impl Waiting {
         }
         Ok(Self {
             auto: Arc::clone(auto),
+            volumes,
             state,
             logged: Repeated::default(),
             runtime,
         })
     }
 
-    /// Reports `state`, and polls the declared members. Also returns why some have not responded.
-    fn poll(&self, state: State) -> (Poll, String) {
+    /// Reports `state`, and polls the declared members. Also returns why some have not responded. Fails if a volume has
+    /// been mounted or emptied meanwhile.
+    pub(super) fn poll(&self, state: Option<State>) -> Result<(Poll, String), Interrupt> {
+        self.check_volumes()?;
         self.state.store(Some(Arc::new(state)));
         self.auto.reload();
         let (poll, failures) = self.auto.poll();
-        (poll, describe(&failures))
+        self.check_volumes()?;
+        Ok((poll, describe(&failures)))
     }
 
-    fn pause(&mut self, reason: &str, failures: &str) {
+    fn check_volumes(&self) -> Result<(), Interrupt> {
+        let are_same = self.auto.dir.volumes() == self.volumes;
+        are_same.then_some(()).ok_or(Interrupt::Retry)
+    }
+
+    pub(super) fn pause(&mut self, reason: &str, failures: &str) {
+        self.auto.set_problem(Problem::Waiting, Some(reason.to_owned()));
         if self.logged.is_due(&format!("{reason}{failures}")) {
             info!(self.auto.logger, "waiting to start"; "reason" => reason, "unreachable" => failures);
         }
         thread::sleep(limits::MEMBERSHIP_POLL_EVERY);
     }
 
-    /// Reports damage until the leader has removed this member. Returns `false` if there is no leader for too long.
-    fn until_removed(&mut self) -> bool {
-        let (own, mut led_at) = (self.auto.dir.identity(), Instant::now());
-        while led_at.elapsed() < limits::DAMAGED_RETRY_AFTER {
-            let (poll, failures) = self.poll(State::Damaged(own));
-            if is_removed(&self.auto.name, own, &poll) {
-                return true;
-            }
-            if has_leader(&poll) {
-                led_at = Instant::now();
-            }
-            self.pause("its data is damaged, and the leader has not removed it yet", &failures);
-        }
-        false
-    }
-
-    /// Sets the data of a removed member aside, once `delay` has passed and a healthy cluster declares the member.
-    fn set_aside(&mut self, lock: &DataDirLock, delay: Duration, repairs: u32) -> Result<(), StartError> {
-        let began = Instant::now();
-        loop {
-            let is_backing_off = began.elapsed() < delay;
-            let (poll, failures) = self.poll(State::Removed(RemovedMember { is_backing_off }));
-            if is_backing_off {
-                let seconds = delay.as_secs();
-                let reason = format!("it was repaired recently, so this repair waits {seconds} s. Check its disk");
-                self.pause(&reason, &failures);
-            } else if dispose(&self.auto.name, None, &poll) != Disposal::Wait {
-                break;
-            } else {
-                let reason = "it was removed, and keeps its data until a cluster with a leader declares it again";
-                self.pause(reason, &failures);
-            }
-        }
-        match self.auto.dir.set_aside(lock, repairs)? {
-            Some(path) => warn!(self.auto.logger, "set this member's data aside"; "directory" => %path.display()),
-            None => warn!(
-                self.auto.logger,
-                "deleted this member's data: the disk has no space for a second copy"
-            ),
-        }
-        self.auto.count(Counted::SetAside);
-        Ok(())
-    }
-
     /// Reports an empty directory until this member can found or join a cluster.
-    fn until_listed(&mut self, config: &mut Config, lock: DataDirLock) -> Result<Start, StartError> {
+    fn until_listed(&mut self, config: &mut Config, lock: DataDirLock) -> Result<Start, Interrupt> {
         let auto = Arc::clone(&self.auto);
         // Store the ID before any peer learns it, so that a restart does not look like a lost disk.
         let mut id = auto
@@ -199,10 +194,10 @@ impl Waiting {
             .id;
         let mut earlier = Poll::default();
         loop {
-            let (poll, failures) = self.poll(State::Empty(id.0));
+            let (poll, failures) = self.poll(Some(State::Empty(id.0)))?;
             match plan_empty(&auto.name, id.0, &poll, &earlier) {
                 EmptyPlan::Found(members) => match self.timeline_to_restore(config) {
-                    Ok(timeline) => return self.found(config, (&members, &poll), timeline?, lock),
+                    Ok(timeline) => return Ok(self.found(config, (&members, &poll), timeline?, lock)?),
                     Err(error) => {
                         let reason = format!("all members are empty, but the archive may hold a cluster: {error}");
                         self.pause(&reason, &failures);
@@ -211,7 +206,7 @@ impl Waiting {
                 EmptyPlan::Adopt(peer) => {
                     let members = peer.table.unwrap_or_default().members;
                     let timeline = Some(peer.restored_from).filter(|timeline| *timeline != 0);
-                    return self.found(config, (&members, &poll), timeline, lock);
+                    return Ok(self.found(config, (&members, &poll), timeline, lock)?);
                 }
                 EmptyPlan::Join(peer) => {
                     info!(auto.logger, "joining a cluster"; "cluster" => %ClusterId(peer.cluster_id), "member" => %id);
@@ -269,6 +264,7 @@ impl Waiting {
             let text = "cannot join the cluster: it is being restored from an archive. Set the same --backup-to here";
             return Err(StartError::new(Cause::Joining, text));
         };
+        auto.set_problem(Problem::Waiting, Some("it is restoring the archive".to_owned()));
         let download = auto.dir.begin_restore(&lock, timeline)?;
         // The restore takes the lock itself.
         drop(lock);
@@ -319,6 +315,7 @@ impl HealthSource for NotStarted {
     fn metrics(&self) -> MetricsSnapshot {
         MetricsSnapshot {
             membership: Some(self.0.metrics()),
+            diverged_copies: self.0.dir.diverged_copies(),
             ..MetricsSnapshot::default()
         }
     }

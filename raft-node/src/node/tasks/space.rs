@@ -1,4 +1,5 @@
-//! Rejects writes that add data while one of this member's disks is nearly full, and manages the reserve files.
+//! Rejects writes that add data while one of this member's disks is nearly full, and manages the reserve files and
+//! the data that a repair has left.
 //!
 //! The thresholds are in `host::disks`. The parent module raises the NOSPACE alarm, which informs the other members.
 
@@ -7,19 +8,30 @@ use std::{
     time::Duration,
 };
 
-use host::disks::Disks;
+use host::{data_dir::AutoDir, disks::Disks};
 use replica::limits::CATCH_UP_LOG_BYTES;
+use slog::{info, warn};
 use tokio::time::{Instant, sleep};
 
 use super::blocking;
 use crate::{limits, node::Node};
 
 /// Monitors free space, updates `disk_full`, and allocates or releases the reserve files.
-pub async fn watch(node: Arc<Node>, mut disks: Disks) {
-    let mut full_since = None;
+pub async fn watch(node: Arc<Node>, mut disks: Disks, dir: AutoDir) {
+    let (mut full_since, measured) = (None, dir.clone());
+    let mut set_aside_bytes = blocking(move || measured.set_aside_bytes()).await;
     loop {
         let owed_bytes = node.published.owed_bytes.load(Ordering::Relaxed);
         let left = disks.left(owed_bytes, pending_bytes(&node));
+        if left < set_aside_bytes {
+            let dir = dir.clone();
+            match blocking(move || dir.delete_set_aside()).await {
+                Ok(()) => info!(node.logger, "deleted set-aside/ to free space"; "bytes" => set_aside_bytes),
+                Err(error) => warn!(node.logger, "cannot delete set-aside/ to free space"; "error" => %error),
+            }
+            set_aside_bytes = 0;
+            continue;
+        }
         // Held history gives way as the disk fills, so that it is released before writes are rejected.
         node.history_hold
             .set_bytes_max(left.min(limits::HELD_HISTORY_BYTES_MAX));
@@ -43,6 +55,19 @@ pub async fn watch(node: Arc<Node>, mut disks: Disks) {
         // Check again before the remaining space could be used up at the highest possible write rate.
         let full_in = Duration::from_millis(left / limits::DISK_BYTES_PER_MS_MAX);
         sleep(full_in.clamp(limits::SPACE_POLL_EVERY_MIN, limits::SPACE_POLL_EVERY)).await;
+    }
+}
+
+/// Publishes the copies in `diverged/` until an operator has deleted them. A running member never adds one.
+pub async fn count_diverged_copies(node: Arc<Node>, dir: AutoDir) {
+    loop {
+        let dir = dir.clone();
+        let copies = blocking(move || dir.diverged_copies()).await;
+        node.diverged_copies.send_replace(copies);
+        if node.diverged_copies.borrow().is_empty() {
+            return;
+        }
+        sleep(limits::SPACE_POLL_EVERY).await;
     }
 }
 
