@@ -2,7 +2,7 @@
 
 use std::{env, fs, io, path::PathBuf};
 
-const PROTOS: [&str; 19] = [
+const PROTOS: [&str; 20] = [
     "etcd/kv.proto",
     "etcd/auth.proto",
     "etcd/lease.proto",
@@ -21,6 +21,7 @@ const PROTOS: [&str; 19] = [
     "dipper/history.proto",
     "dipper/operations.proto",
     "dipper/overview.proto",
+    "dipper/recovery.proto",
     "dipper/usage.proto",
 ];
 

@@ -65,6 +65,17 @@ impl ClientBuilder {
         self
     }
 
+    /// Like [`ClientBuilder::user`], but also logs in at a member that has no quorum. Dipper only.
+    ///
+    /// Such a member cannot know whether the password has changed, so its token is valid only for [`Client::status`]
+    /// and for listing members and zones. Use this in tools that diagnose a cluster, and not for reading or writing keys.
+    pub fn user_for_status(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
+        let mut login = Login::with_password(name.into(), password.into());
+        login.accepts_status_token = true;
+        self.credentials.login = Some(Arc::new(login));
+        self
+    }
+
     /// Authenticates with an existing token. The client cannot renew the token when it expires.
     pub fn token(mut self, token: impl AsRef<str>) -> Self {
         self.credentials.login = Some(Arc::new(Login::with_token(token.as_ref())));

@@ -74,6 +74,9 @@ mod generated {
         pub mod overview {
             include!(concat!(env!("OUT_DIR"), "/dipper.overview.rs"));
         }
+        pub mod recovery {
+            include!(concat!(env!("OUT_DIR"), "/dipper.recovery.rs"));
+        }
         pub mod usage {
             include!(concat!(env!("OUT_DIR"), "/dipper.usage.rs"));
         }
@@ -101,11 +104,14 @@ impl From<node::command::Op> for node::Command {
 
 pub use generated::{
     authpb, dipper::cluster, dipper::follow, dipper::history, dipper::node, dipper::operations, dipper::overview,
-    dipper::usage, etcdserverpb, leasepb, mvccpb, v3electionpb, v3lockpb,
+    dipper::recovery, dipper::usage, etcdserverpb, leasepb, mvccpb, v3electionpb, v3lockpb,
 };
 
 /// An encoded `google.protobuf.FileDescriptorSet` of all .proto files in this crate.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+/// The metadata key with which a login accepts a token for status requests only, if the member has no quorum.
+pub const STATUS_LOGIN_KEY: &str = "dipper-status-login";
 
 /// The etcd API version that Status and `/version` report. Clients parse it: Kubernetes requires at least 3.5.13 to
 /// request watch progress.

@@ -170,6 +170,10 @@ async fn serve_until_stopped(
     let ending = tokio::select! {
         () = stops.next() => None,
         ending = running.ending() => Some(ending),
+        order = running.recovery_order() => {
+            rejoin::restart_to_recover(order);
+            return stop(running, stops, logger).await;
+        }
         never = supervisor.follow(&running, config.election_timeout) => match never {},
     };
     if let Some(ending) = &ending

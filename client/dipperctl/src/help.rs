@@ -76,6 +76,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("check perf", "--load m"),
     ("check datascale", "--load m"),
     ("doctor", "--watch 1m"),
+    ("recover", "--user root"),
     ("top", "--prefix /registry/pods/ --sort bytes"),
     ("bench put", "--key-prefix bench/ --clients 100 --seconds 5"),
     ("bench range", "--key-prefix bench/ --seconds 5"),

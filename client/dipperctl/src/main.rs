@@ -39,7 +39,7 @@ use crate::{
         alarm,
         auth::{self, role, user},
         bench, check, completion, defrag, doctor, downgrade, endpoint, follow, history, keys, lease, lock, man, member,
-        mirror, offline, snapshot, top, txn, undo, watch, zone,
+        mirror, offline, recover, snapshot, top, txn, undo, watch, zone,
     },
     failure::{Exit, Failure},
     output::{print_line, print_note},
@@ -134,6 +134,8 @@ enum Command {
     Check(check::Check),
     /// Diagnose the cluster and suggest fixes
     Doctor(doctor::Doctor),
+    /// Make one surviving member the cluster after the loss of a quorum
+    Recover(recover::Recover),
     /// Show live request statistics by client, user, method and key
     Top(top::Top),
     /// Benchmark the cluster's throughput and latency
@@ -158,6 +160,15 @@ impl Command {
             Self::Snapshot(snapshot) => snapshot.needs_cluster(),
             Self::Defrag(defrag) => defrag.needs_cluster(),
             _ => true,
+        }
+    }
+
+    /// Returns whether the command must also log in at a member that has no quorum.
+    fn works_without_quorum(&self) -> bool {
+        match self {
+            Self::Doctor(_) | Self::Recover(_) | Self::Member(member::Member::List { .. }) => true,
+            Self::Endpoint(endpoint) => endpoint.is_status(),
+            _ => false,
         }
     }
 }
@@ -215,6 +226,11 @@ fn run(Arguments { global, command }: Arguments) -> Result<(), Failure> {
     } else {
         global
     };
+    let global = if command.works_without_quorum() {
+        global.without_quorum()
+    } else {
+        global
+    };
     dispatch(command, &global)
 }
 
@@ -266,6 +282,7 @@ fn dispatch(command: Command, global: &Global) -> Result<(), Failure> {
             Command::Move(moving) => moving.run(global).await,
             Command::Check(check) => check.run(global).await,
             Command::Doctor(doctor) => doctor.run(global).await,
+            Command::Recover(recover) => recover.run(global).await,
             Command::Top(top) => top.run(global).await,
             Command::Bench(_)
             | Command::Completion(_)

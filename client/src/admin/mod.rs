@@ -4,6 +4,7 @@ mod auth;
 mod cluster;
 mod http;
 mod maintenance;
+mod recovery;
 pub(crate) mod snapshot;
 pub(crate) mod top;
 mod zones;

@@ -19,6 +19,8 @@ use crate::{
 pub(crate) struct Login {
     /// Name and password, or `None` if the application supplied a token.
     user: Option<(String, String)>,
+    /// Whether a member without a quorum may issue a token for status requests only.
+    pub accepts_status_token: bool,
     token: RwLock<Option<Token>>,
 }
 
@@ -41,6 +43,7 @@ impl Login {
     pub fn with_password(name: String, password: String) -> Self {
         Self {
             user: Some((name, password)),
+            accepts_status_token: false,
             token: RwLock::default(),
         }
     }
@@ -52,6 +55,7 @@ impl Login {
         let obtained_at = Instant::now();
         Self {
             user: None,
+            accepts_status_token: false,
             token: RwLock::new(Some(Token {
                 obtained_at,
                 text: Some(text),

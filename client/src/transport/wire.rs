@@ -172,6 +172,10 @@ impl Wire {
     /// Adds the auth token to `request`, logging in first if necessary.
     async fn add_token(&self, request: &mut http::Request<()>) -> Result<(), Status> {
         let Some(login) = &self.0.login else { return Ok(()) };
+        if login.accepts_status_token && request.uri().path() == AUTHENTICATE {
+            let value = http::HeaderValue::from_static("true");
+            request.headers_mut().insert(proto::STATUS_LOGIN_KEY, value);
+        }
         let token = match login.cached_token() {
             Some(token) => token.text,
             None if request.uri().path() == AUTHENTICATE => None,

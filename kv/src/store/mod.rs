@@ -16,6 +16,7 @@
 //! | `registry` | the leases, alarms, members, users and roles that commands consult in memory |
 //! | `flush` | the disk work of a flush |
 //! | `recovery` | crash recovery when the store opens |
+//! | `survivor` | lets one member continue alone after the loss of a quorum |
 //! | `sweep` | deletes obsolete rows after a compaction |
 //! | `hold` | keeps compacted history until the archive has it |
 //! | `options` | cache sizes and other limits |
@@ -28,6 +29,7 @@ mod journal;
 mod options;
 mod recovery;
 mod registry;
+mod survivor;
 mod sweep;
 pub(crate) mod writer;
 
@@ -44,7 +46,6 @@ use prost::Message;
 use proto::node::{CommandBatch, Lineage, Membership};
 
 use self::{
-    apply::members,
     hold::{FLUSH_MARK, HeldHistory, HistoryHold},
     registry::Registry,
     sweep::Sweeper,
@@ -137,10 +138,14 @@ impl<E: Engine> Store<E> {
         let (rows, mut batch) = (self.engine.snapshot(), Batch::default());
         if let Some(held) = HeldHistory::open(hold, &rows, self.state.compact_revision, &mut batch) {
             self.engine.write(&batch);
-            self.sweeper.skip_tombstones_before(hold::first_tombstone());
-            self.shared.write().hold_floor = Some(held.floor());
-            self.held = Some(held);
+            self.set_held(held);
         }
+    }
+
+    fn set_held(&mut self, held: HeldHistory) {
+        self.sweeper.skip_tombstones_before(hold::first_tombstone());
+        self.shared.write().hold_floor = Some(held.floor());
+        self.held = Some(held);
     }
 
     /// Returns whether the store was never bootstrapped.
@@ -161,29 +166,6 @@ impl<E: Engine> Store<E> {
         self.engine.write(&batch);
         self.registry.membership = Arc::new(membership);
         self.registry.is_bootstrapped = true;
-        self.flush();
-        self.publish_view(self.engine.snapshot());
-    }
-
-    /// Durably removes all members except `id`, to recover a cluster that has permanently lost its quorum. This
-    /// bypasses the log, so the state no longer matches that of any other member. `now_ms` is the Unix time.
-    pub fn keep_only(&mut self, id: u64, now_ms: u64) {
-        let membership = members::only(&self.registry.membership, id);
-        let mut batch = Batch::default();
-        let lineage = &mut self.registry.lineage;
-        lineage.forced_ms = now_ms.max(lineage.forced_ms + 1);
-        batch.put(
-            Family::Meta,
-            Bytes::from_static(layout::LINEAGE),
-            lineage.encode_to_vec().into(),
-        );
-        batch.put(
-            Family::Meta,
-            Bytes::from_static(layout::MEMBERSHIP),
-            membership.encode_to_vec().into(),
-        );
-        self.engine.write(&batch);
-        self.registry.membership = Arc::new(membership);
         self.flush();
         self.publish_view(self.engine.snapshot());
     }

@@ -24,7 +24,7 @@ use crate::{
     },
     services::{
         auth, cluster, election, follow, history, kv, lease, lock, lock_queue::LockQueue, maintenance, overview,
-        snapshot, usage, zones,
+        recovery, snapshot, usage, zones,
     },
     usage::{Request as RequestUsage, client_label},
     watch::session,

@@ -14,6 +14,7 @@ use kv::{Response, View, engine::Engine};
 use proto::{
     Error,
     node::{Command, Membership},
+    recovery::{RecoverRequest, RecoverResponse},
     usage::{Order, TopResponse},
 };
 use std::{future::Future, sync::Arc, time::Duration};
@@ -177,6 +178,8 @@ pub trait Member: Send + Sync + 'static {
     /// Returns each peer's usage statistics, sorted by `order`. The statistics cover the time since the previous call
     /// with the same `subscriber`.
     fn peer_usage(&self, subscriber: u64, order: Order) -> impl Future<Output = Vec<TopResponse>> + Send;
+    /// Takes a step of the recovery from a lost quorum.
+    fn recover(&self, request: RecoverRequest) -> impl Future<Output = Result<RecoverResponse, Error>> + Send;
     /// Wakes the Raft thread to process queued requests. Each client-serving runtime calls this when it becomes idle.
     fn flush_inbox(&self);
 }

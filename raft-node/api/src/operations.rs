@@ -308,6 +308,7 @@ impl<M: Member> Session<M> {
     fn step(&self, operation: Operation) -> Result<Step, Error> {
         let timeout = (operation.timeout_ms > 0).then(|| Duration::from_millis(operation.timeout_ms.into()));
         let caller = Caller {
+            accepts_status_token: false,
             deadline: self.context.deadline(timeout),
             ..self.caller.clone()
         };

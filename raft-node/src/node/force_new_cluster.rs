@@ -1,43 +1,201 @@
-//! `--force-new-cluster`: after a permanent loss of quorum, one member continues alone with its data.
+//! A start in which one member continues alone with its data, for `--force-new-cluster` or `dipperctl recover`.
 //!
 //! The surviving member's whole log is treated as committed, because any entry may have been acknowledged to a client.
-//! An unknown number of acknowledged writes after its last entry are lost. The other members are marked as removed. If
-//! one of them returns, it is told to exit instead of serving a divergent history.
+//! An unknown number of acknowledged writes after its last entry are lost. The other members are marked as removed.
+//!
+//! Each instruction is used once. The FORCED file spends the flag, and an [`Order`] is never on disk.
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 use api::tls::Tls;
-use host::{MemberId, StartError, data_dir::DataDir};
+use host::{
+    MemberId, StartError,
+    data_dir::{DataDir, Phase, holds_member, read_force_record, write_force_record},
+    limits::STARTUP_REQUEST_TIMEOUT,
+};
 use kv::{RocksEngine, Store};
-use proto::node::Membership;
-use replica::log::Recovered;
+use proto::node::{Lineage, Member, RunningMember};
+use replica::{
+    extend_with_log,
+    log::{Log as _, Recovered, rocks::RocksLog},
+    quorum_loss::{ForceRecord, Refusal},
+};
 use slog::{Logger, warn};
 
-use super::joining::request_members;
-use crate::config::Config;
+use super::survey::Survey;
+use crate::{config::Config, limits};
 
-/// Returns whether this start must force a new cluster. If an earlier start already applied `--force-new-cluster`, the
-/// flag is ignored, because it would remove the members added since then. Fails without changing anything if a quorum
-/// is still reachable.
-pub fn is_due(
-    config: &Config,
-    data_dir: &DataDir,
-    known: &Membership,
-    (tls, logger): (Option<&Arc<Tls>>, &Logger),
-) -> Result<bool, StartError> {
-    if !config.force_new_cluster || data_dir.is_new {
-        data_dir.record_forced(false)?;
-        return Ok(false);
+/// The reason why a start may force a new cluster.
+#[derive(Clone, Debug)]
+pub enum Force {
+    Flag,
+    Recovery(Order),
+}
+
+/// The instruction of `dipperctl recover`, which a member passes to its own next process image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Order {
+    /// The process, data directory and last entry that the order applies to.
+    target: String,
+    /// The highest revision of any surviving member.
+    highest_revision: i64,
+}
+
+impl Order {
+    /// The environment variable that carries the order.
+    pub const VARIABLE: &str = "DIPPER_RECOVERY_ORDER";
+
+    /// Creates an order for this process. `last` is the term and index of the member's last entry.
+    pub(super) fn new(incarnation: &str, last: (u64, u64), highest_revision: i64) -> Self {
+        Self {
+            target: format!("{}/{incarnation}/{}/{}", std::process::id(), last.0, last.1),
+            highest_revision,
+        }
     }
-    if data_dir.was_forced() {
-        warn!(
-            logger,
-            "--force-new-cluster was applied at an earlier start and is now ignored: remove the flag"
+
+    fn from_environment() -> Option<Self> {
+        let text = std::env::var(Self::VARIABLE).ok()?;
+        let (target, revision) = text.split_once(' ')?;
+        Some(Self {
+            target: target.to_owned(),
+            highest_revision: revision.parse().ok()?,
+        })
+    }
+}
+
+impl fmt::Display for Order {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.target, self.highest_revision)
+    }
+}
+
+/// Decides, before the start changes anything else, whether it may force a new cluster. Clears the flag in `config`
+/// if it is spent.
+pub fn arm(config: &mut Config, logger: &Logger) -> Result<Option<Force>, StartError> {
+    let order = Order::from_environment();
+    if config.force_new_cluster || read_force_record(&config.data_dir) != ForceRecord::None {
+        let directories = config.auto_dir();
+        let lock = directories.lock()?;
+        if config.auto.is_some() {
+            // Data that a crash left half set aside or half restored does not count.
+            directories.inspect(&lock)?;
+        }
+        let (stored, has_data) = (read_force_record(&config.data_dir), holds_member(&config.data_dir));
+        let record = stored.at_start(config.force_new_cluster, has_data && order.is_none(), now_ms());
+        if record != stored {
+            write_force_record(&config.data_dir, record)?;
+        }
+        if record == ForceRecord::Spent {
+            warn!(
+                logger,
+                "--force-new-cluster is now ignored: remove the flag. It applies once, to the data that the member has \
+                 when the flag first appears. To use it again, start once without it"
+            );
+            config.force_new_cluster = false;
+        }
+    }
+    Ok(order
+        .map(Force::Recovery)
+        .or(config.force_new_cluster.then_some(Force::Flag)))
+}
+
+impl Force {
+    /// Returns whether the instruction applies to the opened data, whose committed entries are applied. The flag fails
+    /// the start if a quorum is still reachable.
+    pub fn is_due(
+        &self,
+        data_dir: &DataDir,
+        (log, store): (&RocksLog, &Store<RocksEngine>),
+        (tls, logger): (Option<&Arc<Tls>>, &Logger),
+    ) -> Result<bool, StartError> {
+        let last = log.recovered().last;
+        match self {
+            Self::Recovery(order) => {
+                let incarnation = data_dir.incarnation.to_string();
+                let is_due = *order == Order::new(&incarnation, (last.term, last.index), order.highest_revision);
+                if !is_due {
+                    warn!(
+                        logger,
+                        "ignoring the order of dipperctl recover: this member has changed since"
+                    );
+                }
+                Ok(is_due)
+            }
+            // A member that was still joining has no data to continue with.
+            Self::Flag if data_dir.is_new || store.is_empty() => Ok(false),
+            Self::Flag => {
+                let own = RunningMember {
+                    cluster_id: data_dir.cluster.0,
+                    id: data_dir.member.0,
+                    table: Some((**store.membership()).clone()),
+                    lineage: Some(Lineage {
+                        last_index: last.index,
+                        ..extend_with_log(store.lineage(), last, &log.reader())
+                    }),
+                    ..RunningMember::default()
+                };
+                check_quorum_is_lost(own, tls).or_else(|refusal| {
+                    write_force_record(&data_dir.root, read_force_record(&data_dir.root).refused(now_ms()))?;
+                    Err(refusal)
+                })?;
+                Ok(true)
+            }
+        }
+    }
+
+    /// Removes all other members from the cluster, and logs which data may be lost.
+    pub fn apply(
+        &self,
+        config: &Config,
+        data_dir: &DataDir,
+        store: &mut Store<RocksEngine>,
+        logger: &Logger,
+    ) -> Result<(), StartError> {
+        let known = Arc::clone(store.membership());
+        let others = known.members.iter().map(|member| MemberId(member.id));
+        let others: Vec<String> = others
+            .filter(|id| *id != data_dir.member)
+            .map(|id| id.to_string())
+            .collect();
+        let (applied, revision) = (store.applied(), store.view().revision());
+        let (cause, raised) = match self {
+            Self::Flag => ("--force-new-cluster", None),
+            Self::Recovery(order) => {
+                let highest = revision.max(order.highest_revision);
+                ("dipperctl recover", raised_revision(highest, known.follows))
+            }
+        };
+        let warning = format!(
+            "forcing a one-member cluster ({cause}): this member has all writes up to revision {revision} (entry {}, \
+             term {}). Any later writes that other members acknowledged are lost. Removed: {}",
+            applied.index,
+            applied.term,
+            others.join(", ")
         );
-        return Ok(false);
+        eprintln!("dipper: {warning}");
+        warn!(logger, "{}", warning; "new_revision" => raised.unwrap_or(revision));
+        if config.auto.is_some() {
+            // The operator has chosen this data, even if it was marked as removed or damaged.
+            config.auto_dir().mark(Phase::Normal)?;
+        }
+        store.keep_only(&configured_member(config, data_dir.member), now_ms(), raised);
+        Ok(())
     }
-    check_quorum_is_lost(known, data_dir.member, tls)?;
-    Ok(true)
+}
+
+/// Records that the flag is spent for the opened data, whether it has forced a cluster or not. A volume may have been
+/// mounted since [`arm`]. A crash before this is harmless: a forced member has served nothing, and is still alone.
+pub fn spend(data_dir: &DataDir) -> Result<(), StartError> {
+    match read_force_record(&data_dir.root) {
+        ForceRecord::Spent => Ok(()),
+        ForceRecord::None | ForceRecord::Refused(_) => write_force_record(&data_dir.root, ForceRecord::Spent),
+    }
+}
+
+/// Returns the revision at which a recovery continues after `highest`. A cluster that `follows` another one keeps its
+/// revision, or it would take the source's next changes for ones that it already has.
+pub(super) fn raised_revision(highest: i64, follows: bool) -> Option<i64> {
+    (!follows).then(|| highest.saturating_add(limits::RECOVERY_REVISION_RAISE))
 }
 
 /// Returns the recovered log state with every entry marked as committed.
@@ -47,40 +205,31 @@ pub fn all_committed(found: &Recovered) -> Recovered {
     found
 }
 
-/// Removes all other members from the cluster, and logs which data may be lost.
-pub fn force(data_dir: &DataDir, store: &mut Store<RocksEngine>, logger: &Logger) -> Result<(), StartError> {
-    let known = Arc::clone(store.membership());
-    let others = known.members.iter().map(|member| MemberId(member.id));
-    let others: Vec<String> = others
-        .filter(|id| *id != data_dir.member)
-        .map(|id| id.to_string())
-        .collect();
-    let (applied, revision) = (store.applied(), store.view().revision());
-    let warning = format!(
-        "forcing a one-member cluster (--force-new-cluster): this member has all writes up to revision {revision} \
-         (entry {}, term {}). Any later writes that other members acknowledged are lost. Removed: {}",
-        applied.index,
-        applied.term,
-        others.join(", ")
-    );
-    eprintln!("dipper: {warning}");
-    warn!(logger, "{}", warning);
-    store.keep_only(data_dir.member.0, doctor::unix_ms() as u64);
-    data_dir.record_forced(true)
+fn configured_member(config: &Config, id: MemberId) -> Member {
+    let urls = config.initial_advertise_peer_urls.iter();
+    let mut peer_urls: Vec<String> = urls.map(|url| url.as_str().to_owned()).collect();
+    peer_urls.sort();
+    Member {
+        id: id.0,
+        name: config.name.clone(),
+        peer_urls,
+        ..Member::default()
+    }
 }
 
-fn check_quorum_is_lost(known: &Membership, own: MemberId, tls: Option<&Arc<Tls>>) -> Result<(), StartError> {
-    let others = || known.voters().filter(|voter| voter.id != own.0);
-    let urls: Vec<String> = others().flat_map(|voter| voter.peer_urls.clone()).collect();
-    let live: Vec<String> = request_members(&urls, tls)
-        .filter(|(_, page)| page.as_ref().is_ok_and(|page| page.cluster_id == known.cluster_id))
-        .map(|(url, _)| url)
-        .collect();
-    let answering: Vec<String> = others()
-        .filter_map(|voter| voter.peer_urls.iter().find(|url| live.contains(url)).cloned())
-        .collect();
-    if !answering.is_empty() && answering.len() + 1 > known.voters().count() / 2 {
-        return Err(StartError::quorum_reachable(&answering));
+fn check_quorum_is_lost(own: RunningMember, tls: Option<&Arc<Tls>>) -> Result<(), StartError> {
+    let id = own.id;
+    let is_sole_voter = (own.table.as_ref()).is_some_and(|table| table.voters().map(|voter| voter.id).eq([id]));
+    let timeouts = (STARTUP_REQUEST_TIMEOUT, STARTUP_REQUEST_TIMEOUT);
+    let survey = Survey::gather(own, Vec::new(), &[], (tls.cloned(), timeouts));
+    match survey.check_quorum_is_lost() {
+        Ok(()) => Ok(()),
+        // etcd's runbooks also use the flag on a cluster of one member, which overrules no other voter.
+        Err(Refusal::QuorumReachable(candidate)) if candidate == id && is_sole_voter => Ok(()),
+        Err(_) => Err(StartError::quorum_reachable(&survey.responding_urls())),
     }
-    Ok(())
+}
+
+fn now_ms() -> u64 {
+    doctor::unix_ms() as u64
 }

@@ -17,6 +17,7 @@ use kv::{Response, RocksEngine};
 use proto::{
     Error,
     node::{Command, Membership},
+    recovery::{RecoverRequest, RecoverResponse},
     usage::{Order, TopResponse},
 };
 use replica::{Answer, Input, MemberId};
@@ -218,6 +219,10 @@ impl Member for Node {
 
     async fn peer_usage(&self, subscriber: u64, order: Order) -> Vec<TopResponse> {
         self.request_peer_usage(subscriber, order).await
+    }
+
+    async fn recover(&self, request: RecoverRequest) -> Result<RecoverResponse, Error> {
+        self.take_recovery_step(request).await
     }
 
     fn flush_inbox(&self) {

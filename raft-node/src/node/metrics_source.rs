@@ -19,7 +19,7 @@ use proto::{
 use serde_json::json;
 
 use super::{
-    Node, Running, auto, status_samples,
+    Node, Running, auto, status_samples, survey,
     tasks::{integrity, token_clocks},
     usage,
 };
@@ -200,6 +200,7 @@ pub fn peer_page(path: &str, view: &View, node: Option<Arc<Node>>) -> Option<Str
         page if page.starts_with(token_clocks::PAGE) => token_clocks::page(&*node?, page),
         page if page.starts_with(auto::PAGE) => auto::running::page(&*node?, page),
         status_samples::PAGE => node.map(|node| node.status_page()),
+        survey::PAGE => node.map(|node| survey::page(&node.recovery_report())),
         "/version" => Some(
             json!({"etcdserver": proto::ETCD_VERSION, "etcdcluster": proto::ETCD_CLUSTER_VERSION,
                 "storage": proto::ETCD_CLUSTER_VERSION})

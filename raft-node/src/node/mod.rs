@@ -20,9 +20,11 @@ mod members;
 mod metrics_source;
 mod opening;
 mod others;
+mod recovery;
 mod root_user;
 mod start;
 mod status_samples;
+mod survey;
 mod tasks;
 mod usage;
 
@@ -75,6 +77,7 @@ use crate::{
 };
 
 pub use self::{
+    force_new_cluster::Order,
     members::{ExitReason, Left},
     metrics_source::Progress,
     start::{Prepared, prepare},
@@ -107,6 +110,7 @@ pub struct Node {
     peers: Arc<PeerNet>,
     auto: Option<Arc<auto::Automatic>>,
     diverged_copies: watch::Sender<Vec<DivergedCopy>>,
+    recovery: Arc<recovery::Recovery>,
     status_samples: StatusSamples,
     subscribers: UsageSubscribers,
     /// The gRPC server's traffic counters. `None` until the server is running.

@@ -20,12 +20,17 @@ use kv::{HistoryHold, RocksEngine, Store, engine::FileError};
 use proto::node::Membership;
 use replica::{
     QueueBytes, Replica, ReplicaConfig, initial_membership,
-    log::{Log, rocks::RocksLog},
+    log::{Log, Recovered, rocks::RocksLog},
     log_start_after_install, replay,
 };
 use slog::{Logger, info, warn};
 
-use super::{auto::waiting::Start, force_new_cluster, joining, tasks::integrity};
+use super::{
+    auto::waiting::Start,
+    force_new_cluster::{Force, all_committed},
+    joining,
+    tasks::integrity,
+};
 use crate::{
     config::{ClusterState, Config, look_up},
     driver::Waiter,
@@ -57,10 +62,10 @@ struct Storage {
 }
 
 /// Opens the member's data directory, or creates it, and recovers the member. `start` is the decision of automatic
-/// membership. Also returns the directory if it has never been used in a cluster.
+/// membership, and `force` the instruction to continue alone. Also returns the directory if it has never been used in a cluster.
 pub(super) fn open_member(
     config: &mut Config,
-    start: Option<Start>,
+    (start, force): (Option<Start>, Option<Force>),
     tls: Option<&Arc<Tls>>,
     logger: &Logger,
 ) -> Result<(Opened, DataDirLock, Option<UnusedDir>), StartError> {
@@ -93,7 +98,7 @@ pub(super) fn open_member(
         "restarting: the initial cluster flags are ignored"
     };
     info!(logger, "{}", message; "member" => %data_dir.member, "cluster" => %data_dir.cluster);
-    Ok((open(config, storage, joined, tls, logger)?, lock, unused))
+    Ok((open(config, storage, (joined, force), tls, logger)?, lock, unused))
 }
 
 impl Storage {
@@ -157,7 +162,7 @@ impl Storage {
 fn open(
     config: &Config,
     storage: Storage,
-    joined: Option<joining::Cluster>,
+    (joined, force): (Option<joining::Cluster>, Option<Force>),
     tls: Option<&Arc<Tls>>,
     logger: &Logger,
 ) -> Result<Opened, StartError> {
@@ -176,24 +181,7 @@ fn open(
     if cut > 0 {
         warn!(logger, "discarded a torn write at the end of the log: it was never acknowledged"; "bytes" => cut);
     }
-    let (before, began) = (store.applied().index, Instant::now());
-    data_dir.format.raise_for_cluster_version(store.membership().version);
-    let apply = |store: &mut Store<_>, entries: &[_]| {
-        store.apply(entries);
-        data_dir.format.raise_for_cluster_version(store.membership().version);
-    };
-    let goes_on_alone = force_new_cluster::is_due(config, &data_dir, store.membership(), (tls, logger))?;
-    let found = if goes_on_alone {
-        force_new_cluster::all_committed(log.recovered())
-    } else {
-        log.recovered().clone()
-    };
-    replay(&found, &log.reader(), &mut store, apply).map_err(StartError::of_log)?;
-    info!(logger, "replayed the log"; "from" => before, "to" => store.applied().index,
-        "took_ms" => began.elapsed().as_millis() as u64);
-    if goes_on_alone {
-        force_new_cluster::force(&data_dir, &mut store, logger)?;
-    }
+    let found = replay_log(config, (&data_dir, &log, &mut store), force, (tls, logger))?;
     check_state(config, &data_dir, &store)?;
     let replica_config = replica_config(data_dir.member, config, logger);
     let mut replica = Replica::new(&replica_config, &found, log.reader(), &store);
@@ -220,6 +208,34 @@ fn open(
         others,
         has_founded,
     })
+}
+
+/// Applies the committed entries. If `force` is due, also applies all others, and makes this member the whole cluster.
+/// Returns the log's state for the replica.
+fn replay_log(
+    config: &Config,
+    (data_dir, log, store): (&DataDir, &RocksLog, &mut Store<RocksEngine>),
+    force: Option<Force>,
+    (tls, logger): (Option<&Arc<Tls>>, &Logger),
+) -> Result<Recovered, StartError> {
+    let (before, began) = (store.applied().index, Instant::now());
+    data_dir.format.raise_for_cluster_version(store.membership().version);
+    let apply = |store: &mut Store<_>, entries: &[_]| {
+        store.apply(entries);
+        data_dir.format.raise_for_cluster_version(store.membership().version);
+    };
+    replay(log.recovered(), &log.reader(), store, apply).map_err(StartError::of_log)?;
+    info!(logger, "replayed the log"; "from" => before, "to" => store.applied().index,
+        "took_ms" => began.elapsed().as_millis() as u64);
+    match force {
+        Some(force) if force.is_due(data_dir, (log, store), (tls, logger))? => {
+            let found = all_committed(log.recovered());
+            replay(&found, &log.reader(), store, apply).map_err(StartError::of_log)?;
+            force.apply(config, data_dir, store, logger)?;
+            Ok(found)
+        }
+        _ => Ok(log.recovered().clone()),
+    }
 }
 
 /// Rejects a state that is marked as corrupt or fails the initial corruption check.
@@ -281,17 +297,9 @@ fn open_files(
 /// Fails if the flags describe a different member of the same cluster. In all other cases, the identity in the data
 /// directory takes precedence over the flags.
 fn check_flags(config: &Config, dir: &DataDir, known: &Membership, logger: &Logger) -> Result<(), StartError> {
-    // With automatic membership, IDs are random, so only the address identifies a member.
-    let is_advertised = |url: &String| config.initial_advertise_peer_urls.iter().any(|own| own.as_str() == url);
-    let at_address = known
-        .members
-        .iter()
-        .find(|member| member.peer_urls.iter().any(is_advertised));
-    let flags = match at_address.filter(|member| config.auto.is_some() && member.replaces == 0) {
-        Some(member) if known.member(dir.member.0).is_some() => MemberId(member.id),
-        _ => config.member_id(),
-    };
-    if flags != dir.member && known.members.iter().any(|member| member.id == flags.0) {
+    let flags = config.member_id();
+    // With automatic membership, IDs are random and addresses may move, so the flags describe no member.
+    if config.auto.is_none() && flags != dir.member && known.members.iter().any(|member| member.id == flags.0) {
         return Err(StartError::other_member(&dir.root, dir.member, flags));
     }
     info!(logger, "the initial cluster flags apply only to the first start"; "flags" => "--initial-*");

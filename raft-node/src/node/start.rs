@@ -38,10 +38,15 @@ use tokio::{
 
 use super::{
     Certificates, Node, Running,
-    auto::{Automatic, waiting::is_damage},
+    auto::{
+        Automatic,
+        waiting::{Start, is_damage},
+    },
+    force_new_cluster::{self, Force},
     listen::{bind, sockets},
     lookups::Lookups,
     opening::{Opened, open_member},
+    recovery::{self, Recovery},
     request_limits,
     status_samples::StatusSamples,
     tasks,
@@ -111,14 +116,24 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
     // With automatic membership the start can wait indefinitely. A refused connection is the only failure after which
     // every client safely uses another member, so close the client ports meanwhile.
     let client_listeners = auto.is_none().then_some(client_listeners);
-    let mut damage = None;
+    let has_flag = config.force_new_cluster;
+    let (mut force, mut damage) = (force_new_cluster::arm(config, logger)?, None);
+    // An operator who sets the flag has chosen this data, whatever its state, so it is neither repaired nor set aside.
+    let is_forced = matches!(force, Some(Force::Flag));
     let (opened, lock, unused) = loop {
-        let start = auto.as_ref().map(|auto| auto.wait(config, &listeners, damage.take()));
-        match open_member(config, start.transpose()?, peers, logger) {
-            Err(error) if auto.is_some() && is_damage(&error) && !config.force_new_cluster => damage = Some(error),
+        let start = match &auto {
+            Some(_) if is_forced => Some(Start::WithData),
+            Some(auto) => Some(auto.wait(config, &listeners, damage.take())?),
+            None => None,
+        };
+        match open_member(config, (start, force.take()), peers, logger) {
+            Err(error) if auto.is_some() && is_damage(&error) && !is_forced => damage = Some(error),
             opened => break opened?,
         }
     };
+    if has_flag {
+        force_new_cluster::spend(&opened.data_dir)?;
+    }
     Ok(Prepared {
         clients: client_listeners.map_or_else(|| ClientListeners::bind(config, clients), Ok)?,
         listeners,
@@ -149,6 +164,7 @@ impl Prepared {
         let (log, has_founded) = (opened.log.reader(), opened.has_founded);
         let history_hold = opened.state_directory.history_hold().clone();
         let (incarnation, watermarks) = (opened.data_dir.incarnation.0, opened.data_dir.watermarks_file());
+        let recovery = Recovery::open(&opened.data_dir);
         let core = Core::start(config, identity, opened, (listeners.peer, certificates), logger)?;
         let inbox = Arc::clone(&core.inbox);
         let background = tokio::runtime::Builder::new_multi_thread()
@@ -159,7 +175,7 @@ impl Prepared {
             .enable_all()
             .build()
             .map_err(|error| unusable("threads", &error))?;
-        let node = Arc::new(core.node(config, identity, (history_hold, auto), &background, logger)?);
+        let node = Arc::new(core.node(config, identity, (history_hold, auto, recovery), &background, logger)?);
         drop(core.node_slot.set(Arc::downgrade(&node)));
         let addresses = clients
             .grpc
@@ -177,6 +193,7 @@ impl Prepared {
             watermarks,
         };
         tasks::start(&background, &node, config, found);
+        background.spawn(recovery::forget_choice(Arc::clone(&node)));
         let (driver, peers) = (core.driver, core.peers);
         Ok(Running {
             node,
@@ -321,7 +338,7 @@ impl Core {
         &self,
         config: &Config,
         identity: Identity,
-        (history_hold, auto): (kv::HistoryHold, Option<Arc<Automatic>>),
+        (history_hold, auto, recovery): (kv::HistoryHold, Option<Arc<Automatic>>, Arc<Recovery>),
         background: &Runtime,
         logger: &Logger,
     ) -> Result<Node, StartError> {
@@ -349,6 +366,7 @@ impl Core {
             peers: Arc::clone(&self.peers),
             auto,
             diverged_copies: watch::Sender::default(),
+            recovery,
             status_samples: StatusSamples::default(),
             subscribers: UsageSubscribers::default(),
             traffic: ArcSwapOption::empty(),

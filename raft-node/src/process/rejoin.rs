@@ -11,12 +11,17 @@ use host::{
 };
 use slog::{Logger, error, warn};
 
-use crate::{config::Config, node::ExitReason};
+use crate::{
+    config::Config,
+    node::{ExitReason, Order},
+};
 
 /// The member's directories, if it uses automatic membership. The panic hook needs them.
 static DIRECTORIES: OnceLock<AutoDir> = OnceLock::new();
 /// Set once the process must run again.
 static IS_DUE: OnceLock<()> = OnceLock::new();
+/// The order of `dipperctl recover`. Only the next process image gets it.
+static ORDER: OnceLock<Order> = OnceLock::new();
 
 /// Texts in the panics of a read that found damage: RocksDB's checksums, the state's records and the log's entries.
 const DAMAGE: [&str; 3] = ["Corruption:", "corrupt row", "cannot trust entry"];
@@ -74,6 +79,12 @@ pub fn restart() {
     IS_DUE.get_or_init(|| ());
 }
 
+/// Makes [`restart_if_due`] restart the member with `order`.
+pub fn restart_to_recover(order: Order) {
+    ORDER.get_or_init(|| order);
+    restart();
+}
+
 /// Runs this program again if [`restart`] has asked for that and no stop signal has arrived. Returns `false` if it
 /// should have, but could not.
 pub fn restart_if_due() -> bool {
@@ -87,7 +98,11 @@ pub fn restart_if_due() -> bool {
     {
         let mut arguments = std::env::args_os();
         let name = arguments.next().unwrap_or_default();
-        let error = Command::new(&program).arg0(name).args(arguments).exec();
+        let mut command = Command::new(&program);
+        command.arg0(name).args(arguments).env_remove(Order::VARIABLE);
+        let error = command
+            .envs(ORDER.get().map(|order| (Order::VARIABLE, order.to_string())))
+            .exec();
         eprintln!("dipper: cannot run {} again: {error}", program.display());
     }
     false

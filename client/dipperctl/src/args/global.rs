@@ -113,6 +113,9 @@ pub struct Global {
     /// The password entered at the prompt.
     #[arg(skip)]
     prompted_password: OnceCell<Secret>,
+    /// Whether clients also log in at a member that has no quorum.
+    #[arg(skip)]
+    is_for_status: bool,
 }
 
 /// TLS settings and credentials for the destination cluster of `make-mirror`, `follow` and `move`.
@@ -181,6 +184,19 @@ impl Global {
         }
     }
 
+    /// Lets clients log in without a quorum, for a command that needs only the status of members.
+    pub fn without_quorum(self) -> Self {
+        Self {
+            is_for_status: true,
+            ..self
+        }
+    }
+
+    /// Returns whether a flag or one of `--endpoints` calls for TLS.
+    pub fn uses_tls(&self) -> bool {
+        !matches!(self.tls(&self.endpoints), Ok(None))
+    }
+
     /// Replaces the endpoints with those found through `--discovery-srv`, if that flag is set.
     pub fn with_discovered_endpoints(mut self) -> Result<Self, Failure> {
         if let Some(endpoints) = self.discovery.endpoints()? {
@@ -214,6 +230,7 @@ impl Global {
         let builder = Client::builder();
         let builder = match (self.user_and_password()?, &self.auth_jwt_token) {
             (_, Some(token)) => builder.token(&token.0),
+            (Some((name, password)), None) if self.is_for_status => builder.user_for_status(name, password),
             (Some((name, password)), None) => builder.user(name, password),
             (None, None) => builder,
         };

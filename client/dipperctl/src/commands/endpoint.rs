@@ -38,6 +38,10 @@ enum Query {
 }
 
 impl Endpoint {
+    pub fn is_status(&self) -> bool {
+        matches!(self.query, Query::Status)
+    }
+
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let output = global.output()?.require(Format::EXCEPT_PROTOBUF)?;
         let names = self.selection.endpoints(global).await?;

@@ -24,6 +24,7 @@ pub mod member;
 pub mod mirror;
 pub mod offline;
 mod other_hosts;
+pub mod recover;
 pub mod snapshot;
 pub mod top;
 pub mod txn;

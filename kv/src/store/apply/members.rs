@@ -149,10 +149,12 @@ pub(crate) fn end_following<E: Engine>(writer: &mut Writer<'_, E>) {
     change(writer, |membership| membership.follows = false);
 }
 
-/// Returns the membership with `id` as the only member and voter. All other IDs are marked as removed.
-pub(crate) fn only(current: &Membership, id: u64) -> Membership {
-    let mut alone = current.clone();
-    alone.members.retain(|member| member.id == id);
+/// Returns the membership with `own` as the only member and voter. All other IDs are marked as removed.
+pub(crate) fn only(current: &Membership, own: &Member) -> Membership {
+    let (mut alone, id) = (current.clone(), own.id);
+    // The member may have applied its own removal.
+    alone.members = vec![current.member(id).unwrap_or(own).clone()];
+    alone.removed.retain(|removed| *removed != id);
     for member in &mut alone.members {
         (member.is_learner, member.replaces, member.is_dismissed) = (false, 0, false);
     }
@@ -361,7 +363,7 @@ mod tests {
 
         let mut store = Store::open(MemoryEngine::new(), StoreOptions::default());
         store.bootstrap(members_of(&[1, 2, 3]));
-        store.keep_only(2, 1);
+        store.keep_only(&members_of(&[2]).members[0], 1, None);
         let reopened = Store::open(store.engine().crash(), StoreOptions::default());
         assert_eq!(
             (reopened.membership().members.len(), &reopened.membership().removed[..]),

@@ -18,5 +18,5 @@ pub use self::{
     clocks::TokenClocks,
     keys::SignMethod,
     passwords::{Passwords, TOO_MANY},
-    tokens::{Signing, Tokens, new_token_key},
+    tokens::{Scope, Signing, Tokens, new_token_key},
 };

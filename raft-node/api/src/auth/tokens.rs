@@ -7,6 +7,9 @@
 //! A token records the auth revision at which its user logged in. It becomes invalid when the user's password changes
 //! or the user is deleted.
 //!
+//! A member without a quorum cannot know whether a password is still current, so it issues only *status tokens*. They
+//! name their user in another claim, which makes them invalid for all requests but a few, and for earlier releases.
+//!
 //! A token has two expiry claims. The `dipper` claim uses the monotonic clock of the issuing process (see `clocks`),
 //! and takes precedence on every member that knows this clock. The standard `exp` claim uses wall time and is the
 //! fallback. Earlier Dipper releases and other programs issue and check only `exp`.
@@ -46,6 +49,23 @@ pub enum Signing {
         private_key: Option<PathBuf>,
         ttl: Duration,
     },
+}
+
+/// The requests that a token is valid for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    All,
+    /// Only the requests that an operator needs without a quorum.
+    Status,
+}
+
+impl Scope {
+    fn user_claim(self) -> &'static str {
+        match self {
+            Self::All => "username",
+            Self::Status => "dipper_status_user",
+        }
+    }
 }
 
 /// Generates a token signing key for a cluster.
@@ -139,14 +159,14 @@ impl Tokens {
     }
 
     /// Issues a token for an authenticated user.
-    pub fn issue(&self, auth: &Auth, user: &str) -> Result<String, Error> {
+    pub fn issue(&self, auth: &Auth, user: &str, scope: Scope) -> Result<String, Error> {
         let issued = Issued {
             clock_id: self.clocks.own_id(),
             at_s: self.clocks.own_ms() / 1000,
             ttl_s: self.ttl.as_secs(),
         };
         let claims = json!({
-            "username": user,
+            scope.user_claim(): user,
             "revision": auth.revision(),
             "exp": (wall_ms() / 1000).saturating_add(issued.ttl_s),
             Issued::CLAIM: issued.to_json(),
@@ -167,10 +187,13 @@ impl Tokens {
             Some(principal) => principal,
             None => self.check(auth, token).ok_or(Error::InvalidAuthToken)?,
         };
-        match auth.user(&principal.name) {
-            Some(user) if user.changed_at() <= principal.revision => Ok(principal),
-            _ => Err(Error::InvalidAuthToken),
-        }
+        if_current(auth, principal)
+    }
+
+    /// Verifies a status token and returns its user. Such tokens are not cached.
+    pub fn status_principal(&self, auth: &Auth, token: &[u8]) -> Result<Principal, Error> {
+        let (principal, _) = self.verify(auth, token, Scope::Status).ok_or(Error::InvalidAuthToken)?;
+        if_current(auth, principal)
     }
 
     fn cached_principal(&self, auth: &Auth, token: &[u8]) -> Option<Principal> {
@@ -190,7 +213,8 @@ impl Tokens {
         Some(found.principal.clone())
     }
 
-    fn check(&self, auth: &Auth, token: &[u8]) -> Option<Principal> {
+    /// Returns the user and the expiry of a valid token of `scope`.
+    fn verify(&self, auth: &Auth, token: &[u8], scope: Scope) -> Option<(Principal, (Clock, u64))> {
         let claims = match &self.configured_keys {
             // Reject all tokens while the cluster has no key, because anyone could sign with the empty key.
             None if auth.token_key().is_empty() => return None,
@@ -198,10 +222,14 @@ impl Tokens {
             Some(keys) => keys.claims(token)?,
         };
         let principal = Principal {
-            name: Bytes::copy_from_slice(claims.get("username")?.as_str()?.as_bytes()),
+            name: Bytes::copy_from_slice(claims.get(scope.user_claim())?.as_str()?.as_bytes()),
             revision: claims.get("revision")?.as_f64()? as u64,
         };
-        let (clock, expires_ms) = self.expiry(&claims)?;
+        Some((principal, self.expiry(&claims)?))
+    }
+
+    fn check(&self, auth: &Auth, token: &[u8]) -> Option<Principal> {
+        let (principal, (clock, expires_ms)) = self.verify(auth, token, Scope::All)?;
         let mut cache = self.cache.write().unwrap_or_else(PoisonError::into_inner);
         if cache.len() >= TOKEN_CACHE_ENTRIES_MAX {
             cache.retain(|_, other| self.now_ms(other.clock) < other.expires_ms.load(Ordering::Relaxed));
@@ -247,6 +275,14 @@ impl Tokens {
             Clock::Monotonic => self.clocks.own_ms(),
             Clock::Wall => wall_ms(),
         }
+    }
+}
+
+/// Returns `principal` unless its user was deleted or got a new password after the login.
+fn if_current(auth: &Auth, principal: Principal) -> Result<Principal, Error> {
+    match auth.user(&principal.name) {
+        Some(user) if user.changed_at() <= principal.revision => Ok(principal),
+        _ => Err(Error::InvalidAuthToken),
     }
 }
 

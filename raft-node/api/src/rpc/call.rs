@@ -84,6 +84,7 @@ impl<M: Member> Context<M> {
         let caller = Caller {
             deadline: self.deadline(client_timeout(metadata)),
             requires_leader: requires_leader(metadata),
+            accepts_status_token: rpc == Rpc::Authenticate && metadata.contains_key(proto::STATUS_LOGIN_KEY),
             principal: Principal::default(),
             trace,
             client: self.client_name.clone(),
@@ -176,7 +177,13 @@ impl<M: Member> Context<M> {
         if rpc.access() == Access::Anyone || !view.auth().is_enabled() {
             return Ok(Principal::default());
         }
-        let principal = self.principal(token_of(metadata))?;
+        let token = token_of(metadata);
+        let principal = match (self.principal(token), token) {
+            (Err(_), Some(token)) if rpc.accepts_status_token() => {
+                self.member.tokens().status_principal(view.auth(), token)
+            }
+            (principal, _) => principal,
+        }?;
         match rpc.access() {
             Access::Root => view.auth().may_administer(&principal),
             _ => view.auth().check_credentials(&principal),

@@ -12,6 +12,8 @@ pub struct Caller {
     pub deadline: Instant,
     /// Whether the request must fail if this member has no leader.
     pub requires_leader: bool,
+    /// Whether a login accepts a token for status requests only, if this member has no quorum.
+    pub accepts_status_token: bool,
     /// The authenticated user. Empty while authentication is disabled.
     pub principal: Principal,
     /// The request's tracing span.
@@ -26,6 +28,7 @@ impl Caller {
         Self {
             deadline,
             requires_leader: false,
+            accepts_status_token: false,
             principal: Principal::MEMBER,
             trace: Trace::default(),
             client: Bytes::new(),

@@ -109,6 +109,9 @@ macro_rules! rpc_table {
             "dipper.overview.Overview" {
                 Look unary user (async overview::look) learner;
             }
+            "dipper.recovery.Recovery" {
+                Recover unary root (async recovery::recover) learner;
+            }
             "dipper.usage.Usage" {
                 Top server_stream root (raw usage::handle) learner;
             }
@@ -224,6 +227,14 @@ impl Rpc {
                 | "dipper.follow.Following"
                 | "dipper.history.History"
                 | "dipper.operations.Operations"
+        )
+    }
+
+    /// Returns whether this RPC accepts the token of a login without a quorum. None of them reads or writes keys.
+    pub fn accepts_status_token(self) -> bool {
+        matches!(
+            self,
+            Self::Status | Self::MemberList | Self::ZoneList | Self::Look | Self::Recover
         )
     }
 

@@ -21,13 +21,17 @@ use proto::{
 
 use super::membership::write_since;
 use crate::{
-    auth::{TOO_MANY, new_token_key},
+    auth::{Scope, TOO_MANY, new_token_key},
     member::Member,
     rpc::{
+        call::catch_up,
         caller::Caller,
         response_header::{filled, header},
     },
 };
+
+const FAILED_WITHOUT_QUORUM: Error =
+    Error::Unavailable("auth: invalid user ID or password, as far as this member can tell without a quorum");
 
 /// Defines the RPCs whose requests are replicated unchanged.
 macro_rules! changes {
@@ -112,12 +116,23 @@ fn reword_unavailable(error: Error) -> Error {
     }
 }
 
+/// Logs a user in. Without a quorum this fails, unless the client has asked for a status token in that case. etcd's
+/// clients never get one, because they would not try another member after a successful login.
 pub async fn authenticate<M: Member>(
     member: &M,
     request: AuthenticateRequest,
     caller: &Caller,
 ) -> Result<AuthenticateResponse, Error> {
-    let view = member.read_index(caller.deadline).await.map_err(reword_unavailable)?;
+    let (view, scope) = if !caller.accepts_status_token {
+        (
+            member.read_index(caller.deadline).await.map_err(reword_unavailable)?,
+            Scope::All,
+        )
+    } else if !member.cluster_status().is_leaderless && catch_up(member, caller).await {
+        (member.view(), Scope::All)
+    } else {
+        (member.view(), Scope::Status)
+    };
     if !view.auth().is_enabled() {
         return Err(Error::AuthNotEnabled);
     }
@@ -126,13 +141,18 @@ pub async fn authenticate<M: Member>(
     let checked = member.passwords().verify(request.password, hash);
     let checked = tokio::time::timeout_at(caller.deadline, checked).await;
     if !checked.map_err(|_| TOO_MANY)?? {
-        return Err(Error::AuthFailed);
+        // A member with a quorum may know a newer password, so the client must try the others.
+        return Err(if scope == Scope::All {
+            Error::AuthFailed
+        } else {
+            FAILED_WITHOUT_QUORUM
+        });
     }
     // Issue the token from the same view as the verified password hash, so that any later password change invalidates
     // the token.
     let token = member
         .tokens()
-        .issue(view.auth(), &request.name)
+        .issue(view.auth(), &request.name, scope)
         .map_err(reword_unavailable)?;
     Ok(AuthenticateResponse {
         header: Some(header(member, view.revision())),

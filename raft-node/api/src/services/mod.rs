@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   kv, lease, auth, cluster, maintenance, lock, election   etcd's services
-//!   follow, history, overview, usage, zones                 Dipper's own services
+//!   follow, history, overview, recovery, usage, zones       Dipper's own services
 //!
 //!   snapshot     Maintenance.Snapshot
 //!   validate     quota, validity and size checks before a write is proposed
@@ -23,6 +23,7 @@ pub(crate) mod lock_queue;
 pub(crate) mod maintenance;
 pub mod membership;
 pub(crate) mod overview;
+pub(crate) mod recovery;
 pub(crate) mod snapshot;
 pub(crate) mod usage;
 pub(crate) mod validate;

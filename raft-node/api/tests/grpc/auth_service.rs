@@ -186,7 +186,7 @@ fn matrix_row(rpc: Rpc) -> (Allowed, Vec<u8>) {
         Rpc::RoleGet => (Allowed::App, AuthRoleGetRequest { role: "app".into() }.encode_to_vec()),
         Rpc::MemberReplace => (Allowed::Root, MemberReplaceRequest::default().encode_to_vec()),
         Rpc::ZoneList => (Allowed::Users, none()),
-        Rpc::ZonePrefer | Rpc::ZoneDrain | Rpc::ZoneUndrain => (Allowed::Root, none()),
+        Rpc::ZonePrefer | Rpc::ZoneDrain | Rpc::ZoneUndrain | Rpc::Recover => (Allowed::Root, none()),
         Rpc::Top => {
             let top = TopRequest {
                 interval_ms: 100,
@@ -394,7 +394,9 @@ async fn check_matrix(served: &Served, certified: impl IntoIterator<Item = Serve
         change(served, Change::Disable(AuthDisableRequest {}));
         enable_with(served, key);
         let tokens = Tokens::new(&Signing::Simple, ttl).unwrap();
-        tokens.issue(served.fake.view().auth(), "root").unwrap()
+        tokens
+            .issue(served.fake.view().auth(), "root", api::auth::Scope::All)
+            .unwrap()
     };
     let forged = with_key(&[8; 32], Duration::from_mins(5));
     // The remaining tokens are signed with the key that `enable` installs.

@@ -18,6 +18,7 @@ use proto::{
     Error,
     etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request},
     node::{Command, CommandBatch, Member as NodeMember, Membership, command::Op},
+    recovery::{RecoverRequest, RecoverResponse},
     usage::{Order, TopResponse},
 };
 use std::{
@@ -241,6 +242,10 @@ impl Member for Fake {
 
     async fn peer_usage(&self, _: u64, _: Order) -> Vec<TopResponse> {
         Vec::new()
+    }
+
+    async fn recover(&self, _: RecoverRequest) -> Result<RecoverResponse, Error> {
+        Ok(RecoverResponse::default())
     }
 
     fn flush_inbox(&self) {}

@@ -23,8 +23,6 @@ const OWN: &[&str] = &[
     "PEERS.tmp",
     "WATERMARKS",
     "WATERMARKS.tmp",
-    "FORCED",
-    "FORCED.tmp",
     "raft",
     "kv",
     "lost+found",
@@ -109,7 +107,7 @@ pub fn directory_warnings(dir: &Path) -> Vec<String> {
     let strange: Vec<&str> = strange
         .iter()
         .map(String::as_str)
-        .filter(|name| !super::auto::ENTRIES.contains(name))
+        .filter(|name| !super::auto::ENTRIES.contains(name) && !super::recovery::ENTRIES.contains(name))
         .filter(|name| !OWN.contains(name) && !name.ends_with(IMPORTED_SUFFIX))
         .collect();
     if !strange.is_empty() {
@@ -118,11 +116,16 @@ pub fn directory_warnings(dir: &Path) -> Vec<String> {
     found
 }
 
-/// Returns whether a directory holds nothing but `lost+found`, LOCK and the files of automatic membership.
+/// Returns whether a directory holds nothing but `lost+found`, LOCK and the files of automatic membership and recovery.
 pub fn is_empty_except_lock(dir: &Path) -> Result<bool, StartError> {
     let names = names(dir)?;
-    let is_no_data = |name: &str| ["lost+found", "LOCK"].contains(&name) || super::auto::ENTRIES.contains(&name);
-    Ok(names.iter().all(|name| is_no_data(name)))
+    let no_data = [
+        &["lost+found", "LOCK"][..],
+        &super::auto::ENTRIES,
+        &super::recovery::ENTRIES,
+    ]
+    .concat();
+    Ok(names.iter().all(|name| no_data.contains(&name.as_str())))
 }
 
 /// Returns whether a directory is empty or missing.

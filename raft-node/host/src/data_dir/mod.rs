@@ -6,7 +6,7 @@
 //!             FORMAT  version, cluster, member, incarnation; exists once the directory is initialized
 //!             PEERS   the incarnations of the peers
 //!             WATERMARKS  how far the peers' logs have come (`watermarks`); AUTO belongs to `auto`
-//!             FORCED  --force-new-cluster has been applied, and the flag is still set
+//!             FORCED, CHOSEN  the state of a recovery from a lost quorum (`recovery`)
 //!             kv/     the state
 //!             raft/   the log; with --wal-dir it is <wal-dir>/raft, and <wal-dir> has a LOCK and a FORMAT too
 //! ```
@@ -34,6 +34,7 @@ mod etcd_wal;
 mod format;
 mod importing;
 mod peers;
+mod recovery;
 mod restoring;
 mod small_file;
 mod stopped;
@@ -56,6 +57,7 @@ pub use self::{
     format::{FORMAT_VERSION, FormatFile, Incarnation},
     importing::{begin_import, finish_import, pending_import},
     peers::{Amnesia, KnownPeers},
+    recovery::{ChoiceFile, read_force_record, write_force_record},
     restoring::Restoring,
     stopped::StoppedDir,
     unused::UnusedDir,
@@ -66,8 +68,6 @@ use self::{
     format::{FIRST_FORMAT, Format, LogLocation},
 };
 use crate::{Cause, ClusterId, MemberId, StartError};
-
-const FORCED: &str = "FORCED";
 
 /// Identity of a member that starts for the first time.
 #[derive(Clone, Copy, Debug)]
@@ -167,23 +167,6 @@ impl DataDir {
             }
         };
         Ok((opened, lock))
-    }
-
-    /// Returns whether an earlier start applied `--force-new-cluster`. A start without the flag resets this to `false`.
-    pub fn was_forced(&self) -> bool {
-        self.root.join(FORCED).exists()
-    }
-
-    /// Records whether `--force-new-cluster` has been applied. While the record is set, a restart with the flag does
-    /// not apply it again.
-    pub fn record_forced(&self, is_forced: bool) -> Result<(), StartError> {
-        let path = self.root.join(FORCED);
-        let noted = match is_forced {
-            true => small_file::replace(&path, "dipper went on alone\n"),
-            false if path.exists() => fs::remove_file(&path),
-            false => Ok(()),
-        };
-        noted.map_err(|error| StartError::unusable(&path, "writing it", &error))
     }
 
     /// Durably marks the first start as complete, after which the member may vote and acknowledge entries. The log must

@@ -11,4 +11,7 @@ mod node;
 mod progress;
 mod ready;
 
-pub use self::{node::Raft, ready::Ready};
+pub use self::{
+    node::{Raft, extend_with_log},
+    ready::Ready,
+};

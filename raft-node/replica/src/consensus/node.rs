@@ -347,7 +347,7 @@ impl Raft {
 }
 
 /// Extends `lineage`, that of the applied entries, with the log's entries up to `last`.
-fn extend_with_log(mut lineage: Lineage, last: EntryId, reader: &impl LogReader) -> Lineage {
+pub fn extend_with_log(mut lineage: Lineage, last: EntryId, reader: &impl LogReader) -> Lineage {
     while lineage.last_term().term < last.term && lineage.last_index < last.index {
         let term = lineage.last_term().term;
         // Terms never decrease, so bisect for the first entry of the next one.

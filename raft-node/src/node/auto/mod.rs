@@ -126,7 +126,7 @@ impl Automatic {
         })))
     }
 
-    fn declared(&self) -> Vec<DeclaredMember> {
+    pub(super) fn declared(&self) -> Vec<DeclaredMember> {
         self.declared.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 

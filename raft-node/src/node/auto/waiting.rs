@@ -14,7 +14,7 @@ use api::{
 use arc_swap::ArcSwapOption;
 use host::{
     Cause, ClusterId, InitialMember, MemberId, StartError, Url,
-    data_dir::{AutoRecord, Contents, DataDirLock, Phase, Volumes},
+    data_dir::{AutoRecord, Contents, DataDirLock, Volumes},
 };
 use proto::node::{Member, RunningMember, membership_report::State};
 use replica::auto::{EmptyPlan, Poll, is_at, plan_empty};
@@ -76,10 +76,6 @@ impl Automatic {
         };
         if contents == Contents::Member {
             return Ok(Start::WithData);
-        }
-        // An operator who forces a new cluster has chosen this data, whatever its state.
-        if config.force_new_cluster && contents != Contents::Empty {
-            return Ok(self.dir.mark(Phase::Normal).map(|()| Start::WithData)?);
         }
         let foreign = volumes.foreign(&self.name);
         let mut waiting = Waiting::start(self, config, listeners, volumes)?;

@@ -1,0 +1,12 @@
+//! The Recovery service, for `dipperctl recover`. The node takes the steps, because they involve its peers and its process.
+
+use proto::{
+    Error,
+    recovery::{RecoverRequest, RecoverResponse},
+};
+
+use crate::{member::Member, rpc::caller::Caller};
+
+pub async fn recover<M: Member>(member: &M, request: RecoverRequest, _: &Caller) -> Result<RecoverResponse, Error> {
+    member.recover(request).await
+}

@@ -1,0 +1,189 @@
+//! A running member's part in `dipperctl recover`.
+//!
+//! ```text
+//!   MakePlan        any member      surveys the members, and chooses one
+//!   RecordChoice    every survivor  stores the choice, until it next has a leader
+//!   ContinueAlone   the chosen one  surveys again, stops, and runs its program again with an `Order`
+//! ```
+//! All steps arrive on the client port, which checks that the caller is root. The peer port only serves reports.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use api::member::Member as _;
+use host::{
+    MemberId,
+    data_dir::{ChoiceFile, DataDir},
+};
+use proto::{
+    Error,
+    node::{Lineage, RunningMember},
+    recovery::{ContinueAlone, MakePlan, Plan, RecordChoice, RecoverRequest, RecoverResponse, recover_request::Step},
+};
+use slog::warn;
+use tokio::sync::watch;
+
+use super::{
+    Node, Running,
+    force_new_cluster::{Order, raised_revision},
+    survey::Survey,
+    tasks::blocking,
+    wait_for_reason,
+};
+use crate::limits;
+
+const CHANGED: &str = "has changed since the plan was made. Run the command again";
+
+/// A member's state of an unfinished recovery.
+pub struct Recovery {
+    incarnation: String,
+    /// The file, and the ID that it holds or 0.
+    choice: Mutex<(ChoiceFile, u64)>,
+    /// Set once this member must restart to continue alone.
+    order: watch::Sender<Option<Order>>,
+}
+
+impl Recovery {
+    pub fn open(data_dir: &DataDir) -> Arc<Self> {
+        let file = data_dir.choice_file();
+        let chosen = file.read();
+        Arc::new(Self {
+            incarnation: data_dir.incarnation.to_string(),
+            choice: Mutex::new((file, chosen)),
+            order: watch::Sender::new(None),
+        })
+    }
+
+    fn choice(&self) -> MutexGuard<'_, (ChoiceFile, u64)> {
+        self.choice.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_restarting(&self) -> bool {
+        self.order.borrow().is_some()
+    }
+}
+
+impl Running {
+    /// Resolves when this member must stop, and run its program again with the order.
+    pub async fn recovery_order(&self) -> Order {
+        wait_for_reason(&self.node.recovery.order).await
+    }
+}
+
+impl Node {
+    /// Returns what this member holds, and which member it knows to be chosen.
+    pub(super) fn recovery_report(&self) -> RunningMember {
+        RunningMember {
+            chosen: self.recovery.choice().1,
+            ..self.report()
+        }
+    }
+
+    pub(super) async fn take_recovery_step(&self, request: RecoverRequest) -> Result<RecoverResponse, Error> {
+        let is_addressed =
+            (request.cluster_id, request.member_id) == (self.identity.cluster_id, self.identity.member_id);
+        let (plan, refusal) = match request.step.filter(|_| is_addressed) {
+            None => (None, None),
+            Some(Step::Plan(step)) => self
+                .make_plan(step)
+                .await
+                .map(|(plan, refusal)| (Some(plan), refusal))?,
+            Some(Step::Choice(step)) => (None, self.record_choice(step).await?.err()),
+            Some(Step::ContinueAlone(step)) => (None, self.continue_alone(step).await?.err()),
+        };
+        Ok(RecoverResponse {
+            report: Some(self.recovery_report()),
+            is_restarting: self.recovery.is_restarting(),
+            refusal: refusal.unwrap_or_default(),
+            plan,
+        })
+    }
+
+    async fn survey(&self, relayed: Vec<RunningMember>) -> Result<Survey, Error> {
+        let (own, tls) = (self.recovery_report(), self.certificates.peers.clone());
+        let declared = self.auto.as_ref().map(|auto| auto.declared()).unwrap_or_default();
+        let timeout = self.limits.election_timeout.max(limits::SURVEY_TIMEOUT_MIN);
+        self.blocking(move || Survey::gather(own, relayed, &declared, (tls, (timeout, timeout))))
+            .await
+    }
+
+    /// Returns the plan, and the refusal if no member may be chosen.
+    async fn make_plan(&self, step: MakePlan) -> Result<(Plan, Option<String>), Error> {
+        let survey = self.survey(step.reports).await?;
+        let mut plan = Plan {
+            members: survey.members.clone(),
+            highest_revision: highest_revision(&survey),
+            is_automatic: self.auto.is_some(),
+            ..Plan::default()
+        };
+        let refusal = survey.choose(&step.member).map(|chosen| {
+            let follows = chosen.table.as_ref().is_some_and(|table| table.follows);
+            plan.chosen = chosen.id;
+            plan.raised_revision = raised_revision(plan.highest_revision, follows).unwrap_or(0);
+        });
+        Ok((plan, refusal.err()))
+    }
+
+    async fn record_choice(&self, step: RecordChoice) -> Result<Result<(), String>, Error> {
+        let (recovery, leader) = (Arc::clone(&self.recovery), self.published.leader.subscribe());
+        let own = MemberId(self.identity.member_id);
+        self.blocking(move || {
+            // The lock orders this with `forget_choice`, and with the acceptance of an order.
+            let (file, chosen) = &mut *recovery.choice();
+            let is_replaceable = *chosen == step.replaces && !recovery.is_restarting();
+            if *leader.borrow() != 0 || !(*chosen == step.chosen || is_replaceable) {
+                return Err(format!("member {own} {CHANGED}"));
+            }
+            let failed =
+                |error| format!("member {own} cannot write its CHOSEN file: {error}. Fix its disk, or stop it");
+            file.write(step.chosen).map_err(failed)?;
+            *chosen = step.chosen;
+            Ok(())
+        })
+        .await
+    }
+
+    async fn continue_alone(&self, step: ContinueAlone) -> Result<Result<(), String>, Error> {
+        let own = MemberId(self.identity.member_id);
+        let survey = self.survey(Vec::new()).await?;
+        let named = if step.is_named { own.to_string() } else { String::new() };
+        let last = (step.last_term, step.last_index);
+        Ok(survey.choose(&named).and_then(|chosen| {
+            let choice = self.recovery.choice();
+            if (chosen.id, choice.1) != (own.0, own.0) || chosen.lineage.as_ref().map(Lineage::end) != Some(last) {
+                return Err(format!("the cluster {CHANGED}"));
+            }
+            let revision = highest_revision(&survey).max(step.highest_revision.min(limits::RECOVERY_REVISION_MAX));
+            warn!(
+                self.logger,
+                "restarting to continue alone, by order of dipperctl recover"
+            );
+            let order = Order::new(&self.recovery.incarnation, last, revision);
+            self.recovery.order.send_replace(Some(order));
+            Ok(())
+        }))
+    }
+}
+
+fn highest_revision(survey: &Survey) -> i64 {
+    let revisions = survey.survivors.iter().map(|survivor| survivor.revision);
+    revisions.max().unwrap_or(0)
+}
+
+/// Forgets the choice of a recovery whenever this member has a leader.
+pub async fn forget_choice(node: Arc<Node>) {
+    let mut leader = node.published.leader.subscribe();
+    while leader.wait_for(|leader| *leader != 0).await.is_ok() {
+        let recovery = Arc::clone(&node.recovery);
+        let forget = move || {
+            let (file, chosen) = &mut *recovery.choice();
+            *chosen = 0;
+            file.remove()
+        };
+        if let Err(error) = blocking(forget).await {
+            warn!(node.logger, "cannot remove the CHOSEN file"; "error" => %error);
+        }
+        if leader.changed().await.is_err() {
+            return;
+        }
+    }
+}
