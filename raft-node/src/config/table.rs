@@ -153,7 +153,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "strict-reconfig-check" "true" "Reject membership changes that would leave no reachable quorum";
     Read "max-learners" older "experimental-max-learners" "1" "Maximum number of learners in the cluster";
     Read "force-new-cluster" "false"
-        "Force a one-member cluster from this member's data after permanent quorum loss; see docs/failures";
+        "Force a one-member cluster from this member's data after permanent quorum loss; see docs/recover";
     Read "heartbeat-interval" "30" "Milliseconds between leader heartbeats; if unset, raised on a slow network";
     Read "election-timeout" "500"
         "Milliseconds without a leader before an election; if unset, at least 5 heartbeats and 4 round trips";
