@@ -3,9 +3,13 @@
 
 use std::time::Duration;
 
-use proto::node::{Lineage, Membership, RunningMember};
+use proto::node::{Leaderless, Lineage, Membership, RunningMember};
 
-use crate::limits;
+use crate::{
+    elections::unanimous::{Standing, unanimous_term},
+    limits,
+    replication::history::{Kinship, kinship},
+};
 
 /// The reason why no member may be made the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,16 +63,21 @@ pub fn check_quorum_is_lost(survivors: &[RunningMember]) -> Result<(), Refusal> 
     }
     let holders = || survivors.iter().filter_map(Holder::of);
     let can_win = |candidate: &Holder<'_>| {
-        let would_vote = |voter: &Holder<'_>| {
-            candidate.table.voters().any(|listed| listed.id == voter.id)
-                && !voter.table.removed.contains(&candidate.id)
-                && candidate.lineage.supersedes(voter.lineage)
+        let is_related = |voter: &Holder<'_>| {
+            let is_connected = !voter.table.removed.contains(&candidate.id);
+            is_connected && kinship(voter.lineage, candidate.lineage, false) == Kinship::Complete
         };
-        let (votes, voters) = (|| holders().filter(would_vote), candidate.table.voters().count());
-        let has_quorum = !candidate.is_fenced && votes().filter(|voter| !voter.is_fenced).count() > voters / 2;
-        // See `elections/unanimous.rs`.
-        let is_unanimous =
-            votes().count() == voters && holders().all(|other| candidate.lineage.supersedes(other.lineage));
+        let would_vote = |voter: &Holder<'_>| {
+            let is_voter = candidate.table.voters().any(|listed| listed.id == voter.id);
+            is_voter && !voter.is_fenced && is_related(voter) && candidate.lineage.end() >= voter.lineage.end()
+        };
+        let has_quorum =
+            !candidate.is_fenced && holders().filter(would_vote).count() > candidate.table.voters().count() / 2;
+        let standings = holders()
+            .filter(is_related)
+            .map(|holder| (holder.id, holder.standing()));
+        let is_unanimous = unanimous_term(candidate.id, candidate.table, &standings.collect()).is_some()
+            && holders().all(|other| candidate.lineage.supersedes(other.lineage));
         let is_removed = holders().any(|other| other.table.removed.contains(&candidate.id));
         candidate.is_voter() && !is_removed && (has_quorum || is_unanimous)
     };
@@ -94,6 +103,15 @@ impl<'a> Holder<'a> {
             lineage: survivor.lineage.as_ref()?,
             is_fenced: survivor.is_fenced,
         })
+    }
+
+    /// Returns what the member announces for a unanimous election. A report does not name the witnesses of a rollback.
+    fn standing(&self) -> Standing {
+        let witnesses = Vec::from_iter(self.is_fenced.then_some(self.id));
+        Standing {
+            state: Leaderless { term: 0, witnesses },
+            lineage: self.lineage.clone(),
+        }
     }
 
     fn is_voter(&self) -> bool {

@@ -109,7 +109,8 @@ impl Node {
     }
 
     fn has_left(&self, members: &Membership, is_confirmed: bool) -> bool {
-        may_record_removal(self.identity.member_id, members, is_confirmed) && (is_confirmed || self.auto.is_none())
+        let id = self.identity.member_id;
+        may_record_removal(id, members, is_confirmed) || (self.auto.is_none() && members.removed.contains(&id))
     }
 
     /// Resolves when this member is marked as draining, and its removal can be committed.

@@ -1,8 +1,11 @@
 //! Decides when a member with data leaves its cluster, and what becomes of that data.
 
-use proto::node::{DamagedMember, DeclaredMember, Lineage, Membership, RunningMember, membership_report::State};
+use proto::node::{
+    DamagedMember, DeclaredMember, Lineage, Member, Membership, RunningMember, membership_report::State,
+};
 
 use super::poll::{Poll, is_at};
+use crate::replication::history::{Kinship, kinship};
 
 /// The reason why a running member must stop and be replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,40 +29,72 @@ pub enum Disposal {
 
 /// Returns whether member `id`, whose member table is `table`, may record that it was removed. It never starts with its
 /// data again after that. `is_confirmed` tells that a peer has applied the removal.
+///
+/// Its own table is not enough. Its peers may have crashed before they stored the commit index, and then need its vote.
 pub fn may_record_removal(id: u64, table: &Membership, is_confirmed: bool) -> bool {
     let is_dismissed = table.member(id).is_some_and(|own| own.is_dismissed);
-    is_confirmed || table.removed.contains(&id) || (is_dismissed && kv::mutants::is("dismissal-is-removal"))
+    is_confirmed || (is_dismissed && kv::mutants::is("dismissal-is-removal"))
 }
 
 /// Returns why the running member `own` must stop, if the reports of the declared members show that it must.
 ///
-/// Two clusters can have the same ID: a member was forced while the others were down, two members were forced, or a sole
-/// voter was restored from a copy. The side that the other has removed gives way. If that does not decide, the later
-/// recovery wins, and then the side with more voters. Both sides compute the same answer from facts that do not change
-/// with an election.
+/// Two clusters can have the same ID: a member was forced while the others were down, two members were forced, or a quorum
+/// was restored from copies. The side that the other has removed gives way. If that does not decide, the later recovery
+/// wins, and then the side with more voters. Both sides compute the same answer from facts that do not change with an
+/// election. A side that cannot elect a leader any more always gives way.
 pub fn fate(own: &RunningMember, poll: &Poll) -> Option<Fate> {
     let ours = own.table.as_ref()?;
-    let mut peers = poll
+    let peers = poll
         .running()
         .filter(|peer| peer.cluster_id == own.cluster_id && peer.id != own.id);
-    peers.find_map(|peer| {
-        let theirs = peer.table.as_ref()?;
+    let peers: Vec<_> = peers.filter_map(|peer| Some((peer, peer.table.as_ref()?))).collect();
+    // A joining member has no log to compare. The history that added it may have been abandoned since.
+    let is_unlisted = peers.iter().all(|(_, theirs)| theirs.member(own.id).is_none());
+    if ours.members.is_empty() && is_unlisted && peers.iter().any(|(peer, _)| peer.is_healthy) {
+        return Some(Fate::Removed);
+    }
+    peers.into_iter().find_map(|(peer, theirs)| {
         let has_removed =
             |a: &Membership, b: &Membership| b.members.iter().any(|member| a.removed.contains(&member.id));
         let (they_removed, we_removed) = (has_removed(theirs, ours), has_removed(ours, theirs));
-        if theirs.removed.contains(&own.id) && !we_removed {
-            return Some(Fate::Removed);
+        if !are_forked(own, peer) {
+            return (theirs.removed.contains(&own.id) && !we_removed).then_some(Fate::Removed);
         }
-        let (own_log, peer_log) = (own.lineage.as_ref()?, peer.lineage.as_ref()?);
-        let rank = |log: &Lineage, table: &Membership| (log.forced_ms, table.voters().count());
-        let gives_way = if they_removed == we_removed {
-            rank(peer_log, theirs) > rank(own_log, ours)
+        let is_outranked = if they_removed == we_removed {
+            rank(peer, theirs) > rank(own, ours)
         } else {
             they_removed
         };
         let fate = theirs.member(own.id).map_or(Fate::Removed, |_| Fate::Diverged);
-        (peer.is_healthy && gives_way && own_log.is_forked_from(peer_log)).then_some(fate)
+        (peer.is_healthy && (is_outranked || !can_elect(own, ours, poll))).then_some(fate)
     })
+}
+
+fn are_forked(a: &RunningMember, b: &RunningMember) -> bool {
+    let logs = a.lineage.as_ref().zip(b.lineage.as_ref());
+    logs.is_some_and(|(a, b)| kinship(a, b, false) == Kinship::Forked)
+}
+
+/// Returns the precedence of a member's history. The voters' IDs only break a tie.
+fn rank(member: &RunningMember, table: &Membership) -> (u64, usize, Vec<u64>) {
+    let voters: Vec<u64> = table.voters().map(|voter| voter.id).collect();
+    let forced_ms = member.lineage.as_ref().map_or(0, |log| log.forced_ms);
+    (forced_ms, voters.len(), voters)
+}
+
+/// Returns whether the history of `own` has a leader, or might elect one if its silent voters returned.
+fn can_elect(own: &RunningMember, table: &Membership, poll: &Poll) -> bool {
+    // Whether a voter is fenced, or `None` if its address responds and it does not run in this history.
+    let is_fenced = |voter: &Member| {
+        let mut running = poll.running().chain([own]);
+        let found = running.find(|peer| peer.id == voter.id && !are_forked(own, peer));
+        let responds = |(declared, state): (_, Option<_>)| state.is_some() && is_at(voter, declared);
+        let is_silent = !poll.states().any(responds);
+        found.map(|peer| peer.is_fenced).or(is_silent.then_some(false))
+    };
+    let voters: Vec<Option<bool>> = table.voters().map(is_fenced).collect();
+    let unfenced = voters.iter().filter(|voter| **voter == Some(false)).count();
+    own.is_healthy || unfenced > voters.len() / 2 || !voters.contains(&None)
 }
 
 /// Returns whether a peer has applied the removal of the damaged member `name`, whose IDs are `own`.

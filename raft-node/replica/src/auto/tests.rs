@@ -3,11 +3,12 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use proto::node::{
-    DamagedMember, DeclaredMember, Member, Membership, MembershipReport, RemovedMember, RunningMember,
-    membership_report::State,
+    DamagedMember, DeclaredMember, Lineage, Member, Membership, MembershipReport, RemovedMember, RunningMember,
+    TermStart, membership_report::State,
 };
 
 use super::*;
+use crate::{limits, time::Time};
 
 const CLUSTER: u64 = 7;
 
@@ -179,4 +180,228 @@ fn data_is_set_aside_only_after_removal_from_a_cluster_with_a_leader() {
 fn repair_delay_doubles_up_to_one_hour() {
     let seconds = [0, 1, 2, 3, 7, 8, u32::MAX].map(repair_delay);
     assert_eq!(seconds, [0, 30, 60, 120, 1920, 3600, 3600].map(Duration::from_secs));
+}
+
+fn running<'a>(poll: &'a mut Poll, name: &str) -> &'a mut RunningMember {
+    match &mut poll.reports.get_mut(name).unwrap().state {
+        Some(State::Running(running)) => running,
+        state => panic!("{name} is {state:?}"),
+    }
+}
+
+/// Builds a lineage from a digit per entry, which is its term. `|` follows the last committed entry, and a final `!` marks
+/// a forced recovery.
+fn log(entries: &str) -> Lineage {
+    let mut log = Lineage::ending_at(0, 0);
+    for letter in entries.chars() {
+        let (term, index) = (letter.to_digit(10).map(u64::from), log.last_index + 1);
+        match term {
+            Some(term) if term == log.last_term().term => log.last_index = index,
+            Some(term) => log.begin_term(TermStart { term, index, id: term }),
+            None if letter == '|' => log.committed = log.last_index,
+            None => log.forced_ms += 1,
+        }
+    }
+    log
+}
+
+#[test]
+fn member_is_moved_once_all_lists_agree_on_its_address() {
+    let mut old = table(&[1, 2, 3], &[], &[]);
+    old.members[2].peer_urls = vec!["http://old".into()];
+    let moved = Step::Move(3, vec!["http://m3".into()]);
+    let is_moved = |poll: &Poll| next_steps((&old, 5), poll, &BTreeSet::new(), |_| true).contains(&moved);
+    for (states, wanted) in [
+        ("r1 r2 r3", true),
+        ("r1 - s3", true),
+        ("r1 r2 -", false),
+        ("r1 r2 o3", false),
+        ("r1 r2 e13", false),
+        ("r1 r3 r3", false),
+    ] {
+        assert_eq!(is_moved(&poll(states, &old)), wanted, "{states}");
+    }
+    let mut updating = poll("r1 r2 r3", &old);
+    updating.reports.get_mut("m2").unwrap().declared[2].peer_urls = vec!["http://old".into()];
+    assert!(!is_moved(&updating));
+}
+
+#[test]
+fn stuck_member_stops_blocking_the_next_one() {
+    let learning = table(&[1, 2], &[13], &[3]);
+    let (mut clock, turn) = (RepairClock::default(), limits::REPAIR_TURN_MAX);
+    for (states, now, is_stuck, adds) in [
+        ("r1 r2 s13 e14", Time::ZERO, false, false),
+        ("r1 r2 s13 e14", turn / 2, false, false),
+        ("r1 r2 s13 e14", turn, true, true),
+        // A member that is down blocks no other, and its next attempt gets a new turn.
+        ("r1 r2 - e14", turn * 2, false, true),
+        ("r1 r2 s13 e14", turn * 3, false, false),
+        ("r1 r2 s13 e14", turn * 4, true, true),
+    ] {
+        let poll = poll(states, &learning);
+        let stuck = clock.stuck(&learning, &poll, now);
+        assert_eq!(
+            stuck,
+            is_stuck.then(|| "m3".to_owned()).into_iter().collect(),
+            "{now:?}"
+        );
+        let steps = next_steps((&learning, 5), &poll, &stuck, |_| true);
+        assert_eq!(matches!(steps[..], [Step::Add(_)]), adds, "{now:?}");
+    }
+}
+
+#[test]
+fn removal_is_recorded_only_once_a_peer_has_applied_it() {
+    let mut draining = table(&[1, 2], &[], &[]);
+    draining.members[1].is_dismissed = true;
+    for table in [draining, table(&[1], &[], &[2])] {
+        assert!(!may_record_removal(2, &table, false) && may_record_removal(2, &table, true));
+    }
+}
+
+#[test]
+fn only_one_side_of_a_split_cluster_gives_way() {
+    let voters = |voters, removed| table(voters, &[], removed);
+    let (trio, pair, repaired) = (
+        voters(&[1, 2, 3], &[]),
+        voters(&[1, 2], &[3]),
+        voters(&[1, 2, 13], &[3]),
+    );
+    let (only_1, only_3) = (voters(&[1], &[2, 3]), voters(&[3], &[1, 2]));
+    let (joining, learning) = (voters(&[], &[]), table(&[1, 2], &[13], &[3]));
+    let (only_13, stranger) = (voters(&[13], &[3]), voters(&[11], &[]));
+    let (removed, diverged) = (Some(Fate::Removed), Some(Fate::Diverged));
+    // The fate of m3, which has the first table and log. The other members have the second ones.
+    for (case, states, ours, theirs, wanted) in [
+        ("lagging", "r1 r2 s3", (&trio, "1|"), (&trio, "12|"), None),
+        ("removed", "s1 - s3", (&trio, "1|"), (&pair, "11|"), removed),
+        ("other cluster", "o1 - s3", (&trio, "1|"), (&pair, "11|"), None),
+        (
+            "left by a recovery",
+            "r1 - r3",
+            (&trio, "12|"),
+            (&only_1, "13|!"),
+            removed,
+        ),
+        ("recovered", "r1 r2 r3", (&only_3, "13|!"), (&trio, "12|"), None),
+        (
+            "recovered, restarting",
+            "r1 r2 s3",
+            (&only_3, "13|!"),
+            (&trio, "12|"),
+            None,
+        ),
+        (
+            "recovered first",
+            "r1 - r3",
+            (&only_3, "12|!"),
+            (&only_1, "13|!!"),
+            removed,
+        ),
+        ("recovered last", "r1 - r3", (&only_3, "13|!!"), (&only_1, "12|!"), None),
+        (
+            "tie, lower IDs",
+            "r13 - r11",
+            (&stranger, "12|"),
+            (&only_13, "13|"),
+            removed,
+        ),
+        (
+            "tie, higher IDs",
+            "r11 - r13",
+            (&only_13, "13|"),
+            (&stranger, "12|"),
+            None,
+        ),
+        (
+            "removed in an abandoned history",
+            "s1 - r3",
+            (&trio, "12|"),
+            (&pair, "11|"),
+            None,
+        ),
+        (
+            "newest copy, too late",
+            "r1 r2 s3",
+            (&trio, "11|"),
+            (&trio, "12|"),
+            diverged,
+        ),
+        (
+            "joined after the copies",
+            "r1 r2 s13",
+            (&repaired, "11|"),
+            (&trio, "12|"),
+            removed,
+        ),
+        (
+            "the same, may still elect",
+            "r1 - s13",
+            (&repaired, "11|"),
+            (&trio, "12|"),
+            None,
+        ),
+        ("joining", "r1 r2 s13", (&joining, ""), (&learning, "11|"), None),
+        ("joining, no leader", "s1 - s13", (&joining, ""), (&trio, "1|"), None),
+        (
+            "joining an abandoned history",
+            "r1 - s13",
+            (&joining, ""),
+            (&only_1, "12|!"),
+            removed,
+        ),
+    ] {
+        let mut poll = poll(states, theirs.0);
+        for name in Vec::from_iter(poll.reports.keys().cloned()) {
+            running(&mut poll, &name).lineage = Some(log(theirs.1));
+        }
+        let own = running(&mut poll, "m3");
+        (own.table, own.lineage) = (Some(ours.0.clone()), Some(log(ours.1)));
+        assert_eq!(fate(&own.clone(), &poll), wanted, "{case}");
+    }
+}
+
+#[test]
+fn data_is_kept_if_the_cluster_may_lack_its_writes() {
+    use Disposal::{Keep, SetAside, Wait};
+    for (case, states, own, theirs, wanted) in [
+        ("prefix", "r1 - x", "11|1", "1112|", SetAside),
+        ("tail that Raft overwrote", "r1 - x", "11|1", "112|", SetAside),
+        ("prefix of a recovery", "r1 - x", "11|1", "1112|!", SetAside),
+        ("tail that a recovery lacks", "r1 - x", "11|1", "112|!", Keep),
+        ("other history", "r1 - x", "111|", "112|", Keep),
+        ("other cluster", "o1 - x", "11|", "11|", Keep),
+        ("never had an entry", "o1 - x", "", "11|", SetAside),
+        ("peer lags", "r1 - x", "111|", "11|", Wait),
+        ("no leader", "s1 - x", "111|", "112|", Wait),
+    ] {
+        let mut poll = poll(states, &table(&[1, 2], &[], &[3]));
+        running(&mut poll, "m1").lineage = Some(log(theirs));
+        assert_eq!(dispose("m3", Some((CLUSTER, &log(own))), &poll), wanted, "{case}");
+    }
+}
+
+#[test]
+fn recovery_chooses_the_newest_survivor_only_without_a_quorum() {
+    use crate::quorum_loss::{Refusal::*, choose_survivor};
+    let (trio, five) = (table(&[1, 2, 3], &[], &[]), table(&[1, 2, 3, 4, 5], &[], &[]));
+    // A log that starts with `f` is that of a fenced member.
+    for (states, table, logs, wanted) in [
+        ("s1 r2", &five, "1| 1|", Err(HasLeader(2))),
+        ("s1 s2", &trio, "11| 1|", Err(QuorumReachable(1))),
+        ("s1 s2 s3", &trio, "f1| 11| f1|", Err(QuorumReachable(2))),
+        ("s1 s2", &trio, "11| f1|", Ok(1)),
+        ("s1 s2", &five, "1| 1|2", Ok(2)),
+        ("s1 s2", &trio, "11| 12|", Err(Conflict(2, 1))),
+    ] {
+        let survivor = |(member, entries): (&RunningMember, &str)| RunningMember {
+            lineage: Some(log(entries.trim_start_matches('f'))),
+            is_fenced: entries.starts_with('f'),
+            ..member.clone()
+        };
+        let poll = poll(states, table);
+        let survivors: Vec<_> = poll.running().zip(logs.split(' ')).map(survivor).collect();
+        assert_eq!(choose_survivor(&survivors, None), wanted, "{states}: {logs}");
+    }
 }
