@@ -46,8 +46,12 @@ impl Lineage {
 
     /// Returns the term of the entry at `index`, or `None` if the log is shorter or the entry is too old.
     pub fn term_at(&self, index: u64) -> Option<TermStart> {
-        let start = self.terms.iter().rfind(|start| start.index <= index);
-        start.copied().filter(|_| index <= self.last_index)
+        self.term_covering(index).filter(|_| index <= self.last_index)
+    }
+
+    /// Like [`Self::term_at`], but takes the last term to be endless.
+    pub fn term_covering(&self, index: u64) -> Option<TermStart> {
+        self.terms.iter().rfind(|start| start.index <= index).copied()
     }
 
     /// Appends the first entry of a term, replacing any entries from its index on.

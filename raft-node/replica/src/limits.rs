@@ -176,6 +176,8 @@ pub const WATERMARK_EVERY: Duration = Duration::from_millis(500);
 /// Interval at which a member without a leader tells its peers what it holds. It is far below the election timeout, so
 /// that members that start together learn of a rollback before they elect a leader.
 pub const LEADERLESS_EVERY: Duration = Duration::from_millis(100);
+/// How long a unanimous election waits for a silent member that has shown a rollback, but is no voter in the copies.
+pub const WITNESS_SILENCE_MAX: Duration = Duration::from_secs(30);
 /// How long a member's join or repair may keep other members from theirs.
 pub const REPAIR_TURN_MAX: Duration = Duration::from_mins(1);
 /// How long a refused `--force-new-cluster` stays in effect. An operator who forgot to stop the other members needs less.

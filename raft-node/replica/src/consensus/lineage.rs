@@ -9,7 +9,7 @@ use super::{
     codec::{first_of_term, term_start},
     node::Raft,
 };
-use crate::{log::EntryId, mix::mix};
+use crate::{log::EntryId, mix::mix, status::Role};
 
 impl Raft {
     /// Returns the lineage of the log, including the entries that are not durable yet.
@@ -26,12 +26,24 @@ impl Raft {
         &self.terms
     }
 
+    /// Commits the entries that this follower shares with the committed part of a `peer`'s log.
+    pub fn learn_commits(&mut self, peer: &Lineage) {
+        let index = peer.committed.min(self.last_index());
+        if self.role() == Role::Follower && self.lineage().holds(peer, index) == Some(true) {
+            self.raw.raft.raft_log.commit_to(index);
+        }
+    }
+
     /// Takes the terms from the `sender` of the snapshot that ends at `at`, if raft-rs has just accepted that snapshot.
     pub fn adopt_terms(&mut self, at: EntryId, sender: Option<Lineage>) {
         if !self.has_accepted_snapshot() || (self.last_index(), self.last_term()) != (at.index, at.term) {
             return;
         }
-        let mut terms = sender.unwrap_or_default();
+        // An earlier release sends no lineage.
+        let mut terms = sender.unwrap_or_else(|| Lineage {
+            forced_ms: self.terms.forced_ms,
+            ..Lineage::default()
+        });
         terms.truncate(at.index);
         if terms.end() != (at.term, at.index) {
             terms.terms = Lineage::ending_at(at.index, at.term).terms;

@@ -68,19 +68,25 @@ impl Unanimous {
         }
     }
 
-    /// Returns whether it is time to tell the peers this member's standing.
-    pub fn take_announcement(&mut self, now: Time) -> bool {
+    /// Returns the peers whose standing is known.
+    pub fn peers(&self) -> impl Iterator<Item = u64> {
+        self.peers.keys().copied()
+    }
+
+    /// Returns whether it is time to tell the peers this member's standing. Forgets the standings that have not been
+    /// repeated for an election `timeout`.
+    pub fn take_announcement(&mut self, timeout: Time, now: Time) -> bool {
         let is_due = now.saturating_sub(self.announced_at) >= limits::LEADERLESS_EVERY;
         if is_due {
             self.announced_at = now;
+            self.peers
+                .retain(|_, (_, at)| now.saturating_sub(*at) < timeout + limits::LEADERLESS_EVERY);
         }
         is_due
     }
 
     /// Starts a campaign if this member, whose standing is `own`, must. A campaign gets twice the election `timeout`.
     pub fn campaign_if_due(&mut self, own: Standing, table: &Membership, raft: &mut Raft, timeout: Time, now: Time) {
-        self.peers
-            .retain(|_, (_, at)| now.saturating_sub(*at) < timeout + limits::LEADERLESS_EVERY);
         let is_running = |campaign: &Campaign| now.saturating_sub(campaign.began) < 2 * timeout;
         if self.campaign.as_ref().is_some_and(is_running) {
             return;

@@ -1,6 +1,8 @@
 //! Connects the concerns that deal with disks restored from copies: the comparison of histories, the fence of a
 //! rolled-back member, and the unanimous election.
 
+use std::collections::BTreeSet;
+
 use proto::node::{Lane, PeerFrame, Watermark, peer_frame::Body};
 use raft::eraftpb::{Message, MessageType};
 
@@ -13,19 +15,23 @@ impl<W> Replica<W> {
         let is_same = self.history.admits(stamp, &mut self.raft);
         if !is_same {
             self.rollback.forget_witness(from);
+        } else if let Some(peer) = stamp.lineage.as_ref().filter(|_| self.rollback.is_fenced()) {
+            // A fenced member follows no leader. Without the peer's commit index, it might never find out that it
+            // belongs to a new history, and stay fenced by a witness of the abandoned one.
+            self.raft.learn_commits(peer);
         }
         is_same
     }
 
     pub(super) fn check_watermark(&mut self, witness: MemberId, evidence: Watermark) {
         self.rollback
-            .check_watermark(witness, evidence, &mut self.raft, &mut self.outbox);
+            .check_watermark(witness, evidence, &mut self.raft, &mut self.outbox, self.now);
     }
 
     /// Returns whether `message` may be passed to raft-rs. Handles the votes of a unanimous election.
     pub(super) fn is_safe_after_restore(&mut self, message: &mut Message, stamp: &Stamp) -> bool {
         let (from, term) = (MemberId(message.from), message.term);
-        if stamp.would_drop_commits(message, &self.raft) {
+        if stamp.would_drop_commits(message, &self.raft) || stamp.acknowledges_other_entry(message, &self.raft) {
             return false;
         }
         match (message.get_msg_type(), &stamp.lineage) {
@@ -88,15 +94,17 @@ impl<W> Replica<W> {
         if let Some(term) = self.durability.durable_term() {
             self.rollback.announce(term, &self.raft, table, &mut self.outbox, now);
         }
-        if self.raft.leader().is_some() || !self.unanimous.take_announcement(now) {
+        if self.raft.leader().is_some() || !self.unanimous.take_announcement(timeout, now) {
             return;
         }
         let own = Standing {
-            state: self.rollback.leaderless(&self.raft),
+            state: self.rollback.leaderless(&self.raft, now),
             lineage: self.raft.lineage(),
         };
-        let peers = table.members.iter().map(|member| MemberId(member.id));
-        for peer in peers.filter(|peer| *peer != self.raft.id()) {
+        // The newest log may be that of a voter that joined after this member's copy was taken.
+        let members = table.members.iter().map(|member| member.id);
+        let peers: BTreeSet<_> = members.chain(self.unanimous.peers()).map(MemberId).collect();
+        for peer in peers.into_iter().filter(|peer| *peer != self.raft.id()) {
             let frame = PeerFrame {
                 lineage: Some(own.lineage.clone()),
                 receiver_watermark: self.rollback.watermark_of(peer),

@@ -13,6 +13,7 @@ use crate::{
         transfer::TransferRequests, unanimous::Unanimous,
     },
     log::{LogReader, Recovered},
+    member_id::MemberId,
     membership::{changes::Changes, table::Members},
     outbox::{Outbox, Responses},
     output::Watermarks,
@@ -131,6 +132,11 @@ impl<W> Replica<W> {
     /// Returns the status as of the last step.
     pub fn status(&self) -> &RaftStatus {
         &self.status
+    }
+
+    /// Returns the index up to which this member, as leader, counts `member` as holding its log.
+    pub fn matched(&self, member: MemberId) -> u64 {
+        self.raft.matched(member)
     }
 
     pub(super) fn update_status(&mut self) {

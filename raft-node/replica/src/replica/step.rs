@@ -12,6 +12,7 @@ use crate::{
     limits,
     membership::change_rules::ChangeRules,
     output::{Answer, Output},
+    replication::history,
     requests::{
         pending::Waiting,
         proposer::Backlog,
@@ -178,6 +179,9 @@ impl<W> Replica<W> {
         output.remove_checkpoints = self.snapshots.take_unneeded_checkpoints();
         output.discard_snapshots = self.snapshots.take_stale(self.raft.committed());
         output.frames = self.outbox.take();
+        for outgoing in &mut output.frames {
+            history::attach_to_read_index(outgoing, &self.raft);
+        }
         output.answers = self.responses.take();
         self.update_status();
         output

@@ -8,15 +8,16 @@
 //!   has no leader                                   its lineage        ignores a sender with another history
 //!   leader; the receiver lacks its term             its lineage        follows only if the leader has all its commits
 //!   leader; the receiver has acknowledged its term  the term's ID      was rolled back unless its log ends in that term
+//!   follower that acknowledges an entry             its term's ID      counts it only if it has the same entry
 //! ```
-//! A member that learns of a leader which has committed in another history has *diverged*. It takes no further part,
-//! and has never followed that leader, so it has served no linearizable read.
+//! A member that learns of a leader which has committed in another history has *diverged*. It takes no further part.
+//! It has served no linearizable read under that leader, because a read index travels with the leader's lineage too.
 
 use prost::Message as _;
-use proto::node::{Lineage, TermStart};
+use proto::node::{Lineage, TermStart, peer_frame::Body, peer_reply::Body as ReplyBody};
 use raft::eraftpb::{Message, MessageType};
 
-use crate::{consensus::Raft, member_id::MemberId};
+use crate::{consensus::Raft, member_id::MemberId, output::Outgoing};
 
 /// How a peer's history relates to this member's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +52,7 @@ pub fn kinship(own: &Lineage, peer: &Lineage, leads: bool) -> Kinship {
 /// The facts about its sender's history that a frame carries. A frame of an earlier release has none.
 #[derive(Default)]
 pub struct Stamp {
-    /// The ID of the sender's term, if it sent the frame as leader.
+    /// The ID of the sender's term, if it sent the frame as leader, or else that of the entry that it acknowledges.
     pub term_id: u64,
     pub lineage: Option<Lineage>,
 }
@@ -84,25 +85,55 @@ impl Stamp {
         let (term, id) = (message.term, self.term_id);
         let has_term = raft.terms().last_term().matches(&TermStart { term, index: 0, id });
         id != 0
+            && is_from_leader(message)
             && self.lineage.is_none()
             && term >= raft.term()
             && !has_term
             && !kv::mutants::is("histories-not-compared")
     }
+
+    /// Returns whether `message` acknowledges another entry than this member has at that index. A follower that was
+    /// paused can still respond to the appends that this member sent before it was restored and won the term again.
+    pub fn acknowledges_other_entry(&self, message: &Message, raft: &Raft) -> bool {
+        let own = acknowledged_term_id(message, raft).unwrap_or(0);
+        own != 0 && self.term_id != 0 && own != self.term_id && !kv::mutants::is("histories-not-compared")
+    }
 }
 
 /// Returns the stamp for an outgoing `message`, or `None` if it is a former leader's and can no longer be verified.
 pub fn stamp(message: &Message, raft: &Raft) -> Option<Stamp> {
+    if let Some(term_id) = acknowledged_term_id(message, raft) {
+        return Some(Stamp { term_id, lineage: None });
+    }
     if !is_from_leader(message) {
         let lineage = raft.leader().is_none().then(|| raft.lineage());
         return Some(Stamp { term_id: 0, lineage });
     }
     let own = raft.terms().last_term();
-    let is_verified = raft.leads() && raft.matched(MemberId(message.to)) >= own.index;
     (own.term == message.term).then(|| Stamp {
         term_id: own.id,
-        lineage: (!is_verified).then(|| raft.lineage()),
+        lineage: lineage_unless_verified(MemberId(message.to), raft),
     })
+}
+
+/// Adds this member's lineage to `outgoing` if it is a read index. The requester may still take this member for the
+/// leader that it was before a restore, and would then serve the read from the abandoned history.
+pub fn attach_to_read_index(outgoing: &mut Outgoing, raft: &Raft) {
+    if matches!(&outgoing.frame.body, Some(Body::Reply(reply)) if matches!(reply.body, Some(ReplyBody::ReadIndex(_)))) {
+        outgoing.frame.lineage = lineage_unless_verified(outgoing.to, raft);
+    }
+}
+
+/// Returns this member's lineage, unless it leads and `peer` has acknowledged an entry of its term.
+fn lineage_unless_verified(peer: MemberId, raft: &Raft) -> Option<Lineage> {
+    let is_verified = raft.leads() && raft.matched(peer) >= raft.terms().last_term().index;
+    (!is_verified).then(|| raft.lineage())
+}
+
+/// If `message` acknowledges an entry, returns the ID of the term that this member has at that index.
+fn acknowledged_term_id(message: &Message, raft: &Raft) -> Option<u64> {
+    let is_ack = message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject && message.index > 0;
+    is_ack.then(|| raft.terms().term_covering(message.index).map_or(0, |start| start.id))
 }
 
 /// Adds this member's lineage to an outgoing `MsgSnapshot`, whose context raft-rs does not use.

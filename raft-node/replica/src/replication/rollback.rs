@@ -23,7 +23,7 @@
 //! The fence is not stored. A fenced member writes nothing until it has a leader, so the same watermark fences it again
 //! after a restart.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use proto::node::{
     Endorsement, Lane, Leaderless, Lineage, Membership, PeerFrame, Recovered, Watermark, peer_frame::Body,
@@ -45,7 +45,9 @@ pub fn covers(own: Watermark, wanted: Watermark) -> bool {
 pub fn has_lost(term: u64, own: &Lineage, evidence: Watermark) -> bool {
     let term_at = |index| own.term_at(index).map(|start| start.term);
     // An uncommitted entry of a later term proves nothing, because it may have been written after the rollback.
-    let has_entry = (term_at(own.committed), own.committed) >= (Some(evidence.entry_term), evidence.index)
+    // If the committed entry is too old for the lineage, its index decides.
+    let committed_term = term_at(own.committed).unwrap_or(evidence.entry_term);
+    let has_entry = (committed_term, own.committed) >= (evidence.entry_term, evidence.index)
         || term_at(evidence.index) == Some(evidence.entry_term);
     (term < evidence.term || !has_entry) && !kv::mutants::is("watermarks-ignored")
 }
@@ -84,8 +86,8 @@ struct Fence {
     nonce: u64,
     /// The highest watermark that a peer has presented.
     evidence: Watermark,
-    /// The peers that have shown the rollback.
-    witnesses: BTreeSet<MemberId>,
+    /// The peers that have shown the rollback, and when each last did.
+    witnesses: BTreeMap<MemberId, Time>,
     /// The response of the unanimously elected leader that this member is catching up with.
     follows: Option<Recovered>,
     /// When that leader's last message arrived.
@@ -169,11 +171,22 @@ impl Rollback {
     }
 
     /// Fences this member if it has less than `evidence`, the watermark that `witness` has stored for it.
-    pub fn check_watermark(&mut self, witness: MemberId, evidence: Watermark, raft: &mut Raft, outbox: &mut Outbox) {
-        // The first test spares almost every frame the copy of the lineage.
-        let is_plain = raft.term() >= evidence.term && raft.term_at(evidence.index) == Some(evidence.entry_term);
+    pub fn check_watermark(
+        &mut self,
+        witness: MemberId,
+        evidence: Watermark,
+        raft: &mut Raft,
+        outbox: &mut Outbox,
+        now: Time,
+    ) {
+        // The first test spares almost every frame the copy of the lineage. Under load the entry is often evicted or
+        // truncated, so the log is read only if the lineage does not reach back to it.
+        let known = raft.terms().term_covering(evidence.index).map(|start| start.term);
+        let is_plain = raft.term() >= evidence.term
+            && evidence.index <= raft.last_index()
+            && known.or_else(|| raft.term_at(evidence.index)) == Some(evidence.entry_term);
         if !is_plain && !covers(self.excused, evidence) && has_lost(raft.term(), &raft.lineage(), evidence) {
-            self.fence(witness, evidence, raft, outbox);
+            self.fence(witness, evidence, raft, outbox, now);
         }
     }
 
@@ -191,7 +204,7 @@ impl Rollback {
         // A leader never sends a commit index above what this member has acknowledged. This detects a rollback by
         // less than one announcement interval, provided that the leader has not changed.
         if is_forgotten || (is_heartbeat && message.term >= raft.term() && message.commit > raft.last_index()) {
-            self.fence(from, Watermark::default(), raft, outbox);
+            self.fence(from, Watermark::default(), raft, outbox, now);
             self.request_recovery(message, outbox);
             return false;
         }
@@ -219,7 +232,7 @@ impl Rollback {
         }
     }
 
-    fn fence(&mut self, witness: MemberId, evidence: Watermark, raft: &mut Raft, outbox: &mut Outbox) {
+    fn fence(&mut self, witness: MemberId, evidence: Watermark, raft: &mut Raft, outbox: &mut Outbox, now: Time) {
         // No other member could lead a recovery.
         if raft.voters() == [raft.id()] {
             return;
@@ -230,19 +243,19 @@ impl Rollback {
             Fence {
                 nonce: outbox.new_request_id(),
                 evidence,
-                witnesses: BTreeSet::new(),
+                witnesses: BTreeMap::new(),
                 follows: None,
                 heard_at: Time::ZERO,
             }
         });
         fence.evidence = higher(fence.evidence, evidence);
-        fence.witnesses.insert(witness);
+        fence.witnesses.insert(witness, now);
     }
 
     /// Disregards the evidence of `peer`, which has another history. Its watermarks say nothing about this one.
     pub fn forget_witness(&mut self, peer: MemberId) {
         self.fence
-            .take_if(|fence| fence.witnesses.remove(&peer) && fence.witnesses.is_empty());
+            .take_if(|fence| fence.witnesses.remove(&peer).is_some() && fence.witnesses.is_empty());
     }
 
     /// Handles the leader's response, if it answers this member's current request.
@@ -289,17 +302,23 @@ impl Rollback {
         }
     }
 
-    /// Returns this member's state for its peers, while it has no leader.
-    pub fn leaderless(&self, raft: &Raft) -> Leaderless {
-        let fence = self.fence.as_ref();
+    /// Returns this member's state for its peers, while it has no leader. It names itself in place of a witness that
+    /// has long been silent, so that no election waits forever for a member that is gone.
+    pub fn leaderless(&self, raft: &Raft, now: Time) -> Leaderless {
+        let name = |(witness, at): (&MemberId, &Time)| {
+            let is_gone = now.saturating_sub(*at) >= limits::WITNESS_SILENCE_MAX;
+            if is_gone { raft.id().0 } else { witness.0 }
+        };
         Leaderless {
-            term: fence.map_or(0, |fence| fence.evidence.term).max(raft.term()),
-            witnesses: fence
-                .iter()
-                .flat_map(|fence| &fence.witnesses)
-                .map(|peer| peer.0)
-                .collect(),
+            term: self.highest_term(raft),
+            witnesses: self.fence.iter().flat_map(|fence| &fence.witnesses).map(name).collect(),
         }
+    }
+
+    /// Returns the highest term that this member is known to have had.
+    fn highest_term(&self, raft: &Raft) -> u64 {
+        let forgotten = self.fence.as_ref().map_or(0, |fence| fence.evidence.term);
+        forgotten.max(raft.term())
     }
 
     /// Returns a fenced member's vote for a candidate in `term` whose log is `candidate`. The vote is not stored. It need
@@ -307,7 +326,7 @@ impl Rollback {
     pub fn endorse(&self, term: u64, candidate: &Lineage, raft: &Raft) -> Option<Endorsement> {
         let nonce = self.fence.as_ref()?.nonce;
         let is_granted =
-            raft.leader().is_none() && term > self.leaderless(raft).term && candidate.supersedes(&raft.lineage());
+            raft.leader().is_none() && term > self.highest_term(raft) && candidate.supersedes(&raft.lineage());
         is_granted.then_some(Endorsement { term, nonce })
     }
 

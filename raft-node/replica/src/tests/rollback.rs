@@ -1,5 +1,7 @@
 //! Tests of a member whose disk was rolled back.
 
+use proto::node::{Leaderless, Lineage, TermStart, Watermark};
+
 use super::*;
 use crate::log::LogReader as _;
 
@@ -170,4 +172,136 @@ fn reused_term_and_index_do_not_pass_for_the_same_entry() {
     trio.restore(3, copy);
     trio.run_only(&IDS, 20);
     assert_eq!(IDS.map(|id| trio.status(id).is_diverged), [false, false, true]);
+}
+
+/// Returns a cluster in which members 1 and 2 were restored, and member 1 has won the same term again. Member 3 has more
+/// writes and still takes member 1 for its leader. Also returns its delayed acknowledgements of those writes.
+fn term_won_twice() -> (Trio, Vec<Sent>) {
+    let mut trio = Trio::led();
+    trio.write(1);
+    let copies = IDS.map(|id| trio.copy(id));
+    let mut acks = Vec::new();
+    for ids in [&IDS[..], &IDS[..2]] {
+        for id in ids {
+            trio.restore(*id, copies[*id as usize - 1].clone());
+        }
+        trio.elect(1, 3);
+        trio.run_only(ids, 5);
+        if ids.contains(&3) {
+            trio.propose(1, put("abandoned"), 2);
+            let appends = trio.hold(|sent| sent.to == 3);
+            appends.into_iter().for_each(|sent| trio.deliver(sent));
+            acks = trio.hold(|sent| sent.from == 3 && sent.is(MessageType::MsgAppendResponse));
+            (3..6).for_each(|waiter| trio.write(waiter));
+        }
+    }
+    let (own, other) = (trio.status(1), trio.status(3));
+    assert_eq!((own.term, own.leader), (other.term, other.leader));
+    // The rollback is too recent for the watermarks to show it.
+    for ack in &mut acks {
+        ack.frame.receiver_watermark = None;
+    }
+    (trio, acks)
+}
+
+#[test]
+fn acknowledgement_from_before_a_restore_commits_nothing() {
+    let (mut trio, acks) = term_won_twice();
+    trio.propose(1, put("new"), 7);
+    let last_index = trio.status(1).last_index;
+    assert!(acks.iter().any(|ack| ack.raft().unwrap().index == last_index));
+    acks.into_iter().for_each(|ack| trio.deliver(ack));
+    assert_eq!(trio.outcome(7), None);
+}
+
+#[test]
+fn member_with_an_abandoned_history_serves_no_read_under_its_former_leader() {
+    let (mut trio, _) = term_won_twice();
+    trio.read(3, 7);
+    trio.settle();
+    assert_eq!(trio.answer(7), None);
+}
+
+#[test]
+fn follower_that_missed_the_first_commit_of_a_new_history_does_not_stay_fenced() {
+    let mut trio = quorum_rolled_back();
+    let (term, committed) = (trio.status(3).term, trio.status(3).committed);
+    // A reused term would show the fork without any commit.
+    let mut copy = trio.copy(2);
+    copy.1.term = term;
+    trio.restore(1, copy.clone());
+    trio.restore(2, copy);
+    let last_index = trio.peer(2).replica.raft().last_index();
+    trio.elect_if(1, 3, |sent| sent.raft().is_none_or(|raft| raft.commit <= last_index));
+    assert!(trio.status(2).committed <= last_index && last_index < trio.status(1).committed.min(committed));
+    trio.peer(3).replica.raft().become_follower();
+    trio.run_only(&[2, 3], 20);
+    trio.run_only(&[1], 100);
+    assert_eq!((trio.status(2).is_fenced, trio.status(1).leader), (true, None));
+
+    trio.run_only(&IDS, 100);
+    assert_eq!(IDS.map(|id| trio.status(id).is_diverged), [false, false, true]);
+    assert!(!trio.status(2).is_fenced);
+}
+
+impl Trio {
+    /// Gives member `id` a frame from member 9, which joined after the copies were taken and has no leader.
+    fn hear_from_later_member(&mut self, id: u64) {
+        let (term, lineage) = (self.status(id).term, self.status(id).lineage());
+        let (entry_term, index) = (term, lineage.last_index + 10);
+        let frame = PeerFrame {
+            receiver_watermark: Some(Watermark {
+                term,
+                entry_term,
+                index,
+            }),
+            lineage: Some(Lineage {
+                last_index: index,
+                ..lineage
+            }),
+            ..Body::Leaderless(Leaderless::default()).into()
+        };
+        self.deliver(Sent { from: 9, to: id, frame });
+        assert!(self.status(id).is_fenced);
+    }
+}
+
+#[test]
+fn fenced_member_tells_its_standing_to_a_member_that_joined_later() {
+    let mut trio = Trio::led();
+    trio.hear_from_later_member(2);
+    (0..11).for_each(|_| trio.tick(2));
+    let standings = trio.hold(|sent| sent.to == 9 && matches!(sent.frame.body, Some(Body::Leaderless(_))));
+    assert!(!standings.is_empty());
+}
+
+#[test]
+fn unanimous_election_waits_for_a_silent_witness_only_for_a_limited_time() {
+    let mut trio = Trio::led();
+    IDS.into_iter().for_each(|id| trio.hear_from_later_member(id));
+    trio.run_only(&IDS, 100);
+    assert_eq!(IDS.map(|id| trio.status(id).leader), [None; 3]);
+
+    trio.now += limits::WITNESS_SILENCE_MAX;
+    trio.run_only(&IDS, 100);
+    trio.leader_among(&IDS);
+    assert_eq!(IDS.map(|id| trio.status(id).is_fenced), [false; 3]);
+}
+
+#[test]
+fn many_terms_without_a_commit_do_not_look_like_a_rollback() {
+    let mut own = Lineage::ending_at(20, 2);
+    for term in 3..100 {
+        let (index, id) = (term + 18, term);
+        own.begin_term(TermStart { term, index, id });
+    }
+    let at = |index| Watermark {
+        term: 2,
+        entry_term: 2,
+        index,
+    };
+    assert_eq!(
+        [15, 20, 75].map(|index| has_lost(99, &own, at(index))),
+        [false, false, true]
+    );
 }
