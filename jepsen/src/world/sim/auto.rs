@@ -26,6 +26,7 @@ use super::{
     members::{MachineRole, Tables, voters},
     repairs::DiskCopy,
     swarm::{MS, US},
+    users::by_root,
     world::{Event, Index, Node, World, id_of, index_of, trace_event},
 };
 
@@ -358,7 +359,7 @@ impl World {
             if let Step::Remove(id, Removal::Undeclared) = step {
                 self.auto().removing = Some(id);
             }
-            self.submit_operator_command(index, step.op().into());
+            self.submit_operator_command(index, by_root(step.op()));
         }
         let own = self.identity(index);
         let is_founder = self.nodes[index].auto.founded.is_some();
