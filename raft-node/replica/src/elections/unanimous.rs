@@ -30,7 +30,10 @@ pub fn unanimous_term(own: u64, table: &Membership, standings: &BTreeMap<u64, St
     let standing = |id: u64| Some((id, standings.get(&id)?));
     let voters: Vec<_> = table.voters().map(|voter| standing(voter.id)).collect::<Option<_>>()?;
     let unfenced = voters.iter().filter(|(_, voter)| voter.state.witnesses.is_empty());
-    let (newest, candidate) = voters.iter().max_by_key(|(id, voter)| (voter.lineage.end(), *id))?;
+    // Among equal logs, the highest commit index has the newest member table.
+    let (newest, candidate) = voters
+        .iter()
+        .max_by_key(|(id, voter)| (voter.lineage.end(), voter.lineage.committed, *id))?;
     if unfenced.count() > voters.len() / 2 || *newest != own {
         return None;
     }

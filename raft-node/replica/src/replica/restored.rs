@@ -43,6 +43,8 @@ impl<W> Replica<W> {
             }
             (MessageType::MsgRequestVote, Some(candidate)) => {
                 if let Some(vote) = self.rollback.endorse(term, candidate, &self.raft) {
+                    // The vote is not stored, so it must end this member's own campaign in an earlier term.
+                    self.raft.become_follower();
                     self.outbox.send(from, Lane::Urgent, Body::Endorsement(vote).into());
                 }
             }

@@ -34,9 +34,11 @@ pub enum Kinship {
 
 /// Compares a member's log `own` with that of a `peer`, which `leads` or not.
 pub fn kinship(own: &Lineage, peer: &Lineage, leads: bool) -> Kinship {
+    // A forced recovery changes the state without an entry, so no log leads from before it to after it.
+    let is_forced_apart = own.forced_ms != peer.forced_ms && own.last_index > 0 && peer.last_index > 0;
     if kv::mutants::is("histories-not-compared") {
         Kinship::Complete
-    } else if !own.is_forked_from(peer) {
+    } else if !is_forced_apart && !own.is_forked_from(peer) {
         if peer.lacks_commits_of(own) {
             Kinship::Incomplete
         } else {

@@ -305,3 +305,46 @@ fn many_terms_without_a_commit_do_not_look_like_a_rollback() {
         [false, false, true]
     );
 }
+
+#[test]
+fn endorsing_a_later_campaign_ends_a_members_own() {
+    let mut trio = Trio::led();
+    IDS.into_iter().for_each(|id| trio.hear_from_later_member(id));
+    trio.wire.clear();
+    let term = trio.status(1).term;
+    for id in [1, 2] {
+        trio.peer(id).replica.raft().campaign_in(term + id);
+        trio.turn(id);
+    }
+    trio.settle_if(|sent| (sent.from, sent.to) == (2, 1));
+    assert_eq!(
+        IDS.map(|id| trio.status(id).role == Role::Candidate),
+        [false, true, false]
+    );
+}
+
+#[test]
+fn among_equal_logs_the_highest_commit_index_campaigns() {
+    let standing = |id| {
+        let committed = if id == 1 { 20 } else { 19 };
+        let (witnesses, lineage) = (IDS.into(), Lineage::ending_at(20, 2));
+        let (state, lineage) = (Leaderless { term: 2, witnesses }, Lineage { committed, ..lineage });
+        (id, Standing { state, lineage })
+    };
+    let terms = IDS.map(|id| unanimous_term(id, &founders(), &IDS.map(standing).into()));
+    assert_eq!(terms, [Some(3), None, None]);
+}
+
+#[test]
+fn copy_from_before_a_forced_recovery_does_not_catch_up_from_the_log() {
+    let copy = Lineage::ending_at(20, 2);
+    let mut leader = Lineage {
+        forced_ms: 1,
+        ..copy.clone()
+    };
+    let (term, index, id) = (3, 21, 7);
+    leader.begin_term(TermStart { term, index, id });
+    leader.committed = index;
+    assert_eq!(kinship(&copy, &leader, true), Kinship::Supplanting);
+    assert_eq!(kinship(&Lineage::ending_at(0, 0), &leader, true), Kinship::Complete);
+}
