@@ -227,7 +227,13 @@ impl<'a> Cluster<'a> {
             return None;
         }
         let lists = self.poll.reports.values().map(|report| &report.declared);
-        let listed: Vec<&DeclaredMember> = lists.chain([&self.poll.declared]).flatten().collect();
+        // This leader's own list is filled by the kept members, even if the table has another member at one of its
+        // addresses. That member would block a move for ever. A disk that runs twice fills nothing.
+        let is_filled = BTreeSet::from_iter(&kept).len() == kept.len();
+        let lists = lists.chain([&self.poll.declared]).flatten();
+        let listed: Vec<&DeclaredMember> = lists
+            .filter(|declared| !is_filled || !self.poll.declared.contains(declared))
+            .collect();
         let is_undeclared =
             |member: &&Member| !kept.contains(&member.id) && !listed.iter().any(|declared| is_at(member, declared));
         let mut undeclared = self.table.members.iter().filter(is_undeclared).map(|member| member.id);

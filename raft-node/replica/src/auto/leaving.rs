@@ -140,11 +140,14 @@ fn compare(held: Option<(u64, &Lineage)>, peer: &RunningMember) -> Disposal {
     let Some(theirs) = &peer.lineage else {
         return Disposal::SetAside;
     };
-    // A member stores its commit index late. Without a forced recovery, Raft keeps every acknowledged entry anyway.
-    let may_lack_tail = theirs.forced_ms != own.forced_ms && theirs.holds(own, own.last_index) != Some(true);
-    if may_lack_tail || own.is_forked_from(theirs) {
+    // A member stores its commit index late, so any entry of its log may have been acknowledged. Raft keeps those, but a
+    // quorum that was restored from copies leaves no sign that it has not.
+    let holds_tail = theirs.holds(own, own.last_index);
+    let is_forced_without = theirs.forced_ms != own.forced_ms && holds_tail != Some(true);
+    let is_lagging = theirs.lacks_commits_of(own) || theirs.last_term().matches(&own.last_term());
+    if is_forced_without || own.is_forked_from(theirs) || (holds_tail == Some(false) && !is_lagging) {
         Disposal::Keep
-    } else if theirs.lacks_commits_of(own) {
+    } else if holds_tail == Some(false) || theirs.lacks_commits_of(own) {
         Disposal::Wait
     } else {
         Disposal::SetAside

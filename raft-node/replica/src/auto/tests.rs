@@ -142,6 +142,7 @@ fn leader_takes_one_step_toward_the_declared_members() {
         (&five, "r1 r2 s3", None),
         (&trio, "r1", None),
         (&five, "r1 r2 -", None),
+        (&trio, "r1 r3 r3", None),
     ] {
         assert_eq!(next_step(table, 5, &poll(states, table), |_| true), step, "{states}");
     }
@@ -224,6 +225,20 @@ fn member_is_moved_once_all_lists_agree_on_its_address() {
     let mut updating = poll("r1 r2 r3", &old);
     updating.reports.get_mut("m2").unwrap().declared[2].peer_urls = vec!["http://old".into()];
     assert!(!is_moved(&updating));
+}
+
+#[test]
+fn absent_member_is_removed_if_another_has_moved_to_its_address() {
+    let mut four = table(&[1, 2, 3, 4], &[], &[]);
+    let removal = Step::Remove(3, Removal::Undeclared);
+    let removes = |table: &Membership, states| {
+        next_steps((table, 5), &poll(states, table), &BTreeSet::new(), |id| id != 3).contains(&removal)
+    };
+    assert!(removes(&four, "r1 r2 r4"));
+    // The two may have swapped their addresses.
+    assert!(!removes(&four, "r1 r2 r4 -"));
+    four.members[3].is_learner = true;
+    assert!(!removes(&four, "r1 r2 r4"));
 }
 
 #[test]
@@ -329,6 +344,13 @@ fn only_one_side_of_a_split_cluster_gives_way() {
             diverged,
         ),
         (
+            "copy from before a recovery",
+            "r1 r2 s3",
+            (&trio, "1|"),
+            (&trio, "12|!"),
+            diverged,
+        ),
+        (
             "joined after the copies",
             "r1 r2 s13",
             (&repaired, "11|"),
@@ -353,7 +375,7 @@ fn only_one_side_of_a_split_cluster_gives_way() {
         ),
     ] {
         let mut poll = poll(states, theirs.0);
-        for name in Vec::from_iter(poll.reports.keys().cloned()) {
+        for name in poll.reports.keys().cloned().collect::<Vec<_>>() {
             running(&mut poll, &name).lineage = Some(log(theirs.1));
         }
         let own = running(&mut poll, "m3");
@@ -367,7 +389,14 @@ fn data_is_kept_if_the_cluster_may_lack_its_writes() {
     use Disposal::{Keep, SetAside, Wait};
     for (case, states, own, theirs, wanted) in [
         ("prefix", "r1 - x", "11|1", "1112|", SetAside),
-        ("tail that Raft overwrote", "r1 - x", "11|1", "112|", SetAside),
+        (
+            "tail that a restored quorum may have lost",
+            "r1 - x",
+            "11|1",
+            "112|",
+            Keep,
+        ),
+        ("peer lacks the tail so far", "r1 - x", "11|1", "11|", Wait),
         ("prefix of a recovery", "r1 - x", "11|1", "1112|!", SetAside),
         ("tail that a recovery lacks", "r1 - x", "11|1", "112|!", Keep),
         ("other history", "r1 - x", "111|", "112|", Keep),
@@ -384,7 +413,10 @@ fn data_is_kept_if_the_cluster_may_lack_its_writes() {
 
 #[test]
 fn recovery_chooses_the_newest_survivor_only_without_a_quorum() {
-    use crate::quorum_loss::{Refusal::*, choose_survivor};
+    use crate::quorum_loss::{
+        Refusal::{Conflict, HasLeader, QuorumReachable},
+        choose_survivor,
+    };
     let (trio, five) = (table(&[1, 2, 3], &[], &[]), table(&[1, 2, 3, 4, 5], &[], &[]));
     // A log that starts with `f` is that of a fenced member.
     for (states, table, logs, wanted) in [
@@ -394,6 +426,8 @@ fn recovery_chooses_the_newest_survivor_only_without_a_quorum() {
         ("s1 s2", &trio, "11| f1|", Ok(1)),
         ("s1 s2", &five, "1| 1|2", Ok(2)),
         ("s1 s2", &trio, "11| 12|", Err(Conflict(2, 1))),
+        // A copy from before a recovery votes for no member of the recovered cluster.
+        ("s1 s2", &trio, "12|! 1|", Ok(1)),
     ] {
         let survivor = |(member, entries): (&RunningMember, &str)| RunningMember {
             lineage: Some(log(entries.trim_start_matches('f'))),
