@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use proto::{ZONES_FROM, etcdserverpb::AlarmMember};
 
-use crate::Metrics;
+use crate::{Metrics, Notices};
 
 /// Two status samples of every member.
 #[derive(Debug, Default)]
@@ -14,6 +14,15 @@ pub struct Cluster {
     /// The preferred leader zones, best first.
     pub preferred_zones: Vec<String>,
     pub drained_zones: Vec<String>,
+    /// The endpoints that `dipperctl` was given. They may belong to other clusters.
+    pub endpoints: Vec<Endpoint>,
+}
+
+/// An endpoint and its report, whose status is empty if the login failed.
+#[derive(Debug)]
+pub struct Endpoint {
+    pub url: String,
+    pub report: Result<MemberReport, NoReport>,
 }
 
 /// A member's identity and its report.
@@ -41,10 +50,24 @@ pub struct NoReport {
     pub cause: String,
 }
 
+impl NoReport {
+    /// The start of the cause for a member that waits to start, and of its status page. The reason follows.
+    pub const WAITING: &str = "waiting: ";
+    /// The cause for a URL that leads to another cluster.
+    pub const OTHER_CLUSTER: &str = "a member of another cluster responds at this URL";
+
+    /// Returns the reason why the member waits to start, if it does.
+    pub(crate) fn waiting_reason(&self) -> Option<&str> {
+        self.cause.strip_prefix(Self::WAITING)
+    }
+}
+
 /// The status, metrics and configuration that a member reported.
 #[derive(Clone, Debug, Default)]
 pub struct MemberReport {
     pub status: Status,
+    /// The member's cluster, or 0 if that is unknown.
+    pub cluster_id: u64,
     /// The first metrics sample. Both samples are empty if the member exposes no metrics.
     pub before: Metrics,
     pub now: Metrics,
@@ -76,6 +99,9 @@ pub struct MemberConfig {
     pub flags: BTreeMap<String, String>,
     /// The member's clock offset from the local clock, and its uncertainty, in milliseconds.
     pub clock_offset_ms: Option<(i64, i64)>,
+    /// The member's cluster, or 0 for releases that do not report it.
+    pub cluster_id: u64,
+    pub notices: Notices,
 }
 
 /// The evidence that a member is running.
@@ -110,6 +136,12 @@ impl Cluster {
         let metrics = || self.reports().map(|(_, report)| &report.now);
         if member.report.is_ok() {
             Liveness::Reported
+        } else if member
+            .report
+            .as_ref()
+            .is_err_and(|none| none.waiting_reason().is_some())
+        {
+            Liveness::Down
         } else if metrics().any(|metrics| metrics.connected_peers().any(|id| id == member.id)) {
             Liveness::Connected
         } else if metrics().any(|metrics| metrics.has_leader().is_some()) {
@@ -141,7 +173,7 @@ impl Cluster {
         self.voters().count() / 2 + 1
     }
 
-    fn has_leader(&self) -> bool {
+    pub(crate) fn has_leader(&self) -> bool {
         self.reports().any(|(_, report)| report.status.leader != 0)
     }
 
@@ -159,6 +191,10 @@ impl Cluster {
         self.reports().any(|(_, report)| report.is_dipper())
     }
 
+    pub(crate) fn can_recover(&self) -> bool {
+        self.reports().any(|(_, report)| report.can_recover())
+    }
+
     /// Returns the distinct client URLs of the voters that can forward a change to the leader.
     pub fn serving_endpoints(&self) -> Vec<String> {
         let mut endpoints = Vec::new();
@@ -173,6 +209,32 @@ impl Cluster {
 }
 
 impl MemberReport {
+    /// Stores the member's configuration, and takes the cluster ID from it unless that is known.
+    pub fn set_config(&mut self, config: Option<MemberConfig>) {
+        if let (0, Some(config)) = (self.cluster_id, &config) {
+            self.cluster_id = config.cluster_id;
+        }
+        self.config = config;
+    }
+
+    pub fn notices(&self) -> Option<&Notices> {
+        Some(&self.config.as_ref()?.notices)
+    }
+
+    pub(crate) fn flag(&self, name: &str) -> Option<&str> {
+        Some(self.config.as_ref()?.flags.get(name)?)
+    }
+
+    /// Returns whether the member's disk was rolled back, so that it does not count toward a quorum.
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.now.get("dipper_rolled_back") > Some(0.0)
+    }
+
+    /// Returns whether the member supports `dipperctl recover`, which came in the same release as this gauge.
+    pub(crate) fn can_recover(&self) -> bool {
+        self.now.get("dipper_diverged_copies").is_some()
+    }
+
     /// Returns a counter's increase per second between the samples. A missing series counts as 0.
     pub fn rate(&self, series: &str) -> f64 {
         if self.before.is_empty() {

@@ -12,6 +12,8 @@ pub enum Fix {
     /// An instruction for the operator.
     Manual(String),
     Run(Command),
+    /// `dipperctl recover`. It is printed as a comment, because only the operator knows that members are gone for good.
+    Recover,
 }
 
 /// A `dipperctl` command that resolves a finding. All of them need a quorum.
@@ -47,9 +49,10 @@ impl Connection {
             Fix::Manual(text) => comment(text),
             Fix::Run(command @ Command::AddLearner { .. }) => comment(&self.command_line(command)),
             Fix::Run(command) => self.command_line(command),
+            Fix::Recover => comment(&self.line("recover")),
         };
         let mut lines: Vec<_> = fixes.iter().map(line).collect();
-        if fixes.iter().any(|fix| matches!(fix, Fix::Run(_))) {
+        if fixes.iter().any(|fix| !matches!(fix, Fix::Manual(_))) {
             lines.extend(self.hints.iter().copied().map(comment));
         }
         lines
@@ -67,6 +70,10 @@ impl Connection {
             Command::DisarmAlarms => "alarm disarm".to_owned(),
             Command::Undrain(zone) => format!("zone undrain {}", quote(&escape(zone))),
         };
+        self.line(&arguments)
+    }
+
+    fn line(&self, arguments: &str) -> String {
         let words: Vec<_> = self.words.iter().map(|word| quote(word)).collect();
         format!("{} {arguments}", words.join(" "))
     }

@@ -7,17 +7,19 @@ mod cluster;
 mod findings;
 mod fix;
 mod metrics;
+mod notices;
 mod status_report;
 mod text;
 mod units;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-pub use cluster::{Cluster, Member, MemberConfig, MemberReport, NoReport, Status};
-pub use findings::{Finding, Verdict, all as findings, without_login as findings_without_login};
+pub use cluster::{Cluster, Endpoint, Member, MemberConfig, MemberReport, NoReport, Status};
+pub use findings::{Finding, Verdict, all as findings, without_members as findings_without_members};
 pub use fix::{Command, Connection, Fix};
 pub use metrics::{Metrics, P99Bounds};
-pub use status_report::{MEMBERS_PAGE, StatusReport, members_page, parse_members_page};
+pub use notices::{KeptCopy, Notices};
+pub use status_report::{MEMBERS_PAGE, STATUS_PAGE, StatusReport, members_page, parse_members_page};
 pub use text::{escape, is_printable, quote};
 pub use units::bytes;
 

@@ -57,9 +57,13 @@ impl Metrics {
 
     /// Returns the IDs of the peers to which the member has a Raft connection.
     pub(crate) fn connected_peers(&self) -> impl Iterator<Item = u64> {
+        self.peers().filter_map(|(id, is_connected)| is_connected.then_some(id))
+    }
+
+    /// Returns the ID of each peer, and whether the member has a Raft connection to it.
+    pub(crate) fn peers(&self) -> impl Iterator<Item = (u64, bool)> {
         let peers = self.with_prefix("etcd_network_active_peers{");
-        let connected = peers.filter(|(_, connections)| *connections > 0.0);
-        connected.filter_map(|(labels, _)| hexadecimal_label(labels.split_once("Remote=\"")?.1))
+        peers.filter_map(|(labels, count)| Some((hexadecimal_label(labels.split_once("Remote=\"")?.1)?, count > 0.0)))
     }
 
     /// Formats the metrics in the form that [`Self::parse`] reads.

@@ -5,10 +5,13 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use super::{Cluster, MemberConfig, MemberReport, Metrics, NoReport, Status};
+use super::{Cluster, MemberConfig, MemberReport, Metrics, NoReport, Notices, Status};
 
 /// Path of the page with all members' reports, on the client port.
 pub const MEMBERS_PAGE: &str = "/debug/members";
+
+/// Path of a member's own report, on the peer port.
+pub const STATUS_PAGE: &str = "/looks";
 
 /// Prefix of the per-method gRPC series. The report omits such a series if its value is 0.
 const PER_METHOD_PREFIX: &str = "grpc_server_";
@@ -44,7 +47,8 @@ pub fn members_page(cluster: &Cluster) -> String {
                 "status": report.status.to_json(),
                 "metrics": report.now.to_text(),
                 "variables": report.config.as_ref().map(|config| {
-                    json!({"version": config.version, "flags": config.flags})
+                    json!({"version": config.version, "flags": config.flags,
+                        "cluster_id": format!("{:x}", config.cluster_id), "notices": config.notices.to_json()})
                 }),
                 "received_ms": report.received_ms,
                 "clock_offset_ms": report.clock_offset_ms(),
@@ -98,7 +102,9 @@ impl MemberReport {
 
     fn from_json(body: &Value, sent_ms: i64, received_ms: i64) -> Option<Self> {
         let number = |at: usize| body["status"][at].as_u64();
+        let config = MemberConfig::parse(&body["variables"], sent_ms, received_ms);
         Some(Self {
+            cluster_id: config.cluster_id,
             status: Status {
                 leader: number(0)?,
                 term: number(1)?,
@@ -108,7 +114,7 @@ impl MemberReport {
             },
             now: Metrics::parse(body["metrics"].as_str()?.as_bytes()),
             received_ms,
-            config: Some(MemberConfig::parse(&body["variables"], sent_ms, received_ms)),
+            config: Some(config),
             ..Self::default()
         })
     }
@@ -120,7 +126,12 @@ impl MemberConfig {
         let no_flags = Map::new();
         let flags = body["flags"].as_object().unwrap_or(&no_flags);
         let (remote_ms, local_ms) = (body["unix_ms"].as_i64(), i64::midpoint(sent_ms, received_ms));
+        let cluster_id = body["cluster_id"]
+            .as_str()
+            .and_then(|id| u64::from_str_radix(id, 16).ok());
         Self {
+            cluster_id: cluster_id.unwrap_or_default(),
+            notices: Notices::from_json(&body["notices"]),
             version: body["version"].as_str().unwrap_or_default().to_owned(),
             flags: flags
                 .iter()
@@ -183,7 +194,18 @@ mod tests {
             report,
             is_relayed: false,
         };
-        let sent = MemberReport::parse(page, 1000, 1200).unwrap();
+        let mut sent = MemberReport::parse(page, 1000, 1200).unwrap();
+        let config = sent.config.as_mut().unwrap();
+        config.cluster_id = u64::MAX;
+        config.notices = Notices {
+            problems: [("stuck".to_owned(), "why".to_owned())].into(),
+            diverged_copies: vec![crate::KeptCopy {
+                path: "/a".to_owned(),
+                wal_path: Some("/b".to_owned()),
+                revision: 7,
+            }],
+            duplicates: [(u64::MAX, "::1".to_owned())].into(),
+        };
         let cluster = Cluster {
             members: vec![member(u64::MAX, Ok(sent.clone())), member(2, Err(no_report.clone()))],
             ..Cluster::default()
@@ -192,6 +214,7 @@ mod tests {
         let report = reports[&u64::MAX].as_ref().unwrap();
         assert_eq!((report.status, report.now.get("a")), (sent.status, Some(1.5)));
         assert_eq!((report.received_ms, report.clock_offset_ms()), (1000, Some((700, 110))));
+        assert_eq!((report.cluster_id, report.notices()), (u64::MAX, sent.notices()));
         assert_eq!(reports[&2].as_ref().unwrap_err(), &no_report);
     }
 }

@@ -105,6 +105,7 @@ impl Node {
         let peers = stats.peers.into_iter().map(|(id, counts)| PeerMetrics {
             id,
             connected: counts.connected,
+            duplicate: counts.duplicate,
             disconnects: counts.disconnects,
             sent_bytes: counts.sent_bytes,
             received_bytes: counts.received_bytes,

@@ -12,16 +12,16 @@ use api::{
     metrics::{exposition, process::Process, render},
     web::http::variables,
 };
-use doctor::{Cluster, MemberReport, Metrics, NoReport, Status, unix_ms};
+use doctor::{Cluster, MemberReport, Metrics, NoReport, Notices, Status, unix_ms};
 use proto::node::Member;
 use replica::MemberId;
 use tokio::{sync::Mutex, time::sleep};
 
 use super::{Node, others::Peer};
-use crate::limits;
+use crate::{limits, peer::NOT_A_MEMBER};
 
 /// Path of the status page on the peer port.
-pub const PAGE: &str = "/looks";
+pub const PAGE: &str = doctor::STATUS_PAGE;
 /// A path on the peer port that every release serves, including releases that lack the status page.
 const VERSION: &str = "/version";
 
@@ -77,7 +77,8 @@ impl Node {
 
     async fn sample_all(&self, samples: &VecDeque<Sample>) -> Sample {
         let (view, at) = (self.latest(), Instant::now());
-        let mut reports = self.request_from_peers(sample_peer).await;
+        let cluster_id = self.identity.cluster_id;
+        let mut reports = self.request_from_peers(move |peer| sample_peer(peer, cluster_id)).await;
         // Sample this member last, so that its peer connections reflect a peer that has just timed out.
         let sent_ms = unix_ms();
         reports.insert(self.identity.member_id, read(&self.status_page(), sent_ms));
@@ -119,6 +120,7 @@ impl Node {
             alarms: view.alarms().clone(),
             preferred_zones: view.membership().preferred_zones.clone(),
             drained_zones: view.membership().drained_zones.clone(),
+            endpoints: Vec::new(),
         };
         Sample {
             at,
@@ -141,22 +143,39 @@ impl Node {
         doctor::StatusReport {
             status,
             metrics: &metrics.into_text(),
-            variables: variables(&self.flags),
+            variables: variables(&self.flags, &snapshot),
         }
         .into_json()
     }
 }
 
-fn sample_peer(other: &Peer<'_>) -> Result<MemberReport, String> {
+/// Returns the status page of a member that waits to start, and has `problems`.
+pub fn waiting_page(problems: Vec<(&str, String)>) -> Option<String> {
+    let problems = problems.into_iter().map(|(kind, reason)| (kind.to_owned(), reason));
+    let notices = Notices {
+        problems: problems.collect(),
+        ..Notices::default()
+    };
+    notices.waiting_cause()
+}
+
+fn sample_peer(other: &Peer<'_>, cluster_id: u64) -> Result<MemberReport, String> {
     let sent = unix_ms();
     let report = match other.page(PAGE) {
+        Ok(page) if page.starts_with(NoReport::WAITING) => return Err(page),
         Ok(page) => read(&page, sent)?,
         // Do not wait for a hung peer twice.
         Err(why) if why != "timed out" && other.page(VERSION).is_ok() => {
             return Err("it runs an earlier release, which does not report its status to peers".to_owned());
         }
+        Err(why) if why == NOT_A_MEMBER => {
+            return Err("it is starting or stopping, or another program listens at this URL".to_owned());
+        }
         Err(why) => return Err(why),
     };
+    if ![0, cluster_id].contains(&report.cluster_id) {
+        return Err(NoReport::OTHER_CLUSTER.to_owned());
+    }
     // A replacement can listen on the peer URL of the member that it replaces.
     if report.now.member_id() != Some(other.member.id) {
         return Err("a different member responds at this URL".to_owned());

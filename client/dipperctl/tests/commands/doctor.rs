@@ -1,5 +1,6 @@
 //! Tests that `dipperctl doctor` reports real problems, names the affected member, and raises no false alarms.
 
+mod accidents;
 mod fixes;
 mod harness;
 
@@ -204,11 +205,13 @@ fn doctor_offers_no_command_without_a_quorum_even_if_it_cannot_log_in() {
     let refused = refusal(&["--endpoints", &endpoint, "doctor"]);
     assert!(refused.contains("user name is empty"), "{refused}");
     cluster.kill(1);
-    let report = doctor
-        .with(&["--user", "root:secret"])
-        .until_reports("writes and logins fail");
+    let report = doctor.until_reports("writes and logins fail");
     assert_eq!((report.exit_code, report.commands()), (Some(1), vec![]));
     report.get(&format!("{endpoint} has no leader, and is connected to 0 of"));
+
+    let doctor = doctor.with(&["--user", "root:secret"]);
+    let report = doctor.until_reports("No quorum: 1 of 3 voting members reachable, 2 needed");
+    assert_eq!((report.exit_code, report.commands()), (Some(1), vec![]));
 }
 
 #[test]

@@ -18,6 +18,8 @@ pub struct PeerMetrics {
     pub id: u64,
     /// Whether the peer is currently connected.
     pub connected: bool,
+    /// The address of a second process that is dialling with the peer's ID.
+    pub duplicate: Option<std::net::IpAddr>,
     /// Number of times that the connection was lost.
     pub disconnects: u64,
     /// Bytes sent to the peer.

@@ -54,7 +54,16 @@ pub(crate) async fn members_page<M: Member>(context: &Context<M>, headers: Heade
 
 /// Returns how a suggested command connects. The member cannot know the operator's files or user name.
 fn connection(cluster: &Cluster, has_auth: bool) -> Connection {
-    let endpoints = cluster.serving_endpoints();
+    let mut endpoints = cluster.serving_endpoints();
+    if endpoints.is_empty() {
+        // `dipperctl recover` needs no leader.
+        let running = cluster.members.iter().filter(|member| member.report.is_ok());
+        endpoints.extend(
+            running
+                .map(|member| member.endpoint.clone())
+                .filter(|url| !url.is_empty()),
+        );
+    }
     let mut hints = Vec::new();
     if endpoints
         .iter()

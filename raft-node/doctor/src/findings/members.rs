@@ -1,25 +1,42 @@
 //! Checks the quorum, each member's availability, and how many failures the cluster tolerates.
 
 use super::{Finding, advice, alarms::is_corrupt, bad, membership::is_automatic, ok, quoted_name};
-use crate::{Cluster, Command, Fix, Member, Metrics, NoReport, cluster::Liveness};
+use crate::{Cluster, Command, Endpoint, Fix, Member, NoReport, cluster::Liveness};
 
 const CHECK: &str = "members";
 
 pub fn availability(cluster: &Cluster) -> Vec<Finding> {
     let mut findings = Vec::new();
     let (running, voters) = (cluster.running_voters(), cluster.voters().count());
+    let fenced = cluster
+        .reports()
+        .filter(|(member, report)| !member.is_learner && report.is_fenced());
+    let fenced = fenced.count();
     if running < cluster.quorum() {
         let text = format!(
             "No quorum: {running} of {voters} voting members reachable, {} needed. Writes fail",
             cluster.quorum()
         );
-        findings.push(restore_quorum(bad(CHECK, text)));
+        findings.push(restore_quorum(bad(CHECK, text), cluster.can_recover()));
+    } else if running < voters && running - fenced < cluster.quorum() {
+        let text = format!(
+            "No quorum: {running} of {voters} voting members reachable, of which {fenced} on an old copy of the data. \
+             Writes fail"
+        );
+        findings.push(restore_quorum(bad(CHECK, text), cluster.can_recover()));
     }
     for member in &cluster.members {
         if let Err(no_report) = &member.report {
             findings.push(without_report(cluster, member, no_report));
         }
     }
+    // A member that has not been added yet is known only as an endpoint.
+    let is_listed = |endpoint: &NoReport| {
+        let mut silent = cluster.members.iter().filter_map(|member| member.report.as_ref().err());
+        silent.any(|member| member.cause == endpoint.cause)
+    };
+    let unlisted = no_reports(&cluster.endpoints).filter(|endpoint| !is_listed(endpoint));
+    findings.extend(unlisted.filter_map(waiting_endpoint));
     if findings.is_empty() {
         let text = match &cluster.members[..] {
             [only] => format!("{} is running", only.name),
@@ -40,35 +57,88 @@ pub fn availability(cluster: &Cluster) -> Vec<Finding> {
     findings
 }
 
-/// Diagnoses a cluster whose member list is unavailable, from the metrics of the given endpoints. A password login
-/// needs a quorum, whereas `/metrics` needs no login. Returns nothing unless the lack of a leader explains the failure.
-pub fn without_login(endpoints: &[(&str, Metrics)]) -> Vec<Finding> {
-    if endpoints.iter().any(|(_, metrics)| metrics.has_leader() == Some(true)) {
+/// Diagnoses a cluster whose member list is unavailable, from the pages of the endpoints that need no login. Returns
+/// nothing if an endpoint has a leader, because the failure then has another cause.
+pub fn without_members(endpoints: &[Endpoint]) -> Vec<Finding> {
+    let running = endpoints
+        .iter()
+        .filter_map(|one| Some((&one.url, one.report.as_ref().ok()?)));
+    let running: Vec<_> = running.collect();
+    if running.iter().any(|(_, report)| report.now.has_leader() != Some(false)) {
         return Vec::new();
     }
-    let leaderless = endpoints.iter().filter(|(_, metrics)| metrics.has_leader().is_some());
-    let leaderless = leaderless.map(|(endpoint, metrics)| {
-        let peers = metrics.connected_peers().count();
-        let text = format!("{endpoint} has no leader, and is connected to {peers} of the other members");
-        bad("leader", text)
-    });
-    let mut findings: Vec<_> = leaderless.collect();
-    if !findings.is_empty() {
+    let mut findings = Vec::new();
+    if !running.is_empty() {
         let text = "No quorum at these endpoints, so writes and logins fail. The other checks were skipped";
-        findings.insert(0, restore_quorum(bad(CHECK, text)));
+        let finding =
+            bad(CHECK, text).step("With authentication, run doctor with a valid --user to see which members.");
+        findings.push(restore_quorum(
+            finding,
+            running.iter().any(|(_, report)| report.can_recover()),
+        ));
     }
+    findings.extend(running.iter().map(|(url, report)| {
+        let peers = report.now.connected_peers().count();
+        let text = format!("{url} has no leader, and is connected to {peers} of the other members");
+        bad("leader", text)
+    }));
+    findings.extend(no_reports(endpoints).map(|none| waiting_endpoint(none).unwrap_or_else(|| closed(none))));
     findings
 }
 
-fn restore_quorum(finding: Finding) -> Finding {
-    finding
-        .step("Start the members that are down, or repair the network between the members.")
-        .step("Members cannot be added, removed or replaced without a quorum.")
-        .step("If a majority is permanently lost, see Recover from quorum loss in docs/doctor.md.")
+fn no_reports(endpoints: &[Endpoint]) -> impl Iterator<Item = &NoReport> {
+    endpoints.iter().filter_map(|endpoint| endpoint.report.as_ref().err())
 }
 
-fn without_report(cluster: &Cluster, member: &Member, NoReport { url, cause }: &NoReport) -> Finding {
-    let name = &member.name;
+fn closed(NoReport { url, cause }: &NoReport) -> Finding {
+    bad(CHECK, format!("No member responds at {url}: {cause}"))
+        .step("If the member is stopped, start it. If it exits, the last line of its log says why.")
+        .step("A member that waits to start keeps its client port closed, and logs the reason.")
+        .step("To see that reason here, add its peer URL, its --listen-metrics-urls or another member to --endpoints.")
+}
+
+fn waiting_endpoint(endpoint: &NoReport) -> Option<Finding> {
+    Some(waiting(
+        &format!("The member at {}", endpoint.url),
+        endpoint.waiting_reason()?,
+    ))
+}
+
+fn waiting(member: &str, reason: &str) -> Finding {
+    bad("membership", format!("{member} is waiting to start: {reason}"))
+        .step("It starts automatically once that is resolved, so a restart does not help.")
+        .step("Start all configured members, with the same list of members, join secret and token.")
+}
+
+fn restore_quorum(finding: Finding, can_recover: bool) -> Finding {
+    finding
+        .step("Start the members that are down, with their data, or repair the network between the members.")
+        .step("Members cannot be added, removed or replaced without a quorum.")
+        .steps(give_up(can_recover, "If they or their data are gone for good"))
+}
+
+/// Returns the steps that continue without a quorum, introduced by `condition`.
+pub(super) fn give_up(can_recover: bool, condition: &str) -> Vec<Fix> {
+    if !can_recover {
+        let step = format!("{condition}, restart one survivor with --force-new-cluster. See docs/recover.md.");
+        return vec![Fix::Manual(step)];
+    }
+    let step =
+        format!("{condition}, run dipperctl recover. It shows what may be lost, and asks first (docs/recover.md):");
+    vec![Fix::Manual(step), Fix::Recover]
+}
+
+fn without_report(cluster: &Cluster, member: &Member, no_report: &NoReport) -> Finding {
+    let (name, NoReport { url, cause }) = (&member.name, no_report);
+    if let Some(reason) = no_report.waiting_reason() {
+        return waiting(name, reason);
+    }
+    if cause == NoReport::OTHER_CLUSTER {
+        let finding = bad(CHECK, format!("{name} is missing at {url}: {cause}"))
+            .step("Keep clients away from it. If it has writes that you need, save a snapshot from it.")
+            .step("Stop it, and move its --data-dir and --wal-dir away.");
+        return finding.steps(replace(cluster, member, "Unless you have the former data directory"));
+    }
     match (cluster.liveness(member), member.has_started) {
         (Liveness::Reported | Liveness::Connected, false) => advice(CHECK, format!("Member {name} is joining")),
         (Liveness::Reported | Liveness::Connected, true) => advice(

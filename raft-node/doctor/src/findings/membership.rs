@@ -1,4 +1,6 @@
-//! Reports the steps of automatic membership, a cluster that is not as declared, and rolled-back members.
+//! Reports the steps of automatic membership, its problems, and a cluster that is not as declared.
+
+use std::collections::BTreeMap;
 
 use super::{Finding, advice, bad, ok, quoted_name, series_values};
 use crate::{Cluster, Member, MemberReport};
@@ -7,16 +9,20 @@ const CHECK: &str = "membership";
 const DECLARED: &str = "dipper_membership_declared";
 
 /// The description of each `step` label of `dipper_membership_steps_total`.
-const STEPS: [(&str, &str); 10] = [
+const STEPS: [(&str, &str); 11] = [
     ("set_aside", "set its old data aside"),
     ("found", "founded the cluster"),
     ("restore", "restored the cluster from its continuous backup"),
     ("join", "joined the cluster with an empty data directory"),
     ("remove_lost", "removed a member that had lost its data"),
-    ("remove_damaged", "removed a member whose data was damaged"),
+    (
+        "remove_damaged",
+        "removed a member whose data was damaged or had diverged",
+    ),
     ("add", "added a learner"),
     ("promote", "promoted a learner"),
     ("remove_undeclared", "removed a member that was no longer configured"),
+    ("move", "changed the peer URLs of a member to the configured ones"),
     ("disarm", "cleared an alarm of a removed member"),
 ];
 
@@ -27,11 +33,37 @@ pub(super) fn is_automatic(cluster: &Cluster) -> bool {
 
 pub fn membership(cluster: &Cluster) -> Vec<Finding> {
     let mut findings: Vec<Finding> = size(cluster).into_iter().collect();
-    for (member, report) in cluster.reports() {
-        findings.extend(steps(member, report));
-        findings.extend(rollback(member, report));
-    }
+    findings.extend(problems(cluster));
+    findings.extend(cluster.reports().filter_map(|(member, report)| steps(member, report)));
     findings
+}
+
+/// Reports each `dipper_membership_problem` once, with the members that have it.
+fn problems(cluster: &Cluster) -> Vec<Finding> {
+    let mut seen_by = BTreeMap::<_, Vec<_>>::new();
+    for (member, report) in cluster.reports() {
+        for problem in report.notices().into_iter().flat_map(|notices| &notices.problems) {
+            seen_by.entry(problem).or_default().push(member.name.as_str());
+        }
+    }
+    let finding = |((kind, reason), names): ((&String, &String), Vec<&str>)| {
+        let text = |problem: &str| format!("{problem}, according to {}: {reason}", names.join(", "));
+        match kind.as_str() {
+            "invalid_list" => bad(CHECK, text("The list of members is invalid"))
+                .step("Correct --initial-cluster-file. The members read it again without a restart."),
+            "join_secret" => bad(CHECK, text("The join secrets or tokens differ, so repairs will fail"))
+                .step("Give all members the same --join-secret-file and --initial-cluster-token.")
+                .step("Restart each member that you have changed, one at a time."),
+            "stuck" => bad(CHECK, text("A join or repair is stuck"))
+                .step("Check that the named member is running, has disk space, and can be reached at its peer URL.")
+                .step("Its log says what it waits for. The repair continues automatically."),
+            "not_as_declared" => advice(CHECK, text("The members are not as configured"))
+                .step("This is normal during a resize or a repair.")
+                .step("Otherwise, start the missing members, and give all members the same, correct list."),
+            _ => bad(CHECK, text("Automatic membership has a problem")),
+        }
+    };
+    seen_by.into_iter().map(finding).collect()
 }
 
 fn size(cluster: &Cluster) -> Option<Finding> {
@@ -73,16 +105,4 @@ fn steps(member: &Member, report: &MemberReport) -> Option<Finding> {
         return Some(advice(CHECK, text).step(step));
     }
     (!taken.is_empty()).then(|| ok(CHECK, text))
-}
-
-fn rollback(member: &Member, report: &MemberReport) -> Option<Finding> {
-    let is_set = |series| report.now.get(series).is_some_and(|value| value > 0.0);
-    let name = &member.name;
-    if is_set("dipper_rolled_back") {
-        let text = format!("The data directory of {name} is an old copy, so {name} does not count toward the quorum");
-        let step = "It recovers once all other voting members are running and have a leader. Start any that are down.";
-        return Some(bad(CHECK, text).step(step));
-    }
-    let text = format!("{name} started from an old copy of its data directory, and has recovered");
-    is_set("dipper_rollbacks_total").then(|| advice(CHECK, text))
 }

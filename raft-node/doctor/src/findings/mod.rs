@@ -6,17 +6,19 @@
 mod alarms;
 mod archive;
 mod hosts;
+mod identity;
 mod leader;
 mod maintenance;
 mod members;
 mod membership;
 mod network;
+mod recovery;
 mod settings;
 #[cfg(test)]
 mod tests;
 mod zones;
 
-pub use members::without_login;
+pub use members::without_members;
 
 use crate::{Cluster, Fix, Member, escape, quote};
 
@@ -89,10 +91,12 @@ fn bad(check: &'static str, text: impl AsRef<str>) -> Finding {
 
 /// Runs all checks and returns their findings, including those that passed.
 pub fn all(cluster: &Cluster) -> Vec<Finding> {
-    let checks: [fn(&Cluster) -> Vec<Finding>; 17] = [
+    let checks: [fn(&Cluster) -> Vec<Finding>; 19] = [
+        identity::identity,
         members::availability,
         members::fault_tolerance,
         membership::membership,
+        recovery::recovery,
         leader::leader,
         zones::zones,
         settings::versions,

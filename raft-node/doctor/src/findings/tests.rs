@@ -1,5 +1,6 @@
 //! Tests of the checks on constructed reports. `dipperctl`'s tests run the suggested commands on real clusters.
 
+mod recovery;
 mod zones;
 
 use std::time::Duration;

@@ -128,7 +128,9 @@ impl Waiting {
         let pages: peer::Pages = Arc::new({
             let (auto, state) = (Arc::clone(auto), Arc::clone(&state));
             move |path| match path {
-                status_samples::PAGE => Some(format!("waiting: {}", auto.problem(Problem::Waiting)?)),
+                status_samples::PAGE => auto
+                    .problem(Problem::Waiting)
+                    .and_then(|_| status_samples::waiting_page(auto.problems())),
                 _ => auto.page(path, (*state.load_full()?).clone()),
             }
         });

@@ -2,6 +2,7 @@
 //!
 //! The checks themselves are in `raft-node/doctor`, which the web console uses too.
 
+mod endpoints;
 mod pages;
 mod sample;
 
@@ -9,7 +10,7 @@ use std::{env, time::Duration};
 
 use clap::Args;
 use doctor::{Cluster, Connection, Finding, Verdict};
-use futures_util::future::join_all;
+use futures_util::future::join;
 
 use crate::{
     args::{global::Global, parse},
@@ -28,37 +29,32 @@ pub struct Doctor {
 impl Doctor {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let output = global.output()?;
-        let (findings, connection) = match member_clients(global).await {
-            Ok(members) => {
-                let cluster = sample::sample_cluster(global, &members, self.watch).await?;
-                (doctor::findings(&cluster), connection(global, &cluster))
-            }
+        let (endpoints, mut members) = join(endpoints::sample(global), member_clients(global)).await;
+        let (mut endpoints, mut main) = (endpoints?, global.clone());
+        if let Some(urls) = endpoints::of_main_cluster(&endpoints) {
+            main.endpoints = urls;
+            members = member_clients(&main).await;
+        }
+        let members = match members {
+            Ok(members) => members,
             Err(failure) => {
-                let findings = findings_without_login(global).await?;
-                if findings.is_empty() {
-                    return Err(failure);
+                let findings = doctor::findings_without_members(&endpoints);
+                if !findings.is_empty() {
+                    print(&findings, &connection(&main, &Cluster::default()), output)?;
                 }
-                (findings, connection(global, &Cluster::default()))
+                return Err(failure);
             }
         };
-        print(&findings, &connection, output)?;
+        let cluster = sample::sample_cluster(&main, &members, self.watch).await?;
+        endpoints::sample_again(global, &mut endpoints).await?;
+        let cluster = Cluster { endpoints, ..cluster };
+        let findings = doctor::findings(&cluster);
+        print(&findings, &connection(&main, &cluster), output)?;
         if findings.iter().any(|finding| finding.verdict == Verdict::Bad) {
             return Err(Failure::new(Exit::Error, ""));
         }
         Ok(())
     }
-}
-
-async fn findings_without_login(global: &Global) -> Result<Vec<Finding>, Failure> {
-    let mut clients = Vec::new();
-    for endpoint in &global.endpoints {
-        let client = global.without_login().client_of(&[endpoint])?;
-        clients.push((endpoint.as_str(), client.with_deadline(pages::TIMEOUT)));
-    }
-    let metrics = clients
-        .iter()
-        .map(|(endpoint, client)| async move { (*endpoint, pages::metrics(client, endpoint).await) });
-    Ok(doctor::findings_without_login(&join_all(metrics).await))
 }
 
 /// Returns how a suggested command connects: like this command, but only to members that have a leader.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dipper_client::Client;
-use doctor::{MemberConfig, Metrics, unix_ms};
+use doctor::{MemberConfig, Metrics, NoReport, unix_ms};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -14,25 +14,44 @@ use tokio::{
 pub const TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a metrics page that is read over HTTP/1. etcd's has about 1 MB with `--metrics=extensive`.
 const PAGE_BYTES_MAX: u64 = 16 << 20;
+const VARIABLES: &str = "/debug/vars";
 
 /// Returns the metrics at `endpoint`, to which `client` is connected. They are empty if they are unavailable.
 pub async fn metrics(client: &Client, endpoint: &str) -> Metrics {
-    let page = match client.page("/metrics").await {
-        Ok(page) => Some(page.into()),
-        Err(_) => timeout(TIMEOUT, plaintext_metrics(endpoint)).await.ok().flatten(),
-    };
-    page.map(|page: Vec<u8>| Metrics::parse(&page)).unwrap_or_default()
+    let page = get(client, endpoint, "/metrics").await;
+    page.map(|page| Metrics::parse(&page)).unwrap_or_default()
 }
 
-/// Fetches `/metrics` over HTTP/1.0. Without TLS, etcd treats every HTTP/2 request as gRPC.
-async fn plaintext_metrics(endpoint: &str) -> Option<Vec<u8>> {
+async fn get(client: &Client, endpoint: &str, path: &str) -> Option<Vec<u8>> {
+    match client.page(path).await {
+        Ok(page) => Some(page.into()),
+        Err(_) => timeout(TIMEOUT, plaintext(endpoint, path)).await.ok().flatten(),
+    }
+}
+
+/// Returns the cause for a [`NoReport`] if `url` is the plaintext peer or metrics URL of a member that waits to start.
+pub async fn waiting(url: &str) -> Option<String> {
+    let cause = async {
+        if let Some(page) = plaintext(url, doctor::STATUS_PAGE).await {
+            return String::from_utf8(page)
+                .ok()
+                .filter(|page| page.starts_with(NoReport::WAITING));
+        }
+        let page = serde_json::from_slice(&plaintext(url, VARIABLES).await?).ok()?;
+        MemberConfig::parse(&page, 0, 0).notices.waiting_cause()
+    };
+    timeout(TIMEOUT, cause).await.ok().flatten()
+}
+
+/// Fetches `path` over HTTP/1. Without TLS, etcd treats every HTTP/2 request as gRPC, and a peer port has no HTTP/2.
+async fn plaintext(endpoint: &str, path: &str) -> Option<Vec<u8>> {
     let address = endpoint.strip_prefix("http://").unwrap_or(endpoint);
     if address.contains("://") {
         return None;
     }
     let address = address.trim_end_matches('/');
     let mut stream = TcpStream::connect(address).await.ok()?;
-    let request = format!("GET /metrics HTTP/1.0\r\nHost: {address}\r\n\r\n");
+    let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes()).await.ok()?;
     let mut response = String::new();
     stream.take(PAGE_BYTES_MAX).read_to_string(&mut response).await.ok()?;
@@ -41,9 +60,9 @@ async fn plaintext_metrics(endpoint: &str) -> Option<Vec<u8>> {
 }
 
 /// Returns a Dipper member's version, flags and clock offset.
-pub async fn config(client: &Client) -> Option<MemberConfig> {
+pub async fn config(client: &Client, endpoint: &str) -> Option<MemberConfig> {
     let sent = unix_ms();
-    let page = client.page("/debug/vars").await.ok()?;
+    let page = get(client, endpoint, VARIABLES).await?;
     let received = unix_ms();
     Some(MemberConfig::parse(
         &serde_json::from_slice(&page).ok()?,

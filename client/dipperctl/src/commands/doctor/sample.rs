@@ -55,6 +55,7 @@ pub async fn sample_cluster(global: &Global, members: &[MemberClient], watch: Du
         alarms,
         preferred_zones: zones.preferred,
         drained_zones: zones.drained,
+        endpoints: Vec::new(),
     })
 }
 
@@ -156,12 +157,13 @@ async fn request_report(member: &MemberClient) -> Result<MemberReport, String> {
     }
     let mut report = MemberReport {
         status: to_status(&status),
+        cluster_id: status.header.as_ref().map_or(0, |header| header.cluster_id),
         now: metrics,
         received_ms,
         ..MemberReport::default()
     };
     if report.is_dipper() {
-        report.config = pages::config(client).await;
+        report.set_config(pages::config(client, &member.endpoint).await);
     } else if status.db_size_quota == 0 {
         // Before 3.6, etcd reports its quota only as a metric.
         report.status.quota_bytes = report.now.get("etcd_server_quota_backend_bytes").unwrap_or_default() as u64;
@@ -169,7 +171,7 @@ async fn request_report(member: &MemberClient) -> Result<MemberReport, String> {
     Ok(report)
 }
 
-fn to_status(status: &StatusResponse) -> Status {
+pub fn to_status(status: &StatusResponse) -> Status {
     Status {
         leader: status.leader,
         term: status.raft_term,
