@@ -212,7 +212,10 @@ async fn serve_until_stopped(
             as_etcd::log_removed(&logger);
             let removed = StartError::removed(running.member(), &says);
             info!(&logger, "this member is exiting"; "reason" => %removed);
-            (ExitCode::SUCCESS, removed.to_string(), true)
+            let revision = running.published().view.load().revision();
+            let caveat =
+                "If a recovery from a lost quorum removed it, save its data first: it has writes up to revision";
+            (ExitCode::SUCCESS, format!("{removed}. {caveat} {revision}"), true)
         }
         Some(ExitReason::Fatal(fatal)) => {
             error!(&logger, "stopping after a fatal error"; "error" => &fatal.text);

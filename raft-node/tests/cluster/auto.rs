@@ -1,11 +1,14 @@
 //! `--initial-cluster-state auto`: members found, join, repair and resize their cluster without an operator.
 
 mod founding;
+mod healing;
+mod histories;
 mod repair;
+mod volumes;
 
 use std::{
     fs,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
@@ -15,6 +18,7 @@ use testkit::{
     load::{self, Writers},
     ports::Port,
     rpc::{Rpc, block_on, runtime},
+    small_disk::SmallDisk,
 };
 
 const WITHIN: Duration = Duration::from_mins(2);
@@ -57,6 +61,27 @@ impl Fleet {
         (0..declared).for_each(|i| fleet.cluster.restart(i));
         fleet.await_whole(declared);
         fleet
+    }
+
+    /// Like [`Self::start`], with a `--wal-dir` for each member.
+    fn with_wal_dirs(machines: usize, declared: usize) -> Self {
+        let mut fleet = Self::prepare(machines, declared, &[]);
+        for i in 0..machines {
+            let flag = format!("--wal-dir={}", wal_dir(&fleet.cluster, i).display());
+            fleet.cluster.member_mut(i).arguments.push(flag);
+        }
+        (0..declared).for_each(|i| fleet.cluster.restart(i));
+        fleet.await_whole(declared);
+        fleet
+    }
+
+    /// Starts three members, of which member `i` has a small disk.
+    fn with_small_disk(i: usize) -> (Self, SmallDisk) {
+        let mut fleet = Self::prepare(3, 3, &[]);
+        let disk = SmallDisk::mount(&fleet.cluster.member(i).data_dir, 200);
+        disk.serve(fleet.cluster.member_mut(i));
+        fleet.cluster.start_all();
+        (fleet, disk)
     }
 
     fn declare(&self, count: usize) {
@@ -106,6 +131,29 @@ impl Fleet {
         });
     }
 
+    /// Waits until member `i` is a voter under another ID than `old`.
+    fn await_replaced(&mut self, i: usize, old: u64) {
+        self.until("a new ID", |fleet| fleet.ids(i).is_some_and(|(_, id)| id != old));
+        self.await_whole(self.cluster.len());
+    }
+
+    /// Waits for a value at `--listen-metrics-urls`, which responds even while the member waits.
+    fn await_metric(&mut self, i: usize, series: &str, value: f64) {
+        self.until(&format!("{series} is {value}"), |fleet| {
+            let page = testkit::http_get(&fleet.metrics_ports[i].address(), "/metrics");
+            page.is_ok_and(|(_, page)| files::metric(&page, series) == Some(value))
+        });
+    }
+
+    fn await_problem(&mut self, i: usize, kind: &str, value: f64) {
+        self.await_metric(i, &format!("dipper_membership_problem{{kind=\"{kind}\"}}"), value);
+    }
+
+    fn dump(&self, i: usize) -> String {
+        let revision = self.rpc(i).get(b"any").unwrap().header.unwrap().revision;
+        testkit::state::dump(self.cluster.client_url(i), revision, &[])
+    }
+
     fn await_log(&mut self, i: usize, text: &str) {
         self.until(text, |fleet| fleet.cluster.member(i).log_text().contains(text));
     }
@@ -147,4 +195,28 @@ impl Fleet {
         let tally = load::judge(&writes, &load::history(self.cluster.client_url(i), 2, revision));
         assert!(tally.acked > 0, "{tally:?}");
     }
+}
+
+fn wal_dir(cluster: &Cluster, i: usize) -> PathBuf {
+    cluster.member(i).data_dir.with_extension("wal")
+}
+
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + WITHIN;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out: {what}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// Writes 10 keys below `prefix` through member `i`, and returns the last revision.
+fn write(cluster: &Cluster, i: usize, prefix: &str) -> i64 {
+    let rpc = Rpc::connect(cluster.client_url(i));
+    wait_until("a leader", || rpc.serves());
+    for key in 0..10 {
+        wait_until("a put", || {
+            rpc.put(format!("{prefix}/{key}").as_bytes(), b"value").is_ok()
+        });
+    }
+    rpc.get(b"any").unwrap().header.unwrap().revision
 }

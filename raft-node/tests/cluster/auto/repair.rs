@@ -3,12 +3,6 @@
 use super::*;
 
 impl Fleet {
-    /// Waits until member `i` is a voter under another ID than `old`.
-    fn await_replaced(&mut self, i: usize, old: u64) {
-        self.until("a new ID", |fleet| fleet.ids(i).is_some_and(|(_, id)| id != old));
-        self.await_whole(self.cluster.len());
-    }
-
     fn flip_bit_in(&self, i: usize, file: &str) {
         let file = self.cluster.member(i).data_dir.join(file);
         files::flip_bit(&file, fs::metadata(&file).unwrap().len() - 3);
