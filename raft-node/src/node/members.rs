@@ -133,7 +133,7 @@ impl Node {
             }
             sleep(LEAVE_SERVING_EVERY).await;
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     fn obstacle_to_leaving(&self) -> Option<&'static str> {

@@ -29,6 +29,9 @@ use crate::{
     peer,
 };
 
+/// Time for an operator's command to finish changing a directory. The member refuses one that is half deleted.
+const VOLUME_SETTLES: Duration = Duration::from_secs(1);
+
 /// How a member starts.
 pub enum Start {
     /// With the data that it has.
@@ -170,8 +173,11 @@ impl Waiting {
     }
 
     fn check_volumes(&self) -> Result<(), Interrupt> {
-        let are_same = self.auto.dir.volumes() == self.volumes;
-        are_same.then_some(()).ok_or(Interrupt::Retry)
+        if self.auto.dir.volumes() == self.volumes {
+            return Ok(());
+        }
+        thread::sleep(VOLUME_SETTLES);
+        Err(Interrupt::Retry)
     }
 
     pub(super) fn pause(&mut self, reason: &str, failures: &str) {

@@ -116,7 +116,9 @@ fn files_are_foreign_unless_this_member_has_used_them() {
             member_of(&parent.path().join("b"), cluster, id),
         );
         dir.claim("m1").unwrap();
-        name.into_iter().for_each(|name| other.claim(name).unwrap());
+        if let Some(name) = name {
+            other.claim(name).unwrap();
+        }
         remove(parent.path(), lost.as_slice()).unwrap();
         dir.wal_dir = other.wal_dir;
         let volumes = dir.volumes();
