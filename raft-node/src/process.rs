@@ -213,8 +213,7 @@ async fn serve_until_stopped(
             let removed = StartError::removed(running.member(), &says);
             info!(&logger, "this member is exiting"; "reason" => %removed);
             let revision = running.published().view.load().revision();
-            let caveat =
-                "If a recovery from a lost quorum removed it, save its data first: it has writes up to revision";
+            let caveat = "If a forced recovery removed it, save its data first: it has writes up to revision";
             (ExitCode::SUCCESS, format!("{removed}. {caveat} {revision}"), true)
         }
         Some(ExitReason::Fatal(fatal)) => {
