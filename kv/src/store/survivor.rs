@@ -51,3 +51,119 @@ impl<E: Engine> Store<E> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proto::{
+        COMMAND_VERSION, KeyRange,
+        etcdserverpb::{AlarmRequest, AlarmType, DeleteRangeRequest, PutRequest, alarm_request::AlarmAction},
+        node::{Command, CommandBatch, Membership, Reconfigure, command::Op, reconfigure::Change},
+    };
+
+    use super::*;
+    use crate::{HistoryHold, LogEntry, MemoryEngine, PrevKv, StoreOptions, backup::Gap};
+
+    const RAISED: i64 = 5_000_000_000;
+
+    fn member(id: u64) -> Member {
+        Member {
+            id,
+            ..Member::default()
+        }
+    }
+
+    fn store() -> Store<MemoryEngine> {
+        let mut store = Store::open(MemoryEngine::default(), StoreOptions::default());
+        store.hold_history(&HistoryHold::new(1 << 20));
+        store.bootstrap(Membership {
+            members: [1, 2, 3].map(member).into(),
+            version: proto::CLUSTER_VERSION,
+            ..Membership::default()
+        });
+        store
+    }
+
+    fn apply(store: &mut Store<MemoryEngine>, op: Op) {
+        let changes_members = matches!(op, Op::Reconfigure(_));
+        let batch = CommandBatch {
+            version: COMMAND_VERSION,
+            commands: vec![Command::from(op)],
+            ..CommandBatch::default()
+        };
+        store.apply(&[LogEntry {
+            index: store.applied().index + 1,
+            term: 1,
+            data: batch.encode_to_vec().into(),
+            changes_members,
+        }]);
+    }
+
+    fn put(key: &'static str, value_bytes: usize) -> Op {
+        Op::Put(PutRequest {
+            key: key.into(),
+            value: vec![b'v'; value_bytes].into(),
+            ..PutRequest::default()
+        })
+    }
+
+    #[test]
+    fn changes_after_a_raise_have_their_previous_values_and_earlier_ones_are_compacted() {
+        let mut store = store();
+        for (key, bytes) in [("a", 1), ("a", 2), ("large", 20_000), ("z", 3)] {
+            apply(&mut store, put(key, bytes));
+        }
+        let before = store.view().place();
+        store.keep_only(&member(1), 1, Some(RAISED));
+        let (raised, mut reopened) = (
+            store.view().place(),
+            Store::open(store.engine().crash(), StoreOptions::default()),
+        );
+        let (key, range_end) = (Bytes::from("a"), Bytes::from("zz"));
+        let all = KeyRange::new(key.clone(), range_end.clone());
+        let delete = DeleteRangeRequest {
+            key,
+            range_end,
+            prev_kv: false,
+        };
+        for store in [&mut store, &mut reopened] {
+            apply(store, put("a", 4));
+            apply(store, Op::DeleteRange(delete.clone()));
+            store.flush();
+            while store.sweep() {}
+            let view = store.view();
+            let events = view.events(&all, RAISED + 1, usize::MAX, PrevKv::With).unwrap().events;
+            let replaced = events.iter().map(|event| event.prev.as_ref().unwrap().value.len());
+            assert_eq!(replaced.collect::<Vec<_>>(), [2, 4, 20_000, 3]);
+            assert!(view.events(&all, before.revision + 1, 1, PrevKv::With).is_err());
+            assert_eq!((view.revision(), view.keys_total()), (RAISED + 2, 0));
+            // The archive must start again from a snapshot.
+            assert_eq!(view.changes_after(&before, usize::MAX), Err(Gap));
+            assert_eq!(view.changes_after(&raised, usize::MAX).unwrap().len(), 2);
+        }
+        assert_eq!(store.state_hash(), reopened.state_hash());
+        assert!(store.view().journal_at(before).unwrap().is_some(), "the hold remains");
+    }
+
+    #[test]
+    fn survivor_of_its_own_removal_is_a_member_again_without_the_alarms_of_others() {
+        let alarm = |member_id| {
+            Op::Alarm(AlarmRequest {
+                action: AlarmAction::Activate.into(),
+                member_id,
+                alarm: AlarmType::Nospace.into(),
+            })
+        };
+        let (mut store, mut expected) = (store(), store());
+        apply(&mut expected, alarm(1));
+        let change = Some(Change::Remove(1));
+        for op in [alarm(1), alarm(2), Op::Reconfigure(Reconfigure { change })] {
+            apply(&mut store, op);
+        }
+        store.keep_only(&member(1), 1, None);
+        assert_eq!(store.membership().members, [member(1)]);
+        assert_eq!(store.membership().removed, [2, 3]);
+        assert_eq!(store.view().alarms(), expected.view().alarms());
+        assert_eq!(store.state().other_hash, expected.state().other_hash);
+        assert_eq!(store.view().revision(), 1);
+    }
+}

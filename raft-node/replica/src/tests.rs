@@ -4,6 +4,7 @@
 mod backpressure;
 mod catch_up;
 mod members;
+mod quorum_loss;
 mod rollback;
 mod slow;
 mod succession;

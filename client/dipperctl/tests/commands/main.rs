@@ -24,6 +24,7 @@ mod move_recovery;
 mod moving;
 mod offline;
 mod old_archives;
+mod recover;
 mod replace;
 mod top;
 mod tutorial;

@@ -5,7 +5,7 @@ use crate::{
     over_tls::OverTls,
 };
 use api::{
-    auth::{Signing, TOO_MANY, Tokens},
+    auth::{Scope, Signing, TOO_MANY, Tokens},
     member::Member,
     rpc::Rpc,
 };
@@ -394,9 +394,7 @@ async fn check_matrix(served: &Served, certified: impl IntoIterator<Item = Serve
         change(served, Change::Disable(AuthDisableRequest {}));
         enable_with(served, key);
         let tokens = Tokens::new(&Signing::Simple, ttl).unwrap();
-        tokens
-            .issue(served.fake.view().auth(), "root", api::auth::Scope::All)
-            .unwrap()
+        tokens.issue(served.fake.view().auth(), "root", Scope::All).unwrap()
     };
     let forged = with_key(&[8; 32], Duration::from_mins(5));
     // The remaining tokens are signed with the key that `enable` installs.
@@ -441,6 +439,44 @@ async fn auth_change_is_retried_until_the_leader_knows_the_cluster_version() {
     let role = AuthRoleAddRequest { name: "app".into() };
     client(&served).role_add(role).await.unwrap();
     assert_eq!(served.fake.early_writes.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn login_without_a_quorum_is_opt_in_and_its_token_never_reaches_data() {
+    let served = with_users().await;
+    let log_in = async |password: &str| {
+        let (name, password) = ("root".to_owned(), password.to_owned());
+        let mut request = tonic::Request::new(AuthenticateRequest { name, password });
+        let value = "true".parse().unwrap();
+        request.metadata_mut().insert(proto::STATUS_LOGIN_KEY, value);
+        let response = client(&served).authenticate(request).await;
+        response.map(|response| response.into_inner().token)
+    };
+    let full = log_in("root").await.unwrap();
+    assert_eq!(refused(&served, Rpc::Put, Some(&full)).await, None);
+
+    served.fake.read_index_times_out.store(true, Ordering::SeqCst);
+    for failed in [token(&served, "root", "root").await, log_in("newer").await] {
+        assert_eq!(failed.unwrap_err().code(), tonic::Code::Unavailable);
+    }
+    let limited = log_in("root").await.unwrap();
+    served.fake.read_index_times_out.store(false, Ordering::SeqCst);
+    let invalid = Some(Error::InvalidAuthToken.text().to_owned());
+    for &rpc in Rpc::ALL.iter().filter(|rpc| matrix_row(**rpc).0 != Allowed::Anyone) {
+        let is_valid = [Rpc::Status, Rpc::MemberList, Rpc::ZoneList, Rpc::Look, Rpc::Recover].contains(&rpc);
+        let expected = invalid.clone().filter(|_| !is_valid);
+        assert_eq!(refused(&served, rpc, Some(&limited)).await, expected, "{rpc:?}");
+    }
+    let change = AuthUserChangePasswordRequest {
+        name: "root".into(),
+        password: "newer".into(),
+        ..AuthUserChangePasswordRequest::default()
+    };
+    let changed = client(&served)
+        .user_change_password(with_token(change, Some(&full)))
+        .await;
+    changed.unwrap();
+    assert_eq!(refused(&served, Rpc::Recover, Some(&limited)).await, invalid);
 }
 
 #[tokio::test(flavor = "multi_thread")]

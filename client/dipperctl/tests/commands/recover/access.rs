@@ -1,0 +1,119 @@
+//! How a recovery reaches its members: credentials without a quorum, TLS, and load balancers.
+
+use dipper_client::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
+use testkit::{ca::Authority, ports::Port, rpc::block_on};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+};
+
+use super::harness::{PASSWORD, RAISE, Site};
+use crate::members::{DIPPERCTL, dipperctl, refusal, run};
+
+#[test]
+fn member_without_a_quorum_shows_its_status_but_no_keys_to_a_new_login() {
+    let mut site = Site::new(2, &[]).with_auth().start();
+    site.run(0, "put key value");
+    site.run(0, "user add app:secret");
+    let url = site.cluster.client_url(0).to_owned();
+    let token = block_on(async {
+        let channel = tonic::transport::Endpoint::new(url.clone()).unwrap().connect_lazy();
+        let (name, password) = ("root".to_owned(), PASSWORD.to_owned());
+        let mut auth = AuthClient::new(channel);
+        let response = auth.authenticate(AuthenticateRequest { name, password }).await;
+        response.unwrap().into_inner().token
+    });
+    site.lose(&[1], &[0]);
+
+    for login in [format!("--user=root:{PASSWORD}"), format!("--auth-jwt-token={token}")] {
+        let succeeds = |line: &[&str]| dipperctl(&[&["--endpoints", &url, &login], line].concat());
+        let fails = |line: &[&str]| refusal(&[&["--endpoints", &url, &login], line].concat());
+        assert!(succeeds(&["endpoint", "status", "-w", "json"]).contains("raftAppliedIndex"));
+        assert!(succeeds(&["member", "list", "--consistency=s"]).contains("m1"));
+        assert!(fails(&["doctor"]).contains("1 of 2 voting members"));
+        assert!(fails(&["recover"]).contains("Plan: m0"));
+    }
+    let read = block_on(site.client(0).get("key").serializable().into_future());
+    assert_eq!(read.unwrap_err().row(), Some(&proto::Error::InvalidAuthToken));
+    for (login, reason) in [
+        ("--user=app:secret", "permission denied"),
+        ("--user=root:wrong", "invalid user ID or password"),
+        ("--user=", "user name is empty"),
+    ] {
+        let text = refusal(&["--endpoints", &url, login, "--command-timeout=3s", "recover", "--yes"]);
+        assert!(text.contains(reason), "{login}: {text}");
+    }
+    assert_eq!(site.times_forced(0), 0);
+}
+
+#[test]
+fn root_certificate_recovers_over_tls_and_never_falls_back_to_plaintext() {
+    let mut site = Site::new(4, &[]).with_auth();
+    let ca = Authority::new(site.cluster.directory(), "ca");
+    let (server, root, ca) = (ca.certify("server", 1), ca.certify("root", 2), ca.file());
+    let ports = [(); 4].map(|()| Port::reserve());
+    let urls = ports.each_ref().map(|port| format!("https://{}", port.address()));
+    for (i, url) in urls.iter().enumerate() {
+        // The members advertise only their plaintext client URLs.
+        site.add_flag(i, &format!("--listen-client-urls={url},{}", site.cluster.client_url(i)));
+        let peer_url = site.cluster.member(i).peer_url.clone();
+        let secure = peer_url.replace("http:", "https:");
+        site.cluster.advertise(&peer_url, &secure);
+        site.add_flag(i, &format!("--listen-peer-urls={secure}"));
+    }
+    for side in ["", "peer-"] {
+        site.add_to_all(&format!("--{side}cert-file={}", server.certificate.display()));
+        site.add_to_all(&format!("--{side}key-file={}", server.key.display()));
+        site.add_to_all(&format!("--{side}trusted-ca-file={}", ca.display()));
+        site.add_to_all(&format!("--{side}client-cert-auth"));
+    }
+    let mut site = site.start();
+    site.fill(1, "before");
+    let (revision, state) = site.state(1);
+    site.lose(&[2, 3], &[0, 1]);
+
+    let flags = [("cacert", &ca), ("cert", &root.certificate), ("key", &root.key)];
+    let flags = flags.map(|(name, file)| format!("--{name}={}", file.display()));
+    let line = [&flags[0], &flags[1], &flags[2], "recover", "--yes", "--member=m1"];
+    let text = refusal(&[&["--endpoints", &urls[0]], &line[..]].concat());
+    assert!(
+        text.contains("it has no TLS") && text.contains("on the host of m1"),
+        "{text}"
+    );
+    assert_eq!(site.report(0).chosen, 0);
+    let output = run(DIPPERCTL, &urls[..2].join(","), &line, "");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(site.state(1), (revision + RAISE, state));
+}
+
+#[test]
+fn chosen_member_is_found_behind_a_load_balancer() {
+    let mut site = Site::new(4, &[]);
+    // Like `localhost:2379` on separate hosts, every advertised URL leads to the local member.
+    site.add_to_all(&format!("--advertise-client-urls={}", site.cluster.client_url(0)));
+    let mut site = site.start();
+    site.fill(1, "before");
+    let (revision, state) = site.state(1);
+    site.lose(&[2, 3], &[0, 1]);
+    site.assert_fails(0, "recover --yes --member m1", "Run this command on the host of m1");
+
+    let targets = [0, 0, 1].map(|i| site.cluster.address(i).to_owned());
+    let listener = block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let mut balancer = JoinSet::new();
+    let balance = async move {
+        let mut connections = JoinSet::new();
+        for target in targets.into_iter().cycle() {
+            let (mut client, _) = listener.accept().await.unwrap();
+            connections.spawn(async move {
+                let mut member = TcpStream::connect(target).await?;
+                tokio::io::copy_bidirectional(&mut client, &mut member).await
+            });
+        }
+    };
+    balancer.spawn_on(balance, testkit::rpc::runtime().handle());
+    let text = dipperctl(&["--endpoints", &address, "recover", "--yes", "--member=m1"]);
+    assert!(text.contains("Recovered: m1"), "{text}");
+    assert_eq!(site.state(1), (revision + RAISE, state));
+    assert_eq!(site.times_forced(0), 0);
+}
