@@ -271,9 +271,12 @@ pub fn run_and_check(plan: &Plan) -> Verdict {
     run_catching_panics(plan).and_then(check_history)
 }
 
-/// Runs all checkers on the history, and returns the run if they find no anomaly.
+/// Runs all checkers on the run's histories, and returns the run if they find no anomaly.
 fn check_history(ran: RunResult) -> Verdict {
-    let anomalies = check_all(&ran.history, &expectations_of(&ran.history));
+    let histories = ran.earlier.iter().chain([&ran.history]);
+    let anomalies: Vec<Anomaly> = histories
+        .flat_map(|history| check_all(history, &expectations_of(history)))
+        .collect();
     match anomalies.first() {
         None => Ok(ran),
         Some(first) => Err(format!(

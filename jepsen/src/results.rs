@@ -26,6 +26,7 @@ use std::{
 pub const FILE: &str = "results.jsonl";
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant)] // A run has a few hundred lines.
 pub enum ResultLine {
     Began(Began),
     Seeds(Seeds),

@@ -135,6 +135,14 @@ impl Client {
         }
     }
 
+    /// Switches to another workload. The client's values stay unique.
+    pub fn continue_as(&mut self, kind: Kind) {
+        *self = Self {
+            written: self.written,
+            ..Self::new(kind, self.number)
+        };
+    }
+
     /// Returns the client's next action.
     pub fn next(&mut self, rng: &mut Rng) -> Step {
         let mut values = Values {

@@ -50,6 +50,18 @@ fn check_auto_seeds(seeds: u64) {
         counts.wipes > seeds / 2 && counts.repairs > seeds / 4 && counts.rollbacks > seeds / 4,
         "too few wiped, repaired or rolled-back disks"
     );
+    let restores = counts.restores;
+    for (what, count, minimum) in [
+        ("rollbacks of a quorum", restores.quorum_rollbacks, seeds / 5),
+        ("restores", restores.restores, seeds / 5),
+        ("unanimous elections", restores.unanimous_elections, seeds / 5),
+        ("forks", restores.forks, seeds / 10),
+        ("diverged members", restores.divergences, seeds / 40),
+        ("copies kept for an operator", restores.kept_copies, seeds / 20),
+        ("recoveries by an operator", restores.recoveries, seeds / 20),
+    ] {
+        assert!(count >= minimum, "too few {what}: {count} in {seeds} seeds");
+    }
 }
 
 #[test]

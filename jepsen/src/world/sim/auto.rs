@@ -4,32 +4,32 @@
 //! whenever it loses its disk or sets its data aside. The reports of one poll are taken at different times, and are old
 //! by the time that the poller acts on them.
 //!
-//! This module checks two invariants: all leaders belong to one cluster, and a voter never sets its data aside.
+//! This module checks that all leaders belong to one cluster. `leaving.rs` models the members that leave it.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use proto::node::{
-    DamagedMember, DeclaredMember, Member, Membership, MembershipReport, RemovedMember, RunningMember,
+    DamagedMember, DeclaredMember, Lineage, Member, Membership, MembershipReport, RemovedMember, RunningMember,
     membership_report::State,
 };
 use replica::{
     Time,
-    auto::{
-        Disposal, EmptyPlan, Poll, Removal, Step, dispose, is_abandoned, is_removed, next_steps, plan_empty,
-        repair_delay,
-    },
+    auto::{EmptyPlan, Fate, Poll, Removal, RepairClock, Step, is_removed, next_steps, plan_empty, repair_delay},
     initial_membership, mix,
 };
 
 use super::{
     disk::CrashKind,
+    entries::Position,
     members::{MachineRole, Tables, voters},
-    repairs::DiskCopy,
-    swarm::{MS, US},
+    restores::DiskCopy,
+    swarm::{MS, S, US},
     users::by_root,
     world::{Event, Index, Node, World, id_of, index_of, trace_event},
 };
 
+/// Interval at which a healthy follower polls.
+const IDLE_POLL_EVERY: Time = S.saturating_mul(5);
 /// Number of machines. Between 3 and all of them are declared.
 pub const MACHINES: usize = 5;
 
@@ -63,6 +63,10 @@ pub struct AutoNode {
     pub copies: Vec<DiskCopy>,
     /// After a rollback: the term and index that the member must exceed to be whole again.
     pub behind: Option<(u64, u64)>,
+    /// The lineage that the member recorded when it left, and its last committed entry.
+    pub held: Option<(Lineage, Position)>,
+    /// Whether the operator has chosen this member to continue alone at its next start.
+    pub is_chosen: bool,
 }
 
 #[derive(Default)]
@@ -72,13 +76,17 @@ pub struct Machine {
     /// Number of members that this machine's configuration declares.
     pub declares: usize,
     repairs: u32,
-    round: Option<Round>,
+    polled_at: Time,
+    clock: RepairClock,
+    /// The steps that this leader has proposed in vain.
+    tried: Vec<Step>,
+    pub round: Option<Round>,
     /// The previous poll of the same process.
     earlier: Option<Round>,
 }
 
 /// A poll in progress.
-struct Round {
+pub struct Round {
     /// The polling process: its node and `Node::life`.
     process: (Index, u64),
     poll: Poll,
@@ -108,17 +116,25 @@ pub enum AutoEvent {
     Decide(usize),
     /// The operator's list reaches a machine.
     Reload(usize),
+    CopyAll,
+    Restore,
+    /// The operator runs the recovery through this machine, while the faults go on.
+    Recover(usize),
 }
 
 fn declared(count: usize) -> Vec<DeclaredMember> {
     let member = |machine| DeclaredMember {
         name: name(machine),
-        peer_urls: vec![format!("http://m{machine}")],
+        peer_urls: peer_urls(machine),
     };
     (0..count).map(member).collect()
 }
 
-fn name(machine: usize) -> String {
+pub fn peer_urls(machine: usize) -> Vec<String> {
+    vec![format!("http://m{machine}")]
+}
+
+pub fn name(machine: usize) -> String {
     format!("m{machine}")
 }
 
@@ -165,7 +181,9 @@ impl World {
         self.go_down(index, CrashKind::Killed);
         let node = &mut self.nodes[index];
         node.is_halted = true;
-        node.auto.copies.clear();
+        if self.swarm.restores == 0 {
+            node.auto.copies.clear();
+        }
         self.new_disk(self.machine_of(index))
     }
 
@@ -195,14 +213,25 @@ impl World {
                 self.after(250 * MS, Event::Auto(AutoEvent::Poll(machine)));
             }
             AutoEvent::Reload(machine) => self.reload(machine),
+            AutoEvent::CopyAll => self.copy_all_disks(),
+            AutoEvent::Recover(machine) => self.recover_through(machine),
+            AutoEvent::Restore => self.restore(),
         }
     }
 
     fn begin_poll(&mut self, machine: usize) {
         let index = self.node_at(machine);
         self.maybe_copy_disk(index);
+        if self.is_up(index) && self.process(index).replica.status().is_diverged {
+            self.leave(index, Fate::Diverged);
+        }
+        if self.epoch.may_fork {
+            self.leave_if_removed(index);
+        }
+        let now = self.now;
+        let is_due = now >= self.auto().machines[machine].polled_at + IDLE_POLL_EVERY;
         let is_needed = match &self.nodes[index].process {
-            Some(_) => self.is_up(index) && (self.leads(index) || !self.is_healthy(index)),
+            Some(_) => self.is_up(index) && (is_due || self.leads(index) || !self.is_healthy(index)),
             None => self.nodes[index].auto.is_waiting,
         };
         let is_slow = self.is_faulty && self.rng.permille(100);
@@ -211,13 +240,14 @@ impl World {
         if !is_needed {
             return;
         }
-        let process = self.nodes[index].process.as_ref().filter(|_| self.leads(index));
+        let process = self.running(index).filter(|_| self.leads(index));
         let led = process.map(|process| (Arc::clone(&process.table), process.store().applied().index));
         let (process, declares) = ((index, self.nodes[index].life), self.auto().machines[machine].declares);
         let poll = Poll {
             declared: declared(declares),
             ..Poll::default()
         };
+        self.auto().machines[machine].polled_at = now;
         self.auto().machines[machine].round = Some(Round { process, poll, led });
         for peer in 0..declares {
             let delay = self.rng.between(US, span - US);
@@ -260,20 +290,26 @@ impl World {
         }
     }
 
+    /// Returns what a member holds, if it is up.
+    pub fn report(&self, index: Index) -> Option<RunningMember> {
+        let process = self.running(index).filter(|_| self.is_up(index))?;
+        let status = process.replica.status();
+        Some(RunningMember {
+            cluster_id: self.nodes[index].auto.cluster_id,
+            id: id_of(index),
+            table: Some((*process.table).clone()),
+            applied: process.store().applied().index,
+            is_healthy: self.is_healthy(index),
+            lineage: Some(status.lineage()).filter(|lineage| !lineage.terms.is_empty()),
+            is_fenced: status.is_fenced,
+            ..RunningMember::default()
+        })
+    }
+
     fn state_of(&self, index: Index) -> Option<State> {
         let node = &self.nodes[index];
         match node.auto.phase {
-            Phase::Data => node.process.as_ref().filter(|_| self.is_up(index)).map(|process| {
-                State::Running(RunningMember {
-                    cluster_id: node.auto.cluster_id,
-                    id: id_of(index),
-                    table: Some((*process.table).clone()),
-                    applied: process.store().applied().index,
-                    is_healthy: self.is_healthy(index),
-                    lineage: Some(process.replica.status().lineage()),
-                    ..RunningMember::default()
-                })
-            }),
+            Phase::Data => self.report(index).map(State::Running),
             _ if !node.auto.is_waiting => None,
             Phase::Empty => Some(State::Empty(id_of(index))),
             Phase::Damaged { .. } => Some(State::Damaged(self.identity(index))),
@@ -301,9 +337,7 @@ impl World {
                 self.nodes[index].auto.phase = Phase::Removed { until };
                 self.auto().machines[machine].repairs += 1;
             }
-            Phase::Removed { until } if now >= until && dispose(&name, None, poll) != Disposal::Wait => {
-                self.set_aside(index);
-            }
+            Phase::Removed { until } if now >= until => self.dispose_of_data(index, poll),
             Phase::Data if self.is_up(index) => self.act_as_running(index, &round),
             _ => {}
         }
@@ -349,38 +383,35 @@ impl World {
     }
 
     fn act_as_running(&mut self, index: Index, Round { poll, led, .. }: &Round) {
-        let is_connected = |id| self.is_up(index_of(id)) && !self.is_cut(index, index_of(id));
-        if let Some(step) = led.as_ref().and_then(|(table, applied)| {
-            next_steps((table, *applied), poll, &BTreeSet::new(), is_connected)
-                .into_iter()
-                .next()
-        }) {
-            trace_event!(self, "{index} takes the step {step:?}");
-            if let Step::Remove(id, Removal::Undeclared) = step {
-                self.auto().removing = Some(id);
-            }
-            self.submit_operator_command(index, by_root(step.op()));
+        let (machine, now) = (self.machine_of(index), self.now);
+        let own = &mut self.auto().machines[machine];
+        if let Some((table, applied)) = led {
+            let stuck = own.clock.stuck(table, poll, now);
+            let is_connected = |id| self.is_up(index_of(id)) && !self.is_cut(index, index_of(id));
+            self.take_first(index, &next_steps((table, *applied), poll, &stuck, is_connected));
+        } else {
+            own.clock = RepairClock::default();
         }
-        let own = self.identity(index);
-        let is_founder = self.nodes[index].auto.founded.is_some();
-        let is_idle_founder = is_founder && self.process(index).replica.status().term == 0;
-        if is_removed(&name(self.machine_of(index)), own, poll)
-            || (is_idle_founder && is_abandoned(own.cluster_id, poll))
-        {
-            self.restart_as(index, Phase::Removed { until: self.now });
-        }
+        self.check_own_membership(index, poll);
     }
 
-    fn set_aside(&mut self, index: Index) {
-        let is_of_cluster = Some(self.nodes[index].auto.cluster_id) == self.auto().cluster_id;
-        assert!(
-            !is_of_cluster || !voters(self.judge.tables.last()).contains(&id_of(index)),
-            "member {index} sets its data aside while it is a voter"
-        );
-        self.judge.repairs += 1;
-        let empty = self.replace_disk(index);
-        trace_event!(self, "{index} sets its data aside and becomes {empty}");
-        self.start(empty);
+    /// Proposes the first of `steps` that has not failed. A step that is still due at the next poll has failed.
+    fn take_first(&mut self, index: Index, steps: &[Step]) {
+        let machine = self.machine_of(index);
+        let tried = &mut self.auto().machines[machine].tried;
+        tried.retain(|step| steps.contains(step));
+        if tried.len() == steps.len() {
+            tried.clear();
+        }
+        let Some(step) = steps.iter().find(|step| !tried.contains(step)) else {
+            return tried.clear();
+        };
+        tried.push(step.clone());
+        trace_event!(self, "{index} takes the step {step:?}");
+        if let Step::Remove(id, Removal::Undeclared) = step {
+            self.auto().removing = Some(*id);
+        }
+        self.submit_operator_command(index, by_root(step.op()));
     }
 
     /// Checks that a leader belongs to the only cluster that has had one. The first leader determines the founders.
@@ -394,7 +425,7 @@ impl World {
         for founder in &table.members {
             self.nodes[index_of(founder.id)].role = MachineRole::Founder;
         }
-        self.judge.tables = Tables::of(table);
+        self.judge.branches[0].tables = Tables::of(table);
     }
 }
 

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     history::{NEVER, Operation, Outcome, Record, Reply, Request},
     rng::Rng,
-    workload::{Client, Step},
+    workload::{Client, Kind, Step},
     world::messages,
 };
 use kv::{Response, View};
@@ -56,8 +56,8 @@ pub struct PendingOp {
     pub client: Option<u32>,
     pub process: u32,
     pub invoked: Time,
-    /// The newest revision that any client had seen when the request was sent.
-    pub floor: i64,
+    /// The main branch when the request was sent, and the newest revision that any client had seen on it.
+    pub floor: (usize, i64),
     pub request: Request,
 }
 
@@ -99,6 +99,14 @@ impl Clients {
             next: 0,
             probes_from: None,
             failed_probes: Vec::new(),
+        }
+    }
+
+    /// Switches to workloads whose invariants hold even if a client writes what it has read on an abandoned branch.
+    pub fn forget_what_was_read(&mut self) {
+        let kinds = [Kind::Register, Kind::KvMix, Kind::RwTxn].into_iter().cycle();
+        for (own, kind) in self.loops.iter_mut().zip(kinds) {
+            own.client.continue_as(kind);
         }
     }
 
@@ -177,7 +185,7 @@ impl World {
             client,
             process,
             invoked,
-            floor: self.judge.floor,
+            floor: (self.judge.main, self.judge.main().floor),
             request: request.clone(),
         };
         let deadline = self.local(at) + wait;
@@ -306,41 +314,13 @@ impl World {
             client: None,
             process: PROBES + self.clients.next as u32,
             invoked: self.now,
-            floor: 0,
+            floor: (0, 0),
             request: Request::MoveLeader { to: 0 },
         }
     }
 
-    /// Serves a serializable read from the member's current state, if the member is serving.
-    fn serializable_read(&mut self, at: Index, request: &Request) -> Outcome {
-        if !self.process(at).replica.status().serving {
-            return Outcome::Failed(Error::NoLeader.text().to_owned());
-        }
-        self.read(at, request)
-    }
-
-    fn read(&mut self, at: Index, request: &Request) -> Outcome {
-        let view = self.process(at).store().view();
-        self.check_served(at, view.revision());
-        let result = match request {
-            Request::Range(range) => {
-                let reply = view.range(&messages::range(range));
-                reply.map(|reply| Reply::Range(messages::range_reply(&reply)))
-            }
-            Request::Txn(txn) => {
-                let reply = view.txn_read_only(&messages::txn(txn));
-                reply.map(|reply| messages::txn_reply(&reply))
-            }
-            other => panic!("not a read: {other:?}"),
-        };
-        match result {
-            Ok(reply) => Outcome::Ok(reply),
-            Err(error) => Outcome::Failed(error.text().to_owned()),
-        }
-    }
-
-    /// Completes a write that its member has applied.
-    pub fn written(&mut self, op: OpId, command: &Command, result: &Result<Response, Error>) {
+    /// Completes a write that its member has applied in the entry at index `entry`.
+    pub fn written(&mut self, op: OpId, entry: u64, command: &Command, result: &Result<Response, Error>) {
         let Some(open) = self.clients.open.get(&op) else {
             panic!("request {op} is answered twice");
         };
@@ -354,12 +334,13 @@ impl World {
         let open = &self.clients.open[&op];
         let outcome = match result {
             Ok(response) => {
-                self.judge.acknowledged(open.invoked, response);
+                self.judge
+                    .acknowledged(self.branch_number(open.at), open.invoked, response);
                 Outcome::Ok(reply_of(response))
             }
             Err(error) => Outcome::Failed(error.text().to_owned()),
         };
-        self.end(op, outcome);
+        self.end_after(op, Some(entry), outcome);
     }
 
     pub fn answered(&mut self, index: Index, op: OpId, answer: Answer) {
@@ -370,6 +351,7 @@ impl World {
         let (invoked, floor) = (open.invoked, open.floor);
         let outcome = match (&open.asked, answer) {
             (asked, Answer::Failed(error)) => failed(asked, &error),
+            _ if invoked < self.epoch.began => Outcome::Unknown("the epoch has ended".to_owned()),
             (RequestKind::Read, Answer::Read) => {
                 let request = open.request.clone();
                 self.check_fresh(index, floor);
@@ -441,6 +423,11 @@ impl World {
     }
 
     pub fn end(&mut self, op: OpId, outcome: Outcome) {
+        self.end_after(op, None, outcome);
+    }
+
+    /// Ends an operation whose outcome depends on its member's branch up to `entry`, or on the whole branch.
+    fn end_after(&mut self, op: OpId, entry: Option<u64>, outcome: Outcome) {
         self.note(op);
         let Some(open) = self.clients.open.remove(&op) else {
             panic!("request {op} is answered twice");
@@ -459,7 +446,11 @@ impl World {
             open.at,
             open.request
         );
-        self.judge.ended(&open, &outcome);
+        self.judge.ended(&open, &outcome, self.epoch.began);
+        if !is_unknown {
+            let entries = &self.branch(open.at).entries;
+            self.note_seen(entry.map_or(entries.last(), |entry| entries.at(entry)), Some(&open));
+        }
         if open.client.is_none() {
             let is_probe = self.clients.probes_from.is_some_and(|first| op >= first);
             if is_probe && !is_completed(&open, &outcome) {
@@ -480,7 +471,9 @@ impl World {
         if let Some(number) = open.client {
             let clients = self.clients.loops.len() as u32;
             let own = &mut self.clients.loops[number as usize];
-            own.client.done(&record.request, &record.outcome);
+            if open.invoked > self.epoch.began {
+                own.client.done(&record.request, &record.outcome);
+            }
             if is_unknown {
                 own.process += clients;
             }

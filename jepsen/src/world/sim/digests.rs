@@ -2,6 +2,7 @@
 
 use crate::{history::Request, rng::mix};
 use kv::{EntryOutcome, LeaseChange, Response};
+use prost::Message as _;
 use proto::{
     etcdserverpb::request_op,
     node::{Command, command::Op},
@@ -68,6 +69,10 @@ pub fn outcome_hash(outcome: &EntryOutcome) -> u64 {
         sum = mix(sum ^ id as u64 ^ (ttl as u64).rotate_left(40));
     }
     sum
+}
+
+pub fn command_hash(command: &Command) -> u64 {
+    hash(&command.encode_to_vec())
 }
 
 pub fn hash(bytes: &[u8]) -> u64 {

@@ -1,6 +1,6 @@
 //! An independent record of each member's durable log, used to check that a restart recovers everything it synced.
 
-use super::world::Index;
+use super::{entries::Entries, world::Index};
 use raft::eraftpb::HardState;
 use replica::log::{EntryId, LogReader as _, LogWrite, Recovered, memory::MemoryReader};
 use std::collections::BTreeMap;
@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 pub struct Durable {
     floor: u64,
     terms: BTreeMap<u64, u64>,
+    pub entries: Entries,
     pub term: u64,
     pub vote: u64,
     /// Unsynced writes, which may or may not survive a crash.
@@ -24,6 +25,7 @@ impl Durable {
             }
             let ids = write.entries.iter().map(|entry| (entry.index, entry.term));
             self.terms.extend(ids);
+            self.entries.write(&write.entries);
             if let Some(hard_state) = &write.hard_state {
                 (self.term, self.vote) = (hard_state.term, hard_state.vote);
             }
@@ -35,7 +37,9 @@ impl Durable {
         self.terms = self.terms.split_off(&(to + 1));
     }
 
-    pub fn reset(&mut self, at: EntryId, hard_state: &HardState) {
+    /// Replaces the log with a snapshot of the entries in `source` up to `at`.
+    pub fn reset(&mut self, source: &Entries, at: EntryId, hard_state: &HardState) {
+        self.entries = source.up_to(at.index);
         self.terms.clear();
         self.floor = at.index;
         (self.term, self.vote) = (hard_state.term, hard_state.vote);
@@ -43,10 +47,6 @@ impl Durable {
 
     pub fn last(&self) -> u64 {
         self.terms.last_key_value().map_or(self.floor, |(index, _)| *index)
-    }
-
-    pub fn has(&self, index: u64, term: u64) -> bool {
-        index <= self.floor || self.terms.get(&index) == Some(&term)
     }
 
     /// Checks that a restarted member recovered exactly its synced log, term and vote, with either all or none of the

@@ -10,7 +10,7 @@ use std::{
     path::Path,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
 };
 
@@ -22,6 +22,8 @@ pub struct SimEngine {
     flush_every: u64,
     /// Number of writes. Atomic only because `Engine` must be shareable between threads.
     writes: Arc<AtomicU64>,
+    /// The number of the branch that the data is on. It stays with the data through crashes, snapshots and copies.
+    branch: Arc<AtomicUsize>,
 }
 
 impl SimEngine {
@@ -30,7 +32,16 @@ impl SimEngine {
             rows: MemoryEngine::new(),
             flush_every,
             writes: Arc::new(AtomicU64::new(seed)),
+            branch: Arc::default(),
         }
+    }
+
+    pub fn branch(&self) -> usize {
+        self.branch.load(Ordering::Relaxed)
+    }
+
+    pub fn set_branch(&self, branch: usize) {
+        self.branch.store(branch, Ordering::Relaxed);
     }
 
     /// Returns the engine as a restart after a crash would find it, with only the data that was flushed.
@@ -40,6 +51,7 @@ impl SimEngine {
             rows: self.rows.crash(),
             flush_every: self.flush_every,
             writes: Arc::clone(&self.writes),
+            branch: Arc::new(self.branch().into()),
         }
     }
 }

@@ -103,6 +103,7 @@ impl World {
             Harm::Wipe => self.wipe(index, long),
             Harm::Corrupt => self.corrupt(index),
             Harm::RollBack => self.roll_back(index, long),
+            Harm::RollBackQuorum => self.roll_back_quorum(long),
             Harm::Resize => self.resize(long),
             Harm::Zone(harm) => self.harm_zone(harm, index, long),
         }
@@ -116,7 +117,7 @@ impl World {
     /// Kills a member and keeps it down for `long`, provided that a quorum of voters remains. If a member is already
     /// being kept down, takes the next step in changing the membership instead.
     fn sleep(&mut self, index: Index, long: Time) {
-        let voters = voters(self.judge.tables.last());
+        let voters = voters(self.judge.tables().last());
         if self.nodes.iter().any(|node| node.asleep_until > self.now) {
             self.change_members_during_sleep();
         } else if voters.len() >= 3 && voters.contains(&id_of(index)) {
@@ -125,7 +126,7 @@ impl World {
         }
     }
 
-    fn pause(&mut self, index: Index, long: Time) {
+    pub fn pause(&mut self, index: Index, long: Time) {
         if self.nodes[index].process.is_some() {
             let until = self.now + long;
             let paused = &mut self.nodes[index].paused_until;
@@ -211,7 +212,7 @@ impl World {
     pub fn heal(&mut self) {
         self.end_faults();
         let mut core = self.sound();
-        let voters = voters(self.judge.tables.last());
+        let voters = voters(self.judge.tables().last());
         let quorum = voters.len() / 2 + 1;
         let sound = core.iter().filter(|index| voters.contains(&id_of(**index))).count();
         assert!(sound >= quorum, "only {core:?} are left of {voters:x?}");

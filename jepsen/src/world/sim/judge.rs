@@ -17,15 +17,24 @@
 //!   14 every member has the same events            check_events
 //!   15 queues are bounded                          check_status
 //!   16 a healed quorum makes progress              liveness.rs
+//!   17 a member's lineage describes its log        check_lineage
+//!   18 a leader counts only entries that are held  check_matched
+//!   19 a reader has its leader's history           check_reader
+//!   20 a unanimous election picks the newest log   check_unanimous_winner
+//!   21 only data that the cluster has is deleted   check_disposal
 //! ```
-//! `members.rs` defines the quorum for invariant 3 and the invariants of membership changes.
+//! `members.rs` defines the quorum for invariant 3 and the invariants of membership changes. After a
+//! restore, the invariants hold for each branch (`branch.rs`) and epoch (`restores/epochs.rs`).
 
 use super::{
+    branch::Branch,
     clients::PendingOp,
-    digests::{hash, revision_of, unique_value, unique_value_of},
+    digests::{command_hash, hash, revision_of, unique_value, unique_value_of},
     engine::SimEngine,
+    entries::Position,
     members::Tables,
     renewals::{Arrivals, lifetime},
+    restores::RestoreCounts,
     world::{Index, World, id_of, trace_event},
 };
 use crate::{
@@ -42,33 +51,24 @@ use proto::{
 };
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
-use replica::{Committed, Role, Time, limits};
+use replica::{Committed, Outgoing, Role, Time, limits};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The reference result of a log entry, taken from the first member that applied the entry.
-pub struct CanonicalEntry {
-    term: u64,
-    chain: u64,
-    outcome: u64,
-    state: Option<u64>,
-}
 
 #[derive(Default)]
 pub struct Judge {
-    pub canon: Vec<CanonicalEntry>,
-    pub tables: Tables,
-    /// Indexes of the membership changes that any member considered committed.
-    pub changes_committed: BTreeSet<u64>,
+    pub branches: Vec<Branch>,
+    /// See [`Judge::main`].
+    pub main: usize,
+    /// The highest entry that any member considered committed.
+    pub committed: Position,
+    /// The membership changes that any member considered committed.
+    pub changes_committed: BTreeSet<Position>,
+    pub restores: RestoreCounts,
     pub changes: u64,
     pub wipes: u64,
     pub rollbacks: u64,
     pub repairs: u64,
     leaders: BTreeMap<u64, u64>,
-    /// The newest revision that any client has seen.
-    pub floor: i64,
-    changes_at: BTreeSet<i64>,
-    /// Number of times that each unique workload value occurs in the log, keyed by the hash of the value.
-    in_log: BTreeMap<u64, u32>,
     /// The earliest time at which each lease may expire.
     leases: BTreeMap<i64, Time>,
     pub arrivals: Arrivals,
@@ -77,8 +77,6 @@ pub struct Judge {
     /// Writes that clients were told had definitely failed. These writes must not appear in the log.
     denied: Vec<(u64, String)>,
     acknowledged: Vec<u64>,
-    /// One hash of the events of each revision, starting at revision 2.
-    events: Vec<u64>,
     pub history: Vec<Record>,
     pub elections: u64,
     pub crashes: u64,
@@ -96,13 +94,25 @@ pub struct Judge {
 impl Judge {
     pub fn new(founders: usize) -> Self {
         Self {
-            tables: Tables::new(founders),
+            branches: vec![Branch {
+                tables: Tables::new(founders),
+                ..Branch::default()
+            }],
             ..Self::default()
         }
     }
 
-    /// Records an acknowledged write.
-    pub fn acknowledged(&mut self, invoked: Time, response: &Response) {
+    /// Forgets the promises that a restore may break.
+    pub fn forget_promises(&mut self) {
+        self.leaders.clear();
+        self.leases.clear();
+        self.arrivals.lives_until.clear();
+        self.denied.clear();
+        self.acknowledged.clear();
+    }
+
+    /// Records a write that was acknowledged on `branch`.
+    pub fn acknowledged(&mut self, branch: usize, invoked: Time, response: &Response) {
         let is_change = match response {
             Response::Put(_) => true,
             Response::DeleteRange(reply) => reply.deleted > 0,
@@ -112,14 +122,15 @@ impl Judge {
             self.leases.insert(grant.id, invoked + lifetime(grant.ttl));
             self.arrivals.ttl_s.insert(grant.id, grant.ttl);
         }
-        let revision = revision_of(response);
+        self.main = branch;
+        let (branch, revision) = (&mut self.branches[branch], revision_of(response));
         if is_change {
             assert!(
-                self.changes_at.insert(revision),
+                branch.changes_at.insert(revision),
                 "two changes were acknowledged at revision {revision}"
             );
         }
-        self.floor = self.floor.max(revision);
+        branch.floor = branch.floor.max(revision);
     }
 
     pub fn renewed(&mut self, id: i64, invoked: Time, seconds: i64) {
@@ -145,10 +156,11 @@ impl Judge {
         assert!(is_known, "lease {id} was reported missing, but never ended");
     }
 
-    /// Records the outcome of an operation.
-    pub fn ended(&mut self, open: &PendingOp, outcome: &Outcome) {
+    /// Records the outcome of an operation. It is binding only if the operation began after `epoch_began`.
+    pub fn ended(&mut self, open: &PendingOp, outcome: &Outcome, epoch_began: Time) {
         self.operations += 1;
-        let value = unique_value(&open.request).map(|value| hash(value.as_bytes()));
+        let value = unique_value(&open.request).filter(|_| open.invoked >= epoch_began);
+        let value = value.map(|value| hash(value.as_bytes()));
         match outcome {
             Outcome::Ok(_) => {
                 self.acknowledged
@@ -169,14 +181,14 @@ impl Judge {
     pub fn check_log(&self) {
         for value in &self.acknowledged {
             assert!(
-                self.in_log.contains_key(value),
+                self.main().in_log.contains_key(value),
                 "an acknowledged write is not in the log"
             );
         }
         for (value, text) in &self.denied {
             let is_raft = text.contains("leader") || text.contains("too many requests");
             assert!(
-                !is_raft || !self.in_log.contains_key(value),
+                !is_raft || !self.main().in_log.contains_key(value),
                 "a write was reported as failed ({text}), but is in the log"
             );
         }
@@ -189,7 +201,7 @@ impl Judge {
 }
 
 impl World {
-    pub fn check_status(&mut self, index: Index) {
+    pub fn check_status(&mut self, index: Index, frames: &[Outgoing]) {
         let process = self.nodes[index].process.as_ref().expect("the member has just stepped");
         let status = process.replica.status();
         let (term, role) = (status.term, status.role);
@@ -209,10 +221,13 @@ impl World {
         assert!(are_bounded, "a queue of member {index} exceeds its bound: {status:?}");
         if role == Role::Leader {
             self.check_one_cluster(index);
-            let is_new = !self.judge.leaders.contains_key(&term);
-            let known = *self.judge.leaders.entry(term).or_insert(id_of(index));
-            assert_eq!(known, id_of(index), "two leaders in term {term}");
-            if is_new {
+            if std::mem::replace(&mut self.process(index).led_term, term) != term {
+                let known = *self.judge.leaders.entry(term).or_insert(id_of(index));
+                assert!(
+                    known == id_of(index) || self.epoch.may_split,
+                    "two leaders in term {term}"
+                );
+                self.check_unanimous_winner(index, term, frames);
                 self.judge.elections += 1;
                 trace_event!(self, "{index} leads in term {term}");
             }
@@ -222,9 +237,11 @@ impl World {
     /// Checks that the entries that a member considers committed are durable on a quorum.
     pub fn check_committed(&mut self, index: Index, committed: &[Committed<u64>]) {
         for Committed { entry, .. } in committed {
-            self.check_quorum(index, entry);
+            let position = self.process(index).entries.at(entry.index);
+            self.check_quorum(index, entry, position);
+            self.judge.committed = self.judge.committed.max(position);
             if entry.changes_members {
-                self.judge.changes_committed.insert(entry.index);
+                self.judge.changes_committed.insert(position);
             }
         }
     }
@@ -234,7 +251,7 @@ impl World {
         let status = process.replica.status();
         let used = process.contexts.len() as u64;
         // Skip the check if the cluster ever had a single voter, which confirms reads without sending heartbeats.
-        let was_alone = self.judge.tables.was_alone();
+        let was_alone = self.judge.branches.iter().any(|branch| branch.tables.was_alone());
         assert!(
             was_alone || status.read_rounds == used,
             "member {index} used a read context twice"
@@ -281,13 +298,16 @@ impl World {
         }
     }
 
-    pub fn check_fresh(&mut self, index: Index, floor: i64) {
+    /// Checks a linearizable read that began when `floor` was the newest revision on `branch`.
+    pub fn check_fresh(&mut self, index: Index, (branch, floor): (usize, i64)) {
+        self.check_reader(index);
         let revision = self.process(index).store().view().revision();
         assert!(
-            revision >= floor,
+            revision >= floor || branch != self.branch_number(index),
             "a stale read at {index}: revision {revision}, but {floor} had been acknowledged before it began"
         );
-        self.judge.floor = self.judge.floor.max(revision);
+        let branch = self.branch_mut(index);
+        branch.floor = branch.floor.max(revision);
     }
 
     pub fn check_served(&mut self, index: Index, revision: i64) {
@@ -307,70 +327,25 @@ impl World {
         }
         assert_eq!(
             store.membership(),
-            self.judge.tables.at(store.applied().index),
+            self.branch(index).tables.at(store.applied().index),
             "member {index}: its member table differs from the reference"
         );
     }
 
-    pub fn check_entry(&mut self, index: Index, entry: &LogEntry) {
-        let at = entry.index as usize;
-        let before = match at {
-            1 => 0,
-            _ => {
-                self.judge
-                    .canon
-                    .get(at - 2)
-                    .expect("entries are applied in order")
-                    .chain
-            }
-        };
-        let chain = mix(before ^ hash(&entry.data) ^ entry.term.rotate_left(17));
-        match self.judge.canon.get(at - 1) {
-            Some(canon) => assert_eq!(
-                (canon.term, canon.chain),
-                (entry.term, chain),
-                "member {index}: entry {at} differs"
-            ),
-            None => self.judge.canon.push(CanonicalEntry {
-                term: entry.term,
-                chain,
-                outcome: 0,
-                state: None,
-            }),
-        }
-    }
-
-    pub fn check_outcome(&mut self, index: Index, at: u64, outcome: u64) {
-        let canon = &mut self.judge.canon[at as usize - 1];
-        if canon.state.is_none() {
-            canon.outcome = outcome;
-        }
-        assert_eq!(canon.outcome, outcome, "member {index}: outcome of entry {at} differs");
-    }
-
-    pub fn check_state(&mut self, index: Index, at: u64, state: u64) {
-        let canon = &mut self.judge.canon[at as usize - 1];
-        let known = *canon.state.get_or_insert(state);
-        assert_eq!(known, state, "member {index}: state differs after entry {at}");
-    }
-
-    /// Returns whether no member has applied the entry at index `at` yet. Call this before checking the entry's
-    /// outcome.
-    pub fn is_first(&self, at: u64) -> bool {
-        self.judge.canon[at as usize - 1].state.is_none()
-    }
-
     /// Checks and records the effects of an entry, the first time that any member applies it.
-    pub fn first_applied(&mut self, entry: &LogEntry, outcome: &EntryOutcome) {
+    pub fn first_applied(&mut self, index: Index, entry: &LogEntry, outcome: &EntryOutcome) {
         let batch = CommandBatch::decode(entry.data.clone()).expect("it was applied");
-        let now = self.now;
+        let (now, branch) = (self.now, self.branch_number(index));
         let judge = &mut self.judge;
         for (command, result) in batch.commands.iter().zip(&outcome.results) {
+            let branch = &mut judge.branches[branch];
             if let Some(value) = unique_value_of(command) {
-                let times = judge.in_log.entry(hash(value)).or_default();
-                *times += 1;
+                let is_new = branch.in_log.insert(hash(value), entry.index).is_none();
                 let text = String::from_utf8_lossy(value);
-                assert_eq!(*times, 1, "the write of {text} is in the log {times} times");
+                assert!(is_new, "the write of {text} is in the log 2 times");
+            }
+            if self.epoch.may_fork {
+                branch.commands.entry(command_hash(command)).or_insert(entry.index);
             }
             if let (Some(Op::LeaseExpire(expire)), Ok(Response::LeaseExpire(ended))) = (&command.op, result) {
                 assert!(
@@ -411,12 +386,13 @@ impl World {
             let record = event.record.as_ref().map_or(&[][..], |record| &record.value);
             *known = mix(*known ^ hash(&event.key) ^ hash(record).rotate_left(9) ^ u64::from(event.record.is_some()));
         }
-        let known = self.judge.events.len() as i64 + 2;
+        let branch = self.branch_mut(index);
+        let known = branch.events.len() as i64 + 2;
         for (revision, events) in by_revision {
             assert_ne!(events, 0, "member {index}: revision {revision} has no event");
-            match self.judge.events.get(revision as usize - 2) {
+            match branch.events.get(revision as usize - 2) {
                 Some(known) => assert_eq!(*known, events, "member {index}: events differ at revision {revision}"),
-                None => self.judge.events.push(events),
+                None => branch.events.push(events),
             }
         }
         let new: Vec<Event> = page
@@ -426,6 +402,7 @@ impl World {
             .map(|event| messages::event(&event.to_proto(PrevKv::With)))
             .collect();
         if !new.is_empty() {
+            self.note_seen(self.branch(index).entries.at(view.applied().index), None);
             self.record_canonical(WatchStep::Events {
                 revision: view.revision(),
                 events: new,

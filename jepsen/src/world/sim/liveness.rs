@@ -38,8 +38,8 @@ impl World {
     /// Heals the cluster, and checks that it elects a leader, completes every kind of request on every member, and
     /// converges. With the default timing flags and a fast network, the election must finish within 2 s.
     pub fn live(&mut self) {
-        if self.auto.is_some() && !self.converge() {
-            return self.judge.check_log();
+        if self.auto.is_some() {
+            self.converge();
         }
         if self.swarm.topology.is_some() {
             self.check_zones();
@@ -176,7 +176,7 @@ impl World {
     }
 
     fn last_of(&mut self, index: Index) -> (u64, Final) {
-        let decided = self.judge.canon.len() as u64;
+        let decided = self.judge.main().canon.len() as u64;
         let store = self.process(index).store();
         assert_eq!(store.applied().index, decided, "member {index} never caught up");
         let view = store.view();

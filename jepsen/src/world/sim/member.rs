@@ -3,8 +3,10 @@
 
 use super::{
     auto::Phase,
+    branch::Branch,
     disk::{CrashKind, Recovery},
     engine::SimEngine,
+    entries::{Entries, Position},
     members::{MachineRole, voters},
     mutant::Mutant,
     swarm::{MS, US},
@@ -44,6 +46,10 @@ pub struct Process {
     pub replica: Replica<OpId>,
     /// The key-value store. `None` only while entries are being applied.
     pub store: Option<Store<SimEngine>>,
+    /// The replica's log, including the entries that are not durable yet.
+    pub entries: Entries,
+    /// The last term in which this process was leader.
+    pub led_term: u64,
     pub born: Time,
     pub inbox: Vec<Input<OpId>>,
     pub turn_is_due: bool,
@@ -72,9 +78,11 @@ pub struct Process {
 }
 
 impl Process {
-    fn new(replica: Replica<OpId>, store: Store<SimEngine>, born: Time) -> Self {
+    fn new(replica: Replica<OpId>, store: Store<SimEngine>, entries: Entries, born: Time) -> Self {
         Self {
             replica,
+            entries,
+            led_term: 0,
             flushed: store.flushed().index,
             flushing: None,
             watchers: Watchers::new(store.view().revision()),
@@ -143,17 +151,20 @@ impl World {
             self.nodes[index].is_halted = true;
             return;
         }
-        self.nodes[index].finish_installation();
+        self.nodes[index].finish_installation(&self.judge.branches);
         let disk = &mut self.nodes[index].disk;
         disk.staged.clear();
-        let recovered = disk.log.recovered().clone();
+        let mut recovered = disk.log.recovered().clone();
         let mut store = Store::open(disk.engine.clone(), self.swarm.store);
         let founded = match self.auto {
             Some(_) => self.nodes[index].auto.founded.as_ref(),
-            None => (self.nodes[index].role == MachineRole::Founder).then(|| self.judge.tables.at(0)),
+            None => (self.nodes[index].role == MachineRole::Founder).then(|| self.judge.tables().at(0)),
         };
         if let Some(table) = founded.filter(|_| store.is_empty()) {
             store.bootstrap((**table).clone());
+        }
+        if std::mem::take(&mut self.nodes[index].auto.is_chosen) {
+            self.continue_alone(index, &mut recovered, &mut store);
         }
         let config = self.replica_config(index);
         let reader = self.nodes[index].disk.log.reader();
@@ -168,7 +179,7 @@ impl World {
         let node = &mut self.nodes[index];
         node.incarnation += 1;
         node.paused_until = now;
-        node.process = Some(Process::new(replica, store, now));
+        node.process = Some(Process::new(replica, store, node.durable.entries.clone(), now));
         self.for_node(index, US, Event::Turn(index));
         self.for_node(index, 100 * MS, Event::Mark(index));
         if self.swarm.topology.is_some() {
@@ -245,11 +256,29 @@ impl World {
             self.for_node(index, wait + wait / 500 + US, Event::Turn(index));
         }
         if let Some(output) = output {
-            self.check_status(index);
+            self.track_entries(index, &output);
+            self.check_status(index, &output.frames);
+            self.check_matched(index);
             self.count_placements(index, output.members.as_deref());
             self.renewals_arrived(index, renewals);
             self.execute_output(index, output);
         }
+    }
+
+    /// Updates the record of the replica's log.
+    fn track_entries(&mut self, index: Index, output: &Output<OpId>) {
+        let Node { process, disk, .. } = &mut self.nodes[index];
+        let entries = &mut process.as_mut().expect("the member has just stepped").entries;
+        for write in &output.writes {
+            entries.write(&write.group.entries);
+        }
+        let Some(Install { at, group, .. }) = &output.install else {
+            return self.check_lineage(index);
+        };
+        // The replica may hold back later entries until its next output, so the lineage is checked then.
+        let staged = disk.staged.get(at).expect("the snapshot to install is staged");
+        *entries = self.judge.branches[staged.branch()].entries.up_to(at.index);
+        entries.write(&group.entries);
     }
 
     fn execute_output(&mut self, index: Index, output: Output<OpId>) {
@@ -346,6 +375,12 @@ impl World {
 }
 
 impl Node {
+    /// Returns whether the entry at `position` is durable on this node, or was before a rollback.
+    pub fn has_stored(&self, position: Position) -> bool {
+        let mut logs = self.forgotten.iter().chain([&self.durable]);
+        logs.any(|log| log.entries.holds(position))
+    }
+
     /// Recovers the log and checks it against the record of durable writes.
     fn recover_log(&mut self, index: Index) -> Result<(), String> {
         match self.disk.recover() {
@@ -371,7 +406,7 @@ impl Node {
 
     /// Completes an interrupted snapshot installation: switches the key-value store to the snapshot, then resets the
     /// log.
-    fn finish_installation(&mut self) {
+    fn finish_installation(&mut self, branches: &[Branch]) {
         let Some((at, hard_state)) = log_start_after_install(self.disk.log.recovered()) else {
             return;
         };
@@ -379,6 +414,7 @@ impl Node {
         self.disk.engine = staged.expect("the snapshot being installed is staged").crash();
         self.disk.reset(at, &hard_state);
         self.disk.log.crash(0);
-        self.durable.reset(at, &hard_state);
+        let source = &branches[self.disk.engine.branch()];
+        self.durable.reset(&source.entries, at, &hard_state);
     }
 }

@@ -7,9 +7,9 @@
 //! member's vote request.
 
 use super::{
-    auto::Phase,
     clients::{PendingOp, RequestKind},
     disk::CrashKind,
+    entries::Position,
     swarm::{MS, S},
     users::by_root,
     world::{Event, Index, MEMBERS_MAX, World, id_of, index_of, trace_event},
@@ -62,6 +62,12 @@ impl Tables {
     /// Records the table that the entry at `index` created.
     pub fn push(&mut self, index: u64, table: &Arc<Membership>) {
         self.0.push((index, Arc::clone(table)));
+    }
+
+    /// Returns the tables that the entries up to `index` created.
+    #[must_use]
+    pub fn up_to(&self, index: u64) -> Self {
+        Self(self.0.iter().filter(|(from, _)| *from <= index).cloned().collect())
     }
 
     pub fn last(&self) -> &Arc<Membership> {
@@ -132,7 +138,7 @@ impl World {
         let Some(leader) = (0..self.members()).find(|index| self.leads(*index)) else {
             return;
         };
-        let table = Arc::clone(self.judge.tables.last());
+        let table = Arc::clone(self.judge.tables().last());
         let newest = table
             .members
             .last()
@@ -171,7 +177,7 @@ impl World {
     }
 
     fn draw_change(&mut self) -> Change {
-        let table = Arc::clone(self.judge.tables.last());
+        let table = Arc::clone(self.judge.tables().last());
         let spare = self.nodes.iter().position(|node| node.role == MachineRole::Spare);
         let learner = table.members.iter().find(|member| member.is_learner);
         let dice = self.rng.below(3);
@@ -208,14 +214,14 @@ impl World {
 
     /// Starts added machines and marks removed machines. Called the first time that any member applies a membership
     /// change.
-    pub fn members_changed(&mut self, index: u64, table: &Arc<Membership>) {
-        if table == self.judge.tables.last() {
+    pub fn members_changed(&mut self, at: Index, index: u64, table: &Arc<Membership>) {
+        if table == self.branch(at).tables.last() {
             return;
         }
         trace_event!(self, "since {index} the members are {:?}", table.members);
         let ids = |table: &Membership| table.members.iter().map(|member| member.id).collect::<Vec<_>>();
-        let (before, now) = (ids(self.judge.tables.last()), ids(table));
-        self.judge.tables.push(index, table);
+        let (before, now) = (ids(self.branch(at).tables.last()), ids(table));
+        self.branch_mut(at).tables.push(index, table);
         self.judge.changes += 1;
         for id in now.iter().filter(|id| !before.contains(id)) {
             let newcomer = index_of(*id);
@@ -255,43 +261,40 @@ impl World {
     /// Shuts down the machine of a removed member. With automatic membership, a running member restarts instead.
     pub fn retire(&mut self, index: Index) {
         if self.auto.is_some() {
-            if self.is_up(index) {
-                self.restart_as(index, Phase::Removed { until: self.now });
-            }
-            return;
+            return self.leave_if_removed(index);
         }
         self.go_down(index, CrashKind::Killed);
         self.nodes[index].is_halted = true;
     }
 
-    /// Checks that the entry is durable on a quorum of the voters.
-    pub fn check_quorum(&self, index: Index, entry: &LogEntry) {
+    /// Checks that the entry at `position` in a member's log is durable on a quorum of the voters.
+    pub fn check_quorum(&self, index: Index, entry: &LogEntry, position: Position) {
+        let log = &self.running(index).expect("the member has just stepped").entries;
+        // The member's state may still be at the common part of several branches. A tie goes to the last candidate.
+        let branches = self.judge.branches.iter().chain([self.branch(index)]);
+        let shared = branches.map(|branch| (branch, branch.entries.shared_with(log)));
+        let (branch, known) = shared.max_by_key(|(_, shared)| *shared).expect("there is a branch");
         if entry.changes_members {
             // The leader must have applied the previous membership change, or two changes would be in progress
             // concurrently.
-            let known = self.judge.canon.len() as u64;
-            let earlier = self.judge.changes_committed.range(..entry.index).next_back();
+            let mut changes = self.judge.changes_committed.iter();
+            let earlier = changes.rfind(|change| change.index < entry.index && log.holds(**change));
             assert!(
-                earlier.is_none_or(|earlier| *earlier <= known),
+                earlier.is_none_or(|earlier| earlier.index <= known),
                 "member {index}: the change {} was made before {earlier:?} was applied",
                 entry.index
             );
         }
         let durable: Vec<u64> = (0..self.members())
-            .filter(|other| {
-                let node = &self.nodes[*other];
-                let mut logs = node.forgotten.iter().chain([&node.durable]);
-                logs.any(|log| log.has(entry.index, entry.term))
-            })
+            .filter(|other| self.nodes[*other].has_stored(position))
             .map(id_of)
             .collect();
         let is_majority = |table: &Arc<Membership>| {
             let voters = voters(table);
             voters.iter().filter(|voter| durable.contains(voter)).count() * 2 > voters.len()
         };
-        let tables: Vec<_> = self.judge.tables.before(entry.index).collect();
         assert!(
-            tables.into_iter().any(is_majority),
+            branch.tables.before(entry.index.min(known + 1)).any(is_majority),
             "member {index}: entry {} of term {} is committed, only {durable:x?} have it durably",
             entry.index,
             entry.term
@@ -315,6 +318,10 @@ impl World {
 
     /// Returns whether the machine is currently a member.
     pub fn belongs(&self, index: Index) -> bool {
-        matches!(self.nodes[index].role, MachineRole::Founder | MachineRole::Newcomer)
+        if self.epoch.began.is_zero() {
+            matches!(self.nodes[index].role, MachineRole::Founder | MachineRole::Newcomer)
+        } else {
+            self.judge.tables().last().member(id_of(index)).is_some()
+        }
     }
 }

@@ -12,9 +12,10 @@
 //!     faults      the nemesis
 //!     members     membership changes
 //!     auto        automatic membership, for seeds from `AUTO_SEEDS`
-//!     repairs     its faults: wiped, damaged and rolled-back disks, and changes of size
+//!     repairs     its faults: wiped and damaged disks, and changes of size
+//!     restores    rolled-back disks and quorums, and the operator who recovers a lost quorum
 //!     zones       data centres and leader placement, for seeds from `ZONE_SEEDS`
-//!     judge       the 16 invariants, after every event
+//!     judge       the 21 invariants, after every event
 //!     renewals    a renewal that reaches the leader in time keeps its lease alive
 //!     liveness    a healed quorum must make progress; then the final states are compared
 //! ```
@@ -25,13 +26,16 @@
 #![allow(clippy::unchecked_time_subtraction)]
 
 mod auto;
+mod branch;
 mod clients;
 mod digests;
 mod disk;
 mod durable;
 mod engine;
+mod entries;
 mod faults;
 mod judge;
+mod leaving;
 mod liveness;
 mod member;
 mod members;
@@ -40,6 +44,7 @@ mod network;
 mod renewals;
 mod repairs;
 mod replies;
+mod restores;
 mod sectors;
 pub mod swarm;
 mod threads;
@@ -56,6 +61,7 @@ use crate::{
     workload::{Kind, promises_of},
 };
 use mutant::Mutant;
+pub use restores::RestoreCounts;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, time::Duration};
 use swarm::Swarm;
@@ -71,6 +77,7 @@ const SEARCHED_MAX: Duration = Duration::from_mins(1);
 const MEMBERS: u64 = 0x6d65_6d62;
 const USERS: u64 = 0x7573_6572;
 const TIMING: u64 = 0x7469_6d65;
+const RESTORES: u64 = 0x7265_7374;
 
 /// The first seed that runs with automatic membership.
 pub const AUTO_SEEDS: u64 = 1_000_000;
@@ -109,6 +116,8 @@ pub struct RunResult {
     pub trace: u64,
     pub simulated: Duration,
     pub history: Vec<Record>,
+    /// The history before each restore or forced recovery. Those may lose writes, which `history` then omits.
+    pub earlier: Vec<Vec<Record>>,
     pub counts: Counts,
 }
 
@@ -138,6 +147,8 @@ pub struct Counts {
     #[serde(default)]
     pub repairs: u64,
     #[serde(default)]
+    pub restores: RestoreCounts,
+    #[serde(default)]
     pub zones: ZoneCounts,
 }
 
@@ -158,6 +169,7 @@ impl Counts {
         self.wipes += other.wipes;
         self.rollbacks += other.rollbacks;
         self.repairs += other.repairs;
+        self.restores.add(&other.restores);
         self.zones.add(&other.zones);
     }
 }
@@ -174,6 +186,9 @@ pub fn run(plan: &Plan) -> RunResult {
         swarm.change_members();
     }
     swarm.has_guest = mix(plan.seed ^ USERS).is_multiple_of(2);
+    if swarm.is_auto {
+        swarm.draw_restores(&mut Rng::new(plan.seed ^ RESTORES));
+    }
     match plan.world {
         Some(world) => world(&mut swarm),
         None if swarm.topology.is_some() => {}
@@ -185,6 +200,7 @@ pub fn run(plan: &Plan) -> RunResult {
     let expectations = expectations(&swarm, plan.faulty);
     let mut world = World::new(plan.seed, swarm, rng, plan.mutant, plan.prints_trace);
     world.begin_history(expectations);
+    world.schedule_restores(plan.faulty);
     world.run_until(plan.faulty);
     world.live();
     ran(world)
@@ -229,6 +245,7 @@ fn ran(world: World) -> RunResult {
         wipes: judge.wipes,
         rollbacks: judge.rollbacks,
         repairs: judge.repairs,
+        restores: judge.restores,
         zones: world.zones.counts,
     };
     RunResult {
@@ -236,5 +253,6 @@ fn ran(world: World) -> RunResult {
         simulated: world.now,
         counts,
         history: world.judge.history,
+        earlier: world.epoch.earlier,
     }
 }

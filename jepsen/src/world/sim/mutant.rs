@@ -37,7 +37,9 @@ impl Mutant {
     /// Returns the first seed whose kind of run can expose the bug.
     pub fn first_seed(self) -> u64 {
         match self {
-            Self::Core("watermarks-ignored" | "silence-means-empty") => super::AUTO_SEEDS,
+            Self::Core(
+                "watermarks-ignored" | "silence-means-empty" | "histories-not-compared" | "lost-writes-discarded",
+            ) => super::AUTO_SEEDS,
             Self::Core("timing-ignores-round-trips" | "placement-without-backoff") => super::ZONE_SEEDS,
             _ => 0,
         }
@@ -255,6 +257,18 @@ pub const SEEDED: &[Seeded] = &[
         "leader placement retries without backoff",
         "core: replica",
         Mutant::Core("placement-without-backoff"),
+    ),
+    seeded(
+        "m33",
+        "entries with the same index and term pass for the same",
+        "core: replica",
+        Mutant::Core("histories-not-compared"),
+    ),
+    seeded(
+        "m34",
+        "data with writes that the cluster lacks is set aside for deletion",
+        "core: replica",
+        Mutant::Core("lost-writes-discarded"),
     ),
     seeded(
         "b1",

@@ -21,7 +21,7 @@ impl World {
         if let Some(Body::Raft(message)) = &frame.body {
             self.check_message(from, message);
         }
-        if matches!(frame.body, Some(Body::Watermark(_))) && self.auto.is_none() {
+        if matches!(frame.body, Some(Body::Watermark(_) | Body::Leaderless(_))) && self.auto.is_none() {
             return self.deliver_quietly(from, to, frame);
         }
         let (loss, duplicates) = if self.is_faulty {

@@ -1,65 +1,28 @@
-//! The faults that automatic membership must repair: wiped, damaged and rolled-back disks, and changes of size. After
-//! the faults, the cluster must reach its declared size without help.
+//! The faults that automatic membership must repair: wiped and damaged disks, and changes of size. After the faults, the
+//! cluster must reach its declared size, and may need an operator only if it has lost its quorum.
 //!
-//! A disk fault is skipped if no quorum would survive it, except in the runs that test a lost quorum. Those check only
-//! safety. A rollback is skipped unless the peers have stored a watermark beyond the copy, because docs/failures.md
-//! says that a smaller one may go unnoticed.
+//! A disk fault is skipped if no quorum would survive it, except in the runs that test a lost quorum.
 
-use proto::node::Watermark;
-use replica::{Input, MemberId, Time, covers};
+use replica::Time;
 
 use super::{
     auto::{AutoEvent, MACHINES, Phase},
-    disk::{CrashKind, Disk},
-    durable::Durable,
+    disk::CrashKind,
     members::voters,
     swarm::{MS, S},
     world::{Event, Index, World, id_of, index_of, trace_event},
 };
 
-/// Number of old copies that are kept of each disk.
-const COPIES_MAX: usize = 4;
 /// Minimum time that a rollback takes. It exceeds any network delay, because no connection survives a rollback.
-const ROLLBACK_TAKES: Time = Time::from_secs(2);
+pub const ROLLBACK_TAKES: Time = Time::from_secs(2);
 /// Time within which a healed cluster must be as declared. It covers the backoff after several repairs of one machine.
 const CONVERGED_WITHIN: Time = Time::from_mins(20);
-
-/// A crash-consistent copy of a disk, like a snapshot of a volume.
-pub struct DiskCopy {
-    disk: Disk,
-    durable: Durable,
-    voters: Vec<u64>,
-    /// An upper bound on the copy's term and last entry.
-    position: Watermark,
-}
+/// The same limit, counted from the end of the last backoff.
+const CONVERGED_AFTER_BACKOFF: Time = Time::from_mins(3);
+/// Time for which the operator watches a cluster without a leader, at the default election timeout.
+const OPERATOR_WAITS: Time = Time::from_secs(5);
 
 impl World {
-    pub fn maybe_copy_disk(&mut self, index: Index) {
-        let node = &mut self.nodes[index];
-        let Some(process) = node
-            .process
-            .as_ref()
-            .filter(|_| self.is_faulty && self.rng.permille(100))
-        else {
-            return;
-        };
-        let status = process.replica.status();
-        let position = Watermark {
-            term: status.term,
-            entry_term: status.term,
-            index: status.last_index,
-        };
-        if node.auto.copies.len() == COPIES_MAX {
-            node.auto.copies.remove(self.rng.below(COPIES_MAX as u64) as usize);
-        }
-        node.auto.copies.push(DiskCopy {
-            disk: node.disk.copy(),
-            durable: node.durable.clone(),
-            voters: node.auto.voters.clone(),
-            position,
-        });
-    }
-
     /// Replaces a machine's disk with an empty one, and starts the machine after `long`.
     pub fn wipe(&mut self, index: Index, long: Time) {
         let has_founders = self.nodes.iter().any(|node| node.auto.founded.is_some());
@@ -85,56 +48,6 @@ impl World {
             let is_id_readable = self.rng.permille(700);
             self.restart_as(index, Phase::Damaged { is_id_readable });
         }
-    }
-
-    /// Replaces a member's disk with an old copy.
-    pub fn roll_back(&mut self, index: Index, long: Time) {
-        let copies = self.nodes[index].auto.copies.len() as u64;
-        if copies == 0 || self.nodes[index].auto.phase != Phase::Data || !self.may_impair(index) {
-            return;
-        }
-        let copy = self.nodes[index].auto.copies.remove(self.rng.below(copies) as usize);
-        let is_witness = |peer: &Index| {
-            let is_relevant = self.belongs(*peer) || copy.voters.contains(&id_of(*peer));
-            *peer != index && is_relevant && self.nodes[*peer].auto.phase == Phase::Data
-        };
-        let remembers = |peer: Index| {
-            let stored = self.nodes[peer].disk.watermarks.get(&MemberId(id_of(index)));
-            stored.is_some_and(|stored| !covers(copy.position, *stored))
-        };
-        if !(0..MACHINES)
-            .map(|machine| self.node_at(machine))
-            .filter(is_witness)
-            .all(remembers)
-        {
-            return;
-        }
-        trace_event!(self, "{index} is rolled back to {:?}", copy.position);
-        self.judge.rollbacks += 1;
-        self.go_down(index, CrashKind::Killed);
-        let term = self.nodes.iter().map(|node| node.durable.term).max();
-        let last = self.nodes.iter().map(|node| node.durable.last()).max();
-        let node = &mut self.nodes[index];
-        node.auto.behind = term.zip(last);
-        node.forgotten.push(std::mem::replace(&mut node.durable, copy.durable));
-        (node.disk, node.served, node.is_damaged) = (copy.disk, 0, false);
-        node.auto.voters = copy.voters;
-        node.asleep_until = self.now + ROLLBACK_TAKES + long;
-        self.after(ROLLBACK_TAKES + long, Event::Start(index));
-    }
-
-    /// Returns whether the member's next input proves that its log has lost entries. The member must then fence itself.
-    /// Waiting for a forgotten vote or entry to cause harm would find a missing fence in very few seeds.
-    pub fn receives_proof_of_rollback(&mut self, index: Index) -> bool {
-        let process = self.process(index);
-        let status = process.replica.status();
-        let Some(Input::Frame { from, frame }) = process.inbox.first() else {
-            return false;
-        };
-        status.voters.contains(from)
-            && frame
-                .receiver_watermark
-                .is_some_and(|had| had.index > status.last_index)
     }
 
     /// Declares another number of members. The machines learn of it one by one.
@@ -163,7 +76,7 @@ impl World {
     }
 
     /// Returns whether a node cannot be relied on for a quorum until it has been repaired or has caught up.
-    fn is_impaired(&self, index: Index) -> bool {
+    pub fn is_impaired(&self, index: Index) -> bool {
         let node = &self.nodes[index];
         let is_on = self
             .auto
@@ -186,14 +99,14 @@ impl World {
         let Some(auto) = self
             .auto
             .as_ref()
-            .filter(|auto| auto.cluster_id.is_some() && !auto.is_overwhelmed)
+            .filter(|auto| auto.cluster_id.is_some() && !auto.is_overwhelmed && !self.epoch.may_fork)
         else {
             return false;
         };
         if !self.does_a_declared_member_survive(victim) {
             return false;
         }
-        let table = self.judge.tables.last();
+        let table = self.judge.tables().last();
         let voters = voters(table);
         let (mut lost, mut lost_voters) = (0, 0);
         for member in &table.members {
@@ -212,42 +125,73 @@ impl World {
         2 * lost_voters < voters.len() && 2 * lost <= voters.len() && (lost < 2 || !may_shrink)
     }
 
-    /// Ends the faults, and waits until the cluster is as declared. Returns `false` if it has lost its quorum.
-    pub fn converge(&mut self) -> bool {
+    /// Ends the faults, and waits until the cluster is as declared.
+    pub fn converge(&mut self) {
         self.is_faulty = false;
         self.run_until(self.now + ROLLBACK_TAKES);
         self.end_faults();
-        let size = self.auto().size;
         for machine in 0..MACHINES {
             self.reload(machine);
         }
-        if self.auto().is_overwhelmed {
-            self.run_until(self.now + 30 * S);
-            return false;
-        }
-        let deadline = self.now + CONVERGED_WITHIN;
+        let (healed, may_need_operator) = (self.now, self.auto().is_overwhelmed || self.epoch.may_fork);
+        let size = self.auto().size;
+        let (mut unsettled_at, mut led_at, mut backoff_until) = (healed, healed, healed);
         // Stay converged for longer than a request can wait, so that no earlier step is still pending.
-        let (mut since, quiet) = (self.now, self.scaled_timeout(2 * S));
-        while self.now < since + quiet {
+        while self.now < unsettled_at + self.scaled_timeout(2 * S) {
             self.run_until(self.now + 100 * MS);
-            let table = self.judge.tables.last();
-            let is_whole = |machine| {
-                let index = self.node_at(machine);
-                self.is_healthy(index) && self.nodes[index].auto.voters == voters(table)
-            };
-            let is_voter = |machine| voters(table).contains(&id_of(self.node_at(machine)));
-            if table.members.len() != size || !(0..size).all(|machine| is_whole(machine) && is_voter(machine)) {
-                since = self.now;
-                let states = (0..MACHINES).map(|machine| self.node_at(machine));
-                let states = states.map(|index| (index, self.nodes[index].auto.phase, self.is_healthy(index)));
-                assert!(
-                    self.now < deadline,
-                    "the cluster does not reach its {size} declared members: voters {:x?}, nodes {:?}",
-                    voters(table),
-                    states.collect::<Vec<_>>()
-                );
+            let nodes: Vec<Index> = (0..MACHINES).map(|machine| self.node_at(machine)).collect();
+            if nodes.iter().any(|index| self.is_healthy(*index)) {
+                led_at = self.now;
+            } else if may_need_operator && self.now >= led_at + self.swarm.stretched(OPERATOR_WAITS) {
+                led_at = self.now;
+                self.recover_from_quorum_loss();
             }
+            if self.is_as_declared(size) {
+                continue;
+            }
+            unsettled_at = self.now;
+            for index in &nodes {
+                if let Phase::Removed { until } = self.nodes[*index].auto.phase {
+                    backoff_until = backoff_until.max(until);
+                }
+            }
+            assert!(
+                self.now < (healed + CONVERGED_WITHIN).min(backoff_until + CONVERGED_AFTER_BACKOFF),
+                "the cluster does not reach its {size} declared members: {}",
+                nodes
+                    .iter()
+                    .map(|index| self.describe_node(*index))
+                    .collect::<Vec<_>>()
+                    .join("; ")
+            );
         }
-        true
+        self.settle_epoch();
+    }
+
+    /// Returns whether the declared machines are the voters, and are all healthy on one branch.
+    fn is_as_declared(&self, size: usize) -> bool {
+        let first = self.node_at(0);
+        let table = self.branch(first).tables.last();
+        let is_whole = |index: Index| {
+            self.is_healthy(index)
+                && self.branch_number(index) == self.branch_number(first)
+                && self.nodes[index].auto.voters == voters(table)
+                && voters(table).contains(&id_of(index))
+        };
+        table.members.len() == size && (0..size).all(|machine| is_whole(self.node_at(machine)))
+    }
+
+    fn describe_node(&self, index: Index) -> String {
+        let Some(process) = self.running(index) else {
+            return format!("{index} is {:?}", self.nodes[index].auto.phase);
+        };
+        let (status, branch) = (process.replica.status(), self.branch_number(index));
+        let voters: Vec<_> = voters(&process.table).into_iter().map(index_of).collect();
+        let leader = status.leader.map(|leader| index_of(leader.0));
+        let fenced = if status.is_fenced { " and fenced" } else { "" };
+        let (end, committed) = (process.entries.end(), status.committed);
+        format!(
+            "{index} is on branch {branch}{fenced}, with voters {voters:?}, leader {leader:?}, log {end:?}, committed {committed}"
+        )
     }
 }

@@ -1,8 +1,13 @@
-//! Converts a member's responses to history replies, and decides which errors leave the outcome unknown.
+//! Serves reads, converts a member's responses to history replies, and decides which errors leave the outcome unknown.
 
-use super::{clients::RequestKind, digests::revision_of, engine::SimEngine};
+use super::{
+    clients::RequestKind,
+    digests::revision_of,
+    engine::SimEngine,
+    world::{Index, World},
+};
 use crate::{
-    history::{Outcome, Reply},
+    history::{Outcome, Reply, Request},
     world::messages,
 };
 use kv::{Response, View};
@@ -74,5 +79,35 @@ pub fn reply_of(response: &Response) -> Reply {
         Response::LeaseRevoke(_) => Reply::LeaseRevoke { revision },
         Response::ChangeMembers | Response::RaiseVersion | Response::ChangeAuth(_) => Reply::MoveLeader,
         other => panic!("unexpected response: {other:?}"),
+    }
+}
+
+impl World {
+    /// Serves a serializable read from the member's current state, if the member is serving.
+    pub fn serializable_read(&mut self, at: Index, request: &Request) -> Outcome {
+        if !self.process(at).replica.status().serving {
+            return Outcome::Failed(Error::NoLeader.text().to_owned());
+        }
+        self.read(at, request)
+    }
+
+    pub fn read(&mut self, at: Index, request: &Request) -> Outcome {
+        let view = self.process(at).store().view();
+        self.check_served(at, view.revision());
+        let result = match request {
+            Request::Range(range) => {
+                let reply = view.range(&messages::range(range));
+                reply.map(|reply| Reply::Range(messages::range_reply(&reply)))
+            }
+            Request::Txn(txn) => {
+                let reply = view.txn_read_only(&messages::txn(txn));
+                reply.map(|reply| messages::txn_reply(&reply))
+            }
+            other => panic!("not a read: {other:?}"),
+        };
+        match result {
+            Ok(reply) => Outcome::Ok(reply),
+            Err(error) => Outcome::Failed(error.text().to_owned()),
+        }
     }
 }

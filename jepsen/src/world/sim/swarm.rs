@@ -54,6 +54,8 @@ pub enum Harm {
     Corrupt,
     /// A member's disk is replaced with an old copy.
     RollBack,
+    /// The same for a quorum, while another voter still has every write.
+    RollBackQuorum,
     /// The operator declares another number of members.
     Resize,
     Zone(ZoneHarm),
@@ -88,8 +90,10 @@ pub struct Swarm {
     pub members: usize,
     /// Whether the members run with `--initial-cluster-state auto`.
     pub is_auto: bool,
-    /// Whether so many disks may be wiped that the cluster cannot recover.
+    /// Whether so many disks may be wiped that the cluster needs an operator.
     pub may_lose_quorum: bool,
+    /// Number of times that any members are restored from copies, or forced to continue alone, whatever that loses.
+    pub restores: usize,
     /// Number of spare machines that can be added to the cluster during the run.
     pub newcomers: usize,
     /// `--heartbeat-interval` and `--election-timeout`.
@@ -142,6 +146,7 @@ impl Swarm {
             members,
             is_auto: false,
             may_lose_quorum: false,
+            restores: 0,
             newcomers: 0,
             heartbeat: 30 * MS,
             election: ELECTION_DEFAULT,
@@ -202,6 +207,18 @@ impl Swarm {
         for harm in [Harm::Wipe, Harm::Corrupt, Harm::RollBack, Harm::Resize] {
             self.harms.extend(std::iter::repeat_n(harm, rng.pick(&[0, 1, 1, 3])));
         }
+    }
+
+    /// Enables rollbacks of a quorum, and restores, in some of the runs that do not lose a quorum to wipes.
+    pub fn draw_restores(&mut self, rng: &mut Rng) {
+        if self.may_lose_quorum {
+            return;
+        }
+        self.harms
+            .extend(std::iter::repeat_n(Harm::RollBackQuorum, rng.pick(&[0, 1, 3])));
+        self.restores = rng.pick(&[0, 0, 0, 1, 1, 2]);
+        // A restore could lose the users whose permissions the guest tests.
+        self.has_guest &= self.restores == 0;
     }
 
     /// Spreads the members over zones, and enables the faults of whole zones.

@@ -127,7 +127,8 @@ impl World {
         let (hard_state, behind) = install.log();
         let node = &mut self.nodes[index];
         node.disk.reset(at, &hard_state);
-        node.durable.reset(at, &hard_state);
+        let source = &self.judge.branches[node.disk.engine.branch()];
+        node.durable.reset(&source.entries, at, &hard_state);
         if let Some(write) = behind {
             node.disk.write(std::slice::from_ref(&write));
             node.durable.pending = vec![write];
@@ -221,7 +222,7 @@ impl World {
             if !committed.waiters.is_empty() {
                 let batch = CommandBatch::decode(committed.entry.data.clone()).expect("it was just applied");
                 for (offset, op) in committed.waiters {
-                    self.written(op, &batch.commands[offset], &outcome.results[offset]);
+                    self.written(op, outcome.index, &batch.commands[offset], &outcome.results[offset]);
                 }
             }
             lease_changes.extend(outcome.lease_changes);
@@ -283,7 +284,7 @@ impl World {
             if self.mutant == Mutant::EntryIsSkipped && index == 1 && self.rng.permille(5) {
                 entry.data = bytes::Bytes::new();
             }
-            self.check_entry(index, &entry);
+            self.check_entry(index, store, &entry);
             let (revision, table) = (store.view().revision(), Arc::clone(store.membership()));
             let outcome = store
                 .apply_and_respond(std::slice::from_ref(&entry), |_| waiters.iter().map(|(at, _)| *at))
@@ -295,13 +296,13 @@ impl World {
                 "member {index} built responses for entry {}, which no client awaits there",
                 entry.index
             );
-            if self.is_first(entry.index) {
+            if self.is_first(index, entry.index) {
                 if entry.changes_members {
-                    self.members_changed(entry.index, store.membership());
+                    self.members_changed(index, entry.index, store.membership());
                 } else if !Arc::ptr_eq(&table, store.membership()) {
                     self.zones_changed(entry.index, store.membership());
                 }
-                self.first_applied(&entry, &outcome);
+                self.first_applied(index, &entry, &outcome);
             }
             self.check_outcome(index, entry.index, outcome_hash(&outcome));
             self.check_state(index, entry.index, store.state_hash());

@@ -239,6 +239,13 @@ impl World {
         self.after(US, Event::Watch(next));
     }
 
+    pub fn close_watchers(&mut self) {
+        for number in 0..self.watchers.len() {
+            self.watchers[number].is_over = true;
+            self.close(number);
+        }
+    }
+
     /// Closes a watch from the client's side.
     fn close(&mut self, number: usize) {
         if self.watchers[number].open.is_some() {

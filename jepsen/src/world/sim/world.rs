@@ -10,6 +10,7 @@ use super::{
     member::Process,
     members::MachineRole,
     mutant::Mutant,
+    restores::Epoch,
     swarm::{MS, S, Swarm, US},
     watching::Watcher,
     zones::{ZoneEvent, Zones},
@@ -141,6 +142,7 @@ pub struct World {
     pub nodes: Vec<Node>,
     /// The machines, if membership is automatic. Otherwise each node is a machine.
     pub auto: Option<Auto>,
+    pub epoch: Epoch,
     pub zones: Zones,
     /// Number of active cuts on each link, indexed by the sender's and the receiver's machine.
     pub cut: [[u32; MEMBERS_MAX]; MEMBERS_MAX],
@@ -191,6 +193,7 @@ impl World {
             made: 0,
             nodes,
             auto: None,
+            epoch: Epoch::default(),
             zones: Zones::default(),
             cut: Default::default(),
             delivered: Default::default(),

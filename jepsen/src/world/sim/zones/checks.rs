@@ -172,7 +172,7 @@ impl World {
     }
 
     pub(super) fn undrain_all(&mut self) {
-        for zone in self.judge.tables.last().drained_zones.clone() {
+        for zone in self.judge.tables().last().drained_zones.clone() {
             self.apply_zone_change(Change::Undrain(zone));
         }
     }
@@ -241,7 +241,7 @@ impl World {
     }
 
     pub(super) fn rank(&self, index: Index) -> usize {
-        self.judge.tables.last().leader_rank(id_of(index))
+        self.judge.tables().last().leader_rank(id_of(index))
     }
 
     /// Returns the longest round-trip time, including the delay of up to 1 ms that every frame has.

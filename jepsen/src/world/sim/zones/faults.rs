@@ -109,7 +109,7 @@ impl World {
                 self.change_zones(index, preferred);
             }
             ZoneHarm::Drain => {
-                let change = match self.judge.tables.last().drained_zones.first() {
+                let change = match self.judge.tables().last().drained_zones.first() {
                     Some(drained) if self.rng.permille(700) => Change::Undrain(drained.clone()),
                     _ => Change::Drain(zone_name(zone)),
                 };

@@ -21,7 +21,7 @@ impl World {
     /// Raises the cluster version, labels the members, and sets the first preferred zones. Repeats each step until it
     /// is applied.
     pub(super) fn set_up_zones(&mut self) {
-        let table = Arc::clone(self.judge.tables.last());
+        let table = Arc::clone(self.judge.tables().last());
         let is_unlabelled = |index: &Index| table.member(id_of(*index)).is_some_and(|member| member.zone.is_empty());
         let unlabelled: Vec<Index> = (0..self.members()).filter(is_unlabelled).collect();
         let at = self.random_node();
@@ -59,7 +59,7 @@ impl World {
     /// Records the member table after an entry that is no membership change. Called the first time that any member
     /// applies the entry. Checks that the voters outside the drained zones are a quorum.
     pub fn zones_changed(&mut self, index: u64, table: &Arc<Membership>) {
-        let last = self.judge.tables.last();
+        let last = self.judge.tables().last();
         let (preferred, drained) = (&table.preferred_zones, &table.drained_zones);
         if zones_differ(table, last) {
             trace_event!(
@@ -76,7 +76,7 @@ impl World {
                 "draining {drained:?} leaves no quorum"
             );
         }
-        self.judge.tables.push(index, table);
+        self.judge.branches[0].tables.push(index, table);
     }
 }
 
