@@ -348,3 +348,14 @@ fn copy_from_before_a_forced_recovery_does_not_catch_up_from_the_log() {
     assert_eq!(kinship(&copy, &leader, true), Kinship::Supplanting);
     assert_eq!(kinship(&Lineage::ending_at(0, 0), &leader, true), Kinship::Complete);
 }
+
+#[test]
+fn learner_forgets_a_silent_leader() {
+    let (mut trio, mut members) = (Trio::led(), founders().members);
+    members[2].is_learner = true;
+    trio.peer(3).replica.raft().reconfigure(&members);
+    trio.run_only(&[3], 5);
+    assert_eq!(trio.status(3).leader, Some(MemberId(1)));
+    trio.run_only(&[3], 100);
+    assert_eq!(trio.status(3).leader, None);
+}
