@@ -84,12 +84,12 @@ fn rank(member: &RunningMember, table: &Membership) -> (u64, usize, Vec<u64>) {
 
 /// Returns whether the history of `own` has a leader, or might elect one if its silent voters returned.
 fn can_elect(own: &RunningMember, table: &Membership, poll: &Poll) -> bool {
-    // Whether a voter is fenced, or `None` if its address responds and it does not run in this history.
+    // Whether a voter is fenced, or `None` if it or its address responds and it does not run in this history.
     let is_fenced = |voter: &Member| {
         let mut running = poll.running().chain([own]);
         let found = running.find(|peer| peer.id == voter.id && !are_forked(own, peer));
         let responds = |(declared, state): (_, Option<_>)| state.is_some() && is_at(voter, declared);
-        let is_silent = !poll.states().any(responds);
+        let is_silent = !poll.states().any(responds) && poll.running().all(|peer| peer.id != voter.id);
         found.map(|peer| peer.is_fenced).or(is_silent.then_some(false))
     };
     let voters: Vec<Option<bool>> = table.voters().map(is_fenced).collect();

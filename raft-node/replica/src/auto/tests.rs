@@ -286,6 +286,8 @@ fn only_one_side_of_a_split_cluster_gives_way() {
     let (only_1, only_3) = (voters(&[1], &[2, 3]), voters(&[3], &[1, 2]));
     let (joining, learning) = (voters(&[], &[]), table(&[1, 2], &[13], &[3]));
     let (only_13, stranger) = (voters(&[13], &[3]), voters(&[11], &[]));
+    let mut moved = voters(&[2, 3], &[1]);
+    moved.members[0].peer_urls = vec!["http://old".into()];
     let (removed, diverged) = (Some(Fate::Removed), Some(Fate::Diverged));
     // The fate of m3, which has the first table and log. The other members have the second ones.
     for (case, states, ours, theirs, wanted) in [
@@ -363,6 +365,13 @@ fn only_one_side_of_a_split_cluster_gives_way() {
             (&repaired, "11|"),
             (&trio, "12|"),
             None,
+        ),
+        (
+            "its other voter moved to the other side",
+            "r1 r2 s3",
+            (&moved, "11|"),
+            (&trio, "12|"),
+            diverged,
         ),
         ("joining", "r1 r2 s13", (&joining, ""), (&learning, "11|"), None),
         ("joining, no leader", "s1 - s13", (&joining, ""), (&trio, "1|"), None),
