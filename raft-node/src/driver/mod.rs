@@ -23,6 +23,7 @@ mod scheduler;
 mod unreported_flush;
 
 use std::{
+    collections::BTreeMap,
     io,
     sync::{
         Arc, Mutex, PoisonError, Weak,
@@ -90,6 +91,8 @@ pub struct Published {
     pub catch_up_bytes_max: AtomicU64,
     /// The reason why this member must stop, if any.
     pub fatal: watch::Sender<Option<host::FatalError>>,
+    /// The peers that have rejected this member as removed, with their reasons, until that has been checked.
+    pub rejections: watch::Sender<BTreeMap<u64, String>>,
     /// Set when this member learns that it has been removed. The string describes how the member found out.
     pub removed: watch::Sender<Option<String>>,
     /// Set when this member learns that the cluster has continued with another history. The string describes how.
@@ -126,6 +129,7 @@ impl Published {
             owed_bytes: AtomicU64::new(0),
             catch_up_bytes_max: AtomicU64::new(replica::limits::CATCH_UP_LOG_BYTES),
             fatal: watch::Sender::new(None),
+            rejections: watch::Sender::default(),
             removed: watch::Sender::new(None),
             diverged: watch::Sender::new(None),
             members: watch::Sender::new(members),
@@ -341,8 +345,9 @@ impl PeerSink for Sink {
         self.published.fatal.send_replace(Some(refusal.into()));
     }
 
-    fn removed(&self, reason: String) {
-        self.published.removed.send_replace(Some(reason));
+    fn removed(&self, peer: u64, reason: String) {
+        let reject = |rejections: &mut BTreeMap<_, _>| drop(rejections.insert(peer, reason));
+        self.published.rejections.send_modify(reject);
     }
 
     fn snapshot_received(&self, from: u64, snapshot: ReceivedSnapshot) {

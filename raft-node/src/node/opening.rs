@@ -103,7 +103,7 @@ pub(super) fn open_member(
 
 impl Storage {
     fn open(config: &Config, data_dir: DataDir, logger: &Logger) -> Result<Self, StartError> {
-        let disks = free_space(&data_dir)?;
+        let disks = free_space(config, &data_dir)?;
         let (log, state_directory) = open_files(config, &data_dir, disks.shares(), logger)?;
         let hold = config
             .archive
@@ -312,12 +312,13 @@ fn others(known: &Membership, own: MemberId) -> Vec<PeerUrls> {
 }
 
 /// Removes obsolete files before the databases are opened, because opening them may need free disk space.
-fn free_space(data_dir: &DataDir) -> Result<Disks, StartError> {
+fn free_space(config: &Config, data_dir: &DataDir) -> Result<Disks, StartError> {
     let refused =
         |error: io::Error| StartError::refused(&FileError::refused(&data_dir.kv, "freeing space in it", &error));
     StateDirectory::remove_leftovers(&data_dir.kv).map_err(refused)?;
     let disks = Disks::find(&data_dir.kv, &data_dir.raft).map_err(refused)?;
     if disks.is_short() {
+        config.auto_dir().delete_set_aside()?;
         StateDirectory::remove_partial_snapshots(&data_dir.kv).map_err(refused)?;
     }
     Ok(disks)

@@ -237,7 +237,7 @@ fn probe(cluster_id: u64, get: impl Fn(&str) -> Result<Page, String>) -> Found {
     }
 }
 
-fn decode<M: Message + Default>(page: &Page) -> Option<M> {
+pub fn decode<M: Message + Default>(page: &Page) -> Option<M> {
     let body: Value = serde_json::from_str(&page.body).ok()?;
     M::decode(&STANDARD.decode(body["report"].as_str()?).ok()?[..]).ok()
 }

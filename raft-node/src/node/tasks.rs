@@ -3,14 +3,16 @@
 //! Submodules compact history (`compaction`), monitor free space (`space`), raise the cluster version (`version`),
 //! generate a restored cluster's token key (`token_key`), exchange token clocks (`token_clocks`), finish member
 //! replacements (`replacement`), reload certificates (`certificates`), write backups (`backups`, `archive`), detect
-//! corruption (`integrity`), store the peers' `watermarks` and publish the member's `zone`. This module publishes the
-//! member's name and URLs, maintains the NOSPACE alarm, and scrubs files to find bit rot before a read does.
+//! corruption (`integrity`), store the peers' `watermarks`, check their `rejections` and publish the member's `zone`.
+//! This module publishes the member's name and URLs, maintains the NOSPACE alarm, and scrubs files to find bit rot before
+//! a read does.
 
 pub mod archive;
 pub mod backups;
 mod certificates;
 mod compaction;
 pub mod integrity;
+mod rejections;
 mod replacement;
 pub mod space;
 pub mod token_clocks;
@@ -103,6 +105,7 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Startu
     if let Some(password) = config.initial_root_password.clone() {
         runtime.spawn(super::root_user::create(Arc::clone(node), password));
     }
+    runtime.spawn(rejections::check(Arc::clone(node)));
     runtime.spawn(replacement::finish(Arc::clone(node)));
     runtime.spawn(measure(Arc::clone(node)));
     runtime.spawn(make_spare_wal(Arc::clone(node), log.clone()));

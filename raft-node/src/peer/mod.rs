@@ -119,8 +119,8 @@ pub trait PeerSink: Send + Sync + 'static {
     fn gone(&self, peer: u64);
     /// Reports that the cluster knows this member with a different data directory. The process must exit with `reason`.
     fn amnesia(&self, reason: String);
-    /// Reports that the cluster has removed this member. The process must exit.
-    fn removed(&self, reason: String);
+    /// Reports that `peer` rejects this member as removed.
+    fn removed(&self, peer: u64, reason: String);
     /// Delivers a snapshot that has been received, verified and fsynced. The sink now owns its directory.
     fn snapshot_received(&self, from: u64, snapshot: ReceivedSnapshot);
     /// Reports the outcome of `send_snapshot`. The source directory may now be removed.

@@ -77,7 +77,7 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
                     local.sink.amnesia(amnesia(&local, reason));
                 }
                 if let DialError::Refused(Refusal::Removed, reason) = &error {
-                    local.sink.removed(reason.clone());
+                    local.sink.removed(link.id, reason.clone());
                 }
                 if !matches!(error, DialError::Unreachable(_) | DialError::Closed(_)) {
                     // Later dials continue at the maximum backoff.

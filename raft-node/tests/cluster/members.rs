@@ -32,7 +32,7 @@ fn add(rpc: &Rpc, url: &str, is_learner: bool) -> Result<Member, Status> {
     block_on(within(async move { client.member_add(request).await })).map(|added| added.member.unwrap())
 }
 
-fn remove(rpc: &Rpc, id: u64) -> Result<Vec<Member>, Status> {
+pub fn remove(rpc: &Rpc, id: u64) -> Result<Vec<Member>, Status> {
     let mut client = rpc.cluster.clone();
     let request = MemberRemoveRequest { id };
     block_on(within(async move { client.member_remove(request).await })).map(|left| left.members)
@@ -327,7 +327,7 @@ fn force_new_cluster_recovers_a_survivor_and_rejects_former_members() {
 
 /// Retries a membership change until the leader accepts it. The leader rejects changes while its safety checks fail,
 /// for example until a learner has caught up.
-fn when_accepted<T>(change: impl Fn() -> Result<T, Status>) -> T {
+pub fn when_accepted<T>(change: impl Fn() -> Result<T, Status>) -> T {
     let began = Instant::now();
     loop {
         match change() {

@@ -78,7 +78,7 @@ impl PeerSink for EventSink {
     fn amnesia(&self, reason: String) {
         self.hear(Event::Amnesia(reason));
     }
-    fn removed(&self, _: String) {
+    fn removed(&self, _: u64, _: String) {
         self.hear(Event::Removed);
     }
     fn snapshot_received(&self, _from: u64, snapshot: ReceivedSnapshot) {

@@ -70,6 +70,13 @@ pub fn fate(own: &RunningMember, poll: &Poll) -> Option<Fate> {
     })
 }
 
+/// Returns whether member `own` may ignore that `peer` rejects it as removed, because the removal belongs to a history
+/// that has been abandoned. A forced recovery is an operator's decision, and counts even while it has no leader.
+pub fn is_removal_void(own: &RunningMember, peer: &RunningMember) -> bool {
+    let forced_ms = |member: &RunningMember| member.lineage.as_ref().map(|log| log.forced_ms);
+    are_forked(own, peer) && (forced_ms(peer), peer.is_healthy) <= (forced_ms(own), false)
+}
+
 fn are_forked(a: &RunningMember, b: &RunningMember) -> bool {
     let logs = a.lineage.as_ref().zip(b.lineage.as_ref());
     logs.is_some_and(|(a, b)| kinship(a, b, false) == Kinship::Forked)

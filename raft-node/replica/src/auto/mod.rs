@@ -24,7 +24,7 @@ mod tests;
 
 pub use self::{
     leader::{Removal, RepairClock, Step, next_steps},
-    leaving::{Disposal, Fate, dispose, fate, is_removed, may_record_removal},
+    leaving::{Disposal, Fate, dispose, fate, is_removal_void, is_removed, may_record_removal},
     member::{EmptyPlan, Wait, has_leader, is_abandoned, plan_empty, repair_delay},
     poll::{Poll, is_at},
 };

@@ -79,6 +79,49 @@ fn diverged_member_exits_without_automatic_membership() {
     assert_eq!(saved_revision(&cluster, &cluster.member(2).data_dir, None), revision);
 }
 
+#[test]
+fn removal_in_an_abandoned_history_takes_no_voter_out_of_the_quorum() {
+    let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
+    let id = Rpc::connect(cluster.client_url(0))
+        .status()
+        .unwrap()
+        .header
+        .unwrap()
+        .member_id;
+    let directories = [0, 1].map(|i| cluster.member(i).data_dir.clone());
+    write(&cluster, 0, "old");
+    (0..2).for_each(|i| cluster.kill(i));
+    for directory in &directories {
+        files::copy_tree(directory, &directory.with_added_extension("copy"));
+    }
+    cluster.restart(1);
+    let rpc = Rpc::connect(cluster.client_url(2));
+    crate::members::when_accepted(|| crate::members::remove(&rpc, id));
+    write(&cluster, 2, "abandoned");
+    assert!(cluster.stop(2, WITHIN).success());
+    cluster.kill(1);
+    for (i, directory) in directories.iter().enumerate() {
+        files::replace_tree(&directory.with_added_extension("copy"), directory);
+        cluster.restart(i);
+    }
+    write(&cluster, 0, "new");
+
+    // Member 1 is paused, so that member 2 cannot learn from it that it has diverged.
+    cluster.pause(1);
+    cluster.restart(2);
+    let deadline = Instant::now() + WITHIN;
+    while !cluster.member(0).log_text().contains("in another history") {
+        assert!(
+            cluster.member_mut(0).exited().is_none() && Instant::now() < deadline,
+            "{}",
+            cluster.member(0).log_tail()
+        );
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    cluster.resume(1);
+    write(&cluster, 0, "later");
+}
+
 /// Forces member 0 to continue alone. Returns the revision that the other two reach while it is stopped.
 fn force_a_member_and_outlive_it(fleet: &mut Fleet) -> i64 {
     (0..3).for_each(|i| fleet.cluster.kill(i));
