@@ -33,12 +33,18 @@ pub enum Wait {
     ToBeAdded,
     /// This member has data, but no leader.
     NoQuorum(String),
+    /// No member runs, and this one is damaged or was removed.
+    UnusableData(String),
     Silent(String),
     /// This member declares other members.
     OtherList(String),
     /// All members are empty, and this member is the one that founds the cluster.
     Founder(String),
 }
+
+/// The advice of a waiting member that finds no running one. `dipperctl recover` needs a running member.
+pub const NO_USABLE_DATA: &str = "If no member has usable data, restore a backup, or empty the directories of all members \
+                                  to found a new cluster";
 
 impl fmt::Display for Wait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -49,6 +55,7 @@ impl fmt::Display for Wait {
                 f,
                 "{name} has data but no leader. If a quorum is lost for good, run `dipperctl recover`"
             ),
+            Self::UnusableData(name) => write!(f, "{name} has data that it cannot start with. {NO_USABLE_DATA}"),
             Self::Silent(name) => write!(f, "{name} does not respond, and may have data"),
             Self::OtherList(name) => write!(f, "{name} declares a different list of members"),
             Self::Founder(name) => write!(f, "all members are empty, and {name} is about to found the cluster"),
@@ -93,9 +100,15 @@ fn all_empty(poll: &Poll) -> Result<Vec<Member>, Wait> {
     if has_leader(poll) {
         return Err(Wait::ToBeAdded);
     }
-    let has_data = |state: &State| !matches!(state, State::Empty(_));
-    if let Some((member, _)) = poll.states().find(|(_, state)| state.is_some_and(has_data)) {
-        return Err(Wait::NoQuorum(member.name.clone()));
+    let first = |is_wanted: fn(&State) -> bool| {
+        let found = poll.states().find(|(_, state)| state.is_some_and(is_wanted));
+        found.map(|(member, _)| member.name.clone())
+    };
+    if let Some(name) = first(|state| matches!(state, State::Running(_))) {
+        return Err(Wait::NoQuorum(name));
+    }
+    if let Some(name) = first(|state| !matches!(state, State::Empty(_))) {
+        return Err(Wait::UnusableData(name));
     }
     let mut members = Vec::new();
     for (DeclaredMember { name, peer_urls }, state) in poll.states() {

@@ -25,6 +25,6 @@ mod tests;
 pub use self::{
     leader::{Removal, RepairClock, Step, next_steps},
     leaving::{Disposal, Fate, dispose, fate, is_removal_void, is_removed, may_record_removal},
-    member::{EmptyPlan, Wait, has_leader, is_abandoned, plan_empty, repair_delay},
+    member::{EmptyPlan, NO_USABLE_DATA, Wait, has_leader, is_abandoned, plan_empty, repair_delay},
     poll::{Poll, is_at},
 };

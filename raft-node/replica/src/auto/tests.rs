@@ -91,8 +91,9 @@ fn cluster_is_founded_only_by_the_first_member_after_two_equal_polls_of_empty_me
         ("m1", 21, all, all, founder()),
         ("m1", 11, "e11 e12 -", "e11 e12 -", Wait::Silent("m3".into())),
         ("m1", 11, "e11 e12 s3", all, Wait::NoQuorum("m3".into())),
-        ("m1", 11, "e11 d2 e13", all, Wait::NoQuorum("m2".into())),
-        ("m1", 11, "e11 x e13", all, Wait::NoQuorum("m2".into())),
+        ("m1", 11, "e11 d2 e13", all, Wait::UnusableData("m2".into())),
+        ("m1", 11, "e11 d2 s3", all, Wait::NoQuorum("m3".into())),
+        ("m1", 11, "e11 x e13", all, Wait::UnusableData("m2".into())),
         ("m1", 11, "e11 r2 r3", all, Wait::ToBeAdded),
         ("m4", 14, all, all, Wait::Undeclared),
     ] {

@@ -7,7 +7,7 @@ use host::{
     data_dir::{DataDirLock, Held, Phase},
 };
 use proto::node::{DamagedMember, RemovedMember, RunningMember, membership_report::State};
-use replica::auto::{Disposal, Poll, dispose, has_leader, is_at, is_removed, repair_delay};
+use replica::auto::{Disposal, NO_USABLE_DATA, Poll, dispose, has_leader, is_at, is_removed, repair_delay};
 use slog::{error, warn};
 
 use super::{
@@ -87,6 +87,8 @@ impl Waiting {
             }
             let reason = if has_leader(&poll) && removal == Removal::Imposed {
                 foreign(&self.volumes.describe())
+            } else if poll.running().next().is_none() {
+                format!("{problem}, and the leader has not removed it yet. No member is running. {NO_USABLE_DATA}")
             } else {
                 format!("{problem}, and the leader has not removed it yet")
             };
