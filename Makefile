@@ -16,7 +16,7 @@ ARM64 := aarch64-unknown-linux-gnu
 ARM64_BIN := $(CARGO_TARGET_DIR)/$(ARM64)/$(PROFILE:dev=debug)
 SIMULATIONS := binary(judge) & test(/^sim::/) | test(/^simulation::/)
 
-.PHONY: help setup build build-arm64 dist run kubernetes clean lint msrv test test-compat test-builds test-faults test-simulated test-full test-old-releases \
+.PHONY: help setup build build-arm64 dist run kubernetes clean lint msrv test test-compat test-builds test-faults test-simulated test-full test-old-releases test-operators \
 	judge judge-full sim test-archive test-move test-etcd test-kubernetes test-large test-clients test-monitoring \
 	test-packages test-helm test-arm64 test-patroni null bench bench-latency bench-apiserver bench-large bench-nodes bench-backup bench-flood bench-zones curve soak
 .DEFAULT_GOAL := help
@@ -98,12 +98,16 @@ msrv: setup ## check that the minimum Rust version compiles everything; needs ru
 
 ### Long tests
 
-test-full: test test-compat test-faults test-old-releases judge test-archive test-move test-etcd test-kubernetes test-packages test-helm test-arm64 test-large test-clients test-monitoring test-patroni judge-full ## every test; takes hours and needs root and 30 GB of disk
+test-full: test test-compat test-faults test-old-releases test-operators judge test-archive test-move test-etcd test-kubernetes test-packages test-helm test-arm64 test-large test-clients test-monitoring test-patroni judge-full ## every test; takes hours and needs root and 30 GB of disk
 
 test-old-releases: ## upgrades from the releases before the last one, and the tests that run only etcd
 	@scripts/setup test
 	scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release first && scripts/release second && scripts/release third
 	scripts/test full
+
+test-operators: setup ## 200 random sequences of operator mistakes on real members, repaired by following doctor
+	$(BUILD_TESTED)
+	$(DEV)/jepsen operators --seeds 0..200 --jobs 8 --dipper $(DEV)/dipper --dipperctl $(DEV)/dipperctl
 
 # The judge profile recompiles every crate, so no other target uses it. Traces that differ between the two builds
 # would mean that the simulation is not deterministic.

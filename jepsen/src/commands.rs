@@ -2,7 +2,7 @@
 
 use crate::{
     campaign, full, judge_file, report, scenarios, seeded,
-    world::process::{entry, zones},
+    world::process::{entry, operators, zones},
 };
 use clap::Subcommand;
 use std::process::ExitCode;
@@ -16,6 +16,8 @@ pub enum Command {
     Process(entry::Process),
     /// Measure latency and the loss of a zone, with five real members in three zones.
     Zones(zones::Zones),
+    /// Run random sequences of operator mistakes on real members, and follow doctor's advice.
+    Operators(operators::Operators),
     /// Run the named simulation scenarios.
     Scenarios(scenarios::Scenarios),
     /// Check a recorded history and draw its first anomaly.
@@ -35,6 +37,7 @@ impl Command {
             Self::Sim(sim) => sim.run(),
             Self::Process(process) => entry::main(&process),
             Self::Zones(zones) => zones.run(),
+            Self::Operators(operators) => operators.run(),
             Self::Scenarios(scenarios) => scenarios.run(),
             Self::Check(check) => check.run(),
             Self::Mutants(mutants) => mutants.run(),

@@ -9,6 +9,7 @@
 //!   finale     the final reads and hashes
 //!   feature    locks, auth or mixed versions, in addition to the load
 //!   zones/     latency and failover of a cluster in three zones
+//!   operators/ operator mistakes and recovery, on loopback and without root
 //! ```
 //! Requires Linux and root. If a prerequisite is missing, the scenario reports `skipped: why` and the run fails.
 //! Requests come from `workload`, and `checkers` validates the history.
@@ -31,6 +32,7 @@ pub mod load;
 pub mod member;
 pub mod memory;
 pub mod network;
+pub mod operators;
 pub mod permissions;
 pub mod replacement;
 pub mod rot;
