@@ -216,7 +216,7 @@ impl Swarm {
         }
         self.harms
             .extend(std::iter::repeat_n(Harm::RollBackQuorum, rng.pick(&[0, 1, 3])));
-        self.restores = rng.pick(&[0, 0, 0, 1, 1, 2]);
+        self.restores = rng.pick(&[0, 0, 1, 1, 1, 2]);
         // A restore could lose the users whose permissions the guest tests.
         self.has_guest &= self.restores == 0;
     }

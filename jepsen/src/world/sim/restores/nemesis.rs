@@ -171,7 +171,7 @@ impl World {
     pub fn schedule_restores(&mut self, faulty: Time) {
         for _ in 0..self.swarm.restores {
             let at = self.rng.between(faulty / 3, faulty - faulty / 20);
-            let copied = at - self.rng.between(MS, faulty / 6);
+            let copied = at - self.rng.between(faulty / 60, faulty / 6);
             self.after(copied, Event::Auto(AutoEvent::CopyAll));
             if self.rng.permille(800) {
                 self.after(at, Event::Auto(AutoEvent::Restore));
@@ -190,11 +190,11 @@ impl World {
             self.rng
                 .pick(&[(1000, true), (1000, true), (700, true), (1000, false), (700, false)]);
         // This machine has the newest data, and its peers may elect a leader before they hear from it.
-        let last = self.rng.permille(600).then(|| self.rng.below(3) as usize);
+        let last = self.rng.permille(800).then(|| self.rng.below(3) as usize);
         let mut victims = Vec::new();
         for machine in 0..MACHINES {
             let (moment, share) = match last {
-                Some(last) if last == machine => (self.now, 300),
+                Some(last) if last == machine => (self.now, 150),
                 _ if are_of_one_moment => (self.epoch.copied_at, share),
                 _ => (self.rng.between(Time::ZERO, self.now), share),
             };
@@ -236,11 +236,12 @@ impl World {
         choices.min_by_key(|choice| self.copy(*choice).taken.abs_diff(moment))
     }
 
-    /// Keeps a machine from its peers until about when they elect a leader. They have all started after `started`. A
+    /// Keeps a machine from its peers while, or until after, they elect a leader. They have all started after `started`. A
     /// member that is paused comes back with the leader and the messages from before the restore.
     fn hold_back(&mut self, machine: usize, started: Time) {
         let (index, election) = (self.node_at(machine), self.swarm.stretched(2 * S));
-        let long = started + self.rng.between(Time::ZERO, election);
+        let is_race = self.rng.permille(250);
+        let long = started + self.rng.between(Time::ZERO, election) + election * u32::from(!is_race);
         if self.nodes[index].process.is_some() && self.rng.permille(500) {
             self.pause(index, long);
         } else {
