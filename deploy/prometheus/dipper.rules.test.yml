@@ -51,8 +51,44 @@ tests:
       - {series: 'dipper_certificate_ends_seconds{job="etcd", instance="m1:2379", side="client"}', values: '1296000x60'}
       - {series: 'dipper_backup_age_seconds{job="etcd", instance="m1:2379"}', values: '90000+60x60'}
       - {series: 'dipper_backup_failures_total{job="etcd", instance="m1:2379"}', values: '3x60'}
+      # A rollback of two hours ago, and a repair of 8 minutes.
+      - {series: 'dipper_rollbacks_total{job="etcd", instance="m1:2379"}', values: '1x60'}
+      - {series: 'process_start_time_seconds{job="etcd", instance="m1:2379"}', values: '-7200x60'}
+      - {series: 'dipper_rolled_back{job="etcd", instance="m1:2379"}', values: '0x20 1 0x38'}
+      - {series: 'dipper_membership_problem{job="etcd", instance="m1:2379", kind="stuck"}', values: '0x20 1x8 0x30'}
+      - {series: 'dipper_diverged_copies{job="etcd", instance="m1:2379"}', values: '0x60'}
     promql_expr_test:
       - {expr: 'max_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 58m, exp_samples: []}
+
+  - name: a member is rolled back for 10 minutes, and another one before its first scrape
+    interval: 1m
+    input_series:
+      - {series: 'dipper_rolled_back{job="etcd", instance="m1:2379"}', values: '0x10 1x10 0x70'}
+      - {series: 'dipper_rollbacks_total{job="etcd", instance="m1:2379"}', values: '0x10 1x80'}
+      - {series: 'dipper_rollbacks_total{job="etcd", instance="m2:2379"}', values: '_x10 1x80'}
+      - {series: 'process_start_time_seconds{job="etcd", instance="m2:2379"}', values: '_x10 590x80'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="dipperMemberRolledBack", alertstate="firing", severity="critical", job="etcd", instance="m1:2379"}', value: 1}
+          - {labels: 'ALERTS{alertname="dipperRollbackDetected", alertstate="firing", severity="warning", job="etcd", instance="m1:2379"}', value: 1}
+          - {labels: 'ALERTS{alertname="dipperRollbackDetected", alertstate="firing", severity="warning", job="etcd", instance="m2:2379"}', value: 1}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 80m, exp_samples: []}
+
+  - name: a repair is stuck, and a diverged copy is kept until it is deleted
+    interval: 1m
+    input_series:
+      - {series: 'dipper_membership_problem{job="etcd", instance="m1:2379", kind="stuck"}', values: '1x20 0x20'}
+      - {series: 'dipper_membership_problem{job="etcd", instance="m1:2379", kind="waiting"}', values: '0x40'}
+      - {series: 'dipper_diverged_copies{job="etcd", instance="m2:2379"}', values: '2x20 0x20'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="dipperMembershipProblem", alertstate="firing", severity="warning", job="etcd", instance="m1:2379", kind="stuck"}', value: 1}
+          - {labels: 'ALERTS{alertname="dipperDivergedCopyKept", alertstate="firing", severity="warning", job="etcd", instance="m2:2379"}', value: 1}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 25m, exp_samples: []}
 
   - name: one member is down, then two, then all
     interval: 1m

@@ -31,7 +31,7 @@ groups:
           summary: "{{ $labels.job }}: no majority of the members is up, only {{ $value }}"
           description: >-
             Writes and linearizable reads fail. Start the members that are down: everything acknowledged is on their
-            disks. If most disks are lost, see docs/failures.md#the-majority-is-gone-for-good.
+            disks. If most disks are lost, run `dipperctl recover` (docs/recover.md).
 
       - alert: etcdNoLeader
         expr: etcd_server_has_leader == 0
@@ -74,6 +74,55 @@ groups:
           description: >-
             This is the 99th percentile, and more than the distance between the members explains. Check for packet loss, a
             saturated link, and CPU contention on both hosts.
+
+  - name: dipper-recovery
+    rules:
+      - alert: dipperMemberRolledBack
+        expr: dipper_rolled_back == 1
+        # With all other voters running, this lasts about a second.
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }}: member {{ $labels.instance }} runs on an old copy of its disk, and does not vote"
+          description: >-
+            The member counts as failed until all other voters respond. Start those that are down. `dipperctl doctor` names
+            them, and says what to do if they are lost (docs/failures.md#a-rolled-back-disk).
+
+      - alert: dipperRollbackDetected
+        # A member finds a rollback as it starts, so Prometheus may never see the counter at 0.
+        expr: >-
+          increase(dipper_rollbacks_total[1h]) > 0
+          or (dipper_rollbacks_total > 0 and time() - process_start_time_seconds < 3600)
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }}: the disk of member {{ $labels.instance }} was rolled back within the last hour"
+          description: >-
+            If it was not restored from a copy on purpose, its storage loses writes after an fsync. Check the disk's write
+            cache, and any tool that reverts volumes or virtual machines (docs/failures.md#a-rolled-back-disk).
+
+      - alert: dipperMembershipProblem
+        expr: dipper_membership_problem == 1
+        # Long enough for a rolling change of the list or the secret, and for a snapshot transfer.
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }}: member {{ $labels.instance }} reports the membership problem {{ $labels.kind }}"
+          description: >-
+            A join, a repair or a change of the declared members has not finished for 10 minutes, so the cluster may tolerate
+            fewer failures. `dipperctl doctor` and the member's log give the reason (docs/membership.md#monitoring).
+
+      - alert: dipperDivergedCopyKept
+        expr: dipper_diverged_copies > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }}: member {{ $labels.instance }} keeps data that may hold writes that the cluster lacks"
+          description: >-
+            The member moved the data to diverged/ in its data directory, which Dipper never deletes. Copy out the writes that
+            you need, then delete the directory (docs/recover.md).
 
   - name: dipper-zones
     rules:
