@@ -41,6 +41,7 @@ ZONES = [
     ("replicaCount=7,zoneFromNode=true", 3, True),
     ("replicaCount=5,extraArgs={--zone=dipper-0=a}", 2, False),
 ]
+ZONE_VARIABLE = "name: ETCD_ZONE valueFrom: fieldRef: fieldPath: metadata.labels['topology.kubernetes.io/zone']"
 CUSTOM_KINDS = {
     "Certificate": "cert-manager.io",
     "ServiceMonitor": "monitoring.coreos.com",
@@ -84,7 +85,7 @@ def check_zones() -> None:
     for setting, budget, is_from_node in ZONES:
         rendered = run("helm", "template", NAME, CHART, f"--set={setting}")
         check(f"maxUnavailable: {budget}\n" in rendered, f"with {setting}, the disruption budget is not {budget}")
-        reads_label = "fieldPath: metadata.labels['topology.kubernetes.io/zone']" in rendered
+        reads_label = ZONE_VARIABLE in " ".join(rendered.split())
         check(reads_label == is_from_node, f"with {setting}, the zone has the wrong source")
         check("publishNotReadyAddresses: true" in rendered, "peers cannot resolve a drained member")
 

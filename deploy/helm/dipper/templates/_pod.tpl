@@ -170,7 +170,7 @@ spec:
       fieldPath: metadata.name
 {{- if .Values.zoneFromNode }}
 # Empty if the pod has no such label. The member then has no zone.
-- name: DIPPER_ZONE
+- name: ETCD_ZONE
   valueFrom:
     fieldRef:
       fieldPath: metadata.labels['topology.kubernetes.io/zone']
