@@ -7,6 +7,10 @@
 #
 # The containers' user must be able to read the two files; the directory's mode keeps other users of the host out.
 # DIPPER_SECRETS selects another directory, and DIPPER_IMAGE another image.
+#
+# If 2 volumes are lost, recover inside a container that has its data. The members' URLs do not resolve on the host.
+#
+#   docker compose -f deploy/compose.yaml exec m1 dipperctl --user root recover
 name: dipper
 
 x-member: &member

@@ -8,7 +8,18 @@ import tempfile
 import time
 from pathlib import Path
 
-from . import compose, faults, options, pod_logs, rendering, sandbox, tools
+from . import (
+    compose,
+    faults,
+    options,
+    pod_logs,
+    recovery,
+    rendering,
+    restore,
+    sandbox,
+    tools,
+    upgrades,
+)
 from .common import Failure, check, log
 from .kubectl import kubectl
 from .node import LOGS, Node
@@ -16,6 +27,9 @@ from .node import LOGS, Node
 PARTS = {
     "rendering": rendering.test,
     "faults": faults.test,
+    "upgrades": upgrades.test,
+    "recovery": recovery.test,
+    "restore": restore.test,
     "secrets": options.test_secrets,
     "join": options.test_join_secret,
     "compose": compose.test,

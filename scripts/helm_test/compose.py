@@ -3,8 +3,8 @@
 import json
 import secrets
 
-from . import images
-from .common import REPOSITORY, Json, check, check_refused, require, run, wait_for
+from . import images, state
+from .common import REPOSITORY, Json, check, check_refused, log, require, run, wait_for
 from .gateway import Gateway
 from .kubectl import create, get, is_ready, kubectl, resource
 from .writer import Writer
@@ -37,6 +37,16 @@ def test() -> None:
         writer.await_writes()
     for member in members.values():
         writer.verify(member)
+
+    log("lose 2 of 3 volumes, and recover")
+    before = state.read(members["m1"])
+    kubectl(f"--namespace={NAMESPACE}", "delete", "pod", "m2", "m3")
+    create(pod("m2", services["m2"]), pod("m3", services["m3"]))
+    kubectl(f"--namespace={NAMESPACE}", "wait", "pod/m1", "--for=condition=Ready=false", "--timeout=590s")
+    kubectl(f"--namespace={NAMESPACE}", "exec", "m1", "--", "dipperctl", f"--user=root:{password}", "recover", "--yes")
+    wait_for("healthy containers", require_healthy)
+    for member in members.values():
+        state.check_continues(member, before)
     kubectl(f"--namespace={NAMESPACE}", "delete", "pods", "--all")
 
 

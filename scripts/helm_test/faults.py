@@ -19,9 +19,7 @@ TABLE_HEAD = ["| Step | Full redundancy | Longest write pause | Acknowledged | F
 def test() -> None:
     release = Release("faults")
     began = time.monotonic()
-    release.apply({})
-    release.password = release.secret(f"{NAME}-root", "password")
-    release.await_redundancy()
+    release.install({})
     log(f"installed in {time.monotonic() - began:.0f} s")
     anonymous = Gateway(release.service().host, password=None)
     wait_for("the Service", lambda: anonymous.call("auth/status"))
@@ -65,11 +63,6 @@ class Scenario:
         for pod in self.release.declared():
             self.writer.verify(self.release.member(pod))
 
-    def containers(self) -> dict[str, str]:
-        """Returns the ID of each pod's current container."""
-        pods = self.release.pods().items()
-        return {name: pod["status"]["containerStatuses"][0]["containerID"].split("//")[1] for name, pod in pods}
-
     def await_replacement(self, pod: str, before: dict[str, str]) -> None:
         """Waits until `pod` is a new member. The other members must keep their IDs."""
 
@@ -100,8 +93,7 @@ class Scenario:
         release, pod = self.release, f"{NAME}-0"
         members, volume = release.await_redundancy(), release.volume(pod)
         with self.step("Delete a pod with its volume"):
-            release.kubectl("delete", "persistentvolumeclaim", f"data-{pod}", "--wait=false")
-            release.kubectl("delete", "pod", pod)
+            release.lose_volumes(pod)
             shutil.rmtree(volume)
             self.await_replacement(pod, members)
         steps = sum(release.metric(each, "dipper_membership_steps_total") for each in release.declared()[1:])
@@ -111,7 +103,7 @@ class Scenario:
         """Damages the leader's largest table file and kills the leader, so that it has to read the file again."""
         release = self.release
         members, pod = release.await_redundancy(), release.leader()
-        volume, container = release.volume(pod), self.containers()[pod]
+        volume, container = release.volume(pod), release.containers()[pod]
         with self.step("Corrupt a file of the leader, and kill it"):
             # A frozen member cannot replace the file in the meantime.
             images.ctr("tasks", "kill", "--signal=SIGSTOP", container)
@@ -128,12 +120,12 @@ class Scenario:
 
     def scale(self, title: str, size: int, then: Callable[[], None] = lambda: None) -> None:
         release = self.release
-        members, containers = release.await_redundancy(), self.containers()
+        members, containers = release.await_redundancy(), release.containers()
         with self.step(title):
             release.apply({"replicaCount": size})
             then()
             members_after = release.await_redundancy()
-        containers_after = self.containers()
+        containers_after = release.containers()
         for pod in members.keys() & members_after.keys():
             check(members_after[pod] == members[pod], f"scaling replaced member {pod}")
             check(containers_after[pod] == containers[pod], f"scaling restarted pod {pod}")

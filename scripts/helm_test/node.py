@@ -21,7 +21,7 @@ KUBECONFIG = CONFIG / "kubeconfig"
 VOLUMES = Path("/var/lib/volumes")
 LOGS = Path("/var/log")
 
-VOLUME_COUNT = 32
+VOLUME_COUNT = 48
 
 
 class Node:
@@ -97,6 +97,8 @@ class Node:
             f"--service-account-signing-key-file={key}",
             "--service-account-issuer=kubernetes",
             "--kubelet-preferred-address-types=InternalIP",
+            # Copies a node's zone to its pods, as Kubernetes 1.35 does by default.
+            "--feature-gates=PodTopologyLabelsAdmission=true",
             # Only the node lifecycle controller would remove the taint that this plugin adds.
             "--disable-admission-plugins=TaintNodesByCondition",
         )

@@ -4,7 +4,8 @@ import json
 import ssl
 from pathlib import Path
 
-from .common import CHART, check, check_refused, log, require, run, wait_for
+from . import recovery
+from .common import check, check_refused, log, require, run, wait_for
 from .gateway import Gateway
 from .kubectl import create, is_ready, resource
 from .release import NAME, Release
@@ -14,17 +15,21 @@ CERTIFICATES = Path("/run/certificates")
 
 
 def test_secrets() -> None:
-    """Loses every volume of a cluster that has mutual TLS on both ports, and restores it from the archive."""
+    """Loses every volume of a cluster with mutual TLS on both ports, restores the archive, and loses the quorum."""
     release = Release("secrets")
     create_secrets(release)
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     create(resource("PersistentVolumeClaim", "archive", release.namespace, spec=claim))
+    # The chart cannot check this Secret, whose keys become variables. A member would not start with either.
+    flags = {"ETCD_FORCE_NEW_CLUSTER": "invalid", "ETCD_CONFIG_FILE": "/missing"}
+    create(resource("Secret", "storage", release.namespace, stringData=flags))
     release.apply({
         "auth.existingSecret": "login",
         "auth.existingSecretKey": "root",
         "tls.peer.existingSecret": "members",
         "tls.client": {"enabled": True, "existingSecret": "members", "requireCertificate": True},
         "archive.existingClaim": "archive",
+        "archive.existingSecret": "storage",
     })
     release.await_redundancy()
     generated = release.get("secrets", f"--selector=app.kubernetes.io/name={NAME}")["items"]
@@ -41,7 +46,7 @@ def test_secrets() -> None:
     release.uninstall()
     release.kubectl("delete", "persistentvolumeclaim", *(f"data-{pod}" for pod in release.declared()))
     release.apply({})
-    wait_for("the refusal to found a cluster", lambda: require_logged(release, release.declared(), "auto-restore"))
+    wait_for("the refusal to found a cluster", lambda: release.require_logged(release.declared(), "auto-restore"))
     check(not any(map(is_ready, release.pods().values())), "a member is ready although it has no data")
 
     log("restore the archive")
@@ -52,6 +57,7 @@ def test_secrets() -> None:
     release.await_redundancy()
     for pod in release.declared():
         writer.verify(release.member(pod))
+    recovery.lose_one_volume_and_roll_back_another(release)
     release.uninstall()
 
 
@@ -68,23 +74,10 @@ def test_join_secret() -> None:
         writer.await_writes()
     for pod in release.declared():
         writer.verify(release.member(pod))
-    recover_from_one_volume(release)
+    recovery.lose_two_volumes(release)
     for pod in release.declared():
         writer.verify(release.member(pod))
     release.uninstall()
-
-
-def recover_from_one_volume(release: Release) -> None:
-    """Follows the steps in docs/helm.md for a lost quorum."""
-    log("lose 2 of 3 volumes, and force a new cluster")
-    release.kubectl("scale", f"statefulset/{NAME}", "--replicas=0")
-    wait_for("the pods to stop", lambda: require(not release.pods(), "some are left"))
-    release.kubectl("delete", "persistentvolumeclaim", f"data-{NAME}-1", f"data-{NAME}-2")
-    release.kubectl("create", f"--filename={CHART.parent}/force-new-cluster.yaml")
-    wait_for("the new cluster", lambda: require_logged(release, ["force-new-cluster"], "ready to serve client"))
-    release.kubectl("delete", "pod", "force-new-cluster")
-    release.kubectl("scale", f"statefulset/{NAME}", "--replicas=3")
-    release.await_redundancy()
 
 
 def create_secrets(release: Release) -> None:
@@ -113,8 +106,3 @@ def require_archived(release: Release, revision: int) -> None:
     command = ["dipperctl", "snapshot", "list", "--from=/mnt/archive", "--write-out=json"]
     spans = json.loads(release.kubectl("exec", f"{NAME}-0", "--", *command))
     require(any(span["to_revision"] >= revision for span in spans), f"revision {revision} is not in {spans}")
-
-
-def require_logged(release: Release, pods: list[str], text: str) -> None:
-    logs = "".join(release.kubectl("logs", pod) for pod in pods)
-    require(text in logs, f"no member has logged {text!r}")

@@ -2,8 +2,11 @@
 
 import json
 import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
+from . import images
 from .common import CHART, Json, NotYet, require, run, wait_for
 from .gateway import Gateway, decode
 from .kubectl import create_namespace, get, is_ready, kubectl
@@ -23,15 +26,24 @@ class Release:
         self.gateways: dict[str, Gateway] = {}
         create_namespace(namespace)
 
-    def apply(self, changes: dict[str, Json]) -> None:
+    def apply(self, changes: dict[str, Json], *flags: str) -> None:
         """Installs or upgrades the release. The keys of `changes` are paths such as `image.tag`."""
         values = self.values | changes
-        settings = [f"--set-json={path}={json.dumps(value)}" for path, value in values.items()]
+        settings = [f"--set-json={path}={json.dumps(value)}" for path, value in values.items()] + list(flags)
         run("helm", "upgrade", "--install", f"--namespace={self.namespace}", NAME, CHART, *SMALL_REQUESTS, *settings)
         self.values = values
 
+    def install(self, changes: dict[str, Json]) -> None:
+        """Installs the release with a generated password, and waits for its members."""
+        self.apply(changes)
+        self.password = self.secret(f"{NAME}-root", "password")
+        self.await_redundancy()
+
     def uninstall(self) -> None:
         run("helm", "uninstall", f"--namespace={self.namespace}", NAME)
+        self.await_no_pods()
+
+    def await_no_pods(self) -> None:
         wait_for("the pods to stop", lambda: require(not self.pods(), "some are left"))
 
     def kubectl(self, *arguments: str | Path) -> str:
@@ -44,7 +56,43 @@ class Release:
         return decode(self.get("secret", name)["data"][key])
 
     def pods(self) -> dict[str, Json]:
-        return {pod["metadata"]["name"]: pod for pod in self.get("pods")["items"]}
+        members = self.get("pods", f"--selector=app.kubernetes.io/name={NAME}")["items"]
+        return {pod["metadata"]["name"]: pod for pod in members}
+
+    def containers(self) -> dict[str, str]:
+        """Returns the ID of each pod's current container."""
+        pods = self.pods().items()
+        return {name: pod["status"]["containerStatuses"][0]["containerID"].split("//")[1] for name, pod in pods}
+
+    def await_readiness(self, expected: dict[str, bool]) -> None:
+        """Waits until exactly the `expected` pods have a started container, and each is ready or not as given."""
+
+        def attempt() -> None:
+            pods = self.pods()
+            states = {name: pod["status"].get("containerStatuses", [{}])[0] for name, pod in pods.items()}
+            ready = {name: is_ready(pod) for name, pod in pods.items() if states[name].get("started")}
+            require(ready == expected, f"the started pods' readiness is {ready}")
+
+        wait_for(f"the readiness {expected}", attempt)
+
+    @contextmanager
+    def frozen(self, *pods: str) -> Iterator[None]:
+        """Suspends the members in `pods` for a block, which must end before the liveness probe gives up."""
+        containers = self.containers()
+        for pod in pods:
+            images.ctr("tasks", "kill", "--signal=SIGSTOP", containers[pod])
+        yield
+        for pod in pods:
+            images.ctr("tasks", "kill", "--signal=SIGCONT", containers[pod])
+
+    def patch(self, **spec: Json) -> None:
+        """Changes fields of the StatefulSet without Helm."""
+        self.kubectl("patch", "statefulset", NAME, f"--patch={json.dumps({'spec': spec})}")
+
+    def lose_volumes(self, *pods: str) -> None:
+        """Deletes `pods` with their claims. The StatefulSet gives them empty volumes."""
+        self.kubectl("delete", "persistentvolumeclaim", "--wait=false", *(f"data-{pod}" for pod in pods))
+        self.kubectl("delete", "pod", *pods)
 
     def declared(self) -> list[str]:
         return [f"{NAME}-{number}" for number in range(self.values.get("replicaCount", 3))]
@@ -64,6 +112,10 @@ class Release:
         path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}:2381/proxy/metrics"
         lines = wait_for(f"the metrics of {pod}", lambda: kubectl("get", f"--raw={path}")).splitlines()
         return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
+
+    def require_logged(self, pods: list[str], text: str) -> None:
+        logs = "".join(self.kubectl("logs", pod) for pod in pods)
+        require(text in logs, f"none of {pods} has logged {text!r}")
 
     def leader(self) -> str:
         def attempt() -> str:

@@ -28,6 +28,17 @@ REFUSED = [
     ("tls.certManager.enabled=true", "needs tls.certManager.issuerRef.name"),
     ("extraArgs={--initial-cluster-state=new}", "must not contain --initial-cluster-state"),
     ("extraArgs={--force-new-cluster}", "must not contain --force-new-cluster"),
+    ("extraArgs={--force-new-cluster=1}", "run `dipperctl recover`"),
+    ("extraArgs={-force-new-cluster}", "does not match pattern"),
+    ("extraArgs={$(FLAG)}", "does not match pattern"),
+    ("extraArgs={--config-file=/a}", "must not contain --config-file"),
+    ("extraEnv[0].name=ETCD_FORCE_NEW_CLUSTER,extraEnv[0].value=t", "run `dipperctl recover`"),
+    ("extraEnv[0].name=DIPPER_FORCE_NEW_CLUSTER,extraEnv[0].value=t", "run `dipperctl recover`"),
+    ("extraEnv[0].name=ETCD_FORCE_NEW_CLUSTER,extraEnv[0].valueFrom.secretKeyRef.key=a", "run `dipperctl recover`"),
+    ("extraEnv[0].name=ETCD_CONFIG_FILE,extraEnv[0].value=/a", "must not contain ETCD_CONFIG_FILE"),
+    ("extraEnv[0].name=ETCD_DATA_DIR,extraEnv[0].value=/a", "must not contain ETCD_DATA_DIR"),
+    ("restore.path=a", "set both restore.existingClaim and restore.path"),
+    ("restore.existingClaim=a,restore.path=a", "a tool that only renders the chart"),
     ("zoneFromNode=a", "want boolean"),
     ("zoneFromNode=true,extraArgs={--zone=a}", "must not contain --zone"),
     (r"zoneFromNode=true,podLabels.topology\.kubernetes\.io/zone=a", "must come from the node"),
@@ -71,12 +82,15 @@ def test() -> None:
         "tolerations": [{"key": "storage", "operator": "Exists"}],
         "podAnnotations": {"note": "{{ text }}: #1"},
         "extraArgs": ["--quota-backend-bytes=8589934592"],
+        "extraEnv": [{"name": "ETCD_LOG_LEVEL", "value": "debug"}, {"name": "NAME", "value": "a"}],
     })
     check_certificates(release)
     check_monitoring(release)
     rules = release.get("networkpolicy", NAME)["spec"]["ingress"]
     check(all(rule.get("from") for rule in rules), f"a NetworkPolicy rule admits every source: {rules}")
     check_refused(lambda: release.apply({"replicaCount": 3}), "while pod dipper-0 is not ready")
+    # No member is running, so a change to the pods can stop none.
+    release.apply({"podAnnotations": {}})
     release.apply({"replicaCount": 3, "upgradeChecks": False})
     release.uninstall()
 

@@ -68,6 +68,13 @@ archive:
   # If all volumes are empty and the archive holds a cluster, restore it instead of refusing to start.
   autoRestore: false
 
+# A snapshot file of Dipper or etcd that `helm install` restores, once, into a release that has no volumes yet.
+restore:
+  # The claim that holds the file. It is mounted read-only.
+  existingClaim: ""
+  # The file's path in that volume.
+  path: ""
+
 # Kubernetes does not allow these to change after the installation.
 persistence:
   # 3 times the default quota of 2 GiB, and room for the files that a repair sets aside.

@@ -40,7 +40,7 @@
 {{- fail (printf "podLabels must not set %s, which selects the members" $label) -}}
 {{- end -}}
 {{- end -}}
-{{- $reserved := list "--initial-cluster" "--config-file" "--force-new-cluster" "--discovery-srv" -}}
+{{- $reserved := list "--initial-cluster" "--config-file" "--discovery-srv" -}}
 {{- if .Values.zoneFromNode -}}
 {{- if hasKey .Values.podLabels "topology.kubernetes.io/zone" -}}
 {{- fail "podLabels must not set topology.kubernetes.io/zone: with zoneFromNode, this label must come from the node" -}}
@@ -51,10 +51,22 @@
 {{- $reserved = append $reserved (splitList "=" . | first) -}}
 {{- end -}}
 {{- range .Values.extraArgs -}}
-{{- $flag := splitList "=" . | first -}}
-{{- if has $flag $reserved -}}
-{{- fail (printf "extraArgs must not contain %s: the chart sets this flag, or it would break automatic membership" $flag) -}}
+{{- include "dipper.checkFlag" (list "extraArgs" (splitList "=" . | first) "^-+" $reserved) -}}
 {{- end -}}
+{{- range .Values.extraEnv -}}
+{{- include "dipper.checkFlag" (list "extraEnv" (toString .name) "^(etcd|dipper)-" $reserved) -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Refuses an argument or variable that sets a reserved flag. Takes (list VALUE-NAME ITEM PREFIX-PATTERN RESERVED-FLAGS). */}}
+{{- define "dipper.checkFlag" -}}
+{{- $value := index . 0 -}}
+{{- $item := index . 1 -}}
+{{- $flag := regexReplaceAll (index . 2) (lower $item | replace "_" "-") "--" -}}
+{{- if eq $flag "--force-new-cluster" -}}
+{{- fail (printf "%s must not contain %s: every pod would become a cluster of its own. To recover from a lost quorum, run `dipperctl recover` in a pod that has its data" $value $item) -}}
+{{- else if has $flag (index . 3) -}}
+{{- fail (printf "%s must not contain %s: the chart sets this flag, or it would break automatic membership" $value $item) -}}
 {{- end -}}
 {{- end -}}
 
@@ -88,19 +100,66 @@
 {{- end -}}
 {{- end -}}
 
-{{- if lt $new $old -}}
-{{- if $restarts -}}
-{{- fail "cannot scale down and restart the pods in one upgrade, because too few members would be running. Change only replicaCount first" -}}
-{{- end -}}
-{{- range until $new -}}
-{{- $pod := printf "%s-%d" $name . -}}
+{{- $down := list -}}
+{{- range until $old -}}
+{{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name .) -}}
 {{- $isReady := false -}}
-{{- range lookup "v1" "Pod" $.Release.Namespace $pod | dig "status" "conditions" list -}}
+{{- range dig "status" "conditions" list $pod -}}
 {{- $isReady = or $isReady (and (eq .type "Ready") (eq .status "True")) -}}
 {{- end -}}
-{{- if not $isReady -}}
+{{- if or (not $isReady) (dig "metadata" "deletionTimestamp" "" $pod) -}}
+{{- $down = append $down . -}}
+{{- end -}}
+{{- end -}}
+
+{{- if and (lt $new $old) $restarts -}}
+{{- fail "cannot scale down and restart the pods in one upgrade, because too few members would be running. Change only replicaCount first" -}}
+{{- end -}}
+
+{{- with $down -}}
+{{- $pod := printf "%s-%d" $name (first .) -}}
+{{- if and (lt $new $old) (lt (first .) $new) -}}
 {{- fail (printf "cannot scale down while pod %s is not ready: the remaining members must form a quorum of the old cluster. Check `kubectl logs %s`" $pod $pod) -}}
 {{- end -}}
+{{- /*
+A rolling update starts at the highest ordinal, and waits until each new pod is ready. It therefore stops a ready pod while
+another is down only if the ready pod has the higher ordinal.
+*/ -}}
+{{- $areReplacedFirst := eq (len .) (sub $old (first .) | int) -}}
+{{- $isRolling := ne (dig "spec" "updateStrategy" "type" "" $running) "OnDelete" -}}
+{{- if and $restarts $isRolling (not $areReplacedFirst) -}}
+{{- fail (printf "cannot restart the pods while pod %s is not ready: stopping another member could lose the quorum. Check `kubectl logs %s`, and try again once it is ready. If it needs this upgrade to become ready, set the StatefulSet's updateStrategy to OnDelete first (docs/helm.md#upgrade-while-a-pod-is-down)" $pod $pod) -}}
 {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/*
+Refuses to restore a snapshot more than once, or into a release that has volumes. Takes (list $ RUNNING-STATEFULSET).
+upgradeChecks does not turn this off.
+*/}}
+{{- define "dipper.checkRestore" -}}
+{{- $ := first . -}}
+{{- $name := include "dipper.fullname" $ -}}
+{{- $namespace := $.Release.Namespace -}}
+{{- $claim := $.Values.restore.existingClaim -}}
+{{- if not (and $claim $.Values.restore.path) -}}
+{{- fail "set both restore.existingClaim and restore.path" -}}
+{{- end -}}
+{{- if $.Release.IsInstall -}}
+{{- /* Argo CD runs install hooks at every sync, and its `lookup` finds nothing. */ -}}
+{{- if not (lookup "v1" "PersistentVolumeClaim" $namespace $claim) -}}
+{{- fail (printf "cannot find the claim %s of restore.existingClaim in namespace %s. Create it, and restore with `helm install`: a tool that only renders the chart cannot tell whether the snapshot was restored before" $claim $namespace) -}}
+{{- end -}}
+{{- range until 7 -}}
+{{- $volume := printf "data-%s-%d" $name . -}}
+{{- if lookup "v1" "PersistentVolumeClaim" $namespace $volume -}}
+{{- fail (printf "cannot restore a snapshot: the claim %s exists and may hold data. Remove the restore values to use the existing volumes, or restore under another release name" $volume) -}}
+{{- end -}}
+{{- end -}}
+{{- if lookup "v1" "ConfigMap" $namespace (print $name "-restore") -}}
+{{- fail (printf "the restore values were used for an earlier installation, and their snapshot lacks all later writes. Remove them, or confirm another restore with `kubectl delete configmap %s-restore`" $name) -}}
+{{- end -}}
+{{- else if ne (include "dipper.restoreSource" $) (dig "metadata" "annotations" "dipper/restored-from" "" (last .)) -}}
+{{- fail "an upgrade cannot restore a snapshot. Remove the restore values, or install a new release with them" -}}
 {{- end -}}
 {{- end -}}

@@ -12,22 +12,7 @@ metadata:
   {{- end }}
 spec:
   serviceAccountName: {{ include "dipper.fullname" . }}
-  automountServiceAccountToken: false
-  # A Service named etcd would otherwise set ETCD_* variables, which dipper reads as flags.
-  enableServiceLinks: false
-  {{- with .Values.image.pullSecrets }}
-  imagePullSecrets:
-    {{- range . }}
-    - name: {{ quote . }}
-    {{- end }}
-  {{- end }}
-  {{- range $key := list "priorityClassName" "nodeSelector" "tolerations" "affinity" }}
-  {{- with get $.Values $key }}
-  {{- dict $key . | toYaml | nindent 2 }}
-  {{- end }}
-  {{- end }}
-  securityContext:
-    {{- toYaml .Values.podSecurityContext | nindent 4 }}
+  {{- include "dipper.podSettings" . | nindent 2 }}
   topologySpreadConstraints:
     {{- $spread := dict "kubernetes.io/hostname" .Values.spread.nodes "topology.kubernetes.io/zone" .Values.spread.zones }}
     {{- range $key, $strictness := $spread }}
@@ -111,6 +96,36 @@ spec:
     {{- end }}
 {{- end -}}
 
+{{/* The part of the pod spec that the restore Job shares with the members. */}}
+{{- define "dipper.podSettings" -}}
+automountServiceAccountToken: false
+# A Service named etcd would otherwise set ETCD_* variables, which dipper reads as flags.
+enableServiceLinks: false
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- range $key := list "priorityClassName" "nodeSelector" "tolerations" "affinity" }}
+{{- with get $.Values $key }}
+{{- dict $key . | toYaml | nindent 0 }}
+{{- end }}
+{{- end }}
+securityContext:
+  {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{- end -}}
+
+{{- define "dipper.claimSpec" -}}
+accessModes: [ReadWriteOnce]
+{{- with .Values.persistence.storageClass }}
+storageClassName: {{ quote . }}
+{{- end }}
+resources:
+  requests:
+    storage: {{ .Values.persistence.size | quote }}
+{{- end -}}
+
 {{- define "dipper.args" -}}
 {{- $domain := include "dipper.podDomain" . -}}
 {{- $peer := include "dipper.peerScheme" . -}}
@@ -174,6 +189,11 @@ spec:
   valueFrom:
     fieldRef:
       fieldPath: metadata.labels['topology.kubernetes.io/zone']
+{{- end }}
+{{- if .Values.archive.existingSecret }}
+# These override the Secret's keys, which the chart cannot check. dipper ignores empty variables.
+- {name: ETCD_FORCE_NEW_CLUSTER, value: ""}
+- {name: ETCD_CONFIG_FILE, value: ""}
 {{- end }}
 - name: ETCDCTL_ENDPOINTS
   value: {{ include "dipper.clientScheme" . }}://$(POD_NAME).{{ include "dipper.podDomain" . }}:2379

@@ -5,6 +5,9 @@
 {{- if and $running .Values.upgradeChecks }}
 {{- include "dipper.checkUpgrade" (list . $running $checksum) }}
 {{- end }}
+{{- if include "dipper.restoreSource" . }}
+{{- include "dipper.checkRestore" (list . $running) }}
+{{- end }}
 {{- $scaledDownAt := dig "metadata" "annotations" "dipper/scaled-down-at" "" $running }}
 {{- if lt (int .Values.replicaCount) (int (dig "spec" "replicas" 0 $running)) }}
 {{- $scaledDownAt = now | unixEpoch }}
@@ -18,6 +21,9 @@ metadata:
     dipper/pod-checksum: {{ quote $checksum }}
     {{- with $scaledDownAt }}
     dipper/scaled-down-at: {{ quote . }}
+    {{- end }}
+    {{- with include "dipper.restoreSource" . }}
+    dipper/restored-from: {{ quote . }}
     {{- end }}
 spec:
   replicas: {{ int .Values.replicaCount }}
@@ -40,10 +46,4 @@ spec:
       metadata:
         name: data
       spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.persistence.storageClass }}
-        storageClassName: {{ quote . }}
-        {{- end }}
-        resources:
-          requests:
-            storage: {{ .Values.persistence.size | quote }}
+        {{- include "dipper.claimSpec" . | nindent 8 }}
