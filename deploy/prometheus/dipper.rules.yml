@@ -213,7 +213,7 @@ groups:
           summary: "{{ $labels.job }}: syncs of the log take {{ $value | humanizeDuration }} at {{ $labels.instance }}"
           description: >-
             This is the 99th percentile. Find out what else writes to this disk, and whether the disk reports errors. Give
-            the log an SSD that no other busy program shares, with --wal-dir if need be (docs/deploy.md#before-you-start).
+            the log an SSD that no other busy program shares, with --wal-dir if need be (docs/deploy.md#requirements).
 
       - alert: etcdHighCommitDurations
         expr: histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket[5m])) > 0.25
