@@ -212,9 +212,12 @@ async fn serve_until_stopped(
             as_etcd::log_removed(&logger);
             let removed = StartError::removed(running.member(), &says);
             info!(&logger, "this member is exiting"; "reason" => %removed);
-            let revision = running.published().view.load().revision();
-            let caveat = "If a forced recovery removed it, save its data first: it has writes up to revision";
-            (ExitCode::SUCCESS, format!("{removed}. {caveat} {revision}"), true)
+            let revision = remember_removal(config, &running, &logger);
+            (
+                ExitCode::SUCCESS,
+                format!("{removed}. It has writes up to revision {revision}"),
+                true,
+            )
         }
         Some(ExitReason::Fatal(fatal)) => {
             error!(&logger, "stopping after a fatal error"; "error" => &fatal.text);
@@ -230,6 +233,20 @@ async fn serve_until_stopped(
         None => std::mem::forget(running),
     }
     code
+}
+
+/// Records a removal that only a peer has told this member of. Members that a recovery has removed could otherwise form
+/// their old quorum again at their next start. Returns the member's revision.
+fn remember_removal(config: &Config, running: &node::Running, logger: &Logger) -> i64 {
+    let view = running.published().view.load();
+    let is_listed = view.membership().member(running.member().0).is_some();
+    if is_listed
+        && view.applied().index > 0
+        && let Err(error) = config.auto_dir().mark(Phase::Removed)
+    {
+        error!(logger, "cannot record that this member was removed"; "error" => %error);
+    }
+    view.revision()
 }
 
 /// Stops the member without draining, even if a thread is hung. Returns the history that it holds.

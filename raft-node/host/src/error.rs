@@ -213,8 +213,8 @@ impl StartError {
         Self::new(
             Cause::Removed,
             format!(
-                "member {member} was removed from the cluster ({says}). Its data directory can be deleted; a \
-                 replacement member needs an empty one"
+                "member {member} was removed from the cluster ({says}). Its data directory can be deleted, unless a \
+                 forced recovery removed it: then save its data first. A replacement member needs an empty one"
             ),
         )
     }

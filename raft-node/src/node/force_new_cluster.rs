@@ -174,7 +174,7 @@ impl Force {
         );
         eprintln!("dipper: {warning}");
         warn!(logger, "{}", warning; "new_revision" => raised.unwrap_or(revision));
-        if config.auto.is_some() {
+        if config.auto.is_some() || config.auto_dir().is_marked_removed() {
             // The operator has chosen this data, even if it was marked as removed or damaged.
             config.auto_dir().mark(Phase::Normal)?;
         }

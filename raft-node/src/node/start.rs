@@ -166,6 +166,10 @@ impl Prepared {
         let (incarnation, watermarks) = (opened.data_dir.incarnation.0, opened.data_dir.watermarks_file());
         let recovery = Recovery::open(&opened.data_dir);
         let core = Core::start(config, identity, opened, (listeners.peer, certificates), logger)?;
+        if auto.is_none() && config.auto_dir().is_marked_removed() {
+            let reason = "a peer said so before this start".to_owned();
+            core.published.removed.send_replace(Some(reason));
+        }
         let inbox = Arc::clone(&core.inbox);
         let background = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)

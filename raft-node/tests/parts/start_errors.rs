@@ -497,8 +497,8 @@ fn others() -> Vec<(StartError, &'static str)> {
         ),
         (
             StartError::removed(MemberId(0xa1), "its own state says so"),
-            "member a1 was removed from the cluster (its own state says so). Its data directory can be deleted; a \
-             replacement member needs an empty one",
+            "member a1 was removed from the cluster (its own state says so). Its data directory can be deleted, unless a \
+             forced recovery removed it: then save its data first. A replacement member needs an empty one",
         ),
         (
             StartError::quorum_reachable(&["http://a:2380".to_owned(), "http://b:2380".to_owned()]),

@@ -103,6 +103,11 @@ fn newest_member_is_chosen_through_a_lagging_one_which_then_exits() {
     assert_eq!(site.state(1), (revision + RAISE, state));
     site.cluster.member_mut(3).await_exit(WITHIN);
     assert!(site.cluster.member(3).data_dir.join("FORMAT").exists());
+    // It remembers its removal, so it cannot form its old quorum again while the recovered member is down.
+    site.cluster.kill(1);
+    site.cluster.restart(3);
+    assert!(site.cluster.member_mut(3).await_exit(WITHIN).success());
+    site.cluster.restart_ready(1);
 
     site.fill(1, "third");
     site.wipe(3);

@@ -39,6 +39,8 @@ fn freshness(cluster: &Cluster) -> Option<Finding> {
     let seconds = newest("dipper_archive_restorable_timestamp_seconds");
     let time = seconds.and_then(|seconds| Timestamp::from_second(seconds as i64).ok());
     let state = match revision.zip(time) {
+        // A member reads the archive only while the cluster has a leader.
+        Some((0.0, _)) if !cluster.has_leader() => return None,
         Some((0.0, _)) => {
             let text = "The continuous backup (--backup-to) has no usable snapshot: recent changes cannot be restored";
             return Some(bad(CHECK, text).step(step));

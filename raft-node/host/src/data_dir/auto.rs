@@ -114,6 +114,12 @@ impl AutoDir {
         record.log_incarnation = self.wal_dir.as_deref().map(incarnation_in).unwrap_or_default();
     }
 
+    /// Returns whether the data that the directory holds now is marked as removed.
+    pub fn is_marked_removed(&self) -> bool {
+        let record = self.record();
+        record.phase == Phase::Removed && record.incarnation == incarnation_in(&self.data_dir)
+    }
+
     /// Returns the recorded history of the data that the directory holds now.
     pub fn held(&self) -> Option<Held> {
         let record = self.record();

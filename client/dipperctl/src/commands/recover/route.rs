@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use dipper_client::{Code, Error};
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use proto::{
     node::RunningMember,
     recovery::{RecoverRequest, RecoverResponse, SurveyedMember, recover_request::Step},
 };
+use tokio::time::timeout;
 
 use crate::{
     args::global::Global,
@@ -21,6 +22,8 @@ use crate::{
 /// Number of connections to an endpoint that reaches other members. A load balancer that picks one of 3 members at
 /// random misses the wanted one 20 times in a row in 0.03% of the cases.
 const ATTEMPTS_MAX: usize = 20;
+/// How long to wait for another endpoint once one has responded. The plan still asks every member at its peer URL.
+const LATE_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Default timeout of a step. The member may have to wait for its unreachable peers several times.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -35,22 +38,26 @@ pub struct Routes<'a> {
 impl<'a> Routes<'a> {
     /// Asks each of `--endpoints` for its report.
     pub async fn discover(global: &'a Global) -> Result<Self, Failure> {
-        let mut requests = Vec::new();
+        let mut requests = FuturesUnordered::new();
         for endpoint in &global.endpoints {
             let client = global.client_of(&[endpoint])?;
             requests.push(async move { (endpoint.as_str(), client.recover(&RecoverRequest::default()).await) });
         }
         let (mut responding, mut failures) = (Vec::new(), Vec::new());
-        for (endpoint, response) in join_all(requests).await {
+        let mut wait = Duration::MAX;
+        while let Ok(Some((endpoint, response))) = timeout(wait, requests.next()).await {
             match response {
-                Ok(response) => responding.push((endpoint, response.report.unwrap_or_default())),
+                Ok(response) => {
+                    responding.push((endpoint, response.report.unwrap_or_default()));
+                    wait = LATE_ENDPOINT_TIMEOUT;
+                }
                 Err(error) => failures.push(format!("{endpoint}: {}", explain(error))),
             }
         }
         let Some((first, RunningMember { cluster_id, .. })) = responding.first() else {
             let text = format!(
                 "no endpoint can plan a recovery: {}. Use root's credentials, and the client URL of a member that runs \
-                 with its data",
+                 with its data. A member of Dipper 0.3 or earlier must be upgraded first",
                 failures.join("; ")
             );
             return Err(Failure::new(Exit::Error, text));
