@@ -76,6 +76,11 @@ fn size(cluster: &Cluster) -> Option<Finding> {
     } else if voters < most {
         bad(CHECK, counts)
             .step("Start the missing members, which then join automatically. Their logs say why they wait.")
+    } else if voters > 2 * most {
+        bad(CHECK, counts).step(format!(
+            "A shrink must keep at least half of the voting members. Configure {} first, and fewer afterwards.",
+            voters.div_ceil(2)
+        ))
     } else if voters > most {
         advice(CHECK, counts).step("The leader removes the extra members once all configured members are healthy.")
     } else {

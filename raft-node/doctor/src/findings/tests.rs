@@ -303,6 +303,17 @@ fn automatic_membership_is_reported_and_gets_no_membership_commands() {
 }
 
 #[test]
+fn shrink_below_half_is_a_problem() {
+    for (declared, wanted) in [(1, 1), (2, 0)] {
+        let auto = format!("{DIPPER}dipper_membership_declared {declared}\n");
+        assert_eq!(
+            problems(&cluster(&[Some(&auto), Some(&auto), Some(&auto)])).len(),
+            wanted
+        );
+    }
+}
+
+#[test]
 fn rolled_back_member_is_a_problem_until_it_has_recovered() {
     for (is_fenced, wanted) in [(1, 1), (0, 0)] {
         let old = format!("{DIPPER}dipper_rolled_back {is_fenced}\ndipper_rollbacks_total 1\n");
