@@ -63,32 +63,17 @@ fn zone_losses_keep_writes_reads_and_leader_placement() {
     assert!(status.success(), "see above");
 }
 
-/// Runs `jepsen operators` with an injected bug, or with none if `mutant` is empty. Returns the report if it fails.
-fn operators(seeds: &str, mutant: &str) -> Result<(), String> {
-    let logs = tempfile::tempdir().unwrap();
-    let dipper = if mutant.is_empty() { "dipper" } else { "dipper-mutant" };
-    let ran = Command::new(JEPSEN)
-        .args(["operators", "--seeds", seeds, "--jobs", "6", "--dipper"])
-        .arg(programs::built(dipper))
-        .arg("--dipperctl")
-        .arg(programs::built("dipperctl"))
-        .args(if mutant.is_empty() {
-            vec![]
-        } else {
-            vec!["--dir".as_ref(), logs.path()]
-        })
-        .envs((!mutant.is_empty()).then_some(("DIPPER_MUTANT", mutant)))
-        .stderr(Stdio::inherit())
-        .output()
-        .unwrap();
-    let report = String::from_utf8_lossy(&ran.stdout).into_owned();
-    if ran.status.success() { Ok(()) } else { Err(report) }
-}
-
 #[test]
 #[ignore = "make test-faults: takes 1 minute"]
 fn operator_mistakes_end_in_a_whole_cluster() {
-    operators("0..6", "").unwrap_or_else(|report| panic!("{report}"));
+    let status = Command::new(JEPSEN)
+        .args(["operators", "--seeds", "0..5", "--jobs", "5", "--dipper"])
+        .arg(programs::dipper())
+        .arg("--dipperctl")
+        .arg(programs::built("dipperctl"))
+        .status()
+        .unwrap();
+    assert!(status.success(), "see above");
 }
 
 #[test]

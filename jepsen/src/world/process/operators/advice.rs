@@ -7,23 +7,13 @@ use std::{
 };
 
 use nix::sys::signal::Signal;
-use serde::Deserialize;
 
 use super::{
+    finding::Finding,
     plan::{HOSTS, Volumes},
     site::Site,
 };
 use crate::world::process::command::{Result, failed};
-
-/// A finding of doctor that is not `ok`.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
-pub struct Finding {
-    about: String,
-    verdict: String,
-    text: String,
-    #[serde(default)]
-    mend: Vec<String>,
-}
 
 /// An action that advice asks for. The order is that of increasing risk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +25,8 @@ pub enum Remedy {
     FixMount(usize),
     /// Start the members with their data.
     Remount,
+    /// Declare one more member.
+    ShrinkLess,
     /// Empty the members of all clusters but one.
     KeepOneCluster,
     Recover,
@@ -45,7 +37,8 @@ pub enum Remedy {
 }
 
 /// The phrases of findings and logs that ask for each remedy.
-const PHRASES: [(&str, Remedy); 20] = [
+const PHRASES: [(&str, Remedy); 21] = [
+    ("A shrink must keep at least half", Remedy::ShrinkLess),
     ("empty the directories of all members", Remedy::StartOver),
     ("Correct --initial-cluster-file", Remedy::CorrectLists),
     ("the same list", Remedy::CorrectLists),
@@ -79,32 +72,6 @@ const HOST_PHRASES: [(&str, fn(usize) -> Remedy); 5] = [
 
 /// The phrases with which a finding refers to the members' logs, or quotes them.
 const LOG_PHRASES: [&str; 5] = ["journalctl", "its log", "Its log", "Their logs", "is waiting to start"];
-
-impl Finding {
-    pub fn is_bad(&self) -> bool {
-        self.verdict.eq_ignore_ascii_case("bad")
-    }
-
-    pub fn is_kept_copy(&self) -> bool {
-        self.mend.iter().any(|line| line.contains("rm -r "))
-    }
-
-    /// Returns whether the finding tells how to delete all directories of `copy`.
-    pub fn names(&self, copy: &[PathBuf]) -> bool {
-        let deleted = self.paths_to_delete();
-        self.is_bad() && copy.iter().all(|directory| deleted.contains(directory))
-    }
-
-    fn paths_to_delete(&self) -> Vec<PathBuf> {
-        let paths = self.mend.iter().filter_map(|line| Some(line.split_once("rm -r ")?.1));
-        let paths = paths.flat_map(str::split_whitespace);
-        paths.map(|path| path.trim_matches('\'').into()).collect()
-    }
-
-    pub fn whole_text(&self) -> String {
-        format!("{} {}", self.text, self.mend.join(" "))
-    }
-}
 
 impl Site {
     /// Returns doctor's findings about membership. Those about a busy machine or a leftover flag are ignored.
@@ -166,6 +133,10 @@ impl Site {
             Remedy::RemoveFlag(host) => std::mem::take(&mut self.hosts[host].has_force_flag),
             Remedy::FixMount(host) => self.fix_mount(host).map(|()| true)?,
             Remedy::Remount => self.remount_missing_data()?,
+            Remedy::ShrinkLess => {
+                self.size = HOSTS.min(self.size + 1);
+                self.correct_lists()? | self.start_members()?
+            }
             Remedy::KeepOneCluster => self.keep_one_cluster()?,
             Remedy::Recover => self.recover()?,
             Remedy::Revive(host) => self.revive(host)?,
@@ -261,9 +232,11 @@ impl Site {
         Ok(true)
     }
 
-    /// Returns whether every member runs or tries to, and complains that it cannot start.
+    /// Returns whether every member is given up, or complains that it cannot start.
     fn is_every_member_stuck(&self) -> bool {
-        self.hosts[..self.size].iter().all(|host| host.complaint().is_some())
+        self.hosts[..self.size]
+            .iter()
+            .all(|host| host.is_given_up || host.complaint().is_some())
     }
 
     fn revive(&mut self, host: usize) -> Result<bool> {

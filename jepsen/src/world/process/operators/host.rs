@@ -250,9 +250,10 @@ impl Host {
         u64::from_str_radix(id, 16).ok()
     }
 
-    /// Returns how often the log contains `text`.
-    pub fn count_in_log(&self, text: &str) -> Result<usize> {
-        Ok(fs::read_to_string(&self.log_path)?.matches(text).count())
+    /// Returns how many peer connections have broken, other than by a timeout.
+    pub fn disconnects(&self) -> Result<usize> {
+        let is_broken = |line: &&str| line.contains("peer is unreachable") && !line.contains("no answer");
+        Ok(fs::read_to_string(&self.log_path)?.lines().filter(is_broken).count())
     }
 
     pub fn write_list(&self, text: &str) -> Result<()> {

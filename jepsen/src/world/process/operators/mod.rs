@@ -10,6 +10,7 @@
 //! fixes the steps but not their timing, so a failure may need several runs to recur. Root is not required.
 
 mod advice;
+mod finding;
 mod gateway;
 mod host;
 mod ledger;
@@ -19,7 +20,6 @@ mod site;
 mod steps;
 
 use std::{
-    collections::BTreeMap,
     fs,
     ops::Range,
     path::PathBuf,
@@ -31,7 +31,10 @@ use std::{
 
 use clap::Args;
 
-use self::{plan::Plan, site::Site};
+use self::{
+    plan::Plan,
+    site::{Site, Totals},
+};
 use super::command::Result;
 use crate::campaign::parse_seeds;
 
@@ -59,16 +62,6 @@ pub struct Operators {
     /// Print the steps of each seed, and run nothing.
     #[arg(long)]
     list: bool,
-}
-
-/// How often each kind of event has happened.
-#[derive(Default)]
-struct Totals(BTreeMap<String, usize>);
-
-impl Totals {
-    fn add(&mut self, event: impl Into<String>, count: usize) {
-        *self.0.entry(event.into()).or_default() += count;
-    }
 }
 
 impl Operators {
@@ -117,7 +110,7 @@ impl Operators {
     fn run_seed(&self, seed: u64) -> (Option<u64>, Totals) {
         let (plan, began) = (Plan::draw(seed), Instant::now());
         let directory = self.dir.join(format!("dipper-operators-{}-{seed}", process::id()));
-        let (outcome, totals, journal) = match Site::new(self, &plan, &directory) {
+        let (outcome, totals, journal) = match Site::new((&self.dipper, &self.dipperctl), &plan, &directory) {
             Ok(mut site) => {
                 let outcome = run_plan(&mut site, &plan);
                 (outcome, std::mem::take(&mut site.totals), site.journal.join("\n"))

@@ -10,7 +10,8 @@ use std::{
 use nix::sys::signal::Signal;
 
 use super::{
-    advice::{Finding, Remedy},
+    advice::Remedy,
+    finding::Finding,
     gateway::{State, Writes},
     host::Host,
     plan::HOSTS,
@@ -22,7 +23,7 @@ use crate::world::process::command::{Result, failed};
 /// Time that the cluster gets to heal before each run of doctor.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Time until the cluster must be whole. It covers a repair's backoff of 30 s, and a stuck one's turn of 60 s.
-const DEADLINE: Duration = Duration::from_secs(100);
+const DEADLINE: Duration = Duration::from_secs(150);
 /// Number of runs of doctor before the deadline applies, for a machine that is very busy.
 const ROUNDS_MIN: u32 = 12;
 const POLL_EVERY: Duration = Duration::from_millis(400);

@@ -12,8 +12,7 @@ use std::{
 };
 
 use super::{
-    Operators, Totals,
-    advice::Finding,
+    finding::Finding,
     gateway::{PASSWORD, State},
     host::{Host, Port},
     ledger::Ledger,
@@ -30,6 +29,16 @@ const WRITE_EVERY: Duration = Duration::from_millis(100);
 /// Number of writes between two comparisons of the members.
 const OBSERVE_EVERY: u32 = 10;
 const DIPPERCTL_TIMEOUT: Duration = Duration::from_mins(2);
+
+/// How often each kind of event has happened.
+#[derive(Default)]
+pub struct Totals(pub BTreeMap<String, usize>);
+
+impl Totals {
+    pub fn add(&mut self, event: impl Into<String>, count: usize) {
+        *self.0.entry(event.into()).or_default() += count;
+    }
+}
 
 /// The hosts of one sequence, and all that the harness knows about them.
 pub struct Site {
@@ -60,7 +69,7 @@ pub struct Site {
 }
 
 impl Site {
-    pub fn new(arguments: &Operators, plan: &Plan, directory: &Path) -> Result<Self> {
+    pub fn new((dipper, dipperctl): (&Path, &Path), plan: &Plan, directory: &Path) -> Result<Self> {
         fs::create_dir_all(directory.join(VOLUMES))?;
         let mut site = Self {
             hosts: Vec::new(),
@@ -74,8 +83,8 @@ impl Site {
             totals: Totals::default(),
             has_auth: plan.has_auth,
             has_wal_dir: plan.has_wal_dir,
-            dipper: arguments.dipper.clone(),
-            dipperctl: arguments.dipperctl.clone(),
+            dipper: dipper.to_owned(),
+            dipperctl: dipperctl.to_owned(),
             directory: fs::canonicalize(directory)?,
             rng: Rng::new(plan.seed),
             began: Instant::now(),

@@ -322,12 +322,7 @@ impl Site {
         }
         // The pauses for the copies may break connections too.
         self.wait(Duration::from_millis(500))?;
-        let disconnects = |site: &Self| -> Result<usize> {
-            site.hosts
-                .iter()
-                .map(|host| host.count_in_log("peer is unreachable"))
-                .sum()
-        };
+        let disconnects = |site: &Self| -> Result<usize> { site.hosts.iter().map(Host::disconnects).sum() };
         let members_before = self.await_whole()?.members;
         let (before, list) = (disconnects(self)?, list_of(&copies));
         for copy in &mut copies {
