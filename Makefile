@@ -17,7 +17,7 @@ ARM64_BIN := $(CARGO_TARGET_DIR)/$(ARM64)/$(PROFILE:dev=debug)
 SIMULATIONS := binary(judge) & test(/^sim::/) | test(/^simulation::/)
 
 .PHONY: help setup build build-arm64 dist run kubernetes clean lint msrv test test-compat test-builds test-faults test-simulated test-full test-old-releases test-operators \
-	judge judge-full sim test-archive test-move test-etcd test-kubernetes test-large test-clients test-monitoring \
+	judge judge-full sim model test-archive test-move test-etcd test-kubernetes test-large test-clients test-monitoring \
 	test-packages test-helm test-arm64 test-patroni null bench bench-latency bench-apiserver bench-large bench-nodes bench-backup bench-flood bench-zones curve soak
 .DEFAULT_GOAL := help
 
@@ -98,7 +98,7 @@ msrv: setup ## check that the minimum Rust version compiles everything; needs ru
 
 ### Long tests
 
-test-full: test test-compat test-faults test-old-releases test-operators judge test-archive test-move test-etcd test-kubernetes test-packages test-helm test-arm64 test-large test-clients test-monitoring test-patroni judge-full ## every test; takes hours and needs root and 30 GB of disk
+test-full: test test-compat test-faults test-old-releases test-operators judge model test-archive test-move test-etcd test-kubernetes test-packages test-helm test-arm64 test-large test-clients test-monitoring test-patroni judge-full ## every test; takes hours and needs root and 30 GB of disk
 
 test-old-releases: ## upgrades from the releases before the last one, and the tests that run only etcd
 	@scripts/setup test
@@ -132,6 +132,10 @@ judge-full: build ## 90 minutes of simulated and real faults on a quiet machine,
 sim: setup ## 1,000 simulated seeds with an optimized simulator
 	$(BUILD_JEPSEN)
 	$(JEPSEN) sim --seeds 0..1000 --jobs 2
+
+model: setup ## model-check the recovery decisions, with larger bounds than `make test`
+	$(BUILD_TESTED)
+	$(DEV)/model-check
 
 test-packages: dist ## install and run the packages in a clean Debian, with and without systemd (needs root)
 	@scripts/setup packages
