@@ -190,7 +190,9 @@ fn term_won_twice() -> (Trio, Vec<Sent>) {
         if ids.contains(&3) {
             trio.propose(1, put("abandoned"), 2);
             let appends = trio.hold(|sent| sent.to == 3);
-            appends.into_iter().for_each(|sent| trio.deliver(sent));
+            for sent in appends {
+                trio.deliver(sent);
+            }
             acks = trio.hold(|sent| sent.from == 3 && sent.is(MessageType::MsgAppendResponse));
             (3..6).for_each(|waiter| trio.write(waiter));
         }
@@ -210,7 +212,9 @@ fn acknowledgement_from_before_a_restore_commits_nothing() {
     trio.propose(1, put("new"), 7);
     let last_index = trio.status(1).last_index;
     assert!(acks.iter().any(|ack| ack.raft().unwrap().index == last_index));
-    acks.into_iter().for_each(|ack| trio.deliver(ack));
+    for ack in acks {
+        trio.deliver(ack);
+    }
     assert_eq!(trio.outcome(7), None);
 }
 
@@ -278,7 +282,9 @@ fn fenced_member_tells_its_standing_to_a_member_that_joined_later() {
 #[test]
 fn unanimous_election_waits_for_a_silent_witness_only_for_a_limited_time() {
     let mut trio = Trio::led();
-    IDS.into_iter().for_each(|id| trio.hear_from_later_member(id));
+    for id in IDS {
+        trio.hear_from_later_member(id);
+    }
     trio.run_only(&IDS, 100);
     assert_eq!(IDS.map(|id| trio.status(id).leader), [None; 3]);
 
@@ -309,7 +315,9 @@ fn many_terms_without_a_commit_do_not_look_like_a_rollback() {
 #[test]
 fn endorsing_a_later_campaign_ends_a_members_own() {
     let mut trio = Trio::led();
-    IDS.into_iter().for_each(|id| trio.hear_from_later_member(id));
+    for id in IDS {
+        trio.hear_from_later_member(id);
+    }
     trio.wire.clear();
     let term = trio.status(1).term;
     for id in [1, 2] {
