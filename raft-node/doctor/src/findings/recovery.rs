@@ -72,13 +72,16 @@ fn diverged(member: &Member, copy: &KeptCopy) -> Finding {
         member.name, copy.path
     );
     let (name, path) = (quoted_name(member), quote(&copy.path));
+    // Each copy gets its own file, because saving replaces an existing one.
+    let time = copy.path.rsplit('/').next().unwrap_or_default();
+    let file = quote(&format!("diverged-{}-{time}.db", member.name.replace('/', "-")));
     let (wal_flag, wal_path) = match copy.wal_path.as_deref().map(quote) {
         Some(path) => (format!(" --wal-dir {path}"), format!(" {path}")),
         None => Default::default(),
     };
     bad(CHECK, text)
         .step(format!(
-            "On the host of {name}, save it: dipperctl snapshot save --data-dir {path}{wal_flag} diverged.db"
+            "On the host of {name}, save it: dipperctl snapshot save --data-dir {path}{wal_flag} {file}"
         ))
         .step("To read the missing writes, restore that file as a separate cluster. See docs/backup.md.")
         .step(format!(

@@ -39,8 +39,8 @@ pub fn may_record_removal(id: u64, table: &Membership, is_confirmed: bool) -> bo
 /// Returns why the running member `own` must stop, if the reports of the declared members show that it must.
 ///
 /// Two clusters can have the same ID: a member was forced while the others were down, two members were forced, or a quorum
-/// was restored from copies. The side that the other has removed gives way. If that does not decide, the later recovery
-/// wins, and then the side with more voters. Both sides compute the same answer from facts that do not change with an
+/// was restored from copies. The side that the other has removed gives way. If that does not decide, the side with more
+/// voters wins, and then the later recovery. Both sides compute the same answer from facts that do not change with an
 /// election. A side that cannot elect a leader any more always gives way.
 pub fn fate(own: &RunningMember, poll: &Poll) -> Option<Fate> {
     let ours = own.table.as_ref()?;
@@ -82,11 +82,12 @@ fn are_forked(a: &RunningMember, b: &RunningMember) -> bool {
     logs.is_some_and(|(a, b)| kinship(a, b, false) == Kinship::Forked)
 }
 
-/// Returns the precedence of a member's history. The voters' IDs only break a tie.
-fn rank(member: &RunningMember, table: &Membership) -> (u64, usize, Vec<u64>) {
+/// Returns the precedence of a member's history. The time of the recovery comes second, so that a wrong clock cannot
+/// make a cluster that has grown again give way to a single member. The voters' IDs only break a tie.
+fn rank(member: &RunningMember, table: &Membership) -> (usize, u64, Vec<u64>) {
     let voters: Vec<u64> = table.voters().map(|voter| voter.id).collect();
     let forced_ms = member.lineage.as_ref().map_or(0, |log| log.forced_ms);
-    (forced_ms, voters.len(), voters)
+    (voters.len(), forced_ms, voters)
 }
 
 /// Returns whether the history of `own` has a leader, or might elect one if its silent voters returned.

@@ -285,6 +285,7 @@ fn only_one_side_of_a_split_cluster_gives_way() {
         voters(&[1, 2, 13], &[3]),
     );
     let (only_1, only_3) = (voters(&[1], &[2, 3]), voters(&[3], &[1, 2]));
+    let (regrown, grown_1) = (voters(&[3, 12], &[1, 2]), voters(&[1, 12], &[2, 3]));
     let (joining, learning) = (voters(&[], &[]), table(&[1, 2], &[13], &[3]));
     let (only_13, stranger) = (voters(&[13], &[3]), voters(&[11], &[]));
     let mut moved = voters(&[2, 3], &[1]);
@@ -315,6 +316,20 @@ fn only_one_side_of_a_split_cluster_gives_way() {
             "r1 - r3",
             (&only_3, "12|!"),
             (&only_1, "13|!!"),
+            removed,
+        ),
+        (
+            "recovered first, and grown",
+            "r1 r12 r3",
+            (&regrown, "12|!"),
+            (&only_1, "13|!!"),
+            None,
+        ),
+        (
+            "recovered last, by a wrong clock",
+            "r1 r12 r3",
+            (&only_3, "13|!!"),
+            (&grown_1, "12|!"),
             removed,
         ),
         ("recovered last", "r1 - r3", (&only_3, "13|!!"), (&only_1, "12|!"), None),

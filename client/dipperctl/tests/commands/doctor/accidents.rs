@@ -178,7 +178,7 @@ fn diverged_copy_is_reported_until_it_is_saved_and_deleted() {
         let directory = tempfile::tempdir().unwrap();
         let (save, delete) = (command_in(finding, "dipperctl snapshot"), command_in(finding, "rm -r"));
         paste(&format!("cd '{}'\n{save}\n{delete}", directory.path().display()));
-        let saved = directory.path().join("diverged.db");
+        let saved = directory.path().read_dir().unwrap().next().unwrap().unwrap().path();
         let status = dipperctl(&["snapshot", "status", saved.to_str().unwrap(), "-w", "json"]);
         assert!(status.contains(r#""totalKey":1,"#), "{status}");
     }

@@ -198,7 +198,9 @@ fn diverged_copy_comes_with_the_commands_that_save_and_delete_it() {
     };
     let (verdict, script) = find(&cluster, "up to revision 26, in /my data/diverged/t");
     assert_eq!(verdict, Verdict::Bad);
-    assert!(script.contains("snapshot save --data-dir '/my data/diverged/t' --wal-dir /wal/diverged/t diverged.db"));
+    assert!(
+        script.contains("snapshot save --data-dir '/my data/diverged/t' --wal-dir /wal/diverged/t diverged-m2-t.db")
+    );
     assert!(script.contains("rm -r '/my data/diverged/t' /wal/diverged/t"));
 }
 
