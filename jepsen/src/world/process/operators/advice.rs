@@ -64,7 +64,7 @@ const PHRASES: [(&str, Remedy); 21] = [
 /// The phrases of a member's log that ask for a remedy on its own host.
 const HOST_PHRASES: [(&str, fn(usize) -> Remedy); 5] = [
     ("--force-new-cluster revives it", Remedy::Revive),
-    ("then replace the member", Remedy::FixMount),
+    ("replace the member", Remedy::FixMount),
     ("Start without the flag", Remedy::RemoveFlag),
     ("may not be its own", Remedy::FixMount),
     ("Use an empty or new directory", Remedy::FixMount),
