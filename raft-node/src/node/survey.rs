@@ -51,6 +51,8 @@ pub struct Survey {
     pub survivors: Vec<RunningMember>,
     /// All known members, sorted by name.
     pub members: Vec<SurveyedMember>,
+    /// The surveying member's list. It is empty without automatic membership.
+    declared: Vec<DeclaredMember>,
 }
 
 /// Returns the response to a `GET` of [`PAGE`].
@@ -112,7 +114,11 @@ impl Survey {
         let members = known_members(&survivors, declared).into_iter();
         let mut members: Vec<_> = members.map(|member| surveyed(member, &survivors, &found)).collect();
         members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
-        Self { survivors, members }
+        Self {
+            survivors,
+            members,
+            declared: declared.to_vec(),
+        }
     }
 
     /// Fails if the members have a leader or can elect one. A member that serves no report counts as a willing voter.
@@ -154,8 +160,28 @@ impl Survey {
             (_, None, _) => return Err(format!("no member has the name or ID {named:?}. Check --member")),
         };
         let chosen = quorum_loss::choose_survivor(&self.survivors, named).map_err(|refusal| self.explain(refusal))?;
+        self.check_is_declared(chosen)?;
         let report = self.survivors.iter().find(|survivor| survivor.id == chosen);
         Ok(report.expect("the chosen member is a survivor"))
+    }
+
+    /// Fails if automatic membership does not declare member `id`. Members look only at their list, so they would neither
+    /// join that member nor give way to it.
+    fn check_is_declared(&self, id: u64) -> Result<(), String> {
+        let member = self.members.iter().find(|member| member.id == id);
+        let is_it = |declared: &DeclaredMember| {
+            member.is_some_and(|member| {
+                member.name == declared.name || member.peer_urls.iter().any(|url| declared.peer_urls.contains(url))
+            })
+        };
+        if self.declared.is_empty() || self.declared.iter().any(is_it) {
+            return Ok(());
+        }
+        Err(format!(
+            "{} is not declared, so the other members would not find it. Add it to the list on all members and try \
+             again, or name a declared member with --member",
+            self.name(id)
+        ))
     }
 
     /// Returns the peer URLs of the other members that run in this cluster.

@@ -66,6 +66,27 @@ fn member_that_only_a_newer_table_lists_is_found() {
 }
 
 #[test]
+fn undeclared_member_is_never_chosen() {
+    let voters = [1, 2, 3, 4, 5];
+    let mut survey = survey(
+        report(1, &voters, 5),
+        Vec::new(),
+        &[(5, CLUSTER, Some(report(5, &voters, 9)))],
+    );
+    let declared = |id: u64| DeclaredMember {
+        name: format!("m{id}"),
+        peer_urls: vec![id.to_string()],
+    };
+    survey.declared = (1..=4).map(declared).collect();
+    for named in ["", "m5"] {
+        assert!(chosen(&survey, named).unwrap_err().starts_with("m5 is not declared"));
+    }
+    assert_eq!(chosen(&survey, "m1"), Ok(1));
+    survey.declared.push(declared(5));
+    assert_eq!(chosen(&survey, ""), Ok(5));
+}
+
+#[test]
 fn member_that_only_the_client_reaches_counts_toward_the_quorum() {
     let survey = survey(report(1, &[1, 2, 3], 5), vec![report(2, &[1, 2, 3], 5)], &[]);
     assert!(chosen(&survey, "m1").unwrap_err().contains("a quorum is reachable"));

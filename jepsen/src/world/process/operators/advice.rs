@@ -214,6 +214,10 @@ impl Site {
             .map(|host| (host.name.clone(), host.disk.writes.clone()))
             .collect();
         let mut said = self.run_recover(&[])?;
+        if let Some(host) = (0..HOSTS).find(|host| said.contains(&format!("m{host} is not declared, so"))) {
+            self.size = self.size.max(host + 1);
+            return Ok(self.correct_lists()? | self.start_members()?);
+        }
         let is_named = self.ledger.incident.recoveries.len() == before && said.contains("--member");
         if is_named && let Some((name, _)) = survivors.iter().max_by_key(|(_, writes)| writes.len()) {
             said = self.run_recover(&["--member", name])?;
@@ -246,6 +250,7 @@ impl Site {
             self.stop(host, Signal::SIGKILL)?;
             if !std::mem::take(&mut self.hosts[host].has_force_flag) {
                 self.force(host)?;
+                self.ledger.incident.forced_after_removal = Some(host);
             }
             self.hosts[host].start()?;
         }
@@ -280,7 +285,18 @@ impl Site {
 
     pub fn delete_kept_copies(&mut self, findings: &[Finding]) -> Result<()> {
         let on_disk: Vec<PathBuf> = self.hosts.iter().flat_map(|host| host.kept_copies().concat()).collect();
+        let mut count = 0;
         for path in findings.iter().flat_map(Finding::paths_to_delete) {
+            // Members sample their status, so a copy that was just deleted may be reported once more. If that lasts, the
+            // incident does not end.
+            if !path.exists() {
+                continue;
+            }
+            count += usize::from(
+                findings
+                    .iter()
+                    .any(|finding| finding.paths_to_delete().into_iter().next().as_ref() == Some(&path)),
+            );
             if !on_disk.contains(&path) {
                 return failed(format!(
                     "doctor asks to delete {}, which is no kept copy",
@@ -289,7 +305,6 @@ impl Site {
             }
             fs::remove_dir_all(path)?;
         }
-        let count = findings.iter().filter(|finding| finding.is_kept_copy()).count();
         self.totals.add("kept copies", count);
         Ok(())
     }

@@ -56,6 +56,7 @@ pub enum Excuse {
     Recovery,
     OtherCluster,
     ReplacedQuorum,
+    Overruled,
 }
 
 impl Excuse {
@@ -66,6 +67,9 @@ impl Excuse {
             Self::Recovery => "a member without it was forced or recovered",
             Self::OtherCluster => "a second cluster acknowledged it",
             Self::ReplacedQuorum => "a quorum of an earlier membership was brought back",
+            Self::Overruled => {
+                "a member that the cluster had removed was forced, and gave way when the cluster returned"
+            }
         }
     }
 }
@@ -91,6 +95,8 @@ pub struct Incident {
     pub recoveries: Vec<(usize, BTreeSet<u32>)>,
     /// Whether the rolled-back hosts are a quorum of a membership that the cluster has left.
     pub has_replaced_quorum: bool,
+    /// The host on which a member was forced after the cluster had removed it.
+    pub forced_after_removal: Option<usize>,
 }
 
 /// The acknowledged writes whose loss has not been excused.
@@ -144,7 +150,15 @@ impl Ledger {
         let excuse = |number: u32, write: Write| {
             let is_other = write.cluster != cluster && write.cluster != incident.cluster;
             let is_abandoned = incident.recoveries.iter().any(|(_, held)| !held.contains(&number));
-            let excuse = is_abandoned.then_some(Excuse::Recovery).or(write.excuse);
+            let is_overruled = |(host, held): &(usize, BTreeSet<u32>)| {
+                incident.forced_after_removal == Some(*host) && held.contains(&number)
+            };
+            let overruled = incident
+                .recoveries
+                .iter()
+                .any(is_overruled)
+                .then_some(Excuse::Overruled);
+            let excuse = is_abandoned.then_some(Excuse::Recovery).or(write.excuse).or(overruled);
             is_other.then_some(Excuse::OtherCluster).or(excuse)
         };
         let missing = self.writes.extract_if(.., is_missing);
