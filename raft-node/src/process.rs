@@ -208,17 +208,7 @@ async fn serve_until_stopped(
             eprintln!("dipper: {reason}");
             return ExitCode::FAILURE;
         }
-        Some(ExitReason::Removed(says)) => {
-            as_etcd::log_removed(&logger);
-            let removed = StartError::removed(running.member(), &says);
-            info!(&logger, "this member is exiting"; "reason" => %removed);
-            let revision = remember_removal(config, &running, &logger);
-            (
-                ExitCode::SUCCESS,
-                format!("{removed}. It has writes up to revision {revision}"),
-                true,
-            )
-        }
+        Some(ExitReason::Removed(says)) => (ExitCode::SUCCESS, removed(config, &running, &says, &logger), true),
         Some(ExitReason::Fatal(fatal)) => {
             error!(&logger, "stopping after a fatal error"; "error" => &fatal.text);
             (ExitCode::FAILURE, fatal.text, fatal.cause == Some(Cause::Amnesia))
@@ -235,9 +225,12 @@ async fn serve_until_stopped(
     code
 }
 
-/// Records a removal that only a peer has told this member of. Members that a recovery has removed could otherwise form
-/// their old quorum again at their next start. Returns the member's revision.
-fn remember_removal(config: &Config, running: &node::Running, logger: &Logger) -> i64 {
+/// Logs this member's removal, and returns its exit message. Records a removal that only a peer has told it of, because
+/// members that a recovery has removed could otherwise form their old quorum again at their next start.
+fn removed(config: &Config, running: &node::Running, says: &str, logger: &Logger) -> String {
+    as_etcd::log_removed(logger);
+    let removed = StartError::removed(running.member(), says);
+    info!(logger, "this member is exiting"; "reason" => %removed);
     let view = running.published().view.load();
     let is_listed = view.membership().member(running.member().0).is_some();
     if is_listed
@@ -246,7 +239,7 @@ fn remember_removal(config: &Config, running: &node::Running, logger: &Logger) -
     {
         error!(logger, "cannot record that this member was removed"; "error" => %error);
     }
-    view.revision()
+    format!("{removed}. It has writes up to revision {}", view.revision())
 }
 
 /// Stops the member without draining, even if a thread is hung. Returns the history that it holds.

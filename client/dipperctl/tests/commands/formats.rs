@@ -113,6 +113,7 @@ const INCOMPARABLE: &[&str] = &["completion", "options", "migrate", "snapshot re
 const DIPPER_ONLY: &[&str] = &[
     "history",
     "undo",
+    "recover",
     "member replace",
     "zone list",
     "zone prefer",
