@@ -23,7 +23,8 @@ pub async fn watch(node: Arc<Node>, mut disks: Disks, dir: AutoDir) {
     loop {
         let owed_bytes = node.published.owed_bytes.load(Ordering::Relaxed);
         let left = disks.left(owed_bytes, pending_bytes(&node));
-        if left < set_aside_bytes {
+        // Keep the old data for as long as possible, but leave time to delete it.
+        if left < set_aside_bytes.div_ceil(16) {
             let dir = dir.clone();
             match blocking(move || dir.delete_set_aside()).await {
                 Ok(()) => info!(node.logger, "deleted set-aside/ to free space"; "bytes" => set_aside_bytes),
