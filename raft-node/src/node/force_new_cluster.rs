@@ -192,6 +192,16 @@ pub fn spend(data_dir: &DataDir) -> Result<(), StartError> {
     }
 }
 
+/// Spends the flag because the data that it refers to is damaged, so that automatic membership can repair the member.
+pub fn give_up(config: &mut Config, logger: &Logger) -> Result<(), StartError> {
+    warn!(
+        logger,
+        "--force-new-cluster is now ignored, because the data is damaged: remove the flag"
+    );
+    config.force_new_cluster = false;
+    write_force_record(&config.data_dir, ForceRecord::Spent)
+}
+
 /// Returns the revision at which a recovery continues after `highest`. A cluster that `follows` another one keeps its
 /// revision, or it would take the source's next changes for ones that it already has.
 pub(super) fn raised_revision(highest: i64, follows: bool) -> Option<i64> {

@@ -118,8 +118,8 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
     let client_listeners = auto.is_none().then_some(client_listeners);
     let has_flag = config.force_new_cluster;
     let (mut force, mut damage) = (force_new_cluster::arm(config, logger)?, None);
-    // An operator who sets the flag has chosen this data, whatever its state, so it is neither repaired nor set aside.
-    let is_forced = matches!(force, Some(Force::Flag));
+    // An operator who sets the flag has chosen this data, whatever its state, so only damage leads to a repair.
+    let mut is_forced = matches!(force, Some(Force::Flag));
     let (opened, lock, unused) = loop {
         let start = match &auto {
             Some(_) if is_forced => Some(Start::WithData),
@@ -127,7 +127,12 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
             None => None,
         };
         match open_member(config, (start, force.take()), peers, logger) {
-            Err(error) if auto.is_some() && is_damage(&error) && !is_forced => damage = Some(error),
+            Err(error) if auto.is_some() && is_damage(&error) => {
+                if std::mem::take(&mut is_forced) {
+                    force_new_cluster::give_up(config, logger)?;
+                }
+                damage = Some(error);
+            }
             opened => break opened?,
         }
     };

@@ -126,3 +126,20 @@ fn member_named_by_the_corrupt_alarm_is_repaired_and_the_alarm_is_cleared() {
     fleet.await_step("disarm");
     assert_eq!(block_on(client.alarms()).unwrap().alarms, []);
 }
+
+#[test]
+fn force_flag_does_not_keep_a_damaged_member_from_being_repaired() {
+    let mut fleet = Fleet::start(3, 3, &[]);
+    let old = fleet.ids(0).unwrap().1;
+    fleet.cluster.kill(0);
+    fs::write(
+        fleet.cluster.member(0).data_dir.join("raft/CURRENT"),
+        "MANIFEST-999999\n",
+    )
+    .unwrap();
+    let arguments = &mut fleet.cluster.member_mut(0).arguments;
+    arguments.push("--force-new-cluster".to_owned());
+    fleet.cluster.restart(0);
+    fleet.await_replaced(0, old);
+    assert_eq!(fleet.dump(0), fleet.dump(1));
+}
