@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use model::{Loss, SMALL, Scenario, check};
 
-/// What each exhaustive scenario must reach. A search that no longer gets there has stopped testing it.
+/// The states that each exhaustive scenario must reach. A search that no longer gets there has stopped testing it.
 const REACHED: &[(&str, &str)] = &[
     (
         "snapshots-3",

@@ -37,7 +37,7 @@ const ROUNDS_MAX: usize = 4;
 /// The peer TLS settings, and the timeouts for connecting and for each read or write.
 pub type Dialer = (Option<Arc<Tls>>, (Duration, Duration));
 
-/// What responds at a peer URL.
+/// The result of probing a peer URL.
 #[derive(Clone, Debug)]
 enum Found {
     Running(Box<RunningMember>),

@@ -16,7 +16,7 @@ pub enum Fate {
     Diverged,
 }
 
-/// What a removed member does with its data.
+/// The treatment of a removed member's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disposal {
     /// Leave it in place. It might be the last copy, or the member might have been removed on purpose.

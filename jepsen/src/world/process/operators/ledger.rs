@@ -14,7 +14,7 @@ use super::gateway::Writes;
 /// Time for which a member may not have stored that its last entry is committed: 200 ms, and more on a busy machine.
 const TAIL: Duration = Duration::from_secs(1);
 
-/// What is known about a member's volumes. It travels with snapshots and unmounted volumes.
+/// The known contents of a member's volumes. They travel with snapshots and unmounted volumes.
 #[derive(Clone, Default)]
 pub struct Disk {
     /// The writes in the member's data.
@@ -81,7 +81,7 @@ struct Write {
     excuse: Option<Excuse>,
 }
 
-/// What the harness has done since the cluster was last whole.
+/// The harness's actions since the cluster was last whole.
 #[derive(Default)]
 pub struct Incident {
     /// The ID of that cluster.

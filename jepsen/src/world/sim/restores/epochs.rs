@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// What the checkers know about the restores and forced recoveries of a run.
+/// The checkers' record of the restores and forced recoveries of a run.
 #[derive(Default)]
 pub struct Epoch {
     /// The time of the last one.
