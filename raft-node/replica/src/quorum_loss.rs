@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
-use proto::node::{Leaderless, Lineage, Membership, RunningMember};
+use proto::node::{DeclaredMember, Leaderless, Lineage, Member, Membership, RunningMember};
 
 use crate::{
+    auto::is_at,
     elections::unanimous::{Standing, unanimous_term},
     limits,
     replication::history::{Kinship, kinship},
@@ -26,6 +27,8 @@ pub enum Refusal {
     Conflict(u64, u64),
     /// An unfinished recovery chose this member, which is unreachable now. It may be about to serve.
     AlreadyChosen(u64),
+    /// Automatic membership does not declare this member.
+    Undeclared(u64),
 }
 
 /// Returns the ID of the member that must continue alone. `survivors` are the reachable members of one cluster, and
@@ -54,6 +57,14 @@ pub fn choose_survivor(survivors: &[RunningMember], named: Option<u64>) -> Resul
         Some(other) => Err(Refusal::Conflict(newest.id, other.id)),
         None => Ok(newest.id),
     }
+}
+
+/// Fails unless the `chosen` member is `declared`, or membership is manual. Members look only at their list, so they would
+/// neither join another member nor give way to it.
+pub fn check_is_declared(chosen: &Member, declared: &[DeclaredMember]) -> Result<(), Refusal> {
+    let is_it = |declared: &DeclaredMember| chosen.name == declared.name || is_at(chosen, declared);
+    let is_found = declared.is_empty() || declared.iter().any(is_it);
+    is_found.then_some(()).ok_or(Refusal::Undeclared(chosen.id))
 }
 
 /// Fails if the `survivors` have a leader, or can elect one without an operator.

@@ -160,28 +160,13 @@ impl Survey {
             (_, None, _) => return Err(format!("no member has the name or ID {named:?}. Check --member")),
         };
         let chosen = quorum_loss::choose_survivor(&self.survivors, named).map_err(|refusal| self.explain(refusal))?;
-        self.check_is_declared(chosen)?;
+        let mut known = known_members(&self.survivors, &self.declared).into_iter();
+        let member = known
+            .find(|member| member.id == chosen)
+            .expect("every survivor is known");
+        quorum_loss::check_is_declared(&member, &self.declared).map_err(|refusal| self.explain(refusal))?;
         let report = self.survivors.iter().find(|survivor| survivor.id == chosen);
         Ok(report.expect("the chosen member is a survivor"))
-    }
-
-    /// Fails if automatic membership does not declare member `id`. Members look only at their list, so they would neither
-    /// join that member nor give way to it.
-    fn check_is_declared(&self, id: u64) -> Result<(), String> {
-        let member = self.members.iter().find(|member| member.id == id);
-        let is_it = |declared: &DeclaredMember| {
-            member.is_some_and(|member| {
-                member.name == declared.name || member.peer_urls.iter().any(|url| declared.peer_urls.contains(url))
-            })
-        };
-        if self.declared.is_empty() || self.declared.iter().any(is_it) {
-            return Ok(());
-        }
-        Err(format!(
-            "{} is not declared, so the other members would not find it. Add it to the list on all members and try \
-             again, or name a declared member with --member",
-            self.name(id)
-        ))
     }
 
     /// Returns the peer URLs of the other members that run in this cluster.
@@ -227,6 +212,11 @@ impl Survey {
                  the one to keep with --member",
                 self.name(one),
                 self.name(other)
+            ),
+            Refusal::Undeclared(id) => format!(
+                "{} is not declared, so the other members would not find it. Add it to the list on all members and try \
+                 again, or name a declared member with --member",
+                self.name(id)
             ),
             Refusal::AlreadyChosen(id) => format!(
                 "an earlier recovery chose {}, which is unreachable now and may be about to serve. Wait for it, or start \

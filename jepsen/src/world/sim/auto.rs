@@ -63,8 +63,8 @@ pub struct AutoNode {
     pub copies: Vec<DiskCopy>,
     /// After a rollback: the term and index that the member must exceed to be whole again.
     pub behind: Option<(u64, u64)>,
-    /// The lineage that the member recorded when it left, and its last committed entry.
-    pub held: Option<(Lineage, Position)>,
+    /// The lineage that the member recorded when it left, its last committed entry, and its last entry.
+    pub held: Option<(Lineage, Position, Position)>,
     /// Whether the operator has chosen this member to continue alone at its next start.
     pub is_chosen: bool,
 }
@@ -122,7 +122,7 @@ pub enum AutoEvent {
     Recover(usize),
 }
 
-fn declared(count: usize) -> Vec<DeclaredMember> {
+pub fn declared(count: usize) -> Vec<DeclaredMember> {
     let member = |machine| DeclaredMember {
         name: name(machine),
         peer_urls: peer_urls(machine),

@@ -42,7 +42,9 @@ impl World {
     /// Records what a running member holds, and restarts it. One that has diverged asks for its removal.
     pub fn leave(&mut self, index: Index, fate: Fate) {
         let process = self.process(index);
-        self.nodes[index].auto.held = Some((process.replica.status().lineage(), process.committed()));
+        let lineage = process.replica.status().lineage();
+        let last = process.entries.at(lineage.last_index);
+        self.nodes[index].auto.held = Some((lineage, process.committed(), last));
         let phase = match fate {
             Fate::Removed => Phase::Removed { until: self.now },
             Fate::Diverged => {
@@ -57,7 +59,7 @@ impl World {
     /// Lets a removed member give up its data and start empty, if `poll` allows that.
     pub fn dispose_of_data(&mut self, index: Index, poll: &Poll) {
         let node = &self.nodes[index].auto;
-        let held = node.held.as_ref().map(|(lineage, _)| (node.cluster_id, lineage));
+        let held = node.held.as_ref().map(|(lineage, ..)| (node.cluster_id, lineage));
         let disposal = dispose(&name(node.machine), held, poll);
         if disposal == Disposal::Wait {
             return;

@@ -62,6 +62,13 @@ impl World {
         }
     }
 
+    /// Extends the list of every machine to include `machine`.
+    pub fn declare(&mut self, machine: usize) {
+        trace_event!(self, "the operator declares machine {machine}");
+        self.auto().size = self.auto().size.max(machine + 1);
+        (0..MACHINES).for_each(|machine| self.reload(machine));
+    }
+
     /// Gives a machine the operator's list, and switches it on or off. A machine that is switched off keeps its disk.
     pub fn reload(&mut self, machine: usize) {
         let (index, size) = (self.node_at(machine), self.auto().size);
@@ -134,18 +141,23 @@ impl World {
             self.reload(machine);
         }
         let (healed, may_need_operator) = (self.now, self.auto().is_overwhelmed || self.epoch.may_fork);
-        let size = self.auto().size;
         let (mut unsettled_at, mut led_at, mut backoff_until) = (healed, healed, healed);
         // Stay converged for longer than a request can wait, so that no earlier step is still pending.
         while self.now < unsettled_at + self.scaled_timeout(2 * S) {
             self.run_until(self.now + 100 * MS);
             let nodes: Vec<Index> = (0..MACHINES).map(|machine| self.node_at(machine)).collect();
-            if nodes.iter().any(|index| self.is_healthy(*index)) {
+            let healthy = nodes.iter().position(|index| self.is_healthy(*index));
+            if healthy.is_some_and(|machine| machine < self.auto().size) {
                 led_at = self.now;
             } else if may_need_operator && self.now >= led_at + self.swarm.stretched(OPERATOR_WAITS) {
                 led_at = self.now;
-                self.recover_from_quorum_loss();
+                match healthy {
+                    // The list has shrunk since a recovery, and no longer includes the recovered member.
+                    Some(machine) => self.declare(machine),
+                    None => self.recover_from_quorum_loss(),
+                }
             }
+            let size = self.auto().size;
             if self.is_as_declared(size) {
                 continue;
             }

@@ -25,7 +25,7 @@ impl<W> Replica<W> {
         }
         self.pending.mark_in_doubt(leader, change.doubted_since);
         // Requeue the reads before `redirect_peers`, which rejects only those that are waiting.
-        self.reads.requeue_after_leader_change();
+        self.reads.requeue_after_leader_change(self.raft.committed());
         if change.previous == own {
             let last_elected = self.known_leader.last_elected();
             self.departures

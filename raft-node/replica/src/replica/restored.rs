@@ -12,7 +12,11 @@ use crate::{elections::unanimous::Standing, member_id::MemberId, replication::hi
 impl<W> Replica<W> {
     /// Returns whether a frame with `stamp` is of this member's history. Any other frame must be ignored.
     pub(super) fn is_of_same_history(&mut self, from: MemberId, stamp: &Stamp) -> bool {
+        let was_diverged = self.history.is_diverged();
         let is_same = self.history.admits(stamp, &mut self.raft);
+        if self.history.is_diverged() && !was_diverged {
+            self.withdraw_evidence();
+        }
         if !is_same {
             self.rollback.forget_witness(from);
         } else if let Some(peer) = stamp.lineage.as_ref().filter(|_| self.rollback.is_fenced()) {
@@ -21,6 +25,22 @@ impl<W> Replica<W> {
             self.raft.learn_commits(peer);
         }
         is_same
+    }
+
+    /// Shows every peer the abandoned history, before this member falls silent. A peer that it has fenced would otherwise
+    /// wait for it.
+    fn withdraw_evidence(&mut self) {
+        let members = self.members.table().members.iter().map(|member| MemberId(member.id));
+        for peer in members.filter(|peer| *peer != self.raft.id()) {
+            let frame = PeerFrame {
+                lineage: Some(self.raft.lineage()),
+                ..Body::Watermark(Watermark::default()).into()
+            };
+            // A response to a leader takes either lane, and must not arrive after this frame.
+            for lane in [Lane::Urgent, Lane::Bulk] {
+                self.outbox.send(peer, lane, frame.clone());
+            }
+        }
     }
 
     pub(super) fn check_watermark(&mut self, witness: MemberId, evidence: Watermark) {

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   sender                                          its frames carry   the receiver
-//!   has no leader                                   its lineage        ignores a sender with another history
+//!   neither leads nor follows the receiver          its lineage        ignores a sender with another history
 //!   leader; the receiver lacks its term             its lineage        follows only if the leader has all its commits
 //!   leader; the receiver has acknowledged its term  the term's ID      was rolled back unless its log ends in that term
 //!   follower that acknowledges an entry             its term's ID      counts it only if it has the same entry
@@ -108,7 +108,7 @@ pub fn stamp(message: &Message, raft: &Raft) -> Option<Stamp> {
         return Some(Stamp { term_id, lineage: None });
     }
     if !is_from_leader(message) {
-        let lineage = raft.leader().is_none().then(|| raft.lineage());
+        let lineage = (raft.leader() != Some(MemberId(message.to))).then(|| raft.lineage());
         return Some(Stamp { term_id: 0, lineage });
     }
     let own = raft.terms().last_term();

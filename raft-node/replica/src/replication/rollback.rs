@@ -156,7 +156,7 @@ impl Rollback {
         for peer in members.filter(|peer| *peer != raft.id()) {
             let frame = PeerFrame {
                 receiver_watermark: self.watermark_of(peer),
-                lineage: raft.leader().is_none().then(|| raft.lineage()),
+                lineage: Some(raft.lineage()),
                 ..Body::Watermark(own).into()
             };
             outbox.send(peer, Lane::Bulk, frame);

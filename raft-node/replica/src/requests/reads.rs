@@ -353,13 +353,16 @@ impl<W> Reads<W> {
 impl<W> Reads<W> {
     /// Requeues the reads in open `ReadIndex` rounds and in requests to the leader, which a leader change invalidates.
     /// Confirmed lease requests are requeued too, because only the current leader can respond to them.
-    pub fn requeue_after_leader_change(&mut self) {
+    ///
+    /// So are the reads whose index is above `committed`. They need a leader anyway, and one that was restored from a copy
+    /// may never reach that index.
+    pub fn requeue_after_leader_change(&mut self, committed: u64) {
         let in_rounds = take(&mut self.rounds).into_iter().flat_map(|(_, reads)| reads);
         let sent = take(&mut self.in_flight).into_values().flat_map(|sent| sent.reads);
         let mut again: Vec<Read<W>> = in_rounds.chain(sent.map(|(_, read)| read)).collect();
         again.extend(self.take_undecided().into_iter().map(|(_, read)| read));
-        for reads in self.confirmed.values_mut() {
-            again.extend(reads.extract_if(.., |read| read.kind != ReadKind::Index));
+        for (index, reads) in &mut self.confirmed {
+            again.extend(reads.extract_if(.., |read| read.kind != ReadKind::Index || *index > committed));
         }
         self.retry(again);
     }

@@ -367,3 +367,74 @@ fn learner_forgets_a_silent_leader() {
     trio.run_only(&[3], 100);
     assert_eq!(trio.status(3).leader, None);
 }
+
+#[test]
+fn member_with_an_abandoned_history_does_not_leave_the_new_leader_fenced() {
+    let (mut trio, _) = term_won_twice();
+    // Member 3 was paused, and now responds to what member 1 sent before the restore.
+    let (term, index) = (trio.status(3).term, trio.status(3).last_index);
+    let frame = PeerFrame {
+        receiver_watermark: Some(Watermark {
+            term,
+            entry_term: term,
+            index,
+        }),
+        ..Body::Watermark(Watermark::default()).into()
+    };
+    let lineage = Some(trio.status(1).lineage());
+    let from_leader = PeerFrame {
+        term_id: trio.status(1).lineage().last_term().id,
+        lineage,
+        ..Body::Watermark(Watermark::default()).into()
+    };
+    trio.deliver(Sent { from: 3, to: 1, frame });
+    assert!(trio.status(1).is_fenced);
+    trio.peer(3).replica.raft().become_follower();
+    trio.deliver(Sent {
+        from: 1,
+        to: 3,
+        frame: from_leader,
+    });
+    trio.settle();
+    assert_eq!((trio.status(3).is_diverged, trio.status(1).is_fenced), (true, false));
+}
+
+#[test]
+fn member_with_an_abandoned_history_and_a_leader_fences_no_other_member() {
+    let (mut trio, _) = term_won_twice();
+    for id in IDS {
+        let watermark = Watermark {
+            term: trio.status(3).term,
+            entry_term: trio.status(3).term,
+            index: trio.status(3).last_index,
+        };
+        let frame = Body::Watermark(watermark).into();
+        trio.deliver(Sent { from: id, to: 3, frame });
+    }
+    trio.now += limits::WATERMARK_EVERY;
+    trio.tick(3);
+    assert!(trio.status(3).leader.is_some());
+    trio.settle_if(|sent| sent.from == 3);
+    assert_eq!([1, 2].map(|id| trio.status(id).rollbacks), [0, 0]);
+}
+
+#[test]
+fn read_index_from_before_a_restore_is_requested_again() {
+    let mut trio = Trio::led();
+    trio.write(1);
+    let copies = IDS.map(|id| trio.copy(id));
+    for waiter in 2..8 {
+        trio.propose(1, put("abandoned"), waiter);
+        trio.settle_if(|sent| sent.to != 3);
+    }
+    trio.read(3, 9);
+    trio.settle_if(|sent| sent.to != 3 || sent.is_reply());
+    assert_eq!(trio.answer(9), None);
+    for id in [1, 2] {
+        trio.restore(id, copies[id as usize - 1].clone());
+    }
+    trio.elect(2, 3);
+    trio.peer(3).replica.raft().become_follower();
+    trio.run_only(&IDS, 20);
+    assert_eq!(trio.answer(9), Some(Answer::Read));
+}

@@ -100,7 +100,7 @@ impl World {
 
     /// Checks what a removed member does with its data. `peers` are the members that have reported a leader to it.
     pub fn check_disposal(&self, index: Index, disposal: Disposal, peers: &[Index]) {
-        let Some((_, committed)) = self.nodes[index].auto.held else {
+        let Some((_, committed, last)) = self.nodes[index].auto.held else {
             return;
         };
         let has_writes =
@@ -110,8 +110,10 @@ impl World {
             "member {index} sets its data aside for deletion, although the cluster lacks its entry {}",
             committed.index
         );
+        // No member can tell an entry that Raft has overwritten from one that a restored quorum has forgotten.
+        let is_overwritten = |peer: &Index| !self.branch(*peer).entries.holds(last);
         assert!(
-            disposal != Disposal::Keep || self.epoch.may_fork,
+            disposal != Disposal::Keep || self.epoch.may_fork || peers.iter().any(is_overwritten),
             "member {index} keeps its data for an operator, although nothing was lost"
         );
     }

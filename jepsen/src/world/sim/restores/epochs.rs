@@ -40,6 +40,9 @@ struct Seen {
     position: Position,
     /// The hash of a write's command.
     command: Option<u64>,
+    /// The branch that served a read while two clusters may have been serving. It can be stale without any entry of its
+    /// own, because the other cluster has more.
+    side: Option<usize>,
 }
 
 impl World {
@@ -101,10 +104,14 @@ impl World {
                 Some(RequestKind::Write(command)) => Some(command_hash(command)),
                 _ => None,
             };
+            let is_split = self.epoch.may_split && self.epoch.may_fork && self.judge.branches.len() > 1;
+            let read = open.filter(|_| is_split && command.is_none());
+            let side = read.map(|open| self.branch_number(open.at));
             self.epoch.seen.push(Seen {
                 record: self.judge.history.len(),
                 position,
                 command,
+                side,
             });
         }
     }
@@ -114,9 +121,9 @@ impl World {
         let (main, has_forked) = (self.judge.main(), self.judge.branches.len() > 1);
         let mut seen = self.epoch.seen.iter().peekable();
         let records = self.judge.history.iter().enumerate().filter_map(|(number, record)| {
-            let abandoned = seen
-                .next_if(|seen| seen.record == number)
-                .filter(|seen| !main.entries.holds(seen.position));
+            let abandoned = seen.next_if(|seen| seen.record == number).filter(|seen| {
+                !main.entries.holds(seen.position) || seen.side.is_some_and(|side| side != self.judge.main)
+            });
             match (record, abandoned) {
                 // The clients' watches have all ended with the first epoch.
                 (Record::Watch(watch), _) if watch.watcher != 0 && has_forked => None,

@@ -5,12 +5,12 @@ use kv::Store;
 use proto::node::{Member, RunningMember};
 use replica::{
     log::{Log as _, Recovered},
-    quorum_loss::{Refusal, choose_survivor},
+    quorum_loss::{Refusal, check_is_declared, choose_survivor},
     replay,
 };
 
 use crate::world::sim::{
-    auto::{MACHINES, Phase, peer_urls},
+    auto::{MACHINES, Phase, declared, peer_urls},
     engine::SimEngine,
     member::Process,
     world::{Index, World, id_of, index_of, trace_event},
@@ -19,18 +19,22 @@ use crate::world::sim::{
 impl World {
     /// Runs the recovery on a healed cluster.
     pub fn recover_from_quorum_loss(&mut self) {
-        self.recover((0..MACHINES).collect());
+        self.recover(0, (0..MACHINES).collect());
     }
 
     /// Runs the recovery with the members that `machine` can reach. The others may well have a quorum.
     pub fn recover_through(&mut self, machine: usize) {
         if self.auto().cluster_id.is_some() {
-            self.recover((0..MACHINES).filter(|peer| self.cut[machine][*peer] == 0).collect());
+            self.recover(
+                machine,
+                (0..MACHINES).filter(|peer| self.cut[machine][*peer] == 0).collect(),
+            );
         }
     }
 
-    /// Runs the recovery on `machines`, unless it is refused. If it reports a conflict, names either member.
-    fn recover(&mut self, machines: Vec<usize>) {
+    /// Runs the recovery through `endpoint` on `machines`, unless it is refused. If it reports a conflict, names either
+    /// member. If it reports an undeclared member, adds that to the list.
+    fn recover(&mut self, endpoint: usize, machines: Vec<usize>) {
         let reachable = machines
             .into_iter()
             .filter_map(|machine| self.report(self.node_at(machine)));
@@ -51,14 +55,25 @@ impl World {
             }
             Err(_) => return,
         };
+        let (index, declares) = (index_of(chosen), self.auto().machines[endpoint].declares);
+        if check_is_declared(&self.entry_of(index), &declared(declares)).is_err() {
+            return self.declare(self.machine_of(index));
+        }
         self.check_quorum_is_lost(&survivors);
-        let index = index_of(chosen);
         self.check_one_cluster(index);
         self.begin_epoch();
         self.epoch.may_split |= self.is_faulty;
         self.judge.restores.recoveries += 1;
         self.nodes[index].auto.is_chosen = true;
         self.restart_as(index, Phase::Data);
+    }
+
+    fn entry_of(&self, index: Index) -> Member {
+        Member {
+            id: id_of(index),
+            peer_urls: peer_urls(self.machine_of(index)),
+            ..Member::default()
+        }
     }
 
     fn survivor(&self, id: u64) -> &Process {
@@ -108,12 +123,7 @@ impl World {
         });
         replayed.unwrap_or_else(|why| panic!("member {index}: {why}"));
         // The revision is not raised, because the checkers expect consecutive revisions.
-        let own = Member {
-            id: id_of(index),
-            peer_urls: peer_urls(self.machine_of(index)),
-            ..Member::default()
-        };
-        store.keep_only(&own, self.now.as_millis() as u64, None);
+        store.keep_only(&self.entry_of(index), self.now.as_millis() as u64, None);
         let branch = self.judge.fork(store);
         branch.tables.push(found.last.index, store.membership());
         if let Some(last) = branch.canon.last_mut() {
