@@ -12,7 +12,7 @@
 //!
 //! Frames are parsed in the parent module. Other header fields are skipped.
 
-use std::ops::Range;
+use std::borrow::Cow;
 use tonic::codegen::http::uri;
 
 /// Index of `:authority` in the static table. The entry has an empty value.
@@ -38,32 +38,26 @@ pub struct Table {
     is_authority: u128,
 }
 
-/// The position of an invalid authority in a header block, and its replacement.
-///
-/// The replacement is no longer than the original, so `h2` never evicts a table entry that the client still has. The
-/// exception is an empty authority, which grows by 1 byte.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Repair {
-    pub range: Range<usize>,
-    pub replacement: &'static [u8],
-}
-
-impl Repair {
-    fn new(range: Range<usize>, replacement: &'static [u8]) -> Self {
-        Self { range, replacement }
-    }
-}
-
 impl Table {
-    /// Scans a header block for `:authority`. Returns `Some(Ok(table))` with the updated table if the block needs no
-    /// repair, `Some(Err(repair))` if the authority must be replaced, and `None` if the block is not valid HPACK.
-    pub fn read(mut self, block: &[u8]) -> Option<Result<Self, Repair>> {
+    /// Replaces every invalid `:authority` in a header block, in one pass. Returns the updated table and the block,
+    /// which is borrowed if it needs no repair. Returns `None` if the block is not valid HPACK.
+    ///
+    /// A replacement is no longer than the original, so `h2` never evicts a table entry that the client still has. The
+    /// exception is an empty authority, which grows by 1 byte.
+    pub fn repair(mut self, block: &[u8]) -> Option<(Self, Cow<'_, [u8]>)> {
         let mut fields = Fields { block, at: 0 };
+        // `repaired` stands for the first `copied` bytes of the block.
+        let (mut repaired, mut copied) = (Vec::new(), 0);
+        let mut replace = |from, to, replacement| {
+            repaired.extend_from_slice(&block[copied..from]);
+            repaired.extend_from_slice(replacement);
+            copied = to;
+        };
         while let Some(&first) = block.get(fields.at) {
             let from = fields.at;
             if first & INDEXED != 0 {
                 if fields.integer(7)? == AUTHORITY {
-                    return Some(Err(Repair::new(from..fields.at, FIELD)));
+                    replace(from, fields.at, FIELD);
                 }
             } else if first & WITH_INDEXING == 0 && first & TABLE_SIZE != 0 {
                 fields.integer(5)?;
@@ -76,14 +70,18 @@ impl Table {
                 let from = fields.at;
                 let value = fields.string()?;
                 if is_authority && !is_valid_authority(value)? {
-                    return Some(Err(Repair::new(from..fields.at, VALUE)));
+                    replace(from, fields.at, VALUE);
                 }
                 if adds_entry {
                     self.is_authority = self.is_authority << 1 | u128::from(is_authority);
                 }
             }
         }
-        Some(Ok(self))
+        if repaired.is_empty() {
+            return Some((self, Cow::Borrowed(block)));
+        }
+        repaired.extend_from_slice(&block[copied..]);
+        Some((self, Cow::Owned(repaired)))
     }
 
     fn is_authority(self, entry: usize) -> bool {

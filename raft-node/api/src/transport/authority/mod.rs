@@ -20,7 +20,7 @@
 
 mod hpack;
 
-use self::hpack::{Repair, Table};
+use self::hpack::Table;
 use crate::limits::HEADER_BLOCK_BYTES_MAX;
 use std::borrow::Cow;
 use tokio::io::ReadBuf;
@@ -35,6 +35,9 @@ const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
+/// Maximum number of frames in a header block, which is also the limit of `h2`. An incomplete block is parsed again
+/// after every read, so that must be cheap.
+const BLOCK_FRAMES_MAX: usize = 7;
 
 /// Per-connection filter that detects the protocol and repairs invalid authorities.
 #[derive(Default)]
@@ -75,8 +78,8 @@ enum Step {
     /// The input is incomplete; wait for more.
     Wait,
     /// Replace the given number of input bytes, which hold a header block that `h2` would reject, with the given
-    /// repaired frame.
-    Replace(usize, Vec<u8>),
+    /// repaired frame, and continue with the given table.
+    Replace(usize, Vec<u8>, Table),
 }
 
 impl AuthorityFilter {
@@ -112,13 +115,23 @@ impl AuthorityFilter {
     pub fn hold(&mut self, bytes: &[u8]) {
         self.buffered.extend_from_slice(bytes);
         let mut buffered = std::mem::take(&mut self.buffered);
-        while self.ready < buffered.len() {
-            match self.step(&buffered[self.ready..]) {
-                Step::Pass(bytes) => self.ready += bytes,
+        // `repaired` stands for the first `copied` bytes. Replacing in place would move the rest once per request.
+        let (mut repaired, mut copied, mut at) = (Vec::new(), 0, self.ready);
+        while at < buffered.len() {
+            match self.step(&buffered[at..]) {
+                Step::Pass(bytes) => at += bytes,
                 Step::Wait => break,
-                // The next iteration inspects the repaired frame and passes it on to `h2`.
-                Step::Replace(bytes, request) => drop(buffered.splice(self.ready..self.ready + bytes, request)),
+                Step::Replace(bytes, frame, table) => {
+                    repaired.extend_from_slice(&buffered[copied..at]);
+                    repaired.extend(frame);
+                    at += bytes;
+                    (copied, self.table) = (at, table);
+                }
             }
+        }
+        self.ready = repaired.len() + at - copied;
+        if copied > 0 {
+            buffered.splice(..copied, repaired);
         }
         self.buffered = buffered;
     }
@@ -188,12 +201,14 @@ impl AuthorityFilter {
                 self.stop_inspecting(bytes)
             };
         };
-        match self.table.read(&block.fields) {
-            Some(Ok(table)) => {
+        match self.table.repair(&block.fields) {
+            // The block is interrupted or has too many frames, so `h2` will close the connection.
+            _ if block.flags & END_HEADERS == 0 => self.stop_inspecting(bytes),
+            Some((table, Cow::Borrowed(_))) => {
                 self.table = table;
                 Step::Pass(block.bytes)
             }
-            Some(Err(repair)) => Step::Replace(block.bytes, block.repaired(&repair)),
+            Some((table, Cow::Owned(fields))) => Step::Replace(block.bytes, block.with_fields(&fields), table),
             None => self.stop_inspecting(bytes),
         }
     }
@@ -239,17 +254,25 @@ impl<'a> Block<'a> {
     fn of(frames: &'a [u8]) -> Option<Self> {
         let first = Header::of(frames)?;
         let (mut flags, mut bytes) = (first.flags, FRAME_HEADER_BYTES + first.length);
-        let mut fields = Cow::Borrowed(fields(&first, frames.get(FRAME_HEADER_BYTES..bytes)?));
-        while flags & END_HEADERS == 0 {
+        let mut fragments: [&[u8]; BLOCK_FRAMES_MAX] = Default::default();
+        fragments[0] = fields(&first, frames.get(FRAME_HEADER_BYTES..bytes)?);
+        for fragment in &mut fragments[1..] {
+            if flags & END_HEADERS != 0 {
+                break;
+            }
             let next = Header::of(&frames[bytes..])?;
             if (next.kind, next.stream) != (CONTINUATION, first.stream) {
-                // The block lacks `END_HEADERS`, so `h2` will reject it.
                 break;
             }
             let from = bytes + FRAME_HEADER_BYTES;
             (flags, bytes) = (next.flags, from + next.length);
-            fields.to_mut().extend_from_slice(frames.get(from..bytes)?);
+            *fragment = frames.get(from..bytes)?;
         }
+        let fields = if first.flags & END_HEADERS == 0 {
+            Cow::Owned(fragments.concat())
+        } else {
+            Cow::Borrowed(fragments[0])
+        };
         Some(Self {
             stream: first.stream,
             flags: first.flags & END_STREAM | flags & END_HEADERS,
@@ -258,11 +281,10 @@ impl<'a> Block<'a> {
         })
     }
 
-    /// Returns the repaired block as a single frame. Padding and priority are unused, so they are dropped.
-    fn repaired(&self, Repair { range, replacement }: &Repair) -> Vec<u8> {
-        let fields = [&self.fields[..range.start], replacement, &self.fields[range.end..]].concat();
+    /// Returns the block as a single frame with other `fields`. Padding and priority are unused, so they are dropped.
+    fn with_fields(&self, fields: &[u8]) -> Vec<u8> {
         let length = (fields.len() as u32).to_be_bytes();
-        [&length[1..], &[HEADERS, self.flags], self.stream, &fields].concat()
+        [&length[1..], &[HEADERS, self.flags], self.stream, fields].concat()
     }
 }
 
