@@ -143,12 +143,6 @@ impl Keys {
     pub fn claims(&self, token: &[u8]) -> Option<Value> {
         let (text, signature) = std::str::from_utf8(token).ok()?.rsplit_once('.')?;
         let (header, claims) = text.split_once('.')?;
-        let read = |part: &str| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(part).ok()?).ok();
-        // Accept only the configured method. Otherwise an attacker could forge an HMAC token with the public key as the
-        // secret.
-        if read(header)?.get("alg")?.as_str()? != self.method.name() {
-            return None;
-        }
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
         match (&self.public, &self.private) {
             (Some(key), _) => key.verify_sig(text.as_bytes(), &signature),
@@ -156,6 +150,12 @@ impl Keys {
             (None, _) => return None,
         }
         .ok()?;
+        // Parse only signed text, because a JSON tree can take 100 times its size. The header never selects the method:
+        // otherwise an attacker could forge an HMAC token with the public key as the secret.
+        let read = |part: &str| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(part).ok()?).ok();
+        if read(header)?.get("alg")?.as_str()? != self.method.name() {
+            return None;
+        }
         read(claims)
     }
 }
