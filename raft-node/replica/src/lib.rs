@@ -48,7 +48,7 @@ mod tests;
 mod time;
 
 pub use config::{Derived, QueueBytes, ReplicaConfig};
-pub use consensus::extend_with_log;
+pub use consensus::{codec::decode_message, extend_with_log};
 pub use elections::{
     timing::{request_timeout, scale_timeout},
     unanimous::{Standing, unanimous_term},

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kv::LogEntry;
 use prost::Message as _;
 use proto::node::{Command, CommandBatch, Member, Origin, Origins, TermStart, reconfigure::Change};
-use protobuf::Message as _;
+use protobuf::{CodedInputStream, Message as _};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, Message, Snapshot};
 
 use crate::log::EntryId;
@@ -135,4 +135,19 @@ pub fn end_of(snapshot: &Snapshot) -> EntryId {
 
 pub fn encode(message: &Message) -> Bytes {
     Bytes::from(message.write_to_bytes().expect("a raft message can always be encoded"))
+}
+
+/// Decodes a message from a peer. The message shares no memory with `bytes`, which would keep a whole frame alive.
+pub fn decode_message(bytes: &Bytes) -> Option<Message> {
+    // Only with a `Bytes` source and a limit does the decoder check a field's length before it allocates up to 10 MB.
+    let mut stream = CodedInputStream::from_carllerche_bytes(bytes);
+    stream.push_limit(bytes.len() as u64).ok()?;
+    let mut message = Message::parse_from(&mut stream).ok()?;
+    let entries = message.entries.iter_mut();
+    let fields = entries.flat_map(|entry| [&mut entry.data, &mut entry.context]);
+    let snapshot = message.snapshot.as_mut().map(|snapshot| &mut snapshot.data);
+    for field in fields.chain(snapshot).chain([&mut message.context]) {
+        *field = Bytes::copy_from_slice(field);
+    }
+    Some(message)
 }

@@ -1,18 +1,17 @@
 //! Drops or corrects messages that raft-rs 0.7.0 would mishandle. The comment on each check describes the failure that
 //! the check prevents.
 
-use protobuf::Message as _;
+use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 
-use crate::{consensus::Raft, member_id::MemberId};
+use crate::{
+    consensus::{Raft, codec::decode_message},
+    member_id::MemberId,
+};
 
 /// Decodes the Raft message in a frame that member `own` received from `from`. Returns `None` if it is invalid.
-pub fn decode(bytes: &[u8], from: MemberId, own: MemberId) -> Option<Message> {
-    let mut message = Message::default();
-    // Parse by copying. `merge_from_carllerche_bytes` would share the buffer and keep the whole frame alive.
-    if message.merge_from_bytes(bytes).is_err() || message.from != from.0 || message.to != own.0 {
-        return None;
-    }
+pub fn decode(bytes: &Bytes, from: MemberId, own: MemberId) -> Option<Message> {
+    let message = decode_message(bytes).filter(|message| message.from == from.0 && message.to == own.0)?;
     match message.get_msg_type() {
         // Members never send each other these message types (see `reads.rs` and `pending.rs` in `requests`).
         MessageType::MsgPropose

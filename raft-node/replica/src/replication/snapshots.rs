@@ -7,7 +7,6 @@
 
 use bytes::Bytes;
 use proto::node::Membership;
-use protobuf::Message as _;
 use raft::{
     SnapshotStatus,
     eraftpb::{Message, MessageType},
@@ -17,7 +16,7 @@ use super::checkpoints::Checkpoints;
 use crate::{
     consensus::{
         Raft,
-        codec::{encode, end_of},
+        codec::{decode_message, encode, end_of},
     },
     log::EntryId,
     member_id::MemberId,
@@ -46,7 +45,7 @@ pub struct ArrivedSnapshot {
 impl ArrivedSnapshot {
     /// Decodes the message that came with the files that member `own` received from `from`.
     pub fn decode(bytes: &Bytes, from: MemberId, own: MemberId) -> Option<Self> {
-        let message = Message::parse_from_bytes(bytes).ok()?;
+        let message = decode_message(bytes)?;
         let is_valid =
             message.from == from.0 && message.to == own.0 && message.get_msg_type() == MessageType::MsgSnapshot;
         Some(Self {
