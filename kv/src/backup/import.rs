@@ -16,7 +16,7 @@ use proto::{
 };
 
 use super::{
-    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, FINISHED_COMPACT, KEY, LEASE, META,
+    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, FINISHED_COMPACT, KEY, LEASE, META, REVISION_MAX,
     SCHEDULED_COMPACT, change_of,
 };
 use crate::{
@@ -124,6 +124,10 @@ impl<E: Engine> Loader<'_, E> {
 
     fn change(&mut self, key: &Bytes, value: Bytes) -> Result<(), FileError> {
         let (at, is_delete) = change(key)?;
+        // A put and a delete with one revision have different keys in the file, but could never be exported again.
+        if self.last.last().is_some_and(|(last, ..)| *last == at) {
+            return Err(damaged("the revision of a key"));
+        }
         if at.main > self.revision || self.last.first().is_some_and(|(last, ..)| last.main != at.main) {
             self.last.clear();
             self.revision = self.revision.max(at.main);
@@ -206,7 +210,11 @@ fn other_rows(file: &Reader) -> Result<Vec<(Bytes, Bytes)>, FileError> {
         if key == AUTH_ENABLED {
             state.is_enabled = value == [1][..];
         } else if key == AUTH_REVISION {
-            state.revision = value.try_get_u64().map_err(|_| damaged("the revision of users"))?;
+            let revision = value
+                .try_get_u64()
+                .ok()
+                .filter(|revision| *revision <= REVISION_MAX as u64);
+            state.revision = revision.ok_or_else(|| damaged("the revision of users"))?;
         }
     }
     state.revision = state.revision.max(1);

@@ -60,6 +60,9 @@ const AUTH_REVISION: &str = "authRevision";
 const FINISHED_COMPACT: &str = "finishedCompactRev";
 const SCHEDULED_COMPACT: &str = "scheduledCompactRev";
 
+/// Highest revision that a snapshot or an archive can hold. It leaves room for centuries of further writes.
+pub const REVISION_MAX: i64 = i64::MAX - (1 << 56);
+
 /// Suffix that marks a key in the `key` bucket as a delete.
 const TOMBSTONE: u8 = b't';
 /// Length of a put's key in the `key` bucket. A delete's key is 1 byte longer.
@@ -80,7 +83,7 @@ fn change_of(key: &[u8]) -> Option<(Revision, bool)> {
     let (numbers, rest) = key.split_at_checked(CHANGE_KEY_BYTES)?;
     let number = |from: usize| {
         let bytes = numbers[from..from + 8].try_into().ok()?;
-        Some(i64::from_be_bytes(bytes)).filter(|number| *number >= 0)
+        Some(i64::from_be_bytes(bytes)).filter(|number| (0..=REVISION_MAX).contains(number))
     };
     let at = Revision {
         main: number(0)?,

@@ -19,6 +19,8 @@ use crate::engine::FileError;
 const PAGE_BYTES_LOG2: std::ops::RangeInclusive<u32> = 9..=16;
 /// Maximum tree depth, greater than that of any valid file.
 const DEPTH_MAX: usize = 64;
+/// Maximum number of buckets. etcd has fewer than 20. In a corrupt file, each of them can span the whole file.
+const BUCKETS_MAX: usize = 64;
 
 /// An open bbolt file.
 #[derive(Debug)]
@@ -63,6 +65,9 @@ impl Reader {
         }
         let mut buckets = Vec::new();
         for row in reader.rows_below(Start::Page(meta.root), IS_BUCKET) {
+            if buckets.len() == BUCKETS_MAX {
+                return Err(reader.damaged(&format!("not a snapshot: it has more than {BUCKETS_MAX} buckets")));
+            }
             buckets.push(row?);
         }
         reader.buckets = buckets;
@@ -99,7 +104,7 @@ impl Reader {
             start: Some(start),
             nodes: Vec::new(),
             flags,
-            last_key: None,
+            last_key: Bytes::new(),
             pages_left: self.pages,
         }
     }
@@ -272,13 +277,19 @@ impl Node {
         })
     }
 
-    /// Returns the offset at which the elements' data ends, or `None` if the node is malformed.
+    /// Returns the number of bytes that the node needs, or `None` if it is malformed. Elements that overlap count
+    /// separately, so that the records of a page are never larger than the page.
     fn data_end(&self) -> Option<usize> {
         if ![LEAF, BRANCH].contains(&self.flags) {
             return None;
         }
-        let mut ends = (0..self.count).map(|index| self.element(index).map(|element| element.value_end));
-        ends.try_fold(HEADER_BYTES, |most, end| Some(most.max(end?)))
+        let (mut last, mut total) = (0, HEADER_BYTES);
+        for index in 0..self.count {
+            let element = self.element(index)?;
+            last = last.max(element.value_end);
+            total += ELEMENT_BYTES + element.value_end - element.key.start;
+        }
+        Some(last.max(total))
     }
 }
 
@@ -290,17 +301,20 @@ pub struct Rows<'a> {
     nodes: Vec<Node>,
     /// The flags that every leaf element must have.
     flags: u32,
-    last_key: Option<Bytes>,
-    /// Number of pages that may still be visited. This limit prevents an endless loop if a corrupt tree has a cycle.
+    /// The previous key. It starts empty, because bbolt allows no empty key.
+    last_key: Bytes,
+    /// Number of pages that may still be read. This limit prevents an endless loop if a corrupt tree has a cycle.
     pages_left: u64,
 }
 
 impl Rows<'_> {
     fn go_to(&mut self, page: u64) -> Result<(), FileError> {
-        let left = self.pages_left.checked_sub(1);
+        let node = self.reader.node(page)?;
+        let pages = (node.page.len() as u64).div_ceil(self.reader.page_bytes);
+        let left = self.pages_left.checked_sub(pages);
         let left = left.filter(|_| self.nodes.len() < DEPTH_MAX);
         self.pages_left = left.ok_or_else(|| self.reader.damaged("its page references form a cycle"))?;
-        self.nodes.push(self.reader.node(page)?);
+        self.nodes.push(node);
         Ok(())
     }
 
@@ -341,11 +355,10 @@ impl Rows<'_> {
                 node.page.slice(element.key.clone()),
                 node.page.slice(element.key.end..element.value_end),
             );
-            let is_ascending = self.last_key.as_ref().is_none_or(|last| *last < key);
-            if !is_ascending || element.flags != self.flags {
+            if key <= self.last_key || element.flags != self.flags {
                 return Err(self.reader.damaged("its records are out of order"));
             }
-            self.last_key = Some(key.clone());
+            self.last_key = key.clone();
             return Ok(Some((key, value)));
         }
         Ok(None)
