@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, rc::Rc};
 
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput};
 
-/// Maximum nesting depth. A valid configuration has 2 levels.
+/// Maximum nesting depth, also through aliases, because dropping a tree recurses. A valid configuration has 2 levels.
 const DEPTH_MAX: usize = 16;
 
 /// A YAML value.
@@ -42,13 +42,17 @@ pub fn read(text: &str) -> Result<Part, SyntaxError> {
     let mut reader = Reader {
         events: Parser::new_from_str(text),
         anchors: BTreeMap::new(),
+        deepest: 0,
     };
     reader.document().map_err(|broken| explained(text, broken))
 }
 
 struct Reader<'a> {
     events: Parser<'a, StrInput<'a>>,
-    anchors: BTreeMap<usize, Rc<Node>>,
+    /// Each anchored node, and its number of levels.
+    anchors: BTreeMap<usize, (Rc<Node>, usize)>,
+    /// The greatest depth reached in the current node, also through aliases.
+    deepest: usize,
 }
 
 impl<'a> Reader<'a> {
@@ -80,32 +84,32 @@ impl<'a> Reader<'a> {
 
     fn part(&mut self, event: Event<'a>, line: usize, depth: usize) -> Result<Part, SyntaxError> {
         let broken = |why: String| Err(SyntaxError { line, why });
-        if depth > DEPTH_MAX {
+        let levels = match event {
+            Event::Alias(anchor) => self.anchors.get(&anchor).map_or(0, |(_, levels)| *levels),
+            _ => 0,
+        };
+        if depth + levels > DEPTH_MAX {
             return broken(format!("it is nested more than {DEPTH_MAX} deep"));
         }
+        let deepest_before = std::mem::replace(&mut self.deepest, depth + levels);
         let (node, anchor) = match event {
             Event::Scalar(text, style, anchor, _) => {
                 let (text, is_quoted) = (text.into_owned(), style != ScalarStyle::Plain);
-                (Node::Scalar { text, is_quoted }, anchor)
+                (Rc::new(Node::Scalar { text, is_quoted }), anchor)
             }
-            Event::SequenceStart(anchor, _) => (self.list(depth)?, anchor),
-            Event::MappingStart(anchor, _) => (self.map(depth)?, anchor),
-            Event::Alias(anchor) => {
-                return match self.anchors.get(&anchor) {
-                    Some(node) => Ok(Part {
-                        node: Rc::clone(node),
-                        line,
-                    }),
-                    None => broken("an alias is inside its own anchor".to_owned()),
-                };
-            }
+            Event::SequenceStart(anchor, _) => (Rc::new(self.list(depth)?), anchor),
+            Event::MappingStart(anchor, _) => (Rc::new(self.map(depth)?), anchor),
+            Event::Alias(anchor) => match self.anchors.get(&anchor) {
+                Some((node, _)) => (Rc::clone(node), 0),
+                None => return broken("an alias is inside its own anchor".to_owned()),
+            },
             other => return broken(format!("a value is needed, not {other:?}")),
         };
-        let node = Rc::new(node);
         // 0 means that the node has no anchor.
         if anchor > 0 {
-            self.anchors.insert(anchor, Rc::clone(&node));
+            self.anchors.insert(anchor, (Rc::clone(&node), self.deepest - depth));
         }
+        self.deepest = self.deepest.max(deepest_before);
         Ok(Part { node, line })
     }
 
@@ -219,6 +223,7 @@ mod tests {
             ("a: &x {b: 1}\nc:\n  <<: *x\n", 3, "merge keys"),
             ("[x]: 1\n", 1, "a key must be a string"),
             (&"[".repeat(100), 1, "deep"),
+            (&format!("[&a x, {}]", "&b [*a], &a [*b], ".repeat(10)), 1, "deep"),
         ] {
             let broken = read(text).unwrap_err();
             assert!(broken.why.contains(why), "{text:?}: {broken:?}");

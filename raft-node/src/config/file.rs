@@ -23,6 +23,9 @@ use super::{
     text,
 };
 
+/// Maximum factor by which aliases may multiply the keys and values of a file.
+const EXPANSION_MAX: usize = 8;
+
 type Section = (&'static str, &'static [(&'static str, &'static str)]);
 
 /// The file's sections, each with its keys and the flags that they set.
@@ -82,6 +85,7 @@ pub fn read(path: &Path) -> Result<FromFile, StartError> {
     let mut reader = Reader {
         path: &shown,
         given: FromFile::default(),
+        bytes_left: EXPANSION_MAX * text.len(),
     };
     match &*whole.node {
         Node::Map(entries) => reader.top(entries)?,
@@ -94,6 +98,8 @@ pub fn read(path: &Path) -> Result<FromFile, StartError> {
 struct Reader<'a> {
     path: &'a str,
     given: FromFile,
+    /// Size of the text that may still be copied. An alias is small, but each use copies the text of its anchor.
+    bytes_left: usize,
 }
 
 impl Reader<'_> {
@@ -122,6 +128,8 @@ impl Reader<'_> {
         };
         for (key, part) in entries {
             let path = format!("{name}.{key}");
+            // Even the shortest key costs a warning.
+            self.spend(&path, part, key.len() + EXPANSION_MAX)?;
             match keys.iter().find(|(known, _)| known.eq_ignore_ascii_case(key)) {
                 Some((_, flag)) => {
                     let flag = FLAGS.iter().find(|known| known.name == *flag);
@@ -139,7 +147,10 @@ impl Reader<'_> {
         let text = match &*part.node {
             // etcd uses the default for an empty value.
             node if is_absent(node) => return Ok(()),
-            Node::Scalar { text, is_quoted } => scalar(flag, text, *is_quoted),
+            Node::Scalar { text, is_quoted } => {
+                self.spend(key, part, text.len())?;
+                scalar(flag, text, *is_quoted)
+            }
             Node::List(parts) if flag.kind() == Kind::List => self.list(key, parts)?,
             Node::List(_) | Node::Map(_) => {
                 let needed = match flag.kind() {
@@ -160,15 +171,25 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn list(&self, key: &str, parts: &[Part]) -> Result<String, StartError> {
+    fn list(&mut self, key: &str, parts: &[Part]) -> Result<String, StartError> {
         let mut texts = Vec::new();
         for part in parts {
             match &*part.node {
-                Node::Scalar { text, .. } => texts.push(text.as_str()),
+                Node::Scalar { text, .. } => {
+                    self.spend(key, part, text.len() + 1)?;
+                    texts.push(text.as_str());
+                }
                 _ => return Err(self.wrong(key, part, "each of its values is one text")),
             }
         }
         Ok(texts.join(","))
+    }
+
+    fn spend(&mut self, key: &str, part: &Part, bytes: usize) -> Result<(), StartError> {
+        let why = "aliases repeat too much of the file: write the values out";
+        let left = self.bytes_left.checked_sub(bytes);
+        self.bytes_left = left.ok_or_else(|| self.wrong(key, part, why))?;
+        Ok(())
     }
 
     fn unknown(&mut self, key: &str, part: &Part, known: impl Iterator<Item = &'static str>) {

@@ -6,8 +6,13 @@ const LIKENESS_MIN: f64 = 0.6;
 /// Returns the known word that is most similar to `word`, if any is similar enough.
 pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let word = word.to_lowercase();
+    let letters = word.chars().count();
     let likeness = |known: &str| {
         let known = known.to_lowercase();
+        // Such a long word cannot be similar enough, and comparing takes time and memory for each of its letters.
+        if letters > 2 * known.len() {
+            return 0.0;
+        }
         let likeness = strsim::normalized_damerau_levenshtein(&word, &known);
         // A prefix also matches: `cert` suggests `cert-file`.
         let is_beginning = word.len() > 2 && known.starts_with(&word);
