@@ -17,7 +17,7 @@ ARM64_BIN := $(CARGO_TARGET_DIR)/$(ARM64)/$(PROFILE:dev=debug)
 SIMULATIONS := binary(judge) & test(/^sim::/) | test(/^simulation::/)
 
 .PHONY: help setup build build-arm64 dist run kubernetes clean lint msrv test test-compat test-builds test-faults test-simulated test-full test-old-releases test-operators \
-	judge judge-full sim model test-archive test-move test-etcd test-kubernetes test-large test-clients test-monitoring \
+	judge judge-full fuzz sim model test-archive test-move test-etcd test-kubernetes test-large test-clients test-monitoring \
 	test-packages test-helm test-arm64 test-patroni null bench bench-latency bench-apiserver bench-large bench-nodes bench-backup bench-flood bench-zones curve soak
 .DEFAULT_GOAL := help
 
@@ -128,6 +128,10 @@ judge-full: build ## 90 minutes of simulated and real faults on a quiet machine,
 	$(BUILD_JEPSEN)
 	well=0; $(JEPSEN) full --dipper $(JUDGED) --dir $(RESULTS) $(FULL) || well=$$?; \
 		$(JEPSEN) report --from $(RESULTS) --to $(RESULTS)/report && exit $$well
+
+FUZZ_SECONDS = 600
+fuzz: setup ## fuzz each parser for 10 minutes; FUZZ="jwt x509" selects targets, and FUZZ_SECONDS the time
+	scripts/fuzz $(FUZZ_SECONDS) $(FUZZ)
 
 sim: setup ## 1,000 simulated seeds with an optimized simulator
 	$(BUILD_JEPSEN)

@@ -53,6 +53,7 @@ use host::{
 pub use self::{
     advertised::{are_same_addresses, look_up, resolve},
     auto::AutoConfig,
+    file::read as read_file,
     logging::{LogConfig, LogFormat, LogOutput, Rotation},
     root_password::RootPassword,
     table::{Effect, FLAGS, Flag},

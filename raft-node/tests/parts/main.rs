@@ -6,6 +6,7 @@
 mod config;
 mod data_dir;
 mod discovery;
+mod fuzz;
 mod log;
 mod log_damage;
 mod peer;

@@ -43,10 +43,10 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use self::{
     address::Lookups,
-    certificate::Certificate,
     files::{Files, Stamp},
 };
 pub use self::{
+    certificate::Certificate,
     files::{is_supported_suite, now as seconds_since_1970},
     handshakes::Handshakes,
 };

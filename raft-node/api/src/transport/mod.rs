@@ -17,5 +17,6 @@ mod lifecycle;
 mod router;
 mod server;
 
+pub use authority::AuthorityFilter;
 pub use connection::Traffic;
 pub use server::{ServerHandle, serve};

@@ -54,6 +54,7 @@ pub use self::{
     auto::{AutoDir, AutoRecord, Contents, DivergedCopy, Held, Phase, Volumes},
     check::check,
     directory::directory_warnings,
+    etcd_wal::read_restored,
     format::{FORMAT_VERSION, FormatFile, Incarnation},
     importing::{begin_import, finish_import, pending_import},
     peers::{Amnesia, KnownPeers},
