@@ -9,6 +9,7 @@ mod encrypted;
 mod file;
 mod new_file;
 mod offline;
+mod scratch_file;
 
 use std::{
     io::{self, Write},
@@ -35,7 +36,9 @@ use tokio::{
 };
 
 pub use self::offline::{OfflineSnapshot, OfflineStep, save_offline};
-pub use self::{checksum::CHECKSUM_BYTES, encrypted::Cipher, file::SnapshotFile, new_file::NewFile};
+pub use self::{
+    checksum::CHECKSUM_BYTES, encrypted::Cipher, file::SnapshotFile, new_file::NewFile, scratch_file::ScratchFile,
+};
 use self::{checksum::ChecksumWriter, chunks::ChunkWriter};
 use crate::{limits, priority};
 
