@@ -43,6 +43,14 @@
 //! | every-member-builds-responses | followers and replay read the ranges and previous values of every write |
 //! | timing-ignores-round-trips | timeouts and campaign delays stay at their minimums on a slow network |
 //! | placement-without-backoff | leadership returns to a failing preferred zone after a fixed delay |
+//! | replay-ends-at-last-revision | a restore drops the changes to users and leases that follow the last write to a key |
+//! | alarms-not-archived | a restore has the alarms of its snapshot |
+//! | members-restore-a-revision | several members are restored to the newest revision instead of the newest log position |
+//! | stop-skips-archive | a clean stop leaves the last writes unarchived |
+//! | copied-times-trusted | a restore to a time trusts the modification times of a copied archive |
+//! | lost-objects-are-gaps | `snapshot verify` reports missing change objects only as a gap |
+//! | lost-heartbeat-is-a-gap | a restore stops at a lost object although it needs none of its changes |
+//! | timelines-need-a-snapshot | a timeline that lost its snapshots is ignored, so an older one is restored |
 
 #![allow(
     clippy::disallowed_types,

@@ -20,8 +20,12 @@ use crate::{
         record::{EventRef, Record, Revision},
     },
     history::journal,
+    mutants,
     read::view::View,
-    store::{apply::follow, writer::Writer},
+    store::{
+        apply::{self, follow},
+        writer::Writer,
+    },
 };
 
 /// Error: the changes after the requested position are no longer available.
@@ -95,6 +99,18 @@ impl<E: Engine> View<E> {
         }
         Ok(entries)
     }
+
+    /// Returns whether two views have the same revision, keys, leases, users and roles. Alarms are not compared, because
+    /// the changes that earlier releases archived lack them.
+    pub fn has_same_content(&self, other: &Self) -> bool {
+        let (own_auth, other_auth) = (self.auth(), other.auth());
+        self.revision() == other.revision()
+            && self.state.rows_hash == other.state.rows_hash
+            && self.lease_rows() == other.lease_rows()
+            && (own_auth.is_enabled(), own_auth.revision()) == (other_auth.is_enabled(), other_auth.revision())
+            && own_auth.users_encoded().eq(other_auth.users_encoded())
+            && own_auth.roles_encoded().eq(other_auth.roles_encoded())
+    }
 }
 
 fn change(at: Revision, row: &Bytes) -> ArchivedEvent {
@@ -167,15 +183,15 @@ impl<E: Engine> Store<E> {
 
 fn damaged(revision: i64) -> FileError {
     FileError::Damaged(format!(
-        "the archive is damaged: the entry for revision {revision} does not apply to the preceding state"
+        "the entry for revision {revision} does not apply to the preceding state"
     ))
 }
 
 fn replay<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry, last_revision: i64) -> Result<(), FileError> {
     let first = entry.journal.as_ref().map_or(0, |journal| journal.first);
     let is_whole = entry.place.is_some_and(|place| place.revision <= last_revision);
-    // An entry that changes only users, roles or leases creates no revision, so its `first` is past its own position.
-    if first > last_revision && !is_whole {
+    // An entry that changes no key creates no revision, so its `first` is past its own position.
+    if first > last_revision && (!is_whole || mutants::is("replay-ends-at-last-revision")) {
         return Ok(());
     }
     if first != writer.revision() + 1 {
@@ -184,6 +200,9 @@ fn replay<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry, last_rev
     follow::replay(writer, entry, last_revision, &mut Vec::new()).map_err(|_| damaged(first))?;
     if is_whole {
         follow::replay_users(writer, entry).map_err(|_| damaged(first))?;
+        for request in entry.journal.iter().flat_map(|journal| &journal.alarms) {
+            apply::alarm(writer, request);
+        }
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! The journal records the details of a log entry that its events do not contain: its time, its authors, and its lease
-//! and user changes.
+//! The journal records the details of a log entry that its events do not contain: its time, its authors, and its lease,
+//! user and alarm changes.
 //!
 //! ```text
 //!   entry   commands                       row key: revision after the entry, entry index

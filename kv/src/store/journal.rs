@@ -9,6 +9,7 @@ use proto::{
 
 use crate::{
     format::{layout, record::Revision},
+    mutants,
     store::apply::response::{LeaseChange, Response},
 };
 
@@ -36,11 +37,17 @@ impl Entry {
         }
     }
 
-    /// Records the author and any user or role change of an applied command. `revision` is the store's revision after
-    /// the command.
+    /// Records the author and any user, role or alarm change of an applied command. `revision` is the store's revision
+    /// after the command.
     pub(crate) fn add_command(&mut self, command: &Command, result: &Result<Response, Error>, revision: i64) {
         if let (Some(Op::ChangeAuth(change)), Ok(_)) = (&command.op, result) {
             self.row.users.push(without_token_key(change));
+        }
+        if let (Some(Op::Alarm(request)), Ok(Response::Alarm(response))) = (&command.op, result)
+            && !response.alarms.is_empty()
+            && !mutants::is("alarms-not-archived")
+        {
+            self.row.alarms.push(*request);
         }
         if matches!(command.op, Some(Op::Follow(_))) && (result.is_ok() || revision != self.revision) {
             (self.row.first, self.revision, self.is_replay) = (revision + 1, revision, true);
@@ -71,7 +78,7 @@ impl Entry {
         let Journal {
             authors, leases, users, ..
         } = &self.row;
-        let is_empty = authors.is_empty() && leases.is_empty() && users.is_empty();
+        let is_empty = authors.is_empty() && leases.is_empty() && users.is_empty() && self.row.alarms.is_empty();
         let at = Revision {
             main: self.revision,
             sub: index as i64,

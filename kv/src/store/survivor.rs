@@ -2,12 +2,18 @@
 
 use bytes::Bytes;
 use prost::Message;
-use proto::node::{Lineage, Member};
+use proto::{
+    etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
+    node::{Journal, Lineage, Member},
+};
 
 use super::{Store, apply::members};
 use crate::{
     engine::{Batch, Engine, Family},
-    format::{layout, record::row_hash},
+    format::{
+        layout,
+        record::{Revision, row_hash},
+    },
 };
 
 impl<E: Engine> Store<E> {
@@ -19,15 +25,34 @@ impl<E: Engine> Store<E> {
     pub fn keep_only(&mut self, own: &Member, now_ms: u64, raise_to: Option<i64>) {
         let mut batch = Batch::default();
         // A removed member cannot clear its alarms any more. The ID 0 stands for the whole cluster.
-        let alarms = self.registry.alarms.iter();
+        let (alarms, mut cleared) = (self.registry.alarms.iter(), Vec::new());
         for (alarm, member) in alarms.filter(|(_, member)| ![0, own.id].contains(member)) {
             let key = layout::alarm(*alarm, *member);
             self.state.other_hash = self.state.other_hash.wrapping_sub(row_hash(&key, &[]));
             batch.delete(Family::Meta, key);
+            cleared.push(AlarmRequest {
+                action: AlarmAction::Deactivate.into(),
+                member_id: *member,
+                alarm: *alarm,
+            });
         }
         if let Some(revision) = raise_to {
             assert!(revision > self.state.revision, "a revision is never used twice");
             (self.state.revision, self.state.compact_revision) = (revision, revision);
+        }
+        if !cleared.is_empty() {
+            // The archive learns of it through the next entry, which starts a term and has no journal row of its own.
+            let at = Revision {
+                main: self.state.revision,
+                sub: self.state.applied.index as i64 + 1,
+            };
+            let journal = Journal {
+                time_ms: now_ms,
+                first: self.state.revision + 1,
+                alarms: cleared,
+                ..Journal::default()
+            };
+            batch.put(Family::Meta, layout::journal(at), journal.encode_to_vec().into());
         }
         let lineage = Lineage {
             forced_ms: now_ms.max(self.registry.lineage.forced_ms + 1),

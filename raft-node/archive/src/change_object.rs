@@ -5,6 +5,8 @@ use bytes::Bytes;
 use prost::Message;
 use proto::node::{ArchivedEntry, ArchiverState, Journal, Piece, Place};
 
+use crate::names::SnapshotName;
+
 /// Encodes a message. Returns its bytes, which end with the checksum, and the checksum itself.
 pub fn encode(message: &impl Message) -> (Bytes, Bytes) {
     let mut bytes = message.encode_to_vec();
@@ -21,9 +23,24 @@ pub fn decode<M: Message + Default>(mut bytes: Bytes) -> Option<(M, Bytes)> {
     Some((message, checksum))
 }
 
-/// Returns the digest by which a member recognizes an archived entry as part of its own history.
+/// Returns the digest by which a member recognizes an archived entry as part of its own history. It omits alarms, so
+/// that members of earlier releases, which do not record them, compute the same digest.
 pub fn journal_digest(journal: &Journal) -> Bytes {
-    encode(journal).1
+    let without_alarms = Journal {
+        alarms: Vec::new(),
+        ..journal.clone()
+    };
+    encode(&without_alarms).1
+}
+
+/// Returns whether an entry has no journal record on members of earlier releases.
+fn changes_only_alarms(entry: &ArchivedEntry) -> bool {
+    entry.journal.as_ref().is_some_and(|journal| {
+        !journal.alarms.is_empty()
+            && journal.authors.is_empty()
+            && journal.leases.is_empty()
+            && journal.users.is_empty()
+    })
 }
 
 /// Returns the timestamp of an entry, or 0 if its leader recorded none.
@@ -31,11 +48,18 @@ pub fn time_ms(entry: &ArchivedEntry) -> u64 {
     entry.journal.as_ref().map_or(0, |journal| journal.time_ms)
 }
 
-/// Moves the end of `state` to `entry`.
-pub fn advance(state: &mut ArchiverState, entry: &ArchivedEntry) {
-    state.to = entry.place;
-    state.journal_digest = entry.journal.as_ref().map(journal_digest).unwrap_or_default();
-    state.last_change_ms = time_ms(entry);
+/// Moves the end of `state` past `entries`.
+pub fn advance(state: &mut ArchiverState, entries: &[ArchivedEntry]) {
+    let last_comparable = entries.iter().rposition(|entry| !changes_only_alarms(entry));
+    for entry in &entries[last_comparable.unwrap_or(0)..] {
+        if !changes_only_alarms(entry) {
+            state.journal_digest = entry.journal.as_ref().map(journal_digest).unwrap_or_default();
+            (state.before_alarms, state.before_alarms_digest) = (None, Bytes::new());
+        } else if !state.journal_digest.is_empty() {
+            (state.before_alarms, state.before_alarms_digest) = (state.to, std::mem::take(&mut state.journal_digest));
+        }
+        (state.to, state.last_change_ms) = (entry.place, time_ms(entry));
+    }
 }
 
 /// A change object whose checksum is correct.
@@ -67,9 +91,7 @@ impl ChangeObject {
                 to: self.piece.from,
                 ..ArchiverState::default()
             };
-            if let Some(entry) = self.piece.entries.last() {
-                advance(&mut state, entry);
-            }
+            advance(&mut state, &self.piece.entries);
             state
         })
     }
@@ -77,6 +99,29 @@ impl ChangeObject {
     /// Returns whether this object directly continues `previous`.
     pub fn follows(&self, previous: &Link) -> bool {
         self.piece.before == previous.checksum && self.from() == previous.to
+    }
+
+    /// Returns whether no change lies between `position` and this object, whatever the objects before it held. In the
+    /// first archive format that is unknown, because a wiped cluster reused the timeline.
+    pub fn resumes(&self, position: Place) -> bool {
+        let from = self.from();
+        self.piece.state.is_some()
+            && from.index <= position.index
+            && from.revision <= position.revision
+            && !kv::mutants::is("lost-heartbeat-is-a-gap")
+    }
+
+    /// Returns the snapshot that the writer had last verified.
+    pub fn base(&self) -> Option<SnapshotName> {
+        SnapshotName::parse(&self.piece.state.as_ref()?.base.as_ref()?.file_name)
+    }
+
+    /// Returns the log index up to which this object and its predecessors hold every change. It can exceed that of
+    /// [`Self::to`], because not every log entry is a change.
+    pub fn complete_index(&self) -> u64 {
+        let is_complete = self.piece.state.as_ref().is_some_and(|state| state.complete_ms > 0);
+        let base = self.base().filter(|_| is_complete);
+        self.to().index.max(base.map_or(0, |base| base.position.index))
     }
 
     pub fn link(&self) -> Link {
@@ -92,6 +137,13 @@ impl ChangeObject {
 pub struct Link {
     checksum: Bytes,
     to: Place,
+}
+
+impl Link {
+    /// Returns the position at which the object ends.
+    pub fn to(&self) -> Place {
+        self.to
+    }
 }
 
 /// Returns the newest time that the objects up to the one with `state` can restore.

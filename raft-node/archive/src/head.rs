@@ -192,6 +192,7 @@ impl Head {
             elapsed_ms: self.state.elapsed_ms,
             bytes_before: self.state.bytes_before,
             base: Some(snapshot.as_base(self.state.bytes_before, recipients)),
+            recipients,
             ..ArchiverState::default()
         };
         (self.next, self.last_checksum, self.defect) = (snapshot.name.number, Bytes::new(), None);
@@ -206,9 +207,8 @@ impl Head {
         update: impl FnOnce(&mut ArchiverState),
     ) -> Result<(), Error> {
         let mut state = self.state.clone();
-        if let Some(entry) = entries.last() {
-            change_object::advance(&mut state, entry);
-        }
+        change_object::advance(&mut state, &entries);
+        state.recipients = recipients.map_or(0, Recipients::fingerprint);
         update(&mut state);
         let mut piece = Piece {
             number: self.next,

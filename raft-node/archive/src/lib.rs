@@ -14,8 +14,8 @@
 //! | side | modules |
 //! |---|---|
 //! | writing | `archiver` decides; `ownership` finds the timeline, `head` its end; `snapshots`, `retention`, `health` |
-//! | reading | `target` and `time_search` select a position, `replay` reads up to it; `spans`, `tail` |
-//! | both | `timeline`, `change_object`, `names`, `encryption`, `storage` |
+//! | reading | `target` and `time_search` select a position, `replay` reads up to it, `restore` rebuilds it; `verify`, `spans`, `tail` |
+//! | both | `timeline`, `objects`, `change_object`, `names`, `encryption`, `storage` |
 //!
 //! `kv::backup` defines the changes. The server provides them through [`Source`].
 
@@ -26,8 +26,10 @@ mod error;
 mod head;
 mod health;
 mod names;
+mod objects;
 mod ownership;
 mod replay;
+mod restore;
 mod retention;
 #[cfg(test)]
 mod simulation;
@@ -41,13 +43,15 @@ mod target;
 mod tests;
 mod time_search;
 mod timeline;
+mod verify;
 
 pub use self::{
     archiver::{Archiver, HEARTBEAT_INTERVAL, Settings},
     encryption::{Encryptor, Identities, KeyKind, KeyPair, Recipients, is_encrypted},
     error::Error,
     health::{Health, Restorable},
-    replay::{Changes, Entries},
+    replay::Entries,
+    restore::{OnProgress, Progress, RestoreError},
     snapshots::Snapshot,
     source::{Clock, Compacted, Event, Export, Incarnation, Source},
     spans::Span,
@@ -55,4 +59,5 @@ pub use self::{
     tail::Tail,
     target::{Target, Until},
     timeline::Timeline,
+    verify::{Scope, Verification},
 };

@@ -35,6 +35,22 @@ pub fn owner(timeline: u64, owner: &Incarnation) -> Path {
     Path::from(format!("{timeline:016x}/owners/{:032x}", u128::from_be_bytes(*owner)))
 }
 
+pub fn expiries(timeline: u64) -> Path {
+    Path::from(format!("{timeline:016x}/expired"))
+}
+
+/// Returns the path of the marker which says that everything before the snapshot `kept` has expired.
+pub fn expiry(timeline: u64, kept: &SnapshotName) -> Path {
+    let (number, index) = kept.order();
+    Path::from(format!("{timeline:016x}/expired/{number:020}-{index:020}"))
+}
+
+/// Returns the [`SnapshotName::order`] in the path of an expiry marker.
+pub fn parse_expiry(path: &Path) -> Option<(u64, u64)> {
+    let (number, index) = path.filename()?.split_once('-')?;
+    Some((number.parse().ok()?, index.parse().ok()?))
+}
+
 pub fn parse_owner(path: &Path) -> Option<Incarnation> {
     Some(u128::from_str_radix(path.filename()?, 16).ok()?.to_be_bytes())
 }
@@ -52,6 +68,11 @@ pub struct SnapshotName {
 }
 
 impl SnapshotName {
+    /// Returns the key that sorts snapshots in the order of the history.
+    pub fn order(&self) -> (u64, u64) {
+        (self.number, self.position.index)
+    }
+
     /// Returns the file name. `writer` distinguishes snapshots that two members started at the same time.
     ///
     /// The first archive format ignores the fifth field, so earlier releases can read the name.

@@ -40,11 +40,15 @@ pub async fn relation(head: &Head, source: &impl Source) -> Relation {
     if to.revision > own.revision {
         return Relation::Different;
     }
-    if head.state.journal_digest.is_empty() {
+    let (compared, digest) = match head.state.before_alarms {
+        Some(position) => (position, &head.state.before_alarms_digest),
+        None => (to, &head.state.journal_digest),
+    };
+    if digest.is_empty() {
         return Relation::Unknown;
     }
-    match source.journal_at(to).await {
-        Ok(Some(journal)) if journal_digest(&journal) == head.state.journal_digest => Relation::Same,
+    match source.journal_at(compared).await {
+        Ok(Some(journal)) if journal_digest(&journal) == *digest => Relation::Same,
         Ok(_) => Relation::Different,
         Err(Compacted) => Relation::Unknown,
     }

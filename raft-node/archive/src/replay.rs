@@ -2,19 +2,20 @@
 
 use std::ops::Range;
 
-use futures_util::{StreamExt, stream::BoxStream};
 use proto::node::{ArchivedEntry, Place};
 
 use crate::{
     Error, Snapshot, Target, Timeline,
     change_object::{ChangeObject, Link},
+    objects::Objects,
     target::gap_after,
 };
 
-/// A reader of the entries between a snapshot and a target. It fails rather than skip one.
+/// A reader of the entries between a snapshot and a target. It fails rather than skip one, but does not need objects
+/// that hold none of them, such as heartbeats.
 pub struct Changes {
     timeline: Timeline,
-    objects: BoxStream<'static, Result<ChangeObject, Error>>,
+    objects: Objects,
     /// The number of the next object.
     number: u64,
     previous: Option<Link>,
@@ -26,10 +27,10 @@ pub struct Changes {
 
 impl Timeline {
     /// Returns a reader of the changes after `snapshot`, up to `target`.
-    pub fn changes(&self, snapshot: &Snapshot, target: Target) -> Changes {
+    pub(crate) fn changes(&self, snapshot: &Snapshot, target: Target) -> Changes {
         Changes {
             timeline: self.clone(),
-            objects: self.read_from(snapshot.name.number),
+            objects: self.objects_from(snapshot.name.number),
             number: snapshot.name.number,
             previous: None,
             position: snapshot.position(),
@@ -63,27 +64,13 @@ impl Changes {
     /// Returns the next entries to replay, or `None` once the target is reached.
     pub async fn next(&mut self) -> Result<Option<Vec<ArchivedEntry>>, Error> {
         while !self.is_complete || self.number < self.target.end {
-            let has_revision = self.position.revision >= self.target.revision;
-            let object = match self.objects.next().await {
-                Some(Ok(object)) => object,
-                // The target is a snapshot, whose log index need not belong to an archived entry.
-                Some(Err(Error::Missing(_))) if has_revision && self.number >= self.target.end => break,
-                Some(Err(Error::Missing(_))) | None => return Err(gap_after(self.position.revision)),
-                Some(Err(error)) => return Err(error),
-            };
-            let is_next = match self.previous.replace(object.link()) {
-                Some(previous) => object.follows(&previous),
-                None => object.from().index <= self.position.index,
-            };
-            if !is_next {
-                return Err(gap_after(self.position.revision));
+            let object = self.next_object().await?;
+            let to = object.to();
+            self.is_complete |= object.complete_index() >= self.target.index;
+            // Only in the first archive format can the same index belong to another history, which a later gap reveals.
+            if self.is_complete && object.piece.state.is_some() {
+                self.target.end = 0;
             }
-            let (to, complete_ms) = (object.to(), object.state().complete_ms);
-            self.number += 1;
-            self.is_complete |= to.index >= self.target.index
-                || (self.number > self.target.end
-                    && to.revision >= self.target.revision
-                    && complete_ms >= self.target.time_ms);
             if to.index <= self.position.index {
                 continue;
             }
@@ -99,6 +86,24 @@ impl Changes {
             return Err(gap_after(self.position.revision));
         }
         Ok(None)
+    }
+
+    /// Returns the next intact object, provided that no change is missing before it.
+    async fn next_object(&mut self) -> Result<ChangeObject, Error> {
+        let is_next = |object: &ChangeObject, changes: &Self| match &changes.previous {
+            _ if object.piece.number > changes.number => object.resumes(changes.position),
+            Some(previous) => object.follows(previous),
+            None => object.from().index <= changes.position.index,
+        };
+        let found = self.objects.next_intact().await?;
+        let Some(object) = found.filter(|object| is_next(object, self)) else {
+            return Err(match self.timeline.read(self.number).await {
+                Ok(_) | Err(Error::Missing(_)) => gap_after(self.position.revision),
+                Err(error) => error,
+            });
+        };
+        (self.number, self.previous) = (object.piece.number + 1, Some(object.link()));
+        Ok(object)
     }
 }
 

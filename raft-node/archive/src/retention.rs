@@ -5,6 +5,8 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
+
 use crate::{Error, Timeline, names, names::SnapshotName};
 
 /// Number of objects per delete request, which is S3's maximum.
@@ -14,8 +16,7 @@ impl Timeline {
     /// Deletes everything before the newest snapshot whose `elapsed_ms` is at most `expired_ms`, but keeps `base`.
     pub(crate) async fn delete_expired(&self, expired_ms: u64, base: SnapshotName) -> Result<(), Error> {
         let mut expired = self.snapshots().await?;
-        let order = |name: &SnapshotName| (name.number, name.position.index);
-        let is_kept = |name: &SnapshotName| name.elapsed_ms > expired_ms || order(name) > order(&base);
+        let is_kept = |name: &SnapshotName| name.elapsed_ms > expired_ms || name.order() > base.order();
         let count = expired.iter().take_while(|snapshot| !is_kept(&snapshot.name)).count();
         expired.truncate(count);
         // The newest expired snapshot stays as the base of the oldest restorable state.
@@ -27,6 +28,10 @@ impl Timeline {
                 None => return Ok(()),
             }
         };
+        // The marker tells `verify` that the objects are not lost, if this cleanup is still running or is interrupted.
+        let marker = names::expiry(self.id, &kept.name);
+        // A full storage refuses it, and needs the cleanup all the more.
+        drop(self.archive.create(&marker, Bytes::from_static(b"\n")).await);
         // The first archive format may have objects that precede its first snapshot.
         let mut first = expired[0].name.number;
         while first > 1 && self.exists(first - 1).await? {
@@ -43,7 +48,18 @@ impl Timeline {
             self.delete_objects(snapshot.name.number..end).await?;
             self.archive.remove(vec![snapshot.path.clone()]).await?;
         }
-        Ok(())
+        let markers = self.archive.list(&names::expiries(self.id), None).await?;
+        let paths = markers.into_iter().map(|marker| marker.location);
+        self.archive.remove(paths.filter(|path| *path < marker).collect()).await
+    }
+
+    /// Returns the [`SnapshotName::order`] before which snapshots and objects have expired, or zeros.
+    pub(crate) async fn expired_before(&self) -> Result<(u64, u64), Error> {
+        let markers = self.archive.list(&names::expiries(self.id), None).await?;
+        let orders = markers
+            .iter()
+            .filter_map(|marker| names::parse_expiry(&marker.location));
+        Ok(orders.max().unwrap_or_default())
     }
 
     /// Deletes the highest numbers first, so that what remains is still a span.

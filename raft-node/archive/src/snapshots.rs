@@ -11,7 +11,7 @@ use proto::node::Place;
 use crate::{
     Error, Export, Recipients, Timeline,
     names::{self, SnapshotName},
-    timeline::{if_intact, stored_ms},
+    timeline::stored_ms,
 };
 
 /// Minimum part size of a multipart upload. S3 allows at most 10,000 parts.
@@ -70,15 +70,17 @@ impl Timeline {
             })
         });
         let mut snapshots: Vec<_> = known.collect();
-        snapshots.sort_by_key(|snapshot| (snapshot.name.number, snapshot.position().index));
+        snapshots.sort_by_key(|snapshot| snapshot.name.order());
         Ok(snapshots)
     }
 
     /// Returns whether an intact change object continues `snapshot`. A leader that was deposed during an upload may
     /// leave a snapshot that none does.
     pub(crate) async fn is_continued(&self, snapshot: &Snapshot) -> Result<bool, Error> {
-        let first = if_intact(self.read(snapshot.name.number).await)?;
-        Ok(first.is_some_and(|first| first.from().index <= snapshot.position().index))
+        let (number, position) = (snapshot.name.number, snapshot.position());
+        Ok(self.first_intact(number).await?.is_some_and(|first| {
+            (first.piece.number == number && first.from().index <= position.index) || first.resumes(position)
+        }))
     }
 
     /// Uploads a snapshot, then reads it back and compares the checksums.
@@ -143,7 +145,7 @@ impl Timeline {
 
     /// Downloads a snapshot into `to` and reports received bytes to `progress`. Verifies its trailing checksum, unless it
     /// is encrypted: then decryption verifies it.
-    pub async fn download(
+    pub(crate) async fn download(
         &self,
         snapshot: &Snapshot,
         to: &mut (impl Write + Send),

@@ -3,10 +3,7 @@
 //! This takes a few requests per snapshot. It finds the gaps that the archiver has marked, but not an object that was
 //! lost or damaged in the middle of an older span: `dipperctl snapshot verify` reads everything.
 
-use crate::{
-    Error, Snapshot, Timeline, change_object,
-    timeline::{bisect, if_intact},
-};
+use crate::{Error, Snapshot, Timeline, change_object, timeline::bisect};
 
 /// A time range without gaps. A cluster can be restored to any point in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +18,8 @@ pub struct Span {
     pub to_revision: i64,
     /// Number of snapshots in the range.
     pub snapshots: usize,
+    /// Number of those snapshots that are encrypted.
+    pub encrypted_snapshots: usize,
 }
 
 impl Timeline {
@@ -29,10 +28,33 @@ impl Timeline {
         let snapshots = self.snapshots().await?;
         let (mut spans, mut first) = (Vec::new(), 0);
         for (position, snapshot) in snapshots.iter().enumerate() {
-            let from = snapshot.name.number;
-            let end = if let Some(next) = snapshots.get(position + 1).map(|next| next.name.number) {
-                if next == from || self.exists(next - 1).await? {
-                    continue;
+            let next = snapshots.get(position + 1).map(|next| next.name.number);
+            if let Some(end) = self.first_gap(snapshot, next).await? {
+                let mut reached = &snapshots[first..=position];
+                // The changes may have broken off before they caught up with a snapshot. In the last span they still can.
+                if next.is_some() {
+                    let last = self.last_intact(reached[0].name.number..end).await?;
+                    let revision = last.map_or(0, |last| last.to().revision);
+                    let is_reached = |snapshot: &&Snapshot| snapshot.position().revision <= revision;
+                    reached = &reached[..reached.iter().take_while(is_reached).count().max(1)];
+                }
+                spans.push(self.span(reached, end).await?);
+                for alone in snapshots[first + reached.len()..=position].chunks(1) {
+                    spans.push(self.span(alone, 0).await?);
+                }
+                first = position + 1;
+            }
+        }
+        Ok(spans)
+    }
+
+    /// Returns the number at which the objects after `snapshot` end, or `None` if they reach the number `next`.
+    async fn first_gap(&self, snapshot: &Snapshot, next: Option<u64>) -> Result<Option<u64>, Error> {
+        let mut from = snapshot.name.number;
+        loop {
+            let end = if let Some(next) = next {
+                if from >= next || self.exists(next - 1).await? {
+                    return Ok(None);
                 }
                 bisect(from, next - 1, |number| self.exists(number)).await?
             } else {
@@ -40,10 +62,14 @@ impl Timeline {
                 let consecutive = listed.iter().zip(from..).take_while(|(listed, n)| listed.number == *n);
                 from + consecutive.count() as u64
             };
-            spans.push(self.span(&snapshots[first..=position], end).await?);
-            first = position + 1;
+            // As in a restore, a missing object that held no change is not a gap.
+            let last = self.last_intact(snapshot.name.number..end).await?.map(|last| last.to());
+            let reached = last.filter(|to| to.index > snapshot.position().index);
+            match self.first_intact(end + 1).await? {
+                Some(object) if object.resumes(reached.unwrap_or(snapshot.position())) => from = object.piece.number,
+                _ => return Ok(Some(end)),
+            }
         }
-        Ok(spans)
     }
 
     /// Returns the span that has `snapshots`, and whose objects end before number `end`.
@@ -55,13 +81,11 @@ impl Timeline {
             from_revision: oldest.position().revision,
             to_revision: newest.position().revision,
             snapshots: snapshots.len(),
+            encrypted_snapshots: snapshots.iter().filter(|snapshot| snapshot.is_encrypted()).count(),
         };
-        for number in (newest.name.number..end).rev() {
-            if let Some(object) = if_intact(self.read(number).await)? {
-                span.to_ms = span.to_ms.max(change_object::newest_ms(&object.state()));
-                span.to_revision = span.to_revision.max(object.to().revision);
-                break;
-            }
+        if let Some(object) = self.last_intact(newest.name.number..end).await? {
+            span.to_ms = span.to_ms.max(change_object::newest_ms(&object.state()));
+            span.to_revision = span.to_revision.max(object.to().revision);
         }
         Ok(span)
     }

@@ -1,9 +1,10 @@
-//! Turns the time or revision that a user asks for into an exact position of a timeline, or refuses.
+//! Turns the time, revision or log index that a user asks for into an exact position of a timeline, or refuses.
 
 use proto::node::Place;
 
 use crate::{
-    Error, Snapshot, Timeline, change_object,
+    Archive, Error, Snapshot, Timeline,
+    change_object::{self, ChangeObject},
     timeline::{if_intact, partition_point},
 };
 
@@ -14,8 +15,10 @@ pub enum Until {
     End,
     /// A time, in Unix milliseconds.
     Time(u64),
-    /// A revision.
+    /// The moment at which a revision was created. If the archive no longer has that moment, a snapshot of the revision.
     Revision(i64),
+    /// A log index. Unlike a revision, it also identifies changes to users, roles, leases and alarms.
+    Index(u64),
 }
 
 /// A position in a timeline.
@@ -29,6 +32,8 @@ pub struct Target {
     pub(crate) index: u64,
     /// The number after the last change object that is needed.
     pub(crate) end: u64,
+    /// Whether a later snapshot of the same revision is an acceptable substitute.
+    is_any_of_revision: bool,
 }
 
 impl Target {
@@ -45,12 +50,21 @@ impl Target {
         }
     }
 
+    /// Returns a value that resolves to this position even after the archive has grown.
+    pub fn pinned(&self) -> Until {
+        if kv::mutants::is("members-restore-a-revision") {
+            return Until::Revision(self.revision);
+        }
+        Until::Index(self.index)
+    }
+
     pub(crate) fn at(position: Place, time_ms: u64, end: u64) -> Self {
         Self {
             revision: position.revision,
             time_ms,
             index: position.index,
             end,
+            is_any_of_revision: false,
         }
     }
 }
@@ -66,6 +80,7 @@ impl Timeline {
         match until {
             Until::End => self.resolve_end(newest).await,
             Until::Revision(revision) => self.resolve_revision(&snapshots, revision).await,
+            Until::Index(index) => self.resolve_index(&snapshots, index).await,
             Until::Time(time_ms) => self.resolve_time(&snapshots, time_ms).await,
         }
     }
@@ -76,14 +91,20 @@ impl Timeline {
         let Some(last) = self.list_from(target.end).await?.pop() else {
             return Ok(target);
         };
-        let state = match self.read(last.number).await {
-            Ok(object) => object.state(),
+        let object = match self.read(last.number).await {
+            Ok(object) => object,
             Err(Error::Corrupt(why)) => {
                 let advice = "`dipperctl snapshot list` shows the last revision that --revision can restore";
                 return Err(Error::Corrupt(format!("{why}. {advice}")));
             }
             Err(error) => return Err(error),
         };
+        // A lost snapshot may have been newer than the changes.
+        let newest_index = target.index.max(object.complete_index());
+        if object.base().is_some_and(|base| base.position.index > newest_index) {
+            return Err(gap_after(object.to().revision));
+        }
+        let state = object.state();
         target.end = last.number + 1;
         if let Some(to) = state.to.filter(|to| to.index > target.index) {
             target = Target::at(to, state.last_change_ms, target.end);
@@ -92,63 +113,190 @@ impl Timeline {
     }
 
     async fn resolve_revision(&self, snapshots: &[Snapshot], revision: i64) -> Result<Target, Error> {
-        let start = snapshots.iter().rfind(|start| start.position().revision <= revision);
-        let Some(start) = start else {
-            let first = snapshots[0].position().revision;
-            let text = format!("the archive starts after the requested revision, at revision {first}");
-            return Err(Error::Missing(text));
+        let substitute = snapshots.iter().find(|same| same.position().revision == revision);
+        let target = match (self.find_revision(snapshots, revision).await, substitute) {
+            (Err(Error::Missing(_) | Error::Corrupt(_) | Error::Key(_)), Some(same)) => Target::of_snapshot(same),
+            (found, _) => found?,
         };
-        if start.position().revision == revision {
-            return Ok(Target::of_snapshot(start));
-        }
-        let ends_earlier = |number| async move {
-            let object = if_intact(self.read(number).await)?;
-            Ok(object.is_some_and(|object| object.to().revision < revision))
-        };
-        let number = partition_point(start.name.number, ends_earlier).await?;
-        let object = match self.read(number).await {
-            Err(Error::Missing(_)) => None,
-            read => Some(read?).filter(|object| object.from().revision < revision),
-        };
-        for entry in object.map_or(Ok(Vec::new()), |object| self.entries(object))? {
-            if let Some(position) = entry.place.filter(|position| position.revision >= revision) {
-                let position = Place { revision, ..position };
-                return Ok(Target::at(position, change_object::time_ms(&entry), number + 1));
-            }
-        }
-        let mut reached = start.position().revision;
-        if number > start.name.number {
-            reached = reached.max(self.read(number - 1).await?.to().revision);
-        }
-        let is_last = snapshots.iter().all(|other| other.position().revision <= revision);
-        Err(if is_last && self.list_from(number).await?.is_empty() {
-            Error::Missing(format!("the archive ends at revision {reached}"))
-        } else {
-            gap_after(reached)
+        Ok(Target {
+            is_any_of_revision: true,
+            ..target
         })
     }
 
-    /// Returns the snapshots from which `target` may be reached, newest first. The later ones are fallbacks for the
-    /// case that the first is damaged.
-    pub async fn bases(&self, target: &Target) -> Result<Vec<Snapshot>, Error> {
-        let mut bases = self.snapshots().await?;
-        bases.retain(|base| {
+    /// Finds the entry that created `revision`.
+    async fn find_revision(&self, snapshots: &[Snapshot], revision: i64) -> Result<Target, Error> {
+        let start = snapshots.iter().rfind(|start| start.position().revision < revision);
+        let start = start.ok_or_else(|| starts_after("revision", snapshots))?;
+        let (before, object) = self
+            .find_object(start.name.number, |to| to.revision >= revision)
+            .await?;
+        let is_last = object.is_none() && snapshots.iter().all(|other| other.position().revision < revision);
+        if let Some(object) = object.filter(|object| object.from().revision < revision) {
+            let end = object.piece.number + 1;
+            for entry in self.entries(object)? {
+                if let Some(position) = entry.place.filter(|position| position.revision >= revision) {
+                    let position = Place { revision, ..position };
+                    return Ok(Target::at(position, change_object::time_ms(&entry), end));
+                }
+            }
+        }
+        self.not_found(start, before, is_last).await
+    }
+
+    async fn resolve_index(&self, snapshots: &[Snapshot], index: u64) -> Result<Target, Error> {
+        let start = snapshots.iter().rfind(|start| start.position().index <= index);
+        let start = start.ok_or_else(|| starts_after("log index", snapshots))?;
+        if start.position().index == index {
+            return Ok(Target::of_snapshot(start));
+        }
+        let (before, object) = self.find_object(start.name.number, |to| to.index >= index).await?;
+        let is_last = object.is_none() && snapshots.iter().all(|other| other.position().index < index);
+        let Some(object) = object.filter(|object| object.from().index < index) else {
+            return self.not_found(start, before, is_last).await;
+        };
+        let end = object.piece.number + 1;
+        for entry in self.entries(object)? {
+            if let Some(position) = entry.place.filter(|position| position.index == index) {
+                return Ok(Target::at(position, change_object::time_ms(&entry), end));
+            }
+        }
+        Err(Error::Missing(format!(
+            "no archived change has the log index {index}. Use an index that a restore has printed"
+        )))
+    }
+
+    /// Returns the first intact object from `first` on whose end satisfies `is_reached`, after the intact one before it.
+    async fn find_object(
+        &self,
+        first: u64,
+        is_reached: impl Fn(Place) -> bool + Copy,
+    ) -> Result<(Option<ChangeObject>, Option<ChangeObject>), Error> {
+        let ends_earlier = |number| async move {
+            let object = if_intact(self.read(number).await)?;
+            Ok(object.is_some_and(|object| !is_reached(object.to())))
+        };
+        // The binary search stops early at a missing or corrupt object, so continue from there one by one.
+        let number = partition_point(first, ends_earlier).await?;
+        let (mut objects, mut before) = (self.objects_from(number.saturating_sub(1).max(first)), None);
+        loop {
+            match objects.next_intact().await? {
+                Some(object) if !is_reached(object.to()) => before = Some(object),
+                found => return Ok((before, found)),
+            }
+        }
+    }
+
+    /// Fails with the reason why nothing continues `before`, the last intact object after `start`.
+    async fn not_found(&self, start: &Snapshot, before: Option<ChangeObject>, is_last: bool) -> Result<Target, Error> {
+        let (number, revision) = before.map_or((start.name.number, 0), |before| {
+            (before.piece.number + 1, before.to().revision)
+        });
+        let reached = revision.max(start.position().revision);
+        Err(match self.read(number).await {
+            Err(Error::Missing(_)) if is_last => Error::Missing(format!("the archive ends at revision {reached}")),
+            Ok(_) | Err(Error::Missing(_)) => gap_after(reached),
+            Err(error) => error,
+        })
+    }
+
+    /// Returns the log index of the last change after `target` that created no revision, if one follows it directly.
+    pub async fn last_index_of_revision(&self, target: &Target) -> Result<Option<u64>, Error> {
+        let revision = target.revision;
+        let first = target.end.saturating_sub(1).max(1);
+        let (before, object) = self.find_object(first, |to| to.revision > revision).await?;
+        let mut positions: Vec<Place> = before.iter().map(ChangeObject::to).collect();
+        if let Some(object) = object {
+            positions.extend(self.entries(object)?.iter().filter_map(|entry| entry.place));
+        }
+        let last = positions.iter().rfind(|position| position.revision == revision);
+        Ok(last.map(|last| last.index).filter(|index| *index > target.index))
+    }
+
+    /// Returns the snapshots to restore `target` from, best first, each with the target to replay to. The later ones
+    /// are fallbacks for the case that the first is damaged.
+    pub(crate) async fn routes(&self, target: &Target) -> Result<Vec<(Snapshot, Target)>, Error> {
+        let is_base = |base: &Snapshot| {
             let Place { revision, index } = base.position();
             base.name.number <= target.end && index <= target.index && revision <= target.revision
+        };
+        let (mut bases, mut substitutes): (Vec<_>, Vec<_>) = self.snapshots().await?.into_iter().partition(is_base);
+        substitutes.retain(|later| {
+            let Place { revision, index } = later.position();
+            revision == target.revision && (index == target.index || target.is_any_of_revision)
         });
         bases.reverse();
-        let mut unusable = 0;
+        let mut routes = Vec::new();
         for base in &bases {
-            let is_target = base.position().index == target.index && base.name.number == target.end;
-            if is_target || self.is_continued(base).await? {
-                break;
+            // A deposed leader may have left a snapshot that no object continues.
+            if !routes.is_empty() || base.position().index == target.index || self.is_continued(base).await? {
+                routes.push((base.clone(), *target));
             }
-            unusable += 1;
         }
-        // If none is continued, the replay reports why.
-        bases.drain(..unusable % bases.len().max(1));
-        Ok(bases)
+        if substitutes.is_empty() && routes.is_empty() {
+            // The replay reports why.
+            routes.extend(bases.into_iter().take(1).map(|base| (base, *target)));
+        }
+        // A replay starts only after the import, when it is too late to choose a substitute, so check it now.
+        if !substitutes.is_empty() {
+            if let Some((base, _)) = routes.first()
+                && !self.is_replayable(base, target).await?
+            {
+                routes.clear();
+            }
+            let substitutes = substitutes
+                .iter()
+                .map(|later| (later.clone(), Target::of_snapshot(later)));
+            let after_first = routes.len().min(1);
+            routes.splice(after_first..after_first, substitutes);
+        }
+        Ok(routes)
     }
+
+    /// Returns whether all changes from `base` up to `target` can be read.
+    pub(crate) async fn is_replayable(&self, base: &Snapshot, target: &Target) -> Result<bool, Error> {
+        let mut changes = self.changes(base, *target);
+        loop {
+            match changes.next().await {
+                Ok(Some(_)) => {}
+                Ok(None) => return Ok(true),
+                Err(Error::Missing(_) | Error::Corrupt(_) | Error::Key(_)) => return Ok(false),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+impl Archive {
+    /// Returns the timeline that continues all others, or `None` if the archive is empty. Fails with
+    /// [`Error::Missing`] unless the end of every timeline is known, and one is the latest by both time and revision.
+    pub async fn latest_timeline(&self) -> Result<Option<Timeline>, Error> {
+        let mut ends = Vec::new();
+        for timeline in self.timelines().await? {
+            ends.push((timeline.resolve(Until::End).await?, timeline));
+        }
+        // A clock can be wrong, and a manual restore can go back to an earlier revision, so both must agree.
+        let is_latest = |(end, _): &&(Target, Timeline)| {
+            let is_earlier = |other: &Target| other.revision < end.revision && other.time_ms < end.time_ms;
+            ends.iter().filter(|(other, _)| is_earlier(other)).count() == ends.len() - 1
+        };
+        match ends.iter().find(is_latest) {
+            None if !ends.is_empty() => Err(Error::Missing(
+                "it holds several timelines, and none is the latest by both time and revision. Choose one with \
+                 `dipperctl snapshot list`, and restore it with `dipperctl snapshot restore`"
+                    .to_owned(),
+            )),
+            latest => Ok(latest.map(|(_, timeline)| timeline.clone())),
+        }
+    }
+}
+
+/// Returns the error for a time, revision or log index that precedes all `snapshots`, of which there is at least one.
+pub fn starts_after(requested: &str, snapshots: &[Snapshot]) -> Error {
+    let first = snapshots[0].position().revision;
+    Error::Missing(format!(
+        "the archive starts after the requested {requested}, at revision {first}"
+    ))
 }
 
 /// Returns the error for a target that lies in or behind a gap.

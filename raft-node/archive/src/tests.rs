@@ -99,7 +99,7 @@ impl Fixture {
     /// Returns the indexes of the entries that a restore to `until` replays after its snapshot.
     async fn replayed(&self, until: Until) -> Result<Vec<u64>, Error> {
         let target = self.timeline.resolve(until).await?;
-        let base = self.timeline.bases(&target).await?.remove(0);
+        let (base, target) = self.timeline.routes(&target).await?.remove(0);
         let (mut changes, mut found) = (self.timeline.changes(&base, target), Vec::new());
         while let Some(entries) = changes.next().await? {
             found.extend(entries.iter().filter_map(|entry| Some(entry.place?.index)));

@@ -9,12 +9,14 @@
 //!   12:03:30     before  before  doubt   doubt   before  after      exact: everything before 12:03 precedes it too
 //! ```
 //! A gap also leaves doubt, and so does the end of the archive: more may have happened afterwards.
+//!
+//! A copy of the archive may have reset the modification times. Then the timestamps are compared only with each other.
 
 use crate::{
     Error, Snapshot, Target, Timeline,
-    change_object::{self, ChangeObject},
+    change_object::{self, ChangeObject, Link},
     names,
-    target::gap_after,
+    target::{gap_after, starts_after},
     timeline::{if_intact, partition_point, stored_ms},
 };
 
@@ -24,6 +26,10 @@ const SKEW_MAX_MS: u64 = 60_000;
 const STEP_BACK_MAX_MS: u64 = 1_000;
 /// S3 truncates modification times to seconds.
 const STORED_PRECISION_MS: u64 = 1_000;
+
+/// Largest amount by which the modification times of an original timeline may span less than its `elapsed_ms`, in
+/// addition to a drift of 0.1%.
+const SPAN_SLACK_MS: u64 = 2 * STORED_PRECISION_MS;
 
 /// When an object was written, by both clocks.
 #[derive(Clone, Copy)]
@@ -48,6 +54,8 @@ struct Search {
     has_storage_times: bool,
     /// When the timeline was claimed, by the storage's clock.
     claimed_ms: Option<u64>,
+    /// If a copy has reset the modification times: an upper bound for all timestamps, which replaces those times.
+    copied_ms: Option<u64>,
     /// The last position that is known to precede the time.
     found: Target,
     /// A lower bound for the real time of everything that follows.
@@ -60,13 +68,14 @@ struct Search {
 
 impl Search {
     fn is_stored_before(&self, stored_ms: u64) -> bool {
-        stored_ms + STORED_PRECISION_MS <= self.time_ms
+        self.copied_ms.is_none() && stored_ms + STORED_PRECISION_MS <= self.time_ms
     }
 
     /// Returns whether an object has its original modification time. A copy takes less time than the timeline did.
     fn is_original(&self, written: Written) -> bool {
         let took_as_long = |claimed_ms| claimed_ms + written.elapsed_ms <= written.stored_ms + SKEW_MAX_MS;
-        self.has_storage_times || (written.elapsed_ms > 0 && self.claimed_ms.is_some_and(took_as_long))
+        self.copied_ms.is_none()
+            && (self.has_storage_times || (written.elapsed_ms > 0 && self.claimed_ms.is_some_and(took_as_long)))
     }
 
     /// Considers that the history was at `at` at `stamp_ms`.
@@ -78,7 +87,7 @@ impl Search {
             self.is_original(written) && written.writer_ms > 0 && written.writer_ms + SKEW_MAX_MS < written.stored_ms;
         let is_reliable = stamp_ms > 0
             && !is_writer_behind
-            && stamp_ms <= written.stored_ms + SKEW_MAX_MS
+            && stamp_ms <= self.copied_ms.unwrap_or(written.stored_ms) + SKEW_MAX_MS
             && stamp_ms + STEP_BACK_MAX_MS >= self.floor_ms;
         if is_reliable && stamp_ms > self.time_ms {
             self.is_done = true;
@@ -157,7 +166,7 @@ impl Timeline {
     /// Returns the position that was current at `time_ms`. `snapshots` is not empty.
     pub(crate) async fn resolve_time(&self, snapshots: &[Snapshot], time_ms: u64) -> Result<Target, Error> {
         let (mut search, mut number) = self.start_search(snapshots, time_ms).await?;
-        let mut previous = None;
+        let mut previous: Option<Link> = None;
         while !search.is_done {
             let stored = self.head(number).await?.as_ref().map(stored_ms);
             let object = match stored {
@@ -168,6 +177,15 @@ impl Timeline {
                 // The time is exactly that of the last timestamp in a span.
                 if search.doubt.is_none() && search.floor_ms == time_ms {
                     break;
+                }
+                // The lost objects may have been heartbeats, or repeated what the snapshot has.
+                let reached = previous.as_ref().map(Link::to);
+                let reached = reached.filter(|to| to.index > search.found.index);
+                if let Some(next) = self.first_intact(number + 1).await?
+                    && next.resumes(reached.unwrap_or(search.found.position()))
+                {
+                    (number, previous) = (next.piece.number, None);
+                    continue;
                 }
                 let Some(next) = snapshots.iter().find(|next| next.name.number > number) else {
                     return Err(self.end_of_search(&search, number).await?);
@@ -204,9 +222,11 @@ impl Timeline {
         let claim = self.archive.head(&names::claim(self.id)).await?;
         let claimed_ms = claim.as_ref().map(stored_ms);
         let first_stored_ms = claimed_ms.unwrap_or(u64::MAX).min(snapshots[0].stored_ms);
+        let copied_ms = self.copied_ms(snapshots, claimed_ms).await?;
         let mut search = Search {
             time_ms,
-            has_storage_times: first_stored_ms <= time_ms.saturating_add(SKEW_MAX_MS),
+            copied_ms,
+            has_storage_times: copied_ms.is_none() && first_stored_ms <= time_ms.saturating_add(SKEW_MAX_MS),
             claimed_ms,
             found: Target::of_snapshot(&snapshots[0]),
             floor_ms: 0,
@@ -221,24 +241,50 @@ impl Timeline {
             let position = earlier.checked_sub(1).or(first_if_stored_before)?;
             Some(&snapshots[position.saturating_sub(1)])
         });
-        let Some(start) = start else {
-            let first = snapshots[0].position().revision;
-            let text = format!("the archive starts after the requested time, at revision {first}");
-            return Err(Error::Missing(text));
-        };
+        let start = start.ok_or_else(|| starts_after("time", snapshots))?;
         search.found = Target::of_snapshot(start);
         search.visit_snapshot(start);
         let is_earlier = |number| async move {
             let object = self.head(number).await?;
+            let object = object.filter(|_| copied_ms.is_none());
             Ok(object.is_some_and(|object| stored_ms(&object) + SKEW_MAX_MS + STORED_PRECISION_MS <= time_ms))
         };
         let first = start.name.number;
-        let number = partition_point(first, is_earlier).await?.saturating_sub(1).max(first);
+        let end = partition_point(first, is_earlier).await?;
+        let last_earlier = self.last_intact(first..end).await?;
+        let number = last_earlier.map_or(first, |object| object.piece.number);
         if number > first {
             // The skipped objects may hold changes. Any timestamp before the time clears this doubt.
             search.doubt = Some(Doubt::Clock);
         }
         Ok((search, number))
+    }
+
+    /// Detects a copy by modification times that span less time than archiving the timeline took. Returns the latest time
+    /// at which its last object may have been written.
+    async fn copied_ms(&self, snapshots: &[Snapshot], claimed_ms: Option<u64>) -> Result<Option<u64>, Error> {
+        let (Some(claimed_ms), Some(newest)) = (claimed_ms, snapshots.last()) else {
+            return Ok(None);
+        };
+        let mut last = Written {
+            writer_ms: newest.time_ms(),
+            stored_ms: newest.stored_ms,
+            elapsed_ms: newest.name.elapsed_ms,
+        };
+        let number = partition_point(newest.name.number, |number| self.exists(number)).await? - 1;
+        if number >= newest.name.number
+            && let Some(listed) = self.head(number).await?
+            && let Some(state) = if_intact(self.read(number).await)?.and_then(|object| object.piece.state)
+        {
+            last = Written {
+                writer_ms: state.written_ms,
+                stored_ms: stored_ms(&listed),
+                elapsed_ms: state.elapsed_ms,
+            };
+        }
+        let span_ms = last.stored_ms.saturating_sub(claimed_ms);
+        let is_copy = span_ms + SPAN_SLACK_MS + last.elapsed_ms / 1_000 < last.elapsed_ms;
+        Ok((is_copy && !kv::mutants::is("copied-times-trusted")).then_some(last.stored_ms.max(last.writer_ms)))
     }
 
     /// Returns the error for a search that has found no intact object `number`, and no later snapshot.

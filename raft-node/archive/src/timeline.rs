@@ -5,7 +5,6 @@
 
 use std::future::Future;
 
-use futures_util::{StreamExt, stream, stream::BoxStream};
 use object_store::ObjectMeta;
 use prost::Message;
 use proto::node::{ArchivedEntry, Piece};
@@ -16,9 +15,6 @@ use crate::{
     names,
     ownership::Claim,
 };
-
-/// Number of objects that are read concurrently.
-const CONCURRENT_READS: usize = 8;
 
 /// One history of a cluster in an archive.
 #[derive(Clone, Debug)]
@@ -89,12 +85,15 @@ impl Archive {
         }
     }
 
-    /// Returns the timelines that have a snapshot.
+    /// Returns the timelines that hold data. One that has lost its snapshots counts, so that no caller mistakes an older
+    /// timeline for the newest.
     pub async fn timelines(&self) -> Result<Vec<Timeline>, Error> {
         let mut found = Vec::new();
         for id in self.timeline_ids().await? {
             let timeline = self.timeline(id);
-            if !timeline.snapshots().await?.is_empty() {
+            if !timeline.snapshots().await?.is_empty()
+                || (!timeline.list_from(0).await?.is_empty() && !kv::mutants::is("timelines-need-a-snapshot"))
+            {
                 found.push(timeline);
             }
         }
@@ -125,6 +124,12 @@ impl Timeline {
     /// Returns the ID, which is also the name of the timeline's directory.
     pub fn id(&self) -> u64 {
         self.id
+    }
+
+    /// Returns the ID of the newest timeline, if this one is named after a cluster that has since started another.
+    pub async fn successor(&self) -> Result<Option<u64>, Error> {
+        let timelines = self.archive.timelines_of(self.id).await?;
+        Ok(timelines.first().map(Self::id).filter(|newest| *newest != self.id))
     }
 
     /// Sets the private keys for reading encrypted changes.
@@ -179,16 +184,6 @@ impl Timeline {
             Some((piece, checksum)) if piece.number == number => Ok(ChangeObject { piece, checksum, bytes }),
             _ => Err(self.corrupt(number, "has a checksum mismatch")),
         }
-    }
-
-    /// Reads the objects from `number` on, concurrently. The stream has no end: it continues with [`Error::Missing`].
-    pub(crate) fn read_from(&self, number: u64) -> BoxStream<'static, Result<ChangeObject, Error>> {
-        let timeline = self.clone();
-        let read = move |number| {
-            let timeline = timeline.clone();
-            async move { timeline.read(number).await }
-        };
-        stream::iter(number..).map(read).buffered(CONCURRENT_READS).boxed()
     }
 
     /// Returns an object's entries, decrypted if necessary.

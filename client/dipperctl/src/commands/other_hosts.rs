@@ -16,16 +16,11 @@ pub fn print_commands_for_other_hosts(own: &NewMember<'_>, timeline: u64, until:
     let moment = match until {
         Until::Time(time_ms) => Some(format!("--at={}", timestamp::format(time_ms))),
         Until::Revision(revision) => Some(format!("--revision={revision}")),
+        Until::Index(index) => Some(format!("--log-index={index}")),
         Until::End => None,
     };
     let others: Vec<_> = own.members.iter().filter(|member| member.name != own.name).collect();
     if !others.is_empty() {
-        if moment.is_none() {
-            print_note(
-                "No time or revision names the newest state, so these commands agree only while the archive does not \
-                 change. If the old cluster still runs, stop it and restore again.",
-            );
-        }
         print_note("All members must be restored to the same state. Run these commands on the other hosts:");
     }
     let given = std::env::args_os()

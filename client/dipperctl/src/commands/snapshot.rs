@@ -15,12 +15,11 @@ use clap::{Args, Subcommand};
 use dipper_client::Client;
 use futures_util::future::select_ok;
 use host::{
-    Cause, InitialMember, NewMember, StartError, Url,
-    backup::{Import, Imported, NewFile, SnapshotFile, Status},
+    InitialMember, NewMember, StartError, Url,
+    backup::{Import, Imported, NewFile, Status},
     data_dir, initial_cluster, restore,
     url::parse_peers,
 };
-use kv::{RocksEngine, Store};
 use tokio::time::timeout;
 
 use super::{
@@ -93,6 +92,9 @@ pub struct Restore {
     /// With --from: restore to this revision
     #[arg(long, requires = "from", conflicts_with = "at")]
     revision: Option<i64>,
+    /// With --from: restore to this log index, as printed by another restore
+    #[arg(long, requires = "from", conflicts_with_all = ["at", "revision"])]
+    log_index: Option<u64>,
     /// Path to the output data directory [default: NAME.dipper]
     #[arg(long)]
     data_dir: Option<PathBuf>,
@@ -331,7 +333,7 @@ impl Restore {
         Ok(match (&self.at, self.revision) {
             (Some(at), _) => Until::Time(timestamp::parse(at).map_err(Failure::arguments)?),
             (None, Some(revision)) => Until::Revision(revision),
-            (None, None) => Until::End,
+            (None, None) => self.log_index.map_or(Until::End, Until::Index),
         })
     }
 
@@ -360,41 +362,36 @@ impl Restore {
     /// Restores a snapshot from an archive and replays the changes after it. Also returns the time of the last change.
     fn restore_archive(&self, mut until: Until, member: &NewMember<'_>) -> Result<(Imported, String), Failure> {
         let reader = Reader::open(&self.location)?;
+        reader.warn_if_succeeded()?;
         let is_relative = until == Until::End || self.at.as_deref().is_some_and(timestamp::is_relative);
         let mut target = reader.resolve(until)?;
         if until == Until::End && member.members.len() > 1 {
             // All hosts must also start from the same snapshot, so this one uses the flag that it prints for the others.
-            // After a wrong clock, neither flag may name the changes that follow the last write to a key.
-            let flags = [Until::Time(target.time_ms), Until::Revision(target.revision)];
-            let mut resolved = flags
-                .into_iter()
-                .filter_map(|flag| Some((flag, reader.resolve(flag).ok()?)));
-            if let Some(exact) = resolved.find(|(_, at)| at.position() == target.position()) {
-                (until, target) = exact;
-            }
+            until = target.pinned();
+            target = reader.resolve(until)?;
         }
-        if let Until::Time(time_ms) = until {
-            print_note(&format!(
+        match until {
+            Until::Time(time_ms) => print_note(&format!(
                 "Restoring revision {} as of {}",
                 target.revision,
                 timestamp::format(time_ms)
-            ));
+            )),
+            Until::Revision(revision) => {
+                // Unreadable later objects must not prevent the restore.
+                if let Ok(Some(index)) = reader.last_index_of_revision(&target) {
+                    print_note(&format!(
+                        "Warning: users, roles, leases or alarms changed after revision {revision} was written, and \
+                         before the next one. To include those changes, use --log-index {index} instead of --revision"
+                    ));
+                }
+            }
+            Until::End | Until::Index(_) => {}
         }
         if is_relative {
             print_commands_for_other_hosts(member, reader.id(), until);
         }
-        let (base, copy) = reader.fetch(&target, member.data_dir)?;
-        let file = SnapshotFile::find(copy.part())?;
-        let bar = bar(file.bytes(), "restoring");
-        let mut replay = |store: &mut Store<RocksEngine>| {
-            let replayed = reader.replay(&base, &target, store);
-            replayed.map_err(|error| StartError::new(Cause::Unusable, format!("cannot use the archive: {error}")))
-        };
-        let restored = restore(member, &file, (self.import(), Some(&mut replay)), |bytes| {
-            bar.inc(bytes as u64);
-        });
-        bar.finish_and_clear();
-        Ok((restored?, format!(" of {}", timestamp::format(target.time_ms))))
+        let restored = reader.restore(&target, member, self.import())?;
+        Ok((restored, format!(" of {}", timestamp::format(target.time_ms))))
     }
 
     /// Returns the members of the new cluster, parsing the flags as the server does.

@@ -1,8 +1,6 @@
 //! Opens the archive written by `--backup-to`, selects a timeline in it, and rebuilds past states from it.
 
 use std::{
-    fs::File,
-    io::BufReader,
     ops::{ControlFlow, Range},
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
@@ -10,15 +8,18 @@ use std::{
     time::Duration,
 };
 
-use archive::{Archive, Error, HEARTBEAT_INTERVAL, Identities, Snapshot, Target, Timeline, Until};
-use clap::Args;
-use host::backup::{Import, NewFile, SnapshotFile};
-use indicatif::ProgressBar;
-use kv::{RocksEngine, RocksOptions, Store, StoreOptions, View};
-use proto::{
-    CLUSTER_VERSION,
-    node::{ArchivedEntry, Membership, Place},
+use archive::{
+    Archive, Error, HEARTBEAT_INTERVAL, Identities, Progress, RestoreError, Scope, Target, Timeline, Until,
+    Verification,
 };
+use clap::Args;
+use host::{
+    NewMember,
+    backup::{Import, Imported},
+};
+use indicatif::ProgressFinish;
+use kv::{RocksEngine, RocksOptions, Store, View};
+use proto::node::ArchivedEntry;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
@@ -109,7 +110,6 @@ impl Scratch {
 /// A blocking reader for one timeline. It must not be used inside a Tokio runtime.
 pub struct Reader {
     timeline: Timeline,
-    identities: Identities,
     runtime: Runtime,
 }
 
@@ -118,7 +118,6 @@ impl Reader {
         let runtime = runtime()?;
         Ok(Self {
             timeline: runtime.block_on(location.timeline())?,
-            identities: location.identities()?,
             runtime,
         })
     }
@@ -127,9 +126,15 @@ impl Reader {
         self.timeline.id()
     }
 
-    /// Lists the snapshots, oldest first.
-    pub fn snapshots(&self) -> Result<Vec<Snapshot>, Error> {
-        self.runtime.block_on(self.timeline.snapshots())
+    /// Warns if a cluster with this timeline's ID has since started another timeline, as it may after a recovery.
+    pub fn warn_if_succeeded(&self) -> Result<(), Failure> {
+        if let Some(newer) = self.runtime.block_on(self.timeline.successor())? {
+            print_note(&format!(
+                "Warning: cluster {:016x} has a newer timeline. To read that one, use --cluster {newer:016x}",
+                self.id()
+            ));
+        }
+        Ok(())
     }
 
     /// Returns the exact position for `until`. Waits if that is so recent that a live cluster may yet archive it.
@@ -153,87 +158,51 @@ impl Reader {
         Ok(self.runtime.block_on(self.timeline.resolve(until))?)
     }
 
-    /// Downloads the newest intact snapshot from which `target` can be reached, to a file next to `beside`. Dropping the
-    /// returned `NewFile` deletes the file.
-    pub fn fetch(&self, target: &Target, beside: &Path) -> Result<(Snapshot, NewFile), Failure> {
-        let mut failure = Error::Missing(format!(
-            "the archive has no snapshot before revision {}",
-            target.revision
-        ));
-        let mut bases = self
-            .runtime
-            .block_on(self.timeline.bases(target))?
-            .into_iter()
-            .peekable();
-        while let Some(base) = bases.next() {
-            match self.download(&base, beside) {
-                Ok(file) => return Ok((base, file)),
-                Err(error @ (Error::Corrupt(_) | Error::Missing(_))) => failure = error,
-                Err(error) => return Err(error.into()),
-            }
-            if bases.peek().is_some() {
-                print_note(&format!("Warning: {failure}. Trying the snapshot before it"));
-            }
-        }
-        Err(failure.into())
+    /// Returns the log index of the last change that followed `target` without creating a revision, if there is one.
+    pub fn last_index_of_revision(&self, target: &Target) -> Result<Option<u64>, Error> {
+        self.runtime.block_on(self.timeline.last_index_of_revision(target))
     }
 
-    /// Downloads, decrypts and verifies a snapshot.
-    pub fn download(&self, snapshot: &Snapshot, beside: &Path) -> Result<NewFile, Error> {
-        let create = |suffix: &str| {
-            // Collecting the components drops a trailing slash, which would put the file inside the directory.
-            let mut path = beside.components().collect::<PathBuf>().into_os_string();
-            path.push(suffix);
-            let parent = Path::new(&path).parent().unwrap_or(Path::new("."));
-            let created = std::fs::create_dir_all(parent).and_then(|()| NewFile::create(Path::new(&path)));
-            created.map_err(|error| Error::Storage(format!("cannot create {}: {error}", path.display())))
-        };
-        let mut file = create(if snapshot.is_encrypted() {
-            ".snapshot.age"
-        } else {
-            ".snapshot"
-        })?;
-        let progress = bar(snapshot.bytes(), "fetching");
-        let download = self
+    /// Restores `target` into the data directory of a new member.
+    pub fn restore(&self, target: &Target, member: &NewMember<'_>, import: Import) -> Result<Imported, Failure> {
+        let (scratch, progress) = (member.data_dir, show_progress());
+        let restored = self
             .timeline
-            .download(snapshot, &mut file, |bytes| progress.inc(bytes as u64));
-        let done = self.runtime.block_on(download);
-        progress.finish_and_clear();
-        done?;
-        if !snapshot.is_encrypted() {
-            return Ok(file);
-        }
-        let ciphertext = File::open(file.part()).map_err(|error| Error::Storage(error.to_string()))?;
-        let (mut plaintext, progress) = (create(".snapshot")?, bar(snapshot.bytes(), "decrypting"));
-        let report = |bytes| progress.inc(bytes as u64);
-        let done = self
-            .identities
-            .decrypt_stream(BufReader::new(ciphertext), &mut plaintext, report);
-        progress.finish_and_clear();
-        done.map(|()| plaintext)
-    }
-
-    /// Replays the changes from `base` up to `target`. Returns the archive position reached.
-    pub fn replay(&self, base: &Snapshot, target: &Target, store: &mut Store<RocksEngine>) -> Result<Place, Error> {
-        let (mut changes, bar) = (self.timeline.changes(base, *target), ProgressBar::new_spinner());
-        while let Some(entries) = self.runtime.block_on(changes.next())? {
-            let replayed = store.replay(&entries, target.revision);
-            replayed.map_err(|error| Error::Corrupt(error.to_string()))?;
-            bar.set_message(format!("replayed up to revision {}", changes.position().revision));
-            bar.tick();
-        }
-        bar.finish_and_clear();
-        Ok(changes.position())
+            .restore(target, (member, import), (scratch, &self.runtime), &progress);
+        restored.map_err(|error| match error {
+            RestoreError::Archive(error) => error.into(),
+            RestoreError::Directory(error) => error.into(),
+        })
     }
 
     /// Rebuilds the state at `target` in a new directory below `scratch`, or below the system's temporary directory.
     pub fn state_at(&self, target: &Target, scratch: Option<&Path>) -> Result<Scratch, Failure> {
-        let directory = scratch_directory(scratch)?;
-        let (base, file) = self.fetch(target, &directory.path().join("base"))?;
-        let mut state = import(&file, directory)?;
-        drop(file);
-        self.replay(&base, target, &mut state.store)?;
-        Ok(state)
+        let (directory, progress) = (scratch_directory(scratch)?, show_progress());
+        let engine = RocksEngine::open(&directory.path().join("state"), &RocksOptions::default())?;
+        let rebuild = self.timeline.rebuild(target, engine, directory.path(), &progress);
+        Ok(Scratch {
+            store: self.runtime.block_on(rebuild)?.0,
+            _directory: directory,
+        })
+    }
+
+    /// Restores the timeline below `scratch`, or below the system's temporary directory, and reports what it lacks.
+    pub fn verify(&self, scope: Scope, scratch: Option<&Path>) -> Result<Verification, Failure> {
+        let (directory, progress) = (scratch_directory(scratch)?, show_progress());
+        let new_engine = || {
+            let state = tempfile::tempdir_in(directory.path()).map_err(|error| {
+                Error::Storage(format!(
+                    "cannot create a directory in {}: {error}",
+                    directory.path().display()
+                ))
+            })?;
+            Ok((
+                RocksEngine::open(&state.path().join("state"), &RocksOptions::default())?,
+                state,
+            ))
+        };
+        let verify = self.timeline.verify(scope, (directory.path(), new_engine), &progress);
+        Ok(self.runtime.block_on(verify)?)
     }
 
     /// Calls `visit` with every entry that reaches `from_revision` or a later one, oldest first. Returns the revisions
@@ -272,20 +241,22 @@ pub fn scratch_directory(parent: Option<&Path>) -> Result<TempDir, Failure> {
     remove_on_interrupt(|| builder.tempdir_in(&parent).map_err(failed))
 }
 
-/// Imports a downloaded snapshot into `directory`.
-pub fn import(file: &NewFile, directory: TempDir) -> Result<Scratch, Failure> {
-    let file = SnapshotFile::find(file.part())?;
-    let engine = RocksEngine::open(&directory.path().join("state"), &RocksOptions::default())?;
-    let no_members = |_| Membership {
-        version: CLUSTER_VERSION,
-        ..Membership::default()
-    };
-    let bar = bar(file.bytes(), "restoring");
-    let imported = Import::default().run(&engine, &file.open()?, no_members, |bytes| bar.inc(bytes as u64));
-    bar.finish_and_clear();
-    imported?;
-    Ok(Scratch {
-        store: Store::open(engine, StoreOptions::default()),
-        _directory: directory,
-    })
+/// Returns a callback that draws a progress bar until it is dropped.
+fn show_progress() -> impl Fn(Progress<'_>) + Sync {
+    let bar = bar(0, "").with_finish(ProgressFinish::AndClear);
+    move |progress| match progress {
+        Progress::Began { action, bytes } => {
+            bar.reset();
+            bar.set_length(bytes);
+            bar.set_message(action);
+        }
+        Progress::Advanced(bytes) => bar.inc(bytes as u64),
+        Progress::Replayed(revision) => bar.set_message(format!("replayed up to revision {revision}")),
+        Progress::Skipped(error) => {
+            bar.suspend(|| print_note(&format!("Warning: {error}. Trying the snapshot before it")));
+        }
+        Progress::Verifying(number, total) => {
+            bar.suspend(|| print_note(&format!("Verifying snapshot {number} of {total}")));
+        }
+    }
 }

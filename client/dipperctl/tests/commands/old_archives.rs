@@ -53,13 +53,13 @@ fn archive_of_format_1_restores_the_recorded_states() {
     assert_restores("archive-v1");
 }
 
-/// Release 0.3.0 wrote this fixture.
+/// Release 0.3.0 (`ab5e8065`) wrote this fixture.
 #[test]
 fn archive_of_format_2_restores_the_recorded_states() {
     assert_restores("archive-v2");
 }
 
-/// Release 0.3.0 wrote this fixture.
+/// Release 0.3.0 (`ab5e8065`) wrote this fixture.
 #[test]
 fn encrypted_archive_of_format_2_restores_the_recorded_states() {
     assert_restores("archive-v2-encrypted");
@@ -73,8 +73,8 @@ fn fixture(name: &str) -> PathBuf {
 fn assert_restores(name: &str) {
     let directory = tempfile::tempdir().unwrap();
     let copy = directory.path().join(name);
+    // The copy has new modification times, which a restore to a time must tolerate.
     copy_tree(&fixture(name), &copy);
-    backdate(&copy);
     let (archive, identity) = (copy.join("archive"), copy.join("identity"));
     let mut source = vec!["--from", archive.to_str().unwrap()];
     if name.ends_with("-encrypted") {
@@ -96,17 +96,6 @@ fn assert_restores(name: &str) {
             let difference = similar::TextDiff::from_lines(expected, &found);
             assert!(found == expected, "{moment}, {restore}:\n{}", difference.unified_diff());
         }
-    }
-}
-
-/// Sets the modification times, which Git does not keep, to the time of the snapshot. A restore to a time checks them
-/// against the archived timestamps. It tolerates 1 minute of skew, and a fixture spans less than that.
-fn backdate(fixture: &Path) {
-    let answers = fs::read_to_string(fixture.join("snapshot.answers")).unwrap();
-    let (seconds, _) = answers.split_once("--at=@").unwrap().1.split_once('.').unwrap();
-    let time = UNIX_EPOCH + Duration::from_secs(seconds.parse().unwrap());
-    for file in files_below(fixture) {
-        fs::File::open(fixture.join(file)).unwrap().set_modified(time).unwrap();
     }
 }
 
@@ -315,8 +304,8 @@ async fn permit(client: &Client, role: &str, kind: Type, key: &'static str, end:
     client.role_grant_permission(role, permission).await.map(drop)
 }
 
-/// Raises or clears a NOSPACE alarm. Only snapshots hold alarms, so every restore has the snapshot's. The alarm blocks
-/// writes, so it is cleared for them and raised again before the state is recorded.
+/// Raises or clears a NOSPACE alarm. Up to 0.3.0 only snapshots hold alarms, so every restore has the snapshot's. The
+/// alarm blocks writes, so it is cleared for them and raised again before the state is recorded.
 async fn set_alarm(client: &Client, action: AlarmAction) -> Result<(), Error> {
     let request = AlarmRequest {
         action: action.into(),

@@ -8,6 +8,7 @@
 //!   10: c = 3                            rejected: 8 and 9 are missing
 //! ```
 //! While a cluster follows another one, clients cannot change its keys and leases (`apply`), and leases do not expire.
+//! It ignores the source's alarms, which would stop it from following.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -123,6 +124,7 @@ pub(crate) fn replay<E: Engine>(
         // Omit user changes, which may contain the token signing key.
         let journal = Journal {
             users: Vec::new(),
+            alarms: Vec::new(),
             ..journal.clone()
         };
         writer.set_with_state(layout::journal(at), Some(journal.encode_to_vec().into()));

@@ -191,7 +191,8 @@ fn compact<E: Engine>(writer: &mut Writer<'_, E>, request: &CompactionRequest) -
     })
 }
 
-fn alarm<E: Engine>(writer: &mut Writer<'_, E>, request: &AlarmRequest) -> AlarmResponse {
+/// Raises or clears an alarm.
+pub(crate) fn alarm<E: Engine>(writer: &mut Writer<'_, E>, request: &AlarmRequest) -> AlarmResponse {
     let alarm = (request.alarm, request.member_id);
     let row = layout::alarm(request.alarm, request.member_id);
     let is_reported = match request.action() {

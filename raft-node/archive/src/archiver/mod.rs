@@ -1,5 +1,5 @@
 //! The archiver, which runs on every member that has `--backup-to`. The leader writes; followers only check the
-//! storage, so that they can report its health and release their history.
+//! storage, so that they can report its health and release their history. Any member writes what is left when it stops.
 //!
 //! ```text
 //!   find the timeline --> read its head --> restorable, and the history continues it? --yes--> append changes
@@ -36,6 +36,9 @@ const AUDIT_INTERVAL_MS: u64 = 300_000;
 const STALL_MS: u64 = 25_000;
 /// Delays after consecutive failures. They stay short, because a request is cheap and unarchived changes are at risk.
 const RETRY_DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(5)];
+
+/// Number of conflicts with other members after which a stopping member gives up archiving its last changes.
+const FINISH_CONFLICTS_MAX: usize = 8;
 
 /// The configuration of an [`Archiver`].
 #[derive(Clone, Debug)]
@@ -149,6 +152,50 @@ impl<S: Source> Archiver<S> {
         RETRY_DELAYS[(self.failures - 1).min(RETRY_DELAYS.len() - 1)]
     }
 
+    /// Archives the changes that the member has applied, before it stops. They are committed, so this needs neither
+    /// leadership nor a quorum, which the members of a stopping cluster no longer have.
+    pub async fn finish(&mut self) -> Result<(), Error> {
+        let mut conflicts = 0;
+        while !self.is_archived().await && !kv::mutants::is("stop-skips-archive") {
+            self.synchronize(false).await?;
+            let unusable = || Error::Missing("the archive has no snapshot that these changes continue".to_owned());
+            let open = self.open.as_mut().ok_or_else(unusable)?;
+            match relation(&open.head, &*self.source).await {
+                Relation::Ahead => break,
+                Relation::Different => return Err(unusable()),
+                Relation::Same | Relation::Unknown => self.jobs.finish(open, &*self.source),
+            }
+            if open.needs_new_span() {
+                return Err(unusable());
+            }
+            // During a key rotation, this member must not add changes that the new key cannot read.
+            let is_base_encrypted = open.head.base().is_some_and(|base| base.is_encrypted);
+            if open.head.state.recipients != self.settings.fingerprint()
+                || (is_base_encrypted && self.settings.recipients.is_none())
+            {
+                return Err(Error::Key("the leader has other --backup-recipients".to_owned()));
+            }
+            if self.is_archived().await {
+                break;
+            }
+            // Other members may have acknowledged later writes, so the object claims completeness for no time.
+            match self.append(0).await {
+                Ok(true) => break,
+                Ok(false) => {}
+                Err(Error::Conflict) if conflicts < FINISH_CONFLICTS_MAX => conflicts += 1,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the cached head includes every change that the member has applied.
+    async fn is_archived(&self) -> bool {
+        let Some(open) = &self.open else { return false };
+        let rest = self.source.changes_after(open.head.to(), 1).await;
+        rest.is_ok_and(|rest| rest.is_empty())
+    }
+
     fn now_ms(&self) -> u64 {
         self.source.clock().monotonic_ms
     }
@@ -161,7 +208,6 @@ impl<S: Source> Archiver<S> {
             self.health.update(self.source.clock(), None, false);
             return Ok(CHECK_INTERVAL);
         };
-        let to = open.head.to();
         match relation(&open.head, &*self.source).await {
             // The member cannot tell yet whether the newest changes are its own.
             Relation::Ahead => {}
@@ -170,7 +216,7 @@ impl<S: Source> Archiver<S> {
                 self.health.update(self.source.clock(), None, false);
             }
             Relation::Same | Relation::Unknown => {
-                let is_current = self.source.changes_after(to, 1).await.is_ok_and(|rest| rest.is_empty());
+                let is_current = self.is_archived().await;
                 self.record_health(is_current);
             }
         }

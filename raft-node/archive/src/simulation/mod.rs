@@ -172,7 +172,7 @@ impl World {
         let is_exact = match until {
             Until::Time(time_ms) => model.at_time(time_ms).state == state,
             Until::Revision(revision) if revision != target.revision => false,
-            Until::Revision(_) | Until::End => {
+            Until::Revision(_) | Until::Index(_) | Until::End => {
                 // The target is within the first entry that reaches it, or after later ones that changed only leases.
                 let revision = |applied: &cluster::Applied| applied.position().revision;
                 let mut later = model
@@ -193,7 +193,7 @@ impl World {
 
     async fn replay(&self, timeline: &Timeline, target: &Target) -> Result<u64, Error> {
         let mut failure = Error::Missing("no snapshot".to_owned());
-        for base in timeline.bases(target).await? {
+        for (base, target) in timeline.routes(target).await? {
             let mut file = Vec::new();
             let downloaded = timeline.download(&base, &mut file, |_| {}).await;
             let file = downloaded.and_then(|()| {
@@ -210,7 +210,7 @@ impl World {
                     continue;
                 }
             };
-            let mut changes = timeline.changes(&base, *target);
+            let mut changes = timeline.changes(&base, target);
             while let Some(entries) = changes.next().await? {
                 state = entries.iter().fold(state, cluster::apply);
             }

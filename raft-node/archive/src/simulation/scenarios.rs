@@ -430,3 +430,43 @@ async fn election_right_after_the_first_snapshot_leaves_no_gap() {
     world.run(20, true).await;
     assert_eq!(world.restore(Until::Revision(revision)).await, Ok(revision));
 }
+
+#[tokio::test]
+async fn fallback_from_a_damaged_snapshot_is_refused_if_changes_without_a_revision_are_not_archived() {
+    let mut world = started(|_| {}).await;
+    world.run(5, false).await;
+    world.cluster.state().write(0, 0);
+    let export = world.process(0).export().await.expect("the export starts");
+    let name = SnapshotName {
+        number: world.paths("/changes/").len() as u64 + 1,
+        position: export.position,
+        time_ms: world.now_ms(),
+        elapsed_ms: 0,
+        is_encrypted: false,
+    };
+    let timeline = world.timeline_in(&world.storage, CLUSTER_ID);
+    let snapshot = timeline.upload((name, 0), export, None).await;
+    assert_eq!(world.restore(Until::End).await, Ok(world.revision()));
+    world.truncate(&snapshot.expect("the upload succeeds").path);
+    assert!(matches!(world.restore(Until::End).await, Err(Error::Missing(_))));
+}
+
+#[tokio::test]
+async fn stopping_follower_archives_its_last_writes_unless_the_leader_has_other_keys() {
+    let (recipients, identities) = encryption::generate();
+    let mut world = started(|settings| settings.recipients = Some(recipients)).await;
+    world.identities = identities;
+    world.cluster.state().write(1, 0);
+    let mut stopping = world.running[1].take().expect("the member runs");
+    assert_eq!(stopping.archiver.finish().await, Ok(()));
+    assert_eq!(world.restore(Until::End).await, Ok(world.revision()));
+
+    // The leader has a new key, and has yet to complete a snapshot for it.
+    world.settings.recipients = Some(encryption::generate().0);
+    world.refuse(&[Request::Upload]);
+    world.restart(0);
+    world.run(5, true).await;
+    world.cluster.state().write(1, 0);
+    let mut stopping = world.running[2].take().expect("the member runs");
+    assert!(matches!(stopping.archiver.finish().await, Err(Error::Key(_))));
+}

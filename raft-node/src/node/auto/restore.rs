@@ -3,14 +3,14 @@
 //! The first member chooses the timeline, and each founder restores its end. The cluster ID is derived from the restored
 //! state, so founders that somehow restored different states cannot form a cluster together.
 
-use std::{path::Path, time::Instant};
-
-use archive::{Archive, Error, Snapshot, Target, Timeline, Until};
-use host::{
-    NewMember, StartError,
-    backup::{Import, NewFile, SnapshotFile},
+use std::{
+    path::Path,
+    sync::{Mutex, PoisonError},
+    time::Instant,
 };
-use kv::{RocksEngine, Store};
+
+use archive::{Archive, Error, Progress, RestoreError, Until};
+use host::{NewMember, StartError, backup::Import};
 use slog::{Logger, info, warn};
 use tokio::runtime::Runtime;
 
@@ -27,36 +27,19 @@ pub fn choose(
     may_restore: bool,
     runtime: &Runtime,
 ) -> Result<Result<Option<u64>, StartError>, Error> {
-    let timelines = runtime.block_on(archive.timelines())?;
-    if timelines.is_empty() {
-        return Ok(Ok(None));
-    }
     if !may_restore {
         let advice = "Restore it with --auto-restore=true, or give the new cluster another --backup-to";
-        return Ok(Err(refusal(archive, advice)));
+        let is_empty = runtime.block_on(archive.timelines())?.is_empty();
+        return Ok(is_empty.then_some(None).ok_or_else(|| refusal(archive, advice)));
     }
-    let mut ends = Vec::new();
-    for timeline in &timelines {
-        match runtime.block_on(timeline.resolve(Until::End)) {
-            Ok(end) => ends.push((timeline.id(), end)),
-            Err(error @ Error::Storage(_)) => return Err(error),
-            Err(error) => {
-                return Ok(Err(refusal(
-                    archive,
-                    &format!("It cannot be restored automatically: {error}"),
-                )));
-            }
-        }
+    match runtime.block_on(archive.latest_timeline()) {
+        Ok(latest) => Ok(Ok(latest.map(|timeline| timeline.id()))),
+        Err(error @ Error::Storage(_)) => Err(error),
+        Err(error) => Ok(Err(refusal(
+            archive,
+            &format!("It cannot be restored automatically: {error}"),
+        ))),
     }
-    // A clock can be wrong, and a manual restore can go back to an earlier revision, so both must agree.
-    let is_latest = |(_, end): &&(u64, Target)| {
-        let is_earlier = |(_, other): &&(u64, Target)| other.revision < end.revision && other.time_ms < end.time_ms;
-        ends.iter().filter(is_earlier).count() == ends.len() - 1
-    };
-    let advice = "It holds several, and none is the latest by both time and revision. Choose one with `dipperctl \
-                  snapshot list`, and restore it with `dipperctl snapshot restore`";
-    let latest = ends.iter().find(is_latest);
-    Ok(latest.map(|(id, _)| Some(*id)).ok_or_else(|| refusal(archive, advice)))
 }
 
 fn refusal(archive: &Archive, advice: &str) -> StartError {
@@ -71,21 +54,20 @@ pub fn restore(
     download: &Path,
     (runtime, logger): (&Runtime, &Logger),
 ) -> Result<(), StartError> {
-    let failed = |error: Error| refusal(archive, &format!("Restoring it failed: {error}"));
+    let failed = |error: Error| {
+        let why = match error {
+            Error::Key(_) => {
+                "it is encrypted, and members hold no private key. Use `dipperctl snapshot restore --identity`"
+                    .to_owned()
+            }
+            other => other.to_string(),
+        };
+        refusal(archive, &format!("Restoring it failed: {why}"))
+    };
     let timeline = archive.timeline(timeline);
     let target = runtime.block_on(timeline.resolve(Until::End)).map_err(failed)?;
     info!(logger, "restoring the cluster from the archive"; "timeline" => format!("{:016x}", timeline.id()),
         "revision" => target.revision);
-    let (base, copy) = fetch(&timeline, &target, download, (runtime, logger)).map_err(failed)?;
-    let mut replay = |store: &mut Store<RocksEngine>| {
-        let (mut changes, mut progress) = (timeline.changes(&base, target), progress("replaying changes", logger));
-        while let Some(entries) = runtime.block_on(changes.next()).map_err(failed)? {
-            let replayed = store.replay(&entries, target.revision);
-            replayed.map_err(|error| failed(Error::Corrupt(error.to_string())))?;
-            progress(entries.len());
-        }
-        Ok(changes.position())
-    };
     let member = NewMember {
         data_dir: &config.data_dir,
         wal_dir: config.wal_dir.as_deref(),
@@ -96,53 +78,31 @@ pub fn restore(
     let import = Import {
         bump_revision: REVISION_BUMP,
     };
-    let file = SnapshotFile::find(copy.part()).map_err(|error| failed(Error::Corrupt(error.to_string())))?;
-    let restored = host::restore(
-        &member,
-        &file,
-        (import, Some(&mut replay)),
-        progress("importing bytes", logger),
-    )?;
+    let restored = timeline.restore(&target, (&member, import), (download, runtime), &log_progress(logger));
+    let restored = restored.map_err(|error| match error {
+        RestoreError::Archive(error) => failed(error),
+        RestoreError::Directory(error) => error,
+    })?;
     warn!(logger, "restored the cluster from the archive: writes after the last archived revision are lost";
         "archived_revision" => target.revision, "revision" => restored.revision, "keys" => restored.keys);
     Ok(())
 }
 
-/// Downloads the newest intact snapshot from which `target` can be reached.
-fn fetch(
-    timeline: &Timeline,
-    target: &Target,
-    directory: &Path,
-    (runtime, logger): (&Runtime, &Logger),
-) -> Result<(Snapshot, NewFile), Error> {
-    let mut failure = Error::Missing("the archive has no snapshot".to_owned());
-    for base in runtime.block_on(timeline.bases(target))? {
-        if base.is_encrypted() {
-            let text = "it is encrypted, and members hold no private key. Use `dipperctl snapshot restore --identity`";
-            return Err(Error::Unsupported(text.to_owned()));
+/// Returns a callback that logs the progress periodically.
+fn log_progress(logger: &Logger) -> impl Fn(Progress<'_>) + Sync {
+    let state = Mutex::new(("starting", 0, Instant::now()));
+    move |progress| {
+        let (doing, done, logged_at) = &mut *state.lock().unwrap_or_else(PoisonError::into_inner);
+        match progress {
+            Progress::Began { action, .. } => (*doing, *done) = (action, 0),
+            Progress::Advanced(bytes) => *done += bytes as u64,
+            Progress::Replayed(revision) => (*doing, *done) = ("replaying revisions", revision as u64),
+            Progress::Skipped(error) => warn!(logger, "skipping a snapshot of the archive"; "error" => %error),
+            Progress::Verifying(..) => {}
         }
-        let file = NewFile::create(&directory.join("snapshot"));
-        let mut file = file.map_err(|error| Error::Storage(format!("{}: {error}", directory.display())))?;
-        match runtime.block_on(timeline.download(&base, &mut file, progress("downloading bytes", logger))) {
-            Ok(()) => return Ok((base, file)),
-            Err(error @ (Error::Corrupt(_) | Error::Missing(_))) => {
-                warn!(logger, "skipping a snapshot of the archive"; "error" => %error);
-                failure = error;
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    Err(failure)
-}
-
-/// Returns a function that adds up its arguments, and logs the sum periodically.
-fn progress(doing: &'static str, logger: &Logger) -> impl FnMut(usize) + Send {
-    let (mut done, mut logged_at) = (0, Instant::now());
-    move |more| {
-        done += more;
         if logged_at.elapsed() >= limits::MEMBERSHIP_LOG_EVERY {
-            logged_at = Instant::now();
-            info!(logger, "still restoring from the archive"; "doing" => doing, "done" => done);
+            *logged_at = Instant::now();
+            info!(logger, "still restoring from the archive"; "doing" => *doing, "done" => *done);
         }
     }
 }

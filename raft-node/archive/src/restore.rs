@@ -1,0 +1,197 @@
+//! Rebuilds the state at a target: downloads a snapshot, imports it, and replays the changes after it. `dipperctl` and
+//! `--auto-restore` both use this module.
+
+use std::{
+    fs::File,
+    io::{self, BufReader},
+    path::Path,
+};
+
+use host::{
+    Cause, NewMember, StartError,
+    backup::{FileError, Import, Imported, ScratchFile, SnapshotFile},
+};
+use kv::{RocksEngine, Store, StoreOptions, engine::Engine};
+use proto::{
+    CLUSTER_VERSION,
+    node::{Membership, Place},
+};
+use tokio::runtime::Runtime;
+
+use crate::{Error, Snapshot, Target, Timeline};
+
+/// A step of a restore or a verification.
+#[derive(Clone, Copy, Debug)]
+pub enum Progress<'a> {
+    /// A pass over a snapshot has begun.
+    Began {
+        /// What the pass does, such as "fetching".
+        action: &'static str,
+        /// The snapshot's size.
+        bytes: u64,
+    },
+    /// The pass has processed this many more bytes.
+    Advanced(usize),
+    /// The changes up to this revision have been replayed.
+    Replayed(i64),
+    /// A snapshot is unusable, so another one is tried.
+    Skipped(&'a Error),
+    /// The snapshot with this number, out of that many, is verified next.
+    Verifying(usize, usize),
+}
+
+/// A callback that shows progress.
+pub type OnProgress<'a> = &'a (dyn Fn(Progress<'_>) + Sync);
+
+/// The reason why a restore into a data directory failed.
+#[derive(Debug)]
+pub enum RestoreError {
+    /// The archive cannot provide the state.
+    Archive(Error),
+    /// The state cannot be written.
+    Directory(StartError),
+}
+
+/// A downloaded, decrypted and verified snapshot.
+pub(crate) struct Fetched {
+    snapshot: SnapshotFile,
+    _file: ScratchFile,
+}
+
+impl Timeline {
+    /// Restores `target` into the data directory of `member`. Temporary files go to `scratch`. This blocks, and reads
+    /// the archive on `runtime`.
+    pub fn restore(
+        &self,
+        target: &Target,
+        (member, import): (&NewMember<'_>, Import),
+        (scratch, runtime): (&Path, &Runtime),
+        progress: OnProgress<'_>,
+    ) -> Result<Imported, RestoreError> {
+        let fetched = runtime.block_on(self.fetch(target, scratch, progress));
+        let (base, target, fetched) = fetched.map_err(RestoreError::Archive)?;
+        let mut failure = None;
+        let mut replay = |store: &mut Store<RocksEngine>| {
+            let replayed = runtime.block_on(self.replay(&base, &target, store, progress));
+            replayed.map_err(|error| {
+                let text = format!("cannot use the archive: {}", failure.insert(error));
+                StartError::new(Cause::Unusable, text)
+            })
+        };
+        let advance = begin("restoring", fetched.snapshot.bytes(), progress);
+        let restored = host::restore(member, &fetched.snapshot, (import, Some(&mut replay)), advance);
+        restored.map_err(|error| failure.map_or(RestoreError::Directory(error), RestoreError::Archive))
+    }
+
+    /// Rebuilds the state at `target` in `engine`, which must be empty. Also returns the position of its last change.
+    pub async fn rebuild<E: Engine>(
+        &self,
+        target: &Target,
+        engine: E,
+        scratch: &Path,
+        progress: OnProgress<'_>,
+    ) -> Result<(Store<E>, Place), Error> {
+        let (base, target, fetched) = self.fetch(target, scratch, progress).await?;
+        let mut store = fetched.import(engine, progress)?;
+        let position = self.replay(&base, &target, &mut store, progress).await?;
+        Ok((store, position))
+    }
+
+    /// Downloads the best intact snapshot for `target`. Also returns the target to replay to.
+    async fn fetch(
+        &self,
+        target: &Target,
+        scratch: &Path,
+        progress: OnProgress<'_>,
+    ) -> Result<(Snapshot, Target, Fetched), Error> {
+        let mut failure = None;
+        for (base, target) in self.routes(target).await? {
+            if let Some(error) = &failure {
+                // A damaged encryption header looks like a wrong key. The changes tell them apart without a download.
+                if matches!(error, Error::Key(_)) && !self.is_replayable(&base, &target).await? {
+                    continue;
+                }
+                progress(Progress::Skipped(error));
+            }
+            match self.fetch_snapshot(&base, scratch, progress).await {
+                Ok(fetched) => return Ok((base, target, fetched)),
+                Err(error @ (Error::Corrupt(_) | Error::Missing(_) | Error::Key(_))) => failure = Some(error),
+                Err(error) => return Err(error),
+            }
+        }
+        let revision = target.revision;
+        Err(failure
+            .unwrap_or_else(|| Error::Missing(format!("the archive has no snapshot before revision {revision}"))))
+    }
+
+    /// Downloads, decrypts and verifies a snapshot.
+    pub(crate) async fn fetch_snapshot(
+        &self,
+        snapshot: &Snapshot,
+        scratch: &Path,
+        progress: OnProgress<'_>,
+    ) -> Result<Fetched, Error> {
+        let failed = |error: io::Error| Error::Storage(error.to_string());
+        if snapshot.is_encrypted() && self.identities.is_empty() {
+            let text = "the backup is encrypted. Pass its private key with --identity FILE";
+            return Err(Error::Key(text.to_owned()));
+        }
+        let mut file = ScratchFile::create(scratch).map_err(failed)?;
+        let advance = begin("fetching", snapshot.bytes(), progress);
+        self.download(snapshot, &mut file, advance).await?;
+        if snapshot.is_encrypted() {
+            let ciphertext = BufReader::new(File::open(file.path()).map_err(failed)?);
+            file = ScratchFile::create(scratch).map_err(failed)?;
+            let advance = begin("decrypting", snapshot.bytes(), progress);
+            self.identities.decrypt_stream(ciphertext, &mut file, advance)?;
+        }
+        Ok(Fetched {
+            snapshot: SnapshotFile::find(&file.path())?,
+            _file: file,
+        })
+    }
+
+    /// Replays the changes from `base` up to `target`. Returns the position reached.
+    async fn replay<E: Engine>(
+        &self,
+        base: &Snapshot,
+        target: &Target,
+        store: &mut Store<E>,
+        progress: OnProgress<'_>,
+    ) -> Result<Place, Error> {
+        let mut changes = self.changes(base, *target);
+        while let Some(entries) = changes.next().await? {
+            store.replay(&entries, target.revision)?;
+            progress(Progress::Replayed(changes.position().revision));
+        }
+        Ok(changes.position())
+    }
+}
+
+impl Fetched {
+    /// Imports the snapshot into an empty engine, and deletes its file.
+    pub fn import<E: Engine>(self, engine: E, progress: OnProgress<'_>) -> Result<Store<E>, Error> {
+        let no_members = |_| Membership {
+            version: CLUSTER_VERSION,
+            ..Membership::default()
+        };
+        let advance = begin("restoring", self.snapshot.bytes(), progress);
+        Import::default().run(&engine, &self.snapshot.open()?, no_members, advance)?;
+        Ok(Store::open(engine, StoreOptions::default()))
+    }
+}
+
+impl From<FileError> for Error {
+    fn from(error: FileError) -> Self {
+        match error {
+            FileError::Damaged(text) => Self::Corrupt(text),
+            FileError::Refused(_) => Self::Storage(error.to_string()),
+        }
+    }
+}
+
+/// Reports the start of a pass over `bytes` bytes, and returns the callback for its progress.
+fn begin(action: &'static str, bytes: u64, progress: OnProgress<'_>) -> impl FnMut(usize) + Send {
+    progress(Progress::Began { action, bytes });
+    move |bytes| progress(Progress::Advanced(bytes))
+}
