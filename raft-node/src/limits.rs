@@ -46,6 +46,8 @@ pub const STOP_MAX: Duration = Duration::from_secs(5);
 /// How much of [`STOP_MAX`] in-flight requests get to finish before they are failed. The remaining time is for fsyncs
 /// and flushes.
 pub const STOP_DRAIN: Duration = Duration::from_secs(3);
+/// Maximum time that a stopping member spends archiving its last writes. It gets less if draining was slow.
+pub const STOP_ARCHIVE: Duration = Duration::from_secs(2);
 /// Minimum time that a stopping member keeps listening after it has transferred leadership. Peers that have not learned
 /// of the new leader may still forward writes, and the member must be there to reject them.
 pub const LATE_FORWARDS: Duration = Duration::from_millis(150);

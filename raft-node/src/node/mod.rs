@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   start   data directory -> log -> state -> replay -> replica -> driver -> peers -> gRPC and HTTP
-//!   stop    hand leadership over -> no new connections, streams end -> drain requests -> driver (sync, flush) -> close
+//!   stop    hand leadership over -> no new connections, streams end -> drain requests -> archive -> driver (sync, flush)
 //! ```
 //! The log is replayed into the state *before* the replica is created, or raft-rs would load all unapplied entries at
 //! its first election. Listeners are bound first, so that a port conflict is reported before anything on disk is
@@ -282,6 +282,10 @@ impl Running {
         });
         let finish = move || {
             self.server.stop((drain_deadline + limits::RESPONSE_GRACE).into_std());
+            let archive_deadline =
+                (tokio::time::Instant::now() + limits::STOP_ARCHIVE).min(drain_deadline + 2 * limits::RESPONSE_GRACE);
+            self.background
+                .block_on(tasks::archive::finish(&self.node, archive_deadline));
             let left = if leaves {
                 self.background.block_on(self.node.remove_itself())
             } else {

@@ -9,13 +9,19 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use dipper_client::{
+    Client,
+    etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
+};
 use serde_json::Value;
-use testkit::{Cluster, Kind, programs};
+use testkit::{Cluster, Kind, programs, rpc::block_on, state::dump};
 
 use super::{
     archive::await_revision,
     members::{DIPPERCTL, Members, dipperctl, refusal, run, wait_for},
 };
+
+const LOGINS: &[(&str, &str)] = &[("root", "secret")];
 
 struct Archived {
     cluster: Cluster,
@@ -79,6 +85,49 @@ impl Archived {
         .concat())
     }
 
+    /// Restores a new cluster of one member, and returns its whole state.
+    fn restored_state(&self, flags: &[&str], history_from: i64) -> String {
+        let mut restored = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+        let restore = ["snapshot", "restore", "--from", &self.archive];
+        restored.restore_all(Path::new(DIPPERCTL), &[&restore[..], flags].concat());
+        restored.start_all_and_probe("/readyz");
+        dump(restored.client_url(0), history_from, LOGINS)
+    }
+
+    fn state(&self, history_from: i64) -> String {
+        dump(self.cluster.client_url(0), history_from, LOGINS)
+    }
+
+    /// Runs `dipperctl` commands on the first member.
+    fn change(&self, commands: &[&str]) {
+        for command in commands {
+            let endpoints = vec!["--endpoints", self.cluster.client_url(0)];
+            dipperctl(&[endpoints, command.split(' ').collect()].concat());
+        }
+    }
+
+    /// Raises or clears an alarm that no member clears automatically.
+    fn set_alarm(&self, action: AlarmAction) {
+        let request = AlarmRequest {
+            action: action.into(),
+            member_id: 5,
+            alarm: AlarmType::Nospace.into(),
+        };
+        block_on(async {
+            let client = Client::builder()
+                .endpoints([self.cluster.client_url(0)])
+                .connect()
+                .await;
+            client.unwrap().alarm_with(request).await.unwrap();
+        });
+    }
+
+    fn stop(&mut self) {
+        for member in 0..self.cluster.len() {
+            assert!(self.cluster.stop(member, Duration::from_mins(1)).success());
+        }
+    }
+
     fn spans(&self) -> Vec<Value> {
         serde_json::from_str(&dipperctl(&["-w", "json", "snapshot", "list", "--from", &self.archive])).unwrap()
     }
@@ -103,6 +152,7 @@ fn old_and_new_cluster_can_both_be_restored_from_one_archive_after_a_data_wipe()
     archived.put("first");
     let last = archived.put_archived("second");
     let old = archived.spans()[0]["cluster"].as_str().unwrap().to_owned();
+    let old_state = archived.state(last);
     archived.cluster.kill(0);
     fs::remove_dir_all(&archived.cluster.member(0).data_dir).unwrap();
     archived.cluster.restart_ready(0);
@@ -114,6 +164,8 @@ fn old_and_new_cluster_can_both_be_restored_from_one_archive_after_a_data_wipe()
         restored.contains(&format!("restored 2 keys at revision {last} ")),
         "{restored}"
     );
+    assert!(restored.contains("has a newer timeline"), "{restored}");
+    assert_eq!(archived.restored_state(&["--cluster", &old], last), old_state);
     let spans = archived.spans();
     let new = spans
         .iter()
@@ -196,6 +248,9 @@ fn corrupt_snapshot_is_skipped_by_restore_and_reported_by_verify() {
         restored.contains(&format!("restored 3 keys at revision {last} ")),
         "{restored}"
     );
+    archived.cluster.resume(0);
+    assert_eq!(archived.restored_state(&[], last), archived.state(last));
+    archived.cluster.pause(0);
     assert!(refusal(&verify).contains("checksum mismatch"));
     // An intact file with the wrong content.
     fs::copy(&snapshots[0], &snapshots[1]).unwrap();
@@ -295,18 +350,15 @@ fn restore_to_a_relative_time_prints_commands_that_give_other_members_the_same_s
 fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
     let mut archived = Archived::start(1, |_| {});
     let revision = archived.put_archived("key");
-    let endpoints = archived.cluster.endpoints();
-    for change in [
+    archived.change(&[
         "lease grant 600",
         "role add reader",
         "role grant-permission reader read key",
         "user add root:secret",
         "user grant-role root root",
         "auth enable",
-    ] {
-        dipperctl(&[vec!["--endpoints", &endpoints], change.split(' ').collect()].concat());
-    }
-    let state = |url: &str| testkit::state::dump(url, revision, &[("root", "secret")]);
+    ]);
+    let state = |url: &str| dump(url, revision, LOGINS);
     let expected = state(archived.cluster.client_url(0));
     let has_one_lease = expected.matches("\nlease ").count() == 1;
     assert!(expected.contains("enabled true") && has_one_lease, "{expected}");
@@ -315,16 +367,20 @@ fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
 
     // The restore by time comes first, because it waits until the archive covers that time.
     for (name, flags) in [("by-time", &[at.as_str()][..]), ("newest", &[])] {
-        let mut restored = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
-        let restore = ["snapshot", "restore", "--from", &archived.archive];
-        restored.restore_all(Path::new(DIPPERCTL), &[&restore[..], flags].concat());
-        restored.start_all_and_probe("/readyz");
-        assert_eq!(state(restored.client_url(0)), expected, "{name}");
+        assert_eq!(archived.restored_state(flags, revision), expected, "{name}");
     }
     archived.cluster.kill(0);
     dipperctl(&["snapshot", "verify", "--from", &archived.archive]);
 
-    // Several members are restored to a time, so that they agree. That fails if the storage's clock was wrong.
+    // A revision does not include what followed it, so the restore names a log index that does.
+    let printed = archived.restore(dipperctl, &["--revision", &revision.to_string()]);
+    let index = printed.split_once("use --log-index ").unwrap().1.split(' ').next();
+    assert_eq!(
+        archived.restored_state(&["--log-index", index.unwrap()], revision),
+        expected
+    );
+
+    // Several members agree on the newest state, even if the storage's clock was wrong.
     for storage_lag in [Duration::ZERO, Duration::from_hours(1)] {
         for file in archived.files("changes") {
             let file = fs::File::open(file).unwrap();
@@ -335,6 +391,43 @@ fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
         let restored = Members::of(&Kind::Dipper, &restore);
         assert_eq!(state(&restored.urls[0]), expected, "{storage_lag:?}");
     }
+}
+
+#[test]
+fn clean_stop_archives_the_last_writes() {
+    for members in [1, 3] {
+        let mut archived = Archived::start(members, |_| {});
+        let revision = archived.put_archived("key");
+        // The leader has just written an object, so its next one is not due for 2 s.
+        archived.change(&["put last v", "lease grant 600", "role add reader"]);
+        archived.set_alarm(AlarmAction::Activate);
+        let expected = archived.state(revision);
+        assert!(expected.contains("alarm NOSPACE"), "{expected}");
+        archived.stop();
+        assert_eq!(archived.restored_state(&[], revision), expected);
+    }
+}
+
+#[test]
+fn verify_fails_if_the_archive_is_too_old_or_has_lost_an_object() {
+    let mut archived = Archived::start(1, |_| {});
+    archived.put_archived("first");
+    archived.put_archived("second");
+    archived.put("third");
+    archived.stop();
+    let verify = ["snapshot", "verify", "--from", &archived.archive];
+    let report = dipperctl(&[&verify[..], &["--max-age=1h"]].concat());
+    assert!(
+        report.contains("newest state: 20") && report.contains("encrypted: no"),
+        "{report}"
+    );
+    assert!(refusal(&[&verify[..], &["--max-age=1ms"]].concat()).contains("older than --max-age"));
+    // The last object has the third write.
+    for file in archived.files("changes").iter().rev().skip(1) {
+        fs::remove_file(file).unwrap();
+    }
+    assert!(refusal(&verify).contains("problem: the change object"));
+    assert!(archived.restore(refusal, &[]).contains("gap after revision"));
 }
 
 #[test]
@@ -362,15 +455,19 @@ fn upgrade_and_roll_back(release: &Path) {
     archived.cluster.member_mut(0).binary = programs::dipper();
     archived.cluster.restart_ready(0);
     archived.put_archived("new");
-    // Roll back, and upgrade again.
-    archived.cluster.kill(0);
+    // Roll back, and upgrade again. The last archived entries are of a kind that earlier releases do not record.
+    archived.set_alarm(AlarmAction::Activate);
+    archived.set_alarm(AlarmAction::Deactivate);
+    archived.stop();
     archived.cluster.member_mut(0).binary = release.into();
     archived.cluster.restart_ready(0);
     await_revision(&archived.archive, archived.put("rolled back"));
     archived.cluster.kill(0);
     archived.cluster.member_mut(0).binary = programs::dipper();
     archived.cluster.restart_ready(0);
+    archived.change(&["lease grant 600", "user add ann:secret"]);
     archived.put_archived("upgraded");
+    assert_eq!(archived.restored_state(&[], old), archived.state(old));
 
     let spans = archived.spans();
     assert!(spans.len() == 1 && spans[0]["snapshots"] == 1, "{spans:?}");

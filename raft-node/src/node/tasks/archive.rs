@@ -19,10 +19,16 @@ use host::data_dir::KnownPeers;
 use kv::backup::Gap;
 use proto::node::{ArchivedEntry, Journal, Place};
 use slog::{info, warn};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::SetOnce,
+    time::{Instant, sleep, timeout_at},
+};
 
 use super::{blocking, wait_until_serving};
 use crate::{config::Config, limits, node::Node};
+
+const LAST_WRITES_UNARCHIVED: &str =
+    "cannot archive the last writes: they are archived when a member with them is the leader again";
 
 /// The archive's health and failure count.
 #[derive(Debug)]
@@ -32,6 +38,9 @@ pub struct Progress {
     /// `None` while this member does not use an archive.
     health: Mutex<Option<Health>>,
     failures: AtomicU64,
+    /// Set when the member has sent its last response, and when its archiver has then finished.
+    stopping: SetOnce<()>,
+    stopped: SetOnce<()>,
 }
 
 impl Progress {
@@ -41,6 +50,8 @@ impl Progress {
             started: Instant::now(),
             health: Mutex::new(None),
             failures: AtomicU64::new(0),
+            stopping: SetOnce::new(),
+            stopped: SetOnce::new(),
         };
         progress.set(is_configured.then(|| Health::new(progress.clock())));
         progress
@@ -88,9 +99,40 @@ impl Options {
     }
 }
 
-/// Runs the archiver until the member stops.
+/// Runs the archiver until [`finish`] is called.
 pub async fn run(node: Arc<Node>, archive: Archive, options: Options) {
-    if !wait_until_serving(&node).await {
+    let (progress, mut archiver) = (&node.archive_progress, None);
+    tokio::select! {
+        () = archive_continuously(&node, archive, options, &mut archiver) => {}
+        () = progress.stopping.wait() => {}
+    }
+    // The changes of a corrupt member must not reach the archive.
+    if let Some(archiver) = archiver.as_mut()
+        && !node.latest().is_marked_corrupt(node.identity.member_id)
+        && let Err(error) = archiver.finish().await
+    {
+        warn!(node.logger, "{}", LAST_WRITES_UNARCHIVED; "error" => %error);
+    }
+    drop(progress.stopped.set(()));
+}
+
+/// Archives the writes that this member has applied, or gives up at `deadline`. Call it after the last response.
+pub async fn finish(node: &Node, deadline: Instant) {
+    let progress = &node.archive_progress;
+    drop(progress.stopping.set(()));
+    if progress.metrics().is_some() && timeout_at(deadline, progress.stopped.wait()).await.is_err() {
+        warn!(node.logger, "{}", LAST_WRITES_UNARCHIVED; "error" => "the storage timed out");
+    }
+}
+
+/// Puts the archiver into `slot` once the member serves clients, and steps it.
+async fn archive_continuously(
+    node: &Arc<Node>,
+    archive: Archive,
+    options: Options,
+    slot: &mut Option<Archiver<NodeSource>>,
+) {
+    if !wait_until_serving(node).await {
         return;
     }
     // A standby's changes are in the archive of the cluster that it follows. Its own starts when it accepts writes.
@@ -108,11 +150,11 @@ pub async fn run(node: Arc<Node>, archive: Archive, options: Options) {
         snapshot_interval: limits::ARCHIVE_SNAPSHOT_EVERY,
     };
     let source = Arc::new(NodeSource {
-        node: Arc::clone(&node),
+        node: Arc::clone(node),
         data_dir: options.data_dir,
         incarnation: options.incarnation,
     });
-    let mut archiver = Archiver::new(archive, source, settings);
+    let archiver = slot.insert(Archiver::new(archive, source, settings));
     let mut leader = node.published.leader.subscribe();
     node.archive_progress.set(Some(archiver.health()));
     loop {
