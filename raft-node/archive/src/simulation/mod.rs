@@ -1,7 +1,8 @@
 //! A deterministic simulation of three archivers on one storage. `seeds` draws random faults, and `scenarios` has one
-//! test per invariant.
+//! test per invariant. Both model the cluster, whereas `real_store` archives and restores a real store.
 
 mod cluster;
+mod real_store;
 mod scenarios;
 mod seeds;
 mod storage;

@@ -219,32 +219,34 @@ async fn run_seed(seed: u64) {
     }
 }
 
-fn run_seeds(seeds: impl Iterator<Item = u64>) {
+/// Returns whether `property` panics for `seed`.
+pub fn fails(seed: u64, property: &impl AsyncFn(u64)) -> bool {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    let run = || runtime.expect("a runtime").block_on(property(seed));
+    let has_failed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).is_err();
+    if has_failed {
+        eprintln!("that was seed {seed}");
+    }
+    has_failed
+}
+
+pub fn run_seeds(seeds: impl Iterator<Item = u64>, property: impl AsyncFn(u64)) {
     let only = std::env::var("DIPPER_SEED").ok().and_then(|seed| seed.parse().ok());
-    let fails = |seed: &u64| {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-        let run = || runtime.expect("a runtime").block_on(run_seed(*seed));
-        let has_failed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).is_err();
-        if has_failed {
-            eprintln!("that was seed {seed}");
-        }
-        has_failed
-    };
     let failed: Vec<u64> = only
         .map_or_else(|| seeds.collect(), |seed| vec![seed])
         .into_iter()
-        .filter(fails)
+        .filter(|seed| fails(*seed, &property))
         .collect();
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
 }
 
 #[test]
 fn every_point_reported_as_restorable_restores_the_expected_state() {
-    run_seeds(REGRESSIONS.into_iter().chain(0..32));
+    run_seeds(REGRESSIONS.into_iter().chain(0..32), run_seed);
 }
 
 #[test]
 #[ignore = "make test-faults: takes 2 minutes"]
 fn every_point_reported_as_restorable_restores_the_expected_state_for_1000_seeds() {
-    run_seeds(0..1_000);
+    run_seeds(0..1_000, run_seed);
 }
