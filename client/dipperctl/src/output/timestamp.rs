@@ -1,14 +1,16 @@
 //! Parses and formats timestamps. Times are UTC unless a zone is given.
 //!
-//! Every time on the command line selects a past state, so the future and ambiguous input are refused. Unix seconds,
-//! durations and IANA zone names are handled here. Dates and clock times go to `parse_datetime`, which implements the
-//! grammar of `date --date`, after the inputs that it would misread have been refused.
+//! Every time on the command line selects a past state, so the future and ambiguous input are refused. Unix seconds and
+//! durations are handled here. The grammar of `date --date` is not used, because it finds a meaning for almost any text.
 
-use jiff::{
-    SignedDuration, Span, Timestamp, ZonedDateTime,
-    tz::{AmbiguousOffset, Offset, TimeZone, TimeZoneDatabase},
-};
-use parse_datetime::parse_datetime_at_date;
+mod calendar;
+mod zone;
+
+use std::{ops::RangeInclusive, str::FromStr};
+
+use jiff::{SignedDuration, Span, Timestamp, tz::TimeZone};
+
+use self::zone::Zone;
 
 const TEXT_BYTES_MAX: usize = 200;
 const INVALID: &str =
@@ -52,39 +54,23 @@ fn parse_at(text: &str, now: Timestamp) -> Result<u64, String> {
 
 /// Returns the instant that `text` names. An error is the rest of a sentence that starts with the quoted text.
 fn interpret(text: &str, now: Timestamp) -> Result<Timestamp, String> {
-    let (text, zone) = split_zone(text.trim())?;
-    // The date parser fills in omitted fields from the current time, so it would accept an empty string.
-    if !text.contains(|char: char| char.is_ascii_alphanumeric()) {
-        return Err(INVALID.to_owned());
+    let mut zone = Zone::default();
+    let rest = zone.take_names(text.trim())?;
+    if text
+        .split(|char: char| !char.is_ascii_alphabetic())
+        .any(|word| word == "M")
+        && !rest.contains(".m.")
+    {
+        return Err("is ambiguous: write m for minutes, or \"months\"".to_owned());
     }
-    if let Some(time) = unix_seconds(&text).or_else(|| duration_before(&text, now)) {
-        return time;
-    }
-    refuse_ambiguous_words(&text.to_ascii_lowercase())?;
-    match zone {
-        Some(zone) => date_in_zone(&text, &zone, now),
-        None => Ok(date(&text, now.to_zoned_datetime(TimeZone::UTC))?.timestamp()),
-    }
+    let relative = unix_seconds(&rest).or_else(|| duration_before(&rest, now));
+    relative.unwrap_or_else(|| calendar::parse(&rest, zone, now))
 }
 
-/// Removes a zone name, written as `Asia/Shanghai` or as a leading `TZ="Asia/Shanghai"`, and looks it up.
-fn split_zone(text: &str) -> Result<(String, Option<TimeZone>), String> {
-    // The bundled database serves hosts that have none, such as minimal containers.
-    let find = |name: &str| TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name));
-    let unknown = |name: &str| format!("has an unknown time zone, {name:?}: use a name such as Asia/Shanghai");
-    if let Some((rule, rest)) = text.strip_prefix("TZ=\"").and_then(|rest| rest.split_once('"')) {
-        // The date parser would take an unknown name for UTC.
-        let name = Some(rule.trim_start_matches(':')).filter(|name| !name.is_empty());
-        let zone = find(name.unwrap_or("UTC")).or_else(|_| TimeZone::posix(rule));
-        return Ok((rest.trim().to_owned(), Some(zone.map_err(|_| unknown(rule))?)));
-    }
-    let is_zone = |word: &&str| word.contains('/') && word.starts_with(|char: char| char.is_ascii_alphabetic());
-    let (zones, rest): (Vec<_>, Vec<_>) = text.split_whitespace().partition(is_zone);
-    match zones[..] {
-        [] => Ok((text.to_owned(), None)),
-        [name] => Ok((rest.join(" "), Some(find(name).map_err(|_| unknown(name))?))),
-        _ => Err("has more than one time zone".to_owned()),
-    }
+/// Parses an unsigned number with a number of digits in `count`.
+fn digits<T: FromStr>(text: &str, count: RangeInclusive<usize>) -> Option<T> {
+    let is_number = count.contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
+    text.parse().ok().filter(|_| is_number)
 }
 
 /// Parses `1766224800` or `@1766224800.5`. Returns `None` if `text` is not a number, or is a date such as `20251220`.
@@ -110,12 +96,14 @@ fn unix_seconds(text: &str) -> Option<Result<Timestamp, String>> {
     Some(Timestamp::new(whole.parse().ok()?, nanoseconds).map_err(|_| INVALID.to_owned()))
 }
 
-/// Parses `10m`, `-1h30m` or `1 hour 10 minutes ago`. Returns `None` if `text` is not a duration.
+/// Parses `10m`, `-1h30m`, `last hour` or `1 hour 10 minutes ago`. Returns `None` if `text` is not a duration.
 fn duration_before(text: &str, now: Timestamp) -> Option<Result<Timestamp, String>> {
-    let lower = text.to_ascii_lowercase();
-    let unsigned = lower.strip_prefix('-').unwrap_or(&lower);
+    if let Some(name) = text.strip_prefix("last ").filter(|name| unit(name).is_some()) {
+        return duration_before(&format!("1 {name} ago"), now);
+    }
+    let unsigned = text.strip_prefix('-').unwrap_or(text);
     let terms = unsigned.strip_suffix("ago").unwrap_or(unsigned);
-    let (has_minus, has_ago) = (unsigned.len() < lower.len(), terms.len() < unsigned.len());
+    let (has_minus, has_ago) = (unsigned.len() < text.len(), terms.len() < unsigned.len());
     let (mut rest, mut months, mut seconds, mut is_compact) = (terms.trim(), 0.0, 0.0, true);
     loop {
         let (number, after) = match rest.strip_prefix("a ").or_else(|| rest.strip_prefix("an ")) {
@@ -130,6 +118,7 @@ fn duration_before(text: &str, now: Timestamp) -> Option<Result<Timestamp, Strin
             Unit::Months(length) => months += count * length,
         }
         rest = after.trim_start_matches([' ', ',']);
+        rest = rest.strip_prefix("ago ").filter(|_| has_ago).unwrap_or(rest);
         rest = rest.strip_prefix("and ").unwrap_or(rest);
         if rest.is_empty() {
             break;
@@ -137,12 +126,6 @@ fn duration_before(text: &str, now: Timestamp) -> Option<Result<Timestamp, Strin
     }
     if has_minus && has_ago {
         return Some(Err("is ambiguous: use either \"-\" or \"ago\"".to_owned()));
-    }
-    if text
-        .split(|char: char| !char.is_ascii_alphabetic())
-        .any(|word| word == "M")
-    {
-        return Some(Err("is ambiguous: write m for minutes, or \"months\"".to_owned()));
     }
     // `date` reads "10 minutes" as a time in the future.
     let sign = if has_minus || has_ago || is_compact { -1.0 } else { 1.0 };
@@ -181,59 +164,6 @@ fn shift(now: Timestamp, months: f64, seconds: f64) -> Option<Timestamp> {
     day.timestamp().checked_add(duration).ok()
 }
 
-/// Refuses lowercase text that the date parser accepts with a meaning that the user is unlikely to intend.
-fn refuse_ambiguous_words(text: &str) -> Result<(), String> {
-    let text = text.replace("a.m.", "am").replace("p.m.", "pm");
-    let words: Vec<_> = text.split(|char: char| !char.is_ascii_alphabetic()).collect();
-    // Any other single letter is a military time zone: "yesterday 10h" would be 10:00 at UTC+8.
-    if words.iter().any(|word| word.len() == 1 && !["t", "z"].contains(word)) || words.ends_with(&["t"]) {
-        return Err(INVALID.to_owned());
-    }
-    if words.iter().any(|word| ["cst", "ist"].contains(word)) {
-        let advice = "use an offset such as +08:00, or a name such as Asia/Shanghai or America/Chicago";
-        return Err(format!(
-            "is ambiguous, because several time zones share that abbreviation: {advice}"
-        ));
-    }
-    // The date parser applies "ago" only to the term before it.
-    let agos = words.iter().filter(|word| **word == "ago").count();
-    if agos > 0 && words.iter().filter(|word| unit(word).is_some()).count() > agos {
-        return Err("is ambiguous: give either a date or a duration".to_owned());
-    }
-    Ok(())
-}
-
-fn date(text: &str, now: ZonedDateTime) -> Result<ZonedDateTime, String> {
-    let parsed = parse_datetime_at_date(now, text).ok();
-    parsed
-        .and_then(parse_datetime::ParsedDateTime::into_zoned)
-        .ok_or_else(|| INVALID.to_owned())
-}
-
-/// Parses a wall-clock time of `zone`, refusing one that a clock change skips or repeats.
-fn date_in_zone(text: &str, zone: &TimeZone, now: Timestamp) -> Result<Timestamp, String> {
-    // A fixed offset keeps the date parser from resolving a clock change. No text can name an offset of 1 second, so
-    // any other offset in the result comes from the text.
-    let marker = Offset::from_seconds(1).expect("1 second is a valid offset");
-    let wall_clock = zone.to_datetime(now).to_zoned_datetime(TimeZone::fixed(marker));
-    let parsed = date(text, wall_clock.map_err(|_| INVALID)?)?;
-    if parsed.offset() != marker {
-        let agrees = zone.to_offset(parsed.timestamp()) == parsed.offset();
-        let conflict = || "has an offset that contradicts its time zone".to_owned();
-        return agrees.then(|| parsed.timestamp()).ok_or_else(conflict);
-    }
-    let time = zone.to_ambiguous_timestamp(parsed.datetime());
-    match time.offset() {
-        AmbiguousOffset::Unambiguous { .. } => time.unambiguous().map_err(|_| INVALID.to_owned()),
-        AmbiguousOffset::Gap { before, after } => Err(format!(
-            "does not exist: clocks skipped it when the offset changed from {before} to {after}"
-        )),
-        AmbiguousOffset::Fold { before, after } => Err(format!(
-            "is ambiguous: clocks showed it twice. Add the offset {before} for the first, or {after} for the second"
-        )),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -264,6 +194,19 @@ mod tests {
             "2025-12-20 18:00 +08:00 Asia/Shanghai",
             "TZ=\"Asia/Shanghai\" 2025-12-20 18:00",
             "TZ=\"CST-8\" 2025-12-20 18:00",
+            "2025-12-20 18:00 (UTC+8)",
+            "2025-12-20 18:00 UTC +8",
+            "2025-12-20 11:00 (CET)",
+            "2025-12-20 18:00 (Asia/Shanghai)",
+            "2025-12-20T18:00:00+08:00[Asia/Shanghai]",
+            "2025-12-20 18:00:00.000000000 +0800 CST",
+            "2025-12-20 15:30:00+0530",
+            "2025-12-20 02:00:00-08",
+            "2025-12-20 10:00:00,000",
+            "2025/12/20 10:00 A.M.",
+            "Sat, 20 Dec 2025 10:00:00 GMT",
+            "December 20, 2025 6pm GMT+8",
+            "2025-12-20 12am -10:00",
         ] {
             assert_eq!(parse(text), Ok(TEN), "{text}");
             assert!(!is_relative(text), "{text}");
@@ -299,6 +242,11 @@ mod tests {
             ("17:00 Asia/Shanghai", 60),
             ("yesterday", 24 * 60),
             ("2 days ago 09:00", 49 * 60),
+            ("last hour", 60),
+            ("last Friday 10:00", 24 * 60),
+            ("Dec 20 09:00:00", 60),
+            // The day is that of the zone, where it is still 19 December.
+            ("22:00 -11:00", 60),
             ("1 month ago", 30 * 24 * 60),
         ] {
             assert_eq!(parse_at_ten(text), Ok(TEN - minutes * 60_000), "{text}");
@@ -321,6 +269,22 @@ mod tests {
             ("-10m ago", "ambiguous"),
             ("yesterday 1 hour 10 minutes ago", "ambiguous"),
             ("2025-12-19 10:00 CST", "ambiguous"),
+            ("2025-12-19 14:00 GST", "share that abbreviation"),
+            ("2025-12-19 10:00 (PST)", "share that abbreviation"),
+            ("2025-07-19 10:00 CET", "contradicts"),
+            ("2025-12-19 10:00Z (UTC+8)", "contradicts"),
+            ("2025-12-19 10:00 Etc/GMT+8", "inverted"),
+            ("TZ=\"UTC+8\" 2025-12-19 10:00", "inverted"),
+            ("2025-12-19 10:10:00 -10 minutes", "either a date or a duration"),
+            ("2025-12-19 10:10:00 -10m", "not a valid time"),
+            ("2025-12-19 10:00 (Beijing time)", "not a valid time"),
+            ("2025-12-19 10:00 - 11:00", "not a valid time"),
+            ("2025-12-19 1000", "not a valid time"),
+            ("2025-12-19 13:00 pm", "not a valid time"),
+            ("Monday 2025-12-19", "not a valid time"),
+            ("10/12/2025 10:00", "not a valid time"),
+            ("25-12-19", "not a valid time"),
+            ("today", "ambiguous"),
             ("1766224800123", "write @1766224800.123"),
             ("2025-03-30 02:30 Europe/Berlin", "does not exist"),
             ("2025-10-26 02:30 Europe/Berlin", "twice"),
@@ -337,7 +301,7 @@ mod tests {
 
     #[test]
     fn time_zone_database_is_bundled() {
-        assert!(TimeZoneDatabase::bundled().get("Asia/Shanghai").is_ok());
+        assert!(jiff::tz::TimeZoneDatabase::bundled().get("Asia/Shanghai").is_ok());
     }
 
     #[test]
@@ -362,6 +326,13 @@ mod tests {
             let expected = Ok(TEN - (hours * 60 + minutes) * 60_000);
             prop_assert_eq!(&parse_at_ten(&format!("{hours}h{minutes}m")), &expected);
             prop_assert_eq!(&parse_at_ten(&format!("{hours} hours {minutes} minutes ago")), &expected);
+        }
+
+        #[test]
+        fn no_word_after_a_date_and_time_is_ignored(word in r"[-+(]?([a-y]{1,5}|[1-9]{1,4})\)?") {
+            let is_utc = ["utc", "gmt", "wet", "am"].contains(&word.trim_matches(['(', ')']));
+            let parsed = parse_at_ten(&format!("2025-12-19 10:00 {word}"));
+            prop_assert!(is_utc || parsed != Ok(TEN - 86_400_000));
         }
 
         #[test]
