@@ -61,7 +61,7 @@ archive:
   existingClaim: ""
   # Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
   existingSecret: ""
-  # How far back the archive can restore. 0s keeps everything.
+  # How far back the archive can restore, in days (30d) or hours. 0s keeps everything.
   retention: 720h
   # age public keys to encrypt the archive to.
   recipients: []

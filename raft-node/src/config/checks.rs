@@ -2,6 +2,8 @@
 //!
 //! Each error names the flags involved. If etcd has the same error, the message uses etcd's wording.
 
+use std::time::Duration;
+
 use host::{Cause, StartError};
 use replica::limits::TICK;
 
@@ -23,6 +25,18 @@ pub fn within(value: &Value, number: u64, min: u64, max: u64) -> Result<(), Star
     }
     let text = format!(
         "{}[{number}] is out of bounds: from {min} to {max} is allowed",
+        value.origin
+    );
+    Err(StartError::new(Cause::OutOfBounds, text))
+}
+
+/// Rejects an interval below `min`.
+pub fn at_least(value: &Value, interval: Duration, min: Duration) -> Result<(), StartError> {
+    if interval >= min {
+        return Ok(());
+    }
+    let text = format!(
+        "{}[{interval:?}] is out of bounds: the minimum is {min:?}",
         value.origin
     );
     Err(StartError::new(Cause::OutOfBounds, text))

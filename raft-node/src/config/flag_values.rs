@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use host::{Cause, ListenSocket, ListenUrl, StartError, Url, url};
+use host::{ListenSocket, ListenUrl, StartError, Url, url};
 
 use super::{Effect, FLAGS, checks, flags::Value, nearest::suggestion, values};
 
@@ -58,12 +58,8 @@ impl Values {
 
     pub fn interval(&self, name: &str, min: Duration) -> Result<Duration, StartError> {
         let interval = self.read(name, values::duration)?;
-        if interval >= min {
-            return Ok(interval);
-        }
-        let origin = &self.get(name).origin;
-        let text = format!("{origin}[{interval:?}] is out of bounds: the minimum is {min:?}");
-        Err(StartError::new(Cause::OutOfBounds, text))
+        checks::at_least(self.get(name), interval, min)?;
+        Ok(interval)
     }
 
     pub fn listen(&self, name: &str) -> Result<Vec<ListenUrl>, StartError> {

@@ -16,7 +16,7 @@ use clap::{
 use host::{Cause, StartError};
 
 use super::{
-    LogNote, checks, file,
+    LogNote, backup, checks, file,
     nearest::suggestion,
     table::{Effect, FLAGS, Flag},
     values,
@@ -58,7 +58,9 @@ pub fn read(
         return Ok(ParsedArgs::Version);
     }
     let mut given = on_command_line(&matches);
-    let mut env: Vec<_> = env.filter(|(name, _)| name.starts_with("ETCD_")).collect();
+    // `DIPPER_BACKUP_*` sets nothing, but is a likely guess for flags that etcd does not have.
+    let is_setting = |name: &str| name.starts_with("ETCD_") || name.starts_with("DIPPER_BACKUP_");
+    let mut env: Vec<_> = env.filter(|(name, _)| is_setting(name)).collect();
     env.sort();
     let mut notes = match config_file(&given, &env) {
         Some(path) => {
@@ -243,7 +245,7 @@ fn add_variables(given: &mut FlagMap, env: Vec<(String, String)>) -> Result<Vec<
                 );
                 return Err(StartError::new(Cause::Shadowed, text));
             }
-            Some(_) if text.is_empty() => {}
+            Some(flag) if text.is_empty() && !backup::GUARDED.contains(flag) => {}
             Some(flag) => {
                 given.insert(
                     flag,
@@ -261,6 +263,7 @@ fn add_variables(given: &mut FlagMap, env: Vec<(String, String)>) -> Result<Vec<
     Ok(notes)
 }
 
-fn variable(flag: &str) -> String {
+/// Returns the environment variable of a flag.
+pub fn variable(flag: &str) -> String {
     format!("ETCD_{}", flag.to_ascii_uppercase().replace('-', "_"))
 }

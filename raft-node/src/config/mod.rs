@@ -5,6 +5,7 @@
 
 mod advertised;
 mod auto;
+mod backup;
 mod checks;
 mod discovery;
 mod document;
@@ -14,7 +15,6 @@ mod flags;
 mod gates;
 mod logging;
 mod nearest;
-mod recipients;
 mod replaced;
 mod root_password;
 mod signing;
@@ -64,8 +64,8 @@ use self::{flag_values::Values, flags::ParsedArgs};
 use crate::{
     driver::Slow,
     limits::{
-        BACKUP_INTERVAL_MIN, BACKUPS_KEPT_MAX, LEARNERS_MAX, QUOTA_DEFAULT_BYTES, REQUEST_BYTES_MAX,
-        SNAPSHOT_COUNT_MAX, TXN_OPS_MAX, WATCH_PROGRESS_INTERVAL_MIN,
+        LEARNERS_MAX, QUOTA_DEFAULT_BYTES, REQUEST_BYTES_MAX, SNAPSHOT_COUNT_MAX, TXN_OPS_MAX,
+        WATCH_PROGRESS_INTERVAL_MIN,
     },
 };
 
@@ -218,6 +218,12 @@ impl Config {
         notes.extend(replaced::replace(&mut values));
         let values = Values(values);
         let mut config = Box::new(Self::from_values(&values)?);
+        if config.backup_recipients.is_none() && config.backup_encryption().is_some() {
+            backup::check_plaintext_is_meant(&values, &notes)?;
+        }
+        if config.backups.is_some() {
+            backup::check_keep_is_meant(&values, &notes)?;
+        }
         config.auto = auto::read(&values, (&config.listen_peer_urls, config.peer_tls.as_ref()))?;
         notes.extend(values.read("feature-gates", gates::read)?.notes());
         let unreachable = config.advertise_client_urls.iter().find(|url| url.port() == 0);
@@ -239,6 +245,14 @@ impl Config {
     /// Returns this member's URLs in `--initial-cluster`.
     pub fn own_peer_urls(&self) -> &[Url] {
         &self.own().peer_urls
+    }
+
+    /// Describes whether backups are encrypted. Returns `None` if the member writes none.
+    pub fn backup_encryption(&self) -> Option<&'static str> {
+        (self.archive.is_some() || self.backups.is_some()).then_some(match self.backup_recipients {
+            Some(_) => "on",
+            None => "off, because --backup-recipients is not set",
+        })
     }
 
     pub fn auto_dir(&self) -> AutoDir {
@@ -317,9 +331,9 @@ impl Config {
                 .filter(|time| !time.is_zero()),
             initial_corrupt_check: values.read("experimental-initial-corrupt-check", values::switch)?
                 || values.read("feature-gates", gates::read)?.is_on("InitialCorruptCheck"),
-            backups: backups(values)?,
-            archive: archive(values)?,
-            backup_recipients: recipients::recipients(values)?,
+            backups: backup::schedule(values)?,
+            archive: backup::archive(values)?,
+            backup_recipients: backup::recipients(values)?,
             client_tls: tls::settings(values, Side::Clients)?,
             peer_tls: tls::settings(values, Side::Peers)?,
             auth_token: values.read("auth-token", signing::signing)?,
@@ -445,40 +459,6 @@ fn auto_compaction(values: &Values) -> Result<Option<Retention>, StartError> {
         return values.read(retention, |text| values::revisions(text, interval));
     }
     values.read(retention, values::retention)
-}
-
-fn backups(values: &Values) -> Result<Option<Schedule>, StartError> {
-    let keep = values.bounded("backup-keep", 1, BACKUPS_KEPT_MAX)? as usize;
-    let directory = PathBuf::from(values.text("backup-dir"));
-    if values.read("backup-interval", values::duration)?.is_zero() {
-        return Ok(None);
-    }
-    let interval = values.interval("backup-interval", BACKUP_INTERVAL_MIN)?;
-    if directory.as_os_str().is_empty() {
-        let given = values.get("backup-interval");
-        return Err(checks::bad_value(
-            given,
-            "--backup-dir is required for scheduled backups",
-        ));
-    }
-    Ok(Some(Schedule {
-        interval,
-        directory,
-        keep,
-    }))
-}
-
-fn archive(values: &Values) -> Result<Option<(Archive, Option<Duration>)>, StartError> {
-    let retention = values.read("backup-retention", values::duration)?;
-    let given = values.get("backup-to");
-    let place = values.text("backup-to");
-    if place.is_empty() {
-        return Ok(None);
-    }
-    // A mistaken URL can contain credentials.
-    let shown = if place.contains(['@', '?']) { "..." } else { place };
-    let archive = Archive::open(place).map_err(|why| StartError::bad_value(shown, &given.origin, &why.to_string()))?;
-    Ok(Some((archive, (!retention.is_zero()).then_some(retention))))
 }
 
 fn version_text() -> String {

@@ -177,7 +177,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "backup-keep" "7" "Number of scheduled backups to keep";
     Read "backup-to" ""
         "Directory or bucket (s3://, gs://, az://) to archive every change to, for point-in-time restore";
-    Read "backup-retention" "0s" "How far back the archive can restore (0: keep everything)";
+    Read "backup-retention" "0s" "How far back the archive can restore, such as 30d (0: keep everything)";
     Read "backup-recipients" "" "Comma-separated age public keys to encrypt the archive and scheduled backups to";
     Read "backup-recipients-file" "" "File with the keys of --backup-recipients, one per line";
     Read "corrupt-check-time" older "experimental-corrupt-check-time" "0s"

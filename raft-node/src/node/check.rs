@@ -48,6 +48,9 @@ pub fn check(config: &Config, logger: &Logger) -> Vec<Finding> {
     if let Some((archive, _)) = &config.archive {
         findings.push(("backup storage", super::archive_storage::check(archive)));
     }
+    if let Some(encryption) = config.backup_encryption() {
+        findings.push(("backup encryption", Ok(encryption.to_owned())));
+    }
     findings.push(("certificates", certificates(config, logger)));
     findings.push(("ports", ports(config)));
     findings

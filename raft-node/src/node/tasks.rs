@@ -113,6 +113,9 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Startu
     runtime.spawn(certificates::watch(Arc::clone(node)));
     runtime.spawn(integrity::compare(Arc::clone(node)));
     runtime.spawn(integrity::check_rows(Arc::clone(node), config.corrupt_check_time));
+    if let Some(encryption) = config.backup_encryption() {
+        slog::info!(node.logger, "backups are enabled"; "encryption" => encryption);
+    }
     if let Some(schedule) = config.backups.clone() {
         runtime.spawn(backups::write(
             Arc::clone(node),

@@ -3,6 +3,7 @@
 // Tests may panic on unexpected results.
 #![allow(clippy::unwrap_used)]
 
+mod backup_settings;
 mod config;
 mod data_dir;
 mod discovery;

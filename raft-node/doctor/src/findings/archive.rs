@@ -1,4 +1,5 @@
-//! Checks the archive (`--backup-to`), from the metrics that members derive from its storage.
+//! Checks the archive (`--backup-to`), from the metrics that members derive from its storage, and the encryption of all
+//! backups.
 
 use jiff::Timestamp;
 
@@ -25,6 +26,33 @@ pub fn findings(cluster: &Cluster) -> Vec<Finding> {
     }
     findings.extend(freshness(cluster));
     findings
+}
+
+/// Reports whether the members that write backups encrypt them.
+pub fn encryption(cluster: &Cluster) -> Vec<Finding> {
+    let check = "encryption";
+    let (mut is_any_encrypted, mut plaintext) = (false, Vec::new());
+    for (member, report) in cluster.reports() {
+        let is_set = |flag| report.flag(flag).is_some_and(|value| !value.is_empty());
+        if !is_set("backup-to") && report.now.get("dipper_backup_age_seconds").is_none() {
+            continue;
+        }
+        if is_set("backup-recipients") || is_set("backup-recipients-file") {
+            is_any_encrypted = true;
+        } else if is_set("name") {
+            // Only a member that reports its flags is known to lack the keys.
+            plaintext.push(member.name.as_str());
+        }
+    }
+    let finding = match (is_any_encrypted, &plaintext[..]) {
+        (false, []) => return Vec::new(),
+        (true, []) => ok(check, "New backups are encrypted"),
+        (false, _) => ok(check, "Backups are not encrypted: --backup-recipients is not set"),
+        (true, names) => bad(check, format!("Backups are not encrypted on {}", names.join(", ")))
+            .step("Set the same --backup-recipients on every member.")
+            .step(ROLLING_RESTART),
+    };
+    vec![finding]
 }
 
 fn freshness(cluster: &Cluster) -> Option<Finding> {

@@ -91,7 +91,7 @@ fn bad(check: &'static str, text: impl AsRef<str>) -> Finding {
 
 /// Runs all checks and returns their findings, including those that passed.
 pub fn all(cluster: &Cluster) -> Vec<Finding> {
-    let checks: [fn(&Cluster) -> Vec<Finding>; 19] = [
+    let checks: [fn(&Cluster) -> Vec<Finding>; 20] = [
         identity::identity,
         members::availability,
         members::fault_tolerance,
@@ -111,6 +111,7 @@ pub fn all(cluster: &Cluster) -> Vec<Finding> {
         maintenance::space,
         maintenance::certificates,
         maintenance::backups,
+        archive::encryption,
     ];
     checks.iter().flat_map(|run| run(cluster)).collect()
 }

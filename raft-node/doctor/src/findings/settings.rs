@@ -6,7 +6,7 @@ use super::{Finding, ROLLING_RESTART, bad, ok};
 use crate::{Cluster, Member};
 
 /// Flags that must have the same value on all members.
-const COMMON_FLAGS: [&str; 14] = [
+const COMMON_FLAGS: [&str; 15] = [
     "heartbeat-interval",
     "election-timeout",
     "max-txn-ops",
@@ -16,6 +16,7 @@ const COMMON_FLAGS: [&str; 14] = [
     "quota-backend-bytes",
     "auto-compaction-mode",
     "auto-compaction-retention",
+    "backup-retention",
     "client-cert-auth",
     "peer-client-cert-auth",
     "auth-token-ttl",

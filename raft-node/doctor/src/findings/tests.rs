@@ -322,3 +322,24 @@ fn rolled_back_member_is_a_problem_until_it_has_recovered() {
         assert!(all(&cluster).iter().any(|finding| finding.text.contains("old copy")));
     }
 }
+
+#[test]
+fn encryption_is_reported_and_must_be_the_same_on_all_members() {
+    for (keys, verdict, text) in [
+        (["", ""], Verdict::Ok, "Backups are not encrypted: "),
+        (["age1", "age1"], Verdict::Ok, "New backups are encrypted"),
+        (["age1", ""], Verdict::Bad, "Backups are not encrypted on m2"),
+    ] {
+        let mut cluster = cluster(&[Some(DIPPER), Some(DIPPER)]);
+        for (index, keys) in keys.into_iter().enumerate() {
+            let flags = [("name", "m"), ("backup-to", "/archive"), ("backup-recipients", keys)];
+            report_of(&mut cluster, index).config = Some(MemberConfig {
+                flags: flags.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+                ..MemberConfig::default()
+            });
+        }
+        let findings = all(&cluster);
+        let found = findings.iter().find(|finding| finding.text.starts_with(text));
+        assert_eq!(found.map(|finding| finding.verdict), Some(verdict), "{text}");
+    }
+}

@@ -1,0 +1,171 @@
+//! Reads the settings of scheduled backups and of the archive.
+//!
+//! A mistake in them can delete backups or write them in plaintext, and shows only when a backup is needed. They are
+//! therefore checked more strictly than etcd's settings, whose empty or misspelled forms are ignored.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use archive::{Archive, Recipients};
+use host::{Cause, StartError, backup::Schedule};
+
+use super::{LogNote, checks, flag_values::Values, flags::variable, values};
+use crate::limits::{BACKUP_INTERVAL_MIN, BACKUPS_KEPT_MAX};
+
+/// The flags whose default is unsafe for an operator who meant to set them: it writes plaintext, or keeps fewer backups.
+/// An empty value counts as given, even in a variable or the configuration file.
+pub const GUARDED: [&str; 3] = ["backup-recipients", "backup-recipients-file", "backup-keep"];
+
+/// The largest count at which `m` may have been meant as months.
+const MONTHS_MAX: u64 = 120;
+
+/// Returns the schedule of `--backup-interval`, if there is one.
+pub fn schedule(values: &Values) -> Result<Option<Schedule>, StartError> {
+    let (interval, given) = (values.read("backup-interval", duration)?, values.get("backup-interval"));
+    if interval.is_zero() {
+        return Ok(None);
+    }
+    checks::at_least(given, interval, BACKUP_INTERVAL_MIN)?;
+    let directory = PathBuf::from(values.text("backup-dir"));
+    if directory.as_os_str().is_empty() {
+        let why = "--backup-dir is required for scheduled backups";
+        return Err(checks::bad_value(given, why));
+    }
+    Ok(Some(Schedule {
+        interval,
+        directory,
+        keep: values.bounded("backup-keep", 1, BACKUPS_KEPT_MAX)? as usize,
+    }))
+}
+
+/// Returns the archive of `--backup-to` and its retention, if there is one.
+pub fn archive(values: &Values) -> Result<Option<(Archive, Option<Duration>)>, StartError> {
+    let retention = values.read("backup-retention", retention)?;
+    let given = values.get("backup-to");
+    let place = given.text.as_str();
+    if place.is_empty() {
+        return Ok(None);
+    }
+    // A mistaken URL can contain credentials.
+    let shown = if place.contains(['@', '?']) { "..." } else { place };
+    let archive = Archive::open(place).map_err(|why| StartError::bad_value(shown, &given.origin, &why.to_string()))?;
+    Ok(Some((archive, (!retention.is_zero()).then_some(retention))))
+}
+
+/// Returns the keys of `--backup-recipients` or `--backup-recipients-file`, or `None` if neither is set.
+pub fn recipients(values: &Values) -> Result<Option<Recipients>, StartError> {
+    let (list, file) = (values.get("backup-recipients"), values.get("backup-recipients-file"));
+    let (origin, parsed) = match (list.text.as_str(), file.text.as_str()) {
+        ("", "") => return Ok(None),
+        (keys, "") => (&list.origin, Recipients::parse(keys)),
+        ("", path) => (&file.origin, Recipients::load(Path::new(path))),
+        _ => (&file.origin, Err(format!("{} is set too. Use only one", list.origin))),
+    };
+    parsed.map(Some).map_err(|why| refusal(origin, &why))
+}
+
+/// Fails if the member would write plaintext although a setting shows that encryption was meant.
+pub fn check_plaintext_is_meant(values: &Values, notes: &[LogNote]) -> Result<(), StartError> {
+    let outcome = "so backups would not be encrypted";
+    let mut empty = ["backup-recipients", "backup-recipients-file"].iter();
+    if let Some(name) = empty.find(|name| values.get(name).given) {
+        let why = format!("it is empty, {outcome}. Give a public key, or remove the setting to write plaintext");
+        return Err(refusal(&values.get(name).origin, &why));
+    }
+    // `--backup-dir $UNSET --backup-recipients=KEY` takes the second flag for the directory.
+    if let Some(value) = values.0.values().find(|value| is_recipients_flag(&value.text)) {
+        let why = format!("its value is missing, and --backup-recipients was taken for it, {outcome}");
+        return Err(refusal(&value.origin, &why));
+    }
+    refuse_unused(notes, "backup-recipients", outcome, |name| {
+        let is_near = |flag| strsim::damerau_levenshtein(name, flag) <= 3;
+        name.contains("recipient") || is_near("backup-recipients") || is_near("backup-recipients-file")
+    })
+}
+
+/// Fails if the default of `--backup-keep` would prune backups although a setting shows that another number was meant.
+pub fn check_keep_is_meant(values: &Values, notes: &[LogNote]) -> Result<(), StartError> {
+    let keep = values.get("backup-keep");
+    if keep.given {
+        return Ok(());
+    }
+    let outcome = format!("so all but {} backups would be deleted", keep.text);
+    refuse_unused(notes, "backup-keep", &outcome, |name| {
+        name.starts_with("backup-keep") || strsim::damerau_levenshtein(name, "backup-keep") <= 1
+    })
+}
+
+fn is_recipients_flag(text: &str) -> bool {
+    text.starts_with('-') && text.trim_start_matches('-').starts_with("backup-recipients")
+}
+
+/// Fails if a setting that has no effect resembles `flag`. `resembles` gets its name in the spelling of a flag.
+fn refuse_unused(
+    notes: &[LogNote],
+    flag: &str,
+    outcome: &str,
+    resembles: impl Fn(&str) -> bool,
+) -> Result<(), StartError> {
+    let is_meant = |name: &str| {
+        let name = name.rsplit('.').next().unwrap_or(name);
+        let name = name.to_ascii_lowercase().replace('_', "-");
+        let prefixes = ["--", "etcd-", "dipper-"];
+        let unprefixed = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix));
+        resembles(unprefixed.unwrap_or(&name))
+    };
+    let problem = |note: &LogNote| match note {
+        LogNote::UnknownVariable { name, .. } if is_meant(name) => {
+            let why = format!("the variable is unknown, {outcome}. Rename it to {}", variable(flag));
+            Some(refusal(name, &why))
+        }
+        LogNote::UnknownKey { key, place, .. } if is_meant(key) => {
+            let why = format!("the key is unknown, {outcome}. Set {flag} at the top level");
+            Some(refusal(&format!("{key} ({place})"), &why))
+        }
+        LogNote::ConfigFile { path, ignored } => {
+            let why = format!("it is ignored because a configuration file is used, {outcome}. Set {flag} in {path}");
+            ignored
+                .iter()
+                .find(|name| is_meant(name))
+                .map(|name| refusal(name, &why))
+        }
+        _ => None,
+    };
+    notes.iter().find_map(problem).map_or(Ok(()), Err)
+}
+
+/// Unlike other errors, this one omits the value, which may be a private key.
+fn refusal(origin: &str, why: &str) -> StartError {
+    StartError::new(Cause::BadValue, format!("invalid value for {origin}: {why}"))
+}
+
+/// Parses `--backup-retention`, and refuses the spellings that mean far less time than they seem to.
+fn retention(text: &str) -> Result<Duration, String> {
+    let retention = duration(text)?;
+    // The configuration file turns a bare number into nanoseconds.
+    let is_in_tiny_unit = ["ns", "us", "ms"].iter().any(|unit| text.ends_with(unit));
+    if is_in_tiny_unit && !retention.is_zero() && retention < Duration::from_hours(1) {
+        return Err(format!(
+            "this would keep {retention:?} of the archive. Use a unit, as in 30d or 12h"
+        ));
+    }
+    match text.strip_suffix('m').map(str::parse::<u64>) {
+        Some(Ok(count @ 1..=MONTHS_MAX)) => Err(format!(
+            "m means minutes. Write {}d for months, or 0h{count}m for minutes",
+            count * 31
+        )),
+        _ => Ok(retention),
+    }
+}
+
+/// Parses a duration that may start with whole days, such as `30d` or `1d12h`.
+fn duration(text: &str) -> Result<Duration, String> {
+    let in_hours = text.split_once('d').and_then(|(days, rest)| {
+        let days: u32 = days.parse().ok()?;
+        Some(format!("{}h{rest}", u64::from(days) * 24))
+    });
+    let parsed = values::duration(in_hours.as_deref().unwrap_or(text));
+    parsed.map_err(|_| "a duration such as 30d, 12h or 1h30m is needed".to_owned())
+}

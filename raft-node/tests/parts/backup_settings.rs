@@ -1,0 +1,101 @@
+//! Backup settings whose mistaken forms would delete backups or write them in plaintext.
+
+use std::time::Duration;
+
+use archive::{KeyKind, KeyPair};
+use raft_node::config::{Config, Parsed};
+
+/// Parses settings separated by `; `. Each is a variable, a flag, or a line of a configuration file. `KEY` is a public
+/// key, and `DIR` a directory.
+fn parse(settings: &str) -> Result<Config, String> {
+    let directory = tempfile::tempdir().unwrap();
+    let settings = settings.replace("KEY", KeyPair::generate(KeyKind::X25519).public_key());
+    let settings = settings.replace("=DIR", &format!("={}", directory.path().display()));
+    let settings = settings.replace(": DIR", &format!(": {}", directory.path().display()));
+    let (mut args, mut env, mut lines) = (Vec::new(), Vec::new(), Vec::new());
+    for setting in settings.split("; ") {
+        match setting.split_once('=') {
+            _ if setting.starts_with('-') => args.push(setting.to_owned()),
+            Some((name, value)) => env.push((name.to_owned(), value.to_owned())),
+            None => lines.push(setting),
+        }
+    }
+    if !lines.is_empty() {
+        let file = directory.path().join("config.yml");
+        std::fs::write(&file, lines.join("\n")).unwrap();
+        args.push(format!("--config-file={}", file.display()));
+    }
+    match Config::parse(args.into_iter().map(Into::into), env.into_iter()) {
+        Ok(Parsed::Run { config, .. }) => Ok(*config),
+        Ok(other) => panic!("not a run: {other:?}"),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+#[test]
+fn mistaken_backup_settings_are_refused() {
+    let flags = "--backup-to=DIR; --backup-interval=1h; --backup-dir=DIR";
+    let file = "backup-to: DIR; backup-interval: 1h; backup-dir: DIR";
+    for (base, mistake, message) in [
+        (flags, "--backup-retention=30", "such as 30d"),
+        (flags, "--backup-retention=30ms", "would keep 30ms"),
+        (flags, "--backup-retention=6m", "Write 186d for months"),
+        (flags, "--backup-retention=1d5", "such as 30d"),
+        (flags, "ETCD_BACKUP_RETENTION=1m", "m means minutes"),
+        (file, "backup-retention: 30", "would keep 30ns"),
+        (file, "backup-retention: 2592000000", "would keep 2.592s"),
+        (file, "backup-interval: 3600", "the minimum is 10s"),
+        (flags, "--backup-recipients=", "it is empty"),
+        (flags, "--backup-recipients-file=", "it is empty"),
+        (flags, "ETCD_BACKUP_RECIPIENTS=", "it is empty"),
+        (file, "backup-recipients:", "it is empty"),
+        (file, "backup-recipients: []", "it is empty"),
+        (file, "backup-recipients-file: ''", "it is empty"),
+        (flags, "--backup-dir; --backup-recipients=KEY", "its value is missing"),
+        (
+            flags,
+            "ETCD_BACKUP_RECIPIENT=KEY",
+            "Rename it to ETCD_BACKUP_RECIPIENTS",
+        ),
+        (flags, "DIPPER_BACKUP_RECIPIENTS=KEY", "Rename it"),
+        (file, "backup_recepients: KEY", "would not be encrypted"),
+        (file, "socket-options:;   backup-recipients: KEY", "at the top level"),
+        (file, "--backup-recipients=KEY", "is ignored because"),
+        (file, "ETCD_BACKUP_RECIPIENTS=KEY", "is ignored because"),
+        (flags, "ETCD_BACKUP_KEEP=", "a whole number"),
+        (flags, "ETCD_BACKUPS_KEEP=28", "all but 7 backups"),
+        (file, "backup-keep:", "a whole number"),
+        (file, "backup_keep: 28", "all but 7 backups"),
+        (file, "--backup-keep=28", "is ignored because"),
+    ] {
+        let error = parse(&format!("{base}; {mistake}")).expect_err(mistake);
+        assert!(error.contains(message), "{mistake}: {error}");
+    }
+}
+
+#[test]
+fn backup_settings_that_do_no_harm_are_accepted() {
+    for (settings, hours) in [
+        ("--backup-to=DIR; --backup-retention=30d", Some(720)),
+        ("backup-to: DIR; backup-retention: 1d12h", Some(36)),
+        ("backup-to: DIR; backup-retention: 7200000000000", Some(2)),
+        ("--backup-to=DIR; --backup-retention=0h60m", Some(1)),
+        ("backup-to: DIR; backup-retention: 0", None),
+        ("--backup-to=DIR; ETCD_BACKUP_RETENTION=", None),
+    ] {
+        let (_, retention) = parse(settings).unwrap().archive.unwrap();
+        assert_eq!(retention, hours.map(Duration::from_hours), "{settings}");
+    }
+    for (settings, is_encrypted) in [
+        ("ETCD_BACKUP_RECIPIENTS=; ETCD_BACKUP_KEEP=", false),
+        // Kubernetes sets such variables for a Service called etcd-backup.
+        ("--backup-interval=1d; --backup-dir=DIR; ETCD_BACKUP_PORT=1", false),
+        (
+            "--backup-to=DIR; --backup-recipients=KEY; ETCD_BACKUP_RECIPIENTS_FILE=",
+            true,
+        ),
+    ] {
+        let config = parse(settings).unwrap();
+        assert_eq!(config.backup_recipients.is_some(), is_encrypted, "{settings}");
+    }
+}
