@@ -74,6 +74,19 @@ fn console_serves_all_of_its_files_under_a_strict_policy() {
 }
 
 #[test]
+fn console_overview_counts_the_archive_as_a_backup() {
+    let archive = tempfile::tempdir().unwrap();
+    let flag = format!("--backup-to={}", archive.path().display());
+    let age = |cluster: &Cluster| members(cluster.client_url(0))[0].1["backup_age_seconds"].as_f64();
+    assert_eq!(age(&Cluster::start(Kind::Dipper, 1, &[])), None);
+    let (cluster, began) = (Cluster::start(Kind::Dipper, 1, &[&flag]), std::time::Instant::now());
+    while age(&cluster) != Some(1.0) {
+        assert!(began.elapsed() < Duration::from_mins(1), "{:?}", age(&cluster));
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+#[test]
 #[ignore = "make test-full: needs an earlier release"]
 fn console_overview_omits_status_only_for_members_on_an_older_release() {
     let binary = programs::second_release();

@@ -112,6 +112,15 @@ fn member_overview(cluster: &Cluster, member: &doctor::Member) -> overview::Memb
     }
 }
 
+/// Returns the age of the newest scheduled backup or restorable state of the archive. It is at least 1, because 0 means
+/// that there is neither.
+fn backup_age_seconds(metrics: &doctor::Metrics) -> f64 {
+    let is_restorable = metrics.get("dipper_archive_restorable_revision") != Some(0.0);
+    let archived = metrics.get("dipper_archive_age_seconds").filter(|_| is_restorable);
+    let ages = archived.into_iter().chain(metrics.get("dipper_backup_age_seconds"));
+    ages.reduce(f64::min).map_or(0.0, |age| age.max(1.0))
+}
+
 fn with_metrics(known: overview::Member, cluster: &Cluster, sampled: &MemberReport) -> overview::Member {
     let number = |series: &str| sampled.now.get(series).unwrap_or_default();
     let rate = |series: &str| sampled.rate(series);
@@ -158,7 +167,7 @@ fn with_metrics(known: overview::Member, cluster: &Cluster, sampled: &MemberRepo
         sync_seconds: slowest("etcd_disk_wal_fsync_duration_seconds", ""),
         round_trip_seconds: round_trips.fold(0.0, f64::max),
         certificate_ends: certificates.map(|(_, ends)| ends).reduce(f64::min).unwrap_or_default(),
-        backup_age_seconds: number("dipper_backup_age_seconds"),
+        backup_age_seconds: backup_age_seconds(&sampled.now),
         ..known
     }
 }
