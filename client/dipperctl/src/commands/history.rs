@@ -1,6 +1,7 @@
 //! `history`: shows who changed a key and when, with a diff. With `--prefix`, lists the changes to many keys in order.
 //!
-//! Changes that the cluster has compacted come from the archive, if one is given. Missing history is always reported.
+//! Changes that the cluster has compacted come from the archive, if one is given. With `--cluster`, all changes do.
+//! Missing history is always reported.
 
 mod archived;
 mod diff;
@@ -94,17 +95,19 @@ enum Retention {
     Complete(i64),
     /// Only the later part.
     Compacted(Live),
-    /// None, because the cluster is unreachable.
-    Unreachable,
+    /// None, because the cluster is unreachable or `--cluster` names a timeline.
+    ArchiveOnly,
 }
 
 impl Retention {
     async fn probe(client: &Client, key: &Bytes, since: Option<u64>, location: &Location) -> Result<Self, Failure> {
+        if location.cluster.is_some() {
+            return Ok(Self::ArchiveOnly);
+        }
         let first_revision = async {
             if let Some(since) = since {
                 let revision = client.revision_at(since).await?.revision;
                 if revision > 0 {
-                    past::print_understood(Moment::Time(since), revision, "the cluster's history");
                     return Ok(Some(revision));
                 }
                 print_note(&format!("{} is before the cluster's history", timestamp::format(since)));
@@ -112,9 +115,15 @@ impl Retention {
             Ok::<_, Error>((!past::is_compacted(client, key, 1).await?).then_some(0))
         };
         match first_revision.await {
-            Ok(Some(revision)) => Ok(Self::Complete(revision)),
+            Ok(Some(revision)) => {
+                past::check_archive_agrees(client, key, since, location).await?;
+                if let Some(since) = since.filter(|_| revision > 0) {
+                    past::print_understood(Moment::Time(since), revision, "the cluster's history");
+                }
+                Ok(Self::Complete(revision))
+            }
             Ok(None) => Ok(Self::Compacted(Live::probe(client, key).await?)),
-            Err(error) if location.from.is_some() && past::warn_if_unreachable(&error) => Ok(Self::Unreachable),
+            Err(error) if location.from.is_some() && past::warn_if_unreachable(&error) => Ok(Self::ArchiveOnly),
             Err(error) => Err(explain_unsupported(error)),
         }
     }
@@ -122,7 +131,7 @@ impl Retention {
     fn live(self) -> Option<Live> {
         match self {
             Self::Compacted(live) => Some(live),
-            Self::Complete(_) | Self::Unreachable => None,
+            Self::Complete(_) | Self::ArchiveOnly => None,
         }
     }
 
@@ -157,7 +166,7 @@ impl Search {
     /// Prints the last `limit` changes to the key, with diffs.
     async fn print_key(&self, limit: u32) -> Result<Vec<String>, Failure> {
         let mut changes = match self.retention {
-            Retention::Unreachable => Vec::new(),
+            Retention::ArchiveOnly => Vec::new(),
             _ => last_changes(&self.client, self.key.clone(), limit).await?,
         };
         changes.retain(|change| is_since(change, self.since));
@@ -231,7 +240,7 @@ impl Search {
                     archived::for_each_change(reader, &range, since, last_revision, print)
                 });
                 let mut coverage = read.await?;
-                if matches!(self.retention, Retention::Unreachable) {
+                if matches!(self.retention, Retention::ArchiveOnly) {
                     return Ok(coverage.gaps);
                 }
                 if self.is_compacted(coverage.last_revision + 1).await? {

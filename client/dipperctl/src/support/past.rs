@@ -1,5 +1,7 @@
-//! Finds the keys as they were at a past time or revision: in the cluster's history, or in the archive where the
-//! cluster has compacted it.
+//! Finds the keys as they were at a past time or revision: in the cluster's history, or in the archive.
+//!
+//! With `--cluster`, only that timeline is read, because the cluster may have another history for the same times and
+//! revisions. With `--from` alone, the archive must be the cluster's own, and supplies what the cluster has compacted.
 
 use std::path::PathBuf;
 
@@ -25,6 +27,15 @@ pub enum Moment {
     Revision(i64),
 }
 
+impl Moment {
+    fn time_ms(self) -> Option<u64> {
+        match self {
+            Self::Time(ms) => Some(ms),
+            Self::Revision(_) => None,
+        }
+    }
+}
+
 /// A past revision, and the place to read it.
 pub struct Past {
     pub revision: i64,
@@ -44,21 +55,26 @@ pub async fn find(
     scratch: Option<PathBuf>,
     allow_unreachable: bool,
 ) -> Result<Past, Failure> {
-    let live = match in_cluster(client, key, moment).await {
-        Ok(Ok(revision)) => {
-            print_understood(moment, revision, "the cluster's history");
-            return Ok(Past {
-                revision,
-                restored: None,
-            });
+    let live = if location.cluster.is_some() {
+        None
+    } else {
+        match in_cluster(client, key, moment).await {
+            Ok(Ok(revision)) => {
+                check_archive_agrees(client, key, moment.time_ms(), location).await?;
+                print_understood(moment, revision, "the cluster's history");
+                return Ok(Past {
+                    revision,
+                    restored: None,
+                });
+            }
+            Ok(Err(missing)) if location.from.is_none() => {
+                return Err(Failure::new(Exit::Error, format!("{missing}. {ARCHIVE_ADVICE}")));
+            }
+            Ok(Err(_)) => Some(Live::probe(client, key).await?),
+            Err(error) if location.from.is_some() && is_unsupported(&error) => Some(Live::probe(client, key).await?),
+            Err(error) if allow_unreachable && location.from.is_some() && warn_if_unreachable(&error) => None,
+            Err(error) => return Err(explain_unsupported(error)),
         }
-        Ok(Err(missing)) if location.from.is_none() => {
-            return Err(Failure::new(Exit::Error, format!("{missing}. {ARCHIVE_ADVICE}")));
-        }
-        Ok(Err(_)) => Some(Live::probe(client, key).await?),
-        Err(error) if location.from.is_some() && is_unsupported(&error) => Some(Live::probe(client, key).await?),
-        Err(error) if allow_unreachable && location.from.is_some() && warn_if_unreachable(&error) => None,
-        Err(error) => return Err(explain_unsupported(error)),
     };
     with_archive(location, live, move |reader| {
         let target = reader.resolve(match moment {
@@ -72,6 +88,50 @@ pub async fn find(
         })
     })
     .await
+}
+
+/// Checks that the cluster's history can stand in for the archive of `--from`, if there is one: the archive is the
+/// cluster's own, and `time_ms` does not belong to a predecessor, whose last changes a restore may have left out.
+pub async fn check_archive_agrees(
+    client: &Client,
+    key: &Bytes,
+    time_ms: Option<u64>,
+    location: &Location,
+) -> Result<(), Failure> {
+    let Some(from) = location.from.clone() else {
+        return Ok(());
+    };
+    let live = Live::probe(client, key).await?;
+    let checked = with_archive(location, Some(live), move |own| {
+        let Some(time_ms) = time_ms else { return Ok(()) };
+        let Some(id) = runtime()?.block_on(predecessor_at(&from, own.id(), time_ms))? else {
+            return Ok(());
+        };
+        Err(Failure::arguments(format!(
+            "{} is before this cluster's timeline {:016x} began, and {from} has that time in timeline {id:016x}. \
+             Choose one with --cluster",
+            timestamp::format(time_ms),
+            own.id()
+        )))
+    });
+    checked.await.map_err(|failure| {
+        let text = format!("{}. Without --from, the cluster's own history is read", failure.message);
+        Failure::new(failure.exit, text)
+    })
+}
+
+/// Returns the timeline that began last before `time_ms`, if the timeline `own` began later.
+async fn predecessor_at(from: &str, own: u64, time_ms: u64) -> Result<Option<u64>, Failure> {
+    let mut begun = Vec::new();
+    for timeline in open(from)?.timelines().await? {
+        let spans = timeline.spans().await?;
+        match spans.first().filter(|span| span.from_ms <= time_ms) {
+            Some(_) if timeline.id() == own => return Ok(None),
+            Some(span) => begun.push((span.from_ms, timeline.id())),
+            None => {}
+        }
+    }
+    Ok(begun.into_iter().max().map(|(_, id)| id))
 }
 
 /// Returns the revision of `moment` if the cluster can serve it, and otherwise the reason why it cannot.
@@ -239,9 +299,24 @@ pub async fn with_archive<T: Send + 'static>(
     let location = location.clone();
     let task = tokio::task::spawn_blocking(move || match live {
         Some(live) if location.cluster.is_none() => work(&live.open_timeline(location)?),
-        _ => work(&Reader::open(&location)?),
+        _ => {
+            runtime()?.block_on(check_timeline_exists(&location))?;
+            work(&Reader::open(&location)?)
+        }
     });
     task.await.expect("reading the archive does not panic")
+}
+
+/// Fails for a mistyped `--cluster`, which would otherwise read as a timeline without changes.
+async fn check_timeline_exists(location: &Location) -> Result<(), Failure> {
+    let timeline = location.timeline().await?;
+    if !timeline.snapshots().await?.is_empty() {
+        return Ok(());
+    }
+    let (from, id) = (location.from.as_deref().unwrap_or_default(), timeline.id());
+    Err(Failure::arguments(format!(
+        "{from} has no timeline {id:016x}; `dipperctl snapshot list --from {from}` lists them"
+    )))
 }
 
 /// Returns the error for an archive that this cluster did not write.

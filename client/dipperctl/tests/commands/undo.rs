@@ -1,5 +1,7 @@
 //! `dipperctl undo`, reading the archive with `history` and `get --at`, and the commands of docs/undo.md.
 
+mod named_archive;
+
 use std::{
     fs,
     io::{Read, Write},
@@ -249,6 +251,33 @@ async fn undo_skips_keys_whose_lease_is_gone_unless_told_to_restore_them_without
 }
 
 #[tokio::test]
+async fn key_that_the_user_may_not_write_does_not_stop_the_others() {
+    let member = Fixture::start(Kind::Dipper, &["--bcrypt-cost=4"]);
+    let lease = member.client.lease_grant(1000).await.unwrap().id;
+    for key in ["a/shared", "outside"] {
+        member.client.put(key, "1").lease(lease).await.unwrap();
+    }
+    let revision = member.write("a/first=1 a/read-only=1 a/z=1").await;
+    member.client.delete("a/").prefix().await.unwrap();
+    let script = "user add root:pw; user grant-role root root; user add app:pw; role add app; user grant-role app app; \
+                  role grant-permission app --prefix read a/; role grant-permission app write a/first; \
+                  role grant-permission app write a/shared a0; auth enable";
+    member.run(
+        0,
+        &format!("set -e; dipperctl {}", script.replace("; ", "; dipperctl ")),
+    );
+    let (output, _) = member.run(
+        1,
+        &format!("dipperctl --user app:pw undo --prefix a/ --rev {revision} -y"),
+    );
+    for key in ["a/read-only", "a/shared"] {
+        assert_contains(&output, &format!("not restored \"{key}\": you may not write it"));
+    }
+    member.run(0, "dipperctl --user root:pw auth disable");
+    assert_eq!(member.state().await, "a/first=1 a/z=1 outside=1");
+}
+
+#[tokio::test]
 async fn undo_restores_many_binary_keys_within_dippers_request_limits() {
     assert_undo_respects_request_limits(Kind::Dipper).await;
 }
@@ -354,42 +383,6 @@ async fn undo_get_and_history_commands_need_the_archive_to_read_compacted_revisi
 
     member.cluster.kill(0);
     assert_eq!(member.run(0, &format!("{get} --command-timeout 200ms")).0, keys);
-}
-
-#[tokio::test]
-async fn refuses_the_archive_of_another_cluster() {
-    let mut member = Fixture::with_archive();
-    member.write("a=first b=first").await;
-    member.archive_and_compact().await;
-    let undo = format!(
-        "dipperctl undo --prefix '' --revision 2 --from {} --yes",
-        member.archive()
-    );
-    let cluster_id = member.client.status().await.unwrap().header.unwrap().cluster_id;
-
-    let other = Fixture::start(Kind::Dipper, &[]);
-    other
-        .client
-        .compact(other.write("a=other a=other a=other").await)
-        .await
-        .unwrap();
-    assert_contains(&other.run(1, &undo).1, "belongs to a different cluster");
-    assert_eq!(other.state().await, "a=other");
-    other.run(0, &format!("{undo} --cluster {cluster_id:016x}"));
-    assert_eq!(other.state().await, "a=first");
-
-    // A wiped cluster with the same flags has the same ID.
-    member.cluster.kill(0);
-    let wiped = member.cluster.member_mut(0);
-    wiped.arguments.retain(|flag| !flag.starts_with("--backup-to"));
-    fs::remove_dir_all(&wiped.data_dir).unwrap();
-    member.cluster.restart_ready(0);
-    member.run(
-        0,
-        "for try in 1 2 3; do dipperctl put a second; done; dipperctl compaction 4",
-    );
-    assert_contains(&member.run(1, &undo).1, "belongs to a different cluster");
-    assert_eq!(member.run(0, "dipperctl get a").0, "a\nsecond\n");
 }
 
 #[tokio::test]

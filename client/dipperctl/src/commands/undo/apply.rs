@@ -51,6 +51,11 @@ pub async fn run(plan: &mut Plan, client: &Client, global: &Global, report: &Rep
                 Err(error) => {
                     let refusal = refusal_of(&error).ok_or(error)?;
                     if let [step] = part {
+                        if refusal == Refusal::PermissionDenied {
+                            // A user who has lost access to the range gets an error and a plan to resume.
+                            let refresh = async |client: &Client| writer.deletions.refresh(client, &step.key).await;
+                            with_retries(client, refresh).await?;
+                        }
                         vec![(step, refusal)]
                     } else {
                         let (first, second) = part.split_at(part.len() / 2);
@@ -81,6 +86,7 @@ fn refusal_of(error: &Error) -> Option<Refusal> {
         Some(ServerError::TooManyOps) => Some(Refusal::TooManyOperations),
         Some(ServerError::RequestTooLarge) => Some(Refusal::TooLarge),
         Some(ServerError::LeaseNotFound) => Some(Refusal::LeaseExpired),
+        Some(ServerError::PermissionDenied) => Some(Refusal::PermissionDenied),
         // gRPC's own limit on the size of a message.
         _ => (*code == Code::ResourceExhausted && text.contains("larger than max")).then_some(Refusal::TooLarge),
     }

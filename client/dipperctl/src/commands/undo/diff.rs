@@ -128,6 +128,8 @@ impl Diff<'_> {
         let request = LeaseTimeToLiveRequest { id, keys: false };
         let is_alive = match with_retries(self.client, async |client| client.lease_time_to_live(request).await).await {
             Err(error) if error.row() == Some(&ServerError::LeaseNotFound) => false,
+            // The write decides, and is refused for this key alone.
+            Err(error) if error.row() == Some(&ServerError::PermissionDenied) => true,
             result => result?.ttl >= 0,
         };
         if cache.len() >= CACHED_LEASES_MAX {

@@ -81,7 +81,7 @@ pub struct Undo {
     scratch_dir: Option<PathBuf>,
     /// Continue an interrupted undo from its plan file
     #[arg(long, value_name = "FILE",
-        conflicts_with_all = ["args", "prefix", "from_key", "deleted_only", "drop_expired_leases", "dry_run"])]
+        conflicts_with_all = ["args", "prefix", "from_key", "deleted_only", "drop_expired_leases", "dry_run", "from"])]
     resume: Option<PathBuf>,
 }
 

@@ -28,6 +28,7 @@ pub enum Action {
 pub enum Refusal {
     Changed,
     LeaseExpired,
+    PermissionDenied,
     TooLarge,
     TooManyOperations,
 }
@@ -114,6 +115,7 @@ impl Report {
         let (reason, text) = match refusal {
             Refusal::Changed => ("changed", "another client changed it after the undo started"),
             Refusal::LeaseExpired => ("lease_expired", "its lease expired after the undo started"),
+            Refusal::PermissionDenied => ("permission_denied", "you may not write it, or another key of its lease"),
             Refusal::TooLarge => ("too_large", "with its guard it exceeds --max-request-bytes"),
             Refusal::TooManyOperations => ("too_large", "the server's --max-txn-ops allows no transaction"),
         };
