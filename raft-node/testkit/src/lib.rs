@@ -4,6 +4,7 @@
 
 pub mod ca;
 mod cluster;
+pub mod copies;
 pub mod files;
 pub mod http;
 pub mod load;

@@ -80,7 +80,11 @@ impl Dump {
             }
         }
         let status = within(auth.auth_status(self.request(AuthStatusRequest {}))).await;
-        let status = status.expect("AuthStatus");
+        let status = match status {
+            // etcd 3.4 does not have this RPC.
+            Err(error) if error.code() == Code::Unimplemented => return,
+            status => status.expect("AuthStatus"),
+        };
         let (enabled, revision) = (status.enabled, status.auth_revision);
         writeln!(self.text, "authentication: enabled {enabled}, revision {revision}").unwrap();
     }

@@ -1,5 +1,5 @@
-//! Snapshot compatibility: etcd can restore Dipper's snapshots and Dipper can restore etcd's, with every key intact.
-//! Set `DIPPER_BACKUP_KEYS=2000000` for a large run, which takes minutes.
+//! Snapshot compatibility: etcd can restore Dipper's snapshots and Dipper can restore etcd's, with the whole state.
+//! Set `DIPPER_BACKUP_KEYS=200000` for a larger run.
 
 use std::{
     fs::{
@@ -20,7 +20,9 @@ use host::{
 use pb::{AlarmRequest, AlarmType, alarm_request::AlarmAction, request_op::Request};
 use raft_node::config::{Config, Parsed};
 use testkit::{
-    Cluster, Kind, programs,
+    Cluster, Kind,
+    copies::{State, add_lease_and_user},
+    programs,
     rpc::{Rpc, block_on},
 };
 
@@ -76,45 +78,6 @@ async fn fill(client: &Client, keys: usize) {
     client.put("last", "put").send().await.unwrap();
     let deleted = client.delete("key/0000001").prefix().send().await.unwrap().deleted;
     assert!(deleted > 1, "the last write deletes several");
-}
-
-/// All state that is visible to a client, sorted.
-#[derive(Debug, PartialEq)]
-struct Seen {
-    revision: i64,
-    keys: Vec<KeyValue>,
-    leases: Vec<(i64, i64, usize)>,
-    alarms: Vec<i32>,
-}
-
-async fn seen(client: &Client) -> Seen {
-    let mut pages = client.get("").from_key().pages(5000);
-    let (mut keys, mut revision) = (Vec::new(), 0);
-    while let Some(page) = pages.next().await {
-        let page = page.unwrap();
-        revision = page.header.unwrap().revision;
-        keys.extend(page.kvs);
-    }
-    let mut leases = Vec::new();
-    for lease in client.lease_list().await.unwrap().leases {
-        let found = client
-            .lease_time_to_live(pb::LeaseTimeToLiveRequest {
-                id: lease.id,
-                keys: true,
-            })
-            .await
-            .unwrap();
-        leases.push((lease.id, found.granted_ttl, found.keys.len()));
-    }
-    leases.sort_unstable();
-    let alarms = client.alarms().await.unwrap().alarms;
-    let alarms = alarms.iter().map(|alarm| alarm.alarm).collect();
-    Seen {
-        revision,
-        keys,
-        leases,
-        alarms,
-    }
 }
 
 /// Returns the events in the first response of a watch that starts at `revision`.
@@ -192,6 +155,7 @@ fn etcd_restores_dipper_snapshot() {
     let dipper = Cluster::start(Kind::Dipper, 3, &[QUOTA]);
     let from = client(&dipper, 1);
     block_on(fill(&from, keys()));
+    add_lease_and_user(dipper.client_url(0), "app");
     raise_alarm(&dipper);
     let snapshot = dipper.directory().join("snapshot");
     save(&from, &snapshot);
@@ -234,9 +198,12 @@ fn etcd_restores_dipper_snapshot() {
     utility(&restore);
     cluster.restart_ready(0);
     let to = client(&cluster, 0);
-    let (expected, found) = (block_on(seen(&from)), block_on(seen(&to)));
-    assert_eq!(expected.keys.len(), own.total_keys);
-    assert_same(&expected, &found);
+    let expected = State::of(dipper.client_url(1));
+    assert_eq!(
+        block_on(from.get("").from_key().count_only().send()).unwrap().count,
+        own.total_keys as i64
+    );
+    State::of(cluster.client_url(0)).assert_copies(&expected);
     let revision = expected.revision;
     assert_eq!(
         block_on(last_events(&to, revision)),
@@ -258,25 +225,11 @@ fn etcd_restores_dipper_snapshot() {
     );
 }
 
-/// Compares two states and prints only the first differing key.
-fn assert_same(expected: &Seen, found: &Seen) {
-    assert_eq!(
-        (expected.revision, expected.keys.len()),
-        (found.revision, found.keys.len())
-    );
-    let differing = expected
-        .keys
-        .iter()
-        .zip(&found.keys)
-        .find(|(expected, found)| expected != found);
-    assert_eq!(differing, None);
-    assert_eq!((&expected.leases, &expected.alarms), (&found.leases, &found.alarms));
-}
-
 fn dipper_restores_etcd_snapshot(etcd: PathBuf) {
     let etcd = Cluster::start(Kind::Etcd { binary: etcd }, 1, &[QUOTA]);
     let from = client(&etcd, 0);
     block_on(fill(&from, keys()));
+    add_lease_and_user(etcd.client_url(0), "app");
     raise_alarm(&etcd);
     let snapshot = etcd.directory().join("snapshot");
     save(&from, &snapshot);
@@ -286,10 +239,10 @@ fn dipper_restores_etcd_snapshot(etcd: PathBuf) {
         cluster.restart(member);
     }
     cluster.await_ready(Duration::from_mins(1)).unwrap();
-    let expected = block_on(seen(&from));
+    let expected = State::of(etcd.client_url(0));
     for member in 0..3 {
         let to = client(&cluster, member);
-        assert_same(&expected, &block_on(seen(&to)));
+        State::of(cluster.client_url(member)).assert_copies(&expected);
         let last = block_on(last_events(&to, expected.revision));
         assert_eq!(last, block_on(last_events(&from, expected.revision)));
     }
@@ -327,7 +280,9 @@ fn restored_cluster_rejects_old_watches_and_a_member_restored_from_another_snaps
     };
     put(&from, "a");
     let first = old.directory().join("first");
+    add_lease_and_user(old.client_url(0), "app");
     save(&from, &first);
+    let expected = State::of(old.client_url(0)).bumped(100);
     let seen = put(&from, "b");
     let second = old.directory().join("second");
     save(&from, &second);
@@ -347,7 +302,7 @@ fn restored_cluster_rejects_old_watches_and_a_member_restored_from_another_snaps
             .unwrap();
     }
     let to = client(&new, 0);
-    assert_eq!(block_on(to.get("b").send()).unwrap().count, 0);
+    State::of(new.client_url(0)).assert_copies(&expected);
     assert!(
         !Rpc::connect(new.client_url(2)).serves(),
         "member 2 must not have a leader"
@@ -371,6 +326,7 @@ fn restored_cluster_rejects_old_watches_and_a_member_restored_from_another_snaps
     restore_into(&new, 2, &first, 100).unwrap();
     new.restart_ready(2);
     assert_eq!(block_on(client(&new, 2).get("c").send()).unwrap().count, 1);
+    State::of(new.client_url(2)).assert_copies(&State::of(new.client_url(0)));
     old.kill(0);
 }
 
@@ -384,7 +340,7 @@ fn restore_rejects_corrupt_or_truncated_snapshot_and_can_be_retried() {
     let path = old.directory().join("snapshot");
     save(&from, &path);
     let whole = fs::read(&path).unwrap();
-    let new = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let mut new = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     for (at, bytes) in [
         (whole.len() / 2, whole.clone()),
         (0, whole[..whole.len() - 5000].to_vec()),
@@ -400,6 +356,8 @@ fn restore_rejects_corrupt_or_truncated_snapshot_and_can_be_retried() {
     }
     fs::write(&path, whole).unwrap();
     restore_into(&new, 0, &path, 0).unwrap();
+    new.restart_ready(0);
+    State::of(new.client_url(0)).assert_copies(&State::of(old.client_url(0)));
 }
 
 #[test]
@@ -426,6 +384,7 @@ fn automatic_backup_replaces_the_previous_one_and_its_age_is_exported_as_a_metri
     };
     wait_for("first backup", &|| is_whole(&names()));
     let first = names();
+    add_lease_and_user(old.client_url(0), "app");
     block_on(client(&old, 0).put("a", "b").send()).unwrap();
     wait_for("second one alone", &|| is_whole(&names()) && names() != first);
     let page = old.http(0, "/metrics").unwrap().1;
@@ -435,6 +394,8 @@ fn automatic_backup_replaces_the_previous_one_and_its_age_is_exported_as_a_metri
     };
     assert!(metric("dipper_backup_age_seconds") < 10);
     assert_eq!(metric("dipper_backup_failures_total"), 0);
-    let new = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let mut new = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     assert_eq!(restore_into(&new, 0, &names()[0], 0), Ok(2));
+    new.restart_ready(0);
+    State::of(new.client_url(0)).assert_copies(&State::of(old.client_url(0)));
 }

@@ -4,7 +4,9 @@ use std::{path::PathBuf, time::Duration};
 
 use proto::etcdserverpb::{CompactionRequest, RangeRequest};
 use testkit::{
-    Cluster, Kind, programs,
+    Cluster, Kind,
+    copies::{State, add_lease_and_user},
+    programs,
     rpc::{Rpc, block_on, within},
 };
 
@@ -34,10 +36,13 @@ fn roll_back_to(release: PathBuf) {
             kv.compact(CompactionRequest { revision, physical }).await
         }))
         .unwrap();
+        add_lease_and_user(cluster.client_url(0), &round.to_string());
+        let expected = State::of(cluster.client_url(0));
         assert!(cluster.stop(0, Duration::from_secs(20)).success());
 
         cluster.member_mut(0).binary = next;
         cluster.restart_ready(0);
+        State::of(cluster.client_url(0)).assert_copies(&expected);
         let request = RangeRequest {
             key: "k".into(),
             revision,

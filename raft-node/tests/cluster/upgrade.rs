@@ -13,10 +13,12 @@ use std::{
 use proto::{Error, etcdserverpb::MemberAddRequest};
 use testkit::{
     Cluster, Kind,
+    copies::{State, add_lease_and_user},
     files::{Started, start},
-    load::{Writers, assert_dense, assert_final_state, assert_hashes_equal, history, judge},
+    load::{Write, Writers, assert_dense, assert_final_state, assert_hashes_equal, history, judge},
     programs,
     rpc::{Rpc, block_on, within},
+    state::dump,
 };
 
 use crate::zones::{await_labels, await_log, await_zones, refusal};
@@ -121,12 +123,17 @@ fn zone_flag_takes_effect_only_after_the_last_member_is_upgraded() {
         Rpc::connect(cluster.client_url(i)).put(b"k", b"mixed").unwrap();
         assert_eq!(format_of(&cluster, i), FORMAT);
     }
+    add_lease_and_user(cluster.client_url(2), "app");
+    let mixed = State::of(cluster.client_url(2));
     await_zones(&cluster, 0, |zones| zones.members.iter().all(|one| one.zone.is_empty()));
 
     switch(&mut cluster, 1, &new);
     switch(&mut cluster, 2, &new);
     await_labels(&cluster, 0, &["a", "b", "c"]);
     await_format(&cluster, ZONES_FORMAT);
+    for i in 0..3 {
+        State::of(cluster.client_url(i)).assert_copies(&mixed);
+    }
     assert!(cluster.stop(0, STOPS_WITHIN).success());
     cluster.member_mut(0).binary = previous;
     cluster.member_mut(0).arguments.retain(|flag| flag != ZONES);
@@ -142,6 +149,11 @@ fn upgrade_from(previous: &PathBuf, format: u64) {
     let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[SNAPSHOT_COUNT]);
     await_format(&cluster, format);
     let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
+    // The first release has no users.
+    let initial = (format == FORMAT).then(|| {
+        add_lease_and_user(&urls[0], "app");
+        State::of(&urls[0]).without_keys()
+    });
     let writers = Writers::start(&urls, WRITERS);
     // Upgrade partly, roll back, then upgrade fully. Each step runs under load for a while.
     let steps = [
@@ -177,20 +189,30 @@ fn upgrade_from(previous: &PathBuf, format: u64) {
         ),
         Started::Serves => {
             assert_eq!(format, FORMAT, "an old release opened a format that it cannot read");
+            State::of(&urls[0]).assert_copies(&State::of(&urls[1]));
             assert!(cluster.stop(0, STOPS_WITHIN).success());
         }
     }
     cluster.member_mut(0).binary = new;
     cluster.restart_ready(0);
 
+    assert_nothing_is_lost(&urls, &writes);
+    if let Some(initial) = initial {
+        State::of(&urls[0]).without_keys().assert_copies(&initial);
+    }
+}
+
+fn assert_nothing_is_lost(urls: &[String], writes: &[Write]) {
     let last = Rpc::connect(&urls[0]).get(b"\0").unwrap().header.unwrap().revision;
     let events = history(&urls[1], 2, last);
     assert_dense(&events, 2, last, "the history");
-    let tally = judge(&writes, &events);
+    let tally = judge(writes, &events);
     println!("{tally:?}, revision {last}");
     assert!(tally.acked > 1000, "too little load to prove anything: {tally:?}");
-    for url in &urls {
+    let whole = dump(&urls[0], last, &[]);
+    for url in urls {
         assert_final_state(&Rpc::connect(url), &events);
+        assert!(dump(url, last, &[]) == whole, "{url} has another state");
     }
-    assert_hashes_equal(&urls, last);
+    assert_hashes_equal(urls, last);
 }

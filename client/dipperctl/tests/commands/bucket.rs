@@ -19,13 +19,13 @@ use std::{
 
 use dipper_client::{Client, Error};
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::ports::Port;
+use testkit::{
+    copies::{State, add_lease_and_user},
+    ports::Port,
+};
 use tokio::time::{interval, sleep};
 
-use super::{
-    archive::restored_state,
-    members::{DIPPERCTL, Members},
-};
+use super::members::{DIPPERCTL, Members, start_member};
 
 const WRITERS: u64 = 40;
 /// Interval between the puts of one writer. All writers together send 2,000 writes/s.
@@ -197,6 +197,21 @@ fn restore(bucket: &Bucket, data_dir: &Path, as_of: &[&str]) -> i64 {
     revision.parse().unwrap()
 }
 
+fn add_state_without_keys(url: &str) -> State {
+    add_lease_and_user(url, "app");
+    State::of(url).without_keys()
+}
+
+/// Checks the revision and the keys in `data_dir`, and that the rest of its state is `initial`.
+async fn assert_restored(data_dir: &Path, expected: (i64, BTreeMap<String, String>), initial: &State) {
+    let (member, client) = start_member(&["--data-dir", data_dir.to_str().unwrap()]);
+    let all = client.get("").from_key().await.unwrap();
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let keys = all.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value)));
+    assert_eq!((all.header.unwrap().revision, keys.collect()), expected);
+    State::of(member.client_url(0)).without_keys().assert_copies(initial);
+}
+
 #[tokio::test]
 #[ignore = "run by make test-archive: takes 1 minute and needs root and an S3 server"]
 async fn point_in_time_restore_survives_s3_faults() {
@@ -207,6 +222,7 @@ async fn point_in_time_restore_survives_s3_faults() {
     let mut bucket = Bucket::new(program.into(), &directory.path().join("s3"));
     let mut members = Members::start_in(|_| "--backup-to=s3://backups/of/it", &bucket.variables());
     let client = Client::builder().endpoints(&members.urls).connect().await.unwrap();
+    let initial = add_state_without_keys(&members.urls[0]);
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..WRITERS)
         .map(|writer| tokio::spawn(write(client.clone(), writer, Arc::clone(&stop))))
@@ -276,7 +292,7 @@ async fn point_in_time_restore_survives_s3_faults() {
             acknowledged.max() <= Some(revision) && begun_later.min().is_none_or(|later| revision < later),
             "revision {revision} was not current at {at}"
         );
-        assert_eq!(restored_state(&restored_dir).await, (revision, state(revision)));
+        assert_restored(&restored_dir, (revision, state(revision)), &initial).await;
         fs::remove_dir_all(restored_dir).unwrap();
     }
 }

@@ -15,13 +15,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::{
     Cluster, Kind,
+    copies::{State, add_lease_and_user},
     files::{Fault, damage, files_below},
     programs,
 };
 
 use super::{
-    archive::{State, await_revision, restored_state},
-    members::{DIPPERCTL, Members, dipperctl, refusal, run, wait_for},
+    archive::await_revision,
+    members::{DIPPERCTL, Members, dipperctl, refusal, restored, run, wait_for},
 };
 
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -62,7 +63,7 @@ impl Scratch {
     async fn restore(&self, name: &str, args: &[&str]) -> State {
         let data_dir = self.path(name);
         dipperctl(&[&["snapshot", "restore", "--data-dir", &data_dir], args].concat());
-        restored_state(Path::new(&data_dir)).await
+        restored(Path::new(&data_dir)).await
     }
 
     /// Asserts that `snapshot restore` fails for lack of the right key and leaves no data.
@@ -82,20 +83,15 @@ fn connect(cluster: &Cluster, member: usize) -> Client {
 }
 
 /// Writes 200 KB, which span several encryption chunks, and returns the state afterwards.
-async fn write(client: &Client, round: &str) -> State {
+async fn write(cluster: &Cluster, member: usize, round: &str) -> State {
+    let client = connect(cluster, member);
+    add_lease_and_user(cluster.client_url(member), round);
     for number in 0..10 {
         let value = format!("{SECRET} {round} {number} ").repeat(1000);
         client.put(format!("{SECRET}/{round}/{number}"), value).await.unwrap();
     }
     client.delete(format!("{SECRET}/{round}/3")).await.unwrap();
-    state(client).await
-}
-
-async fn state(client: &Client) -> State {
-    let all = client.get("").from_key().await.unwrap();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let keys = all.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value)));
-    (all.header.unwrap().revision, keys.collect())
+    State::of(cluster.client_url(member))
 }
 
 /// Restarts a single member with other flags for backups.
@@ -128,7 +124,7 @@ fn mode(path: &str) -> u32 {
 async fn scheduled_backup(scratch: &Scratch, recipients: &str) -> (String, State) {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let client = connect(&cluster, 0);
-    let expected = write(&client, "scheduled").await;
+    let expected = write(&cluster, 0, "scheduled").await;
     let (directory, member) = (scratch.path("backups"), client.status().await.unwrap().leader);
     drop(client);
     fs::create_dir(&directory).unwrap();
@@ -157,24 +153,24 @@ async fn encrypted_archive_survives_failover_and_each_recipient_restores_it() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[&to, &keys]);
     await_revision(&archive, 1);
     let leader = cluster.await_leader(TIMEOUT);
-    let before = write(&connect(&cluster, leader), "before").await;
-    await_revision(&archive, before.0);
+    let before = write(&cluster, leader, "before").await;
+    await_revision(&archive, before.revision);
     cluster.kill(leader);
-    let after = write(&connect(&cluster, cluster.await_leader(TIMEOUT)), "after").await;
-    await_revision(&archive, after.0);
+    let after = write(&cluster, cluster.await_leader(TIMEOUT), "after").await;
+    await_revision(&archive, after.revision);
     drop(cluster);
 
     assert_no_plaintext(&archive);
     let newest = ["--from", &archive, "--identity", &first.file];
-    assert!(scratch.restore("newest", &newest).await == after);
-    let revision = before.0.to_string();
+    scratch.restore("newest", &newest).await.assert_copies(&after);
+    let revision = before.revision.to_string();
     let older = ["--from", &archive, "--identity", &second.file, "--revision", &revision];
-    assert!(scratch.restore("older", &older).await == before);
+    scratch.restore("older", &older).await.assert_copies(&before);
     let (data_dir, key) = (scratch.path("piped"), fs::read_to_string(&first.file).unwrap());
     let piped = ["--from", &archive, "--identity=/dev/stdin", "--data-dir", &data_dir];
     let output = run(DIPPERCTL, "", &[&["snapshot", "restore"][..], &piped].concat(), &key);
     assert!(output.status.success(), "{output:?}");
-    assert!(restored_state(Path::new(&data_dir)).await == after);
+    restored(Path::new(&data_dir)).await.assert_copies(&after);
     scratch.assert_restore_needs_key(&["--from", &archive]);
     scratch.assert_restore_needs_key(&["--from", &archive, "--identity", &other.file]);
 }
@@ -187,14 +183,14 @@ async fn after_key_rotation_the_new_key_alone_restores_the_newest_state() {
     let to = format!("--backup-to={archive}");
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[&to, &format!("--backup-recipients={}", old.public)]);
     await_revision(&archive, 1);
-    let early = write(&connect(&cluster, 0), "early").await;
-    await_revision(&archive, write(&connect(&cluster, 0), "late").await.0);
+    let early = write(&cluster, 0, "early").await;
+    await_revision(&archive, write(&cluster, 0, "late").await.revision);
 
     let file = scratch.path("recipients.txt");
     fs::write(&file, format!("\u{feff}# rotated\r\n{} \r\n", new.public)).unwrap();
     restart_with(&mut cluster, &[&to, &format!("--backup-recipients-file={file}")]);
-    let newest = write(&connect(&cluster, 0), "rotated").await;
-    await_revision(&archive, newest.0);
+    let newest = write(&cluster, 0, "rotated").await;
+    await_revision(&archive, newest.revision);
     let with_new = ["--from", &archive, "--identity", &new.file];
     wait_for("a snapshot for the new key", || {
         let attempt = tempfile::tempdir().unwrap();
@@ -210,13 +206,13 @@ async fn after_key_rotation_the_new_key_alone_restores_the_newest_state() {
     drop(cluster);
 
     assert_no_plaintext(&archive);
-    assert!(scratch.restore("newest", &with_new).await == newest);
+    scratch.restore("newest", &with_new).await.assert_copies(&newest);
     scratch.assert_restore_needs_key(&["--from", &archive, "--identity", &old.file]);
-    let revision = early.0.to_string();
+    let revision = early.revision.to_string();
     let early_with_new = [&with_new[..], &["--revision", &revision]].concat();
     scratch.assert_restore_needs_key(&early_with_new);
     let early_with_both = [&early_with_new[..], &["--identity", &old.file]].concat();
-    assert!(scratch.restore("early", &early_with_both).await == early);
+    scratch.restore("early", &early_with_both).await.assert_copies(&early);
 }
 
 #[tokio::test]
@@ -232,8 +228,11 @@ async fn encrypted_scheduled_backup_restores_directly_and_after_decryption() {
         dipperctl(&["snapshot", "status", &backup, "--identity", &key.file]),
         dipperctl(&["snapshot", "status", &plain])
     );
-    assert!(scratch.restore("decrypted", &[&plain]).await == expected);
-    assert!(scratch.restore("direct", &[&backup, "--identity", &key.file]).await == expected);
+    scratch.restore("decrypted", &[&plain]).await.assert_copies(&expected);
+    scratch
+        .restore("direct", &[&backup, "--identity", &key.file])
+        .await
+        .assert_copies(&expected);
     scratch.assert_restore_needs_key(&[&backup]);
     scratch.assert_restore_needs_key(&[&backup, "--skip-hash-check", "--identity", &other.file]);
     assert!(refusal(&["snapshot", "status", &backup]).contains("--identity FILE"));
@@ -336,10 +335,13 @@ async fn keys_and_backups_are_compatible_with_age_and_etcdutl() {
         dipperctl(&["snapshot", "decrypt", &backup, &by_us, "--identity", &theirs]);
         assert!(fs::read(&by_age).unwrap() == fs::read(&by_us).unwrap());
         stdout_of(&age, &["--encrypt", "-r", &ours.public, "-o", &again, &by_age]);
-        assert!(scratch.restore("again", &[&again, "--identity", &ours.file]).await == expected);
+        scratch
+            .restore("again", &[&again, "--identity", &ours.file])
+            .await
+            .assert_copies(&expected);
 
         let restore = [etcdutl.to_str().unwrap(), "snapshot", "restore", &by_age];
         let members = Members::of(&Kind::Etcd { binary: etcd.clone() }, &restore);
-        assert!(state(&members.client().with_deadline(TIMEOUT)).await == expected);
+        State::of(&members.urls[0]).assert_copies(&expected);
     }
 }

@@ -6,7 +6,10 @@ use std::{
 };
 
 use dipper_client::{Client, Code, Error, etcdserverpb::request_op::Request};
-use testkit::Kind;
+use testkit::{
+    Kind,
+    copies::{State, add_lease_and_user},
+};
 use tokio::time::sleep;
 
 use super::{
@@ -48,18 +51,8 @@ async fn revision(client: &Client) -> i64 {
     client.get("any").await.unwrap().header.unwrap().revision
 }
 
-pub async fn assert_same_keys(one: &Client, other: &Client, revision: i64) {
-    let clients = [one, other].map(|client| client.with_deadline(TIMEOUT));
-    let [mut one, mut other] = clients
-        .each_ref()
-        .map(|client| client.get("").from_key().revision(revision).pages(2000));
-    while let Some(page) = one.next().await {
-        assert!(
-            page.unwrap().kvs == other.next().await.unwrap().unwrap().kvs,
-            "keys differ at revision {revision}"
-        );
-    }
-    assert!(other.next().await.is_none());
+fn state_as_root(members: &Members) -> State {
+    State::with_logins(&members.urls[0], &[("root", "secret"), ("root", "wrong")])
 }
 
 /// Writes revisions that delete too many keys to list in one request, and a put of nearly the maximum request size.
@@ -184,8 +177,8 @@ async fn standby_cluster_copies_users_and_change_authors_from_an_archive() {
     let mut following = follow();
     following.wait_for_catch_up(&root, &root_at_destination).await;
     root.put("last", "2").await.unwrap();
-    let revision = following.wait_for_catch_up(&root, &root_at_destination).await;
-    assert_same_keys(&root, &root_at_destination, revision).await;
+    following.wait_for_catch_up(&root, &root_at_destination).await;
+    state_as_root(&destination).assert_copies(&state_as_root(&source));
     assert!(
         destination.client().get("last").await.is_err(),
         "authentication is enabled at the destination too"
@@ -246,6 +239,7 @@ async fn source_and_destination_use_separate_credentials() {
     let (client, from) = (source.client(), source.endpoints());
     client.user_add("root", "secret").await.unwrap();
     client.user_grant_role("root", "root").await.unwrap();
+    add_lease_and_user(&source.urls[0], "app");
     client.auth_enable().await.unwrap();
     let as_root = ["--endpoints", &from, "--user=root:secret"];
     let destination = follower_of(&as_root);
@@ -263,4 +257,6 @@ async fn source_and_destination_use_separate_credentials() {
         .concat(),
     );
     assert!(output.contains("moved at revision 2"), "{output}");
+    dipperctl(&[&["alarm", "disarm"], &as_root[..]].concat());
+    state_as_root(&destination).assert_copies(&state_as_root(&source));
 }

@@ -1,10 +1,11 @@
 //! Compactions leave no gap in the archive, because members keep the changes that are not archived yet.
 
 use dipper_client::Client;
+use testkit::copies::{State, add_lease_and_user};
 
 use super::{
-    archive::{await_revision, restored_state},
-    members::{Members, dipperctl},
+    archive::await_revision,
+    members::{Members, dipperctl, restored},
 };
 
 #[tokio::test]
@@ -15,22 +16,24 @@ async fn compaction_at_the_latest_revision_leaves_no_gap_in_the_archive() {
     let mut members = Members::start_with(|_| flag);
     let client = Client::builder().endpoints(&members.urls).connect().await.unwrap();
     await_revision(&archive, 1);
+    add_lease_and_user(&members.urls[0], "app");
     let mut written = Vec::new();
     for round in 0..10 {
         // Large enough to be stored out of line, so the next compaction would delete it immediately.
         let value = round.to_string().repeat(10_000);
-        let revision = client.put("key", value.clone()).await.unwrap().header.unwrap().revision;
+        let revision = client.put("key", value).await.unwrap().header.unwrap().revision;
         dipperctl(&["--endpoints", &members.urls[0], "compaction", &revision.to_string()]);
-        written.push((revision, value));
+        written.push(State::of(&members.urls[0]));
     }
     // The next leader must archive the last changes from the history that it held as a follower.
     let leader = client.status().await.unwrap().leader;
     let list = client.member_list().await.unwrap().members;
     let name = &list.iter().find(|member| member.id == leader).unwrap().name;
     members.kill(name.trim_start_matches('m').parse().unwrap());
-    await_revision(&archive, written[9].0);
+    await_revision(&archive, written[9].revision);
 
-    for (revision, value) in [&written[0], &written[8]] {
+    for state in [&written[0], &written[8]] {
+        let revision = state.revision;
         let data_dir = directory.path().join(format!("restored-{revision}"));
         let (to, until) = (data_dir.display().to_string(), revision.to_string());
         dipperctl(&[
@@ -43,10 +46,6 @@ async fn compaction_at_the_latest_revision_leaves_no_gap_in_the_archive() {
             "--revision",
             &until,
         ]);
-        let expected = (*revision, [("key".to_owned(), value.clone())].into());
-        assert!(
-            restored_state(&data_dir).await == expected,
-            "wrong state at revision {revision}"
-        );
+        restored(&data_dir).await.assert_copies(state);
     }
 }

@@ -11,6 +11,7 @@ use std::{
 use dipper_client::Client;
 use testkit::{
     Cluster, Kind,
+    copies::State,
     http::{Answer, ask},
 };
 
@@ -167,4 +168,11 @@ pub fn start_member(flags: &[&str]) -> (Cluster, Client) {
     member.spawn();
     let client = Client::builder().endpoints([cluster.client_url(0)]).lazy().unwrap();
     (cluster, client.with_deadline(Duration::from_mins(1)))
+}
+
+/// Starts a member on a restored data directory, and returns its state.
+pub async fn restored(data_dir: &Path) -> State {
+    let (member, client) = start_member(&["--data-dir", data_dir.to_str().unwrap()]);
+    client.get("any").await.unwrap();
+    State::of(member.client_url(0))
 }

@@ -6,10 +6,14 @@ use dipper_client::{
     Client, ServerError,
     etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction, request_op::Request},
 };
-use testkit::{Cluster, Kind, programs};
+use testkit::{
+    Cluster, Kind,
+    copies::{State, add_lease_and_user},
+    programs,
+};
 
 use super::{
-    follow::{Following, assert_same_keys},
+    follow::Following,
     members::{DIPPERCTL, dipperctl, refusal, wait_for_async},
 };
 
@@ -61,8 +65,15 @@ impl Single {
         self.client.get("any").await.unwrap().header.unwrap().revision
     }
 
+    /// Reopens this cluster after a move, and checks that `destination` has its whole state.
+    pub fn assert_moved_to(&self, destination: &Self) {
+        dipperctl(&["--endpoints", &self.url, "alarm", "disarm"]);
+        State::of(&destination.url).assert_copies(&State::of(&self.url));
+    }
+
     fn move_to(&self, destination: &Self) {
         dipperctl(&["--endpoints", &self.url, "move", "--max-pause=1m", &destination.url]);
+        self.assert_moved_to(destination);
     }
 
     fn refused_move_to(&self, destination: &Self) -> String {
@@ -115,13 +126,12 @@ async fn write_irregular_revisions(client: &Client) {
 async fn assert_moves_irregular_revisions(from: Kind, to: &Kind) {
     let source = Single::start(from);
     source.client.put("a", "1").await.unwrap();
+    add_lease_and_user(&source.url, "app");
     let destination = source.destination(to, &[]);
     write_irregular_revisions(&source.client).await;
     let last = source.revision().await;
     source.move_to(&destination);
-    source.client.disarm_alarms().await.unwrap();
     assert_eq!(destination.revision().await, last);
-    assert_same_keys(&source.client, &destination.client, last).await;
 }
 
 #[tokio::test]
@@ -215,6 +225,7 @@ async fn assert_compactions_are_followed(to: &Kind) {
     read(15).await.unwrap();
     source.client.put("a", "3").await.unwrap();
     following.wait_for_catch_up(&source.client, &destination.client).await;
+    State::of(&destination.url).assert_copies(&State::of(&source.url));
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use std::{
 
 use dipper_client::etcdserverpb::AlarmType;
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::Kind;
+use testkit::{Kind, copies::add_lease_and_user};
 
 use super::{
     members::{DIPPERCTL, refusal, wait_for_async},
@@ -140,6 +140,7 @@ impl Pair {
     async fn start() -> Self {
         let source = Single::start(Kind::Dipper);
         source.client.put("a", "1").await.unwrap();
+        add_lease_and_user(&source.url, "app");
         let destination = source.destination(&Kind::Dipper, &[]);
         source.client.put("a", "2").await.unwrap();
         assert_eq!(destination.revision().await, 2);
@@ -218,6 +219,7 @@ async fn move_fails_but_can_be_resumed_if_the_destination_is_unreachable_during_
     assert_says(&pair.run("Finish the move", true), "already open");
     assert_says(&pair.run("If the move stops", false), "the move finished at revision 3");
     assert_eq!(pair.open().await, ["destination"]);
+    pair.source.assert_moved_to(&pair.destination);
 }
 
 #[tokio::test]
@@ -266,6 +268,7 @@ async fn resumed_move_copies_leases_that_the_destination_lacks() {
     let lease = pair.source.client.lease_grant(600).await.unwrap().id;
     pair.source.raise(AlarmType::Corrupt, 0).await;
     pair.run("Finish the move", true);
+    pair.source.assert_moved_to(&pair.destination);
     pair.destination.client.put("b", "1").lease(lease).await.unwrap();
 }
 
@@ -293,6 +296,7 @@ async fn move_finishes_if_its_output_is_closed() {
     wait_for_async("move to exit", async || moving.0.try_wait().unwrap().is_some()).await;
     assert!(moving.0.wait().unwrap().success());
     assert_eq!(pair.open().await, ["destination"]);
+    pair.source.assert_moved_to(&pair.destination);
 }
 
 #[tokio::test]
@@ -312,6 +316,7 @@ async fn move_refuses_to_resume_if_the_destination_lacks_revisions() {
     assert_eq!(pair.open().await, ["source"]);
     assert_says(&pair.run("Switch", true), "moved at revision 3");
     assert_eq!(pair.open().await, ["destination"]);
+    pair.source.assert_moved_to(&pair.destination);
 }
 
 #[tokio::test]

@@ -12,7 +12,11 @@ use std::{
 };
 
 use dipper_client::{Client, ServerError, etcdserverpb::LeaseTimeToLiveRequest};
-use testkit::{Kind, programs};
+use testkit::{
+    Kind,
+    copies::{State, add_lease_and_user},
+    programs,
+};
 use tokio::{
     sync::SetOnce,
     task::JoinSet,
@@ -20,12 +24,15 @@ use tokio::{
 };
 
 use super::{
-    follow::{Following, assert_same_keys, follower_of, write_large_revisions},
+    follow::{Following, follower_of, write_large_revisions},
     members::{Members, dipperctl, refusal, wait_for_async},
 };
 
 /// Puts per second for each writer.
 const WRITER_RATE: u32 = 10;
+
+/// Size of a source above which its state does not fit in one response, so that only its keys are compared.
+const DUMP_BYTES_MAX: i64 = 200 << 20;
 
 /// Clients that write to the source until it rejects writes, and then to the destination.
 struct Writers {
@@ -105,6 +112,8 @@ async fn move_under_load(rate: u32, source: &Members, restored: impl FnOnce(&str
         source.client().with_deadline(Duration::from_secs(30)),
         source.endpoints(),
     );
+    let is_small = client.status().await.unwrap().db_size < DUMP_BYTES_MAX;
+    add_lease_and_user(&source.urls[0], &from);
     let lease = client.lease_grant(3600).await.unwrap().id;
     let ended = client.lease_grant(3600).await.unwrap().id;
     let writers = Writers::start(&client, lease, rate);
@@ -128,15 +137,10 @@ async fn move_under_load(rate: u32, source: &Members, restored: impl FnOnce(&str
 
     let output = dipperctl(&["--endpoints", &from, "move", &to]);
     println!("{output}");
-    let moved_at = output
-        .split_once("moved at revision ")
-        .unwrap()
-        .1
-        .split(';')
-        .next()
-        .unwrap()
-        .parse()
-        .unwrap();
+    let (_, rest) = output.split_once("moved at revision ").unwrap();
+    let moved_at = rest.split(';').next().unwrap().parse().unwrap();
+    // The writers are still waiting for the destination.
+    let moved = is_small.then(|| State::of(&destination.urls[0]));
     writers.finish_and_verify(&destination_client, moved_at).await;
     for refused in [
         client.delete("large").await.err(),
@@ -152,8 +156,25 @@ async fn move_under_load(rate: u32, source: &Members, restored: impl FnOnce(&str
         assert_eq!(found.unwrap().granted_ttl, ttl);
     }
     client.disarm_alarms().await.unwrap();
-    assert_same_keys(&client, &destination_client, moved_at).await;
+    match moved {
+        Some(moved) => moved.assert_copies(&State::of(&source.urls[0])),
+        None => assert_same_keys(&client, &destination_client, moved_at).await,
+    }
     destination
+}
+
+async fn assert_same_keys(one: &Client, other: &Client, revision: i64) {
+    let clients = [one, other].map(|client| client.with_deadline(Duration::from_mins(1)));
+    let [mut one, mut other] = clients
+        .each_ref()
+        .map(|client| client.get("").from_key().revision(revision).pages(2000));
+    while let Some(page) = one.next().await {
+        assert!(
+            page.unwrap().kvs == other.next().await.unwrap().unwrap().kvs,
+            "keys differ at revision {revision}"
+        );
+    }
+    assert!(other.next().await.is_none());
 }
 
 fn to_dipper(from: &str) -> Members {

@@ -8,7 +8,11 @@ use std::{
 };
 
 use dipper_client::Client;
-use testkit::{Kind, programs};
+use testkit::{
+    Kind,
+    copies::{State, add_lease_and_user},
+    programs,
+};
 
 use super::members::{DIPPERCTL, Members, dipperctl, refusal, start, start_member};
 
@@ -137,7 +141,8 @@ async fn check_offline_snapshot(kind: &Kind, tool: &str) {
     client.compact(30).await.unwrap();
     client.delete("k1").prefix().send().await.unwrap();
     client.put("k-last", "leased").lease(lease).send().await.unwrap();
-    let expected = client.get("k").prefix().send().await.unwrap().kvs;
+    add_lease_and_user(member.client_url(0), "app");
+    let expected = State::of(member.client_url(0));
 
     let save = [&["snapshot", "save", file][..], &directories].concat();
     assert!(refusal(&save).contains("is in use by another process"));
@@ -158,8 +163,7 @@ async fn check_offline_snapshot(kind: &Kind, tool: &str) {
     );
 
     let restored = Members::of(kind, &[tool, "snapshot", "restore", file]);
-    let found = restored.client().get("k").prefix().send().await.unwrap().kvs;
-    assert!(found == expected, "{tool} restored other keys");
+    State::of(&restored.urls[0]).assert_copies(&expected);
 }
 
 #[tokio::test]
@@ -179,7 +183,7 @@ async fn offline_snapshot_can_be_saved_from_every_released_data_directory_format
         assert!(contents(Path::new(source)).values().eq(contents(&fixture).values()));
 
         dipperctl(&["snapshot", "restore", file, "--data-dir", restored]);
-        let (_member, client) = start_member(&["--data-dir", restored]);
+        let (member, client) = start_member(&["--data-dir", restored]);
         let found = client.get("a").from_key().send().await.unwrap().kvs;
         let found = found.iter().map(|kv| {
             let (key, value) = (String::from_utf8_lossy(&kv.key), String::from_utf8_lossy(&kv.value));
@@ -194,6 +198,7 @@ async fn offline_snapshot_can_be_saved_from_every_released_data_directory_format
             expected.collect::<Vec<_>>(),
             "format {version}"
         );
+        State::of(member.client_url(0)).assert_copies(&super::members::restored(Path::new(source)).await);
     }
 }
 

@@ -183,7 +183,9 @@ fn wiped_cluster_restores_its_archive_only_if_configured_to() {
     let mut fleet = Fleet::start(3, 3, &[&format!("--backup-to={}", archive.path().display())]);
     for round in ["first", "second"] {
         fleet.until("a put", |fleet| fleet.rpc(0).put(round.as_bytes(), b"v").is_ok());
-        let revision = fleet.rpc(0).status().unwrap().header.unwrap().revision;
+        testkit::copies::add_lease_and_user(fleet.cluster.client_url(0), round);
+        let revision = fleet.rpc(0).put(b"last", b"v").unwrap().header.unwrap().revision;
+        let expected = testkit::copies::State::of(fleet.cluster.client_url(0)).bumped(1_000_000_000);
         fleet.until("the put is archived", |fleet| {
             let pages = (0..3).filter_map(|i| fleet.cluster.http(i, "/metrics").ok());
             let mut archived = pages.filter_map(|(_, page)| files::metric(&page, "dipper_archive_restorable_revision"));
@@ -207,6 +209,7 @@ fn wiped_cluster_restores_its_archive_only_if_configured_to() {
             (0..3)
                 .all(|i| read(i).is_ok_and(|read| read.count == 1 && read.header.unwrap().revision > revision + 1_000))
         });
+        testkit::copies::State::of(fleet.cluster.client_url(0)).assert_copies(&expected);
     }
 }
 

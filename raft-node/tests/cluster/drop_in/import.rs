@@ -23,6 +23,7 @@ use dipper_client::{Client, Error, authpb::Permission, etcdserverpb::LeaseTimeTo
 use host::{Cause, backup::save_offline, data_dir};
 use testkit::{
     Cluster, Kind,
+    copies::State,
     files::{self, Fault, Started},
     programs,
     rpc::{Rpc, block_on, runtime},
@@ -32,6 +33,7 @@ use super::{WITHIN, stdout};
 use crate::backup::save;
 
 const SEGMENT: &str = "0000000000000000-0000000000000000.wal";
+const LOGINS: &[(&str, &str)] = &[("root", "password"), ("app", "password")];
 const ALONE: &str = "restored-alone-3.7";
 
 fn fixture(name: &str) -> PathBuf {
@@ -266,14 +268,14 @@ fn import_survives_a_kill_at_every_step() {
     }
 }
 
-/// Saves a snapshot of a cluster with a lease and users. Returns the lease's ID and the revision.
-fn save_with_lease_and_users(kind: Kind, to: &Path) -> (i64, i64) {
+/// Saves a snapshot of a cluster with a lease and users. Returns the lease's ID and the state.
+fn save_with_lease_and_users(kind: Kind, to: &Path) -> (i64, State) {
     let cluster = Cluster::start(kind, 1, &["--bcrypt-cost=4"]);
     let client = connect(cluster.client_url(0), None);
-    let saved = block_on(async {
+    let lease = block_on(async {
         let lease = client.lease_grant(3000).await.unwrap().id;
         client.put("app/leased", "v").lease(lease).await.unwrap();
-        let revision = client.put("secret", "v").await.unwrap().header.unwrap().revision;
+        client.put("secret", "v").await.unwrap();
         for name in ["root", "app"] {
             client.user_add(name, "password").await.unwrap();
             client.role_add(name).await.unwrap();
@@ -286,13 +288,13 @@ fn save_with_lease_and_users(kind: Kind, to: &Path) -> (i64, i64) {
         };
         client.role_grant_permission("app", permission).await.unwrap();
         client.auth_enable().await.unwrap();
-        (lease, revision)
+        lease
     });
     let root = connect(cluster.client_url(0), Some("root"));
     // etcd's snapshot lacks writes that its backend has not committed yet. Defragmenting commits them.
     block_on(root.defragment()).unwrap();
     save(&root, to);
-    saved
+    (lease, State::with_logins(cluster.client_url(0), LOGINS))
 }
 
 fn connect(url: &str, user: Option<&str>) -> Client {
@@ -319,7 +321,7 @@ fn three_members_form_one_cluster_from_what_etcdutl_has_restored() {
     ] {
         let mut cluster = prepare(3, &[]);
         let file = cluster.directory().join("backup.db");
-        let (lease, saved_revision) = save_with_lease_and_users(source, &file);
+        let (lease, saved) = save_with_lease_and_users(source, &file);
         let bump_flag = format!("--bump-revision={bump}");
         let mut restore = vec!["snapshot", "restore", file.to_str().unwrap()];
         if bump > 0 {
@@ -327,7 +329,9 @@ fn three_members_form_one_cluster_from_what_etcdutl_has_restored() {
         }
         cluster.restore_all(&tool, &restore);
         cluster.start_all_and_probe("/readyz");
-        check_restored(&cluster, lease, saved_revision + bump);
+        let expected = saved.bumped(bump);
+        State::with_logins(cluster.client_url(0), LOGINS).assert_copies(&expected);
+        check_restored(&cluster, lease, expected.revision);
     }
 }
 
