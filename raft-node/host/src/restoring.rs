@@ -3,7 +3,7 @@
 //! The cluster ID is derived from the restored data. A member therefore rejects any peer that was restored from a
 //! different snapshot, or was not restored at all.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
 use kv::{
     RocksEngine, Store,
@@ -52,14 +52,7 @@ pub fn restore(
     progress: impl FnMut(usize),
 ) -> Result<Imported, StartError> {
     let restoring = Restoring::begin(member.data_dir, member.wal_dir)?;
-    let (raft, kv) = (restoring.paths.raft.clone(), restoring.paths.kv.clone());
-    let restored = fill(member, restoring, snapshot, (import, replay), progress);
-    if restored.is_err() {
-        for directory in [raft, kv] {
-            drop(fs::remove_dir_all(directory));
-        }
-    }
-    restored
+    fill(member, restoring, snapshot, (import, replay), progress)
 }
 
 /// Imports `snapshot` into the directories of `restoring`, and finishes the restore.

@@ -3,13 +3,12 @@
 use std::{
     fs::File,
     io::{self, BufRead as _, BufReader, Write as _},
-    os::fd::AsRawFd as _,
     path::{Path, PathBuf},
 };
 
 use archive::{Error, Identities, KeyKind, KeyPair, is_encrypted};
 use clap::Args;
-use host::backup::SnapshotFile;
+use host::backup::{ScratchFile, SnapshotFile};
 use tempfile::NamedTempFile;
 
 use crate::{
@@ -75,8 +74,9 @@ impl Decrypt {
         let decrypted = runtime.block_on(async {
             let mut interrupts = Interrupts::new()?;
             let part = create_beside(&output)?;
-            let plaintext = part.as_file().try_clone()?;
-            let work = tokio::task::spawn_blocking(move || encrypted.decrypt_and_verify(&identities, &plaintext));
+            let (plaintext, path) = (part.as_file().try_clone()?, part.path().to_owned());
+            let work =
+                tokio::task::spawn_blocking(move || encrypted.decrypt_and_verify(&identities, &plaintext, &path));
             tokio::select! {
                 done = work => done.expect("a panic aborts the process")?,
                 () = interrupts.next() => return Err(Failure::new(Exit::Interrupted, "interrupted")),
@@ -93,7 +93,7 @@ impl Decrypt {
 pub struct Plaintext {
     pub snapshot: SnapshotFile,
     /// The decrypted copy. It has no name, so it disappears even if the process is killed.
-    _copy: Option<File>,
+    _copy: Option<ScratchFile>,
 }
 
 impl Plaintext {
@@ -106,16 +106,15 @@ impl Plaintext {
             return Ok(Self { snapshot, _copy: None });
         };
         let identities = Identities::load(identity)?;
-        let scratch = scratch.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("."));
-        let copy = tempfile::tempfile_in(scratch).map_err(|error| io_failure(scratch, &error))?;
-        let snapshot = encrypted.decrypt(&identities, &copy).map_err(|mut failure| {
+        let mut copy = ScratchFile::create(scratch)?;
+        encrypted.decrypt(&identities, &mut copy).map_err(|mut failure| {
             if failure.exit == Exit::Io {
                 failure.message = format!("{} (the temporary copy is in {})", failure.message, scratch.display());
             }
             failure
         })?;
         Ok(Self {
-            snapshot,
+            snapshot: SnapshotFile::find(&copy.path())?,
             _copy: Some(copy),
         })
     }
@@ -138,8 +137,7 @@ impl Encrypted {
         Ok(is_encrypted(reader.fill_buf()?).then_some(Self { path, reader, bytes }))
     }
 
-    /// Decrypts into `to`. The result is valid while `to` is open.
-    fn decrypt(self, identities: &Identities, mut to: &File) -> Result<SnapshotFile, Failure> {
+    fn decrypt(self, identities: &Identities, mut to: impl io::Write) -> Result<(), Failure> {
         let bar = bar(self.bytes, "decrypting");
         let decrypted = identities.decrypt_stream(self.reader, &mut to, |bytes| bar.inc(bytes as u64));
         bar.finish_and_clear();
@@ -148,15 +146,14 @@ impl Encrypted {
             Error::Corrupt(why) => Failure::new(Exit::Error, format!("{path} is damaged: {why}. Use another backup")),
             Error::Storage(why) => Failure::new(Exit::Io, format!("{path}: {why}")),
             other => Failure::new(Exit::Error, format!("{path}: {other}")),
-        })?;
-        let by_descriptor = format!("/proc/self/fd/{}", to.as_raw_fd());
-        Ok(SnapshotFile::find(Path::new(&by_descriptor))?)
+        })
     }
 
     /// Decrypts into `to`, and checks the snapshot's own checksum.
-    fn decrypt_and_verify(self, identities: &Identities, to: &File) -> Result<(), Failure> {
+    fn decrypt_and_verify(self, identities: &Identities, to: &File, to_path: &Path) -> Result<(), Failure> {
         let path = self.path.clone();
-        let snapshot = self.decrypt(identities, to)?;
+        self.decrypt(identities, to)?;
+        let snapshot = SnapshotFile::find(to_path)?;
         let bar = bar(snapshot.bytes(), "checking");
         let verified = snapshot.verify(|bytes| bar.inc(bytes as u64));
         bar.finish_and_clear();

@@ -296,6 +296,7 @@ impl Restore {
         let suffix = program::etcd_name().map_or("dipper", |_| "etcd");
         let data_dir = data_dir.unwrap_or_else(|| format!("{}.{suffix}", self.name).into());
         data_dir::check_names(&data_dir, wal_dir.as_deref())?;
+        crate::support::interrupts::clean_up_on_signal()?;
         let member = NewMember {
             data_dir: &data_dir,
             wal_dir: wal_dir.as_deref(),

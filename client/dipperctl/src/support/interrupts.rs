@@ -1,7 +1,7 @@
 //! Signal handling for commands that must clean up before they exit.
 
 use std::{
-    fs, io,
+    fs, io, panic,
     path::PathBuf,
     process,
     sync::{
@@ -9,8 +9,10 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread,
+    time::Duration,
 };
 
+use host::data_dir::abandon_restore;
 use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -24,7 +26,8 @@ const REMOVE_ATTEMPTS: usize = 10;
 
 /// Whether the command handles the signals itself, and so decides when to exit.
 static IS_HANDLED: AtomicBool = AtomicBool::new(false);
-/// The directories to remove after a signal. The cleanup thread runs if there are any.
+static HAS_CLEANUP_THREAD: AtomicBool = AtomicBool::new(false);
+/// The directories to remove after a signal.
 static DIRECTORIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 /// A listener for SIGINT and SIGTERM. Once it has been created, these signals no longer terminate the process.
@@ -55,42 +58,66 @@ impl Interrupts {
     }
 }
 
-/// Calls `create`, and removes its directory before SIGINT or SIGTERM ends the process. A command that creates
-/// [`Interrupts`] must drop the directory itself. Must be called outside an async task.
+/// Calls `create`, and removes its directory before a signal ends the process. A command that creates [`Interrupts`]
+/// must drop the directory itself. Must be called outside an async task.
 pub fn remove_on_interrupt(create: impl FnOnce() -> Result<TempDir, Failure>) -> Result<TempDir, Failure> {
+    clean_up_on_signal()?;
     let mut directories = DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
-    if directories.is_empty() {
-        spawn_cleanup_thread()?;
-    }
     let directory = create()?;
     directories.push(directory.path().to_owned());
     Ok(directory)
 }
 
-fn spawn_cleanup_thread() -> Result<(), Failure> {
+/// Makes SIGINT, SIGTERM and SIGHUP remove temporary directories and the data of an unfinished restore before they end
+/// the process. Must be called outside an async task.
+pub fn clean_up_on_signal() -> Result<(), Failure> {
+    if HAS_CLEANUP_THREAD.swap(true, Ordering::SeqCst) {
+        return Ok(());
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut interrupts = runtime.block_on(async { Interrupts::listen() })?;
+    let hangups = (!ignores_hangups()).then(|| runtime.block_on(async { signal(SignalKind::hangup()) }));
+    let mut hangups = hangups.transpose()?;
     thread::Builder::new().spawn(move || {
-        runtime.block_on(interrupts.next());
-        if !IS_HANDLED.load(Ordering::SeqCst) {
-            clean_up_and_exit();
-        }
+        runtime.block_on(async {
+            loop {
+                tokio::select! {
+                    () = interrupts.next() => if !IS_HANDLED.load(Ordering::SeqCst) {
+                        return;
+                    },
+                    Some(()) = async { hangups.as_mut()?.recv().await } => return,
+                }
+            }
+        });
+        clean_up_and_exit();
     })?;
     Ok(())
 }
 
-fn clean_up_and_exit() -> ! {
+/// Returns whether the process was started with SIGHUP ignored, as `nohup` does. A handler would override that.
+fn ignores_hangups() -> bool {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    // SIGHUP is signal 1, the lowest bit.
+    mask.is_some_and(|mask| u128::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & 1 == 1))
+}
+
+fn clean_up_and_exit() {
+    // A thread whose files disappear may panic, which must not end the process before the cleanup is complete.
+    panic::set_hook(Box::new(|_| thread::sleep(Duration::MAX)));
     // The lock is held until the exit, so that no further directory is created.
     let directories = DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
-    for path in &*directories {
-        let remains = || fs::remove_dir_all(path).is_err_and(|error| error.kind() != io::ErrorKind::NotFound);
-        if (0..REMOVE_ATTEMPTS).all(|_| remains()) {
-            print_note(&format!(
-                "Warning: cannot remove {}; delete it yourself",
-                path.display()
-            ));
+    let remains = |path: &&PathBuf| {
+        let fails = || fs::remove_dir_all(path).is_err_and(|error| error.kind() != io::ErrorKind::NotFound);
+        (0..REMOVE_ATTEMPTS).all(|_| fails())
+    };
+    let scratch: Vec<_> = directories.iter().filter(remains).collect();
+    abandon_restore(|restored| {
+        for path in restored.iter().chain(scratch) {
+            let path = path.display();
+            print_note(&format!("Warning: cannot remove {path}; delete it yourself"));
         }
-    }
-    print_note("Error: interrupted");
-    process::exit(Exit::Interrupted as i32)
+        print_note("Error: interrupted");
+        process::exit(Exit::Interrupted as i32);
+    });
 }

@@ -26,6 +26,7 @@ mod offline;
 mod old_archives;
 mod recover;
 mod replace;
+mod restore_directory;
 mod top;
 mod tutorial;
 mod undo;

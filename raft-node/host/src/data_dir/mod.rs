@@ -59,7 +59,7 @@ pub use self::{
     importing::{begin_import, finish_import, pending_import},
     peers::{Amnesia, KnownPeers},
     recovery::{ChoiceFile, read_force_record, write_force_record},
-    restoring::Restoring,
+    restoring::{Restoring, abandon_restore},
     stopped::StoppedDir,
     unused::UnusedDir,
     watermarks::WatermarksFile,

@@ -1,7 +1,13 @@
 //! Creates the data directory for a restore from a backup. FORMAT is written last. Startup rejects a directory that has
 //! data but no FORMAT, so an interrupted restore cannot result in an empty cluster.
+//!
+//! A restore that fails removes what it created, and so does [`abandon_restore`] for one that a signal interrupts.
 
-use std::path::Path;
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
 
 use super::{
     DataDirLock, Incarnation, KnownPeers, MemberPaths, NewIdentity, check_separate,
@@ -11,44 +17,65 @@ use super::{
 };
 use crate::{Cause, StartError};
 
+/// Attempts to remove a directory in which other threads may still create files.
+const REMOVE_ATTEMPTS: usize = 10;
+
+/// The locked directories of unfinished restores. This is global because a signal ends the whole process.
+static UNFINISHED: Mutex<Vec<Claimed>> = Mutex::new(Vec::new());
+
+/// A directory that was empty when a restore locked it.
+struct Claimed {
+    path: PathBuf,
+    /// Whether the restore created it.
+    is_new: bool,
+}
+
 /// A new data directory into which a snapshot is being restored.
 pub struct Restoring<'a> {
     /// Directories in which the caller creates the Raft log and the state machine.
     pub paths: MemberPaths<'a>,
-    _lock: DataDirLock,
+    lock: DataDirLock,
 }
 
 impl<'a> Restoring<'a> {
     /// Creates the directories, which must be new or empty.
     pub fn begin(data_dir: &'a Path, wal_dir: Option<&'a Path>) -> Result<Self, StartError> {
         let paths = MemberPaths::of(data_dir, wal_dir);
-        let mut files = Vec::new();
+        let mut restoring = Self {
+            paths,
+            lock: DataDirLock { files: Vec::new() },
+        };
+        // Declared after `restoring`, whose drop takes this lock too.
+        let mut unfinished = unfinished();
         for directory in [Some(data_dir), wal_dir].into_iter().flatten() {
+            let is_new = !directory.exists();
             make_directory(directory)?;
-            if !is_empty_except_lock(directory)? {
-                let text = format!(
-                    "cannot use {}: it is not empty. A snapshot is restored into a new directory",
-                    directory.display()
-                );
-                return Err(StartError::new(Cause::Unusable, text));
-            }
-            files.push(lock_directory(directory)?);
+            check_empty(directory)?;
+            let lock = lock_directory(directory)?;
+            // Another restore may have finished before the lock was taken.
+            check_empty(directory)?;
+            restoring.lock.files.push(lock);
+            let path = directory.to_owned();
+            unfinished.push(Claimed { path, is_new });
             sync_ancestors(directory)?;
         }
         wal_dir.map_or(Ok(()), |wal_dir| check_separate(data_dir, wal_dir))?;
-        Self::in_locked(paths, DataDirLock { files })
+        remake(&restoring.paths.raft)?;
+        remake(&restoring.paths.kv)?;
+        Ok(restoring)
     }
 
     /// Recreates the log's and the state's directories. The caller has checked that they hold nothing to keep.
     pub(super) fn in_locked(paths: MemberPaths<'a>, lock: DataDirLock) -> Result<Self, StartError> {
         remake(&paths.raft)?;
         remake(&paths.kv)?;
-        Ok(Self { paths, _lock: lock })
+        Ok(Self { paths, lock })
     }
 
     /// Completes the restore by writing PEERS and FORMAT for `member` and `cluster_version`.
     pub fn finish(self, member: NewIdentity, cluster_version: u32) -> Result<(), StartError> {
-        let paths = self.paths;
+        let paths = &self.paths;
+        let mut unfinished = unfinished();
         drop(KnownPeers::create(&paths.data_dir.join("PEERS"))?);
         let format = Format {
             version: FIRST_FORMAT,
@@ -63,6 +90,69 @@ impl<'a> Restoring<'a> {
         }
         let unwritten = Format { begun: false, ..format };
         let file = FormatFile::new(paths.data_dir.join("FORMAT"), unwritten);
-        file.begin_at(cluster_version)
+        file.begin_at(cluster_version)?;
+        unfinished.retain(|claimed| !self.owns(claimed));
+        Ok(())
     }
+
+    fn owns(&self, claimed: &Claimed) -> bool {
+        let lock = claimed.path.join("LOCK");
+        self.lock.files.iter().any(|(path, _)| *path == lock)
+    }
+}
+
+impl Drop for Restoring<'_> {
+    fn drop(&mut self) {
+        for claimed in unfinished().extract_if(.., |claimed| self.owns(claimed)) {
+            // The restore's own error is the one to report. A leftover has no FORMAT file, so no member starts with it.
+            drop(claimed.remove());
+        }
+    }
+}
+
+impl Claimed {
+    /// Removes the entries that a restore writes, and the directory itself if the restore created it.
+    fn remove(&self) -> io::Result<()> {
+        let unless_missing = |removed: io::Result<()>| match removed {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        };
+        let remove_file = |name| unless_missing(fs::remove_file(self.path.join(name)));
+        ["FORMAT", "FORMAT.tmp", "PEERS", "PEERS.tmp"]
+            .into_iter()
+            .try_for_each(remove_file)?;
+        for name in ["kv", "raft"] {
+            let remove = || unless_missing(fs::remove_dir_all(self.path.join(name)));
+            (1..REMOVE_ATTEMPTS).fold(remove(), |removed, _| removed.or_else(|_| remove()))?;
+        }
+        remove_file("LOCK")?;
+        if self.is_new {
+            // It stays if it holds other files by now.
+            drop(fs::remove_dir(&self.path));
+        }
+        Ok(())
+    }
+}
+
+/// Removes the data of every unfinished restore, and calls `exit` with the directories that still hold some. No restore
+/// begins or finishes in between.
+pub fn abandon_restore<T>(exit: impl FnOnce(Vec<PathBuf>) -> T) -> T {
+    let unfinished = unfinished();
+    let left = unfinished.iter().filter(|claimed| claimed.remove().is_err());
+    exit(left.map(|claimed| claimed.path.clone()).collect())
+}
+
+fn unfinished() -> MutexGuard<'static, Vec<Claimed>> {
+    UNFINISHED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn check_empty(directory: &Path) -> Result<(), StartError> {
+    if is_empty_except_lock(directory)? {
+        return Ok(());
+    }
+    let text = format!(
+        "cannot use {}: it is not empty. A snapshot is restored into a new directory",
+        directory.display()
+    );
+    Err(StartError::new(Cause::Unusable, text))
 }
