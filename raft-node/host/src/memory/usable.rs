@@ -1,5 +1,5 @@
 //! Determines the memory available to this process: the machine's RAM, or a lower limit set on the process's cgroup or
-//! on an ancestor cgroup.
+//! on an ancestor cgroup. `memory.high` counts as a limit, because the kernel throttles a process above it.
 
 use std::{fs, path::Path};
 
@@ -22,15 +22,17 @@ fn limit(groups: &str, mount: &Path) -> Option<u64> {
         let mut fields = line.splitn(3, ':').skip(1);
         let (controllers, path) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
         let place = if controllers.is_empty() {
-            Some((mount.to_owned(), "memory.max"))
+            Some((mount.to_owned(), &["memory.max", "memory.high"][..]))
         } else {
             let has_memory = controllers.split(',').any(|controller| controller == "memory");
-            has_memory.then(|| (mount.join("memory"), "memory.limit_in_bytes"))
+            has_memory.then(|| (mount.join("memory"), &["memory.limit_in_bytes"][..]))
         };
         let groups = Path::new(path.trim_start_matches('/')).ancestors();
         // `max` or a missing file means no limit.
-        place.into_iter().flat_map(move |(root, file)| {
-            let limits = groups.map(move |group| fs::read_to_string(root.join(group).join(file)));
+        place.into_iter().flat_map(move |(root, files)| {
+            let groups = groups.map(move |group| root.join(group));
+            let limits =
+                groups.flat_map(move |group| files.iter().map(move |file| fs::read_to_string(group.join(file))));
             limits.filter_map(|text| text.ok()?.trim().parse().ok())
         })
     });
@@ -50,6 +52,8 @@ mod tests {
         fs::write(mount.join("pods/a/memory.max"), "max\n").expect("a file");
         fs::write(mount.join("pods/memory.max"), "4096\n").expect("a file");
         assert_eq!(limit("0::/pods/a\n", mount), Some(4096));
+        fs::write(mount.join("pods/a/memory.high"), "2048\n").expect("a file");
+        assert_eq!(limit("0::/pods/a\n", mount), Some(2048));
         assert_eq!(limit("0::/\n", mount), None);
         // Test cgroup v1 in a container, where the process's cgroup path does not exist under the mount.
         fs::create_dir_all(mount.join("memory")).expect("a group");
