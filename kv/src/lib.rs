@@ -50,14 +50,14 @@ pub use integrity::IndexedHash;
 pub use read::{
     encoded_range::{EncodedRange, RangeTail},
     events::{Compacted, EventsPage},
-    range::REPLY_BYTES_MAX,
+    range::{REPLY_BYTES_MAX, Reserve, too_large},
     range_chunks::{RangeChunks, check_range_stream},
     view::{LeaseRow, View},
 };
 pub use store::{
     EntryOutcome, Flush, LogEntry, Store, StoreOptions,
     apply::{
-        budget::applied_without_response,
+        budget::{SMALL_RESPONSE_BYTES, applied_without_response},
         follow::NOT_FOLLOWING,
         response::{LeaseChange, Response},
         tally::Tally,

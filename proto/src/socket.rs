@@ -38,6 +38,8 @@ struct Buffered {
     sent: usize,
     /// Whether the last flush was incomplete.
     is_blocked: bool,
+    /// See [`Socket::transferred_bytes`].
+    transferred_bytes: usize,
 }
 
 impl Buffered {
@@ -46,7 +48,10 @@ impl Buffered {
         while self.sent < self.bytes.len() {
             match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.bytes[self.sent..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                sent => self.sent += sent,
+                sent => {
+                    self.sent += sent;
+                    self.transferred_bytes += sent;
+                }
             }
         }
         // Flush the stream too, because the TLS layer may still buffer some of the data.
@@ -65,7 +70,13 @@ impl Socket {
             bytes: Vec::new(),
             sent: 0,
             is_blocked: false,
+            transferred_bytes: 0,
         })))
+    }
+
+    /// Returns the number of bytes that have been read and written so far.
+    pub fn transferred_bytes(&self) -> usize {
+        self.buffered().transferred_bytes
     }
 
     /// Wraps the future that uses this socket, so that the buffer is flushed after every poll.
@@ -84,7 +95,10 @@ impl Socket {
 
 impl AsyncRead for Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.buffered().stream).poll_read(cx, buf)
+        let (mut buffered, before) = (self.buffered(), buf.filled().len());
+        let read = Pin::new(&mut buffered.stream).poll_read(cx, buf);
+        buffered.transferred_bytes += buf.filled().len() - before;
+        read
     }
 }
 
@@ -104,7 +118,9 @@ impl AsyncWrite for Socket {
             ready!(buffered.send(cx))?;
         }
         if bytes >= LARGE_BYTES {
-            return Pin::new(&mut buffered.stream).poll_write_vectored(cx, bufs);
+            let sent = ready!(Pin::new(&mut buffered.stream).poll_write_vectored(cx, bufs))?;
+            buffered.transferred_bytes += sent;
+            return Poll::Ready(Ok(sent));
         }
         for buf in bufs {
             buffered.bytes.extend_from_slice(buf);

@@ -16,10 +16,10 @@
 use crate::{
     engine::{Engine, Family, Rows},
     format::{record::RecordRef, state::header},
-    history::{self, MissingEvent},
+    history,
     read::{
         key_value_ref::KeyValueRef,
-        range::{self, At, Cost, REPLY_BYTES_MAX, RESPONSE_ROW_BYTES, UNMEASURED_BYTES_MAX},
+        range::{self, At, Cost, REPLY_BYTES_MAX, RESPONSE_ROW_BYTES, Reserve, UNMEASURED_BYTES_MAX},
         range_size,
         view::View,
     },
@@ -55,6 +55,8 @@ pub struct RangeTail<E: Engine> {
     request: RangeRequest,
     from: Bytes,
     bytes: usize,
+    /// The encoded size of the largest row.
+    row_bytes_max: usize,
     _in_flight: Arc<()>,
 }
 
@@ -66,27 +68,33 @@ impl<E: Engine> View<E> {
         (self.shared.read_buffer_bytes / responses).clamp(STEP_BYTES_MIN, most)
     }
 
-    /// Reads a range like [`View::range`], and encodes its rows. May read the disk.
-    pub fn range_encoded(&self, request: &RangeRequest) -> Result<EncodedRange<E>, Error> {
+    /// Reads a range like [`View::range_metered`], and encodes its rows. May read the disk.
+    pub fn range_encoded(&self, request: &RangeRequest, reserve: Reserve<'_>) -> Result<EncodedRange<E>, Error> {
         let at = self.resolve_revision(request)?;
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         let is_many = !matches!(range, KeyRange::Key(_)) && !range.is_empty() && !request.count_only;
         if is_many && range::is_in_order_of_keys(request) {
-            return self.encode_in_order(request, &range, at);
+            return self.encode_in_order(request, &range, at, reserve);
         }
         Ok(EncodedRange {
-            rest: self.range_at(request, at)?,
+            rest: self.range_at(request, at, reserve)?,
             pieces: Vec::new(),
             tail: None,
         })
     }
 
-    fn encode_in_order(&self, request: &RangeRequest, range: &KeyRange, at: At) -> Result<EncodedRange<E>, Error> {
+    fn encode_in_order(
+        &self,
+        request: &RangeRequest,
+        range: &KeyRange,
+        at: At,
+        reserve: Reserve<'_>,
+    ) -> Result<EncodedRange<E>, Error> {
         let (mut walk, mut pieces) = (Walk::new(request), RowBuffers::default());
         let tail = match at {
-            At::Latest => self.walk_latest(range, &mut walk, &mut pieces),
+            At::Latest => self.walk_latest(range, &mut walk, &mut pieces, reserve)?,
             At::Revision(revision) => {
-                self.check_compacted(at, self.walk_historical(range, revision, &mut walk, &mut pieces))?;
+                self.walk_historical(range, revision, &mut walk, &mut pieces, reserve)?;
                 None
             }
         };
@@ -113,9 +121,15 @@ impl<E: Engine> View<E> {
     }
 
     /// Encodes the first rows of `range` into `pieces`. Measures any remaining rows and returns them as a tail.
-    fn walk_latest(&self, range: &KeyRange, walk: &mut Walk<'_>, pieces: &mut RowBuffers) -> Option<RangeTail<E>> {
+    fn walk_latest(
+        &self,
+        range: &KeyRange,
+        walk: &mut Walk<'_>,
+        pieces: &mut RowBuffers,
+        reserve: Reserve<'_>,
+    ) -> Result<Option<RangeTail<E>>, Error> {
         let (request, end) = (walk.request, range.to());
-        let (mut from, mut bytes) = (None, 0);
+        let (mut from, mut bytes, mut row_bytes_max) = (None, 0, 0);
         let bytes_max = self.share(PIECES_BYTES_MAX);
         self.visit(request, range.from(), end.as_deref(), |key, row| {
             if pieces.bytes >= bytes_max {
@@ -124,17 +138,23 @@ impl<E: Engine> View<E> {
             }
             walk.take(key, RecordRef::read(row), |row| pieces.add(row))
         });
-        let from = from?;
+        reserve(pieces.bytes)?;
+        let Some(from) = from else { return Ok(None) };
         self.snapshot.measure(Family::Cur, &from, end.as_deref(), |key, row| {
-            walk.take(key, RecordRef::read(row), |row| bytes += row.bytes())
+            walk.take(key, RecordRef::read(row), |row| {
+                let row_bytes = row.bytes();
+                bytes += row_bytes;
+                row_bytes_max = row_bytes_max.max(row_bytes);
+            })
         });
-        (bytes > 0).then(|| RangeTail {
+        Ok((bytes > 0).then(|| RangeTail {
             view: self.clone(),
             request: request.clone(),
             from,
             bytes,
+            row_bytes_max,
             _in_flight: Arc::clone(&self.shared.large_responses),
-        })
+        }))
     }
 
     /// Encodes the rows that `range` had at `revision` into `pieces`.
@@ -144,18 +164,20 @@ impl<E: Engine> View<E> {
         revision: i64,
         walk: &mut Walk<'_>,
         pieces: &mut RowBuffers,
-    ) -> Result<(), MissingEvent> {
+        reserve: Reserve<'_>,
+    ) -> Result<(), Error> {
         let (rows, end, request) = (self.rows(), range.to(), walk.request);
-        let mut is_measured = false;
+        let (at, mut is_measured) = (At::Revision(revision), false);
         for live in history::scan_at(&rows, range.from(), end.as_deref(), revision) {
-            let (key, record) = live?;
+            let (key, record) = self.check_compacted(at, live)?;
             if walk.take(&key, record.borrowed(), |row| pieces.add(row)).is_break() {
                 break;
             }
+            reserve(pieces.bytes)?;
             if !is_measured && pieces.bytes > UNMEASURED_BYTES_MAX {
                 is_measured = true;
-                let at = At::Revision(revision);
-                let bytes = range_size::measure(&rows, request, at, Cost::encoded(request), REPLY_BYTES_MAX)?;
+                let bytes = range_size::measure(&rows, request, at, Cost::encoded(request), REPLY_BYTES_MAX);
+                let bytes = self.check_compacted(at, bytes)?;
                 if bytes > REPLY_BYTES_MAX {
                     walk.bytes = bytes;
                     break;
@@ -230,6 +252,11 @@ impl<E: Engine> RangeTail<E> {
     /// Returns the encoded size of the remaining rows.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Returns the memory that [`Self::next_pieces`] would need at most if it were called now.
+    pub fn step_bytes_max(&self) -> usize {
+        self.bytes.min(self.view.share(STEP_BYTES) + self.row_bytes_max)
     }
 
     /// Returns whether so many large responses are in flight that each gets a reduced share of memory.

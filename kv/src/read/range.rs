@@ -45,6 +45,12 @@ const SORT_SLACK_ROWS: usize = 1024;
 /// Extra bytes that a sorted scan with a limit may buffer. The scan sorts and truncates its buffer when the buffer
 /// reaches twice its size after the previous truncation, plus `SORT_SLACK_BYTES`.
 const SORT_SLACK_BYTES: usize = 4 << 20;
+/// Bytes per collected pair for the spare capacity of the list and for sorting it.
+const SCRATCH_ROW_BYTES: usize = 128;
+
+/// A function that a read calls with the total memory that its response needs so far. An error ends the read. The last
+/// call gives the size of the finished response.
+pub type Reserve<'a> = &'a mut dyn FnMut(usize) -> Result<(), Error>;
 
 /// The revision at which to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,6 +137,11 @@ impl Cost {
     pub(crate) fn of(self, key: &[u8], value: &[u8]) -> usize {
         self.overhead_bytes + key.len() + if self.counts_value { value.len() } else { 0 }
     }
+
+    /// Returns the memory of the pairs in a finished response.
+    pub(crate) fn of_pairs(kvs: &[KeyValue]) -> usize {
+        kvs.iter().map(|kv| Self::PAIR.of(&kv.key, &kv.value)).sum()
+    }
 }
 
 /// The reason why a range failed.
@@ -138,6 +149,8 @@ impl Cost {
 pub enum Failure {
     /// The response needs more memory than the caller allows.
     TooLarge,
+    /// The caller's [`Reserve`] function returned this error.
+    Refused(Error),
     /// The history was compacted during the read.
     MissingEvent,
 }
@@ -155,6 +168,7 @@ pub fn range<R: HistoricalRows>(
     request: &RangeRequest,
     at: At,
     (current, bytes_max): (i64, usize),
+    reserve: Reserve<'_>,
     count: impl FnOnce(&KeyRange) -> Result<i64, MissingEvent>,
 ) -> Result<RangeResponse, Failure> {
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
@@ -183,7 +197,9 @@ pub fn range<R: HistoricalRows>(
     let end = range.to();
     for live in scan(rows, range.from(), end.as_deref(), at) {
         let (key, record) = live?;
-        if collector.add(key, record)? == Walk::Stop {
+        let walk = collector.add(key, record)?;
+        reserve(collector.bytes + collector.kept.len() * SCRATCH_ROW_BYTES).map_err(Failure::Refused)?;
+        if walk == Walk::Stop {
             break;
         }
     }

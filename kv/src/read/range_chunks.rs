@@ -9,7 +9,7 @@ use crate::{
     engine::Engine,
     format::state::header,
     read::{
-        range::{self, At},
+        range::{self, At, Reserve},
         view::View,
     },
 };
@@ -44,6 +44,12 @@ pub struct RangeChunks<E: Engine> {
 impl<E: Engine> View<E> {
     /// Starts a chunked range. Returns the errors that can be detected before the first chunk.
     pub fn range_chunks(&self, request: RangeRequest) -> Result<RangeChunks<E>, Error> {
+        self.range_chunks_metered(request, &mut |_| Ok(()))
+    }
+
+    /// Starts a chunked range like [`View::range_chunks`]. A range that must be sorted first is read within the memory
+    /// that `reserve` grants.
+    pub fn range_chunks_metered(&self, request: RangeRequest, reserve: Reserve<'_>) -> Result<RangeChunks<E>, Error> {
         let at = self.resolve_revision(&request)?;
         check_range_stream(&request)?;
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
@@ -53,7 +59,7 @@ impl<E: Engine> View<E> {
             .unwrap_or(usize::MAX);
         let from = Some(range.from().clone());
         let is_sorted = request.sort_target() != SortTarget::Key;
-        let sorted = is_sorted.then(|| self.range(&request)).transpose()?;
+        let sorted = is_sorted.then(|| self.range_metered(&request, reserve)).transpose()?;
         Ok(RangeChunks {
             view: self.clone(),
             request,

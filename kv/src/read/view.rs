@@ -25,7 +25,7 @@ use crate::{
     integrity::{self, IndexedHash},
     read::{
         count_index::WholeGaps,
-        range::{self, At, Cost, Failure, REPLY_BYTES_MAX, UNMEASURED_BYTES_MAX},
+        range::{self, At, Cost, Failure, REPLY_BYTES_MAX, Reserve, UNMEASURED_BYTES_MAX},
         range_size,
         shared::Shared,
     },
@@ -140,8 +140,21 @@ impl<E: Engine> View<E> {
 
     /// Executes a range request. May read the disk.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Error> {
-        let at = self.resolve_revision(request)?;
-        self.range_at(request, at)
+        self.range_metered(request, &mut |_| Ok(()))
+    }
+
+    /// Executes a range request like [`View::range`], within the memory that `reserve` grants.
+    pub fn range_metered(&self, request: &RangeRequest, reserve: Reserve<'_>) -> Result<RangeResponse, Error> {
+        self.range_at(request, self.resolve_revision(request)?, reserve)
+    }
+
+    /// Returns the memory that the response to `request` would need, or 0 if the request would fail. Stops counting
+    /// above `bytes_max`. May read the disk.
+    pub fn range_bytes(&self, request: &RangeRequest, bytes_max: usize) -> usize {
+        let Ok(at) = self.resolve_revision(request) else {
+            return 0;
+        };
+        range_size::measure(&self.rows(), request, at, Cost::in_memory(request), bytes_max).unwrap_or(0)
     }
 
     /// Executes a range request using only data in memory, or returns `None` if that is not possible. Handles reads of
@@ -269,10 +282,15 @@ impl<E: Engine> View<E> {
 
     /// Executes a validated range request. A large response is measured first, so that an oversized response is
     /// rejected without being built.
-    pub(crate) fn range_at(&self, request: &RangeRequest, at: At) -> Result<RangeResponse, Error> {
+    pub(crate) fn range_at(
+        &self,
+        request: &RangeRequest,
+        at: At,
+        reserve: Reserve<'_>,
+    ) -> Result<RangeResponse, Error> {
         let too_large = || range::too_large(REPLY_BYTES_MAX);
         if range_size::upper_bound(&self.state, at) > REPLY_BYTES_MAX {
-            if let Some(reply) = self.range_within(request, at, UNMEASURED_BYTES_MAX)? {
+            if let Some(reply) = self.range_within(request, at, UNMEASURED_BYTES_MAX, reserve)? {
                 return Ok(reply);
             }
             let exceeds = range_size::exceeds(&self.rows(), request, at, Cost::in_memory(request), REPLY_BYTES_MAX);
@@ -280,7 +298,8 @@ impl<E: Engine> View<E> {
                 return Err(too_large());
             }
         }
-        self.range_within(request, at, REPLY_BYTES_MAX)?.ok_or_else(too_large)
+        self.range_within(request, at, REPLY_BYTES_MAX, reserve)?
+            .ok_or_else(too_large)
     }
 
     /// Executes a validated range request, or returns `None` once it has collected more than `bytes_max`.
@@ -289,10 +308,12 @@ impl<E: Engine> View<E> {
         request: &RangeRequest,
         at: At,
         bytes_max: usize,
+        reserve: Reserve<'_>,
     ) -> Result<Option<RangeResponse>, Error> {
         let count = |range: &KeyRange| self.count(range, at);
-        match range::range(&self.rows(), request, at, (self.revision(), bytes_max), count) {
+        match range::range(&self.rows(), request, at, (self.revision(), bytes_max), reserve, count) {
             Ok(reply) => {
+                reserve(Cost::of_pairs(&reply.kvs))?;
                 if let Some(last) = reply.kvs.last().filter(|_| reply.more) {
                     let next = [&last.key[..], &[0]].concat();
                     self.cache_remainder(request, at, next.into(), reply.count - reply.kvs.len() as i64);
@@ -300,6 +321,7 @@ impl<E: Engine> View<E> {
                 Ok(Some(reply))
             }
             Err(Failure::TooLarge) => Ok(None),
+            Err(Failure::Refused(error)) => Err(error),
             Err(Failure::MissingEvent) => self.check_compacted(at, Err(MissingEvent)),
         }
     }

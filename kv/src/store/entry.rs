@@ -4,11 +4,10 @@ use crate::{
     engine::Engine,
     format::{layout, state::Applied},
     mutants,
-    read::range::REPLY_BYTES_MAX,
     store::{
         apply::{
             self,
-            budget::{Budget, applied_without_response},
+            budget::Budget,
             response::{LeaseChange, Response},
             tally::Tally,
         },
@@ -75,12 +74,13 @@ pub(super) fn decode(entry: &LogEntry) -> CommandBatch {
 }
 
 /// Applies the commands of one log entry. `is_awaited[i]` is true if a client of this member waits for the response to
-/// command `i`.
+/// command `i`. The responses share `shared_bytes` with those of earlier entries, which took `spent_bytes`.
 pub(super) fn apply<E: Engine>(
     writer: &mut Writer<'_, E>,
     entry: &LogEntry,
     batch: &CommandBatch,
     is_awaited: &[bool],
+    (shared_bytes, spent_bytes): (usize, usize),
 ) -> EntryOutcome {
     let after = writer.state.applied.index;
     assert!(
@@ -98,16 +98,20 @@ pub(super) fn apply<E: Engine>(
     let mut response_bytes = 0;
     for (position, command) in batch.commands.iter().enumerate() {
         let responds = is_awaited[position] || mutants::is("every-member-builds-responses");
-        let mut budget = if responds { Budget::full() } else { Budget::none() };
+        let mut budget = if responds {
+            Budget::share(shared_bytes, spent_bytes + response_bytes)
+        } else {
+            Budget::none()
+        };
         let mut result = apply::command(writer, entry.term, command, &mut lease_changes, &mut budget);
         tally.add(command, &result);
         journal.add_command(command, &result, writer.state.revision);
-        response_bytes += budget.spent_bytes();
         match &mut result {
-            Ok(response) if budget.is_exceeded() => result = Err(too_large(response, writer.state.revision)),
+            Ok(response) if budget.is_exceeded() => result = Err(response.withheld(budget.bytes_max())),
             Ok(Response::Txn(txn)) if !responds => txn.responses = Vec::new(),
             _ => {}
         }
+        response_bytes += result.as_ref().map_or(0, |_| budget.spent_bytes());
         results.push(result);
         if !command.trace.is_empty() {
             traces.push((position, command.trace.clone()));
@@ -141,14 +145,4 @@ fn begin_term<E: Engine>(writer: &mut Writer<'_, E>, entry: &LogEntry, id: u64) 
         Some(lineage.encode_to_vec().into()),
     );
     writer.registry.lineage = lineage;
-}
-
-/// Returns the error that replaces the response to a write that exceeded its budget.
-fn too_large(response: &Response, revision: i64) -> Error {
-    let details = match response {
-        Response::Txn(txn) => format!(", succeeded={}", txn.succeeded),
-        Response::DeleteRange(delete) => format!(", deleted={}", delete.deleted),
-        _ => String::new(),
-    };
-    applied_without_response(&format!(" (revision={revision}{details})"), REPLY_BYTES_MAX)
 }

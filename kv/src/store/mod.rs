@@ -368,6 +368,8 @@ impl<E: Engine> Store<E> {
         outcomes: &mut Vec<EntryOutcome>,
     ) {
         let batches: Vec<CommandBatch> = entries.iter().map(entry::decode).collect();
+        let shared_bytes = self.options.response_bytes_max;
+        let mut spent_bytes = outcomes.iter().map(|outcome| outcome.response_bytes).sum();
         self.write(|writer| {
             let mut keys = Vec::new();
             for command in batches.iter().flat_map(|batch| &batch.commands) {
@@ -381,7 +383,9 @@ impl<E: Engine> Store<E> {
                 for position in awaited(outcomes.len()).into_iter().take(batch.commands.len()) {
                     is_awaited[position] = true;
                 }
-                outcomes.push(entry::apply(writer, entry, batch, &is_awaited));
+                let outcome = entry::apply(writer, entry, batch, &is_awaited, (shared_bytes, spent_bytes));
+                spent_bytes += outcome.response_bytes;
+                outcomes.push(outcome);
                 if Hashes::is_due(entry.index) {
                     hashes.push((entry.index, hash::of_state(&writer.state, &writer.registry.membership)));
                 }

@@ -2,7 +2,7 @@
 
 use crate::store::writer::{WRITE_BYTES_MAX, key_cache::BYTES_PER_KEY};
 
-/// Per-member tuning of the store. No option changes the result of a command.
+/// Per-member tuning of the store. No option changes the effect of a command.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreOptions {
     /// Maximum size of the event cache. The previous-revision pointers use up to 1/8 of this size in addition.
@@ -18,6 +18,9 @@ pub struct StoreOptions {
     /// Total size of the buffers of streamed range responses. The historical-read cache and a backup's sort buffer each
     /// use up to 1/4 of this size in addition.
     pub read_buffer_bytes: usize,
+    /// Total size of the responses that one call to [`crate::Store::apply_and_respond`] builds. A command whose response
+    /// does not fit is applied without it.
+    pub response_bytes_max: usize,
     /// Maximum bytes per engine write, and per prefetch of the rows that a batch needs.
     pub write_bytes_max: usize,
     /// Minimum size of a value that is stored out of line, as a blob. A later release must never raise this size. An
@@ -33,6 +36,7 @@ impl Default for StoreOptions {
             cached_keys: 224 << 10,
             growth_max: 16,
             read_buffer_bytes: 128 << 20,
+            response_bytes_max: usize::MAX,
             write_bytes_max: WRITE_BYTES_MAX,
             out_of_line_bytes_min: 8 << 10,
         }

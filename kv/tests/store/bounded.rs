@@ -85,6 +85,27 @@ fn txn_is_fully_applied_even_if_reading_back_its_own_put_exceeds_the_response_li
 }
 
 #[test]
+fn responses_that_are_applied_together_share_one_limit_and_small_ones_still_fit() {
+    let options = StoreOptions {
+        response_bytes_max: 250_000,
+        ..StoreOptions::default()
+    };
+    let mut store = Store::open(MemoryEngine::new(), options);
+    store.bootstrap(Membership::default());
+    let (large, small) = (Op::Put(put("large", 120_000)), Op::Put(put("small", 15_000)));
+    apply(&mut store, vec![large.clone(), small.clone()], &[]);
+    let entries: Vec<_> = (2..)
+        .zip([&large, &large, &large, &small])
+        .map(|(index, op)| crate::entry(index, vec![op.clone()]))
+        .collect();
+    let outcomes = store.apply_and_respond(&entries, |_| [0]);
+    let is_sent: Vec<bool> = outcomes.iter().map(|outcome| outcome.results[0].is_ok()).collect();
+    assert_eq!(is_sent, [true, true, false, true]);
+    let error = outcomes[2].results[0].as_ref().map(drop).unwrap_err();
+    assert!(error.text().contains("applied (revision=6)"), "{error}");
+}
+
+#[test]
 fn oversized_txn_response_fails_without_collecting_key_values() {
     let mut store = store(false);
     apply(&mut store, vec![Op::Put(put("k", 1 << 20))], &[]);

@@ -285,7 +285,11 @@ fn assert_reads<E: Engine>(store: &Store<E>, model: &Model, ranges: &[RangeReque
     for request in ranges {
         let wanted = model.range(request);
         assert_eq!(view.range(request), wanted, "{request:?}");
-        assert_eq!(view.range_encoded(request).map(decoded), wanted, "{request:?}");
+        assert_eq!(
+            view.range_encoded(request, &mut |_| Ok(())).map(decoded),
+            wanted,
+            "{request:?}"
+        );
         if let Some(cached) = view.range_cached(request) {
             assert_eq!(cached, wanted, "{request:?}");
         }
@@ -432,6 +436,7 @@ fn options(
         cached_keys: 4,
         growth_max: 2,
         read_buffer_bytes: 1 << 20,
+        response_bytes_max: usize::MAX,
         write_bytes_max,
         out_of_line_bytes_min,
     }
@@ -540,7 +545,7 @@ proptest! {
         }
         for request in &ranges {
             prop_assert_eq!(view.range(request), model.range(request));
-            prop_assert_eq!(view.range_encoded(request).map(decoded), model.range(request));
+            prop_assert_eq!(view.range_encoded(request, &mut |_| Ok(())).map(decoded), model.range(request));
         }
         prop_assert_eq!(view.hash_kv(0).unwrap(), view.hash_kv_maintained());
     }
@@ -951,7 +956,7 @@ fn large_response_is_encoded_in_chunks() {
         ..Default::default()
     };
     let view = store.view();
-    let encoded = view.range_encoded(&all).unwrap();
+    let encoded = view.range_encoded(&all, &mut |_| Ok(())).unwrap();
     assert!(encoded.pieces.len() > 5, "{} pieces", encoded.pieces.len());
     assert!(
         encoded.tail.as_ref().unwrap().bytes() > 1 << 20,
@@ -964,7 +969,7 @@ fn large_response_is_encoded_in_chunks() {
             min_mod_revision: 7,
             ..all.clone()
         };
-        let encoded = view.range_encoded(&page).unwrap();
+        let encoded = view.range_encoded(&page, &mut |_| Ok(())).unwrap();
         assert_eq!(decoded(encoded), view.range(&page).unwrap(), "{limit}");
     }
 }

@@ -9,6 +9,8 @@ use std::{
     time::Instant,
 };
 
+use ::kv::{SMALL_RESPONSE_BYTES, applied_without_response};
+use prost::Message;
 use proto::{Error, usage::Asked};
 use tonic::{Status, codegen::http, metadata::GRPC_CONTENT_TYPE};
 
@@ -16,10 +18,11 @@ use crate::{
     member::Member,
     operations,
     rpc::{
-        call::Context,
-        request::{Request, decoded},
-        response_body::{HttpResponse, Pieces, ResponseBody},
-        table::{Rpc, rpc_table},
+        admission::{Priority, attach},
+        call::{Call, Context},
+        request::Request,
+        response_body::{HttpResponse, Pieces, ResponseBody, prefixed},
+        table::{Access, Rpc, rpc_table},
         usage_record::UsageRecord,
     },
     services::{
@@ -75,23 +78,23 @@ const DOWNGRADE: Error = Error::Unimplemented("dipper does not use the downgrade
 macro_rules! invoke {
     ($request:ident, (async $function:path)) => {{
         let (head, message) = $request.message().await?;
-        let message = decoded(message)?;
-        let call = head.begin().await?;
+        let mut call = head.begin().await?;
+        let message = call.decode(|| Message::decode(message))?;
         let result = $function(&*head.context.member, message, &call.caller).await;
-        Pieces::new(&call.end(result)?).map(ResponseBody::Pieces)
+        respond(head.rpc, call, result)
     }};
     ($request:ident, (sync $function:path)) => {{
         let (head, message) = $request.message().await?;
-        let message = decoded(message)?;
-        let result = Ok($function(&*head.context.member, message));
-        Pieces::new(&head.begin().await?.end(result)?).map(ResponseBody::Pieces)
+        let mut call = head.begin().await?;
+        let message = call.decode(|| Message::decode(message))?;
+        respond(head.rpc, call, Ok($function(&*head.context.member, message)))
     }};
     ($request:ident, (queue $function:path)) => {{
         let (head, message) = $request.message().await?;
-        let message = decoded(message)?;
-        let call = head.begin().await?;
+        let mut call = head.begin().await?;
+        let message = call.decode(|| Message::decode(message))?;
         let result = $function(LockQueue::new(&head, &call), message).await;
-        Pieces::new(&call.end(result)?).map(ResponseBody::Pieces)
+        respond(head.rpc, call, result)
     }};
     ($request:ident, (refused $error:expr)) => {{
         let (head, _) = $request.message().await?;
@@ -119,6 +122,33 @@ macro_rules! define_call_handler {
 }
 
 rpc_table!(define_call_handler);
+
+/// Ends a unary call, and charges a large response until it has been sent.
+fn respond<M: Member>(
+    rpc: Rpc,
+    call: Call<'_, M>,
+    result: Result<impl Message, Error>,
+) -> Result<ResponseBody, Status> {
+    let message = match result {
+        Ok(response) => prefixed(&response, 0)?,
+        Err(error) => return Err(call.refuse(&error)),
+    };
+    let charged = if message.len() <= SMALL_RESPONSE_BYTES {
+        Ok(message)
+    } else if rpc.access() == Access::Root {
+        // An operator's change must not lose its response to the clients' load.
+        Ok(call.account().hold(message))
+    } else {
+        match call.account().try_hold(message.len(), Priority::High) {
+            Ok(claim) => Ok(attach(claim, message)),
+            Err(_) if matches!(rpc, Rpc::Put | Rpc::Lock | Rpc::Campaign) => {
+                Err(applied_without_response("", SMALL_RESPONSE_BYTES))
+            }
+            Err(error) => Err(error),
+        }
+    };
+    Ok(ResponseBody::Pieces(Pieces::whole(call.end(charged)?)))
+}
 
 fn to_http_response(result: Result<ResponseBody, Status>) -> HttpResponse {
     match result {

@@ -80,31 +80,47 @@ pub const FOLLOW_REQUEST_BYTES_MAX: usize = 32 << 20;
 /// Maximum time that a denied request waits for this member to apply recent permission changes. Scales with
 /// `--election-timeout`.
 pub const AUTH_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Largest body that the JSON gateway translates on the connection's thread, which takes under 1 ms. Larger bodies are
-/// translated on the blocking pool.
+/// Size that the JSON gateway translates in one step on the connection's thread, which takes under 1 ms. A larger
+/// request is translated on the blocking pool, and a larger response in several steps.
 pub const GATEWAY_INLINE_BYTES: usize = 64 << 10;
-/// Maximum protobuf size of a unary response through the JSON gateway. The gateway keeps both the protobuf message and
-/// its JSON text in memory.
+/// Maximum protobuf size of a unary response through the JSON gateway. Its text can be several times as large, and
+/// translating it occupies the connection's thread.
 pub const GATEWAY_RESPONSE_BYTES_MAX: usize = 128 << 20;
 /// Size of the read buffer of each open WebSocket.
 pub const WEBSOCKET_BUFFER_BYTES: usize = 4 << 10;
 /// Largest request that is not charged to the memory budget on arrival. Reads and lease renewals are smaller, so a flood
 /// of large writes does not get them rejected. The replica's queues limit small writes.
 pub const SMALL_REQUEST_BYTES_MAX: usize = 16 << 10;
-/// A large request is stalled if fewer bytes arrive in [`UPLOAD_PROGRESS_INTERVAL`]. This is one HTTP/2 frame, and the
-/// interval covers several TCP retransmissions.
-pub const UPLOAD_PROGRESS_BYTES_MIN: usize = 16 << 10;
-pub const UPLOAD_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// Largest part of an incomplete request that is not charged. An open request takes more than this anyway.
+pub const PARTIAL_REQUEST_BYTES_MAX: usize = 1 << 10;
+/// Memory that a decoded request may take with any budget. It fits the largest batch of `dipper-client`, or a
+/// transaction of 21,000 operations.
+pub const DECODED_BYTES_MIN: usize = 8 << 20;
+/// Memory that a decoded request may take per unit of `--max-txn-ops`. It fits a compare and 2 operations in JSON.
+pub const DECODED_BYTES_PER_TXN_OP: usize = 12 << 10;
+/// A client is stalled if it transfers fewer bytes in [`STALL_TIMEOUT`]. This is one HTTP/2 frame, and the timeout
+/// covers several TCP retransmissions.
+pub const PROGRESS_BYTES_MIN: usize = 16 << 10;
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of times that a connection which holds memory is checked per [`STALL_TIMEOUT`].
+pub const STALL_CHECKS: u32 = 4;
 /// Maximum time for reading the rest of a rejected request before the response is sent.
 pub const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum large responses built in memory concurrently, each on a thread; see `rpc/response_budget.rs`.
-pub const LARGE_RESPONSES_CONCURRENT_MAX: usize = 4;
-/// Largest `RangeRequest.limit` for which a response is assumed to be small, and so needs no large-response permit.
-/// Kubernetes requests 500 keys per page.
+/// Maximum sorted, historical and transactional ranges without a small limit that run concurrently. One user gets 4, and
+/// one of the 8 blocking threads stays free for other reads.
+pub const LONG_SCANS_MAX: usize = 7;
+/// Largest `RangeRequest.limit` for which a range does not count toward [`LONG_SCANS_MAX`]. Kubernetes requests 500 keys
+/// per page.
 pub const SMALL_RANGE_LIMIT_MAX: i64 = 1_000;
-/// Interval at which a waiting request rechecks whether unsent responses are within their share of the memory
-/// budget.
-pub const UNSENT_POLL_EVERY: Duration = Duration::from_millis(20);
+/// Largest `RangeRequest.limit` for which a range in a write is not measured before the write is proposed. The locks of
+/// etcd's clients read 1 key.
+pub const UNMEASURED_RANGE_LIMIT_MAX: i64 = 8;
+/// Maximum time that a partly sent response waits for the memory of its next part. It runs out only if the client leaves
+/// its other responses unread.
+pub const RESPONSE_STEP_TIMEOUT: Duration = Duration::from_mins(1);
+/// Size up to which a response on an Operations stream is not charged. It is lower than that of a unary response, because
+/// a stream can have thousands of unsent responses.
+pub const SMALL_OUTCOME_BYTES_MAX: usize = 1 << 10;
 /// Target size of one `RangeStream` message. It keeps the per-message overhead low, yet the member can buffer a message
 /// for each of 1,000 slow clients.
 pub const RANGE_CHUNK_BYTES: usize = 128 << 10;

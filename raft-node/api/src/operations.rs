@@ -12,24 +12,27 @@
 //! keeps responding to every request until the client half-closes the stream.
 
 use crate::{
-    limits::{OPERATIONS_BYTES_MAX, OPERATIONS_IN_FLIGHT_MAX, OUTCOMES_CHUNK_BYTES},
-    mailbox::{Mailbox, Written},
+    limits::{OPERATIONS_BYTES_MAX, OPERATIONS_IN_FLIGHT_MAX, OUTCOMES_CHUNK_BYTES, SMALL_OUTCOME_BYTES_MAX},
+    mailbox::{Charged, ChargingMailbox, Mailbox},
     member::Member,
     rpc::{
+        admission::{Account, Claim, Kind, attach},
         call::Context,
         caller::Caller,
         counters::CallTracker,
-        grpc_go_errors::grpc_go_status,
+        decoded_size::decoded_bytes,
         incremental_encoding::{Large, PIECE_BYTES, Parts},
         lazy_stream::{LazyStream, Source},
-        request::Request,
+        request::{Messages, Request},
         response_body::{ResponseBody, prefixed, trailers},
         response_header::filled,
         stream_shutdown::StreamShutdown,
+        table::Rpc,
         usage_record::key_of_txn,
     },
     services::{
         kv,
+        kv_memory::{self, Claimed},
         validate::{self, TxnRead},
     },
 };
@@ -40,7 +43,7 @@ use http_body::{Body, Frame};
 use prost::Message;
 use proto::{
     Error, ReplicatedTxn,
-    etcdserverpb::{DeleteRangeResponse, PutResponse, TxnResponse},
+    etcdserverpb::{DeleteRangeResponse, PutResponse, RequestOp, TxnResponse, request_op},
     node::{Command, command::Op},
     operations::{
         Failure, Operation, OperationsRequest, OperationsResponse, Outcome, operation, outcome::Result as Outcomes,
@@ -54,14 +57,16 @@ use std::{
     task::{self, Poll, ready},
     time::Duration,
 };
-use tokio::{sync::Semaphore, time::Instant};
-use tonic::{Code, Status, Streaming};
+use tokio::{task::JoinSet, time::Instant};
+use tonic::{Code, Status};
 
 /// Handles an operations stream.
 pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, requests) = request.messages()?;
     let call = head.begin().await?;
     let caller = call.caller.clone();
+    let mut account = call.account();
+    account.uncharged_bytes = SMALL_OUTCOME_BYTES_MAX;
     let tracker = call.into_stream();
     let session = Session {
         tracker,
@@ -78,8 +83,10 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
         mailbox: Arc::default(),
         written: VecDeque::new(),
         reads: FuturesUnordered::new(),
-        large_reads: Arc::new(Semaphore::new(LARGE_READS_MAX)),
+        charging_mailbox: None,
+        account,
         done: Vec::new(),
+        done_claim: None,
     };
     Ok(ResponseBody::Other(tonic::body::Body::new(Frames {
         responses: LazyStream::new(session),
@@ -87,10 +94,6 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
         has_ended: false,
     })))
 }
-
-/// Maximum reads per stream that may build a large response concurrently. The limit is needed because one request can
-/// start thousands of reads.
-const LARGE_READS_MAX: usize = 2;
 
 /// The response body of an Operations stream: the encoded responses, then the gRPC status. Large responses are encoded
 /// incrementally as they are sent.
@@ -101,12 +104,12 @@ struct Frames<M: Member> {
 }
 
 impl<M: Member> Frames<M> {
-    fn first_piece(&mut self, response: OperationsResponse) -> Result<Bytes, Status> {
+    fn first_piece(&mut self, (response, claim): Claimed<OperationsResponse>) -> Result<Bytes, Status> {
         let bytes = response.encoded_len();
         if bytes <= PIECE_BYTES {
-            return prefixed(&response, 0);
+            return Ok(attach(claim, prefixed(&response, 0)?));
         }
-        self.large = Some(response.into_pieces());
+        self.large = Some(response.into_pieces(claim));
         prefixed(&(), bytes)
     }
 }
@@ -140,27 +143,31 @@ impl<M: Member> Body for Frames<M> {
 
 const UNREADABLE: Error = Error::InvalidArgument("the transaction is not an etcdserverpb.TxnRequest");
 
-type Read = BoxFuture<'static, (u64, Result<Outcomes, Error>)>;
+type Read = BoxFuture<'static, (u64, Result<Claimed<Outcomes>, Error>)>;
 
 /// The server-side state of one Operations stream.
-pub struct Session<M: Member> {
+struct Session<M: Member> {
     context: Context<M>,
     tracker: CallTracker,
     caller: Caller,
     /// Signals that the member is stopping. Set to `None` once the client has been sent `closing`.
     shutdown: Option<StreamShutdown>,
     /// The client's request stream. `None` once the client has half-closed it.
-    requests: Option<Streaming<OperationsRequest>>,
+    requests: Option<Messages<OperationsRequest>>,
     in_flight: HashMap<u64, InFlight>,
     /// Total request bytes of the operations in `in_flight`.
     bytes: usize,
     mailbox: Arc<Mailbox>,
-    /// Write results taken from the mailbox.
-    written: VecDeque<Written>,
+    /// Created by the first write that returns values.
+    charging_mailbox: Option<ChargingMailbox>,
+    /// Write results taken from the mailboxes.
+    written: VecDeque<Charged>,
     reads: FuturesUnordered<Read>,
-    large_reads: Arc<Semaphore>,
+    account: Account,
     /// Outcomes that are ready to be sent.
     done: Vec<Outcome>,
+    /// The memory of the large outcomes in `done`.
+    done_claim: Option<Claim>,
 }
 
 /// An operation in flight.
@@ -170,15 +177,15 @@ struct InFlight {
 }
 
 impl<M: Member> Source for Session<M> {
-    type Item = OperationsResponse;
+    type Item = Claimed<OperationsResponse>;
 
-    async fn next(&mut self) -> Option<Result<OperationsResponse, Status>> {
+    async fn next(&mut self) -> Option<Result<Self::Item, Status>> {
         loop {
             let outcomes = self.collect();
             if !outcomes.is_empty() {
                 self.tracker.sent(1, 0);
                 let closing = false;
-                return Some(Ok(OperationsResponse { outcomes, closing }));
+                return Some(Ok((OperationsResponse { outcomes, closing }, self.done_claim.take())));
             }
             if self.requests.is_none() && self.in_flight.is_empty() {
                 self.tracker.end(Code::Ok);
@@ -189,7 +196,7 @@ impl<M: Member> Source for Session<M> {
                 biased;
                 _ = shutdown_reason(&mut self.shutdown) => {
                     self.shutdown = None;
-                    return Some(Ok(OperationsResponse { outcomes: Vec::new(), closing: true }));
+                    return Some(Ok((OperationsResponse { outcomes: Vec::new(), closing: true }, None)));
                 }
                 () = self.mailbox.arrived() => {}
                 Some((id, result)) = self.reads.next() => self.end(id, result),
@@ -203,7 +210,6 @@ impl<M: Member> Source for Session<M> {
                     }
                     Ok(None) => self.requests = None,
                     Err(status) => {
-                        let status = grpc_go_status(status);
                         self.tracker.end(status.code());
                         return Some(Err(status));
                     }
@@ -220,7 +226,7 @@ async fn shutdown_reason(shutdown: &mut Option<StreamShutdown>) -> Error {
     }
 }
 
-async fn message(requests: &mut Option<Streaming<OperationsRequest>>) -> Result<Option<OperationsRequest>, Status> {
+async fn message(requests: &mut Option<Messages<OperationsRequest>>) -> Result<Option<OperationsRequest>, Status> {
     match requests {
         Some(requests) => requests.message().await,
         None => std::future::pending().await,
@@ -230,7 +236,11 @@ async fn message(requests: &mut Option<Streaming<OperationsRequest>>) -> Result<
 impl<M: Member> Session<M> {
     /// Returns the available outcomes, up to the size limit of one response.
     fn collect(&mut self) -> Vec<Outcome> {
-        self.written.extend(self.mailbox.take());
+        let small = |(id, result): (u64, Result<Applied, Error>)| (id, result.map(|applied| (applied, None)));
+        self.written.extend(self.mailbox.take().into_iter().map(small));
+        if let Some(mailbox) = &self.charging_mailbox {
+            self.written.extend(mailbox.charged.take());
+        }
         let mut bytes = self.done.iter().map(Outcome::encoded_len).sum::<usize>();
         while bytes < OUTCOMES_CHUNK_BYTES {
             let (id, result) = match self.written.pop_front() {
@@ -242,6 +252,10 @@ impl<M: Member> Session<M> {
             };
             self.end(id, result);
             bytes += self.done.last().map_or(0, Outcome::encoded_len);
+        }
+        if bytes > PIECE_BYTES && self.done_claim.is_none() {
+            // Thousands of operations have failed at once.
+            self.done_claim = self.account.claim(Kind::Responses).finish(bytes);
         }
         std::mem::take(&mut self.done)
     }
@@ -281,7 +295,14 @@ impl<M: Member> Session<M> {
                 Err(error) => self.end(id, Err(error)),
             }
         }
-        for id in self.context.member.submit(writes, &self.mailbox) {
+        // All writes of a request use one mailbox, so that they are proposed in order.
+        let mailbox = if writes.iter().any(|(_, command, _)| returns_values(command)) {
+            let new = || ChargingMailbox::new(self.account.clone(), Arc::clone(&self.mailbox));
+            &self.charging_mailbox.get_or_insert_with(new).incoming
+        } else {
+            &self.mailbox
+        };
+        for id in self.context.member.submit(writes, mailbox) {
             self.end(id, Err(Error::RequestTooManyRequests));
         }
         Ok(())
@@ -293,6 +314,7 @@ impl<M: Member> Session<M> {
             Some(operation::Op::Put(request)) => ("Put", request.key.clone()),
             Some(operation::Op::DeleteRange(request)) => ("DeleteRange", request.key.clone()),
             Some(operation::Op::Range(request)) => ("Range", request.key.clone()),
+            Some(operation::Op::Txn(request)) if self.is_too_large(request) => ("Txn", Bytes::new()),
             Some(operation::Op::Txn(request)) => ("Txn", key_of_txn(request)),
             None => return,
         };
@@ -303,6 +325,11 @@ impl<M: Member> Session<M> {
         };
         self.context
             .count_stream_messages(&self.caller.principal.name, method, &key, asked);
+    }
+
+    /// Returns whether an encoded transaction has too many operations to be decoded.
+    fn is_too_large(&self, txn: &[u8]) -> bool {
+        decoded_bytes(Rpc::Txn, txn) > self.context.memory.decoded_bytes_max()
     }
 
     fn step(&self, operation: Operation) -> Result<Step, Error> {
@@ -316,35 +343,46 @@ impl<M: Member> Session<M> {
         let op = match operation.op {
             Some(operation::Op::Put(request)) => Op::Put(request),
             Some(operation::Op::DeleteRange(request)) => Op::DeleteRange(request),
+            Some(operation::Op::Txn(request)) if self.is_too_large(&request) => return Err(Error::TooManyOps),
             Some(operation::Op::Txn(request)) => {
                 let request = proto::decode_txn(request).map_err(|_| UNREADABLE)??;
                 if validate::txn_read(&request) != TxnRead::No {
-                    let permits = Arc::clone(&self.large_reads);
+                    let account = self.account.clone();
                     let read = async move {
-                        let reply = kv::txn_with(&*member, request, &caller, Some(&permits)).await;
-                        (id, reply.map(Outcomes::Txn))
+                        let reply = kv::read_txn(&*member, request, &caller, account).await;
+                        (id, reply.map(|(reply, claim)| (Outcomes::Txn(reply), claim)))
                     };
                     return Ok(Step::Read(Box::pin(read)));
                 }
                 Op::Txn(ReplicatedTxn::new(request)?)
             }
             Some(operation::Op::Range(request)) => {
-                let permits = Arc::clone(&self.large_reads);
+                let account = self.account.clone();
                 let read = async move {
-                    let reply = kv::range_with(&*member, request, &caller, Some(&permits)).await;
-                    (id, reply.map(Outcomes::Range))
+                    let reply = kv::range_charged(&*member, request, &caller, account).await;
+                    (id, reply.map(|(reply, claim)| (Outcomes::Range(reply), claim)))
                 };
                 return Ok(Step::Read(Box::pin(read)));
             }
             // An unknown operation type, sent by a newer client.
             None => return Err(Error::Unimplemented("this member does not know the operation")),
         };
-        if kv::authorize(&*member, &op, &caller).is_err() {
-            // This member may not have applied a recent permission change yet. Fall back to `kv::write`, which catches
-            // up and authorizes the write again.
+        // A write that returns ranges must wait for their memory. A denied one must wait until this member has applied
+        // recent permission changes. Each gets a task, for the same reason as `ChargingMailbox`.
+        if !kv_memory::returned_ranges(&op).is_empty() || kv::authorize(&*member, &op, &caller).is_err() {
+            let (account, mut task) = (self.account.clone(), JoinSet::new());
+            task.spawn(async move {
+                let written = kv::write_charged(&*member, op, &caller, &account).await;
+                written.map(|applied| reply(&*member, applied))
+            });
             let written = async move {
-                let written = kv::write(&*member, op, &caller).await;
-                (id, written.map(|applied| reply(&*member, applied)))
+                (
+                    id,
+                    task.join_next()
+                        .await
+                        .and_then(Result::ok)
+                        .unwrap_or(Err(Error::Stopped)),
+                )
             };
             return Ok(Step::Read(Box::pin(written)));
         }
@@ -355,28 +393,49 @@ impl<M: Member> Session<M> {
     }
 
     /// Completes an operation and queues its outcome, unless the client canceled it.
-    fn end(&mut self, id: u64, result: Result<Outcomes, Error>) {
+    fn end(&mut self, id: u64, result: Result<Claimed<Outcomes>, Error>) {
         let in_flight = self
             .in_flight
             .remove(&id)
             .expect("an operation completes once, after it started");
         self.bytes -= in_flight.bytes;
         if in_flight.is_wanted {
-            let result = result.unwrap_or_else(|error| {
-                Outcomes::Failure(Failure {
+            let (result, claim) = result.unwrap_or_else(|error| {
+                let failure = Failure {
                     code: error.code() as i32,
                     message: error.text().to_owned(),
                     leader: self.context.leader_hint(&error).unwrap_or_default(),
-                })
+                };
+                (Outcomes::Failure(failure), None)
             });
+            match (&mut self.done_claim, claim) {
+                (Some(done), Some(claim)) => done.merge(claim),
+                (done @ None, claim) => *done = claim,
+                (Some(_), None) => {}
+            }
             let result = Some(result);
             self.done.push(Outcome { id, result });
         }
     }
 }
 
-fn reply<M: Member>(member: &M, applied: Applied) -> Outcomes {
-    match applied {
+/// Returns whether the response to a write may contain keys and values.
+fn returns_values(command: &Command) -> bool {
+    let returns = |op: &RequestOp| match &op.request {
+        Some(request_op::Request::RequestPut(put)) => put.prev_kv,
+        Some(request_op::Request::RequestDeleteRange(delete)) => delete.prev_kv,
+        _ => true,
+    };
+    match &command.op {
+        Some(Op::Put(put)) => put.prev_kv,
+        Some(Op::DeleteRange(delete)) => delete.prev_kv,
+        Some(Op::Txn(txn)) => txn.success.iter().chain(&txn.failure).any(returns),
+        _ => false,
+    }
+}
+
+fn reply<M: Member>(member: &M, (applied, claim): Claimed<Applied>) -> Claimed<Outcomes> {
+    let outcome = match applied {
         Applied::Put(reply) => Outcomes::Put(PutResponse {
             header: Some(filled(member, reply.header)),
             ..reply
@@ -390,7 +449,8 @@ fn reply<M: Member>(member: &M, applied: Applied) -> Outcomes {
             ..reply
         }),
         other => panic!("an operation of a stream was applied as {other:?}"),
-    }
+    };
+    (outcome, claim)
 }
 
 #[allow(clippy::large_enum_variant, reason = "a box would cost each write an allocation")]

@@ -491,6 +491,23 @@ fn check_websocket_streams(server: Server) {
 }
 
 #[test]
+fn large_response_is_one_websocket_message() {
+    let cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    let value = "QUJD".repeat(50_000);
+    let call = |path, request: &str| {
+        let mut client = WebSocketClient::open(cluster.client_url(0), path, |asked| asked).unwrap();
+        client.send_json(request);
+        client
+    };
+    let put = call("kv/put", &format!(r#"{{"key":"YQ==","value":"{value}"}}"#)).receive_json();
+    assert_eq!(put["header"]["revision"], "2", "{put}");
+    assert!(call("kv/range", r#"{"key":"YQ=="}"#).receive_json()["kvs"][0]["value"] == value);
+    let mut watch = call("watch", r#"{"create_request":{"key":"YQ==","start_revision":2}}"#);
+    assert_eq!(watch.receive_json()["result"]["created"], true);
+    assert!(watch.receive_json()["result"]["events"][0]["kv"]["value"] == value);
+}
+
+#[test]
 fn websockets_are_closed_when_the_member_stops() {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let url = cluster.client_url(0);

@@ -8,6 +8,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod added_again;
+mod admission;
 mod all_killed;
 mod amnesia;
 mod auto;

@@ -178,6 +178,7 @@ impl Swarm {
                 cached_keys: rng.pick(&[2, 16, 1 << 10]),
                 growth_max: 2,
                 read_buffer_bytes: 1 << 20,
+                response_bytes_max: usize::MAX,
                 write_bytes_max: rng.pick(&[100, 1 << 10, 64 << 20]),
                 out_of_line_bytes_min: rng.pick(&[1, 1 << 20]),
             },

@@ -6,10 +6,14 @@
 use crate::read::range::{Cost, REPLY_BYTES_MAX};
 use proto::{Error, mvccpb::KeyValue};
 
+/// Size up to which a response is built even if the member is short of memory.
+pub const SMALL_RESPONSE_BYTES: usize = 16 << 10;
+
 /// The memory budget that all ranges and previous values (`prev_kv`) in one response share.
 #[derive(Debug)]
 pub(crate) struct Budget {
     mode: Mode,
+    bytes_max: usize,
     spent_bytes: usize,
 }
 
@@ -24,31 +28,43 @@ enum Mode {
 
 impl Budget {
     /// Returns the budget of a request that this member responds to.
-    pub(crate) fn full() -> Self {
+    pub(crate) fn of(bytes_max: usize) -> Self {
         Self {
             mode: Mode::Open,
+            bytes_max,
             spent_bytes: 0,
         }
+    }
+
+    /// Returns the budget of a command whose response shares `shared_bytes` with earlier ones that took `spent_bytes`.
+    /// Small responses get another quarter, so that large ones do not displace them.
+    pub(crate) fn share(shared_bytes: usize, spent_bytes: usize) -> Self {
+        let spare_bytes = shared_bytes
+            .saturating_add(shared_bytes / 4)
+            .saturating_sub(spent_bytes);
+        let left = shared_bytes.saturating_sub(spent_bytes);
+        Self::of(left.clamp(spare_bytes.min(SMALL_RESPONSE_BYTES), REPLY_BYTES_MAX))
     }
 
     /// Returns the budget of a command that is applied without a response.
     pub(crate) fn none() -> Self {
         Self {
             mode: Mode::Unwanted,
+            bytes_max: 0,
             spent_bytes: 0,
         }
     }
 
     /// Returns the remaining bytes of the budget, or `None` if the response is unwanted or already too large.
     pub(crate) fn left(&self) -> Option<usize> {
-        (self.mode == Mode::Open).then(|| REPLY_BYTES_MAX - self.spent_bytes)
+        (self.mode == Mode::Open).then(|| self.bytes_max - self.spent_bytes)
     }
 
     /// Charges the size of `kvs` to the budget, and returns whether the response may include them. If `kvs` exceeds the
     /// remaining budget, marks the response as too large.
     pub(crate) fn spend(&mut self, kvs: &[KeyValue]) -> bool {
         let Some(left) = self.left() else { return false };
-        let bytes = kvs.iter().map(|kv| Cost::PAIR.of(&kv.key, &kv.value)).sum::<usize>();
+        let bytes = Cost::of_pairs(kvs);
         if bytes > left {
             self.exceed();
             return false;
@@ -64,6 +80,10 @@ impl Budget {
 
     pub(crate) fn is_exceeded(&self) -> bool {
         self.mode == Mode::Exceeded
+    }
+
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.bytes_max
     }
 
     pub(crate) fn spent_bytes(&self) -> usize {

@@ -1,9 +1,11 @@
 //! The results of applying a command.
 
+use crate::{read::range::Cost, store::apply::budget::applied_without_response};
 use proto::{
+    Error,
     etcdserverpb::{
         AlarmResponse, CompactionResponse, DeleteRangeResponse, LeaseGrantResponse, LeaseRevokeResponse, PutResponse,
-        ResponseHeader, TxnResponse,
+        ResponseHeader, ResponseOp, TxnResponse, response_op,
     },
     node::Place,
 };
@@ -38,6 +40,41 @@ pub enum Response {
     /// Changes from the followed cluster were applied. Contains this cluster's new revision and the position reached in
     /// the followed cluster's archive.
     Follow(i64, Place),
+}
+
+impl Response {
+    /// Returns the memory of the response's key-value pairs and of its responses to a transaction's operations.
+    pub fn memory_bytes(&self) -> usize {
+        match self {
+            Self::Put(put) => Cost::of_pairs(put.prev_kv.as_slice()),
+            Self::DeleteRange(delete) => Cost::of_pairs(&delete.prev_kvs),
+            Self::Txn(txn) => txn_bytes(txn),
+            _ => 0,
+        }
+    }
+
+    /// Returns the error that replaces this response because it is larger than `bytes_max`.
+    pub fn withheld(&self, bytes_max: usize) -> Error {
+        let (header, details) = match self {
+            Self::Put(put) => (put.header, String::new()),
+            Self::Txn(txn) => (txn.header, format!(", succeeded={}", txn.succeeded)),
+            Self::DeleteRange(delete) => (delete.header, format!(", deleted={}", delete.deleted)),
+            _ => (None, String::new()),
+        };
+        let revision = header.map_or(0, |header| header.revision);
+        applied_without_response(&format!(" (revision={revision}{details})"), bytes_max)
+    }
+}
+
+fn txn_bytes(txn: &TxnResponse) -> usize {
+    let of_op = |op: &ResponseOp| match &op.response {
+        Some(response_op::Response::ResponseRange(range)) => Cost::of_pairs(&range.kvs),
+        Some(response_op::Response::ResponsePut(put)) => Cost::of_pairs(put.prev_kv.as_slice()),
+        Some(response_op::Response::ResponseDeleteRange(delete)) => Cost::of_pairs(&delete.prev_kvs),
+        Some(response_op::Response::ResponseTxn(txn)) => txn_bytes(txn),
+        None => 0,
+    };
+    size_of_val(&txn.responses[..]) + txn.responses.iter().map(of_op).sum::<usize>()
 }
 
 /// A lease change that the lease expiry timer must know about.

@@ -20,7 +20,7 @@ use crate::{
     history::{self, HistoricalRows, Live, MissingEvent},
     mutants,
     read::{
-        range::{self, At, Cost, Failure, REPLY_BYTES_MAX},
+        range::{self, At, Cost, Failure, REPLY_BYTES_MAX, Reserve},
         range_size,
         view::{self, View},
     },
@@ -73,13 +73,18 @@ pub(crate) fn apply<E: Engine>(
 impl<E: Engine> View<E> {
     /// Executes a read-only transaction at this view's revision. May read the disk.
     pub fn txn_read_only(&self, request: &TxnRequest) -> Result<TxnResponse, Error> {
+        self.txn_metered(request, &mut |_| Ok(()))
+    }
+
+    /// Executes a transaction like [`View::txn_read_only`], within the memory that `reserve` grants.
+    pub fn txn_metered(&self, request: &TxnRequest, reserve: Reserve<'_>) -> Result<TxnResponse, Error> {
         self.refuse_if_corrupt()?;
         check_txn(request, usize::MAX)?;
-        read_only(self, request)
+        read_only(self, request, reserve)
     }
 }
 
-fn read_only<E: Engine>(view: &View<E>, request: &TxnRequest) -> Result<TxnResponse, Error> {
+fn read_only<E: Engine>(view: &View<E>, request: &TxnRequest, reserve: Reserve<'_>) -> Result<TxnResponse, Error> {
     let mut path = Path::new();
     let latest = |key: &[u8]| history::latest(&view.snapshot, key);
     choose(&view.snapshot, &latest, request, &mut path);
@@ -94,7 +99,7 @@ fn read_only<E: Engine>(view: &View<E>, request: &TxnRequest) -> Result<TxnRespo
     if is_response_too_large(&view.rows(), &view.state, request, &path) {
         return Err(too_large());
     }
-    let mut budget = Budget::full();
+    let mut budget = Budget::of(REPLY_BYTES_MAX);
     let mut reply = TxnResponse {
         header: header(view.revision()),
         succeeded: path[0],
@@ -107,7 +112,8 @@ fn read_only<E: Engine>(view: &View<E>, request: &TxnRequest) -> Result<TxnRespo
             ));
         };
         let at = range::at(range.revision, view.revision(), view.compact_revision())?;
-        let found = view.range_within(range, at, budget.left().unwrap_or(0))?;
+        let reserve = &mut |bytes| reserve(budget.spent_bytes() + bytes);
+        let found = view.range_within(range, at, budget.left().unwrap_or(0), reserve)?;
         let found = found.filter(|found| budget.spend(&found.kvs)).ok_or_else(too_large)?;
         reply.responses.push(ResponseOp {
             response: Some(Response::ResponseRange(found)),
@@ -401,9 +407,9 @@ fn read<E: Engine>(
             walk(writer, range, at)
         }
     };
-    match range::range(writer, request, at, (current, bytes_max), count) {
+    match range::range(writer, request, at, (current, bytes_max), &mut |_| Ok(()), count) {
         Ok(reply) if budget.spend(&reply.kvs) => Ok(reply),
-        Ok(_) | Err(Failure::TooLarge) => {
+        Ok(_) | Err(Failure::TooLarge | Failure::Refused(_)) => {
             budget.exceed();
             Ok(RangeResponse::default())
         }

@@ -14,6 +14,7 @@ use tonic::{
 };
 
 use super::{
+    admission::{Account, ConnectionMemory},
     caller::Caller,
     counters::{CallTracker, RpcCounters},
     metadata_keys,
@@ -24,6 +25,7 @@ use crate::{
     drain::Generation,
     limits::{AUTH_CATCH_UP_TIMEOUT, DEADLINE_MARGIN},
     member::Member,
+    tracing::Trace,
     usage,
 };
 
@@ -53,6 +55,8 @@ pub struct Context<M> {
     pub usage_record: Option<Arc<UsageRecord>>,
     /// The connection's generation, which decides whether a zone drain ends its streams.
     pub generation: Generation,
+    /// The connection's use of the memory for requests and responses.
+    pub(crate) memory: Arc<ConnectionMemory>,
 }
 
 impl<M> Clone for Context<M> {
@@ -65,6 +69,7 @@ impl<M> Clone for Context<M> {
             client_name: self.client_name.clone(),
             usage_record: self.usage_record.clone(),
             generation: self.generation,
+            memory: Arc::clone(&self.memory),
         }
     }
 }
@@ -81,24 +86,12 @@ impl<M: Member> Context<M> {
     /// Counts a new call and runs the admission checks.
     pub async fn begin(&self, rpc: Rpc, metadata: &MetadataMap) -> Result<Call<'_, M>, Status> {
         let (tracker, trace) = self.counters.start(rpc, metadata);
-        let caller = Caller {
-            deadline: self.deadline(client_timeout(metadata)),
-            requires_leader: requires_leader(metadata),
-            accepts_status_token: rpc == Rpc::Authenticate && metadata.contains_key(proto::STATUS_LOGIN_KEY),
-            principal: Principal::default(),
-            trace,
-            client: self.client_name.clone(),
-        };
         let mut call = Call {
             context: self,
             tracker,
-            caller,
+            caller: self.caller(rpc, metadata, trace),
         };
-        let mut admitted = self.admit(rpc, metadata, &call.caller);
-        if admitted.as_ref().is_err_and(may_be_stale) && catch_up(&*self.member, &call.caller).await {
-            admitted = self.admit(rpc, metadata, &call.caller);
-        }
-        match admitted {
+        match self.admit_when_current(rpc, metadata, &call.caller).await {
             Ok(principal) => {
                 if let Some(usage_record) = &self.usage_record {
                     usage_record.set_user(&principal.name);
@@ -110,6 +103,38 @@ impl<M: Member> Context<M> {
         }
     }
 
+    /// Runs the admission checks without counting a call, and returns the caller's principal.
+    pub async fn authenticate(&self, rpc: Rpc, metadata: &MetadataMap) -> Result<Principal, Error> {
+        let caller = self.caller(rpc, metadata, Trace::default());
+        self.admit_when_current(rpc, metadata, &caller).await
+    }
+
+    /// Returns the account for the memory of `user`, who is empty if the client has no credentials.
+    pub(crate) fn account(&self, user: &Bytes) -> Account {
+        let has_users = !user.is_empty() || self.member.view().auth().is_enabled();
+        self.memory.account(has_users.then(|| user.clone()))
+    }
+
+    fn caller(&self, rpc: Rpc, metadata: &MetadataMap, trace: Trace) -> Caller {
+        Caller {
+            deadline: self.deadline(client_timeout(metadata)),
+            requires_leader: requires_leader(metadata),
+            accepts_status_token: rpc == Rpc::Authenticate && metadata.contains_key(proto::STATUS_LOGIN_KEY),
+            principal: Principal::default(),
+            trace,
+            client: self.client_name.clone(),
+        }
+    }
+
+    /// Runs the admission checks, and repeats them after catching up if this member's state may be stale.
+    async fn admit_when_current(&self, rpc: Rpc, metadata: &MetadataMap, caller: &Caller) -> Result<Principal, Error> {
+        let admitted = self.admit(rpc, metadata, caller);
+        if admitted.as_ref().is_err_and(may_be_stale) && catch_up(&*self.member, caller).await {
+            return self.admit(rpc, metadata, caller);
+        }
+        admitted
+    }
+
     /// Returns the server-side deadline for a request with the given client timeout.
     pub fn deadline(&self, timeout: Option<Duration>) -> Instant {
         let timeout = timeout.map_or(self.member.limits().request_timeout, with_response_margin);
@@ -118,7 +143,7 @@ impl<M: Member> Context<M> {
 
     /// Converts `error` to a gRPC status. Attaches the leader's URL if a retry on the leader could succeed.
     pub fn status(&self, error: &Error) -> Status {
-        let mut status = Status::new(Code::from_i32(error.code() as i32), error.text());
+        let mut status = status_of(error);
         if let Some(url) = self.leader_hint(error) {
             // A URL that is not a valid header value would be useless to the client anyway.
             if let Ok(url) = MetadataValue::try_from(url) {
@@ -206,6 +231,19 @@ impl<M: Member> Context<M> {
 }
 
 impl<M: Member> Call<'_, M> {
+    /// Returns the account for the memory of the call's response.
+    pub(crate) fn account(&self) -> Account {
+        self.context.account(&self.caller.principal.name)
+    }
+
+    /// Decodes the request, and records the end of the call if that fails.
+    pub fn decode<R>(&mut self, decode: impl FnOnce() -> Result<R, prost::DecodeError>) -> Result<R, Status> {
+        decode().map_err(|error| {
+            self.tracker.end(Code::Internal);
+            Status::internal(error.to_string())
+        })
+    }
+
     /// Marks the start of a range read, for the range latency histogram.
     pub fn start_range_read(&mut self) {
         self.tracker.start_range_read();
@@ -238,6 +276,11 @@ impl<M: Member> Call<'_, M> {
     pub fn into_stream(self) -> CallTracker {
         self.tracker
     }
+}
+
+/// Converts `error` to a gRPC status.
+pub fn status_of(error: &Error) -> Status {
+    Status::new(Code::from_i32(error.code() as i32), error.text())
 }
 
 /// Returns the auth token from the request metadata.

@@ -16,25 +16,27 @@ use proto::{
     operations::{OperationsResponse, outcome},
 };
 
+use super::admission::{Claim, attach};
+
 /// Target size of one encoded piece of a response. A piece may exceed this size by one key-value pair. A response up to
 /// this size is encoded all at once.
 pub const PIECE_BYTES: usize = 256 << 10;
 
 /// A response that can hold many key-value pairs.
-pub trait Large: Message + Sized {
+pub(crate) trait Large: Message + Sized {
     /// Appends the message's fields to `parts`.
     fn split(self, parts: &mut Parts);
 
-    /// Converts the message into an iterator over its encoded pieces. No piece is empty.
-    fn into_pieces(self) -> Parts {
-        let mut parts = Parts(VecDeque::new());
+    /// Converts the message into an iterator over its encoded pieces. No piece is empty, and the last one keeps `claim`.
+    fn into_pieces(self, claim: Option<Claim>) -> Parts {
+        let mut parts = Parts(VecDeque::new(), claim);
         self.split(&mut parts);
         parts
     }
 }
 
 /// The part of a message that has not been sent yet.
-pub struct Parts(VecDeque<Part>);
+pub(crate) struct Parts(VecDeque<Part>, Option<Claim>);
 
 enum Part {
     Encoded(Vec<u8>),
@@ -84,7 +86,13 @@ impl Iterator for Parts {
             }
             self.0.pop_front();
         }
-        (!piece.is_empty()).then(|| piece.freeze())
+        // Look ahead, because the remaining parts may all be empty.
+        let is_empty = |part: &Part| match part {
+            Part::Encoded(bytes) => bytes.is_empty(),
+            Part::Pairs(_, kvs) => kvs.len() == 0,
+        };
+        let claim = self.1.take_if(|_| self.0.iter().all(is_empty));
+        (!piece.is_empty()).then(|| attach(claim, piece.freeze()))
     }
 }
 
@@ -201,7 +209,7 @@ mod tests {
             outcomes: outcomes.collect(),
             closing: true,
         };
-        let pieces: Vec<Bytes> = response.clone().into_pieces().collect();
+        let pieces: Vec<Bytes> = response.clone().into_pieces(None).collect();
         assert!(pieces.iter().all(|piece| (1..2 * PIECE_BYTES).contains(&piece.len())));
         let encoded = pieces.concat();
         assert_eq!(encoded.len(), response.encoded_len());

@@ -3,8 +3,13 @@
 //! ```text
 //!   table                  every RPC with its required access, handler and gateway path
 //!
-//!   request                reads a request's messages
-//!   request_budget         bounds the memory of large requests
+//!   admission              bounds the memory of requests and responses, and shares it between users
+//!
+//!   request                a request's metadata and messages
+//!   message_reader         reads a message within the memory that it is granted
+//!   framing                finds the gRPC messages or JSON objects in a body
+//!   json                   converts a JSON request to protobuf
+//!   decoded_size           estimates the memory of a request before it is decoded
 //!   call                   admission checks, the deadline, and conversion of errors to gRPC statuses
 //!   caller                 the identity and deadline that a handler receives
 //!   metadata_keys          pre-parsed header names
@@ -13,7 +18,6 @@
 //!   response_body          the HTTP bodies of unary and streaming responses
 //!   lazy_stream            a response stream that computes a message only when flow control allows sending it
 //!   stream_shutdown        closes streams on shutdown, during a zone drain or without a leader
-//!   response_budget        bounds the memory of large responses
 //!   incremental_encoding   encodes a large response while it is sent
 //!   grpc_go_errors         gRPC-Go's error texts, which etcd's clients match on
 //!
@@ -21,17 +25,20 @@
 //!   usage_record           a request's user, key and size, for `dipperctl top`
 //! ```
 
+pub(crate) mod admission;
 pub(crate) mod call;
 pub(crate) mod caller;
 pub(crate) mod counters;
+pub mod decoded_size;
+pub mod framing;
 pub(crate) mod grpc_go_errors;
 pub(crate) mod incremental_encoding;
+pub mod json;
 pub(crate) mod lazy_stream;
+mod message_reader;
 pub(crate) mod metadata_keys;
 pub(crate) mod request;
-mod request_budget;
 pub(crate) mod response_body;
-pub(crate) mod response_budget;
 pub(crate) mod response_header;
 pub(crate) mod stream_shutdown;
 pub(crate) mod table;

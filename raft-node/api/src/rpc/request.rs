@@ -1,48 +1,42 @@
-//! Reads the messages and metadata of an incoming gRPC request.
+//! An incoming request: its metadata, and its messages.
 //!
-//! Uncompressed unary requests bypass tonic, which copies through 8 KiB buffers. That copying costs as much CPU as
-//! serving the request. Compressed requests go through tonic.
+//! A small gRPC message that arrives in one frame, as almost all do, is passed on without a copy or a claim. For any
+//! other unary request, the client is authenticated before `message_reader` buffers anything.
 
-use super::{
-    call::{Call, Context},
-    grpc_go_errors, metadata_keys,
-    request_budget::{IN_PROGRESS, Reservation},
-    table::Rpc,
+use std::{future::poll_fn, marker::PhantomData, sync::Arc, task::Poll};
+
+use bytes::{Buf, Bytes};
+use futures_util::{
+    StreamExt as _,
+    stream::{self, BoxStream},
 };
-use crate::{
-    limits::{DISCARD_TIMEOUT, SMALL_REQUEST_BYTES_MAX, UPLOAD_PROGRESS_INTERVAL},
-    member::Member,
-};
-use bytes::{Buf, Bytes, BytesMut};
-use http_body::Frame;
 use hyper::body::Incoming;
 use prost::Message;
-use proto::codec::FittingBuffers;
-use std::{
-    future::poll_fn,
-    pin::Pin,
-    task::{self, Poll},
-};
-use tokio::time::{sleep, timeout};
 use tonic::{
-    Status, Streaming,
+    Code, Status,
     body::Body as AnyBody,
-    codec::{Codec as _, CompressionEncoding, DecodeBuf, Decoder},
-    codegen::{
-        Body, StdError as BoxError,
-        http::{self, HeaderMap, HeaderValue},
-    },
+    codegen::http::{self, HeaderValue},
     metadata::{MetadataMap, MetadataValue},
 };
 
-/// Size of the gRPC message prefix: a 1-byte compression flag and a 4-byte length.
-pub(crate) const PREFIX_BYTES: usize = 5;
+use super::{
+    call::{Call, Context, status_of, token_of},
+    decoded_size::decoded_bytes,
+    framing::Framing,
+    message_reader::{Failure, Input, MessageReader, RequestBody},
+    metadata_keys,
+    table::Rpc,
+};
+use crate::{
+    limits::{PARTIAL_REQUEST_BYTES_MAX, SMALL_REQUEST_BYTES_MAX},
+    member::Member,
+};
 
 /// A request without its body: the RPC, its metadata and its context.
 pub(crate) struct Head<M> {
     pub context: Context<M>,
     pub metadata: MetadataMap,
-    rpc: Rpc,
+    pub rpc: Rpc,
 }
 
 impl<M: Member> Head<M> {
@@ -51,43 +45,35 @@ impl<M: Member> Head<M> {
         self.context.begin(self.rpc, &self.metadata).await
     }
 
-    fn reservation(&self) -> Reservation {
-        IN_PROGRESS.reservation(self.context.member.limits().memory.request_bytes())
+    /// Authenticates the client, and then reads the request's only message.
+    async fn admit(&self, input: Input) -> Result<Bytes, Status> {
+        let read = match self.context.authenticate(self.rpc, &self.metadata).await {
+            Ok(principal) => self.reader(input, &principal.name).only().await,
+            Err(error) => {
+                input.discard().await;
+                Err(Failure::Refused(error))
+            }
+        };
+        read.map_err(|failure| match failure {
+            Failure::Invalid(status) => status,
+            Failure::Refused(error) => {
+                let status = self.context.status(&error);
+                let (mut tracker, _) = self.context.counters.start(self.rpc, &self.metadata);
+                tracker.end(status.code());
+                status
+            }
+        })
     }
 
-    /// Counts a request that the memory budget rejected as a failed call, and returns its status.
-    fn rejected(&self, error: &proto::Error) -> Status {
-        let status = self.context.status(error);
-        let (mut tracker, _) = self.context.counters.start(self.rpc, &self.metadata);
-        tracker.end(status.code());
-        status
-    }
-}
-
-/// The source of the request messages: a gRPC client or the JSON gateway.
-enum RequestBody {
-    Wire(Incoming),
-    Gateway(AnyBody),
-}
-
-impl Body for RequestBody {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        match self.get_mut() {
-            Self::Wire(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
-            Self::Gateway(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
-        }
-    }
-}
-
-impl RequestBody {
-    /// Returns the next chunk, or `None` at the end of the request. Trailers are ignored. This method is cancel safe.
-    async fn data(&mut self) -> Result<Option<Bytes>, Status> {
-        let frame = poll_fn(|cx| Pin::new(&mut *self).poll_frame(cx)).await;
-        let frame = frame.transpose().map_err(Status::from_error)?;
-        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+    fn reader(&self, input: Input, user: &Bytes) -> MessageReader<M> {
+        let member = Arc::clone(&self.context.member);
+        // One revision of the followed cluster can have any number of events.
+        let decoded_bytes_max = if self.rpc == Rpc::Follow && member.view().membership().follows {
+            usize::MAX
+        } else {
+            self.context.memory.decoded_bytes_max()
+        };
+        MessageReader::new(member, self.rpc, input, &self.context.account(user), decoded_bytes_max)
     }
 }
 
@@ -104,197 +90,130 @@ impl<M: Member> Request<M> {
     pub fn new(rpc: Rpc, context: Context<M>, request: http::Request<Incoming>, bytes_max: usize) -> Self {
         let (parts, body) = request.into_parts();
         let metadata = MetadataMap::from_headers(parts.headers);
-        Self::from_parts(Head { context, metadata, rpc }, RequestBody::Wire(body), bytes_max)
-    }
-
-    /// Wraps a request that the JSON gateway has converted to gRPC.
-    pub fn translated(
-        rpc: Rpc,
-        context: Context<M>,
-        metadata: MetadataMap,
-        messages: AnyBody,
-        bytes_max: usize,
-    ) -> Self {
-        Self::from_parts(
-            Head { context, metadata, rpc },
-            RequestBody::Gateway(messages),
+        Self {
+            head: Head { context, metadata, rpc },
+            body: RequestBody::Grpc(body),
             bytes_max,
-        )
+        }
     }
 
-    fn from_parts(head: Head<M>, body: RequestBody, bytes_max: usize) -> Self {
-        Self { head, body, bytes_max }
+    /// Wraps a request whose body consists of JSON objects.
+    pub fn json(rpc: Rpc, context: Context<M>, metadata: MetadataMap, body: AnyBody, bytes_max: usize) -> Self {
+        Self {
+            head: Head { context, metadata, rpc },
+            body: RequestBody::Json(body),
+            bytes_max,
+        }
     }
 
     /// Reads the only message of a unary or server-streaming request.
-    pub async fn message(self) -> Result<(Head<M>, Bytes), Status> {
-        let (mut message, reservation) = match compression(self.head.metadata.as_ref())? {
-            None => message(&self.head, self.body, self.bytes_max).await?,
-            encoding => {
-                let mut messages = Streaming::new_request(Raw, self.body, encoding, Some(self.bytes_max));
-                let message = messages.message().await.map_err(grpc_go_errors::grpc_go_status)?;
-                let message = message.ok_or_else(missing)?;
-                let mut reservation = (message.len() > SMALL_REQUEST_BYTES_MAX).then(|| self.head.reservation());
-                if let Some(reservation) = &mut reservation {
-                    reservation
-                        .grow(message.len())
-                        .map_err(|error| self.head.rejected(&error))?;
-                }
-                (message, reservation)
+    pub async fn message(mut self) -> Result<(Head<M>, Bytes), Status> {
+        let mut unread = Bytes::new();
+        let mut small = None;
+        if let RequestBody::Grpc(_) = self.body {
+            let mut framing = self.framing()?;
+            unread = poll_fn(|cx| self.body.poll_data(cx)).await?.unwrap_or_default();
+            let scanned = framing.scan(&unread, self.bytes_max)?;
+            let is_small = scanned.is_complete
+                && !framing.is_compressed()
+                && scanned.payload.end == unread.len()
+                && scanned.payload.len() <= SMALL_REQUEST_BYTES_MAX
+                && decoded_bytes(self.head.rpc, &unread[scanned.payload.clone()]) <= SMALL_REQUEST_BYTES_MAX;
+            small = is_small.then_some(scanned.payload.start);
+        }
+        let may_wait = unread.len() <= PARTIAL_REQUEST_BYTES_MAX;
+        let message = match small {
+            Some(start) if self.has_ended(may_wait).await? => {
+                unread.advance(start);
+                unread
+            }
+            _ => {
+                let input = Input {
+                    framing: self.framing()?,
+                    body: self.body,
+                    unread,
+                    bytes_max: self.bytes_max,
+                };
+                // The future is boxed to keep that of a small request small.
+                Box::pin(self.head.admit(input)).await?
             }
         };
         if let Some(usage_record) = &self.head.context.usage_record {
             usage_record.set_request(self.head.rpc, &message);
         }
-        if let Some(reservation) = reservation {
-            message = reservation.attach(message);
-        }
         Ok((self.head, message))
     }
 
-    /// Returns the decoded message stream of a client-streaming request.
-    pub fn messages<Q: Message + Default + Send + 'static>(self) -> Result<(Head<M>, Streaming<Q>), Status> {
-        let encoding = compression(self.head.metadata.as_ref())?;
-        let decoder = FittingBuffers::<Q, Q>::default().decoder();
-        let messages = Streaming::new_request(decoder, self.body, encoding, Some(self.bytes_max));
-        Ok((self.head, messages))
+    /// Returns the messages of a client-streaming request.
+    pub fn messages<Q>(self) -> Result<(Head<M>, Messages<Q>), Status> {
+        let input = Input {
+            framing: self.framing()?,
+            body: self.body,
+            unread: Bytes::new(),
+            bytes_max: self.bytes_max,
+        };
+        // The handler decides whether the stream needs credentials. Here they only select the account.
+        let principal = self.head.context.principal(token_of(&self.head.metadata));
+        let reader = Box::new(self.head.reader(input, &principal.unwrap_or_default().name));
+        let messages = stream::try_unfold(reader, |mut reader| async move {
+            Ok(reader.next().await?.map(|message| (message, reader)))
+        });
+        Ok((self.head, Messages(messages.fuse().boxed(), PhantomData)))
+    }
+
+    /// Drops what follows the message, and returns whether the body has ended.
+    async fn has_ended(&mut self, may_wait: bool) -> Result<bool, Status> {
+        poll_fn(|cx| {
+            loop {
+                match self.body.poll_data(cx)? {
+                    Poll::Ready(Some(_)) => {}
+                    Poll::Ready(None) => return Poll::Ready(Ok(true)),
+                    Poll::Pending if may_wait => return Poll::Pending,
+                    Poll::Pending => return Poll::Ready(Ok(false)),
+                }
+            }
+        })
+        .await
+    }
+
+    /// Returns a scanner for the body. The supported encodings and the error message match tonic's.
+    fn framing(&self) -> Result<Framing, Status> {
+        if let RequestBody::Json(_) = self.body {
+            return Ok(Framing::json());
+        }
+        let encoding = self.head.metadata.as_ref().get(&metadata_keys::ENCODING);
+        let encoding = match encoding.map(HeaderValue::as_bytes) {
+            None | Some(b"identity") => return Ok(Framing::grpc(false)),
+            Some(b"gzip") => return Ok(Framing::grpc(true)),
+            Some(other) => String::from_utf8_lossy(other),
+        };
+        let mut status =
+            Status::unimplemented(format!("Content is compressed with `{encoding}` which isn't supported"));
+        status
+            .metadata_mut()
+            .insert("grpc-accept-encoding", MetadataValue::from_static("gzip,identity"));
+        Err(status)
     }
 }
 
-/// A decoder that returns the message bytes unchanged.
-pub(crate) struct Raw;
+/// The request messages of a stream.
+pub struct Messages<Q>(BoxStream<'static, Result<Bytes, Failure>>, PhantomData<fn() -> Q>);
 
-impl Decoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(from.copy_to_bytes(from.remaining())))
+impl<Q: Message + Default> Messages<Q> {
+    /// Returns the next message, or `None` once the client has half-closed the stream. This method is cancel safe.
+    pub async fn message(&mut self) -> Result<Option<Q>, Status> {
+        match self.0.next().await {
+            None => Ok(None),
+            Some(Ok(message)) => decoded(message).map(Some),
+            // As in tonic, a client that cancels its stream has merely ended it.
+            Some(Err(Failure::Invalid(status))) if status.code() == Code::Cancelled => Ok(None),
+            Some(Err(Failure::Invalid(status))) => Err(status),
+            Some(Err(Failure::Refused(error))) => Err(status_of(&error)),
+        }
     }
-}
-
-/// Returns the request's compression encoding. The supported encodings and the error message match tonic's.
-fn compression(headers: &HeaderMap) -> Result<Option<CompressionEncoding>, Status> {
-    let encoding = match headers.get(&metadata_keys::ENCODING).map(HeaderValue::as_bytes) {
-        None | Some(b"identity") => return Ok(None),
-        Some(b"gzip") => return Ok(Some(CompressionEncoding::Gzip)),
-        Some(other) => String::from_utf8_lossy(other),
-    };
-    let mut status = Status::unimplemented(format!("Content is compressed with `{encoding}` which isn't supported"));
-    status
-        .metadata_mut()
-        .insert("grpc-accept-encoding", MetadataValue::from_static("gzip,identity"));
-    Err(status)
 }
 
 /// Decodes a protobuf message.
 pub(crate) fn decoded<R: Message + Default>(message: Bytes) -> Result<R, Status> {
     R::decode(message).map_err(|error| Status::internal(error.to_string()))
-}
-
-/// Reads a single uncompressed message. A message that arrives in one frame, as almost all do, is returned without
-/// copying.
-async fn message<M: Member>(
-    head: &Head<M>,
-    mut body: RequestBody,
-    bytes_max: usize,
-) -> Result<(Bytes, Option<Reservation>), Status> {
-    let mut reservation: Option<Reservation> = None;
-    let mut next_check = None;
-    let mut read = Bytes::new();
-    let mut more = BytesMut::new();
-    loop {
-        let data = match &mut reservation {
-            None => body.data().await?,
-            Some(upload) => {
-                // The timer is boxed to keep the future of a small request small.
-                let check = next_check.get_or_insert_with(|| Box::pin(sleep(UPLOAD_PROGRESS_INTERVAL)));
-                tokio::select! {
-                    biased;
-                    data = body.data() => data?,
-                    () = check => {
-                        upload.check_progress().map_err(|error| head.rejected(&error))?;
-                        next_check = None;
-                        continue;
-                    }
-                }
-            }
-        };
-        let Some(data) = data else { break };
-        let received = read.len() + more.len();
-        if received == 0 {
-            read = data;
-        } else if !data.is_empty() {
-            if more.is_empty() {
-                // Reserve the exact message size. A value stored from this request keeps the whole buffer alive, so
-                // spare capacity would waste memory.
-                more.reserve(check_prefix(&read, bytes_max)?);
-            }
-            more.extend_from_slice(&std::mem::take(&mut read));
-            more.extend_from_slice(&data);
-        }
-        let begun = if more.is_empty() { &read[..] } else { &more[..] };
-        let bytes = check_prefix(begun, bytes_max)?;
-        // Bytes after the message are ignored, so they must not accumulate.
-        more.truncate(bytes);
-        let added = (read.len() + more.len()).saturating_sub(received);
-        if bytes > SMALL_REQUEST_BYTES_MAX
-            && added > 0
-            && let Err(error) = reservation.get_or_insert_with(|| head.reservation()).grow(added)
-        {
-            drop((read, more, reservation));
-            Box::pin(discard(body)).await;
-            return Err(head.rejected(&error));
-        }
-    }
-    let mut read = if more.is_empty() { read } else { more.freeze() };
-    if read.is_empty() {
-        return Err(missing());
-    }
-    let length = (read.len() >= PREFIX_BYTES).then(|| {
-        read.advance(1);
-        read.get_u32() as usize
-    });
-    match length {
-        Some(length) if length <= read.len() => Ok((read.split_to(length), reservation)),
-        _ => Err(Status::internal("Unexpected EOF decoding stream.")),
-    }
-}
-
-/// Reads and drops the rest of a rejected request. An earlier response would reset the stream, and `h2` closes a
-/// connection on which many frames arrive for reset streams. Clients may also report the reset instead of the status.
-async fn discard(mut body: RequestBody) {
-    let frames = async { while let Ok(Some(_)) = body.data().await {} };
-    // The request is rejected either way.
-    let _ = timeout(DISCARD_TIMEOUT, frames).await;
-}
-
-/// Validates the message prefix before more of the body is read. Returns the message size including the prefix.
-fn check_prefix(mut begun: &[u8], bytes_max: usize) -> Result<usize, Status> {
-    if begun.len() < PREFIX_BYTES {
-        return Ok(PREFIX_BYTES);
-    }
-    match begun.get_u8() {
-        0 => {}
-        1 => {
-            return Err(Status::internal(
-                "protocol error: received message with compressed-flag but no grpc-encoding was specified",
-            ));
-        }
-        flag => {
-            return Err(Status::internal(format!(
-                "protocol error: received message with invalid compression flag: {flag} (valid flags are 0 and 1), \
-                 while sending request"
-            )));
-        }
-    }
-    let length = begun.get_u32() as usize;
-    if length > bytes_max {
-        return Err(grpc_go_errors::larger_than_max(length, bytes_max));
-    }
-    Ok(PREFIX_BYTES + length)
-}
-
-fn missing() -> Status {
-    Status::internal("Missing request message.")
 }

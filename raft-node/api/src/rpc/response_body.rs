@@ -7,8 +7,11 @@
 //! ```
 
 use super::{
+    admission::{Account, Claim, Priority, attach},
+    call::status_of,
+    framing::PREFIX_BYTES,
+    incremental_encoding::{Large, PIECE_BYTES},
     lazy_stream::{LazyStream, Source},
-    request::PREFIX_BYTES,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use http_body::Frame;
@@ -96,8 +99,26 @@ pub(crate) struct Pieces {
 }
 
 impl Pieces {
-    pub(crate) fn new(message: &impl Message) -> Result<Self, Status> {
-        Self::with_others(message, Vec::new(), 0, None)
+    /// Returns the body for a message that is encoded and has its prefix.
+    pub(crate) fn whole(message: Bytes) -> Self {
+        Self {
+            bytes: message.len(),
+            first: Some(message),
+            others: vec::IntoIter::default(),
+            later: None,
+            has_ended: false,
+        }
+    }
+
+    /// Returns the body for a response that was built in memory, and keeps `claim` until it has been sent. A large
+    /// response is encoded incrementally.
+    pub(crate) fn built(response: impl Large, claim: Option<Claim>) -> Result<Self, Status> {
+        let bytes = response.encoded_len();
+        if bytes <= PIECE_BYTES {
+            return Ok(Self::whole(attach(claim, prefixed(&response, 0)?)));
+        }
+        let pieces = response.into_pieces(claim).map(|piece| Ok(vec![piece]));
+        Self::with_others(&(), Vec::new(), bytes, Some(Box::pin(tokio_stream::iter(pieces))))
     }
 
     /// Builds a message from three consecutive sections: `part`, which is encoded here; `others`, which are already
@@ -117,12 +138,6 @@ impl Pieces {
             later,
             has_ended: false,
         })
-    }
-
-    /// Applies `wrap` to the first piece of the message. For a small message, that piece is the whole message.
-    pub(crate) fn map_first(mut self, wrap: fn(Bytes) -> Bytes) -> Self {
-        self.first = self.first.map(wrap);
-        self
     }
 
     fn next_encoded(&mut self) -> Option<Bytes> {
@@ -162,22 +177,43 @@ impl Body for Pieces {
 }
 
 /// A body that encodes each message of a stream on demand and ends with the status trailers.
-struct Messages<S: Source> {
+struct Messages<S: Source, F> {
     source: LazyStream<S>,
+    encode: F,
     has_ended: bool,
 }
 
 impl ResponseBody {
     /// Creates a streaming body from `source`.
     pub(crate) fn stream<S: Source<Item: Message>>(source: S) -> Self {
+        Self::encoded_stream(source, |message| prefixed(&message, 0))
+    }
+
+    /// Creates a streaming body whose large messages are charged to `account`. It fails if there is no memory for one.
+    pub(crate) fn charged_stream<S: Source<Item: Message>>(account: Account, source: S) -> Self {
+        Self::encoded_stream(source, move |message| {
+            let claim = account.try_hold(message.encoded_len(), Priority::High);
+            Ok(attach(
+                claim.map_err(|error| status_of(&error))?,
+                prefixed(&message, 0)?,
+            ))
+        })
+    }
+
+    /// Creates a streaming body from `source`, whose items `encode` converts to messages with their prefix.
+    pub(crate) fn encoded_stream<S: Source>(
+        source: S,
+        encode: impl Fn(S::Item) -> Result<Bytes, Status> + Send + Unpin + 'static,
+    ) -> Self {
         Self::Other(AnyBody::new(Messages {
             source: LazyStream::new(source),
+            encode,
             has_ended: false,
         }))
     }
 }
 
-impl<S: Source<Item: Message>> Body for Messages<S> {
+impl<S: Source, F: Fn(S::Item) -> Result<Bytes, Status> + Unpin> Body for Messages<S, F> {
     type Data = Bytes;
     type Error = Status;
 
@@ -186,7 +222,7 @@ impl<S: Source<Item: Message>> Body for Messages<S> {
             return Poll::Ready(None);
         }
         let message = ready!(Pin::new(&mut self.source).poll_next(cx)).transpose();
-        let status = match message.and_then(|message| message.map(|message| prefixed(&message, 0)).transpose()) {
+        let status = match message.and_then(|message| message.map(&self.encode).transpose()) {
             Ok(Some(message)) => return Poll::Ready(Some(Ok(Frame::data(message)))),
             Ok(None) => Status::ok(""),
             Err(status) => status,

@@ -91,16 +91,19 @@ pub(crate) async fn handle_observe<M: Member>(request: Request<M>) -> Result<Res
     let request: LeaderRequest = decoded(message)?;
     let mut call = head.begin().await?;
     call.caller.principal = call.caller.principal.for_open_stream();
-    let queue = LockQueue::new(&head, &call);
+    let (queue, account) = (LockQueue::new(&head, &call), call.account());
     let tracker = call.into_stream();
-    Ok(ResponseBody::stream(Observer {
-        context: head.context,
-        tracker,
-        queue,
-        name: request.name,
-        leader: None,
-        unsent: VecDeque::new(),
-    }))
+    Ok(ResponseBody::charged_stream(
+        account,
+        Observer {
+            context: head.context,
+            tracker,
+            queue,
+            name: request.name,
+            leader: None,
+            unsent: VecDeque::new(),
+        },
+    ))
 }
 
 struct Observer<M: Member> {

@@ -1,24 +1,28 @@
 //! The KV service. A write is validated and proposed, and its response is the result of applying it. A read waits for a
 //! recent enough view, then runs inline if the data is cached, or else on the blocking pool.
 
-use super::validate::{self, TxnRead};
+use super::{
+    kv_memory::{self, Claimed, Effort, Tail},
+    validate::{self, TxnRead},
+};
 use crate::{
-    limits::RANGE_CHUNK_BYTES,
+    limits::{RANGE_CHUNK_BYTES, RESPONSE_STEP_TIMEOUT},
     member::Member,
     rpc::{
+        admission::{Account, Claim, Kind, Priority, attach},
         call::{Context, catch_up, may_be_stale},
         caller::Caller,
         counters::CallTracker,
         lazy_stream::{LazyStream, Source},
-        request::{Request, decoded},
-        response_body::{Pieces, ResponseBody},
-        response_budget,
+        request::Request,
+        response_body::{Pieces, ResponseBody, prefixed},
         response_header::{filled, header},
     },
     tracing,
 };
-use ::kv::{EncodedRange, RangeChunks, RangeTail, Response as Applied, View, engine::Engine};
+use ::kv::{EncodedRange, RangeChunks, RangeTail, Response as Applied, View};
 use bytes::Bytes;
+use prost::Message;
 use proto::{
     Error, KeyRange, ReplicatedTxn,
     etcdserverpb::{
@@ -27,19 +31,16 @@ use proto::{
     },
     node::{Command, command::Op},
 };
-use std::{pin::Pin, sync::Arc};
-use tokio::{
-    sync::{Semaphore, SemaphorePermit},
-    time::timeout_at,
-};
+use std::sync::Arc;
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 /// Handles `Range`. Records are encoded as they are read, and the start of a large response is sent while the rest is
 /// still being read.
 pub(crate) async fn handle_range<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
-    let request: RangeRequest = decoded(message)?;
     let mut call = head.begin().await?;
+    let request = call.decode(|| RangeRequest::decode(message))?;
     let member = &*head.context.member;
     if !request.serializable && member.is_learner() {
         // This member may have just been promoted without knowing it yet, so catch up before rejecting the read.
@@ -52,78 +53,77 @@ pub(crate) async fn handle_range<M: Member>(request: Request<M>) -> Result<Respo
     let result = match checked_view(member, &request, &call.caller).await {
         Ok(view) => {
             call.start_range_read();
-            range_with_permit(member, view, request, &call.caller).await
+            range_encoded(member, view, request, (call.account(), call.caller.deadline)).await
         }
         Err(error) => Err(error),
     };
-    let (range, _permit) = call.end(result)?;
+    let tail = result.as_ref().ok().and_then(|(range, _)| range.tail.as_ref());
+    let (tail_bytes, account) = (tail.map_or(0, RangeTail::bytes), tail.map(|_| call.account()));
+    let (mut range, claim) = call.end(result)?;
+    range.rest.header = Some(filled(member, range.rest.header));
     if range.pieces.is_empty() && range.tail.is_none() {
-        return response_budget::body(range.rest).map(ResponseBody::Pieces);
+        return Pieces::built(range.rest, claim).map(ResponseBody::Pieces);
     }
-    let tail_bytes = range.tail.as_ref().map_or(0, RangeTail::bytes);
-    let tail = range
-        .tail
-        .map(|rows| LazyStream::new(Tail::new(head.context.member, rows)));
-    let tail = tail.map(|tail| Box::pin(tail) as _);
-    Pieces::with_others(&range.rest, range.pieces, tail_bytes, tail).map(ResponseBody::Pieces)
+    let tail = range.tail.zip(account);
+    let tail =
+        tail.map(|(rows, account)| Box::pin(LazyStream::new(Tail::new(head.context.member, account, rows))) as _);
+    let pieces = kv_memory::attach_to_last(claim, range.pieces);
+    Pieces::with_others(&range.rest, pieces, tail_bytes, tail).map(ResponseBody::Pieces)
 }
 
 /// Handles `RangeStream`.
 pub(crate) async fn handle_range_stream<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
-    let request = decoded(message)?;
-    let call = head.begin().await?;
+    let mut call = head.begin().await?;
+    let request = call.decode(|| RangeRequest::decode(message))?;
     let _step = call.caller.trace.step(|| tracing::of_range_stream(&request));
     head.context.counters.read_ranges(1);
-    let range = match range_stream(&*head.context.member, request, &call.caller).await {
-        Ok(chunks) => Some(chunks),
+    let account = call.account();
+    let (range, sorted) = match range_stream(&*head.context.member, request, &call.caller, account.clone()).await {
+        Ok((chunks, sorted)) => (Some(chunks), sorted),
         Err(error) => return Err(call.refuse(&error)),
     };
     let tracker = call.into_stream();
-    Ok(ResponseBody::stream(Chunks {
+    let chunks = Chunks {
         context: head.context,
         tracker,
         range,
-    }))
+        account,
+        sorted,
+    };
+    let encode = |(chunk, claim)| Ok(attach(claim, prefixed(&chunk, 0)?));
+    Ok(ResponseBody::encoded_stream(chunks, encode))
 }
 
-/// Handles `Txn`. The transaction's nesting depth is checked before decoding.
+/// Handles `Txn`.
 pub(crate) async fn handle_txn<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
-    let request = proto::decode_txn(message).map_err(|error| Status::internal(error.to_string()))?;
     let mut call = head.begin().await?;
-    let (member, counters) = (&*head.context.member, &head.context.counters);
-    let mut permit = None;
-    let result = match request {
-        Ok(request) if validate::txn_read(&request) == TxnRead::No => txn(member, request, &call.caller).await,
+    let (member, account) = (&*head.context.member, call.account());
+    let result = match call.decode(|| proto::decode_txn(message))? {
+        Ok(request) if validate::txn_read(&request) == TxnRead::No => {
+            write_txn(member, request, &call.caller, &account).await
+        }
         Ok(request) => {
             call.mark_read_only();
-            match response_budget::permit_for_txn(&request, member.limits().memory, call.caller.deadline).await {
-                Ok(found) => {
-                    permit = found;
-                    let result = txn(member, request, &call.caller).await;
-                    result.inspect(|reply| counters.read_ranges(reply.responses.len()))
-                }
-                Err(error) => Err(error),
-            }
+            let result = read_txn(member, request, &call.caller, account).await;
+            result.inspect(|(reply, _)| head.context.counters.read_ranges(reply.responses.len()))
         }
         Err(error) => Err(error),
     };
-    let pieces = response_budget::body(call.end(result)?)?;
-    Ok(ResponseBody::Pieces(if permit.is_some() {
-        pieces.map_first(response_budget::track_unsent)
-    } else {
-        pieces
-    }))
+    let (reply, claim) = call.end(result)?;
+    Pieces::built(reply, claim).map(ResponseBody::Pieces)
 }
 
 /// Handles `DeleteRange`. A response with many previous values is encoded incrementally as it is sent.
 pub(crate) async fn handle_delete_range<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
-    let request = decoded(message)?;
-    let call = head.begin().await?;
-    let result = delete_range(&*head.context.member, request, &call.caller).await;
-    response_budget::body(call.end(result)?).map(ResponseBody::Pieces)
+    let mut call = head.begin().await?;
+    let op = Op::DeleteRange(call.decode(|| DeleteRangeRequest::decode(message))?);
+    let member = &*head.context.member;
+    let result = write_charged(member, op, &call.caller, &call.account()).await;
+    let (applied, claim) = call.end(result)?;
+    Pieces::built(delete_response(member, applied), claim).map(ResponseBody::Pieces)
 }
 
 pub async fn put<M: Member>(member: &M, request: PutRequest, caller: &Caller) -> Result<PutResponse, Error> {
@@ -141,11 +141,16 @@ pub async fn delete_range<M: Member>(
     request: DeleteRangeRequest,
     caller: &Caller,
 ) -> Result<DeleteRangeResponse, Error> {
-    match write(member, Op::DeleteRange(request), caller).await? {
-        Applied::DeleteRange(reply) => Ok(DeleteRangeResponse {
+    let applied = write(member, Op::DeleteRange(request), caller).await?;
+    Ok(delete_response(member, applied))
+}
+
+fn delete_response<M: Member>(member: &M, applied: Applied) -> DeleteRangeResponse {
+    match applied {
+        Applied::DeleteRange(reply) => DeleteRangeResponse {
             header: Some(filled(member, reply.header)),
             ..reply
-        }),
+        },
         other => panic!("a delete was applied as {other:?}"),
     }
 }
@@ -163,41 +168,71 @@ pub async fn compact<M: Member>(
     }
 }
 
+/// Runs a transaction of a lock or an election, which writes and reads single keys.
 pub async fn txn<M: Member>(member: &M, request: TxnRequest, caller: &Caller) -> Result<TxnResponse, Error> {
-    txn_with(member, request, caller, None).await
+    let applied = write(member, Op::Txn(ReplicatedTxn::new(request)?), caller).await?;
+    Ok(txn_response(member, applied))
 }
 
-/// Runs a transaction. A read-only transaction whose response may be large holds one of `permits` while it reads.
-pub(crate) async fn txn_with<M: Member>(
+async fn write_txn<M: Member>(
     member: &M,
     request: TxnRequest,
     caller: &Caller,
-    permits: Option<&Semaphore>,
-) -> Result<TxnResponse, Error> {
-    let read = validate::txn_read(&request);
-    if read == TxnRead::No {
-        let request = ReplicatedTxn::new(request)?;
-        return match write(member, Op::Txn(request), caller).await? {
-            Applied::Txn(reply) => Ok(TxnResponse {
-                header: Some(filled(member, reply.header)),
-                ..reply
-            }),
-            other => panic!("a transaction was applied as {other:?}"),
-        };
+    account: &Account,
+) -> Result<Claimed<TxnResponse>, Error> {
+    let (applied, claim) = write_charged(member, Op::Txn(ReplicatedTxn::new(request)?), caller, account).await?;
+    Ok((txn_response(member, applied), claim))
+}
+
+fn txn_response<M: Member>(member: &M, applied: Applied) -> TxnResponse {
+    match applied {
+        Applied::Txn(reply) => TxnResponse {
+            header: Some(filled(member, reply.header)),
+            ..reply
+        },
+        other => panic!("a transaction was applied as {other:?}"),
     }
+}
+
+/// Runs a read-only transaction.
+pub(crate) async fn read_txn<M: Member>(
+    member: &M,
+    request: TxnRequest,
+    caller: &Caller,
+    account: Account,
+) -> Result<Claimed<TxnResponse>, Error> {
     ::kv::check_txn(&request, member.limits().max_txn_ops)?;
-    let view = if read == TxnRead::Linearizable {
+    let view = if validate::txn_read(&request) == TxnRead::Linearizable {
         member.read_index(caller.deadline).await?
     } else {
         member.settled_view(caller.deadline).await?
     };
     view.auth().may_txn(&caller.principal, &request)?;
-    let _permit = acquire(permits.filter(|_| response_budget::has_large_range(&request)), caller).await?;
-    let reply = member.blocking(move || view.txn_read_only(&request)).await??;
-    Ok(TxnResponse {
-        header: Some(filled(member, reply.header)),
-        ..reply
+    let (payer, effort) = ((account, caller.deadline), Effort::of_txn(&request));
+    let (mut reply, claim) = kv_memory::read(member, payer, effort, move |reserve| {
+        view.txn_metered(&request, reserve)
     })
+    .await?;
+    reply.header = Some(filled(member, reply.header));
+    Ok((reply, claim))
+}
+
+/// Runs a write like [`write`], and charges its response to `account`.
+pub(crate) async fn write_charged<M: Member>(
+    member: &M,
+    op: Op,
+    caller: &Caller,
+    account: &Account,
+) -> Result<Claimed<Applied>, Error> {
+    let ranges = kv_memory::returned_ranges(&op);
+    let is_valid = || validate::validity(member.limits(), &op).is_ok() && authorize(member, &op, caller).is_ok();
+    let mut reserved = None;
+    if !ranges.is_empty() && is_valid() {
+        reserved = Some(Box::pin(kv_memory::reserve(member, ranges, (account, caller.deadline))).await?);
+    }
+    let applied = write(member, op, caller).await?;
+    let claim = account.hold_applied(&applied, reserved)?;
+    Ok((applied, claim))
 }
 
 /// Authorizes, validates and proposes one write, and returns the result of applying it.
@@ -232,81 +267,63 @@ pub fn checked_command<M: Member>(member: &M, op: Op, caller: &Caller) -> Result
         client: caller.client.clone(),
     };
     validate::quota(member, &command)?;
-    validate::validity(member.limits(), &command)?;
+    command
+        .op
+        .iter()
+        .try_for_each(|op| validate::validity(member.limits(), op))?;
     validate::size(member.limits(), &command)?;
     Ok(command)
 }
 
+/// Reads a range for a lock or an election, which has at most one key.
 pub async fn range<M: Member>(member: &M, request: RangeRequest, caller: &Caller) -> Result<RangeResponse, Error> {
-    range_with(member, request, caller, None).await
-}
-
-/// Reads a range. If the response may be large, holds one of `permits` during the read.
-pub(crate) async fn range_with<M: Member>(
-    member: &M,
-    request: RangeRequest,
-    caller: &Caller,
-    permits: Option<&Semaphore>,
-) -> Result<RangeResponse, Error> {
     let view = checked_view(member, &request, caller).await?;
-    let _permit = acquire(permits.filter(|_| response_budget::may_be_large(&request)), caller).await?;
-    let result = match view.range_cached(&request) {
+    let mut reply = match view.range_cached(&request) {
         Some(result) => result,
-        None if is_lookup(&request) => member.look_up(move || view.range(&request)).await?,
+        None if Effort::of_range(&request) == Effort::Lookup => member.look_up(move || view.range(&request)).await?,
         None => member.blocking(move || view.range(&request)).await?,
-    };
-    let reply = result?;
-    Ok(RangeResponse {
-        header: Some(filled(member, reply.header)),
-        ..reply
-    })
+    }?;
+    reply.header = Some(filled(member, reply.header));
+    Ok(reply)
 }
 
-async fn acquire<'a>(permits: Option<&'a Semaphore>, caller: &Caller) -> Result<Option<SemaphorePermit<'a>>, Error> {
-    let Some(permits) = permits else { return Ok(None) };
-    let permit = timeout_at(caller.deadline, permits.acquire()).await;
-    permit.map(Result::ok).map_err(|_| Error::RequestTooManyRequests)
-}
-
-/// Reads a range within the `response_budget`. If a large response must be built in full, waits for a permit first and
-/// counts the response toward the unsent bytes.
-async fn range_with_permit<M: Member>(
+/// Reads a range into memory, and charges it to `account`.
+pub(crate) async fn range_charged<M: Member>(
     member: &M,
-    view: Arc<View<M::Engine>>,
     request: RangeRequest,
     caller: &Caller,
-) -> Result<(EncodedRange<M::Engine>, Option<response_budget::Permit>), Error> {
-    let permit = response_budget::permit_for_range(&request, member.limits().memory, caller.deadline).await?;
-    let mut range = range_encoded(member, view, request).await?;
-    if permit.is_some() {
-        range.pieces = range.pieces.into_iter().map(response_budget::track_unsent).collect();
-    }
-    Ok((range, permit))
+    account: Account,
+) -> Result<Claimed<RangeResponse>, Error> {
+    let view = checked_view(member, &request, caller).await?;
+    let (mut reply, claim) = if let Some(cached) = kv_memory::cached(&view, &request, &account)? {
+        cached
+    } else {
+        let (payer, effort) = ((account, caller.deadline), Effort::of_range(&request));
+        kv_memory::read(member, payer, effort, move |reserve| {
+            view.range_metered(&request, reserve)
+        })
+        .await?
+    };
+    reply.header = Some(filled(member, reply.header));
+    Ok((reply, claim))
 }
 
 /// Reads a range and encodes its records as they are read.
-pub async fn range_encoded<M: Member>(
+async fn range_encoded<M: Member>(
     member: &M,
     view: Arc<View<M::Engine>>,
     request: RangeRequest,
-) -> Result<EncodedRange<M::Engine>, Error> {
-    let mut range = match view.range_cached(&request) {
-        Some(reply) => EncodedRange {
-            rest: reply?,
-            pieces: Vec::new(),
-            tail: None,
-        },
-        None if is_lookup(&request) => member.look_up(move || view.range_encoded(&request)).await??,
-        None => member.blocking(move || view.range_encoded(&request)).await??,
-    };
-    range.rest.header = Some(filled(member, range.rest.header));
-    Ok(range)
-}
-
-/// Returns whether `request` reads a single key at the latest revision, which touches only a few blocks. Historical
-/// reads do not qualify, because they may walk through any number of versions.
-fn is_lookup(request: &RangeRequest) -> bool {
-    request.range_end.is_empty() && request.revision == 0
+    payer: (Account, Instant),
+) -> Result<Claimed<EncodedRange<M::Engine>>, Error> {
+    if let Some((rest, claim)) = kv_memory::cached(&view, &request, &payer.0)? {
+        let (pieces, tail) = (Vec::new(), None);
+        return Ok((EncodedRange { rest, pieces, tail }, claim));
+    }
+    let effort = Effort::of_range(&request);
+    kv_memory::read(member, payer, effort, move |reserve| {
+        view.range_encoded(&request, reserve)
+    })
+    .await
 }
 
 /// Validates and authorizes a range request, and returns a view that is recent enough for it.
@@ -330,107 +347,73 @@ async fn range_stream<M: Member>(
     member: &M,
     request: RangeRequest,
     caller: &Caller,
-) -> Result<RangeChunks<M::Engine>, Error> {
+    account: Account,
+) -> Result<Claimed<RangeChunks<M::Engine>>, Error> {
     ::kv::check_range_stream(&request)?;
     let view = checked_view(member, &request, caller).await?;
-    member.blocking(move || view.range_chunks(request)).await?
-}
-
-/// The remaining records of a large response. At most one batch is read ahead while the previous batch is sent, which
-/// bounds the memory held for a stalled client. Read-ahead is disabled while many large responses are in flight.
-pub struct Tail<M: Member> {
-    member: Arc<M>,
-    /// The next batch of records. `None` after the last batch.
-    next: Option<Next<M::Engine>>,
-}
-
-enum Next<E: Engine> {
-    Rows(Box<RangeTail<E>>),
-    Batch(Batch<E>),
-}
-
-/// A pending read of one batch. It yields the remaining range and the encoded pieces.
-type Batch<E> = Pin<Box<dyn Future<Output = Result<(RangeTail<E>, Vec<Bytes>), Error>> + Send>>;
-
-impl<M: Member> Tail<M> {
-    /// Starts reading `rows`.
-    pub fn new(member: Arc<M>, rows: RangeTail<M::Engine>) -> Self {
-        let next = next(&*member, rows);
-        Self { member, next }
-    }
-}
-
-fn next<M: Member>(member: &M, rows: RangeTail<M::Engine>) -> Option<Next<M::Engine>> {
-    (rows.bytes() > 0).then(|| {
-        if rows.is_one_of_many() {
-            Next::Rows(Box::new(rows))
-        } else {
-            Next::Batch(read_batch(member, rows))
-        }
+    let (payer, effort) = ((account, caller.deadline), Effort::of_range(&request));
+    kv_memory::read(member, payer, effort, move |reserve| {
+        view.range_chunks_metered(request.clone(), reserve)
     })
-}
-
-fn read_batch<M: Member>(member: &M, mut rows: RangeTail<M::Engine>) -> Batch<M::Engine> {
-    Box::pin(member.blocking(move || {
-        let pieces = rows.next_pieces();
-        (rows, pieces)
-    }))
-}
-
-impl<M: Member> Source for Tail<M> {
-    type Item = Vec<Bytes>;
-
-    async fn next(&mut self) -> Option<Result<Vec<Bytes>, Status>> {
-        let batch = match self.next.take()? {
-            Next::Rows(rows) => read_batch(&*self.member, *rows),
-            Next::Batch(batch) => batch,
-        };
-        match batch.await {
-            Ok((rows, pieces)) => {
-                self.next = next(&*self.member, rows);
-                Some(Ok(pieces))
-            }
-            // Part of the response has already been sent, so the only way to report the error is to abort the stream.
-            Err(error) => Some(Err(Status::new(Code::from_i32(error.code() as i32), error.text()))),
-        }
-    }
+    .await
 }
 
 /// The response messages of a `RangeStream`. Only the last message has a header with the IDs and the revision.
-pub struct Chunks<M: Member> {
+struct Chunks<M: Member> {
     context: Context<M>,
     tracker: CallTracker,
     range: Option<RangeChunks<M::Engine>>,
+    account: Account,
+    /// The memory of a range that had to be sorted first.
+    sorted: Option<Claim>,
+}
+
+impl<M: Member> Chunks<M> {
+    /// Waits for memory, and reads the next chunk. Returns `None` after the last one.
+    async fn read(&mut self, mut chunks: RangeChunks<M::Engine>) -> Result<Option<Claimed<RangeResponse>>, Error> {
+        let member = &self.context.member;
+        let mut claim = self.account.claim(Kind::Responses);
+        // The last pair of a chunk can be as large as a request.
+        let bytes = RANGE_CHUNK_BYTES + member.limits().max_request_bytes;
+        let priority = if self.sorted.is_some() {
+            Priority::High
+        } else {
+            Priority::Normal
+        };
+        claim
+            .grow(bytes, priority, Instant::now() + RESPONSE_STEP_TIMEOUT)
+            .await?;
+        let read = move || {
+            let chunk = chunks.next_chunk(RANGE_CHUNK_BYTES);
+            (chunks, chunk, claim)
+        };
+        let (chunks, chunk, claim) = member.blocking(read).await?;
+        self.range = Some(chunks);
+        let Some(chunk) = chunk.transpose()? else {
+            return Ok(None);
+        };
+        let claim = claim.finish(chunk.encoded_len());
+        Ok(Some((chunk, claim)))
+    }
 }
 
 impl<M: Member> Source for Chunks<M> {
-    type Item = RangeStreamResponse;
+    type Item = Claimed<RangeStreamResponse>;
 
-    async fn next(&mut self) -> Option<Result<RangeStreamResponse, Status>> {
-        let mut chunks = self.range.take()?;
-        let member = &self.context.member;
-        let read = move || {
-            let chunk = chunks.next_chunk(RANGE_CHUNK_BYTES);
-            (chunks, chunk)
-        };
-        let chunk = match member.blocking(read).await {
-            Ok((chunks, chunk)) => {
-                self.range = Some(chunks);
-                chunk
-            }
-            Err(error) => Some(Err(error)),
-        };
-        match chunk {
+    async fn next(&mut self) -> Option<Result<Self::Item, Status>> {
+        let chunks = self.range.take()?;
+        match self.read(chunks).await.transpose() {
             None => {
                 self.tracker.end(Code::Ok);
                 None
             }
-            Some(Ok(mut reply)) => {
+            Some(Ok((mut reply, claim))) => {
                 self.tracker.sent(1, 0);
-                reply.header = reply.header.map(|from_state| header(&**member, from_state.revision));
-                Some(Ok(RangeStreamResponse {
-                    range_response: Some(reply),
-                }))
+                reply.header = reply
+                    .header
+                    .map(|from_state| header(&*self.context.member, from_state.revision));
+                let range_response = Some(reply);
+                Some(Ok((RangeStreamResponse { range_response }, claim)))
             }
             Some(Err(error)) => {
                 let status = self.context.status(&error);

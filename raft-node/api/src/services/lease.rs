@@ -17,7 +17,7 @@ use proto::{
 };
 use replica::LEASE_UNDECIDED;
 use tokio::time::Instant;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 use super::kv::write;
 use crate::{
@@ -27,9 +27,8 @@ use crate::{
         call::Context,
         caller::Caller,
         counters::CallTracker,
-        grpc_go_errors::grpc_go_status,
         lazy_stream::Source,
-        request::Request,
+        request::{Messages, Request},
         response_body::ResponseBody,
         response_header::{filled, header},
         stream_shutdown::StreamShutdown,
@@ -170,7 +169,7 @@ pub struct KeepAlives<M: Member> {
     tracker: CallTracker,
     principal: Principal,
     trace: Trace,
-    requests: Streaming<LeaseKeepAliveRequest>,
+    requests: Messages<LeaseKeepAliveRequest>,
     shutdown: StreamShutdown,
     /// Unsent responses of the last round.
     unsent: VecDeque<LeaseKeepAliveResponse>,
@@ -272,7 +271,7 @@ impl<M: Member> KeepAlives<M> {
         match request {
             Ok(Some(request)) => ids.push(request.id),
             Ok(None) => self.end = Some(Ok(())),
-            Err(status) => self.end = Some(Err(grpc_go_status(status))),
+            Err(status) => self.end = Some(Err(status)),
         }
     }
 }

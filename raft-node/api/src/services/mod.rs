@@ -6,6 +6,7 @@
 //!   follow, history, overview, recovery, usage, zones       Dipper's own services
 //!
 //!   snapshot     Maintenance.Snapshot
+//!   kv_memory    runs KV reads and writes within the memory for their responses
 //!   validate     quota, validity and size checks before a write is proposed
 //!   lock_queue   the queue behind locks and elections
 //!   membership   membership changes, for the Cluster service and for background tasks
@@ -17,6 +18,7 @@ pub(crate) mod election;
 pub(crate) mod follow;
 pub(crate) mod history;
 pub(crate) mod kv;
+pub(crate) mod kv_memory;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod lock_queue;

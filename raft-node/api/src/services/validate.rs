@@ -29,11 +29,11 @@ pub fn quota<M: Member>(member: &M, command: &Command) -> Result<(), Error> {
 }
 
 /// Rejects a malformed put, delete or transaction. Other operations need no validation here.
-pub fn validity(limits: &Limits, command: &Command) -> Result<(), Error> {
-    match &command.op {
-        Some(Op::Put(request)) => kv::check_put(request),
-        Some(Op::DeleteRange(request)) => kv::check_delete(request),
-        Some(Op::Txn(request)) => kv::check_txn(request, limits.max_txn_ops),
+pub fn validity(limits: &Limits, op: &Op) -> Result<(), Error> {
+    match op {
+        Op::Put(request) => kv::check_put(request),
+        Op::DeleteRange(request) => kv::check_delete(request),
+        Op::Txn(request) => kv::check_txn(request, limits.max_txn_ops),
         _ => Ok(()),
     }
 }

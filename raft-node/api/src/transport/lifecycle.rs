@@ -64,7 +64,7 @@ pub(super) async fn serve<M: Member>(
     };
     // `FuturesUnordered` polls `close` only after it was woken, so that requests do not pay for its locks.
     let mut close = FuturesUnordered::from_iter([close]);
-    let socket = connection.socket();
+    let (socket, memory) = (connection.socket(), router.memory());
     let served = http.serve_connection_with_upgrades(TokioIo::new(connection), router);
     let mut served = Box::pin(served.into_owned());
     // Connection errors are ignored: each request and stream has recorded its own outcome.
@@ -76,7 +76,9 @@ pub(super) async fn serve<M: Member>(
         }
         drop(served.await);
     };
-    socket.drive(FairScheduler::new(served)).await;
+    memory
+        .evict_if_stalled(&socket, socket.drive(FairScheduler::new(served)))
+        .await;
 }
 
 /// Waits until a drained member may serve a new connection.

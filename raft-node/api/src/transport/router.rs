@@ -6,6 +6,7 @@ use crate::{
     limits::{FOLLOW_REQUEST_BYTES_MAX, GRPC_OVERHEAD_BYTES},
     member::Member,
     rpc::{
+        admission::ConnectionMemory,
         call::Context,
         grpc_go_errors,
         request::Request,
@@ -88,7 +89,12 @@ impl<M: Member> RequestRouter<M> {
         (self.context.client, self.context.certificate_user, self.is_plain) = (client, user, is_plain);
         self.context.client_name = usage::client_label(client).into();
         (self.context.generation, self.client_mark) = (generation, client_mark);
+        self.context.memory = self.context.memory.admission.connect();
         self
+    }
+
+    pub(super) fn memory(&self) -> Arc<ConnectionMemory> {
+        Arc::clone(&self.context.memory)
     }
 
     pub(super) fn member(&self) -> &Arc<M> {

@@ -21,7 +21,7 @@ use crate::{
         RESET_STREAMS_MAX, STREAM_WINDOW_BYTES,
     },
     member::{Limits, Member},
-    rpc::{call::Context, counters::RpcCounters},
+    rpc::{admission::Admission, call::Context, counters::RpcCounters},
     tls::{Accepted, Acceptor, Listener},
     web::origin_checks::Web,
 };
@@ -116,6 +116,7 @@ pub fn serve<M: Member>(
         client_name: Bytes::new(),
         usage_record: None,
         generation: Generation::EXEMPT,
+        memory: Admission::new(member.limits()).connect(),
     };
     let mut handles = Vec::new();
     let mut workers = Vec::new();

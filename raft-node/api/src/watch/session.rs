@@ -28,9 +28,9 @@ use crate::{
     rpc::{
         call::Context,
         counters::CallTracker,
-        grpc_go_errors::{self, grpc_go_status},
+        grpc_go_errors,
         lazy_stream::Source,
-        request::Request,
+        request::{Messages, Request},
         response_body::ResponseBody,
         response_header::header,
         stream_shutdown::StreamShutdown,
@@ -48,7 +48,7 @@ use std::{
     sync::Arc,
 };
 use tokio::time::sleep;
-use tonic::{Status, Streaming, body::Body};
+use tonic::{Status, body::Body};
 
 /// The watch id of a response that refers to no single watch: a failed creation, or stream-wide progress.
 const NO_WATCH: i64 = -1;
@@ -81,7 +81,7 @@ pub struct Session<M: Member> {
     tracker: CallTracker,
     trace: Trace,
     /// The client's request stream. `None` once the client has half-closed it, which does not cancel its watches.
-    requests: Option<Streaming<WatchRequest>>,
+    requests: Option<Messages<WatchRequest>>,
     shutdown: StreamShutdown,
     auth: WatchAuth,
     /// The number of streams that were open when this stream opened. Used to stagger the streams' timers.
@@ -127,7 +127,7 @@ impl<M: Member> Session<M> {
     fn new(
         context: Context<M>,
         (tracker, trace): (CallTracker, Trace),
-        requests: Streaming<WatchRequest>,
+        requests: Messages<WatchRequest>,
         (shutdown, auth): (StreamShutdown, WatchAuth),
     ) -> Self {
         context.member.watchers().stream_opened();
@@ -164,7 +164,7 @@ impl<M: Member> Session<M> {
             request = request => match request {
                 Ok(Some(request)) => self.take_request(request),
                 Ok(None) => self.requests = None,
-                Err(status) => return Err(grpc_go_status(status)),
+                Err(status) => return Err(status),
             },
             () = self.stream.woken() => {}
             () = &mut self.progress.timer => self.send_due_progress(),
@@ -432,7 +432,7 @@ impl PageKey {
     }
 }
 
-async fn next_request(requests: &mut Option<Streaming<WatchRequest>>) -> Result<Option<WatchRequest>, Status> {
+async fn next_request(requests: &mut Option<Messages<WatchRequest>>) -> Result<Option<WatchRequest>, Status> {
     match requests {
         Some(requests) => requests.message().await,
         None => std::future::pending().await,

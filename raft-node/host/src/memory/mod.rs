@@ -29,7 +29,7 @@ impl MemoryBudget {
     }
 
     /// Returns the default budget, which is half of the usable memory beyond the overhead. The other half is for
-    /// connections, watches, leases, copies of the requests in progress and the kernel's page cache.
+    /// large responses, connections, watches, leases and the kernel's page cache.
     pub fn detect() -> Self {
         Self::new(usable_bytes().saturating_sub(Self::OVERHEAD_BYTES) / 2).unwrap_or(Self::MIN)
     }
@@ -47,12 +47,17 @@ impl MemoryBudget {
         RocksOptions::default().memtable_bytes.min(self.0 / 32)
     }
 
-    /// Returns the limit on the total size of the requests in progress.
+    /// Returns the memory for one user's requests in progress. All users together get twice as much.
     pub fn request_bytes(self) -> usize {
         self.0 / 8
     }
 
-    /// Returns the limit on the total size of unsent responses.
+    /// Returns the maximum memory of a response that is built in full before it is sent.
+    pub fn built_response_bytes(self) -> usize {
+        self.0 / 2
+    }
+
+    /// Returns the size of the buffers of responses that are encoded while they are sent.
     pub fn response_bytes(self) -> usize {
         (self.0 / 16).min(512 << 20)
     }
@@ -64,6 +69,7 @@ impl MemoryBudget {
         StoreOptions {
             event_cache_bytes: options.event_cache_bytes.min(rest / 3 * 2),
             read_buffer_bytes: options.read_buffer_bytes.min(self.response_bytes()),
+            response_bytes_max: options.response_bytes_max.min(self.built_response_bytes()),
             write_bytes_max: options.write_bytes_max.min(self.0 / 32),
             ..options.with_key_cache_bytes(rest / 3)
         }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   POST /v3/kv/put {"key":"Zm9v","value":"YmFy"}
-//!       JSON objects -> gRPC messages -> the regular RPC handler -> gRPC messages -> JSON
+//!       JSON objects -> the regular RPC handler -> gRPC messages -> JSON
 //!
 //!   one message     200 {"header":{...}}                400 {"code":3,"message":"etcdserver: key is not provided"}
 //!   a stream        200 {"result":{...}}                one line per message, sent as it is produced
@@ -12,10 +12,9 @@
 //! The same paths are available over WebSocket (see `websocket`). Paths, status codes and field names match etcd's.
 //! Origin and host checks are in `web/origin_checks.rs`.
 //!
-//! `objects` splits a request body into JSON objects, and `json` converts between JSON and protobuf.
+//! `rpc/message_reader.rs` reads the JSON objects of a request, and `translator` converts the response.
 
-mod json;
-mod objects;
+mod translator;
 mod websocket;
 
 use crate::{
@@ -23,24 +22,25 @@ use crate::{
     limits::GATEWAY_RESPONSE_BYTES_MAX,
     member::Member,
     rpc::{
-        call::Context,
+        admission::Account,
+        call::{Context, token_of},
         lazy_stream::{LazyStream, Source},
-        request::{Raw, Request},
+        request::Request,
         response_body::{HttpResponse, ResponseBody},
         table::Rpc,
     },
 };
 use bytes::Bytes;
+use http_body::Body as _;
 use hyper::body::Incoming;
-use json::Descriptors;
-use objects::Objects;
-use std::sync::Arc;
+use std::{future::poll_fn, pin::Pin};
 use tonic::{
-    Code, Status, Streaming,
+    Code, Status,
     body::Body,
     codegen::http::{self, HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header},
     metadata::MetadataMap,
 };
+pub use translator::{Pause, Translator};
 
 /// Path prefixes of the gateway. `/v3beta/` is for clients written for etcd 3.3.
 const ROOTS: [&str; 2] = ["/v3/", "/v3beta/"];
@@ -100,20 +100,11 @@ async fn call_rpc<M: Member>(
     body: Body,
     bytes_max: usize,
 ) -> HttpResponse {
-    let member = Arc::clone(&context.member);
-    let descriptors = Descriptors::of(rpc);
-    let objects = Objects::new(
-        Arc::clone(&member),
-        body,
-        descriptors.input.clone(),
-        rpc.has_request_stream(),
-        bytes_max,
-    );
-    let messages = Body::new(axum::body::Body::from_stream(LazyStream::new(objects)));
-    let request = |context| Request::translated(rpc, context, metadata, messages, bytes_max);
+    let account = account(&context, &metadata);
+    let request = |context| Request::json(rpc, context, metadata, body, bytes_max);
     // The handler is infallible: it reports errors in the gRPC status.
     let Ok(reply) = dispatch(rpc, context, request).await;
-    match to_json_response(member, rpc, descriptors, reply).await {
+    match to_json_response(rpc, account, reply).await {
         Ok(reply) => reply,
         Err(status) if rpc.has_response_stream() => {
             let body = axum::body::Body::from(error_line(&status));
@@ -121,6 +112,11 @@ async fn call_rpc<M: Member>(
         }
         Err(status) => error_response(&status),
     }
+}
+
+/// Returns the account for the text of a request and of its response. Invalid credentials count as none.
+fn account<M: Member>(context: &Context<M>, metadata: &MetadataMap) -> Account {
+    context.account(&context.principal(token_of(metadata)).unwrap_or_default().name)
 }
 
 /// Builds the RPC metadata from the authorization, timeout and tracing headers, and from all `grpc-metadata-*` headers.
@@ -143,12 +139,7 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
 }
 
 /// Converts a gRPC response to a gateway response.
-async fn to_json_response<M: Member>(
-    member: Arc<M>,
-    rpc: Rpc,
-    descriptors: Descriptors,
-    reply: HttpResponse,
-) -> Result<HttpResponse, Status> {
+async fn to_json_response(rpc: Rpc, account: Account, reply: HttpResponse) -> Result<HttpResponse, Status> {
     let (parts, body) = reply.into_parts();
     if let Some(status) = Status::from_header_map(&parts.headers).filter(|status| status.code() != Code::Ok) {
         return Err(status);
@@ -156,27 +147,21 @@ async fn to_json_response<M: Member>(
     if body.bytes() > GATEWAY_RESPONSE_BYTES_MAX as u64 {
         return Err(too_large(rpc));
     }
-    let mut messages = Streaming::new_response(Raw, body, StatusCode::OK, None, Some(usize::MAX));
-    // As in etcd, a stream that fails before its first message gets an HTTP error status.
-    let first = messages.message().await?;
-    if !rpc.has_response_stream() {
-        let message = first.ok_or_else(|| Status::internal("the RPC ended without a response"))?;
-        return Ok(json_reply(
-            StatusCode::OK,
-            Body::new(axum::body::Body::from(descriptors.json(&*member, message).await?)),
-        ));
-    }
-    let lines = Lines {
-        member,
-        descriptors,
-        first,
-        messages,
+    let mut text = Text {
+        body,
+        translator: Translator::new(rpc),
+        account,
+        is_stream: rpc.has_response_stream(),
+        first: None,
         has_ended: false,
     };
-    Ok(json_reply(
-        StatusCode::OK,
-        Body::new(axum::body::Body::from_stream(LazyStream::new(lines))),
-    ))
+    // As in etcd, a stream that fails before its first message gets an HTTP error status.
+    let body = match text.read().await? {
+        None if !text.is_stream => return Err(Status::internal("the RPC ended without a response")),
+        Some(whole) if text.has_ended => axum::body::Body::from(whole),
+        first => axum::body::Body::from_stream(LazyStream::new(Text { first, ..text })),
+    };
+    Ok(json_reply(StatusCode::OK, Body::new(body)))
 }
 
 /// Returns the status for a response that is too large to translate. The RPC has already succeeded.
@@ -190,44 +175,61 @@ fn too_large(rpc: Rpc) -> Status {
     ))
 }
 
-/// The messages of a response stream, one JSON line each.
-struct Lines<M> {
-    member: Arc<M>,
-    descriptors: Descriptors,
-    /// The first message, which was read ahead to determine the HTTP status.
+/// The JSON text of a response, in pieces. A small message is one piece.
+struct Text {
+    body: ResponseBody,
+    translator: Translator,
+    account: Account,
+    is_stream: bool,
+    /// The first piece, which was read ahead to determine the HTTP status.
     first: Option<Bytes>,
-    messages: Streaming<Bytes>,
     has_ended: bool,
 }
 
-impl<M: Member> Source for Lines<M> {
+impl Source for Text {
     type Item = Bytes;
 
     async fn next(&mut self) -> Option<Result<Bytes, Status>> {
-        if self.has_ended {
-            return None;
+        if let Some(first) = self.first.take() {
+            return Some(Ok(first));
         }
-        let line = match self.next_message().await {
-            Ok(None) => return None,
-            Ok(Some(message)) => self.descriptors.json(&*self.member, message).await,
-            Err(status) => Err(status),
-        };
-        Some(Ok(match line {
-            Ok(json) => [b"{\"result\":", &json[..], b"}\n"].concat().into(),
-            Err(status) => {
+        if self.translator.is_inside_message() {
+            // Let the thread's other connections run between the pieces of a large message.
+            tokio::task::yield_now().await;
+        }
+        match self.read().await {
+            Err(status) if !self.translator.is_inside_message() => {
                 self.has_ended = true;
-                error_line(&status).into()
+                Some(Ok(error_line(&status).into()))
             }
-        }))
+            read => read.transpose(),
+        }
     }
 }
 
-impl<M> Lines<M> {
-    async fn next_message(&mut self) -> Result<Option<Bytes>, Status> {
-        match self.first.take() {
-            Some(first) => Ok(Some(first)),
-            None => self.messages.message().await,
+impl Text {
+    /// Returns the next piece, or `None` at the end of the response.
+    async fn read(&mut self) -> Result<Option<Bytes>, Status> {
+        let mut json = Vec::new();
+        while !self.has_ended {
+            let pause = self.translator.translate(&mut json)?;
+            if pause != Pause::Input {
+                self.has_ended = pause == Pause::MessageEnd && !self.is_stream;
+                return Ok(Some(self.account.hold(json.into())));
+            }
+            let frame = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx))
+                .await
+                .transpose()?;
+            match frame.map(http_body::Frame::into_data) {
+                Some(Ok(chunk)) => self.translator.push(chunk),
+                Some(Err(frame)) => match frame.trailers_ref().and_then(Status::from_header_map) {
+                    Some(status) if status.code() != Code::Ok => return Err(status),
+                    _ => self.has_ended = true,
+                },
+                None => self.has_ended = true,
+            }
         }
+        Ok(None)
     }
 }
 

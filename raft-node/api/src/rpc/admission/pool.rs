@@ -1,0 +1,189 @@
+//! Divides a fixed amount of memory among tenants, and queues those that wait. It has no locks and no clock.
+//!
+//! One rule provides fairness: memory is granted if, afterwards, at least as much stays free as the tenant's other
+//! claims hold. A tenant that floods thus stops at half of the pool, a second one at half of the rest, and so on. A
+//! tenant's only claim may take more than half.
+
+use std::collections::{BTreeMap, HashMap};
+
+use bytes::Bytes;
+
+/// The party that a share of memory belongs to.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Tenant {
+    /// A user. All clients without credentials share the empty name.
+    User(Bytes),
+    /// A connection, while authentication is disabled.
+    Connection(u64),
+}
+
+/// The order in which claims are refused when memory is short.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Priority {
+    /// For small requests, and for work that has already been admitted. The pool is 1/8 larger for them, and a tenant
+    /// may fill 2/3 of it. Work that waits while it holds memory can therefore always finish.
+    High,
+    /// For new work.
+    Normal,
+}
+
+/// A request to raise a claim from `own` to `wanted` bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Growth {
+    pub own: usize,
+    pub wanted: usize,
+    pub priority: Priority,
+}
+
+/// A waiter's position in its tenant's queue.
+pub(super) type Ticket = (Priority, u64);
+
+/// A pool of memory, whose waiters are of type `W`.
+pub(super) struct Pool<W> {
+    capacity: usize,
+    /// The size at which a larger claim is counted when it is granted. Any size that the settings allow can thus
+    /// succeed.
+    counted_max: usize,
+    used: usize,
+    held: HashMap<Tenant, usize>,
+    queues: HashMap<Tenant, BTreeMap<Ticket, (Growth, W)>>,
+    tickets: u64,
+}
+
+impl<W> Pool<W> {
+    pub fn new(capacity: usize, counted_max: usize) -> Self {
+        Self {
+            capacity,
+            counted_max,
+            used: 0,
+            held: HashMap::new(),
+            queues: HashMap::new(),
+            tickets: 0,
+        }
+    }
+
+    /// Grants `growth` and returns `true` if it fits.
+    pub fn try_grow(&mut self, tenant: &Tenant, growth: Growth) -> bool {
+        let fits = self.fits(tenant, growth);
+        if fits {
+            self.resize(tenant, growth.own, growth.wanted);
+        }
+        fits
+    }
+
+    /// Changes a claim from `own` to `bytes`, whether or not that fits.
+    pub fn resize(&mut self, tenant: &Tenant, own: usize, bytes: usize) {
+        self.used = self.used - own + bytes;
+        let held = self.held.entry(tenant.clone()).or_default();
+        *held = *held - own + bytes;
+        if *held == 0 {
+            self.held.remove(tenant);
+        }
+    }
+
+    pub fn enqueue(&mut self, tenant: &Tenant, growth: Growth, waiter: W) -> Ticket {
+        self.tickets += 1;
+        let ticket = (growth.priority, self.tickets);
+        let queue = self.queues.entry(tenant.clone()).or_default();
+        queue.insert(ticket, (growth, waiter));
+        ticket
+    }
+
+    pub fn dequeue(&mut self, tenant: &Tenant, ticket: Ticket) -> Option<(Growth, W)> {
+        let queue = self.queues.get_mut(tenant)?;
+        let waiter = queue.remove(&ticket);
+        if queue.is_empty() {
+            self.queues.remove(tenant);
+        }
+        waiter
+    }
+
+    /// Grants memory to the first waiter of a tenant, and returns the waiter with the added bytes. Of the tenants whose
+    /// waiters fit, the one that holds the least goes first.
+    pub fn grant_next(&mut self) -> Option<(W, usize)> {
+        let fitting = self.queues.iter().filter_map(|(tenant, queue)| {
+            let (ticket, (growth, _)) = queue.first_key_value()?;
+            self.fits(tenant, *growth).then_some((tenant, *ticket))
+        });
+        let (tenant, ticket) = fitting.min_by_key(|(tenant, ticket)| (self.held_by(tenant), *ticket))?;
+        let tenant = tenant.clone();
+        let (growth, waiter) = self.dequeue(&tenant, ticket)?;
+        self.resize(&tenant, growth.own, growth.wanted);
+        Some((waiter, growth.wanted - growth.own))
+    }
+
+    fn fits(&self, tenant: &Tenant, growth: Growth) -> bool {
+        let (capacity, ratio) = match growth.priority {
+            Priority::High => (self.capacity + self.capacity / 8, 2),
+            Priority::Normal => (self.capacity, 1),
+        };
+        let free = capacity.checked_sub(self.used - growth.own + growth.wanted.min(self.counted_max));
+        free.is_some_and(|free| self.held_by(tenant) - growth.own <= ratio * free)
+    }
+
+    fn held_by(&self, tenant: &Tenant) -> usize {
+        self.held.get(tenant).copied().unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TENANTS: [Tenant; 3] = [Tenant::Connection(0), Tenant::Connection(1), Tenant::Connection(2)];
+
+    fn new(wanted: usize, priority: Priority) -> Growth {
+        Growth {
+            own: 0,
+            wanted,
+            priority,
+        }
+    }
+
+    /// Makes claims of 10 bytes until one is refused, and returns their total.
+    fn flood<W>(pool: &mut Pool<W>, tenant: &Tenant, priority: Priority) -> usize {
+        let granted = (0..1000).take_while(|_| pool.try_grow(tenant, new(10, priority)));
+        10 * granted.count()
+    }
+
+    #[test]
+    fn each_flooding_tenant_gets_half_of_the_free_memory() {
+        let mut pool = Pool::<()>::new(800, 800);
+        let shares = TENANTS.map(|tenant| flood(&mut pool, &tenant, Priority::Normal));
+        assert_eq!(shares, [400, 200, 100]);
+    }
+
+    #[test]
+    fn high_priority_passes_a_flood_and_leaves_memory_for_other_tenants() {
+        let mut pool = Pool::<()>::new(800, 800);
+        flood(&mut pool, &TENANTS[0], Priority::Normal);
+        assert_eq!(flood(&mut pool, &TENANTS[0], Priority::High), 200);
+        assert_eq!(flood(&mut pool, &TENANTS[1], Priority::Normal), 100);
+    }
+
+    #[test]
+    fn claim_above_the_capacity_is_granted_only_while_the_pool_is_mostly_free() {
+        let mut pool = Pool::<()>::new(800, 400);
+        assert!(pool.try_grow(&TENANTS[0], new(5000, Priority::Normal)));
+        assert!(!pool.try_grow(&TENANTS[1], new(1, Priority::High)));
+        pool.resize(&TENANTS[0], 5000, 401);
+        assert!(!pool.try_grow(&TENANTS[1], new(5000, Priority::Normal)));
+    }
+
+    #[test]
+    fn freed_memory_goes_first_to_the_tenant_that_holds_the_least() {
+        let mut pool = Pool::new(800, 800);
+        pool.resize(&TENANTS[0], 0, 100);
+        pool.resize(&TENANTS[2], 0, 700);
+        let waiters = [(0, "canceled"), (0, "second"), (0, "third"), (1, "first")];
+        let tickets = waiters.map(|(tenant, name)| pool.enqueue(&TENANTS[tenant], new(50, Priority::Normal), name));
+        assert_eq!(pool.grant_next(), None);
+        pool.dequeue(&TENANTS[0], tickets[0]);
+        pool.resize(&TENANTS[2], 700, 0);
+        let granted: Vec<_> = std::iter::from_fn(|| pool.grant_next()).collect();
+        assert_eq!(granted, [("first", 50), ("second", 50), ("third", 50)]);
+        pool.resize(&TENANTS[0], 200, 0);
+        pool.resize(&TENANTS[1], 50, 0);
+        assert!(pool.used == 0 && pool.held.is_empty() && pool.queues.is_empty());
+    }
+}

@@ -1,0 +1,239 @@
+//! The admission of requests and responses, on a member with the smallest memory budget.
+
+use std::{thread, time::Duration};
+
+use bytes::Bytes;
+use dipper_client::{Client, ConnectOptions};
+use h2::client::{ResponseFuture, SendRequest};
+use prost::Message;
+use proto::{
+    Error,
+    etcdserverpb::{
+        DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest,
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
+    },
+};
+use serde_json::Value;
+use testkit::{
+    Cluster, Kind,
+    http::ask,
+    raw,
+    rpc::{Rpc, block_on, runtime},
+};
+use tonic::{Code, Status, codegen::http};
+
+/// Half of the budget.
+const RESPONSE_MIB_MAX: usize = 16;
+const PATIENCE: Duration = Duration::from_mins(2);
+
+#[test]
+fn request_without_credentials_is_rejected_before_it_is_parsed() {
+    let cluster = loaded(0);
+    for (path, body) in [
+        ("user/add", r#"{"name":"root","options":{"no_password":true}}"#),
+        ("user/grant", r#"{"user":"root","role":"root"}"#),
+        ("enable", "{}"),
+    ] {
+        let response = ask(cluster.client_url(0), "POST", &format!("/v3/auth/{path}"), "", body, 1);
+        assert_eq!(response.status, 200, "{:?}", response.lines);
+    }
+    // Parsing any of these would fail with another error.
+    let mut client = block_on(connect(&cluster));
+    for (is_compressed, bytes) in [(false, 10), (false, 1 << 20), (true, 10)] {
+        let response = block_on(send(&mut client, "Txn", is_compressed, &vec![0xff; bytes]));
+        let status = Status::from_header_map(block_on(response).unwrap().headers()).unwrap();
+        assert_eq!(status.message(), Error::UserEmpty.text(), "{is_compressed} {bytes}");
+    }
+    assert_eq!(
+        post(&cluster, "txn", "{ malformed }")["message"],
+        Error::UserEmpty.text()
+    );
+}
+
+#[test]
+fn txn_with_too_many_operations_is_rejected_before_it_is_decoded() {
+    let cluster = loaded(0);
+    // Both end with a field of the wrong type, which decoding would report.
+    let message = [&b"\x12\x00".repeat(100_000)[..], b"\x08\x01"].concat();
+    let status = raw::unary(&raw::channel(cluster.client_url(0)), "/etcdserverpb.KV/Txn", message).unwrap_err();
+    assert_eq!(status.message(), Error::TooManyOps.text());
+    let text = format!(r#"{{"success":[{}1]}}"#, "{},".repeat(100_000));
+    assert_eq!(post(&cluster, "txn", &text)["message"], Error::TooManyOps.text());
+}
+
+#[test]
+fn response_above_half_of_the_budget_is_sent_only_if_it_can_be_streamed() {
+    let keys = RESPONSE_MIB_MAX + 1;
+    let cluster = loaded(keys);
+    let mut rpc = Rpc::connect(cluster.client_url(0));
+    let revision = rpc.put(b"other", b"").unwrap().header.unwrap().revision - 1;
+    assert_eq!(rpc.range(all()).unwrap().kvs.len(), keys);
+    let json = post(&cluster, "range", r#"{"key":"ay8=","range_end":"azA="}"#);
+    assert_eq!(json["kvs"].as_array().unwrap().len(), keys);
+
+    let ascending = RangeRequest {
+        sort_order: SortOrder::None.into(),
+        ..sorted()
+    };
+    let too_large = format!("the answer is larger than {} bytes", RESPONSE_MIB_MAX << 20);
+    for status in [
+        rpc.range(sorted()).map(drop),
+        rpc.range(ascending.clone()).map(drop),
+        rpc.range(RangeRequest { revision, ..all() }).map(drop),
+        block_on(rpc.kv.range_stream(ascending)).map(drop),
+        block_on(rpc.kv.txn(txn(Request::RequestRange(all())))).map(drop),
+    ] {
+        let status = status.unwrap_err();
+        assert!(
+            status.code() == Code::ResourceExhausted && status.message().contains(&too_large),
+            "{status}"
+        );
+    }
+    let error = block_on(streaming_client(&cluster).get("k/").prefix().send())
+        .map(drop)
+        .unwrap_err();
+    assert!(error.to_string().contains(&too_large), "{error}");
+
+    let delete = DeleteRangeRequest {
+        key: all().key,
+        range_end: all().range_end,
+        prev_kv: true,
+    };
+    let status = block_on(rpc.kv.delete_range(delete)).map(drop).unwrap_err();
+    assert!(status.message().contains(&format!("deleted={keys})")), "{status}");
+    assert_eq!(rpc.range(all()).unwrap().count, 0);
+}
+
+#[test]
+fn concurrent_responses_that_exceed_the_budget_wait_for_each_other() {
+    let cluster = loaded(4);
+    let (rpc, client) = (Rpc::connect(cluster.client_url(0)), streaming_client(&cluster));
+    let write = txn(Request::RequestTxn(txn(Request::RequestRange(all()))));
+    thread::scope(|scope| {
+        for _ in 0..6 {
+            for request in [all(), sorted()] {
+                let mut kv = rpc.kv.clone();
+                scope
+                    .spawn(move || assert_eq!(block_on(kv.range(patient(request))).unwrap().into_inner().kvs.len(), 4));
+            }
+            scope.spawn(|| {
+                let response = block_on(rpc.kv.clone().txn(patient(write.clone()))).unwrap();
+                assert!(response.get_ref().encoded_len() > 4 << 20);
+            });
+            scope.spawn(|| assert_eq!(block_on(client.get("k/").prefix().send()).unwrap().kvs.len(), 4));
+        }
+    });
+}
+
+#[test]
+fn paused_reader_is_evicted_only_when_another_client_needs_its_memory() {
+    let keys = RESPONSE_MIB_MAX - 2;
+    let cluster = loaded(keys);
+    let mut rpc = Rpc::connect(cluster.client_url(0));
+    for has_rival in [false, true] {
+        let mut paused = block_on(connect(&cluster));
+        let response = block_on(send(&mut paused, "Range", false, &sorted().encode_to_vec()));
+        let mut body = block_on(response).unwrap().into_body();
+        if has_rival {
+            assert_eq!(
+                block_on(rpc.kv.range(patient(sorted())))
+                    .unwrap()
+                    .into_inner()
+                    .kvs
+                    .len(),
+                keys
+            );
+        } else {
+            // Requests that fit beside the unread response do not wait for it, and do not evict it.
+            thread::sleep(api::limits::STALL_TIMEOUT * 3 / 2);
+            assert_eq!(rpc.range(RangeRequest { limit: 1, ..all() }).unwrap().kvs.len(), 1);
+        }
+        let mut bytes = 0;
+        while let Some(Ok(chunk)) = block_on(body.data()) {
+            bytes += chunk.len();
+            drop(body.flow_control().release_capacity(chunk.len()));
+        }
+        assert_eq!(bytes > keys << 20, !has_rival, "{bytes} bytes");
+    }
+}
+
+/// Starts a member and writes `keys` values of 1 MiB.
+fn loaded(keys: usize) -> Cluster {
+    let cluster = Cluster::start(Kind::Dipper, 1, &["--memory-budget=32MiB"]);
+    let rpc = Rpc::connect(cluster.client_url(0));
+    for number in 0..keys {
+        rpc.put(format!("k/{number:02}").as_bytes(), &vec![7; 1 << 20]).unwrap();
+    }
+    cluster
+}
+
+fn all() -> RangeRequest {
+    RangeRequest {
+        key: "k/".into(),
+        range_end: "k0".into(),
+        ..RangeRequest::default()
+    }
+}
+
+fn sorted() -> RangeRequest {
+    RangeRequest {
+        sort_order: SortOrder::Descend.into(),
+        sort_target: SortTarget::Mod.into(),
+        ..all()
+    }
+}
+
+fn txn(request: Request) -> TxnRequest {
+    TxnRequest {
+        success: vec![RequestOp { request: Some(request) }],
+        ..TxnRequest::default()
+    }
+}
+
+fn patient<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(PATIENCE);
+    request
+}
+
+fn post(cluster: &Cluster, method: &str, body: &str) -> Value {
+    let response = ask(cluster.client_url(0), "POST", &format!("/v3/kv/{method}"), "", body, 1);
+    serde_json::from_str(&response.lines[0]).unwrap()
+}
+
+/// Returns a client that uses an Operations stream.
+fn streaming_client(cluster: &Cluster) -> Client {
+    let _inside = runtime().enter();
+    let options = ConnectOptions {
+        call_deadline: PATIENCE,
+        keepalive_timeout: PATIENCE,
+        streams: true,
+        ..ConnectOptions::default()
+    };
+    Client::lazy([cluster.client_url(0)], options).unwrap()
+}
+
+/// Opens a connection that receives only 64 KiB of a response until the test reads it.
+async fn connect(cluster: &Cluster) -> SendRequest<Bytes> {
+    let stream = tokio::net::TcpStream::connect(cluster.address(0)).await.unwrap();
+    let (client, connection) = h2::client::handshake(stream).await.unwrap();
+    tokio::spawn(connection);
+    client
+}
+
+async fn send(client: &mut SendRequest<Bytes>, method: &str, is_compressed: bool, message: &[u8]) -> ResponseFuture {
+    std::future::poll_fn(|cx| client.poll_ready(cx)).await.unwrap();
+    let request = http::Request::post(format!("http://localhost/etcdserverpb.KV/{method}"))
+        .header("content-type", "application/grpc")
+        .header("grpc-encoding", "gzip");
+    let (response, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();
+    let prefixed = [
+        &[u8::from(is_compressed)],
+        &(message.len() as u32).to_be_bytes()[..],
+        message,
+    ]
+    .concat();
+    body.send_data(prefixed.into(), true).unwrap();
+    response
+}
