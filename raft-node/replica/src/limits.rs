@@ -41,6 +41,8 @@ pub const CATCH_UP_LOG_BYTES: u64 = 1 << 30;
 
 /// Maximum number of writes waiting for a leader. Far fewer writes accumulate during an election, even at full load.
 pub const PROPOSALS_WAITING_MAX: usize = 20_000;
+/// Largest write that may still wait when the waiting writes have reached their byte limit.
+pub const SMALL_WRITE_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of committed but unapplied entries before new writes are rejected. Matches etcd's
 /// `maxGapBetweenApplyAndCommitIndex`.
 pub const APPLY_GAP_MAX: u64 = 5_000;

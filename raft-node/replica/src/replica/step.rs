@@ -235,7 +235,7 @@ impl<W> Replica<W> {
 impl<W> Replica<W> {
     fn propose(&mut self, write: Waiting<W>) {
         let unapplied_entries = self.raft.committed().saturating_sub(self.raft.applied());
-        if self.pending.is_full(unapplied_entries) {
+        if self.pending.is_full_for(&write.command, unapplied_entries) {
             self.responses
                 .fail_writes(vec![(write.waiter, Error::RequestTooManyRequests)]);
         } else {

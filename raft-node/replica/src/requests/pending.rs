@@ -96,10 +96,15 @@ impl<W> Pending<W> {
         self.waiting.is_empty() && self.changes.is_empty() && self.sent() == 0
     }
 
-    /// Returns whether a new write must be rejected, because too many writes wait or apply lags too far.
-    pub fn is_full(&self, unapplied_entries: u64) -> bool {
+    /// Returns whether a new write must be rejected, because too many writes wait or apply lags too far. Small
+    /// writes get another quarter of the bytes, so that a flood of large ones does not displace them.
+    pub fn is_full_for(&self, command: &Command, unapplied_entries: u64) -> bool {
+        let is_spare_enough = || {
+            self.waiting_bytes - self.waiting_bytes_max < self.waiting_bytes_max / 4
+                && command.encoded_len() <= limits::SMALL_WRITE_BYTES_MAX
+        };
         self.waiting.len() >= limits::PROPOSALS_WAITING_MAX
-            || self.waiting_bytes >= self.waiting_bytes_max
+            || (self.waiting_bytes >= self.waiting_bytes_max && !is_spare_enough())
             || unapplied_entries > limits::APPLY_GAP_MAX
     }
 
@@ -412,4 +417,32 @@ pub(super) fn extract<T>(queue: &mut VecDeque<T>, matches: impl Fn(&T) -> bool) 
     let (gone, kept): (Vec<T>, Vec<T>) = std::mem::take(queue).into_iter().partition(matches);
     *queue = kept.into();
     gone
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::etcdserverpb::PutRequest;
+
+    use super::*;
+
+    #[test]
+    fn small_writes_still_wait_when_large_ones_have_filled_the_queue() {
+        let mut pending = Pending::new(1 << 20);
+        let accepted = [100_000, 10_000].map(|bytes| {
+            let command = Command::from(Op::Put(PutRequest {
+                value: vec![0; bytes].into(),
+                ..PutRequest::default()
+            }));
+            let before = pending.waiting();
+            while !pending.is_full_for(&command, 0) {
+                pending.wait(Waiting {
+                    command: command.clone(),
+                    waiter: (),
+                    deadline: Time::ZERO,
+                });
+            }
+            pending.waiting() - before
+        });
+        assert_eq!(accepted, [11, 22]);
+    }
 }
