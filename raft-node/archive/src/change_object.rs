@@ -5,7 +5,7 @@ use bytes::Bytes;
 use prost::Message;
 use proto::node::{ArchivedEntry, ArchiverState, Journal, Piece, Place};
 
-use crate::names::SnapshotName;
+use crate::names::{SnapshotName, are_in_range};
 
 /// Encodes a message. Returns its bytes, which end with the checksum, and the checksum itself.
 pub fn encode(message: &impl Message) -> (Bytes, Bytes) {
@@ -41,6 +41,21 @@ fn changes_only_alarms(entry: &ArchivedEntry) -> bool {
             && journal.leases.is_empty()
             && journal.users.is_empty()
     })
+}
+
+/// Returns whether all positions, times and sizes in `piece` are in range.
+pub fn is_in_range(piece: &Piece) -> bool {
+    let is_state = |state: &ArchiverState| {
+        let times = [
+            state.last_change_ms,
+            state.complete_ms,
+            state.written_ms,
+            state.elapsed_ms,
+        ];
+        are_in_range(state.to, &times) && are_in_range(state.before_alarms, &[state.bytes_before])
+    };
+    let is_entry = |entry: &ArchivedEntry| are_in_range(entry.place, &[time_ms(entry)]);
+    are_in_range(piece.from, &[]) && piece.state.iter().all(is_state) && piece.entries.iter().all(is_entry)
 }
 
 /// Returns the timestamp of an entry, or 0 if its leader recorded none.

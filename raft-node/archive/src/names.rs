@@ -104,13 +104,22 @@ impl SnapshotName {
             },
             is_encrypted: encrypted.is_some(),
         };
-        parts.next().is_none().then_some(name)
+        let numbers = [name.number, name.time_ms, name.elapsed_ms];
+        (parts.next().is_none() && are_in_range(Some(name.position), &numbers)).then_some(name)
     }
 }
 
 /// Parses the sequence number in the path of a change object.
 pub fn number(path: &Path) -> Option<u64> {
-    path.filename()?.parse().ok()
+    let number = path.filename()?.parse().ok();
+    number.filter(|number| are_in_range(None, &[*number]))
+}
+
+/// Returns whether stored numbers are ones that Dipper can have written. Arithmetic on others could overflow.
+pub fn are_in_range(position: Option<Place>, numbers: &[u64]) -> bool {
+    let Place { revision, index } = position.unwrap_or_default();
+    let mut all = [revision as u64, index].into_iter().chain(numbers.iter().copied());
+    all.all(|number| number <= kv::backup::REVISION_MAX as u64)
 }
 
 /// Parses the timeline ID from a directory name.
@@ -146,6 +155,8 @@ mod tests {
             "00000000000000000007-12-34-56-00000009.db.part",
             "7-1-2.db",
             "a-1-2-3-4.db",
+            "18446744073709551615-1-2-3-4.db",
+            "7-9223372036854775807-2-3-4.db",
             "notes",
         ] {
             assert_eq!(SnapshotName::parse(other), None, "{other}");

@@ -271,8 +271,8 @@ impl Timeline {
             stored_ms: newest.stored_ms,
             elapsed_ms: newest.name.elapsed_ms,
         };
-        let number = partition_point(newest.name.number, |number| self.exists(number)).await? - 1;
-        if number >= newest.name.number
+        let end = partition_point(newest.name.number, |number| self.exists(number)).await?;
+        if let Some(number) = (newest.name.number..end).next_back()
             && let Some(listed) = self.head(number).await?
             && let Some(state) = if_intact(self.read(number).await)?.and_then(|object| object.piece.state)
         {

@@ -16,6 +16,8 @@ use crate::{
     ownership::Claim,
 };
 
+const OUT_OF_RANGE: &str = "holds a position or a time that is out of range";
+
 /// One history of a cluster in an archive.
 #[derive(Clone, Debug)]
 pub struct Timeline {
@@ -181,6 +183,7 @@ impl Timeline {
         let stored = self.archive.read(&path).await?;
         let bytes = stored.len() as u64;
         match change_object::decode::<Piece>(stored) {
+            Some((piece, _)) if !change_object::is_in_range(&piece) => Err(self.corrupt(number, OUT_OF_RANGE)),
             Some((piece, checksum)) if piece.number == number => Ok(ChangeObject { piece, checksum, bytes }),
             _ => Err(self.corrupt(number, "has a checksum mismatch")),
         }
@@ -193,6 +196,7 @@ impl Timeline {
             return Ok(piece.entries);
         }
         match Piece::decode(self.identities.decrypt(&piece.encrypted)?) {
+            Ok(inner) if !change_object::is_in_range(&inner) => Err(self.corrupt(piece.number, OUT_OF_RANGE)),
             Ok(inner) if inner.number == piece.number => Ok(inner.entries),
             _ => Err(self.corrupt(piece.number, "holds the encrypted changes of another object")),
         }

@@ -1,8 +1,6 @@
 //! The reader of bbolt files, and the import of the snapshot in them. The input is a file whose first meta page gets a
 //! valid checksum.
 
-use std::sync::Arc;
-
 use kv::{
     MemoryEngine, Store,
     backup::{Export, HistoryHash, Import, Status},
@@ -60,13 +58,19 @@ fn import(reader: &Reader) -> Option<Store<MemoryEngine>> {
     Some(open_store(engine))
 }
 
+/// Returns a store's snapshot, without a checksum.
+pub fn export(store: &Store<MemoryEngine>) -> Vec<u8> {
+    let export = Export::begin(|| store.view(), &std::env::temp_dir(), &mut |_| Ok(())).unwrap();
+    let mut bytes = Vec::new();
+    export.write(&mut bytes, &mut |_| Ok(())).unwrap();
+    bytes
+}
+
 /// Checks that a restored store is consistent, and that a backup of it restores the same keys, leases and users.
 pub fn assert_survives_backup(store: &Store<MemoryEngine>) {
     let view = store.view();
     assert!(view.verify_rows(|| {}), "the keys do not match their hash");
-    let export = Export::begin(|| Arc::clone(&view), &std::env::temp_dir(), &mut |_| Ok(())).unwrap();
-    let mut bytes = Vec::new();
-    export.write(&mut bytes, &mut |_| Ok(())).unwrap();
+    let bytes = export(store);
     let file = MemoryFile::new(&bytes);
     let copy = import(&Reader::open(&file.path, bytes.len() as u64).unwrap()).expect("the backup is refused");
     let all = RangeRequest {

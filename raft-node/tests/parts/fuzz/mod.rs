@@ -24,7 +24,7 @@ macro_rules! targets {
     };
 }
 
-targets! { authority x509 jwt peer_frames bbolt etcd_wal config_file }
+targets! { authority x509 jwt peer_frames archive_objects bbolt etcd_wal config_file }
 
 #[cfg(test)]
 fn run_corpus(name: &str, target: fn(&[u8])) {
