@@ -34,13 +34,10 @@ static STREAM_OPERATION: Shape = Shape::Message(STREAM_OPERATION_BYTES, 0, &[(6,
 static WATCH: Shape = Shape::Message(0, 0, &[(1, &Shape::Message(0, 16, &[(5, &Shape::Numbers)]))]);
 static STRINGS: Shape = Shape::Message(0, 96, &[]);
 static STRUCTS: Shape = Shape::Message(0, 384, &[]);
-static FOLLOW: Shape = Shape::Message(0, 384, &[(1, &Shape::Message(0, 256, &[(2, &STRUCTS)]))]);
+static FOLLOW: Shape = Shape::Message(0, 384, &[(1, &Shape::Message(256, 256, &[(2, &STRUCTS)]))]);
 static RECOVER: Shape = Shape::Message(0, 0, &[(3, &Shape::Message(0, 512, &[(2, &REPORT)]))]);
-static REPORT: Shape = Shape::Message(
-    0,
-    0,
-    &[(3, &Shape::Message(0, 384, &[(2, &STRINGS), (5, &Shape::Numbers)]))],
-);
+static REPORT: Shape = Shape::Message(0, 0, &[(3, &MEMBERSHIP), (7, &STRINGS)]);
+static MEMBERSHIP: Shape = Shape::Message(0, 512, &[(2, &STRINGS), (5, &Shape::Numbers)]);
 
 /// Returns an upper estimate of the memory that decoding a request of `rpc` takes, in addition to `message`.
 pub fn decoded_bytes(rpc: Rpc, message: &[u8]) -> usize {

@@ -18,6 +18,8 @@ const BYTE_ORDER_MARK: [u8; 3] = [0xef, 0xbb, 0xbf];
 /// Memory of a parsed JSON object, which keeps its fields in a B-tree, and of a field or an element of an array.
 const JSON_OBJECT_BYTES: usize = 1024;
 const JSON_ELEMENT_BYTES: usize = 192;
+/// Memory of a byte that an error message would quote as an escape sequence, such as `\u{7f}`.
+const JSON_ESCAPED_BYTES: usize = 12;
 
 /// A scanner for the messages of one request body.
 #[derive(Clone, Debug)]
@@ -199,6 +201,9 @@ impl Json {
     /// Takes the next byte of an object, and returns whether it is the last.
     fn ends_with(&mut self, byte: u8) -> bool {
         if self.in_string {
+            if byte >= 0x7f || self.is_escaped {
+                self.parsed_bytes += JSON_ESCAPED_BYTES;
+            }
             self.in_string = self.is_escaped || byte != b'"';
             self.is_escaped = !self.is_escaped && byte == b'\\';
             return false;

@@ -24,7 +24,10 @@ macro_rules! targets {
     };
 }
 
-targets! { authority x509 jwt peer_frames archive_objects bbolt etcd_wal config_file }
+targets! {
+    authority x509 jwt grpc_framing request_size json_gateway
+    peer_frames archive_objects bbolt etcd_wal config_file
+}
 
 #[cfg(test)]
 fn run_corpus(name: &str, target: fn(&[u8])) {
