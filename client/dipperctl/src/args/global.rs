@@ -215,11 +215,37 @@ impl Global {
         self.client_of(&self.endpoints)
     }
 
-    /// Returns a client for `endpoints` instead of `--endpoints`.
+    /// Returns the URLs at which to contact a member that advertises `urls`. If credentials need TLS, those are the
+    /// member's TLS URLs, or else its plaintext URLs with a TLS scheme, because one port can serve both.
+    pub fn usable_urls(&self, urls: &[String]) -> Vec<String> {
+        let is_skipped = |url: &str| self.needs_tls(url) && urls.iter().any(|other| has_tls_scheme(other));
+        let kept = urls.iter().filter(|url| !is_skipped(url));
+        kept.map(|url| self.secured(url)).collect()
+    }
+
+    fn secured(&self, url: &str) -> String {
+        match url.split_once(':') {
+            Some((scheme, rest)) if self.needs_tls(url) => format!("{scheme}s:{rest}"),
+            _ => url.to_owned(),
+        }
+    }
+
+    /// Returns whether `url` would carry a password or token in plaintext, although the user has chosen TLS for
+    /// `--endpoints` and has not listed this URL there.
+    fn needs_tls(&self, url: &str) -> bool {
+        let is_tls = |given: &String| has_tls_scheme(given) || !has_plaintext_scheme(given) && self.uses_tls();
+        has_plaintext_scheme(url)
+            && (self.user.is_some() || self.auth_jwt_token.is_some())
+            && self.endpoints.iter().all(|given| given != url)
+            && self.endpoints.iter().any(is_tls)
+    }
+
+    /// Returns a client for `endpoints` instead of `--endpoints`. It uses TLS wherever the credentials need it.
     pub fn client_of<E: AsRef<str>>(&self, endpoints: &[E]) -> Result<Client, Failure> {
+        let endpoints: Vec<_> = endpoints.iter().map(|url| self.secured(url.as_ref())).collect();
         let builder = self
-            .credentials(endpoints)?
-            .endpoints(endpoints)
+            .credentials(&endpoints)?
+            .endpoints(&endpoints)
             .options(self.options());
         builder.lazy().map_err(|error| Failure::arguments(error.to_string()))
     }
@@ -248,11 +274,7 @@ impl Global {
         };
         let is_wanted = [&self.cacert, &self.cert, &self.key].into_iter().any(is_given)
             || !self.insecure_transport
-            || endpoints.iter().any(|endpoint| {
-                ["https:", "unixs:"]
-                    .iter()
-                    .any(|scheme| endpoint.as_ref().starts_with(scheme))
-            });
+            || endpoints.iter().any(|endpoint| has_tls_scheme(endpoint.as_ref()));
         if !is_wanted {
             return Ok(None);
         }
@@ -327,6 +349,19 @@ impl Global {
             reply_bytes_max: self.max_recv_bytes,
         })
     }
+}
+
+fn has_tls_scheme(url: &str) -> bool {
+    has_scheme(url, ["https", "unixs"])
+}
+
+fn has_plaintext_scheme(url: &str) -> bool {
+    has_scheme(url, ["http", "unix"])
+}
+
+fn has_scheme(url: &str, schemes: [&str; 2]) -> bool {
+    let scheme = url.split_once(':').map_or("", |(scheme, _)| scheme);
+    schemes.iter().any(|known| known.eq_ignore_ascii_case(scheme))
 }
 
 /// Prints the global flags, for the `options` command.

@@ -39,6 +39,6 @@ async fn member_endpoints(global: &Global) -> Result<Vec<String>, Failure> {
     Ok(list
         .members
         .into_iter()
-        .flat_map(|member| member.client_ur_ls)
+        .flat_map(|member| global.usable_urls(&member.client_ur_ls))
         .collect())
 }

@@ -51,7 +51,8 @@ pub async fn member_clients(global: &Global) -> Result<Vec<MemberClient>, Failur
     list.members.sort_by(|a, b| a.name.cmp(&b.name));
     let members = list.members.into_iter().map(|listed| {
         // Prefer an endpoint known to work: the advertised host name may resolve only on other machines.
-        let endpoint = reachable.get(&listed.id).or(listed.client_ur_ls.first()).cloned();
+        let advertised = global.usable_urls(&listed.client_ur_ls);
+        let endpoint = reachable.get(&listed.id).or(advertised.first()).cloned();
         let client = endpoint.as_ref().map(|endpoint| global.client_of(&[endpoint]));
         Ok(MemberClient {
             client: client.transpose()?.map(|client| client.with_deadline(RESPONSE_TIMEOUT)),

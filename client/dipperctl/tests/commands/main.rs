@@ -8,6 +8,7 @@ mod bench;
 mod bucket;
 mod completion;
 mod contract;
+mod credentials;
 mod doctor;
 mod encryption;
 mod endpoints;

@@ -89,8 +89,8 @@ impl Direct {
         let given = join_all(global.endpoints.iter().map(identify)).await;
         let given: BTreeMap<u64, String> = given.into_iter().flatten().collect();
         let members = zones.members.iter().map(|listed| {
-            let endpoints =
-                (given.get(&listed.id)).map_or_else(|| listed.client_ur_ls.clone(), |url| vec![url.clone()]);
+            let endpoints = (given.get(&listed.id))
+                .map_or_else(|| global.usable_urls(&listed.client_ur_ls), |url| vec![url.clone()]);
             let client = (!endpoints.is_empty()).then(|| global.client_of(&endpoints));
             Ok(Self {
                 listed: listed.clone(),
