@@ -1,6 +1,9 @@
 //! Applies changes to users, roles and the authentication setting, following etcd's rules.
 
-use super::{Auth, ROOT, initial_state};
+use super::{
+    Auth, ROOT, initial_state,
+    memory::{role_bytes, user_bytes},
+};
 use crate::format::layout;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -151,6 +154,7 @@ impl Auth {
         }
         let user = self.users.get(name.as_bytes()).ok_or(Error::UserNotFound)?;
         self.groups.leave(name.as_bytes(), user.group);
+        self.bytes -= user_bytes(&user.row);
         self.users.remove_mut(name.as_bytes());
         Ok(())
     }
@@ -206,6 +210,7 @@ impl Auth {
             name: name.clone(),
             key_permission: Vec::new(),
         };
+        self.bytes += role_bytes(&role);
         self.roles.insert_mut(name, role);
         Ok(())
     }
@@ -215,9 +220,8 @@ impl Auth {
         if self.is_enabled() && name == ROOT {
             return Err(Error::InvalidAuthMgmt);
         }
-        if !self.roles.remove_mut(name.as_bytes()) {
-            return Err(Error::RoleNotFound);
-        }
+        self.bytes -= role_bytes(self.roles.get(name.as_bytes()).ok_or(Error::RoleNotFound)?);
+        self.roles.remove_mut(name.as_bytes());
         for user in self.groups.users_with(name) {
             self.change_user(&user, |_, user| user.roles.retain(|role| role != name))?;
         }
@@ -228,7 +232,9 @@ impl Auth {
     /// record.
     fn change_role(&mut self, name: &str, how: impl FnOnce(&mut Vec<Permission>)) -> Result<(), Error> {
         let role = self.roles.get_mut(name.as_bytes()).ok_or(Error::RoleNotFound)?;
+        self.bytes -= role_bytes(role);
         how(&mut role.key_permission);
+        self.bytes += role_bytes(role);
         self.groups.recompute_permissions(name, &self.roles);
         Ok(())
     }

@@ -8,7 +8,10 @@
 //! ```
 //! Groups are derived from the records of users and roles, and are not stored.
 
-use super::permissions::{Permissions, Roles};
+use super::{
+    memory::group_bytes,
+    permissions::{Permissions, Roles},
+};
 use bytes::Bytes;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use std::sync::Arc;
@@ -27,6 +30,8 @@ pub(super) struct Groups {
     /// One entry for each role of each group.
     by_role: RedBlackTreeSetSync<(String, GroupId)>,
     next_id: GroupId,
+    /// The estimated memory of all groups.
+    pub(super) bytes: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -61,6 +66,7 @@ impl Groups {
         let group = self.by_id.get_mut(&id).expect(GROUP_EXISTS);
         group.users.remove_mut(user);
         if group.users.is_empty() {
+            self.bytes -= group_bytes(&group.role_names, &group.permissions);
             for role in group.role_names.iter() {
                 self.by_role.remove_mut(&(role.clone(), id));
             }
@@ -73,7 +79,9 @@ impl Groups {
     pub(super) fn recompute_permissions(&mut self, role: &str, roles: &Roles) {
         for id in self.ids_with(role) {
             let group = self.by_id.get_mut(&id).expect(GROUP_EXISTS);
+            self.bytes -= group_bytes(&group.role_names, &group.permissions);
             group.permissions = Arc::new(Permissions::of(&group.role_names, roles));
+            self.bytes += group_bytes(&group.role_names, &group.permissions);
         }
     }
 
@@ -89,6 +97,7 @@ impl Groups {
             role_names,
             users: RedBlackTreeSetSync::default(),
         };
+        self.bytes += group_bytes(&group.role_names, &group.permissions);
         self.by_id.insert_mut(id, group);
         id
     }

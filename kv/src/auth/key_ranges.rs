@@ -38,6 +38,11 @@ impl KeyRanges {
         Self(merged)
     }
 
+    /// Returns the length of each interval's end.
+    pub(super) fn end_lengths(&self) -> impl Iterator<Item = usize> {
+        self.0.iter().map(|interval| interval.to.as_ref().map_or(0, Bytes::len))
+    }
+
     /// Returns whether the set contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         self.around(key)

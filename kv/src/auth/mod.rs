@@ -7,12 +7,13 @@
 //!   before a View is read          may_read(principal, range)
 //! ```
 //! `change` applies changes to users and roles, `permissions` decides which requests a set of roles allows, `groups`
-//! shares those permissions between users, and `key_ranges` holds the keys that a user may access. The server
-//! authenticates clients, using the token key stored here.
+//! shares those permissions between users, `key_ranges` holds the keys that a user may access, and `memory` estimates
+//! their size. The server authenticates clients, using the token key stored here.
 
 mod change;
 mod groups;
 mod key_ranges;
+mod memory;
 mod permissions;
 #[cfg(test)]
 mod tests;
@@ -87,6 +88,8 @@ pub struct Auth {
     users: RedBlackTreeMapSync<Bytes, User>,
     roles: Roles,
     groups: Groups,
+    /// The estimated memory of `users` and `roles`.
+    bytes: usize,
 }
 
 /// A user's credentials and roles.
@@ -111,6 +114,7 @@ impl Default for Auth {
             users: RedBlackTreeMapSync::default(),
             roles: Roles::default(),
             groups: Groups::default(),
+            bytes: 0,
         }
     }
 }
@@ -131,6 +135,7 @@ impl Auth {
             .into_iter()
             .map(|(name, row)| (name, decoded(row)))
             .collect();
+        auth.bytes = auth.roles.values().map(memory::role_bytes).sum();
         for (name, row) in all(layout::USER) {
             auth.set_user(name, decoded(row));
         }
@@ -145,6 +150,11 @@ impl Auth {
     /// Returns the auth revision, which starts at 1 and counts changes to users and roles.
     pub fn revision(&self) -> u64 {
         self.state.revision
+    }
+
+    /// Returns an estimate of the memory that the users, roles and permissions take.
+    pub fn memory_bytes(&self) -> usize {
+        self.bytes + self.groups.bytes
     }
 
     /// Returns the key that all members sign tokens with.
@@ -283,6 +293,8 @@ impl Auth {
         if let Some(old) = self.users.get(&name).filter(|old| old.group != group) {
             self.groups.leave(&name, old.group);
         }
+        self.bytes += memory::user_bytes(&row);
+        self.bytes -= self.users.get(&name).map_or(0, |old| memory::user_bytes(&old.row));
         self.users.insert_mut(name, User { row, group });
     }
 }

@@ -143,7 +143,8 @@ fn contents(auth: &Auth) -> String {
     let users: Vec<_> = users
         .map(|(name, user)| (name, &user.row, auth.groups.permissions(user.group)))
         .collect();
-    format!("{:?} {users:?} {:?}", auth.state, Vec::from_iter(&auth.roles))
+    let (roles, bytes) = (Vec::from_iter(&auth.roles), auth.memory_bytes());
+    format!("{:?} {users:?} {roles:?} {bytes}", auth.state)
 }
 
 proptest! {

@@ -49,6 +49,7 @@ pub struct View<E: Engine> {
     pub(crate) membership: Arc<Membership>,
     pub(crate) alarms: Arc<Vec<AlarmMember>>,
     pub(crate) auth: Arc<Auth>,
+    pub(crate) leases_total: usize,
     pub(crate) shared: Arc<Shared>,
 }
 
@@ -60,6 +61,7 @@ impl<E: Engine> Clone for View<E> {
             membership: self.membership.clone(),
             alarms: self.alarms.clone(),
             auth: self.auth.clone(),
+            leases_total: self.leases_total,
             shared: self.shared.clone(),
         }
     }
@@ -107,6 +109,11 @@ impl<E: Engine> View<E> {
     /// Returns the number of live keys.
     pub fn keys_total(&self) -> u64 {
         self.state.keys_total as u64
+    }
+
+    /// Returns the number of leases.
+    pub fn leases_total(&self) -> usize {
+        self.leases_total
     }
 
     /// Returns the cluster's membership.

@@ -91,6 +91,7 @@ impl Registry {
             membership: self.membership.clone(),
             alarms: Arc::new(self.alarm_members()),
             auth: self.auth.clone(),
+            leases_total: self.leases.len(),
             shared: shared.clone(),
         })
     }

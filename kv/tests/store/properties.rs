@@ -270,6 +270,7 @@ fn assert_reads<E: Engine>(store: &Store<E>, model: &Model, ranges: &[RangeReque
     assert_eq!(view.revision(), model.revision());
     assert_eq!(view.compact_revision(), model.compact);
     assert_eq!(view.keys_total(), model.latest().len() as u64);
+    assert_eq!(view.leases_total(), model.leases.len());
     assert_eq!(view.leases(), model.leases.iter().copied().collect::<Vec<_>>());
     for lease in &model.leases {
         let attached: Vec<_> = model

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   transport    listeners, connections, HTTP/2 and routing by path
+//!   connections  limits on connections, open requests and watches, shared fairly between users
 //!   web          the JSON gateway, the console, and health and metrics over plain HTTP
 //!   dispatch     calls the handler of an RPC
 //!   services     the handlers, one file per gRPC service
@@ -37,6 +38,7 @@
 //! 4. `watch/body.rs` passes the bytes to HTTP/2 as flow control allows.
 
 pub mod auth;
+mod connections;
 mod dispatch;
 pub mod drain;
 pub mod histogram;

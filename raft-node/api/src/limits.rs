@@ -17,10 +17,10 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 pub const DRAINED_CONNECTION_AGE_MAX: Duration = Duration::from_secs(5);
 
 // gRPC.
-/// Maximum number of watches on one member, so that a client that creates watches in a loop cannot exhaust memory. At
-/// about 500 bytes each, the watches take up to 500 MB. A create request above the limit gets a response with both
-/// `created` and `canceled` set.
-pub const WATCHES_MAX: usize = 1_000_000;
+/// Memory of one watch without its keys: its cursor, and its entries in the index.
+pub const WATCH_BYTES: usize = 600;
+/// Memory of the ID of a watch that a compaction has canceled.
+pub const WATCH_ID_BYTES: usize = 32;
 /// Size of a page: the events that one watch reads from the event cache at a time. The size allows for 10,000 streams
 /// with stalled clients. Each such stream holds at most one page, as references to encoded events that all streams
 /// share.
@@ -55,7 +55,28 @@ pub const FOLLOW_UP_EVERY: Duration = Duration::from_millis(4);
 pub const FOLLOW_UP_WATCHES_MAX: usize = 16;
 /// Maximum connections on each listener that serves only metrics and health checks. Scrapers and probes are few.
 pub const METRICS_CONNECTIONS_MAX: usize = 64;
-/// Maximum accepted connections that wait for one worker thread. Further connections are closed immediately.
+/// Maximum concurrent HTTP/2 requests on such a connection, each of which may hold an unread page.
+pub const METRICS_STREAMS_MAX: u32 = 4;
+/// Maximum connections that are kept for probes, logins and refusals while all others are taken. A probe fails only if
+/// this many connections arrive before its response.
+pub const GUEST_CONNECTIONS_MAX: usize = 256;
+/// Time without requests after which a new connection may replace an existing one of any user.
+pub const IDLE_CONNECTION_AGE_MIN: Duration = Duration::from_secs(5);
+/// Minimum interval between a guest's searches for a connection to replace, each of which visits all connections.
+pub const ADMISSION_RETRY: Duration = Duration::from_millis(250);
+/// Memory that each connection may always hold for requests, and again for watches: 2 requests and 25 watches.
+pub const CONNECTION_ALLOWANCE_BYTES: usize = 16 << 10;
+/// Maximum ratio of one user's memory to the free memory of the same pool. A single user gets 7/8 of the pool.
+pub const OWNER_SHARE_RATIO: usize = 7;
+/// Memory of an open request or stream without its headers and messages. The measured sizes are 4.4 to 5.5 KiB.
+pub const OPEN_REQUEST_BYTES: usize = 5 << 10;
+/// Memory of one request header without its name and value.
+pub const HEADER_OVERHEAD_BYTES: usize = 100;
+/// Memory that HTTP/2 needs to queue one frame.
+pub const UNSENT_FRAME_OVERHEAD_BYTES: usize = 300;
+/// Maximum bytes of one frame that are charged to its connection. Larger responses have their own share of the budget.
+pub const UNSENT_FRAME_BYTES_MAX: usize = 64 << 10;
+/// Maximum accepted connections that wait for one worker thread. Further connections wait in the listen backlog.
 pub const CONNECTIONS_WAITING_MAX: usize = 256;
 /// Maximum requests that one connection starts or finishes before it yields to other connections. This is enough to
 /// batch the responses.
@@ -128,6 +149,10 @@ pub const RANGE_CHUNK_BYTES: usize = 128 << 10;
 pub const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// Maximum HTTP/2 receive window of one connection, which bounds the request bytes that have not been read yet.
 pub const CONNECTION_WINDOW_BYTES: usize = 16 << 20;
+/// Minimum HTTP/2 receive window of one connection, which is about the protocol's initial window.
+pub const CONNECTION_WINDOW_BYTES_MIN: usize = 64 << 10;
+/// Number of connections that get the largest window. As many again get 1/2 of it, then 1/3, and so on.
+pub const CONNECTIONS_PER_WINDOW_SIZE: usize = 4;
 /// Largest HTTP/2 frame that the server accepts. A high limit lets clients send large requests in fewer frames.
 pub const FRAME_BYTES_MAX: u32 = 1 << 20;
 /// Maximum size of a request's headers, which are buffered until complete. Any auth token fits. `h2` accepts at most 6

@@ -29,8 +29,7 @@ pub const PEER_HANDSHAKE: Duration = Duration::from_secs(2);
 /// networks, lost SYNs and the peer's DNS check of this member's certificate. Peers are queried concurrently, so a dead
 /// peer does not delay the other requests.
 pub const STARTUP_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of client connections, if the open-file limit allows it (see `open_files`). Further connections are
-/// accepted and closed immediately.
+/// Maximum number of client connections, if the open-file limit (see `open_files`) and the memory budget allow it.
 pub const CONNECTIONS_MAX: usize = 16_384;
 /// A throttled password-hashing thread sleeps for this multiple of the time by which it delayed other threads. This
 /// limits the thread to about 10% of a contended core.

@@ -183,7 +183,7 @@ impl Node {
             keys: view.keys_total(),
             live_bytes: view.live_bytes(),
             disk_bytes: self.disk_bytes.load(Ordering::Relaxed),
-            leases: view.leases().len() as u64,
+            leases: view.leases_total() as u64,
             cluster_version: view.membership().version.max(1),
             auth_revision: view.auth().revision(),
             alarms: alarms

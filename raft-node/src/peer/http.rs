@@ -4,6 +4,7 @@
 //! Each connection serves one `GET` and is closed. The caller provides the response bodies.
 
 use std::{
+    collections::VecDeque,
     io::{self, Read as _, Write as _},
     net::{SocketAddr, TcpStream as StdTcpStream, ToSocketAddrs as _},
     sync::Arc,
@@ -15,7 +16,7 @@ use bytes::BytesMut;
 use proto::stream::{Duplex, Stream};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt},
-    task::{JoinSet, spawn_blocking},
+    task::{AbortHandle, JoinSet, spawn_blocking},
     time::{sleep, timeout},
 };
 
@@ -118,20 +119,25 @@ fn read_page(response: &str) -> Option<Page> {
     })
 }
 
-/// Serves `pages` for a member that has not started, and closes all other connections.
+/// Serves `pages` for a member that has not started, and closes all other connections. At the limit on open
+/// connections it closes the oldest, so that idle ones cannot lock members out.
 pub async fn serve_pages(listener: Listener, pages: Pages) -> Result<(), String> {
     let (socket, mut requests) = (super::into_tokio(listener.socket)?, JoinSet::new());
+    let mut oldest_first = VecDeque::<AbortHandle>::new();
     loop {
         let Ok((stream, _)) = socket.accept().await else {
             sleep(limits::PEER_REDIAL.min).await;
             continue;
         };
         while requests.try_join_next().is_some() {}
-        if requests.len() >= limits::PEER_HANDSHAKES_MAX {
-            continue;
+        oldest_first.retain(|request| !request.is_finished());
+        if oldest_first.len() >= limits::PEER_HANDSHAKES_MAX
+            && let Some(oldest) = oldest_first.pop_front()
+        {
+            oldest.abort();
         }
         let (acceptor, pages) = (listener.acceptor.clone(), Arc::clone(&pages));
-        requests.spawn(timeout(host::limits::STARTUP_REQUEST_TIMEOUT, async move {
+        let request = requests.spawn(timeout(host::limits::STARTUP_REQUEST_TIMEOUT, async move {
             let (mut stream, mut first) = (acceptor.admit_here(stream).await?, [0; 4]);
             stream.read_exact(&mut first).await?;
             if first != *b"GET " {
@@ -139,6 +145,7 @@ pub async fn serve_pages(listener: Listener, pages: Pages) -> Result<(), String>
             }
             respond(0, &pages, stream).await
         }));
+        oldest_first.push_back(request);
     }
 }
 

@@ -566,6 +566,29 @@ fn gateway_enforces_cors_and_host_whitelist() {
     check_cors_and_host_whitelist(Server::Dipper);
 }
 
+#[test]
+fn denied_web_page_can_neither_write_nor_read() {
+    let cluster = Server::Dipper.start(&["--cors=http://a.example:80", "--host-whitelist=good.example,127.0.0.1"]);
+    let url = cluster.client_url(0);
+    for (key, origin, is_written) in [
+        ("YQ==", "http://b.example\r\nSec-Fetch-Site: cross-site", false),
+        ("Yg==", "null", false),
+        ("Yw==", "http://good.example:1\r\nSec-Fetch-Site: same-site", false),
+        ("ZA==", "http://a.example", true),
+        ("ZQ==", "http://good.example", true),
+        ("Zg==", "https://proxy.example\r\nSec-Fetch-Site: same-origin", true),
+    ] {
+        let headers = format!("Host: good.example\r\nContent-Type: text/plain\r\nOrigin: {origin}\r\n");
+        let body = format!(r#"{{"key":"{key}"}}"#);
+        ask(url, "POST", "/v3/kv/put", &headers, &body, 1);
+        let found = ask(url, "POST", "/v3/kv/range", "Host: good.example\r\n", &body, 1);
+        assert_eq!(found.lines[0].contains(key), is_written, "{origin}");
+    }
+    // After DNS rebinding, a page can choose any content type.
+    let headers = "Host: bad.example\r\nContent-Type: application/grpc\r\n";
+    assert_eq!(ask(url, "GET", "/debug/vars", headers, "", 1).status, 421);
+}
+
 fn check_cors_and_host_whitelist(server: Server) {
     let flags = ["--cors=http://a.example:80", "--host-whitelist=good.example,127.0.0.1"];
     let cluster = server.start(&flags);
@@ -586,6 +609,9 @@ fn check_cors_and_host_whitelist(server: Server) {
             ("GET", "/health"),
         ] {
             let answer = ask(url, method, path, headers, "", 1);
+            // etcd executes such a request, and only the browser withholds the response.
+            let is_denied = matches!(server, Server::Dipper) && method == "POST" && headers.contains("b.example");
+            let status = if is_denied { 403 } else { status };
             assert_eq!(answer.status, status, "{server:?} {method} {headers}");
             assert_eq!(
                 answer.header("access-control-allow-origin"),

@@ -133,8 +133,7 @@ impl World {
         let stream = Arc::new(Stream::default());
         let published = || process.store().view().revision();
         let range = requested_range(&asked);
-        let opened = Cursor::open(&process.watchers, published, &stream, 1, range, &asked);
-        let Ok((cursor, revision)) = opened else { return };
+        let (cursor, revision) = Cursor::open(&process.watchers, published, &stream, 1, range, &asked);
         let watcher = &mut self.watchers[number];
         watcher.incarnation = incarnation;
         watcher.next = cursor.next();

@@ -22,6 +22,7 @@ use super::{
     usage_record::UsageRecord,
 };
 use crate::{
+    connections::Slot,
     drain::Generation,
     limits::{AUTH_CATCH_UP_TIMEOUT, DEADLINE_MARGIN},
     member::Member,
@@ -57,6 +58,8 @@ pub struct Context<M> {
     pub generation: Generation,
     /// The connection's use of the memory for requests and responses.
     pub(crate) memory: Arc<ConnectionMemory>,
+    /// The connection, to which the memory of its watches is charged.
+    pub connection: Arc<Slot>,
 }
 
 impl<M> Clone for Context<M> {
@@ -70,6 +73,7 @@ impl<M> Clone for Context<M> {
             usage_record: self.usage_record.clone(),
             generation: self.generation,
             memory: Arc::clone(&self.memory),
+            connection: Arc::clone(&self.connection),
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use kv::{Response as Applied, View};
+use prost::Message as _;
 use proto::{
     AUTH_FROM, Code, Error,
     etcdserverpb::{
@@ -33,6 +34,9 @@ use crate::{
 const FAILED_WITHOUT_QUORUM: Error =
     Error::Unavailable("auth: invalid user ID or password, as far as this member can tell without a quorum");
 
+/// Size of a bcrypt hash in base64. Setting one is never refused, so that a leaked password can always be changed.
+const HASH_BYTES_MAX: usize = 80;
+
 /// Defines the RPCs whose requests are replicated unchanged.
 macro_rules! changes {
     ($($name:ident $request:ident => $change:ident, $response:ident;)*) => {
@@ -59,11 +63,34 @@ changes! {
 }
 
 async fn change<M: Member>(member: &M, change: Change, caller: &Caller) -> Result<Option<ResponseHeader>, Error> {
+    check_memory(member, &change)?;
     let op = Op::ChangeAuth(ChangeAuth { change: Some(change) });
     match write_since(AUTH_FROM, member, op, caller).await? {
         Applied::ChangeAuth(header) => Ok(Some(filled(member, header))),
         other => panic!("an auth change was applied as {other:?}"),
     }
+}
+
+/// Refuses a change that adds to users and roles beyond their share of the memory budget. The limit is not checked when
+/// the change is applied, because members may differ in budget and version.
+fn check_memory<M: Member>(member: &M, change: &Change) -> Result<(), Error> {
+    let added_bytes = match change {
+        Change::AddUser(request) => request.encoded_len(),
+        Change::AddRole(request) => request.encoded_len(),
+        Change::GrantRole(request) => request.encoded_len(),
+        Change::GrantPermission(request) => request.encoded_len(),
+        Change::ChangePassword(request) if request.hashed_password.len() > HASH_BYTES_MAX => request.encoded_len(),
+        _ => return Ok(()),
+    };
+    let bytes_max = member.limits().memory.auth_bytes();
+    if member.view().auth().memory_bytes() + added_bytes <= bytes_max {
+        return Ok(());
+    }
+    Err(Error::ResourceExhausted(format!(
+        "dipper: too many users, roles and permissions: this member's memory budget allows {} MiB for them. Delete \
+         some, or raise the budget of all members",
+        bytes_max >> 20
+    )))
 }
 
 pub async fn auth_enable<M: Member>(

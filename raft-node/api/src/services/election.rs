@@ -118,7 +118,7 @@ struct Observer<M: Member> {
 
 impl<M: Member> Observer<M> {
     async fn find_leader(&mut self) -> Result<(), Error> {
-        let watched = Watched::new(&self.queue.member, queue_range(&self.name))?;
+        let watched = Watched::new(&self.queue, queue_range(&self.name))?;
         loop {
             if let Some((header, holder)) = self.queue.holder(&self.name).await? {
                 let revision = header.map_or(holder.mod_revision, |header| header.revision);
@@ -134,7 +134,7 @@ impl<M: Member> Observer<M> {
     /// as `None` if the key is deleted.
     async fn follow(&mut self, key: Bytes, mut next: i64) -> Result<(), Error> {
         let range = KeyRange::Key(key.clone());
-        let watched = Watched::new(&self.queue.member, range.clone())?;
+        let watched = Watched::new(&self.queue, range.clone())?;
         loop {
             let view = self.queue.member.view();
             view.auth().may_read(&self.queue.request_caller().principal, &range)?;

@@ -78,6 +78,8 @@ pub(crate) async fn handle_range_stream<M: Member>(request: Request<M>) -> Resul
     let request = call.decode(|| RangeRequest::decode(message))?;
     let _step = call.caller.trace.step(|| tracing::of_range_stream(&request));
     head.context.counters.read_ranges(1);
+    let keys = proto::KeyRange::new(request.key.clone(), request.range_end.clone());
+    let permission = (call.caller.principal.clone().for_open_stream(), keys);
     let account = call.account();
     let (range, sorted) = match range_stream(&*head.context.member, request, &call.caller, account.clone()).await {
         Ok((chunks, sorted)) => (Some(chunks), sorted),
@@ -87,6 +89,7 @@ pub(crate) async fn handle_range_stream<M: Member>(request: Request<M>) -> Resul
     let chunks = Chunks {
         context: head.context,
         tracker,
+        permission,
         range,
         account,
         sorted,
@@ -362,6 +365,8 @@ async fn range_stream<M: Member>(
 struct Chunks<M: Member> {
     context: Context<M>,
     tracker: CallTracker,
+    /// The user and the keys, which are authorized again for each message.
+    permission: (::kv::Principal, proto::KeyRange),
     range: Option<RangeChunks<M::Engine>>,
     account: Account,
     /// The memory of a range that had to be sorted first.
@@ -392,6 +397,7 @@ impl<M: Member> Chunks<M> {
         let Some(chunk) = chunk.transpose()? else {
             return Ok(None);
         };
+        member.view().auth().may_read(&self.permission.0, &self.permission.1)?;
         let claim = claim.finish(chunk.encoded_len());
         Ok(Some((chunk, claim)))
     }

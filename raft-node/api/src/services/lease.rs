@@ -87,6 +87,14 @@ pub async fn grant<M: Member>(
     if request.ttl > LEASE_TTL_MAX {
         return Err(Error::LeaseTTLTooLarge);
     }
+    // The limit is not checked when the grant is applied, because members may differ in budget and version.
+    let leases_max = member.limits().memory.leases_max();
+    if member.view().leases_total() >= leases_max {
+        return Err(Error::ResourceExhausted(format!(
+            "dipper: too many leases: this member's memory budget allows {leases_max}. Revoke leases, let them expire, \
+             or raise the budget of all members"
+        )));
+    }
     request.ttl = request.ttl.max(LEASE_TTL_MIN);
     let chosen_here = request.id == 0;
     loop {

@@ -24,9 +24,10 @@
 
 use super::{kv, lease::grant};
 use crate::{
+    connections::{Charge, Slot, Use},
     member::Member,
     rpc::{call::Call, caller::Caller, request::Head},
-    watch::{Registration, Stream},
+    watch::{Registration, Stream, watch_bytes},
 };
 use bytes::Bytes;
 use proto::{
@@ -52,6 +53,7 @@ const RENEW_EVERY: Duration = Duration::from_secs(LEASE_TTL as u64 / 3);
 /// The state of one Lock or Election call, which may wait indefinitely.
 pub(crate) struct LockQueue<M: Member> {
     pub member: Arc<M>,
+    connection: Arc<Slot>,
     caller: Caller,
     /// The client's deadline, or `None` if the client set no deadline.
     until: Option<Instant>,
@@ -83,6 +85,7 @@ impl<M: Member> LockQueue<M> {
     pub fn new(head: &Head<M>, call: &Call<'_, M>) -> Self {
         Self {
             member: Arc::clone(&head.context.member),
+            connection: Arc::clone(&head.context.connection),
             caller: call.caller.clone(),
             until: head
                 .metadata
@@ -205,7 +208,7 @@ impl<M: Member> LockQueue<M> {
             let Some(before) = before.kvs.into_iter().next() else {
                 break;
             };
-            let watched = Watched::new(&self.member, KeyRange::Key(before.key.clone()))?;
+            let watched = Watched::new(self, KeyRange::Key(before.key.clone()))?;
             // A serializable read is enough: it only decides when to check the queue again.
             while exists(&self.get_local(&before.key).await?, before.create_revision) {
                 self.wait(&watched).await?;
@@ -267,6 +270,7 @@ impl<M: Member> LockQueue<M> {
     fn detached(&self) -> Self {
         Self {
             member: Arc::clone(&self.member),
+            connection: Arc::clone(&self.connection),
             caller: self.caller.clone(),
             until: None,
             own_lease: 0,
@@ -365,17 +369,23 @@ pub(crate) struct Watched<M: Member> {
     member: Arc<M>,
     stream: Arc<Stream>,
     registration: Arc<Registration>,
+    _memory: Charge,
 }
 
 impl<M: Member> Watched<M> {
     /// Registers a watch on `range`. Every later change in the range is signalled.
-    pub fn new(member: &Arc<M>, range: KeyRange) -> Result<Self, Error> {
+    pub fn new(queue: &LockQueue<M>, range: KeyRange) -> Result<Self, Error> {
+        let (member, memory) = (
+            &queue.member,
+            queue.connection.charge(Use::Watches, watch_bytes(&range))?,
+        );
         let stream = Arc::new(Stream::on_this_runtime(None));
-        let (registration, _) = member.watchers().register(&stream, 0, range)?;
+        let (registration, _) = member.watchers().register(&stream, 0, range);
         Ok(Self {
             member: Arc::clone(member),
             stream,
             registration,
+            _memory: memory,
         })
     }
 

@@ -4,6 +4,7 @@
 //! this member's local state, which may be all that is left of the cluster.
 
 use host::backup::{CHECKSUM_BYTES, Outgoing, refused};
+use kv::Principal;
 use proto::{
     ETCD_CLUSTER_VERSION, Error,
     etcdserverpb::{SnapshotRequest, SnapshotResponse},
@@ -27,12 +28,14 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     let _: SnapshotRequest = decoded(message)?;
     let call = head.begin().await?;
     let deadline = call.caller.deadline;
+    let principal = call.caller.principal.clone().for_open_stream();
     let tracker = call.into_stream();
     // Send the response headers immediately. Scanning many keys takes time, and a client that gets no response may try
     // another member.
     Ok(ResponseBody::stream(SnapshotStream {
         context: head.context,
         tracker,
+        principal,
         deadline,
         outgoing: None,
     }))
@@ -41,6 +44,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
 struct SnapshotStream<M: Member> {
     context: Context<M>,
     tracker: CallTracker,
+    principal: Principal,
     deadline: Instant,
     outgoing: Option<Outgoing>,
 }
@@ -68,6 +72,7 @@ impl<M: Member> SnapshotStream<M> {
         let Some(blob) = outgoing.next().await.transpose().map_err(|error| refused(&error))? else {
             return Ok(None);
         };
+        self.context.member.view().auth().may_administer(&self.principal)?;
         let outgoing = self.outgoing.insert(outgoing);
         Ok(Some(SnapshotResponse {
             // Like etcd, send no header.

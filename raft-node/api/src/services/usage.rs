@@ -6,7 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proto::usage::{Order, TopRequest, TopResponse};
+use kv::Principal;
+use proto::{
+    Error,
+    usage::{Order, TopRequest, TopResponse},
+};
 use tonic::Status;
 
 use crate::{
@@ -29,6 +33,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     let (head, message) = request.message().await?;
     let request: TopRequest = decoded(message)?;
     let call = head.begin().await?;
+    let principal = call.caller.principal.clone().for_open_stream();
     let tracker = call.into_stream();
     let interval = match request.interval_ms {
         0 => USAGE_INTERVAL,
@@ -37,6 +42,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     Ok(ResponseBody::stream(Top {
         shutdown: StreamShutdown::new(&*head.context.member, Generation::EXEMPT, false),
         tracker,
+        principal,
         interval,
         rows: match request.rows {
             0 => USAGE_ROWS,
@@ -53,6 +59,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
 struct Top<M: Member> {
     context: Context<M>,
     tracker: CallTracker,
+    principal: Principal,
     shutdown: StreamShutdown,
     subscriber: Subscription,
     interval: Duration,
@@ -66,21 +73,28 @@ impl<M: Member> Source for Top<M> {
     type Item = TopResponse;
 
     async fn next(&mut self) -> Option<Result<TopResponse, Status>> {
-        let due = self.since + self.interval;
-        tokio::select! {
-            error = self.shutdown.wait() => {
-                let status = self.context.status(&error);
-                self.tracker.end(status.code());
-                return Some(Err(status));
-            }
-            () = tokio::time::sleep_until(due.into()) => {}
+        let report = self.report().await.map_err(|error| self.context.status(&error));
+        match &report {
+            Ok(_) => self.tracker.sent(1, 0),
+            Err(status) => self.tracker.end(status.code()),
         }
-        self.tracker.sent(1, 0);
-        Some(Ok(self.sample().await))
+        Some(report)
     }
 }
 
 impl<M: Member> Top<M> {
+    /// Waits for the next report. Reports name the keys of all users, so each one needs the root role.
+    async fn report(&mut self) -> Result<TopResponse, Error> {
+        let due = self.since + self.interval;
+        tokio::select! {
+            error = self.shutdown.wait() => return Err(error),
+            () = tokio::time::sleep_until(due.into()) => {}
+        }
+        let report = self.sample().await;
+        self.context.member.view().auth().may_administer(&self.principal)?;
+        Ok(report)
+    }
+
     async fn sample(&mut self) -> TopResponse {
         let lists = self.subscriber.take();
         let now = Instant::now();
@@ -90,7 +104,7 @@ impl<M: Member> Top<M> {
         // merging.
         let rows = if self.everyone { USAGE_PEER_ROWS } else { self.rows };
         let own = TopResponse {
-            leases: member.view().leases().len() as u64,
+            leases: member.view().leases_total() as u64,
             ..usage::report(lists, member.watchers(), micros, (rows, self.order))
         };
         if !self.everyone {

@@ -9,7 +9,7 @@ use std::{
 
 use tokio::{
     runtime::{Builder, Runtime},
-    task::AbortHandle,
+    task::{AbortHandle, JoinSet},
     time::timeout,
 };
 
@@ -38,7 +38,7 @@ impl Handshakes {
     }
 
     /// Runs `handshake` on the handshake thread. If too many handshakes are in progress, aborts the oldest, so that
-    /// stalled connections cannot lock out new clients.
+    /// stalled connections cannot lock out new clients. Dropping the future aborts the handshake and closes its socket.
     pub async fn run<T: Send + 'static>(
         &self,
         handshake: impl Future<Output = io::Result<T>> + Send + 'static,
@@ -46,9 +46,9 @@ impl Handshakes {
         let runtime = self.runtime.as_ref().expect("the runtime is taken only on drop");
         // Create the timer on the handshake runtime. The caller's runtime may shut down first, and polling a timer of a
         // stopped runtime panics.
-        let task = runtime.spawn(async { timeout(HANDSHAKE_TIMEOUT, handshake).await });
-        self.track(task.abort_handle());
-        match task.await {
+        let mut task = JoinSet::new();
+        self.track(task.spawn_on(async { timeout(HANDSHAKE_TIMEOUT, handshake).await }, runtime.handle()));
+        match task.join_next().await.expect("the set has a task") {
             Ok(Ok(done)) => done,
             Ok(Err(_)) => Err(io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out")),
             Err(_) => Err(io::Error::other("too many concurrent TLS handshakes")),

@@ -1,6 +1,5 @@
-//! A wrapper around a client connection that counts open connections and gRPC traffic. Open connections are counted
-//! because they compete with the store for file descriptors. The wrapper sits below HTTP/2, so the byte counts include
-//! framing.
+//! A wrapper around a client connection that counts open connections and gRPC traffic. The wrapper sits below HTTP/2,
+//! so the byte counts include framing.
 //!
 //! A connection whose protocol is still unknown after [`FIRST_BYTES_TIMEOUT`] is closed.
 //!
@@ -10,6 +9,7 @@
 
 use super::authority::{AuthorityFilter, Protocol};
 use crate::{
+    connections::{OpenSlot, Slot},
     drain::ClientMark,
     limits::{FIRST_BYTES_TIMEOUT, LINGER_TIMEOUT, TCP_KEEPALIVE_IDLE, TCP_KEEPALIVE_INTERVAL, TCP_KEEPALIVE_PROBES},
 };
@@ -54,7 +54,6 @@ pub struct Traffic {
     connections: AtomicUsize,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
-    refused: AtomicU64,
 }
 
 impl Traffic {
@@ -72,32 +71,25 @@ impl Traffic {
     pub fn sent_bytes(&self) -> u64 {
         self.sent_bytes.load(Ordering::Relaxed)
     }
+}
 
-    /// Returns the number of connections closed immediately because there were too many.
-    pub fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
-    }
+/// The slot of one open connection, which is counted in [`Traffic`] until it is dropped.
+pub(super) struct ConnectionPermit {
+    traffic: Arc<Traffic>,
+    pub open: OpenSlot,
+}
 
-    pub(super) fn count_refused(&self) {
-        self.refused.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Acquires a connection permit, or returns `None` if `max` connections are already open.
-    pub(super) fn try_acquire(self: &Arc<Self>, max: usize) -> Option<ConnectionPermit> {
-        let take = |open: usize| (open < max).then_some(open + 1);
-        self.connections
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
-            .ok()?;
-        Some(ConnectionPermit(Arc::clone(self)))
+impl ConnectionPermit {
+    pub(super) fn new(traffic: &Arc<Traffic>, open: OpenSlot) -> Self {
+        traffic.connections.fetch_add(1, Ordering::Relaxed);
+        let traffic = Arc::clone(traffic);
+        Self { traffic, open }
     }
 }
 
-/// A permit for one open connection, released on drop.
-pub(super) struct ConnectionPermit(Arc<Traffic>);
-
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.0.connections.fetch_sub(1, Ordering::Relaxed);
+        self.traffic.connections.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -162,6 +154,10 @@ impl Connection {
         self.client
     }
 
+    pub(crate) fn slot(&self) -> Arc<Slot> {
+        Arc::clone(&self.permit.open.slot)
+    }
+
     /// Returns a handle to the socket for the task that drives the connection.
     pub(crate) fn socket(&self) -> Socket {
         self.stream.clone()
@@ -194,7 +190,10 @@ impl Connection {
 
     fn count_sent(&self, sent: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if let (Poll::Ready(Ok(bytes)), Some(Protocol::Grpc)) = (&sent, self.filter.protocol()) {
-            self.permit.0.sent_bytes.fetch_add(*bytes as u64, Ordering::Relaxed);
+            self.permit
+                .traffic
+                .sent_bytes
+                .fetch_add(*bytes as u64, Ordering::Relaxed);
         }
         sent
     }
@@ -207,7 +206,7 @@ impl Connection {
         }
         if protocol == Some(Protocol::Grpc) {
             let bytes = std::mem::take(&mut self.uncounted) as u64;
-            self.permit.0.received_bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.permit.traffic.received_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
@@ -288,6 +287,8 @@ impl AsyncWrite for Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connections::Connections;
+    use futures_util::FutureExt as _;
     use hyper_util::server::graceful::GracefulShutdown;
     use std::{net::TcpListener, time::Instant};
     use tokio::{io::AsyncReadExt as _, runtime::Builder};
@@ -298,7 +299,7 @@ mod tests {
         let (stream, _) = listener.accept().unwrap();
         stream.set_nonblocking(true).unwrap();
         let traffic = Arc::new(Traffic::default());
-        let permit = traffic.try_acquire(1).unwrap();
+        let permit = ConnectionPermit::new(&traffic, Connections::for_probes(1).open().now_or_never().unwrap());
         (
             client,
             Connection::with_first_bytes_timeout(stream.into(), permit, GracefulShutdown::new().watcher(), timeout)

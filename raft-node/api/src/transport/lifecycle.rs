@@ -27,13 +27,29 @@ use crate::{
     member::Member,
 };
 
-/// Serves `connection` until it closes. `user` is the name from the client certificate, if any. `stop` resolves when
+/// Serves `connection` until it closes or is evicted. `user` is the name from the client certificate, if any. `stop` resolves when
 /// the server shuts down.
 pub(super) async fn serve<M: Member>(
+    connection: Connection,
+    tls: (Option<Bytes>, bool),
+    router: RequestRouter<M>,
+    http: auto::Builder<ConnectionExecutor>,
+    stop: impl Future,
+) {
+    // `FuturesUnordered` polls a future only after it was woken, so that requests do not pay for its locks.
+    let mut evicted = FuturesUnordered::from_iter([connection.slot().evicted()]);
+    tokio::select! {
+        biased;
+        _ = evicted.next() => {}
+        () = run(connection, tls, router, http, stop) => {}
+    }
+}
+
+async fn run<M: Member>(
     mut connection: Connection,
     (user, is_plain): (Option<Bytes>, bool),
     router: RequestRouter<M>,
-    http: Arc<auto::Builder<ConnectionExecutor>>,
+    http: auto::Builder<ConnectionExecutor>,
     stop: impl Future,
 ) {
     let member = Arc::clone(router.member());
@@ -54,7 +70,7 @@ pub(super) async fn serve<M: Member>(
         (admitted.generation, Some(drain.client_mark()))
     };
     connection.client_mark.clone_from(&mark);
-    let router = router.for_client(connection.client(), user, is_plain, (generation, mark));
+    let router = router.for_client(&connection, user, is_plain, (generation, mark));
     let close = async {
         tokio::select! {
             _ = stop => {}
@@ -62,7 +78,6 @@ pub(super) async fn serve<M: Member>(
             () = expired(drain), if admitted.phase == Phase::Closed && !is_exempt => {}
         }
     };
-    // `FuturesUnordered` polls `close` only after it was woken, so that requests do not pay for its locks.
     let mut close = FuturesUnordered::from_iter([close]);
     let (socket, memory) = (connection.socket(), router.memory());
     let served = http.serve_connection_with_upgrades(TokioIo::new(connection), router);

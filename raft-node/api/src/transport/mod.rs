@@ -4,13 +4,15 @@
 //! ```text
 //!   server           the accept thread and the worker runtimes; startup and shutdown
 //!   lifecycle        admits a connection, and closes it gracefully on shutdown or during a zone drain
-//!   connection       one connection: limits, byte counters and lingering close
+//!   connection       one connection: timeouts, byte counters and lingering close
 //!   authority        repairs the invalid `:authority` headers that some etcd clients send
 //!   fair_scheduler   keeps one connection's requests from delaying other connections
 //!   router           passes a request to `dispatch` or `web`, by its path
+//!   charged          charges open requests and unsent frames to their connection
 //! ```
 
 mod authority;
+mod charged;
 pub(crate) mod connection;
 mod fair_scheduler;
 mod lifecycle;

@@ -1,13 +1,15 @@
 //! Routes each request by its path: to the RPC table, the console, the JSON gateway, or a router for everything else.
 
+use super::{charged::Charged, connection::Connection};
 use crate::{
+    connections::{Charge, Use},
     dispatch::{ResponseFuture, dispatch},
     drain::{ClientMark, Generation},
-    limits::{FOLLOW_REQUEST_BYTES_MAX, GRPC_OVERHEAD_BYTES},
+    limits::{FOLLOW_REQUEST_BYTES_MAX, GRPC_OVERHEAD_BYTES, HEADER_OVERHEAD_BYTES, OPEN_REQUEST_BYTES},
     member::Member,
     rpc::{
         admission::ConnectionMemory,
-        call::Context,
+        call::{Context, token_of},
         grpc_go_errors,
         request::Request,
         response_body::{HttpResponse, ResponseBody},
@@ -22,10 +24,12 @@ use crate::{
 };
 use bytes::Bytes;
 use hyper::{body::Incoming, service::Service};
-use std::{convert::Infallible, net::SocketAddr, sync::Arc};
+use proto::Error;
+use std::{convert::Infallible, sync::Arc, time::Instant};
 use tonic::{
     body::Body,
     codegen::{Service as _, http},
+    metadata::MetadataMap,
     service::Routes,
 };
 use tonic_health::{pb::health_server::HealthServer, server::HealthService};
@@ -81,11 +85,13 @@ impl<M: Member> RequestRouter<M> {
     /// Returns the router for one connection. `user` is the name from the client certificate, if any.
     pub(super) fn for_client(
         mut self,
-        client: Option<SocketAddr>,
+        connection: &Connection,
         user: Option<Bytes>,
         is_plain: bool,
         (generation, client_mark): (Generation, Option<Arc<ClientMark>>),
     ) -> Self {
+        let client = connection.client();
+        self.context.connection = connection.slot();
         (self.context.client, self.context.certificate_user, self.is_plain) = (client, user, is_plain);
         self.context.client_name = usage::client_label(client).into();
         (self.context.generation, self.client_mark) = (generation, client_mark);
@@ -111,8 +117,7 @@ impl<M: Member> RequestRouter<M> {
 
     /// Handles a non-gRPC request.
     async fn handle_http(mut self, request: http::Request<Incoming>) -> HttpResponse {
-        let refusal = self.web.reject_unlisted_host(&request).filter(|_| self.is_plain);
-        if let Some(refusal) = refusal.or_else(|| self.web.reject_cross_origin_websocket(&request)) {
+        if let Some(refusal) = self.web.reject_unlisted_host(&request).filter(|_| self.is_plain) {
             return refusal;
         }
         if self.web.has_console && console::matches(request.uri().path()) {
@@ -126,6 +131,9 @@ impl<M: Member> RequestRouter<M> {
                 self.request_bytes_max,
             )
             .await;
+        }
+        if let Some(refusal) = self.web.reject_cross_origin(&request) {
+            return refusal;
         }
         if request.uri().path() == doctor::MEMBERS_PAGE && request.method() == http::Method::GET {
             return overview::members_page(&self.context, request.into_parts().0.headers).await;
@@ -152,16 +160,79 @@ impl<M: Member> RequestRouter<M> {
 }
 
 impl<M: Member> Service<http::Request<Incoming>> for RequestRouter<M> {
-    type Response = HttpResponse;
+    type Response = http::Response<Charged<ResponseBody>>;
     type Error = Infallible;
-    type Future = ResponseFuture;
+    type Future = Charged<ResponseFuture>;
 
     fn call(&self, request: http::Request<Incoming>) -> Self::Future {
+        let rpc = Rpc::of(request.uri().path());
+        let (inner, charge) = match self.admit(rpc, &request) {
+            Ok(charge) => (self.respond(rpc, request), Some(charge)),
+            Err(error) => (self.refuse(rpc, &request, &error), None),
+        };
+        Charged {
+            inner,
+            charge,
+            is_shared: rpc == Some(Rpc::Watch),
+        }
+    }
+}
+
+impl<M: Member> RequestRouter<M> {
+    /// Applies the limits on connections and open requests. `rpc` is the RPC that has the request's gRPC path.
+    fn admit(&self, rpc: Option<Rpc>, request: &http::Request<Incoming>) -> Result<Charge, Error> {
+        let (slot, path) = (&self.context.connection, request.uri().path());
+        if !slot.has_owner() {
+            self.find_owner(request.headers());
+        }
+        if !slot.is_admitted() {
+            let rpc = rpc.or_else(|| gateway::rpc_of(path)).or_else(|| console::rpc_of(path));
+            // A client needs a login to claim its user's share of the connections.
+            if rpc.is_some_and(|rpc| rpc != Rpc::Authenticate) {
+                slot.admit(Instant::now())?;
+            }
+        }
+        let headers = request.headers().iter();
+        let headers = headers.map(|(name, value)| HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len());
+        let target_bytes = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
+        let bytes = OPEN_REQUEST_BYTES + target_bytes + headers.sum::<usize>();
+        slot.charge(Use::Requests, bytes)
+    }
+
+    /// Assigns the connection to its user, or to its host while authentication is disabled.
+    fn find_owner(&self, headers: &http::HeaderMap) {
+        let context = &self.context;
+        if !context.member.view().auth().is_enabled() {
+            let host = context.client.map(|client| client.ip().to_string());
+            return context.connection.set_owner(host.unwrap_or_default().as_bytes());
+        }
+        let principal = context.principal(token_of(&MetadataMap::from_headers(headers.clone())));
+        if let Some(user) = principal.ok().filter(|user| !user.name.is_empty()) {
+            context.connection.set_owner(&user.name);
+        }
+    }
+
+    fn refuse(&self, rpc: Option<Rpc>, request: &http::Request<Incoming>, error: &Error) -> ResponseFuture {
+        let status = self.context.status(error);
+        if let Some(rpc) = rpc {
+            let (mut tracker, _) = self.context.counters.start(rpc, &MetadataMap::new());
+            tracker.end(status.code());
+        }
+        let response = if is_grpc(request) {
+            status.into_http()
+        } else {
+            gateway::error_response(&status)
+        };
+        Box::pin(async { Ok(response) })
+    }
+
+    /// Routes the request, and marks the response if the member is drained.
+    fn respond(&self, rpc: Option<Rpc>, request: http::Request<Incoming>) -> ResponseFuture {
         if !self.context.member.drain().is_drained() {
-            return self.route(request);
+            return self.route(rpc, request);
         }
         let is_http1 = request.version() < http::Version::HTTP_2;
-        let response = self.route(request);
+        let response = self.route(rpc, request);
         Box::pin(async move {
             let Ok(mut response) = response.await;
             // HTTP/1.1 has no GOAWAY, and closing an idle connection later could race with the client's next request.
@@ -174,15 +245,11 @@ impl<M: Member> Service<http::Request<Incoming>> for RequestRouter<M> {
             Ok(response)
         })
     }
-}
 
-impl<M: Member> RequestRouter<M> {
-    fn route(&self, request: http::Request<Incoming>) -> ResponseFuture {
-        if let Some(rpc) = Rpc::of(request.uri().path()) {
-            // A web page can send a gRPC content type only after a CORS preflight, or to its own origin through DNS
-            // rebinding, which works only in plaintext, where browsers do not speak HTTP/2. So this response must not
-            // come from `handle_http`, which would approve the preflight.
-            if request.version() != http::Version::HTTP_2 || !grpc_go_errors::is_grpc(request.headers()) {
+    fn route(&self, rpc: Option<Rpc>, request: http::Request<Incoming>) -> ResponseFuture {
+        if let Some(rpc) = rpc {
+            // This response must not come from `handle_http`, which would approve a CORS preflight.
+            if !is_grpc(&request) {
                 return Box::pin(async { Ok(origin_checks::not_grpc()) });
             }
             self.mark_client(rpc);
@@ -194,11 +261,18 @@ impl<M: Member> RequestRouter<M> {
             let request = |context| Request::new(rpc, context, request, bytes_max);
             return dispatch(rpc, self.context.clone(), request);
         }
-        if !grpc_go_errors::is_grpc(request.headers()) {
+        if !is_grpc(&request) {
             let handle_http = self.clone().handle_http(request);
             return Box::pin(async move { Ok(handle_http.await) });
         }
         let routed = self.others.clone().call(request);
         Box::pin(async move { Ok(routed.await?.map(|body| ResponseBody::Other(Body::new(body)))) })
     }
+}
+
+/// Returns whether the request is one that no web page can send, so that it needs no origin or host check. A page can
+/// send a gRPC content type only after a CORS preflight, or to its own origin through DNS rebinding. That works only in
+/// plaintext, where browsers do not speak HTTP/2.
+fn is_grpc(request: &http::Request<Incoming>) -> bool {
+    request.version() == http::Version::HTTP_2 && grpc_go_errors::is_grpc(request.headers())
 }

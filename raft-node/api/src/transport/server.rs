@@ -15,10 +15,12 @@ use super::{
     router::RequestRouter,
 };
 use crate::{
+    connections::Connections,
     drain::Generation,
     limits::{
-        ACCEPT_PAUSE, CONNECTION_WINDOW_BYTES, CONNECTIONS_WAITING_MAX, FRAME_BYTES_MAX, HEADER_BLOCK_BYTES_MAX,
-        RESET_STREAMS_MAX, STREAM_WINDOW_BYTES,
+        ACCEPT_PAUSE, CONNECTION_WINDOW_BYTES, CONNECTION_WINDOW_BYTES_MIN, CONNECTIONS_PER_WINDOW_SIZE,
+        CONNECTIONS_WAITING_MAX, FRAME_BYTES_MAX, HEADER_BLOCK_BYTES_MAX, OPEN_REQUEST_BYTES, RESET_STREAMS_MAX,
+        STREAM_WINDOW_BYTES,
     },
     member::{Limits, Member},
     rpc::{admission::Admission, call::Context, counters::RpcCounters},
@@ -108,6 +110,7 @@ pub fn serve<M: Member>(
     let health = HealthReporter::new();
     let membership = Arc::clone(&member.members().borrow());
     member.drain().start(&membership, member.identity().member_id);
+    let connections = Connections::for_clients(member.limits().connections_max, member.limits().memory);
     let context = Context {
         member: Arc::clone(&member),
         counters,
@@ -117,6 +120,7 @@ pub fn serve<M: Member>(
         usage_record: None,
         generation: Generation::EXEMPT,
         memory: Admission::new(member.limits()).connect(),
+        connection: connections.placeholder(),
     };
     let mut handles = Vec::new();
     let mut workers = Vec::new();
@@ -130,17 +134,16 @@ pub fn serve<M: Member>(
         );
         let stopping = stopping.clone();
         let flush_inbox = Arc::clone(&member);
-        let http = Arc::new(http2(member.limits()));
         handles.push(spawn(
             &format!("grpc-{number}"),
             move || flush_inbox.flush_inbox(),
-            move || work(router, http, waiting, stopping),
+            move || work(router, waiting, stopping),
         )?);
         workers.push(accepted);
     }
     let dispatcher = Dispatcher {
         workers,
-        connections_max: member.limits().connections_max,
+        connections,
         traffic: Arc::clone(&traffic),
     };
     let (stop_accepting, stopping) = watch::channel(None);
@@ -179,7 +182,6 @@ fn spawn<F: Future<Output = io::Result<()>>>(
 /// Runs one worker runtime, which serves the connections assigned to it.
 async fn work<M: Member>(
     router: RequestRouter<M>,
-    http: Arc<auto::Builder<ConnectionExecutor>>,
     mut waiting: mpsc::Receiver<Admitted>,
     stopping: watch::Receiver<StopAt>,
 ) -> io::Result<()> {
@@ -189,9 +191,10 @@ async fn work<M: Member>(
         tokio::select! {
             deadline = &mut stop => break deadline,
             Some((accepted, permit)) = waiting.recv() => {
+                let http = http2(router.member().limits(), permit.open.rank);
                 let Ok(connection) = Connection::new(accepted.stream, permit, open.watcher()) else { continue };
                 let (tls, stop) = ((accepted.user, accepted.is_plain), shutdown_requested(stopping.clone()));
-                tokio::spawn(lifecycle::serve(connection, tls, router.clone(), Arc::clone(&http), stop));
+                tokio::spawn(lifecycle::serve(connection, tls, router.clone(), http, stop));
             }
         }
     };
@@ -204,24 +207,33 @@ async fn work<M: Member>(
 }
 
 /// Configures HTTP/2 with Dipper's limits, and HTTP/1.1 for the plain HTTP routes.
-fn http2(limits: &Limits) -> auto::Builder<ConnectionExecutor> {
+///
+/// A client can fill its window and one frame with bytes that no handler reads. Both therefore shrink with `rank`, the
+/// number of connections that are already open, so that their sum over all connections stays bounded.
+fn http2(limits: &Limits, rank: usize) -> auto::Builder<ConnectionExecutor> {
+    let window = limits.memory.bytes() as usize / 64 / (1 + rank / CONNECTIONS_PER_WINDOW_SIZE);
+    let window = window.clamp(CONNECTION_WINDOW_BYTES_MIN, CONNECTION_WINDOW_BYTES) as u32;
+    // Requests are refused before they reach this number, which bounds the refusals that a client leaves unread.
+    let streams = u32::try_from(limits.memory.open_request_bytes() / OPEN_REQUEST_BYTES).unwrap_or(u32::MAX);
     let mut http = auto::Builder::new(ConnectionExecutor);
     http.http2()
         .timer(TokioTimer::new())
         // gRPC does not use the `date` header, which would be encoded into every response.
         .auto_date_header(false)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size((limits.memory.request_bytes() / 8).min(CONNECTION_WINDOW_BYTES) as u32)
-        .max_frame_size(FRAME_BYTES_MAX)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES.min(window))
+        .initial_connection_window_size(window)
+        .max_frame_size(FRAME_BYTES_MAX.min(window / 4))
         .max_header_list_size(HEADER_BLOCK_BYTES_MAX as u32)
         .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
-        .max_concurrent_streams(limits.streams_per_connection_max)
+        .max_concurrent_streams(limits.streams_per_connection_max.min(streams))
         .keep_alive_interval(limits.keep_alive.map(|(interval, _)| interval));
     if let Some((_, timeout)) = limits.keep_alive {
         http.http2().keep_alive_timeout(timeout);
     }
     // The timer enables hyper's 30 s timeout for reading request headers.
-    http.http1().timer(TokioTimer::new());
+    http.http1()
+        .timer(TokioTimer::new())
+        .max_buf_size(HEADER_BLOCK_BYTES_MAX);
     http
 }
 
@@ -236,7 +248,7 @@ async fn shutdown_requested(mut stopping: watch::Receiver<StopAt>) -> Instant {
 
 struct Dispatcher {
     workers: Vec<mpsc::Sender<Admitted>>,
-    connections_max: usize,
+    connections: Arc<Connections>,
     traffic: Arc<Traffic>,
 }
 
@@ -288,7 +300,7 @@ impl Dispatcher {
                 Ok((stream, _)) => {
                     next = (next + 1) % self.workers.len();
                     let stream = stream.set_nodelay(true).and_then(|()| stream.into_std());
-                    self.hand_over(stream, acceptor, next);
+                    self.hand_over(stream, acceptor, next).await;
                 }
                 Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
             }
@@ -303,35 +315,32 @@ impl Dispatcher {
                     next = (next + 1) % self.workers.len();
                     // Treat the Unix socket as a `TcpStream`: both use the same system calls for I/O.
                     let stream = stream.into_std().map(|stream| OwnedFd::from(stream).into());
-                    self.hand_over(stream, acceptor, next);
+                    self.hand_over(stream, acceptor, next).await;
                 }
                 Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
             }
         }
     }
 
-    /// Passes a connection to a worker, or closes it if there are too many connections.
-    fn hand_over(&self, stream: io::Result<StdTcpStream>, acceptor: &Acceptor, worker: usize) {
-        let handed_over = stream.ok().and_then(|stream| self.admit(stream, acceptor, worker));
-        if handed_over.is_none() {
-            self.traffic.count_refused();
-        }
-    }
-
-    fn admit(&self, stream: StdTcpStream, acceptor: &Acceptor, worker: usize) -> Option<()> {
-        let permit = self.traffic.try_acquire(self.connections_max)?;
+    /// Passes a connection to a worker, after its TLS handshake if it needs one.
+    async fn hand_over(&self, stream: io::Result<StdTcpStream>, acceptor: &Acceptor, worker: usize) {
+        let Ok(stream) = stream else { return };
+        let permit = ConnectionPermit::new(&self.traffic, self.connections.open().await);
         let worker = &self.workers[worker];
         if acceptor.is_plain() {
-            return worker.try_send((Accepted::plain(stream.into()), permit)).ok();
+            return drop(worker.send((Accepted::plain(stream.into()), permit)).await);
         }
         let (acceptor, worker) = (acceptor.clone(), worker.clone());
         tokio::spawn(async move {
-            // The acceptor logs why it rejected a connection.
-            if let Ok(accepted) = acceptor.admit(stream).await {
-                drop(worker.send((accepted, permit)).await);
+            let evicted = permit.open.slot.evicted();
+            tokio::select! {
+                // The acceptor logs why it rejected a connection.
+                accepted = acceptor.admit(stream) => if let Ok(accepted) = accepted {
+                    drop(worker.send((accepted, permit)).await);
+                },
+                () = evicted => {}
             }
         });
-        Some(())
     }
 }
 

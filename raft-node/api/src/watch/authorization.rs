@@ -58,9 +58,8 @@ impl WatchAuth {
         self.opened_without_auth && self.auth.is_enabled() && !is_authenticated
     }
 
-    /// Loads the current users and roles, and returns whether they changed since the last call.
-    pub fn refresh_auth<M: Member>(&mut self, context: &Context<M>) -> bool {
-        let view = context.member.view();
+    /// Loads the users and roles of `view`, and returns whether they changed since the last call.
+    pub fn refresh_auth<M: Member>(&mut self, context: &Context<M>, view: &View<M::Engine>) -> bool {
         if Arc::ptr_eq(&self.auth, view.auth()) {
             return false;
         }

@@ -8,9 +8,10 @@ use super::{
     events_response::{EventsResponse, Outbox},
     index::{Registration, Stream, Watchers},
 };
+use crate::limits::WATCH_BYTES;
 use kv::{Event, EventsPage, PrevKv};
 use proto::{
-    Error, KeyRange,
+    KeyRange,
     etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse, watch_create_request::FilterType},
 };
 use std::sync::Arc;
@@ -108,6 +109,15 @@ pub fn requested_range(request: &WatchCreateRequest) -> KeyRange {
     KeyRange::new(key, copy(&request.range_end))
 }
 
+/// Returns the memory that a watch of `range` takes. The index may hold a second copy of the keys.
+pub(crate) fn watch_bytes(range: &KeyRange) -> usize {
+    let end_bytes = match range {
+        KeyRange::Between(_, end) => end.len(),
+        KeyRange::Key(_) | KeyRange::From(_) => 0,
+    };
+    WATCH_BYTES + 2 * (range.from().len() + end_bytes)
+}
+
 impl Cursor {
     /// Registers a watch in the index, and returns its cursor and the current revision. No event is missed: the index
     /// marks the watch for events after registration, and the watch pulls earlier events on its own.
@@ -118,8 +128,8 @@ impl Cursor {
         watch_id: i64,
         range: KeyRange,
         request: &WatchCreateRequest,
-    ) -> Result<(Self, i64), Error> {
-        let (registration, unmarked_to) = watchers.register(stream, watch_id, range)?;
+    ) -> (Self, i64) {
+        let (registration, unmarked_to) = watchers.register(stream, watch_id, range);
         // Read the revision after registering, so that it covers every event for which the index will not mark this
         // watch.
         let revision = published();
@@ -139,7 +149,7 @@ impl Cursor {
             start => (Phase::Live, start, start),
         };
         let lagging = next <= unmarked_to;
-        Ok((
+        (
             Self {
                 registration,
                 watch_id,
@@ -151,7 +161,7 @@ impl Cursor {
                 active: false,
             },
             revision,
-        ))
+        )
     }
 
     /// Removes the watch from the index.

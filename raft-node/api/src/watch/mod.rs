@@ -19,6 +19,7 @@ mod events_response;
 mod index;
 pub(crate) mod session;
 
+pub(crate) use cursor::watch_bytes;
 pub use cursor::{Cursor, EncodedPage, EventOptions, requested_range};
 pub use encoded_events::{Encoded, Encodings, SharedEvents};
 pub use events_response::{EventsResponse, Outbox};

@@ -14,15 +14,16 @@ use self::progress::Progress;
 use super::{
     authorization::{self, WatchAuth},
     body::WatchBody,
-    cursor::{Cursor, EncodedPage, EventOptions, requested_range},
+    cursor::{Cursor, EncodedPage, EventOptions, requested_range, watch_bytes},
     encoded_events::Encodings,
     events_response::{EventsResponse, Outbox},
     index::Stream,
 };
 use crate::{
+    connections::{Charge, Use},
     limits::{
-        BLOCKING_RETRY, GRPC_OVERHEAD_BYTES, LOGIN_SLOTS, LOGIN_SPACING, WATCH_CATCH_UP_BYTES, WATCH_PAGE_BYTES,
-        WATCH_PAGES_PER_ITERATION, WATCHES_MAX,
+        BLOCKING_RETRY, GRPC_OVERHEAD_BYTES, LOGIN_SLOTS, LOGIN_SPACING, WATCH_CATCH_UP_BYTES, WATCH_ID_BYTES,
+        WATCH_PAGE_BYTES, WATCH_PAGES_PER_ITERATION,
     },
     member::Member,
     rpc::{
@@ -37,7 +38,7 @@ use crate::{
     },
     tracing::{self, Trace},
 };
-use kv::Compacted;
+use kv::{Compacted, View};
 use proto::{
     Error, KeyRange,
     etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion},
@@ -91,6 +92,8 @@ pub struct Session<M: Member> {
     /// IDs of watches that were canceled by a compaction. As in etcd, these IDs stay reserved until the client cancels
     /// the watches.
     compacted: HashSet<i64>,
+    /// The memory of `cursors` and `compacted`.
+    memory: Charge,
     /// Ids of watches with events to pull. Entries that have since caught up or closed are skipped.
     lagging: VecDeque<i64>,
     outbox: Outbox,
@@ -135,6 +138,7 @@ impl<M: Member> Session<M> {
         let number = context.member.watchers().streams();
         let progress = Progress::new(context.member.limits().progress_interval, number);
         Self {
+            memory: context.connection.empty_charge(Use::Watches),
             context,
             tracker,
             trace,
@@ -170,17 +174,20 @@ impl<M: Member> Session<M> {
             () = &mut self.progress.timer => self.send_due_progress(),
             () = ready(()), if has_pending_work => {}
         }
-        if self.auth.refresh_auth(&self.context) {
+        // Check the marks in every iteration, because `select!` may have chosen a request while a wake-up was also
+        // pending.
+        self.follow_marks();
+        // This view is at least as new as every consumed mark, so a watch that reaches its revision has caught up. The
+        // permissions come from the same view, so that no event from after a revocation is sent.
+        let view = self.context.member.view();
+        if self.auth.refresh_auth(&self.context, &view) {
             if self.auth.must_log_in() {
                 self.send_resume_revisions();
                 return Ok(());
             }
             self.cancel_denied();
         }
-        // Check the marks in every iteration, because `select!` may have chosen a request while a wake-up was also
-        // pending.
-        self.follow_marks();
-        self.pull().await;
+        self.pull(view).await;
         self.respond_to_progress();
         Ok(())
     }
@@ -220,9 +227,6 @@ impl<M: Member> Session<M> {
         if request.start_revision < 0 {
             return Err(Error::Compacted.text().to_owned());
         }
-        if self.compacted.len() >= WATCHES_MAX {
-            return Err(Error::RequestTooManyRequests.text().to_owned());
-        }
         let range = requested_range(request);
         if range.is_empty() {
             return Err("mvcc: watcher range is empty".to_owned());
@@ -237,10 +241,11 @@ impl<M: Member> Session<M> {
             }
             requested => requested,
         };
+        let charged = self.memory.grow(watch_bytes(&range));
+        charged.map_err(|error| error.text().to_owned())?;
         let member = &*self.context.member;
         let published = || member.view().revision();
-        let (cursor, revision) = Cursor::open(member.watchers(), published, &self.stream, watch_id, range, request)
-            .map_err(|error| error.text().to_owned())?;
+        let (cursor, revision) = Cursor::open(member.watchers(), published, &self.stream, watch_id, range, request);
         if cursor.is_lagging() {
             self.lagging.push_back(watch_id);
         }
@@ -253,9 +258,7 @@ impl<M: Member> Session<M> {
         let revision = self.context.member.view().revision();
         let denied = |(id, cursor): (&i64, &Cursor)| (!self.auth.may_continue(cursor.range())).then_some(*id);
         for watch_id in self.cursors.iter().filter_map(denied).collect::<Vec<_>>() {
-            if let Some(cursor) = self.cursors.remove(&watch_id) {
-                cursor.close(self.context.member.watchers());
-            }
+            self.close(watch_id, 0);
             let response = self.response(watch_id, revision);
             self.outbox.push(WatchResponse {
                 canceled: true,
@@ -295,17 +298,29 @@ impl<M: Member> Session<M> {
 
     /// Cancels a watch. An unknown id gets no response.
     fn cancel(&mut self, watch_id: i64) {
-        let cursor = self.cursors.remove(&watch_id);
-        if let Some(cursor) = &cursor {
-            cursor.close(self.context.member.watchers());
+        let was_compacted = self.compacted.remove(&watch_id);
+        if was_compacted {
+            self.memory.shrink(WATCH_ID_BYTES);
+            self.compacted.shrink_to(2 * self.compacted.len());
         }
-        if cursor.is_some() || self.compacted.remove(&watch_id) {
+        if was_compacted || self.close(watch_id, 0) {
             let response = self.response(watch_id, self.context.member.view().revision());
             self.outbox.push(WatchResponse {
                 canceled: true,
                 ..response
             });
         }
+    }
+
+    /// Closes a watch and frees all but `kept_bytes` of its memory. Returns whether the watch was open.
+    fn close(&mut self, watch_id: i64, kept_bytes: usize) -> bool {
+        let Some(cursor) = self.cursors.remove(&watch_id) else {
+            return false;
+        };
+        cursor.close(self.context.member.watchers());
+        self.cursors.shrink_to(2 * self.cursors.len());
+        self.memory.shrink(watch_bytes(cursor.range()) - kept_bytes);
+        true
     }
 
     fn follow_marks(&mut self) {
@@ -318,9 +333,7 @@ impl<M: Member> Session<M> {
 
     /// Pulls one page for each lagging watch, longest waiting first. Stops early when the outbox is full, a page is
     /// empty or compacted, or a page has to be read from disk.
-    async fn pull(&mut self) {
-        // This view is at least as new as every consumed mark, so a watch that reaches its revision has caught up.
-        let view = self.context.member.view();
+    async fn pull(&mut self, view: Arc<View<M::Engine>>) {
         let mut last = None;
         for _ in 0..WATCH_PAGES_PER_ITERATION {
             let Some(watch_id) = self.lagging.pop_front() else {
@@ -337,7 +350,7 @@ impl<M: Member> Session<M> {
                 match view.events_in_memory(&key.range, key.from, WATCH_PAGE_BYTES, prev_kv) {
                     Some(Ok(page)) => key.event_options.encode(&page, view.revision(), self.encodings()),
                     Some(Err(compacted)) => return self.cancel_compacted(watch_id, compacted),
-                    None => return self.catch_up(watch_id).await,
+                    None => return self.catch_up(watch_id, view).await,
                 }
             };
             self.take_page(watch_id, &page);
@@ -350,11 +363,11 @@ impl<M: Member> Session<M> {
     }
 
     /// Reads the next page of events for `watch_id` from disk, on the blocking pool.
-    async fn catch_up(&mut self, watch_id: i64) {
+    async fn catch_up(&mut self, watch_id: i64, view: Arc<View<M::Engine>>) {
         let Some(cursor) = self.cursors.get(&watch_id) else {
             return;
         };
-        let (view, key) = (self.context.member.view(), PageKey::of(cursor));
+        let key = PageKey::of(cursor);
         let encodings = Arc::clone(self.context.member.watchers().encodings());
         // Encode on the blocking pool too. If the stream is slow to collect the result, the result then holds shared
         // encodings instead of a private copy of the events.
@@ -392,8 +405,7 @@ impl<M: Member> Session<M> {
     /// Cancels a watch whose next revision has been compacted. The cancellation is sent as a separate response after
     /// `created`, with header revision 0. Clients rely on this form to tell a compaction from other errors.
     fn cancel_compacted(&mut self, watch_id: i64, Compacted { compact_revision }: Compacted) {
-        if let Some(cursor) = self.cursors.remove(&watch_id) {
-            cursor.close(self.context.member.watchers());
+        if self.close(watch_id, WATCH_ID_BYTES) {
             self.compacted.insert(watch_id);
         }
         let response = self.response(watch_id, 0);

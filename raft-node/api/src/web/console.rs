@@ -27,7 +27,7 @@ use crate::{
 };
 
 const PATH: &str = "/console";
-const RPC: &str = "rpc";
+const RPC: &str = "/rpc";
 /// Header required on console RPCs. Cross-origin scripts cannot send it.
 const FROM_CONSOLE: &str = "x-dipper-console";
 
@@ -105,6 +105,11 @@ pub(crate) fn matches(path: &str) -> bool {
     relative_path(path).is_some()
 }
 
+/// Returns the RPC that the console's endpoint serves at `path`.
+pub(crate) fn rpc_of(path: &str) -> Option<Rpc> {
+    Rpc::of(relative_path(path)?.strip_prefix(RPC)?)
+}
+
 fn relative_path(path: &str) -> Option<&str> {
     path.strip_prefix(PATH)
         .filter(|rest| rest.is_empty() || rest.starts_with('/'))
@@ -147,7 +152,7 @@ async fn route<M: Member>(mut context: Context<M>, request: http::Request<Incomi
         moved.headers_mut().insert(header::LOCATION, to);
         return moved;
     };
-    if let Some(rpc) = name.strip_prefix(RPC).and_then(Rpc::of) {
+    if let Some(rpc) = rpc_of(&path) {
         if request.method() != Method::POST || !request.headers().contains_key(FROM_CONSOLE) {
             let why =
                 format!("only scripts of the console may call this endpoint: use POST with the {FROM_CONSOLE} header");

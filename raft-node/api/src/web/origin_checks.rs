@@ -30,7 +30,7 @@ pub struct Web {
     pub has_gateway: bool,
     /// Whether the console is served.
     pub has_console: bool,
-    /// Origins whose scripts may read responses (`--cors`), or `*`.
+    /// Origins whose pages may send requests and read responses (`--cors`), or `*`.
     pub origins: Vec<String>,
     /// Host names accepted on connections without TLS (`--host-whitelist`), or `*`.
     pub hosts: Vec<String>,
@@ -88,19 +88,20 @@ impl Web {
         Some(reply(StatusCode::MISDIRECTED_REQUEST, text))
     }
 
-    /// Rejects a WebSocket upgrade from an origin that `--cors` does not allow. Browsers do not enforce CORS for
-    /// WebSockets, but they do send the token cookie.
-    pub(crate) fn reject_cross_origin_websocket<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
+    /// Rejects a request that may have an effect and comes from an origin that `--cors` does not allow. A browser sends a
+    /// plain POST or a WebSocket upgrade without a preflight, and at most hides the response from the page.
+    pub(crate) fn reject_cross_origin<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
         let headers = request.headers();
-        let origin = headers
-            .get(header::ORIGIN)
-            .filter(|_| headers.contains_key(header::UPGRADE))?;
+        let has_effect = !request.method().is_safe() || headers.contains_key(header::UPGRADE);
+        let origin = headers.get(header::ORIGIN).filter(|_| has_effect)?;
         let site = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-        let is_own = site.is_some_and(|(_, site)| headers.get(header::HOST).is_some_and(|host| host == site));
+        // Behind a proxy that rewrites the host, only the browser knows that the origin is the same.
+        let is_own = site.is_some_and(|(_, site)| authority(request) == Some(site))
+            || headers.get("sec-fetch-site").is_some_and(|site| site == "same-origin");
         if is_own || self.allowed_origin(request).is_some() {
             return None;
         }
-        let text = format!("WebSocket connections from origin {origin:?} are not allowed. Add it to --cors.\n");
+        let text = format!("Requests from origin {origin:?} are not allowed. Add it to --cors.\n");
         Some(reply(StatusCode::FORBIDDEN, text))
     }
 
@@ -150,10 +151,15 @@ pub(crate) fn page(status: StatusCode, kind: &'static str, content: impl Into<ax
     reply
 }
 
+/// Returns the host and port that the request is addressed to.
+fn authority<B>(request: &http::Request<B>) -> Option<&str> {
+    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    host.or_else(|| request.uri().authority().map(http::uri::Authority::as_str))
+}
+
 /// Returns the host name that the request is addressed to, without the port.
 fn host<B>(request: &http::Request<B>) -> Option<&str> {
-    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    let host = host.or_else(|| request.uri().authority().map(http::uri::Authority::as_str))?;
+    let host = authority(request)?;
     let without_port = host
         .rsplit_once(':')
         .filter(|(name, _)| !name.contains(':') || name.ends_with(']'));
@@ -250,14 +256,10 @@ mod tests {
             (true, Some("http://m.example:2379"), false),
             (true, None, false),
         ] {
-            let refusal = web.reject_cross_origin_websocket(&build(upgrade, origin));
+            let refusal = web.reject_cross_origin(&build(upgrade, origin));
             assert_eq!(refusal.is_some(), is_refused, "{upgrade} {origin:?}");
         }
-        assert!(
-            Web::default()
-                .reject_cross_origin_websocket(&build(true, Some("null")))
-                .is_none()
-        );
+        assert!(Web::default().reject_cross_origin(&build(true, Some("null"))).is_none());
     }
 
     #[test]

@@ -576,6 +576,79 @@ async fn watch_is_cancelled_when_its_permission_is_revoked() {
     assert!(!response.created);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn every_stream_ends_when_its_user_is_deleted() {
+    let served = with_users().await;
+    prepare(&served);
+    // A snapshot and a range of these keys exceed the HTTP/2 windows, so they are still in progress after the deletion.
+    for number in 0..40 {
+        apply_as_member(&served, Op::Put(put(&format!("queue/{number}"), &"v".repeat(200_000))));
+    }
+    for &rpc in Rpc::ALL.iter().filter(|rpc| rpc.has_response_stream()) {
+        let mut message = matrix_row(rpc).1;
+        if rpc == Rpc::RangeStream {
+            let mut all = get("k");
+            all.range_end = "z".into();
+            message = all.encode_to_vec();
+        }
+        let (name, role) = ("admin".to_owned(), "root".to_owned());
+        change(
+            &served,
+            Change::AddUser(AuthUserAddRequest {
+                name: name.clone(),
+                ..AuthUserAddRequest::default()
+            }),
+        );
+        change(
+            &served,
+            Change::GrantRole(AuthUserGrantRoleRequest {
+                user: name.clone(),
+                role,
+            }),
+        );
+        let token = served
+            .fake
+            .tokens()
+            .issue(served.fake.view().auth(), &name, Scope::All)
+            .unwrap();
+        let (requests, receiver) = mpsc::channel(2);
+        requests.send(message.clone()).await.unwrap();
+        let requests = rpc.has_request_stream().then_some(requests);
+        let mut client = tonic::client::Grpc::new(served.another_channel());
+        client.ready().await.unwrap();
+        let path = PathAndQuery::try_from(format!("/{}/{}", rpc.service(), rpc.method())).unwrap();
+        let request = with_token(ReceiverStream::new(receiver), Some(&token));
+        let mut responses: Streaming<Bytes> = client.streaming(request, path, Raw).await.unwrap().into_inner();
+        responses.message().await.unwrap().unwrap();
+
+        change(
+            &served,
+            Change::DeleteUser(proto::etcdserverpb::AuthUserDeleteRequest { name }),
+        );
+        if let Some(requests) = requests.as_ref().filter(|_| rpc != Rpc::Watch) {
+            requests.send(message).await.unwrap();
+        }
+        let text = Error::PermissionDenied.text();
+        let is_denied = async {
+            loop {
+                match responses.message().await {
+                    // A watch and an operation report the denial in a message.
+                    Ok(Some(message)) if message.len() < 200 && String::from_utf8_lossy(&message).contains(text) => {
+                        break true;
+                    }
+                    Ok(Some(_)) => {}
+                    end => break end.is_err_and(|status| status.message() == text),
+                }
+            }
+        };
+        assert_eq!(
+            tokio::time::timeout(Duration::from_secs(30), is_denied).await,
+            Ok(true),
+            "{rpc:?}"
+        );
+    }
+}
+
 type Watch = (mpsc::Sender<WatchRequest>, Streaming<WatchResponse>);
 
 /// Opens a watch on the key `k` with the given token.

@@ -186,11 +186,16 @@ impl Fake {
 
     /// Applies a command as one entry.
     pub fn apply(&self, command: Command) -> Result<Response, Error> {
+        self.apply_all(vec![command])
+    }
+
+    /// Applies `commands` as one log entry, and returns the first result.
+    pub fn apply_all(&self, commands: Vec<Command>) -> Result<Response, Error> {
         let mut state = self.state.lock().unwrap();
         state.index += 1;
         let batch = CommandBatch {
             version: proto::COMMAND_VERSION,
-            commands: vec![command],
+            commands,
             ..CommandBatch::default()
         };
         let changes_members = matches!(batch.commands[0].op, Some(Op::Reconfigure(_)));

@@ -10,6 +10,7 @@ mod drain;
 mod fake;
 mod kv_service;
 mod lease_service;
+mod limits;
 mod operations_service;
 mod over_tls;
 mod rpcs;

@@ -62,6 +62,31 @@ impl MemoryBudget {
         (self.0 / 16).min(512 << 20)
     }
 
+    /// Returns the limit on client connections. An idle one takes 19 KiB, and one with full buffers about 100 KiB.
+    pub fn connections_max(self) -> usize {
+        self.0 / (128 << 10)
+    }
+
+    /// Returns the limit on the memory of open requests and streams, without their messages.
+    pub fn open_request_bytes(self) -> usize {
+        self.0 / 4
+    }
+
+    /// Returns the limit on the memory of watches.
+    pub fn watch_bytes(self) -> usize {
+        self.0 / 4
+    }
+
+    /// Returns the limit on leases, which at about 128 bytes each take 1/8 of the budget.
+    pub fn leases_max(self) -> usize {
+        self.0 / 8 / 128
+    }
+
+    /// Returns the limit on the memory of users, roles and permissions.
+    pub fn auth_bytes(self) -> usize {
+        self.0 / 8
+    }
+
     /// Lowers the sizes in `options` to their shares.
     pub fn limit(self, options: StoreOptions) -> StoreOptions {
         let buffers = MEMTABLES * self.memtable_bytes() + self.request_bytes() + self.response_bytes();

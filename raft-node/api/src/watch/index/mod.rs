@@ -18,11 +18,10 @@ mod interval_tree;
 mod runtime_waker;
 
 use super::encoded_events::Encodings;
-use crate::limits::WATCHES_MAX;
 use bytes::Bytes;
 use interval_tree::IntervalTree;
 use kv::{Auth, View, engine::Engine};
-use proto::{Error, KeyRange};
+use proto::KeyRange;
 use runtime_waker::{Queued, RuntimeWaker};
 use std::{
     collections::{BTreeMap, HashMap},
@@ -124,16 +123,8 @@ impl Watchers {
 
     /// Adds a watch to the index. Returns its registration and the index's current revision. The watch is marked only
     /// for events after that revision.
-    pub fn register(
-        &self,
-        stream: &Arc<Stream>,
-        watch_id: i64,
-        range: KeyRange,
-    ) -> Result<(Arc<Registration>, i64), Error> {
+    pub fn register(&self, stream: &Arc<Stream>, watch_id: i64, range: KeyRange) -> (Arc<Registration>, i64) {
         let mut index = self.lock();
-        if self.watches.load(Ordering::Relaxed) >= WATCHES_MAX {
-            return Err(Error::RequestTooManyRequests);
-        }
         index.numbers += 1;
         let registration = Arc::new(Registration {
             number: index.numbers,
@@ -146,7 +137,7 @@ impl Watchers {
             .group(&registration.range)
             .insert(registration.number, Arc::clone(&registration));
         self.watches.fetch_add(1, Ordering::Relaxed);
-        Ok((registration, index.notified))
+        (registration, index.notified)
     }
 
     /// Removes a watch. Its ID may still appear in [`Stream::take_marked`], so the stream must ignore unknown IDs.

@@ -143,7 +143,7 @@ impl Session {
             .max_message_size(Some(self.text_bytes_max))
             .max_frame_size(Some(self.text_bytes_max));
         let connection = parts.io.into_inner();
-        let socket = connection.socket();
+        let (socket, slot) = (connection.socket(), connection.slot());
         let connection = Buffered {
             connection,
             claim,
@@ -168,7 +168,8 @@ impl Session {
             drop(timeout(LINGER_TIMEOUT, async { while let Some(Ok(_)) = client.next().await {} }).await);
             drop(client.get_mut().shutdown().await);
         };
-        memory.evict_if_stalled(&socket, socket.drive(conversation)).await;
+        slot.serve_upgraded(memory.evict_if_stalled(&socket, socket.drive(conversation)))
+            .await;
     }
 
     /// Relays requests and responses until the response ends or the client disconnects.

@@ -9,7 +9,7 @@
 //!   metrics_page   /metrics
 //!   version        /version
 //!   debug          /debug/vars
-//!   listener       the connection limit of --listen-metrics-urls
+//!   listener       the server of --listen-metrics-urls
 //! ```
 
 mod debug;
@@ -19,8 +19,9 @@ mod metrics_page;
 mod version;
 
 pub use debug::variables;
+pub use listener::serve_metrics;
 
-use crate::{metrics::MetricsSnapshot, status::Status, tls::Listener};
+use crate::{metrics::MetricsSnapshot, status::Status};
 use axum::{
     Router,
     extract::{Request, State},
@@ -30,11 +31,7 @@ use axum::{
     routing::any,
 };
 use health::Checks;
-use listener::BoundedListener;
 use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
-
-/// Grace period for in-flight responses when the metrics server stops. A scrape takes milliseconds.
-const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The member state that the HTTP handlers report. The node implements it; tests use a fake.
 pub trait HealthSource: Send + Sync + 'static {
@@ -89,32 +86,6 @@ pub fn router<S: HealthSource>(source: S) -> Router {
         .route("/metrics", any(metrics_page::metrics::<S>))
         .route("/debug/vars", any(debug::page::<S>))
         .with_state(shared)
-}
-
-/// Serves `routes` on a dedicated listener until `stop` resolves, then lets in-flight requests finish.
-pub async fn serve_metrics(
-    listener: Listener,
-    routes: Router,
-    stop: impl Future<Output = ()> + Send + 'static,
-) -> std::io::Result<()> {
-    let listener = BoundedListener::new(listener)?;
-    let (stopped, stopping) = tokio::sync::oneshot::channel();
-    let until = async move {
-        stop.await;
-        // Ignore the send error, which only means that the server has already exited.
-        let _ = stopped.send(());
-    };
-    let serving = axum::serve(listener, routes).with_graceful_shutdown(until);
-    let serving = std::pin::pin!(serving.into_future());
-    let bound = std::pin::pin!(async {
-        let _ = stopping.await;
-        tokio::time::sleep(SHUTDOWN_GRACE_PERIOD).await;
-    });
-    tokio::select! {
-        served = serving => served,
-        // Connections that are still open are closed when the runtime shuts down.
-        () = bound => Ok(()),
-    }
 }
 
 /// Rejects every method but GET, including HEAD, with 405. etcd does the same, except on `/metrics` and `/debug/vars`,

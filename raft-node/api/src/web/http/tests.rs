@@ -313,6 +313,31 @@ fn health_check_results_are_counted_in_metrics() {
     }
 }
 
+#[test]
+fn idle_connections_do_not_block_probes() {
+    let server = Server::start();
+    for sent in [
+        "",
+        "GET /livez HTTP/1.1\r\nHo",
+        "GET /livez HTTP/1.1\r\nHost: member\r\n\r\n",
+    ] {
+        let connect = |_| {
+            let mut stream = TcpStream::connect(server.address).unwrap();
+            stream.write_all(sent.as_bytes()).unwrap();
+            stream
+        };
+        let mut idle: Vec<_> = (0..crate::limits::METRICS_CONNECTIONS_MAX).map(connect).collect();
+        assert_eq!(server.get("/livez").0, 200, "{sent}");
+        idle[0].set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        let end = idle[0].read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+        assert_ne!(
+            end,
+            Err(std::io::ErrorKind::WouldBlock),
+            "the oldest connection is still open"
+        );
+    }
+}
+
 /// Stops a server while a client's request is incomplete, and returns how long that took.
 fn shut_down_with_stalled_client() -> Duration {
     let server = Server::start();
@@ -326,8 +351,7 @@ fn shut_down_with_stalled_client() -> Duration {
         drop(server);
         sender.send(before.elapsed())
     });
-    // This timeout only detects a hang. It is shorter than the 30 s after which the server may drop a silent client,
-    // which would hide the hang.
+    // This timeout only detects a hang.
     stopped
         .recv_timeout(Duration::from_secs(25))
         .expect("the server stops while the client is still connected")
@@ -341,5 +365,5 @@ fn stalled_client_does_not_block_shutdown() {
 #[test]
 #[ignore = "make test-faults, alone: asserts latency"]
 fn stalled_client_delays_shutdown_only_by_the_grace_period() {
-    assert!(shut_down_with_stalled_client() < SHUTDOWN_GRACE_PERIOD + Duration::from_secs(4));
+    assert!(shut_down_with_stalled_client() < listener::SHUTDOWN_GRACE_PERIOD + Duration::from_secs(4));
 }

@@ -1,0 +1,81 @@
+//! Charges a request to its connection until the response has ended, and each frame of the response until it is sent.
+//! HTTP/2 keeps unsent frames after their request has finished, for as long as the client does not read.
+
+use std::{
+    convert::Infallible,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use bytes::{Buf, Bytes};
+use http_body::{Body, Frame, SizeHint};
+use tonic::{Status, codegen::http};
+
+use crate::{connections::Charge, dispatch::ResponseFuture, rpc::response_body::ResponseBody};
+
+/// The future of a response, or its body.
+pub(super) struct Charged<T> {
+    pub inner: T,
+    /// `None` if the request was refused.
+    pub charge: Option<Charge>,
+    /// Whether the frames refer to bytes that many responses share, and that are counted elsewhere.
+    pub is_shared: bool,
+}
+
+/// The data of a frame that has not been written to the socket.
+pub(super) struct Unsent {
+    bytes: Bytes,
+    _charge: Option<Charge>,
+}
+
+impl Future for Charged<ResponseFuture> {
+    type Output = Result<http::Response<Charged<ResponseBody>>, Infallible>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Ok(response) = ready!(self.inner.as_mut().poll(cx));
+        Poll::Ready(Ok(response.map(|inner| Charged {
+            inner,
+            charge: self.charge.take(),
+            is_shared: self.is_shared,
+        })))
+    }
+}
+
+impl Body for Charged<ResponseBody> {
+    type Data = Unsent;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Unsent>, Status>>> {
+        let frame = ready!(Pin::new(&mut self.inner).poll_frame(cx));
+        let unsent = |bytes: Bytes| {
+            let own_bytes = if self.is_shared { 0 } else { bytes.len() };
+            Unsent {
+                bytes,
+                _charge: self.charge.as_ref().map(|charge| charge.slot().charge_frame(own_bytes)),
+            }
+        };
+        Poll::Ready(frame.map(|frame| Ok(frame?.map_data(unsent))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
+
+impl Buf for Unsent {
+    fn remaining(&self) -> usize {
+        self.bytes.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.bytes.advance(count);
+    }
+}

@@ -1,0 +1,172 @@
+//! The limits that follow from the memory budget: connections, open requests, watches, leases, users and roles.
+
+use std::{io::Write as _, net::TcpStream};
+
+use api::member::{Limits, Member as _};
+use host::memory::MemoryBudget;
+use proto::{
+    Error,
+    authpb::UserAddOptions,
+    etcdserverpb::{
+        AuthRoleAddRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
+        LeaseGrantRequest, LeaseRevokeRequest, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+        auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
+        watch_request::RequestUnion,
+    },
+    node::{Command, command::Op},
+};
+use testkit::http::ask;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Status, Streaming, transport::Channel};
+
+use crate::fake::{Served, get, limits, refusal, row};
+
+const MEMORY: MemoryBudget = MemoryBudget::MIN;
+
+fn start() -> Served {
+    let limits = Limits {
+        memory: MEMORY,
+        connections_max: 16,
+        ..limits()
+    };
+    Served::with(limits, 1 << 20)
+}
+
+type Watch = (mpsc::Sender<WatchRequest>, Streaming<WatchResponse>);
+
+/// Opens a watch stream whose headers take `header_bytes`.
+async fn open_stream(channel: Channel, header_bytes: usize) -> Result<Watch, Status> {
+    let (requests, receiver) = mpsc::channel(1);
+    let mut request = Request::new(ReceiverStream::new(receiver));
+    let padding = "x".repeat(header_bytes).parse().unwrap();
+    request.metadata_mut().insert("padding", padding);
+    Ok((requests, WatchClient::new(channel).watch(request).await?.into_inner()))
+}
+
+async fn send(watch: &mut Watch, request: RequestUnion) -> WatchResponse {
+    let request_union = Some(request);
+    watch.0.send(WatchRequest { request_union }).await.unwrap();
+    watch.1.message().await.unwrap().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_member_refuses_rpcs_on_new_connections_but_serves_probes() {
+    let served = start();
+    let mut streams = Vec::new();
+    let refused = loop {
+        match open_stream(served.another_channel(), 0).await {
+            Ok(stream) => streams.push(stream),
+            Err(status) => break status,
+        }
+        assert!(streams.len() < 16);
+    };
+    assert_eq!((refused.code(), streams.len()), (Code::Unavailable, 14));
+    assert!(refused.message().contains("too many connections"), "{refused}");
+
+    let connect = |_| TcpStream::connect(served.address).unwrap();
+    let mut idle: Vec<_> = (0..50).map(connect).collect();
+    idle.last_mut().unwrap().write_all(b"GET /hea").unwrap();
+    let address = served.address.to_string();
+    assert_eq!(ask(&address, "GET", "/health", "", "", 1).status, 200);
+    assert_eq!(ask(&address, "POST", "/v3/kv/range", "", "{}", 1).status, 503);
+    for stream in &mut streams {
+        let create = RequestUnion::CreateRequest(WatchCreateRequest::default());
+        assert!(send(stream, create).await.created);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unused_connections_do_not_keep_a_client_out() {
+    let served = start();
+    let _idle: Vec<_> = (0..50).map(|_| TcpStream::connect(served.address).unwrap()).collect();
+    KvClient::new(served.another_channel()).range(get("k")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_are_limited_by_their_memory_and_other_connections_are_still_served() {
+    const HEADER_BYTES: usize = 32 << 10;
+    let (served, mut streams) = (start(), Vec::new());
+    let refused = loop {
+        match open_stream(served.channel.clone(), HEADER_BYTES).await {
+            Ok(stream) => streams.push(stream),
+            refused => break refusal(refused),
+        }
+        assert!(streams.len() * HEADER_BYTES < MEMORY.open_request_bytes());
+    };
+    assert_eq!(refused, row(&Error::RequestTooManyRequests));
+    assert!(streams.len() * HEADER_BYTES > MEMORY.open_request_bytes() / 2);
+    KvClient::new(served.another_channel()).range(get("k")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_are_limited_by_their_memory_until_one_is_canceled() {
+    const KEY_BYTES: usize = 100 << 10;
+    let served = start();
+    let mut watch = open_stream(served.channel.clone(), 0).await.unwrap();
+    let create = RequestUnion::CreateRequest(WatchCreateRequest {
+        key: vec![1; KEY_BYTES].into(),
+        ..WatchCreateRequest::default()
+    });
+    let refused = loop {
+        let response = send(&mut watch, create.clone()).await;
+        if response.canceled {
+            break response.cancel_reason;
+        }
+        assert!(served.fake.watchers().watches() * KEY_BYTES < MEMORY.watch_bytes());
+    };
+    assert_eq!(refused, Error::RequestTooManyRequests.text());
+    KvClient::new(served.channel.clone()).range(get("k")).await.unwrap();
+    let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 0 });
+    assert!(send(&mut watch, cancel).await.canceled);
+    assert!(!send(&mut watch, create).await.canceled);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leases_beyond_the_limit_are_applied_but_not_proposed() {
+    let (served, max) = (start(), MEMORY.leases_max() as i64);
+    // Another member, with a larger budget or an earlier release, has proposed these.
+    let command = |id| Command {
+        op: Some(Op::LeaseGrant(LeaseGrantRequest { ttl: 60, id })),
+        ..Command::default()
+    };
+    served.fake.apply_all((1..=max + 1).map(command).collect()).unwrap();
+    let mut leases = LeaseClient::new(served.channel.clone());
+    let grant = LeaseGrantRequest { ttl: 60, id: -1 };
+    for id in [1, 2] {
+        let (code, text) = refusal(leases.lease_grant(grant).await);
+        assert_eq!(code, Code::ResourceExhausted);
+        assert!(text.contains("too many leases"), "{text}");
+        leases.lease_revoke(LeaseRevokeRequest { id }).await.unwrap();
+    }
+    leases.lease_grant(grant).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn users_and_roles_are_limited_by_their_memory_and_can_still_be_secured() {
+    const NAME_BYTES: usize = 100 << 10;
+    let served = start();
+    let mut auth = AuthClient::new(served.channel.clone());
+    let name = |number: usize| number.to_string() + &"x".repeat(NAME_BYTES);
+    let user = |number| AuthUserAddRequest {
+        name: name(number),
+        options: Some(UserAddOptions { no_password: true }),
+        ..AuthUserAddRequest::default()
+    };
+    let mut added = 0;
+    while auth.user_add(user(added)).await.is_ok() {
+        added += 1;
+        assert!(added * NAME_BYTES < MEMORY.auth_bytes());
+    }
+    let (code, text) = refusal(auth.role_add(AuthRoleAddRequest { name: name(0) }).await);
+    assert_eq!(code, Code::ResourceExhausted);
+    assert!(text.contains("too many users, roles and permissions"), "{text}");
+    let change = AuthUserChangePasswordRequest {
+        name: name(0),
+        password: "new".to_owned(),
+        ..AuthUserChangePasswordRequest::default()
+    };
+    auth.user_change_password(change).await.unwrap();
+    auth.user_delete(AuthUserDeleteRequest { name: name(0) }).await.unwrap();
+    auth.user_add(user(0)).await.unwrap();
+}
