@@ -36,6 +36,7 @@ mod memory;
 mod memory_limit;
 mod metrics;
 mod minority;
+mod misbehaviour;
 mod neighbours;
 mod offline_snapshot;
 mod old_formats;

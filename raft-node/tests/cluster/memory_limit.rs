@@ -99,17 +99,12 @@ async fn begin_put(cluster: &Cluster, announced: u32, sent: usize) -> (ResponseF
 #[test]
 #[ignore = "make test-faults, alone: needs root for cgroups"]
 fn cluster_survives_load_restarts_and_catch_up_in_128_mib() {
-    let groups = [0, 1, 2].map(Cgroup::new);
+    let groups = [0, 1, 2].map(|member| Cgroup::new(member, LIMIT_BYTES));
     // The members share one disk, and its stalls must not cause elections.
     let flags = ["--election-timeout=5000", "--snapshot-catchup-entries=100"];
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &flags);
     for (i, group) in groups.iter().enumerate() {
-        let member = cluster.member_mut(i);
-        let binary = std::mem::replace(&mut member.binary, "sh".into());
-        let enter = format!("echo $$ > {}/cgroup.procs && exec \"$0\" \"$@\"", group.0.display());
-        member
-            .arguments
-            .splice(..0, ["-c".to_owned(), enter, binary.display().to_string()]);
+        group.enclose(cluster.member_mut(i));
     }
     cluster.start_all();
     let budget = metric(&cluster.http(0, "/metrics").unwrap().1, "dipper_memory_budget_bytes");
@@ -195,11 +190,11 @@ fn patient<T>(message: T) -> tonic::Request<T> {
     request
 }
 
-/// A cgroup with a memory limit of [`LIMIT_BYTES`], removed on drop.
-struct Cgroup(PathBuf);
+/// A cgroup with a memory limit, removed on drop.
+pub struct Cgroup(PathBuf);
 
 impl Cgroup {
-    fn new(member: usize) -> Self {
+    pub fn new(member: usize, limit_bytes: u64) -> Self {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap();
         // In cgroup v2, a group with processes cannot have children with limits, so use the root there.
         let (parent, file) = match own.lines().find_map(|line| line.split_once(":memory:")) {
@@ -208,8 +203,17 @@ impl Cgroup {
         };
         let group = Self(format!("{parent}/dipper-test-{}-{member}", std::process::id()).into());
         fs::create_dir(&group.0).unwrap();
-        fs::write(group.0.join(file), LIMIT_BYTES.to_string()).unwrap();
+        fs::write(group.0.join(file), limit_bytes.to_string()).unwrap();
         group
+    }
+
+    /// Makes `member` start inside this cgroup.
+    pub fn enclose(&self, member: &mut testkit::member::Member) {
+        let binary = std::mem::replace(&mut member.binary, "sh".into());
+        let enter = format!("echo $$ > {}/cgroup.procs && exec \"$0\" \"$@\"", self.0.display());
+        member
+            .arguments
+            .splice(..0, ["-c".to_owned(), enter, binary.display().to_string()]);
     }
 }
 
