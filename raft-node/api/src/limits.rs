@@ -42,6 +42,9 @@ pub const WATCH_CHUNK_BYTES: usize = 16 << 10;
 /// add 20 MB.
 pub const WATCH_CHUNK_BYTES_MIN: usize = 1 << 10;
 pub const WATCH_COPIED_BYTES: usize = 32 << 20;
+/// Size up to which a page or chunk of events is charged to its connection, and never needs a claim on the memory for
+/// responses. It covers the chunks that streams copy while memory is short.
+pub const WATCH_UNCLAIMED_BYTES_MAX: usize = 2 * WATCH_CHUNK_BYTES_MIN;
 /// Size of the cache of recently encoded events, not counting older events that streams still reference. The cache
 /// spans many pages, because streams that read the same events are usually within a few pages of each other.
 pub const WATCH_RECENT_BYTES: usize = 4 << 20;

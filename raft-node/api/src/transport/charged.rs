@@ -11,14 +11,16 @@ use bytes::{Buf, Bytes};
 use http_body::{Body, Frame, SizeHint};
 use tonic::{Status, codegen::http};
 
-use crate::{connections::Charge, dispatch::ResponseFuture, rpc::response_body::ResponseBody};
+use crate::{
+    connections::Charge, dispatch::ResponseFuture, limits::WATCH_UNCLAIMED_BYTES_MAX, rpc::response_body::ResponseBody,
+};
 
 /// The future of a response, or its body.
 pub(super) struct Charged<T> {
     pub inner: T,
     /// `None` if the request was refused.
     pub charge: Option<Charge>,
-    /// Whether the frames refer to bytes that many responses share, and that are counted elsewhere.
+    /// Whether large frames refer to bytes that many responses share, and that are counted elsewhere.
     pub is_shared: bool,
 }
 
@@ -48,7 +50,11 @@ impl Body for Charged<ResponseBody> {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Unsent>, Status>>> {
         let frame = ready!(Pin::new(&mut self.inner).poll_frame(cx));
         let unsent = |bytes: Bytes| {
-            let own_bytes = if self.is_shared { 0 } else { bytes.len() };
+            let own_bytes = if self.is_shared && bytes.len() > WATCH_UNCLAIMED_BYTES_MAX {
+                0
+            } else {
+                bytes.len()
+            };
             Unsent {
                 bytes,
                 _charge: self.charge.as_ref().map(|charge| charge.slot().charge_frame(own_bytes)),

@@ -49,6 +49,11 @@ impl WatchAuth {
         }
     }
 
+    /// Returns the user's name, which is empty without valid credentials.
+    pub fn user(&self) -> Bytes {
+        self.principal.clone().unwrap_or_default().name
+    }
+
     /// Returns whether the client must log in before the stream can continue.
     pub fn must_log_in(&self) -> bool {
         let is_authenticated = self

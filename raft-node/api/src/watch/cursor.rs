@@ -68,6 +68,11 @@ pub struct EncodedPage {
 }
 
 impl EncodedPage {
+    /// Returns the size of the encoded events.
+    pub fn bytes(&self) -> usize {
+        self.events.iter().map(|event| event.bytes().len()).sum()
+    }
+
     /// Returns whether the page has no events for the watch.
     pub fn is_empty(&self) -> bool {
         self.events.is_empty()

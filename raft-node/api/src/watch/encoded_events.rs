@@ -14,6 +14,7 @@
 use crate::limits::{
     WATCH_CHUNK_BYTES, WATCH_CHUNK_BYTES_MIN, WATCH_COPIED_BYTES, WATCH_RECENT_BYTES, WATCH_RECENT_EVENTS,
 };
+use crate::rpc::admission::Claim;
 use bytes::{Bytes, BytesMut};
 use host::memory::MemoryBudget;
 use kv::{Event, PrevKv};
@@ -35,7 +36,7 @@ const EVENTS_TAG: u32 = 11;
 const SWEEP_FROM: usize = 1024;
 
 /// One event encoded as a `WatchResponse` field: tag, length and message.
-pub struct Encoded(Vec<u8>);
+pub struct Encoded(Vec<u8>, Arc<AtomicUsize>);
 
 /// A sequence of encoded events, either with or without previous values.
 pub type SharedEvents = Arc<[Arc<Encoded>]>;
@@ -46,6 +47,8 @@ pub struct Encodings {
     cache: Mutex<EncodingCache>,
     /// Bytes copied into stream chunks that HTTP/2 has not sent yet.
     copied: AtomicUsize,
+    /// Total size of the encodings that exist.
+    alive_bytes: Arc<AtomicUsize>,
 }
 
 /// The cache key: revision, sub-revision, and whether the encoding includes the previous value. For an event without a
@@ -61,7 +64,7 @@ struct EncodingCache {
 }
 
 impl Encoded {
-    fn of(event: &Event, prev_kv: PrevKv) -> Self {
+    fn of(event: &Event, prev_kv: PrevKv, alive_bytes: &Arc<AtomicUsize>) -> Self {
         let message = event.to_proto(prev_kv);
         let bytes = message.encoded_len();
         let mut field = Vec::with_capacity(1 + prost::length_delimiter_len(bytes) + bytes);
@@ -69,7 +72,8 @@ impl Encoded {
         message
             .encode_length_delimited(&mut field)
             .expect("a Vec grows as needed");
-        Self(field)
+        alive_bytes.fetch_add(field.len(), Ordering::Relaxed);
+        Self(field, Arc::clone(alive_bytes))
     }
 
     /// Returns the encoded bytes.
@@ -77,15 +81,27 @@ impl Encoded {
         &self.0
     }
 
-    /// Returns the encoded bytes without copying. The result keeps the encoding alive until HTTP/2 has sent it.
-    pub fn shared(self: &Arc<Self>) -> Bytes {
-        struct Owner(Arc<Encoded>);
+    /// Returns the encoded bytes without copying. The result keeps the encoding and `claim` until HTTP/2 has sent it.
+    pub(crate) fn shared(self: &Arc<Self>, claim: Option<Arc<Claim>>) -> Bytes {
+        struct Owner {
+            encoded: Arc<Encoded>,
+            _claim: Option<Arc<Claim>>,
+        }
         impl AsRef<[u8]> for Owner {
             fn as_ref(&self) -> &[u8] {
-                &self.0.0
+                &self.encoded.0
             }
         }
-        Bytes::from_owner(Owner(Arc::clone(self)))
+        Bytes::from_owner(Owner {
+            encoded: Arc::clone(self),
+            _claim: claim,
+        })
+    }
+}
+
+impl Drop for Encoded {
+    fn drop(&mut self) {
+        self.1.fetch_sub(self.0.len(), Ordering::Relaxed);
     }
 }
 
@@ -96,7 +112,14 @@ impl Encodings {
             .cache
             .lock()
             .expect("a panic aborts, so the lock is never poisoned");
-        events.map(|event| cache.encoding(event, prev_kv)).collect()
+        events
+            .map(|event| cache.encoding(event, prev_kv, &self.alive_bytes))
+            .collect()
+    }
+
+    /// Returns whether the events that streams have not sent yet exceed their share of `memory`.
+    pub fn is_full(&self, memory: MemoryBudget) -> bool {
+        self.alive_bytes.load(Ordering::Relaxed) > WATCH_RECENT_BYTES + memory.watch_bytes() / 2
     }
 
     /// Returns the maximum size that a stream may copy into one chunk. Larger events are sent by reference.
@@ -127,13 +150,13 @@ impl Encodings {
 }
 
 impl EncodingCache {
-    fn encoding(&mut self, event: &Event, prev_kv: PrevKv) -> Arc<Encoded> {
+    fn encoding(&mut self, event: &Event, prev_kv: PrevKv, alive_bytes: &Arc<AtomicUsize>) -> Arc<Encoded> {
         let has_prev = prev_kv == PrevKv::With && event.prev.is_some();
         let key = (event.revision, event.sub, has_prev);
         if let Some(cached) = self.alive.get(&key).and_then(Weak::upgrade) {
             return cached;
         }
-        let encoded = Arc::new(Encoded::of(event, prev_kv));
+        let encoded = Arc::new(Encoded::of(event, prev_kv, alive_bytes));
         if self.alive.len() >= self.sweep_at {
             self.alive.retain(|_, weak| weak.strong_count() > 0);
             self.sweep_at = SWEEP_FROM.max(2 * self.alive.len());

@@ -8,7 +8,7 @@
 //! A protobuf message is the concatenation of its fields, so the events can be appended without a copy.
 
 use super::encoded_events::{Encoded, SharedEvents};
-use crate::limits::WATCH_ITERATION_BYTES;
+use crate::{limits::WATCH_ITERATION_BYTES, rpc::admission::Claim};
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use proto::etcdserverpb::WatchResponse;
@@ -26,6 +26,7 @@ pub struct EventsResponse {
     /// The part of `events` that belongs to this response.
     range: Range<usize>,
     bytes: usize,
+    claim: Option<Arc<Claim>>,
 }
 
 impl From<WatchResponse> for EventsResponse {
@@ -50,6 +51,7 @@ impl EventsResponse {
             events,
             range,
             bytes,
+            claim: None,
         }
     }
 
@@ -105,6 +107,14 @@ impl Outbox {
         let reply = reply.into();
         self.bytes += reply.bytes;
         self.replies.push_back(reply);
+    }
+
+    /// Keeps `claim` until the responses that were added since the previous claim have been sent.
+    pub(crate) fn attach(&mut self, claim: Claim) {
+        let claim = Arc::new(claim);
+        for reply in self.replies.iter_mut().rev().take_while(|reply| reply.claim.is_none()) {
+            reply.claim = Some(Arc::clone(&claim));
+        }
     }
 
     /// Returns whether the queued responses total at least `WATCH_ITERATION_BYTES`.
@@ -177,7 +187,7 @@ impl Chunks {
                 self.copied.extend_from_slice(event.bytes());
             } else if self.copied.is_empty() {
                 self.sent = Some(sent + 1);
-                return Ok(Some(Chunk::Shared(Encoded::shared(event))));
+                return Ok(Some(Chunk::Shared(Encoded::shared(event, reply.claim.clone()))));
             } else {
                 return Ok(self.rest());
             }

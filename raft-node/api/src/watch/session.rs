@@ -8,23 +8,24 @@
 //!             requests from a client that does not read responses
 //! ```
 
+mod page_memory;
 mod progress;
+mod pull;
 
-use self::progress::Progress;
+use self::{
+    page_memory::{Lacking, PageMemory},
+    progress::Progress,
+};
 use super::{
     authorization::{self, WatchAuth},
     body::WatchBody,
-    cursor::{Cursor, EncodedPage, EventOptions, requested_range, watch_bytes},
-    encoded_events::Encodings,
+    cursor::{Cursor, requested_range, watch_bytes},
     events_response::{EventsResponse, Outbox},
     index::Stream,
 };
 use crate::{
     connections::{Charge, Use},
-    limits::{
-        BLOCKING_RETRY, GRPC_OVERHEAD_BYTES, LOGIN_SLOTS, LOGIN_SPACING, WATCH_CATCH_UP_BYTES, WATCH_ID_BYTES,
-        WATCH_PAGE_BYTES, WATCH_PAGES_PER_ITERATION,
-    },
+    limits::{LOGIN_SLOTS, LOGIN_SPACING, WATCH_ID_BYTES},
     member::Member,
     rpc::{
         call::Context,
@@ -38,9 +39,9 @@ use crate::{
     },
     tracing::{self, Trace},
 };
-use kv::{Compacted, View};
+use kv::Compacted;
 use proto::{
-    Error, KeyRange,
+    Error,
     etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion},
 };
 use std::{
@@ -96,6 +97,9 @@ pub struct Session<M: Member> {
     memory: Charge,
     /// Ids of watches with events to pull. Entries that have since caught up or closed are skipped.
     lagging: VecDeque<i64>,
+    page_memory: PageMemory,
+    /// Set while the first lagging watch waits for memory.
+    lacking: Option<Lacking>,
     outbox: Outbox,
     next_id: i64,
     progress: Progress,
@@ -137,7 +141,10 @@ impl<M: Member> Session<M> {
         let stream = Arc::new(Stream::on_this_runtime(context.client));
         let number = context.member.watchers().streams();
         let progress = Progress::new(context.member.limits().progress_interval, number);
+        let (encodings, budget) = (context.member.watchers().encodings(), context.member.limits().memory);
         Self {
+            page_memory: PageMemory::new(context.account(&auth.user()), Arc::clone(encodings), budget),
+            lacking: None,
             memory: context.connection.empty_charge(Use::Watches),
             context,
             tracker,
@@ -174,6 +181,12 @@ impl<M: Member> Session<M> {
             () = &mut self.progress.timer => self.send_due_progress(),
             () = ready(()), if has_pending_work => {}
         }
+        if let Some(lacking) = &self.lacking
+            && self.outbox.is_empty()
+            && self.page_memory.reserve(lacking).await
+        {
+            self.lacking = None;
+        }
         // Check the marks in every iteration, because `select!` may have chosen a request while a wake-up was also
         // pending.
         self.follow_marks();
@@ -187,7 +200,10 @@ impl<M: Member> Session<M> {
             }
             self.cancel_denied();
         }
-        self.pull(view).await;
+        if self.lacking.is_none() {
+            self.pull(view).await;
+            self.page_memory.release();
+        }
         self.respond_to_progress();
         Ok(())
     }
@@ -331,77 +347,6 @@ impl<M: Member> Session<M> {
         }
     }
 
-    /// Pulls one page for each lagging watch, longest waiting first. Stops early when the outbox is full, a page is
-    /// empty or compacted, or a page has to be read from disk.
-    async fn pull(&mut self, view: Arc<View<M::Engine>>) {
-        let mut last = None;
-        for _ in 0..WATCH_PAGES_PER_ITERATION {
-            let Some(watch_id) = self.lagging.pop_front() else {
-                return;
-            };
-            let Some(cursor) = self.cursors.get(&watch_id).filter(|cursor| cursor.is_lagging()) else {
-                continue;
-            };
-            let key = PageKey::of(cursor);
-            let page = if let Some((_, page)) = last.take().filter(|(previous, _)| *previous == key) {
-                page
-            } else {
-                let prev_kv = key.event_options.prev_kv();
-                match view.events_in_memory(&key.range, key.from, WATCH_PAGE_BYTES, prev_kv) {
-                    Some(Ok(page)) => key.event_options.encode(&page, view.revision(), self.encodings()),
-                    Some(Err(compacted)) => return self.cancel_compacted(watch_id, compacted),
-                    None => return self.catch_up(watch_id, view).await,
-                }
-            };
-            self.take_page(watch_id, &page);
-            // An empty page may have scanned many events, so end the iteration.
-            if page.is_empty() || self.outbox.is_full() {
-                return;
-            }
-            last = Some((key, page));
-        }
-    }
-
-    /// Reads the next page of events for `watch_id` from disk, on the blocking pool.
-    async fn catch_up(&mut self, watch_id: i64, view: Arc<View<M::Engine>>) {
-        let Some(cursor) = self.cursors.get(&watch_id) else {
-            return;
-        };
-        let key = PageKey::of(cursor);
-        let encodings = Arc::clone(self.context.member.watchers().encodings());
-        // Encode on the blocking pool too. If the stream is slow to collect the result, the result then holds shared
-        // encodings instead of a private copy of the events.
-        let read = move || {
-            let page = view.events(&key.range, key.from, WATCH_CATCH_UP_BYTES, key.event_options.prev_kv())?;
-            Ok(key.event_options.encode(&page, view.revision(), &encodings))
-        };
-        match self.context.member.blocking(read).await {
-            Ok(Ok(page)) => self.take_page(watch_id, &page),
-            Ok(Err(compacted)) => self.cancel_compacted(watch_id, compacted),
-            // The pool is full. Retry later instead of failing the watch.
-            Err(_) => {
-                self.lagging.push_back(watch_id);
-                sleep(BLOCKING_RETRY).await;
-            }
-        }
-    }
-
-    fn take_page(&mut self, watch_id: i64, page: &EncodedPage) {
-        let member = &*self.context.member;
-        let Some(cursor) = self.cursors.get_mut(&watch_id) else {
-            return;
-        };
-        let bytes_max = member.limits().max_request_bytes + GRPC_OVERHEAD_BYTES;
-        let header = header(member, cursor.header_revision(page));
-        if cursor.take_page(page, header, bytes_max, &mut self.outbox) {
-            self.lagging.push_back(watch_id);
-        }
-    }
-
-    fn encodings(&self) -> &Encodings {
-        self.context.member.watchers().encodings()
-    }
-
     /// Cancels a watch whose next revision has been compacted. The cancellation is sent as a separate response after
     /// `created`, with header revision 0. Clients rely on this form to tell a compaction from other errors.
     fn cancel_compacted(&mut self, watch_id: i64, Compacted { compact_revision }: Compacted) {
@@ -422,24 +367,6 @@ impl<M: Member> Session<M> {
             header,
             watch_id,
             ..WatchResponse::default()
-        }
-    }
-}
-
-/// The inputs that determine which page a watch gets from a view.
-#[derive(PartialEq, Eq)]
-struct PageKey {
-    range: KeyRange,
-    from: i64,
-    event_options: EventOptions,
-}
-
-impl PageKey {
-    fn of(cursor: &Cursor) -> Self {
-        Self {
-            range: cursor.range().clone(),
-            from: cursor.next(),
-            event_options: cursor.event_options(),
         }
     }
 }

@@ -1,0 +1,121 @@
+//! Reads pages of events for the lagging watches of a stream, from the event cache or from disk.
+
+use std::sync::Arc;
+
+use kv::View;
+use proto::KeyRange;
+use tokio::time::sleep;
+
+use super::{Session, page_memory::Lacking};
+use crate::{
+    limits::{BLOCKING_RETRY, GRPC_OVERHEAD_BYTES, WATCH_CATCH_UP_BYTES, WATCH_PAGE_BYTES, WATCH_PAGES_PER_ITERATION},
+    member::Member,
+    rpc::{admission::Claim, response_header::header},
+    watch::{Cursor, EncodedPage, Encodings, EventOptions},
+};
+
+impl<M: Member> Session<M> {
+    /// Pulls one page for each lagging watch, longest waiting first. Stops early when the outbox is full, a page is
+    /// empty or compacted, or a page has to be read from disk.
+    pub(super) async fn pull(&mut self, view: Arc<View<M::Engine>>) {
+        let mut last = None;
+        for _ in 0..WATCH_PAGES_PER_ITERATION {
+            let Some(watch_id) = self.lagging.pop_front() else {
+                return;
+            };
+            let Some(cursor) = self.cursors.get(&watch_id).filter(|cursor| cursor.is_lagging()) else {
+                continue;
+            };
+            let key = PageKey::of(cursor);
+            let page = if let Some((_, page)) = last.take().filter(|(previous, _)| *previous == key) {
+                page
+            } else {
+                let prev_kv = key.event_options.prev_kv();
+                match view.events_in_memory(&key.range, key.from, WATCH_PAGE_BYTES, prev_kv) {
+                    Some(Ok(page)) => key.event_options.encode(&page, view.revision(), self.encodings()),
+                    Some(Err(compacted)) => return self.cancel_compacted(watch_id, compacted),
+                    None => return self.catch_up(watch_id, view).await,
+                }
+            };
+            match self.page_memory.claim(&page) {
+                Ok(claim) => self.take_page(watch_id, &page, claim),
+                Err(lacking) => return self.postpone(watch_id, lacking),
+            }
+            // An empty page may have scanned many events, so end the iteration.
+            if page.is_empty() || self.outbox.is_full() {
+                return;
+            }
+            last = Some((key, page));
+        }
+    }
+
+    /// Reads the next page of events for `watch_id` from disk, on the blocking pool.
+    async fn catch_up(&mut self, watch_id: i64, view: Arc<View<M::Engine>>) {
+        let Some(cursor) = self.cursors.get(&watch_id) else {
+            return;
+        };
+        let key = PageKey::of(cursor);
+        let encodings = Arc::clone(self.context.member.watchers().encodings());
+        // Encode on the blocking pool too. If the stream is slow to collect the result, the result then holds shared
+        // encodings instead of a private copy of the events.
+        let mut memory = self.page_memory.take();
+        let read = move || {
+            let page = view.events(&key.range, key.from, WATCH_CATCH_UP_BYTES, key.event_options.prev_kv())?;
+            let page = key.event_options.encode(&page, view.revision(), &encodings);
+            Ok(memory.claim(&page).map(|claim| (page, claim)))
+        };
+        match self.context.member.blocking(read).await {
+            Ok(Ok(Ok((page, claim)))) => self.take_page(watch_id, &page, claim),
+            Ok(Ok(Err(lacking))) => self.postpone(watch_id, lacking),
+            Ok(Err(compacted)) => self.cancel_compacted(watch_id, compacted),
+            // The pool is full. Retry later instead of failing the watch.
+            Err(_) => {
+                self.lagging.push_back(watch_id);
+                sleep(BLOCKING_RETRY).await;
+            }
+        }
+    }
+
+    /// Makes the watch read its page again once there is memory for it.
+    fn postpone(&mut self, watch_id: i64, lacking: Lacking) {
+        self.lagging.push_front(watch_id);
+        self.lacking = Some(lacking);
+    }
+
+    fn take_page(&mut self, watch_id: i64, page: &EncodedPage, claim: Option<Claim>) {
+        let member = &*self.context.member;
+        let Some(cursor) = self.cursors.get_mut(&watch_id) else {
+            return;
+        };
+        let bytes_max = member.limits().max_request_bytes + GRPC_OVERHEAD_BYTES;
+        let header = header(member, cursor.header_revision(page));
+        if cursor.take_page(page, header, bytes_max, &mut self.outbox) {
+            self.lagging.push_back(watch_id);
+        }
+        if let Some(claim) = claim {
+            self.outbox.attach(claim);
+        }
+    }
+
+    fn encodings(&self) -> &Encodings {
+        self.context.member.watchers().encodings()
+    }
+}
+
+/// The inputs that determine which page a watch gets from a view.
+#[derive(PartialEq, Eq)]
+struct PageKey {
+    range: KeyRange,
+    from: i64,
+    event_options: EventOptions,
+}
+
+impl PageKey {
+    fn of(cursor: &Cursor) -> Self {
+        Self {
+            range: cursor.range().clone(),
+            from: cursor.next(),
+            event_options: cursor.event_options(),
+        }
+    }
+}
