@@ -20,7 +20,6 @@ REFUSED = [
     ("persistence.size=16GB", "does not match pattern"),
     ("resources.limit.memory=1Gi", "'limit' not allowed"),
     ("archive.url=/backups", "does not match pattern"),
-    ("archive.retention=6m", "does not match pattern"),
     ("archive.retention=30ms", "does not match pattern"),
     ("archive.autoRestore=true", "need archive.url or archive.existingClaim"),
     ("archive.existingClaim=a,archive.recipients={age1a},archive.autoRestore=true", "no private key"),

@@ -18,9 +18,6 @@ use crate::limits::{BACKUP_INTERVAL_MIN, BACKUPS_KEPT_MAX};
 /// An empty value counts as given, even in a variable or the configuration file.
 pub const GUARDED: [&str; 3] = ["backup-recipients", "backup-recipients-file", "backup-keep"];
 
-/// The largest count at which `m` may have been meant as months.
-const MONTHS_MAX: u64 = 120;
-
 /// Returns the schedule of `--backup-interval`, if there is one.
 pub fn schedule(values: &Values) -> Result<Option<Schedule>, StartError> {
     let (interval, given) = (values.read("backup-interval", duration)?, values.get("backup-interval"));
@@ -151,13 +148,7 @@ fn retention(text: &str) -> Result<Duration, String> {
             "this would keep {retention:?} of the archive. Use a unit, as in 30d or 12h"
         ));
     }
-    match text.strip_suffix('m').map(str::parse::<u64>) {
-        Some(Ok(count @ 1..=MONTHS_MAX)) => Err(format!(
-            "m means minutes. Write {}d for months, or 0h{count}m for minutes",
-            count * 31
-        )),
-        _ => Ok(retention),
-    }
+    Ok(retention)
 }
 
 /// Parses a duration that may start with whole days, such as `30d` or `1d12h`.

@@ -39,9 +39,7 @@ fn mistaken_backup_settings_are_refused() {
     for (base, mistake, message) in [
         (flags, "--backup-retention=30", "such as 30d"),
         (flags, "--backup-retention=30ms", "would keep 30ms"),
-        (flags, "--backup-retention=6m", "Write 186d for months"),
         (flags, "--backup-retention=1d5", "such as 30d"),
-        (flags, "ETCD_BACKUP_RETENTION=1m", "m means minutes"),
         (file, "backup-retention: 30", "would keep 30ns"),
         (file, "backup-retention: 2592000000", "would keep 2.592s"),
         (file, "backup-interval: 3600", "the minimum is 10s"),
@@ -79,7 +77,7 @@ fn backup_settings_that_do_no_harm_are_accepted() {
         ("--backup-to=DIR; --backup-retention=30d", Some(720)),
         ("backup-to: DIR; backup-retention: 1d12h", Some(36)),
         ("backup-to: DIR; backup-retention: 7200000000000", Some(2)),
-        ("--backup-to=DIR; --backup-retention=0h60m", Some(1)),
+        ("--backup-to=DIR; --backup-retention=60m", Some(1)),
         ("backup-to: DIR; backup-retention: 0", None),
         ("--backup-to=DIR; ETCD_BACKUP_RETENTION=", None),
     ] {
