@@ -34,7 +34,7 @@ fn every_seed_satisfies_all_invariants() {
 
 #[test]
 fn automatic_membership_heals_in_a_small_seed_range() {
-    check_auto_seeds(QUICK_SEEDS / 2);
+    check_auto_seeds(QUICK_SEEDS);
 }
 
 #[test]

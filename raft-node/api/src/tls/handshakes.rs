@@ -83,18 +83,16 @@ impl Drop for Handshakes {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        sync::{Arc, mpsc},
-        time::Duration,
-    };
+    use std::{sync::mpsc, time::Duration};
 
+    use futures_util::FutureExt as _;
     use tokio::{sync::oneshot, task::yield_now};
 
     use super::*;
 
     #[test]
     fn handshake_survives_shutdown_of_the_calling_runtime() {
-        let handshakes = Arc::new(Handshakes::start().unwrap());
+        let handshakes = Handshakes::start().unwrap();
         let caller = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -111,11 +109,24 @@ mod tests {
             has_ended.send(()).unwrap();
             Ok(())
         };
-        let shared = Arc::clone(&handshakes);
-        caller.spawn(async move { shared.run(handshake).await });
+        let mut running = Box::pin(handshakes.run(handshake));
+        assert!(caller.block_on(async { running.as_mut().now_or_never() }).is_none());
         begun.recv().unwrap();
         caller.shutdown_timeout(Duration::from_secs(5));
         go_on.send(()).unwrap();
         ended.recv_timeout(Duration::from_secs(5)).unwrap();
+    }
+
+    #[test]
+    fn abandoned_handshake_releases_its_socket() {
+        let handshakes = Handshakes::start().unwrap();
+        let (socket, peer) = mpsc::channel::<()>();
+        let handshake = async move {
+            let _socket = socket;
+            std::future::pending::<io::Result<()>>().await
+        };
+        assert!(handshakes.run(handshake).now_or_never().is_none());
+        let closed = peer.recv_timeout(HANDSHAKE_TIMEOUT / 2);
+        assert_eq!(closed, Err(mpsc::RecvTimeoutError::Disconnected));
     }
 }

@@ -1,7 +1,8 @@
 //! Founds a cluster from the archive of `--backup-to`, after all members have lost their data.
 //!
 //! The first member chooses the timeline, and each founder restores its end. The cluster ID is derived from the restored
-//! state, so founders that somehow restored different states cannot form a cluster together.
+//! state, so founders that somehow restored different states cannot form a cluster together. The others
+//! check the first member's choice against their own archive, because its `--backup-to` may be mistyped or unmounted.
 
 use std::{
     path::Path,
@@ -19,6 +20,7 @@ use crate::{config::Config, limits};
 /// The archive lags the cluster, so clients may have seen revisions that it lacks. Skipping this many revisions makes
 /// their watches fail as compacted, so that they list again. etcd's documentation recommends the same number.
 const REVISION_BUMP: i64 = 1_000_000_000;
+const SAME_ARCHIVE: &str = "Stop all members, give them the same --backup-to, and empty their data directories";
 
 /// Returns the timeline to restore, or `None` if the archive holds no cluster. The outer error is temporary, and the
 /// inner one needs an operator.
@@ -42,15 +44,32 @@ pub fn choose(
     }
 }
 
+/// Checks that a member may help to found the empty cluster `cluster_id`. The errors are those of [`choose`].
+pub fn check_empty_start(
+    archive: &Archive,
+    cluster_id: u64,
+    runtime: &Runtime,
+) -> Result<Result<(), StartError>, Error> {
+    // The other founders may have begun to archive the new cluster. Its timeline is claimed before it is listed.
+    let all = runtime.block_on(archive.timelines())?;
+    let own = runtime.block_on(archive.timelines_of(cluster_id))?;
+    let is_own = |id: u64| id == cluster_id || own.iter().any(|timeline| timeline.id() == id);
+    if all.iter().all(|timeline| is_own(timeline.id())) {
+        return Ok(Ok(()));
+    }
+    let advice = format!("The first member has founded an empty cluster instead. {SAME_ARCHIVE}");
+    Ok(Err(refusal(archive, &advice)))
+}
+
 fn refusal(archive: &Archive, advice: &str) -> StartError {
     StartError::archive_holds_cluster(archive.name(), advice)
 }
 
 /// Restores the end of `timeline` into this member's directory, for the members in `config`. `download` is a directory
-/// for the snapshot.
+/// for the snapshot. Fails if the result would be older than `peer_revision`, at which another founder has started.
 pub fn restore(
     config: &Config,
-    (archive, timeline): (&Archive, u64),
+    (archive, timeline, peer_revision): (&Archive, u64, i64),
     download: &Path,
     (runtime, logger): (&Runtime, &Logger),
 ) -> Result<(), StartError> {
@@ -66,6 +85,11 @@ pub fn restore(
     };
     let timeline = archive.timeline(timeline);
     let target = runtime.block_on(timeline.resolve(Until::End)).map_err(failed)?;
+    if target.revision + REVISION_BUMP < peer_revision {
+        let (own, theirs) = (target.revision, peer_revision - REVISION_BUMP);
+        let advice = format!("It ends at revision {own}, and that of another member at {theirs}. {SAME_ARCHIVE}");
+        return Err(refusal(archive, &advice));
+    }
     info!(logger, "restoring the cluster from the archive"; "timeline" => format!("{:016x}", timeline.id()),
         "revision" => target.revision);
     let member = NewMember {

@@ -202,16 +202,15 @@ impl Waiting {
             match plan_empty(&auto.name, id.0, &poll, &earlier) {
                 EmptyPlan::Found(members) => match self.timeline_to_restore(config) {
                     Ok(timeline) => return Ok(self.found(config, (&members, &poll), timeline?, lock)?),
-                    Err(error) => {
-                        let reason = format!("all members are empty, but the archive may hold a cluster: {error}");
-                        self.pause(&reason, &failures);
-                    }
+                    Err(error) => self.pause(&unreadable(&error), &failures),
                 },
-                EmptyPlan::Adopt(peer) => {
-                    let members = peer.table.unwrap_or_default().members;
-                    let timeline = Some(peer.restored_from).filter(|timeline| *timeline != 0);
-                    return Ok(self.found(config, (&members, &poll), timeline, lock)?);
-                }
+                EmptyPlan::Adopt(peer) => match self.timeline_to_adopt(config, &peer) {
+                    Ok(timeline) => {
+                        let members = peer.table.unwrap_or_default().members;
+                        return Ok(self.found(config, (&members, &poll), timeline?, lock)?);
+                    }
+                    Err(error) => self.pause(&unreadable(&error), &failures),
+                },
                 EmptyPlan::Join(peer) => {
                     info!(auto.logger, "joining a cluster"; "cluster" => %ClusterId(peer.cluster_id), "member" => %id);
                     auto.count(Counted::Join);
@@ -228,6 +227,20 @@ impl Waiting {
         match &config.archive {
             Some((archive, _)) => restore::choose(archive, self.auto.config.restores, &self.runtime),
             None => Ok(Ok(None)),
+        }
+    }
+
+    /// Returns the timeline that the founder `peer` has restored.
+    fn timeline_to_adopt(
+        &self,
+        config: &Config,
+        peer: &RunningMember,
+    ) -> Result<Result<Option<u64>, StartError>, archive::Error> {
+        match (&config.archive, peer.restored_from) {
+            (Some((archive, _)), 0) => {
+                Ok(restore::check_empty_start(archive, peer.cluster_id, &self.runtime)?.map(|()| None))
+            }
+            (_, timeline) => Ok(Ok((timeline != 0).then_some(timeline))),
         }
     }
 
@@ -272,12 +285,18 @@ impl Waiting {
         let download = auto.dir.begin_restore(&lock, timeline)?;
         // The restore takes the lock itself.
         drop(lock);
-        let restored = restore::restore(config, (archive, timeline), &download, (&self.runtime, &auto.logger));
+        let peer_revision = poll.running().map(|peer| peer.revision).max().unwrap_or(0);
+        let source = (archive, timeline, peer_revision);
+        let restored = restore::restore(config, source, &download, (&self.runtime, &auto.logger));
         auto.dir.inspect(&auto.dir.lock()?)?;
         restored?;
         auto.count(Counted::Restore);
         Ok(Start::WithData)
     }
+}
+
+fn unreadable(error: &archive::Error) -> String {
+    format!("all members are empty, but the archive may hold a cluster: {error}")
 }
 
 fn joined(own: MemberId, peer: RunningMember) -> joining::Cluster {

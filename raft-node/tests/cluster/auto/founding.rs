@@ -214,6 +214,55 @@ fn wiped_cluster_restores_its_archive_only_if_configured_to() {
 }
 
 #[test]
+fn founders_with_different_archives_start_no_empty_or_older_cluster() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    let flag = |name: &str| format!("--backup-to={}", path(name).display());
+    let mut fleet = Fleet::start(3, 3, &[&flag("new"), "--auto-restore"]);
+    let write_and_stop = |fleet: &mut Fleet, value: &[u8]| {
+        fleet.until("a put", |fleet| fleet.rpc(0).put(b"k", value).is_ok());
+        fleet.until("the put is archived", |fleet| {
+            let revision = fleet.rpc(0).get(b"k").unwrap().header.unwrap().revision;
+            let pages = (0..3).filter_map(|i| fleet.cluster.http(i, "/metrics").ok());
+            let mut archived = pages.filter_map(|(_, page)| files::metric(&page, "dipper_archive_restorable_revision"));
+            archived.any(|archived| archived >= revision as f64)
+        });
+        (0..3).for_each(|i| fleet.cluster.kill(i));
+    };
+    write_and_stop(&mut fleet, b"old");
+    let mut copy = std::process::Command::new("cp");
+    assert!(
+        copy.arg("-a")
+            .args([path("new"), path("old")])
+            .status()
+            .unwrap()
+            .success()
+    );
+    (0..3).for_each(|i| fleet.cluster.restart(i));
+    fleet.await_whole(3);
+    write_and_stop(&mut fleet, b"new");
+
+    for (archives, why) in [
+        (["mistyped", "new", "new"], "has founded an empty cluster"),
+        (["new", "old", "old"], "It ends at revision"),
+    ] {
+        (0..3).for_each(|i| fleet.wipe(i));
+        for (i, name) in archives.into_iter().enumerate() {
+            let arguments = &mut fleet.cluster.member_mut(i).arguments;
+            let own = arguments.iter_mut().find(|given| given.starts_with("--backup-to="));
+            *own.unwrap() = flag(name);
+            fleet.cluster.restart(i);
+        }
+        for i in 1..3 {
+            let member = fleet.cluster.member_mut(i);
+            assert_eq!(member.await_exit(WITHIN).code(), Some(1));
+            assert!(member.log_tail().contains(why), "{}", member.log_tail());
+        }
+        fleet.cluster.kill(0);
+    }
+}
+
+#[test]
 fn cluster_founded_with_new_is_converted_by_a_rolling_restart() {
     let mut fleet = Fleet::prepare(3, 3, &[]);
     let automatic = [0, 1, 2].map(|i| fleet.cluster.member(i).arguments.clone());
