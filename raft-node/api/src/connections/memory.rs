@@ -18,27 +18,31 @@ use crate::limits::{CONNECTION_ALLOWANCE_BYTES, OWNER_SHARE_RATIO};
 /// The purpose of some memory. Each has its own pool, so a client with too many watches can still send requests.
 #[derive(Clone, Copy)]
 pub(crate) enum Use {
-    /// Open requests and streams, and their unsent frames.
+    /// Open requests and streams.
     Requests,
     Watches,
+    /// Unsent frames, which cannot be refused. They count against their owner's requests, and against no one else's.
+    Frames,
 }
 
-const USES: [Use; 2] = [Use::Requests, Use::Watches];
+const USES: [Use; 3] = [Use::Requests, Use::Watches, Use::Frames];
+const REQUESTS: usize = Use::Requests as usize;
+const FRAMES: usize = Use::Frames as usize;
 
 /// The bytes that the connections of one user or host have drawn, by [`Use`].
 #[derive(Default)]
-pub(super) struct Owner([AtomicUsize; 2]);
+pub(super) struct Owner([AtomicUsize; 3]);
 
 /// The size of each pool and the bytes drawn from it, by [`Use`].
 pub(super) struct Pools {
-    sizes: [usize; 2],
-    drawn: [AtomicUsize; 2],
+    sizes: [usize; 3],
+    drawn: [AtomicUsize; 3],
 }
 
 /// The bytes that one connection holds, by [`Use`].
 pub(super) struct Account {
     owner: Arc<Owner>,
-    held: [usize; 2],
+    held: [usize; 3],
     /// Whether the connection is being closed, so that its memory no longer counts.
     is_closed: bool,
 }
@@ -46,15 +50,14 @@ pub(super) struct Account {
 impl Pools {
     pub fn new(memory: MemoryBudget) -> Self {
         Self {
-            sizes: [memory.open_request_bytes(), memory.watch_bytes()],
+            sizes: [memory.open_request_bytes(), memory.watch_bytes(), 0],
             drawn: Default::default(),
         }
     }
 
-    /// Returns whether unsent frames, which cannot be refused, have taken the request pool to twice its size.
+    /// Returns whether requests and unsent frames together take twice the size of the request pool.
     pub fn is_overdrawn(&self) -> bool {
-        let pool = Use::Requests as usize;
-        self.drawn[pool].load(Relaxed) > 2 * self.sizes[pool]
+        self.drawn[REQUESTS].load(Relaxed) + self.drawn[FRAMES].load(Relaxed) > 2 * self.sizes[REQUESTS]
     }
 }
 
@@ -62,7 +65,7 @@ impl Account {
     pub fn new(owner: Arc<Owner>) -> Self {
         Self {
             owner,
-            held: [0; 2],
+            held: [0; 3],
             is_closed: false,
         }
     }
@@ -73,20 +76,27 @@ impl Account {
 
     /// Returns whether the connection has an open request or an unsent response.
     pub fn is_busy(&self) -> bool {
-        self.held[Use::Requests as usize] > 0
+        self.held[REQUESTS] + self.held[FRAMES] > 0
     }
 
-    /// Returns the bytes of the owner and of this connection.
-    pub fn size(&self, used_for: Use) -> (usize, usize) {
-        let pool = used_for as usize;
-        (self.owner.0[pool].load(Relaxed), self.held[pool])
+    /// Returns the bytes of requests and unsent frames, of the owner and of this connection.
+    pub fn size(&self) -> (usize, usize) {
+        let owned = self.owner.0[REQUESTS].load(Relaxed) + self.owner.0[FRAMES].load(Relaxed);
+        (owned, self.held[REQUESTS] + self.held[FRAMES])
     }
 
     pub fn may_add(&self, pools: &Pools, used_for: Use, bytes: usize) -> bool {
         let pool = used_for as usize;
         let more = self.drawn_at(self.held[pool] + bytes) - self.drawn_at(self.held[pool]);
-        let free = || pools.sizes[pool].saturating_sub(pools.drawn[pool].load(Relaxed) + more);
-        !self.is_closed && (more == 0 || self.owner.0[pool].load(Relaxed) + more <= OWNER_SHARE_RATIO * free())
+        let is_request = pool == REQUESTS;
+        let is_within_share = || {
+            let unsent = usize::from(is_request) * self.owner.0[FRAMES].load(Relaxed);
+            let free = pools.sizes[pool].saturating_sub(pools.drawn[pool].load(Relaxed) + unsent + more);
+            self.owner.0[pool].load(Relaxed) + unsent + more <= OWNER_SHARE_RATIO * free
+        };
+        // A client that reads no responses would otherwise never draw on the pool for its requests.
+        let is_behind = is_request && self.drawn_at(self.held[FRAMES]) > 0;
+        !self.is_closed && ((more == 0 && !is_behind) || is_within_share())
     }
 
     /// Adds `bytes`, and returns whether that drew on the pool.

@@ -170,7 +170,7 @@ impl Connections {
     fn evict_largest(&self) {
         let mut table = locked(&self.table);
         let slots = table.admitted.values().chain(table.guests.values());
-        let largest = slots.max_by_key(|slot| locked(&slot.state).account.size(Use::Requests));
+        let largest = slots.max_by_key(|slot| locked(&slot.state).account.size());
         // Another thread may have freed the memory meanwhile.
         if let Some(largest) = largest.filter(|_| self.pools.is_overdrawn()).cloned() {
             table.evict(&largest);
@@ -290,10 +290,10 @@ impl Slot {
     /// Charges a response frame of `bytes`, which already exists and so cannot be refused. If clients have left too many
     /// frames unread, closes the connection that holds the most.
     pub(crate) fn charge_frame(self: &Arc<Self>, bytes: usize) -> Charge {
-        let mut charge = self.empty_charge(Use::Requests);
+        let mut charge = self.empty_charge(Use::Frames);
         charge.bytes = UNSENT_FRAME_OVERHEAD_BYTES + bytes.min(UNSENT_FRAME_BYTES_MAX);
         let pools = &self.connections.pools;
-        let has_grown = locked(&self.state).account.add(pools, Use::Requests, charge.bytes);
+        let has_grown = locked(&self.state).account.add(pools, Use::Frames, charge.bytes);
         if has_grown && pools.is_overdrawn() {
             self.connections.evict_largest();
         }

@@ -96,3 +96,14 @@ fn unread_frames_close_the_connection_that_holds_the_most() {
     let _reading = unread(1, frames);
     assert_eq!(evicted(&connections), [0]);
 }
+
+#[test]
+fn unread_responses_stop_only_their_owners_requests() {
+    let table = table();
+    let connections = ["a", "b"].map(|owner| open(&table, owner));
+    let frames = MemoryBudget::MIN.open_request_bytes() / UNSENT_FRAME_BYTES_MAX;
+    let frame = |_| connections[0].slot.charge_frame(UNSENT_FRAME_BYTES_MAX);
+    let _unread: Vec<_> = (0..frames * 3 / 2).map(frame).collect();
+    let is_admitted = |at: usize, bytes| connections[at].slot.charge(Use::Requests, bytes).is_ok();
+    assert_eq!((is_admitted(0, 1), is_admitted(1, 100 << 10)), (false, true));
+}
