@@ -9,7 +9,7 @@ use bytes::{Buf, Bytes};
 use prost::Message;
 use proto::{
     authpb,
-    etcdserverpb::AlarmMember,
+    etcdserverpb::{AlarmMember, AlarmType},
     leasepb,
     mvccpb::KeyValue,
     node::{AuthState, AuthUser, Membership},
@@ -202,7 +202,10 @@ fn other_rows(file: &Reader) -> Result<Vec<(Bytes, Bytes)>, FileError> {
     }
     for row in rows(ALARM) {
         let alarm: AlarmMember = decoded(row?.0, "an alarm")?;
-        found.push((layout::alarm(alarm.alarm, alarm.member_id), Bytes::new()));
+        // No request activates this type, and its record could not be exported again.
+        if alarm.alarm != AlarmType::None as i32 {
+            found.push((layout::alarm(alarm.alarm, alarm.member_id), Bytes::new()));
+        }
     }
     let mut state = AuthState::default();
     for row in rows(AUTH) {
