@@ -62,7 +62,7 @@ const PAGES: [&str; 11] = [
 ];
 
 #[test]
-#[ignore = "make test-faults, alone: needs root for cgroups, and saturates the machine"]
+#[ignore = "make test-misbehaviour: needs root for cgroups, and saturates the machine"]
 fn misbehaving_client_neither_kills_a_member_nor_starves_another_user() {
     require_open_files(4_096);
     let group = Cgroup::new(0, LIMIT_BYTES);

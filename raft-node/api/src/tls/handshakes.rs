@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn abandoned_handshake_releases_its_socket() {
         let handshakes = Handshakes::start().unwrap();
-        let (socket, peer) = mpsc::channel::<()>();
+        let (socket, peer) = mpsc::sync_channel::<()>(1);
         let handshake = async move {
             let _socket = socket;
             std::future::pending::<io::Result<()>>().await
