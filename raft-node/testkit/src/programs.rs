@@ -107,3 +107,15 @@ pub fn version(binary: &Path) -> (u32, u32) {
         .map(|number| number.parse().unwrap_or(0));
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
+
+/// Returns the library that gives a process a wrong wall clock.
+pub fn libfaketime() -> PathBuf {
+    let per_architecture = std::fs::read_dir("/usr/lib")
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let mut candidates = per_architecture
+        .chain(["/usr/lib".into(), "/usr/lib64".into()])
+        .map(|directory| directory.join("faketime/libfaketimeMT.so.1"));
+    let found = candidates.find(|path| path.exists());
+    found.expect("libfaketime is not installed: `scripts/setup test` installs it")
+}

@@ -34,20 +34,11 @@ fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-fn libfaketime() -> PathBuf {
-    let per_architecture = fs::read_dir("/usr/lib").unwrap().map(|entry| entry.unwrap().path());
-    let mut candidates = per_architecture
-        .chain(["/usr/lib".into(), "/usr/lib64".into()])
-        .map(|directory| directory.join("faketime/libfaketimeMT.so.1"));
-    let found = candidates.find(|path| path.exists());
-    found.expect("libfaketime is not installed: `scripts/setup test` installs it")
-}
-
 /// Restarts a member with its wall clock off by `skew_s`, and checks that the skew took effect.
 fn restart_with_skew(cluster: &mut Cluster, member: usize, skew_s: i64) {
     cluster.kill(member);
     let variables = [
-        ("LD_PRELOAD", libfaketime().display().to_string()),
+        ("LD_PRELOAD", testkit::programs::libfaketime().display().to_string()),
         ("FAKETIME", format!("{skew_s:+}")),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
         ("NO_FAKE_STAT", "1".to_owned()),

@@ -22,6 +22,7 @@ use crate::{
     output::{Format, go_format::quoted, json, print_line, print_note, terminal::escape, timestamp},
     support::{
         archive::Location,
+        clock_check,
         past::{self, ARCHIVE_ADVICE, Live, Moment, explain_unsupported},
     },
 };
@@ -61,8 +62,10 @@ impl History {
         };
         let (key, range_end) = range.into_bounds("history command needs exactly one argument: a key or a prefix")?;
         let client = global.client()?;
+        let (retention, doubt_after) = Retention::probe(&client, (&key, &range_end), since, &self.location).await?;
         let search = Search {
-            retention: Retention::probe(&client, &key, since, &self.location).await?,
+            retention,
+            doubt_after,
             client,
             key,
             range_end,
@@ -100,32 +103,50 @@ enum Retention {
 }
 
 impl Retention {
-    async fn probe(client: &Client, key: &Bytes, since: Option<u64>, location: &Location) -> Result<Self, Failure> {
+    /// Also returns the first revision that may have been current at `since`, if a wrong clock leaves several.
+    async fn probe(
+        client: &Client,
+        (key, range_end): (&Bytes, &Bytes),
+        since: Option<u64>,
+        location: &Location,
+    ) -> Result<(Self, Option<i64>), Failure> {
         if location.cluster.is_some() {
-            return Ok(Self::ArchiveOnly);
+            return Ok((Self::ArchiveOnly, None));
         }
+        let mut doubt_after = None;
         let first_revision = async {
             if let Some(since) = since {
-                let revision = client.revision_at(since).await?.revision;
-                if revision > 0 {
-                    return Ok(Some(revision));
+                let found = client.revision_at(since).await?;
+                if found.revision > 0 {
+                    let Some(candidates) = clock_check::candidates(client, (key, range_end), since, &found).await?
+                    else {
+                        return Ok(Some(found.revision));
+                    };
+                    let first = candidates.first;
+                    print_note(&format!(
+                        "Warning: {candidates}. Showing the changes after revision {first}"
+                    ));
+                    doubt_after = Some(first);
+                    return Ok((!past::is_compacted(client, key, first).await?).then_some(first));
                 }
                 print_note(&format!("{} is before the cluster's history", timestamp::format(since)));
             }
             Ok::<_, Error>((!past::is_compacted(client, key, 1).await?).then_some(0))
         };
-        match first_revision.await {
+        let first_revision = first_revision.await;
+        let retention = match first_revision {
             Ok(Some(revision)) => {
                 past::check_archive_agrees(client, key, since, location).await?;
-                if let Some(since) = since.filter(|_| revision > 0) {
+                if let Some(since) = since.filter(|_| revision > 0 && doubt_after.is_none()) {
                     past::print_understood(Moment::Time(since), revision, "the cluster's history");
                 }
-                Ok(Self::Complete(revision))
+                Self::Complete(revision)
             }
-            Ok(None) => Ok(Self::Compacted(Live::probe(client, key).await?)),
-            Err(error) if location.from.is_some() && past::warn_if_unreachable(&error) => Ok(Self::ArchiveOnly),
-            Err(error) => Err(explain_unsupported(error)),
-        }
+            Ok(None) => Self::Compacted(Live::probe(client, key).await?),
+            Err(error) if location.from.is_some() && past::warn_if_unreachable(&error) => Self::ArchiveOnly,
+            Err(error) => return Err(explain_unsupported(error)),
+        };
+        Ok((retention, doubt_after))
     }
 
     fn live(self) -> Option<Live> {
@@ -157,6 +178,8 @@ struct Search {
     key: Bytes,
     range_end: Bytes,
     since: Option<u64>,
+    /// The revision after which changes may be later than `since`, whatever their recorded time.
+    doubt_after: Option<i64>,
     format: Format,
     location: Location,
     retention: Retention,
@@ -169,7 +192,7 @@ impl Search {
             Retention::ArchiveOnly => Vec::new(),
             _ => last_changes(&self.client, self.key.clone(), limit).await?,
         };
-        changes.retain(|change| is_since(change, self.since));
+        changes.retain(|change| self.is_since(change));
         changes.reverse();
         let gaps = if changes.len() == limit as usize || matches!(self.retention, Retention::Complete(_)) {
             Vec::new()
@@ -193,17 +216,20 @@ impl Search {
         let last_revision = self.retention.last_archived_revision();
         let read = past::with_archive(&self.location, self.retention.live(), move |reader| {
             let mut older = VecDeque::new();
-            let coverage = archived::for_each_change(reader, &range, since, last_revision, |change| {
+            let coverage = archived::for_each_change(reader, &range, since, last_revision, |change, is_since| {
                 // One extra change provides the previous value of the first that is shown.
                 if older.len() > limit {
                     older.pop_front();
                 }
-                older.push_back(change);
+                older.push_back((change, is_since));
                 Ok(())
             })?;
             Ok((older, coverage))
         });
-        let (mut all, mut coverage) = read.await?;
+        let (older, mut coverage) = read.await?;
+        let first_since = older.iter().find(|(_, is_since)| *is_since);
+        let first_since = first_since.map_or(i64::MAX, |(change, _)| current_kv(change).mod_revision);
+        let mut all: VecDeque<_> = older.into_iter().map(|(change, _)| change).collect();
         if self.retention.live().is_some() && self.is_compacted(coverage.last_revision + 1).await? {
             coverage.gaps.push(gap_after(coverage.last_revision));
         }
@@ -222,7 +248,8 @@ impl Search {
             previous = current;
         }
         let excess = all.len().saturating_sub(limit);
-        changes.extend(all.into_iter().skip(excess).filter(|change| is_since(change, since)));
+        let is_shown = |change: &Change| self.is_since(change) || current_kv(change).mod_revision >= first_since;
+        changes.extend(all.into_iter().skip(excess).filter(is_shown));
         Ok(coverage.gaps)
     }
 
@@ -236,7 +263,13 @@ impl Search {
                 let range = proto::KeyRange::new(self.key.clone(), self.range_end.clone());
                 let last_revision = self.retention.last_archived_revision();
                 let read = past::with_archive(&self.location, self.retention.live(), move |reader| {
-                    let print = |change: Change| print_summary(&change, since, format);
+                    let print = |change: Change, is_since| {
+                        if is_since {
+                            print_summary(&change, format)
+                        } else {
+                            Ok(())
+                        }
+                    };
                     archived::for_each_change(reader, &range, since, last_revision, print)
                 });
                 let mut coverage = read.await?;
@@ -258,14 +291,19 @@ impl Search {
         };
         loop {
             let page = self.client.range_history(&request).await.map_err(explain_unsupported)?;
-            for change in &page.changes {
-                print_summary(change, since, format)?;
+            for change in page.changes.iter().filter(|change| self.is_since(change)) {
+                print_summary(change, format)?;
             }
             if page.next_revision == 0 {
                 return Ok(gaps);
             }
             request.from_revision = page.next_revision;
         }
+    }
+
+    fn is_since(&self, change: &Change) -> bool {
+        let is_in_doubt = |after| current_kv(change).mod_revision > after;
+        self.since.is_none_or(|since| change.time_ms >= since) || self.doubt_after.is_some_and(is_in_doubt)
     }
 
     async fn is_compacted(&self, revision: i64) -> Result<bool, Error> {
@@ -280,14 +318,9 @@ fn gap_after(revision: i64) -> String {
     format!("the cluster has compacted changes after revision {revision} that are not in the archive")
 }
 
-fn is_since(change: &Change, since: Option<u64>) -> bool {
-    since.is_none_or(|since| change.time_ms >= since)
-}
-
-/// Prints a change on one line, unless it is older than `since`.
-fn print_summary(change: &Change, since: Option<u64>, format: Format) -> Result<(), Failure> {
+/// Prints a change on one line.
+fn print_summary(change: &Change, format: Format) -> Result<(), Failure> {
     match format {
-        _ if !is_since(change, since) => Ok(()),
         Format::Json => print_line(&as_json(change)),
         _ => print_line(&format!("{} {}", headline(change), quoted(&current_kv(change).key))),
     }

@@ -2,6 +2,7 @@
 //! handling.
 
 pub mod archive;
+pub mod clock_check;
 pub mod endpoints;
 pub mod interrupts;
 pub mod member_clients;

@@ -5,11 +5,14 @@
 
 use std::path::PathBuf;
 
-use archive::{Snapshot, Until};
+use archive::{Snapshot, Target, Until};
 use bytes::Bytes;
-use dipper_client::{Client, Code, Error, ServerError, etcdserverpb::ResponseHeader};
+use dipper_client::{Client, Code, Error, ServerError, etcdserverpb::ResponseHeader, history::RevisionAtResponse};
 
-use super::archive::{Location, Reader, Scratch, open, runtime};
+use super::{
+    archive::{Location, Reader, Scratch, open, runtime},
+    clock_check,
+};
 use crate::{
     failure::{Exit, Failure, explain},
     output::{print_note, timestamp},
@@ -43,13 +46,13 @@ pub struct Past {
     pub restored: Option<Scratch>,
 }
 
-/// Locates `moment` and prints it as understood. `key` is any key that the user may read.
+/// Locates `moment` and prints it as understood. `key` and `range_end` are the keys that the command reads.
 ///
 /// `allow_unreachable` permits reading the archive without checking that it belongs to the cluster, if that does not
 /// respond. A command that writes must not set it.
 pub async fn find(
     client: &Client,
-    key: &Bytes,
+    (key, range_end): (&Bytes, &Bytes),
     moment: Moment,
     location: &Location,
     scratch: Option<PathBuf>,
@@ -59,8 +62,15 @@ pub async fn find(
         None
     } else {
         match in_cluster(client, key, moment).await {
-            Ok(Ok(revision)) => {
+            Ok(Ok(found)) => {
                 check_archive_agrees(client, key, moment.time_ms(), location).await?;
+                if let Some(ms) = moment.time_ms()
+                    && let Some(candidates) = clock_check::candidates(client, (key, range_end), ms, &found).await?
+                {
+                    let advice = "Choose one from `dipperctl history`, and use `get --rev` or `undo --revision`";
+                    return Err(Failure::new(Exit::Error, format!("{candidates}. {advice}")));
+                }
+                let revision = found.revision;
                 print_understood(moment, revision, "the cluster's history");
                 return Ok(Past {
                     revision,
@@ -76,11 +86,12 @@ pub async fn find(
             Err(error) => return Err(explain_unsupported(error)),
         }
     };
+    let from = location.from.clone().unwrap_or_default();
     with_archive(location, live, move |reader| {
-        let target = reader.resolve(match moment {
-            Moment::Time(ms) => Until::Time(ms),
-            Moment::Revision(revision) => Until::Revision(revision),
-        })?;
+        let target = match moment {
+            Moment::Time(ms) => resolve_time(reader, &from, ms)?,
+            Moment::Revision(revision) => reader.resolve(Until::Revision(revision))?,
+        };
         print_understood(moment, target.revision, "the archive");
         Ok(Past {
             revision: target.revision,
@@ -88,6 +99,25 @@ pub async fn find(
         })
     })
     .await
+}
+
+/// Resolves a time in the archive. A failure shows the time as understood, and names an earlier timeline that has it.
+fn resolve_time(reader: &Reader, from: &str, time_ms: u64) -> Result<Target, Failure> {
+    let failure = match reader.resolve(Until::Time(time_ms)) {
+        Ok(target) => return Ok(target),
+        Err(failure) => failure,
+    };
+    let advice = match runtime()?.block_on(predecessor_at(from, reader.id(), time_ms)) {
+        Ok(Some(id)) => format!(". Timeline {id:016x} began before that time; read it with --cluster {id:016x}"),
+        // The first failure is the one to report.
+        Ok(None) | Err(_) => String::new(),
+    };
+    let text = format!(
+        "cannot read {}: {}{advice}",
+        timestamp::format(time_ms),
+        failure.message
+    );
+    Err(Failure::new(failure.exit, text))
 }
 
 /// Checks that the cluster's history can stand in for the archive of `--from`, if there is one: the archive is the
@@ -135,9 +165,9 @@ async fn predecessor_at(from: &str, own: u64, time_ms: u64) -> Result<Option<u64
 }
 
 /// Returns the revision of `moment` if the cluster can serve it, and otherwise the reason why it cannot.
-async fn in_cluster(client: &Client, key: &Bytes, moment: Moment) -> Result<Result<i64, String>, Error> {
-    let revision = match moment {
-        Moment::Revision(revision) => revision,
+async fn in_cluster(client: &Client, key: &Bytes, moment: Moment) -> Result<Result<RevisionAtResponse, String>, Error> {
+    let found = match moment {
+        Moment::Revision(revision) => RevisionAtResponse { revision, time_ms: 0 },
         Moment::Time(ms) => {
             let found = client.revision_at(ms).await?;
             if found.revision == 0 {
@@ -150,13 +180,14 @@ async fn in_cluster(client: &Client, key: &Bytes, moment: Moment) -> Result<Resu
                     timestamp::format(ms)
                 )));
             }
-            found.revision
+            found
         }
     };
+    let revision = found.revision;
     if is_compacted(client, key, revision).await? {
         return Ok(Err(format!("the cluster has compacted revision {revision}")));
     }
-    Ok(Ok(revision))
+    Ok(Ok(found))
 }
 
 /// Returns whether `revision` is compacted. Fails if it is in the future.

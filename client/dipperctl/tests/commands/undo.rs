@@ -1,6 +1,7 @@
 //! `dipperctl undo`, reading the archive with `history` and `get --at`, and the commands of docs/undo.md.
 
 mod named_archive;
+mod wrong_clock;
 
 use std::{
     fs,

@@ -18,6 +18,7 @@ use crate::{
     output::timestamp,
     support::{
         archive::Reader,
+        clock_check::is_step_back,
         past::{self, Moment},
     },
 };
@@ -31,13 +32,14 @@ pub struct Coverage {
     pub gaps: Vec<String>,
 }
 
-/// Visits the changes to `range` up to `last_revision`, oldest first. Some may be older than `since`.
+/// Visits the changes to `range` up to `last_revision`, oldest first. `visit` is also told whether a change
+/// may be as recent as `since`, which its recorded time does not show if the clock was behind.
 pub fn for_each_change(
     reader: &Reader,
     range: &KeyRange,
     since: Option<u64>,
     last_revision: i64,
-    mut visit: impl FnMut(Change) -> Result<(), Failure>,
+    mut visit: impl FnMut(Change, bool) -> Result<(), Failure>,
 ) -> Result<Coverage, Failure> {
     let mut coverage = Coverage::default();
     let (mut from_revision, mut missing_start) = (0, None);
@@ -52,10 +54,20 @@ pub fn for_each_change(
         }
     }
     let status = ProgressBar::new_spinner();
+    let (is_resolved, mut latest_ms) = (missing_start.is_none(), 0);
     let gaps = reader.for_each_entry(from_revision, |entry| {
+        let time_ms = entry.journal.as_ref().map_or(0, |journal| journal.time_ms);
+        latest_ms = latest_ms.max(time_ms);
         for event in entry.events.iter().filter(|event| event.revision <= last_revision) {
             if range.contains(&event.key) {
-                status.suspend(|| visit(change(entry, event)))?;
+                let change = change(entry, event);
+                let may_be_later = if is_resolved {
+                    event.revision > from_revision
+                } else {
+                    is_step_back(time_ms, latest_ms)
+                };
+                let is_since = may_be_later || since.is_none_or(|since| change.time_ms >= since);
+                status.suspend(|| visit(change, is_since))?;
             }
         }
         // Revision 2 is the first change of a cluster, so nothing before it is missing.

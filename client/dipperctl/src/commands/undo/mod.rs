@@ -117,7 +117,15 @@ impl Undo {
         };
         let mut draft = Draft::create(self.scratch_dir.clone().unwrap_or_else(std::env::temp_dir))?;
         let header = past::header(client, &key).await?;
-        let past = past::find(client, &key, moment, &self.location, self.scratch_dir, false).await?;
+        let past = past::find(
+            client,
+            (&key, &range_end),
+            moment,
+            &self.location,
+            self.scratch_dir,
+            false,
+        )
+        .await?;
         let scope = Scope {
             cluster_id: header.cluster_id,
             start_revision: header.revision,

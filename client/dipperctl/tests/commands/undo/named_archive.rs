@@ -98,4 +98,10 @@ async fn restored_cluster_reads_its_predecessors_later_history_only_from_the_nam
     }
     new.run(0, &format!("dipperctl {undo} {named}"));
     assert_eq!(new.state().await, "config=1 o/1=old o/2=old");
+
+    // Without any history for that time, the cluster's own timeline is read.
+    new.client.compact(new.write("z=compacted").await).await.unwrap();
+    let (_, stderr) = new.run(1, &format!("dipperctl get o/1 --at {time} {from}"));
+    assert_contains(&stderr, "Z: the archive starts after the requested time");
+    assert_contains(&stderr, &format!("read it with --cluster {id:016x}"));
 }
