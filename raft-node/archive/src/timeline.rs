@@ -114,6 +114,22 @@ impl Archive {
         Ok(found)
     }
 
+    /// Returns whether the newest snapshot of any timeline is encrypted.
+    pub(crate) async fn has_encrypted_timeline(&self) -> Result<bool, Error> {
+        for id in self.timeline_ids().await? {
+            if self
+                .timeline(id)
+                .snapshots()
+                .await?
+                .last()
+                .is_some_and(Snapshot::is_encrypted)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     pub(crate) async fn timeline_ids(&self) -> Result<Vec<u64>, Error> {
         let names = self.directories().await?;
         let mut ids: Vec<u64> = names.iter().filter_map(|name| names::timeline(name)).collect();

@@ -176,6 +176,33 @@ async fn encrypted_archive_survives_failover_and_each_recipient_restores_it() {
 }
 
 #[tokio::test]
+async fn restored_cluster_without_recipients_adds_no_plaintext_to_an_encrypted_archive() {
+    let scratch = Scratch::new();
+    let (key, archive) = (scratch.keygen("key", &[]), scratch.path("archive"));
+    let (to, keys) = (
+        format!("--backup-to={archive}"),
+        format!("--backup-recipients={}", key.public),
+    );
+    let cluster = Cluster::start(Kind::Dipper, 1, &[&to, &keys]);
+    await_revision(&archive, write(&cluster, 0, "old").await.revision);
+    drop(cluster);
+
+    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[&to, "--log-level=info"]);
+    let restore = ["snapshot", "restore", "--from", &archive, "--identity", &key.file];
+    cluster.restore_all(Path::new(DIPPERCTL), &restore);
+    cluster.start_all_and_probe("/readyz");
+    let has_logged = |cluster: &Cluster, text| cluster.member(0).log_text().contains(text);
+    wait_for("the refusal", || {
+        assert!(!has_logged(&cluster, "started a timeline"));
+        has_logged(&cluster, "this member has no --backup-recipients")
+    });
+    restart_with(&mut cluster, &[&to, &keys]);
+    wait_for("a snapshot", || has_logged(&cluster, "wrote a snapshot to the archive"));
+    drop(cluster);
+    assert_no_plaintext(&archive);
+}
+
+#[tokio::test]
 async fn after_key_rotation_the_new_key_alone_restores_the_newest_state() {
     let scratch = Scratch::new();
     let (old, new) = (scratch.keygen("old", &[]), scratch.keygen("new", &["--post-quantum"]));

@@ -247,11 +247,7 @@ impl<S: Source> Archiver<S> {
         let incarnations = self.source.incarnations().await?;
         open.claim.add_owners(&incarnations).await?;
         if self.settings.recipients.is_none() && open.head.base().is_some_and(|base| base.is_encrypted) {
-            return Err(Error::Key(
-                "the archive is encrypted, but this member has no --backup-recipients. Set the flag, or archive to \
-                 another location"
-                    .to_owned(),
-            ));
+            return Err(plaintext_refusal());
         }
         self.jobs.finish(open, &*self.source);
         let is_current = self.append(complete_ms).await?;
@@ -391,6 +387,10 @@ impl<S: Source> Archiver<S> {
         if !is_leader || !self.source.catch_up().await {
             return Ok(None);
         }
+        // A restored or wiped cluster starts a new timeline, with the data that an encrypted one protects.
+        if self.settings.recipients.is_none() && self.archive.has_encrypted_timeline().await? {
+            return Err(plaintext_refusal());
+        }
         let claim = Claim::create(&self.archive, cluster_id, &claims, &incarnations).await?;
         self.source.report(Event::TimelineCreated { id: claim.timeline.id });
         let mut head = Head::read(&claim.timeline).await?;
@@ -398,4 +398,12 @@ impl<S: Source> Archiver<S> {
         (head.state, head.defect) = (ArchiverState::default(), Some("it is new".to_owned()));
         Ok(Some((claim, head)))
     }
+}
+
+fn plaintext_refusal() -> Error {
+    Error::Key(
+        "the archive is encrypted, but this member has no --backup-recipients. Set the flag, or archive to another \
+         location"
+            .to_owned(),
+    )
 }
