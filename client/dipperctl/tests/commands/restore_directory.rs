@@ -50,7 +50,7 @@ impl Backup {
     }
 
     /// Runs `command` with the arguments of a restore, and sends `signal` while that is unfinished. Returns its exit
-    /// code or its fatal signal, and a directory with what it left.
+    /// code or its fatal signal, and a directory with what it left in `new/parent`, which it had to create.
     fn interrupt(&self, command: &[&str], signal: Signal) -> (i32, TempDir) {
         let began = Instant::now();
         loop {
@@ -59,10 +59,11 @@ impl Backup {
                 "the restore always finished before the signal"
             );
             let parent = tempfile::tempdir().unwrap();
+            let new = parent.path().join("new/parent");
             let mut restore = Command::new(command[0]);
-            restore.args(&command[1..]).args(self.arguments(parent.path()));
+            restore.args(&command[1..]).args(self.arguments(&new));
             let mut child = restore.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-            let (pid, data) = (Pid::from_child(&child), parent.path().join("data"));
+            let (pid, data) = (Pid::from_child(&child), new.join("data"));
             while !data.join("kv").exists() {
                 assert!(began.elapsed() < WITHIN, "the restore did not begin");
                 std::thread::sleep(Duration::from_millis(1));
@@ -100,8 +101,9 @@ fn interrupted_restore_leaves_nothing_behind() {
         assert_eq!((code, entries(parent.path())), (5, vec![]), "{signal:?}");
     }
     let (_, parent) = backup.interrupt(&with_default_signals, Signal::KILL);
-    assert_eq!(entries(parent.path()), ["data", "wal"].map(PathBuf::from));
-    for entry in entries(&parent.path().join("data")) {
+    let new = parent.path().join("new/parent");
+    assert_eq!(entries(&new), ["data", "wal"].map(PathBuf::from));
+    for entry in entries(&new.join("data")) {
         let name = entry.file_stem().unwrap().to_str().unwrap();
         assert!(["FORMAT", "LOCK", "PEERS", "kv"].contains(&name), "{name}");
     }

@@ -26,8 +26,8 @@ static UNFINISHED: Mutex<Vec<Claimed>> = Mutex::new(Vec::new());
 /// A directory that was empty when a restore locked it.
 struct Claimed {
     path: PathBuf,
-    /// Whether the restore created it.
-    is_new: bool,
+    /// The directories that the restore created for it, innermost first.
+    created: Vec<PathBuf>,
 }
 
 /// A new data directory into which a snapshot is being restored.
@@ -48,7 +48,8 @@ impl<'a> Restoring<'a> {
         // Declared after `restoring`, whose drop takes this lock too.
         let mut unfinished = unfinished();
         for directory in [Some(data_dir), wal_dir].into_iter().flatten() {
-            let is_new = !directory.exists();
+            let missing = directory.ancestors().take_while(|path| !path.exists());
+            let created = missing.map(Path::to_owned).collect();
             make_directory(directory)?;
             check_empty(directory)?;
             let lock = lock_directory(directory)?;
@@ -56,7 +57,7 @@ impl<'a> Restoring<'a> {
             check_empty(directory)?;
             restoring.lock.files.push(lock);
             let path = directory.to_owned();
-            unfinished.push(Claimed { path, is_new });
+            unfinished.push(Claimed { path, created });
             sync_ancestors(directory)?;
         }
         wal_dir.map_or(Ok(()), |wal_dir| check_separate(data_dir, wal_dir))?;
@@ -103,7 +104,10 @@ impl<'a> Restoring<'a> {
 
 impl Drop for Restoring<'_> {
     fn drop(&mut self) {
-        for claimed in unfinished().extract_if(.., |claimed| self.owns(claimed)) {
+        let mut unfinished = unfinished();
+        let owned: Vec<_> = unfinished.extract_if(.., |claimed| self.owns(claimed)).collect();
+        // The last directory may be in a parent that was created for the first.
+        for claimed in owned.iter().rev() {
             // The restore's own error is the one to report. A leftover has no FORMAT file, so no member starts with it.
             drop(claimed.remove());
         }
@@ -111,7 +115,7 @@ impl Drop for Restoring<'_> {
 }
 
 impl Claimed {
-    /// Removes the entries that a restore writes, and the directory itself if the restore created it.
+    /// Removes the entries that a restore writes, and the directories that it created.
     fn remove(&self) -> io::Result<()> {
         let unless_missing = |removed: io::Result<()>| match removed {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -126,9 +130,9 @@ impl Claimed {
             (1..REMOVE_ATTEMPTS).fold(remove(), |removed, _| removed.or_else(|_| remove()))?;
         }
         remove_file("LOCK")?;
-        if self.is_new {
+        for directory in &self.created {
             // It stays if it holds other files by now.
-            drop(fs::remove_dir(&self.path));
+            drop(fs::remove_dir(directory));
         }
         Ok(())
     }
@@ -138,7 +142,7 @@ impl Claimed {
 /// begins or finishes in between.
 pub fn abandon_restore<T>(exit: impl FnOnce(Vec<PathBuf>) -> T) -> T {
     let unfinished = unfinished();
-    let left = unfinished.iter().filter(|claimed| claimed.remove().is_err());
+    let left = unfinished.iter().rev().filter(|claimed| claimed.remove().is_err());
     exit(left.map(|claimed| claimed.path.clone()).collect())
 }
 
