@@ -55,7 +55,7 @@ pub use self::{
     snapshots::Snapshot,
     source::{Clock, Compacted, Event, Export, Incarnation, Source},
     spans::Span,
-    storage::{Archive, is_storage_thread},
+    storage::{Archive, is_storage_thread, parse_directory},
     tail::Tail,
     target::{Target, Until},
     timeline::Timeline,

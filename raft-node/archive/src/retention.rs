@@ -14,7 +14,8 @@ const BATCH: u64 = 1_000;
 
 impl Timeline {
     /// Deletes everything before the newest snapshot whose `elapsed_ms` is at most `expired_ms`, but keeps `base`.
-    pub(crate) async fn delete_expired(&self, expired_ms: u64, base: SnapshotName) -> Result<(), Error> {
+    /// Returns that snapshot's revision, if there was anything to delete.
+    pub(crate) async fn delete_expired(&self, expired_ms: u64, base: SnapshotName) -> Result<Option<i64>, Error> {
         let mut expired = self.snapshots().await?;
         let is_kept = |name: &SnapshotName| name.elapsed_ms > expired_ms || name.order() > base.order();
         let count = expired.iter().take_while(|snapshot| !is_kept(&snapshot.name)).count();
@@ -22,10 +23,10 @@ impl Timeline {
         // The newest expired snapshot stays as the base of the oldest restorable state.
         let kept = loop {
             match expired.pop() {
-                Some(_) if expired.is_empty() => return Ok(()),
+                Some(_) if expired.is_empty() => return Ok(None),
                 Some(snapshot) if self.is_continued(&snapshot).await? => break snapshot,
                 Some(_) => {}
-                None => return Ok(()),
+                None => return Ok(None),
             }
         };
         // The marker tells `verify` that the objects are not lost, if this cleanup is still running or is interrupted.
@@ -50,7 +51,10 @@ impl Timeline {
         }
         let markers = self.archive.list(&names::expiries(self.id), None).await?;
         let paths = markers.into_iter().map(|marker| marker.location);
-        self.archive.remove(paths.filter(|path| *path < marker).collect()).await
+        self.archive
+            .remove(paths.filter(|path| *path < marker).collect())
+            .await?;
+        Ok(Some(kept.position().revision))
     }
 
     /// Returns the [`SnapshotName::order`] before which snapshots and objects have expired, or zeros.

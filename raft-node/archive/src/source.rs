@@ -57,6 +57,11 @@ pub enum Event {
         /// The snapshot's size.
         bytes: u64,
     },
+    /// Snapshots and changes older than the retention were deleted.
+    Expired {
+        /// The revision of the oldest snapshot that remains.
+        oldest_revision: i64,
+    },
     /// The leader could not archive changes.
     WriteFailed(Error),
     /// A follower could not check the archive.

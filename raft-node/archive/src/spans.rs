@@ -48,6 +48,24 @@ impl Timeline {
         Ok(spans)
     }
 
+    /// Describes damage that keeps the timeline's newest changes out of [`Self::spans`].
+    pub async fn end_damage(&self) -> Result<Option<String>, Error> {
+        let snapshots = self.snapshots().await?;
+        let Some(last) = self.list_last(&snapshots).await?.pop() else {
+            return Ok(None);
+        };
+        if snapshots.is_empty() {
+            return Ok(Some(
+                "it has changes but no snapshot, so it cannot be restored".to_owned(),
+            ));
+        }
+        match self.read(last.number).await {
+            Err(Error::Corrupt(how)) => Ok(Some(format!("its last change object is damaged ({how})"))),
+            Ok(_) | Err(Error::Missing(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Returns the number at which the objects after `snapshot` end, or `None` if they reach the number `next`.
     async fn first_gap(&self, snapshot: &Snapshot, next: Option<u64>) -> Result<Option<u64>, Error> {
         let mut from = snapshot.name.number;

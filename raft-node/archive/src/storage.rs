@@ -25,8 +25,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutPayload, path::Path};
 
-pub use self::isolated::is_storage_thread;
 use self::{directory::Directory, isolated::Isolated, location::Location};
+pub use self::{isolated::is_storage_thread, location::parse_directory};
 use crate::Error;
 
 /// Name of the only object that [`Archive::probe`] writes.

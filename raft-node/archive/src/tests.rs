@@ -236,13 +236,16 @@ async fn gaps_are_reported_and_expired_objects_are_deleted() {
     assert_eq!((count, entries.gaps()), (2, std::slice::from_ref(&(3..52))));
 
     let snapshots = timeline.snapshots().await.expect("the read succeeds");
-    assert_eq!(timeline.delete_expired(0, snapshots[0].name).await, Ok(()));
+    assert_eq!(timeline.delete_expired(0, snapshots[0].name).await, Ok(None));
     assert_eq!(
         fixture.replayed(Until::Time(BEGIN + HOUR)).await,
         Ok(vec![2]),
         "the base stays"
     );
-    assert_eq!(timeline.delete_expired(0, snapshots[1].name).await, Ok(()));
+    assert_eq!(
+        timeline.delete_expired(0, snapshots[1].name).await,
+        Ok(Some(snapshots[1].position().revision))
+    );
     assert!(fixture.replayed(Until::Time(BEGIN + HOUR)).await.is_err());
     assert!(!fixture.path("changes/00000000000000000001").exists());
     assert_eq!(fixture.replayed(Until::Time(BEGIN + 5 * HOUR)).await, Ok(vec![52]));

@@ -3,10 +3,7 @@
 //! A mistake in them can delete backups or write them in plaintext, and shows only when a backup is needed. They are
 //! therefore checked more strictly than etcd's settings, whose empty or misspelled forms are ignored.
 
-use std::{
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{path::Path, time::Duration};
 
 use archive::{Archive, Recipients};
 use host::{Cause, StartError, backup::Schedule};
@@ -18,6 +15,9 @@ use crate::limits::{BACKUP_INTERVAL_MIN, BACKUPS_KEPT_MAX};
 /// An empty value counts as given, even in a variable or the configuration file.
 pub const GUARDED: [&str; 3] = ["backup-recipients", "backup-recipients-file", "backup-keep"];
 
+/// Shortest retention that does not look like a mistaken unit.
+const RETENTION_USUAL_MIN: Duration = Duration::from_hours(1);
+
 /// Returns the schedule of `--backup-interval`, if there is one.
 pub fn schedule(values: &Values) -> Result<Option<Schedule>, StartError> {
     let (interval, given) = (values.read("backup-interval", duration)?, values.get("backup-interval"));
@@ -25,14 +25,14 @@ pub fn schedule(values: &Values) -> Result<Option<Schedule>, StartError> {
         return Ok(None);
     }
     checks::at_least(given, interval, BACKUP_INTERVAL_MIN)?;
-    let directory = PathBuf::from(values.text("backup-dir"));
-    if directory.as_os_str().is_empty() {
+    let directory = values.get("backup-dir");
+    if directory.text.is_empty() {
         let why = "--backup-dir is required for scheduled backups";
         return Err(checks::bad_value(given, why));
     }
     Ok(Some(Schedule {
         interval,
-        directory,
+        directory: archive::parse_directory(&directory.text).map_err(|why| refusal(&directory.origin, &why))?,
         keep: values.bounded("backup-keep", 1, BACKUPS_KEPT_MAX)? as usize,
     }))
 }
@@ -49,6 +49,13 @@ pub fn archive(values: &Values) -> Result<Option<(Archive, Option<Duration>)>, S
     let shown = if place.contains(['@', '?']) { "..." } else { place };
     let archive = Archive::open(place).map_err(|why| StartError::bad_value(shown, &given.origin, &why.to_string()))?;
     Ok(Some((archive, (!retention.is_zero()).then_some(retention))))
+}
+
+/// Returns a warning if `retention` is probably shorter than was meant.
+pub fn retention_note(values: &Values, retention: Option<Duration>) -> Option<LogNote> {
+    (retention? < RETENTION_USUAL_MIN).then(|| LogNote::ShortRetention {
+        given: values.get("backup-retention").text.clone(),
+    })
 }
 
 /// Returns the keys of `--backup-recipients` or `--backup-recipients-file`, or `None` if neither is set.
@@ -90,7 +97,8 @@ pub fn check_keep_is_meant(values: &Values, notes: &[LogNote]) -> Result<(), Sta
     }
     let outcome = format!("so all but {} backups would be deleted", keep.text);
     refuse_unused(notes, "backup-keep", &outcome, |name| {
-        name.starts_with("backup-keep") || strsim::damerau_levenshtein(name, "backup-keep") <= 1
+        let has_verb = name.contains("keep") || name.contains("kep");
+        (name.contains("backup") && has_verb) || strsim::damerau_levenshtein(name, "backup-keep") <= 1
     })
 }
 
@@ -133,7 +141,7 @@ fn refuse_unused(
     notes.iter().find_map(problem).map_or(Ok(()), Err)
 }
 
-/// Unlike other errors, this one omits the value, which may be a private key.
+/// Unlike other errors, this one omits the value, which may be a private key or a URL with credentials.
 fn refusal(origin: &str, why: &str) -> StartError {
     StartError::new(Cause::BadValue, format!("invalid value for {origin}: {why}"))
 }
@@ -143,7 +151,7 @@ fn retention(text: &str) -> Result<Duration, String> {
     let retention = duration(text)?;
     // The configuration file turns a bare number into nanoseconds.
     let is_in_tiny_unit = ["ns", "us", "ms"].iter().any(|unit| text.ends_with(unit));
-    if is_in_tiny_unit && !retention.is_zero() && retention < Duration::from_hours(1) {
+    if is_in_tiny_unit && !retention.is_zero() && retention < RETENTION_USUAL_MIN {
         return Err(format!(
             "this would keep {retention:?} of the archive. Use a unit, as in 30d or 12h"
         ));

@@ -58,8 +58,11 @@ pub fn read(
         return Ok(ParsedArgs::Version);
     }
     let mut given = on_command_line(&matches);
-    // `DIPPER_BACKUP_*` sets nothing, but is a likely guess for flags that etcd does not have.
-    let is_setting = |name: &str| name.starts_with("ETCD_") || name.starts_with("DIPPER_BACKUP_");
+    // `DIPPER_BACKUP_*` and `etcd_backup_*` set nothing, but `backup` must see such mistakes.
+    let is_setting = |name: &str| {
+        let upper = name.to_ascii_uppercase();
+        name.starts_with("ETCD_") || upper.starts_with("ETCD_BACKUP") || upper.starts_with("DIPPER_BACKUP")
+    };
     let mut env: Vec<_> = env.filter(|(name, _)| is_setting(name)).collect();
     env.sort();
     let mut notes = match config_file(&given, &env) {

@@ -224,6 +224,8 @@ impl Config {
         if config.backups.is_some() {
             backup::check_keep_is_meant(&values, &notes)?;
         }
+        let retention = config.archive.as_ref().and_then(|(_, retention)| *retention);
+        notes.extend(backup::retention_note(&values, retention));
         config.auto = auto::read(&values, (&config.listen_peer_urls, config.peer_tls.as_ref()))?;
         notes.extend(values.read("feature-gates", gates::read)?.notes());
         let unreachable = config.advertise_client_urls.iter().find(|url| url.port() == 0);

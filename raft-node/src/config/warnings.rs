@@ -29,6 +29,8 @@ pub enum LogNote {
     Advertised { urls: String },
     /// An advertised client URL has port 0. etcd allows this, for clients that know the real port.
     NoPort { url: String },
+    /// `--backup-retention` is below 1 hour. Minutes may have been mistaken for months.
+    ShortRetention { given: String },
 }
 
 impl LogNote {
@@ -63,6 +65,10 @@ impl LogNote {
                 logger, "the configuration file has listen-client-urls and no advertise-client-urls: advertising the \
                      default URL";
                 "advertise-client-urls" => urls,
+            ),
+            LogNote::ShortRetention { given } => slog::warn!(
+                logger, "--backup-retention is below 1 hour, and older backups are deleted: m means minutes, d days";
+                "given" => given,
             ),
             LogNote::NoPort { url } => slog::warn!(
                 logger, "advertising client port 0: clients that use the member list cannot reach this member";

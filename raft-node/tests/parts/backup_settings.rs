@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use archive::{KeyKind, KeyPair};
-use raft_node::config::{Config, Parsed};
+use raft_node::config::{Config, LogNote, Parsed};
 
 /// Parses settings separated by `; `. Each is a variable, a flag, or a line of a configuration file. `KEY` is a public
 /// key, and `DIR` a directory.
@@ -62,6 +62,13 @@ fn mistaken_backup_settings_are_refused() {
         (file, "ETCD_BACKUP_RECIPIENTS=KEY", "is ignored because"),
         (flags, "ETCD_BACKUP_KEEP=", "a whole number"),
         (flags, "ETCD_BACKUPS_KEEP=28", "all but 7 backups"),
+        (flags, "ETCD_BACKUP_KEPT=28", "all but 7 backups"),
+        (flags, "ETCD_KEEP_BACKUPS=28", "all but 7 backups"),
+        (flags, "etcd_backup_keep=28", "all but 7 backups"),
+        (flags, "etcd_backup_recipients=KEY", "Rename it"),
+        (file, "etcd_backup_recipients=KEY", "is ignored because"),
+        ("--backup-interval=1h", "--backup-dir=s3://bucket/a", "takes a URL"),
+        ("--backup-interval=1h", "--backup-dir=~/backups", "not expanded"),
         (file, "backup-keep:", "a whole number"),
         (file, "backup_keep: 28", "all but 7 backups"),
         (file, "--backup-keep=28", "is ignored because"),
@@ -88,6 +95,7 @@ fn backup_settings_that_do_no_harm_are_accepted() {
         ("ETCD_BACKUP_RECIPIENTS=; ETCD_BACKUP_KEEP=", false),
         // Kubernetes sets such variables for a Service called etcd-backup.
         ("--backup-interval=1d; --backup-dir=DIR; ETCD_BACKUP_PORT=1", false),
+        ("--backup-interval=1d; --backup-dir=./a:b; ETCD_BACKUP_KEY=1", false),
         (
             "--backup-to=DIR; --backup-recipients=KEY; ETCD_BACKUP_RECIPIENTS_FILE=",
             true,
@@ -95,5 +103,20 @@ fn backup_settings_that_do_no_harm_are_accepted() {
     ] {
         let config = parse(settings).unwrap();
         assert_eq!(config.backup_recipients.is_some(), is_encrypted, "{settings}");
+    }
+}
+
+#[test]
+fn retention_below_an_hour_is_accepted_with_a_warning() {
+    let directory = tempfile::tempdir().unwrap();
+    for (retention, warns) in [("6m", true), ("60m", false), ("0", false)] {
+        let to = format!("--backup-to={}", directory.path().display());
+        let args = [to, format!("--backup-retention={retention}"), "--check".to_owned()];
+        let Ok(Parsed::Check { notes, .. }) = Config::parse(args.into_iter().map(Into::into), std::iter::empty())
+        else {
+            panic!("{retention} is refused");
+        };
+        let given = retention.to_owned();
+        assert_eq!(notes.contains(&LogNote::ShortRetention { given }), warns, "{retention}");
     }
 }

@@ -8,7 +8,7 @@ use clap::Args;
 use crate::{
     args::{global::Global, parse::duration},
     failure::{Exit, Failure},
-    output::{Format, json, print_line, timestamp},
+    output::{Format, json, print_line, print_note, timestamp},
     support::archive::{Location, Reader, open, runtime},
 };
 
@@ -28,6 +28,12 @@ impl List {
         let (archive, runtime) = (open(&self.from)?, runtime()?);
         let (mut rows, mut objects) = (Vec::new(), Vec::new());
         for timeline in runtime.block_on(archive.timelines())? {
+            if let Some(damage) = runtime.block_on(timeline.end_damage())? {
+                let id = timeline.id();
+                print_note(&format!(
+                    "Warning: timeline {id:016x}: {damage}. Run `dipperctl snapshot verify`"
+                ));
+            }
             for span in runtime.block_on(timeline.spans())? {
                 let (from, to) = (timestamp::format(span.from_ms), timestamp::format(span.to_ms));
                 let encrypted = encryption(span.encrypted_snapshots, span.snapshots);

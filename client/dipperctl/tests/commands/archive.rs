@@ -1,36 +1,24 @@
 //! Point-in-time restore with `--backup-to` and `snapshot restore --from`.
 
 use std::{
-    collections::BTreeMap,
-    path::Path,
+    fs,
     thread::sleep,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use dipper_client::Client;
 use serde_json::Value;
+use testkit::{
+    Cluster, Kind,
+    copies::{State, add_lease_and_user},
+    files::files_below,
+};
 
-use super::members::{Members, dipperctl, start_member};
+use super::members::{Members, dipperctl, restored, wait_for};
 
 const ROUNDS: usize = 6;
 /// Time to wait for a change to be archived. The documented limit is 5 s, and the rest is slack for a busy machine.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A revision, and all keys and values at that revision.
-pub type State = (i64, BTreeMap<String, String>);
-
-async fn state(client: &Client) -> State {
-    let all = client.get("").from_key().await.unwrap();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let keys = all.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value)));
-    (all.header.unwrap().revision, keys.collect())
-}
-
-/// Starts a member on a restored data directory and returns its state.
-pub async fn restored_state(data_dir: &Path) -> State {
-    let (_member, client) = start_member(&["--data-dir", data_dir.to_str().unwrap()]);
-    state(&client).await
-}
 
 /// Waits until the archive covers everything up to `revision` without a gap.
 pub fn await_revision(archive: &str, revision: i64) {
@@ -64,8 +52,9 @@ async fn restores_to_any_time_or_revision() {
     let mut members = Members::start_with(|_| flag);
     let client = Client::builder().endpoints(&members.urls).connect().await.unwrap();
     await_revision(&archive, 1);
-    let mut checkpoints = Vec::new();
+    let (mut checkpoints, mut url) = (Vec::new(), members.urls[0].clone());
     for round in 0..ROUNDS {
+        add_lease_and_user(&url, &format!("user{round}"));
         let lease = client.lease_grant(1000).await.unwrap().id;
         for key in 0..20 {
             let put = client.put(format!("key/{}", key * (round + 3) % 31), format!("{round}"));
@@ -77,21 +66,25 @@ async fn restores_to_any_time_or_revision() {
             let leader = client.status().await.unwrap().leader;
             let list = client.member_list().await.unwrap().members;
             let name = &list.iter().find(|member| member.id == leader).unwrap().name;
-            members.kill(name.trim_start_matches('m').parse().unwrap());
+            let killed = name.trim_start_matches('m').parse().unwrap();
+            members.kill(killed);
+            url.clone_from(&members.urls[(killed + 1) % 3]);
+            let survivor = Client::builder().endpoints([&url]).lazy().unwrap();
+            survivor.with_deadline(ARCHIVE_TIMEOUT).get("any").await.unwrap();
         }
         sleep(Duration::from_millis(300));
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
         checkpoints.push((
             format!("@{}.{:03}", now.as_secs(), now.subsec_millis()),
-            state(&client).await,
+            State::of(&url),
         ));
         sleep(Duration::from_millis(300));
     }
-    await_revision(&archive, checkpoints.last().unwrap().1.0);
+    await_revision(&archive, checkpoints.last().unwrap().1.revision);
     for (round, (time, expected)) in checkpoints.iter().enumerate() {
         let data_dir = directory.path().join(format!("restored-{round}"));
         let to = data_dir.display().to_string();
-        let by_revision = expected.0.to_string();
+        let by_revision = expected.revision.to_string();
         let as_of = if round % 2 == 0 {
             ["--at", time]
         } else {
@@ -99,7 +92,55 @@ async fn restores_to_any_time_or_revision() {
         };
         let restore = ["snapshot", "restore", "--from", &archive, "--data-dir", &to];
         let text = dipperctl(&[&restore[..], &as_of].concat());
-        assert!(text.contains(&format!("at revision {} of 20", expected.0)), "{text}");
-        assert_eq!(restored_state(&data_dir).await, *expected, "as of {as_of:?}");
+        assert!(
+            text.contains(&format!("at revision {} of 20", expected.revision)),
+            "{text}"
+        );
+        restored(&data_dir).await.assert_copies(expected);
+    }
+}
+
+#[test]
+fn list_warns_of_a_damaged_last_object_and_of_a_timeline_without_snapshots() {
+    let directory = tempfile::tempdir().unwrap();
+    let archive = directory.path().display().to_string();
+    let cluster = Cluster::start(Kind::Dipper, 1, &[&format!("--backup-to={archive}")]);
+    await_revision(&archive, 1);
+    drop(cluster);
+    let files = |kind: &str| {
+        let mut files = files_below(directory.path());
+        // A member that is killed during a write leaves a temporary file.
+        files.retain(|file| file.iter().any(|part| part == kind) && !file.to_string_lossy().contains('#'));
+        files.sort();
+        files
+    };
+    let list = || dipperctl(&["snapshot", "list", "--from", &archive]);
+    assert!(!list().contains("Warning"));
+    let last = files("changes").pop().unwrap();
+    let timeline = format!("timeline {}: ", last.iter().next().unwrap().display());
+    fs::write(directory.path().join(last), "damaged").unwrap();
+    assert!(list().contains(&format!("{timeline}its last change object is damaged")));
+    for snapshot in files("snapshots") {
+        fs::remove_file(directory.path().join(snapshot)).unwrap();
+    }
+    assert!(list().contains(&format!("{timeline}it has changes but no snapshot")));
+}
+
+#[test]
+fn short_retention_and_its_deletions_are_logged() {
+    let directory = tempfile::tempdir().unwrap();
+    let archive = directory.path().join("archive").display().to_string();
+    let to = format!("--backup-to={archive}");
+    let mut cluster = Cluster::start(Kind::Dipper, 1, &[&to, "--log-level=info"]);
+    await_revision(&archive, 1);
+    cluster.stop(0, ARCHIVE_TIMEOUT);
+    // A new key makes a second snapshot due.
+    let key = dipperctl(&["snapshot", "keygen", &format!("{archive}.key")]);
+    let keys = format!("--backup-recipients={}", key.lines().next().unwrap());
+    let flags = [keys, "--backup-retention=1s".to_owned()];
+    cluster.member_mut(0).arguments.extend(flags);
+    cluster.restart_ready(0);
+    for line in ["--backup-retention is below 1 hour", "deleted snapshots and changes"] {
+        wait_for(line, || cluster.member(0).log_text().contains(line));
     }
 }

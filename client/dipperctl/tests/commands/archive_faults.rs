@@ -129,7 +129,14 @@ impl Archived {
     }
 
     fn spans(&self) -> Vec<Value> {
-        serde_json::from_str(&dipperctl(&["-w", "json", "snapshot", "list", "--from", &self.archive])).unwrap()
+        let listed = run(
+            DIPPERCTL,
+            "",
+            &["-w=json", "snapshot", "list", "--from", &self.archive],
+            "",
+        );
+        assert!(listed.status.success(), "{listed:?}");
+        serde_json::from_slice(&listed.stdout).unwrap()
     }
 
     /// Returns the files of the only timeline in `changes` or `snapshots`, oldest first.

@@ -127,9 +127,13 @@ impl Jobs {
             let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
             self.cleanup_after_ms = now_ms + (retention_ms / 10).clamp(CLEANUP_INTERVAL_MIN_MS, CLEANUP_INTERVAL_MS);
             if let Some(expired_ms) = open.head.state.elapsed_ms.checked_sub(retention_ms) {
-                let timeline = open.claim.timeline.clone();
-                self.cleanup
-                    .spawn(async move { timeline.delete_expired(expired_ms, base).await });
+                let (timeline, source) = (open.claim.timeline.clone(), Arc::clone(source));
+                self.cleanup.spawn(async move {
+                    if let Some(oldest_revision) = timeline.delete_expired(expired_ms, base).await? {
+                        source.report(Event::Expired { oldest_revision });
+                    }
+                    Ok(())
+                });
             }
         }
     }

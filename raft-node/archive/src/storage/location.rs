@@ -43,7 +43,7 @@ impl Location {
             return Err("the location contains a control character, or starts or ends with a space".to_owned());
         }
         match text.split_once("://") {
-            None => directory(text).map(Self::Directory),
+            None => directory(text, EXPECTED).map(Self::Directory),
             Some(("file", "")) => Err("a file URL needs a path, as in file:///mnt/backups".to_owned()),
             Some(("file", path)) => Ok(Self::Directory(path.into())),
             Some(_) => bucket(text).map(Self::Bucket),
@@ -51,12 +51,17 @@ impl Location {
     }
 }
 
-fn directory(text: &str) -> Result<PathBuf, String> {
+/// Parses the path of a setting that takes no URL, and refuses the same mistakes as in an archive's location.
+pub fn parse_directory(text: &str) -> Result<PathBuf, String> {
+    directory(text, "expected a directory, because only --backup-to takes a URL")
+}
+
+fn directory(text: &str, expected: &str) -> Result<PathBuf, String> {
     let (first, rest) = text.split_once('/').unwrap_or((text, ""));
     let is_scheme = SCHEMES.contains(&first.to_ascii_lowercase().as_str());
     if first.contains(':') || (is_scheme && rest.starts_with('/')) {
         return Err(format!(
-            "the location looks like a mistyped URL; {EXPECTED}. For a directory of this name, start it with ./"
+            "the location looks like a mistyped URL; {expected}. For a directory of this name, start it with ./"
         ));
     }
     if first.starts_with(['~', '$']) {

@@ -247,6 +247,10 @@ impl Source for NodeSource {
                 return info!(logger, "wrote a snapshot to the archive and verified it";
                     "revision" => revision, "bytes" => bytes);
             }
+            Event::Expired { oldest_revision } => {
+                return info!(logger, "deleted snapshots and changes older than --backup-retention from the archive";
+                    "oldest_revision" => oldest_revision);
+            }
             Event::HistoryCompacted { revision } => {
                 return warn!(logger, "history was compacted before it was archived: there is a gap in the archive";
                     "revision" => revision);
