@@ -457,12 +457,16 @@ fn scrub_detects_file_corrupted_while_log_is_open() {
     build(whole.path());
     let log = RocksLog::open(whole.path()).unwrap();
     log.verify_checksums().unwrap();
-    let mut tables = files(whole.path())
-        .into_iter()
-        .filter(|file| file.extension().is_some_and(|extension| extension == "sst"));
-    let first = tables
-        .next()
-        .expect("the table of what was written before the second start");
+    // Opening starts a compaction, which would replace the damaged table.
+    let only_table = |_| {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+        let mut tables = files(whole.path());
+        tables.retain(|file| file.extension().is_some_and(|extension| extension == "sst"));
+        tables.pop().filter(|_| tables.is_empty())
+    };
+    let first = (0..3_000)
+        .find_map(only_table)
+        .expect("the compaction leaves one table");
     let path = whole.path().join(first);
     let mut content = fs::read(&path).unwrap();
     content[1000] ^= 1;
