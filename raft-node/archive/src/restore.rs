@@ -25,7 +25,7 @@ use crate::{Error, Snapshot, Target, Timeline};
 pub enum Progress<'a> {
     /// A pass over a snapshot has begun.
     Began {
-        /// What the pass does, such as "fetching".
+        /// The name of the step, such as "fetching".
         action: &'static str,
         /// The snapshot's size.
         bytes: u64,

@@ -69,6 +69,17 @@ impl World {
     }
 }
 
+/// Returns the name of a snapshot that follows the last change object.
+fn next_snapshot(world: &World, export: &crate::Export) -> SnapshotName {
+    SnapshotName {
+        number: world.paths("/changes/").len() as u64 + 1,
+        position: export.position,
+        time_ms: world.now_ms(),
+        elapsed_ms: 0,
+        is_encrypted: false,
+    }
+}
+
 #[tokio::test]
 async fn archive_is_unhealthy_and_backs_off_while_snapshots_are_refused() {
     let mut world = World::new(1, |_| {});
@@ -209,13 +220,7 @@ async fn cluster_starts_a_new_timeline_if_force_new_cluster_discarded_archived_h
     world.run(20, true).await;
     let (timeline, process) = (world.timeline_in(&world.storage, CLUSTER_ID), world.process(0));
     let export = process.export().await.expect("the export starts");
-    let name = SnapshotName {
-        number: world.paths("/changes/").len() as u64 + 1,
-        position: export.position,
-        time_ms: world.now_ms(),
-        elapsed_ms: 0,
-        is_encrypted: false,
-    };
+    let name = next_snapshot(&world, &export);
     timeline
         .upload((name, 0), export, None)
         .await
@@ -437,13 +442,7 @@ async fn fallback_from_a_damaged_snapshot_is_refused_if_changes_without_a_revisi
     world.run(5, false).await;
     world.cluster.state().write(0, 0);
     let export = world.process(0).export().await.expect("the export starts");
-    let name = SnapshotName {
-        number: world.paths("/changes/").len() as u64 + 1,
-        position: export.position,
-        time_ms: world.now_ms(),
-        elapsed_ms: 0,
-        is_encrypted: false,
-    };
+    let name = next_snapshot(&world, &export);
     let timeline = world.timeline_in(&world.storage, CLUSTER_ID);
     let snapshot = timeline.upload((name, 0), export, None).await;
     assert_eq!(world.restore(Until::End).await, Ok(world.revision()));

@@ -85,7 +85,7 @@ pub struct State {
     pub moments: Vec<Moment>,
     /// The keys at each revision, including those in the middle of an entry.
     pub keys: BTreeMap<i64, u32>,
-    /// What a watch on all keys has reported.
+    /// The events of a watch on all keys.
     pub events: Vec<kv::Event>,
     incarnation: Incarnation,
 }
