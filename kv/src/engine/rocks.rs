@@ -238,7 +238,9 @@ impl Engine for RocksEngine {
     /// would unlink them all as soon as they are unused.
     fn prepare_reclaim(&self, family: Family, last: &[u8]) {
         let obsolete = self.db.path().join(OBSOLETE_DIRECTORY);
-        fs::create_dir_all(&obsolete).unwrap_or_else(|error| panic!("cannot make {}: {error}", obsolete.display()));
+        if !obsolete.is_dir() {
+            fs::create_dir(&obsolete).unwrap_or_else(|error| panic!("cannot make {}: {error}", obsolete.display()));
+        }
         let files = self.db.live_files();
         let files = files.unwrap_or_else(|error| panic!("listing the files of {} failed: {error}", family.name()));
         // RocksDB does not drop level-0 files.

@@ -70,13 +70,16 @@ pub(crate) fn fill(
         .map_err(|error| StartError::refused(&FileError::refused(&paths.kv, "checking its disk", &error)))?;
     let (state_disk, log_disk) = disks.shares();
     let memory = MemoryBudget::detect();
-    drop(RocksLog::open_sized(&paths.raft, log_disk.file_bytes, memory.memtable_bytes()).map_err(StartError::of_log)?);
+    let log = Restoring::opening(|| RocksLog::open_sized(&paths.raft, log_disk.file_bytes, memory.memtable_bytes()));
+    drop(log.map_err(StartError::of_log)?);
     let ids: Vec<MemberId> = member.members.iter().map(|member| member.id).collect();
     let own = member.members.iter().find(|listed| listed.name == member.name);
     let own = own.expect("the initial cluster has this member").id;
     let options = state_directory::options(own, &ids, state_disk, memory);
-    let directory = StateDirectory::open(&paths.kv, options, None).map_err(StartError::of_state)?;
-    let engine: RocksEngine = directory.open_store().map_err(StartError::of_state)?.engine().clone();
+    let directory =
+        Restoring::opening(|| StateDirectory::open(&paths.kv, options, None)).map_err(StartError::of_state)?;
+    let open_store = || Restoring::opening(|| directory.open_store()).map_err(StartError::of_state);
+    let engine: RocksEngine = open_store()?.engine().clone();
     let version = if member.follows { FOLLOWS_FROM } else { CLUSTER_VERSION };
     let mut cluster = ClusterId(0);
     let mut members = |state: u64, followed: Place| {
@@ -99,7 +102,7 @@ pub(crate) fn fill(
         let snapshot = Import::default().run(&engine, &file, no_members, progress);
         snapshot.map_err(snapshot_error)?;
         drop(engine);
-        let mut store = directory.open_store().map_err(StartError::of_state)?;
+        let mut store = open_store()?;
         let place = replay(&mut store)?;
         store.finish_restore(import.bump_revision, place, |state| members(state, place))
     } else {
@@ -108,7 +111,7 @@ pub(crate) fn fill(
         imported.map_err(snapshot_error)?
     };
     // Open and flush the store as startup would, so that the first start has no recovery work.
-    directory.open_store().map_err(StartError::of_state)?.flush();
+    open_store()?.flush();
     restoring.finish(NewIdentity { cluster, member: own }, version)?;
     Ok(imported)
 }

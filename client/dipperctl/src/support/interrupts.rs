@@ -111,9 +111,9 @@ fn clean_up_and_exit() {
         let fails = || fs::remove_dir_all(path).is_err_and(|error| error.kind() != io::ErrorKind::NotFound);
         (0..REMOVE_ATTEMPTS).all(|_| fails())
     };
-    let scratch: Vec<_> = directories.iter().filter(remains).collect();
     abandon_restore(|restored| {
-        for path in restored.iter().chain(scratch) {
+        // A restore into a scratch directory can no longer recreate it.
+        for path in restored.iter().chain(directories.iter().filter(remains)) {
             let path = path.display();
             print_note(&format!("Warning: cannot remove {path}; delete it yourself"));
         }

@@ -73,6 +73,13 @@ impl<'a> Restoring<'a> {
         Ok(Self { paths, lock })
     }
 
+    /// Runs `open`, which opens a database in the directories. That creates any missing directory, so it must not
+    /// overlap [`abandon_restore`].
+    pub fn opening<T>(open: impl FnOnce() -> T) -> T {
+        let _unfinished = unfinished();
+        open()
+    }
+
     /// Completes the restore by writing PEERS and FORMAT for `member` and `cluster_version`.
     pub fn finish(self, member: NewIdentity, cluster_version: u32) -> Result<(), StartError> {
         let paths = &self.paths;
@@ -139,7 +146,7 @@ impl Claimed {
 }
 
 /// Removes the data of every unfinished restore, and calls `exit` with the directories that still hold some. No restore
-/// begins or finishes in between.
+/// begins, opens a database or finishes in between.
 pub fn abandon_restore<T>(exit: impl FnOnce(Vec<PathBuf>) -> T) -> T {
     let unfinished = unfinished();
     let left = unfinished.iter().rev().filter(|claimed| claimed.remove().is_err());
