@@ -65,7 +65,10 @@ fn second_cluster_is_reported_until_its_member_rejoins() {
     let mut cluster = start_automatic(&[]);
     wipe(&mut cluster, 0);
     declare(&cluster, 0, 1);
+    // A leader that saw m0 while it was still empty would remove it.
+    (1..3).for_each(|member| cluster.pause(member));
     cluster.restart_ready(0);
+    (1..3).for_each(|member| cluster.resume(member));
     let doctor = Doctor::at(&cluster.endpoints());
     let report = doctor.until_reports("The endpoints belong to 2 clusters");
     assert_eq!(report.get("The endpoints belong to 2 clusters").verdict, "BAD");
