@@ -17,7 +17,7 @@ ARM64_BIN := $(CARGO_TARGET_DIR)/$(ARM64)/$(PROFILE:dev=debug)
 SIMULATIONS := binary(judge) & test(/^sim::/) | test(/^simulation::/)
 
 .PHONY: help setup build build-arm64 dist run kubernetes clean lint msrv test test-compat test-builds test-faults test-simulated test-full test-old-releases test-operators \
-	judge judge-full fuzz sim model test-archive test-restores test-misbehaviour test-move test-etcd test-kubernetes test-large test-clients test-monitoring \
+	judge judge-full fuzz sim model test-archive test-restores test-move test-etcd test-kubernetes test-large test-clients test-monitoring \
 	test-packages test-helm test-arm64 test-patroni null bench bench-latency bench-apiserver bench-large bench-nodes bench-backup bench-flood bench-zones curve soak
 .DEFAULT_GOAL := help
 
@@ -98,7 +98,7 @@ msrv: setup ## check that the minimum Rust version compiles everything; needs ru
 
 ### Long tests
 
-test-full: test test-compat test-faults test-old-releases test-operators judge model test-archive test-restores test-misbehaviour test-move test-etcd test-kubernetes test-packages test-helm test-arm64 test-large test-clients test-monitoring test-patroni judge-full ## every test; takes hours and needs root and 30 GB of disk
+test-full: test test-compat test-faults test-old-releases test-operators judge model test-archive test-restores test-move test-etcd test-kubernetes test-packages test-helm test-arm64 test-large test-clients test-monitoring test-patroni judge-full ## every test; takes hours and needs root and 30 GB of disk
 
 test-old-releases: ## upgrades from the releases before the last one, and the tests that run only etcd
 	@scripts/setup test
@@ -159,10 +159,6 @@ test-large: build ## one member in 1 GiB of memory with 8 GB of data (needs root
 test-archive: setup ## 50 restores from an archive on a failing S3 server (needs root)
 	$(BUILD_TESTED)
 	DIPPER_S3=$$(scripts/s3) DIPPER_RESTORES=50 $(TEST) --test commands point_in_time_restore_survives_s3_faults -- --ignored --nocapture
-
-test-misbehaviour: setup ## every route against a misbehaving client, on a member with 256 MiB (needs root)
-	$(BUILD_TESTED)
-	$(TEST) --test cluster misbehaviour:: -- --ignored --nocapture
 
 test-restores: setup ## 1,000 seeds of the properties of copies and damaged archives
 	$(TEST) --lib simulation::real_store -- --ignored

@@ -16,16 +16,18 @@ use crate::{
         event_cache::{Change, Segment},
     },
     mutants,
-    read::view::View,
+    read::{range::Reserve, view::View},
 };
 use bytes::Bytes;
-use proto::KeyRange;
-use std::{borrow::Borrow, convert::Infallible, sync::Arc};
+use proto::{Error, KeyRange};
+use std::{borrow::Borrow, sync::Arc};
 
 /// Maximum event-cache segments per page, so that a lagging watch holds the cache's lock only briefly.
 const PAGE_SEGMENTS_MAX: usize = 1024;
 /// Maximum number of events scanned for one page, including events outside the watched range.
 const PAGE_EVENTS_MAX: usize = 64 * 1024;
+/// Maximum size of a page from [`View::events_in_memory`]. It fits the largest put with its previous value.
+const UNMETERED_PAGE_BYTES_MAX: usize = 4 << 20;
 
 /// The events of consecutive revisions.
 #[derive(Clone, Debug, Default)]
@@ -51,10 +53,16 @@ struct PageBuilder<'a> {
     bytes_max: usize,
     scanned: usize,
     revision: i64,
+    reserve: Reserve<'a>,
 }
 
-/// A cache miss: the request needs a disk read.
-struct CacheMiss;
+/// The reason why a page was not filled.
+enum Unfilled {
+    /// The request needs a disk read.
+    CacheMiss,
+    /// The page was refused more memory.
+    Refused(Error),
+}
 
 impl<E: Engine> View<E> {
     /// Returns a page of the events in `range`, starting at `from_revision` and ending no later than this view's
@@ -66,11 +74,39 @@ impl<E: Engine> View<E> {
         bytes_max: usize,
         prev_kv: PrevKv,
     ) -> Result<EventsPage, Compacted> {
-        let builder = PageBuilder::new(range, from_revision, bytes_max);
+        self.events_metered(range, from_revision, (bytes_max, prev_kv), &mut |_| Ok(()))
+            .expect("no memory was refused")
+    }
+
+    /// Returns a page like [`Self::events`], within the memory that `reserve` grants. One revision can be of any size.
+    pub fn events_metered(
+        &self,
+        range: &KeyRange,
+        from_revision: i64,
+        (bytes_max, prev_kv): (usize, PrevKv),
+        reserve: Reserve<'_>,
+    ) -> Result<Result<EventsPage, Compacted>, Error> {
+        let builder = PageBuilder::new(range, from_revision, bytes_max, &mut *reserve);
         let read = |key: &[u8]| Ok(self.snapshot.get(Family::Ev, key));
-        if let Ok(page) = self.recent_events(builder, prev_kv, read) {
-            return page;
-        }
+        let page = match self.recent_events(builder, prev_kv, read) {
+            Err(Unfilled::CacheMiss) => {
+                self.stored_events(PageBuilder::new(range, from_revision, bytes_max, reserve), prev_kv)
+            }
+            page => page,
+        };
+        page.map_err(|unfilled| match unfilled {
+            Unfilled::Refused(error) => error,
+            Unfilled::CacheMiss => unreachable!("a scan needs no cache"),
+        })
+    }
+
+    /// Fills a page from a scan of `ev`.
+    fn stored_events(
+        &self,
+        builder: PageBuilder<'_>,
+        prev_kv: PrevKv,
+    ) -> Result<Result<EventsPage, Compacted>, Unfilled> {
+        let from_revision = builder.revision;
         let from = layout::revision_key(from_revision);
         let end = layout::revision_key(self.revision() + 1);
         let rows = self.snapshot.scan(Family::Ev, &from, Some(&end));
@@ -79,13 +115,11 @@ impl<E: Engine> View<E> {
             at: layout::revision_of(&key),
             row,
         });
-        let builder = PageBuilder::new(range, from_revision, bytes_max);
-        let Ok(page) = builder.fill(changes, PAGE_EVENTS_MAX, self.revision(), |change| {
-            let read = |then| Ok::<_, Infallible>(self.snapshot.get(Family::Ev, &layout::event_key(then)));
+        let page = builder.fill(changes, PAGE_EVENTS_MAX, self.revision(), |change| {
+            let read = |then| Ok(self.snapshot.get(Family::Ev, &layout::event_key(then)));
             self.event(change, prev_kv, read, &mut incomplete)
-        });
-        self.check_not_compacted(from_revision, incomplete)?;
-        Ok(page)
+        })?;
+        Ok(self.check_not_compacted(from_revision, incomplete).map(|()| page))
     }
 
     /// Returns up to `count` of the latest events of `key` that are older than revision `before`, newest first. The
@@ -118,7 +152,8 @@ impl<E: Engine> View<E> {
         (events, false)
     }
 
-    /// Returns a page like [`Self::events`] using only data in memory. Returns `None` if a disk read would be needed.
+    /// Returns a page like [`Self::events`] using only data in memory. Returns `None` if a disk read would be needed,
+    /// or if the page is so large that it must be metered.
     pub fn events_in_memory(
         &self,
         range: &KeyRange,
@@ -126,10 +161,14 @@ impl<E: Engine> View<E> {
         bytes_max: usize,
         prev_kv: PrevKv,
     ) -> Option<Result<EventsPage, Compacted>> {
-        let builder = PageBuilder::new(range, from_revision, bytes_max);
+        let mut reserve = |bytes| match bytes {
+            ..=UNMETERED_PAGE_BYTES_MAX => Ok(()),
+            _ => Err(Error::RequestTooManyRequests),
+        };
+        let builder = PageBuilder::new(range, from_revision, bytes_max, &mut reserve);
         let read = |key: &[u8]| match self.snapshot.get_cached(Family::Ev, key) {
             Cached::Hit(row) => Ok(row),
-            Cached::Miss => Err(CacheMiss),
+            Cached::Miss => Err(Unfilled::CacheMiss),
         };
         self.recent_events(builder, prev_kv, read).ok()
     }
@@ -164,8 +203,8 @@ impl<E: Engine> View<E> {
         &self,
         builder: PageBuilder<'_>,
         prev_kv: PrevKv,
-        read: impl Fn(&[u8]) -> Result<Option<Bytes>, CacheMiss>,
-    ) -> Result<Result<EventsPage, Compacted>, CacheMiss> {
+        read: impl Fn(&[u8]) -> Result<Option<Bytes>, Unfilled>,
+    ) -> Result<Result<EventsPage, Compacted>, Unfilled> {
         let from_revision = builder.revision;
         if from_revision < self.compact_revision() {
             return Ok(Err(Compacted {
@@ -175,7 +214,9 @@ impl<E: Engine> View<E> {
         if from_revision > self.revision() {
             return Ok(Ok(builder.page));
         }
-        let segments = self.segments(from_revision, PAGE_SEGMENTS_MAX).ok_or(CacheMiss)?;
+        let segments = self
+            .segments(from_revision, PAGE_SEGMENTS_MAX)
+            .ok_or(Unfilled::CacheMiss)?;
         let cut = segments.get(PAGE_SEGMENTS_MAX - 1);
         let last = cut.map_or(i64::MAX, |segment| segment.last).min(self.revision());
         let changes = segments.iter().flat_map(|segment| segment.between(from_revision, last));
@@ -219,13 +260,13 @@ impl<E: Engine> View<E> {
 
     /// Decodes `change` into an event. If the previous value is needed and is stored in an earlier event, loads it with
     /// `read`. If that earlier event is missing, sets `incomplete` to the revision of `change`.
-    fn event<M>(
+    fn event(
         &self,
         change: &Change,
         prev_kv: PrevKv,
-        read: impl Fn(Revision) -> Result<Option<Bytes>, M>,
+        read: impl Fn(Revision) -> Result<Option<Bytes>, Unfilled>,
         incomplete: &mut Option<i64>,
-    ) -> Result<Event, M> {
+    ) -> Result<Event, Unfilled> {
         let mut referenced = None;
         if self.needs_previous_value(change.at, prev_kv)
             && let Before::Referenced(then) = EventRef::read(&change.row).before()
@@ -245,7 +286,7 @@ impl<E: Engine> View<E> {
 }
 
 impl<'a> PageBuilder<'a> {
-    fn new(range: &'a KeyRange, from_revision: i64, bytes_max: usize) -> Self {
+    fn new(range: &'a KeyRange, from_revision: i64, bytes_max: usize, reserve: Reserve<'a>) -> Self {
         let page = EventsPage {
             events: Vec::new(),
             next_revision: from_revision,
@@ -257,18 +298,19 @@ impl<'a> PageBuilder<'a> {
             bytes_max,
             scanned: 0,
             revision: from_revision,
+            reserve,
         }
     }
 
     /// Fills the page from `changes`, which end at revision `last`. The page always covers at least one revision. Only
     /// changes to keys in the range are decoded.
-    fn fill<M>(
+    fn fill(
         mut self,
         changes: impl Iterator<Item = impl Borrow<Change>>,
         scanned_max: usize,
         last: i64,
-        mut event: impl FnMut(&Change) -> Result<Event, M>,
-    ) -> Result<EventsPage, M> {
+        mut event: impl FnMut(&Change) -> Result<Event, Unfilled>,
+    ) -> Result<EventsPage, Unfilled> {
         for change in changes {
             let change = change.borrow();
             let revision = change.at.main;
@@ -282,6 +324,7 @@ impl<'a> PageBuilder<'a> {
             if self.range.contains(EventRef::read(&change.row).key) {
                 let event = event(change)?;
                 self.bytes += event.bytes();
+                (self.reserve)(self.bytes).map_err(Unfilled::Refused)?;
                 self.page.events.push(event);
             }
         }

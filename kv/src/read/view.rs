@@ -273,11 +273,21 @@ impl<E: Engine> View<E> {
 
     /// Returns the keys attached to a lease, in order. May read the disk.
     pub fn lease_keys(&self, id: i64) -> Vec<Bytes> {
+        self.lease_keys_metered(id, &mut |_| Ok(()))
+            .expect("no memory was refused")
+    }
+
+    /// Returns the keys of a lease like [`View::lease_keys`], within the memory that `reserve` grants.
+    pub fn lease_keys_metered(&self, id: i64, reserve: Reserve<'_>) -> Result<Vec<Bytes>, Error> {
         let prefix = layout::lease_keys(id);
         let end = layout::prefix_end(&prefix);
         let rows = self.snapshot.scan(Family::Meta, &prefix, Some(&end));
-        rows.map(|(row, _)| row.slice(layout::LEASE_KEY_PREFIX_BYTES..))
-            .collect()
+        let mut bytes = 0;
+        rows.map(|(row, _)| {
+            bytes += size_of::<Bytes>() + row.len();
+            reserve(bytes).map(|()| row.slice(layout::LEASE_KEY_PREFIX_BYTES..))
+        })
+        .collect()
     }
 
     /// Validates a range request and resolves its revision.

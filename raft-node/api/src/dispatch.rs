@@ -79,8 +79,16 @@ macro_rules! invoke {
     ($request:ident, (async $function:path)) => {{
         let (head, message) = $request.message().await?;
         let mut call = head.begin().await?;
+        // Decoding copies strings, so only `message` itself keeps them charged.
+        let decoded = call.decode(|| Message::decode(message.clone()))?;
+        let result = $function(&*head.context.member, decoded, &call.caller).await;
+        respond(head.rpc, call, result)
+    }};
+    ($request:ident, (charged $function:path)) => {{
+        let (head, message) = $request.message().await?;
+        let mut call = head.begin().await?;
         let message = call.decode(|| Message::decode(message))?;
-        let result = $function(&*head.context.member, message, &call.caller).await;
+        let result = $function(&*head.context.member, message, &call).await;
         respond(head.rpc, call, result)
     }};
     ($request:ident, (sync $function:path)) => {{
@@ -135,7 +143,7 @@ fn respond<M: Member>(
     };
     let charged = if message.len() <= SMALL_RESPONSE_BYTES {
         Ok(message)
-    } else if rpc.access() == Access::Root {
+    } else if rpc.access() == Access::Root && !matches!(rpc, Rpc::UserList | Rpc::RoleList) {
         // An operator's change must not lose its response to the clients' load.
         Ok(call.account().hold(message))
     } else {

@@ -77,13 +77,15 @@ pub const OPEN_REQUEST_BYTES: usize = 5 << 10;
 pub const HEADER_OVERHEAD_BYTES: usize = 100;
 /// Memory that HTTP/2 needs to queue one frame.
 pub const UNSENT_FRAME_OVERHEAD_BYTES: usize = 300;
-/// Maximum bytes of one frame that are charged to its connection. Larger responses have their own share of the budget.
+/// Maximum bytes of one frame of an RPC that are charged to its connection. Larger responses have their own share of the budget.
 pub const UNSENT_FRAME_BYTES_MAX: usize = 64 << 10;
 /// Maximum accepted connections that wait for one worker thread. Further connections wait in the listen backlog.
 pub const CONNECTIONS_WAITING_MAX: usize = 256;
 /// Maximum requests that one connection starts or finishes before it yields to other connections. This is enough to
 /// batch the responses.
 pub const REQUESTS_PER_POLL: usize = 64;
+/// Time after which a connection yields although it has handled fewer requests. That many small ones take under 1 ms.
+pub const TIME_SLICE: Duration = Duration::from_millis(2);
 /// Maximum requests that a client may reset before the server has accepted them. Exceeding the limit indicates an
 /// HTTP/2 rapid reset attack. A lower limit would disconnect a legitimate client that cancels many watches.
 pub const RESET_STREAMS_MAX: usize = 1_000;
@@ -133,6 +135,11 @@ pub const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum sorted, historical and transactional ranges without a small limit that run concurrently. One user gets 4, and
 /// one of the 8 blocking threads stays free for other reads.
 pub const LONG_SCANS_MAX: usize = 7;
+/// Maximum other scans of one user that are on the blocking pool. They can keep all its threads busy, and delay another
+/// user's read by about two scans.
+pub const USER_SCANS_MAX: usize = 16;
+/// Maximum single-key reads of one user that are on the blocking pool, in place of those scans.
+pub const USER_LOOKUPS_MAX: usize = 1_024;
 /// Largest `RangeRequest.limit` for which a range does not count toward [`LONG_SCANS_MAX`]. Kubernetes requests 500 keys
 /// per page.
 pub const SMALL_RANGE_LIMIT_MAX: i64 = 1_000;
@@ -194,6 +201,8 @@ pub const LEASES_PER_RENEWAL_MAX: usize = 4096;
 /// Maximum number of leases on one keep-alive stream whose renewal must be retried (`LEASE_UNDECIDED`). At this limit
 /// the stream stops reading requests. Every renewal round resends all these lease IDs, which takes up to about 600 kB.
 pub const LEASES_UNDECIDED_MAX: usize = 16 * LEASES_PER_RENEWAL_MAX;
+/// Memory of one lease in a list of all leases: its row, its ID, and its encoding.
+pub const LISTED_LEASE_BYTES: usize = 48;
 /// Maximum lease TTL in seconds, as in etcd.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
 

@@ -23,6 +23,7 @@ use crate::{
         decoded_size::decoded_bytes,
         incremental_encoding::{Large, PIECE_BYTES, Parts},
         lazy_stream::{LazyStream, Source},
+        metered_read::Claimed,
         request::{Messages, Request},
         response_body::{ResponseBody, prefixed, trailers},
         response_header::filled,
@@ -31,8 +32,7 @@ use crate::{
         usage_record::key_of_txn,
     },
     services::{
-        kv,
-        kv_memory::{self, Claimed},
+        kv, kv_memory,
         validate::{self, TxnRead},
     },
 };
@@ -367,9 +367,9 @@ impl<M: Member> Session<M> {
             // An unknown operation type, sent by a newer client.
             None => return Err(Error::Unimplemented("this member does not know the operation")),
         };
-        // A write that returns ranges must wait for their memory. A denied one must wait until this member has applied
+        // A write that reads large values must wait for their memory. A denied one must wait until this member has applied
         // recent permission changes. Each gets a task, for the same reason as `ChargingMailbox`.
-        if !kv_memory::returned_ranges(&op).is_empty() || kv::authorize(&*member, &op, &caller).is_err() {
+        if !kv_memory::implied_reads(&op).is_empty() || kv::authorize(&*member, &op, &caller).is_err() {
             let (account, mut task) = (self.account.clone(), JoinSet::new());
             task.spawn(async move {
                 let written = kv::write_charged(&*member, op, &caller, &account).await;

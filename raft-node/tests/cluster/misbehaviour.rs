@@ -21,11 +21,7 @@ use api::rpc::{Access, Rpc};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use testkit::{
-    Cluster, Kind,
-    files::{require_open_files, resident_bytes_peak},
-    rpc::block_on,
-};
+use testkit::{Cluster, Kind, files::require_open_files, rpc::block_on};
 use tokio::{task::JoinSet, time::timeout};
 
 use self::{
@@ -38,6 +34,8 @@ const LIMIT_BYTES: u64 = 256 << 20;
 /// The misbehaving user's data, which is more than the memory budget.
 const KEYS: usize = 1_000;
 const VALUE_BYTES: usize = 100_000;
+/// The revision that deleted the first copy of that data.
+const DELETED_AT: usize = 2 + KEYS / 10;
 /// Uploads that together exceed the budget for requests.
 const SLOW_UPLOADS: usize = 24;
 /// The sum of the sizes of the copies of a request is at most this, which is more than the member's memory.
@@ -62,7 +60,7 @@ const PAGES: [&str; 11] = [
 ];
 
 #[test]
-#[ignore = "make test-misbehaviour: needs root for cgroups, and saturates the machine"]
+#[ignore = "make test-faults, alone: needs root for cgroups, and saturates the machine"]
 fn misbehaving_client_neither_kills_a_member_nor_starves_another_user() {
     require_open_files(4_096);
     let group = Cgroup::new(0, LIMIT_BYTES);
@@ -74,19 +72,12 @@ fn misbehaving_client_neither_kills_a_member_nor_starves_another_user() {
     let mut failures = Vec::new();
     let only = std::env::var("DIPPER_TEST_ROUTES").unwrap_or_default();
     for (route, row) in routes().into_iter().filter(|(route, _)| route.path().contains(&only)) {
-        let began = Instant::now();
         let result = block_on(async {
-            let token = site.token(row.sender);
-            site.misbehave(&route, &row, token).await?;
-            site.misbehave(&route, &row, "").await
+            let waited = site.misbehave(&route, &row, site.token(row.sender)).await?;
+            Ok::<_, String>(waited.max(site.misbehave(&route, &row, "").await?))
         });
+        println!("{}: the other user was served in {result:.1?}", route.path());
         assert_eq!(cluster.member_mut(0).exited(), None, "{}", route.path());
-        let peak = resident_bytes_peak(cluster.pid(0)) >> 20;
-        println!(
-            "{}: {:.1?}, peak RSS {peak} MiB, {result:?}",
-            route.path(),
-            began.elapsed()
-        );
         failures.extend(result.err().map(|error| (route.path(), error)));
     }
     assert_eq!(failures, []);
@@ -98,6 +89,7 @@ fn misbehaving_client_neither_kills_a_member_nor_starves_another_user() {
 fn routes() -> Vec<(Route, Row)> {
     let mut routes: Vec<_> = PAGES.map(|path| (Route::Page(path), Row::of_user(json!({})))).into();
     routes.push((Route::Console(Rpc::Range), row(Rpc::Range)));
+    routes.extend(rows::variants(DELETED_AT).map(|(rpc, row)| (Route::Grpc(rpc), row)));
     let mut rpcs = Rpc::ALL.to_vec();
     rpcs.sort_by_key(|rpc| *rpc == Rpc::DeleteRange);
     for rpc in rpcs {
@@ -121,7 +113,9 @@ impl Site {
         let connection = Connection::open(address).await.unwrap();
         let call = async |rpc, message: Value| connection.call(rpc, &message, "").await.unwrap();
         call(Rpc::LeaseGrant, json!({"ID": rows::LEASE, "TTL": 3600})).await;
-        for (prefix, keys) in [("a", KEYS), ("b", 40)] {
+        for (prefix, keys) in [("a", KEYS), ("a", KEYS), ("b", 40)] {
+            let (from, to) = (key(&format!("{prefix}/")), key(&format!("{prefix}0")));
+            call(Rpc::DeleteRange, json!({"key": from, "range_end": to})).await;
             for first in (0..keys).step_by(10) {
                 let put = |at| json!({"request_put": {"key": key(&format!("{prefix}/data/{at}")), "value": value(VALUE_BYTES)}});
                 call(
@@ -166,9 +160,11 @@ impl Site {
         }
     }
 
-    async fn misbehave(&self, route: &Route, row: &Row, token: &str) -> Result<(), String> {
+    /// Returns the time that the other user's requests took.
+    async fn misbehave(&self, route: &Route, row: &Row, token: &str) -> Result<Duration, String> {
         let context = |what: &str, error| format!("{what}, with credentials: {}: {error}", !token.is_empty());
-        let request = Request::new(route, route.encode(&row.message, row.repeats), token);
+        let mut request = Request::new(route, route.encode(&row.message, row.repeats), token);
+        request.stream_bytes = row.stream_bytes;
         let outcome = async { Connection::open(&self.address).await?.outcome(&request).await };
         let outcome = outcome.await.map_err(|error| context("the expensive request", error))?;
         // A row that is denied or malformed by mistake would test nothing.
@@ -197,8 +193,10 @@ impl Site {
             flood.spawn(async move { drop(outcome.await) });
         }
         let _ = timeout(HEAD_START, async { while flood.join_next().await.is_some() {} }).await;
-        self.serve_other_user()
-            .await
+        let began = Instant::now();
+        let served = self.serve_other_user().await;
+        served
+            .map(|()| began.elapsed())
             .map_err(|error| context("the other user", error))
     }
 

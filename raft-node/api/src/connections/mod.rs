@@ -30,10 +30,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 pub(crate) use self::memory::Use;
 use self::memory::{Account, Owner, Pools};
-use crate::limits::{
-    ADMISSION_RETRY, GUEST_CONNECTIONS_MAX, IDLE_CONNECTION_AGE_MIN, UNSENT_FRAME_BYTES_MAX,
-    UNSENT_FRAME_OVERHEAD_BYTES,
-};
+use crate::limits::{ADMISSION_RETRY, GUEST_CONNECTIONS_MAX, IDLE_CONNECTION_AGE_MIN, UNSENT_FRAME_OVERHEAD_BYTES};
 
 const TOO_MANY_CONNECTIONS: Error = Error::Unavailable(
     "dipper: too many connections to this member: close some, use another member, or raise its memory budget",
@@ -291,7 +288,7 @@ impl Slot {
     /// frames unread, closes the connection that holds the most.
     pub(crate) fn charge_frame(self: &Arc<Self>, bytes: usize) -> Charge {
         let mut charge = self.empty_charge(Use::Frames);
-        charge.bytes = UNSENT_FRAME_OVERHEAD_BYTES + bytes.min(UNSENT_FRAME_BYTES_MAX);
+        charge.bytes = UNSENT_FRAME_OVERHEAD_BYTES + bytes;
         let pools = &self.connections.pools;
         let has_grown = locked(&self.state).account.add(pools, Use::Frames, charge.bytes);
         if has_grown && pools.is_overdrawn() {

@@ -3,7 +3,7 @@
 use futures_util::FutureExt as _;
 
 use super::*;
-use crate::limits::CONNECTION_ALLOWANCE_BYTES;
+use crate::limits::{CONNECTION_ALLOWANCE_BYTES, UNSENT_FRAME_BYTES_MAX};
 
 /// Returns a table for 7 admitted connections and 1 guest.
 fn table() -> Arc<Connections> {

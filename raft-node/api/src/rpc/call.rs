@@ -5,7 +5,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kv::Principal;
+use kv::{Principal, Reserve};
 use proto::{Error, usage::Asked};
 use tokio::time::Instant;
 use tonic::{
@@ -18,6 +18,7 @@ use super::{
     caller::Caller,
     counters::{CallTracker, RpcCounters},
     metadata_keys,
+    metered_read::{self, Effort},
     table::{Access, Rpc},
     usage_record::UsageRecord,
 };
@@ -238,6 +239,18 @@ impl<M: Member> Call<'_, M> {
     /// Returns the account for the memory of the call's response.
     pub(crate) fn account(&self) -> Account {
         self.context.account(&self.caller.principal.name)
+    }
+
+    /// Runs `read` with [`metered_read::read`]. Its memory is released on return, because the response is charged anew
+    /// when it is encoded.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        effort: Effort,
+        read: impl Fn(Reserve<'_>) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let payer = (self.account(), self.caller.deadline);
+        let (response, _) = metered_read::read(&*self.context.member, payer, effort, read).await?;
+        Ok(response)
     }
 
     /// Decodes the request, and records the end of the call if that fails.

@@ -29,12 +29,13 @@ use super::{
     framing::{Framing, inflate},
     grpc_go_errors::larger_than_max,
     json,
+    metered_read::Effort,
     table::Rpc,
 };
 use crate::{
     limits::{
         DISCARD_TIMEOUT, GATEWAY_INLINE_BYTES, PARTIAL_REQUEST_BYTES_MAX, PROGRESS_BYTES_MIN, SMALL_REQUEST_BYTES_MAX,
-        STALL_TIMEOUT,
+        STALL_CHECKS, STALL_TIMEOUT,
     },
     member::Member,
 };
@@ -305,10 +306,11 @@ impl<M: Member> MessageReader<M> {
         let copies = if text.len() > SMALL_REQUEST_BYTES_MAX { 2 } else { 1 };
         self.charge_decoding(copies * text.len(), parsed_bytes).await?;
         let message = if text.len() > GATEWAY_INLINE_BYTES {
-            // The claim goes along, because the translation continues if the request is canceled.
+            let thread = Effort::Scan.claim(self.claim.account(), self.deadline()).await?;
+            // The claims go along, because the translation continues if the request is canceled.
             let claim = self.claim.take();
-            let translate = move || (json::to_protobuf(rpc, &text), claim);
-            let (message, claim) = self.member.blocking(translate).await?;
+            let translate = move || (json::to_protobuf(rpc, &text), claim, thread);
+            let (message, claim, _) = self.member.blocking(translate).await?;
             self.claim = claim;
             message?
         } else {
@@ -342,12 +344,14 @@ impl<M: Member> MessageReader<M> {
     }
 }
 
-/// The progress of an upload since its last check.
+/// The progress of an upload in its current round of [`STALL_CHECKS`] checks.
 #[derive(Default)]
 struct Progress {
     bytes: usize,
-    /// The timer of the next check, and the member's demands for memory when it was set.
-    check: Option<(Pin<Box<Sleep>>, u64)>,
+    /// The timer of the next check.
+    timer: Option<Pin<Box<Sleep>>>,
+    /// The checks so far, and the member's demands for memory before the first.
+    checks: (u32, u64),
     has_stalled: bool,
 }
 
@@ -356,13 +360,18 @@ impl Progress {
     /// while its memory is not in demand.
     fn poll_stalled(&mut self, account: &Account, cx: &mut task::Context<'_>) -> Poll<()> {
         while !self.has_stalled {
-            let (timer, demands) = self.check.get_or_insert_with(|| {
-                self.bytes = 0;
-                (Box::pin(sleep(STALL_TIMEOUT)), account.demands(Kind::Requests))
+            let timer = self.timer.get_or_insert_with(|| {
+                if self.checks.0 == 0 {
+                    (self.bytes, self.checks.1) = (0, account.demands(Kind::Requests));
+                }
+                Box::pin(sleep(STALL_TIMEOUT / STALL_CHECKS))
             });
             ready!(timer.as_mut().poll(cx));
-            self.has_stalled = self.bytes < PROGRESS_BYTES_MIN && account.demands(Kind::Requests) > *demands;
-            self.check = None;
+            // Count checks instead of time, so that a pause of the member is not held against the client.
+            (self.timer, self.checks.0) = (None, (self.checks.0 + 1) % STALL_CHECKS);
+            self.has_stalled = self.checks.0 == 0
+                && self.bytes < PROGRESS_BYTES_MIN
+                && account.demands(Kind::Requests) > self.checks.1;
         }
         Poll::Ready(())
     }

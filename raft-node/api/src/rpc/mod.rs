@@ -4,6 +4,7 @@
 //!   table                  every RPC with its required access, handler and gateway path
 //!
 //!   admission              bounds the memory of requests and responses, and shares it between users
+//!   metered_read           runs a read within its user's share of the threads and the memory
 //!
 //!   request                a request's metadata and messages
 //!   message_reader         reads a message within the memory that it is granted
@@ -37,6 +38,7 @@ pub mod json;
 pub(crate) mod lazy_stream;
 mod message_reader;
 pub(crate) mod metadata_keys;
+pub(crate) mod metered_read;
 pub(crate) mod request;
 pub(crate) mod response_body;
 pub(crate) mod response_header;

@@ -7,6 +7,7 @@
 //!   root           users with the root role
 //!
 //!   (async f)      awaits f(member, request, caller)
+//!   (charged f)    awaits f(member, request, call), which charges its reads to the call's account
 //!   (sync f)       calls f(member, request)
 //!   (queue f)      awaits f(lock queue, request), which may wait for other clients
 //!   (refused e)    returns error e, whose message lets clients tell an unsupported RPC from a mistyped path
@@ -24,7 +25,7 @@ macro_rules! rpc_table {
                 // Learners serve only serializable ranges.
                 Range unary user (raw kv::handle_range) "kv/range" learner;
                 RangeStream server_stream user (raw kv::handle_range_stream);
-                Put unary user (async kv::put) "kv/put";
+                Put unary user (charged kv::put) "kv/put";
                 DeleteRange unary user (raw kv::handle_delete_range) "kv/deleterange";
                 Txn unary user (raw kv::handle_txn) "kv/txn";
                 Compact unary root (async kv::compact) "kv/compaction";
@@ -37,8 +38,8 @@ macro_rules! rpc_table {
                 LeaseGrant unary user (async lease::grant) "lease/grant";
                 LeaseRevoke unary user (async lease::revoke) "lease/revoke" "kv/lease/revoke";
                 LeaseKeepAlive bidi_stream user (raw lease::handle_keep_alives) "lease/keepalive";
-                LeaseTimeToLive unary user (async lease::time_to_live) "lease/timetolive" "kv/lease/timetolive";
-                LeaseLeases unary user (async lease::leases) "lease/leases" "kv/lease/leases";
+                LeaseTimeToLive unary user (charged lease::time_to_live) "lease/timetolive" "kv/lease/timetolive";
+                LeaseLeases unary user (charged lease::leases) "lease/leases" "kv/lease/leases";
             }
             "etcdserverpb.Cluster" {
                 MemberAdd unary root (async cluster::member_add) "cluster/member/add";
@@ -52,7 +53,7 @@ macro_rules! rpc_table {
                 Status unary user (sync maintenance::status) "maintenance/status" learner;
                 Defragment unary root (sync maintenance::defragment) "maintenance/defragment";
                 Hash unary root (refused HASH) "maintenance/hash";
-                HashKV unary root (async maintenance::hash_kv) "maintenance/hashkv";
+                HashKV unary root (charged maintenance::hash_kv) "maintenance/hashkv";
                 Snapshot server_stream root (raw snapshot::handle) "maintenance/snapshot" learner;
                 MoveLeader unary root (async maintenance::move_leader) "maintenance/transfer-leadership";
                 Downgrade unary root (refused DOWNGRADE) "maintenance/downgrade";
@@ -99,9 +100,9 @@ macro_rules! rpc_table {
                 Follow unary root (async follow::follow);
             }
             "dipper.history.History" {
-                RevisionAt unary user (async history::revision_at);
-                KeyHistory unary user (async history::key_history);
-                RangeHistory unary user (async history::range_history);
+                RevisionAt unary user (charged history::revision_at);
+                KeyHistory unary user (charged history::key_history);
+                RangeHistory unary user (charged history::range_history);
             }
             "dipper.operations.Operations" {
                 Stream bidi_stream user (raw operations::handle);

@@ -5,15 +5,17 @@ use crate::{
     limits::RANGE_CHUNK_BYTES,
     member::Member,
     rpc::{
+        admission::Claim,
         call::Context,
         counters::CallTracker,
         lazy_stream::Source,
+        metered_read::{self, Effort},
         request::{Request, decoded},
         response_body::ResponseBody,
         response_header::header,
     },
 };
-use ::kv::PrevKv;
+use ::kv::{PrevKv, Reserve};
 use bytes::Bytes;
 use proto::{
     Error, KeyRange,
@@ -102,6 +104,7 @@ pub(crate) async fn handle_observe<M: Member>(request: Request<M>) -> Result<Res
             name: request.name,
             leader: None,
             unsent: VecDeque::new(),
+            unsent_memory: None,
         },
     ))
 }
@@ -114,6 +117,7 @@ struct Observer<M: Member> {
     /// The leader's key and the next revision to read.
     leader: Option<(Bytes, i64)>,
     unsent: VecDeque<LeaderResponse>,
+    unsent_memory: Option<Claim>,
 }
 
 impl<M: Member> Observer<M> {
@@ -137,13 +141,17 @@ impl<M: Member> Observer<M> {
         let watched = Watched::new(&self.queue, range.clone())?;
         loop {
             let view = self.queue.member.view();
-            view.auth().may_read(&self.queue.request_caller().principal, &range)?;
+            let caller = self.queue.request_caller();
+            view.auth().may_read(&caller.principal, &range)?;
             let (pulled, from) = (Arc::clone(&view), range.clone());
-            let read = move || pulled.events(&from, next, RANGE_CHUNK_BYTES, PrevKv::Without);
-            // The events were compacted: start again from the current leader.
-            let Ok(page) = self.queue.member.blocking(read).await? else {
-                return Ok(());
+            let read = move |reserve: Reserve<'_>| {
+                pulled.events_metered(&from, next, (RANGE_CHUNK_BYTES, PrevKv::Without), reserve)
             };
+            let payer = (self.queue.account.clone(), caller.deadline);
+            let page;
+            (page, self.unsent_memory) = metered_read::read(&*self.queue.member, payer, Effort::Scan, read).await?;
+            // The events were compacted: start again from the current leader.
+            let Ok(page) = page else { return Ok(()) };
             next = page.next_revision;
             for event in page.events {
                 match event.to_proto(PrevKv::Without).kv {
@@ -175,7 +183,11 @@ impl<M: Member> Source for Observer<M> {
 
     async fn next(&mut self) -> Option<Result<LeaderResponse, Status>> {
         loop {
-            if let Some(unsent) = self.unsent.pop_front() {
+            let unsent = self.unsent.pop_front();
+            if self.unsent.is_empty() {
+                self.unsent_memory = None;
+            }
+            if let Some(unsent) = unsent {
                 self.tracker.sent(1, 0);
                 return Some(Ok(unsent));
             }

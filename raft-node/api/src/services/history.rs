@@ -1,7 +1,7 @@
 //! The History service: reports who changed a key and when, and maps a time to a revision. Read permission on a key
 //! also grants access to its history.
 
-use kv::{AtTime, Event, PrevKv, View, engine::Engine};
+use kv::{AtTime, Event, PrevKv, Reserve, View, engine::Engine};
 use proto::{
     Error, KeyRange,
     history::{
@@ -13,33 +13,39 @@ use proto::{
 use crate::{
     limits::{HISTORY_BYTES, HISTORY_CHANGES},
     member::Member,
-    rpc::caller::Caller,
+    rpc::{
+        call::Call,
+        metered_read::{Effort, explain_size, with_encoding},
+    },
 };
 
-pub async fn revision_at<M: Member>(
+pub(crate) async fn revision_at<M: Member>(
     member: &M,
     request: RevisionAtRequest,
-    caller: &Caller,
+    call: &Call<'_, M>,
 ) -> Result<RevisionAtResponse, Error> {
-    let view = member.read_index(caller.deadline).await?;
-    let (revision, time_ms) = match member.blocking(move || view.at_time(request.time_ms)).await? {
+    let view = member.read_index(call.caller.deadline).await?;
+    let (revision, time_ms) = match call
+        .read(Effort::Scan, move |_| Ok(view.at_time(request.time_ms)))
+        .await?
+    {
         AtTime::Revision(revision, time_ms) => (revision, time_ms),
         AtTime::Before(time_ms) => (0, time_ms),
     };
     Ok(RevisionAtResponse { revision, time_ms })
 }
 
-pub async fn key_history<M: Member>(
+pub(crate) async fn key_history<M: Member>(
     member: &M,
     request: KeyHistoryRequest,
-    caller: &Caller,
+    call: &Call<'_, M>,
 ) -> Result<KeyHistoryResponse, Error> {
     if request.key.is_empty() {
         return Err(Error::EmptyKey);
     }
-    let view = member.read_index(caller.deadline).await?;
+    let view = member.read_index(call.caller.deadline).await?;
     view.auth()
-        .may_read(&caller.principal, &KeyRange::Key(request.key.clone()))?;
+        .may_read(&call.caller.principal, &KeyRange::Key(request.key.clone()))?;
     let before = match request.before_revision {
         0 => i64::MAX,
         given => given,
@@ -48,28 +54,29 @@ pub async fn key_history<M: Member>(
         0 => HISTORY_CHANGES,
         given => given as usize,
     };
-    let read = move || {
+    let read = move |reserve: Reserve<'_>| {
         let (events, more) = view.last_events(&request.key, before, count, HISTORY_BYTES);
+        with_encoding(reserve)(events.iter().map(Event::bytes).sum())?;
         let changes = events.iter().map(|event| change(&view, event)).collect();
-        KeyHistoryResponse { changes, more }
+        Ok(KeyHistoryResponse { changes, more })
     };
-    member.blocking(read).await
+    call.read(Effort::Scan, read).await
 }
 
-pub async fn range_history<M: Member>(
+pub(crate) async fn range_history<M: Member>(
     member: &M,
     request: RangeHistoryRequest,
-    caller: &Caller,
+    call: &Call<'_, M>,
 ) -> Result<RangeHistoryResponse, Error> {
-    let view = member.read_index(caller.deadline).await?;
+    let view = member.read_index(call.caller.deadline).await?;
     let range = KeyRange::new(request.key, request.range_end);
-    view.auth().may_read(&caller.principal, &range)?;
-    let read = move || {
+    view.auth().may_read(&call.caller.principal, &range)?;
+    let read = move |reserve: Reserve<'_>| {
         let from = match request.from_revision {
             0 => view.compact_revision().max(1),
             given => given,
         };
-        let page = view.events(&range, from, HISTORY_BYTES, PrevKv::With);
+        let page = view.events_metered(&range, from, (HISTORY_BYTES, PrevKv::With), &mut with_encoding(reserve))?;
         let page = page.map_err(|_| Error::Compacted)?;
         Ok(RangeHistoryResponse {
             changes: page.events.iter().map(|event| change(&view, event)).collect(),
@@ -78,7 +85,8 @@ pub async fn range_history<M: Member>(
                 .unwrap_or_default(),
         })
     };
-    member.blocking(read).await?
+    let page = call.read(Effort::Scan, read).await;
+    page.map_err(|error| explain_size(error, "the changes of one revision", "use a narrower range"))
 }
 
 fn change<E: Engine>(view: &View<E>, event: &Event) -> Change {

@@ -2,7 +2,7 @@
 //! recent enough view, then runs inline if the data is cached, or else on the blocking pool.
 
 use super::{
-    kv_memory::{self, Claimed, Effort, Tail},
+    kv_memory::{self, Tail},
     validate::{self, TxnRead},
 };
 use crate::{
@@ -10,10 +10,11 @@ use crate::{
     member::Member,
     rpc::{
         admission::{Account, Claim, Kind, Priority, attach},
-        call::{Context, catch_up, may_be_stale},
+        call::{Call, Context, catch_up, may_be_stale},
         caller::Caller,
         counters::CallTracker,
         lazy_stream::{LazyStream, Source},
+        metered_read::{self, Claimed, Effort},
         request::Request,
         response_body::{Pieces, ResponseBody, prefixed},
         response_header::{filled, header},
@@ -129,8 +130,13 @@ pub(crate) async fn handle_delete_range<M: Member>(request: Request<M>) -> Resul
     Pieces::built(delete_response(member, applied), claim).map(ResponseBody::Pieces)
 }
 
-pub async fn put<M: Member>(member: &M, request: PutRequest, caller: &Caller) -> Result<PutResponse, Error> {
-    match write(member, Op::Put(request), caller).await? {
+pub(crate) async fn put<M: Member>(member: &M, request: PutRequest, call: &Call<'_, M>) -> Result<PutResponse, Error> {
+    let mut _reserved = None;
+    if request.ignore_value {
+        let op = Op::Put(request.clone());
+        _reserved = Box::pin(reserve(member, &op, &call.caller, &call.account())).await?;
+    }
+    match write(member, Op::Put(request), &call.caller).await? {
         Applied::Put(reply) => Ok(PutResponse {
             header: Some(filled(member, reply.header)),
             ..reply
@@ -212,7 +218,7 @@ pub(crate) async fn read_txn<M: Member>(
     };
     view.auth().may_txn(&caller.principal, &request)?;
     let (payer, effort) = ((account, caller.deadline), Effort::of_txn(&request));
-    let (mut reply, claim) = kv_memory::read(member, payer, effort, move |reserve| {
+    let (mut reply, claim) = metered_read::read(member, payer, effort, move |reserve| {
         view.txn_metered(&request, reserve)
     })
     .await?;
@@ -227,15 +233,20 @@ pub(crate) async fn write_charged<M: Member>(
     caller: &Caller,
     account: &Account,
 ) -> Result<Claimed<Applied>, Error> {
-    let ranges = kv_memory::returned_ranges(&op);
-    let is_valid = || validate::validity(member.limits(), &op).is_ok() && authorize(member, &op, caller).is_ok();
-    let mut reserved = None;
-    if !ranges.is_empty() && is_valid() {
-        reserved = Some(Box::pin(kv_memory::reserve(member, ranges, (account, caller.deadline))).await?);
-    }
+    let reserved = reserve(member, &op, caller, account).await?;
     let applied = write(member, op, caller).await?;
     let claim = account.hold_applied(&applied, reserved)?;
     Ok((applied, claim))
+}
+
+/// Waits for the memory of the values that `op` returns or copies, unless it has none or will be rejected.
+async fn reserve<M: Member>(member: &M, op: &Op, caller: &Caller, account: &Account) -> Result<Option<Claim>, Error> {
+    let ranges = kv_memory::implied_reads(op);
+    if ranges.is_empty() || validate::validity(member.limits(), op).is_err() || authorize(member, op, caller).is_err() {
+        return Ok(None);
+    }
+    let claim = Box::pin(kv_memory::reserve(member, ranges, (account, caller.deadline)));
+    claim.await.map(Some)
 }
 
 /// Authorizes, validates and proposes one write, and returns the result of applying it.
@@ -278,18 +289,6 @@ pub fn checked_command<M: Member>(member: &M, op: Op, caller: &Caller) -> Result
     Ok(command)
 }
 
-/// Reads a range for a lock or an election, which has at most one key.
-pub async fn range<M: Member>(member: &M, request: RangeRequest, caller: &Caller) -> Result<RangeResponse, Error> {
-    let view = checked_view(member, &request, caller).await?;
-    let mut reply = match view.range_cached(&request) {
-        Some(result) => result,
-        None if Effort::of_range(&request) == Effort::Lookup => member.look_up(move || view.range(&request)).await?,
-        None => member.blocking(move || view.range(&request)).await?,
-    }?;
-    reply.header = Some(filled(member, reply.header));
-    Ok(reply)
-}
-
 /// Reads a range into memory, and charges it to `account`.
 pub(crate) async fn range_charged<M: Member>(
     member: &M,
@@ -302,7 +301,7 @@ pub(crate) async fn range_charged<M: Member>(
         cached
     } else {
         let (payer, effort) = ((account, caller.deadline), Effort::of_range(&request));
-        kv_memory::read(member, payer, effort, move |reserve| {
+        metered_read::read(member, payer, effort, move |reserve| {
             view.range_metered(&request, reserve)
         })
         .await?
@@ -323,7 +322,7 @@ async fn range_encoded<M: Member>(
         return Ok((EncodedRange { rest, pieces, tail }, claim));
     }
     let effort = Effort::of_range(&request);
-    kv_memory::read(member, payer, effort, move |reserve| {
+    metered_read::read(member, payer, effort, move |reserve| {
         view.range_encoded(&request, reserve)
     })
     .await
@@ -355,7 +354,7 @@ async fn range_stream<M: Member>(
     ::kv::check_range_stream(&request)?;
     let view = checked_view(member, &request, caller).await?;
     let (payer, effort) = ((account, caller.deadline), Effort::of_range(&request));
-    kv_memory::read(member, payer, effort, move |reserve| {
+    metered_read::read(member, payer, effort, move |reserve| {
         view.range_chunks_metered(request.clone(), reserve)
     })
     .await

@@ -3,69 +3,25 @@
 use std::{pin::Pin, sync::Arc};
 
 use bytes::Bytes;
-use kv::{RangeTail, Reserve, SMALL_RESPONSE_BYTES, View, engine::Engine};
+use kv::{RangeTail, SMALL_RESPONSE_BYTES, View, engine::Engine};
 use proto::{
     Error,
-    etcdserverpb::{
-        DeleteRangeRequest, RangeRequest, RangeResponse, TxnRequest,
-        range_request::{SortOrder, SortTarget},
-        request_op::Request,
-    },
+    etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest, request_op::Request},
     node::command::Op,
 };
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::{
-    limits::{RESPONSE_STEP_TIMEOUT, SMALL_RANGE_LIMIT_MAX, UNMEASURED_RANGE_LIMIT_MAX},
+    limits::{RESPONSE_STEP_TIMEOUT, UNMEASURED_RANGE_LIMIT_MAX},
     member::Member,
     rpc::{
-        admission::{Account, Claim, Kind, Meter, Priority, attach},
+        admission::{Account, Claim, Kind, Priority, attach},
         call::status_of,
         lazy_stream::Source,
+        metered_read::{self, Claimed, Effort},
     },
 };
-
-/// A response with the claim for its memory. A small response has none.
-pub(crate) type Claimed<T> = (T, Option<Claim>);
-
-/// How long a read may occupy a thread.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Effort {
-    /// A single key at the latest revision, which touches only a few blocks.
-    Lookup,
-    Scan,
-    /// A scan that builds a response of any size in full. Users share the threads for these.
-    LongScan,
-}
-
-impl Effort {
-    pub fn of_range(request: &RangeRequest) -> Self {
-        let is_sorted = request.sort_order() == SortOrder::Descend || request.sort_target() != SortTarget::Key;
-        if request.range_end.is_empty() && request.revision == 0 {
-            Self::Lookup
-        } else if may_be_large(request) && (is_sorted || request.revision > 0) {
-            Self::LongScan
-        } else {
-            Self::Scan
-        }
-    }
-
-    pub fn of_txn(request: &TxnRequest) -> Self {
-        let mut operations = request.success.iter().chain(&request.failure);
-        if operations.any(|op| matches!(&op.request, Some(Request::RequestRange(range)) if may_be_large(range))) {
-            Self::LongScan
-        } else {
-            Self::Scan
-        }
-    }
-}
-
-/// Returns whether `request` reads the values of a key range, with no `limit` or a high one.
-fn may_be_large(request: &RangeRequest) -> bool {
-    let is_page = (1..=SMALL_RANGE_LIMIT_MAX).contains(&request.limit);
-    !request.range_end.is_empty() && !request.count_only && !request.keys_only && !is_page
-}
 
 /// Returns the response to `request` if it needs neither the disk nor a wait for memory.
 pub(super) fn cached<E: Engine>(
@@ -86,51 +42,19 @@ pub(super) fn cached<E: Engine>(
         .map(|claim| (reply, claim)))
 }
 
-/// Runs `read` on the blocking pool. If memory is short, waits for it until `deadline` and runs `read` again.
-pub(super) async fn read<M: Member, T: Send + 'static>(
-    member: &M,
-    (account, deadline): (Account, Instant),
-    effort: Effort,
-    mut read: impl Fn(Reserve<'_>) -> Result<T, Error> + Send + 'static,
-) -> Result<Claimed<T>, Error> {
-    let mut meter = Meter::new(account);
-    loop {
-        let mut thread = None;
-        if effort == Effort::LongScan {
-            let claim = thread.insert(meter.account().claim(Kind::Scans));
-            claim.grow(1, Priority::Normal, deadline).await?;
-        }
-        // The claims go along, because the read continues if the request is canceled.
-        let attempt = move || {
-            let result = meter.attempt(&read);
-            drop(thread);
-            (read, meter, result)
-        };
-        let result;
-        (read, meter, result) = if effort == Effort::Lookup {
-            member.look_up(attempt).await?
-        } else {
-            member.blocking(attempt).await?
-        };
-        if !meter.was_refused() {
-            return result;
-        }
-        meter.wait(deadline).await?;
-    }
-}
-
-/// Returns the reads of key ranges whose results the response to a write may contain.
-pub(crate) fn returned_ranges(op: &Op) -> Vec<RangeRequest> {
+/// Returns the reads whose results a write may return or copy. They can be far larger than the write itself.
+pub(crate) fn implied_reads(op: &Op) -> Vec<RangeRequest> {
     let mut ranges = Vec::new();
     match op {
+        Op::Put(put) => ranges.extend(copied_value(put)),
         Op::DeleteRange(delete) => ranges.extend(previous_values(delete)),
-        Op::Txn(txn) => add_returned_ranges(txn, &mut ranges),
+        Op::Txn(txn) => add_implied_reads(txn, &mut ranges),
         _ => {}
     }
     ranges
 }
 
-fn add_returned_ranges(txn: &TxnRequest, ranges: &mut Vec<RangeRequest>) {
+fn add_implied_reads(txn: &TxnRequest, ranges: &mut Vec<RangeRequest>) {
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
             Some(Request::RequestRange(range)) => {
@@ -138,10 +62,18 @@ fn add_returned_ranges(txn: &TxnRequest, ranges: &mut Vec<RangeRequest>) {
                 ranges.extend((!range.range_end.is_empty() && !is_short).then(|| range.clone()));
             }
             Some(Request::RequestDeleteRange(delete)) => ranges.extend(previous_values(delete)),
-            Some(Request::RequestTxn(txn)) => add_returned_ranges(txn, ranges),
-            Some(Request::RequestPut(_)) | None => {}
+            Some(Request::RequestTxn(txn)) => add_implied_reads(txn, ranges),
+            Some(Request::RequestPut(put)) => ranges.extend(copied_value(put)),
+            None => {}
         }
     }
+}
+
+fn copied_value(put: &PutRequest) -> Option<RangeRequest> {
+    put.ignore_value.then(|| RangeRequest {
+        key: put.key.clone(),
+        ..RangeRequest::default()
+    })
 }
 
 fn previous_values(delete: &DeleteRangeRequest) -> Option<RangeRequest> {
@@ -159,10 +91,11 @@ pub(super) async fn reserve<M: Member>(
     ranges: Vec<RangeRequest>,
     (account, deadline): (&Account, Instant),
 ) -> Result<Claim, Error> {
-    let (view, bytes_max) = (member.view(), account.response_bytes_max());
+    let (view, bytes_max) = (member.view(), account.response_bytes_max);
     let add =
         move |bytes: usize, range: &RangeRequest| bytes_max.min(bytes + view.range_bytes(range, bytes_max - bytes));
-    let bytes = member.blocking(move || ranges.iter().fold(0, add)).await?;
+    let measure = move |_: kv::Reserve<'_>| Ok(ranges.iter().fold(0, &add));
+    let (bytes, _) = metered_read::read(member, (account.clone(), deadline), Effort::Scan, measure).await?;
     let mut claim = account.claim(Kind::Responses);
     if bytes > SMALL_RESPONSE_BYTES {
         claim.grow(bytes, Priority::Normal, deadline).await?;

@@ -1,9 +1,9 @@
 //! The Lease service. Grants and revocations go through the log. Only the leader tracks the remaining TTL, so other
 //! members query it. Non-deterministic values (the id, the effective TTL) are chosen here, before proposing.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use ::kv::{Principal, Response as Applied};
+use ::kv::{Principal, Reserve, Response as Applied};
 use futures_util::FutureExt;
 use proto::{
     Error,
@@ -21,13 +21,14 @@ use tonic::{Code, Status};
 
 use super::kv::write;
 use crate::{
-    limits::{LEASE_TTL_MAX, LEASE_TTL_MIN, LEASES_PER_RENEWAL_MAX, LEASES_UNDECIDED_MAX},
+    limits::{LEASE_TTL_MAX, LEASE_TTL_MIN, LEASES_PER_RENEWAL_MAX, LEASES_UNDECIDED_MAX, LISTED_LEASE_BYTES},
     member::Member,
     rpc::{
-        call::Context,
+        call::{Call, Context},
         caller::Caller,
         counters::CallTracker,
         lazy_stream::Source,
+        metered_read::{self, Effort, explain_size, with_encoding},
         request::{Messages, Request},
         response_body::ResponseBody,
         response_header::{filled, header},
@@ -59,20 +60,25 @@ pub(crate) async fn handle_keep_alives<M: Member>(request: Request<M>) -> Result
 }
 
 /// Lists all leases. A lease reveals information about its keys, so the caller must be able to read all leased keys.
-pub async fn leases<M: Member>(
+pub(crate) async fn leases<M: Member>(
     member: &M,
     _: LeaseLeasesRequest,
-    caller: &Caller,
+    call: &Call<'_, M>,
 ) -> Result<LeaseLeasesResponse, Error> {
     let view = member.view();
-    if let Some(readable) = view.auth().readable(&caller.principal)? {
-        let view = view.clone();
-        allowed(member.blocking(move || view.are_attached_within(&readable)).await?)?;
-    }
-    Ok(LeaseLeasesResponse {
-        header: Some(header(member, view.revision())),
-        leases: view.leases().into_iter().map(|id| LeaseStatus { id }).collect(),
-    })
+    let header = Some(header(member, view.revision()));
+    let readable = view.auth().readable(&call.caller.principal)?;
+    let read = move |reserve: Reserve<'_>| {
+        allowed(
+            readable
+                .as_ref()
+                .is_none_or(|readable| view.are_attached_within(readable)),
+        )?;
+        reserve(view.leases_total() * LISTED_LEASE_BYTES)?;
+        Ok(view.leases().into_iter().map(|id| LeaseStatus { id }).collect())
+    };
+    let leases = call.read(Effort::LongScan, read).await?;
+    Ok(LeaseLeasesResponse { header, leases })
 }
 
 fn allowed(may: bool) -> Result<(), Error> {
@@ -130,24 +136,31 @@ pub async fn revoke<M: Member>(
     }
 }
 
-pub async fn time_to_live<M: Member>(
+pub(crate) async fn time_to_live<M: Member>(
     member: &M,
     request: LeaseTimeToLiveRequest,
-    caller: &Caller,
+    call: &Call<'_, M>,
 ) -> Result<LeaseTimeToLiveResponse, Error> {
+    let (id, caller) = (request.id, &call.caller);
     let view = member.read_index(caller.deadline).await?;
-    let ttl = member.lease_remaining(request.id, caller.deadline).await?;
-    let id = request.id;
+    let ttl = member.lease_remaining(id, caller.deadline).await?;
     let readable = view.auth().readable(&caller.principal)?;
-    let found = member
-        .blocking(move || {
-            let lease = view.lease(id)?;
-            let keys = if request.keys { view.lease_keys(id) } else { Vec::new() };
-            let may = readable.is_none_or(|readable| keys.iter().all(|key| readable.contains(key)));
-            Some(allowed(may).map(|()| (lease.ttl, keys)))
-        })
-        .await?
-        .transpose()?;
+    let read = move |reserve: Reserve<'_>| {
+        let Some(lease) = view.lease(id) else { return Ok(None) };
+        let mut keys = Vec::new();
+        if request.keys {
+            allowed(
+                readable
+                    .as_ref()
+                    .is_none_or(|readable| view.is_attached_within(id, readable)),
+            )?;
+            keys = view.lease_keys_metered(id, &mut with_encoding(reserve))?;
+        }
+        Ok(Some((lease.ttl, keys)))
+    };
+    let effort = if request.keys { Effort::Scan } else { Effort::Lookup };
+    let found = call.read(effort, read).await;
+    let found = found.map_err(|error| explain_size(error, "the keys of this lease", "omit them"))?;
     let header = Some(header(member, member.view().revision()));
     Ok(match found {
         Some((granted_ttl, keys)) if ttl >= 0 => LeaseTimeToLiveResponse {
@@ -255,7 +268,7 @@ impl<M: Member> KeepAlives<M> {
         if ids.is_empty() {
             return;
         }
-        match renewed(&*self.context.member, ids, &self.principal).await {
+        match renewed(&self.context, ids, &self.principal).await {
             Ok(responses) => self.queue(responses, earlier.into_values()),
             Err(error) => self.end = Some(Err(self.context.status(&error))),
         }
@@ -285,21 +298,21 @@ impl<M: Member> KeepAlives<M> {
 }
 
 async fn renewed<M: Member>(
-    member: &M,
+    context: &Context<M>,
     ids: Vec<i64>,
     principal: &Principal,
 ) -> Result<Vec<LeaseKeepAliveResponse>, Error> {
-    let view = member.view();
+    let member = &*context.member;
+    let (view, deadline) = (member.view(), Instant::now() + member.limits().request_timeout);
     // Renewing a lease keeps its keys alive, so it requires write permission on them.
     if let Some(writable) = view.auth().writable(principal)? {
-        let ids = ids.clone();
-        let may = move || ids.iter().all(|id| view.is_attached_within(*id, &writable));
-        allowed(member.blocking(may).await?)?;
+        let distinct: BTreeSet<i64> = ids.iter().copied().collect();
+        let may = move |_: Reserve<'_>| allowed(distinct.iter().all(|id| view.is_attached_within(*id, &writable)));
+        metered_read::read(member, (context.account(&principal.name), deadline), Effort::Scan, may).await?;
     }
     // Read the revision before renewing, as etcd does. The header's revision may then be slightly old, but never too
     // new.
     let header = header(member, member.view().revision());
-    let deadline = Instant::now() + member.limits().request_timeout;
     let ttls = member.lease_renew(ids.clone(), deadline).await?;
     let response = |(id, ttl)| LeaseKeepAliveResponse {
         header: Some(header),

@@ -25,8 +25,14 @@
 use super::{kv, lease::grant};
 use crate::{
     connections::{Charge, Slot, Use},
+    limits::SMALL_REQUEST_BYTES_MAX,
     member::Member,
-    rpc::{call::Call, caller::Caller, request::Head},
+    rpc::{
+        admission::{Account, Kind, Priority, attach},
+        call::Call,
+        caller::Caller,
+        request::Head,
+    },
     watch::{Registration, Stream, watch_bytes},
 };
 use bytes::Bytes;
@@ -49,11 +55,14 @@ use tokio::time::{Instant, sleep_until};
 /// this lease while the call waits.
 const LEASE_TTL: i64 = 60;
 const RENEW_EVERY: Duration = Duration::from_secs(LEASE_TTL as u64 / 3);
+/// Copies of a name that a call causes. Its transaction has 3, and is encoded for the log and decoded again.
+const NAME_COPIES: usize = 9;
 
 /// The state of one Lock or Election call, which may wait indefinitely.
 pub(crate) struct LockQueue<M: Member> {
     pub member: Arc<M>,
     connection: Arc<Slot>,
+    pub account: Account,
     caller: Caller,
     /// The client's deadline, or `None` if the client set no deadline.
     until: Option<Instant>,
@@ -86,6 +95,7 @@ impl<M: Member> LockQueue<M> {
         Self {
             member: Arc::clone(&head.context.member),
             connection: Arc::clone(&head.context.connection),
+            account: call.account(),
             caller: call.caller.clone(),
             until: head
                 .metadata
@@ -113,6 +123,7 @@ impl<M: Member> LockQueue<M> {
         value: Option<Bytes>,
         lease: i64,
     ) -> Result<(Entry, Cleanup<M>), Error> {
+        let name = self.charged(name)?;
         let lease = match lease {
             0 => {
                 let request = LeaseGrantRequest { ttl: LEASE_TTL, id: 0 };
@@ -138,6 +149,17 @@ impl<M: Member> LockQueue<M> {
                 Claim::Conflict(current) => expected = current,
             }
         }
+    }
+
+    /// Charges the copies of a long name, for as long as the call or its cleanup uses it.
+    fn charged(&self, name: &Bytes) -> Result<Bytes, Error> {
+        let bytes = NAME_COPIES * name.len();
+        if bytes <= SMALL_REQUEST_BYTES_MAX {
+            return Ok(name.clone());
+        }
+        let mut claim = self.account.claim(Kind::Requests);
+        claim.try_grow(bytes, Priority::Normal)?;
+        Ok(attach(Some(claim), name.clone()))
     }
 
     /// Writes the key for `lease`, provided that the stored key still matches `expected`. An `expected` of `None`
@@ -204,7 +226,7 @@ impl<M: Member> LockQueue<M> {
                 sort_order: SortOrder::Descend as i32,
                 ..by_creation(&entry.name)
             };
-            let before = kv::range(&*self.member, before, &self.request_caller()).await?;
+            let before = self.range(before).await?;
             let Some(before) = before.kvs.into_iter().next() else {
                 break;
             };
@@ -230,12 +252,18 @@ impl<M: Member> LockQueue<M> {
             serializable: true,
             ..RangeRequest::default()
         };
-        kv::range(&*self.member, request, &self.request_caller()).await
+        self.range(request).await
+    }
+
+    async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
+        let (reply, _) =
+            kv::range_charged(&*self.member, request, &self.request_caller(), self.account.clone()).await?;
+        Ok(reply)
     }
 
     /// Returns the key that holds the lock, if any.
     pub async fn holder(&self, name: &Bytes) -> Result<Option<(Option<ResponseHeader>, KeyValue)>, Error> {
-        let reply = kv::range(&*self.member, by_creation(name), &self.request_caller()).await?;
+        let reply = self.range(by_creation(name)).await?;
         Ok(reply.kvs.into_iter().next().map(|first| (reply.header, first)))
     }
 
@@ -271,6 +299,7 @@ impl<M: Member> LockQueue<M> {
         Self {
             member: Arc::clone(&self.member),
             connection: Arc::clone(&self.connection),
+            account: self.account.clone(),
             caller: self.caller.clone(),
             until: None,
             own_lease: 0,

@@ -5,7 +5,9 @@ use super::kv::write;
 use crate::{
     member::Member,
     rpc::{
+        call::Call,
         caller::Caller,
+        metered_read::Effort,
         response_header::{filled, header},
     },
 };
@@ -102,10 +104,16 @@ fn alarm_text(alarm: &AlarmMember) -> String {
     }
 }
 
-pub async fn hash_kv<M: Member>(member: &M, request: HashKvRequest, _: &Caller) -> Result<HashKvResponse, Error> {
+pub(crate) async fn hash_kv<M: Member>(
+    member: &M,
+    request: HashKvRequest,
+    call: &Call<'_, M>,
+) -> Result<HashKvResponse, Error> {
     let view = member.view();
     let current = view.revision();
-    let found = member.blocking(move || view.hash_kv(request.revision)).await??;
+    let found = call
+        .read(Effort::LongScan, move |_| view.hash_kv(request.revision))
+        .await?;
     Ok(HashKvResponse {
         header: Some(header(member, current)),
         // Report at least 1. An empty store hashes to 0, and the JSON encoding would omit that value although clients

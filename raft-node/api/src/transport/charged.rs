@@ -12,7 +12,10 @@ use http_body::{Body, Frame, SizeHint};
 use tonic::{Status, codegen::http};
 
 use crate::{
-    connections::Charge, dispatch::ResponseFuture, limits::WATCH_UNCLAIMED_BYTES_MAX, rpc::response_body::ResponseBody,
+    connections::Charge,
+    dispatch::ResponseFuture,
+    limits::{UNSENT_FRAME_BYTES_MAX, WATCH_UNCLAIMED_BYTES_MAX},
+    rpc::response_body::ResponseBody,
 };
 
 /// The future of a response, or its body.
@@ -20,8 +23,18 @@ pub(super) struct Charged<T> {
     pub inner: T,
     /// `None` if the request was refused.
     pub charge: Option<Charge>,
-    /// Whether large frames refer to bytes that many responses share, and that are counted elsewhere.
-    pub is_shared: bool,
+    pub large_frames: LargeFrames,
+}
+
+/// Where the bytes of a response's large frames are counted.
+#[derive(Clone, Copy)]
+pub(super) enum LargeFrames {
+    /// With the events that many watch streams share.
+    Shared,
+    /// In a claim on the memory for responses.
+    Claimed,
+    /// Only here. That holds for pages such as `/metrics`.
+    Unclaimed,
 }
 
 /// The data of a frame that has not been written to the socket.
@@ -38,7 +51,7 @@ impl Future for Charged<ResponseFuture> {
         Poll::Ready(Ok(response.map(|inner| Charged {
             inner,
             charge: self.charge.take(),
-            is_shared: self.is_shared,
+            large_frames: self.large_frames,
         })))
     }
 }
@@ -50,10 +63,10 @@ impl Body for Charged<ResponseBody> {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Unsent>, Status>>> {
         let frame = ready!(Pin::new(&mut self.inner).poll_frame(cx));
         let unsent = |bytes: Bytes| {
-            let own_bytes = if self.is_shared && bytes.len() > WATCH_UNCLAIMED_BYTES_MAX {
-                0
-            } else {
-                bytes.len()
+            let own_bytes = match self.large_frames {
+                LargeFrames::Shared if bytes.len() > WATCH_UNCLAIMED_BYTES_MAX => 0,
+                LargeFrames::Claimed => bytes.len().min(UNSENT_FRAME_BYTES_MAX),
+                LargeFrames::Shared | LargeFrames::Unclaimed => bytes.len(),
             };
             Unsent {
                 bytes,

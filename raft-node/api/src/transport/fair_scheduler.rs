@@ -1,32 +1,72 @@
 //! Schedules requests fairly across connections. All requests of a connection run inside the connection's task. The
-//! task handles a limited number of requests per poll, then yields to other connections.
+//! task handles requests up to a limited number and time per poll, then yields to other connections.
 //!
 //! If each request had its own task, all requests would share one run queue, and a client with 10,000 concurrent
 //! requests would delay every other client. With this scheduler, such a client delays only its own requests. Each
 //! response is also sent in the poll that produced it, which saves one wake-up per request.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::VecDeque,
     future::Future,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering, fence},
     },
     task::{Context, Poll, Wake, Waker},
+    time::Instant,
 };
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered, task::AtomicWaker};
 use hyper::rt::Executor;
 
-use crate::limits::REQUESTS_PER_POLL;
+use crate::limits::{REQUESTS_PER_POLL, TIME_SLICE};
 
 type Request = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 thread_local! {
     /// Requests read by the connection that is currently being polled.
     static NEW_REQUESTS: RefCell<Vec<Request>> = const { RefCell::new(Vec::new()) };
+    /// The end of that connection's time slice.
+    static SLICE_END: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+/// A request that interrupts `FuturesUnordered` if it uses up the time slice. Otherwise one poll would run all ready
+/// streams, however long each takes.
+struct Sliced(Option<Request>);
+
+/// The result of a request's poll that ends a [`Sliced`].
+struct Turn {
+    unfinished: Option<Request>,
+    ends_slice: bool,
+}
+
+impl Future for Sliced {
+    type Output = Turn;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Turn> {
+        let is_finished = self
+            .0
+            .as_mut()
+            .is_none_or(|request| request.as_mut().poll(cx).is_ready());
+        let ends_slice = SLICE_END.get().is_some_and(|end| Instant::now() >= end);
+        if !is_finished && !ends_slice {
+            return Poll::Pending;
+        }
+        let unfinished = self.0.take().filter(|_| !is_finished);
+        Poll::Ready(Turn { unfinished, ends_slice })
+    }
+}
+
+/// A waker that ends a connection's pause after a time slice.
+struct PauseWaker(Arc<ConnectionWaker>);
+
+impl Wake for PauseWaker {
+    fn wake(self: Arc<Self>) {
+        self.0.is_paused.store(false, Ordering::Relaxed);
+        self.0.task.wake();
+    }
 }
 
 /// A hyper executor that hands each request to its connection's [`FairScheduler`] instead of spawning a task.
@@ -44,6 +84,8 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor
 #[derive(Default)]
 struct ConnectionWaker {
     is_next: AtomicBool,
+    /// Whether the requests wait until the runtime has polled the sockets.
+    is_paused: AtomicBool,
     task: AtomicWaker,
 }
 
@@ -69,7 +111,7 @@ pub(super) struct FairScheduler<C> {
     waker: Waker,
     /// Requests that have not been started yet.
     waiting: VecDeque<Request>,
-    running: FuturesUnordered<Request>,
+    running: FuturesUnordered<Sliced>,
 }
 
 impl<C: Future> FairScheduler<C> {
@@ -85,17 +127,35 @@ impl<C: Future> FairScheduler<C> {
     }
 
     fn run_requests(&mut self, cx: &mut Context<'_>) {
+        if self.connection_waker.is_paused.load(Ordering::Relaxed) {
+            return;
+        }
         let new = self.waiting.len().min(REQUESTS_PER_POLL);
-        self.running.extend(self.waiting.drain(..new));
+        self.running
+            .extend(self.waiting.drain(..new).map(|request| Sliced(Some(request))));
+        SLICE_END.set(Some(Instant::now() + TIME_SLICE));
         for _ in 0..REQUESTS_PER_POLL {
-            let Poll::Ready(Some(())) = self.running.poll_next_unpin(cx) else {
+            let Poll::Ready(Some(turn)) = self.running.poll_next_unpin(cx) else {
                 if !self.waiting.is_empty() {
                     cx.waker().wake_by_ref();
                 }
                 return;
             };
+            self.running
+                .extend(turn.unfinished.map(|request| Sliced(Some(request))));
+            if turn.ends_slice {
+                return self.pause();
+            }
         }
         cx.waker().wake_by_ref();
+    }
+
+    /// Pauses the requests until the runtime has polled the sockets. While tasks are runnable, tokio does that only after
+    /// every 61st task, which is too rare if each takes a whole slice. `yield_now` defers a waker until then.
+    fn pause(&self) {
+        self.connection_waker.is_paused.store(true, Ordering::Relaxed);
+        let waker = Arc::new(PauseWaker(Arc::clone(&self.connection_waker))).into();
+        let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&waker));
     }
 }
 
@@ -187,5 +247,28 @@ mod tests {
         drop(scheduler);
         assert_eq!(Arc::strong_count(&held), 1);
         assert!(Pin::new(&mut FairScheduler::new(ready(()))).poll(cx).is_ready());
+    }
+
+    #[test]
+    fn slow_streams_take_turns_with_one_per_poll() {
+        let (turns, mut has_read) = (Arc::new(std::sync::Mutex::new(Vec::new())), false);
+        let connection = poll_fn(|_| {
+            for number in 0..if has_read { 0 } else { 3 } {
+                let turns = Arc::clone(&turns);
+                ConnectionExecutor.execute(poll_fn(move |_| {
+                    std::thread::sleep(TIME_SLICE);
+                    turns.lock().unwrap().push(number);
+                    Poll::<()>::Pending
+                }));
+            }
+            has_read = true;
+            Poll::<()>::Pending
+        });
+        let mut scheduler = FairScheduler::new(connection);
+        let cx = &mut Context::from_waker(noop_waker_ref());
+        for polls in 1..=4 {
+            assert!(Pin::new(&mut scheduler).poll(cx).is_pending());
+            assert_eq!(*turns.lock().unwrap(), [0, 1, 2, 0][..polls]);
+        }
     }
 }

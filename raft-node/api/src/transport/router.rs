@@ -1,6 +1,9 @@
 //! Routes each request by its path: to the RPC table, the console, the JSON gateway, or a router for everything else.
 
-use super::{charged::Charged, connection::Connection};
+use super::{
+    charged::{Charged, LargeFrames},
+    connection::Connection,
+};
 use crate::{
     connections::{Charge, Use},
     dispatch::{ResponseFuture, dispatch},
@@ -165,7 +168,13 @@ impl<M: Member> Service<http::Request<Incoming>> for RequestRouter<M> {
     type Future = Charged<ResponseFuture>;
 
     fn call(&self, request: http::Request<Incoming>) -> Self::Future {
-        let rpc = Rpc::of(request.uri().path());
+        let path = request.uri().path();
+        let rpc = Rpc::of(path);
+        let large_frames = match rpc {
+            Some(Rpc::Watch) => LargeFrames::Shared,
+            None if !gateway::matches(path) && !console::matches(path) => LargeFrames::Unclaimed,
+            _ => LargeFrames::Claimed,
+        };
         let (inner, charge) = match self.admit(rpc, &request) {
             Ok(charge) => (self.respond(rpc, request), Some(charge)),
             Err(error) => (self.refuse(rpc, &request, &error), None),
@@ -173,7 +182,7 @@ impl<M: Member> Service<http::Request<Incoming>> for RequestRouter<M> {
         Charged {
             inner,
             charge,
-            is_shared: rpc == Some(Rpc::Watch),
+            large_frames,
         }
     }
 }

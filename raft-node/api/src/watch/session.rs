@@ -271,17 +271,21 @@ impl<M: Member> Session<M> {
 
     /// Cancels the watches whose keys the user may no longer read.
     fn cancel_denied(&mut self) {
-        let revision = self.context.member.view().revision();
         let denied = |(id, cursor): (&i64, &Cursor)| (!self.auth.may_continue(cursor.range())).then_some(*id);
         for watch_id in self.cursors.iter().filter_map(denied).collect::<Vec<_>>() {
-            self.close(watch_id, 0);
-            let response = self.response(watch_id, revision);
-            self.outbox.push(WatchResponse {
-                canceled: true,
-                cancel_reason: grpc_go_errors::grpc_go_text(&Error::PermissionDenied),
-                ..response
-            });
+            self.cancel_with(watch_id, &Error::PermissionDenied);
         }
+    }
+
+    /// Cancels a watch, and tells its client the reason.
+    fn cancel_with(&mut self, watch_id: i64, reason: &Error) {
+        self.close(watch_id, 0);
+        let response = self.response(watch_id, self.context.member.view().revision());
+        self.outbox.push(WatchResponse {
+            canceled: true,
+            cancel_reason: grpc_go_errors::grpc_go_text(reason),
+            ..response
+        });
     }
 
     /// Closes a stream whose client must log in. The delay differs per stream, to spread out the logins.

@@ -1,4 +1,5 @@
-//! The limits that follow from the memory budget: connections, open requests, watches, leases, users and roles.
+//! The limits that follow from the memory budget: connections, open requests, watches, responses, leases, users and
+//! roles.
 
 use std::{io::Write as _, net::TcpStream};
 
@@ -9,10 +10,11 @@ use proto::{
     authpb::UserAddOptions,
     etcdserverpb::{
         AuthRoleAddRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
-        LeaseGrantRequest, LeaseRevokeRequest, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
-        auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
-        watch_request::RequestUnion,
+        DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
+        WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, auth_client::AuthClient,
+        kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
     },
+    history::{RangeHistoryRequest, history_client::HistoryClient},
     node::{Command, command::Op},
 };
 use testkit::http::ask;
@@ -120,6 +122,71 @@ async fn watches_are_limited_by_their_memory_until_one_is_canceled() {
     let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 0 });
     assert!(send(&mut watch, cancel).await.canceled);
     assert!(!send(&mut watch, create).await.canceled);
+}
+
+/// Attaches 12 keys of `key_bytes` with values of `value_bytes` to lease 1, at revisions 2 to 13.
+fn fill(served: &Served, key_bytes: usize, value_bytes: usize) {
+    let apply = |op| drop(served.fake.apply(Command::from(op)).unwrap());
+    apply(Op::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 }));
+    for byte in b'a'..=b'l' {
+        apply(Op::Put(PutRequest {
+            key: vec![byte; key_bytes].into(),
+            value: vec![byte; value_bytes].into(),
+            lease: 1,
+            ..PutRequest::default()
+        }));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revision_beyond_the_response_limit_ends_only_the_watches_that_need_all_of_it() {
+    let served = start();
+    fill(&served, 1, 1 << 20);
+    let delete = Op::DeleteRange(DeleteRangeRequest {
+        key: "a".into(),
+        range_end: "z".into(),
+        prev_kv: false,
+    });
+    served.fake.apply(Command::from(delete)).unwrap();
+    let (requests, receiver) = mpsc::channel(1);
+    let mut client = WatchClient::new(served.channel.clone()).max_decoding_message_size(usize::MAX);
+    let responses = client.watch(ReceiverStream::new(receiver)).await.unwrap();
+    let mut watch = (requests, responses.into_inner());
+    for (range_end, prev_kv, events) in [("z", true, 0), ("g", true, 6), ("z", false, 12)] {
+        let create = RequestUnion::CreateRequest(WatchCreateRequest {
+            key: "a".into(),
+            range_end: range_end.into(),
+            start_revision: 14,
+            prev_kv,
+            ..WatchCreateRequest::default()
+        });
+        assert!(send(&mut watch, create).await.created);
+        let response = watch.1.message().await.unwrap().unwrap();
+        assert_eq!((response.events.len(), response.canceled), (events, events == 0));
+        assert_eq!(response.cancel_reason.contains("at or after 14"), events == 0);
+    }
+    let history = RangeHistoryRequest {
+        key: "a".into(),
+        range_end: "z".into(),
+        from_revision: 14,
+    };
+    let (code, text) = refusal(HistoryClient::new(served.channel.clone()).range_history(history).await);
+    assert!(
+        code == Code::ResourceExhausted && text.contains("narrower range"),
+        "{text}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lease_with_keys_beyond_the_response_limit_still_reports_its_ttl() {
+    let served = start();
+    fill(&served, 1 << 20, 1);
+    let mut client = LeaseClient::new(served.channel.clone());
+    let request = |keys| LeaseTimeToLiveRequest { id: 1, keys };
+    let (code, text) = refusal(client.lease_time_to_live(request(true)).await);
+    assert!(code == Code::ResourceExhausted && text.contains("omit them"), "{text}");
+    let response = client.lease_time_to_live(request(false)).await.unwrap();
+    assert_eq!(response.into_inner().granted_ttl, 60);
 }
 
 #[tokio::test(flavor = "multi_thread")]

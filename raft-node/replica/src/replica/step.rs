@@ -235,11 +235,11 @@ impl<W> Replica<W> {
 impl<W> Replica<W> {
     fn propose(&mut self, write: Waiting<W>) {
         let unapplied_entries = self.raft.committed().saturating_sub(self.raft.applied());
-        if self.pending.is_full_for(&write.command, unapplied_entries) {
+        if self.pending.admits(&write.command, unapplied_entries) {
+            self.pending.wait(write);
+        } else {
             self.responses
                 .fail_writes(vec![(write.waiter, Error::RequestTooManyRequests)]);
-        } else {
-            self.pending.wait(write);
         }
     }
 

@@ -21,6 +21,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use bytes::Bytes;
 use prost::Message as _;
 use proto::{
     Error,
@@ -70,6 +71,8 @@ pub struct Pending<W> {
     changes: VecDeque<Waiting<W>>,
     waiting_bytes: usize,
     waiting_bytes_max: usize,
+    /// The bytes that each user or client has added since the queue became full.
+    overflow: BTreeMap<Bytes, usize>,
     forwarded: BTreeMap<u64, Forwarded<W>>,
     sent: BTreeMap<EntryId, Vec<Sent<W>>>,
     sent_count: usize,
@@ -82,6 +85,7 @@ impl<W> Pending<W> {
             changes: VecDeque::new(),
             waiting_bytes: 0,
             waiting_bytes_max,
+            overflow: BTreeMap::new(),
             forwarded: BTreeMap::new(),
             sent: BTreeMap::new(),
             sent_count: 0,
@@ -96,16 +100,39 @@ impl<W> Pending<W> {
         self.waiting.is_empty() && self.changes.is_empty() && self.sent() == 0
     }
 
-    /// Returns whether a new write must be rejected, because too many writes wait or apply lags too far. Small
-    /// writes get another quarter of the bytes, so that a flood of large ones does not displace them.
-    pub fn is_full_for(&self, command: &Command, unapplied_entries: u64) -> bool {
-        let is_spare_enough = || {
-            self.waiting_bytes - self.waiting_bytes_max < self.waiting_bytes_max / 4
-                && command.encoded_len() <= limits::SMALL_WRITE_BYTES_MAX
+    /// Returns whether a new write may wait. It may not if too many writes wait or apply lags too far.
+    ///
+    /// Small writes get another quarter of the bytes, so that a flood of large ones does not displace them. Likewise,
+    /// each user may add an eighth to a queue that another has filled, up to a half for all users.
+    pub fn admits(&mut self, command: &Command, unapplied_entries: u64) -> bool {
+        let bytes_max = self.waiting_bytes_max;
+        let has_room = self.waiting.len() < limits::PROPOSALS_WAITING_MAX;
+        if unapplied_entries > limits::APPLY_GAP_MAX {
+            return false;
+        }
+        if has_room && self.waiting_bytes < bytes_max {
+            self.overflow.clear();
+            return true;
+        }
+        let bytes = command.encoded_len();
+        if has_room && bytes <= limits::SMALL_WRITE_BYTES_MAX && self.waiting_bytes - bytes_max < bytes_max / 4 {
+            return true;
+        }
+        let sender = if command.user.is_empty() {
+            &command.client
+        } else {
+            &command.user
         };
-        self.waiting.len() >= limits::PROPOSALS_WAITING_MAX
-            || (self.waiting_bytes >= self.waiting_bytes_max && !is_spare_enough())
-            || unapplied_entries > limits::APPLY_GAP_MAX
+        let own = self.overflow.get(sender).copied().unwrap_or(0);
+        let fits = !sender.is_empty()
+            && own < bytes_max / 8
+            && self.waiting_bytes < bytes_max + bytes_max / 2
+            && self.waiting.len() < limits::PROPOSALS_WAITING_MAX * 3 / 2;
+        if fits {
+            let cost = bytes.max(bytes_max / limits::PROPOSALS_WAITING_MAX);
+            self.overflow.insert(sender.clone(), own + cost);
+        }
+        fits
     }
 
     pub fn sent(&self) -> usize {
@@ -425,24 +452,41 @@ mod tests {
 
     use super::*;
 
+    /// Adds puts of `bytes` until one is rejected, and returns their number.
+    fn flood(pending: &mut Pending<()>, user: &'static str, bytes: usize) -> usize {
+        let mut command = Command::from(Op::Put(PutRequest {
+            value: vec![0; bytes].into(),
+            ..PutRequest::default()
+        }));
+        command.user = user.into();
+        let before = pending.waiting();
+        while pending.admits(&command, 0) {
+            pending.wait(Waiting {
+                command: command.clone(),
+                waiter: (),
+                deadline: Time::ZERO,
+            });
+        }
+        pending.waiting() - before
+    }
+
     #[test]
     fn small_writes_still_wait_when_large_ones_have_filled_the_queue() {
         let mut pending = Pending::new(1 << 20);
-        let accepted = [100_000, 10_000].map(|bytes| {
-            let command = Command::from(Op::Put(PutRequest {
-                value: vec![0; bytes].into(),
-                ..PutRequest::default()
-            }));
-            let before = pending.waiting();
-            while !pending.is_full_for(&command, 0) {
-                pending.wait(Waiting {
-                    command: command.clone(),
-                    waiter: (),
-                    deadline: Time::ZERO,
-                });
-            }
-            pending.waiting() - before
-        });
-        assert_eq!(accepted, [11, 22]);
+        assert_eq!([100_000, 10_000].map(|bytes| flood(&mut pending, "", bytes)), [11, 22]);
+    }
+
+    #[test]
+    fn other_users_still_write_when_one_has_filled_the_queue() {
+        let mut pending = Pending::new(1 << 20);
+        assert_eq!(
+            ["a", "a", "b", "c"].map(|user| flood(&mut pending, user, 10_000)),
+            [145, 0, 13, 0]
+        );
+        let mut pending = Pending::new(20_000_000);
+        assert_eq!(
+            ["a", "a", "b"].map(|user| flood(&mut pending, user, 1)),
+            [22_500, 0, 2_500]
+        );
     }
 }

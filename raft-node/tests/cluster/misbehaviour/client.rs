@@ -18,8 +18,6 @@ use super::WITHIN;
 
 /// The size that an unfinished upload announces, and the part of it that is sent.
 const UPLOAD_BYTES: (u32, usize) = (1_500_000, 1_000_000);
-/// Bytes after which a response stream counts as read.
-const STREAM_BYTES: usize = 1 << 20;
 
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| DescriptorPool::decode(proto::DESCRIPTORS).unwrap());
 
@@ -79,13 +77,20 @@ impl Route {
 pub struct Request {
     route: Route,
     pub body: Bytes,
+    /// Bytes after which an endless response counts as read.
+    pub stream_bytes: usize,
     token: String,
 }
 
 impl Request {
     pub fn new(route: &Route, body: Bytes, token: &str) -> Self {
         let (route, token) = (*route, token.to_owned());
-        Self { route, body, token }
+        Self {
+            route,
+            body,
+            stream_bytes: 1,
+            token,
+        }
     }
 
     fn head(&self) -> http::Request<()> {
@@ -145,7 +150,7 @@ impl Connection {
     pub fn outcome(&self, request: &Request) -> impl Future<Output = Result<String, String>> + use<> {
         let started = self.start(request, true);
         let bytes_max = match request.route.rpc() {
-            Some(Rpc::Watch | Rpc::Observe) => STREAM_BYTES,
+            Some(Rpc::Watch | Rpc::Observe) => request.stream_bytes,
             Some(Rpc::Top) => 1,
             _ => usize::MAX,
         };

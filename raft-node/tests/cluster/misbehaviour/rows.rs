@@ -22,6 +22,8 @@ pub struct Row {
     pub message: Value,
     /// The number of messages on a request stream.
     pub repeats: usize,
+    /// Bytes after which an endless response counts as read.
+    pub stream_bytes: usize,
 }
 
 impl Row {
@@ -30,6 +32,7 @@ impl Row {
             sender: Sender::User,
             message,
             repeats: 1,
+            stream_bytes: 1 << 20,
         }
     }
 }
@@ -102,7 +105,27 @@ pub fn row(rpc: Rpc) -> Row {
     }
 }
 
-/// Returns the requests that give the rows something to read: a leader with a large value, and the keys of [`LEASE`].
+/// Returns further requests that are costly in another way. `deleted_at` is a revision that deleted all large values.
+pub fn variants(deleted_at: usize) -> [(Rpc, Row); 4] {
+    let (from, to) = (key("a/data/"), key("a/data0"));
+    let create = json!({"key": from, "range_end": to, "start_revision": deleted_at, "prev_kv": true});
+    let watch = Row {
+        stream_bytes: 100,
+        ..Row::of_user(json!({"create_request": create}))
+    };
+    let history = json!({"key": from, "range_end": to, "from_revision": deleted_at});
+    // The first write is too small to be charged, and the second copies a large value.
+    let small = json!({"key": key("a/small"), "value": value(16_000)});
+    let copy = json!({"key": key("a/put"), "ignore_value": true, "prev_kv": true});
+    [
+        (Rpc::Watch, watch),
+        (Rpc::RangeHistory, Row::of_user(history)),
+        (Rpc::Put, Row::of_user(small)),
+        (Rpc::Put, Row::of_user(copy)),
+    ]
+}
+
+/// Returns the requests that give the rows something to read: a leader and a key with large values, and the keys of [`LEASE`].
 pub fn preparations() -> Vec<(Rpc, Value)> {
     let put = |at| json!({"request_put": {"key": key(&format!("a/leased/{at:010000}")), "lease": LEASE}});
     vec![
@@ -110,6 +133,7 @@ pub fn preparations() -> Vec<(Rpc, Value)> {
             Rpc::Put,
             json!({"key": key("a/vote/leader"), "value": value(LARGE_BYTES)}),
         ),
+        (Rpc::Put, json!({"key": key("a/put"), "value": value(LARGE_BYTES)})),
         (Rpc::Txn, json!({"success": (0..128).map(put).collect::<Vec<_>>()})),
     ]
 }

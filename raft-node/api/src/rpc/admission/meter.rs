@@ -34,7 +34,7 @@ impl Meter {
         read: impl FnOnce(Reserve<'_>) -> Result<T, Error>,
     ) -> Result<(T, Option<Claim>), Error> {
         let account = self.claim.account();
-        let (uncharged_bytes, bytes_max) = (account.uncharged_bytes, account.response_bytes_max());
+        let (uncharged_bytes, bytes_max) = (account.uncharged_bytes, account.response_bytes_max);
         let mut last_bytes = 0;
         self.refused_bytes = 0;
         let result = read(&mut |bytes| {
@@ -60,7 +60,7 @@ impl Meter {
 
     /// Waits until there is memory for another attempt.
     pub async fn wait(&mut self, deadline: Instant) -> Result<(), Error> {
-        let bytes = self.claim.account().response_bytes_max().min(2 * self.refused_bytes);
+        let bytes = self.claim.account().response_bytes_max.min(2 * self.refused_bytes);
         self.claim.grow(bytes, priority(self.refused_bytes), deadline).await
     }
 }

@@ -40,7 +40,7 @@ pub(crate) use self::{
 use crate::{
     limits::{
         DECODED_BYTES_MIN, DECODED_BYTES_PER_TXN_OP, GRPC_OVERHEAD_BYTES, LONG_SCANS_MAX, PROGRESS_BYTES_MIN,
-        STALL_CHECKS, STALL_TIMEOUT,
+        STALL_CHECKS, STALL_TIMEOUT, USER_LOOKUPS_MAX,
     },
     member::Limits,
 };
@@ -56,9 +56,11 @@ pub(crate) enum Kind {
     Responses,
     /// Threads that build large responses. The unit is a thread instead of a byte.
     Scans,
+    /// Shorter jobs on the blocking pool. The unit is the read of a single key.
+    Jobs,
 }
 
-const KINDS: usize = 4;
+const KINDS: usize = 5;
 
 /// The memory for the requests and responses of a member's clients.
 pub(crate) struct Admission {
@@ -81,6 +83,7 @@ impl Admission {
             Pool::new(2 * requests, requests),
             Pool::new(response + response / 4, response),
             Pool::new(LONG_SCANS_MAX, 1),
+            Pool::per_tenant(USER_LOOKUPS_MAX),
         ];
         Arc::new(Self {
             pools: pools.map(Mutex::new),
@@ -126,6 +129,7 @@ impl ConnectionMemory {
             tenant: user.map_or(Tenant::Connection(self.id), Tenant::User),
             connection: Arc::clone(self),
             uncharged_bytes: SMALL_RESPONSE_BYTES,
+            response_bytes_max: self.admission.response_bytes_max,
         }
     }
 
@@ -180,17 +184,14 @@ pub(crate) struct Account {
     tenant: Tenant,
     /// Size up to which a response needs no claim.
     pub uncharged_bytes: usize,
+    /// Maximum memory of one response.
+    pub response_bytes_max: usize,
 }
 
 impl Account {
     /// Returns an empty claim.
     pub fn claim(&self, kind: Kind) -> Claim {
         Claim::new(self.clone(), kind)
-    }
-
-    /// Returns the maximum memory of one response.
-    pub fn response_bytes_max(&self) -> usize {
-        self.connection.admission.response_bytes_max
     }
 
     /// Claims memory for a response of `bytes`, which already exists, without waiting.

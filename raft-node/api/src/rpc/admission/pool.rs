@@ -44,6 +44,7 @@ pub(super) struct Pool<W> {
     /// The size at which a larger claim is counted when it is granted. Any size that the settings allow can thus
     /// succeed.
     counted_max: usize,
+    tenant_max: usize,
     used: usize,
     held: HashMap<Tenant, usize>,
     queues: HashMap<Tenant, BTreeMap<Ticket, (Growth, W)>>,
@@ -55,10 +56,19 @@ impl<W> Pool<W> {
         Self {
             capacity,
             counted_max,
+            tenant_max: usize::MAX,
             used: 0,
             held: HashMap::new(),
             queues: HashMap::new(),
             tickets: 0,
+        }
+    }
+
+    /// Creates a pool in which each tenant may hold `tenant_max`, whatever the others hold.
+    pub fn per_tenant(tenant_max: usize) -> Self {
+        Self {
+            tenant_max,
+            ..Self::new(usize::MAX / 4, tenant_max)
         }
     }
 
@@ -118,7 +128,8 @@ impl<W> Pool<W> {
             Priority::Normal => (self.capacity, 1),
         };
         let free = capacity.checked_sub(self.used - growth.own + growth.wanted.min(self.counted_max));
-        free.is_some_and(|free| self.held_by(tenant) - growth.own <= ratio * free)
+        let others = self.held_by(tenant) - growth.own;
+        free.is_some_and(|free| others <= ratio * free) && others + growth.wanted <= self.tenant_max
     }
 
     fn held_by(&self, tenant: &Tenant) -> usize {
@@ -159,6 +170,13 @@ mod tests {
         flood(&mut pool, &TENANTS[0], Priority::Normal);
         assert_eq!(flood(&mut pool, &TENANTS[0], Priority::High), 200);
         assert_eq!(flood(&mut pool, &TENANTS[1], Priority::Normal), 100);
+    }
+
+    #[test]
+    fn tenants_do_not_affect_each_other_under_a_limit_per_tenant() {
+        let mut pool = Pool::<()>::per_tenant(800);
+        let shares = TENANTS.map(|tenant| flood(&mut pool, &tenant, Priority::High));
+        assert_eq!(shares, [800; 3]);
     }
 
     #[test]

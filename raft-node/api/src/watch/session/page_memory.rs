@@ -29,6 +29,8 @@ pub(super) struct Lacking(usize);
 impl PageMemory {
     pub fn new(mut account: Account, encodings: Arc<Encodings>, budget: MemoryBudget) -> Self {
         account.uncharged_bytes = WATCH_UNCLAIMED_BYTES_MAX;
+        // A watch cannot ask for part of a revision, so the fixed limit on the size of a range does not apply.
+        account.response_bytes_max = account.response_bytes_max.max(budget.built_response_bytes());
         Self {
             reserved: account.claim(Kind::Responses),
             encodings,
@@ -36,13 +38,13 @@ impl PageMemory {
         }
     }
 
-    /// Moves the reserved memory into a copy, for use on another thread.
-    pub fn take(&mut self) -> Self {
-        Self {
-            reserved: self.reserved.take(),
-            encodings: Arc::clone(&self.encodings),
-            budget: self.budget,
-        }
+    pub fn account(&self) -> Account {
+        self.reserved.account().clone()
+    }
+
+    /// Returns the claim under which a page was read, if it must be kept until the page is sent.
+    pub fn keep(&self, claim: Option<Claim>) -> Option<Claim> {
+        claim.filter(|_| self.encodings.is_full(self.budget))
     }
 
     /// Returns the claim to keep until `page` is sent, if it needs one.

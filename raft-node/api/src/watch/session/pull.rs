@@ -2,15 +2,22 @@
 
 use std::sync::Arc;
 
-use kv::View;
-use proto::KeyRange;
-use tokio::time::sleep;
+use kv::{Reserve, View};
+use proto::{Error, KeyRange};
+use tokio::time::{Instant, sleep};
 
 use super::{Session, page_memory::Lacking};
 use crate::{
-    limits::{BLOCKING_RETRY, GRPC_OVERHEAD_BYTES, WATCH_CATCH_UP_BYTES, WATCH_PAGE_BYTES, WATCH_PAGES_PER_ITERATION},
+    limits::{
+        BLOCKING_RETRY, GRPC_OVERHEAD_BYTES, STALL_TIMEOUT, WATCH_CATCH_UP_BYTES, WATCH_PAGE_BYTES,
+        WATCH_PAGES_PER_ITERATION,
+    },
     member::Member,
-    rpc::{admission::Claim, response_header::header},
+    rpc::{
+        admission::Claim,
+        metered_read::{self, Effort, explain_size, with_encoding},
+        response_header::header,
+    },
     watch::{Cursor, EncodedPage, Encodings, EventOptions},
 };
 
@@ -49,7 +56,7 @@ impl<M: Member> Session<M> {
         }
     }
 
-    /// Reads the next page of events for `watch_id` from disk, on the blocking pool.
+    /// Reads the next page of events for `watch_id` on the blocking pool, because it is on disk or large.
     async fn catch_up(&mut self, watch_id: i64, view: Arc<View<M::Engine>>) {
         let Some(cursor) = self.cursors.get(&watch_id) else {
             return;
@@ -58,17 +65,28 @@ impl<M: Member> Session<M> {
         let encodings = Arc::clone(self.context.member.watchers().encodings());
         // Encode on the blocking pool too. If the stream is slow to collect the result, the result then holds shared
         // encodings instead of a private copy of the events.
-        let mut memory = self.page_memory.take();
-        let read = move || {
-            let page = view.events(&key.range, key.from, WATCH_CATCH_UP_BYTES, key.event_options.prev_kv())?;
-            let page = key.event_options.encode(&page, view.revision(), &encodings);
-            Ok(memory.claim(&page).map(|claim| (page, claim)))
+        let (from, size) = (key.from, (WATCH_CATCH_UP_BYTES, key.event_options.prev_kv()));
+        let read = move |reserve: Reserve<'_>| {
+            let page = view.events_metered(&key.range, from, size, &mut with_encoding(&mut *reserve))?;
+            let page = page.map(|page| key.event_options.encode(&page, view.revision(), &encodings));
+            reserve(page.as_ref().map_or(0, EncodedPage::bytes)).map(|()| page)
         };
-        match self.context.member.blocking(read).await {
-            Ok(Ok(Ok((page, claim)))) => self.take_page(watch_id, &page, claim),
-            Ok(Ok(Err(lacking))) => self.postpone(watch_id, lacking),
-            Ok(Err(compacted)) => self.cancel_compacted(watch_id, compacted),
-            // The pool is full. Retry later instead of failing the watch.
+        self.page_memory.release();
+        // The wait is short, because the stream handles no request meanwhile.
+        let payer = (self.page_memory.account(), Instant::now() + STALL_TIMEOUT / 2);
+        match metered_read::read(&*self.context.member, payer, Effort::Scan, read).await {
+            Ok((Ok(page), claim)) => self.take_page(watch_id, &page, self.page_memory.keep(claim)),
+            Ok((Err(compacted), _)) => self.cancel_compacted(watch_id, compacted),
+            Err(error @ Error::ResourceExhausted(_)) => {
+                let subject = format!("the events of one revision, at or after {from},");
+                let error = explain_size(
+                    error,
+                    &subject,
+                    "watch fewer keys, omit prev_kv, start at a later revision",
+                );
+                self.cancel_with(watch_id, &error);
+            }
+            // Threads or memory are short. Retry later instead of failing the watch.
             Err(_) => {
                 self.lagging.push_back(watch_id);
                 sleep(BLOCKING_RETRY).await;

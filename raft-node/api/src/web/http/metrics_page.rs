@@ -20,7 +20,9 @@ pub(super) async fn metrics<S: HealthSource>(State(shared): Member<S>) -> Respon
     let mut page = Page::default();
     render(&mut page, &shared.source.metrics(), &Process::this());
     health_checks(&mut page, &shared.checks);
-    ([(header::CONTENT_TYPE, CONTENT_TYPE)], page.into_text()).into_response()
+    // An unread response is charged by its length.
+    let text = page.into_text().into_boxed_str();
+    ([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response()
 }
 
 fn health_checks(page: &mut Page, checks: &Checks) {
