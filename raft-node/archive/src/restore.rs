@@ -164,6 +164,11 @@ impl Timeline {
             store.replay(&entries, target.revision)?;
             progress(Progress::Replayed(changes.position().revision));
         }
+        let reached = store.view().revision();
+        if reached != target.revision {
+            let text = format!("the changes lead to revision {reached} instead of {}", target.revision);
+            return Err(Error::Corrupt(text));
+        }
         Ok(changes.position())
     }
 }

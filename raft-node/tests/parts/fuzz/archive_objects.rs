@@ -41,17 +41,13 @@ pub fn run(input: &[u8]) {
     let (timeline, scratch) = (runtime.block_on(timeline(input)), std::env::temp_dir());
     READ_LIMIT.peak(input, || drop(runtime.block_on(timeline.spans())));
     READ_LIMIT.peak(input, || drop(runtime.block_on(read_entries(&timeline))));
-    let Ok(snapshots) = runtime.block_on(timeline.snapshots()) else {
-        return;
-    };
-    let names_are_true = snapshots.iter().all(|snapshot| snapshot.position().revision == 1);
     for until in [Until::End, Until::Revision(3), Until::Time(2000)] {
         let Ok(target) = READ_LIMIT.peak(input, || runtime.block_on(timeline.resolve(until))) else {
             continue;
         };
         let rebuild = timeline.rebuild(&target, MemoryEngine::new(), &scratch, &|_| {});
         if let Ok((store, _)) = RESTORE_LIMIT.peak(input, || runtime.block_on(rebuild)) {
-            assert!(!names_are_true || store.view().revision() == target.revision, "{until:?} is not reached");
+            assert_eq!(store.view().revision(), target.revision, "{until:?} is not reached");
             if until == Until::End {
                 assert_survives_backup(&store);
             }

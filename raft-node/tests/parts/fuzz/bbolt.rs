@@ -66,7 +66,7 @@ pub fn export(store: &Store<MemoryEngine>) -> Vec<u8> {
     bytes
 }
 
-/// Checks that a restored store is consistent, and that a backup of it restores the same keys, leases and users.
+/// Checks that a restored store is consistent, and that a backup of it restores the same keys, alarms, leases and users.
 pub fn assert_survives_backup(store: &Store<MemoryEngine>) {
     let view = store.view();
     assert!(view.verify_rows(|| {}), "the keys do not match their hash");
@@ -79,9 +79,10 @@ pub fn assert_survives_backup(store: &Store<MemoryEngine>) {
         ..RangeRequest::default()
     };
     let [original, copy] = [view, copy.view()].map(|view| {
-        let (auth, keys) = (view.auth(), view.range(&all).unwrap().kvs);
+        // The alarm CORRUPT makes the range fail.
+        let (auth, keys) = (view.auth(), view.range(&all).map(|range| range.kvs));
         let names: Vec<_> = auth.users().chain(auth.roles()).cloned().collect();
-        (view.revision(), keys, view.lease_rows(), auth.is_enabled(), names)
+        (view.revision(), keys, view.alarms(), view.lease_rows(), auth.is_enabled(), names)
     });
     assert_eq!(original, copy);
     assert!(original.0 < i64::MAX, "the next write would overflow the revision");
