@@ -15,6 +15,7 @@ use tokio::time::sleep;
 use super::{
     archive::await_revision,
     members::{DIPPERCTL, Members, dipperctl, refusal, wait_for_async},
+    move_limits::Single,
 };
 
 /// Deadline of requests that may have to wait for a large revision or a password hash.
@@ -259,4 +260,22 @@ async fn source_and_destination_use_separate_credentials() {
     assert!(output.contains("moved at revision 2"), "{output}");
     dipperctl(&[&["alarm", "disarm"], &as_root[..]].concat());
     state_as_root(&destination).assert_copies(&state_as_root(&source));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standby_that_stops_right_after_opening_archives_its_writes_or_says_that_it_cannot() {
+    let archive = tempfile::tempdir().unwrap();
+    let archive = archive.path().display().to_string();
+    let mut standby = Single::start(Kind::Dipper).destination(&Kind::Dipper, &[&format!("--backup-to={archive}")]);
+    dipperctl(&["follow", "--end", &standby.url]);
+    standby.client.put("a", "1").await.unwrap();
+    assert!(standby.cluster.stop(0, TIMEOUT).success());
+    if !standby
+        .cluster
+        .member(0)
+        .log_text()
+        .contains("cannot archive the last writes")
+    {
+        await_revision(&archive, 2);
+    }
 }

@@ -35,6 +35,7 @@ const LAST_WRITES_UNARCHIVED: &str =
 pub struct Progress {
     /// The origin of the monotonic clock.
     started: Instant,
+    is_configured: bool,
     /// `None` while this member does not use an archive.
     health: Mutex<Option<Health>>,
     failures: AtomicU64,
@@ -48,6 +49,7 @@ impl Progress {
     pub fn new(is_configured: bool) -> Self {
         let progress = Self {
             started: Instant::now(),
+            is_configured,
             health: Mutex::new(None),
             failures: AtomicU64::new(0),
             stopping: SetOnce::new(),
@@ -106,6 +108,10 @@ pub async fn run(node: Arc<Node>, archive: Archive, options: Options) {
         () = archive_continuously(&node, archive, options, &mut archiver) => {}
         () = progress.stopping.wait() => {}
     }
+    // Only a standby has no health.
+    if progress.metrics().is_none() && !node.latest().membership().follows {
+        warn!(node.logger, "{}", LAST_WRITES_UNARCHIVED; "error" => "the standby was opened too recently");
+    }
     // The changes of a corrupt member must not reach the archive.
     if let Some(archiver) = archiver.as_mut()
         && !node.latest().is_marked_corrupt(node.identity.member_id)
@@ -120,7 +126,7 @@ pub async fn run(node: Arc<Node>, archive: Archive, options: Options) {
 pub async fn finish(node: &Node, deadline: Instant) {
     let progress = &node.archive_progress;
     drop(progress.stopping.set(()));
-    if progress.metrics().is_some() && timeout_at(deadline, progress.stopped.wait()).await.is_err() {
+    if progress.is_configured && timeout_at(deadline, progress.stopped.wait()).await.is_err() {
         warn!(node.logger, "{}", LAST_WRITES_UNARCHIVED; "error" => "the storage timed out");
     }
 }
