@@ -398,6 +398,10 @@ fn revision_of(event: &Event) -> i64 {
 fn failure_of(error: &Error) -> Failure {
     match error {
         Error::Unavailable { .. } | Error::Timeout { .. } => Failure::Unresponsive,
+        Error::Server {
+            row: Some(proto::Error::NoLeader),
+            ..
+        } => Failure::Leaderless,
         _ => Failure::Refused,
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use proto::etcdserverpb::{SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient};
 use tokio::time::timeout;
-use tonic::{Request, Status, Streaming};
+use tonic::{Request, Status, Streaming, metadata::MetadataValue};
 
 use crate::{Client, Error, error::from_status};
 
@@ -30,10 +30,24 @@ impl Client {
     /// If the member runs Dipper and has a leader, the snapshot includes every write acknowledged before this call.
     /// Otherwise the snapshot holds the member's local state, which may be stale.
     pub async fn snapshot(&self) -> Result<Snapshot, Error> {
+        self.download(false).await
+    }
+
+    /// Like [`Client::snapshot`], but fails instead of downloading from a member without a leader.
+    pub async fn snapshot_with_leader(&self) -> Result<Snapshot, Error> {
+        self.download(true).await
+    }
+
+    async fn download(&self, requires_leader: bool) -> Result<Snapshot, Error> {
         let chunks = self
             .read(|endpoint, _| async move {
-                let mut client = MaintenanceClient::new(endpoint.wire.clone());
-                client.snapshot(Request::new(SnapshotRequest {})).await
+                let mut request = Request::new(SnapshotRequest {});
+                if requires_leader {
+                    request
+                        .metadata_mut()
+                        .insert("hasleader", MetadataValue::from_static("true"));
+                }
+                MaintenanceClient::new(endpoint.wire.clone()).snapshot(request).await
             })
             .await?;
         Ok(Snapshot {

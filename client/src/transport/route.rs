@@ -40,13 +40,17 @@ const AVOIDED_FOR: Duration = Duration::from_secs(5);
 pub(crate) enum Failure {
     /// The member returned an error. It is alive, but another one may succeed.
     Refused,
+    /// The member has no leader.
+    Leaderless,
     /// The connection failed or was lost, or the member did not respond.
     Unresponsive,
 }
 
 /// Returns the kind of failure that `status` shows.
 pub(crate) fn failure_of(status: &Status) -> Failure {
-    if is_from_server(status) {
+    if status.message() == proto::Error::NoLeader.text() {
+        Failure::Leaderless
+    } else if is_from_server(status) {
         Failure::Refused
     } else {
         Failure::Unresponsive
@@ -342,6 +346,10 @@ impl Route {
             state.leader = None;
         }
         state.read_leader.take_if(|leader| Arc::ptr_eq(endpoint, leader));
+        if failure == Failure::Leaderless && state.endpoints.len() == 1 {
+            // A sole endpoint may be a load balancer, which would give a new connection to a healthy member.
+            endpoint.wire.retire();
+        }
         if failure == Failure::Unresponsive {
             let now = Instant::now();
             // Prune expired entries. A leader's URL may change on every restart, so the map could otherwise grow.

@@ -75,6 +75,9 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// Shortest timeout of a connection attempt. It allows for the TCP and TLS handshakes at a round-trip time of 1 s.
 const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 
+/// Minimum age of a connection that is retired, which limits the rate of handshakes during an outage.
+const RETIRED_AGE_MIN: Duration = Duration::from_secs(1);
+
 type Response = http::Response<Incoming>;
 
 /// A connection to one member that reconnects on demand. Clones share it.
@@ -106,6 +109,7 @@ struct Connection {
     sender: SendRequest<Bytes>,
     state: Arc<State>,
     task: Arc<AbortHandle>,
+    opened_at: Instant,
 }
 
 impl Connection {
@@ -249,6 +253,12 @@ impl Wire {
         if let Some(open) = self.0.slot().take() {
             open.task.abort();
         }
+    }
+
+    /// Makes the next call use a new connection, unless this one is recent. Calls in flight continue on it.
+    pub fn retire(&self) {
+        let is_old = |open: &mut Connection| open.opened_at.elapsed() >= RETIRED_AGE_MIN;
+        drop(self.0.slot().take_if(is_old));
     }
 
     pub fn is_open(&self) -> bool {
@@ -442,8 +452,16 @@ impl Shared {
                 task.abort();
             });
         }
-        let task = abort;
-        Ok((Connection { sender, state, task }, round_trip))
+        let (task, opened_at) = (abort, pinged_at);
+        Ok((
+            Connection {
+                sender,
+                state,
+                task,
+                opened_at,
+            },
+            round_trip,
+        ))
     }
 
     fn set_origin(&self, request: &mut http::Request<()>) {

@@ -215,3 +215,25 @@ async fn read_is_unavailable_if_no_endpoint_connects_within_the_connect_timeout(
     let error = client.with_deadline(Duration::from_secs(1)).get("k").await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sole_endpoint_without_a_leader_is_dialed_again_and_gives_no_current_snapshot() {
+    let mut sites = Sites::start(2, &[]);
+    let client = Client::connect(sites.urls(&[0]), ConnectOptions::default())
+        .await
+        .unwrap();
+    sites.cluster.kill(1);
+    wait_for("the loss of the leader", async || {
+        sites.direct(0).status().await.unwrap().leader == 0
+    })
+    .await;
+    let before = sites.links[0].accepted();
+    assert!(client.snapshot().await.unwrap().next().await.unwrap().is_ok());
+    assert_eq!(sites.links[0].accepted(), before);
+    wait_for("a new connection", async || {
+        let first_chunk = async { client.snapshot_with_leader().await?.next().await.unwrap() };
+        assert!(first_chunk.await.is_err());
+        sites.links[0].accepted() > before
+    })
+    .await;
+}

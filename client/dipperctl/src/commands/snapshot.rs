@@ -185,7 +185,12 @@ async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
     let interrupted = |error: dipper_client::Error| Failure::new(Exit::Interrupted, Failure::from(error).message);
     let mut file = NewFile::create(path).map_err(failed)?;
     let (client, no_quorum) = choose_member(global).await?;
-    let mut snapshot = client.snapshot().await.map_err(interrupted)?;
+    let snapshot = match no_quorum {
+        // Behind a load balancer, the request may reach another member than the one that confirmed the quorum.
+        None => client.snapshot_with_leader().await,
+        Some(_) => client.snapshot().await,
+    };
+    let mut snapshot = snapshot.map_err(interrupted)?;
     let bar = bar(0, "saving");
     let (mut checksum, mut last) = (Context::new(&SHA256), Bytes::new());
     while let Some(chunk) = snapshot.next().await {

@@ -211,9 +211,17 @@ pub fn print_understood(moment: Moment, revision: i64, source: &str) {
     }
 }
 
-/// Returns whether `error` means that no member responded, and if so warns that only the archive is read.
+/// Returns whether `error` means that no member with a leader responded, and if so warns that only the archive is read.
 pub fn warn_if_unreachable(error: &Error) -> bool {
-    let is_unreachable = matches!(error, Error::Unavailable { .. } | Error::Timeout { .. });
+    let is_unreachable = matches!(
+        error,
+        Error::Unavailable { .. }
+            | Error::Timeout { .. }
+            | Error::Server {
+                code: Code::Unavailable,
+                ..
+            }
+    );
     if is_unreachable {
         print_note(&format!(
             "Warning: the cluster is unreachable ({}); reading only the archive",

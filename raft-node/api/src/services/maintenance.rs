@@ -54,6 +54,11 @@ pub async fn alarm<M: Member>(member: &M, request: AlarmRequest, caller: &Caller
             alarms: Vec::new(),
         });
     }
+    if request.action == AlarmAction::Deactivate as i32 {
+        // Without a quorum, the write would stay queued after its client has given up. It could then clear an alarm that
+        // is raised later, such as the one with which `dipperctl move` closes a cluster.
+        member.read_index(caller.deadline).await?;
+    }
     match write(member, Op::Alarm(request), caller).await? {
         Applied::Alarm(reply) => Ok(AlarmResponse {
             header: Some(filled(member, reply.header)),

@@ -1,7 +1,7 @@
 //! Maintenance.Snapshot: streams the state as an etcd snapshot file in chunks, followed by its SHA-256.
 //!
 //! If a leader is available, the snapshot contains every write acknowledged before the request. Otherwise it contains
-//! this member's local state, which may be all that is left of the cluster.
+//! this member's local state, which may be all that is left of the cluster, unless the request requires a leader.
 
 use host::backup::{CHECKSUM_BYTES, Outgoing, refused};
 use kv::Principal;
@@ -27,7 +27,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     let (head, message) = request.message().await?;
     let _: SnapshotRequest = decoded(message)?;
     let call = head.begin().await?;
-    let deadline = call.caller.deadline;
+    let (deadline, requires_leader) = (call.caller.deadline, call.caller.requires_leader);
     let principal = call.caller.principal.clone().for_open_stream();
     let tracker = call.into_stream();
     // Send the response headers immediately. Scanning many keys takes time, and a client that gets no response may try
@@ -37,6 +37,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
         tracker,
         principal,
         deadline,
+        requires_leader,
         outgoing: None,
     }))
 }
@@ -46,6 +47,7 @@ struct SnapshotStream<M: Member> {
     tracker: CallTracker,
     principal: Principal,
     deadline: Instant,
+    requires_leader: bool,
     outgoing: Option<Outgoing>,
 }
 
@@ -53,12 +55,12 @@ impl<M: Member> SnapshotStream<M> {
     async fn begin(&self) -> Result<Outgoing, Error> {
         let member = &self.context.member;
         // Without a leader there is no read index to wait for.
-        if member.cluster_status().leader != 0
+        let must_be_current = || self.requires_leader || member.cluster_status().leader != 0;
+        if must_be_current()
             && let Err(error) = member.read_index(self.deadline).await
-            && member.cluster_status().leader != 0
+            && must_be_current()
         {
-            // A leader is known but the read index failed. Return the error, because a snapshot could silently lack
-            // acknowledged writes. The client can get a complete snapshot from another member.
+            // A snapshot could silently lack acknowledged writes. The client can get a complete one from another member.
             return Err(error);
         }
         member.back_up(self.deadline).await

@@ -1,15 +1,18 @@
 //! The Cluster service: membership changes, etcd-compatible errors, and the requests that a learner serves.
 
 use crate::fake::{OTHER, OWN, Served, get, put, refusal, row};
+use api::member::Member as _;
 use proto::{
     Error,
     cluster::{MemberReplaceRequest, cluster_client::ClusterClient as ReplaceClient},
     etcdserverpb::{
-        LeaseGrantRequest, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
-        MemberUpdateRequest, RangeRequest, StatusRequest, cluster_client::ClusterClient, kv_client::KvClient,
-        lease_client::LeaseClient, maintenance_client::MaintenanceClient,
+        AlarmRequest, AlarmType, LeaseGrantRequest, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
+        MemberRemoveRequest, MemberUpdateRequest, RangeRequest, StatusRequest, alarm_request::AlarmAction,
+        cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
+        maintenance_client::MaintenanceClient,
     },
 };
+use std::sync::atomic::Ordering;
 use tonic::{Status, transport::Channel};
 
 const UNKNOWN_ID: u64 = 0xdead;
@@ -173,4 +176,19 @@ async fn learner_serves_only_serializable_reads_and_status() {
         .unwrap()
         .into_inner();
     assert!(status.is_learner);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_without_a_quorum_does_not_queue_the_clearing_of_an_alarm() {
+    let served = Served::start();
+    let mut client = MaintenanceClient::new(served.channel.clone());
+    let request = |action: AlarmAction| AlarmRequest {
+        action: action.into(),
+        member_id: 0,
+        alarm: AlarmType::Corrupt.into(),
+    };
+    client.alarm(request(AlarmAction::Activate)).await.unwrap();
+    served.fake.read_index_times_out.store(true, Ordering::SeqCst);
+    assert!(client.alarm(request(AlarmAction::Deactivate)).await.is_err());
+    assert_eq!(served.fake.view().alarms().len(), 1);
 }

@@ -79,3 +79,19 @@ async fn snapshot_fails_if_member_cannot_catch_up_with_its_leader() {
     let mut stream = pieces(&served).await;
     assert_eq!(refusal(stream.message().await.map(drop)), row(&Error::Timeout));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_that_requires_a_leader_is_never_taken_from_unconfirmed_state() {
+    let served = Served::start();
+    served.fake.read_index_times_out.store(true, Ordering::SeqCst);
+    served.fake.leader.send_replace(0);
+    assert!(pieces(&served).await.message().await.unwrap().is_some());
+    let mut request = tonic::Request::new(SnapshotRequest {});
+    request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    let mut client = MaintenanceClient::new(served.channel.clone());
+    assert!(
+        async { client.snapshot(request).await?.into_inner().message().await }
+            .await
+            .is_err()
+    );
+}
