@@ -13,7 +13,7 @@ use crate::{
 };
 
 fn history(endpoint: &Endpoint) -> HistoryClient<Wire> {
-    HistoryClient::new(endpoint.wire.clone())
+    HistoryClient::new(endpoint.wire.clone()).max_decoding_message_size(usize::MAX)
 }
 
 impl Client {

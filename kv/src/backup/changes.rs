@@ -198,6 +198,12 @@ fn replay<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry, last_rev
         return Err(damaged(first));
     }
     follow::replay(writer, entry, last_revision, &mut Vec::new()).map_err(|_| damaged(first))?;
+    if entry
+        .place
+        .is_some_and(|place| writer.revision() != place.revision.min(last_revision))
+    {
+        return Err(damaged(first));
+    }
     if is_whole {
         follow::replay_users(writer, entry).map_err(|_| damaged(first))?;
         for request in entry.journal.iter().flat_map(|journal| &journal.alarms) {

@@ -16,7 +16,7 @@ use crate::{
         event_cache::{Change, Segment},
     },
     mutants,
-    read::{range::Reserve, view::View},
+    read::view::View,
 };
 use bytes::Bytes;
 use proto::{Error, KeyRange};
@@ -26,8 +26,9 @@ use std::{borrow::Borrow, sync::Arc};
 const PAGE_SEGMENTS_MAX: usize = 1024;
 /// Maximum number of events scanned for one page, including events outside the watched range.
 const PAGE_EVENTS_MAX: usize = 64 * 1024;
-/// Maximum size of a page from [`View::events_in_memory`]. It fits the largest put with its previous value.
-const UNMETERED_PAGE_BYTES_MAX: usize = 4 << 20;
+/// Maximum bytes by which the last revision takes a page from [`View::events_in_memory`] over its size. The largest put
+/// fits with its previous value.
+const IN_MEMORY_EXCESS_BYTES_MAX: usize = 4 << 20;
 
 /// The events of consecutive revisions.
 #[derive(Clone, Debug, Default)]
@@ -45,22 +46,24 @@ pub struct Compacted {
     pub compact_revision: i64,
 }
 
-/// A page being filled.
+/// A function that takes the events of a page in order. An error ends the read.
+type Visit<'a> = &'a mut dyn FnMut(Event) -> Result<(), Error>;
+
+/// A page being read.
 struct PageBuilder<'a> {
-    page: EventsPage,
     range: &'a KeyRange,
     bytes: usize,
     bytes_max: usize,
     scanned: usize,
     revision: i64,
-    reserve: Reserve<'a>,
+    visit: Visit<'a>,
 }
 
 /// The reason why a page was not filled.
 enum Unfilled {
     /// The request needs a disk read.
     CacheMiss,
-    /// The page was refused more memory.
+    /// The visitor has refused an event.
     Refused(Error),
 }
 
@@ -74,38 +77,45 @@ impl<E: Engine> View<E> {
         bytes_max: usize,
         prev_kv: PrevKv,
     ) -> Result<EventsPage, Compacted> {
-        self.events_metered(range, from_revision, (bytes_max, prev_kv), &mut |_| Ok(()))
-            .expect("no memory was refused")
+        let mut events = Vec::new();
+        let next = self.visit_events(range, from_revision, (bytes_max, prev_kv), &mut |event| {
+            events.push(event);
+            Ok(())
+        });
+        let next_revision = next.expect("the visitor takes every event")?;
+        Ok(EventsPage { events, next_revision })
     }
 
-    /// Returns a page like [`Self::events`], within the memory that `reserve` grants. One revision can be of any size.
-    pub fn events_metered(
+    /// Reads a page like [`Self::events`], and returns its `next_revision`. The events go to `visit` instead of a list,
+    /// because one revision can be of any size. They are invalid if the result is [`Compacted`].
+    pub fn visit_events(
         &self,
         range: &KeyRange,
         from_revision: i64,
         (bytes_max, prev_kv): (usize, PrevKv),
-        reserve: Reserve<'_>,
-    ) -> Result<Result<EventsPage, Compacted>, Error> {
-        let builder = PageBuilder::new(range, from_revision, bytes_max, &mut *reserve);
+        visit: Visit<'_>,
+    ) -> Result<Result<i64, Compacted>, Error> {
+        let builder = PageBuilder::new(range, from_revision, bytes_max, &mut *visit);
         let read = |key: &[u8]| Ok(self.snapshot.get(Family::Ev, key));
         let page = match self.recent_events(builder, prev_kv, read) {
+            // `read` never misses, so no event has been visited yet.
             Err(Unfilled::CacheMiss) => {
-                self.stored_events(PageBuilder::new(range, from_revision, bytes_max, reserve), prev_kv)
+                self.stored_events(PageBuilder::new(range, from_revision, bytes_max, visit), prev_kv)
             }
             page => page,
         };
-        page.map_err(|unfilled| match unfilled {
-            Unfilled::Refused(error) => error,
-            Unfilled::CacheMiss => unreachable!("a scan needs no cache"),
-        })
+        match page {
+            Ok(page) => Ok(page),
+            Err(Unfilled::Refused(error)) => match self.check_not_compacted(from_revision, None) {
+                Ok(()) => Err(error),
+                Err(compacted) => Ok(Err(compacted)),
+            },
+            Err(Unfilled::CacheMiss) => unreachable!("a scan needs no cache"),
+        }
     }
 
     /// Fills a page from a scan of `ev`.
-    fn stored_events(
-        &self,
-        builder: PageBuilder<'_>,
-        prev_kv: PrevKv,
-    ) -> Result<Result<EventsPage, Compacted>, Unfilled> {
+    fn stored_events(&self, builder: PageBuilder<'_>, prev_kv: PrevKv) -> Result<Result<i64, Compacted>, Unfilled> {
         let from_revision = builder.revision;
         let from = layout::revision_key(from_revision);
         let end = layout::revision_key(self.revision() + 1);
@@ -153,7 +163,7 @@ impl<E: Engine> View<E> {
     }
 
     /// Returns a page like [`Self::events`] using only data in memory. Returns `None` if a disk read would be needed,
-    /// or if the page is so large that it must be metered.
+    /// or if the page is very large.
     pub fn events_in_memory(
         &self,
         range: &KeyRange,
@@ -161,16 +171,22 @@ impl<E: Engine> View<E> {
         bytes_max: usize,
         prev_kv: PrevKv,
     ) -> Option<Result<EventsPage, Compacted>> {
-        let mut reserve = |bytes| match bytes {
-            ..=UNMETERED_PAGE_BYTES_MAX => Ok(()),
-            _ => Err(Error::RequestTooManyRequests),
+        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut collect = |event: Event| {
+            bytes += event.bytes();
+            events.push(event);
+            match bytes.saturating_sub(bytes_max) {
+                ..=IN_MEMORY_EXCESS_BYTES_MAX => Ok(()),
+                _ => Err(Error::RequestTooManyRequests),
+            }
         };
-        let builder = PageBuilder::new(range, from_revision, bytes_max, &mut reserve);
+        let builder = PageBuilder::new(range, from_revision, bytes_max, &mut collect);
         let read = |key: &[u8]| match self.snapshot.get_cached(Family::Ev, key) {
             Cached::Hit(row) => Ok(row),
             Cached::Miss => Err(Unfilled::CacheMiss),
         };
-        self.recent_events(builder, prev_kv, read).ok()
+        let next = self.recent_events(builder, prev_kv, read).ok()?;
+        Some(next.map(|next_revision| EventsPage { events, next_revision }))
     }
 
     /// Calls `see` with the key and revision of each change at or after `from_revision`. Returns false without calling
@@ -204,7 +220,7 @@ impl<E: Engine> View<E> {
         builder: PageBuilder<'_>,
         prev_kv: PrevKv,
         read: impl Fn(&[u8]) -> Result<Option<Bytes>, Unfilled>,
-    ) -> Result<Result<EventsPage, Compacted>, Unfilled> {
+    ) -> Result<Result<i64, Compacted>, Unfilled> {
         let from_revision = builder.revision;
         if from_revision < self.compact_revision() {
             return Ok(Err(Compacted {
@@ -212,7 +228,7 @@ impl<E: Engine> View<E> {
             }));
         }
         if from_revision > self.revision() {
-            return Ok(Ok(builder.page));
+            return Ok(Ok(from_revision));
         }
         let segments = self
             .segments(from_revision, PAGE_SEGMENTS_MAX)
@@ -286,49 +302,41 @@ impl<E: Engine> View<E> {
 }
 
 impl<'a> PageBuilder<'a> {
-    fn new(range: &'a KeyRange, from_revision: i64, bytes_max: usize, reserve: Reserve<'a>) -> Self {
-        let page = EventsPage {
-            events: Vec::new(),
-            next_revision: from_revision,
-        };
+    fn new(range: &'a KeyRange, from_revision: i64, bytes_max: usize, visit: Visit<'a>) -> Self {
         Self {
-            page,
             range,
             bytes: 0,
             bytes_max,
             scanned: 0,
             revision: from_revision,
-            reserve,
+            visit,
         }
     }
 
-    /// Fills the page from `changes`, which end at revision `last`. The page always covers at least one revision. Only
-    /// changes to keys in the range are decoded.
+    /// Fills the page from `changes`, which end at revision `last`, and returns the next revision. The page always covers
+    /// at least one revision. Only changes to keys in the range are decoded.
     fn fill(
         mut self,
         changes: impl Iterator<Item = impl Borrow<Change>>,
         scanned_max: usize,
         last: i64,
         mut event: impl FnMut(&Change) -> Result<Event, Unfilled>,
-    ) -> Result<EventsPage, Unfilled> {
+    ) -> Result<i64, Unfilled> {
         for change in changes {
             let change = change.borrow();
             let revision = change.at.main;
             let is_full = self.bytes >= self.bytes_max || self.scanned >= scanned_max;
             if revision != self.revision && is_full {
-                self.page.next_revision = if mutants::is("watch-drops") { last + 1 } else { revision };
-                return Ok(self.page);
+                return Ok(if mutants::is("watch-drops") { last + 1 } else { revision });
             }
             self.revision = revision;
             self.scanned += 1;
             if self.range.contains(EventRef::read(&change.row).key) {
                 let event = event(change)?;
                 self.bytes += event.bytes();
-                (self.reserve)(self.bytes).map_err(Unfilled::Refused)?;
-                self.page.events.push(event);
+                (self.visit)(event).map_err(Unfilled::Refused)?;
             }
         }
-        self.page.next_revision = last + 1;
-        Ok(self.page)
+        Ok(last + 1)
     }
 }

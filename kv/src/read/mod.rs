@@ -9,6 +9,7 @@
 //! | `range_size` | computes a response's size without building it |
 //! | `count_index` | counts the keys of a range without scanning all of them |
 //! | `events` | reads pages of events for watches |
+//! | `leases` | reads leases and their keys |
 //! | `shared` | the caches and the count index that the store shares with its views |
 //! | `key_value_ref` | encodes a stored row as a protobuf `KeyValue` without allocating |
 //!
@@ -18,6 +19,7 @@ pub(crate) mod count_index;
 pub(crate) mod encoded_range;
 pub(crate) mod events;
 pub(crate) mod key_value_ref;
+mod leases;
 pub(crate) mod range;
 pub(crate) mod range_chunks;
 pub(crate) mod range_size;

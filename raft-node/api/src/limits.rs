@@ -28,6 +28,8 @@ pub const WATCH_PAGE_BYTES: usize = 16 << 10;
 /// Size of a page of events that one watch reads from disk. Larger than `WATCH_PAGE_BYTES`, because each disk read
 /// costs a handoff to the blocking pool. The pool's size limits how many such pages are read concurrently.
 pub const WATCH_CATCH_UP_BYTES: usize = 128 << 10;
+/// Memory of an encoded event without its bytes: its allocations, and its entries in a page and in the cache.
+pub const ENCODED_EVENT_OVERHEAD_BYTES: usize = 128;
 /// Maximum pages that a watch stream reads per event-loop iteration, so that the client's next request waits at most a
 /// few hundred microseconds.
 pub const WATCH_PAGES_PER_ITERATION: usize = 128;
@@ -61,7 +63,7 @@ pub const METRICS_CONNECTIONS_MAX: usize = 64;
 /// Maximum concurrent HTTP/2 requests on such a connection, each of which may hold an unread page.
 pub const METRICS_STREAMS_MAX: u32 = 4;
 /// Maximum connections that are kept for probes, logins and refusals while all others are taken. A probe fails only if
-/// this many connections arrive before its response.
+/// this many connections arrive from its own host, or from as many hosts, before its response.
 pub const GUEST_CONNECTIONS_MAX: usize = 256;
 /// Time without requests after which a new connection may replace an existing one of any user.
 pub const IDLE_CONNECTION_AGE_MIN: Duration = Duration::from_secs(5);

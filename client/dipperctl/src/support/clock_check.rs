@@ -10,7 +10,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use dipper_client::{
-    Client, Error, ServerError,
+    Client, Code, Error, ServerError,
     history::{RangeHistoryRequest, RevisionAtResponse},
 };
 
@@ -77,6 +77,19 @@ async fn scan(
             // A compaction has overtaken the scan.
             Err(error) if error.row() == Some(&ServerError::Compacted) && request.from_revision > 0 => {
                 request.from_revision = 0;
+                continue;
+            }
+            // The page begins with a revision that is too large for one response. The others are enough of a sample.
+            Err(
+                error @ Error::Server {
+                    code: Code::ResourceExhausted,
+                    ..
+                },
+            ) if error.row().is_none() => {
+                if !(1..found.revision).contains(&request.from_revision) {
+                    break;
+                }
+                request.from_revision += 1;
                 continue;
             }
             result => result?,

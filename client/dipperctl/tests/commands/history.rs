@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::members::{DIPPERCTL, one};
+use super::members::{DIPPERCTL, dipperctl, one, start_member};
 
 fn run(endpoint: &str, args: &[&str]) -> String {
     let output = Command::new(DIPPERCTL)
@@ -84,4 +84,24 @@ async fn history_shows_authors_diffs_and_past_values() {
     assert!(future.contains("is in the future"), "{future}");
     assert_eq!(by_root(&["get", "app/other", "--at", "-0s"]), "app/other\n1\n");
     assert!(run(&["history", "app/size"]).contains("user name is empty"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn time_is_resolved_after_a_delete_that_is_too_large_for_a_response() {
+    let (server, client) = start_member(&["--memory-budget=32MiB"]);
+    // The first delete exceeds tonic's default message size, and the second the member's limit.
+    for keys in [6, 10] {
+        for key in 0..keys {
+            client.put(format!("a/{key}"), vec![0; 1 << 20]).await.unwrap();
+        }
+        client.delete("a/").prefix().await.unwrap();
+    }
+    for _ in 0..3 {
+        client.put("z", "found").await.unwrap();
+    }
+    let now = doctor::unix_ms() + 1;
+    tokio::time::sleep(std::time::Duration::from_millis(30)).await;
+    client.put("z", "later").await.unwrap();
+    let at = format!("--at=@{}.{:03}", now / 1000, now % 1000);
+    assert!(dipperctl(&["--endpoints", server.client_url(0), "get", "z", &at]).contains("found"));
 }

@@ -15,31 +15,43 @@ use host::memory::MemoryBudget;
 
 use crate::limits::{CONNECTION_ALLOWANCE_BYTES, OWNER_SHARE_RATIO};
 
-/// The purpose of some memory. Each has its own pool, so a client with too many watches can still send requests.
+/// The purpose of some memory. Watches have their own pool, so a client with too many can still send requests.
 #[derive(Clone, Copy)]
 pub(crate) enum Use {
-    /// Open requests and streams.
+    /// Open requests that end soon. Their pool is a quarter larger for them, so that they pass a full set of streams.
     Requests,
+    /// Open streams and waits for a lock, which share that pool.
+    Streams,
     Watches,
     /// Unsent frames, which cannot be refused. They count against their owner's requests, and against no one else's.
     Frames,
 }
 
-const USES: [Use; 3] = [Use::Requests, Use::Watches, Use::Frames];
-const REQUESTS: usize = Use::Requests as usize;
-const FRAMES: usize = Use::Frames as usize;
+const REQUESTS: usize = 0;
+const WATCHES: usize = 1;
+const FRAMES: usize = 2;
 
-/// The bytes that the connections of one user or host have drawn, by [`Use`].
+impl Use {
+    fn pool(self) -> usize {
+        match self {
+            Self::Requests | Self::Streams => REQUESTS,
+            Self::Watches => WATCHES,
+            Self::Frames => FRAMES,
+        }
+    }
+}
+
+/// The bytes that the connections of one user or host have drawn, by pool.
 #[derive(Default)]
 pub(super) struct Owner([AtomicUsize; 3]);
 
-/// The size of each pool and the bytes drawn from it, by [`Use`].
+/// The size of each pool and the bytes drawn from it.
 pub(super) struct Pools {
     sizes: [usize; 3],
     drawn: [AtomicUsize; 3],
 }
 
-/// The bytes that one connection holds, by [`Use`].
+/// The bytes that one connection holds, by pool.
 pub(super) struct Account {
     owner: Arc<Owner>,
     held: [usize; 3],
@@ -86,12 +98,13 @@ impl Account {
     }
 
     pub fn may_add(&self, pools: &Pools, used_for: Use, bytes: usize) -> bool {
-        let pool = used_for as usize;
+        let pool = used_for.pool();
+        let size = pools.sizes[pool] + usize::from(matches!(used_for, Use::Requests)) * pools.sizes[pool] / 4;
         let more = self.drawn_at(self.held[pool] + bytes) - self.drawn_at(self.held[pool]);
         let is_request = pool == REQUESTS;
         let is_within_share = || {
             let unsent = usize::from(is_request) * self.owner.0[FRAMES].load(Relaxed);
-            let free = pools.sizes[pool].saturating_sub(pools.drawn[pool].load(Relaxed) + unsent + more);
+            let free = size.saturating_sub(pools.drawn[pool].load(Relaxed) + unsent + more);
             self.owner.0[pool].load(Relaxed) + unsent + more <= OWNER_SHARE_RATIO * free
         };
         // A client that reads no responses would otherwise never draw on the pool for its requests.
@@ -101,7 +114,7 @@ impl Account {
 
     /// Adds `bytes`, and returns whether that drew on the pool.
     pub fn add(&mut self, pools: &Pools, used_for: Use, bytes: usize) -> bool {
-        let pool = used_for as usize;
+        let pool = used_for.pool();
         let more = self.drawn_at(self.held[pool] + bytes) - self.drawn_at(self.held[pool]);
         self.held[pool] += bytes;
         if more > 0 {
@@ -112,7 +125,7 @@ impl Account {
     }
 
     pub fn remove(&mut self, pools: &Pools, used_for: Use, bytes: usize) {
-        let pool = used_for as usize;
+        let pool = used_for.pool();
         let less = self.drawn_at(self.held[pool]) - self.drawn_at(self.held[pool] - bytes);
         self.held[pool] -= bytes;
         self.give_back(pools, pool, less);
@@ -120,7 +133,7 @@ impl Account {
 
     /// Moves the account to another owner.
     pub fn transfer(&mut self, owner: Arc<Owner>) {
-        for pool in USES.map(|used_for| used_for as usize) {
+        for pool in [REQUESTS, WATCHES, FRAMES] {
             let drawn = self.drawn_at(self.held[pool]);
             self.owner.0[pool].fetch_sub(drawn, Relaxed);
             owner.0[pool].fetch_add(drawn, Relaxed);
@@ -130,7 +143,7 @@ impl Account {
 
     /// Returns all memory to the pools ahead of its release, so that no further connection is evicted for it.
     pub fn close(&mut self, pools: &Pools) {
-        for pool in USES.map(|used_for| used_for as usize) {
+        for pool in [REQUESTS, WATCHES, FRAMES] {
             self.give_back(pools, pool, self.drawn_at(self.held[pool]));
         }
         self.is_closed = true;

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   accept --> admitted   if there is a free slot
-//!          \-> guest      otherwise; the oldest guest is closed to make room
+//!          \-> guest      otherwise; the host with the most guests loses its oldest
 //!                 |-- probes and logins are served
 //!                 \-- any other RPC --> admitted, in place of an idle connection or one of a larger owner
 //!                                   \-> refused
@@ -15,7 +15,9 @@
 mod memory;
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, HashMap},
+    net::IpAddr,
     sync::{
         Arc, Mutex, MutexGuard, Weak,
         atomic::{AtomicBool, Ordering},
@@ -61,6 +63,7 @@ struct Table {
 pub struct Slot {
     connections: Arc<Connections>,
     number: u64,
+    host: Option<IpAddr>,
     has_owner: AtomicBool,
     is_admitted: AtomicBool,
     state: Mutex<State>,
@@ -114,14 +117,14 @@ impl Connections {
     }
 
     /// Registers an accepted connection. If that evicts a guest, waits until the guest's socket is closed.
-    pub async fn open(self: &Arc<Self>) -> OpenSlot {
+    pub async fn open(self: &Arc<Self>, host: Option<IpAddr>) -> OpenSlot {
         self.make_room();
         let socket = Arc::clone(&self.sockets).acquire_owned().await;
         let mut table = locked(&self.table);
         let rank = table.admitted.len() + table.guests.len();
         let is_admitted = table.admitted.len() < self.admitted_max;
         table.last_number += 1;
-        let slot = Arc::new(self.slot(table.last_number, is_admitted));
+        let slot = Arc::new(self.slot(table.last_number, host, is_admitted));
         let list = if is_admitted {
             &mut table.admitted
         } else {
@@ -137,13 +140,14 @@ impl Connections {
 
     /// Returns a slot that belongs to no connection.
     pub fn placeholder(self: &Arc<Self>) -> Arc<Slot> {
-        Arc::new(self.slot(0, true))
+        Arc::new(self.slot(0, None, true))
     }
 
-    fn slot(self: &Arc<Self>, number: u64, is_admitted: bool) -> Slot {
+    fn slot(self: &Arc<Self>, number: u64, host: Option<IpAddr>, is_admitted: bool) -> Slot {
         Slot {
             connections: Arc::clone(self),
             number,
+            host,
             has_owner: AtomicBool::new(false),
             is_admitted: AtomicBool::new(is_admitted),
             state: Mutex::new(State {
@@ -157,8 +161,15 @@ impl Connections {
 
     fn make_room(&self) {
         let mut table = locked(&self.table);
-        let is_full = table.admitted.len() >= self.admitted_max && table.guests.len() >= self.guests_max;
-        if let Some(oldest) = table.guests.values().next().filter(|_| is_full).cloned() {
+        if table.admitted.len() < self.admitted_max || table.guests.len() < self.guests_max {
+            return;
+        }
+        let mut counts = HashMap::<_, usize>::new();
+        for guest in table.guests.values() {
+            *counts.entry(guest.host).or_default() += 1;
+        }
+        let oldest = table.guests.values().min_by_key(|guest| Reverse(counts[&guest.host]));
+        if let Some(oldest) = oldest.cloned() {
             table.evict(&oldest);
         }
     }

@@ -11,7 +11,7 @@ fn table() -> Arc<Connections> {
 }
 
 fn open(table: &Arc<Connections>, owner: &str) -> OpenSlot {
-    let open = table.open().now_or_never().unwrap();
+    let open = table.open(None).now_or_never().unwrap();
     if !owner.is_empty() {
         open.slot.set_owner(owner.as_bytes());
     }
@@ -36,7 +36,7 @@ fn fill(connection: &OpenSlot, used_for: Use) -> Charge {
 fn new_connection_replaces_the_oldest_guest_once_that_is_closed() {
     let table = table();
     let mut connections: Vec<_> = (0..8).map(|_| open(&table, "a")).collect();
-    let mut next = Box::pin(table.open());
+    let mut next = Box::pin(table.open(None));
     assert!(next.as_mut().now_or_never().is_none());
     assert_eq!(evicted(&connections), [7]);
     connections.pop();
@@ -106,4 +106,13 @@ fn unread_responses_stop_only_their_owners_requests() {
     let _unread: Vec<_> = (0..frames * 3 / 2).map(frame).collect();
     let is_admitted = |at: usize, bytes| connections[at].slot.charge(Use::Requests, bytes).is_ok();
     assert_eq!((is_admitted(0, 1), is_admitted(1, 100 << 10)), (false, true));
+}
+
+#[test]
+fn flood_of_connections_from_one_host_does_not_close_a_probe_from_another() {
+    let table = Connections::for_probes(3);
+    let open = |host: u8| table.open(Some(IpAddr::from([127, 0, 0, host]))).now_or_never();
+    let connections = [1, 2, 2].map(|host| open(host).unwrap());
+    assert!(open(2).is_none());
+    assert_eq!(evicted(&connections), [1]);
 }

@@ -78,7 +78,7 @@ fn check_memory<M: Member>(member: &M, change: &Change) -> Result<(), Error> {
         Change::AddUser(request) => request.encoded_len(),
         Change::AddRole(request) => request.encoded_len(),
         Change::GrantRole(request) => request.encoded_len(),
-        Change::GrantPermission(request) => request.encoded_len(),
+        Change::GrantPermission(request) if !replaces_permission(member, request) => request.encoded_len(),
         Change::ChangePassword(request) if request.hashed_password.len() > HASH_BYTES_MAX => request.encoded_len(),
         _ => return Ok(()),
     };
@@ -91,6 +91,17 @@ fn check_memory<M: Member>(member: &M, change: &Change) -> Result<(), Error> {
          some, or raise the budget of all members",
         bytes_max >> 20
     )))
+}
+
+/// Returns whether a grant only changes the type of an existing permission, which is how access is reduced.
+fn replaces_permission<M: Member>(member: &M, request: &AuthRoleGrantPermissionRequest) -> bool {
+    let existing = member.view().auth().permissions(&request.name).unwrap_or_default();
+    let new = request.perm.as_ref();
+    new.is_some_and(|new| {
+        existing
+            .iter()
+            .any(|old| (&old.key, &old.range_end) == (&new.key, &new.range_end))
+    })
 }
 
 pub async fn auth_enable<M: Member>(

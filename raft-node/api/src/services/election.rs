@@ -15,7 +15,7 @@ use crate::{
         response_header::header,
     },
 };
-use ::kv::{PrevKv, Reserve};
+use ::kv::{Event, PrevKv, Reserve};
 use bytes::Bytes;
 use proto::{
     Error, KeyRange,
@@ -145,7 +145,9 @@ impl<M: Member> Observer<M> {
             view.auth().may_read(&caller.principal, &range)?;
             let (pulled, from) = (Arc::clone(&view), range.clone());
             let read = move |reserve: Reserve<'_>| {
-                pulled.events_metered(&from, next, (RANGE_CHUNK_BYTES, PrevKv::Without), reserve)
+                let page = pulled.events(&from, next, RANGE_CHUNK_BYTES, PrevKv::Without);
+                let events = page.iter().flat_map(|page| &page.events);
+                reserve(events.map(Event::bytes).sum()).map(|()| page)
             };
             let payer = (self.queue.account.clone(), caller.deadline);
             let page;

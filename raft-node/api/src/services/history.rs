@@ -60,7 +60,8 @@ pub(crate) async fn key_history<M: Member>(
         let changes = events.iter().map(|event| change(&view, event)).collect();
         Ok(KeyHistoryResponse { changes, more })
     };
-    call.read(Effort::Scan, read).await
+    let changes = call.read(Effort::Scan, read).await;
+    changes.map_err(|error| explain_size(error, "the values of this key", "read one revision at a time"))
 }
 
 pub(crate) async fn range_history<M: Member>(
@@ -71,22 +72,43 @@ pub(crate) async fn range_history<M: Member>(
     let view = member.read_index(call.caller.deadline).await?;
     let range = KeyRange::new(request.key, request.range_end);
     view.auth().may_read(&call.caller.principal, &range)?;
-    let read = move |reserve: Reserve<'_>| {
-        let from = match request.from_revision {
-            0 => view.compact_revision().max(1),
-            given => given,
-        };
-        let page = view.events_metered(&range, from, (HISTORY_BYTES, PrevKv::With), &mut with_encoding(reserve))?;
-        let page = page.map_err(|_| Error::Compacted)?;
-        Ok(RangeHistoryResponse {
-            changes: page.events.iter().map(|event| change(&view, event)).collect(),
-            next_revision: Some(page.next_revision)
-                .filter(|next| *next <= view.revision())
-                .unwrap_or_default(),
-        })
+    let read = move |reserve: Reserve<'_>| match request.from_revision {
+        0 => page(&view, &range, view.compact_revision().max(1), reserve),
+        from => page(&view, &range, from, reserve),
     };
     let page = call.read(Effort::Scan, read).await;
     page.map_err(|error| explain_size(error, "the changes of one revision", "use a narrower range"))
+}
+
+/// Reads a page of changes. It ends before a revision that is too large, so that only the request for that one fails.
+fn page<E: Engine>(
+    view: &View<E>,
+    range: &KeyRange,
+    from: i64,
+    reserve: Reserve<'_>,
+) -> Result<RangeHistoryResponse, Error> {
+    let (mut changes, mut bytes) = (Vec::new(), 0);
+    // The current revision, and the number of changes and bytes before it.
+    let mut current = (from, 0, 0);
+    let mut reserve = with_encoding(reserve);
+    let next = view.visit_events(range, from, (HISTORY_BYTES, PrevKv::With), &mut |event| {
+        if event.revision != current.0 {
+            current = (event.revision, changes.len(), bytes);
+        }
+        bytes += event.bytes();
+        changes.push(change(view, &event));
+        reserve(bytes)
+    });
+    let next = match next {
+        Err(Error::ResourceExhausted(_)) if current.0 > from => {
+            changes.truncate(current.1);
+            changes.shrink_to_fit();
+            reserve(current.2).map(|()| current.0)?
+        }
+        next => next?.map_err(|_| Error::Compacted)?,
+    };
+    let next_revision = if next <= view.revision() { next } else { 0 };
+    Ok(RangeHistoryResponse { changes, next_revision })
 }
 
 fn change<E: Engine>(view: &View<E>, event: &Event) -> Change {

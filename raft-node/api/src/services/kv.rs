@@ -54,7 +54,7 @@ pub(crate) async fn handle_range<M: Member>(request: Request<M>) -> Result<Respo
     let result = match checked_view(member, &request, &call.caller).await {
         Ok(view) => {
             call.start_range_read();
-            range_encoded(member, view, request, (call.account(), call.caller.deadline)).await
+            range_encoded(member, view, request, &call).await
         }
         Err(error) => Err(error),
     };
@@ -297,7 +297,7 @@ pub(crate) async fn range_charged<M: Member>(
     account: Account,
 ) -> Result<Claimed<RangeResponse>, Error> {
     let view = checked_view(member, &request, caller).await?;
-    let (mut reply, claim) = if let Some(cached) = kv_memory::cached(&view, &request, &account)? {
+    let (mut reply, claim) = if let Some(cached) = kv_memory::cached(&view, &request, || account.clone())? {
         cached
     } else {
         let (payer, effort) = ((account, caller.deadline), Effort::of_range(&request));
@@ -315,13 +315,13 @@ async fn range_encoded<M: Member>(
     member: &M,
     view: Arc<View<M::Engine>>,
     request: RangeRequest,
-    payer: (Account, Instant),
+    call: &Call<'_, M>,
 ) -> Result<Claimed<EncodedRange<M::Engine>>, Error> {
-    if let Some((rest, claim)) = kv_memory::cached(&view, &request, &payer.0)? {
+    if let Some((rest, claim)) = kv_memory::cached(&view, &request, || call.account())? {
         let (pieces, tail) = (Vec::new(), None);
         return Ok((EncodedRange { rest, pieces, tail }, claim));
     }
-    let effort = Effort::of_range(&request);
+    let (payer, effort) = ((call.account(), call.caller.deadline), Effort::of_range(&request));
     metered_read::read(member, payer, effort, move |reserve| {
         view.range_encoded(&request, reserve)
     })

@@ -27,7 +27,7 @@ use crate::{
 pub(super) fn cached<E: Engine>(
     view: &View<E>,
     request: &RangeRequest,
-    account: &Account,
+    account: impl FnOnce() -> Account,
 ) -> Result<Option<Claimed<RangeResponse>>, Error> {
     let Some(reply) = view.range_cached(request).transpose()? else {
         return Ok(None);
@@ -36,7 +36,7 @@ pub(super) fn cached<E: Engine>(
     if bytes <= SMALL_RESPONSE_BYTES {
         return Ok(Some((reply, None)));
     }
-    Ok(account
+    Ok(account()
         .try_hold(bytes, Priority::Normal)
         .ok()
         .map(|claim| (reply, claim)))

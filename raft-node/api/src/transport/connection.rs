@@ -299,7 +299,7 @@ mod tests {
         let (stream, _) = listener.accept().unwrap();
         stream.set_nonblocking(true).unwrap();
         let traffic = Arc::new(Traffic::default());
-        let permit = ConnectionPermit::new(&traffic, Connections::for_probes(1).open().now_or_never().unwrap());
+        let permit = ConnectionPermit::new(&traffic, Connections::for_probes(1).open(None).now_or_never().unwrap());
         (
             client,
             Connection::with_first_bytes_timeout(stream.into(), permit, GracefulShutdown::new().watcher(), timeout)

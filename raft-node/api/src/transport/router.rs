@@ -194,18 +194,17 @@ impl<M: Member> RequestRouter<M> {
         if !slot.has_owner() {
             self.find_owner(request.headers());
         }
-        if !slot.is_admitted() {
-            let rpc = rpc.or_else(|| gateway::rpc_of(path)).or_else(|| console::rpc_of(path));
-            // A client needs a login to claim its user's share of the connections.
-            if rpc.is_some_and(|rpc| rpc != Rpc::Authenticate) {
-                slot.admit(Instant::now())?;
-            }
+        let rpc = rpc.or_else(|| gateway::rpc_of(path)).or_else(|| console::rpc_of(path));
+        // A client needs a login to claim its user's share of the connections.
+        if !slot.is_admitted() && rpc.is_some_and(|rpc| rpc != Rpc::Authenticate) {
+            slot.admit(Instant::now())?;
         }
         let headers = request.headers().iter();
         let headers = headers.map(|(name, value)| HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len());
         let target_bytes = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
         let bytes = OPEN_REQUEST_BYTES + target_bytes + headers.sum::<usize>();
-        slot.charge(Use::Requests, bytes)
+        let is_lasting = rpc.is_some_and(|rpc| matches!(rpc, Rpc::Lock | Rpc::Campaign) || rpc.has_response_stream());
+        slot.charge(if is_lasting { Use::Streams } else { Use::Requests }, bytes)
     }
 
     /// Assigns the connection to its user, or to its host while authentication is disabled.

@@ -325,7 +325,8 @@ impl Dispatcher {
     /// Passes a connection to a worker, after its TLS handshake if it needs one.
     async fn hand_over(&self, stream: io::Result<StdTcpStream>, acceptor: &Acceptor, worker: usize) {
         let Ok(stream) = stream else { return };
-        let permit = ConnectionPermit::new(&self.traffic, self.connections.open().await);
+        let host = stream.peer_addr().ok().map(|address| address.ip());
+        let permit = ConnectionPermit::new(&self.traffic, self.connections.open(host).await);
         let worker = &self.workers[worker];
         if acceptor.is_plain() {
             return drop(worker.send((Accepted::plain(stream.into()), permit)).await);

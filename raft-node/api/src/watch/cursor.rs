@@ -8,10 +8,10 @@ use super::{
     events_response::{EventsResponse, Outbox},
     index::{Registration, Stream, Watchers},
 };
-use crate::limits::WATCH_BYTES;
-use kv::{Event, EventsPage, PrevKv};
+use crate::limits::{ENCODED_EVENT_OVERHEAD_BYTES, WATCH_BYTES, WATCH_CATCH_UP_BYTES};
+use kv::{Compacted, Event, EventsPage, PrevKv, Reserve, View, engine::Engine};
 use proto::{
-    KeyRange,
+    Error, KeyRange,
     etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse, watch_create_request::FilterType},
 };
 use std::sync::Arc;
@@ -87,17 +87,42 @@ impl EventOptions {
 
     /// Filters and encodes a page that was read from a view at `revision`.
     pub fn encode(self, page: &EventsPage, revision: i64, encodings: &Encodings) -> EncodedPage {
-        let wanted = |event: &&Event| {
-            if event.record.is_some() {
-                self.puts
-            } else {
-                self.deletes
-            }
-        };
         EncodedPage {
-            events: encodings.of(page.events.iter().filter(wanted), self.prev_kv),
+            events: encodings.of(page.events.iter().filter(|event| self.wants(event)), self.prev_kv),
             next_revision: page.next_revision,
             revision,
+        }
+    }
+
+    /// Reads, filters and encodes a page within the memory that `reserve` grants. May read the disk.
+    pub(crate) fn read<E: Engine>(
+        self,
+        view: &View<E>,
+        (range, from): (&KeyRange, i64),
+        encodings: &Encodings,
+        reserve: Reserve<'_>,
+    ) -> Result<Result<EncodedPage, Compacted>, Error> {
+        let (mut events, mut bytes) = (Vec::new(), 0);
+        let next = view.visit_events(range, from, (WATCH_CATCH_UP_BYTES, self.prev_kv), &mut |event| {
+            if self.wants(&event) {
+                let encoded = encodings.of_one(&event, self.prev_kv);
+                bytes += ENCODED_EVENT_OVERHEAD_BYTES + encoded.bytes().len();
+                events.push(encoded);
+            }
+            reserve(bytes)
+        })?;
+        Ok(next.map(|next_revision| EncodedPage {
+            events: events.into(),
+            next_revision,
+            revision: view.revision(),
+        }))
+    }
+
+    fn wants(self, event: &Event) -> bool {
+        if event.record.is_some() {
+            self.puts
+        } else {
+            self.deletes
         }
     }
 }

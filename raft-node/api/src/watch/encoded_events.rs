@@ -117,6 +117,13 @@ impl Encodings {
             .collect()
     }
 
+    /// Returns the encoding of one event, like [`Self::of`].
+    pub fn of_one(&self, event: &Event, prev_kv: PrevKv) -> Arc<Encoded> {
+        let cache = self.cache.lock();
+        let mut cache = cache.expect("a panic aborts, so the lock is never poisoned");
+        cache.encoding(event, prev_kv, &self.alive_bytes)
+    }
+
     /// Returns whether the events that streams have not sent yet exceed their share of `memory`.
     pub fn is_full(&self, memory: MemoryBudget) -> bool {
         self.alive_bytes.load(Ordering::Relaxed) > WATCH_RECENT_BYTES + memory.watch_bytes() / 2

@@ -141,9 +141,9 @@ impl<M: Member> Session<M> {
         let stream = Arc::new(Stream::on_this_runtime(context.client));
         let number = context.member.watchers().streams();
         let progress = Progress::new(context.member.limits().progress_interval, number);
-        let (encodings, budget) = (context.member.watchers().encodings(), context.member.limits().memory);
+        let (encodings, limits) = (context.member.watchers().encodings(), context.member.limits());
         Self {
-            page_memory: PageMemory::new(context.account(&auth.user()), Arc::clone(encodings), budget),
+            page_memory: PageMemory::new(context.account(&auth.user()), Arc::clone(encodings), limits),
             lacking: None,
             memory: context.connection.empty_charge(Use::Watches),
             context,

@@ -12,7 +12,8 @@ use proto::{
         AuthRoleAddRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
         DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
         WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, auth_client::AuthClient,
-        kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
+        kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient, watch_create_request::FilterType,
+        watch_request::RequestUnion,
     },
     history::{RangeHistoryRequest, history_client::HistoryClient},
     node::{Command, command::Op},
@@ -22,7 +23,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
-use crate::fake::{Served, get, limits, refusal, row};
+use crate::fake::{Served, get, limits, put, refusal, row};
 
 const MEMORY: MemoryBudget = MemoryBudget::MIN;
 
@@ -98,6 +99,11 @@ async fn streams_are_limited_by_their_memory_and_other_connections_are_still_ser
     };
     assert_eq!(refused, row(&Error::RequestTooManyRequests));
     assert!(streams.len() * HEADER_BYTES > MEMORY.open_request_bytes() / 2);
+    // The same connection can still send a request that ends soon, such as the `Unlock` that its waiters need.
+    let mut request = Request::new(get("k"));
+    let padding = "x".repeat(HEADER_BYTES + 1_000).parse().unwrap();
+    request.metadata_mut().insert("padding", padding);
+    KvClient::new(served.channel.clone()).range(request).await.unwrap();
     KvClient::new(served.another_channel()).range(get("k")).await.unwrap();
 }
 
@@ -141,7 +147,7 @@ fn fill(served: &Served, key_bytes: usize, value_bytes: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn revision_beyond_the_response_limit_ends_only_the_watches_that_need_all_of_it() {
     let served = start();
-    fill(&served, 1, 1 << 20);
+    fill(&served, 1, 5 << 19);
     let delete = Op::DeleteRange(DeleteRangeRequest {
         key: "a".into(),
         range_end: "z".into(),
@@ -152,7 +158,7 @@ async fn revision_beyond_the_response_limit_ends_only_the_watches_that_need_all_
     let mut client = WatchClient::new(served.channel.clone()).max_decoding_message_size(usize::MAX);
     let responses = client.watch(ReceiverStream::new(receiver)).await.unwrap();
     let mut watch = (requests, responses.into_inner());
-    for (range_end, prev_kv, events) in [("z", true, 0), ("g", true, 6), ("z", false, 12)] {
+    for (range_end, prev_kv, events) in [("z", true, 0), ("j", true, 9), ("z", false, 12)] {
         let create = RequestUnion::CreateRequest(WatchCreateRequest {
             key: "a".into(),
             range_end: range_end.into(),
@@ -165,12 +171,42 @@ async fn revision_beyond_the_response_limit_ends_only_the_watches_that_need_all_
         assert_eq!((response.events.len(), response.canceled), (events, events == 0));
         assert_eq!(response.cancel_reason.contains("at or after 14"), events == 0);
     }
-    let history = RangeHistoryRequest {
+    let no_deletes = RequestUnion::CreateRequest(WatchCreateRequest {
         key: "a".into(),
         range_end: "z".into(),
-        from_revision: 14,
+        start_revision: 14,
+        prev_kv: true,
+        filters: vec![FilterType::Nodelete.into()],
+        ..WatchCreateRequest::default()
+    });
+    assert!(send(&mut watch, no_deletes).await.created);
+    served.fake.apply(Command::from(Op::Put(put("y", "1")))).unwrap();
+    for _ in 0..2 {
+        assert_eq!(watch.1.message().await.unwrap().unwrap().events.len(), 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn history_ends_its_page_before_a_revision_beyond_the_response_limit() {
+    let served = start();
+    fill(&served, 1, 1 << 20);
+    let delete = DeleteRangeRequest {
+        key: "a".into(),
+        range_end: "z".into(),
+        prev_kv: false,
     };
-    let (code, text) = refusal(HistoryClient::new(served.channel.clone()).range_history(history).await);
+    for op in [Op::Put(put("y", "1")), Op::DeleteRange(delete)] {
+        served.fake.apply(Command::from(op)).unwrap();
+    }
+    let mut client = HistoryClient::new(served.channel.clone());
+    let request = |from_revision| RangeHistoryRequest {
+        key: "a".into(),
+        range_end: "z".into(),
+        from_revision,
+    };
+    let page = client.range_history(request(14)).await.unwrap().into_inner();
+    assert_eq!((page.changes.len(), page.next_revision), (1, 15));
+    let (code, text) = refusal(client.range_history(request(15)).await);
     assert!(
         code == Code::ResourceExhausted && text.contains("narrower range"),
         "{text}"

@@ -57,6 +57,11 @@ impl MemoryBudget {
         self.0 / 2
     }
 
+    /// Returns the maximum memory of the events that one revision has for a watch.
+    pub fn revision_bytes(self) -> usize {
+        self.0 / 4 * 3
+    }
+
     /// Returns the size of the buffers of responses that are encoded while they are sent.
     pub fn response_bytes(self) -> usize {
         (self.0 / 16).min(512 << 20)

@@ -10,7 +10,8 @@ use host::memory::MemoryBudget;
 use tokio::time::Instant;
 
 use crate::{
-    limits::{STALL_TIMEOUT, WATCH_UNCLAIMED_BYTES_MAX},
+    limits::{GRPC_OVERHEAD_BYTES, STALL_TIMEOUT, WATCH_UNCLAIMED_BYTES_MAX},
+    member::Limits,
     rpc::admission::{Account, Claim, Kind, Priority},
     watch::{EncodedPage, Encodings},
 };
@@ -27,10 +28,15 @@ pub(super) struct PageMemory {
 pub(super) struct Lacking(usize);
 
 impl PageMemory {
-    pub fn new(mut account: Account, encodings: Arc<Encodings>, budget: MemoryBudget) -> Self {
+    pub fn new(mut account: Account, encodings: Arc<Encodings>, limits: &Limits) -> Self {
         account.uncharged_bytes = WATCH_UNCLAIMED_BYTES_MAX;
-        // A watch cannot ask for part of a revision, so the fixed limit on the size of a range does not apply.
-        account.response_bytes_max = account.response_bytes_max.max(budget.built_response_bytes());
+        // A watch cannot ask for part of a revision, and any value that can be written may come with its previous one.
+        let budget = limits.memory;
+        let pair_bytes = limits
+            .max_request_bytes
+            .saturating_add(GRPC_OVERHEAD_BYTES)
+            .saturating_mul(2);
+        account.response_bytes_max = budget.revision_bytes().max(pair_bytes);
         Self {
             reserved: account.claim(Kind::Responses),
             encodings,

@@ -8,14 +8,11 @@ use tokio::time::{Instant, sleep};
 
 use super::{Session, page_memory::Lacking};
 use crate::{
-    limits::{
-        BLOCKING_RETRY, GRPC_OVERHEAD_BYTES, STALL_TIMEOUT, WATCH_CATCH_UP_BYTES, WATCH_PAGE_BYTES,
-        WATCH_PAGES_PER_ITERATION,
-    },
+    limits::{BLOCKING_RETRY, GRPC_OVERHEAD_BYTES, STALL_TIMEOUT, WATCH_PAGE_BYTES, WATCH_PAGES_PER_ITERATION},
     member::Member,
     rpc::{
         admission::Claim,
-        metered_read::{self, Effort, explain_size, with_encoding},
+        metered_read::{self, Effort, explain_size},
         response_header::header,
     },
     watch::{Cursor, EncodedPage, Encodings, EventOptions},
@@ -65,12 +62,8 @@ impl<M: Member> Session<M> {
         let encodings = Arc::clone(self.context.member.watchers().encodings());
         // Encode on the blocking pool too. If the stream is slow to collect the result, the result then holds shared
         // encodings instead of a private copy of the events.
-        let (from, size) = (key.from, (WATCH_CATCH_UP_BYTES, key.event_options.prev_kv()));
-        let read = move |reserve: Reserve<'_>| {
-            let page = view.events_metered(&key.range, from, size, &mut with_encoding(&mut *reserve))?;
-            let page = page.map(|page| key.event_options.encode(&page, view.revision(), &encodings));
-            reserve(page.as_ref().map_or(0, EncodedPage::bytes)).map(|()| page)
-        };
+        let from = key.from;
+        let read = move |reserve: Reserve<'_>| key.event_options.read(&view, (&key.range, from), &encodings, reserve);
         self.page_memory.release();
         // The wait is short, because the stream handles no request meanwhile.
         let payer = (self.page_memory.account(), Instant::now() + STALL_TIMEOUT / 2);

@@ -40,11 +40,11 @@ pub async fn serve_metrics(listener: Listener, routes: Router, stop: impl Future
             accepted = socket.accept() => accepted,
             () = &mut stop => break,
         };
-        let Ok((stream, _)) = accepted else {
+        let Ok((stream, client)) = accepted else {
             sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        let open = connections.open().await;
+        let open = connections.open(Some(client.ip())).await;
         let served = serve(stream, acceptor.clone(), routes.clone(), shutdown.watcher());
         while tasks.try_join_next().is_some() {}
         tasks.spawn(async move {

@@ -1,0 +1,68 @@
+//! Reads leases and the keys that are attached to them.
+
+use bytes::Bytes;
+use proto::Error;
+
+use crate::{
+    auth::{self, KeyRanges},
+    engine::{Engine, Family, Rows},
+    format::layout,
+    read::{
+        range::Reserve,
+        view::{LeaseRow, View, lease_rows},
+    },
+};
+
+impl<E: Engine> View<E> {
+    /// Returns the IDs of all leases, in order. May read the disk.
+    pub fn leases(&self) -> Vec<i64> {
+        self.lease_rows().into_iter().map(|lease| lease.id).collect()
+    }
+
+    /// Returns all leases, ordered by ID. May read the disk.
+    pub fn lease_rows(&self) -> Vec<LeaseRow> {
+        lease_rows(&self.snapshot)
+    }
+
+    /// Returns one lease. May read the disk.
+    pub fn lease(&self, id: i64) -> Option<LeaseRow> {
+        let row = self.snapshot.get(Family::Meta, &layout::lease(id))?;
+        Some(LeaseRow {
+            id,
+            ttl: layout::number_at(&row, 0),
+        })
+    }
+
+    /// Returns the keys attached to a lease, in order. May read the disk.
+    pub fn lease_keys(&self, id: i64) -> Vec<Bytes> {
+        self.lease_keys_metered(id, &mut |_| Ok(()))
+            .expect("no memory was refused")
+    }
+
+    /// Returns the keys of a lease like [`View::lease_keys`], within the memory that `reserve` grants.
+    pub fn lease_keys_metered(&self, id: i64, reserve: Reserve<'_>) -> Result<Vec<Bytes>, Error> {
+        let prefix = layout::lease_keys(id);
+        let end = layout::prefix_end(&prefix);
+        let rows = self.snapshot.scan(Family::Meta, &prefix, Some(&end));
+        let mut bytes = 0;
+        rows.map(|(row, _)| {
+            bytes += size_of::<Bytes>() + row.len();
+            reserve(bytes).map(|()| row.slice(layout::LEASE_KEY_PREFIX_BYTES..))
+        })
+        .collect()
+    }
+
+    /// Returns whether all keys attached to a lease are in `ranges`. May read the disk.
+    pub fn is_attached_within(&self, lease: i64, ranges: &KeyRanges) -> bool {
+        auth::is_attached_within(&self.snapshot, lease, ranges)
+    }
+
+    /// Returns whether every key that has a lease is in `ranges`. May read the disk.
+    pub fn are_attached_within(&self, ranges: &KeyRanges) -> bool {
+        let rows = self
+            .snapshot
+            .scan(Family::Meta, &[layout::LEASE_KEY], Some(&[layout::LEASE_KEY + 1]));
+        rows.map(|(row, _)| row)
+            .all(|row| ranges.contains(&row[layout::LEASE_KEY_PREFIX_BYTES..]))
+    }
+}
