@@ -1317,8 +1317,8 @@ fn leaderless_member_rejects_writes_once_its_queue_is_full() {
     assert_is(call!(rpc, kv.range(required)), &Error::NoLeader);
     assert_is(rpc.get(b"a"), &Error::NoLeader);
 
-    // Up to 64 MiB of writes wait for a leader, and the rest are rejected immediately. Send only a few at a time,
-    // because requests in transit also use memory.
+    // Up to 64 MiB of writes, and 8 MiB more per client, wait for a leader. The rest are rejected immediately. Send only
+    // a few at a time, because requests in transit also use memory.
     let before = resident_bytes(cluster.pid(alone));
     let value = bytes::Bytes::from(noise(1, 1 << 20));
     let mut writes = Vec::new();
@@ -1355,7 +1355,7 @@ fn leaderless_member_rejects_writes_once_its_queue_is_full() {
         "{refused} of 90 writes of 1 MiB were refused at once; {} KiB more at most",
         grown >> 10
     );
-    assert!((20..40).contains(&refused), "{refused} of 90");
+    assert!((12..32).contains(&refused), "{refused} of 90");
     assert_small_growth(grown);
 }
 

@@ -74,7 +74,9 @@ pub(crate) struct Admission {
 
 impl Admission {
     pub fn new(limits: &Limits) -> Arc<Self> {
-        let (requests, response) = (limits.memory.request_bytes(), limits.memory.built_response_bytes());
+        let requests = limits.memory.request_bytes();
+        // More responses than this would only wait for the network.
+        let response = limits.memory.built_response_bytes().min(REPLY_BYTES_MAX / 2 * 3);
         // The settings take precedence: a value that can be written can be read, and `--max-txn-ops` operations fit.
         let value_bytes_max = limits.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES);
         let txn_bytes_max = limits.max_txn_ops.saturating_mul(DECODED_BYTES_PER_TXN_OP);
