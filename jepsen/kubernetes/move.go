@@ -8,6 +8,13 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"time"
+)
+
+const (
+	moveSnapshot = "snapshot.db"
+	// progressWithin is twice the members' --watch-progress-notify-interval, with etcd's jitter of 10%.
+	progressWithin = 11 * time.Second
 )
 
 // move takes a Kubernetes from etcd to Dipper and back while it is used. No part of it is started again, and its watches go on.
@@ -43,6 +50,11 @@ func move(ctx context.Context, over stores, binaries string, nodes, pods int) er
 		{"a rolling update; the store moves back to etcd", (*trial).update, to(etcd)},
 		{"nodes are drained", (*trial).drain, nil},
 	} {
+		if step.meanwhile != nil {
+			if err := t.store.prepareMove(ctx); err != nil {
+				return fmt.Errorf("%s: %w", step.name, err)
+			}
+		}
 		if err := t.take(ctx, step); err != nil {
 			return fmt.Errorf("%s: %w", step.name, err)
 		}
@@ -56,6 +68,14 @@ func move(ctx context.Context, over stores, binaries string, nodes, pods int) er
 	return plane.check()
 }
 
+// prepareMove saves the snapshot, and waits until idle watches have passed its revision, as docs/move.md says.
+func (s *store) prepareMove(ctx context.Context) error {
+	if err := s.save(ctx, filepath.Join(s.directory, moveSnapshot)); err != nil {
+		return err
+	}
+	return sleep(ctx, progressWithin)
+}
+
 // moveTo does what docs/move.md says: new members follow on other ports, and then take the client ports of the old ones.
 func (s *store) moveTo(ctx context.Context, programs programs, dipperctl string, restoreFlags []string) error {
 	next := &store{programs: programs, directory: s.directory, ca: s.ca}
@@ -66,11 +86,7 @@ func (s *store) moveTo(ctx context.Context, programs programs, dipperctl string,
 			return err
 		}
 	}
-	snapshot := filepath.Join(s.directory, "snapshot.db")
-	if err := s.save(ctx, snapshot); err != nil {
-		return err
-	}
-	if err := next.restore(ctx, snapshot, restoreFlags...); err != nil {
+	if err := next.restore(ctx, filepath.Join(s.directory, moveSnapshot), restoreFlags...); err != nil {
 		return err
 	}
 	arguments := []string{"move", "--endpoints=" + strings.Join(s.urls(), ","), strings.Join(next.urls(), ",")}
