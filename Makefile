@@ -161,7 +161,7 @@ test-archive: setup ## 50 restores from an archive on a failing S3 server (needs
 	DIPPER_S3=$$(scripts/s3) DIPPER_RESTORES=50 $(TEST) --test commands point_in_time_restore_survives_s3_faults -- --ignored --nocapture
 
 test-restores: setup ## 1,000 seeds of the properties of copies and damaged archives
-	$(TEST) --lib simulation::real_store -- --ignored
+	$(TEST) --tests simulation::real_store -- --ignored
 
 test-move: setup ## migrate a live 1 GB etcd, and a Kubernetes, to Dipper and back
 	$(BUILD_TESTED)
