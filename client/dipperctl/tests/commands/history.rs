@@ -88,7 +88,9 @@ async fn history_shows_authors_diffs_and_past_values() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn time_is_resolved_after_a_delete_that_is_too_large_for_a_response() {
-    let (server, client) = start_member(&["--memory-budget=32MiB"]);
+    let directory = tempfile::tempdir().unwrap();
+    let data_dir = format!("--data-dir={}", directory.path().join("data").display());
+    let (server, client) = start_member(&[&data_dir, "--memory-budget=32MiB"]);
     // The first delete exceeds tonic's default message size, and the second the member's limit.
     for keys in [6, 10] {
         for key in 0..keys {
