@@ -350,8 +350,9 @@ struct Progress {
     bytes: usize,
     /// The timer of the next check.
     timer: Option<Pin<Box<Sleep>>>,
-    /// The checks so far, and the member's demands for memory before the first.
-    checks: (u32, u64),
+    checks: u32,
+    /// The member's demands for memory when the round began.
+    demands: u64,
     has_stalled: bool,
 }
 
@@ -361,17 +362,16 @@ impl Progress {
     fn poll_stalled(&mut self, account: &Account, cx: &mut task::Context<'_>) -> Poll<()> {
         while !self.has_stalled {
             let timer = self.timer.get_or_insert_with(|| {
-                if self.checks.0 == 0 {
-                    (self.bytes, self.checks.1) = (0, account.demands(Kind::Requests));
+                if self.checks == 0 {
+                    (self.bytes, self.demands) = (0, account.demands(Kind::Requests));
                 }
                 Box::pin(sleep(STALL_TIMEOUT / STALL_CHECKS))
             });
             ready!(timer.as_mut().poll(cx));
             // Count checks instead of time, so that a pause of the member is not held against the client.
-            (self.timer, self.checks.0) = (None, (self.checks.0 + 1) % STALL_CHECKS);
-            self.has_stalled = self.checks.0 == 0
-                && self.bytes < PROGRESS_BYTES_MIN
-                && account.demands(Kind::Requests) > self.checks.1;
+            (self.timer, self.checks) = (None, (self.checks + 1) % STALL_CHECKS);
+            self.has_stalled =
+                self.checks == 0 && self.bytes < PROGRESS_BYTES_MIN && account.demands(Kind::Requests) > self.demands;
         }
         Poll::Ready(())
     }

@@ -78,12 +78,14 @@ fn check_memory<M: Member>(member: &M, change: &Change) -> Result<(), Error> {
         Change::AddUser(request) => request.encoded_len(),
         Change::AddRole(request) => request.encoded_len(),
         Change::GrantRole(request) => request.encoded_len(),
-        Change::GrantPermission(request) if !replaces_permission(member, request) => request.encoded_len(),
+        Change::GrantPermission(request) => request.encoded_len(),
         Change::ChangePassword(request) if request.hashed_password.len() > HASH_BYTES_MAX => request.encoded_len(),
         _ => return Ok(()),
     };
     let bytes_max = member.limits().memory.auth_bytes();
-    if member.view().auth().memory_bytes() + added_bytes <= bytes_max {
+    if member.view().auth().memory_bytes() + added_bytes <= bytes_max
+        || matches!(change, Change::GrantPermission(request) if replaces_permission(member, request))
+    {
         return Ok(());
     }
     Err(Error::ResourceExhausted(format!(
