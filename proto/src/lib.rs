@@ -113,6 +113,10 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 /// The metadata key with which a login accepts a token for status requests only, if the member has no quorum.
 pub const STATUS_LOGIN_KEY: &str = "dipper-status-login";
 
+/// The header of a `Status` or `MemberList` response that holds the random ID of the member's last term. Clusters that
+/// were founded from the same configuration have the same cluster and member IDs, but differ in this one.
+pub const TERM_ID_KEY: &str = "dipper-term-id";
+
 /// The etcd API version that Status and `/version` report. Clients parse it: Kubernetes requires at least 3.5.13 to
 /// request watch progress.
 pub const ETCD_VERSION: &str = "3.7.1";

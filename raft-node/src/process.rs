@@ -167,8 +167,17 @@ async fn serve_until_stopped(
     (mut supervisor, mut stops): (Supervisor, StopSignals),
     logger: Logger,
 ) -> ExitCode {
+    let signalled = async {
+        stops.next().await;
+        // A second signal skips the wait for load balancers.
+        tokio::select! {
+            biased;
+            () = running.announce_stop() => {}
+            () = stops.next() => {}
+        }
+    };
     let ending = tokio::select! {
-        () = stops.next() => None,
+        () = signalled => None,
         ending = running.ending() => Some(ending),
         order = running.recovery_order() => {
             rejoin::restart_to_recover(order);

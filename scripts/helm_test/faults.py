@@ -59,6 +59,14 @@ class Scenario:
         log(self.rows[-1])
         self.verify()
 
+    @contextmanager
+    def planned_step(self, title: str) -> Iterator[None]:
+        """Like `step`, for an operation that must fail no write."""
+        failures = self.writer.failures
+        with self.step(title):
+            yield
+        check(self.writer.failures == failures, f"{title}: a write failed with {self.writer.last_error}")
+
     def verify(self) -> None:
         for pod in self.release.declared():
             self.writer.verify(self.release.member(pod))
@@ -77,7 +85,7 @@ class Scenario:
     def upgrade(self) -> None:
         release = self.release
         members, secrets = release.await_redundancy(), self.generated_secrets()
-        with self.step("Roll an upgrade"):
+        with self.planned_step("Roll an upgrade"):
             release.apply({"image.tag": images.NEXT_TAG})
             release.kubectl("rollout", "status", f"statefulset/{NAME}", "--timeout=590s")
             check(release.await_redundancy() == members, "the upgrade replaced a member")
@@ -121,7 +129,7 @@ class Scenario:
     def scale(self, title: str, size: int, then: Callable[[], None] = lambda: None) -> None:
         release = self.release
         members, containers = release.await_redundancy(), release.containers()
-        with self.step(title):
+        with self.planned_step(title):
             release.apply({"replicaCount": size})
             then()
             members_after = release.await_redundancy()

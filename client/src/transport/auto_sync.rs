@@ -3,7 +3,7 @@
 //! ```text
 //! read      a linearizable member list from the first endpoint that has one for this cluster
 //! select    the voters that have started
-//! verify    each URL that is not in use yet, by asking the server there for its cluster ID and member ID
+//! verify    each URL that is not in use yet, by asking the server there for its cluster ID, member ID and term ID
 //! install   one endpoint per voter, followed by the remaining configured endpoints
 //! ```
 //!
@@ -18,13 +18,14 @@ use tokio::{
     task::AbortHandle,
     time::{Instant, sleep, timeout, timeout_at},
 };
-use tonic::Status;
+use tonic::{Response, Status};
 
 use crate::{
     ConnectOptions,
     error::{Disposition, classify_read, from_status},
     transport::{
         attempt::{Attempt, request_under},
+        probe::term_id,
         route::{Endpoint, Failure, Read, Route, failure_of},
     },
 };
@@ -83,7 +84,7 @@ impl Syncer {
     }
 
     /// Asks each endpoint in turn, and returns the first list that is current and belongs to this cluster.
-    async fn read_list(&mut self) -> Option<MemberListResponse> {
+    async fn read_list(&mut self) -> Option<Response<MemberListResponse>> {
         for endpoint in self.route.order(Read::Other) {
             let began = Instant::now();
             let read = || self.member_list(&endpoint, MemberListRequest { linearizable: true });
@@ -92,8 +93,8 @@ impl Syncer {
                 result => result,
             };
             match result {
-                Ok(list) if self.is_from_voter(&list, &list.members) => {
-                    self.cluster_id = list.header.map(|header| header.cluster_id);
+                Ok(list) if self.is_from_voter(list.get_ref(), &list.get_ref().members) => {
+                    self.cluster_id = list.get_ref().header.map(|header| header.cluster_id);
                     self.route.succeeded(&endpoint);
                     return Some(list);
                 }
@@ -107,8 +108,8 @@ impl Syncer {
     }
 
     /// Replaces the client's endpoints with those of the voters in `list` and the configured ones.
-    async fn adopt(&mut self, list: &MemberListResponse) {
-        let voters = list.members.iter().filter(|member| is_started_voter(member));
+    async fn adopt(&mut self, list: &Response<MemberListResponse>) {
+        let voters = list.get_ref().members.iter().filter(|member| is_started_voter(member));
         let lookups = voters.take(VOTERS_MAX).map(|voter| self.endpoint_for(voter, list));
         let found = join_all(lookups).await;
         let voter_count = found.len();
@@ -131,7 +132,7 @@ impl Syncer {
     }
 
     /// Returns an endpoint in use that `voter` advertises, or else the first of its URLs to be verified.
-    async fn endpoint_for(&self, voter: &Member, list: &MemberListResponse) -> Option<Arc<Endpoint>> {
+    async fn endpoint_for(&self, voter: &Member, list: &Response<MemberListResponse>) -> Option<Arc<Endpoint>> {
         let urls = voter.client_ur_ls.iter().take(URLS_PER_VOTER_MAX);
         let candidates: Vec<_> = urls
             .filter_map(|url| self.route.endpoint_of(url, &self.options))
@@ -149,7 +150,8 @@ impl Syncer {
             });
         }
         while let Some((response, candidate)) = probes.next().await {
-            if response.is_ok_and(|response| self.is_from_voter(&response, &list.members)) {
+            let response = response.ok().filter(|response| term_id(response) == term_id(list));
+            if response.is_some_and(|response| self.is_from_voter(response.get_ref(), &list.get_ref().members)) {
                 return Some(candidate);
             }
         }
@@ -180,7 +182,11 @@ impl Syncer {
     }
 
     /// Sends one `MemberList` request, without retries.
-    async fn member_list(&self, endpoint: &Endpoint, request: MemberListRequest) -> Result<MemberListResponse, Status> {
+    async fn member_list(
+        &self,
+        endpoint: &Endpoint,
+        request: MemberListRequest,
+    ) -> Result<Response<MemberListResponse>, Status> {
         let attempt = Attempt {
             deadline: Instant::now() + self.options.call_deadline,
             // etcd 3.4 ignores `linearizable`, but honours this flag.
@@ -188,7 +194,7 @@ impl Syncer {
         };
         let mut client = ClusterClient::new(endpoint.wire.clone());
         match timeout_at(attempt.deadline, client.member_list(request_under(request, attempt))).await {
-            Ok(response) => response.map(tonic::Response::into_inner),
+            Ok(response) => response,
             Err(elapsed) => {
                 // The source marks the status as local, so the endpoint counts as unresponsive.
                 let mut status = Status::unavailable("no response to a member list request");

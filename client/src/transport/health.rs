@@ -21,7 +21,7 @@ use tokio::{
 };
 use tonic::codegen::http::{HeaderMap, HeaderName};
 
-/// The header that a member of a drained zone adds to every response.
+/// The header that a member adds to every response while it is drained, stopping, catching up or cut off.
 const DRAINED: HeaderName = HeaderName::from_static("dipper-drained");
 
 /// Number of round trips remembered. Their minimum is the estimate, because queueing only ever adds delay.

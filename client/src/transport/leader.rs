@@ -7,7 +7,8 @@
 //! ```
 //!
 //! An advertised URL is meant for the members' own network. From the client's network it may lead to another cluster,
-//! as `localhost:2379` does behind a port-forward. Until a lookup succeeds, writes go through another member.
+//! as `localhost:2379` does behind a port-forward. Even that cluster's IDs may be the same, so a URL that is not in
+//! use must also show the same term ID. Until a lookup succeeds, writes go through another member.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -111,7 +112,9 @@ async fn verified(route: &Route, endpoint: Option<Arc<Endpoint>>, report: Report
     // A probe of an unresponsive leader would hold up the lookup of its successor.
     let endpoint = endpoint.filter(|endpoint| !route.avoids(endpoint))?;
     let found = probe(&endpoint).await?;
-    ((found.cluster_id, found.member_id) == (report.cluster_id, report.leader)).then_some(endpoint)
+    let is_in_use = route.endpoints().iter().any(|each| Arc::ptr_eq(each, &endpoint));
+    let is_same_cluster = is_in_use || (report.term_id.is_some() && found.term_id == report.term_id);
+    (is_same_cluster && (found.cluster_id, found.member_id) == (report.cluster_id, report.leader)).then_some(endpoint)
 }
 
 async fn advertised_url(asked: &Endpoint, member_id: u64) -> Option<String> {

@@ -15,6 +15,7 @@ use tokio::{
     task::{AbortHandle, JoinHandle},
     time::{Instant, timeout_at},
 };
+use tonic::Response;
 
 use crate::transport::{attempt::Attempt, route::Endpoint};
 
@@ -29,6 +30,8 @@ pub(crate) struct Report {
     /// The leader's member ID, or 0.
     pub leader: u64,
     pub term: u64,
+    /// See [`term_id`].
+    pub term_id: Option<u64>,
     /// Whether the member is a voter that has a leader and is not drained.
     pub is_healthy: bool,
 }
@@ -49,7 +52,8 @@ pub(crate) async fn probe(endpoint: &Endpoint) -> Option<Report> {
     };
     let method = "/etcdserverpb.Maintenance/Status";
     let call = endpoint.wire.unary(method, &StatusRequest {}, attempt);
-    let status: StatusResponse = timeout_at(attempt.deadline, call).await.ok()?.ok()?.into_inner();
+    let response: Response<StatusResponse> = timeout_at(attempt.deadline, call).await.ok()?.ok()?;
+    let (term_id, status) = (term_id(&response), response.into_inner());
     let (header, health) = (status.header?, endpoint.health());
     health.record_round_trip(began.elapsed());
     health.member_id.store(header.member_id, Relaxed);
@@ -59,8 +63,14 @@ pub(crate) async fn probe(endpoint: &Endpoint) -> Option<Report> {
         member_id: header.member_id,
         leader: status.leader,
         term: status.raft_term,
+        term_id,
         is_healthy: status.leader != 0 && !status.is_learner && !health.is_drained(),
     })
+}
+
+/// Returns the value that tells a cluster from one with the same IDs. etcd and earlier releases do not send it.
+pub(crate) fn term_id<T>(response: &Response<T>) -> Option<u64> {
+    response.metadata().get(proto::TERM_ID_KEY)?.to_str().ok()?.parse().ok()
 }
 
 /// The purpose of a task. At most one task runs for each.

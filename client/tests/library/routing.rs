@@ -237,3 +237,44 @@ async fn sole_endpoint_without_a_leader_is_dialed_again_and_gives_no_current_sna
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_with_the_same_ids_gets_no_writes() {
+    let prepare = || Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, STABLE);
+    let (mut cluster, mut twin) = (prepare(), prepare());
+    let own_peer_url = twin.member(0).peer_url.clone();
+    twin.advertise(&own_peer_url, &cluster.member(0).peer_url);
+    twin.start_all();
+    let misleading = Proxy::start(twin.address(0), Duration::ZERO);
+    let arguments = &mut cluster.member_mut(0).arguments;
+    arguments.retain(|flag| !flag.starts_with("--advertise-client-urls="));
+    arguments.push(format!("--advertise-client-urls={}", misleading.url()));
+    cluster.start_all();
+    let [founder, other] = [&cluster, &twin].map(|each| Client::lazy([each.client_url(0)], options()).unwrap());
+    let ids = async |client: &Client| {
+        let header = client.status().await.unwrap().header.unwrap();
+        (header.cluster_id, header.member_id)
+    };
+    assert_eq!(ids(&founder).await, ids(&other).await);
+    let follower = cluster.lay_out_newcomer();
+    let peer_urls = [cluster.member(follower).peer_url.clone()];
+    founder.member_add(peer_urls, false).await.unwrap();
+    cluster.member_mut(follower).arguments.push(STABLE[0].to_owned());
+    cluster.restart_ready(follower);
+
+    let builder = || crate::auto_sync::builder(&[cluster.client_url(follower)]);
+    for builder in [builder(), builder().auto_sync(Duration::from_millis(100))] {
+        let (client, before) = (builder.lazy().unwrap(), misleading.accepted());
+        wait_for("the client to try the URL", async || {
+            writer(&client).await;
+            misleading.accepted() > before
+        })
+        .await;
+        for _ in 0..20 {
+            writer(&client).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        assert_eq!(client.active_endpoints(), [cluster.client_url(follower)]);
+        assert_eq!(other.get("k").await.unwrap().count, 0);
+    }
+}

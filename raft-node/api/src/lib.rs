@@ -11,7 +11,7 @@
 //!   operations   Dipper's own service that multiplexes KV operations over one stream
 //!   rpc          the RPC table, and the steps that all handlers share
 //!   member       the interface to the rest of the node
-//!   drain        moves clients away while the member's zone is drained
+//!   lifecycle    readiness, and steering clients away from a member that cannot serve them or is drained
 //!   auth, tls    passwords and tokens; TLS handshakes and certificate checks
 //!   mailbox, wake   queues and batched wake-ups between threads
 //!   limits       limits and timeouts, with their reasons
@@ -40,8 +40,8 @@
 pub mod auth;
 mod connections;
 mod dispatch;
-pub mod drain;
 pub mod histogram;
+pub mod lifecycle;
 pub mod limits;
 pub mod mailbox;
 pub mod member;

@@ -12,9 +12,41 @@ pub const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 pub const CLUSTER_VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum wait for a member that is being removed to drain its clients.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Age at which a drained member sends a GOAWAY on a connection that it admitted after evicting its clients. A drain
-/// waits this long for an idle connection, and a client without another endpoint reconnects this often.
-pub const DRAINED_CONNECTION_AGE_MAX: Duration = Duration::from_secs(5);
+/// Time that a removal needs after the member has stopped delaying it: a leadership transfer, the clients' last
+/// requests and a commit.
+pub const LEAVE_TIME: Duration = Duration::from_secs(3);
+
+// Steering clients to other members. See `lifecycle`.
+/// A member has caught up once a linearizable read takes less than this, plus the round trips. Scales with
+/// `--election-timeout`.
+pub const CAUGHT_UP_READ_MAX: Duration = Duration::from_secs(1);
+/// Longest wait of a request for the end of an election, after which it is handled like any request without a leader.
+pub const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Time after which gRPC's `pick_first` tries the next address, while a handshake is incomplete.
+pub const HANDSHAKE_DELAY_PER_ADDRESS: Duration = Duration::from_millis(250);
+/// Time that the handshake with that address gets, before a delayed one completes.
+pub const HANDSHAKE_DELAY: Duration = Duration::from_millis(150);
+/// First and longest interval between the evictions of a member that is cut off. Each costs its clients a handshake.
+pub const EVICTION_INTERVAL_MIN: Duration = Duration::from_secs(1);
+pub const EVICTION_INTERVAL_MAX: Duration = Duration::from_mins(1);
+/// How long a refusal is remembered at least. It covers a delayed TLS handshake at a round trip of 400 ms.
+pub const REFUSALS_KEPT_FOR: Duration = Duration::from_secs(2);
+/// Number of refusals remembered from that time, which take 3 MiB. Further requests are refused even if they return.
+pub const REFUSALS_KEPT_MAX: usize = 16 << 10;
+/// Pause before a repeated refusal of a Go request without a deadline. Its 100 attempts then take 12 s.
+pub const REFUSAL_PAUSE: Duration = Duration::from_millis(100);
+/// Largest request that is refused with a reset. gRPC keeps 256 KiB or more of a request for its retry.
+pub const RESET_REQUEST_BYTES_MAX: u32 = 128 << 10;
+/// Time in which a refused request returns if its client has no other endpoint. It covers a round trip of 900 ms.
+pub const PROBE_RETURN_WITHIN: Duration = Duration::from_secs(1);
+/// Longest delay of a parked client's handshake. After 20 s, gRPC gives up and backs off for up to 2 minutes.
+pub const PARKED_FOR: Duration = Duration::from_secs(18);
+/// Time in which an evicted client without another endpoint has reconnected and reopened its streams.
+pub const EVICTED_CLIENTS_RETURN_WITHIN: Duration = Duration::from_secs(2);
+/// A drain no longer waits for a connection that has had no request for between one and two times this long.
+pub const DRAINED_CONNECTION_IDLE_MAX: Duration = Duration::from_secs(3);
+/// Two readiness checks within this time indicate a load balancer.
+pub const BALANCER_CHECKS_WITHIN: Duration = Duration::from_secs(25);
 
 // gRPC.
 /// Memory of one watch without its keys: its cursor, and its entries in the index.

@@ -5,7 +5,7 @@
 
 use crate::{
     auth::{Passwords, Tokens},
-    drain::Drain,
+    lifecycle::Lifecycle,
     mailbox::Mailbox,
     watch::Watchers,
 };
@@ -69,14 +69,21 @@ impl Limits {
 
 /// A member's current view of the cluster's status.
 #[derive(Clone, Copy, Debug, Default)]
+#[allow(clippy::struct_excessive_bools)] // The flags are independent.
 pub struct ClusterStatus {
     /// The leader's id, or 0 if no leader is known.
     pub leader: u64,
     /// Whether requests that require a leader must be refused. They are accepted during a leadership transfer, and wait
     /// for the new leader.
     pub is_leaderless: bool,
+    /// Whether no leader is known, but one can be expected soon.
+    pub is_electing: bool,
     /// The Raft term.
     pub term: u64,
+    /// The random ID of the last term in this member's log, or 0. No other cluster has the same.
+    pub term_id: u64,
+    /// The round trip to the farthest voter.
+    pub round_trip: Duration,
     /// Index of the last entry in this member's log.
     pub raft_index: u64,
     /// Whether free space is so low that writes that add data must be rejected.
@@ -140,10 +147,8 @@ pub trait Member: Send + Sync + 'static {
     fn serving(&self) -> watch::Receiver<bool>;
     /// Subscribes to membership changes. [`Self::is_learner`] is updated before subscribers are notified.
     fn members(&self) -> watch::Receiver<Arc<Membership>>;
-    /// Subscribes to a flag that is set when the member starts to shut down.
-    fn stopping(&self) -> watch::Receiver<bool>;
-    /// Returns the state of moving clients away. The server updates it from [`Self::members`].
-    fn drain(&self) -> &Drain;
+    /// Returns the member's lifecycle. The server keeps it up to date.
+    fn lifecycle(&self) -> &Arc<Lifecycle>;
     /// Returns the token issuer and verifier.
     fn tokens(&self) -> &Tokens;
     /// Returns the password hasher.
@@ -171,6 +176,8 @@ pub trait Member: Send + Sync + 'static {
     /// Prepares the removal of the member with ID `gone`. If that member is unreachable and is the only one holding
     /// back the cluster version, raises the version enough to allow membership changes.
     fn raise_version_without(&self, gone: u64) -> impl Future<Output = Result<(), Error>> + Send;
+    /// Lets the member with ID `leaving` delay its removal by up to `delay_max`, for its load balancer. Returns the delay.
+    fn allow_removal_delay(&self, leaving: u64, delay_max: Duration) -> impl Future<Output = Duration> + Send;
     /// Removes this member, which is already draining, from the cluster. Succeeds only once the removal is committed.
     fn leave_cluster(&self, deadline: Instant) -> impl Future<Output = Result<(), Error>> + Send;
     /// Collects the status of all members.

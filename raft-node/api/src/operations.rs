@@ -62,7 +62,7 @@ use tonic::{Code, Status};
 
 /// Handles an operations stream.
 pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
-    let (head, requests) = request.messages()?;
+    let (head, requests) = request.messages().await?;
     let call = head.begin().await?;
     let caller = call.caller.clone();
     let mut account = call.account();
@@ -72,7 +72,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
         tracker,
         shutdown: Some(StreamShutdown::new(
             &*head.context.member,
-            head.context.generation,
+            head.context.steering.as_ref(),
             false,
         )),
         context: head.context,

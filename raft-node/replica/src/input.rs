@@ -14,6 +14,8 @@ pub enum Input<W> {
     /// One Raft tick has passed. Callers need not send this input, because `Replica::step` derives ticks from the
     /// time.
     Tick,
+    /// The member is about to stop: it gives leadership away, and refuses to take it over.
+    Stopping,
     /// The member is shutting down: fail all pending requests now.
     GiveUp,
     /// A client write. If the write commits, `waiter` is returned in a `Committed`. Otherwise `waiter` gets an
@@ -29,8 +31,8 @@ pub enum Input<W> {
     LeaseRenew { ids: Vec<i64>, waiter: W, deadline: Time },
     /// A request for the remaining TTL of a lease.
     LeaseRemaining { id: i64, waiter: W, deadline: Time },
-    /// A request to transfer leadership to `target`. If `target` is `None`, as at shutdown, the replica picks the most
-    /// up-to-date follower.
+    /// A request to transfer leadership to `target`. If `target` is `None`, as at shutdown, the replica picks the best
+    /// follower.
     MoveLeader {
         target: Option<MemberId>,
         waiter: W,

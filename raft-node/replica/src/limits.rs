@@ -157,7 +157,8 @@ pub const HEARTBEAT_DERIVED_MAX: Duration = Duration::from_millis(100);
 /// A peer that has not responded to a ping for this long does not count toward the quorum that a future leader needs.
 pub const PONG_WITHIN: Duration = Duration::from_secs(3);
 
-/// How long a voter in a better zone must have been healthy before it gets leadership. Each failure doubles the delay.
+/// How long a better voter must have been healthy before it gets leadership. Each failure doubles the delay. It exceeds
+/// [`PONG_WITHIN`], so that all members have noticed a voter's failure by then.
 pub const PLACEMENT_DELAY: Duration = Duration::from_secs(5);
 pub const PLACEMENT_DELAY_MAX: Duration = Duration::from_mins(5);
 /// A zone's failures are forgotten after this time without another.

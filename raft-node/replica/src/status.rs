@@ -16,6 +16,9 @@ pub struct RaftStatus {
     pub leader: Option<MemberId>,
     /// Whether no leader is known only because a leadership transfer is about to complete.
     pub awaits_transfer: bool,
+    /// Whether no leader is known, but one can be expected: the last one was lost only now, or a quorum is electing one.
+    /// Any other member without a leader is cut off.
+    pub is_electing: bool,
     pub last_index: u64,
     pub committed: u64,
     pub applied: u64,
@@ -57,7 +60,7 @@ pub struct RaftStatus {
     pub heartbeat_interval: Duration,
     /// The round trip to the farthest voter.
     pub round_trip: Duration,
-    /// Number of transfers to a better zone that this member started.
+    /// Number of transfers to a better voter that this member started.
     pub placement_transfers: u64,
     /// Number of times that this member saw a member in a better zone lose leadership or fail to take it over.
     pub placement_failures: u64,
@@ -118,7 +121,7 @@ impl Departure {
             Self::SlowDisk => "a WAL fsync is hanging while the other members keep committing",
             Self::StalledApply => "its apply queue is full and makes no progress",
             Self::Asked => "it was asked to transfer leadership, or is shutting down",
-            Self::Placed => "a voter in a better zone is healthy",
+            Self::Placed => "a healthy voter is in a better zone, or reaches more voters",
             Self::Removed => "it was removed from the cluster",
             Self::Deposed => "other members have elected a leader in a later term",
         }

@@ -38,6 +38,7 @@ use std::{
 use ::archive::Archive;
 use api::{
     auth::Signing,
+    lifecycle::DrainDelay,
     tls::{Side, TlsSettings},
     tracing,
     web::Web,
@@ -144,8 +145,8 @@ pub struct Config {
     pub max_concurrent_streams: u32,
     /// Interval and timeout of pings to idle clients. `None` disables them.
     pub grpc_keepalive: Option<(Duration, Duration)>,
-    /// Time between failing readiness and evicting clients when the member's zone is drained.
-    pub drain_delay: Duration,
+    /// Time between failing readiness and disconnecting the clients.
+    pub drain_delay: DrainDelay,
     pub ports: Ports,
     pub memory: MemoryBudget,
     /// The storage quota. `None` disables it.
@@ -322,7 +323,7 @@ impl Config {
             max_request_bytes: values.bounded("max-request-bytes", 1, REQUEST_BYTES_MAX)? as usize,
             max_concurrent_streams: values.bounded("max-concurrent-streams", 1, u64::from(u32::MAX))? as u32,
             grpc_keepalive: grpc_keepalive(values)?,
-            drain_delay: values.read("drain-delay", values::duration)?,
+            drain_delay: drain_delay(values)?,
             ports: ports(values)?,
             memory: values.read("memory-budget", values::memory_budget)?,
             quota_backend_bytes: quota(values.read("quota-backend-bytes", values::signed)?),
@@ -419,6 +420,18 @@ fn derived_timing(values: &Values) -> replica::Derived {
         [false, true] => replica::Derived::ElectionTimeout,
         [false, false] => replica::Derived::ElectionTimeoutAndHeartbeat,
     }
+}
+
+fn drain_delay(values: &Values) -> Result<DrainDelay, StartError> {
+    let (delay, is_given) = (
+        values.read("drain-delay", values::duration)?,
+        values.get("drain-delay").given,
+    );
+    Ok(if is_given {
+        DrainDelay::Given(delay)
+    } else {
+        DrainDelay::Default(delay)
+    })
 }
 
 fn catchup_entries(values: &Values) -> Result<u64, StartError> {

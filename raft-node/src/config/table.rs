@@ -165,7 +165,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "max-concurrent-streams" "100000" "Maximum concurrent requests per client connection";
     Read "grpc-keepalive-interval" "2h" "Idle time after which a client is pinged (0: never)";
     Read "grpc-keepalive-timeout" "20s" "Time to wait for a ping response before closing the connection (0: no pings)";
-    Read "drain-delay" "10s" "Time that a member of a drained zone fails readiness before it disconnects its clients";
+    Read "drain-delay" "10s" "Time that a member fails readiness before it disconnects its clients: on a zone drain, on its removal behind a load balancer, and on SIGTERM if this flag is set";
     Read "socket-reuse-port" "false" "Let other processes listen on the same ports";
     Read "memory-budget" "0" "Memory for caches, memtables and queues, such as 512MiB (0: about half of the usable memory)";
     Read "quota-backend-bytes" "0" "Bytes of live data before writes are refused (0: 2 GiB, negative: no quota)";

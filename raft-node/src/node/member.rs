@@ -3,11 +3,12 @@
 use std::{
     future::Future,
     sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
 use api::{
     auth::{Passwords, Tokens},
-    drain::Drain,
+    lifecycle::Lifecycle,
     mailbox::Mailbox,
     member::{ClusterStatus, Identity, Limits, Member},
     watch::Watchers,
@@ -126,7 +127,10 @@ impl Member for Node {
         ClusterStatus {
             leader: MemberId::to_raw(status.raft.leader),
             is_leaderless: status.raft.leader.is_none() && !status.raft.awaits_transfer,
+            is_electing: status.raft.is_electing,
             term: status.raft.term,
+            term_id: status.raft.terms.last_term().id,
+            round_trip: status.raft.round_trip,
             raft_index: status.raft.last_index,
             disk_full: *self.disk_full.borrow(),
             serving: status.raft.serving,
@@ -145,12 +149,8 @@ impl Member for Node {
         self.published.members.subscribe()
     }
 
-    fn stopping(&self) -> watch::Receiver<bool> {
-        self.stopping.subscribe()
-    }
-
-    fn drain(&self) -> &Drain {
-        &self.drain
+    fn lifecycle(&self) -> &Arc<Lifecycle> {
+        &self.lifecycle
     }
 
     fn tokens(&self) -> &Tokens {
@@ -206,6 +206,10 @@ impl Member for Node {
 
     async fn raise_version_without(&self, gone: u64) -> Result<(), Error> {
         version::raise_without(self, gone).await
+    }
+
+    async fn allow_removal_delay(&self, leaving: u64, delay_max: Duration) -> Duration {
+        self.offer_removal_delay(leaving, delay_max).await
     }
 
     async fn leave_cluster(&self, deadline: Instant) -> Result<(), Error> {

@@ -21,6 +21,11 @@ const LEAVE_SERVING_EVERY: Duration = Duration::from_secs(1);
 /// Interval between checks whether the other clients have disconnected.
 const DRAIN_POLL_EVERY: Duration = Duration::from_millis(5);
 
+/// Maximum wait for a member's response to the offer of a delay.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The path on the peer port that lets a member delay its removal. The longest delay in milliseconds follows it.
+pub(super) const DELAY_PAGE: &str = "/removal-delay/";
+
 /// The reason why a member must exit, other than a stop signal.
 #[derive(Debug)]
 pub enum ExitReason {
@@ -113,7 +118,31 @@ impl Node {
         may_record_removal(id, members, is_confirmed) || (self.auto.is_none() && members.removed.contains(&id))
     }
 
-    /// Resolves when this member is marked as draining, and its removal can be committed.
+    /// Lets member `id` delay its removal by up to `delay_max`, and returns the delay that it needs.
+    pub(super) async fn offer_removal_delay(&self, id: u64, delay_max: Duration) -> Duration {
+        if id == self.identity.member_id {
+            return self.take_removal_delay(delay_max);
+        }
+        let request = self.request_from_peer(id, format!("{DELAY_PAGE}{}", delay_max.as_millis()));
+        // A member of an earlier release has no such page, and leaves without a delay.
+        let page = timeout(OFFER_TIMEOUT, request).await.ok().flatten();
+        Duration::from_millis(page.and_then(|page| page.parse().ok()).unwrap_or(0)).min(delay_max)
+    }
+
+    /// Responds to another member's request for `path`, which starts with [`DELAY_PAGE`].
+    pub(super) fn delay_page(&self, path: &str) -> Option<String> {
+        let delay_max = Duration::from_millis(path.strip_prefix(DELAY_PAGE)?.parse().ok()?);
+        Some(self.take_removal_delay(delay_max).as_millis().to_string())
+    }
+
+    fn take_removal_delay(&self, delay_max: Duration) -> Duration {
+        let wanted = self.lifecycle.has_load_balancer().then(|| self.lifecycle.delay().get());
+        let delay = wanted.unwrap_or_default().min(delay_max);
+        self.leaves_by.send_replace(Some(Instant::now() + delay));
+        delay
+    }
+
+    /// Resolves when this member is marked as draining, its removal can be committed, and its load balancer has noticed.
     ///
     /// A member that starts with that mark has failed to leave before. It removes itself while it serves clients, so that
     /// repeated failures do not keep its client ports closed.
@@ -126,7 +155,10 @@ impl Node {
             let obstacle = match self.obstacle_to_leaving() {
                 Some(obstacle) => Some(obstacle.to_owned()),
                 None if has_failed => self.propose_own_removal().await.err().map(|error| error.to_string()),
-                None => return,
+                None => {
+                    let leaves_by = self.leaves_by.borrow().unwrap_or_else(Instant::now);
+                    return self.fail_readiness(leaves_by).await;
+                }
             };
             if let Some(obstacle) = obstacle.filter(|obstacle| logged.is_due(obstacle)) {
                 warn!(self.logger, "cannot leave the cluster yet"; "error" => obstacle);
@@ -175,7 +207,7 @@ impl Node {
     /// late.
     pub(super) async fn leave_on_request(&self) -> Result<(), Error> {
         // Wait until shutdown begins. By then, this member has transferred leadership.
-        drop(self.stopping.subscribe().wait_for(|stopping| *stopping).await);
+        self.lifecycle.closed().await;
         // Let the other clients disconnect first, because their requests would fail once this member is removed.
         let has_other_clients = || {
             self.traffic

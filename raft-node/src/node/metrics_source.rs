@@ -6,6 +6,7 @@ use std::{
 };
 
 use api::{
+    lifecycle::Lifecycle,
     member::Member as _,
     metrics::{ClientBytes, MetricsSnapshot, PeerMetrics, RoundTrips, StoreMetrics, WatchMetrics, ZoneMetrics},
     status::Status,
@@ -19,7 +20,7 @@ use proto::{
 use serde_json::json;
 
 use super::{
-    Node, Running, auto, status_samples, survey,
+    Node, Running, auto, members, status_samples, survey,
     tasks::{integrity, token_clocks},
     usage,
 };
@@ -54,8 +55,8 @@ impl HealthSource for Source {
         names.filter(|name| *name != CORRUPT || view.is_stopped()).collect()
     }
 
-    fn is_drained(&self) -> bool {
-        self.0.drain.is_drained()
+    fn lifecycle(&self) -> Option<&Lifecycle> {
+        Some(&self.0.lifecycle)
     }
 
     async fn read_local(&self) -> Result<(), Error> {
@@ -68,7 +69,10 @@ impl HealthSource for Source {
             .0
             .read_index(tokio::time::Instant::now() + self.check_time_max())
             .await?;
-        self.0.blocking(move || read_one(&view)).await?
+        self.0.blocking(move || read_one(&view)).await??;
+        // A member that still sends its clients away is not ready, even if a slow read has succeeded.
+        self.0.lifecycle.caught_up().await;
+        Ok(())
     }
 
     fn check_time_max(&self) -> std::time::Duration {
@@ -87,7 +91,7 @@ impl HealthSource for Source {
 impl Node {
     fn status(&self) -> Arc<Status> {
         let status = self.published.status.load_full();
-        let (stopping, is_learner) = (*self.stopping.borrow(), self.is_learner());
+        let (stopping, is_learner) = (self.lifecycle.is_stopping(), self.is_learner());
         if (stopping, is_learner) == (status.stopping, status.is_learner) {
             return status;
         }
@@ -200,6 +204,7 @@ pub fn peer_page(path: &str, view: &View, node: Option<Arc<Node>>) -> Option<Str
         page if page.starts_with(usage::PAGE) => usage::page(&*node?, view, page),
         page if page.starts_with(token_clocks::PAGE) => token_clocks::page(&*node?, page),
         page if page.starts_with(auto::PAGE) => auto::running::page(&*node?, page),
+        page if page.starts_with(members::DELAY_PAGE) => node?.delay_page(page),
         status_samples::PAGE => node.map(|node| node.status_page()),
         survey::PAGE => node.map(|node| survey::page(&node.recovery_report())),
         "/version" => Some(

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   start   data directory -> log -> state -> replay -> replica -> driver -> peers -> gRPC and HTTP
-//!   stop    hand leadership over -> no new connections, streams end -> drain requests -> archive -> driver (sync, flush)
+//!   stop    fail readiness, hand leadership over -> no new connections, streams end -> drain requests -> archive
+//!           -> driver (sync, flush)
 //! ```
 //! The log is replayed into the state *before* the replica is created, or raft-rs would load all unapplied entries at
 //! its first election. Listeners are bound first, so that a port conflict is reported before anything on disk is
@@ -41,7 +42,7 @@ use std::{
 
 use api::{
     auth::{Passwords, Tokens},
-    drain::Drain,
+    lifecycle::{DrainDelay, Lifecycle},
     member::{Identity, Limits},
     rpc::RpcCounters,
     tls::{Handshakes, Tls, TlsSettings},
@@ -57,7 +58,7 @@ use host::{
 use kv::Principal;
 use lookups::Lookups;
 use proto::{Error, node::Command};
-use replica::{Answer, Input, Time};
+use replica::{Answer, Input, Role, Time};
 use slog::{Logger, info, warn};
 use status_samples::StatusSamples;
 use tasks::integrity;
@@ -93,8 +94,9 @@ pub struct Node {
     published: Arc<Published>,
     /// Keeps compacted history until it is archived. Inactive without `--backup-to`.
     history_hold: kv::HistoryHold,
-    stopping: watch::Sender<bool>,
-    drain: Drain,
+    lifecycle: Arc<Lifecycle>,
+    /// The time until which this member may delay its removal. The member that removes it says so.
+    leaves_by: watch::Sender<Option<tokio::time::Instant>>,
     /// Set once this member's name and client URLs are in the replicated member list. As in etcd, reads wait until
     /// then.
     introduced: SetOnce<()>,
@@ -244,7 +246,7 @@ impl Running {
         } = self;
         // The peer threads use the directory until the process ends.
         std::mem::forget((peers, lock));
-        node.stopping.send_replace(true);
+        node.lifecycle.close();
         node.until_reported().await;
         let halt = move || {
             server.stop(Instant::now());
@@ -254,6 +256,13 @@ impl Running {
         };
         let halted = tokio::task::spawn_blocking(halt).await;
         halted.expect("stopping does not panic")
+    }
+
+    /// Prepares a stop that an operator has requested. With `--drain-delay`, waits for load balancers to notice.
+    pub async fn announce_stop(&self) {
+        if let DrainDelay::Given(delay) = self.node.lifecycle.delay() {
+            self.node.fail_readiness(tokio::time::Instant::now() + delay).await;
+        }
     }
 
     /// Transfers leadership and stops the member within [`limits::STOP_MAX`]. All acknowledged writes are on disk when
@@ -274,7 +283,7 @@ impl Running {
         let drain_deadline = tokio::time::Instant::now() + limits::STOP_DRAIN;
         let is_former_leader = self.node.transfer_leadership(logger).await;
         let late_forwards = Instant::now() + limits::LATE_FORWARDS;
-        self.node.stopping.send_replace(true);
+        self.node.lifecycle.close();
         let inbox = Arc::clone(&self.node.inbox);
         self.background.spawn(async move {
             tokio::time::sleep_until(drain_deadline).await;
@@ -322,25 +331,53 @@ async fn wait_for_reason<T: Clone>(reason: &watch::Sender<Option<T>>) -> T {
 }
 
 impl Node {
-    /// Transfers leadership to another voter, and returns whether this member was the leader. The member keeps serving
-    /// requests during the transfer.
+    /// Makes this member unready, and ineligible for leadership. Returns when load balancers will have noticed.
+    fn begin_stop(&self) -> tokio::time::Instant {
+        self.inbox.push(Input::Stopping, Unbounded, Wake::Now(Urgent));
+        self.lifecycle.begin_stop()
+    }
+
+    /// Begins the stop, and keeps serving until load balancers have noticed, but not after `deadline`.
+    async fn fail_readiness(&self, deadline: tokio::time::Instant) {
+        let until = self.begin_stop().min(deadline);
+        let delay = until.saturating_duration_since(tokio::time::Instant::now());
+        if !delay.is_zero() {
+            info!(self.logger, "failing readiness checks before the client ports close"; "delay" => ?delay);
+        }
+        tokio::time::sleep_until(until).await;
+    }
+
+    /// Begins the stop, transfers leadership to another voter, and returns whether this member was the leader. The member
+    /// keeps serving requests during the transfer.
     async fn transfer_leadership(&self, logger: &Logger) -> bool {
+        self.begin_stop();
         let status = self.published.status.load_full();
-        if !status.is_leader() || status.raft.voters.len() < 2 {
+        if status.raft.voters.len() < 2 {
             return false;
         }
         let round_trips = status.raft.round_trip * replica::limits::ELECTION_ROUND_TRIPS;
         let deadline = tokio::time::Instant::now() + replica::limits::HAND_OVER_MAX + round_trips;
-        let moved = self.query(deadline, |waiter, deadline| Input::MoveLeader {
-            target: None,
-            waiter,
-            deadline,
-        });
-        match moved.await {
-            Ok(_) => info!(logger, "leadership handed over"),
-            Err(error) => warn!(logger, "leadership could not be handed over"; "error" => %error),
+        loop {
+            let input = |waiter, deadline| Input::MoveLeader {
+                target: None,
+                waiter,
+                deadline,
+            };
+            match self.query(deadline, input).await {
+                Ok(_) => info!(logger, "leadership handed over"),
+                // A member that was taking over when it began to stop must pass leadership on.
+                Err(Error::NotLeader) => {
+                    let role = self.published.status.load().raft.role;
+                    if matches!(role, Role::Candidate | Role::Leader) && tokio::time::Instant::now() < deadline {
+                        tokio::time::sleep(replica::limits::TICK).await;
+                        continue;
+                    }
+                    return status.is_leader();
+                }
+                Err(error) => warn!(logger, "leadership could not be handed over"; "error" => %error),
+            }
+            return true;
         }
-        true
     }
 }
 

@@ -35,6 +35,24 @@ impl Peer<'_> {
 }
 
 impl Node {
+    /// Fetches `path` from the member `id`.
+    pub async fn request_from_peer(&self, id: u64, path: String) -> Option<String> {
+        let (member, tls) = (
+            self.latest().membership().member(id)?.clone(),
+            self.certificates.peers.clone(),
+        );
+        let election_timeout = self.limits.election_timeout;
+        let request = move || {
+            let peer = Peer {
+                member: &member,
+                tls: tls.as_ref(),
+                election_timeout,
+            };
+            peer.page(&path).ok()
+        };
+        self.blocking.spawn_blocking(request).await.ok()?
+    }
+
     /// Runs `request` for all peers concurrently, so that a hung peer does not delay the requests to the other peers.
     pub async fn request_from_peers<T: Send + 'static>(
         &self,

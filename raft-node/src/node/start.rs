@@ -12,7 +12,7 @@ use std::{
 
 use api::{
     auth::{Passwords, Tokens},
-    drain::Drain,
+    lifecycle::Lifecycle,
     member::Identity,
     rpc::{CallObservers, RpcCounters},
     status::Status,
@@ -229,7 +229,7 @@ impl Running {
         } = self;
         // Stop Raft first, without draining requests, because a rejected member must not vote any longer.
         driver.stop();
-        node.stopping.send_replace(true);
+        node.lifecycle.close();
         server.stop(Instant::now());
         background.shutdown_timeout(limits::STOP_DRAIN);
         drop(node);
@@ -360,8 +360,8 @@ impl Core {
             clock: self.clock,
             published: Arc::clone(&self.published),
             history_hold,
-            stopping: watch::Sender::new(false),
-            drain: Drain::new(config.drain_delay, logger.clone()),
+            lifecycle: Lifecycle::new(config.drain_delay, logger.clone()),
+            leaves_by: watch::Sender::new(None),
             introduced: SetOnce::new(),
             disk_full: watch::Sender::new(false),
             quota_is_reached: AtomicBool::new(false),
@@ -411,9 +411,7 @@ fn serve_clients(
         .map_err(|error| unusable("the client listeners", &error))?;
     node.traffic.store(Some(Arc::clone(server.traffic())));
     for listener in pages {
-        let mut stopping = node.stopping.subscribe();
-        let stop = async move { drop(stopping.wait_for(|stopping| *stopping).await) };
-        background.spawn(http::serve_metrics(listener, router.clone(), stop));
+        background.spawn(http::serve_metrics(listener, router.clone(), node.lifecycle.closed()));
     }
     Ok(server)
 }

@@ -30,6 +30,7 @@ mod integrity;
 mod kill_leader;
 mod lagging;
 mod leases;
+mod load_balancer;
 mod locks;
 mod members;
 mod memory;

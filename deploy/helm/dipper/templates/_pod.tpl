@@ -140,6 +140,10 @@ resources:
 - --listen-client-urls={{ $client }}://{{ .Values.listenAddress }}:2379
 - --advertise-client-urls={{ $client }}://$(POD_NAME).{{ $domain }}:2379
 - --listen-metrics-urls=http://{{ .Values.listenAddress }}:2381
+{{- if not (list .Values.extraArgs .Values.extraEnv | toJson | regexMatch "(?i)drain[-_]delay") }}
+# A member that stops keeps serving until the Service has dropped it: 3 failed probes take 6 s.
+- --drain-delay=10s
+{{- end }}
 {{- if .Values.auth.enabled }}
 - --initial-root-password-file=/etc/dipper/auth/password
 {{- end }}

@@ -235,6 +235,11 @@ impl Table {
 }
 
 impl Slot {
+    /// Returns whether the connection has an open request or an unsent response.
+    pub(crate) fn is_busy(&self) -> bool {
+        locked(&self.state).account.is_busy()
+    }
+
     pub(crate) fn has_owner(&self) -> bool {
         self.has_owner.load(Ordering::Relaxed)
     }

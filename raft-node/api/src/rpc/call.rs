@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     connections::Slot,
-    drain::Generation,
+    lifecycle::steering::Steering,
     limits::{AUTH_CATCH_UP_TIMEOUT, DEADLINE_MARGIN},
     member::Member,
     tracing::Trace,
@@ -55,8 +55,8 @@ pub struct Context<M> {
     pub client_name: Bytes,
     /// Collects usage statistics for this request. Set only while there is a usage subscriber.
     pub usage_record: Option<Arc<UsageRecord>>,
-    /// The connection's generation, which decides whether a zone drain ends its streams.
-    pub generation: Generation,
+    /// Steers the client to other members. `None` if the client is meant to stay with this one.
+    pub(crate) steering: Option<Arc<Steering>>,
     /// The connection's use of the memory for requests and responses.
     pub(crate) memory: Arc<ConnectionMemory>,
     /// The connection, to which the memory of its watches is charged.
@@ -72,7 +72,7 @@ impl<M> Clone for Context<M> {
             client: self.client,
             client_name: self.client_name.clone(),
             usage_record: self.usage_record.clone(),
-            generation: self.generation,
+            steering: self.steering.clone(),
             memory: Arc::clone(&self.memory),
             connection: Arc::clone(&self.connection),
         }
@@ -330,7 +330,7 @@ pub async fn catch_up<M: Member>(member: &M, caller: &Caller) -> bool {
 }
 
 /// Returns whether the client asked to fail fast when the member has no leader.
-fn requires_leader(metadata: &MetadataMap) -> bool {
+pub(super) fn requires_leader(metadata: &MetadataMap) -> bool {
     let value = metadata.as_ref().get(&metadata_keys::HAS_LEADER);
     value.is_some_and(|value| value.as_bytes() == b"true")
 }
@@ -348,7 +348,7 @@ fn with_response_margin(timeout: Duration) -> Duration {
 }
 
 /// Parses the `grpc-timeout` header: at most 8 digits followed by a unit.
-fn client_timeout(metadata: &MetadataMap) -> Option<Duration> {
+pub(super) fn client_timeout(metadata: &MetadataMap) -> Option<Duration> {
     let text = metadata.as_ref().get(&metadata_keys::TIMEOUT)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.len() > 8 {

@@ -18,7 +18,7 @@
 //!   response_header        fills in the cluster ID, member ID and term
 //!   response_body          the HTTP bodies of unary and streaming responses
 //!   lazy_stream            a response stream that computes a message only when flow control allows sending it
-//!   stream_shutdown        closes streams on shutdown, during a zone drain or without a leader
+//!   stream_shutdown        closes streams on shutdown, on an eviction or without a leader
 //!   incremental_encoding   encodes a large response while it is sent
 //!   grpc_go_errors         gRPC-Go's error texts, which etcd's clients match on
 //!

@@ -20,7 +20,7 @@ use tonic::{
 };
 
 use super::{
-    call::{Call, Context, status_of, token_of},
+    call::{Call, Context, client_timeout, requires_leader, status_of, token_of},
     decoded_size::decoded_bytes,
     framing::Framing,
     message_reader::{Failure, Input, MessageReader, RequestBody},
@@ -28,8 +28,10 @@ use super::{
     table::Rpc,
 };
 use crate::{
+    lifecycle::steering::{Opening, Steering},
     limits::{PARTIAL_REQUEST_BYTES_MAX, SMALL_REQUEST_BYTES_MAX},
     member::Member,
+    services::validate::is_local,
 };
 
 /// A request without its body: the RPC, its metadata and its context.
@@ -45,6 +47,39 @@ impl<M: Member> Head<M> {
         self.context.begin(self.rpc, &self.metadata).await
     }
 
+    /// Returns the connection's steering, if it has a say on this request.
+    fn steering(&self) -> Option<&Steering> {
+        let would_fail = || requires_leader(&self.metadata) && self.context.member.cluster_status().is_leaderless;
+        let steering = self.context.steering.as_deref()?;
+        let must_screen = steering.must_screen(self.metadata.as_ref(), would_fail);
+        (must_screen && !self.rpc.is_about_one_member()).then_some(steering)
+    }
+
+    /// Lets `steering` refuse the request. Its body starts with `bytes`, which hold all of `message` if that is known.
+    async fn screen(&self, steering: &Steering, bytes: &[u8], message: Option<&[u8]>) -> Result<(), Status> {
+        let opening = Opening {
+            rpc: self.rpc,
+            timeout: client_timeout(&self.metadata),
+            requires_leader: requires_leader(&self.metadata),
+            bytes,
+            is_local: message.is_some_and(|message| is_local(self.rpc, message)),
+        };
+        let screened = steering.screen(&*self.context.member, opening).await;
+        screened.inspect_err(|status| self.count_refusal(status))
+    }
+
+    fn with_message(self, message: Bytes) -> (Self, Bytes) {
+        if let Some(usage_record) = &self.context.usage_record {
+            usage_record.set_request(self.rpc, &message);
+        }
+        (self, message)
+    }
+
+    fn count_refusal(&self, status: &Status) {
+        let (mut tracker, _) = self.context.counters.start(self.rpc, &self.metadata);
+        tracker.end(status.code());
+    }
+
     /// Authenticates the client, and then reads the request's only message.
     async fn admit(&self, input: Input) -> Result<Bytes, Status> {
         let read = match self.context.authenticate(self.rpc, &self.metadata).await {
@@ -58,8 +93,7 @@ impl<M: Member> Head<M> {
             Failure::Invalid(status) => status,
             Failure::Refused(error) => {
                 let status = self.context.status(&error);
-                let (mut tracker, _) = self.context.counters.start(self.rpc, &self.metadata);
-                tracker.end(status.code());
+                self.count_refusal(&status);
                 status
             }
         })
@@ -120,6 +154,13 @@ impl<M: Member> Request<M> {
                 && scanned.payload.len() <= SMALL_REQUEST_BYTES_MAX
                 && decoded_bytes(self.head.rpc, &unread[scanned.payload.clone()]) <= SMALL_REQUEST_BYTES_MAX;
             small = is_small.then_some(scanned.payload.start);
+            if let Some(steering) = self.head.steering() {
+                let message = small.map(|start| &unread[start..]);
+                if let Err(refusal) = Box::pin(self.head.screen(steering, &unread, message)).await {
+                    Box::pin(self.input(unread)?.1.discard()).await;
+                    return Err(refusal);
+                }
+            }
         }
         let may_wait = unread.len() <= PARTIAL_REQUEST_BYTES_MAX;
         let message = match small {
@@ -128,37 +169,40 @@ impl<M: Member> Request<M> {
                 unread
             }
             _ => {
-                let input = Input {
-                    framing: self.framing()?,
-                    body: self.body,
-                    unread,
-                    bytes_max: self.bytes_max,
-                };
+                let (head, input) = self.input(unread)?;
                 // The future is boxed to keep that of a small request small.
-                Box::pin(self.head.admit(input)).await?
+                let message = Box::pin(head.admit(input)).await?;
+                return Ok(head.with_message(message));
             }
         };
-        if let Some(usage_record) = &self.head.context.usage_record {
-            usage_record.set_request(self.head.rpc, &message);
-        }
-        Ok((self.head, message))
+        Ok(self.head.with_message(message))
     }
 
-    /// Returns the messages of a client-streaming request.
-    pub fn messages<Q>(self) -> Result<(Head<M>, Messages<Q>), Status> {
+    /// Splits the request. `unread` is the part of the body that has already been received.
+    fn input(self, unread: Bytes) -> Result<(Head<M>, Input), Status> {
         let input = Input {
             framing: self.framing()?,
             body: self.body,
-            unread: Bytes::new(),
+            unread,
             bytes_max: self.bytes_max,
         };
+        Ok((self.head, input))
+    }
+
+    /// Returns the messages of a client-streaming request.
+    pub async fn messages<Q>(self) -> Result<(Head<M>, Messages<Q>), Status> {
+        let is_grpc = matches!(self.body, RequestBody::Grpc(_));
+        let (head, input) = self.input(Bytes::new())?;
+        if let Some(steering) = is_grpc.then(|| head.steering()).flatten() {
+            Box::pin(head.screen(steering, &[], None)).await?;
+        }
         // The handler decides whether the stream needs credentials. Here they only select the account.
-        let principal = self.head.context.principal(token_of(&self.head.metadata));
-        let reader = Box::new(self.head.reader(input, &principal.unwrap_or_default().name));
+        let principal = head.context.principal(token_of(&head.metadata));
+        let reader = Box::new(head.reader(input, &principal.unwrap_or_default().name));
         let messages = stream::try_unfold(reader, |mut reader| async move {
             Ok(reader.next().await?.map(|message| (message, reader)))
         });
-        Ok((self.head, Messages(messages.fuse().boxed(), PhantomData)))
+        Ok((head, Messages(messages.fuse().boxed(), PhantomData)))
     }
 
     /// Drops what follows the message, and returns whether the body has ended.

@@ -1,10 +1,10 @@
-//! Detects when the server must close a stream: the member is shutting down, a zone drain evicts the stream's
-//! connection, or the client requires a leader and the member has been without one for too long. In all cases clients
-//! resume on another member.
+//! Detects when the server must close a stream: the member is shutting down, it steers the stream's client away, or
+//! the client requires a leader and the member has been without one for too long. In all cases clients resume on another
+//! member.
 
-use crate::{drain::Generation, member::Member};
+use crate::{lifecycle::steering::Steering, member::Member};
 use proto::Error;
-use std::{future::pending, pin::Pin, time::Duration};
+use std::{future::pending, pin::Pin, sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
@@ -22,13 +22,12 @@ pub struct StreamShutdown {
 }
 
 impl StreamShutdown {
-    /// Creates the conditions for a newly opened stream on a connection of `generation`.
-    pub fn new<M: Member>(member: &M, generation: Generation, requires_leader: bool) -> Self {
-        let (mut stopping, evicted) = (member.stopping(), member.drain().evicted(generation));
+    /// Creates the conditions for a newly opened stream.
+    pub(crate) fn new<M: Member>(member: &M, steering: Option<&Arc<Steering>>, requires_leader: bool) -> Self {
+        let (closed, evicted) = (member.lifecycle().closed(), evicted(steering));
         let leave = async move {
             tokio::select! {
-                // A dropped sender also means that the member has stopped.
-                () = async { drop(stopping.wait_for(|&stopping| stopping).await) } => {}
+                () = closed => {}
                 () = evicted => {}
             }
         };
@@ -52,6 +51,17 @@ impl StreamShutdown {
                 Error::Stopped
             }
             () = leader => Error::NoLeader,
+        }
+    }
+}
+
+/// Returns a future that resolves when `steering` ends the streams of its connection.
+pub(crate) fn evicted(steering: Option<&Arc<Steering>>) -> impl Future<Output = ()> + Send + Sync + use<> {
+    let evicted = steering.map(Steering::streams_end);
+    async move {
+        match evicted {
+            Some(evicted) => evicted.await,
+            None => pending().await,
         }
     }
 }

@@ -231,6 +231,11 @@ impl Rpc {
         )
     }
 
+    /// Returns whether this RPC is meant for the member that receives it, so that no other could serve it instead.
+    pub fn is_about_one_member(self) -> bool {
+        self.service().starts_with("dipper.") || (self.service() == "etcdserverpb.Maintenance" && self != Self::Alarm)
+    }
+
     /// Returns whether this RPC accepts the token of a login without a quorum. None of them reads or writes keys.
     pub fn accepts_status_token(self) -> bool {
         matches!(

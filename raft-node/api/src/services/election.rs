@@ -193,7 +193,7 @@ impl<M: Member> Source for Observer<M> {
                 self.tracker.sent(1, 0);
                 return Some(Ok(unsent));
             }
-            let evicted = self.context.member.drain().evicted(self.context.generation);
+            let evicted = crate::rpc::stream_shutdown::evicted(self.context.steering.as_ref());
             let observed = async {
                 match self.leader.take() {
                     None => self.find_leader().await,

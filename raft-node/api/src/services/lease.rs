@@ -41,11 +41,15 @@ use crate::{
 
 /// Handles a `LeaseKeepAlive` stream.
 pub(crate) async fn handle_keep_alives<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
-    let (head, requests) = request.messages()?;
+    let (head, requests) = request.messages().await?;
     let call = head.begin().await?;
     let caller = call.caller.clone();
     let tracker = call.into_stream();
-    let shutdown = StreamShutdown::new(&*head.context.member, head.context.generation, caller.requires_leader);
+    let shutdown = StreamShutdown::new(
+        &*head.context.member,
+        head.context.steering.as_ref(),
+        caller.requires_leader,
+    );
     Ok(ResponseBody::stream(KeepAlives {
         context: head.context,
         tracker,

@@ -269,11 +269,10 @@ impl<M: Member> LockQueue<M> {
 
     /// Waits until a watched key changes. Meanwhile renews the lease that the server granted for this call, if any.
     pub async fn wait(&mut self, watched: &Watched<M>) -> Result<(), Error> {
-        let mut stopping = self.member.stopping();
         loop {
             tokio::select! {
                 () = watched.changed() => return Ok(()),
-                () = async { drop(stopping.wait_for(|stopping| *stopping).await) } => return Err(Error::Stopped),
+                () = self.member.lifecycle().closed() => return Err(Error::Stopped),
                 () = sleep_until(self.renew_at), if self.own_lease != 0 => {}
                 () = sleep_until(self.until.unwrap_or(self.renew_at)), if self.until.is_some() => {
                     return Err(Error::DeadlineExceeded);

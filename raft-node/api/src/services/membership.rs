@@ -10,7 +10,7 @@
 use std::{sync::Arc, time::Duration};
 
 use host::random_member_id;
-use kv::Response as Applied;
+use kv::{Principal, Response as Applied};
 use proto::{
     Error, MEMBERS_CHANGE_FROM,
     node::{AddMember, DismissMember, Member as NodeMember, Membership, Reconfigure, command::Op, reconfigure::Change},
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::kv::write;
 use crate::{
-    limits::{CLUSTER_VERSION_TIMEOUT, DRAIN_TIMEOUT},
+    limits::{CLUSTER_VERSION_TIMEOUT, DRAIN_TIMEOUT, LEAVE_TIME},
     member::Member,
     rpc::caller::Caller,
 };
@@ -79,12 +79,24 @@ pub async fn remove<M: Member>(member: &M, id: u64, caller: &Caller) -> Result<(
     let own = member.identity().member_id;
     let is_last = !leaving.is_learner && current.voters().count() == 1;
     let is_draining = !is_last && leaving.has_served() && (id == own || member.is_reachable(id));
+    let mut caller = caller.clone();
     if is_draining {
-        change(member, Op::DismissMember(DismissMember { id }), caller).await?;
+        // No client waits for a member's own request, so it leaves time for the whole delay.
+        let is_internal = caller.principal == Principal::MEMBER;
+        let delay_max = if is_internal {
+            member.lifecycle().delay().get()
+        } else {
+            caller.deadline.saturating_duration_since(Instant::now() + LEAVE_TIME)
+        };
+        let delay = member.allow_removal_delay(id, delay_max).await;
+        change(member, Op::DismissMember(DismissMember { id }), &caller).await?;
+        if is_internal {
+            caller.deadline += delay;
+        }
         if id == own {
             return member.leave_cluster(caller.deadline).await;
         }
-        let until = caller.deadline.min(Instant::now() + DRAIN_TIMEOUT);
+        let until = caller.deadline.min(Instant::now() + delay + DRAIN_TIMEOUT);
         while Instant::now() < until {
             if members(member).member(id).is_none() {
                 return Ok(());
@@ -92,7 +104,7 @@ pub async fn remove<M: Member>(member: &M, id: u64, caller: &Caller) -> Result<(
             sleep(POLL_EVERY).await;
         }
     }
-    match reconfigure(member, Change::Remove(id), caller).await {
+    match reconfigure(member, Change::Remove(id), &caller).await {
         // The member removed itself first.
         Err(Error::MemberNotFound) if is_draining => Ok(()),
         removed => removed,

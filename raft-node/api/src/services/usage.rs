@@ -14,7 +14,6 @@ use proto::{
 use tonic::Status;
 
 use crate::{
-    drain::Generation,
     limits::{USAGE_INTERVAL, USAGE_INTERVAL_MIN, USAGE_PEER_ROWS, USAGE_ROWS, USAGE_ROWS_MAX},
     member::Member,
     rpc::{
@@ -40,7 +39,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
         given => Duration::from_millis(given.into()).max(USAGE_INTERVAL_MIN),
     };
     Ok(ResponseBody::stream(Top {
-        shutdown: StreamShutdown::new(&*head.context.member, Generation::EXEMPT, false),
+        shutdown: StreamShutdown::new(&*head.context.member, None, false),
         tracker,
         principal,
         interval,

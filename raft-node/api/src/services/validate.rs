@@ -3,11 +3,14 @@
 //!
 //! Where clients can observe it, the order matches etcd's: quota, then validity, then size.
 
-use crate::member::{Limits, Member};
+use crate::{
+    member::{Limits, Member},
+    rpc::table::Rpc,
+};
 use prost::Message;
 use proto::{
     Error,
-    etcdserverpb::{TxnRequest, request_op},
+    etcdserverpb::{MemberListRequest, RangeRequest, TxnRequest, request_op},
     node::{Command, command::Op},
 };
 
@@ -60,6 +63,16 @@ pub enum TxnRead {
     Serializable,
 }
 
+/// Returns whether a member can serve the request `message` from its own state.
+pub(crate) fn is_local(rpc: Rpc, message: &[u8]) -> bool {
+    match rpc {
+        Rpc::Range | Rpc::RangeStream => RangeRequest::decode(message).is_ok_and(|range| range.serializable),
+        Rpc::Txn => TxnRequest::decode(message).is_ok_and(|txn| txn_read(&txn) == TxnRead::Serializable),
+        Rpc::MemberList => MemberListRequest::decode(message).is_ok_and(|list| !list.linearizable),
+        _ => false,
+    }
+}
+
 /// Classifies a transaction as etcd does. A transaction that contains another transaction always goes through the log,
 /// and an empty transaction is serializable.
 pub fn txn_read(request: &TxnRequest) -> TxnRead {
@@ -80,7 +93,7 @@ pub fn txn_read(request: &TxnRequest) -> TxnRead {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp};
+    use proto::etcdserverpb::{PutRequest, RequestOp};
 
     fn range(serializable: bool) -> RequestOp {
         let range = RangeRequest {

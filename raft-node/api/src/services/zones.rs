@@ -84,7 +84,7 @@ fn response<M: Member>(member: &M) -> ZoneListResponse {
         drained: membership.drained_zones.clone(),
         leader: member.cluster_status().leader,
         clients_remaining: if is_drained {
-            member.drain().clients_remaining()
+            member.lifecycle().clients_remaining()
         } else {
             0
         },

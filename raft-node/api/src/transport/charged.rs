@@ -2,7 +2,6 @@
 //! HTTP/2 keeps unsent frames after their request has finished, for as long as the client does not read.
 
 use std::{
-    convert::Infallible,
     pin::Pin,
     task::{Context, Poll, ready},
 };
@@ -14,6 +13,7 @@ use tonic::{Status, codegen::http};
 use crate::{
     connections::Charge,
     dispatch::ResponseFuture,
+    lifecycle::library::RESET,
     limits::{UNSENT_FRAME_BYTES_MAX, WATCH_UNCLAIMED_BYTES_MAX},
     rpc::response_body::ResponseBody,
 };
@@ -44,10 +44,14 @@ pub(super) struct Unsent {
 }
 
 impl Future for Charged<ResponseFuture> {
-    type Output = Result<http::Response<Charged<ResponseBody>>, Infallible>;
+    type Output = Result<http::Response<Charged<ResponseBody>>, h2::Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Ok(response) = ready!(self.inner.as_mut().poll(cx));
+        if response.headers().contains_key(&RESET) {
+            // hyper resets the stream with the reason of an `h2` error.
+            return Poll::Ready(Err(h2::Reason::REFUSED_STREAM.into()));
+        }
         Poll::Ready(Ok(response.map(|inner| Charged {
             inner,
             charge: self.charge.take(),

@@ -10,7 +10,6 @@
 use super::authority::{AuthorityFilter, Protocol};
 use crate::{
     connections::{OpenSlot, Slot},
-    drain::ClientMark,
     limits::{FIRST_BYTES_TIMEOUT, LINGER_TIMEOUT, TCP_KEEPALIVE_IDLE, TCP_KEEPALIVE_INTERVAL, TCP_KEEPALIVE_PROBES},
 };
 use hyper_util::server::graceful::Watcher;
@@ -116,8 +115,6 @@ pub(crate) struct Connection {
     lingering: Option<Pin<Box<Sleep>>>,
     /// A guard that makes graceful shutdown wait for this connection, even after an upgrade to WebSocket.
     _open: Watcher,
-    /// Keeps the connection counted as a client's until it closes, even after an upgrade to WebSocket.
-    pub(super) client_mark: Option<Arc<ClientMark>>,
 }
 
 impl Connection {
@@ -145,7 +142,6 @@ impl Connection {
             uncounted: 0,
             lingering: None,
             _open: open,
-            client_mark: None,
         })
     }
 

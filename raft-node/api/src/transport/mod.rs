@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   server           the accept thread and the worker runtimes; startup and shutdown
-//!   lifecycle        admits a connection, and closes it gracefully on shutdown or during a zone drain
+//!   serving          admits a connection, and closes it gracefully on shutdown or to steer its client away
 //!   connection       one connection: timeouts, byte counters and lingering close
 //!   authority        repairs the invalid `:authority` headers that some etcd clients send
 //!   fair_scheduler   keeps one connection's requests from delaying other connections
@@ -15,9 +15,9 @@ mod authority;
 mod charged;
 pub(crate) mod connection;
 mod fair_scheduler;
-mod lifecycle;
 mod router;
 mod server;
+mod serving;
 
 pub use authority::AuthorityFilter;
 pub use connection::Traffic;

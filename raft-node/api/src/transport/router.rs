@@ -7,7 +7,7 @@ use super::{
 use crate::{
     connections::{Charge, Use},
     dispatch::{ResponseFuture, dispatch},
-    drain::{ClientMark, Generation},
+    lifecycle::steering::Steering,
     limits::{FOLLOW_REQUEST_BYTES_MAX, GRPC_OVERHEAD_BYTES, HEADER_OVERHEAD_BYTES, OPEN_REQUEST_BYTES},
     member::Member,
     rpc::{
@@ -28,7 +28,7 @@ use crate::{
 use bytes::Bytes;
 use hyper::{body::Incoming, service::Service};
 use proto::Error;
-use std::{convert::Infallible, sync::Arc, time::Instant};
+use std::{sync::Arc, time::Instant};
 use tonic::{
     body::Body,
     codegen::{Service as _, http},
@@ -37,7 +37,7 @@ use tonic::{
 };
 use tonic_health::{pb::health_server::HealthServer, server::HealthService};
 
-/// The header with which a drained member marks its responses. `dipper-client` then moves to another member.
+/// The header with which a member marks its responses while clients should use other members, as `dipper-client` then does.
 const DRAINED: http::HeaderName = http::HeaderName::from_static("dipper-drained");
 
 /// Everything that the client port serves.
@@ -49,8 +49,6 @@ pub(super) struct RequestRouter<M: Member> {
     /// Whether the connection is plaintext. The `Host` header is checked only on plaintext connections (see
     /// `web/origin_checks.rs`).
     is_plain: bool,
-    /// `None` if a drain does not wait for this connection.
-    client_mark: Option<Arc<ClientMark>>,
 }
 
 impl<M: Member> Clone for RequestRouter<M> {
@@ -61,7 +59,6 @@ impl<M: Member> Clone for RequestRouter<M> {
             others: self.others.clone(),
             web: Arc::clone(&self.web),
             is_plain: self.is_plain,
-            client_mark: self.client_mark.clone(),
         }
     }
 }
@@ -79,7 +76,6 @@ impl<M: Member> RequestRouter<M> {
                 .merge(http),
             web: Arc::new(web),
             is_plain: true,
-            client_mark: None,
         }
     }
 }
@@ -91,13 +87,13 @@ impl<M: Member> RequestRouter<M> {
         connection: &Connection,
         user: Option<Bytes>,
         is_plain: bool,
-        (generation, client_mark): (Generation, Option<Arc<ClientMark>>),
+        steering: Option<Arc<Steering>>,
     ) -> Self {
         let client = connection.client();
         self.context.connection = connection.slot();
         (self.context.client, self.context.certificate_user, self.is_plain) = (client, user, is_plain);
         self.context.client_name = usage::client_label(client).into();
-        (self.context.generation, self.client_mark) = (generation, client_mark);
+        self.context.steering = steering;
         self.context.memory = self.context.memory.admission.connect();
         self
     }
@@ -111,10 +107,10 @@ impl<M: Member> RequestRouter<M> {
     }
 
     fn mark_client(&self, rpc: Rpc) {
-        if let Some(mark) = &self.client_mark
+        if let Some(steering) = &self.context.steering
             && rpc.is_client_traffic()
         {
-            mark.set();
+            steering.count_request();
         }
     }
 
@@ -125,7 +121,7 @@ impl<M: Member> RequestRouter<M> {
         }
         if self.web.has_console && console::matches(request.uri().path()) {
             // An operator who opens the console of a drained member wants to see that member.
-            self.context.generation = Generation::EXEMPT;
+            self.context.steering = None;
             // Console responses get no CORS headers.
             return console::reply(
                 self.context,
@@ -164,7 +160,7 @@ impl<M: Member> RequestRouter<M> {
 
 impl<M: Member> Service<http::Request<Incoming>> for RequestRouter<M> {
     type Response = http::Response<Charged<ResponseBody>>;
-    type Error = Infallible;
+    type Error = h2::Error;
     type Future = Charged<ResponseFuture>;
 
     fn call(&self, request: http::Request<Incoming>) -> Self::Future {
@@ -234,9 +230,13 @@ impl<M: Member> RequestRouter<M> {
         Box::pin(async { Ok(response) })
     }
 
-    /// Routes the request, and marks the response if the member is drained.
+    /// Routes the request, and adds the headers by which `dipper-client` chooses its member.
     fn respond(&self, rpc: Option<Rpc>, request: http::Request<Incoming>) -> ResponseFuture {
-        if !self.context.member.drain().is_drained() {
+        let is_avoided = self.context.member.lifecycle().is_avoided();
+        let term_id = matches!(rpc, Some(Rpc::Status | Rpc::MemberList));
+        let term_id = term_id.then(|| self.context.member.cluster_status().term_id);
+        let term_id = term_id.filter(|id| *id != 0);
+        if !is_avoided && term_id.is_none() {
             return self.route(rpc, request);
         }
         let is_http1 = request.version() < http::Version::HTTP_2;
@@ -244,9 +244,14 @@ impl<M: Member> RequestRouter<M> {
         Box::pin(async move {
             let Ok(mut response) = response.await;
             // HTTP/1.1 has no GOAWAY, and closing an idle connection later could race with the client's next request.
-            let closes = is_http1 && response.status() != http::StatusCode::SWITCHING_PROTOCOLS;
+            let closes = is_avoided && is_http1 && response.status() != http::StatusCode::SWITCHING_PROTOCOLS;
             let headers = response.headers_mut();
-            headers.insert(DRAINED, http::HeaderValue::from_static("true"));
+            if let Some(term_id) = term_id {
+                headers.insert(proto::TERM_ID_KEY, term_id.into());
+            }
+            if is_avoided {
+                headers.insert(DRAINED, http::HeaderValue::from_static("true"));
+            }
             if closes {
                 headers.insert(http::header::CONNECTION, http::HeaderValue::from_static("close"));
             }

@@ -6,17 +6,17 @@
 //! the kernel balances a small number of connections unevenly, and Kubernetes opens only a few.
 //!
 //! On shutdown, the server closes its listeners and then asks the open connections to finish. Streams end when the
-//! member's `stopping` signal is set. Connections still open at the deadline are dropped.
+//! member's lifecycle closes. Connections still open at the deadline are dropped.
 
 use super::{
     connection::{Connection, ConnectionPermit, Traffic},
     fair_scheduler::ConnectionExecutor,
-    lifecycle,
     router::RequestRouter,
+    serving,
 };
 use crate::{
     connections::Connections,
-    drain::Generation,
+    lifecycle,
     limits::{
         ACCEPT_PAUSE, CONNECTION_WINDOW_BYTES, CONNECTION_WINDOW_BYTES_MIN, CONNECTIONS_PER_WINDOW_SIZE,
         CONNECTIONS_WAITING_MAX, FRAME_BYTES_MAX, HEADER_BLOCK_BYTES_MAX, OPEN_REQUEST_BYTES, RESET_STREAMS_MAX,
@@ -28,6 +28,7 @@ use crate::{
     web::origin_checks::Web,
 };
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use hyper_util::{
     rt::TokioTimer,
     server::{conn::auto, graceful::GracefulShutdown},
@@ -40,7 +41,7 @@ use std::{
     pin::pin,
     sync::Arc,
     thread::{self, JoinHandle},
-    time::{Duration, Instant},
+    time::Instant,
 };
 use tokio::{
     runtime::{Builder, Runtime},
@@ -53,7 +54,6 @@ use tonic_health::{
 
 /// The service name under which gRPC health checks report the status of the whole member.
 const WHOLE_MEMBER: &str = "";
-const ROOT_USER_POLL_EVERY: Duration = Duration::from_millis(50);
 
 type Admitted = (Accepted, ConnectionPermit);
 type StopAt = Option<Instant>;
@@ -108,8 +108,6 @@ pub fn serve<M: Member>(
     let (stop, stopping) = watch::channel(None);
     let traffic = Arc::new(Traffic::default());
     let health = HealthReporter::new();
-    let membership = Arc::clone(&member.members().borrow());
-    member.drain().start(&membership, member.identity().member_id);
     let connections = Connections::for_clients(member.limits().connections_max, member.limits().memory);
     let context = Context {
         member: Arc::clone(&member),
@@ -118,7 +116,7 @@ pub fn serve<M: Member>(
         client: None,
         client_name: Bytes::new(),
         usage_record: None,
-        generation: Generation::EXEMPT,
+        steering: None,
         memory: Admission::new(member.limits()).connect(),
         connection: connections.placeholder(),
     };
@@ -147,10 +145,12 @@ pub fn serve<M: Member>(
         traffic: Arc::clone(&traffic),
     };
     let (stop_accepting, stopping) = watch::channel(None);
+    let (readiness, follow) = (member.lifecycle().readiness(), lifecycle::follow(Arc::clone(&member)));
+    let report = async move { tokio::join!(follow, report_health(health, readiness)).0 };
     let acceptor = spawn(
         "grpc-accept",
-        || {},
-        move || accept((listeners, sockets), dispatcher, health, member, stopping),
+        move || member.flush_inbox(),
+        move || accept((listeners, sockets), dispatcher, report, stopping),
     )?;
     Ok(ServerHandle {
         acceptor: Threads {
@@ -194,7 +194,7 @@ async fn work<M: Member>(
                 let http = http2(router.member().limits(), permit.open.rank);
                 let Ok(connection) = Connection::new(accepted.stream, permit, open.watcher()) else { continue };
                 let (tls, stop) = ((accepted.user, accepted.is_plain), shutdown_requested(stopping.clone()));
-                tokio::spawn(lifecycle::serve(connection, tls, router.clone(), http, stop));
+                tokio::spawn(serving::serve(connection, tls, router.clone(), http, stop));
             }
         }
     };
@@ -252,17 +252,17 @@ struct Dispatcher {
     traffic: Arc<Traffic>,
 }
 
-async fn accept<M: Member>(
+/// Accepts connections until the shutdown. `report` keeps the lifecycle and the gRPC health status up to date.
+async fn accept(
     (listeners, sockets): (Vec<Listener>, Vec<Listener<UnixListener>>),
     dispatcher: Dispatcher,
-    health: HealthReporter,
-    member: Arc<M>,
+    report: impl Future<Output = ()> + Send + 'static,
     stopping: watch::Receiver<StopAt>,
 ) -> io::Result<()> {
-    // Set the initial status before accepting any connection.
-    health.set_service_status(WHOLE_MEMBER, ServingStatus::NotServing).await;
     let dispatcher = Arc::new(dispatcher);
     let mut tasks = tokio::task::JoinSet::new();
+    // Tasks start in this order, so the health status is set before any connection is accepted.
+    tasks.spawn(report);
     for Listener {
         socket: listener,
         acceptor,
@@ -284,9 +284,6 @@ async fn accept<M: Member>(
         tasks.spawn(async move { dispatcher.accept_from_socket(&listener, &acceptor).await });
     }
     drop(dispatcher);
-    tasks.spawn(report_health(health, Arc::clone(&member)));
-    let id = member.identity().member_id;
-    tasks.spawn(async move { member.drain().follow(member.members(), id).await });
     shutdown_requested(stopping).await;
     tasks.shutdown().await;
     Ok(())
@@ -345,33 +342,16 @@ impl Dispatcher {
     }
 }
 
-/// Keeps the gRPC health status up to date. A learner is `NOT_SERVING` because it rejects almost all requests. A member
-/// without a leader stays `SERVING` because its requests wait for the next leader.
-async fn report_health<M: Member>(health: HealthReporter, member: Arc<M>) {
-    let (mut serving, mut stopping, mut members) = (member.serving(), member.stopping(), member.members());
-    let mut drain = member.drain().subscribe();
-    loop {
-        // Mark the membership as seen before reading the state, so that any later change wakes this loop.
-        members.mark_unchanged();
-        drain.mark_unchanged();
-        let is_serving = *serving.borrow_and_update() && !*stopping.borrow_and_update() && !member.is_learner();
-        let awaits_root_user = member.awaits_root_user();
-        let status = if is_serving && !awaits_root_user && !member.drain().is_drained() {
-            ServingStatus::Serving
-        } else {
-            ServingStatus::NotServing
-        };
-        health.set_service_status(WHOLE_MEMBER, status).await;
-        let changed = tokio::select! {
-            changed = serving.changed() => changed,
-            changed = stopping.changed() => changed,
-            changed = members.changed() => changed,
-            changed = drain.changed() => changed,
-            () = tokio::time::sleep(ROOT_USER_POLL_EVERY), if awaits_root_user => Ok(()),
-        };
-        if changed.is_err() {
-            health.set_service_status(WHOLE_MEMBER, ServingStatus::NotServing).await;
-            return;
+async fn report_health(health: HealthReporter, readiness: impl futures_util::Stream<Item = bool>) {
+    let (mut readiness, mut reported) = (pin!(readiness), None);
+    while let Some(is_ready) = readiness.next().await {
+        if reported.replace(is_ready) != Some(is_ready) {
+            let status = if is_ready {
+                ServingStatus::Serving
+            } else {
+                ServingStatus::NotServing
+            };
+            health.set_service_status(WHOLE_MEMBER, status).await;
         }
     }
 }

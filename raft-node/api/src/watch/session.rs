@@ -57,7 +57,7 @@ const NO_WATCH: i64 = -1;
 
 /// Handles a `Watch` stream.
 pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
-    let (head, requests) = request.messages()?;
+    let (head, requests) = request.messages().await?;
     let member = &*head.context.member;
     let call = head.begin().await?;
     // Wait until a restarted member has caught up. Otherwise a watch with `start_revision` 0 could repeat events that
@@ -66,7 +66,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
         return Err(call.refuse(&error));
     }
     let auth = WatchAuth::new(&head.context, &head.metadata);
-    let shutdown = StreamShutdown::new(member, head.context.generation, call.caller.requires_leader);
+    let shutdown = StreamShutdown::new(member, head.context.steering.as_ref(), call.caller.requires_leader);
     let trace = call.caller.trace.clone();
     let encodings = Arc::clone(member.watchers().encodings());
     let memory = member.limits().memory;

@@ -1,10 +1,7 @@
 //! Tests how a member of a drained zone moves its clients away.
 
-use crate::fake::{Fake, OTHER, OWN, Served, get, limits, put, refusal, row};
-use api::{
-    drain::Drain,
-    tls::{Acceptor, Listener},
-};
+use crate::fake::{Fake, OTHER, OWN, Served, get, lifecycle, limits, put, refusal, row};
+use api::tls::{Acceptor, Listener};
 use proto::{
     Error,
     etcdserverpb::{
@@ -26,12 +23,10 @@ use tokio_stream::StreamExt as _;
 use tonic::{Streaming, transport::Channel};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
-const SOON: Duration = Duration::from_secs(30);
-/// Time after which a test concludes that the server is not going to respond.
-const SILENCE: Duration = Duration::from_millis(300);
+pub const SOON: Duration = Duration::from_secs(30);
 
 /// Drains `zones`. The member under test is in zone `a`, and the other member in zone `b`.
-fn set_drained(fake: &Fake, zones: &[&str]) {
+pub fn set_drained(fake: &Fake, zones: &[&str]) {
     let member = |id, zone: &str| Member {
         id,
         zone: zone.to_owned(),
@@ -45,14 +40,14 @@ fn set_drained(fake: &Fake, zones: &[&str]) {
 }
 
 /// Starts a member whose drain delay outlasts the test.
-fn start_with_long_delay(drained: &[&str], sockets: Vec<Listener<UnixListener>>) -> Served {
+pub fn start_with_long_delay(drained: &[&str], sockets: Vec<Listener<UnixListener>>) -> Served {
     let mut fake = Fake::new(limits(), 1 << 20);
-    fake.drain = Drain::new(Duration::from_hours(1), slog::Logger::root(slog::Discard, slog::o!()));
+    fake.lifecycle = lifecycle(Duration::from_hours(1));
     set_drained(&fake, drained);
     Served::serve(fake, Acceptor::default(), sockets)
 }
 
-async fn until(condition: impl Fn() -> bool) {
+pub async fn until(condition: impl Fn() -> bool) {
     let poll = async {
         while !condition() {
             sleep(Duration::from_millis(5)).await;
@@ -72,7 +67,7 @@ pub async fn connect(served: &Served) -> TcpStream {
     handshake(TcpStream::connect(served.address).await.unwrap()).await
 }
 
-async fn gets_settings(stream: &mut (impl AsyncRead + Unpin), within: Duration) -> bool {
+pub async fn gets_settings(stream: &mut (impl AsyncRead + Unpin), within: Duration) -> bool {
     let mut header = [0; 9];
     let read = timeout(within, stream.read_exact(&mut header)).await;
     read.map(Result::unwrap).is_ok() && header[3] == 4
@@ -120,8 +115,8 @@ async fn during_the_delay_clients_are_warned_and_served() {
 async fn drain_is_not_complete_during_the_delay() {
     let served = start_with_long_delay(&[], Vec::new());
     set_drained(&served.fake, &["a"]);
-    until(|| served.fake.drain.is_drained()).await;
-    assert_eq!(served.fake.drain.clients_remaining(), 1);
+    until(|| served.fake.lifecycle.is_drained()).await;
+    assert_eq!(served.fake.lifecycle.clients_remaining(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -138,7 +133,7 @@ async fn eviction_ends_streams_and_lets_requests_finish() {
     let mut operations = OperationsClient::new(channel()).stream(unsent).await.unwrap();
     let mut kv = KvClient::new(served.another_channel());
     kv.range(get("k")).await.unwrap();
-    assert_eq!(served.fake.drain.clients_remaining(), 2);
+    assert_eq!(served.fake.lifecycle.clients_remaining(), 2);
 
     set_drained(&served.fake, &["a"]);
     let ends = async {
@@ -149,15 +144,15 @@ async fn eviction_ends_streams_and_lets_requests_finish() {
     };
     timeout(SOON, ends).await.unwrap();
     // The idle connection closes. The other one stays until the client has ended its last call.
-    until(|| served.fake.drain.clients_remaining() == 1).await;
+    until(|| served.fake.lifecycle.clients_remaining() == 1).await;
     drop(requests);
     assert_eq!(operations.get_mut().message().await.unwrap(), None);
     drop((events, renewals, leaders, operations));
-    until(|| served.fake.drain.clients_remaining() == 0).await;
+    until(|| served.fake.lifecycle.clients_remaining() == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn member_that_starts_drained_withholds_the_handshake_until_undrain() {
+async fn member_that_starts_drained_delays_the_handshake_except_on_unix_sockets() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("socket");
     let socket = Listener {
@@ -165,14 +160,13 @@ async fn member_that_starts_drained_withholds_the_handshake_until_undrain() {
         acceptor: Acceptor::default(),
     };
     let mut served = start_with_long_delay(&["a"], vec![socket]);
-    let mut held = connect(&served).await;
     let mut local = handshake(UnixStream::connect(&path).await.unwrap()).await;
     assert!(gets_settings(&mut local, SOON).await);
-    // The loss of the leader does not readmit clients.
-    served.fake.leader.send_replace(0);
-    assert!(!gets_settings(&mut held, SILENCE).await);
-    set_drained(&served.fake, &[]);
+    let began = std::time::Instant::now();
+    let mut held = connect(&served).await;
     assert!(gets_settings(&mut held, SOON).await);
+    // gRPC's `pick_first` tries the next address after 250 ms.
+    assert!(began.elapsed() > Duration::from_millis(250));
     drop((held, local));
     served.stop(SOON);
 }
@@ -198,7 +192,7 @@ async fn operators_reach_a_drained_member_and_are_not_counted() {
         .await
         .unwrap()
         .unwrap();
-    assert_eq!(served.fake.drain.clients_remaining(), 0);
+    until(|| served.fake.lifecycle.clients_remaining() == 0).await;
 
     // `dipper-client` waits for the response to a PING before it sends a request.
     let mut pinging = connect(&served).await;
@@ -225,8 +219,8 @@ async fn client_without_another_endpoint_keeps_its_streams() {
     let mut events = watch(served.channel.clone()).await;
     let mut idle = KvClient::new(served.another_channel());
     idle.range(get("k")).await.unwrap();
-    // Both connections get a GOAWAY, which closes only the idle one.
-    until(|| served.fake.drain.clients_remaining() == 1).await;
+    // The drain stops waiting for the idle connection.
+    until(|| served.fake.lifecycle.clients_remaining() == 1).await;
     idle.put(put("k", "v")).await.unwrap();
     assert_eq!(events.message().await.unwrap().unwrap().events.len(), 1);
 }

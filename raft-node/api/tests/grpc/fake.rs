@@ -3,7 +3,7 @@
 
 use api::{
     auth::{Passwords, Signing, Tokens},
-    drain::Drain,
+    lifecycle::{DrainDelay, Lifecycle},
     mailbox::{Mailbox, Written},
     member::{ClusterStatus, Identity, Limits, Member},
     rpc::RpcCounters,
@@ -49,9 +49,14 @@ pub struct Fake {
     backups: Backups,
     pub leader: watch::Sender<u64>,
     pub serving: watch::Sender<bool>,
-    pub stopping: watch::Sender<bool>,
     pub members: watch::Sender<Arc<Membership>>,
-    pub drain: Drain,
+    pub lifecycle: Arc<Lifecycle>,
+    /// While set, a member without a leader is cut off. Otherwise it takes part in an election.
+    pub is_cut_off: AtomicBool,
+    /// While set, linearizable reads last until their deadline.
+    pub lags: AtomicBool,
+    /// Whether the other member is reachable.
+    pub is_reachable: AtomicBool,
     lease_ids: AtomicI64,
     /// While set, watchers are not notified of new views, and the outcomes of submitted commands are held back.
     pub silent: AtomicBool,
@@ -120,6 +125,13 @@ pub fn limits() -> Limits {
     }
 }
 
+pub fn lifecycle(drain_delay: Duration) -> Arc<Lifecycle> {
+    Lifecycle::new(
+        DrainDelay::Default(drain_delay),
+        slog::Logger::root(slog::Discard, slog::o!()),
+    )
+}
+
 /// Decrements `left` and returns `true`, or returns `false` if `left` is already 0.
 fn take_one(left: &AtomicU64) -> bool {
     let less = |left: u64| left.checked_sub(1);
@@ -166,9 +178,11 @@ impl Fake {
             backups: Backups::new(std::env::temp_dir()),
             leader: watch::Sender::new(OWN),
             serving: watch::Sender::new(true),
-            stopping: watch::Sender::new(false),
             members: watch::Sender::default(),
-            drain: Drain::new(Duration::ZERO, slog::Logger::root(slog::Discard, slog::o!())),
+            lifecycle: lifecycle(Duration::ZERO),
+            is_cut_off: AtomicBool::new(false),
+            lags: AtomicBool::new(false),
+            is_reachable: AtomicBool::new(false),
             lease_ids: AtomicI64::new(100),
             silent: AtomicBool::new(false),
             read_index_times_out: AtomicBool::new(false),
@@ -265,7 +279,11 @@ impl Member for Fake {
     }
 
     fn is_reachable(&self, _: u64) -> bool {
-        false
+        self.is_reachable.load(Ordering::SeqCst)
+    }
+
+    async fn allow_removal_delay(&self, _: u64, _: Duration) -> Duration {
+        Duration::ZERO
     }
 
     async fn raise_version_without(&self, _: u64) -> Result<(), Error> {
@@ -315,7 +333,11 @@ impl Member for Fake {
         Vec::new()
     }
 
-    async fn read_index(&self, _: Instant) -> Result<Arc<View<MemoryEngine>>, Error> {
+    async fn read_index(&self, deadline: Instant) -> Result<Arc<View<MemoryEngine>>, Error> {
+        if self.lags.load(Ordering::SeqCst) {
+            tokio::time::sleep_until(deadline).await;
+            return Err(Error::Timeout);
+        }
         if *self.leader.borrow() == 0 || self.read_index_times_out.load(Ordering::SeqCst) {
             Err(Error::Timeout)
         } else {
@@ -353,7 +375,10 @@ impl Member for Fake {
         ClusterStatus {
             leader,
             is_leaderless: leader == 0,
+            is_electing: leader == 0 && !self.is_cut_off.load(Ordering::SeqCst),
             term: TERM,
+            term_id: 0,
+            round_trip: Duration::ZERO,
             raft_index: state.index,
             disk_full: false,
             serving: true,
@@ -372,12 +397,8 @@ impl Member for Fake {
         self.members.subscribe()
     }
 
-    fn stopping(&self) -> watch::Receiver<bool> {
-        self.stopping.subscribe()
-    }
-
-    fn drain(&self) -> &Drain {
-        &self.drain
+    fn lifecycle(&self) -> &Arc<Lifecycle> {
+        &self.lifecycle
     }
 
     fn tokens(&self) -> &Tokens {

@@ -495,7 +495,6 @@ async fn grpc_request_headers_are_checked_and_not_leader_error_includes_the_lead
     );
     kv.range(with("hasleader", b"false")).await.unwrap();
 
-    served.fake.stopping.send_replace(false);
     served.fake.leader.send_replace(crate::fake::OTHER);
     let status = proto_maintenance(&served)
         .move_leader(proto::etcdserverpb::MoveLeaderRequest::default())

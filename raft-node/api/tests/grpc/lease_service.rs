@@ -116,7 +116,7 @@ async fn keep_alive_responses_are_ordered_and_end_on_shutdown() {
         assert_eq!((answer.id, answer.ttl), (id, ttl));
         assert!(answer.header.unwrap().raft_term > 0);
     }
-    served.fake.stopping.send_replace(true);
+    served.fake.lifecycle.close();
     let status = answers.message().await.unwrap_err();
     assert_eq!(
         (status.code(), status.message()),

@@ -16,4 +16,5 @@ mod over_tls;
 mod rpcs;
 mod serving;
 mod snapshot;
+mod steering;
 mod watch_service;

@@ -284,7 +284,7 @@ async fn member_notifies_the_client_of_its_shutdown_and_keeps_serving_the_open_s
     let mut stream = Stream::open(&served).await;
     stream.send(vec![operation(1, Op::Put(put("a", "1")))]).await;
     stream.outcomes(1).await;
-    served.fake.stopping.send_replace(true);
+    served.fake.lifecycle.close();
     let notice = stream.next().await.unwrap().unwrap();
     assert!(notice.closing && notice.outcomes.is_empty());
     // Simulates a request that was sent before the client received the notice.

@@ -228,7 +228,7 @@ async fn grpc_health_tracks_member_state() {
     served.fake.leader.send_replace(0);
     let check = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
     assert_eq!(check.status, ServingStatus::Serving as i32);
-    served.fake.stopping.send_replace(true);
+    served.fake.lifecycle.close();
     until(ServingStatus::NotServing).await;
     let check = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
     assert_eq!(check.status, ServingStatus::NotServing as i32);
@@ -380,9 +380,10 @@ async fn client_that_reconnects_after_the_shutdown_goaway_is_refused() {
     let (fake, handle) = (served.fake.clone(), served.handle.take().unwrap());
     let stopping = std::thread::spawn(move || {
         let mut stop = None;
-        // The accept thread reads `serving` whenever `stopping` is set, so holding this lock delays that thread.
+        // The accept thread reads `serving` whenever the leader changes, so holding this lock delays that thread.
         fake.serving.send_modify(|_| {
-            fake.stopping.send_replace(true);
+            fake.leader.send_replace(0);
+            fake.lifecycle.close();
             std::thread::sleep(Duration::from_millis(100));
             let deadline = std::time::Instant::now() + Duration::from_secs(5);
             stop = Some(std::thread::spawn(move || handle.stop(deadline)));

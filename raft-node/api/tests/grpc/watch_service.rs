@@ -524,7 +524,7 @@ async fn streams_end_when_the_member_stops() {
     let mut served = Served::start();
     let mut stream = Stream::open(&served).await;
     stream.create(on("a")).await;
-    served.fake.stopping.send_replace(true);
+    served.fake.lifecycle.close();
     assert_eq!(refusal(stream.responses.message().await), row(&Error::Stopped));
     drop(stream);
     served.stop(Duration::from_secs(20));

@@ -1,9 +1,9 @@
-//! Checks the round trips between members, allowing for the distance between them.
+//! Checks the links between members: that they work, and their round trips, allowing for the distance.
 
 use std::collections::BTreeSet;
 
 use super::{Finding, ROLLING_RESTART, bad, ok};
-use crate::{Cluster, P99Bounds, units::seconds};
+use crate::{Cluster, Metrics, P99Bounds, units::seconds};
 
 const CHECK: &str = "network";
 const HISTOGRAM: &str = "etcd_network_peer_round_trip_time_seconds";
@@ -33,7 +33,8 @@ impl Link<'_> {
 
 pub fn network(cluster: &Cluster) -> Vec<Finding> {
     let links = links(cluster);
-    let problems: Vec<_> = slow_links(&links).into_iter().chain(short_timeout(&links)).collect();
+    let problems = [broken_links(cluster), slow_links(&links), short_timeout(&links)];
+    let problems: Vec<_> = problems.into_iter().flatten().collect();
     match links.iter().map(|link| link.p99.upper).reduce(f64::max) {
         Some(p99) if problems.is_empty() => {
             vec![ok(
@@ -60,6 +61,26 @@ fn links(cluster: &Cluster) -> Vec<Link<'_>> {
         }));
     }
     links
+}
+
+/// Reports the pairs of running members of which one has had no connection to the other in both samples.
+fn broken_links(cluster: &Cluster) -> Option<Finding> {
+    let mut pairs = BTreeSet::new();
+    for (from, report) in cluster.reports() {
+        for (to, _) in cluster.reports() {
+            let is_down = |metrics: &Metrics| metrics.peers().any(|peer| peer == (to.id, false));
+            if is_down(&report.before) && is_down(&report.now) {
+                pairs.insert((from.name.as_str().min(&to.name), from.name.as_str().max(&to.name)));
+            }
+        }
+    }
+    let pairs: Vec<_> = pairs.iter().map(|(one, other)| format!("{one} and {other}")).collect();
+    let text = format!(
+        "The peer link is broken between these running members: {}",
+        pairs.join("; ")
+    );
+    let step = "Check routes, firewalls and peer certificates between their peer URLs. Their logs show the error.";
+    (!pairs.is_empty()).then(|| bad(CHECK, text).step(step))
 }
 
 /// Reports the slow links. If all of them involve one member, the finding names that member.

@@ -69,6 +69,18 @@ fn commands(cluster: &Cluster) -> Vec<Command> {
     fixes.filter_map(command).collect()
 }
 
+#[test]
+fn broken_link_between_running_members_is_named() {
+    let peers = |to: u64| format!("{DIPPER}etcd_network_active_peers{{Local=\"9\",Remote=\"{to}\"}} 0\n");
+    let is_named = |cluster: &Cluster| problems(cluster).into_iter().find(|text| text.contains("peer link"));
+    // Member 4 is down, and member 1 has only just lost member 2.
+    let mut cluster = cluster(&[Some(&peers(2)), Some(DIPPER), Some(&peers(4)), None]);
+    report_of(&mut cluster, 2).before = report_of(&mut cluster, 2).now.clone();
+    assert_eq!(is_named(&cluster), None);
+    report_of(&mut cluster, 0).before = report_of(&mut cluster, 0).now.clone();
+    assert!(is_named(&cluster).unwrap().ends_with(": m1 and m2"));
+}
+
 fn alarm(member_id: u64, alarm: AlarmType) -> AlarmMember {
     AlarmMember {
         member_id,

@@ -166,6 +166,11 @@ impl KnownLeader {
         (now.saturating_sub(since) >= timeout).then(|| now.saturating_sub(timeout))
     }
 
+    /// Returns whether this member has lost its leader so recently that an election may still be running.
+    pub fn was_just_lost(&self, timing: &AdaptiveTiming, now: Time) -> bool {
+        self.none_since.is_some() && self.leaderless_cutoff(timing, now).is_none()
+    }
+
     pub fn discount(&mut self, stall: ProcessStall) {
         if let Some(since) = &mut self.none_since {
             stall.discount(since);

@@ -9,7 +9,7 @@
 //! | `leader_timers` | the leader | when to send heartbeats and to check for a quorum |
 //! | `contacts` | the leader | which peers are reachable |
 //! | `stalls` | the leader | that its disk or its apply thread is too slow to lead |
-//! | `placement` | the leader | that a voter in a better zone should lead |
+//! | `placement` | the leader | that a better voter should lead |
 //! | `transfer` | the leader | which follower takes over |
 //! | `step_down` | the leader | what to tell the voters and the operator when it stops leading |
 //! | `timing`, `round_trips` | every member | the timeouts that all of these use |

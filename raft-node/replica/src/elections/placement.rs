@@ -1,8 +1,10 @@
-//! Moves leadership to the best zone that has a healthy voter. `Membership::leader_rank` orders the zones.
+//! Moves leadership to the best healthy voter. A voter is better than another if, in this order, it is not stopping, is
+//! not drained, reaches more voters, or is in a better zone. `Membership::leader_rank` orders the zones.
 //!
-//! Elections ignore zones, except for the campaign order. Afterwards the leader transfers leadership to a voter in a
-//! better zone, once that voter has been healthy for [`limits::PLACEMENT_DELAY`]. A voter is healthy while it responds,
-//! keeps up with the log, and does not report itself as unfit to lead.
+//! Elections ignore all that, except that zones set the campaign order. Afterwards the leader transfers leadership to a
+//! better voter, once that voter has been healthy for [`limits::PLACEMENT_DELAY`]. A voter is healthy while it responds,
+//! keeps up with the log, and does not report itself as unfit to lead. Members notice a failed voter at different times,
+//! so reaching more voters counts only when it has lasted as long.
 //!
 //! A voter fails when a transfer to it does not complete, or when it loses leadership to a worse zone for any reason: a
 //! crash, a partition, a hanging disk or an operator's `move-leader`. Each failure doubles the delay of its whole
@@ -10,7 +12,7 @@
 //! thus causes a logarithmic number of transfers. Every member counts the failures that it observes, because any of
 //! them may be the next leader.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use proto::{Backoff, node::Membership};
 
@@ -29,11 +31,11 @@ pub struct Placement {
     voters: BTreeMap<MemberId, Voter>,
     /// The number of failures of each zone, by rank, and the time of the last one.
     failures: BTreeMap<usize, (u32, Time)>,
-    /// The last leader, or the member in a better zone that leadership is being transferred to.
+    /// The last leader, or the better member that leadership is being transferred to.
     expected: Option<MemberId>,
     /// The progress of this member's apply thread.
     applying: Lag,
-    is_unfit: bool,
+    own: Fitness,
     transfers_total: u64,
     failures_total: u64,
 }
@@ -49,11 +51,40 @@ pub struct PlacementFacts<'a> {
     pub now: Time,
 }
 
+/// The facts that a member attaches to its Raft messages, because the leader cannot observe them.
+#[derive(Clone, Copy, Default)]
+pub struct Fitness {
+    pub is_unfit: bool,
+    pub is_stopping: bool,
+    /// The number of voters that respond to the member's pings, including itself, or 0 if that is unknown.
+    pub voters_reached: u32,
+}
+
+impl Fitness {
+    /// The fitness of a member that is stopping or has exited.
+    pub const STOPPING: Self = Self {
+        is_unfit: true,
+        is_stopping: true,
+        voters_reached: 0,
+    };
+}
+
+/// A voter's claim to leadership. The lowest is the best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Standing {
+    is_stopping: bool,
+    is_drained: bool,
+    voters_reached: Reverse<u32>,
+    rank: usize,
+}
+
 #[derive(Default)]
 struct Voter {
-    is_unfit: bool,
+    fitness: Fitness,
     replicating: Lag,
     healthy_since: Option<Time>,
+    /// The time since which it has reached more voters than the leader.
+    reaches_more_since: Option<Time>,
 }
 
 /// Measures how long an index takes to reach a moving target.
@@ -79,23 +110,15 @@ impl Placement {
     /// Runs one tick of placement. Returns the voter to transfer leadership to now, if there is one.
     pub fn tick(&mut self, facts: &PlacementFacts) -> Option<MemberId> {
         let PlacementFacts { raft, table, now, .. } = *facts;
-        if table.preferred_zones.is_empty() && table.drained_zones.is_empty() {
-            *self = Self {
-                expected: raft.leader(),
-                transfers_total: self.transfers_total,
-                failures_total: self.failures_total,
-                ..Self::default()
-            };
-            return None;
-        }
         let voters = raft.voters();
-        self.is_unfit = !self.is_fit_to_lead(&voters, facts);
+        self.assess_self(&voters, facts);
         if !raft.leads() || raft.transferee().is_some() {
             return None;
         }
-        if self.expected != Some(raft.id()) {
+        if let Some(target) = self.expected.replace(raft.id()).filter(|target| *target != raft.id()) {
             // The transfer timed out.
-            self.observe_leader(raft.id(), table, now);
+            self.voters.clear();
+            self.count_failure(table.leader_rank(target.0), now);
         }
         self.check_voters(&voters, facts);
         // A member cannot campaign until it has applied all membership changes.
@@ -103,7 +126,7 @@ impl Placement {
             return None;
         }
         let target = self.target(facts)?;
-        self.transfers_total += 1;
+        self.transfers_total += u64::from(!self.own.is_stopping);
         self.expected = Some(target);
         Some(target)
     }
@@ -116,6 +139,11 @@ impl Placement {
         }
     }
 
+    /// Records that the transfer was abandoned because its target is stopping, which is no failure.
+    pub fn cancel_transfer(&mut self, own: MemberId) {
+        self.expected = Some(own);
+    }
+
     /// Records that `leader` leads now, and counts a failure if a member in a better zone was expected to.
     pub fn observe_leader(&mut self, leader: MemberId, table: &Membership, now: Time) {
         self.voters.clear();
@@ -124,26 +152,33 @@ impl Placement {
         };
         let rank = table.leader_rank(expected.0);
         if table.member(expected.0).is_some() && rank < table.leader_rank(leader.0) {
-            self.failures.insert(rank, (self.failures(rank, now) + 1, now));
-            self.failures_total += 1;
+            self.count_failure(rank, now);
         }
     }
 
-    /// Returns whether this member reports itself as unfit to lead.
-    pub fn is_unfit(&self) -> bool {
-        self.is_unfit
+    /// Returns the facts that this member reports about itself.
+    pub fn fitness(&self) -> Fitness {
+        self.own
     }
 
-    /// Records what a voter reports about itself.
-    pub fn record_fitness(&mut self, voter: MemberId, is_unfit: bool) {
-        if let Some(voter) = self.voters.get_mut(&voter) {
-            voter.is_unfit = is_unfit;
-        }
+    /// Records that this member is about to stop.
+    pub fn stop(&mut self) {
+        self.own = Fitness::STOPPING;
     }
 
-    pub fn is_healthy(&self, voter: MemberId) -> bool {
-        let voter = self.voters.get(&voter);
-        voter.is_some_and(|voter| voter.healthy_since.is_some())
+    /// Records the facts that a voter reports about itself.
+    pub fn record_fitness(&mut self, voter: MemberId, fitness: Fitness) {
+        self.voters.entry(voter).or_default().fitness = fitness;
+    }
+
+    pub fn is_stopping(&self, voter: MemberId) -> bool {
+        self.voters.get(&voter).is_some_and(|voter| voter.fitness.is_stopping)
+    }
+
+    /// Returns the standing of another voter, if it is healthy.
+    pub fn standing(&self, id: MemberId, table: &Membership) -> Option<Standing> {
+        let voter = self.voters.get(&id).filter(|voter| voter.healthy_since.is_some())?;
+        Some(self.standing_of(id, voter.fitness, table))
     }
 
     /// Forgets all failures, so that an operator's change of the preferred or drained zones takes effect promptly.
@@ -156,14 +191,27 @@ impl Placement {
         status.placement_failures = self.failures_total;
     }
 
-    /// Returns whether this member could serve as leader. It checks what the leader cannot see from Raft messages.
-    fn is_fit_to_lead(&mut self, voters: &[MemberId], facts: &PlacementFacts) -> bool {
+    fn standing_of(&self, id: MemberId, fitness: Fitness, table: &Membership) -> Standing {
+        let reported = Some(fitness.voters_reached).filter(|reached| *reached > 0);
+        Standing {
+            is_stopping: fitness.is_stopping,
+            is_drained: table.is_drained(id.0),
+            voters_reached: Reverse(reported.unwrap_or(self.own.voters_reached)),
+            rank: table.leader_rank(id.0),
+        }
+    }
+
+    /// Decides whether this member could serve as leader.
+    fn assess_self(&mut self, voters: &[MemberId], facts: &PlacementFacts) {
         let PlacementFacts { raft, timing, now, .. } = *facts;
         let apply_lag = self.applying.measure(raft.applied(), raft.committed(), now);
         let is_reachable = |voter: &&MemberId| **voter == raft.id() || timing.responds_to_pings(**voter, now);
-        voters.iter().filter(is_reachable).count() > voters.len() / 2
-            && apply_lag < timing.flags().scaled(limits::PLACEMENT_LAG_MAX)
-            && facts.is_eligible
+        let reached = voters.iter().filter(is_reachable).count();
+        self.own.voters_reached = reached as u32;
+        self.own.is_unfit = reached <= voters.len() / 2
+            || apply_lag >= timing.flags().scaled(limits::PLACEMENT_LAG_MAX)
+            || !facts.is_eligible
+            || self.own.is_stopping;
     }
 
     fn check_voters(&mut self, voters: &[MemberId], facts: &PlacementFacts) {
@@ -175,23 +223,29 @@ impl Placement {
             let voter = self.voters.entry(id).or_default();
             let lag = voter.replicating.measure(matched, raft.last_index(), now);
             let is_healthy = is_staying
-                && !voter.is_unfit
+                && !voter.fitness.is_unfit
                 && matched > 0
                 && lag < timing.flags().scaled(limits::PLACEMENT_LAG_MAX) + timing.round_trip_to(id)
                 && facts.contacts.reachable_for(id, now).is_some();
             voter.healthy_since = is_healthy.then(|| voter.healthy_since.unwrap_or(now));
+            let reaches_more = voter.fitness.voters_reached > self.own.voters_reached;
+            voter.reaches_more_since = reaches_more.then(|| voter.reaches_more_since.unwrap_or(now));
         }
     }
 
     fn target(&self, facts: &PlacementFacts) -> Option<MemberId> {
         let PlacementFacts { table, timing, now, .. } = *facts;
-        let own_rank = table.leader_rank(facts.raft.id().0);
+        let own = self.standing_of(facts.raft.id(), self.own, table);
         let due = self.voters.iter().filter_map(|(&id, voter)| {
-            let rank = table.leader_rank(id.0);
-            let due_at = voter.healthy_since? + self.delay(rank, facts);
+            let standing = self.standing(id, table).filter(|standing| *standing < own)?;
+            let must_leave = own.is_stopping || (own.is_drained && !standing.is_drained);
+            let mut since = voter.healthy_since?;
+            if !must_leave && standing.rank >= own.rank {
+                since = since.max(voter.reaches_more_since?);
+            }
+            let due_at = since + self.delay(standing.rank, must_leave, now);
             // Wait for a better voter that is almost due, instead of transferring twice.
-            let is_due_soon = due_at <= now + limits::PLACEMENT_LOOKAHEAD;
-            (is_due_soon && rank < own_rank).then_some((rank, due_at, id))
+            (due_at <= now + limits::PLACEMENT_LOOKAHEAD).then_some((standing, due_at, id))
         });
         let (_, due_at, target) = due.min()?;
         // Writes wait during a transfer, so start one only to a voter that has just responded.
@@ -200,12 +254,17 @@ impl Placement {
     }
 
     /// Returns how long a voter in the zone with `rank` must have been healthy before it gets leadership.
-    fn delay(&self, rank: usize, facts: &PlacementFacts) -> Time {
-        match self.failures(rank, facts.now) {
-            0 if facts.table.is_drained(facts.raft.id().0) => Time::ZERO,
+    fn delay(&self, rank: usize, must_leave: bool, now: Time) -> Time {
+        match self.failures(rank, now) {
+            0 if must_leave => Time::ZERO,
             _ if kv::mutants::is("placement-without-backoff") => limits::PLACEMENT_DELAY,
             failures => DELAY.delay(failures),
         }
+    }
+
+    fn count_failure(&mut self, rank: usize, now: Time) {
+        self.failures.insert(rank, (self.failures(rank, now) + 1, now));
+        self.failures_total += 1;
     }
 
     fn failures(&self, rank: usize, now: Time) -> u32 {

@@ -14,8 +14,8 @@ use crate::{
 };
 
 /// Returns the best target for a leadership transfer: the other voter with the highest match index, preferring recently
-/// active voters, and among those the healthy ones in the best zone. Inactive voters are not excluded, because
-/// check-quorum marks every voter inactive several times a second.
+/// active voters, and among those the healthy ones with the best standing. Inactive voters are not excluded, because
+/// check-quorum marks every voter inactive several times a second. Stopping voters are.
 pub fn best_follower(
     raft: &Raft,
     table: &Membership,
@@ -24,11 +24,17 @@ pub fn best_follower(
 ) -> Option<MemberId> {
     let others = raft.voters().into_iter().filter(|voter| *voter != raft.id());
     others
+        .filter(|voter| !placement.is_stopping(*voter))
         .filter_map(|voter| Some((voter, raft.progress(voter)?)))
         .max_by_key(|&(voter, progress)| {
-            let zone = placement.is_healthy(voter).then(|| Reverse(table.leader_rank(voter.0)));
+            let standing = placement.standing(voter, table).map(Reverse);
             let distance = ticks(timing.round_trip_to(voter));
-            (progress.is_active, zone, progress.matched, Reverse((distance, voter)))
+            (
+                progress.is_active,
+                standing,
+                progress.matched,
+                Reverse((distance, voter)),
+            )
         })
         .map(|(voter, _)| voter)
 }
@@ -43,14 +49,14 @@ pub fn hand_over(raft: &mut Raft, best: MemberId) {
     }
 }
 
-/// Checks a client's request to transfer leadership to `target`, which is `None` if there is no other voter. Returns
-/// the response if no transfer is needed or possible.
-pub fn check_request(raft: &Raft, target: Option<MemberId>) -> Result<MemberId, Answer> {
+/// Checks a client's request to transfer leadership to `target`, which is `None` if no other voter stays. Returns the
+/// response if no transfer is needed or possible.
+pub fn check_request(raft: &Raft, target: Option<MemberId>, placement: &Placement) -> Result<MemberId, Answer> {
     match target {
         _ if !raft.leads() => Err(Answer::Failed(Error::NotLeader)),
         None => Err(Answer::Failed(Error::Unhealthy)),
         Some(target) if target == raft.id() => Err(Answer::Moved),
-        Some(target) if raft.voters().contains(&target) => Ok(target),
+        Some(target) if raft.voters().contains(&target) && !placement.is_stopping(target) => Ok(target),
         Some(_) => Err(Answer::Failed(Error::BadLeaderTransferee)),
     }
 }
@@ -59,7 +65,8 @@ pub fn check_request(raft: &Raft, target: Option<MemberId>) -> Result<MemberId, 
 pub struct TransferRequests<W>(Vec<TransferRequest<W>>);
 
 struct TransferRequest<W> {
-    target: MemberId,
+    /// `None` if any successor will do.
+    target: Option<MemberId>,
     waiter: W,
     deadline: Time,
 }
@@ -73,7 +80,7 @@ impl<W> TransferRequests<W> {
         self.0.is_empty()
     }
 
-    pub fn push(&mut self, target: MemberId, waiter: W, deadline: Time) {
+    pub fn push(&mut self, target: Option<MemberId>, waiter: W, deadline: Time) {
         self.0.push(TransferRequest {
             target,
             waiter,
@@ -84,7 +91,7 @@ impl<W> TransferRequests<W> {
     /// Responds to all requests, because `leader` leads now.
     pub fn complete(&mut self, leader: MemberId, responses: &mut Responses<W>) {
         for request in self.0.drain(..) {
-            let answer = if request.target == leader {
+            let answer = if request.target.is_none_or(|target| target == leader) {
                 Answer::Moved
             } else {
                 Answer::Failed(Error::LeaderChanged)

@@ -76,6 +76,13 @@ impl Unanimous {
         self.peers.keys().copied()
     }
 
+    /// Returns whether this member and the peers that have recently reported having no leader include a quorum.
+    pub fn is_quorum_leaderless(&self, raft: &Raft) -> bool {
+        let voters = raft.voters();
+        let is_leaderless = |voter: &&MemberId| **voter == raft.id() || self.peers.contains_key(&voter.0);
+        voters.iter().filter(is_leaderless).count() > voters.len() / 2
+    }
+
     /// Returns whether it is time to tell the peers this member's standing. Forgets the standings that have not been
     /// repeated for an election `timeout`.
     pub fn take_announcement(&mut self, timeout: Time, now: Time) -> bool {

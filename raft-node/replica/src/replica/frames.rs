@@ -12,7 +12,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::state::Replica;
 use crate::{
-    elections::{campaign_order::CampaignOrder, timing::request_timeout},
+    elections::{campaign_order::CampaignOrder, placement::Fitness, timing::request_timeout},
     member_id::MemberId,
     outbox::Requester,
     replication::{
@@ -53,7 +53,12 @@ impl<W> Replica<W> {
         }
         match frame.body {
             Some(Body::Raft(bytes)) => {
-                self.placement.record_fitness(from, frame.is_unfit_to_lead);
+                let fitness = Fitness {
+                    is_unfit: frame.is_unfit_to_lead,
+                    is_stopping: frame.is_stopping,
+                    voters_reached: frame.voters_reached,
+                };
+                self.placement.record_fitness(from, fitness);
                 self.raft_frame(from, &bytes, &stamp);
             }
             Some(Body::Request(request)) => self.request(from, request),
@@ -75,6 +80,7 @@ impl<W> Replica<W> {
     /// Handles the exit of a member's process.
     pub(super) fn gone(&mut self, member: MemberId) {
         self.contacts.forget(member);
+        self.placement.record_fitness(member, Fitness::STOPPING);
         if self.raft.leader() == Some(member) && !self.raft.leads() {
             self.leader_lost(member);
         }
@@ -120,6 +126,8 @@ impl<W> Replica<W> {
             {
                 return;
             }
+            // The leader learns the reason from this member's next response, and chooses another successor.
+            MessageType::MsgTimeoutNow if self.placement.fitness().is_stopping => return,
             _ if !self.is_safe_after_restore(&mut message, stamp) => return,
             MessageType::MsgRequestPreVote if self.raft.leader().is_some() => {
                 self.candidacy.keep_pre_vote(message.clone());

@@ -114,6 +114,7 @@ impl<W> Replica<W> {
     }
 
     pub(super) fn place_leader(&mut self) {
+        self.leave_stopping_transferee();
         let facts = PlacementFacts {
             raft: &self.raft,
             table: self.members.table(),
@@ -123,16 +124,36 @@ impl<W> Replica<W> {
             now: self.now,
         };
         if let Some(target) = self.placement.tick(&facts) {
-            self.departures.expect(Departure::Placed, self.now);
+            let is_stopping = self.placement.fitness().is_stopping;
+            let why = if is_stopping {
+                Departure::Asked
+            } else {
+                Departure::Placed
+            };
+            self.departures.expect(why, self.now);
             self.raft.transfer_leader(target);
         }
     }
 
+    /// Ends a transfer whose target turns out to be stopping, or to have exited. A stopping leader chooses another target.
+    fn leave_stopping_transferee(&mut self) {
+        if self.raft.transferee().is_some_and(|id| self.placement.is_stopping(id)) {
+            self.raft.abort_transfer();
+            self.placement.cancel_transfer(self.raft.id());
+            if self.placement.fitness().is_stopping {
+                self.hand_over();
+            }
+        }
+    }
+
     pub(super) fn move_leader(&mut self, target: Option<MemberId>, waiter: W, deadline: Time) {
-        match transfer::check_request(&self.raft, target.or_else(|| self.best_follower())) {
-            Ok(target) => {
+        match transfer::check_request(&self.raft, target.or_else(|| self.best_follower()), &self.placement) {
+            Ok(chosen) => {
                 self.departures.expect(Departure::Asked, self.now);
-                self.raft.transfer_leader(target);
+                // A stopping leader may have chosen its successor already.
+                if target.is_some() || self.raft.transferee().is_none() {
+                    self.raft.transfer_leader(chosen);
+                }
                 self.transfer_requests.push(target, waiter, deadline);
             }
             Err(answer) => self.responses.push(waiter, answer),

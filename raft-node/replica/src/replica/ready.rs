@@ -77,12 +77,15 @@ impl<W> Replica<W> {
             let Some(Stamp { term_id, lineage }) = history::stamp(&message, &self.raft) else {
                 continue;
             };
+            let fitness = self.placement.fitness();
             let frame = PeerFrame {
                 body: Some(Body::Raft(encode(&message))),
                 term_id,
                 lineage,
                 receiver_watermark: self.rollback.watermark_of(to),
-                is_unfit_to_lead: self.placement.is_unfit(),
+                is_unfit_to_lead: fitness.is_unfit,
+                is_stopping: fitness.is_stopping,
+                voters_reached: fitness.voters_reached,
             };
             self.outbox.send(to, lane, frame);
         }

@@ -153,6 +153,8 @@ impl<W> Replica<W> {
         status.voters = raft.voters();
         status.learners = raft.learners();
         status.awaits_transfer = self.known_leader.awaits_transfer(raft, &self.timing, self.now);
+        status.is_electing = raft.leader().is_none()
+            && (self.known_leader.was_just_lost(&self.timing, self.now) || self.unanimous.is_quorum_leaderless(raft));
         status.unapplied_bytes = self.apply_queue.bytes();
         status.is_removed = self.members.is_self_removed();
         status.proposals_waiting = self.pending.waiting();

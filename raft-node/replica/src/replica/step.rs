@@ -58,6 +58,7 @@ impl<W> Replica<W> {
         self.now = self.now.max(now);
         match input {
             Input::Tick => self.tick(),
+            Input::Stopping => self.placement.stop(),
             Input::GiveUp => self.expire(Time::MAX),
             Input::Propose {
                 command,

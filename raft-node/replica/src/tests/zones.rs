@@ -180,6 +180,15 @@ impl Sites {
         );
     }
 
+    fn move_leader(&mut self, target: Option<u64>) {
+        let input = Input::MoveLeader {
+            target: target.map(MemberId),
+            waiter: 0,
+            deadline: self.now + 10 * S,
+        };
+        self.step(self.leader().0, Some(input));
+    }
+
     fn change(&mut self, change: Change) {
         self.propose(Op::ChangeZones(ChangeZones { change: Some(change) }).into());
     }
@@ -310,4 +319,82 @@ fn voter_in_the_worst_zone_wins_if_only_it_has_the_whole_log() {
     sites.cut = |id, _| id == 1;
     assert!(sites.await_leader_in('c') < S);
     assert!(sites.await_leader_in('b') < 6 * S);
+}
+
+#[test]
+fn leader_that_misses_a_voter_hands_over_to_one_that_reaches_all() {
+    for preferred in ["", "a", "ab"] {
+        let mut sites = Sites::new("abc", preferred, near_and_far::<15>);
+        sites.move_leader(Some(1));
+        sites.await_leader_in('a');
+        sites.cut = |one, other| (one, other) == (1, 2);
+        assert!(sites.await_leader_in('c') < 9 * S, "{preferred}");
+        let before = sites.leader();
+        sites.run(60 * S);
+        assert_eq!(sites.leader(), before, "{preferred}");
+        assert_eq!(sites.peer(2).replica.status().leader, Some(MemberId(3)));
+        sites.cut = |_, _| false;
+        sites.run(15 * S);
+        assert_eq!(sites.leader_zone(), Some(if preferred.is_empty() { 'c' } else { 'a' }));
+    }
+}
+
+#[test]
+fn failure_and_return_of_a_follower_moves_no_leader() {
+    let mut sites = Sites::new("aabbc", "", near_and_far::<15>);
+    sites.move_leader(Some(1));
+    sites.run(S);
+    let before = sites.leader();
+    for _ in 0..5 {
+        // The leader is the first to lose member 3, and the last to regain it.
+        for cut in [|one, other| (one, other) == (1, 3), |id, _| id == 3] as [fn(u64, u64) -> bool; 2] {
+            sites.cut = cut;
+            sites.run(2 * S);
+        }
+        sites.run(10 * S);
+        sites.cut = |one, other| (one, other) == (1, 3);
+        sites.run(2 * S);
+        sites.cut = |_, _| false;
+        sites.run(10 * S);
+    }
+    assert_eq!(sites.leader(), before);
+}
+
+#[test]
+fn stopping_leader_hands_over_to_a_member_that_stays() {
+    // Member 2 begins to stop before the leader's choice, during the transfer, or after taking over.
+    for gap_ms in [0, 10, 100] {
+        let mut sites = Sites::new("aabbc", "a", near_and_far::<15>);
+        sites.move_leader(Some(1));
+        sites.run(10 * S);
+        sites.answers.clear();
+        sites.step(1, Some(Input::Stopping));
+        sites.move_leader(None);
+        sites.run(gap_ms * MS);
+        sites.step(2, Some(Input::Stopping));
+        sites.run(150 * MS);
+        assert_eq!(sites.leader_zone(), Some('b'), "{gap_ms}");
+        assert_eq!(sites.answers, [Answer::Moved]);
+        let before = sites.leader();
+        sites.run(30 * S);
+        assert_eq!(sites.leader(), before, "placement must not return to a stopping member");
+        sites.move_leader(Some(2));
+        assert_eq!(sites.answers[1], Answer::Failed(Error::BadLeaderTransferee));
+    }
+}
+
+#[test]
+fn member_without_a_leader_is_electing_only_with_a_quorum() {
+    let electing = |sites: &mut Sites| [1, 2, 3, 4, 5].map(|id| sites.peer(id).replica.status().is_electing);
+    let mut sites = Sites::new("aabbc", "c", near_and_far::<15>);
+    sites.cut = |one, other| one <= 2 && other > 2;
+    sites.run(1_200 * MS);
+    assert_eq!(electing(&mut sites), [false; 5]);
+    assert_eq!(sites.peer(1).replica.status().leader, None);
+    // Members 1 and 2 have long had no leader. They are electing as soon as member 3 has none either.
+    sites.cut = |id, _| id >= 4;
+    while electing(&mut sites)[..3] != [true; 3] {
+        sites.run(limits::TICK);
+        assert!(sites.now < 40 * S);
+    }
 }

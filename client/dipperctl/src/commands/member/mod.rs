@@ -5,6 +5,8 @@
 mod initial_cluster;
 mod replace;
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use dipper_client::{
     Client,
@@ -18,6 +20,9 @@ use crate::{
     failure::Failure,
     output::{Fields, Format, Output, json},
 };
+
+/// Default timeout of `member remove`. It leaves a member behind a load balancer its default `--drain-delay`.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Subcommand)]
 pub enum Member {
@@ -104,6 +109,7 @@ impl Member {
             }
             Self::Remove { args } => {
                 let id = id_of(&args)?;
+                let client = client.with_deadline(global.command_timeout.unwrap_or(REMOVE_TIMEOUT));
                 let remaining = client.member_remove(id).await?;
                 print_change(
                     output,

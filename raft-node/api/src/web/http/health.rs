@@ -12,9 +12,10 @@
 //! anything.
 
 use super::{HealthSource, Member, plain_text};
+use crate::lifecycle::Lifecycle;
 use axum::{
     extract::{Path, Query, State},
-    http::StatusCode,
+    http::{HeaderMap, StatusCode, header::USER_AGENT},
     response::Response,
 };
 use std::{
@@ -22,8 +23,8 @@ use std::{
     fmt::Write,
     future::Future,
     sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -44,6 +45,7 @@ pub(super) enum Check {
     LinearizableRead,
     NonLearner,
     NotDrained,
+    NotStopping,
 }
 
 /// The checks of each endpoint, in output order.
@@ -57,6 +59,7 @@ pub(super) const CHECKS_BY_KIND: [(Kind, &[Check]); 2] = [
             Check::LinearizableRead,
             Check::NonLearner,
             Check::NotDrained,
+            Check::NotStopping,
         ],
     ),
 ];
@@ -74,6 +77,8 @@ pub(super) struct CheckCount {
 pub(super) struct Checks {
     healthy: AtomicU64,
     unhealthy: AtomicU64,
+    /// Whether a kubelet's probe has passed. Until then, its next one may be a startup probe.
+    has_started: AtomicBool,
     by_name: Mutex<BTreeMap<(Kind, Check), CheckCount>>,
 }
 
@@ -111,13 +116,13 @@ async fn unhealthy_because<S: HealthSource>(source: &S, excluded: &[&str], seria
 }
 
 /// Handles `/livez`. A failure means that the process should be restarted.
-pub(super) async fn livez<S: HealthSource>(member: Member<S>, parameters: Parameters) -> Response {
-    all_checks(Kind::Livez, member, parameters).await
+pub(super) async fn livez<S: HealthSource>(member: Member<S>, parameters: Parameters, headers: HeaderMap) -> Response {
+    all_checks(Kind::Livez, member, parameters, &headers).await
 }
 
 /// Handles `/readyz`. A failure means that the member should not receive traffic.
-pub(super) async fn readyz<S: HealthSource>(member: Member<S>, parameters: Parameters) -> Response {
-    all_checks(Kind::Readyz, member, parameters).await
+pub(super) async fn readyz<S: HealthSource>(member: Member<S>, parameters: Parameters, headers: HeaderMap) -> Response {
+    all_checks(Kind::Readyz, member, parameters, &headers).await
 }
 
 /// Handles `/livez/<check>`.
@@ -138,16 +143,31 @@ pub(super) async fn readyz_check<S: HealthSource>(
     one_check(Kind::Readyz, name, member, parameters).await
 }
 
-async fn all_checks<S: HealthSource>(kind: Kind, member: Member<S>, Query(parameters): Parameters) -> Response {
+async fn all_checks<S: HealthSource>(
+    kind: Kind,
+    State(shared): Member<S>,
+    Query(parameters): Parameters,
+    headers: &HeaderMap,
+) -> Response {
+    let agent = headers.get(USER_AGENT);
+    let is_kubelet = agent.is_some_and(|agent| agent.as_bytes().starts_with(b"kube-probe/"));
     // Unknown check names are ignored.
-    let excluded: Vec<&str> = values(&parameters, "exclude").collect();
-    let checks: Vec<_> = kind
-        .checks()
-        .iter()
-        .copied()
-        .filter(|check| !excluded.contains(&check.name()))
-        .collect();
-    run(kind, &checks, member, &parameters).await
+    let mut excluded: Vec<&str> = values(&parameters, "exclude").collect();
+    // kubeadm's startup probe uses `/readyz`, and would keep restarting a drained member.
+    if is_kubelet && !shared.checks.has_started.load(Ordering::Relaxed) {
+        excluded.push(Check::NotDrained.name());
+    }
+    let checks = kind.checks().iter().copied();
+    let checks: Vec<_> = checks.filter(|check| !excluded.contains(&check.name())).collect();
+    let response = run(kind, &checks, State(Arc::clone(&shared)), &parameters).await;
+    match (response.status(), is_kubelet, shared.source.lifecycle()) {
+        (StatusCode::OK, true, _) => shared.checks.has_started.store(true, Ordering::Relaxed),
+        (StatusCode::OK, false, Some(lifecycle)) if checks.contains(&Check::NotDrained) => {
+            lifecycle.record_readiness_check();
+        }
+        _ => {}
+    }
+    response
 }
 
 async fn one_check<S: HealthSource>(
@@ -176,8 +196,8 @@ async fn run<S: HealthSource>(
         failed |= outcome.is_err();
         // Writing into a String cannot fail.
         let _ = match outcome {
-            // etcd has no such check, so it is listed only if it fails.
-            Ok(()) if *check == Check::NotDrained => Ok(()),
+            // etcd has no such checks, so they are listed only if they fail.
+            Ok(()) if matches!(check, Check::NotDrained | Check::NotStopping) => Ok(()),
             Ok(()) => writeln!(details, "[+]{} ok", check.name()),
             Err(reason) => writeln!(details, "[-]{} failed: {reason}", check.name()),
         };
@@ -237,6 +257,7 @@ impl Check {
             Check::LinearizableRead => "linearizable_read",
             Check::NonLearner => "non_learner",
             Check::NotDrained => "not_drained",
+            Check::NotStopping => "not_stopping",
         }
     }
 
@@ -244,10 +265,13 @@ impl Check {
         match self {
             Check::DataCorruption if source.alarms().contains(&"CORRUPT") => Err("alarm activated: CORRUPT".to_owned()),
             Check::NonLearner if source.status().is_learner => Err("not supported for learner".to_owned()),
-            Check::NotDrained if source.is_drained() => {
+            Check::NotDrained if source.lifecycle().is_some_and(Lifecycle::is_drained) => {
                 Err("the member's zone is drained; `dipperctl zone undrain` ends that".to_owned())
             }
-            Check::DataCorruption | Check::NonLearner | Check::NotDrained => Ok(()),
+            Check::NotStopping if source.lifecycle().is_some_and(Lifecycle::is_stopping) => {
+                Err("the member is about to stop or to leave the cluster".to_owned())
+            }
+            Check::DataCorruption | Check::NonLearner | Check::NotDrained | Check::NotStopping => Ok(()),
             Check::SerializableRead => read_local(source).await.map_err(|error| error.to_string()),
             Check::LinearizableRead => read_linearizable(source).await.map_err(|error| error.to_string()),
         }

@@ -21,7 +21,7 @@ mod version;
 pub use debug::variables;
 pub use listener::serve_metrics;
 
-use crate::{metrics::MetricsSnapshot, status::Status};
+use crate::{lifecycle::Lifecycle, metrics::MetricsSnapshot, status::Status};
 use axum::{
     Router,
     extract::{Request, State},
@@ -42,9 +42,9 @@ pub trait HealthSource: Send + Sync + 'static {
     /// included only if the alarm stops the whole cluster.
     fn alarms(&self) -> Vec<&'static str>;
 
-    /// Returns whether the member's zone is drained.
-    fn is_drained(&self) -> bool {
-        false
+    /// Returns the member's lifecycle, or `None` before it has opened its data.
+    fn lifecycle(&self) -> Option<&Lifecycle> {
+        None
     }
 
     /// Reads one key from local state, with the same errors as a serializable range.

@@ -9,13 +9,14 @@ use std::{
     sync::Mutex,
 };
 
+use crate::lifecycle::{Drain, DrainDelay};
+
 #[derive(Clone)]
-struct Fake(Arc<Mutex<Fields>>);
+struct Fake(Arc<Mutex<Fields>>, Arc<Lifecycle>);
 
 struct Fields {
     status: Status,
     alarms: Vec<&'static str>,
-    is_drained: bool,
     local: Result<(), proto::Error>,
     linearizable: ReadResult,
 }
@@ -33,8 +34,8 @@ impl HealthSource for Fake {
     fn alarms(&self) -> Vec<&'static str> {
         self.0.lock().unwrap().alarms.clone()
     }
-    fn is_drained(&self) -> bool {
-        self.0.lock().unwrap().is_drained
+    fn lifecycle(&self) -> Option<&Lifecycle> {
+        Some(&self.1)
     }
     async fn read_local(&self) -> Result<(), proto::Error> {
         self.0.lock().unwrap().local.clone()
@@ -81,11 +82,12 @@ impl Server {
         let fields = Fields {
             status,
             alarms: vec![],
-            is_drained: false,
             local: Ok(()),
             linearizable: ReadResult::Now(Ok(())),
         };
-        let fake = Fake(Arc::new(Mutex::new(fields)));
+        let delay = DrainDelay::Default(Duration::from_secs(10));
+        let lifecycle = Lifecycle::new(delay, slog::Logger::root(slog::Discard, slog::o!()));
+        let fake = Fake(Arc::new(Mutex::new(fields)), lifecycle);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let routes = router(fake.clone());
@@ -113,11 +115,15 @@ impl Server {
 
     /// Sends one request and returns the raw response.
     fn request(&self, method: &str, path: &str) -> String {
+        self.request_as("test", method, path)
+    }
+
+    fn request_as(&self, agent: &str, method: &str, path: &str) -> String {
         let mut stream = TcpStream::connect(self.address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         write!(
             stream,
-            "{method} {path} HTTP/1.1\r\nHost: member\r\nConnection: close\r\n\r\n"
+            "{method} {path} HTTP/1.1\r\nHost: member\r\nUser-Agent: {agent}\r\nConnection: close\r\n\r\n"
         )
         .unwrap();
         let mut response = String::new();
@@ -229,7 +235,7 @@ fn failed_health_checks_report_reasons_and_can_be_excluded() {
 #[test]
 fn drained_member_fails_only_readiness() {
     let server = Server::start();
-    server.set(|fields| fields.is_drained = true);
+    server.fake.1.set_drain(Drain::Evicted);
     let (code, details) = server.get("/readyz");
     assert_eq!(code, 503);
     assert!(
@@ -238,6 +244,41 @@ fn drained_member_fails_only_readiness() {
     );
     for path in ["/readyz?exclude=not_drained", "/livez", "/health"] {
         assert_eq!(server.get(path).0, 200, "{path}");
+    }
+}
+
+#[test]
+fn drain_does_not_fail_a_startup_probe() {
+    for startup in ["/readyz", "/livez"] {
+        let server = Server::start();
+        server.fake.1.set_drain(Drain::Evicted);
+        assert_eq!(server.get("/readyz").0, 503);
+        let probe = |path| server.request_as("kube-probe/1.37", "GET", path)[9..12].to_owned();
+        assert_eq!([startup, "/readyz"].map(probe), ["200", "503"], "{startup}");
+    }
+}
+
+#[test]
+fn stopping_member_fails_only_readiness() {
+    let server = Server::start();
+    server.fake.1.begin_stop();
+    let (code, details) = server.get("/readyz?exclude=not_drained");
+    assert_eq!(code, 503);
+    assert!(details.contains("[-]not_stopping failed"), "{details}");
+    assert_eq!(["/livez", "/health"].map(|path| server.get(path).0), [200, 200]);
+}
+
+#[test]
+fn only_repeated_readiness_checks_indicate_a_load_balancer() {
+    let server = Server::start();
+    for _ in 0..3 {
+        server.request_as("kube-probe/1.37", "GET", "/readyz");
+        server.get("/livez");
+        server.get("/readyz?exclude=not_drained");
+    }
+    for is_indicated in [false, true] {
+        server.get("/readyz");
+        assert_eq!(server.fake.1.has_load_balancer(), is_indicated);
     }
 }
 

@@ -1,20 +1,10 @@
-//! Runs one connection from its admission to its graceful close, which a shutdown or a zone drain starts.
-//!
-//! grpc-go reconnects after a GOAWAY, and sends requests to every endpoint that has completed the HTTP/2
-//! handshake. etcd's clients do not check gRPC health. A drained member therefore withholds its SETTINGS frame:
-//!
-//! ```text
-//!   the client waits for SETTINGS          grpc-go: the endpoint gets no requests, and none fails
-//!   the client sends a request or a PING   dipper-client, dipperctl, proxies, browsers, HTTP/1.1: served as usual
-//! ```
-//! Refusing connections would also lock operators out, and rejecting requests would fail those that are not retried.
+//! Runs one connection from its admission to its graceful close, which a shutdown or `lifecycle::steering` starts.
 
 use std::{future::pending, pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use hyper_util::{rt::TokioIo, server::conn::auto};
-use tokio::time::sleep;
 
 use super::{
     connection::{Connection, Received},
@@ -22,8 +12,10 @@ use super::{
     router::RequestRouter,
 };
 use crate::{
-    drain::{Drain, Generation, Phase},
-    limits::DRAINED_CONNECTION_AGE_MAX,
+    lifecycle::{
+        Lifecycle,
+        steering::{Hold, Steering},
+    },
     member::Member,
 };
 
@@ -53,29 +45,31 @@ async fn run<M: Member>(
     stop: impl Future,
 ) {
     let member = Arc::clone(router.member());
-    let drain = member.drain();
     let mut stop = pin!(stop);
-    // A client on a Unix socket runs on this host, and so cannot outlast the maintenance by moving.
-    let is_exempt = connection.client().is_none();
-    if drain.is_drained() && !is_exempt {
-        tokio::select! {
-            result = hold(&mut connection, drain) => if result.is_err() { return },
+    // A client on a Unix socket runs on this host, and has no other member to go to.
+    let host = connection.client().map(|client| client.ip());
+    let mut waited = host.and_then(|host| Hold::begin(&*member, host));
+    if let Some(hold) = &waited {
+        let has_waited = tokio::select! {
+            has_waited = Box::pin(wait(&mut connection, hold, member.lifecycle())) => has_waited,
             _ = &mut stop => return,
-        }
+        };
+        let Ok(has_waited) = has_waited else { return };
+        waited = waited.filter(|_| has_waited);
     }
-    let admitted = drain.state();
-    let (generation, mark) = if is_exempt {
-        (Generation::EXEMPT, None)
-    } else {
-        (admitted.generation, Some(drain.client_mark()))
+    let steering = host.map(|host| Steering::new(member.lifecycle(), host, waited.as_ref()));
+    let router = router.for_client(&connection, user, is_plain, steering.clone());
+    let slot = connection.slot();
+    let steered = async {
+        match &steering {
+            Some(steering) => steering.closed(&slot).await,
+            None => pending().await,
+        }
     };
-    connection.client_mark.clone_from(&mark);
-    let router = router.for_client(&connection, user, is_plain, (generation, mark));
     let close = async {
         tokio::select! {
             _ = stop => {}
-            () = drain.evicted(generation) => {}
-            () = expired(drain), if admitted.phase == Phase::Closed && !is_exempt => {}
+            () = steered => {}
         }
     };
     let mut close = FuturesUnordered::from_iter([close]);
@@ -83,11 +77,14 @@ async fn run<M: Member>(
     let served = http.serve_connection_with_upgrades(TokioIo::new(connection), router);
     let mut served = Box::pin(served.into_owned());
     // Connection errors are ignored: each request and stream has recorded its own outcome.
-    let served = async move {
+    let served = async {
         tokio::select! {
             biased;
             _ = &mut served => return,
             _ = close.next() => served.as_mut().graceful_shutdown(),
+        }
+        if let Some(steering) = &steering {
+            steering.set_closing();
         }
         drop(served.await);
     };
@@ -96,22 +93,13 @@ async fn run<M: Member>(
         .await;
 }
 
-/// Waits until a drained member may serve a new connection.
-async fn hold(connection: &mut Connection, drain: &Drain) -> std::io::Result<()> {
+/// Withholds the handshake until `hold` ends. Returns `false` if the client sends a request without waiting for it.
+async fn wait(connection: &mut Connection, hold: &Hold, lifecycle: &Lifecycle) -> std::io::Result<bool> {
     // hyper's graceful shutdown drops a connection whose protocol is unknown, and with it a request that is on its way.
     connection.read_ahead(Received::Protocol).await?;
-    let mut state = drain.subscribe();
     tokio::select! {
-        result = connection.read_ahead(Received::Request) => result,
-        _ = state.wait_for(|state| state.phase != Phase::Closed) => Ok(()),
-    }
-}
-
-/// Resolves when a connection that was admitted after the eviction should close, so that an idle one does not count as
-/// a remaining client. Its streams continue.
-async fn expired(drain: &Drain) {
-    sleep(DRAINED_CONNECTION_AGE_MAX).await;
-    if drain.state().phase != Phase::Closed {
-        pending::<()>().await;
+        biased;
+        result = connection.read_ahead(Received::Request) => result.map(|()| false),
+        () = hold.wait(lifecycle) => Ok(true),
     }
 }

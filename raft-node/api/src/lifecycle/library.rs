@@ -1,0 +1,125 @@
+//! Recognizes client libraries by their headers, and chooses the refusal that each retries on another endpoint.
+//!
+//! | Library | Retries a write after | Times |
+//! |---|---|---|
+//! | etcd's Go client | `Unavailable` with one of two texts, meant for a request that was never sent | 100 |
+//! | Node's `etcd3` | Any `Unavailable`, on the next host. It avoids a host for 5 s after 3 errors in a row | 3 |
+//! | grpc-java (jetcd), grpc-go | A stream that is reset with `REFUSED_STREAM` | 1 |
+//! | gRPC's C core (Python, C++, Ruby, PHP) | Neither of these, so only a GOAWAY moves it | 0 |
+
+use tonic::{
+    Status,
+    codegen::http::{HeaderMap, HeaderName, header::USER_AGENT},
+    metadata::MetadataValue,
+};
+
+use crate::rpc::{metadata_keys, table::Rpc};
+
+/// The header that marks a response which must be replaced with a `REFUSED_STREAM` reset.
+pub(crate) static RESET: HeaderName = HeaderName::from_static("dipper-reset");
+
+/// The first minor version of grpc-java in which transparent retries are complete and enabled by default.
+const JAVA_RETRIES_FROM: u32 = 45;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Library {
+    EtcdGo,
+    Node,
+    Java,
+    /// Any other library that is known to reconnect after a GOAWAY without failing a request.
+    Grpc,
+    Unknown,
+}
+
+/// A way to refuse a request that was not executed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    GoError,
+    NodeError,
+    Reset,
+}
+
+impl Library {
+    pub fn of(headers: &HeaderMap) -> Self {
+        let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
+        // An application's own name precedes that of its gRPC library.
+        let mut products = agent.unwrap_or_default().split(' ');
+        let library = products.find(|product| product.starts_with("grpc-") || product.starts_with("dipper-client/"));
+        let Some((name, version)) = library.and_then(|library| library.split_once('/')) else {
+            return Self::Unknown;
+        };
+        let minor = version.split('.').nth(1).and_then(|minor| minor.parse().ok());
+        match name {
+            "grpc-go" if headers.contains_key(&metadata_keys::CLIENT_API_VERSION) => Self::EtcdGo,
+            "grpc-node-js" => Self::Node,
+            _ if name.starts_with("grpc-java") && minor >= Some(JAVA_RETRIES_FROM) => Self::Java,
+            _ => Self::Grpc,
+        }
+    }
+
+    /// Returns whether the library resumes a watch or keep-alive whose stream ends with `Unavailable`.
+    pub fn resumes_streams(self) -> bool {
+        matches!(self, Self::EtcdGo | Self::Node | Self::Java)
+    }
+
+    pub fn refusal(self, rpc: Rpc) -> Option<Refusal> {
+        match self {
+            // The Go client pauses for up to 500 ms before it reopens a stream after an error.
+            Self::EtcdGo if !rpc.has_response_stream() => Some(Refusal::GoError),
+            Self::EtcdGo | Self::Java => Some(Refusal::Reset),
+            Self::Node => Some(Refusal::NodeError),
+            Self::Grpc | Self::Unknown => None,
+        }
+    }
+}
+
+impl Refusal {
+    /// Returns the number of refusals after which a request that returns must be admitted.
+    pub fn count_max(self) -> u32 {
+        match self {
+            // With concurrent requests, round-robin picks the same member again by chance.
+            Self::GoError => 8,
+            Self::NodeError => 2,
+            Self::Reset => 1,
+        }
+    }
+
+    pub fn status(self) -> Status {
+        let mut status = Status::unavailable(match self {
+            Self::GoError => "there is no connection available",
+            Self::NodeError | Self::Reset => "dipper: this member cannot serve the request now; try another",
+        });
+        if self == Self::Reset {
+            let marker = MetadataValue::from_static("true");
+            status.metadata_mut().insert(RESET.as_str(), marker);
+        }
+        status
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn libraries_are_recognized_by_their_headers() {
+        for (agent, is_etcd, library) in [
+            ("grpc-go/1.82.1", true, Library::EtcdGo),
+            ("kube-apiserver grpc-go/1.58.3", true, Library::EtcdGo),
+            ("grpc-go/1.82.1", false, Library::Grpc),
+            ("grpc-node-js/1.14.7", false, Library::Node),
+            ("grpc-java-netty/1.82.0", false, Library::Java),
+            ("grpc-java-netty/1.37.0", false, Library::Grpc),
+            ("grpc-python/1.86.1 grpc-c/59.0.0 (linux; chttp2)", false, Library::Grpc),
+            ("dipper-client/0.3.0", false, Library::Grpc),
+            ("tonic/0.14.2", true, Library::Unknown),
+            ("grpc-", false, Library::Unknown),
+        ] {
+            let mut headers = HeaderMap::from_iter([(USER_AGENT, agent.parse().unwrap())]);
+            if is_etcd {
+                headers.insert(&metadata_keys::CLIENT_API_VERSION, "3.7".parse().unwrap());
+            }
+            assert_eq!(Library::of(&headers), library, "{agent}");
+        }
+    }
+}

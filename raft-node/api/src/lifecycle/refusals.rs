@@ -1,0 +1,177 @@
+//! Remembers recent refusals, to recognize a request that returns because its client has no other endpoint.
+//!
+//! Nothing in a request marks it as a retry. It is recognized by a fingerprint of its host, RPC and first bytes, and by
+//! its deadline, which a new request with the same content has later. Without a deadline, the two look alike.
+
+use std::{collections::HashMap, hash::Hash, net::IpAddr, time::Duration};
+
+use tokio::time::Instant;
+
+use super::library::Refusal;
+use crate::limits::{REFUSALS_KEPT_FOR, REFUSALS_KEPT_MAX};
+
+/// Difference between two deadlines that network jitter can explain.
+const JITTER: Duration = Duration::from_millis(100);
+
+/// The recent refusals of a member, and the hosts whose next connections are parked.
+pub(super) struct Refusals {
+    requests: Recent<u64, Refused>,
+    parked: Recent<IpAddr, u32>,
+}
+
+/// A request that the member cannot serve.
+#[derive(Clone, Copy)]
+pub(super) struct Attempt {
+    pub fingerprint: u64,
+    pub deadline: Option<Instant>,
+    pub refusal: Refusal,
+    /// When the request's connection was opened.
+    pub connected_at: Instant,
+}
+
+#[derive(Clone, Copy)]
+struct Refused {
+    first_at: Instant,
+    last_at: Instant,
+    deadline: Option<Instant>,
+    count: u32,
+}
+
+impl Refusals {
+    pub fn new(now: Instant) -> Self {
+        Self {
+            requests: Recent::new(now),
+            parked: Recent::new(now),
+        }
+    }
+
+    /// Records that `attempt` is refused, and returns how often that has happened. Returns `None` if the request has
+    /// returned so often that it must be admitted.
+    pub fn refuse(&mut self, attempt: Attempt, now: Instant) -> Option<u32> {
+        let new = Refused {
+            first_at: now,
+            last_at: now,
+            deadline: attempt.deadline,
+            count: 0,
+        };
+        let mut seen = self.requests.take(&attempt.fingerprint, now).unwrap_or(new);
+        if attempt.deadline > seen.deadline.map(|deadline| deadline + JITTER) {
+            // This is another request with the same content. It waits for its turn while the first keeps returning.
+            if now < seen.last_at + JITTER {
+                self.requests.put(attempt.fingerprint, seen);
+                return Some(1);
+            }
+            seen = new;
+        }
+        // A reset comes with a GOAWAY, so its retry needs a new connection.
+        let is_retry = attempt.refusal != Refusal::Reset || attempt.connected_at >= seen.first_at;
+        let count_max = attempt.refusal.count_max();
+        if is_retry && seen.count >= count_max && now >= seen.first_at + 2 * JITTER {
+            // Equal requests may have been refused together.
+            seen.count -= count_max;
+            if seen.count > 0 && attempt.refusal == Refusal::Reset {
+                self.requests.put(attempt.fingerprint, seen);
+            }
+            return None;
+        }
+        (seen.count, seen.last_at) = (seen.count + 1, now);
+        self.requests.put(attempt.fingerprint, seen);
+        Some(seen.count)
+    }
+
+    /// Parks the next connection from `host`. A client that balances its requests reconnects right after a GOAWAY.
+    pub fn park(&mut self, host: IpAddr, now: Instant) {
+        let count = self.parked.take(&host, now).unwrap_or(0);
+        self.parked.put(host, count + 1);
+    }
+
+    /// Returns whether a new connection from `host` is one to park.
+    pub fn take_parked(&mut self, host: IpAddr, now: Instant) -> bool {
+        let count = self.parked.take(&host, now).unwrap_or(0);
+        if count > 1 {
+            self.parked.put(host, count - 1);
+        }
+        count > 0
+    }
+}
+
+/// A bounded map that keeps an entry for between one and two times [`REFUSALS_KEPT_FOR`].
+struct Recent<K, V> {
+    current: HashMap<K, V>,
+    previous: HashMap<K, V>,
+    began: Instant,
+}
+
+impl<K: Eq + Hash, V> Recent<K, V> {
+    fn new(now: Instant) -> Self {
+        Self {
+            current: HashMap::new(),
+            previous: HashMap::new(),
+            began: now,
+        }
+    }
+
+    fn take(&mut self, key: &K, now: Instant) -> Option<V> {
+        if now >= self.began + 2 * REFUSALS_KEPT_FOR {
+            *self = Self::new(now);
+        } else if now >= self.began + REFUSALS_KEPT_FOR {
+            self.previous = std::mem::take(&mut self.current);
+            self.began += REFUSALS_KEPT_FOR;
+        }
+        self.current.remove(key).or_else(|| self.previous.remove(key))
+    }
+
+    fn put(&mut self, key: K, value: V) {
+        if self.current.len() < REFUSALS_KEPT_MAX {
+            self.current.insert(key, value);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    /// Sends equal requests at the given times, each on a new connection, and returns the times of those admitted.
+    fn admitted(
+        refusal: Refusal,
+        times_ms: impl Iterator<Item = u32>,
+        deadline_ms: fn(u32) -> Option<u32>,
+    ) -> Vec<u32> {
+        let start = Instant::now();
+        let mut refusals = Refusals::new(start);
+        let is_admitted = |ms: &u32| {
+            let attempt = Attempt {
+                fingerprint: 1,
+                deadline: deadline_ms(*ms).map(|deadline| start + deadline * MS),
+                refusal,
+                connected_at: start + *ms * MS,
+            };
+            refusals.refuse(attempt, start + *ms * MS).is_none()
+        };
+        times_ms.filter(is_admitted).collect()
+    }
+
+    #[test]
+    fn returning_request_is_admitted() {
+        assert_eq!(admitted(Refusal::GoError, (0..250).step_by(25), |_| Some(5_000)), [200]);
+        assert_eq!(admitted(Refusal::NodeError, (0..900).step_by(400), |_| None), [800]);
+        assert_eq!(
+            admitted(Refusal::Reset, [0, 0, 400, 400, 400].into_iter(), |_| None),
+            [400, 400]
+        );
+        assert_eq!(admitted(Refusal::Reset, [0, 5_000].into_iter(), |_| None), [0; 0]);
+    }
+
+    #[test]
+    fn new_requests_with_equal_content_are_never_admitted() {
+        for refusal in [Refusal::GoError, Refusal::NodeError, Refusal::Reset] {
+            for interval_ms in [1, 25, 90, 400] {
+                let times = (0..10_000).step_by(interval_ms);
+                assert_eq!(admitted(refusal, times, |ms| Some(ms + 5_000)), [0; 0]);
+            }
+        }
+    }
+}

@@ -1,0 +1,354 @@
+//! Steers the client of one connection away from a member that cannot serve it, or that is drained.
+//!
+//! | Step | Member that cannot serve | Drained member |
+//! |---|---|---|
+//! | Open connections | Get a GOAWAY, and their streams end | The same |
+//! | A new connection | Waits for its handshake, until gRPC's `pick_first` has tried the next address | The same |
+//! | A request | Is refused if it needs a leader, unless it has returned | Is served, unless it is a probe |
+//! | A client with another endpoint | Keeps being refused | Is parked: its next handshake waits for [`PARKED_FOR`] |
+//!
+//! A client that sends a request or a PING without waiting for the handshake is served immediately. Such are
+//! `dipper-client`, proxies, browsers and HTTP/1.1 clients.
+
+use std::{
+    convert::Infallible,
+    future::pending,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    net::IpAddr,
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::{Duration, SystemTime},
+};
+
+use tokio::{
+    sync::{Notify, SetOnce},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
+};
+use tonic::{Status, codegen::http::HeaderMap};
+
+use super::{
+    Drain, Lifecycle, Link,
+    library::{Library, Refusal},
+    locked,
+    probes::{Probes, since_turn},
+    refusals::Attempt,
+};
+use crate::{
+    connections::Slot,
+    limits::{
+        DRAINED_CONNECTION_IDLE_MAX, ELECTION_WAIT_MAX, HANDSHAKE_DELAY, HANDSHAKE_DELAY_PER_ADDRESS, PARKED_FOR,
+        PROBE_RETURN_WITHIN, REFUSAL_PAUSE, RESET_REQUEST_BYTES_MAX,
+    },
+    member::Member,
+    rpc::table::Rpc,
+};
+
+/// Number of a request's bytes in its fingerprint. They include its length and usually its first key.
+const FINGERPRINT_BYTES: usize = 1 << 10;
+
+/// The start of a request, before anything of it is executed.
+pub(crate) struct Opening<'a> {
+    pub rpc: Rpc,
+    pub timeout: Option<Duration>,
+    pub requires_leader: bool,
+    /// The first bytes of the body, or nothing for a client stream.
+    pub bytes: &'a [u8],
+    /// Whether a member without a leader can serve the request.
+    pub is_local: bool,
+}
+
+/// The wait of a new connection for its handshake.
+pub(crate) struct Hold {
+    is_parked: bool,
+    until: Instant,
+    recalls: u64,
+}
+
+/// The steering of one connection.
+pub(crate) struct Steering {
+    lifecycle: Arc<Lifecycle>,
+    host: IpAddr,
+    connected_at: Instant,
+    /// The number of evictions before the connection was admitted.
+    evictions: u64,
+    library: OnceLock<Library>,
+    /// `None` unless the client has waited for its handshake. A proxy would pass a reset on as an error.
+    probes: Option<Mutex<Probes>>,
+    probed: Notify,
+    /// Whether the connection counts in [`Lifecycle::clients_remaining`], and whether it has had a request lately.
+    is_counted: AtomicBool,
+    is_active: AtomicBool,
+    is_parked: SetOnce<()>,
+    must_close: SetOnce<()>,
+    is_closing: SetOnce<()>,
+}
+
+impl Hold {
+    /// Returns the hold of a new connection from `host`, if it must wait.
+    pub fn begin<M: Member>(member: &M, host: IpAddr) -> Option<Self> {
+        let (lifecycle, now) = (member.lifecycle(), Instant::now());
+        let state = Some(lifecycle.state()).filter(super::State::holds)?;
+        let table = Arc::clone(&member.members().borrow());
+        let is_parked = state.drain == Drain::Evicted && locked(&lifecycle.refusals).take_parked(host, now);
+        let time = if is_parked {
+            let own = member.identity().member_id;
+            PARKED_FOR.saturating_sub(since_turn(&table, own, SystemTime::now() + PARKED_FOR))
+        } else {
+            // A minority of the voters may be unavailable, and come first in the client's list.
+            let skipped = (table.voters().count().saturating_sub(1) / 2).clamp(1, 3);
+            HANDSHAKE_DELAY + HANDSHAKE_DELAY_PER_ADDRESS * skipped as u32
+        };
+        Some(Self {
+            is_parked,
+            until: now + time,
+            recalls: state.recalls,
+        })
+    }
+
+    /// Waits until the handshake may complete.
+    pub async fn wait(&self, lifecycle: &Lifecycle) {
+        let is_over = lifecycle.until(|state| !state.holds() || state.recalls != self.recalls);
+        let _ = timeout_at(self.until, is_over).await;
+    }
+}
+
+impl Steering {
+    /// Admits a connection from `host`. `waited` is its hold, if the client has waited that out.
+    pub fn new(lifecycle: &Arc<Lifecycle>, host: IpAddr, waited: Option<&Hold>) -> Arc<Self> {
+        let now = Instant::now();
+        Arc::new(Self {
+            lifecycle: Arc::clone(lifecycle),
+            host,
+            connected_at: now,
+            evictions: lifecycle.state().evictions,
+            library: OnceLock::new(),
+            probes: waited.map(|hold| Mutex::new(Probes::new(hold.is_parked, now))),
+            probed: Notify::new(),
+            is_counted: AtomicBool::new(false),
+            is_active: AtomicBool::new(false),
+            is_parked: SetOnce::new(),
+            must_close: SetOnce::new(),
+            is_closing: SetOnce::new(),
+        })
+    }
+
+    /// Records a request of an application, which a drain waits for.
+    pub fn count_request(&self) {
+        // A connection's requests all run on one thread, so this needs no read-modify-write.
+        self.is_active.store(true, Relaxed);
+        if !self.is_counted.load(Relaxed) && !self.is_on_trial() {
+            self.is_counted.store(true, Relaxed);
+            self.lifecycle.clients.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Notes the library that sent a gRPC request. Returns whether the request needs [`Self::screen`].
+    pub fn must_screen(&self, headers: &HeaderMap, requires_leader: impl FnOnce() -> bool) -> bool {
+        let library = *self.library.get_or_init(|| Library::of(headers));
+        library != Library::Unknown && (!self.lifecycle.is_plain.load(Relaxed) || requires_leader())
+    }
+
+    /// Admits a request, or returns its refusal.
+    pub async fn screen<M: Member>(&self, member: &M, request: Opening<'_>) -> Result<(), Status> {
+        let (lifecycle, deadline) = (&self.lifecycle, request.timeout.map(|timeout| Instant::now() + timeout));
+        let is_small = request.bytes.get(1..5).is_none_or(|length| {
+            u32::from_be_bytes([length[0], length[1], length[2], length[3]]) <= RESET_REQUEST_BYTES_MAX
+        });
+        let refusal = self.library().refusal(request.rpc);
+        let refusal = refusal.filter(|refusal| is_small || *refusal != Refusal::Reset);
+        if refusal.is_some() && !request.is_local {
+            self.await_election(member).await;
+        }
+        let state = lifecycle.state();
+        let refusal = match refusal {
+            Some(refusal) if state.link.is_useful() => self.probe(member, &request, refusal).then_some(refusal),
+            // A restarted member serves no keys until it has caught up.
+            _ if request.is_local && (request.rpc == Rpc::MemberList || member.cluster_status().serving) => None,
+            Some(refusal) => self.turn_away(member, &request, refusal, deadline).await,
+            None => {
+                // This request has to wait, but the next one may reach another member.
+                if self.probes.is_some() && !state.link.is_useful() {
+                    let _ = self.must_close.set(());
+                }
+                None
+            }
+        };
+        refusal.map_or(Ok(()), |refusal| Err(refusal.status()))
+    }
+
+    /// Waits for the end of an election, which would fail a request that requires a leader. If this member turns out to
+    /// be cut off instead, the request can still be refused.
+    async fn await_election<M: Member>(&self, member: &M) {
+        let (lifecycle, mut leader, status) = (&self.lifecycle, member.leader(), member.cluster_status());
+        // The lifecycle notices a lost leader a moment after the status shows it.
+        if status.leader != 0 || !(status.is_electing || lifecycle.link().is_useful()) {
+            return;
+        }
+        let has_leader = async {
+            drop(leader.wait_for(|leader| *leader != 0).await);
+            let has_noticed = |link| !matches!(link, Link::Starting | Link::Electing);
+            lifecycle.until(|state| has_noticed(state.link)).await;
+        };
+        tokio::select! {
+            () = has_leader => {}
+            () = lifecycle.until(|state| state.link == Link::CutOff) => {}
+            () = sleep(ELECTION_WAIT_MAX) => {}
+        }
+    }
+
+    /// Decides on a request that this member cannot serve now.
+    async fn turn_away<M: Member>(
+        &self,
+        member: &M,
+        request: &Opening<'_>,
+        refusal: Refusal,
+        deadline: Option<Instant>,
+    ) -> Option<Refusal> {
+        let (lifecycle, state) = (&self.lifecycle, self.lifecycle.state());
+        let attempt = Attempt {
+            fingerprint: self.fingerprint(request),
+            deadline,
+            refusal,
+            connected_at: self.connected_at,
+        };
+        let count = locked(&lifecycle.refusals).refuse(attempt, Instant::now());
+        let fails_fast = request.requires_leader || state.link == Link::Learner;
+        match (refusal, count) {
+            // This may be a new request with the same content, which must not wait for long. The pauses make the
+            // client's attempts last longer than etcd's request timeout.
+            (Refusal::GoError, None | Some(2..)) if deadline.is_none() && !fails_fast => {
+                let is_back = lifecycle.until(|state| state.link.is_useful());
+                return timeout(REFUSAL_PAUSE, is_back).await.is_err().then_some(refusal);
+            }
+            // The stream of a client without another endpoint gets as long as if it had not been evicted.
+            (_, None) if request.requires_leader && request.rpc.has_response_stream() => {
+                let until = state.link_since + member.limits().require_leader_after;
+                let _ = timeout_at(until, lifecycle.until(|state| state.link != Link::CutOff)).await;
+            }
+            // The retry must not pick this connection again, so the GOAWAY comes first.
+            (Refusal::Reset, Some(_)) => {
+                let _ = self.must_close.set(());
+                self.is_closing.wait().await;
+            }
+            // The only endpoint may be a load balancer that has not noticed yet, and would choose another member.
+            (Refusal::GoError, Some(4)) if state.link_since.elapsed() < lifecycle.delay.get() => {
+                let _ = self.must_close.set(());
+            }
+            _ => {}
+        }
+        count.map(|_| refusal)
+    }
+
+    /// Returns whether a request that this member can serve is refused as a probe.
+    fn probe<M: Member>(&self, member: &M, request: &Opening<'_>, refusal: Refusal) -> bool {
+        // Node's `etcd3` connects to each host on demand, so it cannot be parked.
+        let is_suitable = refusal != Refusal::NodeError && request.rpc.is_client_traffic();
+        let is_evicted = self.lifecycle.state().drain == Drain::Evicted;
+        let Some(probes) = self.probes.as_ref().filter(|_| is_suitable && is_evicted) else {
+            return false;
+        };
+        let table = Arc::clone(&member.members().borrow());
+        let since_turn = since_turn(&table, member.identity().member_id, SystemTime::now());
+        let is_own_turn = since_turn < PROBE_RETURN_WITHIN;
+        let refuses = locked(probes).refuses(self.fingerprint(request), is_own_turn, Instant::now());
+        self.probed.notify_one();
+        refuses
+    }
+
+    /// Resolves when the connection must get a GOAWAY. The caller then calls [`Self::set_closing`].
+    pub async fn closed(&self, slot: &Slot) {
+        let (lifecycle, evictions) = (&self.lifecycle, self.evictions);
+        let is_evicted = lifecycle.until(|state| {
+            state.drain_eviction > evictions || (state.evictions > evictions && self.library() != Library::Unknown)
+        });
+        tokio::select! {
+            () = is_evicted => {}
+            &() = self.must_close.wait() => {}
+            () = self.has_other_endpoint() => {
+                locked(&lifecycle.refusals).park(self.host, Instant::now());
+                let _ = self.is_parked.set(());
+            }
+            never = self.uncount_when_idle(slot) => match never {},
+        }
+    }
+
+    pub fn set_closing(&self) {
+        let _ = self.is_closing.set(());
+    }
+
+    /// Returns a future that resolves when a stream on this connection must end.
+    pub fn streams_end(self: &Arc<Self>) -> impl Future<Output = ()> + Send + Sync + use<> {
+        let (this, evictions, resumes) = (Arc::clone(self), self.evictions, self.library().resumes_streams());
+        let is_evicted = self
+            .lifecycle
+            .until(move |state| state.drain_eviction > evictions || (resumes && state.evictions > evictions));
+        async move {
+            tokio::select! {
+                () = is_evicted => {}
+                &() = this.is_parked.wait() => {}
+            }
+        }
+    }
+
+    /// Resolves once the probes show that the client has another endpoint.
+    async fn has_other_endpoint(&self) {
+        let Some(probes) = &self.probes else {
+            return pending().await;
+        };
+        loop {
+            let conclusive_at = {
+                let probes = locked(probes);
+                // A parked client that needs this member has requests waiting, and sends them right away.
+                let is_idle = probes.is_on_trial() && !probes.is_waiting() && !self.is_active.load(Relaxed);
+                let idle_until = is_idle.then(|| self.connected_at + PROBE_RETURN_WITHIN);
+                probes.conclusive_at().or(idle_until)
+            };
+            match conclusive_at {
+                Some(at) if Instant::now() < at => sleep_until(at).await,
+                Some(_) if self.lifecycle.state().drain == Drain::Evicted => return,
+                _ => self.probed.notified().await,
+            }
+        }
+    }
+
+    /// Stops counting the connection of a drained member while the client does not use it.
+    async fn uncount_when_idle(&self, slot: &Slot) -> Infallible {
+        loop {
+            self.lifecycle.until(|state| state.drain == Drain::Evicted).await;
+            sleep(DRAINED_CONNECTION_IDLE_MAX).await;
+            if !self.is_active.swap(false, Relaxed) && !slot.is_busy() {
+                self.uncount();
+            }
+        }
+    }
+
+    fn uncount(&self) {
+        if self.is_counted.swap(false, Relaxed) {
+            self.lifecycle.clients.fetch_sub(1, Relaxed);
+        }
+    }
+
+    fn is_on_trial(&self) -> bool {
+        let is_on_trial = self.probes.as_ref().is_some_and(|probes| locked(probes).is_on_trial());
+        is_on_trial && self.lifecycle.is_drained()
+    }
+
+    fn library(&self) -> Library {
+        self.library.get().copied().unwrap_or(Library::Unknown)
+    }
+
+    fn fingerprint(&self, request: &Opening<'_>) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        let bytes = &request.bytes[..request.bytes.len().min(FINGERPRINT_BYTES)];
+        (self.host, self.library() as u8, request.rpc as usize, bytes).hash(&mut hasher);
+        hasher.finish()
+    }
+}
+
+impl Drop for Steering {
+    fn drop(&mut self) {
+        self.uncount();
+    }
+}

@@ -1,0 +1,245 @@
+//! Tests how stock clients are steered away from a member. A raw HTTP/2 client plays each library's part.
+
+use std::{
+    sync::atomic::Ordering::SeqCst,
+    time::{Duration, Instant},
+};
+
+use api::{lifecycle::Link, member::Member as _};
+use bytes::{BufMut as _, Bytes};
+use h2::{Reason, client::SendRequest};
+use prost::Message;
+use proto::etcdserverpb::{RangeRequest, StatusRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
+use tokio::{
+    net::TcpStream,
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+use tonic::{Code, Status, codegen::http};
+
+use crate::{
+    drain::{SOON, connect, gets_settings, set_drained, start_with_long_delay, until},
+    fake::{OTHER, Served, get, put},
+};
+
+const GO: &str = "grpc-go/1.82.1";
+const JAVA: &str = "grpc-java-netty/1.82.0";
+const NODE: &str = "grpc-node-js/1.14.7";
+const PYTHON: &str = "grpc-python/1.86.1 grpc-c/59.0.0 (linux; chttp2)";
+const PUT: &str = "/etcdserverpb.KV/Put";
+const RANGE: &str = "/etcdserverpb.KV/Range";
+
+#[derive(Debug, PartialEq)]
+enum Outcome {
+    Served,
+    Refused,
+    Reset,
+}
+
+struct Client {
+    agent: &'static str,
+    sender: SendRequest<Bytes>,
+    connection: JoinHandle<()>,
+    deadline: Instant,
+}
+
+impl Client {
+    /// Connects, and waits for the server's SETTINGS as gRPC does.
+    async fn connect(served: &Served, agent: &'static str) -> Self {
+        let stream = TcpStream::connect(served.address).await.unwrap();
+        let mut builder = h2::client::Builder::new();
+        let handshake = builder.initial_max_send_streams(0).handshake(stream);
+        let (sender, connection) = handshake.await.unwrap();
+        let connection = tokio::spawn(async { drop(connection.await) });
+        until(|| sender.current_max_send_streams() > 0).await;
+        Self {
+            agent,
+            sender,
+            connection,
+            deadline: Instant::now() + SOON,
+        }
+    }
+
+    async fn open(&self, path: &str, message: &impl Message) -> Result<http::Response<h2::RecvStream>, h2::Error> {
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        let request = http::Request::post(format!("http://member{path}"))
+            .header("content-type", "application/grpc")
+            .header("user-agent", self.agent)
+            .header("client-api-version", "3.7")
+            .header("grpc-timeout", format!("{}m", left.as_millis()));
+        let mut sender = self.sender.clone().ready().await?;
+        let (response, mut body) = sender.send_request(request.body(()).unwrap(), false)?;
+        let mut bytes = vec![0];
+        bytes.put_u32(message.encoded_len() as u32);
+        message.encode(&mut bytes).unwrap();
+        body.send_data(bytes.into(), true)?;
+        response.await
+    }
+
+    async fn call(&self, path: &str, message: &impl Message) -> Outcome {
+        let status = match self.open(path, message).await {
+            Ok(response) => Status::from_header_map(response.headers()),
+            Err(error) if error.reason() == Some(Reason::REFUSED_STREAM) => return Outcome::Reset,
+            Err(error) => panic!("{error}"),
+        };
+        match status {
+            None => Outcome::Served,
+            Some(status) => {
+                assert_eq!(status.code(), Code::Unavailable);
+                // The Go client retries a write only after this text.
+                assert_eq!(status.message() == "there is no connection available", self.agent == GO);
+                Outcome::Refused
+            }
+        }
+    }
+
+    async fn closed(self) {
+        timeout(SOON, self.connection).await.unwrap().unwrap();
+    }
+}
+
+async fn set_link(served: &Served, link: Link) {
+    let fake = &served.fake;
+    fake.is_cut_off.store(link == Link::CutOff, SeqCst);
+    fake.lags.store(link == Link::CatchingUp, SeqCst);
+    let has_leader = matches!(link, Link::Serving | Link::CatchingUp);
+    fake.leader.send_replace(if has_leader { OTHER } else { 0 });
+    until(|| fake.lifecycle.link() == link).await;
+}
+
+/// Starts a member that has lost its leader, and then found one that it cannot keep up with.
+async fn catching_up() -> Served {
+    let served = Served::start();
+    set_link(&served, Link::CutOff).await;
+    set_link(&served, Link::CatchingUp).await;
+    served
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_that_is_catching_up_refuses_writes_without_executing_them() {
+    let served = catching_up().await;
+    for (agent, outcome) in [(GO, Outcome::Refused), (NODE, Outcome::Refused), (JAVA, Outcome::Reset)] {
+        let client = Client::connect(&served, agent).await;
+        let local = RangeRequest {
+            serializable: true,
+            ..get("k")
+        };
+        assert_eq!(client.call(RANGE, &local).await, Outcome::Served);
+        let status = client.call("/etcdserverpb.Maintenance/Status", &StatusRequest {});
+        assert_eq!(status.await, Outcome::Served);
+        assert_eq!(client.call(PUT, &put("k", "v")).await, outcome, "{agent}");
+        if agent == JAVA {
+            client.closed().await;
+        }
+    }
+    assert_eq!(served.fake.view().revision(), 1);
+
+    // gRPC's C core retries no refusal.
+    let python = Client::connect(&served, PYTHON).await;
+    assert_eq!(python.call(PUT, &put("k", "v")).await, Outcome::Served);
+    python.closed().await;
+
+    set_link(&served, Link::Serving).await;
+    let client = Client::connect(&served, GO).await;
+    assert_eq!(client.call(PUT, &put("k", "v")).await, Outcome::Served);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_that_returns_is_admitted() {
+    let served = catching_up().await;
+    for agent in [GO, NODE, JAVA] {
+        let deadline = Instant::now() + SOON;
+        let attempt = async || {
+            let client = Client::connect(&served, agent).await;
+            Client { deadline, ..client }.call(PUT, &put("k", "v")).await
+        };
+        while attempt().await != Outcome::Served {
+            assert!(Instant::now() < deadline, "{agent}");
+        }
+    }
+    assert_eq!(served.fake.view().revision(), 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_waits_for_an_election_and_is_refused_if_the_member_is_cut_off() {
+    let served = Served::start();
+    for (end, outcome) in [(Link::Serving, Outcome::Served), (Link::CutOff, Outcome::Refused)] {
+        set_link(&served, Link::Electing).await;
+        let (client, request) = (Client::connect(&served, GO).await, put("k", "v"));
+        let end = async {
+            sleep(Duration::from_millis(100)).await;
+            set_link(&served, end).await;
+        };
+        assert_eq!(tokio::join!(client.call(PUT, &request), end).0, outcome);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_that_is_cut_off_ends_only_the_watches_that_resume() {
+    let served = Served::start();
+    set_link(&served, Link::Serving).await;
+    let mut watches = Vec::new();
+    for agent in [GO, JAVA, NODE, PYTHON] {
+        let client = Client::connect(&served, agent).await;
+        let create = RequestUnion::CreateRequest(WatchCreateRequest::default());
+        let request = WatchRequest {
+            request_union: Some(create),
+        };
+        let response = client.open("/etcdserverpb.Watch/Watch", &request).await;
+        let mut events = response.unwrap().into_body();
+        events.data().await.unwrap().unwrap();
+        watches.push((client, events));
+    }
+    set_link(&served, Link::CutOff).await;
+    let (_python, mut open) = watches.pop().unwrap();
+    for (client, mut events) in watches {
+        let trailers = timeout(SOON, events.trailers()).await.unwrap().unwrap().unwrap();
+        assert_eq!(Status::from_header_map(&trailers).unwrap().code(), Code::Unavailable);
+        client.closed().await;
+    }
+    assert!(timeout(Duration::from_millis(300), open.trailers()).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drained_member_keeps_serving_a_client_whose_requests_return() {
+    let served = start_with_long_delay(&["a"], Vec::new());
+    for agent in [GO, JAVA] {
+        let (client, began, mut puts) = (Client::connect(&served, agent).await, Instant::now(), 0);
+        let mut probes = 0;
+        while probes < 3 {
+            let request = put("k", &puts.to_string());
+            if client.call(PUT, &request).await != Outcome::Served {
+                probes += 1;
+                assert_eq!(client.call(PUT, &request).await, Outcome::Served);
+            }
+            puts += 1;
+            assert!(began.elapsed() < SOON);
+            sleep(Duration::from_millis(20)).await;
+        }
+        assert!(served.fake.lifecycle.clients_remaining() > 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drained_member_parks_a_client_with_another_endpoint_until_it_is_needed() {
+    let recalls: [fn(&Served); 2] = [
+        |served| set_drained(&served.fake, &[]),
+        |served| served.fake.is_reachable.store(false, SeqCst),
+    ];
+    for recall in recalls {
+        let served = start_with_long_delay(&["a"], Vec::new());
+        served.fake.is_reachable.store(true, SeqCst);
+        let client = Client::connect(&served, GO).await;
+        for key in ["a", "b"] {
+            assert_eq!(client.call(PUT, &put(key, "v")).await, Outcome::Refused);
+        }
+        client.closed().await;
+        let mut parked = connect(&served).await;
+        assert!(!gets_settings(&mut parked, Duration::from_secs(1)).await);
+        // Other clients on that host are not parked.
+        assert!(gets_settings(&mut connect(&served).await, Duration::from_secs(10)).await);
+        until(|| served.fake.lifecycle.clients_remaining() == 0).await;
+        recall(&served);
+        assert!(gets_settings(&mut parked, Duration::from_secs(10)).await);
+    }
+}
