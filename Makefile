@@ -17,7 +17,7 @@ ARM64_BIN := $(CARGO_TARGET_DIR)/$(ARM64)/$(PROFILE:dev=debug)
 SIMULATIONS := binary(judge) & test(/^sim::/) | test(/^simulation::/)
 
 .PHONY: help setup build build-arm64 dist run kubernetes clean lint msrv test test-compat test-builds test-faults test-simulated test-full test-old-releases test-operators \
-	judge judge-full fuzz sim model test-archive test-restores test-move test-etcd test-kubernetes test-large test-clients test-monitoring \
+	judge judge-full fuzz sim model test-archive test-restores test-move test-etcd test-kubernetes test-large test-clients test-availability test-monitoring \
 	test-packages test-helm test-arm64 test-patroni null bench bench-latency bench-apiserver bench-large bench-nodes bench-backup bench-flood bench-zones curve soak
 .DEFAULT_GOAL := help
 
@@ -73,7 +73,7 @@ test-compat: ## etcd's own tests, comparisons with etcd, clients, upgrades, othe
 	scripts/part "test-compat: etcd's tests, builds and linters" \
 		scripts/beside $(MAKE) test-builds ::: scripts/etcd-tests $(DEV)/dipper
 	scripts/part "test-compat: Rust tests" scripts/test compat
-	scripts/part "test-compat: Python, Go and browser clients" scripts/clients $(DEV)/dipper python grpcio go go-drain browser
+	scripts/part "test-compat: Python, Go and browser clients" scripts/clients $(DEV)/dipper python grpcio go browser
 
 test-builds:
 	scripts/lint
@@ -87,6 +87,8 @@ test-faults: ## disk and network faults, latency and memory bounds, injected bug
 	$(TEST) --no-run
 	scripts/tool cargo-nextest && scripts/release last
 	scripts/part "test-faults" scripts/beside $(MAKE) test-simulated ::: scripts/test faults 'not ($(SIMULATIONS))'
+	$(BUILD_TESTED)
+	scripts/part "test-faults: availability for the Go client" scripts/availability $(DEV)/dipper --stores dipper --clients go
 
 test-simulated:
 	scripts/test faults '$(SIMULATIONS)'
@@ -98,7 +100,7 @@ msrv: setup ## check that the minimum Rust version compiles everything; needs ru
 
 ### Long tests
 
-test-full: test test-compat test-faults test-old-releases test-operators judge model test-archive test-restores test-move test-etcd test-kubernetes test-packages test-helm test-arm64 test-large test-clients test-monitoring test-patroni judge-full ## every test; takes hours and needs root and 30 GB of disk
+test-full: test test-compat test-faults test-old-releases test-operators judge model test-archive test-restores test-move test-etcd test-kubernetes test-packages test-helm test-arm64 test-large test-clients test-availability test-monitoring test-patroni judge-full ## every test; takes hours and needs root and 30 GB of disk
 
 test-old-releases: ## upgrades from the releases before the last one, and the tests that run only etcd
 	@scripts/setup test
@@ -183,6 +185,12 @@ test-clients: setup ## client libraries of five languages, each against three me
 	@scripts/setup clients
 	$(BUILD_TESTED)
 	scripts/clients $(DEV)/dipper
+
+# Set AVAILABILITY to pass options, such as AVAILABILITY="--stores dipper --events leader-kill".
+test-availability: setup ## five stock clients through maintenance and faults, on Dipper and on etcd (needs root)
+	@scripts/setup clients
+	$(BUILD_TESTED)
+	scripts/availability $(DEV)/dipper $(AVAILABILITY)
 
 test-monitoring: build ## alerts and dashboard, with a Prometheus that scrapes three members
 	scripts/monitoring $(BIN)/dipper
