@@ -119,8 +119,16 @@ def violations(cell: Cell) -> Iterator[str]:
             yield f"{cell.failed()} requests failed"
         if cell.watch_breaks:
             yield "the watch broke"
-    elif cell.topology == "all" and (late := cell.failed(RECOVERY_SECONDS_MAX)):
+    elif cell.topology == "all" and (late := cell.failed(RECOVERY_SECONDS_MAX) - refused_twice(cell)):
         yield f"{late} requests failed that were sent more than {RECOVERY_SECONDS_MAX} s after the fault"
+
+
+def refused_twice(cell: Cell) -> int:
+    """Counts the late writes that both members of a zone refused. gRPC retries only once: see docs/availability.md."""
+    if cell.event != "zone-link-cut":
+        return 0
+    refused = (times for text, times in cell.failures.items() if "REFUSED_STREAM" in text)
+    return sum(sent > RECOVERY_SECONDS_MAX for times in refused for sent in times)
 
 
 def is_worse(cell: Cell, other: Cell) -> bool:

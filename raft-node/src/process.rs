@@ -1,7 +1,6 @@
 //! The process of one member: reads flags and `ETCD_*` variables, starts, and stops on a signal.
 
 mod as_etcd;
-mod end;
 mod rejoin;
 mod signals;
 mod supervisor;
@@ -12,13 +11,13 @@ use host::{
     Cause, StartError,
     data_dir::{Held, Phase, UnusedDir, directory_warnings, holds_member},
     dns::NameServers,
-    import_etcd_restore,
+    end_process, import_etcd_restore,
     memory::MemoryBudget,
     open_files::{check_open_files, raise_open_files},
 };
 use slog::{Logger, error, info, warn};
 
-use self::{end::end_process, signals::StopSignals, supervisor::Supervisor};
+use self::{signals::StopSignals, supervisor::Supervisor};
 use crate::{
     allocator,
     config::{Config, LogFormat, LogNote, Parsed, look_up},
@@ -61,11 +60,8 @@ pub fn main() -> ExitCode {
             }
             let code = run(&config, &logger);
             lines.flush(Duration::from_secs(1));
-            end_process(if rejoin::restart_if_due() {
-                code
-            } else {
-                ExitCode::FAILURE
-            })
+            let has_succeeded = rejoin::restart_if_due() && code == ExitCode::SUCCESS;
+            end_process(i32::from(!has_succeeded))
         }
         Err(refusal) => refuse(&refusal),
     }
@@ -167,17 +163,8 @@ async fn serve_until_stopped(
     (mut supervisor, mut stops): (Supervisor, StopSignals),
     logger: Logger,
 ) -> ExitCode {
-    let signalled = async {
-        stops.next().await;
-        // A second signal skips the wait for load balancers.
-        tokio::select! {
-            biased;
-            () = running.announce_stop() => {}
-            () = stops.next() => {}
-        }
-    };
     let ending = tokio::select! {
-        () = signalled => None,
+        () = stop_requested(&running, &mut stops) => None,
         ending = running.ending() => Some(ending),
         order = running.recovery_order() => {
             rejoin::restart_to_recover(order);
@@ -232,6 +219,16 @@ async fn serve_until_stopped(
         None => std::mem::forget(running),
     }
     code
+}
+
+/// Resolves after a stop signal, once load balancers have noticed. A second signal skips that wait.
+async fn stop_requested(running: &node::Running, stops: &mut StopSignals) {
+    stops.next().await;
+    tokio::select! {
+        biased;
+        () = running.announce_stop() => {}
+        () = stops.next() => {}
+    }
 }
 
 /// Logs this member's removal, and returns its exit message. Records a removal that only a peer has told it of, because

@@ -66,7 +66,8 @@ fn check_auto_seeds(seeds: u64) {
 
 #[test]
 fn leadership_settles_in_the_best_zone_in_a_small_seed_range() {
-    check_zone_seeds(QUICK_SEEDS);
+    // Only about 1 seed in 15 has a period with slow disks.
+    check_zone_seeds(QUICK_SEEDS + 16);
 }
 
 #[test]

@@ -70,11 +70,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     let tracker = call.into_stream();
     let session = Session {
         tracker,
-        shutdown: Some(StreamShutdown::new(
-            &*head.context.member,
-            head.context.steering.as_ref(),
-            false,
-        )),
+        shutdown: Some(StreamShutdown::new(&head.context, head.rpc, false)),
         context: head.context,
         caller,
         requests: Some(requests),

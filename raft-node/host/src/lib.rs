@@ -13,6 +13,7 @@ pub mod data_dir;
 mod discovery;
 pub mod disks;
 pub mod dns;
+mod end;
 mod error;
 mod etcd_import;
 mod ids;
@@ -25,6 +26,7 @@ mod restoring;
 pub mod state_directory;
 pub mod url;
 
+pub use end::end_process;
 pub use replica::MemberId;
 
 pub use self::{

@@ -24,15 +24,43 @@ use crate::config::Ports;
 /// The listen backlog. The kernel has its own limit, usually 4096.
 const BACKLOG: i32 = 1024;
 
-/// Binds every URL of a flag. An address listed with both `http://` and `https://` gets a single listener that serves
-/// both schemes.
+/// Binds every URL of a flag, and accepts connections.
 pub fn bind(
     flag: &'static str,
     urls: &[ListenUrl],
     tls: Option<&Arc<Tls>>,
     ports: Ports,
 ) -> Result<Vec<Listener>, StartError> {
-    let mut bound: Vec<(&ListenUrl, Listener)> = Vec::new();
+    reserve(flag, urls, tls, ports)?.listen()
+}
+
+/// Bound ports that still refuse connections.
+pub struct Reserved {
+    flag: &'static str,
+    listeners: Vec<(ListenUrl, Listener)>,
+}
+
+impl Reserved {
+    pub fn listen(self) -> Result<Vec<Listener>, StartError> {
+        let listen = |(bound, listener): (ListenUrl, Listener)| {
+            sockopt::set_socket_reuseaddr(&listener.socket, true)
+                .and_then(|()| net::listen(&listener.socket, BACKLOG))
+                .map_err(|error| StartError::cannot_listen(self.flag, bound.url.as_str(), &error.into()))?;
+            Ok(listener)
+        };
+        self.listeners.into_iter().map(listen).collect()
+    }
+}
+
+/// Binds every URL of a flag. An address listed with both `http://` and `https://` gets a single listener that serves
+/// both schemes.
+pub fn reserve(
+    flag: &'static str,
+    urls: &[ListenUrl],
+    tls: Option<&Arc<Tls>>,
+    ports: Ports,
+) -> Result<Reserved, StartError> {
+    let mut bound: Vec<(ListenUrl, Listener)> = Vec::new();
     for listen in urls {
         let other = bound.iter_mut().find(|(known, _)| is_same_port(known, listen));
         let is_plain_too = other.is_some();
@@ -45,19 +73,22 @@ pub fn bind(
             continue;
         }
         let listener = socket(listen.addr, ports).and_then(|socket| {
-            net::listen(&socket, BACKLOG)?;
+            // Linux lets sockets with `SO_REUSEADDR` share a port until one of them has listened, and again afterwards.
+            net::listen(&socket, 0)?;
+            net::shutdown(&socket, net::Shutdown::Read)?;
+            sockopt::set_socket_reuseaddr(&socket, false)?;
             Ok(TcpListener::from(socket))
         });
         let listener = listener.map_err(|error| StartError::cannot_listen(flag, listen.url.as_str(), &error))?;
         bound.push((
-            listen,
+            listen.clone(),
             Listener {
                 socket: listener,
                 acceptor,
             },
         ));
     }
-    Ok(bound.into_iter().map(|(_, listener)| listener).collect())
+    Ok(Reserved { flag, listeners: bound })
 }
 
 /// Binds the Unix sockets for clients, replacing stale socket files. A path listed with both `unix:` and `unixs:` gets
@@ -143,6 +174,18 @@ mod tests {
     fn listen_on(path: &Path) -> Result<Vec<Listener<UnixListener>>, StartError> {
         let (urls, _) = host::url::split_sockets(&format!("unix://{}", path.display()), true);
         sockets(&urls, None)
+    }
+
+    #[test]
+    fn reserved_port_refuses_connections_and_other_programs() {
+        let port = testkit::ports::Port::reserve();
+        let (urls, address) = (host::url::parse_listen(&port.url(), "test").unwrap(), port.address());
+        let reserved = reserve("test", &urls, None, Ports::Own).unwrap();
+        let refusal = std::net::TcpStream::connect(&address).unwrap_err();
+        assert_eq!(refusal.kind(), io::ErrorKind::ConnectionRefused);
+        assert!(reserve("test", &urls, None, Ports::Own).is_err());
+        let _listeners = reserved.listen().unwrap();
+        std::net::TcpStream::connect(address).unwrap();
     }
 
     #[test]

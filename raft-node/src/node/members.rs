@@ -157,7 +157,7 @@ impl Node {
                 None if has_failed => self.propose_own_removal().await.err().map(|error| error.to_string()),
                 None => {
                     let leaves_by = self.leaves_by.borrow().unwrap_or_else(Instant::now);
-                    return self.fail_readiness(leaves_by).await;
+                    return self.fail_readiness("removal", leaves_by).await;
                 }
             };
             if let Some(obstacle) = obstacle.filter(|obstacle| logged.is_due(obstacle)) {

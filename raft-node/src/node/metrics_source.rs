@@ -6,7 +6,7 @@ use std::{
 };
 
 use api::{
-    lifecycle::Lifecycle,
+    lifecycle::{Lifecycle, Link},
     member::Member as _,
     metrics::{ClientBytes, MetricsSnapshot, PeerMetrics, RoundTrips, StoreMetrics, WatchMetrics, ZoneMetrics},
     status::Status,
@@ -65,6 +65,9 @@ impl HealthSource for Source {
     }
 
     async fn read_linearizable(&self) -> Result<(), Error> {
+        if self.0.lifecycle.link() == Link::CatchingUp {
+            return Err(Error::Unavailable("dipper: this member is catching up with the leader"));
+        }
         let view = self
             .0
             .read_index(tokio::time::Instant::now() + self.check_time_max())

@@ -261,7 +261,9 @@ impl Running {
     /// Prepares a stop that an operator has requested. With `--drain-delay`, waits for load balancers to notice.
     pub async fn announce_stop(&self) {
         if let DrainDelay::Given(delay) = self.node.lifecycle.delay() {
-            self.node.fail_readiness(tokio::time::Instant::now() + delay).await;
+            self.node
+                .fail_readiness("stop signal", tokio::time::Instant::now() + delay)
+                .await;
         }
     }
 
@@ -338,11 +340,12 @@ impl Node {
     }
 
     /// Begins the stop, and keeps serving until load balancers have noticed, but not after `deadline`.
-    async fn fail_readiness(&self, deadline: tokio::time::Instant) {
+    async fn fail_readiness(&self, cause: &str, deadline: tokio::time::Instant) {
         let until = self.begin_stop().min(deadline);
         let delay = until.saturating_duration_since(tokio::time::Instant::now());
         if !delay.is_zero() {
-            info!(self.logger, "failing readiness checks before the client ports close"; "delay" => ?delay);
+            info!(self.logger, "failing readiness checks before the client ports close"; "cause" => cause,
+                "delay_ms" => delay.as_millis() as u64);
         }
         tokio::time::sleep_until(until).await;
     }

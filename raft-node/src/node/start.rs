@@ -43,7 +43,7 @@ use super::{
         waiting::{Start, is_damage},
     },
     force_new_cluster::{self, Force},
-    listen::{bind, sockets},
+    listen::{Reserved, bind, reserve, sockets},
     lookups::Lookups,
     opening::{Opened, open_member},
     recovery::{self, Recovery},
@@ -65,32 +65,30 @@ pub(super) struct Listeners {
     pub pages: Vec<Listener>,
 }
 
-struct ClientListeners {
-    grpc: Vec<Listener>,
-    /// Listeners for `--listen-client-http-urls`. They are served in the same way as the `grpc` listeners.
-    http: Vec<Listener>,
-    sockets: Vec<Listener<UnixListener>>,
+/// The client ports of a member that is starting. They stay closed, because the start can take long, and a refused
+/// connection is the only failure after which every client uses another member.
+struct ClientPorts {
+    grpc: Reserved,
+    /// The ports of `--listen-client-http-urls`. They are served in the same way as the `grpc` ports.
+    http: Reserved,
 }
 
-impl ClientListeners {
-    fn bind(config: &Config, tls: Option<&Arc<Tls>>) -> Result<Self, StartError> {
-        Ok(Self {
-            grpc: bind("listen-client-urls", &config.listen_client_urls, tls, config.ports)?,
-            http: bind(
-                "listen-client-http-urls",
-                &config.listen_client_http_urls,
-                tls,
-                config.ports,
-            )?,
-            sockets: sockets(&config.listen_client_sockets, tls)?,
-        })
+impl ClientPorts {
+    fn reserve(config: &Config, tls: Option<&Arc<Tls>>) -> Result<Self, StartError> {
+        let reserve = |flag, urls| reserve(flag, urls, tls, config.ports);
+        let ports = Self {
+            grpc: reserve("listen-client-urls", &config.listen_client_urls)?,
+            http: reserve("listen-client-http-urls", &config.listen_client_http_urls)?,
+        };
+        drop(sockets(&config.listen_client_sockets, tls)?);
+        Ok(ports)
     }
 }
 
 /// A member that has opened its storage but does not take part in the cluster yet.
 pub struct Prepared {
     listeners: Listeners,
-    clients: ClientListeners,
+    clients: ClientPorts,
     certificates: Certificates,
     auto: Option<Arc<Automatic>>,
     opened: Opened,
@@ -105,7 +103,7 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
     let certificates = Certificates::read(config, logger)?;
     let (clients, peers) = (certificates.clients.as_ref(), certificates.peers.as_ref());
     let peer = bind("listen-peer-urls", &config.listen_peer_urls, peers, config.ports)?;
-    let client_listeners = ClientListeners::bind(config, clients)?;
+    let client_ports = ClientPorts::reserve(config, clients)?;
     let pages = bind(
         "listen-metrics-urls",
         &config.listen_metrics_urls,
@@ -113,9 +111,6 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
         config.ports,
     )?;
     let (listeners, auto) = (Listeners { peer, pages }, Automatic::new(config, peers, logger)?);
-    // With automatic membership the start can wait indefinitely. A refused connection is the only failure after which
-    // every client safely uses another member, so close the client ports meanwhile.
-    let client_listeners = auto.is_none().then_some(client_listeners);
     let has_flag = config.force_new_cluster;
     let (mut force, mut damage) = (force_new_cluster::arm(config, logger)?, None);
     // An operator who sets the flag has chosen this data, whatever its state, so only damage leads to a repair.
@@ -140,7 +135,7 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
         force_new_cluster::spend(&opened.data_dir)?;
     }
     Ok(Prepared {
-        clients: client_listeners.map_or_else(|| ClientListeners::bind(config, clients), Ok)?,
+        clients: client_ports,
         listeners,
         certificates,
         auto,
@@ -186,12 +181,11 @@ impl Prepared {
             .map_err(|error| unusable("threads", &error))?;
         let node = Arc::new(core.node(config, identity, (history_hold, auto, recovery), &background, logger)?);
         drop(core.node_slot.set(Arc::downgrade(&node)));
-        let addresses = clients
-            .grpc
-            .iter()
-            .filter_map(|listener| listener.socket.local_addr().ok());
+        let grpc = clients.grpc.listen()?;
+        let addresses = grpc.iter().filter_map(|listener| listener.socket.local_addr().ok());
         let client_addresses = addresses.collect();
-        let clients = (clients.grpc.into_iter().chain(clients.http).collect(), clients.sockets);
+        let sockets = sockets(&config.listen_client_sockets, core.certificates.clients.as_ref())?;
+        let clients = (grpc.into_iter().chain(clients.http.listen()?).collect(), sockets);
         let server = serve_clients(&node, &background, (clients, config.web.clone()), listeners.pages)?;
         let found = tasks::StartupResults {
             disks: core.disks,

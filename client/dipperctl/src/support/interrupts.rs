@@ -3,7 +3,6 @@
 use std::{
     fs, io, panic,
     path::PathBuf,
-    process,
     sync::{
         Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -12,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use host::data_dir::abandon_restore;
+use host::{data_dir::abandon_restore, end_process};
 use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -118,6 +117,6 @@ fn clean_up_and_exit() {
             print_note(&format!("Warning: cannot remove {path}; delete it yourself"));
         }
         print_note("Error: interrupted");
-        process::exit(Exit::Interrupted as i32);
+        end_process(Exit::Interrupted as i32);
     });
 }

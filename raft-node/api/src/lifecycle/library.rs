@@ -7,6 +7,7 @@
 //! | grpc-java (jetcd), grpc-go | A stream that is reset with `REFUSED_STREAM` | 1 |
 //! | gRPC's C core (Python, C++, Ruby, PHP) | Neither of these, so only a GOAWAY moves it | 0 |
 
+use proto::Error;
 use tonic::{
     Status,
     codegen::http::{HeaderMap, HeaderName, header::USER_AGENT},
@@ -36,6 +37,7 @@ pub(crate) enum Library {
 pub(crate) enum Refusal {
     GoError,
     NodeError,
+    NodeStreamError,
     Reset,
 }
 
@@ -57,9 +59,18 @@ impl Library {
         }
     }
 
-    /// Returns whether the library resumes a watch or keep-alive whose stream ends with `Unavailable`.
-    pub fn resumes_streams(self) -> bool {
-        matches!(self, Self::EtcdGo | Self::Node | Self::Java)
+    /// Returns whether the library reopens a stream of `rpc` that has ended with [`Self::stream_error`].
+    pub fn resumes(self, rpc: Rpc) -> bool {
+        matches!(self, Self::EtcdGo | Self::Node | Self::Java) && matches!(rpc, Rpc::Watch | Rpc::LeaseKeepAlive)
+    }
+
+    /// Returns the error that ends a stream which the client should reopen elsewhere.
+    pub fn stream_error(self) -> Error {
+        match self {
+            // It reopens a stream after any error, but would count `Unavailable` toward its 3 errors in a row.
+            Self::Node => Error::FailedPrecondition("dipper: this member has ended the stream; open it again"),
+            _ => Error::Stopped,
+        }
     }
 
     pub fn refusal(self, rpc: Rpc) -> Option<Refusal> {
@@ -67,6 +78,7 @@ impl Library {
             // The Go client pauses for up to 500 ms before it reopens a stream after an error.
             Self::EtcdGo if !rpc.has_response_stream() => Some(Refusal::GoError),
             Self::EtcdGo | Self::Java => Some(Refusal::Reset),
+            Self::Node if rpc.has_request_stream() => Some(Refusal::NodeStreamError),
             Self::Node => Some(Refusal::NodeError),
             Self::Grpc | Self::Unknown => None,
         }
@@ -79,16 +91,19 @@ impl Refusal {
         match self {
             // With concurrent requests, round-robin picks the same member again by chance.
             Self::GoError => 8,
-            Self::NodeError => 2,
-            Self::Reset => 1,
+            Self::NodeStreamError => 3,
+            Self::NodeError | Self::Reset => 1,
         }
     }
 
     pub fn status(self) -> Status {
-        let mut status = Status::unavailable(match self {
-            Self::GoError => "there is no connection available",
-            Self::NodeError | Self::Reset => "dipper: this member cannot serve the request now; try another",
-        });
+        let text = "dipper: this member cannot serve the request now; try another";
+        let mut status = match self {
+            Self::GoError => Status::unavailable("there is no connection available"),
+            Self::NodeError | Self::Reset => Status::unavailable(text),
+            // See `Library::stream_error`.
+            Self::NodeStreamError => Status::failed_precondition(text),
+        };
         if self == Self::Reset {
             let marker = MetadataValue::from_static("true");
             status.metadata_mut().insert(RESET.as_str(), marker);

@@ -18,10 +18,22 @@ const MISSES_NEEDED: usize = 2;
 /// A member's turn: the time in which it refuses requests, their time to return, and as much again for clock skew.
 const TURN: Duration = PROBE_RETURN_WITHIN.saturating_mul(3);
 
+/// Time by which the timeout of a retry is shorter at least. The Go client pauses for 25 ms between rounds of attempts.
+const RETRY_AGE_MIN: Duration = Duration::from_millis(10);
+
+/// A request that may serve as a probe.
+#[derive(Clone, Copy)]
+pub(super) struct Probe {
+    pub fingerprint: u64,
+    /// The request's timeout, which tells a retry from a new request. `None` if the client retries only once, because
+    /// mistaking its retry for a new request would fail it.
+    pub timeout: Option<Duration>,
+}
+
 /// The probes on one connection.
 pub(super) struct Probes {
-    /// The fingerprints of the refused requests that have not returned, and the times of the refusals.
-    missing: Vec<(u64, Instant)>,
+    /// The refused requests that have not returned, and the times of the refusals.
+    missing: Vec<(Probe, Instant)>,
     needed: usize,
     returns: u32,
     next_at: Instant,
@@ -38,22 +50,32 @@ impl Probes {
         }
     }
 
-    /// Returns whether a request must be refused.
-    pub fn refuses(&mut self, fingerprint: u64, is_own_turn: bool, now: Instant) -> bool {
-        if let Some(at) = self.missing.iter().position(|(missing, _)| *missing == fingerprint) {
+    /// Returns whether a request must be refused. It becomes a new probe only if `may_begin` is set.
+    pub fn refuses(&mut self, request: Probe, may_begin: bool, now: Instant) -> bool {
+        let is_equal = |probe: &Probe| probe.fingerprint == request.fingerprint;
+        let is_retry_of = |probe: &Probe| {
+            let timeouts = probe.timeout.zip(request.timeout);
+            is_equal(probe) && timeouts.is_none_or(|(first, own)| own + RETRY_AGE_MIN <= first)
+        };
+        if let Some(at) = self.missing.iter().position(|(probe, _)| is_retry_of(probe)) {
             self.missing.swap_remove(at);
-            // A new request with the same content looks like a return, so the probes go on, but ever more rarely.
+            // This may be chance, or an equal request without a timeout. So the probes go on, but ever more rarely.
             (self.returns, self.needed) = (self.returns + 1, MISSES_NEEDED);
             self.next_at = now + PROBE_RETURN_WITHIN * (1 + self.returns / 8);
             return false;
         }
-        // A return cancels the misses before it.
-        self.missing.retain(|(_, at)| *at >= self.next_at || now < self.next_at);
-        let refuses = is_own_turn && now >= self.next_at && self.missing.len() < self.needed;
-        if refuses {
-            self.missing.push((fingerprint, now));
+        if now < self.next_at {
+            return false;
         }
-        refuses
+        // A return cancels the misses before it.
+        self.missing.retain(|(_, at)| *at >= self.next_at);
+        // This may be a retry that came too quickly to be recognized. It will be at its next attempt.
+        let is_doubtful = (self.missing.iter()).any(|(probe, at)| is_equal(probe) && now < *at + PROBE_RETURN_WITHIN);
+        let is_probe = may_begin && self.missing.len() < self.needed;
+        if is_probe {
+            self.missing.push((request, now));
+        }
+        is_probe || is_doubtful
     }
 
     /// Returns the time from which the client is known to have another endpoint, unless a request returns before.
@@ -95,18 +117,42 @@ mod tests {
     fn two_misses_in_a_row_are_conclusive() {
         let start = Instant::now();
         let at = |turns: u32| start + PROBE_RETURN_WITHIN * turns;
+        let request = |fingerprint| Probe {
+            fingerprint,
+            timeout: None,
+        };
         let mut probes = Probes::new(false, start);
-        assert!(!probes.refuses(1, false, at(0)));
+        assert!(!probes.refuses(request(1), false, at(0)));
         assert_eq!(
-            [1, 2, 3].map(|key| probes.refuses(key, true, at(0))),
+            [1, 2, 3].map(|key| probes.refuses(request(key), true, at(0))),
             [true, true, false]
         );
         // Request 1 returns, and request 2 was canceled.
-        assert_eq!([1, 4].map(|key| probes.refuses(key, true, at(0))), [false, false]);
-        assert!(probes.refuses(5, true, at(1)));
+        assert_eq!(
+            [1, 4].map(|key| probes.refuses(request(key), true, at(0))),
+            [false, false]
+        );
+        assert!(probes.refuses(request(5), true, at(1)));
         assert_eq!(probes.conclusive_at(), None);
-        assert!(probes.refuses(6, true, at(9)));
+        assert!(probes.refuses(request(6), true, at(9)));
         assert_eq!(probes.conclusive_at(), Some(at(10)));
+    }
+
+    #[test]
+    fn equal_request_is_a_retry_only_if_its_timeout_has_shrunk() {
+        let now = Instant::now();
+        let request = |timeout_ms| Probe {
+            fingerprint: 1,
+            timeout: Some(Duration::from_millis(timeout_ms)),
+        };
+        let mut probes = Probes::new(false, now);
+        assert_eq!(
+            [5_000, 4_999, 5_000].map(|ms| probes.refuses(request(ms), true, now)),
+            [true; 3]
+        );
+        assert!(probes.conclusive_at().is_some());
+        assert!(!probes.refuses(request(4_974), true, now));
+        assert_eq!(probes.conclusive_at(), None);
     }
 
     #[test]

@@ -32,7 +32,7 @@ use super::{
     Drain, Lifecycle, Link,
     library::{Library, Refusal},
     locked,
-    probes::{Probes, since_turn},
+    probes::{Probe, Probes, since_turn},
     refusals::Attempt,
 };
 use crate::{
@@ -166,6 +166,7 @@ impl Steering {
             Some(refusal) if state.link.is_useful() => self.probe(member, &request, refusal).then_some(refusal),
             // A restarted member serves no keys until it has caught up.
             _ if request.is_local && (request.rpc == Rpc::MemberList || member.cluster_status().serving) => None,
+            Some(Refusal::NodeError) => self.refuses_node(&request).await.then_some(Refusal::NodeError),
             Some(refusal) => self.turn_away(member, &request, refusal, deadline).await,
             None => {
                 // This request has to wait, but the next one may reach another member.
@@ -241,18 +242,37 @@ impl Steering {
         count.map(|_| refusal)
     }
 
+    async fn refuses_node(&self, request: &Opening<'_>) -> bool {
+        loop {
+            let (host, fingerprint) = (self.host, self.fingerprint(request));
+            if let Some(refuses) = locked(&self.lifecycle.refusals).refuses_node(host, fingerprint, Instant::now()) {
+                return refuses;
+            }
+            let is_back = self.lifecycle.until(|state| state.link.is_useful());
+            if timeout(REFUSAL_PAUSE, is_back).await.is_ok() {
+                return false;
+            }
+        }
+    }
+
     /// Returns whether a request that this member can serve is refused as a probe.
     fn probe<M: Member>(&self, member: &M, request: &Opening<'_>, refusal: Refusal) -> bool {
         // Node's `etcd3` connects to each host on demand, so it cannot be parked.
-        let is_suitable = refusal != Refusal::NodeError && request.rpc.is_client_traffic();
+        let is_suitable = self.library() != Library::Node && request.rpc.is_client_traffic();
         let is_evicted = self.lifecycle.state().drain == Drain::Evicted;
         let Some(probes) = self.probes.as_ref().filter(|_| is_suitable && is_evicted) else {
             return false;
         };
         let table = Arc::clone(&member.members().borrow());
         let since_turn = since_turn(&table, member.identity().member_id, SystemTime::now());
-        let is_own_turn = since_turn < PROBE_RETURN_WITHIN;
-        let refuses = locked(probes).refuses(self.fingerprint(request), is_own_turn, Instant::now());
+        // A request with a short timeout might not survive a refusal.
+        let has_time = request.timeout.is_none_or(|timeout| timeout >= PROBE_RETURN_WITHIN / 2);
+        let probe = Probe {
+            fingerprint: self.fingerprint(request),
+            timeout: request.timeout.filter(|_| refusal == Refusal::GoError),
+        };
+        let may_begin = has_time && since_turn < PROBE_RETURN_WITHIN;
+        let refuses = locked(probes).refuses(probe, may_begin, Instant::now());
         self.probed.notify_one();
         refuses
     }
@@ -278,9 +298,9 @@ impl Steering {
         let _ = self.is_closing.set(());
     }
 
-    /// Returns a future that resolves when a stream on this connection must end.
-    pub fn streams_end(self: &Arc<Self>) -> impl Future<Output = ()> + Send + Sync + use<> {
-        let (this, evictions, resumes) = (Arc::clone(self), self.evictions, self.library().resumes_streams());
+    /// Returns a future that resolves when a stream of `rpc` on this connection must end.
+    pub fn stream_ends(self: &Arc<Self>, rpc: Rpc) -> impl Future<Output = ()> + Send + Sync + use<> {
+        let (this, evictions, resumes) = (Arc::clone(self), self.evictions, self.library().resumes(rpc));
         let is_evicted = self
             .lifecycle
             .until(move |state| state.drain_eviction > evictions || (resumes && state.evictions > evictions));
@@ -330,12 +350,13 @@ impl Steering {
         }
     }
 
+    /// Returns whether the client was parked and is about to be parked again, so that a drain need not wait for it.
     fn is_on_trial(&self) -> bool {
         let is_on_trial = self.probes.as_ref().is_some_and(|probes| locked(probes).is_on_trial());
-        is_on_trial && self.lifecycle.is_drained()
+        is_on_trial && self.lifecycle.is_drained() && self.connected_at.elapsed() < PARKED_FOR / 2
     }
 
-    fn library(&self) -> Library {
+    pub fn library(&self) -> Library {
         self.library.get().copied().unwrap_or(Library::Unknown)
     }
 

@@ -2,19 +2,24 @@
 //! the client requires a leader and the member has been without one for too long. In all cases clients resume on another
 //! member.
 
-use crate::{lifecycle::steering::Steering, member::Member};
+use super::{call::Context, table::Rpc};
+use crate::member::Member;
 use proto::Error;
-use std::{future::pending, pin::Pin, sync::Arc, time::Duration};
+use std::{future::pending, pin::Pin, time::Duration};
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
 };
 
+type Signal = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
+
 /// The server-side conditions that close a stream.
 pub struct StreamShutdown {
     /// Resolves on shutdown or eviction, and is `None` afterwards. It is kept between calls of `wait`, which would
     /// otherwise subscribe to both signals again for each message.
-    leave: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
+    leave: Option<Signal>,
+    /// The reason to give for that.
+    left: Error,
     /// The current leader's ID. Set only if the client requires a leader.
     leader: Option<watch::Receiver<u64>>,
     leaderless_since: Option<Instant>,
@@ -22,9 +27,10 @@ pub struct StreamShutdown {
 }
 
 impl StreamShutdown {
-    /// Creates the conditions for a newly opened stream.
-    pub(crate) fn new<M: Member>(member: &M, steering: Option<&Arc<Steering>>, requires_leader: bool) -> Self {
-        let (closed, evicted) = (member.lifecycle().closed(), evicted(steering));
+    /// Creates the conditions for a newly opened stream of `rpc`.
+    pub(crate) fn new<M: Member>(context: &Context<M>, rpc: Rpc, requires_leader: bool) -> Self {
+        let (member, steering) = (&context.member, context.steering.as_ref());
+        let (closed, evicted) = (member.lifecycle().closed(), evicted(context, rpc));
         let leave = async move {
             tokio::select! {
                 () = closed => {}
@@ -33,6 +39,7 @@ impl StreamShutdown {
         };
         Self {
             leave: Some(Box::pin(leave)),
+            left: steering.map_or(Error::Stopped, |steering| steering.library().stream_error()),
             leader: requires_leader.then(|| member.leader()),
             leaderless_since: None,
             require_leader_after: member.limits().require_leader_after,
@@ -42,28 +49,30 @@ impl StreamShutdown {
     /// Waits until the stream must close and returns the reason. This method is cancel safe.
     pub async fn wait(&mut self) -> Error {
         let Some(leave) = &mut self.leave else {
-            return Error::Stopped;
+            return self.left.clone();
         };
         let leader = leaderless(&mut self.leader, &mut self.leaderless_since, self.require_leader_after);
         tokio::select! {
             () = leave => {
                 self.leave = None;
-                Error::Stopped
+                self.left.clone()
             }
             () = leader => Error::NoLeader,
         }
     }
 }
 
-/// Returns a future that resolves when `steering` ends the streams of its connection.
-pub(crate) fn evicted(steering: Option<&Arc<Steering>>) -> impl Future<Output = ()> + Send + Sync + use<> {
-    let evicted = steering.map(Steering::streams_end);
-    async move {
+/// Returns a future that resolves when the connection's steering ends a stream of `rpc`.
+pub(crate) fn evicted<M>(context: &Context<M>, rpc: Rpc) -> Signal {
+    // An operator's view of this member's requests has no reason to move.
+    let steering = context.steering.as_ref().filter(|_| rpc != Rpc::Top);
+    let evicted = steering.map(|steering| steering.stream_ends(rpc));
+    Box::pin(async move {
         match evicted {
             Some(evicted) => evicted.await,
             None => pending().await,
         }
-    }
+    })
 }
 
 async fn leaderless(leader: &mut Option<watch::Receiver<u64>>, since: &mut Option<Instant>, after: Duration) {

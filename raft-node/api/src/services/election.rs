@@ -13,6 +13,8 @@ use crate::{
         request::{Request, decoded},
         response_body::ResponseBody,
         response_header::header,
+        stream_shutdown::evicted,
+        table::Rpc,
     },
 };
 use ::kv::{Event, PrevKv, Reserve};
@@ -193,7 +195,7 @@ impl<M: Member> Source for Observer<M> {
                 self.tracker.sent(1, 0);
                 return Some(Ok(unsent));
             }
-            let evicted = crate::rpc::stream_shutdown::evicted(self.context.steering.as_ref());
+            let evicted = evicted(&self.context, Rpc::Observe);
             let observed = async {
                 match self.leader.take() {
                     None => self.find_leader().await,

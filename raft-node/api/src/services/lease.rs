@@ -45,11 +45,7 @@ pub(crate) async fn handle_keep_alives<M: Member>(request: Request<M>) -> Result
     let call = head.begin().await?;
     let caller = call.caller.clone();
     let tracker = call.into_stream();
-    let shutdown = StreamShutdown::new(
-        &*head.context.member,
-        head.context.steering.as_ref(),
-        caller.requires_leader,
-    );
+    let shutdown = StreamShutdown::new(&head.context, head.rpc, caller.requires_leader);
     Ok(ResponseBody::stream(KeepAlives {
         context: head.context,
         tracker,

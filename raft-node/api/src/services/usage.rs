@@ -39,7 +39,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
         given => Duration::from_millis(given.into()).max(USAGE_INTERVAL_MIN),
     };
     Ok(ResponseBody::stream(Top {
-        shutdown: StreamShutdown::new(&*head.context.member, None, false),
+        shutdown: StreamShutdown::new(&head.context, head.rpc, false),
         tracker,
         principal,
         interval,

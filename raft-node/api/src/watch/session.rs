@@ -66,7 +66,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
         return Err(call.refuse(&error));
     }
     let auth = WatchAuth::new(&head.context, &head.metadata);
-    let shutdown = StreamShutdown::new(member, head.context.steering.as_ref(), call.caller.requires_leader);
+    let shutdown = StreamShutdown::new(&head.context, head.rpc, call.caller.requires_leader);
     let trace = call.caller.trace.clone();
     let encodings = Arc::clone(member.watchers().encodings());
     let memory = member.limits().memory;

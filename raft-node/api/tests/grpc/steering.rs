@@ -10,6 +10,7 @@ use bytes::{BufMut as _, Bytes};
 use h2::{Reason, client::SendRequest};
 use prost::Message;
 use proto::etcdserverpb::{RangeRequest, StatusRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
+use proto::v3electionpb::{CampaignRequest, LeaderRequest, election_client::ElectionClient};
 use tokio::{
     net::TcpStream,
     task::JoinHandle,
@@ -175,13 +176,16 @@ async fn request_waits_for_an_election_and_is_refused_if_the_member_is_cut_off()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn member_that_is_cut_off_ends_only_the_watches_that_resume() {
+async fn member_that_is_cut_off_ends_only_the_streams_that_resume() {
     let served = Served::start();
     set_link(&served, Link::Serving).await;
     let mut watches = Vec::new();
     for agent in [GO, JAVA, NODE, PYTHON] {
         let client = Client::connect(&served, agent).await;
-        let create = RequestUnion::CreateRequest(WatchCreateRequest::default());
+        let create = RequestUnion::CreateRequest(WatchCreateRequest {
+            key: "k".into(),
+            ..WatchCreateRequest::default()
+        });
         let request = WatchRequest {
             request_union: Some(create),
         };
@@ -190,14 +194,37 @@ async fn member_that_is_cut_off_ends_only_the_watches_that_resume() {
         events.data().await.unwrap().unwrap();
         watches.push((client, events));
     }
+    let campaign = CampaignRequest {
+        name: "e".into(),
+        ..CampaignRequest::default()
+    };
+    ElectionClient::new(served.channel.clone())
+        .campaign(campaign)
+        .await
+        .unwrap();
+    let (java, election) = (Client::connect(&served, JAVA).await, LeaderRequest { name: "e".into() });
+    let mut leaders = java
+        .open("/v3electionpb.Election/Observe", &election)
+        .await
+        .unwrap()
+        .into_body();
+    leaders.data().await.unwrap().unwrap();
+
     set_link(&served, Link::CutOff).await;
-    let (_python, mut open) = watches.pop().unwrap();
+    let (_python, open) = watches.pop().unwrap();
     for (client, mut events) in watches {
         let trailers = timeout(SOON, events.trailers()).await.unwrap().unwrap().unwrap();
-        assert_eq!(Status::from_header_map(&trailers).unwrap().code(), Code::Unavailable);
+        let code = if client.agent == NODE {
+            Code::FailedPrecondition
+        } else {
+            Code::Unavailable
+        };
+        assert_eq!(Status::from_header_map(&trailers).unwrap().code(), code);
         client.closed().await;
     }
-    assert!(timeout(Duration::from_millis(300), open.trailers()).await.is_err());
+    for mut stream in [open, leaders] {
+        assert!(timeout(Duration::from_millis(300), stream.data()).await.is_err());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

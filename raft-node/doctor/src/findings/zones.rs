@@ -160,7 +160,7 @@ fn placement(cluster: &Cluster) -> Option<Finding> {
     let finding = advice(CHECK, text)
         .step("The leader moves once that member has been healthy for 5 s, or for up to 5 minutes after failures.")
         .step(format!(
-            "If it stays, check the members in zone {} for restarts, lag and slow disks.",
+            "If it stays, check the members in zone {} for restarts, lag, slow disks and broken links.",
             quote(best)
         ));
     Some(finding)

@@ -17,6 +17,7 @@ struct Sites {
     sent: u64,
     /// The pairs of members that cannot reach each other.
     cut: fn(u64, u64) -> bool,
+    are_disks_stalled: bool,
     answers: Vec<Answer>,
 }
 
@@ -58,6 +59,7 @@ impl Sites {
             wire: BTreeMap::new(),
             sent: 0,
             cut: |_, _| false,
+            are_disks_stalled: false,
             answers: Vec::new(),
         };
         sites.run(30 * S);
@@ -101,7 +103,9 @@ impl Sites {
         }
         for Write { number, group } in output.writes {
             self.peer(id).log.write(&[group]);
-            self.send((id, id), MS, Input::Persisted { number });
+            if !self.are_disks_stalled {
+                self.send((id, id), MS, Input::Persisted { number });
+            }
         }
         self.peer(id).unapplied.extend(output.committed);
         while !self.peer(id).apply_stalls
@@ -385,16 +389,23 @@ fn stopping_leader_hands_over_to_a_member_that_stays() {
 
 #[test]
 fn member_without_a_leader_is_electing_only_with_a_quorum() {
-    let electing = |sites: &mut Sites| [1, 2, 3, 4, 5].map(|id| sites.peer(id).replica.status().is_electing);
-    let mut sites = Sites::new("aabbc", "c", near_and_far::<15>);
+    let mut sites = Sites::new("aabbc", "a", near_and_far::<200>);
+    let is_cut_off = |sites: &mut Sites, id| {
+        let status = sites.peer(id).replica.status();
+        status.leader.is_none() && !status.is_electing
+    };
     sites.cut = |one, other| one <= 2 && other > 2;
-    sites.run(1_200 * MS);
-    assert_eq!(electing(&mut sites), [false; 5]);
-    assert_eq!(sites.peer(1).replica.status().leader, None);
-    // Members 1 and 2 have long had no leader. They are electing as soon as member 3 has none either.
-    sites.cut = |id, _| id >= 4;
-    while electing(&mut sites)[..3] != [true; 3] {
+    // Without its disk, no member can vote, so the election lasts.
+    sites.are_disks_stalled = true;
+    for _ in 0..600 {
         sites.run(limits::TICK);
-        assert!(sites.now < 40 * S);
+        assert_eq!(
+            [3, 4, 5].map(|id| is_cut_off(&mut sites, id)),
+            [false; 3],
+            "at {:?}",
+            sites.now
+        );
     }
+    assert_eq!([3, 4, 5].map(|id| sites.peer(id).replica.status().leader), [None; 3]);
+    assert_eq!([1, 2].map(|id| is_cut_off(&mut sites, id)), [true; 2]);
 }

@@ -162,7 +162,7 @@ async fn wait(client: &Client, inside: &[Direct], zone: &str, timeout: Duration)
         if began.elapsed() >= timeout {
             let text = format!(
                 "zone {zone} is not empty after {}: {remaining}.\n'dipperctl top' shows the clients; they may have \
-                 no endpoint in another zone.\nThe zone stays drained: repeat this command to keep waiting, or cancel \
+                 no endpoint in another zone, wait for a lock, or use a library that cannot leave.\nThe zone stays drained: repeat this command to keep waiting, or cancel \
                  with 'dipperctl zone undrain {zone}'.",
                 go_format::duration(timeout)
             );

@@ -98,7 +98,7 @@ pub fn open<M: Member>(
         account(&context, &metadata).claim(Kind::Requests),
     );
     let session = Session {
-        shutdown: StreamShutdown::new(&*context.member, context.steering.as_ref(), false),
+        shutdown: StreamShutdown::new(&context, rpc, false),
         text_bytes_max: TEXT_FACTOR * bytes_max,
         objects,
         lines: Lines::new(async move { call_rpc(context, rpc, metadata, body, bytes_max).await }),
