@@ -4,9 +4,13 @@ import base64
 import http.client
 import json
 import ssl
+import time
 from contextlib import closing
 
 from .common import Json, NotYet, require
+
+# A new member rejects a token that is older than 5 minutes. A client library would log in again and repeat the request.
+LOGIN_EVERY_SECONDS = 120
 
 
 def encode(text: str) -> str:
@@ -22,11 +26,12 @@ class Gateway:
 
     def __init__(self, host: str, password: str | None, tls: ssl.SSLContext | None = None, timeout: float = 30) -> None:
         self.host, self.password, self.tls, self.timeout = host, password, tls, timeout
-        self.token = ""
+        self.token, self.logged_in_at = "", 0.0
 
     def call(self, path: str, **request: Json) -> Json:
         """Sends a request as root, or anonymously if there is no password."""
-        if self.password is not None and not self.token:
+        if self.password is not None and (not self.token or time.monotonic() > self.logged_in_at + LOGIN_EVERY_SECONDS):
+            self.token, self.logged_in_at = "", time.monotonic()
             self.token = self.post("auth/authenticate", {"name": "root", "password": self.password})["token"]
         return self.post(path, request)
 

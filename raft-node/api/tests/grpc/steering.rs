@@ -237,6 +237,8 @@ async fn drained_member_keeps_serving_a_client_whose_requests_return() {
             let request = put("k", &puts.to_string());
             if client.call(PUT, &request).await != Outcome::Served {
                 probes += 1;
+                // The Go client pauses for this long before a retry.
+                sleep(Duration::from_millis(25)).await;
                 assert_eq!(client.call(PUT, &request).await, Outcome::Served);
             }
             puts += 1;

@@ -389,7 +389,7 @@ fn stopping_leader_hands_over_to_a_member_that_stays() {
 
 #[test]
 fn member_without_a_leader_is_electing_only_with_a_quorum() {
-    let mut sites = Sites::new("aabbc", "a", near_and_far::<200>);
+    let mut sites = Sites::new("aabbc", "a", near_and_far::<1>);
     let is_cut_off = |sites: &mut Sites, id| {
         let status = sites.peer(id).replica.status();
         status.leader.is_none() && !status.is_electing
