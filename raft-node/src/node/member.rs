@@ -127,7 +127,7 @@ impl Member for Node {
         ClusterStatus {
             leader: MemberId::to_raw(status.raft.leader),
             is_leaderless: status.raft.leader.is_none() && !status.raft.awaits_transfer,
-            is_electing: status.raft.is_electing,
+            is_electing: status.raft.is_electing || status.raft.awaits_transfer,
             term: status.raft.term,
             term_id: status.raft.terms.last_term().id,
             round_trip: status.raft.round_trip,
