@@ -113,7 +113,7 @@ async fn verified(route: &Route, endpoint: Option<Arc<Endpoint>>, report: Report
     let endpoint = endpoint.filter(|endpoint| !route.avoids(endpoint))?;
     let found = probe(&endpoint).await?;
     let is_in_use = route.endpoints().iter().any(|each| Arc::ptr_eq(each, &endpoint));
-    let is_same_cluster = is_in_use || (report.term_id.is_some() && found.term_id == report.term_id);
+    let is_same_cluster = is_in_use || found.term_id == report.term_id;
     (is_same_cluster && (found.cluster_id, found.member_id) == (report.cluster_id, report.leader)).then_some(endpoint)
 }
 
