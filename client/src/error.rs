@@ -4,7 +4,7 @@
 //! | Failure                                                | Read          | Write           |
 //! |--------------------------------------------------------|---------------|-----------------|
 //! | no connection, or request never sent                   | next endpoint | next endpoint   |
-//! | `no leader`, `not leader`                              | next endpoint | next endpoint   |
+//! | `no leader`, `not leader`, a failing audit log         | next endpoint | next endpoint   |
 //! | `request timed out`, `server stopped`, lost connection | next endpoint | unknown outcome |
 //! | any other known etcd error                             | return error  | return error    |
 //! | undecodable response                                   | return error  | unknown outcome |
@@ -163,7 +163,7 @@ pub(crate) enum Disposition {
 
 /// Classifies a failed write according to the table in the module documentation.
 pub(crate) fn classify_write(status: &Status) -> Disposition {
-    if was_never_sent(status) {
+    if was_never_sent(status) || status.message() == proto::AUDIT_LOG_FAILS.text() {
         return Disposition::NotExecuted;
     }
     match parse_server_error(status.message()) {

@@ -90,6 +90,21 @@ tests:
           - {labels: 'ALERTS{alertname="dipperDivergedCopyKept", alertstate="firing", severity="warning", job="etcd", instance="m2:2379"}', value: 1}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 25m, exp_samples: []}
 
+  - name: one audit log fails for 20 minutes, and another between two scrapes
+    interval: 1m
+    input_series:
+      - {series: 'dipper_audit_failing{job="etcd", instance="m1:2379"}', values: '1x20 0x20'}
+      - {series: 'dipper_audit_refused_requests_total{job="etcd", instance="m1:2379"}', values: '0+5x20 100x20'}
+      - {series: 'dipper_audit_failing{job="etcd", instance="m2:2379"}', values: '0x40'}
+      - {series: 'dipper_audit_refused_requests_total{job="etcd", instance="m2:2379"}', values: '0x13 3x26'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="dipperAuditLogFailing", alertstate="firing", severity="critical", job="etcd", instance="m1:2379"}', value: 1}
+          - {labels: 'ALERTS{alertname="dipperAuditLogFailing", alertstate="firing", severity="critical", job="etcd", instance="m2:2379"}', value: 1}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 30m, exp_samples: []}
+
   - name: one member is down, then two, then all
     interval: 1m
     input_series:

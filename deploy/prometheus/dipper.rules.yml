@@ -289,6 +289,17 @@ groups:
             After that no new connection to this member succeeds. Replace the files; the member reads them again by itself
             (docs/tls.md#renew-and-revoke).
 
+      - alert: dipperAuditLogFailing
+        # The counter also shows a failure that was shorter than the scrape interval.
+        expr: dipper_audit_failing == 1 or increase(dipper_audit_refused_requests_total[5m]) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} cannot write its audit log"
+          description: >-
+            The member refuses audited requests. `dipperctl doctor` names the cause, such as a full disk or a blocked pipe
+            (docs/audit.md#when-the-log-cannot-be-written).
+
       - alert: dipperBackupOld
         # Suits a backup a day. For shorter intervals, twice the interval is a good limit.
         expr: dipper_backup_age_seconds > 26 * 3600

@@ -113,6 +113,12 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 /// The metadata key with which a login accepts a token for status requests only, if the member has no quorum.
 pub const STATUS_LOGIN_KEY: &str = "dipper-status-login";
 
+/// The error for a request that must be audited while the member cannot write its audit log. It was not executed.
+pub const AUDIT_LOG_FAILS: Error = Error::Unavailable(
+    "dipper: this member cannot write its audit log, so it did not execute this request. Use another member, or run \
+     dipperctl doctor",
+);
+
 /// The header of a `Status` or `MemberList` response that holds the random ID of the member's last term. Clusters that
 /// were founded from the same configuration have the same cluster and member IDs, but differ in this one.
 pub const TERM_ID_KEY: &str = "dipper-term-id";

@@ -52,6 +52,8 @@ pub const STOP_MAX: Duration = Duration::from_secs(5);
 pub const STOP_DRAIN: Duration = Duration::from_secs(3);
 /// Maximum time that a stopping member spends archiving its last writes. It gets less if draining was slow.
 pub const STOP_ARCHIVE: Duration = Duration::from_secs(2);
+/// Maximum time that an exiting process waits for the last lines of its audit log.
+pub const STOP_AUDIT_LOG: Duration = Duration::from_secs(1);
 /// Minimum time that a stopping member keeps listening after it has transferred leadership. Peers that have not learned
 /// of the new leader may still forward writes, and the member must be there to reject them.
 pub const LATE_FORWARDS: Duration = Duration::from_millis(150);

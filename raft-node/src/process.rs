@@ -60,6 +60,7 @@ pub fn main() -> ExitCode {
                 note.log(&logger);
             }
             let code = run(&config, &logger);
+            node::audit::stop(&config, code == ExitCode::SUCCESS, &logger);
             lines.flush(Duration::from_secs(1));
             let has_succeeded = rejoin::restart_if_due() && code == ExitCode::SUCCESS;
             end_process(i32::from(!has_succeeded))
@@ -118,6 +119,7 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
             "usable_bytes" => usable_bytes, "memory_budget_bytes" => config.memory.bytes());
     }
     check_open_files(raise_open_files()?)?;
+    node::audit::start(config, logger)?;
     supervisor.extend_timeout_during(|| import_etcd_restore(&config.data_dir, config.wal_dir.as_deref(), logger))?;
     for directory in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
         for oddity in directory_warnings(directory) {

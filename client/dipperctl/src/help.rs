@@ -55,6 +55,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("role list", ""),
     ("role grant-permission", "reader read app/ --prefix"),
     ("role revoke-permission", "reader app/ --prefix"),
+    ("audit verify", "--heads m1.heads audit.log audit.log.1.gz"),
     ("endpoint health", "--cluster"),
     ("endpoint status", "--cluster -w table"),
     ("endpoint hashkv", "--cluster"),

@@ -37,7 +37,7 @@ use crate::{
         program, syntax,
     },
     commands::{
-        alarm,
+        alarm, audit,
         auth::{self, role, user},
         bench, check, completion, defrag, doctor, downgrade, endpoint, follow, history, keys, lease, lock, man, member,
         mirror, offline, recover, snapshot, top, txn, undo, watch, zone,
@@ -105,6 +105,9 @@ enum Command {
     /// Manage roles and their permissions
     #[command(subcommand)]
     Role(role::Role),
+    /// Verify a member's audit log
+    #[command(subcommand)]
+    Audit(audit::Audit),
     /// Query each endpoint for its health, status or hash
     Endpoint(endpoint::Endpoint),
     /// List or disarm alarms
@@ -155,9 +158,13 @@ enum Command {
 impl Command {
     fn needs_cluster(&self) -> bool {
         match self {
-            Self::Completion(_) | Self::Hashkv(_) | Self::Man(_) | Self::Migrate(_) | Self::Options | Self::Version => {
-                false
-            }
+            Self::Audit(_)
+            | Self::Completion(_)
+            | Self::Hashkv(_)
+            | Self::Man(_)
+            | Self::Migrate(_)
+            | Self::Options
+            | Self::Version => false,
             Self::Snapshot(snapshot) => snapshot.needs_cluster(),
             Self::Defrag(defrag) => defrag.needs_cluster(),
             _ => true,
@@ -172,6 +179,7 @@ impl Command {
             Self::Snapshot(Snapshot::List(_)) => Some(&[Format::Json, Format::Simple, Format::Table]),
             Self::Snapshot(Snapshot::Save(_) | Snapshot::Restore(_) | Snapshot::Keygen(_) | Snapshot::Decrypt(_))
             | Self::Auth(auth::Auth::Enable | auth::Auth::Disable)
+            | Self::Audit(_)
             | Self::Check(_)
             | Self::Compaction(_)
             | Self::Defrag(_)
@@ -268,6 +276,7 @@ fn run(Arguments { global, command }: Arguments) -> Result<(), Failure> {
 
 fn dispatch(command: Command, global: &Global) -> Result<(), Failure> {
     let command = match command {
+        Command::Audit(audit) => return audit.run(),
         Command::Bench(bench) => return bench.run(global),
         Command::Completion(completion) => return completion.run(Arguments::command()),
         Command::Man(man) => return man.run(Arguments::command()),
@@ -316,7 +325,8 @@ fn dispatch(command: Command, global: &Global) -> Result<(), Failure> {
             Command::Doctor(doctor) => doctor.run(global).await,
             Command::Recover(recover) => recover.run(global).await,
             Command::Top(top) => top.run(global).await,
-            Command::Bench(_)
+            Command::Audit(_)
+            | Command::Bench(_)
             | Command::Completion(_)
             | Command::Man(_)
             | Command::Migrate(_)

@@ -42,6 +42,8 @@ pub(crate) enum Failure {
     Refused,
     /// The member has no leader.
     Leaderless,
+    /// The member refuses this client's requests until an operator repairs it, even if it is the leader.
+    Impaired,
     /// The connection failed or was lost, or the member did not respond.
     Unresponsive,
 }
@@ -50,6 +52,8 @@ pub(crate) enum Failure {
 pub(crate) fn failure_of(status: &Status) -> Failure {
     if status.message() == proto::Error::NoLeader.text() {
         Failure::Leaderless
+    } else if status.message() == proto::AUDIT_LOG_FAILS.text() {
+        Failure::Impaired
     } else if is_from_server(status) {
         Failure::Refused
     } else {
@@ -346,11 +350,11 @@ impl Route {
             state.leader = None;
         }
         state.read_leader.take_if(|leader| Arc::ptr_eq(endpoint, leader));
-        if failure == Failure::Leaderless && state.endpoints.len() == 1 {
+        if matches!(failure, Failure::Leaderless | Failure::Impaired) && state.endpoints.len() == 1 {
             // A sole endpoint may be a load balancer, which would give a new connection to a healthy member.
             endpoint.wire.retire();
         }
-        if failure == Failure::Unresponsive {
+        if matches!(failure, Failure::Unresponsive | Failure::Impaired) {
             let now = Instant::now();
             // Prune expired entries. A leader's URL may change on every restart, so the map could otherwise grow.
             state.unresponsive.retain(|_, until| now < *until);

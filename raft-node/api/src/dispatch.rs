@@ -10,6 +10,7 @@ use std::{
 };
 
 use ::kv::{SMALL_RESPONSE_BYTES, applied_without_response};
+use bytes::Bytes;
 use prost::Message;
 use proto::{Error, usage::Asked};
 use tonic::{Status, codegen::http, metadata::GRPC_CONTENT_TYPE};
@@ -19,7 +20,9 @@ use crate::{
     operations,
     rpc::{
         admission::{Priority, attach},
+        audit::Summary,
         call::{Call, Context},
+        framing::PREFIX_BYTES,
         request::Request,
         response_body::{HttpResponse, Pieces, ResponseBody, prefixed},
         table::{Access, Rpc, rpc_table},
@@ -81,32 +84,33 @@ macro_rules! invoke {
         let mut call = head.begin().await?;
         // Decoding copies strings, so only `message` itself keeps them charged.
         let decoded = call.decode(|| Message::decode(message.clone()))?;
-        let result = $function(&*head.context.member, decoded, &call.caller).await;
-        respond(head.rpc, call, result)
+        let result = encoded($function(&*head.context.member, decoded, &call.caller).await)?;
+        respond(head.rpc, call, result).await
     }};
     ($request:ident, (charged $function:path)) => {{
         let (head, message) = $request.message().await?;
         let mut call = head.begin().await?;
         let message = call.decode(|| Message::decode(message))?;
-        let result = $function(&*head.context.member, message, &call).await;
-        respond(head.rpc, call, result)
+        let result = encoded($function(&*head.context.member, message, &call).await)?;
+        respond(head.rpc, call, result).await
     }};
     ($request:ident, (sync $function:path)) => {{
         let (head, message) = $request.message().await?;
         let mut call = head.begin().await?;
         let message = call.decode(|| Message::decode(message))?;
-        respond(head.rpc, call, Ok($function(&*head.context.member, message)))
+        let result = encoded(Ok($function(&*head.context.member, message)))?;
+        respond(head.rpc, call, result).await
     }};
     ($request:ident, (queue $function:path)) => {{
         let (head, message) = $request.message().await?;
         let mut call = head.begin().await?;
         let message = call.decode(|| Message::decode(message))?;
-        let result = $function(LockQueue::new(&head, &call), message).await;
-        respond(head.rpc, call, result)
+        let result = encoded($function(LockQueue::new(&head, &call), message).await)?;
+        respond(head.rpc, call, result).await
     }};
     ($request:ident, (refused $error:expr)) => {{
         let (head, _) = $request.message().await?;
-        Err(head.begin().await?.refuse(&$error))
+        Err(head.begin().await?.refuse(&$error).await)
     }};
     ($request:ident, (raw $function:path)) => {
         $function($request).await
@@ -115,7 +119,7 @@ macro_rules! invoke {
 
 macro_rules! define_call_handler {
     ($($service:literal {
-        $($rpc:ident $kind:ident $access:ident $handler:tt $($path:literal)* $($learner:ident)?;)*
+        $($rpc:ident $kind:ident $access:ident $audited:ident $handler:tt $($path:literal)* $($learner:ident)?;)*
     })*) => {
         /// Passes a request to the handler of `rpc`.
         fn call_handler<M: Member>(rpc: Rpc, request: Request<M>) -> ResponseFuture {
@@ -131,17 +135,24 @@ macro_rules! define_call_handler {
 
 rpc_table!(define_call_handler);
 
-/// Ends a unary call, and charges a large response until it has been sent.
-fn respond<M: Member>(
-    rpc: Rpc,
-    call: Call<'_, M>,
-    result: Result<impl Message, Error>,
-) -> Result<ResponseBody, Status> {
-    let message = match result {
-        Ok(response) => prefixed(&response, 0)?,
-        Err(error) => return Err(call.refuse(&error)),
-    };
-    let charged = if message.len() <= SMALL_RESPONSE_BYTES {
+/// Ends a unary call with its encoded response.
+async fn respond<M: Member>(rpc: Rpc, call: Call<'_, M>, result: Result<Bytes, Error>) -> Result<ResponseBody, Status> {
+    let result = result.and_then(|message| charged(rpc, &call, message));
+    let summary = |message: &Bytes| Summary::of_encoded(rpc, &message[PREFIX_BYTES..]);
+    Ok(ResponseBody::Pieces(Pieces::whole(call.end(result, summary).await?)))
+}
+
+/// Encodes a successful response.
+fn encoded(result: Result<impl Message, Error>) -> Result<Result<Bytes, Error>, Status> {
+    match result {
+        Ok(response) => prefixed(&response, 0).map(Ok),
+        Err(error) => Ok(Err(error)),
+    }
+}
+
+/// Charges a large response until it has been sent.
+fn charged<M: Member>(rpc: Rpc, call: &Call<'_, M>, message: Bytes) -> Result<Bytes, Error> {
+    if message.len() <= SMALL_RESPONSE_BYTES {
         Ok(message)
     } else if rpc.access() == Access::Root && !matches!(rpc, Rpc::UserList | Rpc::RoleList) {
         // An operator's change must not lose its response to the clients' load.
@@ -154,8 +165,7 @@ fn respond<M: Member>(
             }
             Err(error) => Err(error),
         }
-    };
-    Ok(ResponseBody::Pieces(Pieces::whole(call.end(charged)?)))
+    }
 }
 
 fn to_http_response(result: Result<ResponseBody, Status>) -> HttpResponse {

@@ -9,7 +9,7 @@
 //!   services     the handlers, one file per gRPC service
 //!   watch        the Watch service, and the index that maps changed keys to watches
 //!   operations   Dipper's own service that multiplexes KV operations over one stream
-//!   rpc          the RPC table, and the steps that all handlers share
+//!   rpc          the RPC table, and the steps that all handlers share, such as the audit log
 //!   member       the interface to the rest of the node
 //!   lifecycle    readiness, and steering clients away from a member that cannot serve them or is drained
 //!   auth, tls    passwords and tokens; TLS handshakes and certificate checks

@@ -142,6 +142,9 @@ pub const FOLLOW_REQUEST_BYTES_MAX: usize = 32 << 20;
 /// Maximum time that a denied request waits for this member to apply recent permission changes. Scales with
 /// `--election-timeout`.
 pub const AUTH_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time that an error or an exempt user's login waits for its line in the audit log. It covers a slow fsync,
+/// and keeps a blocked log from stalling those users.
+pub const AUDIT_BEST_EFFORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Size that the JSON gateway translates in one step on the connection's thread, which takes under 1 ms. A larger
 /// request is translated on the blocking pool, and a larger response in several steps.
 pub const GATEWAY_INLINE_BYTES: usize = 64 << 10;

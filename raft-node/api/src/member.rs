@@ -9,7 +9,7 @@ use crate::{
     mailbox::Mailbox,
     watch::Watchers,
 };
-use host::{backup::Outgoing, memory::MemoryBudget};
+use host::{audit::AuditLog, backup::Outgoing, memory::MemoryBudget};
 use kv::{Response, View, engine::Engine};
 use proto::{
     Error,
@@ -156,6 +156,10 @@ pub trait Member: Send + Sync + 'static {
     /// Returns whether all RPCs must be rejected because `--initial-root-password-file` has not taken effect yet.
     fn awaits_root_user(&self) -> bool {
         false
+    }
+    /// Returns the audit log, if it is enabled.
+    fn audit_log(&self) -> Option<&Arc<AuditLog>> {
+        None
     }
     /// Returns the index of this member's watches.
     fn watchers(&self) -> &Watchers;

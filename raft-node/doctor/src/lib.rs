@@ -18,7 +18,7 @@ pub use cluster::{Cluster, Endpoint, Member, MemberConfig, MemberReport, NoRepor
 pub use findings::{Finding, Verdict, all as findings, without_members as findings_without_members};
 pub use fix::{Command, Connection, Fix};
 pub use metrics::{Metrics, P99Bounds};
-pub use notices::{KeptCopy, Notices};
+pub use notices::{AuditState, KeptCopy, Notices};
 pub use status_report::{MEMBERS_PAGE, STATUS_PAGE, StatusReport, members_page, parse_members_page};
 pub use text::{escape, is_printable, quote};
 pub use units::bytes;

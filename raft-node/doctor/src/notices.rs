@@ -14,6 +14,17 @@ pub struct Notices {
     pub diverged_copies: Vec<KeptCopy>,
     /// The address of each second process that dials with a peer's ID, by that ID.
     pub duplicates: BTreeMap<u64, String>,
+    /// The audit log, if it is enabled.
+    pub audit: Option<AuditState>,
+}
+
+/// The state of a member's audit log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AuditState {
+    /// The number and hash of the last line, as `dipperctl audit verify --heads` takes them.
+    pub head: String,
+    /// The reason why the log cannot be written, if it cannot.
+    pub problem: Option<String>,
 }
 
 /// A former data directory below `diverged/`.
@@ -42,6 +53,7 @@ impl Notices {
             "problems": self.problems,
             "diverged_copies": self.diverged_copies.iter().map(copy).collect::<Vec<_>>(),
             "duplicates": duplicates.map(|(id, address)| (format!("{id:x}"), address)).collect::<BTreeMap<_, _>>(),
+            "audit": self.audit.as_ref().map(|audit| json!({"head": audit.head, "problem": audit.problem})),
         })
     }
 
@@ -64,6 +76,10 @@ impl Notices {
             problems: entries("problems").collect(),
             diverged_copies: copies.filter_map(copy).collect(),
             duplicates: entries("duplicates").filter_map(duplicate).collect(),
+            audit: text(&value["audit"]["head"]).map(|head| AuditState {
+                head,
+                problem: text(&value["audit"]["problem"]),
+            }),
         }
     }
 }

@@ -210,6 +210,10 @@ mod tests {
                 revision: 7,
             }],
             duplicates: [(u64::MAX, "::1".to_owned())].into(),
+            audit: Some(crate::AuditState {
+                head: "7:ab".to_owned(),
+                problem: Some("full".to_owned()),
+            }),
         };
         let cluster = Cluster {
             members: vec![member(u64::MAX, Ok(sent.clone())), member(2, Err(no_report.clone()))],

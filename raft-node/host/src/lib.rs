@@ -5,9 +5,11 @@
 //!   initial_cluster, url, ids, discovery   member identities and addresses
 //!   data_dir, state_directory, disks       a member's files
 //!   backup, restoring, etcd_import         saving and restoring snapshots
+//!   audit                                  writing and verifying the audit log
 //! ```
 //! Listeners, clients and long-running tasks are in `raft-node`.
 
+pub mod audit;
 pub mod backup;
 pub mod data_dir;
 mod discovery;

@@ -50,3 +50,23 @@ pub const FLUSH_REVISIONS: i64 = 8 << 10;
 /// Maximum number of concurrent RocksDB compactions in the state machine. The lease renewals of 1 million Kubernetes
 /// nodes keep one compaction thread busy, which leaves the other threads for the remaining writes.
 pub const COMPACTIONS_MAX: u64 = 4;
+
+/// Time after which a write of the audit log counts as blocked, and a request stops waiting for its line. A busy disk's
+/// fsync is shorter, and etcdctl's timeout of 5 s is longer.
+pub const AUDIT_WRITE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Memory of queued audit lines above which requests are refused. It holds about 25,000 lines.
+pub const AUDIT_QUEUE_BYTES_MAX: usize = 8 << 20;
+/// Free space below which audited requests are refused. It holds the lines of 3,000 requests that are in progress.
+pub const AUDIT_FREE_BYTES_MIN: u64 = 1 << 20;
+/// Interval between checks of an idle audit log's path and disk.
+pub const AUDIT_CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Interval between attempts to write the audit log after an error.
+pub const AUDIT_RETRY_EVERY: Duration = Duration::from_millis(100);
+/// Interval between attempts to write to a full pipe. At 64 KiB each, they carry 100,000 lines/s.
+pub const AUDIT_PIPE_POLL_EVERY: Duration = Duration::from_millis(2);
+/// Length at which a key or name is cut in the audit log, so that a client needs many requests to fill the disk.
+pub const AUDIT_TEXT_BYTES_MAX: usize = 1024;
+/// Bytes at the end of an audit log that are searched for its last line. Only a very large transaction's is longer.
+pub const AUDIT_TAIL_BYTES: u64 = 1 << 20;
+/// Number of lines within which a repeated line of an audit log is recognized. It exceeds a full queue.
+pub const AUDIT_RECENT_LINES_MAX: usize = 1 << 17;

@@ -4,6 +4,7 @@
 //! [`Config::check_advertised_urls`], and checks of the directories are in `data_dir`.
 
 mod advertised;
+mod audit;
 mod auto;
 mod backup;
 mod checks;
@@ -178,6 +179,8 @@ pub struct Config {
     /// The settings for distributed tracing. `None` disables tracing.
     pub tracing: Option<tracing::Settings>,
     pub log: LogConfig,
+    /// The audit log. `None` disables it.
+    pub audit: Option<host::audit::Settings>,
 }
 
 /// The action that the command line requests.
@@ -230,6 +233,7 @@ impl Config {
         let retention = config.archive.as_ref().and_then(|(_, retention)| *retention);
         notes.extend(backup::retention_note(&values, retention));
         config.auto = auto::read(&values, (&config.listen_peer_urls, config.peer_tls.as_ref()))?;
+        config.audit = audit::read(&values, &config.log, &mut notes)?;
         notes.extend(values.read("feature-gates", gates::read)?.notes());
         let unreachable = config.advertise_client_urls.iter().find(|url| url.port() == 0);
         notes.extend(unreachable.map(|url| LogNote::NoPort { url: url.to_string() }));
@@ -286,9 +290,7 @@ impl Config {
     fn from_values(values: &Values) -> Result<Self, StartError> {
         let name = initial_cluster::check_name(values.text("name"))?;
         let data_dir = data_directory(values, &name);
-        let wal_dir = Some(values.text("wal-dir"))
-            .filter(|text| !text.is_empty())
-            .map(PathBuf::from);
+        let wal_dir = Some(PathBuf::from(values.text("wal-dir"))).filter(|path| !path.as_os_str().is_empty());
         data_dir::check_names(&data_dir, wal_dir.as_deref())?;
         values.choose("logger", &[("zap", ())])?;
         let (heartbeat_interval, election_timeout) = intervals(values)?;
@@ -349,6 +351,7 @@ impl Config {
             slow: telemetry::slow(values)?,
             tracing: telemetry::tracing(values)?,
             log: logging::log_to(values)?,
+            audit: None,
             name,
         })
     }

@@ -25,6 +25,7 @@ const LISTS: &[&str] = &[
     "host-whitelist",
     "backup-recipients",
     "zone",
+    "audit-exempt-users",
 ];
 
 /// The flags that no release of etcd has, besides `--backup-*`.
@@ -39,6 +40,8 @@ const OWN: &[&str] = &[
     "auto-compaction-interval",
     "client-cert-allowed-cn",
     "initial-root-password-file",
+    "audit-log",
+    "audit-exempt-users",
 ];
 
 /// The effect of setting a flag.
@@ -107,7 +110,7 @@ impl Flag {
     /// Returns whether the values of a repeated flag are combined. For all other flags, even lists, etcd keeps only the
     /// last value.
     pub fn accumulates(&self) -> bool {
-        ["feature-gates", "backup-recipients"].contains(&self.name)
+        ["feature-gates", "backup-recipients", "audit-exempt-users"].contains(&self.name)
     }
 
     /// Returns whether only Dipper has the flag.
@@ -233,6 +236,8 @@ pub const FLAGS: &[Flag] = flags! {
     Read "auth-token-ttl" "300" "Lifetime of a simple token after its last use, in seconds";
     Read "bcrypt-cost" "10" "Cost of password hashing (4 to 31); each step doubles the work";
     Read "initial-root-password-file" "" "File with a password: a new cluster creates root and enables authentication";
+    Read "audit-log" "" "File, or 'stdout', for a JSON line about each request; see docs/audit.md";
+    Read "audit-exempt-users" "" "Users whose data access is not audited, such as Kubernetes' API server";
     Read "metrics" "basic" "'extensive' adds histograms of each gRPC method";
     Read "warning-apply-duration" older "experimental-warning-apply-duration" "100ms"
         "Log a warning if an apply takes longer than this";

@@ -33,6 +33,8 @@ pub enum LogNote {
     Nanoseconds { origin: String, used: String },
     /// `--backup-retention` is below 1 hour. Minutes may have been mistaken for months.
     ShortRetention { given: String },
+    /// `--audit-exempt-users` is set without `--audit-log`.
+    AuditLogIsOff,
 }
 
 impl LogNote {
@@ -76,6 +78,12 @@ impl LogNote {
                 logger, "--backup-retention is below 1 hour, and older backups are deleted: m means minutes, d days";
                 "given" => given,
             ),
+            LogNote::AuditLogIsOff => {
+                slog::warn!(
+                    logger,
+                    "the audit log is off: --audit-exempt-users is set, but --audit-log is not"
+                );
+            }
             LogNote::NoPort { url } => slog::warn!(
                 logger, "advertising client port 0: clients that use the member list cannot reach this member";
                 "advertise-client-urls" => url,

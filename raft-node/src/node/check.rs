@@ -51,6 +51,10 @@ pub fn check(config: &Config, logger: &Logger) -> Vec<Finding> {
     if let Some(encryption) = config.backup_encryption() {
         findings.push(("backup encryption", Ok(encryption.to_owned())));
     }
+    if let Some(audit) = &config.audit {
+        let found = audit.destination.check().map(|()| audit.destination.to_string());
+        findings.push(("audit log", found));
+    }
     findings.push(("certificates", certificates(config, logger)));
     findings.push(("ports", ports(config)));
     findings

@@ -10,6 +10,7 @@ use std::{fmt, sync::Arc};
 use api::tls::Tls;
 use host::{
     MemberId, StartError,
+    audit::Fields,
     data_dir::{DataDir, Phase, holds_member, read_force_record, write_force_record},
     limits::STARTUP_REQUEST_TIMEOUT,
 };
@@ -22,7 +23,7 @@ use replica::{
 };
 use slog::{Logger, warn};
 
-use super::survey::Survey;
+use super::{audit, survey::Survey};
 use crate::{config::Config, limits};
 
 /// The reason why a start may force a new cluster.
@@ -174,6 +175,8 @@ impl Force {
         );
         eprintln!("dipper: {warning}");
         warn!(logger, "{}", warning; "new_revision" => raised.unwrap_or(revision));
+        let fields = Fields::default().text("cause", cause).texts("removed", &others);
+        audit::record("ForceNewCluster", fields.raw("revision", revision));
         if config.auto.is_some() || config.auto_dir().is_marked_removed() {
             // The operator has chosen this data, even if it was marked as removed or damaged.
             config.auto_dir().mark(Phase::Normal)?;

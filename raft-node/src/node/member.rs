@@ -13,7 +13,7 @@ use api::{
     member::{ClusterStatus, Identity, Limits, Member},
     watch::Watchers,
 };
-use host::backup::Outgoing;
+use host::{audit::AuditLog, backup::Outgoing};
 use kv::{Response, RocksEngine};
 use proto::{
     Error,
@@ -42,6 +42,10 @@ impl Member for Node {
 
     fn limits(&self) -> &Limits {
         &self.limits
+    }
+
+    fn audit_log(&self) -> Option<&Arc<AuditLog>> {
+        super::audit::log()
     }
 
     fn quota_is_reached(&self) {

@@ -149,6 +149,7 @@ impl Node {
             backups: self.backup_history.facts(),
             archive: self.archive_progress.metrics(),
             membership: self.auto.as_ref().map(|auto| auto.metrics()),
+            audit: self.audit_log().map(|log| log.report()),
             diverged_copies: self.diverged_copies.borrow().clone(),
             certificates: self
                 .certificates

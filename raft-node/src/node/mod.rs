@@ -10,6 +10,7 @@
 //! changed.
 
 pub mod archive_storage;
+pub mod audit;
 mod auto;
 pub mod check;
 mod force_new_cluster;
@@ -416,8 +417,12 @@ impl Certificates {
                 .map(|settings| Tls::start(settings, &handshakes, logger));
             tls.transpose()
         };
+        let clients = read(&config.client_tls)?;
+        if let Some((tls, log)) = clients.as_ref().zip(audit::log()) {
+            tls.audit_to(Arc::clone(log));
+        }
         Ok(Self {
-            clients: read(&config.client_tls)?,
+            clients,
             peers: read(&config.peer_tls)?,
         })
     }

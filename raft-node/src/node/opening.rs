@@ -181,6 +181,8 @@ fn open(
     if cut > 0 {
         warn!(logger, "discarded a torn write at the end of the log: it was never acknowledged"; "bytes" => cut);
     }
+    super::audit::note_if_off(config, logger);
+    super::audit::record_if_restored(&store, log.recovered().hard_state.term);
     let found = replay_log(config, (&data_dir, &log, &mut store), force, (tls, logger))?;
     check_state(config, &data_dir, &store)?;
     let replica_config = replica_config(data_dir.member, config, logger);

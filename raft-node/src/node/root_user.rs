@@ -13,6 +13,7 @@
 use std::{sync::Arc, time::Duration};
 
 use api::auth::new_token_key;
+use host::audit::Fields;
 use kv::auth::{Auth, ROOT};
 use proto::{
     AUTH_FROM, Error,
@@ -23,7 +24,7 @@ use replica::Input;
 use slog::{info, warn};
 use tokio::time::{Instant, sleep};
 
-use super::{Node, Running};
+use super::{Node, Running, audit};
 use crate::config::RootPassword;
 
 const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -88,7 +89,10 @@ async fn propose_next_step(node: &Node, password: &RootPassword) -> Result<(), E
     };
     let command = Command::from(Op::ChangeAuth(ChangeAuth { change: Some(change) }));
     match node.propose_own(command).await {
-        Ok(_) if step == Step::Enable => info!(node.logger, "created the user root and enabled authentication"),
+        Ok(_) if step == Step::Enable => {
+            info!(node.logger, "created the user root and enabled authentication");
+            audit::record("InitialRootUser", Fields::default());
+        }
         // These two errors mean that another member was faster.
         Ok(_) | Err(Error::RoleAlreadyExist | Error::UserAlreadyExist) => {}
         Err(error) => return Err(error),

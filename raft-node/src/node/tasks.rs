@@ -105,6 +105,7 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Startu
     if let Some(password) = config.initial_root_password.clone() {
         runtime.spawn(super::root_user::create(Arc::clone(node), password));
     }
+    runtime.spawn(super::audit::record_membership(Arc::clone(node)));
     runtime.spawn(rejections::check(Arc::clone(node)));
     runtime.spawn(replacement::finish(Arc::clone(node)));
     runtime.spawn(super::status_samples::record_load(Arc::clone(node)));

@@ -13,13 +13,14 @@ use std::{
 
 use host::{
     Cause,
+    audit::Fields,
     data_dir::{AutoDir, Held, Phase},
 };
 use slog::{Logger, error, warn};
 
 use crate::{
     config::Config,
-    node::{ExitReason, Order},
+    node::{ExitReason, Order, audit},
 };
 
 /// The member's directories, if it uses automatic membership. The panic hook needs them.
@@ -70,6 +71,7 @@ pub fn prepare((phase, reason): (Phase, &str), held: Option<Held>, logger: &Logg
     match directories.mark_holding(phase, held) {
         Ok(()) => {
             warn!(logger, "restarting, to rejoin the cluster if this member is declared"; "reason" => reason);
+            audit::record("Repair", Fields::default().text("cause", reason));
             restart();
             true
         }

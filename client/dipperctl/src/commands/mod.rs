@@ -5,6 +5,7 @@
 
 pub mod alarm;
 mod archive;
+pub mod audit;
 pub mod auth;
 pub mod bench;
 pub mod check;

@@ -3,6 +3,7 @@
 
 mod archive;
 mod archive_faults;
+mod audit;
 mod backup_page;
 mod bench;
 mod bucket;

@@ -20,3 +20,7 @@ pub use self::{
     passwords::{Passwords, TOO_MANY},
     tokens::{Scope, Signing, Tokens, new_token_key},
 };
+
+/// The error for a wrong password at a member that cannot know whether the password has changed.
+pub(crate) const FAILED_WITHOUT_QUORUM: proto::Error =
+    proto::Error::Unavailable("auth: invalid user ID or password, as far as this member can tell without a quorum");

@@ -145,6 +145,31 @@ pub(super) fn backups(page: &mut Page, backups: Option<BackupMetrics>, archive: 
     );
 }
 
+/// Writes the state of the audit log.
+pub(super) fn audit(page: &mut Page, report: Option<&host::audit::Report>) {
+    let Some(report) = report else { return };
+    page.gauge(
+        "dipper_audit_failing",
+        "Whether this member cannot write its audit log, and refuses audited requests.",
+        u64::from(report.problem.is_some()),
+    );
+    page.gauge(
+        "dipper_audit_last_seq",
+        "Number of the last line that was written to the audit log.",
+        report.head.seq,
+    );
+    page.counter(
+        "dipper_audit_refused_requests_total",
+        "Number of requests that were refused because the audit log could not be written.",
+        report.losses.refused_requests,
+    );
+    page.counter(
+        "dipper_audit_dropped_lines_total",
+        "Number of denials and exempt logins that did not fit into the audit log's queue.",
+        report.losses.dropped_lines,
+    );
+}
+
 /// Writes the metrics of automatic membership.
 pub(super) fn membership(page: &mut Page, membership: Option<&MembershipMetrics>, diverged_copies: usize) {
     page.gauge(

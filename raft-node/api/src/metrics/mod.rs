@@ -68,6 +68,8 @@ pub struct MetricsSnapshot {
     pub membership: Option<MembershipMetrics>,
     /// The member's former data directories that may hold acknowledged writes which the cluster lacks.
     pub diverged_copies: Vec<DivergedCopy>,
+    /// The audit log, if it is enabled.
+    pub audit: Option<host::audit::Report>,
     /// The member's zone and the leader's placement.
     pub zone: ZoneMetrics,
 }
@@ -198,6 +200,7 @@ pub fn render(page: &mut Page, snapshot: &MetricsSnapshot, process: &Process) {
     dipper::certificates(page, &snapshot.certificates);
     dipper::backups(page, snapshot.backups, snapshot.archive);
     dipper::membership(page, snapshot.membership.as_ref(), snapshot.diverged_copies.len());
+    dipper::audit(page, snapshot.audit.as_ref());
     dipper::zone(page, &snapshot.zone);
     process::render(page, process);
 }

@@ -128,6 +128,11 @@ fn busy_member() -> MetricsSnapshot {
         work,
         client_bytes: Some(ClientBytes::default()),
         watches: Some(WatchMetrics::default()),
+        audit: Some(host::audit::Report {
+            head: host::audit::Head::EMPTY,
+            problem: None,
+            losses: host::audit::Losses::default(),
+        }),
         quota_bytes: Some(2 << 30),
         memory_budget_bytes: 1 << 30,
         certificates: vec![("client", 7)],

@@ -1,4 +1,5 @@
-//! Steps common to every RPC: metadata checks, the deadline, counters, and conversion of errors to gRPC statuses.
+//! Steps common to every RPC: metadata checks, the deadline, counters, the audit log, and conversion of errors to gRPC
+//! statuses.
 //!
 //! Each handler calls these helpers directly. A tower layer would cost one allocation per request.
 
@@ -15,11 +16,12 @@ use tonic::{
 
 use super::{
     admission::{Account, ConnectionMemory},
+    audit::{Duty, Outcome, PendingLine, Receipt, Requester, Summary, Via, details},
     caller::Caller,
     counters::{CallTracker, RpcCounters},
-    metadata_keys,
+    metadata::{client_api_version_is_valid, client_timeout, requires_leader, token_of},
     metered_read::{self, Effort},
-    table::{Access, Rpc},
+    table::{Access, Audited, Rpc},
     usage_record::UsageRecord,
 };
 use crate::{
@@ -47,8 +49,9 @@ pub struct Context<M> {
     pub member: Arc<M>,
     /// The member's RPC counters.
     pub counters: Arc<RpcCounters>,
-    /// The user named by this connection's client certificate.
-    pub certificate_user: Option<Bytes>,
+    /// The name in this connection's client certificate.
+    pub certificate: Option<Bytes>,
+    pub(crate) via: Via,
     /// The client's address, or `None` for a Unix socket.
     pub client: Option<SocketAddr>,
     /// The client's address as text. It is stored with each write that the client makes.
@@ -68,7 +71,8 @@ impl<M> Clone for Context<M> {
         Self {
             member: Arc::clone(&self.member),
             counters: Arc::clone(&self.counters),
-            certificate_user: self.certificate_user.clone(),
+            certificate: self.certificate.clone(),
+            via: self.via,
             client: self.client,
             client_name: self.client_name.clone(),
             usage_record: self.usage_record.clone(),
@@ -79,33 +83,79 @@ impl<M> Clone for Context<M> {
     }
 }
 
+/// The parts of a request from which a [`Call`] starts.
+#[derive(Clone, Copy)]
+pub struct Envelope<'a> {
+    pub rpc: Rpc,
+    pub metadata: &'a MetadataMap,
+    /// The encoded request, for the audit log. Empty if that is off, and for a stream of requests.
+    pub message: &'a Bytes,
+}
+
 /// An RPC call that has passed the learner, API version, leader and permission checks.
 pub struct Call<'a, M> {
     context: &'a Context<M>,
     tracker: CallTracker,
+    request: Envelope<'a>,
+    /// `None` unless the call must be recorded in the audit log.
+    line: Option<Box<PendingLine>>,
     /// The caller's identity, deadline and trace context.
     pub caller: Caller,
 }
 
 impl<M: Member> Context<M> {
     /// Counts a new call and runs the admission checks.
-    pub async fn begin(&self, rpc: Rpc, metadata: &MetadataMap) -> Result<Call<'_, M>, Status> {
-        let (tracker, trace) = self.counters.start(rpc, metadata);
-        let mut call = Call {
+    pub async fn begin<'a>(&'a self, request: Envelope<'a>) -> Result<Call<'a, M>, Status> {
+        let mut call = self.start(request);
+        let admitted = self.admit_when_current(request.rpc, request.metadata, &call.caller);
+        let admitted = admitted.await.and_then(|principal| {
+            if let Some(usage_record) = &self.usage_record {
+                usage_record.set_user(&principal.name);
+            }
+            call.caller.principal = principal;
+            call.begin_audit()
+        });
+        match admitted {
+            Ok(()) => Ok(call),
+            Err(error) => Err(call.refuse(&error).await),
+        }
+    }
+
+    /// Counts a new call without checking it, so that it can be refused.
+    pub fn start<'a>(&'a self, request: Envelope<'a>) -> Call<'a, M> {
+        let (tracker, trace) = self.counters.start(request.rpc, request.metadata);
+        Call {
             context: self,
             tracker,
-            caller: self.caller(rpc, metadata, trace),
-        };
-        match self.admit_when_current(rpc, metadata, &call.caller).await {
-            Ok(principal) => {
-                if let Some(usage_record) = &self.usage_record {
-                    usage_record.set_user(&principal.name);
-                }
-                call.caller.principal = principal;
-                Ok(call)
-            }
-            Err(error) => Err(call.refuse(&error)),
+            request,
+            line: None,
+            caller: self.caller(request.rpc, request.metadata, trace),
         }
+    }
+
+    /// Returns the user of a request for the audit log, if that is enabled. `user` is empty unless the request has been
+    /// authenticated. While authentication is disabled, a client certificate still names the user.
+    pub(crate) fn requester(&self, user: Bytes) -> Option<Requester> {
+        Some(Requester {
+            log: Arc::clone(self.member.audit_log()?),
+            user: self.audited_user(user),
+            certificate: self.certificate.clone(),
+            client: self.client,
+            via: self.via,
+        })
+    }
+
+    fn audited_user(&self, user: Bytes) -> Bytes {
+        match self.certificate_user() {
+            Some(name) if user.is_empty() && !self.member.view().auth().is_enabled() => name.clone(),
+            _ => user,
+        }
+    }
+
+    /// Returns the user that the client certificate names. The gateway and the console ignore it, because it may belong
+    /// to a proxy, and a browser presents it for any site's requests.
+    fn certificate_user(&self) -> Option<&Bytes> {
+        self.certificate.as_ref().filter(|_| self.via == Via::Grpc)
     }
 
     /// Runs the admission checks without counting a call, and returns the caller's principal.
@@ -166,7 +216,7 @@ impl<M: Member> Context<M> {
         if !auth.is_enabled() {
             return Ok(Principal::default());
         }
-        match (token, &self.certificate_user) {
+        match (token, self.certificate_user()) {
             (Some(token), _) => self.member.tokens().principal(auth, token),
             // Certificate users do not log in, so their credentials cannot predate a password change. Use the current
             // auth revision.
@@ -257,6 +307,7 @@ impl<M: Member> Call<'_, M> {
     pub fn decode<R>(&mut self, decode: impl FnOnce() -> Result<R, prost::DecodeError>) -> Result<R, Status> {
         decode().map_err(|error| {
             self.tracker.end(Code::Internal);
+            drop(self.record(Outcome::Failed("the request is malformed")));
             Status::internal(error.to_string())
         })
     }
@@ -271,41 +322,103 @@ impl<M: Member> Call<'_, M> {
         self.tracker.mark_read_only();
     }
 
-    /// Records the end of a unary call and converts an error to its status.
-    pub fn end<R>(mut self, result: Result<R, Error>) -> Result<R, Status> {
-        match result {
-            Ok(reply) => {
-                self.tracker.end(Code::Ok);
-                Ok(reply)
-            }
-            Err(error) => Err(self.refuse(&error)),
-        }
+    /// Records the end of a unary call and converts an error to its status. `summary` runs only for the audit log.
+    pub(crate) async fn end<R>(
+        mut self,
+        result: Result<R, Error>,
+        summary: impl FnOnce(&R) -> Summary,
+    ) -> Result<R, Status> {
+        let receipt = match &result {
+            Ok(reply) if self.line.is_some() => self.record(Outcome::Ok(&summary(reply))),
+            Ok(_) => None,
+            Err(error) => self.record(Outcome::of_error(error)),
+        };
+        let result = Receipt::wait(receipt).await.and(result);
+        let result = result.map_err(|error| self.context.status(&error));
+        self.tracker
+            .end(result.as_ref().map_or_else(Status::code, |_| Code::Ok));
+        result
     }
 
     /// Records the end of a failed call and returns its status.
-    pub fn refuse(mut self, error: &Error) -> Status {
+    pub async fn refuse(mut self, error: &Error) -> Status {
         let status = self.context.status(error);
         self.tracker.end(status.code());
+        // An error is returned even if its line is late.
+        drop(Receipt::wait(self.record(Outcome::of_error(error))).await);
         status
     }
 
-    /// Returns the call's tracker, so that a streaming RPC can record its end later.
-    pub fn into_stream(self) -> CallTracker {
-        self.tracker
+    /// Records that a stream opens, and returns the call's tracker, so that the stream can record its end later.
+    pub async fn into_stream(mut self) -> Result<CallTracker, Status> {
+        if let Err(error) = Receipt::wait(self.record(Outcome::Ok(&Summary::default()))).await {
+            return Err(self.refuse(&error).await);
+        }
+        if self.request.rpc.audited() != Audited::Each {
+            self.tracker.denial = self.new_line(Duty::DenialOnly);
+        }
+        Ok(self.tracker)
+    }
+
+    /// Decides whether the call must be recorded in the audit log, and fails if it must but cannot be.
+    fn begin_audit(&mut self) -> Result<(), Error> {
+        let Some(log) = self.context.member.audit_log() else {
+            return Ok(());
+        };
+        let is_exempt = log.is_exempt(&self.context.audited_user(self.claimed_user()));
+        let Envelope { rpc, message, .. } = self.request;
+        let duty = Duty::of(rpc, message, is_exempt, self.caller.accepts_status_token);
+        duty.admit(log)?;
+        if duty != Duty::DenialOnly {
+            self.line = self.new_line(duty);
+        }
+        Ok(())
+    }
+
+    fn claimed_user(&self) -> Bytes {
+        match self.request.rpc {
+            Rpc::Authenticate => details::login_name(self.request.message),
+            _ => self.caller.principal.name.clone(),
+        }
+    }
+
+    fn new_line(&self, duty: Duty) -> Option<Box<PendingLine>> {
+        self.context.member.audit_log()?;
+        let Envelope { rpc, metadata, message } = self.request;
+        let mut user = self.claimed_user();
+        if user.is_empty() {
+            // A denied call has no principal, although its credentials may be valid.
+            user = self.context.principal(token_of(metadata)).unwrap_or_default().name;
+        }
+        let (requester, message) = (self.context.requester(user)?, message.clone());
+        Some(Box::new(PendingLine {
+            requester,
+            rpc,
+            duty,
+            message,
+        }))
+    }
+
+    /// Queues the call's line in the audit log, if it needs one.
+    fn record(&mut self, outcome: Outcome<'_>) -> Option<Receipt> {
+        let mut line = match (self.line.take(), outcome) {
+            (Some(line), _) => line,
+            (None, Outcome::Denied(_)) => self.new_line(Duty::DenialOnly)?,
+            (None, _) => return None,
+        };
+        let view = self.context.member.view();
+        let is_failed_login = line.rpc == Rpc::Authenticate && !matches!(outcome, Outcome::Ok(_));
+        if is_failed_login && view.auth().user(&line.requester.user).is_none() {
+            // The name could be a password that was typed in its place.
+            line.requester.user = Bytes::new();
+        }
+        line.end(outcome, Some(view.revision()))
     }
 }
 
 /// Converts `error` to a gRPC status.
 pub fn status_of(error: &Error) -> Status {
     Status::new(Code::from_i32(error.code() as i32), error.text())
-}
-
-/// Returns the auth token from the request metadata.
-pub fn token_of(metadata: &MetadataMap) -> Option<&[u8]> {
-    // etcd's gateway and HTTP clients use `authorization`.
-    let token = metadata.get("token").or_else(|| metadata.get("authorization"))?;
-    let token = token.as_encoded_bytes();
-    Some(token.strip_prefix(b"Bearer ").unwrap_or(token))
 }
 
 /// Returns whether the error could be caused by this member's auth or membership state being stale.
@@ -329,89 +442,7 @@ pub async fn catch_up<M: Member>(member: &M, caller: &Caller) -> bool {
     member.read_index(soon).await.is_ok()
 }
 
-/// Returns whether the client asked to fail fast when the member has no leader.
-pub(super) fn requires_leader(metadata: &MetadataMap) -> bool {
-    let value = metadata.as_ref().get(&metadata_keys::HAS_LEADER);
-    value.is_some_and(|value| value.as_bytes() == b"true")
-}
-
-/// Returns whether the `client-api-version` header is absent or valid UTF-8. As in etcd, the value is otherwise used
-/// only for metrics.
-fn client_api_version_is_valid(metadata: &MetadataMap) -> bool {
-    let version = metadata.as_ref().get(&metadata_keys::CLIENT_API_VERSION);
-    version.is_none_or(|version| std::str::from_utf8(version.as_bytes()).is_ok())
-}
-
 /// Shortens a client timeout, so that the client receives the server's error before its own deadline expires.
 fn with_response_margin(timeout: Duration) -> Duration {
     timeout.saturating_sub((timeout / 10).min(DEADLINE_MARGIN))
-}
-
-/// Parses the `grpc-timeout` header: at most 8 digits followed by a unit.
-pub(super) fn client_timeout(metadata: &MetadataMap) -> Option<Duration> {
-    let text = metadata.as_ref().get(&metadata_keys::TIMEOUT)?.to_str().ok()?;
-    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    if digits.len() > 8 {
-        return None;
-    }
-    let count: u64 = digits.parse().ok()?;
-    Some(match unit {
-        "H" => Duration::from_secs(count * 3600),
-        "M" => Duration::from_secs(count * 60),
-        "S" => Duration::from_secs(count),
-        "m" => Duration::from_millis(count),
-        "u" => Duration::from_micros(count),
-        "n" => Duration::from_nanos(count),
-        _ => return None,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn metadata(key: &'static str, value: &str) -> MetadataMap {
-        let mut metadata = MetadataMap::new();
-        metadata.insert(key, value.parse().expect("test values are ascii"));
-        metadata
-    }
-
-    #[test]
-    fn grpc_timeout_header_is_parsed() {
-        for (text, timeout) in [
-            ("7S", Some(Duration::from_secs(7))),
-            ("250m", Some(Duration::from_millis(250))),
-            ("99999999H", Some(Duration::from_hours(99_999_999))),
-            ("999999999H", None),
-            ("S", None),
-            ("-1S", None),
-            ("1", None),
-        ] {
-            assert_eq!(client_timeout(&metadata("grpc-timeout", text)), timeout, "{text}");
-        }
-        assert_eq!(client_timeout(&MetadataMap::new()), None);
-    }
-
-    #[test]
-    fn any_utf8_client_api_version_is_accepted() {
-        for (bytes, served) in [
-            (&b"3.5"[..], true),
-            (&b"2.9"[..], true),
-            (&b"unknown"[..], true),
-            (&b""[..], true),
-            ("\u{e4}".as_bytes(), true),
-            (&b"3.\xff"[..], false),
-        ] {
-            let mut metadata = MetadataMap::new();
-            metadata.insert("client-api-version", MetadataValue::try_from(bytes).unwrap());
-            assert_eq!(client_api_version_is_valid(&metadata), served, "{bytes:?}");
-        }
-        assert!(client_api_version_is_valid(&MetadataMap::new()));
-    }
-
-    #[test]
-    fn hasleader_metadata_applies_only_if_its_value_is_true() {
-        assert!(requires_leader(&metadata("hasleader", "true")));
-        assert!(!requires_leader(&metadata("hasleader", "1")));
-    }
 }

@@ -3,7 +3,11 @@
 //!
 //! A streaming call ends when its response stream ends. A call that the client abandons is counted as `Canceled`.
 
-use super::{metadata_keys, table::Rpc};
+use super::{
+    audit::{Outcome, PendingLine},
+    metadata_keys,
+    table::Rpc,
+};
 use crate::{
     histogram::{Histogram, SharedHistogram},
     metrics::{Handling, RequestMetrics, RpcMetrics},
@@ -113,6 +117,7 @@ impl RpcCounters {
             is_read_only_txn: false,
             span,
             ended: false,
+            denial: None,
         };
         (started, trace)
     }
@@ -262,6 +267,8 @@ pub struct CallTracker {
     is_read_only_txn: bool,
     span: CallSpan,
     ended: bool,
+    /// The line for the audit log if the stream ends because its user has lost a permission.
+    pub(super) denial: Option<Box<PendingLine>>,
 }
 
 impl CallTracker {
@@ -269,6 +276,9 @@ impl CallTracker {
     pub fn end(&mut self, code: Code) {
         if std::mem::replace(&mut self.ended, true) {
             return;
+        }
+        if let Some(mut line) = self.denial.take().filter(|_| code == Code::PermissionDenied) {
+            drop(line.end(Outcome::of_error(&proto::Error::PermissionDenied), None));
         }
         let (counters, count, now) = (&self.counters, self.counters.of(self.rpc), Instant::now());
         let is_ok = usize::from(code == Code::Ok);

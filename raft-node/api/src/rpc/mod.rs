@@ -13,6 +13,7 @@
 //!   decoded_size           estimates the memory of a request before it is decoded
 //!   call                   admission checks, the deadline, and conversion of errors to gRPC statuses
 //!   caller                 the identity and deadline that a handler receives
+//!   metadata               reads the token and the timeout
 //!   metadata_keys          pre-parsed header names
 //!
 //!   response_header        fills in the cluster ID, member ID and term
@@ -22,11 +23,13 @@
 //!   incremental_encoding   encodes a large response while it is sent
 //!   grpc_go_errors         gRPC-Go's error texts, which etcd's clients match on
 //!
+//!   audit                  the audit log's line for a request
 //!   counters               per-RPC metrics and spans
 //!   usage_record           a request's user, key and size, for `dipperctl top`
 //! ```
 
 pub(crate) mod admission;
+pub(crate) mod audit;
 pub(crate) mod call;
 pub(crate) mod caller;
 pub(crate) mod counters;
@@ -37,6 +40,7 @@ pub(crate) mod incremental_encoding;
 pub mod json;
 pub(crate) mod lazy_stream;
 mod message_reader;
+pub(crate) mod metadata;
 pub(crate) mod metadata_keys;
 pub(crate) mod metered_read;
 pub(crate) mod request;
@@ -48,4 +52,4 @@ pub(crate) mod usage_record;
 
 pub use caller::Caller;
 pub use counters::{CallObservers, RpcCounters};
-pub use table::{Access, Rpc};
+pub use table::{Access, Audited, Rpc};

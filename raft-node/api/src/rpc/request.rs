@@ -20,10 +20,11 @@ use tonic::{
 };
 
 use super::{
-    call::{Call, Context, client_timeout, requires_leader, status_of, token_of},
+    call::{Call, Context, Envelope, status_of},
     decoded_size::decoded_bytes,
     framing::Framing,
     message_reader::{Failure, Input, MessageReader, RequestBody},
+    metadata::{client_timeout, requires_leader, token_of},
     metadata_keys,
     table::Rpc,
 };
@@ -39,12 +40,31 @@ pub(crate) struct Head<M> {
     pub context: Context<M>,
     pub metadata: MetadataMap,
     pub rpc: Rpc,
+    /// See [`Envelope::message`].
+    message: Bytes,
 }
 
 impl<M: Member> Head<M> {
+    pub fn new(rpc: Rpc, context: Context<M>, metadata: MetadataMap) -> Self {
+        Self {
+            context,
+            metadata,
+            rpc,
+            message: Bytes::new(),
+        }
+    }
+
     /// Counts the call and runs the admission checks.
     pub async fn begin(&self) -> Result<Call<'_, M>, Status> {
-        self.context.begin(self.rpc, &self.metadata).await
+        self.context.begin(self.envelope()).await
+    }
+
+    fn envelope(&self) -> Envelope<'_> {
+        Envelope {
+            rpc: self.rpc,
+            metadata: &self.metadata,
+            message: &self.message,
+        }
     }
 
     /// Returns the connection's steering, if it has a say on this request.
@@ -68,7 +88,10 @@ impl<M: Member> Head<M> {
         screened.inspect_err(|status| self.count_refusal(status))
     }
 
-    fn with_message(self, message: Bytes) -> (Self, Bytes) {
+    fn with_message(mut self, message: Bytes) -> (Self, Bytes) {
+        if self.context.member.audit_log().is_some() {
+            self.message = message.clone();
+        }
         if let Some(usage_record) = &self.context.usage_record {
             usage_record.set_request(self.rpc, &message);
         }
@@ -89,14 +112,11 @@ impl<M: Member> Head<M> {
                 Err(Failure::Refused(error))
             }
         };
-        read.map_err(|failure| match failure {
-            Failure::Invalid(status) => status,
-            Failure::Refused(error) => {
-                let status = self.context.status(&error);
-                self.count_refusal(&status);
-                status
-            }
-        })
+        match read {
+            Ok(message) => Ok(message),
+            Err(Failure::Invalid(status)) => Err(status),
+            Err(Failure::Refused(error)) => Err(self.context.start(self.envelope()).refuse(&error).await),
+        }
     }
 
     fn reader(&self, input: Input, user: &Bytes) -> MessageReader<M> {
@@ -125,7 +145,7 @@ impl<M: Member> Request<M> {
         let (parts, body) = request.into_parts();
         let metadata = MetadataMap::from_headers(parts.headers);
         Self {
-            head: Head { context, metadata, rpc },
+            head: Head::new(rpc, context, metadata),
             body: RequestBody::Grpc(body),
             bytes_max,
         }
@@ -134,7 +154,7 @@ impl<M: Member> Request<M> {
     /// Wraps a request whose body consists of JSON objects.
     pub fn json(rpc: Rpc, context: Context<M>, metadata: MetadataMap, body: AnyBody, bytes_max: usize) -> Self {
         Self {
-            head: Head { context, metadata, rpc },
+            head: Head::new(rpc, context, metadata),
             body: RequestBody::Json(body),
             bytes_max,
         }

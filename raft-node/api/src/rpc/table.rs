@@ -1,5 +1,5 @@
-//! The table of all RPCs on the client port, with the name, kind, required access and handler of each. The [`Rpc`]
-//! enum, dispatch, counters and metrics are derived from it, and a test checks it against the protos.
+//! The table of all RPCs on the client port, with the name, kind, required access, [`Audited`] class and handler of
+//! each. The [`Rpc`] enum, dispatch, counters and metrics are derived from it, and a test checks it against the protos.
 //!
 //! ```text
 //!   anyone         no authentication required
@@ -23,98 +23,98 @@ macro_rules! rpc_table {
         $generate! {
             "etcdserverpb.KV" {
                 // Learners serve only serializable ranges.
-                Range unary user (raw kv::handle_range) "kv/range" learner;
-                RangeStream server_stream user (raw kv::handle_range_stream);
-                Put unary user (charged kv::put) "kv/put";
-                DeleteRange unary user (raw kv::handle_delete_range) "kv/deleterange";
-                Txn unary user (raw kv::handle_txn) "kv/txn";
-                Compact unary root (async kv::compact) "kv/compaction";
+                Range unary user Data (raw kv::handle_range) "kv/range" learner;
+                RangeStream server_stream user Data (raw kv::handle_range_stream);
+                Put unary user Data (charged kv::put) "kv/put";
+                DeleteRange unary user Data (raw kv::handle_delete_range) "kv/deleterange";
+                Txn unary user Data (raw kv::handle_txn) "kv/txn";
+                Compact unary root Data (async kv::compact) "kv/compaction";
             }
             "etcdserverpb.Watch" {
                 // Permissions are checked per watch, and each rejected watch reports its own reason.
-                Watch bidi_stream anyone (raw session::handle) "watch";
+                Watch bidi_stream anyone Each (raw session::handle) "watch";
             }
             "etcdserverpb.Lease" {
-                LeaseGrant unary user (async lease::grant) "lease/grant";
-                LeaseRevoke unary user (async lease::revoke) "lease/revoke" "kv/lease/revoke";
-                LeaseKeepAlive bidi_stream user (raw lease::handle_keep_alives) "lease/keepalive";
-                LeaseTimeToLive unary user (charged lease::time_to_live) "lease/timetolive" "kv/lease/timetolive";
-                LeaseLeases unary user (charged lease::leases) "lease/leases" "kv/lease/leases";
+                LeaseGrant unary user Data (async lease::grant) "lease/grant";
+                LeaseRevoke unary user Data (async lease::revoke) "lease/revoke" "kv/lease/revoke";
+                LeaseKeepAlive bidi_stream user Each (raw lease::handle_keep_alives) "lease/keepalive";
+                LeaseTimeToLive unary user Data (charged lease::time_to_live) "lease/timetolive" "kv/lease/timetolive";
+                LeaseLeases unary user Data (charged lease::leases) "lease/leases" "kv/lease/leases";
             }
             "etcdserverpb.Cluster" {
-                MemberAdd unary root (async cluster::member_add) "cluster/member/add";
-                MemberRemove unary root (async cluster::member_remove) "cluster/member/remove";
-                MemberUpdate unary root (async cluster::member_update) "cluster/member/update";
-                MemberList unary user (async cluster::member_list) "cluster/member/list";
-                MemberPromote unary root (async cluster::member_promote) "cluster/member/promote";
+                MemberAdd unary root Always (async cluster::member_add) "cluster/member/add";
+                MemberRemove unary root Always (async cluster::member_remove) "cluster/member/remove";
+                MemberUpdate unary root Always (async cluster::member_update) "cluster/member/update";
+                MemberList unary user Status (async cluster::member_list) "cluster/member/list";
+                MemberPromote unary root Always (async cluster::member_promote) "cluster/member/promote";
             }
             "etcdserverpb.Maintenance" {
-                Alarm unary user (async maintenance::alarm) "maintenance/alarm";
-                Status unary user (sync maintenance::status) "maintenance/status" learner;
-                Defragment unary root (sync maintenance::defragment) "maintenance/defragment";
-                Hash unary root (refused HASH) "maintenance/hash";
-                HashKV unary root (charged maintenance::hash_kv) "maintenance/hashkv";
-                Snapshot server_stream root (raw snapshot::handle) "maintenance/snapshot" learner;
-                MoveLeader unary root (async maintenance::move_leader) "maintenance/transfer-leadership";
-                Downgrade unary root (refused DOWNGRADE) "maintenance/downgrade";
+                Alarm unary user Always (async maintenance::alarm) "maintenance/alarm";
+                Status unary user Status (sync maintenance::status) "maintenance/status" learner;
+                Defragment unary root Always (sync maintenance::defragment) "maintenance/defragment";
+                Hash unary root Data (refused HASH) "maintenance/hash";
+                HashKV unary root Data (charged maintenance::hash_kv) "maintenance/hashkv";
+                Snapshot server_stream root Always (raw snapshot::handle) "maintenance/snapshot" learner;
+                MoveLeader unary root Always (async maintenance::move_leader) "maintenance/transfer-leadership";
+                Downgrade unary root Always (refused DOWNGRADE) "maintenance/downgrade";
             }
             "etcdserverpb.Auth" {
-                AuthEnable unary root (async auth::auth_enable) "auth/enable";
-                AuthDisable unary root (async auth::auth_disable) "auth/disable";
-                AuthStatus unary anyone (async auth::auth_status) "auth/status";
-                Authenticate unary anyone (async auth::authenticate) "auth/authenticate";
-                UserAdd unary root (async auth::user_add) "auth/user/add";
-                UserGet unary user (async auth::user_get) "auth/user/get";
-                UserList unary root (async auth::user_list) "auth/user/list";
-                UserDelete unary root (async auth::user_delete) "auth/user/delete";
-                UserChangePassword unary root (async auth::user_change_password) "auth/user/changepw";
-                UserGrantRole unary root (async auth::user_grant_role) "auth/user/grant";
-                UserRevokeRole unary root (async auth::user_revoke_role) "auth/user/revoke";
-                RoleAdd unary root (async auth::role_add) "auth/role/add";
-                RoleGet unary user (async auth::role_get) "auth/role/get";
-                RoleList unary root (async auth::role_list) "auth/role/list";
-                RoleDelete unary root (async auth::role_delete) "auth/role/delete";
-                RoleGrantPermission unary root (async auth::role_grant_permission) "auth/role/grant";
-                RoleRevokePermission unary root (async auth::role_revoke_permission) "auth/role/revoke";
+                AuthEnable unary root Always (async auth::auth_enable) "auth/enable";
+                AuthDisable unary root Always (async auth::auth_disable) "auth/disable";
+                AuthStatus unary anyone Status (async auth::auth_status) "auth/status";
+                Authenticate unary anyone Always (async auth::authenticate) "auth/authenticate";
+                UserAdd unary root Always (async auth::user_add) "auth/user/add";
+                UserGet unary user Data (async auth::user_get) "auth/user/get";
+                UserList unary root Data (async auth::user_list) "auth/user/list";
+                UserDelete unary root Always (async auth::user_delete) "auth/user/delete";
+                UserChangePassword unary root Always (async auth::user_change_password) "auth/user/changepw";
+                UserGrantRole unary root Always (async auth::user_grant_role) "auth/user/grant";
+                UserRevokeRole unary root Always (async auth::user_revoke_role) "auth/user/revoke";
+                RoleAdd unary root Always (async auth::role_add) "auth/role/add";
+                RoleGet unary user Data (async auth::role_get) "auth/role/get";
+                RoleList unary root Data (async auth::role_list) "auth/role/list";
+                RoleDelete unary root Always (async auth::role_delete) "auth/role/delete";
+                RoleGrantPermission unary root Always (async auth::role_grant_permission) "auth/role/grant";
+                RoleRevokePermission unary root Always (async auth::role_revoke_permission) "auth/role/revoke";
             }
             "v3lockpb.Lock" {
-                Lock unary user (queue lock::lock) "lock/lock";
-                Unlock unary user (async lock::unlock) "lock/unlock";
+                Lock unary user Data (queue lock::lock) "lock/lock";
+                Unlock unary user Data (async lock::unlock) "lock/unlock";
             }
             "v3electionpb.Election" {
-                Campaign unary user (queue election::campaign) "election/campaign";
-                Proclaim unary user (queue election::proclaim) "election/proclaim";
-                Leader unary user (queue election::leader) "election/leader";
-                Observe server_stream user (raw election::handle_observe) "election/observe";
-                Resign unary user (queue election::resign) "election/resign";
+                Campaign unary user Data (queue election::campaign) "election/campaign";
+                Proclaim unary user Data (queue election::proclaim) "election/proclaim";
+                Leader unary user Data (queue election::leader) "election/leader";
+                Observe server_stream user Data (raw election::handle_observe) "election/observe";
+                Resign unary user Data (queue election::resign) "election/resign";
             }
             "dipper.cluster.Cluster" {
-                MemberReplace unary root (async cluster::member_replace);
+                MemberReplace unary root Always (async cluster::member_replace);
                 // Learners serve only requests that are not linearizable.
-                ZoneList unary user (async zones::list) learner;
-                ZonePrefer unary root (async zones::prefer);
-                ZoneDrain unary root (async zones::drain);
-                ZoneUndrain unary root (async zones::undrain);
+                ZoneList unary user Status (async zones::list) learner;
+                ZonePrefer unary root Always (async zones::prefer);
+                ZoneDrain unary root Always (async zones::drain);
+                ZoneUndrain unary root Always (async zones::undrain);
             }
             "dipper.follow.Following" {
-                Follow unary root (async follow::follow);
+                Follow unary root Always (async follow::follow);
             }
             "dipper.history.History" {
-                RevisionAt unary user (charged history::revision_at);
-                KeyHistory unary user (charged history::key_history);
-                RangeHistory unary user (charged history::range_history);
+                RevisionAt unary user Data (charged history::revision_at);
+                KeyHistory unary user Data (charged history::key_history);
+                RangeHistory unary user Data (charged history::range_history);
             }
             "dipper.operations.Operations" {
-                Stream bidi_stream user (raw operations::handle);
+                Stream bidi_stream user Each (raw operations::handle);
             }
             "dipper.overview.Overview" {
-                Look unary user (async overview::look) learner;
+                Look unary user Status (async overview::look) learner;
             }
             "dipper.recovery.Recovery" {
-                Recover unary root (async recovery::recover) learner;
+                Recover unary root Always (async recovery::recover) learner;
             }
             "dipper.usage.Usage" {
-                Top server_stream root (raw usage::handle) learner;
+                Top server_stream root Data (raw usage::handle) learner;
             }
         }
     };
@@ -132,6 +132,19 @@ pub enum Access {
     Root,
 }
 
+/// The requests of an RPC that the audit log records, besides the denied ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Audited {
+    /// Those of all users: logins and administration.
+    Always,
+    /// Those of users who are not exempt.
+    Data,
+    /// None. Probes and dashboards poll it, and it reveals no key or user.
+    Status,
+    /// Not the stream itself. Its handler records each request on it as data access.
+    Each,
+}
+
 macro_rules! access {
     (anyone) => {
         Access::Anyone
@@ -146,7 +159,7 @@ macro_rules! access {
 
 macro_rules! define_rpc {
     ($($service:literal {
-        $($rpc:ident $kind:ident $access:ident $handler:tt $($path:literal)* $($learner:ident)?;)*
+        $($rpc:ident $kind:ident $access:ident $audited:ident $handler:tt $($path:literal)* $($learner:ident)?;)*
     })*) => {
         /// An RPC served on the client port.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -176,6 +189,13 @@ macro_rules! define_rpc {
             pub fn access(self) -> Access {
                 match self {
                     $($(Rpc::$rpc => access!($access),)*)*
+                }
+            }
+
+            /// Returns which requests the audit log records.
+            pub fn audited(self) -> Audited {
+                match self {
+                    $($(Rpc::$rpc => Audited::$audited,)*)*
                 }
             }
 

@@ -22,7 +22,7 @@ use proto::{
 
 use super::membership::write_since;
 use crate::{
-    auth::{Scope, TOO_MANY, new_token_key},
+    auth::{FAILED_WITHOUT_QUORUM, Scope, TOO_MANY, new_token_key},
     member::Member,
     rpc::{
         call::catch_up,
@@ -30,9 +30,6 @@ use crate::{
         response_header::{filled, header},
     },
 };
-
-const FAILED_WITHOUT_QUORUM: Error =
-    Error::Unavailable("auth: invalid user ID or password, as far as this member can tell without a quorum");
 
 /// Size of a bcrypt hash in base64. Setting one is never refused, so that a leaked password can always be changed.
 const HASH_BYTES_MAX: usize = 80;

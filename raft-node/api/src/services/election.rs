@@ -6,7 +6,7 @@ use crate::{
     member::Member,
     rpc::{
         admission::Claim,
-        call::Context,
+        call::{Context, catch_up},
         counters::CallTracker,
         lazy_stream::Source,
         metered_read::{self, Effort},
@@ -95,8 +95,17 @@ pub(crate) async fn handle_observe<M: Member>(request: Request<M>) -> Result<Res
     let request: LeaderRequest = decoded(message)?;
     let mut call = head.begin().await?;
     call.caller.principal = call.caller.principal.for_open_stream();
+    // Deny the stream before it opens, so that the audit log does not show it as granted.
+    let (member, keys) = (&*head.context.member, queue_range(&request.name));
+    let may_read = || member.view().auth().may_read(&call.caller.principal, &keys);
+    if may_read().is_err()
+        && catch_up(member, &call.caller).await
+        && let Err(denial) = may_read()
+    {
+        return Err(call.refuse(&denial).await);
+    }
     let (queue, account) = (LockQueue::new(&head, &call), call.account());
-    let tracker = call.into_stream();
+    let tracker = call.into_stream().await?;
     Ok(ResponseBody::charged_stream(
         account,
         Observer {

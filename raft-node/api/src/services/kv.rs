@@ -10,6 +10,7 @@ use crate::{
     member::Member,
     rpc::{
         admission::{Account, Claim, Kind, Priority, attach},
+        audit::Summary,
         call::{Call, Context, catch_up, may_be_stale},
         caller::Caller,
         counters::CallTracker,
@@ -47,7 +48,7 @@ pub(crate) async fn handle_range<M: Member>(request: Request<M>) -> Result<Respo
         // This member may have just been promoted without knowing it yet, so catch up before rejecting the read.
         catch_up(member, &call.caller).await;
         if member.is_learner() {
-            return Err(call.refuse(&Error::NotSupportedForLearner));
+            return Err(call.refuse(&Error::NotSupportedForLearner).await);
         }
     }
     let _step = call.caller.trace.step(|| tracing::of_range(&request));
@@ -60,7 +61,7 @@ pub(crate) async fn handle_range<M: Member>(request: Request<M>) -> Result<Respo
     };
     let tail = result.as_ref().ok().and_then(|(range, _)| range.tail.as_ref());
     let (tail_bytes, account) = (tail.map_or(0, RangeTail::bytes), tail.map(|_| call.account()));
-    let (mut range, claim) = call.end(result)?;
+    let (mut range, claim) = call.end(result, |(range, _)| Summary::of(range.rest.header)).await?;
     range.rest.header = Some(filled(member, range.rest.header));
     if range.pieces.is_empty() && range.tail.is_none() {
         return Pieces::built(range.rest, claim).map(ResponseBody::Pieces);
@@ -84,9 +85,9 @@ pub(crate) async fn handle_range_stream<M: Member>(request: Request<M>) -> Resul
     let account = call.account();
     let (range, sorted) = match range_stream(&*head.context.member, request, &call.caller, account.clone()).await {
         Ok((chunks, sorted)) => (Some(chunks), sorted),
-        Err(error) => return Err(call.refuse(&error)),
+        Err(error) => return Err(call.refuse(&error).await),
     };
-    let tracker = call.into_stream();
+    let tracker = call.into_stream().await?;
     let chunks = Chunks {
         context: head.context,
         tracker,
@@ -115,7 +116,7 @@ pub(crate) async fn handle_txn<M: Member>(request: Request<M>) -> Result<Respons
         }
         Err(error) => Err(error),
     };
-    let (reply, claim) = call.end(result)?;
+    let (reply, claim) = call.end(result, |(reply, _)| Summary::of_txn(reply)).await?;
     Pieces::built(reply, claim).map(ResponseBody::Pieces)
 }
 
@@ -126,8 +127,9 @@ pub(crate) async fn handle_delete_range<M: Member>(request: Request<M>) -> Resul
     let op = Op::DeleteRange(call.decode(|| DeleteRangeRequest::decode(message))?);
     let member = &*head.context.member;
     let result = write_charged(member, op, &call.caller, &call.account()).await;
-    let (applied, claim) = call.end(result)?;
-    Pieces::built(delete_response(member, applied), claim).map(ResponseBody::Pieces)
+    let result = result.map(|(applied, claim)| (delete_response(member, applied), claim));
+    let (reply, claim) = call.end(result, |(reply, _)| Summary::of_delete(reply)).await?;
+    Pieces::built(reply, claim).map(ResponseBody::Pieces)
 }
 
 pub(crate) async fn put<M: Member>(member: &M, request: PutRequest, call: &Call<'_, M>) -> Result<PutResponse, Error> {

@@ -24,6 +24,7 @@ use crate::{
     limits::{LEASE_TTL_MAX, LEASE_TTL_MIN, LEASES_PER_RENEWAL_MAX, LEASES_UNDECIDED_MAX, LISTED_LEASE_BYTES},
     member::Member,
     rpc::{
+        audit::{Outcome, Receipt, Requester, Summary, details},
         call::{Call, Context},
         caller::Caller,
         counters::CallTracker,
@@ -33,6 +34,7 @@ use crate::{
         response_body::ResponseBody,
         response_header::{filled, header},
         stream_shutdown::StreamShutdown,
+        table::Rpc,
     },
     tracing::{
         Trace, {self},
@@ -44,9 +46,10 @@ pub(crate) async fn handle_keep_alives<M: Member>(request: Request<M>) -> Result
     let (head, requests) = request.messages().await?;
     let call = head.begin().await?;
     let caller = call.caller.clone();
-    let tracker = call.into_stream();
+    let tracker = call.into_stream().await?;
     let shutdown = StreamShutdown::new(&head.context, head.rpc, caller.requires_leader);
     Ok(ResponseBody::stream(KeepAlives {
+        requester: head.context.requester(caller.principal.name.clone()),
         context: head.context,
         tracker,
         principal: caller.principal.for_open_stream(),
@@ -189,6 +192,8 @@ pub struct KeepAlives<M: Member> {
     context: Context<M>,
     tracker: CallTracker,
     principal: Principal,
+    /// The sender of each renewal, if the audit log is enabled.
+    requester: Option<Requester>,
     trace: Trace,
     requests: Messages<LeaseKeepAliveRequest>,
     shutdown: StreamShutdown,
@@ -268,7 +273,11 @@ impl<M: Member> KeepAlives<M> {
         if ids.is_empty() {
             return;
         }
-        match renewed(&self.context, ids, &self.principal).await {
+        let renewed = match &self.requester {
+            Some(requester) => Box::pin(renewed_and_audited(&self.context, ids, (&self.principal, requester))).await,
+            None => renewed(&self.context, ids, &self.principal).await,
+        };
+        match renewed {
             Ok(responses) => self.queue(responses, earlier.into_values()),
             Err(error) => self.end = Some(Err(self.context.status(&error))),
         }
@@ -295,6 +304,32 @@ impl<M: Member> KeepAlives<M> {
             Err(status) => self.end = Some(Err(status)),
         }
     }
+}
+
+/// Like [`renewed`], with a line in the audit log for each lease.
+async fn renewed_and_audited<M: Member>(
+    context: &Context<M>,
+    ids: Vec<i64>,
+    (principal, requester): (&Principal, &Requester),
+) -> Result<Vec<LeaseKeepAliveResponse>, Error> {
+    static NOT_FOUND: Error = Error::LeaseNotFound;
+    let duty = requester.data_duty();
+    duty.admit(&requester.log)?;
+    let result = renewed(context, ids.clone(), principal).await;
+    let (summary, mut receipt) = (Summary::default(), None);
+    for (at, id) in ids.into_iter().enumerate() {
+        let outcome = match result.as_ref().map(|responses| responses[at].ttl) {
+            // The next round retries it.
+            Ok(LEASE_UNDECIDED) => continue,
+            Ok(0) => Outcome::of_error(&NOT_FOUND),
+            Ok(_) => Outcome::Ok(&summary),
+            Err(error) => Outcome::of_error(error),
+        };
+        let revision = || Some(context.member.view().revision());
+        let line = requester.record((Rpc::LeaseKeepAlive, duty), || details::lease(id), outcome, revision);
+        Receipt::merge(&mut receipt, line);
+    }
+    Receipt::wait(receipt).await.and(result)
 }
 
 async fn renewed<M: Member>(

@@ -15,7 +15,7 @@ use tonic::{
 use crate::{
     member::Member,
     metrics::recent,
-    rpc::{call::Context, caller::Caller, response_body::HttpResponse, table::Rpc},
+    rpc::{audit::Summary, call::Context, caller::Caller, request::Head, response_body::HttpResponse, table::Rpc},
     web::origin_checks::{PLAIN, page},
 };
 
@@ -38,7 +38,8 @@ pub async fn look<M: Member>(member: &M, _: LookRequest, _: &Caller) -> Result<L
 
 /// Serves [`doctor::MEMBERS_PAGE`]: the reports from which [`look`] derives its response, with the same permission.
 pub(crate) async fn members_page<M: Member>(context: &Context<M>, headers: HeaderMap) -> HttpResponse {
-    let call = match context.begin(Rpc::Look, &MetadataMap::from_headers(headers)).await {
+    let head = Head::new(Rpc::Look, context.clone(), MetadataMap::from_headers(headers));
+    let call = match head.begin().await {
         Ok(call) => call,
         Err(status) => {
             let code = match status.code() {
@@ -49,7 +50,7 @@ pub(crate) async fn members_page<M: Member>(context: &Context<M>, headers: Heade
         }
     };
     let cluster = context.member.cluster_overview().await;
-    drop(call.end(Ok(())));
+    drop(call.end(Ok(()), |()| Summary::default()).await);
     page(StatusCode::OK, "application/json", doctor::members_page(&cluster))
 }
 

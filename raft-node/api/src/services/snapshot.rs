@@ -29,7 +29,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     let call = head.begin().await?;
     let (deadline, requires_leader) = (call.caller.deadline, call.caller.requires_leader);
     let principal = call.caller.principal.clone().for_open_stream();
-    let tracker = call.into_stream();
+    let tracker = call.into_stream().await?;
     // Send the response headers immediately. Scanning many keys takes time, and a client that gets no response may try
     // another member.
     Ok(ResponseBody::stream(SnapshotStream {

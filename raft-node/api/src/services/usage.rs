@@ -33,7 +33,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     let request: TopRequest = decoded(message)?;
     let call = head.begin().await?;
     let principal = call.caller.principal.clone().for_open_stream();
-    let tracker = call.into_stream();
+    let tracker = call.into_stream().await?;
     let interval = match request.interval_ms {
         0 => USAGE_INTERVAL,
         given => Duration::from_millis(given.into()).max(USAGE_INTERVAL_MIN),

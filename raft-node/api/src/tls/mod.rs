@@ -26,12 +26,12 @@ use std::{
     io,
     net::{TcpListener, TcpStream as StdTcpStream},
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
 };
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use host::{Cause, StartError};
+use host::{Cause, StartError, audit::AuditLog};
 use proto::{
     stream::{Duplex, Moving, Stream, Tcp},
     tls::server_name,
@@ -120,6 +120,7 @@ pub struct Tls {
     stamps: Mutex<Vec<Stamp>>,
     handshakes: Arc<Handshakes>,
     lookups: Lookups,
+    audit_log: OnceLock<Arc<AuditLog>>,
     logger: Logger,
 }
 
@@ -217,8 +218,14 @@ impl Tls {
             stamps: Mutex::new(stamps),
             handshakes: Arc::clone(handshakes),
             lookups: Lookups::default(),
+            audit_log: OnceLock::new(),
             logger: logger.clone(),
         }))
+    }
+
+    /// Records each rejected client certificate in `log`.
+    pub fn audit_to(&self, log: Arc<AuditLog>) {
+        self.audit_log.get_or_init(|| log);
     }
 
     /// Returns the side that this configuration applies to.
@@ -293,6 +300,9 @@ impl Tls {
             })
         });
         accepted.await.inspect_err(|error| {
+            if let Some(log) = self.audit_log.get().filter(|_| is_denial(error)) {
+                crate::rpc::audit::record_rejected_certificate(log, address, error);
+            }
             let side = self.settings.side.name();
             let address = address.map_or_else(|| "unix".to_owned(), |address| address.to_string());
             warn!(self.logger, "rejected connection on {side} endpoint"; "remote-addr" => address, "error" => %error);
@@ -361,6 +371,16 @@ impl Tls {
 
 fn refused(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, why.into())
+}
+
+/// Returns whether a handshake failed because of the client's certificate, unlike that of a load balancer's TCP check.
+fn is_denial(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    error.kind() == io::ErrorKind::PermissionDenied
+        || matches!(
+            cause,
+            Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented)
+        )
 }
 
 /// Returns whether the first byte starts a TLS handshake. No other protocol served here starts with that byte.

@@ -12,8 +12,10 @@ use crate::{
     member::Member,
     rpc::{
         admission::ConnectionMemory,
-        call::{Context, token_of},
+        audit::Via,
+        call::Context,
         grpc_go_errors,
+        metadata::token_of,
         request::Request,
         response_body::{HttpResponse, ResponseBody},
         table::Rpc,
@@ -91,7 +93,7 @@ impl<M: Member> RequestRouter<M> {
     ) -> Self {
         let client = connection.client();
         self.context.connection = connection.slot();
-        (self.context.client, self.context.certificate_user, self.is_plain) = (client, user, is_plain);
+        (self.context.client, self.context.certificate, self.is_plain) = (client, user, is_plain);
         self.context.client_name = usage::client_label(client).into();
         self.context.steering = steering;
         self.context.memory = self.context.memory.admission.connect();
@@ -122,6 +124,7 @@ impl<M: Member> RequestRouter<M> {
         if self.web.has_console && console::matches(request.uri().path()) {
             // An operator who opens the console of a drained member wants to see that member.
             self.context.steering = None;
+            self.context.via = Via::Console;
             // Console responses get no CORS headers.
             return console::reply(
                 self.context,
@@ -144,8 +147,7 @@ impl<M: Member> RequestRouter<M> {
         let mut reply = if request.method() == http::Method::OPTIONS {
             origin_checks::preflight()
         } else if self.web.has_gateway && gateway::matches(request.uri().path()) {
-            // Ignore the client certificate, which may belong to a proxy. Gateway users authenticate with tokens.
-            self.context.certificate_user = None;
+            self.context.via = Via::Gateway;
             if let Some(rpc) = gateway::rpc_of(request.uri().path()) {
                 self.mark_client(rpc);
             }

@@ -23,7 +23,7 @@ use crate::{
         STREAM_WINDOW_BYTES,
     },
     member::{Limits, Member},
-    rpc::{admission::Admission, call::Context, counters::RpcCounters},
+    rpc::{admission::Admission, audit::Via, call::Context, counters::RpcCounters},
     tls::{Accepted, Acceptor, Listener},
     web::origin_checks::Web,
 };
@@ -112,7 +112,8 @@ pub fn serve<M: Member>(
     let context = Context {
         member: Arc::clone(&member),
         counters,
-        certificate_user: None,
+        certificate: None,
+        via: Via::Grpc,
         client: None,
         client_name: Bytes::new(),
         usage_record: None,

@@ -18,7 +18,7 @@ use tonic::metadata::MetadataMap;
 use super::cursor::Cursor;
 use crate::{
     member::Member,
-    rpc::call::{Context, token_of},
+    rpc::{call::Context, metadata::token_of},
 };
 
 /// The error that closes an anonymous stream when authentication is enabled.

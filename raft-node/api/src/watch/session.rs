@@ -28,6 +28,7 @@ use crate::{
     limits::{LOGIN_SLOTS, LOGIN_SPACING, WATCH_ID_BYTES},
     member::Member,
     rpc::{
+        audit::{Outcome, Receipt, Summary, details},
         call::Context,
         counters::CallTracker,
         grpc_go_errors,
@@ -36,12 +37,14 @@ use crate::{
         response_body::ResponseBody,
         response_header::header,
         stream_shutdown::StreamShutdown,
+        table::Rpc,
     },
     tracing::{self, Trace},
 };
+use host::audit::Fields;
 use kv::Compacted;
 use proto::{
-    Error,
+    Error, KeyRange,
     etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion},
 };
 use std::{
@@ -63,14 +66,14 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     // Wait until a restarted member has caught up. Otherwise a watch with `start_revision` 0 could repeat events that
     // the client has already seen.
     if let Err(error) = member.settled_view(call.caller.deadline).await {
-        return Err(call.refuse(&error));
+        return Err(call.refuse(&error).await);
     }
     let auth = WatchAuth::new(&head.context, &head.metadata);
     let shutdown = StreamShutdown::new(&head.context, head.rpc, call.caller.requires_leader);
     let trace = call.caller.trace.clone();
     let encodings = Arc::clone(member.watchers().encodings());
     let memory = member.limits().memory;
-    let tracker = call.into_stream();
+    let tracker = call.into_stream().await?;
     let session = Session::new(head.context, (tracker, trace), requests, (shutdown, auth));
     Ok(ResponseBody::Other(Body::new(WatchBody::new(
         session, encodings, memory,
@@ -101,6 +104,8 @@ pub struct Session<M: Member> {
     /// Set while the first lagging watch waits for memory.
     lacking: Option<Lacking>,
     outbox: Outbox,
+    /// The audit log's last line for the responses in `outbox`.
+    receipt: Option<Receipt>,
     next_id: i64,
     progress: Progress,
 }
@@ -114,6 +119,8 @@ impl<M: Member> Source for Session<M> {
         while result.is_ok() && self.outbox.is_empty() {
             result = self.run_iteration().await;
         }
+        let recorded = Receipt::wait(self.receipt.take()).await;
+        let result = result.and(recorded.map_err(|error| self.context.status(&error)));
         self.tracker.end_on_error(&result);
         let replies = self.outbox.take();
         self.tracker
@@ -158,6 +165,7 @@ impl<M: Member> Session<M> {
             compacted: HashSet::new(),
             lagging: VecDeque::new(),
             outbox: Outbox::default(),
+            receipt: None,
             next_id: 0,
             progress,
         }
@@ -173,7 +181,7 @@ impl<M: Member> Session<M> {
             biased;
             error = self.shutdown.wait() => return Err(self.context.status(&error)),
             request = request => match request {
-                Ok(Some(request)) => self.take_request(request),
+                Ok(Some(request)) => self.take_request(request).map_err(|error| self.context.status(&error))?,
                 Ok(None) => self.requests = None,
                 Err(status) => return Err(status),
             },
@@ -208,10 +216,10 @@ impl<M: Member> Session<M> {
         Ok(())
     }
 
-    fn take_request(&mut self, request: WatchRequest) {
+    fn take_request(&mut self, request: WatchRequest) -> Result<(), Error> {
         self.tracker.received(1);
         match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => self.create(&create),
+            Some(RequestUnion::CreateRequest(create)) => self.create(&create)?,
             Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.progress.requested_at = Some(self.context.member.view().revision());
@@ -219,11 +227,31 @@ impl<M: Member> Session<M> {
             // An unknown request from a newer client. etcd also ignores it.
             None => {}
         }
+        Ok(())
     }
 
-    fn create(&mut self, request: &WatchCreateRequest) {
+    /// Creates a watch, or tells its client why not. Fails if the audit log fails: clients give up on a canceled watch,
+    /// but resume the watches of a closed stream.
+    fn create(&mut self, request: &WatchCreateRequest) -> Result<(), Error> {
         let _step = self.trace.step(|| tracing::of_watch(request));
-        let response = match self.open(request) {
+        let range = requested_range(request);
+        let denial = self.auth.may_begin(&range).err();
+        // Check the log only after the credentials, so that an exempt user's client learns that its token has expired.
+        if let Some(requester) = self.context.requester(self.auth.user()).filter(|_| denial.is_none()) {
+            requester.data_duty().admit(&requester.log)?;
+        }
+        let opened = self.open(request, range, denial.as_ref());
+        let summary = Summary::default();
+        let outcome = match (&opened, &denial) {
+            (Ok(_), _) => Outcome::Ok(&summary),
+            (Err(_), Some(denial)) => Outcome::of_error(denial),
+            (Err(reason), None) => Outcome::Failed(reason),
+        };
+        self.audit(
+            || details::of_watch(&requested_range(request), request.start_revision),
+            outcome,
+        );
+        let response = match opened {
             Ok((watch_id, revision)) => self.response(watch_id, revision),
             Err(reason) => WatchResponse {
                 canceled: true,
@@ -235,21 +263,35 @@ impl<M: Member> Session<M> {
             created: true,
             ..response
         });
+        Ok(())
+    }
+
+    fn audit(&mut self, details: impl FnOnce() -> Fields, outcome: Outcome<'_>) {
+        let Some(requester) = self.context.requester(self.auth.user()) else {
+            return;
+        };
+        let revision = || Some(self.context.member.view().revision());
+        let receipt = requester.record((Rpc::Watch, requester.data_duty()), details, outcome, revision);
+        Receipt::merge(&mut self.receipt, receipt);
     }
 
     /// Opens a watch, and returns its ID and the current revision. On failure, returns the `cancel_reason` for the
     /// response.
-    fn open(&mut self, request: &WatchCreateRequest) -> Result<(i64, i64), String> {
+    fn open(
+        &mut self,
+        request: &WatchCreateRequest,
+        range: KeyRange,
+        denial: Option<&Error>,
+    ) -> Result<(i64, i64), String> {
         if request.start_revision < 0 {
             return Err(Error::Compacted.text().to_owned());
         }
-        let range = requested_range(request);
         if range.is_empty() {
             return Err("mvcc: watcher range is empty".to_owned());
         }
-        self.auth
-            .may_begin(&range)
-            .map_err(|error| grpc_go_errors::grpc_go_text(&error))?;
+        if let Some(denial) = denial {
+            return Err(grpc_go_errors::grpc_go_text(denial));
+        }
         let watch_id = match request.watch_id {
             0 => self.unused_id(),
             requested if self.is_taken(requested) => {
@@ -273,6 +315,11 @@ impl<M: Member> Session<M> {
     fn cancel_denied(&mut self) {
         let denied = |(id, cursor): (&i64, &Cursor)| (!self.auth.may_continue(cursor.range())).then_some(*id);
         for watch_id in self.cursors.iter().filter_map(denied).collect::<Vec<_>>() {
+            let range = self.cursors[&watch_id].range().clone();
+            self.audit(
+                || details::of_watch(&range, 0),
+                Outcome::of_error(&Error::PermissionDenied),
+            );
             self.cancel_with(watch_id, &Error::PermissionDenied);
         }
     }

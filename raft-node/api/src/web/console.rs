@@ -175,7 +175,7 @@ fn reject_unknown_host<M: Member, B>(
 }
 
 async fn route<M: Member>(
-    mut context: Context<M>,
+    context: Context<M>,
     request: http::Request<Incoming>,
     web: &Web,
     bytes_max: usize,
@@ -199,8 +199,6 @@ async fn route<M: Member>(
             );
             return gateway::error_response(&Status::failed_precondition(why));
         }
-        // As in the gateway, ignore the client certificate because it may belong to a proxy.
-        context.certificate_user = None;
         return gateway::handle_post(context, rpc, request, bytes_max).await;
     }
     if name == "cluster" && request.method() == Method::GET {

@@ -5,6 +5,7 @@
 
 mod alarms;
 mod archive;
+mod audit;
 mod hosts;
 mod identity;
 mod leader;
@@ -26,7 +27,7 @@ use crate::{Cluster, Fix, Member, escape, quote};
 const ROLLING_RESTART: &str = "Restart one member at a time, and only while the others are healthy.";
 
 /// The checks whose `ok` is a statement about every member.
-const CHECKS_OF_EVERY_MEMBER: [&str; 12] = [
+const CHECKS_OF_EVERY_MEMBER: [&str; 13] = [
     "zones",
     "version",
     "flags",
@@ -39,6 +40,7 @@ const CHECKS_OF_EVERY_MEMBER: [&str; 12] = [
     "space",
     "certificates",
     "encryption",
+    "audit",
 ];
 
 /// The severity of a finding.
@@ -113,7 +115,7 @@ fn bad(check: &'static str, text: impl AsRef<str>) -> Finding {
 /// Runs all checks and returns their findings, including those that passed. Such a finding names the members that its
 /// check had to skip.
 pub fn all(cluster: &Cluster) -> Vec<Finding> {
-    let checks: [fn(&Cluster) -> Vec<Finding>; 20] = [
+    let checks: [fn(&Cluster) -> Vec<Finding>; 21] = [
         identity::identity,
         members::availability,
         members::fault_tolerance,
@@ -134,6 +136,7 @@ pub fn all(cluster: &Cluster) -> Vec<Finding> {
         maintenance::certificates,
         maintenance::backups,
         archive::encryption,
+        audit::audit,
     ];
     let mut findings: Vec<_> = checks.iter().flat_map(|run| run(cluster)).collect();
     let unchecked = escape(&cluster.unchecked().join(", "));

@@ -14,8 +14,11 @@ use std::{
 use super::{importing::IMPORTED_SUFFIX, small_file::sync_dir};
 use crate::{Cause, StartError};
 
+/// The file with the head of the audit log. It describes the log, not the data, so it stays when the data is replaced.
+pub const AUDIT_HEAD: &str = "AUDIT";
 /// Entries that a member creates in its directories, plus `lost+found`.
 const OWN: &[&str] = &[
+    AUDIT_HEAD,
     "LOCK",
     "FORMAT",
     "FORMAT.tmp",
@@ -116,11 +119,12 @@ pub fn directory_warnings(dir: &Path) -> Vec<String> {
     found
 }
 
-/// Returns whether a directory holds nothing but `lost+found`, LOCK and the files of automatic membership and recovery.
+/// Returns whether a directory holds nothing but `lost+found`, LOCK, AUDIT and the files of automatic membership and
+/// recovery.
 pub fn is_empty_except_lock(dir: &Path) -> Result<bool, StartError> {
     let names = names(dir)?;
     let no_data = [
-        &["lost+found", "LOCK"][..],
+        &["lost+found", "LOCK", AUDIT_HEAD][..],
         &super::auto::ENTRIES,
         &super::recovery::ENTRIES,
     ]

@@ -7,6 +7,7 @@
 //!             PEERS   the incarnations of the peers
 //!             WATERMARKS  how far the peers' logs have come (`watermarks`); AUTO belongs to `auto`
 //!             FORCED, CHOSEN  the state of a recovery from a lost quorum (`recovery`)
+//!             AUDIT   the number and hash of the audit log's last line (`crate::audit`)
 //!             kv/     the state
 //!             raft/   the log; with --wal-dir it is <wal-dir>/raft, and <wal-dir> has a LOCK and a FORMAT too
 //! ```
@@ -53,7 +54,7 @@ use rustix::fs::{FlockOperation, flock};
 pub use self::{
     auto::{AutoDir, AutoRecord, Contents, DivergedCopy, Held, Phase, Volumes},
     check::check,
-    directory::directory_warnings,
+    directory::{AUDIT_HEAD, directory_warnings},
     etcd_wal::read_restored,
     format::{FORMAT_VERSION, FormatFile, Incarnation},
     importing::{begin_import, finish_import, pending_import},

@@ -339,6 +339,7 @@ impl HealthSource for NotStarted {
         MetricsSnapshot {
             membership: Some(self.0.metrics()),
             diverged_copies: self.0.dir.diverged_copies(),
+            audit: crate::node::audit::log().map(|log| log.report()),
             ..MetricsSnapshot::default()
         }
     }

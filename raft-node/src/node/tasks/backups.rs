@@ -19,6 +19,7 @@ use api::metrics::BackupMetrics;
 use archive::{Encryptor, Recipients};
 use bytes::Bytes;
 use host::{
+    audit::Fields,
     backup::{Cipher, Head, Schedule},
     disks::available_bytes_beside,
 };
@@ -27,7 +28,10 @@ use tokio::time::sleep;
 
 use self::files::BackupFiles;
 use super::{blocking, wait_until_serving};
-use crate::{limits, node::Node};
+use crate::{
+    limits,
+    node::{Node, audit},
+};
 
 /// The age of the last good backup, and the failure count.
 #[derive(Debug)]
@@ -100,6 +104,8 @@ pub async fn write(node: Arc<Node>, schedule: Schedule, recipients: Option<Recip
                 node.backup_history.note_good(Duration::ZERO);
                 info!(node.logger, "wrote a backup and verified it"; "path" => %path.display(), "revision" => revision,
                     "bytes" => bytes);
+                let fields = Fields::default().text("path", path.as_os_str().as_encoded_bytes());
+                audit::record("ScheduledBackup", fields.raw("revision", revision));
                 let keep = schedule.keep;
                 if let Err(error) = on_disk(&files, move |files| files.add_and_prune(&path, keep)).await {
                     warn!(node.logger, "cannot remove old backups"; "error" => %error);

@@ -180,7 +180,8 @@ fn unsafe_or_mistyped_settings_are_refused() {
 #[test]
 fn wiped_cluster_restores_its_archive_only_if_configured_to() {
     let archive = tempfile::tempdir().unwrap();
-    let mut fleet = Fleet::start(3, 3, &[&format!("--backup-to={}", archive.path().display())]);
+    let backup_to = format!("--backup-to={}", archive.path().display());
+    let mut fleet = Fleet::start(3, 3, &[&backup_to, "--audit-log=stdout"]);
     for round in ["first", "second"] {
         fleet.until("a put", |fleet| fleet.rpc(0).put(round.as_bytes(), b"v").is_ok());
         testkit::copies::add_lease_and_user(fleet.cluster.client_url(0), round);
@@ -211,6 +212,8 @@ fn wiped_cluster_restores_its_archive_only_if_configured_to() {
         });
         testkit::copies::State::of(fleet.cluster.client_url(0)).assert_copies(&expected);
     }
+    let log = fleet.cluster.member(0).log_text();
+    assert_eq!(log.matches(r#""operation":"Restore""#).count(), 2);
 }
 
 #[test]

@@ -26,7 +26,7 @@ macro_rules! targets {
 
 targets! {
     authority x509 jwt grpc_framing request_size json_gateway
-    peer_frames archive_objects bbolt etcd_wal config_file kubernetes_object
+    peer_frames archive_objects bbolt etcd_wal config_file kubernetes_object audit_log
 }
 
 #[cfg(test)]

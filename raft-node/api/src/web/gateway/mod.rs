@@ -23,8 +23,9 @@ use crate::{
     member::Member,
     rpc::{
         admission::Account,
-        call::{Context, token_of},
+        call::Context,
         lazy_stream::{LazyStream, Source},
+        metadata::token_of,
         request::Request,
         response_body::{HttpResponse, ResponseBody},
         table::Rpc,

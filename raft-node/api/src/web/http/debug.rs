@@ -11,7 +11,7 @@ use axum::{
     http::header,
     response::{IntoResponse, Response},
 };
-use doctor::{KeptCopy, Notices, unix_ms};
+use doctor::{AuditState, KeptCopy, Notices, unix_ms};
 use host::data_dir::DivergedCopy;
 use serde_json::{Value, json};
 
@@ -73,5 +73,9 @@ fn notices(snapshot: &MetricsSnapshot, wal_dir: &str) -> Notices {
             .collect(),
         diverged_copies: snapshot.diverged_copies.iter().map(copy).collect(),
         duplicates: duplicates.collect(),
+        audit: snapshot.audit.as_ref().map(|report| AuditState {
+            head: report.head.to_string(),
+            problem: report.problem.clone(),
+        }),
     }
 }

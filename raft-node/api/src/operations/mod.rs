@@ -11,21 +11,25 @@
 //! On shutdown, and when a zone drain evicts the connection, the member sends a response with `closing` set. It then
 //! keeps responding to every request until the client half-closes the stream.
 
+mod body;
+
+use self::body::Frames;
 use crate::{
     limits::{OPERATIONS_BYTES_MAX, OPERATIONS_IN_FLIGHT_MAX, OUTCOMES_CHUNK_BYTES, SMALL_OUTCOME_BYTES_MAX},
     mailbox::{Charged, ChargingMailbox, Mailbox},
     member::Member,
     rpc::{
-        admission::{Account, Claim, Kind, attach},
+        admission::{Account, Claim, Kind},
+        audit::{self, Duty, Receipt, Requester, Summary, details},
         call::Context,
         caller::Caller,
         counters::CallTracker,
         decoded_size::decoded_bytes,
-        incremental_encoding::{Large, PIECE_BYTES, Parts},
-        lazy_stream::{LazyStream, Source},
+        incremental_encoding::PIECE_BYTES,
+        lazy_stream::Source,
         metered_read::Claimed,
         request::{Messages, Request},
-        response_body::{ResponseBody, prefixed, trailers},
+        response_body::ResponseBody,
         response_header::filled,
         stream_shutdown::StreamShutdown,
         table::Rpc,
@@ -39,7 +43,7 @@ use crate::{
 use ::kv::Response as Applied;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use http_body::{Body, Frame};
+use host::audit::Fields;
 use prost::Message;
 use proto::{
     Error, ReplicatedTxn,
@@ -52,9 +56,7 @@ use proto::{
 };
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
-    pin::Pin,
     sync::Arc,
-    task::{self, Poll, ready},
     time::Duration,
 };
 use tokio::{task::JoinSet, time::Instant};
@@ -67,9 +69,12 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     let caller = call.caller.clone();
     let mut account = call.account();
     account.uncharged_bytes = SMALL_OUTCOME_BYTES_MAX;
-    let tracker = call.into_stream();
+    let tracker = call.into_stream().await?;
+    let requester = head.context.requester(caller.principal.name.clone());
     let session = Session {
         tracker,
+        audit: requester.map(|requester| (requester.data_duty(), requester)),
+        receipt: None,
         shutdown: Some(StreamShutdown::new(&head.context, head.rpc, false)),
         context: head.context,
         caller,
@@ -84,57 +89,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
         done: Vec::new(),
         done_claim: None,
     };
-    Ok(ResponseBody::Other(tonic::body::Body::new(Frames {
-        responses: LazyStream::new(session),
-        large: None,
-        has_ended: false,
-    })))
-}
-
-/// The response body of an Operations stream: the encoded responses, then the gRPC status. Large responses are encoded
-/// incrementally as they are sent.
-struct Frames<M: Member> {
-    responses: LazyStream<Session<M>>,
-    large: Option<Parts>,
-    has_ended: bool,
-}
-
-impl<M: Member> Frames<M> {
-    fn first_piece(&mut self, (response, claim): Claimed<OperationsResponse>) -> Result<Bytes, Status> {
-        let bytes = response.encoded_len();
-        if bytes <= PIECE_BYTES {
-            return Ok(attach(claim, prefixed(&response, 0)?));
-        }
-        self.large = Some(response.into_pieces(claim));
-        prefixed(&(), bytes)
-    }
-}
-
-impl<M: Member> Body for Frames<M> {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.has_ended {
-            return Poll::Ready(None);
-        }
-        if let Some(piece) = self.large.as_mut().and_then(Iterator::next) {
-            return Poll::Ready(Some(Ok(Frame::data(piece))));
-        }
-        self.large = None;
-        let response = ready!(self.responses.poll_next_unpin(cx));
-        let status = match response.map(|response| self.first_piece(response?)) {
-            Some(Ok(piece)) => return Poll::Ready(Some(Ok(Frame::data(piece)))),
-            Some(Err(status)) => status,
-            None => Status::ok(""),
-        };
-        self.has_ended = true;
-        Poll::Ready(Some(trailers(&status)))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.has_ended
-    }
+    Ok(ResponseBody::Other(tonic::body::Body::new(Frames::new(session))))
 }
 
 const UNREADABLE: Error = Error::InvalidArgument("the transaction is not an etcdserverpb.TxnRequest");
@@ -146,6 +101,10 @@ struct Session<M: Member> {
     context: Context<M>,
     tracker: CallTracker,
     caller: Caller,
+    /// The duty and the sender of each operation, if the audit log is enabled.
+    audit: Option<(Duty, Requester)>,
+    /// The audit log's last line for the outcomes in `done`.
+    receipt: Option<Receipt>,
     /// Signals that the member is stopping. Set to `None` once the client has been sent `closing`.
     shutdown: Option<StreamShutdown>,
     /// The client's request stream. `None` once the client has half-closed it.
@@ -170,6 +129,16 @@ struct Session<M: Member> {
 struct InFlight {
     bytes: usize,
     is_wanted: bool,
+    /// The request, if the audit log is enabled and has admitted it.
+    audited: Option<Box<operation::Op>>,
+}
+
+impl<M: Member> Drop for Session<M> {
+    fn drop(&mut self) {
+        for in_flight in std::mem::take(&mut self.in_flight).into_values() {
+            self.audit(&in_flight, audit::Outcome::Canceled);
+        }
+    }
 }
 
 impl<M: Member> Source for Session<M> {
@@ -179,6 +148,11 @@ impl<M: Member> Source for Session<M> {
         loop {
             let outcomes = self.collect();
             if !outcomes.is_empty() {
+                if let Err(error) = Receipt::wait(self.receipt.take()).await {
+                    let status = self.context.status(&error);
+                    self.tracker.end(status.code());
+                    return Some(Err(status));
+                }
                 self.tracker.sent(1, 0);
                 let closing = false;
                 return Some(Ok((OperationsResponse { outcomes, closing }, self.done_claim.take())));
@@ -274,19 +248,22 @@ impl<M: Member> Session<M> {
         let mut writes = Vec::new();
         for operation in request.operations {
             let (id, bytes) = (operation.id, operation.encoded_len());
-            match self.in_flight.entry(id) {
-                Entry::Vacant(slot) => slot.insert(InFlight { bytes, is_wanted: true }),
-                Entry::Occupied(_) => {
-                    let text = format!("operation {id} is in flight on this stream already");
-                    return Err(Status::invalid_argument(text));
-                }
+            let mut admitted = if is_leaderless && operation.requires_leader {
+                Err(Error::NoLeader)
+            } else {
+                self.admit_to_audit(&operation)
             };
+            let Entry::Vacant(slot) = self.in_flight.entry(id) else {
+                let text = format!("operation {id} is in flight on this stream already");
+                return Err(Status::invalid_argument(text));
+            };
+            slot.insert(InFlight {
+                bytes,
+                is_wanted: true,
+                audited: admitted.as_mut().ok().and_then(Option::take),
+            });
             self.bytes += bytes;
-            if is_leaderless && operation.requires_leader {
-                self.end(id, Err(Error::NoLeader));
-                continue;
-            }
-            match self.step(operation) {
+            match admitted.and_then(|_| self.step(operation)) {
                 Ok(Step::Write(command, deadline)) => writes.push((id, command, deadline)),
                 Ok(Step::Read(read)) => self.reads.push(read),
                 Err(error) => self.end(id, Err(error)),
@@ -303,6 +280,28 @@ impl<M: Member> Session<M> {
             self.end(id, Err(Error::RequestTooManyRequests));
         }
         Ok(())
+    }
+
+    /// Fails if the operation must be audited and the log cannot be written. Returns what its line needs.
+    fn admit_to_audit(&self, operation: &Operation) -> Result<Option<Box<operation::Op>>, Error> {
+        let Some((duty, requester)) = &self.audit else {
+            return Ok(None);
+        };
+        duty.admit(&requester.log)?;
+        Ok(operation.op.clone().map(Box::new))
+    }
+
+    fn audit(&mut self, in_flight: &InFlight, outcome: audit::Outcome<'_>) {
+        let (Some((duty, requester)), Some(op)) = (&self.audit, in_flight.audited.as_deref()) else {
+            return;
+        };
+        let details = || match op {
+            operation::Op::Txn(txn) if self.is_too_large(txn) => Fields::default(),
+            _ => details::of_operation(op),
+        };
+        let revision = || Some(self.context.member.view().revision());
+        let receipt = requester.record((details::rpc_of(op), *duty), details, outcome, revision);
+        Receipt::merge(&mut self.receipt, receipt);
     }
 
     /// Counts an operation in the usage statistics.
@@ -396,6 +395,13 @@ impl<M: Member> Session<M> {
             .remove(&id)
             .expect("an operation completes once, after it started");
         self.bytes -= in_flight.bytes;
+        match (&self.audit, &result) {
+            (Some((Duty::Required, _)), Ok((outcome, _))) => {
+                self.audit(&in_flight, audit::Outcome::Ok(&summary(outcome)));
+            }
+            (_, Ok(_)) => {}
+            (_, Err(error)) => self.audit(&in_flight, audit::Outcome::of_error(error)),
+        }
         if in_flight.is_wanted {
             let (result, claim) = result.unwrap_or_else(|error| {
                 let failure = Failure {
@@ -413,6 +419,16 @@ impl<M: Member> Session<M> {
             let result = Some(result);
             self.done.push(Outcome { id, result });
         }
+    }
+}
+
+fn summary(outcome: &Outcomes) -> Summary {
+    match outcome {
+        Outcomes::Put(reply) => Summary::of(reply.header),
+        Outcomes::DeleteRange(reply) => Summary::of_delete(reply),
+        Outcomes::Range(reply) => Summary::of(reply.header),
+        Outcomes::Txn(reply) => Summary::of_txn(reply),
+        Outcomes::Failure(_) => Summary::default(),
     }
 }
 

@@ -1,0 +1,218 @@
+//! The fields that describe a request in the audit log: its keys, and the users, roles, members or zones that it names.
+//!
+//! Fields are listed one by one, so a value, password or token cannot get in. Requests are decoded as their handlers
+//! decode them, so an unusual encoding cannot hide a key.
+
+use bytes::Bytes;
+use host::audit::Fields;
+use prost::{DecodeError, Message};
+use proto::{
+    cluster::{MemberReplaceRequest, ZoneDrainRequest, ZonePreferRequest},
+    etcdserverpb::{self as etcd, alarm_request::AlarmAction, request_op},
+    history::{KeyHistoryRequest, RangeHistoryRequest},
+    operations::operation,
+    recovery::{RecoverRequest, recover_request::Step},
+    v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
+    v3lockpb::{LockRequest, UnlockRequest},
+};
+
+use crate::rpc::table::Rpc;
+
+/// Describes an encoded request. A message that is missing or malformed has no details.
+pub fn of_request(rpc: Rpc, message: &Bytes, has_succeeded: bool) -> Fields {
+    if message.is_empty() {
+        return Fields::default();
+    }
+    describe(rpc, message.clone(), has_succeeded).unwrap_or_default()
+}
+
+/// The one field of a `FollowRequest` that is worth decoding.
+#[derive(Message)]
+struct FollowEnds {
+    #[prost(bool, tag = "2")]
+    ends: bool,
+}
+
+/// Decodes the message of each listed RPC as the given type, and evaluates the expression.
+macro_rules! describe {
+    ($rpc:ident, $message:ident, $($($name:ident)|+ $(($request:ident: $type:ty))? => $fields:expr;)*) => {
+        match $rpc {
+            $($(Rpc::$name)|+ => {
+                $(let $request = <$type>::decode($message)?;)?
+                $fields
+            })*
+        }
+    };
+}
+
+/// Has no wildcard arm, so a new RPC does not compile without its entry.
+fn describe(rpc: Rpc, message: Bytes, has_succeeded: bool) -> Result<Fields, DecodeError> {
+    let none = Fields::default;
+    let user = |name: &str| match name.split_once(':') {
+        // An operator may have typed NAME:PASSWORD, as other commands take it.
+        Some((name, _)) if !has_succeeded => none().text("target_user", format!("{name}:...")),
+        _ => none().text("target_user", name),
+    };
+    let role = |name: &str| none().text("role", name);
+    let member = |id: u64| none().id("member_id", id);
+    let queue = |name: &Bytes| none().text("name", name);
+    let leader = |leader: Option<LeaderKey>| keys(&leader.unwrap_or_default().key, &[]);
+    Ok(describe! { rpc, message,
+        Range | RangeStream (r: etcd::RangeRequest) => range(&r);
+        Put (r: etcd::PutRequest) => put(&r);
+        DeleteRange (r: etcd::DeleteRangeRequest) => delete(&r);
+        Txn => proto::decode_txn(message)?.map(|r| txn(&r)).unwrap_or_default();
+        Compact (r: etcd::CompactionRequest) => none().raw("at_revision", r.revision);
+        KeyHistory (r: KeyHistoryRequest) => keys(&r.key, &[]);
+        RangeHistory (r: RangeHistoryRequest) => keys(&r.key, &r.range_end);
+        LeaseGrant (r: etcd::LeaseGrantRequest) => none().raw("ttl", r.ttl);
+        LeaseRevoke (r: etcd::LeaseRevokeRequest) => lease(r.id);
+        LeaseTimeToLive (r: etcd::LeaseTimeToLiveRequest) => lease(r.id);
+        Lock (r: LockRequest) => queue(&r.name).and(&lease(r.lease));
+        Unlock (r: UnlockRequest) => keys(&r.key, &[]);
+        Campaign (r: CampaignRequest) => queue(&r.name).and(&lease(r.lease));
+        Leader | Observe (r: LeaderRequest) => queue(&r.name);
+        Proclaim (r: ProclaimRequest) => leader(r.leader);
+        Resign (r: ResignRequest) => leader(r.leader);
+        MemberAdd (r: etcd::MemberAddRequest) =>
+            none().texts("peer_urls", &r.peer_ur_ls).raw("is_learner", r.is_learner);
+        MemberRemove (r: etcd::MemberRemoveRequest) => member(r.id);
+        MemberPromote (r: etcd::MemberPromoteRequest) => member(r.id);
+        MemberUpdate (r: etcd::MemberUpdateRequest) => member(r.id).texts("peer_urls", &r.peer_ur_ls);
+        MemberReplace (r: MemberReplaceRequest) => member(r.id).texts("peer_urls", &r.peer_ur_ls);
+        MoveLeader (r: etcd::MoveLeaderRequest) => member(r.target_id);
+        ZonePrefer (r: ZonePreferRequest) => none().texts("zones", &r.zones);
+        ZoneDrain | ZoneUndrain (r: ZoneDrainRequest) => none().texts("zones", &[r.zone]);
+        Alarm (r: etcd::AlarmRequest) => alarm(&r);
+        Follow (r: FollowEnds) => none().raw("ends", r.ends);
+        Recover (r: RecoverRequest) => recover(&r);
+        UserAdd (r: etcd::AuthUserAddRequest) => user(&r.name);
+        UserGet (r: etcd::AuthUserGetRequest) => user(&r.name);
+        UserDelete (r: etcd::AuthUserDeleteRequest) => user(&r.name);
+        UserChangePassword (r: etcd::AuthUserChangePasswordRequest) => user(&r.name);
+        UserGrantRole (r: etcd::AuthUserGrantRoleRequest) => user(&r.user).and(&role(&r.role));
+        UserRevokeRole (r: etcd::AuthUserRevokeRoleRequest) => user(&r.name).and(&role(&r.role));
+        RoleAdd (r: etcd::AuthRoleAddRequest) => role(&r.name);
+        RoleGet (r: etcd::AuthRoleGetRequest) => role(&r.role);
+        RoleDelete (r: etcd::AuthRoleDeleteRequest) => role(&r.role);
+        RoleGrantPermission (r: etcd::AuthRoleGrantPermissionRequest) => role(&r.name).and(&permission(r.perm));
+        RoleRevokePermission (r: etcd::AuthRoleRevokePermissionRequest) =>
+            role(&r.role).and(&keys(&r.key, &r.range_end));
+        // The name of a login is the line's user, and each request on a stream has its own line.
+        Authenticate | Watch | LeaseKeepAlive | Stream => none();
+        AuthEnable | AuthDisable | AuthStatus | UserList | RoleList | LeaseLeases => none();
+        Status | MemberList | ZoneList | Look | Top | RevisionAt => none();
+        Snapshot | Defragment | Hash | HashKV | Downgrade => none();
+    })
+}
+
+/// Returns the RPC that an operation on a stream stands for.
+pub fn rpc_of(op: &operation::Op) -> Rpc {
+    match op {
+        operation::Op::Put(_) => Rpc::Put,
+        operation::Op::DeleteRange(_) => Rpc::DeleteRange,
+        operation::Op::Range(_) => Rpc::Range,
+        operation::Op::Txn(_) => Rpc::Txn,
+    }
+}
+
+pub fn of_operation(op: &operation::Op) -> Fields {
+    match op {
+        operation::Op::Put(request) => put(request),
+        operation::Op::DeleteRange(request) => delete(request),
+        operation::Op::Range(request) => range(request),
+        operation::Op::Txn(message) => of_request(Rpc::Txn, message, false),
+    }
+}
+
+/// Describes a watch of `range` that starts at `start_revision`, which is 0 for the next one.
+pub fn of_watch(range: &proto::KeyRange, start_revision: i64) -> Fields {
+    let range_end = match range {
+        proto::KeyRange::Key(_) => &[][..],
+        proto::KeyRange::Between(_, end) => end,
+        proto::KeyRange::From(_) => &[0],
+    };
+    at_revision(keys(range.from(), range_end), start_revision)
+}
+
+/// Returns the name in an encoded login.
+pub fn login_name(message: &Bytes) -> Bytes {
+    let request = etcd::AuthenticateRequest::decode(message.clone());
+    request.map(|request| request.name.into()).unwrap_or_default()
+}
+
+/// Returns whether an encoded `AlarmRequest` changes nothing.
+pub fn lists_alarms(message: &Bytes) -> bool {
+    etcd::AlarmRequest::decode(message.clone()).is_ok_and(|request| request.action == AlarmAction::Get as i32)
+}
+
+pub fn lease(id: i64) -> Fields {
+    Fields::default().id("lease", id as u64)
+}
+
+fn keys(key: &[u8], range_end: &[u8]) -> Fields {
+    Fields::default().text("key", key).optional("range_end", range_end)
+}
+
+fn at_revision(fields: Fields, revision: i64) -> Fields {
+    if revision > 0 {
+        fields.raw("at_revision", revision)
+    } else {
+        fields
+    }
+}
+
+fn range(request: &etcd::RangeRequest) -> Fields {
+    at_revision(keys(&request.key, &request.range_end), request.revision)
+        .flag("keys_only", request.keys_only)
+        .flag("count_only", request.count_only)
+}
+
+fn put(request: &etcd::PutRequest) -> Fields {
+    keys(&request.key, &[])
+        .and(&lease(request.lease))
+        .flag("prev_kv", request.prev_kv)
+}
+
+fn delete(request: &etcd::DeleteRangeRequest) -> Fields {
+    keys(&request.key, &request.range_end).flag("prev_kv", request.prev_kv)
+}
+
+fn txn(request: &etcd::TxnRequest) -> Fields {
+    let operation = |op: &etcd::RequestOp| {
+        let (rpc, fields) = match op.request.as_ref()? {
+            request_op::Request::RequestRange(request) => (Rpc::Range, range(request)),
+            request_op::Request::RequestPut(request) => (Rpc::Put, put(request)),
+            request_op::Request::RequestDeleteRange(request) => (Rpc::DeleteRange, delete(request)),
+            request_op::Request::RequestTxn(request) => (Rpc::Txn, txn(request)),
+        };
+        Some(Fields::default().text("operation", rpc.method()).and(&fields))
+    };
+    let compared = request.compare.iter();
+    Fields::default()
+        .objects("compare", compared.map(|one| keys(&one.key, &one.range_end)))
+        .objects("success", request.success.iter().filter_map(operation))
+        .objects("failure", request.failure.iter().filter_map(operation))
+}
+
+fn permission(permission: Option<proto::authpb::Permission>) -> Fields {
+    let permission = permission.unwrap_or_default();
+    keys(&permission.key, &permission.range_end).text("permission", permission.perm_type().as_str_name())
+}
+
+fn alarm(request: &etcd::AlarmRequest) -> Fields {
+    Fields::default()
+        .text("action", request.action().as_str_name())
+        .text("alarm", request.alarm().as_str_name())
+        .id("member_id", request.member_id)
+}
+
+fn recover(request: &RecoverRequest) -> Fields {
+    let (step, member) = match &request.step {
+        None => ("report", 0),
+        Some(Step::Plan(_)) => ("plan", 0),
+        Some(Step::Choice(choice)) => ("choice", choice.chosen),
+        Some(Step::ContinueAlone(_)) => ("continue_alone", request.member_id),
+    };
+    Fields::default().text("action", step).id("member_id", member)
+}

@@ -1,0 +1,75 @@
+//! `<data-dir>/AUDIT`, which carries the audit log's state from one process to the next.
+//!
+//! ```text
+//!   00000000000000000041:e07a...        the last line's head, for an output that is a pipe or has been rotated
+//!   lines lost at a stop: at most 3     any number of omissions, until the next Start line has reported them
+//! ```
+//! The file is not fsynced: a chain that continues from a slightly older line still verifies.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io,
+    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+};
+
+use super::Head;
+use crate::data_dir::AUDIT_HEAD;
+
+/// Length of the first line. It is fixed, so that overwriting it needs no free space and leaves no old bytes.
+const HEAD_BYTES: usize = 86;
+
+pub struct HeadFile(PathBuf);
+
+impl HeadFile {
+    pub fn of(data_dir: &Path) -> Self {
+        Self(data_dir.join(AUDIT_HEAD))
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Returns the saved head, and the descriptions of the events that the log lacks. A damaged file is such an event.
+    pub fn read(&self) -> (Option<Head>, Vec<String>) {
+        let bytes = match fs::read(&self.0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return (None, Vec::new()),
+            read => read.unwrap_or_default(),
+        };
+        let text = String::from_utf8_lossy(&bytes);
+        let mut lines = text.lines();
+        match lines.next().and_then(|line| line.parse().ok()) {
+            Some(head) => (Some(head), lines.map(str::to_owned).collect()),
+            None => (None, vec![format!("the file {AUDIT_HEAD} was unreadable")]),
+        }
+    }
+
+    /// Saves `head`. Fails with `NotFound` while the first start has not created the directory.
+    pub fn save(&self, head: Head) -> io::Result<()> {
+        let line = format!("{:0>width$}\n", head.to_string(), width = HEAD_BYTES - 1);
+        self.open()?.write_all_at(line.as_bytes(), 0)
+    }
+
+    /// Leaves the description of missing events for the next Start line.
+    pub fn add_omission(&self, text: &str) -> io::Result<()> {
+        if self.read().0.is_none() {
+            self.save(Head::EMPTY)?;
+        }
+        let file = self.open()?;
+        file.write_all_at(format!("{text}\n").as_bytes(), file.metadata()?.len())
+    }
+
+    pub(super) fn clear_omissions(&self) -> io::Result<()> {
+        self.open()?.set_len(HEAD_BYTES as u64)
+    }
+
+    fn open(&self) -> io::Result<File> {
+        let mut options = OpenOptions::new();
+        options
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(&self.0)
+    }
+}
