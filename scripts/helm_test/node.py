@@ -10,10 +10,14 @@ import secrets
 import subprocess
 from pathlib import Path
 
-from . import images, tools
+from . import images, sandbox, tools
 from .common import Json, check, require, run, wait_for
 from .kubectl import create, get, is_ready, kubectl, resource
-from .sandbox import NODE_ADDRESS, NODE_NAME, POD_NETWORK, SERVICE_NETWORK
+
+NODE_NAME = "node"
+NODE_ADDRESS = "10.200.0.1"
+POD_NETWORK = "10.201.0.0/24"
+SERVICE_NETWORK = "10.202.0.0/24"
 
 # These paths exist only in the sandbox.
 CONFIG = Path("/run/config")
@@ -29,6 +33,10 @@ class Node:
         self.daemons: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, work: Path, dipper: Path, dipperctl: Path) -> None:
+        sandbox.furnish(work / "state", work / "logs", NODE_NAME, nameserver=NODE_ADDRESS)
+        run("ip", "link", "add", "node0", "up", "type", "bridge")
+        run("ip", "address", "add", f"{NODE_ADDRESS}/24", "dev", "node0")
+        run("ip", "route", "add", SERVICE_NETWORK, "dev", "node0")
         CONFIG.mkdir()
         os.environ["KUBECONFIG"] = str(KUBECONFIG)
         self.start_api_server(dipper)
@@ -104,42 +112,15 @@ class Node:
         )
 
     def start_containerd(self) -> None:
-        addresses = {"type": "host-local", "subnet": POD_NETWORK, "routes": [{"dst": "0.0.0.0/0"}]}
-        (CONFIG / "cni").mkdir()
-        network = {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "ptp", "ipam": addresses}]}
-        write_config("cni/pods.conflist", network)
-        (CONFIG / "containerd.toml").write_text(f"""
-            version = 2
-            disabled_plugins = ["io.containerd.internal.v1.opt"]
-            [plugins."io.containerd.grpc.v1.cri"]
-            sandbox_image = "{images.PAUSE}"
-            # Lowering the score needs CAP_SYS_RESOURCE, and loading an AppArmor profile would change the host.
-            restrict_oom_score_adj = true
-            disable_apparmor = true
-            cni = {{ bin_dir = "{tools.CNI_PLUGINS}", conf_dir = "{CONFIG}/cni" }}
-        """)
-        self.spawn("containerd", f"--config={CONFIG}/containerd.toml")
+        self.spawn("containerd", f"--config={configure_containerd(images.PAUSE)}")
         self.wait("containerd", "ctr", "version")
 
     def start_kubelet(self) -> None:
-        config = {
-            "apiVersion": "kubelet.config.k8s.io/v1beta1",
-            "kind": "KubeletConfiguration",
+        config = kubelet_config() | {
             "authentication": {"anonymous": {"enabled": True}, "webhook": {"enabled": False}},
             "authorization": {"mode": "AlwaysAllow"},
-            "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
             "clusterDNS": [NODE_ADDRESS],
             "clusterDomain": "cluster.local",
-            "cgroupDriver": "cgroupfs",
-            "failCgroupV1": False,
-            "failSwapOn": False,
-            "oomScoreAdj": int(Path("/proc/self/oom_score_adj").read_text()),
-            "protectKernelDefaults": True,
-            "makeIPTablesUtilChains": False,
-            "volumePluginDir": "/var/lib/kubelet/volume-plugins",
-            # A nearly full disk must neither evict pods nor delete images that cannot be pulled again.
-            "evictionHard": {"memory.available": "1Mi"},
-            "imageGCHighThresholdPercent": 100,
         }
         self.spawn(
             "kubelet",
@@ -170,6 +151,44 @@ class Node:
             cache 30
         }}""")
         self.spawn("coredns", "-conf", CONFIG / "Corefile")
+
+
+def configure_containerd(pause_image: str) -> Path:
+    """Writes the configuration of containerd and of the pods' network, and returns containerd's file."""
+    addresses = {"type": "host-local", "subnet": POD_NETWORK, "routes": [{"dst": "0.0.0.0/0"}]}
+    (CONFIG / "cni").mkdir()
+    network = {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "ptp", "ipam": addresses}]}
+    write_config("cni/pods.conflist", network)
+    (CONFIG / "containerd.toml").write_text(f"""
+        version = 2
+        disabled_plugins = ["io.containerd.internal.v1.opt"]
+        [plugins."io.containerd.grpc.v1.cri"]
+        sandbox_image = "{pause_image}"
+        # Lowering the score needs CAP_SYS_RESOURCE, and loading an AppArmor profile would change the host.
+        restrict_oom_score_adj = true
+        disable_apparmor = true
+        cni = {{ bin_dir = "{tools.CNI_PLUGINS}", conf_dir = "{CONFIG}/cni" }}
+    """)
+    return CONFIG / "containerd.toml"
+
+
+def kubelet_config() -> dict[str, Json]:
+    """Returns the settings that a kubelet needs in the sandbox."""
+    return {
+        "apiVersion": "kubelet.config.k8s.io/v1beta1",
+        "kind": "KubeletConfiguration",
+        "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
+        "cgroupDriver": "cgroupfs",
+        "failCgroupV1": False,
+        "failSwapOn": False,
+        "oomScoreAdj": int(Path("/proc/self/oom_score_adj").read_text()),
+        "protectKernelDefaults": True,
+        "makeIPTablesUtilChains": False,
+        "volumePluginDir": "/var/lib/kubelet/volume-plugins",
+        # A nearly full disk must neither evict pods nor delete images that cannot be pulled again.
+        "evictionHard": {"memory.available": "1Mi"},
+        "imageGCHighThresholdPercent": 100,
+    }
 
 
 def write_config(name: str, content: Json) -> Path:

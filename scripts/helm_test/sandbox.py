@@ -10,15 +10,12 @@ import shlex
 import signal
 import socket
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from .common import NotYet, run, wait_for
-
-NODE_NAME = "node"
-NODE_ADDRESS = "10.200.0.1"
-POD_NETWORK = "10.201.0.0/24"
-SERVICE_NETWORK = "10.202.0.0/24"
 
 CGROUPS = Path("/sys/fs/cgroup")
 # The kubelet writes these unless they have these values. No namespace covers them, so it gets files in their place.
@@ -42,6 +39,15 @@ class Hierarchy(NamedTuple):
 
 def run_inside(command: list[str], name: str) -> int:
     """Runs `command` in new namespaces and in new cgroups called `name`, and returns its exit code."""
+    for stop in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(stop, signal.default_int_handler)
+    with start_inside(command, name) as child:
+        return child.wait()
+
+
+@contextmanager
+def start_inside(command: list[str], name: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Like `run_inside`, but yields the parent of the new process 1, and kills both at the end of the block."""
     # With cgroup v2, a cgroup that has processes cannot delegate controllers, so the new one is below the root.
     parents = [each.mount_point / each.own.lstrip("/") for each in v1_hierarchies()] or [CGROUPS]
     cgroups = [parent / name for parent in parents]
@@ -50,15 +56,13 @@ def run_inside(command: list[str], name: str) -> int:
     # Only process 1 joins the cgroups. They become the roots of its cgroup namespace.
     join = "".join(f"echo 0 >{shlex.quote(str(cgroup))}/cgroup.procs && " for cgroup in cgroups)
     enter = ["sh", "-c", join + 'exec unshare --cgroup "$@"', "sh"]
-    for stop in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(stop, signal.default_int_handler)
     try:
         for cgroup in cgroups:
             create_cgroup(cgroup)
         unshare = ["setpriv", "--pdeathsig", "KILL", "unshare", *namespaces, *enter, *command]
         with subprocess.Popen(unshare, start_new_session=True) as child:
             try:
-                return child.wait()
+                yield child
             finally:
                 child.kill()
     finally:
@@ -74,9 +78,9 @@ def become_init() -> None:
             os._exit(0 if status == 0 else 1)
 
 
-def furnish(work: Path) -> None:
-    """Gives the namespaces the directories, cgroup mounts and network that a Kubernetes node needs."""
-    socket.sethostname(NODE_NAME)
+def furnish(state: Path, logs: Path, hostname: str, nameserver: str) -> None:
+    """Gives the namespaces the directories, cgroup mounts and kernel settings that a Kubernetes node needs."""
+    socket.sethostname(hostname)
     # The mounts are private by now. The kubelet and containerd need them shared, which stays within this namespace.
     run("mount", "--make-rshared", "/")
     mount_cgroups()
@@ -85,16 +89,13 @@ def furnish(work: Path) -> None:
     if resolver.is_relative_to("/run"):
         resolver.parent.mkdir(parents=True, exist_ok=True)
         resolver.touch()
-    cover(resolver, f"nameserver {NODE_ADDRESS}\n")
+    cover(resolver, f"nameserver {nameserver}\n")
     for setting, value in KERNEL_SETTINGS.items():
         cover(Path("/proc/sys", setting), f"{value}\n")
-    for source, target in ((work / "state", "/var/lib"), (work / "logs", "/var/log")):
-        source.mkdir()
+    for source, target in ((state, "/var/lib"), (logs, "/var/log")):
+        source.mkdir(parents=True, exist_ok=True)
         run("mount", "--bind", source, target)
     run("ip", "link", "set", "lo", "up")
-    run("ip", "link", "add", "node0", "up", "type", "bridge")
-    run("ip", "address", "add", f"{NODE_ADDRESS}/24", "dev", "node0")
-    run("ip", "route", "add", SERVICE_NETWORK, "dev", "node0")
     Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
 
 

@@ -7,15 +7,16 @@ from pathlib import Path
 
 from .common import REPOSITORY, check, log, run
 
+KUBERNETES_VERSION = "1.34.3"
 CONDA_PACKAGES = [
-    "kubernetes-server=1.34.3",
-    "kubernetes-node=1.34.3",
-    "kubernetes-client=1.34.3",
+    f"kubernetes-server={KUBERNETES_VERSION}",
+    f"kubernetes-node={KUBERNETES_VERSION}",
+    f"kubernetes-client={KUBERNETES_VERSION}",
     "kubernetes-helm=4.2.0",
     "coredns=1.8.4",
     "docker-compose=5.5.1",
 ]
-DEBIAN_PACKAGES = ["containerd", "runc", "containernetworking-plugins"]
+DEBIAN_PACKAGES = ["containerd", "runc", "containernetworking-plugins", "libnss3-tools"]
 SYSTEM_TOOLS = ["gcc", "ip", "nft", "openssl", "strip"]
 
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or Path.home() / ".cache/dipper-target").resolve()
