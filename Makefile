@@ -18,7 +18,7 @@ SIMULATIONS := binary(judge) & test(/^sim::/) | test(/^simulation::/)
 
 .PHONY: help setup build build-arm64 dist run kubernetes clean lint msrv test test-compat test-builds test-faults test-simulated test-full test-old-releases test-operators \
 	judge judge-full fuzz sim model test-archive test-restores test-move test-etcd test-kubernetes test-large test-clients test-availability test-monitoring \
-	test-packages test-helm test-arm64 test-patroni null bench bench-latency bench-apiserver bench-large bench-nodes bench-backup bench-flood bench-zones curve soak
+	test-packages test-helm test-kubeadm test-arm64 test-patroni null bench bench-latency bench-apiserver bench-large bench-nodes bench-backup bench-flood bench-zones curve soak
 .DEFAULT_GOAL := help
 
 help:
@@ -101,7 +101,7 @@ msrv: setup ## check that the minimum Rust version compiles everything; needs ru
 
 ### Long tests
 
-test-full: test test-compat test-faults test-old-releases test-operators judge model test-archive test-restores test-move test-etcd test-kubernetes test-packages test-helm test-arm64 test-large test-clients test-availability test-monitoring test-patroni judge-full ## every test; takes hours and needs root and 30 GB of disk
+test-full: test test-compat test-faults test-old-releases test-operators judge model test-archive test-restores test-move test-etcd test-kubernetes test-packages test-helm test-kubeadm test-arm64 test-large test-clients test-availability test-monitoring test-patroni judge-full ## every test; takes hours and needs root and 30 GB of disk
 
 test-old-releases: ## upgrades from the releases before the last one, and the tests that run only etcd
 	@scripts/setup test
@@ -151,6 +151,10 @@ test-packages: dist ## install and run the packages in a clean Debian, with and 
 test-helm: setup ## install the Helm chart on a real Kubernetes, and fail its members under load (needs root)
 	$(BUILD_TESTED)
 	scripts/helm-test $(DEV)/dipper $(DEV)/dipperctl
+
+test-kubeadm: setup ## real kubeadm with the drop-in image on three hosts: init, join, upgrade, reset, and a migration (needs root)
+	$(BUILD_TESTED)
+	scripts/kubeadm-test $(DEV)/dipper $(DEV)/dipperctl
 
 test-arm64: build-arm64 ## three arm64 members under qemu-user, also on data directories written on amd64
 	$(BUILD_TESTED)

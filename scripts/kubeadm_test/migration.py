@@ -1,0 +1,89 @@
+"""Migrates a cluster from kubeadm's default etcd to Dipper and back, with the commands of docs/kubeadm.md."""
+
+import shutil
+from functools import partial
+from pathlib import Path
+
+from helm_test import state
+from helm_test.common import Json, check, log, require, wait_for
+from helm_test.gateway import Gateway
+
+from . import access, images, manual
+from .cluster import Cluster
+from .workload import Workload
+
+# An API server's own lease has 15 s. Events and other objects have an hour or more.
+SHORT_TTL_SECONDS = 60
+
+
+def test(cluster: Cluster, programs: list[Path]) -> None:
+    """Takes a cluster on etcd, and the programs that the manual tells the operator to install."""
+    for host in cluster.hosts:
+        for program in programs:
+            shutil.copy(program, host.path("/usr/local/bin"))
+    state.populate(cluster.hosts[0].member())
+    to_dipper, *steps = manual.blocks("Migrate from etcd", 8)
+    to_etcd = manual.blocks("Move back to etcd", 1)[0]
+    drop_in = manual.image_settings()
+    workloads = []
+    for name, variables, settings in (("dipper", to_dipper, drop_in), ("etcd", to_etcd, {})):
+        log(f"migrating to {name}")
+        with Workload(f"to-{name}", cluster.hosts) as workload:
+            migrate(cluster, variables, steps, settings)
+            workload.await_writes()
+        workloads.append(workload)
+        log(workload.summary())
+        cluster.image = manual.image_of(settings) if settings else images.ETCD
+        cluster.check_healthy()
+        access.test_kube_bench(cluster)
+        # A join takes the image from the cluster's configuration.
+        cluster.replace(cluster.hosts[1])
+        for each in workloads:
+            each.verify(cluster.hosts)
+
+
+def migrate(cluster: Cluster, variables: str, steps: list[str], settings: dict[str, str]) -> None:
+    prepare, stop_control_plane, save, stop_member, restore, start_control_plane, configure = steps
+    first = cluster.hosts[0]
+    for host in cluster.hosts:
+        host.shell(f"set -a\n{variables}{prepare}{{ export -p; declare -f; }} >variables")
+
+    def run_step(step: str, count: int = len(cluster.hosts)) -> None:
+        for host in cluster.hosts[:count]:
+            host.shell(f". ./variables\n{step}")
+
+    run_step(stop_control_plane)
+    # If a lease expired between the two readings, the states would differ for no fault of the migration.
+    wait_for("short leases to expire", partial(require_only_long_leases, first.member()))
+    before = read(first.member())
+    run_step(save, count=1)
+    snapshot = first.shell('. ./variables; echo "$SAVED/snapshot.db"').strip()
+    for host in cluster.hosts[1:]:
+        shutil.copy(first.path(snapshot), host.path(snapshot))
+    run_step(stop_member)
+    run_step(restore)
+    for host in cluster.hosts:
+        after = read(host.member())
+        for part, expected in before.items():
+            check(after[part] == expected, f"the migration changed the {part} on {host.name}")
+    counts = f"{len(before['keys'])} keys and {len(before['leases'])} leases at revision {before['revision']}"
+    log(f"every member has the same {counts} as before")
+    run_step(start_control_plane)
+    wait_for("the API", lambda: first.run("kubectl", "get", "--raw=/readyz"))
+    cluster.edit_settings(configure, settings)
+
+
+def read(member: Gateway) -> dict[str, Json]:
+    """Returns the revision, the keys with their values and metadata, the leases' TTLs, the users and the roles."""
+    revision, _, contents = state.read(member)
+    return contents | {"revision": revision, "leases": granted_ttls(member)}
+
+
+def granted_ttls(member: Gateway) -> dict[str, int]:
+    leases = [lease["ID"] for lease in member.call("lease/leases")["leases"]]
+    return {lease: int(member.call("lease/timetolive", ID=lease).get("grantedTTL", 0)) for lease in leases}
+
+
+def require_only_long_leases(member: Gateway) -> None:
+    shortest = min(granted_ttls(member).values())
+    require(shortest > SHORT_TTL_SECONDS, f"a lease has a TTL of {shortest} s")
