@@ -69,7 +69,7 @@ def test_console(cluster: Cluster) -> None:
     for url in urls:
         check(url in manual.PAGE.read_text(), f"the manual does not name {url}")
         page = render(host, browser, url)
-        for text in ("Leader", *(each.name for each in cluster.hosts)):
+        for text in ("3 members · ", *(each.name for each in cluster.hosts)):
             check(text in page, f"{url} does not show {text!r}:\n{page[-2000:]}")
 
 

@@ -138,6 +138,8 @@ def start_hosts(work: Path, archives: list[Path]) -> Iterator[Cluster]:
         for host in cluster.hosts:
             for archive in archives:
                 host.ctr("images", "import", archive)
+        # A data directory on a disk of its own is a mount point, which cannot be renamed or removed.
+        cluster.hosts[-1].shell("mkdir -m 700 /var/lib/etcd && mount --bind /var/lib/etcd /var/lib/etcd")
         cluster.push_drop_in(manual.image_of(manual.image_settings()))
         running.enter_context(load_balancer(work, cluster.hosts))
         yield cluster

@@ -1,5 +1,6 @@
 """Migrates a cluster from kubeadm's default etcd to Dipper and back, with the commands of docs/kubeadm.md."""
 
+import json
 import shutil
 from functools import partial
 from pathlib import Path
@@ -7,9 +8,11 @@ from pathlib import Path
 from helm_test import state
 from helm_test.common import Json, check, log, require, wait_for
 from helm_test.gateway import Gateway
+from helm_test.kubectl import is_ready, resource
 
 from . import access, images, manual
 from .cluster import Cluster
+from .host import Host
 from .workload import Workload
 
 # An API server's own lease has 15 s. Events and other objects have an hour or more.
@@ -21,14 +24,16 @@ def test(cluster: Cluster, programs: list[Path]) -> None:
     for host in cluster.hosts:
         for program in programs:
             shutil.copy(program, host.path("/usr/local/bin"))
-    state.populate(cluster.hosts[0].member())
+    first = cluster.hosts[0]
+    state.populate(first.member())
+    containers = run_pods(first, 1)
     to_dipper, *steps = manual.blocks("Migrate from etcd", 8)
     to_etcd = manual.blocks("Move back to etcd", 1)[0]
     drop_in = manual.image_settings()
     workloads = []
     for name, variables, settings in (("dipper", to_dipper, drop_in), ("etcd", to_etcd, {})):
         log(f"migrating to {name}")
-        with Workload(f"to-{name}", cluster.hosts) as workload:
+        with Workload(cluster.hosts) as workload:
             migrate(cluster, variables, steps, settings)
             workload.await_writes()
         workloads.append(workload)
@@ -36,6 +41,8 @@ def test(cluster: Cluster, programs: list[Path]) -> None:
         cluster.image = manual.image_of(settings) if settings else images.ETCD
         cluster.check_healthy()
         access.test_kube_bench(cluster)
+        earlier, containers = containers, run_pods(first, len(containers) + 1)
+        check(earlier < containers, "the migration restarted a pod")
         # A join takes the image from the cluster's configuration.
         cluster.replace(cluster.hosts[1])
         for each in workloads:
@@ -71,6 +78,27 @@ def migrate(cluster: Cluster, variables: str, steps: list[str], settings: dict[s
     run_step(start_control_plane)
     wait_for("the API", lambda: first.run("kubectl", "get", "--raw=/readyz"))
     cluster.edit_settings(configure, settings)
+
+
+def run_pods(host: Host, count: int) -> set[str]:
+    """Scales a Deployment on `host`, which needs the controllers and the scheduler, and returns its containers' IDs."""
+    labels = {"app": "pause"}
+    pod = {
+        "containers": [{"name": "pause", "image": images.PAUSE}],
+        "nodeSelector": {"kubernetes.io/hostname": host.name},
+        "tolerations": [{"operator": "Exists"}],
+    }
+    template = {"metadata": {"labels": labels}, "spec": pod}
+    spec = {"replicas": count, "selector": {"matchLabels": labels}, "template": template}
+    deployment = resource("Deployment", "pause", "default", "apps/v1", spec=spec)
+    host.run("kubectl", "apply", "--filename=-", stdin=json.dumps(deployment))
+
+    def containers() -> set[str]:
+        pods = list(filter(is_ready, json.loads(host.run("kubectl", "get", "pods", "--output=json"))["items"]))
+        require(len(pods) == count, f"{len(pods)} are ready")
+        return {pod["status"]["containerStatuses"][0]["containerID"] for pod in pods}
+
+    return wait_for(f"{count} pods", containers)
 
 
 def read(member: Gateway) -> dict[str, Json]:

@@ -11,10 +11,12 @@ from .host import PKI, Host
 from .workload import Workload
 
 NEXT_RELEASE = "99.0.0"
+# The cluster has no CoreDNS. The Job needs Kubernetes' own pause image, and has only 15 s.
+IGNORED_CHECKS = "--ignore-preflight-errors=CoreDNSUnsupportedPlugins,CoreDNSMigration,CreateJob"
 
 
 def test_failover(cluster: Cluster) -> None:
-    with Workload("failover", cluster.hosts) as workload:
+    with Workload(cluster.hosts) as workload:
         leader = cluster.leader()
         term = raft_term(leader)
         log(f"killing the leader on {leader.name}")
@@ -25,7 +27,7 @@ def test_failover(cluster: Cluster) -> None:
 
 
 def test_certificates(cluster: Cluster) -> None:
-    with Workload("certificates", cluster.hosts) as workload:
+    with Workload(cluster.hosts) as workload:
         for host in cluster.hosts:
             log(f"kubeadm certs renew all on {host.name}")
             pid = host.pid_of("etcd")
@@ -50,9 +52,9 @@ def test_upgrade(cluster: Cluster) -> None:
     cluster.image = manual.image_of(settings)
     cluster.push_drop_in(cluster.image)
     cluster.edit_settings(manual.blocks("Upgrade", 1)[0], settings)
-    with Workload("upgrade", cluster.hosts) as workload:
+    with Workload(cluster.hosts) as workload:
         for host in cluster.hosts:
-            step = ["apply", images.KUBERNETES_VERSION, "--yes"] if host is cluster.hosts[0] else ["node"]
+            step = ["apply", images.KUBERNETES_VERSION, "--yes", IGNORED_CHECKS] if host is cluster.hosts[0] else ["node"]
             log(f"kubeadm upgrade {step[0]} on {host.name}")
             pid = host.pid_of("etcd")
             output = host.kubeadm("upgrade", *step)
@@ -65,7 +67,7 @@ def test_upgrade(cluster: Cluster) -> None:
 def test_reset(cluster: Cluster) -> None:
     """Removes the leader's host and joins it again, and then resets every host."""
     leader = cluster.leader()
-    with Workload("reset", [host for host in cluster.hosts if host is not leader]) as workload:
+    with Workload([host for host in cluster.hosts if host is not leader]) as workload:
         cluster.replace(leader)
         workload.await_writes()
     finish(cluster, workload)

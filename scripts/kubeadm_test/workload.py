@@ -55,16 +55,16 @@ class ApiServer:
 class Workload:
     """Writes into a new namespace with one thread per host, from `with` to the end of its block."""
 
-    def __init__(self, namespace: str, hosts: list[Host]) -> None:
-        self.namespace = namespace
+    def __init__(self, hosts: list[Host]) -> None:
         self.servers = [ApiServer(host) for host in hosts]
+        namespace = self.servers[0].request("POST", "namespaces", {"metadata": {"generateName": "workload-"}})
+        self.namespace: str = namespace["metadata"]["name"]
         self.acknowledged: list[Write] = []
         self.errors: list[str] = []
         self.stop = threading.Event()
         self.threads = [threading.Thread(target=self.write, args=[server], daemon=True) for server in self.servers]
 
     def __enter__(self) -> Self:
-        self.servers[0].request("POST", "namespaces", {"metadata": {"name": self.namespace}})
         for thread in self.threads:
             thread.start()
         self.await_writes()
