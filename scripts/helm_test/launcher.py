@@ -61,4 +61,4 @@ def enter(work: Path) -> None:
     # The user's kubeconfig, proxies and ETCD_* variables must not reach the test. scripts/oci-image needs this Python.
     path = [*tools.PATH, Path(sys.executable).parent, os.environ["PATH"]]
     os.environ.clear()
-    os.environ.update(PATH=os.pathsep.join(map(str, path)), HOME=str(work))
+    os.environ.update(PATH=os.pathsep.join(map(str, path)), HOME=str(work), CARGO_TARGET_DIR=str(tools.TARGET))

@@ -20,5 +20,6 @@ def link_forever() -> None:
         with suppress(FileNotFoundError):
             for path in LOGS.glob("pods/*/*/*.log"):
                 with suppress(FileExistsError):
-                    os.link(path, LOGS / "members" / f"{path.parent.parent.name}_{path.name}")
+                    # A static pod that is created again has the same ID and the same file names.
+                    os.link(path, LOGS / "members" / f"{path.parent.parent.name}_{path.stat().st_ino}_{path.name}")
         time.sleep(1)

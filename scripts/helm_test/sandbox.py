@@ -144,6 +144,9 @@ def mount_cgroups() -> None:
         (CGROUPS / "init").mkdir()
         for process in (CGROUPS / "cgroup.procs").read_text().split():
             (CGROUPS / "init/cgroup.procs").write_text(process)
+        # A sandbox inside this one gets only the controllers that are enabled here.
+        for controller in (CGROUPS / "cgroup.controllers").read_text().split():
+            (CGROUPS / "cgroup.subtree_control").write_text(f"+{controller}")
         return
     run("mount", "-t", "tmpfs", "tmpfs", CGROUPS)
     for controllers, mount_point, _ in hierarchies:

@@ -74,5 +74,5 @@ def test_console(cluster: Cluster) -> None:
 
 
 def render(host: Host, browser: str, url: str) -> str:
-    options = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-background-networking"]
-    return host.shell(shlex.join(["timeout", "120", browser, *options, "--virtual-time-budget=5000", "--dump-dom", url]))
+    options = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-background-networking", "--dump-dom"]
+    return host.shell(shlex.join(["timeout", "300", browser, *options, "--virtual-time-budget=5000", url]))

@@ -36,7 +36,7 @@ class Host:
             raise Failure(f"on {self.name}: {error}") from None
 
     def shell(self, script: str, stdin: str = "") -> str:
-        """Runs a script until its first error, and adds its output to the host's transcript."""
+        """Runs a script until its first error, and adds it and its output to commands.log."""
         with (LOGS / "commands.log").open("a") as transcript:
             print(f"{time.strftime('%H:%M:%S')} {self.name}# {script}", file=transcript, flush=True)
             output = self.run("bash", "-euo", "pipefail", "-c", f"exec 2>&1\n{script}", stdin=stdin)

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -56,8 +57,8 @@ def migrate(cluster: Cluster, variables: str, steps: list[str], settings: dict[s
         host.shell(f"set -a\n{variables}{prepare}{{ export -p; declare -f; }} >variables")
 
     def run_step(step: str, count: int = len(cluster.hosts)) -> None:
-        for host in cluster.hosts[:count]:
-            host.shell(f". ./variables\n{step}")
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda host: host.shell(f". ./variables\n{step}"), cluster.hosts[:count]))
 
     run_step(stop_control_plane)
     # If a lease expired between the two readings, the states would differ for no fault of the migration.

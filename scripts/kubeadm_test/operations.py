@@ -51,10 +51,11 @@ def test_upgrade(cluster: Cluster) -> None:
     settings["imageTag"] = f"{settings['imageTag'].partition('-')[0]}-{NEXT_RELEASE}"
     cluster.image = manual.image_of(settings)
     cluster.push_drop_in(cluster.image)
-    cluster.edit_settings(manual.blocks("Upgrade", 1)[0], settings)
+    cluster.edit_settings(manual.blocks("Upgrade and renew certificates", 1)[0], settings)
+    apply = ["apply", images.KUBERNETES_VERSION, "--yes", IGNORED_CHECKS]
     with Workload(cluster.hosts) as workload:
         for host in cluster.hosts:
-            step = ["apply", images.KUBERNETES_VERSION, "--yes", IGNORED_CHECKS] if host is cluster.hosts[0] else ["node"]
+            step = apply if host is cluster.hosts[0] else ["node"]
             log(f"kubeadm upgrade {step[0]} on {host.name}")
             pid = host.pid_of("etcd")
             output = host.kubeadm("upgrade", *step)
