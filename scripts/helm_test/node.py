@@ -47,7 +47,9 @@ class Node:
         self.spawn("kube-scheduler", *shared)
         # A busy machine may delay the node's heartbeats, and that must not evict the pods.
         controllers = "--controllers=*,-node-lifecycle-controller"
-        self.spawn("kube-controller-manager", *shared, controllers, f"--root-ca-file={CONFIG}/api.crt")
+        # The default directory is in the host's /usr, and would be created there.
+        plugins = "--flex-volume-plugin-dir=/var/lib/kubelet/volume-plugins"
+        self.spawn("kube-controller-manager", *shared, controllers, plugins, f"--root-ca-file={CONFIG}/api.crt")
         self.start_kubelet()
         self.start_services()
         provision_volumes()
