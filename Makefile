@@ -101,7 +101,7 @@ msrv: setup ## check that the minimum Rust version compiles everything; needs ru
 
 ### Long tests
 
-test-full: test test-compat test-faults test-old-releases test-operators judge model test-archive test-restores test-move test-etcd test-kubernetes test-packages test-helm test-kubeadm test-arm64 test-large test-clients test-availability test-monitoring test-patroni judge-full ## every test; takes hours and needs root and 30 GB of disk
+test-full: test test-compat test-faults test-old-releases test-operators judge model test-archive test-restores test-move test-etcd test-kubernetes test-packages test-helm test-kubeadm test-arm64 test-large test-clients test-availability test-monitoring test-patroni judge-full soak ## every test; takes hours and needs root and 30 GB of disk
 
 test-old-releases: ## upgrades from the releases before the last one, and the tests that run only etcd
 	@scripts/setup test
