@@ -63,8 +63,7 @@ fn add_omission(file: &HeadFile, text: &str, logger: &Logger) {
 /// ID is not the one that its members would get for an empty cluster.
 pub(super) fn record_if_restored(store: &Store<RocksEngine>, term: u64) {
     let table = store.membership();
-    let mut ids: Vec<_> = table.members.iter().map(|member| MemberId(member.id)).collect();
-    ids.sort_unstable();
+    let ids: Vec<_> = table.members.iter().map(|member| MemberId(member.id)).collect();
     if term == 0 && !store.is_empty() && table.cluster_id != ClusterId::of_initial(&ids).0 {
         record("Restore", Fields::default().raw("revision", store.view().revision()));
     }

@@ -260,7 +260,7 @@ fn restore_is_recorded_at_the_first_start_only() {
         assert!(cluster.stop(0, Duration::from_mins(1)).success());
     }
     let mut lines = lines(&log_of(&cluster, 0));
-    lines.retain(|line| line["operation"] != "Membership");
+    lines.retain(|line| line["operation"] != "Membership" && line["operation"] != "Range");
     let expected = ["Start", "Put", "Snapshot", "Start", "Restore", "Stop", "Start", "Stop"];
     assert_eq!(operations(&lines), expected);
     assert_eq!(lines[4]["revision"], 2);

@@ -119,6 +119,7 @@ const DIPPER_ONLY: &[&str] = &[
     "zone prefer",
     "zone drain",
     "zone undrain",
+    "audit verify",
     "snapshot list",
     "snapshot verify",
     "snapshot keygen",

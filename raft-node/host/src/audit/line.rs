@@ -14,6 +14,7 @@ use super::{Event, Fields, OMISSIONS, START};
 
 /// The first bytes of every line.
 pub const LINE_START: &[u8] = b"{\"seq\":";
+const HASH_NAME: &[u8] = b",\"hash\":\"";
 const HASH_DIGITS: usize = 64;
 
 /// A SHA-256 in lower-case hexadecimal.
@@ -40,7 +41,7 @@ impl Head {
         text.extend(format!(r#"{{"seq":{seq},"time":"{time:.6}"{member},"operation":"{operation}""#).as_bytes());
         text.extend([event.fields.as_str().as_bytes(), b",\"prev\":\"", &self.hash, b"\""].concat());
         let hash = hash_of(&text[start..]);
-        text.extend([&b",\"hash\":\""[..], &hash, b"\"}\n"].concat());
+        text.extend([HASH_NAME, &hash, b"\"}\n"].concat());
         Self { seq, hash }
     }
 }
@@ -78,7 +79,7 @@ pub struct Line<'a> {
 impl<'a> Line<'a> {
     /// Splits a line without its newline. Returns `None` if it does not have the format.
     pub fn parse(text: &'a [u8]) -> Option<Self> {
-        let (hashed, hash) = split_last_hash(text.strip_suffix(b"}")?, b",\"hash\":\"")?;
+        let (hashed, hash) = split_last_hash(text.strip_suffix(b"}")?, HASH_NAME)?;
         let (_, prev) = split_last_hash(hashed, b",\"prev\":\"")?;
         let seq = parse_seq(hashed.strip_prefix(LINE_START)?.split(|byte| *byte == b',').next()?)?;
         let head = Head { seq, hash };
@@ -110,6 +111,14 @@ impl<'a> Line<'a> {
 /// Returns whether `text` could be the beginning of a line, or of a file of lines.
 pub fn could_start_line(text: &[u8]) -> bool {
     text.starts_with(LINE_START) || LINE_START.starts_with(text)
+}
+
+/// Returns whether `text` is the beginning of a line. A whole JSON object is not: other tools would show it as a line.
+pub fn is_cut_line(text: &[u8]) -> bool {
+    let end = text.last_chunk::<{ HASH_NAME.len() + HASH_DIGITS + 2 }>();
+    could_start_line(text)
+        && !end.is_some_and(|end| end.starts_with(HASH_NAME))
+        && serde_json::from_slice::<serde_json::Value>(text).is_err_and(|error| error.is_eof())
 }
 
 /// Splits `text` before `name`, which must be followed only by a hash and its closing quote.

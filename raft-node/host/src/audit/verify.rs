@@ -8,7 +8,7 @@ use std::{
     fmt,
 };
 
-use super::line::{Head, Line, could_start_line};
+use super::line::{Head, Line, is_cut_line};
 use crate::limits::AUDIT_RECENT_LINES_MAX;
 
 /// Evidence that lines were changed, removed or added.
@@ -101,11 +101,9 @@ impl Verifier {
     pub fn push(&mut self, text: &[u8]) -> Result<Option<Remark>, Fault> {
         let text = trimmed(text);
         let Some(line) = Line::parse(text) else {
-            // A whole object must not pass: other tools would show it as a line of the log.
-            let is_incomplete = || serde_json::from_slice::<serde_json::Value>(text).is_err_and(|error| error.is_eof());
             return match text {
                 [] => Ok(None),
-                _ if could_start_line(text) && is_incomplete() => Ok(Some(Remark::Torn)),
+                _ if is_cut_line(text) => Ok(Some(Remark::Torn)),
                 _ => Err(Fault::NotAnAuditLine),
             };
         };
