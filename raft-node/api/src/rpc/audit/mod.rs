@@ -33,7 +33,7 @@ pub(crate) enum Via {
     Console,
 }
 
-/// What a request owes the audit log. A denial is always recorded.
+/// The audit requirement of a request. A denial is always recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Duty {
     DenialOnly,
