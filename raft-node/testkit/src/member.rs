@@ -1,6 +1,7 @@
 //! A member process: its command line, log file and signals.
 
 use std::{
+    fmt::Display,
     fs::File,
     io::{Read, Seek, SeekFrom},
     path::PathBuf,
@@ -110,8 +111,9 @@ impl Member {
             .unwrap_or_default()
     }
 
-    /// Returns the last `TAIL_BYTES` of the log.
-    pub fn log_tail(&self) -> String {
+    /// Returns the last `TAIL_BYTES` of the log, for a failure's message. It cannot be searched, because timing decides
+    /// which lines it holds: search [`Self::log_text`].
+    pub fn log_tail(&self) -> impl Display + use<> {
         let tail = || -> std::io::Result<Vec<u8>> {
             let mut file = File::open(&self.log)?;
             let length = file.metadata()?.len();

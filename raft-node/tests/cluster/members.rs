@@ -154,7 +154,7 @@ fn learner_is_added_and_promoted_and_a_voter_is_removed() {
     let left = remove(&rpc, gone).unwrap();
     assert!(left.len() == 3 && left.iter().all(|member| member.id != gone));
     let exit = cluster.member_mut(2).await_exit(Duration::from_secs(10));
-    let output_text = cluster.member(2).log_tail();
+    let output_text = cluster.member(2).log_text();
     assert!(
         exit.success() && output_text.contains("was removed from the cluster"),
         "{exit}: {output_text}"
@@ -278,7 +278,7 @@ fn force_new_cluster_recovers_a_survivor_and_rejects_former_members() {
     cluster.member_mut(0).arguments.push(force);
     cluster.member_mut(0).spawn();
     let exit = cluster.member_mut(0).await_exit(Duration::from_secs(20));
-    let output_text = cluster.member(0).log_tail();
+    let output_text = cluster.member(0).log_text();
     assert!(
         !exit.success() && output_text.contains("a quorum is still reachable"),
         "{exit}: {output_text}"
@@ -317,7 +317,7 @@ fn force_new_cluster_recovers_a_survivor_and_rejects_former_members() {
     cluster.restart_ready(new);
     cluster.kill(0);
     cluster.restart_ready(0);
-    assert!(cluster.member(0).log_tail().contains("is now ignored"));
+    assert!(cluster.member(0).log_text().contains("is now ignored"));
     assert_eq!(members(&survivor).len(), 2);
     assert_eq!(
         Rpc::connect(cluster.client_url(new)).get(b"alone").unwrap().kvs.len(),

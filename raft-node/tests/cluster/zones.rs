@@ -73,7 +73,12 @@ pub fn await_labels(cluster: &Cluster, member: usize, wanted: &[&str]) {
 
 pub fn await_log(cluster: &Cluster, member: usize, words: &str) {
     let member = cluster.member(member);
-    wait_for(|| member.log_text().find(words).ok_or_else(|| member.log_tail()));
+    wait_for(|| {
+        member
+            .log_text()
+            .find(words)
+            .ok_or_else(|| member.log_tail().to_string())
+    });
 }
 
 /// Returns the message with which `member` refuses `call`.

@@ -198,7 +198,7 @@ fn wiped_cluster_restores_its_archive_only_if_configured_to() {
         if round == "first" {
             let founder = fleet.cluster.member_mut(0);
             assert_eq!(founder.await_exit(WITHIN).code(), Some(1));
-            assert!(founder.log_tail().contains(Cause::ArchiveHoldsCluster.phrase()));
+            assert!(founder.log_text().contains(Cause::ArchiveHoldsCluster.phrase()));
             founder.arguments.push("--auto-restore".to_owned());
             founder.spawn();
         }
@@ -250,16 +250,17 @@ fn founders_with_different_archives_start_no_empty_or_older_cluster() {
         (["new", "old", "old"], "It ends at revision"),
     ] {
         (0..3).for_each(|i| fleet.wipe(i));
+        let earlier = [0, 1, 2].map(|i| fleet.cluster.member(i).log_text().len());
         for (i, name) in archives.into_iter().enumerate() {
             let arguments = &mut fleet.cluster.member_mut(i).arguments;
             let own = arguments.iter_mut().find(|given| given.starts_with("--backup-to="));
             *own.unwrap() = flag(name);
             fleet.cluster.restart(i);
         }
-        for i in 1..3 {
+        for i in [1, 2] {
             let member = fleet.cluster.member_mut(i);
             assert_eq!(member.await_exit(WITHIN).code(), Some(1));
-            assert!(member.log_tail().contains(why), "{}", member.log_tail());
+            assert!(member.log_text()[earlier[i]..].contains(why), "{}", member.log_tail());
         }
         fleet.cluster.kill(0);
     }
