@@ -198,6 +198,7 @@ fn order_of_another_process_is_ignored() {
 }
 
 #[test]
+#[ignore = "make test-compat: needs the last release"]
 fn member_of_the_last_release_is_never_overruled_silently() {
     let mut site = Site::new(4, &[]);
     site.cluster.member_mut(1).binary = programs::last_release();
