@@ -19,10 +19,11 @@ use std::{
         mpsc::{self, Receiver, SyncSender, TrySendError},
     },
     thread,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime},
 };
 
 use host::StartError;
+use jiff::Timestamp;
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
 use self::file::LogFile;
@@ -295,31 +296,7 @@ impl Serializer for Line {
 
 /// Formats a time as `2026-12-20T02:03:04.567Z`.
 pub fn rfc3339(now: SystemTime) -> String {
-    let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let (days, in_day) = (since.as_secs() / 86_400, since.as_secs() % 86_400);
-    let (year, month, day) = civil_from_days(days);
-    let (hour, minute, second) = (in_day / 3600, in_day / 60 % 60, in_day % 60);
-    format!(
-        "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z",
-        since.subsec_millis()
-    )
-}
-
-// Converts days since 1970-01-01 to (year, month, day), with the well-known civil-from-days algorithm. It treats years
-// as beginning in March, so that the leap day comes last and one division finds the month. An era has 146,097 days.
-fn civil_from_days(days: u64) -> (u64, u64, u64) {
-    let days = days + 719_468;
-    let (era, in_era) = (days / 146_097, days % 146_097);
-    let year_of_era = (in_era - in_era / 1460 + in_era / 36_524 - in_era / 146_096) / 365;
-    let in_year = in_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * in_year + 2) / 153;
-    let day = in_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 {
-        month_from_march + 3
-    } else {
-        month_from_march - 9
-    };
-    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
+    format!("{:.3}", Timestamp::try_from(now).unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -452,7 +429,7 @@ mod tests {
 
     #[test]
     fn timestamps_are_utc_with_milliseconds() {
-        let at = |ms| rfc3339(UNIX_EPOCH + Duration::from_millis(ms));
+        let at = |ms| rfc3339(SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
         assert_eq!(at(0), "1970-01-01T00:00:00.000Z");
         assert_eq!(at(951_782_399_999), "2000-02-28T23:59:59.999Z");
         assert_eq!(at(951_782_400_000), "2000-02-29T00:00:00.000Z");
