@@ -30,7 +30,7 @@ use kv::{
 };
 use replica::log::EntryId;
 
-use crate::{MemberId, disks, limits, memory::MemoryBudget, open_files::Shares};
+use crate::{MemberId, data_dir::small_file::sync_dir, disks, limits, memory::MemoryBudget, open_files::Shares};
 
 const ACTIVE: &str = "ACTIVE";
 pub(crate) const FIRST: &str = "state-0";
@@ -179,7 +179,7 @@ impl StateDirectory {
             }
             remove(&target)?;
             fs::rename(files, &target)?;
-            sync_directory(&self.root)
+            sync_dir(&self.root)
         })();
         moved.map_err(|error: io::Error| format!("cannot store the received snapshot as {}: {error}", target.display()))
     }
@@ -273,7 +273,7 @@ impl StateDirectory {
         file.write_all(active_line(name).as_bytes())?;
         file.sync_all()?;
         fs::rename(written, self.root.join(ACTIVE))?;
-        sync_directory(&self.root)
+        sync_dir(&self.root)
     }
 
     fn remove_all_but(&self, kept: &[&str]) -> io::Result<()> {
@@ -334,9 +334,5 @@ fn create_durably(directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     fs::create_dir_all(directory)?;
-    directory.parent().map_or(Ok(()), sync_directory)
-}
-
-fn sync_directory(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
+    directory.parent().map_or(Ok(()), sync_dir)
 }

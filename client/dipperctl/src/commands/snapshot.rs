@@ -20,7 +20,7 @@ use host::{
     data_dir, initial_cluster, restore,
     url::parse_peers,
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{
     archive::{List, Verify},
@@ -164,13 +164,7 @@ impl Snapshot {
 impl Save {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let path = one_file(&self.args, "snapshot save")?;
-        let version = match global.command_timeout {
-            None => save(global, &path).await,
-            Some(limit) => timeout(limit, save(global, &path)).await.unwrap_or_else(|_| {
-                let text = format!("context deadline exceeded: no complete snapshot within {limit:?}");
-                Err(Failure::new(Exit::Interrupted, text))
-            }),
-        }?;
+        let version = save(global, &path).await?;
         print_line(&format!("Snapshot saved at {}", path.display()))?;
         if version.is_empty() {
             return Ok(());
@@ -184,7 +178,17 @@ async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
     let failed = |error: io::Error| Failure::new(Exit::Io, format!("{}: {error}", path.display()));
     let interrupted = |error: dipper_client::Error| Failure::new(Exit::Interrupted, Failure::from(error).message);
     let mut file = NewFile::create(path).map_err(failed)?;
-    let (client, no_quorum) = choose_member(global).await?;
+    let (began, limit) = (Instant::now(), global.command_timeout.unwrap_or(Duration::MAX));
+    let time_left = || limit.saturating_sub(began.elapsed());
+    let too_slow = |_| {
+        let text = format!("context deadline exceeded: no complete snapshot within {limit:?}");
+        Failure::new(Exit::Interrupted, text)
+    };
+    let (mut client, no_quorum) = choose_member(global).await?;
+    if global.command_timeout.is_some() {
+        // Unlike a timer around the request, the client's own deadline reports why its attempts have failed.
+        client = client.with_deadline(time_left());
+    }
     let snapshot = match no_quorum {
         // Behind a load balancer, the request may reach another member than the one that confirmed the quorum.
         None => client.snapshot_with_leader().await,
@@ -193,7 +197,7 @@ async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
     let mut snapshot = snapshot.map_err(interrupted)?;
     let bar = bar(0, "saving");
     let (mut checksum, mut last) = (Context::new(&SHA256), Bytes::new());
-    while let Some(chunk) = snapshot.next().await {
+    while let Some(chunk) = timeout(time_left(), snapshot.next()).await.map_err(too_slow)? {
         // The last message holds only the checksum, so each message is hashed when the next one arrives.
         checksum.update(&last);
         last = chunk.map_err(interrupted)?;

@@ -247,6 +247,43 @@ fn lease_lines_share_the_id_and_a_denied_stream_is_never_shown_as_granted() {
 }
 
 #[test]
+fn watch_of_a_compacted_revision_ends_with_a_failure() {
+    let cluster = start(1, &[]);
+    for _ in 0..2 {
+        post(&cluster, "", "kv/put", &json!({"key": "aw=="}));
+    }
+    post(&cluster, "", "kv/compaction", &json!({"revision": 3}));
+    let request = json!({"create_request": {"key": "aw==", "start_revision": 2}}).to_string();
+    let lines = lines_of(&cluster, || {
+        ask(cluster.client_url(0), "POST", "/v3/watch", "", &request, 2);
+    });
+    let found = lines
+        .iter()
+        .map(|line| json!([line["key"], line["result"], line["error"]]));
+    let expected = json!([["k", "ok", null], ["k", "failed", proto::Error::Compacted.text()]]);
+    assert_eq!(found.collect::<Value>(), expected);
+}
+
+#[test]
+fn observer_without_permission_is_not_shown_as_granted_without_a_quorum() {
+    let mut cluster = start(2, &[]);
+    add_users(&cluster);
+    let ann = token(&cluster, "ann");
+    cluster.kill(1);
+    assert_ne!(
+        post(&cluster, &ann, "election/observe", &json!({"name": "aw=="})).0,
+        200
+    );
+    let observed = || {
+        lines(&log_of(&cluster, 0))
+            .into_iter()
+            .find(|line| line["operation"] == "Observe")
+    };
+    wait_for("the line", || observed().is_some());
+    assert_eq!(observed().unwrap()["result"], "failed");
+}
+
+#[test]
 fn restore_is_recorded_at_the_first_start_only() {
     let mut cluster = start(1, &[]);
     post(&cluster, "", "kv/put", &json!({"key": "aw=="}));

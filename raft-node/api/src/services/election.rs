@@ -6,7 +6,7 @@ use crate::{
     member::Member,
     rpc::{
         admission::Claim,
-        call::{Context, catch_up},
+        call::Context,
         counters::CallTracker,
         lazy_stream::Source,
         metered_read::{self, Effort},
@@ -99,10 +99,9 @@ pub(crate) async fn handle_observe<M: Member>(request: Request<M>) -> Result<Res
     let (member, keys) = (&*head.context.member, queue_range(&request.name));
     let may_read = || member.view().auth().may_read(&call.caller.principal, &keys);
     if may_read().is_err()
-        && catch_up(member, &call.caller).await
-        && let Err(denial) = may_read()
+        && let Err(error) = member.read_index(call.caller.deadline).await.and_then(|_| may_read())
     {
-        return Err(call.refuse(&denial).await);
+        return Err(call.refuse(&error).await);
     }
     let (queue, account) = (LockQueue::new(&head, &call), call.account());
     let tracker = call.into_stream().await?;

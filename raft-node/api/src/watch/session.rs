@@ -275,6 +275,13 @@ impl<M: Member> Session<M> {
         Receipt::merge(&mut self.receipt, receipt);
     }
 
+    /// Records that the member ends a watch with `error`.
+    fn audit_end(&mut self, watch_id: i64, error: &Error) {
+        if let Some(range) = self.cursors.get(&watch_id).map(|cursor| cursor.range().clone()) {
+            self.audit(|| details::of_watch(&range, 0), Outcome::of_error(error));
+        }
+    }
+
     /// Opens a watch, and returns its ID and the current revision. On failure, returns the `cancel_reason` for the
     /// response.
     fn open(
@@ -315,17 +322,13 @@ impl<M: Member> Session<M> {
     fn cancel_denied(&mut self) {
         let denied = |(id, cursor): (&i64, &Cursor)| (!self.auth.may_continue(cursor.range())).then_some(*id);
         for watch_id in self.cursors.iter().filter_map(denied).collect::<Vec<_>>() {
-            let range = self.cursors[&watch_id].range().clone();
-            self.audit(
-                || details::of_watch(&range, 0),
-                Outcome::of_error(&Error::PermissionDenied),
-            );
             self.cancel_with(watch_id, &Error::PermissionDenied);
         }
     }
 
     /// Cancels a watch, and tells its client the reason.
     fn cancel_with(&mut self, watch_id: i64, reason: &Error) {
+        self.audit_end(watch_id, reason);
         self.close(watch_id, 0);
         let response = self.response(watch_id, self.context.member.view().revision());
         self.outbox.push(WatchResponse {
@@ -401,6 +404,7 @@ impl<M: Member> Session<M> {
     /// Cancels a watch whose next revision has been compacted. The cancellation is sent as a separate response after
     /// `created`, with header revision 0. Clients rely on this form to tell a compaction from other errors.
     fn cancel_compacted(&mut self, watch_id: i64, Compacted { compact_revision }: Compacted) {
+        self.audit_end(watch_id, &Error::Compacted);
         if self.close(watch_id, WATCH_ID_BYTES) {
             self.compacted.insert(watch_id);
         }

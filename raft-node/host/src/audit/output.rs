@@ -20,12 +20,13 @@ use std::{
 
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
-    fs::{Access, access, fstatvfs},
+    fs::{Access, StatVfs, access, fstatvfs, statvfs},
 };
 
 use super::line::{Head, LINE_START, Line, could_start_line};
 use crate::{
     StartError,
+    data_dir::small_file::sync_dir,
     limits::{AUDIT_FREE_BYTES_MIN, AUDIT_PIPE_POLL_EVERY, AUDIT_TAIL_BYTES},
 };
 
@@ -47,15 +48,22 @@ impl fmt::Display for Destination {
 }
 
 impl Destination {
-    /// Fails if lines could never be written here, or would be lost or damage another file. Changes nothing.
+    /// Fails if a member would not start with this destination, or would refuse audited requests for lack of space.
+    /// Changes nothing.
     pub fn check(&self) -> Result<(), StartError> {
-        self.vet().map_err(|error| self.unusable(&error))
+        let checked = self.vet().and_then(|()| match self {
+            Self::Path(path) if path.is_file() => check_space(&statvfs(path)?),
+            Self::Path(path) if !path.exists() => check_space(&statvfs(directory_of(path))?),
+            _ => Ok(()),
+        });
+        checked.map_err(|error| self.unusable(&error))
     }
 
     fn unusable(&self, error: &io::Error) -> StartError {
         StartError::unusable(self.to_string().as_ref(), "opening it for --audit-log", error)
     }
 
+    /// Fails if lines could never be written here, or would be lost or damage another file.
     fn vet(&self) -> io::Result<()> {
         let Self::Path(path) = self else {
             return refuse_null_device(&stdout()?.metadata()?);
@@ -165,13 +173,7 @@ impl Output {
             let is_closed = poll(&mut pipe, Some(&Timespec::default())).is_ok_and(|events| events > 0);
             return if is_closed { Err(no_reader()) } else { Ok(()) };
         }
-        let disk = fstatvfs(&opened.file)?;
-        // Some file systems report no size.
-        if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < AUDIT_FREE_BYTES_MIN {
-            let text = format!("its disk has less than {} MiB free", AUDIT_FREE_BYTES_MIN >> 20);
-            return Err(io::Error::new(ErrorKind::StorageFull, text));
-        }
-        Ok(())
+        check_space(&fstatvfs(&opened.file)?)
     }
 }
 
@@ -229,6 +231,15 @@ impl Opened {
     }
 }
 
+fn check_space(disk: &StatVfs) -> io::Result<()> {
+    // Some file systems report no size.
+    if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < AUDIT_FREE_BYTES_MIN {
+        let text = format!("its disk has less than {} MiB free", AUDIT_FREE_BYTES_MIN >> 20);
+        return Err(io::Error::new(ErrorKind::StorageFull, text));
+    }
+    Ok(())
+}
+
 /// Returns stdout without the standard library's lock, which a blocked write would keep from the exiting process.
 fn stdout() -> io::Result<File> {
     io::stdout().as_fd().try_clone_to_owned().map(File::from)
@@ -260,7 +271,7 @@ fn open_file(path: &Path) -> io::Result<File> {
     let whole = whole_lines_bytes(&tail);
     let rest = &tail[whole..];
     if tail.is_empty() {
-        File::open(directory_of(path))?.sync_all()?;
+        sync_dir(directory_of(path))?;
     } else if !rest.is_empty() {
         // No response was sent for a torn line, and it would stop tools such as jq.
         let is_torn = is_torn_line(rest) && Line::parse(rest).is_none();

@@ -37,7 +37,7 @@ mod importing;
 mod peers;
 mod recovery;
 mod restoring;
-mod small_file;
+pub(crate) mod small_file;
 mod stopped;
 mod unused;
 mod watermarks;

@@ -26,6 +26,8 @@ const ATTEMPTS_MAX: usize = 20;
 const LATE_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Default timeout of a step. The member may have to wait for its unreachable peers several times.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Replaces the member's own advice, which is to use another member.
+const AUDIT_LOG_FAILS: &str = "it cannot write its audit log. Repair that first: dipperctl doctor shows the cause";
 
 /// The endpoints that respond, all of one cluster.
 pub struct Routes<'a> {
@@ -55,11 +57,14 @@ impl<'a> Routes<'a> {
             }
         }
         let Some((first, RunningMember { cluster_id, .. })) = responding.first() else {
-            let text = format!(
-                "no endpoint can plan a recovery: {}. Use root's credentials, and the client URL of a member that runs \
-                 with its data. A member of Dipper 0.3 or earlier must be upgraded first",
-                failures.join("; ")
-            );
+            let failures = failures.join("; ");
+            let advice = if failures.contains(AUDIT_LOG_FAILS) {
+                ""
+            } else {
+                ". Use root's credentials, and the client URL of a member that runs with its data. A member of Dipper \
+                 0.3 or earlier must be upgraded first"
+            };
+            let text = format!("no endpoint can plan a recovery: {failures}{advice}");
             return Err(Failure::new(Exit::Error, text));
         };
         if let Some((other, report)) = responding.iter().find(|(_, report)| report.cluster_id != *cluster_id) {
@@ -141,6 +146,7 @@ fn explain(error: Error) -> String {
             code: Code::Unimplemented,
             ..
         } => "it runs etcd or an earlier release of Dipper, which need --force-new-cluster".to_owned(),
+        other if other.to_string().contains(proto::AUDIT_LOG_FAILS.text()) => AUDIT_LOG_FAILS.to_owned(),
         other => cause(other),
     }
 }

@@ -153,6 +153,14 @@ fn full_audit_disk_refuses_only_audited_requests() {
     // The member also starts on a full disk.
     disk.fill(0);
     cluster.kill(0);
+    let member = cluster.member(0);
+    let checked = Command::new(&member.binary)
+        .args(&member.arguments)
+        .arg("--check")
+        .output()
+        .unwrap();
+    let problems = String::from_utf8_lossy(&checked.stderr);
+    assert!(problems.contains("its disk has less than 1 MiB free"), "{checked:?}");
     cluster.start_all_and_probe("/readyz");
     wait_for("the failure", || metric(&cluster, 0, FAILING) > 0.0);
     disk.empty();
@@ -291,6 +299,22 @@ fn deleted_file_is_created_again_and_a_deleted_directory_refuses_audited_request
     users.await_recovery(&cluster);
     assert_failure_is_recorded(&lines(&log));
     verify(&[&log, &moved.join("audit.log")]);
+}
+
+#[test]
+fn refused_snapshot_and_recovery_name_the_audit_log() {
+    let cluster = start(1, &[]);
+    fs::rename(log_of(&cluster, 0).parent().unwrap(), cluster.directory().join("moved")).unwrap();
+    wait_for("the failure", || metric(&cluster, 0, FAILING) > 0.0);
+    let flags = ["--endpoints", cluster.client_url(0), "--command-timeout=4s"];
+    let file = cluster.directory().join("snapshot.db");
+    let output = refusal(&[&flags[..], &["snapshot", "save", file.to_str().unwrap()]].concat());
+    assert!(output.contains(REFUSED), "{output}");
+    let output = refusal(&[&flags[..], &["recover", "--yes"]].concat());
+    assert!(
+        output.contains("Repair that first") && !output.contains("credentials"),
+        "{output}"
+    );
 }
 
 #[test]
