@@ -82,7 +82,7 @@ test-builds:
 	scripts/age && scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release last
 
 # Simulations write little, so they can run at idle priority without delaying the fsyncs of the other tests.
-test-faults: ## disk and network faults, latency and memory bounds, injected bugs, 1,000 seeds; needs root
+test-faults: ## disk and network faults, latency and memory bounds, injected bugs, 800 seeds; needs root
 	@[ "$$(id -u)" = 0 ] || { echo "make test-faults needs root for namespaces and mounts" >&2; exit 1; }
 	@scripts/setup test
 	$(TEST) --no-run
@@ -103,7 +103,7 @@ msrv: setup ## check that the minimum Rust version compiles everything; needs ru
 
 test-full: test test-compat test-faults test-old-releases test-operators judge model test-archive test-restores test-move test-etcd test-kubernetes test-packages test-helm test-kubeadm test-arm64 test-large test-clients test-availability test-monitoring test-patroni judge-full soak ## every test; takes hours and needs root and 30 GB of disk
 
-test-old-releases: ## upgrades from the releases before the last one, and the tests that run only etcd
+test-old-releases: ## upgrades from the releases before the last one, the tests that run only etcd, and the longest simulations
 	@scripts/setup test
 	scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release first && scripts/release second && scripts/release third
 	scripts/test full

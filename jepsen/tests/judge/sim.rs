@@ -1,6 +1,7 @@
 //! Simulator tests: the regression seeds, 1,000 further seeds, every named scenario, and determinism.
 //!
-//! `make test` runs the regression seeds and the first 40 seeds, and `make test-faults` runs the rest. For more seeds:
+//! `make test` runs the regression seeds and the first 40 seeds, `make test-faults` a few hundred more, and
+//! `make test-full` the 1,000. For more seeds:
 //!
 //! ```sh
 //! JEPSEN_SEEDS=10000 scripts/cargo test --workspace --test judge sim::every_seed -- --ignored
@@ -26,7 +27,7 @@ fn regression_seeds_and_a_small_seed_range_satisfy_all_invariants() {
 }
 
 #[test]
-#[ignore = "make test-faults: runs 1,000 seeds"]
+#[ignore = "make test-full: runs 1,000 seeds"]
 fn every_seed_satisfies_all_invariants() {
     let seeds = std::env::var("JEPSEN_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     check_seeds(seeds.unwrap_or(SEEDS));

@@ -246,7 +246,7 @@ fn every_point_reported_as_restorable_restores_the_expected_state() {
 }
 
 #[test]
-#[ignore = "make test-faults: takes 2 minutes"]
+#[ignore = "make test-full: runs 1,000 seeds"]
 fn every_point_reported_as_restorable_restores_the_expected_state_for_1000_seeds() {
     run_seeds(0..1_000, run_seed);
 }
