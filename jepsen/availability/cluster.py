@@ -47,6 +47,10 @@ class Machine(Host):
     def is_ready(self, query: str = "") -> bool:
         return self.request(f"/readyz{query}", timeout=1)[0] == 200
 
+    def is_leader(self) -> bool:
+        status = self.call("maintenance/status")
+        return bool(status.get("leader") == status["header"]["member_id"])
+
     def member_id(self) -> int:
         return int(self.call("maintenance/status")["header"]["member_id"])
 
@@ -108,11 +112,8 @@ class Cluster:
             wait_for(f"{machine.name} to be ready", machine.is_ready)
 
     def leader(self) -> Machine:
-        for machine in self.processes:
-            status = machine.call("maintenance/status")
-            if status.get("leader") == status["header"]["member_id"]:
-                return machine
-        raise Failure("no member is the leader")
+        """Waits for a leader. The members are asked in turn, so one round can miss a leader that is being moved."""
+        return wait_for("a leader", lambda: next(filter(Machine.is_leader, self.processes), None))
 
     def move_leader(self, target: Machine) -> bool:
         """Requests a transfer unless `target` is the leader, and returns whether it is the leader afterwards."""

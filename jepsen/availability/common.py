@@ -5,6 +5,9 @@ import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
+
+T = TypeVar("T")
 
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or Path.home() / ".cache/dipper-target").resolve()
@@ -30,13 +33,13 @@ def require(condition: object, problem: str) -> None:
         raise Failure(problem)
 
 
-def wait_for(what: str, condition: Callable[[], object], seconds: float = 40) -> None:
-    """Polls `condition` until it is true. An exception counts as false, and is reported after the timeout."""
+def wait_for(what: str, condition: Callable[[], T | None], seconds: float = 40) -> T:
+    """Returns the first true result of `condition`. An exception counts as false, and is reported after the timeout."""
     deadline = time.monotonic() + seconds
     while True:
         try:
-            if condition():
-                return
+            if result := condition():
+                return result
             reason = ""
         except (Failure, OSError) as error:
             reason = f": {error}"

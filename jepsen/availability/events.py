@@ -195,7 +195,7 @@ def zone_link_cut(scene: Scene) -> None:
 def leader_kill(scene: Scene) -> None:
     scene.cluster.stop(scene.victim, how=signal.SIGKILL)
     time.sleep(DOWN_SECONDS)
-    wait_for("a new leader", scene.cluster.leader)
+    scene.cluster.leader()
     scene.cluster.start(scene.victim)
     scene.await_healthy()
 

@@ -44,13 +44,13 @@ def run_trial(
 
         for machine, process in cluster.processes.items():
             require(process.poll() is None, f"{machine.name} exited with code {process.returncode}")
-        wait_for("a leader", cluster.leader)
+        leader = cluster.leader()
         cells = []
         for load in loads:
             require_running(load)
             cell = judge.Cell(store, name, load.host.topology, load.host.client)
             cell.has_recovered = load.read().has_progressed(finished)
-            judge.fill(cell, load, cluster.leader(), start, end)
+            judge.fill(cell, load, leader, start, end)
             cells.append(cell)
         return cells
 
