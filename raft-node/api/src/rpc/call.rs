@@ -241,7 +241,14 @@ impl<M: Member> Context<M> {
 
     /// Runs the learner, API version, leader and permission checks, and returns the caller's principal.
     fn admit(&self, rpc: Rpc, metadata: &MetadataMap, caller: &Caller) -> Result<Principal, Error> {
-        if self.member.is_learner() && !rpc.is_for_learners() {
+        // `dipperctl recover` must log in to a learner, or to a member that has applied its removal, if that has the
+        // newest data. A learner that has no users yet must not claim that authentication is disabled.
+        let is_recovery_login = || {
+            caller.accepts_status_token
+                && self.member.cluster_status().is_leaderless
+                && self.member.view().auth().is_enabled()
+        };
+        if self.member.is_learner() && !rpc.is_for_learners() && !is_recovery_login() {
             return Err(Error::NotSupportedForLearner);
         }
         if !client_api_version_is_valid(metadata) {

@@ -1,6 +1,6 @@
 //! Checks that every member has a leader and keeps up with it, and that elections are rare.
 
-use super::{Finding, advice, bad, ok, quoted_name};
+use super::{Finding, advice, bad, members::give_up, ok, quoted_name};
 use crate::{Cluster, Member, MemberReport};
 
 const CHECK: &str = "leader";
@@ -13,7 +13,7 @@ const REPORT_SKEW_MS_MAX: i64 = 100;
 pub fn leader(cluster: &Cluster) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (member, report) in cluster.reports().filter(|(member, _)| !cluster.is_outdated(member)) {
-        findings.extend(leaderless(member, report));
+        findings.extend(leaderless(cluster, member, report));
         findings.extend(lag(cluster, member, report));
     }
     findings.extend(elections(cluster));
@@ -27,7 +27,7 @@ pub fn leader(cluster: &Cluster) -> Vec<Finding> {
     findings
 }
 
-fn leaderless(member: &Member, report: &MemberReport) -> Option<Finding> {
+fn leaderless(cluster: &Cluster, member: &Member, report: &MemberReport) -> Option<Finding> {
     if report.status.leader != 0 {
         return None;
     }
@@ -38,10 +38,21 @@ fn leaderless(member: &Member, report: &MemberReport) -> Option<Finding> {
         return Some(advice(CHECK, text).step("Check again in a few seconds."));
     }
     let text = format!("{name} has no leader, so it cannot serve writes or linearizable reads");
-    Some(bad(CHECK, text).step(format!(
+    let finding = bad(CHECK, text).step(format!(
         "Check that a quorum is running, and that {} and the other members can reach all peer URLs.",
         quoted_name(member)
-    )))
+    ));
+    let last_resort = may_be_deadlocked(cluster).then(|| give_up(true, "If no member has a leader a minute later"));
+    Some(finding.steps(last_resort.into_iter().flatten()))
+}
+
+/// Returns whether a quorum runs without a leader, and no other check knows why. After an undetected rollback, the only
+/// member with the newest log may be one that has applied its own removal, and so cannot be elected.
+fn may_be_deadlocked(cluster: &Cluster) -> bool {
+    let is_explained =
+        cluster.running_voters() < cluster.quorum() || cluster.reports().any(|(_, report)| report.is_fenced());
+    // Unlike etcd's `--force-new-cluster`, `dipperctl recover` refuses to split a quorum that can still elect a leader.
+    cluster.can_recover() && !cluster.has_leader() && !is_explained
 }
 
 fn lag(cluster: &Cluster, member: &Member, report: &MemberReport) -> Option<Finding> {

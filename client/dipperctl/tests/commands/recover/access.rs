@@ -1,14 +1,17 @@
 //! How a recovery reaches its members: credentials without a quorum, TLS, and load balancers.
 
+use std::time::Duration;
+
 use dipper_client::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
-use testkit::{ca::Authority, ports::Port, rpc::block_on};
+use proto::recovery::RecoverRequest;
+use testkit::{ca::Authority, files, ports::Port, rpc::block_on};
 use tokio::{
     net::{TcpListener, TcpStream},
     task::JoinSet,
 };
 
 use super::harness::{PASSWORD, RAISE, Site};
-use crate::members::{DIPPERCTL, dipperctl, refusal, run};
+use crate::members::{DIPPERCTL, dipperctl, refusal, run, wait_for};
 
 #[test]
 fn member_without_a_quorum_shows_its_status_but_no_keys_to_a_new_login() {
@@ -44,6 +47,30 @@ fn member_without_a_quorum_shows_its_status_but_no_keys_to_a_new_login() {
         assert!(text.contains(reason), "{login}: {text}");
     }
     assert_eq!(site.times_forced(0), 0);
+}
+
+#[test]
+fn learner_accepts_a_login_only_without_a_leader_and_can_be_recovered() {
+    let mut site = Site::new(2, &[]).start();
+    let learner = site.cluster.add_newcomer(true);
+    site.cluster.restart(learner);
+    site.enable_auth();
+    site.fill(0, "before");
+    let (revision, state) = site.state(0);
+    wait_for("the learner to catch up", || {
+        let (_, page) = site.cluster.http(learner, "/metrics").unwrap_or_default();
+        files::metric(&page, "etcd_debugging_mvcc_current_revision") == Some(revision as f64)
+    });
+    let client = site.client(learner).with_deadline(Duration::from_secs(2));
+    let refused = block_on(client.recover(&RecoverRequest::default())).unwrap_err();
+    assert!(refused.to_string().contains("not supported for learner"), "{refused}");
+    site.lose(&[0, 1], &[learner]);
+
+    let read = block_on(site.client(learner).get("key/1").serializable().into_future());
+    assert_eq!(read.unwrap_err().row(), Some(&proto::Error::InvalidAuthToken));
+    let text = site.run(learner, "recover --yes");
+    assert!(text.contains("Recovered: m2"), "{text}");
+    assert_eq!(site.state(learner), (revision + RAISE, state));
 }
 
 #[test]

@@ -47,6 +47,13 @@ impl Site {
         self
     }
 
+    /// Enables authentication on a running cluster.
+    pub fn enable_auth(&mut self) {
+        self.run(0, &format!("user add root:{PASSWORD}"));
+        self.run(0, "auth enable");
+        self.has_auth = true;
+    }
+
     pub fn start(mut self) -> Self {
         self.cluster.start_all_and_probe("/readyz");
         self

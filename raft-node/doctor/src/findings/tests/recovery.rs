@@ -123,6 +123,17 @@ fn lost_quorum_gets_the_recovery_that_the_members_support() {
 }
 
 #[test]
+fn running_quorum_that_elects_no_leader_gets_a_recovery_as_the_last_resort() {
+    let leaderless = "dipper_diverged_copies 0\netcd_server_has_leader 0\n";
+    let script = |cluster: &Cluster| find(cluster, "m1 has no leader").1;
+    let mut cluster = without_leader(&[Some(leaderless); 2]);
+    assert!(script(&cluster).starts_with("# Check that a quorum") && script(&cluster).ends_with(RECOVER));
+    report_of(&mut cluster, 1).status.leader = 2;
+    assert_eq!(script(&cluster).lines().count(), 1);
+    assert_eq!(script(&without_leader(&[Some(ETCD); 2])).lines().count(), 1);
+}
+
+#[test]
 fn fenced_members_name_what_they_wait_for() {
     let one_down = without_leader(&[Some(CURRENT), Some(FENCED), None]);
     assert!(find(&one_down, "It waits for m3").1.starts_with("# Start m3"));
