@@ -244,6 +244,8 @@ enum StreamEnd {
     Unsupported,
     /// The stream could not be opened.
     OpenFailed(String),
+    /// The member rejected the credentials, as any other member would.
+    Rejected(Status),
     Broken(String),
     /// The stream closed cleanly after responding to every operation.
     Done,
@@ -253,6 +255,7 @@ impl StreamEnd {
     fn unsent_error(&self) -> OperationError {
         let cause = match self {
             Self::Unsupported => return OperationError::Unsupported,
+            Self::Rejected(status) => return OperationError::Status(status.clone()),
             Self::OpenFailed(cause) | Self::Broken(cause) => cause.clone(),
             Self::Done => "the member is stopping".to_owned(),
         };
@@ -261,7 +264,7 @@ impl StreamEnd {
 
     fn sent_error(&self) -> OperationError {
         match self {
-            Self::Unsupported | Self::OpenFailed(_) => self.unsent_error(),
+            Self::Unsupported | Self::OpenFailed(_) | Self::Rejected(_) => self.unsent_error(),
             Self::Broken(cause) => {
                 let lost = std::io::Error::new(std::io::ErrorKind::ConnectionReset, cause.clone());
                 let mut status = Status::unavailable("the operation stream failed");
@@ -297,6 +300,9 @@ async fn serve(shared: &Shared, wire: Wire) -> StreamEnd {
     let responses = match client.stream(ReceiverStream::new(messages)).await {
         Ok(responses) => responses.into_inner(),
         Err(status) if status.code() == Code::Unimplemented => return StreamEnd::Unsupported,
+        Err(status) if matches!(status.code(), Code::InvalidArgument | Code::Unauthenticated) => {
+            return StreamEnd::Rejected(status);
+        }
         // Nothing was sent, so all pending operations are still queued.
         Err(status) => return StreamEnd::OpenFailed(with_sources(&status)),
     };

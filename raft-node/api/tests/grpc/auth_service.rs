@@ -847,6 +847,12 @@ async fn client_logs_in_automatically_and_renews_invalid_tokens() {
 
         let refused = |error: dipper_client::Error| error.row().cloned().unwrap();
         let wrong = builder().user("app", "App").lazy().unwrap();
+        // The member's own status ends the call. A retried one would lose its code.
+        let error = wrong.put("k", "5").await.unwrap_err();
+        let dipper_client::Error::Server { code, .. } = error else {
+            panic!("{error:?}");
+        };
+        assert_eq!(code, dipper_client::Code::InvalidArgument);
         assert_eq!(refused(wrong.put("k", "5").await.unwrap_err()), Error::AuthFailed);
         assert_eq!(refused(wrong.get("k").await.unwrap_err()), Error::AuthFailed);
         assert_eq!(refused(wrong.watch("k").await.unwrap_err()), Error::AuthFailed);
