@@ -110,14 +110,18 @@ impl Raft {
         self.become_follower_in(self.term());
     }
 
-    /// Advances the election timer of a member that is not leader. After `timeout_ticks`, a voter campaigns and a
-    /// learner forgets its leader.
-    pub fn tick_election_timer(&mut self, timeout_ticks: usize) {
+    /// Advances the election timer of a member that is not leader. After `timeout_ticks`, a voter that
+    /// `may_campaign` does so, and any other member forgets its leader. While it names a dead leader, a member would
+    /// ignore vote requests and pass for healthy.
+    pub fn tick_election_timer(&mut self, timeout_ticks: usize, may_campaign: bool) {
         self.raw.raft.set_randomized_election_timeout(timeout_ticks);
-        self.raw.tick();
-        // raft-rs lets a learner name a dead leader forever, so it would pass for healthy in a cluster that is down.
-        if !self.raw.raft.promotable() && self.raw.raft.pass_election_timeout() && self.leader().is_some() {
-            self.become_follower();
+        if may_campaign && self.raw.raft.promotable() {
+            self.raw.tick();
+        } else {
+            self.raw.raft.election_elapsed += 1;
+            if self.raw.raft.pass_election_timeout() && self.leader().is_some() {
+                self.become_follower();
+            }
         }
         self.track_terms();
     }

@@ -122,9 +122,9 @@ impl Candidacy {
     }
 
     /// Advances the election timer by one tick, unless this member is yielding to a rival.
-    pub fn tick(&self, raft: &mut Raft, order: &CampaignOrder, timing: &AdaptiveTiming, now: Time) {
+    pub fn tick(&self, raft: &mut Raft, may_campaign: bool, order: &CampaignOrder, timing: &AdaptiveTiming, now: Time) {
         if !self.is_yielding(raft, now) {
-            raft.tick_election_timer(self.timeout_ticks(raft, order, timing));
+            raft.tick_election_timer(self.timeout_ticks(raft, order, timing), may_campaign);
         }
     }
 

@@ -52,9 +52,11 @@ impl<W> Replica<W> {
             if self.leader_timers.tick(&mut self.raft, self.timing.current()) {
                 self.resign(Departure::NoMajority);
             }
-        } else if self.may_campaign() {
+        } else {
+            let may_campaign = self.may_campaign();
             let order = CampaignOrder::new(&self.raft, self.members.table(), self.known_leader.last_elected());
-            self.candidacy.tick(&mut self.raft, &order, &self.timing, self.now);
+            self.candidacy
+                .tick(&mut self.raft, may_campaign, &order, &self.timing, self.now);
         }
         if self.raft.leads() && self.contacts.has_lost_quorum(&self.raft, &self.timing, self.now) {
             self.resign(Departure::NoMajority);

@@ -108,7 +108,7 @@ impl<W> Replica<W> {
     /// Sends the announcements that are due, and starts a unanimous election if one is needed.
     pub(super) fn tick_recovery(&mut self) {
         let (timeout, now) = (self.timing.current().election, self.now);
-        self.rollback.tick(&mut self.raft, timeout, now);
+        self.rollback.lift_if_caught_up(&self.raft);
         if self.snapshots.is_installing() || self.history.is_diverged() {
             return;
         }

@@ -90,8 +90,6 @@ struct Fence {
     witnesses: BTreeMap<MemberId, Time>,
     /// The response of the unanimously elected leader that this member is catching up with.
     follows: Option<Recovered>,
-    /// When that leader's last message arrived.
-    heard_at: Time,
 }
 
 #[derive(Clone, Copy)]
@@ -209,12 +207,11 @@ impl Rollback {
             return false;
         }
         self.lift_if_caught_up(raft);
-        if let Some(fence) = &mut self.fence {
-            if !is_from_leader(message) || fence.follows.is_none_or(|leader| leader.term != message.term) {
-                self.request_recovery(message, outbox);
-                return false;
-            }
-            fence.heard_at = now;
+        if let Some(fence) = &self.fence
+            && (!is_from_leader(message) || fence.follows.is_none_or(|leader| leader.term != message.term))
+        {
+            self.request_recovery(message, outbox);
+            return false;
         }
         if is_heartbeat && raft.committed() < self.barrier {
             // A delayed heartbeat may rely on the old match index, and this log may hold other entries there. Appends
@@ -245,7 +242,6 @@ impl Rollback {
                 evidence,
                 witnesses: BTreeMap::new(),
                 follows: None,
-                heard_at: Time::ZERO,
             }
         });
         fence.evidence = higher(fence.evidence, evidence);
@@ -275,7 +271,7 @@ impl Rollback {
 
     /// Lifts the fence once the log reaches the term of a unanimously elected leader. It then has everything that any
     /// voter had.
-    fn lift_if_caught_up(&mut self, raft: &Raft) {
+    pub fn lift_if_caught_up(&mut self, raft: &Raft) {
         let leader = self.fence.as_ref().and_then(|fence| fence.follows);
         if let Some(leader) = leader.filter(|leader| raft.last_term() >= leader.term) {
             self.lift(leader.term, leader.barrier);
@@ -291,15 +287,6 @@ impl Rollback {
         };
         self.excused = higher(reached, fence.evidence);
         self.barrier = barrier;
-    }
-
-    /// Makes a fenced member forget a leader that has been silent for `timeout`, because its election timer is stopped.
-    pub fn tick(&mut self, raft: &mut Raft, timeout: Time, now: Time) {
-        self.lift_if_caught_up(raft);
-        let is_silent = |fence: &Fence| now.saturating_sub(fence.heard_at) >= timeout;
-        if raft.leader().is_some() && self.fence.as_ref().is_some_and(is_silent) {
-            raft.become_follower();
-        }
     }
 
     /// Returns this member's state for its peers, while it has no leader. It names itself in place of a witness that

@@ -202,6 +202,30 @@ fn messages_from_removed_member_are_ignored() {
 }
 
 #[test]
+fn removed_member_votes_for_a_leader_that_lost_power_and_forgot_the_removal() {
+    let mut trio = Trio::led();
+    trio.propose(1, change(Change::Remove(3)), 1);
+    go_on(&mut trio, 10);
+    trio.propose(1, change(Change::Remove(2)), 2);
+    // The entry is durable on both members, but the leader neither stores its commit nor applies it.
+    (trio.peer(1).hangs, trio.peer(1).apply_stalls) = (true, true);
+    go_on(&mut trio, 5);
+    assert!(trio.status(2).is_removed);
+    let empty = Store::open(MemoryEngine::new(), StoreOptions::default());
+    let mut old = std::mem::replace(trio.peer(1), Peer::new(1, MemoryLog::new(), empty));
+    old.log.crash(0);
+    *trio.peer(1) = Peer::new(1, old.log, old.store);
+    assert_eq!(ids(&mut trio, 1), [1, 2]);
+    for _ in 0..100 {
+        for id in [1, 2] {
+            trio.tick(id);
+            trio.settle_if(|sent| sent.to != 3);
+        }
+    }
+    assert_eq!((trio.status(1).role, ids(&mut trio, 1)), (Role::Leader, vec![1]));
+}
+
+#[test]
 fn joining_member_rejects_entries_and_requests_snapshot() {
     let config = ReplicaConfig {
         id: MemberId(NEWCOMER),
