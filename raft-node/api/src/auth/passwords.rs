@@ -7,7 +7,7 @@
 //! ```
 //! Guesses at one user's password wait in that user's queue and delay no other login. The threads run at normal
 //! priority, because the lowest priority starves when all cores are busy. They [throttle
-//! themselves](host::priority::Pace) instead.
+//! themselves](Throttle) instead.
 
 use std::{
     collections::HashMap,

@@ -228,6 +228,17 @@ impl<M: Member> Context<M> {
         }
     }
 
+    /// Like [`Self::principal`], but also accepts the token of a login without a quorum if `rpc` does.
+    fn principal_of_call(&self, rpc: Rpc, metadata: &MetadataMap) -> Result<Principal, Error> {
+        let token = token_of(metadata);
+        match (self.principal(token), token) {
+            (Err(_), Some(token)) if rpc.accepts_status_token() => {
+                self.member.tokens().status_principal(self.member.view().auth(), token)
+            }
+            (principal, _) => principal,
+        }
+    }
+
     /// Records the usage of messages received on a stream.
     pub fn count_stream_messages(&self, user: &[u8], method: &str, key: &[u8], asked: Asked) {
         self.counters.usage().count(&usage::Request {
@@ -264,13 +275,7 @@ impl<M: Member> Context<M> {
         if rpc.access() == Access::Anyone || !view.auth().is_enabled() {
             return Ok(Principal::default());
         }
-        let token = token_of(metadata);
-        let principal = match (self.principal(token), token) {
-            (Err(_), Some(token)) if rpc.accepts_status_token() => {
-                self.member.tokens().status_principal(view.auth(), token)
-            }
-            (principal, _) => principal,
-        }?;
+        let principal = self.principal_of_call(rpc, metadata)?;
         match rpc.access() {
             Access::Root => view.auth().may_administer(&principal),
             _ => view.auth().check_credentials(&principal),
@@ -395,7 +400,7 @@ impl<M: Member> Call<'_, M> {
         let mut user = self.claimed_user();
         if user.is_empty() {
             // A denied call has no principal, although its credentials may be valid.
-            user = self.context.principal(token_of(metadata)).unwrap_or_default().name;
+            user = self.context.principal_of_call(rpc, metadata).unwrap_or_default().name;
         }
         let (requester, message) = (self.context.requester(user)?, message.clone());
         Some(Box::new(PendingLine {

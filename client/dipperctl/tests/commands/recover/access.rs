@@ -1,6 +1,6 @@
 //! How a recovery reaches its members: credentials without a quorum, TLS, and load balancers.
 
-use std::time::Duration;
+use std::{fs, time::Duration};
 
 use dipper_client::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
 use proto::recovery::RecoverRequest;
@@ -15,7 +15,10 @@ use crate::members::{DIPPERCTL, dipperctl, refusal, run, wait_for};
 
 #[test]
 fn member_without_a_quorum_shows_its_status_but_no_keys_to_a_new_login() {
-    let mut site = Site::new(2, &[]).with_auth().start();
+    let mut site = Site::new(2, &[]).with_auth();
+    let audit_log = site.cluster.directory().join("audit.log");
+    site.add_flag(0, &format!("--audit-log={}", audit_log.display()));
+    let mut site = site.start();
     site.run(0, "put key value");
     site.run(0, "user add app:secret");
     let url = site.cluster.client_url(0).to_owned();
@@ -47,6 +50,11 @@ fn member_without_a_quorum_shows_its_status_but_no_keys_to_a_new_login() {
         assert!(text.contains(reason), "{login}: {text}");
     }
     assert_eq!(site.times_forced(0), 0);
+    wait_for("the audit log to name the user who was denied", || {
+        let fields = [r#""operation":"Recover""#, r#""user":"app""#, r#""result":"denied""#];
+        let text = fs::read_to_string(&audit_log).unwrap();
+        text.lines().any(|line| fields.iter().all(|field| line.contains(field)))
+    });
 }
 
 #[test]
