@@ -137,16 +137,30 @@ fn cluster_with_one_stopped() -> (Cluster, usize, i64) {
     let leader = cluster.await_leader(Duration::from_secs(20));
     let old = fill(&Rpc::connect(cluster.client_url(leader)));
     let stopped = (leader + 1) % 3;
-    // A restart flushes the replayed WAL to SSTs. Later writes go to the WAL again.
     assert!(cluster.stop(stopped, STOPS_WITHIN).success());
-    cluster.restart_ready(stopped);
-    let rpc = Rpc::connect(cluster.client_url(stopped));
-    for i in 0..50 {
-        rpc.put(format!("late-{i}").as_bytes(), b"in the write-ahead log")
-            .expect("a write");
-    }
-    assert!(cluster.stop(stopped, STOPS_WITHIN).success());
+    write_to_wal(&mut cluster, stopped);
     (cluster, stopped, old)
+}
+
+/// Runs the stopped member `i` for some writes, and returns the live bytes in the WAL of its Raft log. The start flushes
+/// the earlier WAL to SSTs.
+fn write_to_wal(cluster: &mut Cluster, i: usize) -> u64 {
+    // A member switches to its preallocated WAL about a second after the start. If that follows the writes, none is left.
+    for _ in 0..5 {
+        cluster.restart_ready(i);
+        let rpc = Rpc::connect(cluster.client_url(i));
+        for key in 0..50 {
+            rpc.put(format!("late-{key}").as_bytes(), b"in the write-ahead log")
+                .expect("a write");
+        }
+        assert!(cluster.stop(i, STOPS_WITHIN).success());
+        let last = wal::last(&cluster.member(i).data_dir.join("raft")).unwrap();
+        let length = wal::tail(&last.expect("a WAL")).unwrap().end;
+        if length > 0 {
+            return length;
+        }
+    }
+    panic!("the writes never stayed in the WAL");
 }
 
 /// Returns the number of live bytes in `file`, which is relative to `base`. Returns 0 for an obsolete WAL file that
@@ -261,17 +275,11 @@ fn member_with_corrupt_file_reports_it_or_serves_correct_data() {
     }
     let mut table: BTreeMap<String, [usize; 3]> = BTreeMap::new();
     for kind in largest.keys().cloned().collect::<Vec<_>>() {
-        let length = largest[&kind].0;
+        let mut length = largest[&kind].0;
         if kind == "raft/write-ahead log" {
             // Earlier starts flushed the WAL to SSTs, so write to it again.
             replace_tree(&base, &root);
-            assert!(matches!(start(cluster.member_mut(victim)), Started::Serves));
-            let rpc = Rpc::connect(cluster.client_url(victim));
-            for i in 0..50 {
-                rpc.put(format!("log-{i}").as_bytes(), b"in the write-ahead log")
-                    .expect("a write");
-            }
-            assert!(cluster.stop(victim, STOPS_WITHIN).success());
+            length = write_to_wal(&mut cluster, victim);
             replace_tree(&root, &base);
         }
         for fault in faults(&kind, length) {
