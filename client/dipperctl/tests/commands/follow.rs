@@ -29,14 +29,19 @@ impl Following {
         Self(Command::new(DIPPERCTL).arg("follow").args(args).spawn().unwrap())
     }
 
-    /// Waits until the destination reaches the source's current revision, and returns that revision.
+    /// Waits until the destination reaches the source's current revision, and returns that revision. Panics if the
+    /// destination stops advancing.
     pub async fn wait_for_catch_up(&mut self, source: &Client, destination: &Client) -> i64 {
         let wanted = revision(source).await;
-        wait_for_async("the destination to catch up", async || {
-            assert_eq!(self.0.try_wait().unwrap(), None, "dipperctl follow exited");
-            revision(destination).await >= wanted
-        })
-        .await;
+        let mut reached = 0;
+        while reached < wanted {
+            wait_for_async("the destination to advance", async || {
+                assert_eq!(self.0.try_wait().unwrap(), None, "dipperctl follow exited");
+                let before = std::mem::replace(&mut reached, revision(destination).await);
+                reached > before
+            })
+            .await;
+        }
         wanted
     }
 }
@@ -48,7 +53,7 @@ impl Drop for Following {
     }
 }
 
-async fn revision(client: &Client) -> i64 {
+pub async fn revision(client: &Client) -> i64 {
     client.get("any").await.unwrap().header.unwrap().revision
 }
 

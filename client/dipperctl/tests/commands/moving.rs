@@ -24,12 +24,15 @@ use tokio::{
 };
 
 use super::{
-    follow::{Following, follower_of, write_large_revisions},
+    follow::{Following, follower_of, revision, write_large_revisions},
     members::{Members, dipperctl, refusal, wait_for_async},
 };
 
 /// Puts per second for each writer.
 const WRITER_RATE: u32 = 10;
+
+/// Number of revisions that `follow` may leave for `move` to copy.
+const LAG_MAX: i64 = 20_000;
 
 /// Size of a source above which its state does not fit in one response, so that only its keys are compared.
 const DUMP_BYTES_MAX: i64 = 200 << 20;
@@ -125,7 +128,15 @@ async fn move_under_load(rate: u32, source: &Members, restored: impl FnOnce(&str
 
     let mut following = Following::start(&["--endpoints", &from, &to]);
     write_large_revisions(&client).await;
-    following.wait_for_catch_up(&client, &destination_client).await;
+    // etcd sends a long backlog slowly (see docs/move.md), and the writers add to it meanwhile.
+    for round in 1.. {
+        let reached = following.wait_for_catch_up(&client, &destination_client).await;
+        let lag = revision(&client).await - reached;
+        if lag <= LAG_MAX {
+            break;
+        }
+        assert!(round < 10, "the destination is still {lag} revisions behind");
+    }
     drop(following);
     // Change leases while `follow` is stopped. Grant and revoke a lease that has a key, revoke an older lease that has
     // no keys, and grant a new lease.
