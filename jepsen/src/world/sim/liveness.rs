@@ -49,7 +49,7 @@ impl World {
         // Apply entries quickly until there is a leader, so that the time limit for the election does not depend on how
         // many unapplied entries the faults left behind.
         let healthy_apply = std::mem::replace(&mut self.swarm.healthy_apply, MS / 20);
-        let leader_within = self.swarm.stretched(2 * S) + 20 * self.swarm.latency;
+        let leader_within = self.leader_within();
         self.run_until(healed + leader_within);
         self.check_leader(leader_within);
         self.await_serving();
@@ -82,6 +82,14 @@ impl World {
         }
         self.run_until(self.now + self.scaled_timeout(2 * S));
         self.check_end();
+    }
+
+    /// Returns the time that a healed cluster may take to elect a leader.
+    fn leader_within(&self) -> Time {
+        // Only runs with zones simulate the pings. Without a measured round trip, campaigns start a tenth of the
+        // election timeout apart. A longer latency can split the vote 3 times, until that step has doubled twice.
+        let may_split = self.swarm.topology.is_none() && self.swarm.latency > self.swarm.election / 10;
+        self.swarm.stretched(if may_split { 3 * S } else { 2 * S }) + 20 * self.swarm.latency
     }
 
     /// Sends probe requests to every member that is not permanently down. The `requests` closure builds the requests
