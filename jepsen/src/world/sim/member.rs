@@ -180,6 +180,11 @@ impl World {
         node.incarnation += 1;
         node.paused_until = now;
         node.process = Some(Process::new(replica, store, node.durable.entries.clone(), now));
+        if self.auto.is_none() {
+            // The startup may have applied a removal. With automatic membership, the polls find that out.
+            let table = Arc::clone(&self.process(index).table);
+            self.members_adopted(index, &table);
+        }
         self.for_node(index, US, Event::Turn(index));
         self.for_node(index, 100 * MS, Event::Mark(index));
         if self.swarm.topology.is_some() {
