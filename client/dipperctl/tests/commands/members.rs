@@ -17,6 +17,9 @@ use testkit::{
 
 pub const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
 
+/// Ends a command that hangs.
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(4);
+
 /// Polls `is_done` until it returns true. Panics after 3 minutes.
 pub fn wait_for(what: &str, mut is_done: impl FnMut() -> bool) {
     let began = Instant::now();
@@ -40,17 +43,22 @@ fn next_pause(what: &str, began: Instant) -> Duration {
 
 /// Runs `dipperctl`, asserts that it succeeds, and returns its stdout followed by its stderr.
 pub fn dipperctl(args: &[&str]) -> String {
-    output_of(args, true)
+    dipperctl_within(COMMAND_TIMEOUT, args)
+}
+
+/// Like [`dipperctl`], with another time limit.
+pub fn dipperctl_within(limit: Duration, args: &[&str]) -> String {
+    output_of(args, true, limit)
 }
 
 /// Like [`dipperctl`], but asserts that the command fails.
 pub fn refusal(args: &[&str]) -> String {
-    output_of(args, false)
+    output_of(args, false, COMMAND_TIMEOUT)
 }
 
-fn output_of(args: &[&str], succeeds: bool) -> String {
+fn output_of(args: &[&str], succeeds: bool, limit: Duration) -> String {
     let output = Command::new("timeout")
-        .args(["--kill-after=5", "240", DIPPERCTL])
+        .args(["--kill-after=5", &limit.as_secs().to_string(), DIPPERCTL])
         .args(args)
         .output()
         .unwrap();

@@ -25,7 +25,7 @@ use tokio::{
 
 use super::{
     follow::{Following, follower_of, revision, write_large_revisions},
-    members::{Members, dipperctl, refusal, wait_for_async},
+    members::{Members, dipperctl, dipperctl_within, refusal, wait_for_async},
 };
 
 /// Puts per second for each writer.
@@ -146,7 +146,9 @@ async fn move_under_load(rate: u32, source: &Members, restored: impl FnOnce(&str
     client.lease_revoke(ended).await.unwrap();
     let unused = client.lease_grant(1234).await.unwrap().id;
 
-    let output = dipperctl(&["--endpoints", &from, "move", &to]);
+    // `move` compares every key while the writers add more.
+    let limit = Duration::from_mins(if is_small { 4 } else { 20 });
+    let output = dipperctl_within(limit, &["--endpoints", &from, "move", &to]);
     println!("{output}");
     let (_, rest) = output.split_once("moved at revision ").unwrap();
     let moved_at = rest.split(';').next().unwrap().parse().unwrap();
