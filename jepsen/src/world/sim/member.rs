@@ -175,11 +175,10 @@ impl World {
         replica.restore_watermarks(self.nodes[index].disk.watermarks.clone());
         self.nodes[index].auto.voters = voters(store.membership());
         self.check_member_table(index, &store);
-        let now = self.now;
         let node = &mut self.nodes[index];
         node.incarnation += 1;
-        node.paused_until = now;
-        node.process = Some(Process::new(replica, store, node.durable.entries.clone(), now));
+        node.paused_until = self.now;
+        node.process = Some(Process::new(replica, store, node.durable.entries.clone(), self.now));
         if self.auto.is_none() {
             // The startup may have applied a removal. With automatic membership, the polls find that out.
             let table = Arc::clone(&self.process(index).table);
