@@ -44,6 +44,14 @@ fn go_on(trio: &mut Trio, ticks: usize) {
     }
 }
 
+/// Restarts member `id` with its state machine and the durable part of its log.
+fn crash_and_restart(trio: &mut Trio, id: u64) {
+    let empty = Store::open(MemoryEngine::new(), StoreOptions::default());
+    let mut old = std::mem::replace(trio.peer(id), Peer::new(id, MemoryLog::new(), empty));
+    old.log.crash(0);
+    *trio.peer(id) = Peer::new(id, old.log, old.store);
+}
+
 #[test]
 fn concurrent_membership_changes_are_proposed_one_at_a_time() {
     let mut trio = Trio::led();
@@ -211,10 +219,7 @@ fn removed_member_votes_for_a_leader_that_lost_power_and_forgot_the_removal() {
     (trio.peer(1).hangs, trio.peer(1).apply_stalls) = (true, true);
     go_on(&mut trio, 5);
     assert!(trio.status(2).is_removed);
-    let empty = Store::open(MemoryEngine::new(), StoreOptions::default());
-    let mut old = std::mem::replace(trio.peer(1), Peer::new(1, MemoryLog::new(), empty));
-    old.log.crash(0);
-    *trio.peer(1) = Peer::new(1, old.log, old.store);
+    crash_and_restart(&mut trio, 1);
     assert_eq!(ids(&mut trio, 1), [1, 2]);
     for _ in 0..100 {
         for id in [1, 2] {
@@ -364,10 +369,7 @@ fn restarted_member_does_not_campaign_before_it_has_applied_a_membership_change(
     trio.propose(1, put("x"), 1);
     trio.peer(2).apply_stalls = true;
     trio.settle_if(|sent| sent.from == 1);
-    let empty = Store::open(MemoryEngine::new(), StoreOptions::default());
-    let mut old = std::mem::replace(trio.peer(2), Peer::new(2, MemoryLog::new(), empty));
-    old.log.crash(0);
-    *trio.peer(2) = Peer::new(2, old.log, old.store);
+    crash_and_restart(&mut trio, 2);
     trio.peer(2).apply_stalls = true;
     trio.propose(1, add(true), 2);
     go_on(&mut trio, 20);
