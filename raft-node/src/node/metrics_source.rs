@@ -65,8 +65,11 @@ impl HealthSource for Source {
     }
 
     async fn read_linearizable(&self) -> Result<(), Error> {
-        if self.0.lifecycle.link() == Link::CatchingUp {
-            return Err(Error::Unavailable("dipper: this member is catching up with the leader"));
+        match self.0.lifecycle.link() {
+            Link::CatchingUp => return Err(Error::Unavailable("dipper: this member is catching up with the leader")),
+            // Until the first leader is known, a read would wait for its whole timeout.
+            Link::Starting if !self.status().has_leader() => return Err(Error::NoLeader),
+            _ => {}
         }
         let view = self
             .0

@@ -277,7 +277,13 @@ impl Cluster {
         })
     }
 
-    fn await_condition(&mut self, i: usize, deadline: Instant, is_ready: impl Fn(&Self) -> bool) -> Result<(), String> {
+    /// Waits until `is_ready` holds. Fails if member `i` exits, or at `deadline`.
+    pub fn await_condition(
+        &mut self,
+        i: usize,
+        deadline: Instant,
+        is_ready: impl Fn(&Self) -> bool,
+    ) -> Result<(), String> {
         loop {
             if let Some(exit) = self.members[i].exited() {
                 return Err(format!(

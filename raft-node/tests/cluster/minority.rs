@@ -92,6 +92,23 @@ fn leader_rejects_requests_after_peers_are_paused() {
     one_member_left(Fault::Stopped, Survivor::Leader, Timing::Checked);
 }
 
+#[test]
+fn member_restarted_without_quorum_reports_no_leader_to_readiness_probes() {
+    let mut cluster = Cluster::start(Kind::Dipper, 2, &[]);
+    cluster.kill(0);
+    cluster.kill(1);
+    cluster.restart(0);
+    let is_live = |cluster: &Cluster| matches!(cluster.http(0, "/livez"), Ok((200, _)));
+    let deadline = Instant::now() + Duration::from_secs(30);
+    cluster.await_condition(0, deadline, is_live).unwrap();
+    let (status, body) = cluster.http(0, "/readyz").unwrap();
+    assert_eq!(status, 503);
+    assert!(
+        body.contains(&format!("linearizable_read failed: {NO_LEADER}")),
+        "{body}"
+    );
+}
+
 fn one_member_left(fault: Fault, survivor: Survivor, timing: Timing) {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(Duration::from_secs(10));
