@@ -117,6 +117,13 @@ impl Login {
     }
 }
 
+/// Returns whether a login failed because a member without a quorum does not know the password. Another member may.
+pub(crate) fn is_unknown_password(status: &Status) -> bool {
+    status
+        .message()
+        .contains("as far as this member can tell without a quorum")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

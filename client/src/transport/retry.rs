@@ -30,6 +30,7 @@ use crate::{
         Transport,
         attempt::Attempt,
         leader::{self, knows_new_leader},
+        login::is_unknown_password,
         nearest,
         route::{Endpoint, Failure, Read, failure_of},
         silence,
@@ -58,17 +59,11 @@ where
     let checks_leader = read == Read::Serializable && endpoints > 1 && transport.options.writes == Writes::ToLeader;
     let mut in_flight = FuturesUnordered::new();
     let mut last_error = None;
-    let (mut attempts, mut failures) = (0, 0);
-    loop {
+    let (mut attempts, mut failures, mut is_last_round) = (0, 0, false);
+    while !(idle.is_empty() && in_flight.is_empty()) {
         let mut hedge_after = transport.options.hedge_after;
         if let Some(endpoint) = idle.pop_front() {
-            if transport.options.connect_timeout < hedge_after && !endpoint.wire.is_open() {
-                hedge_after = transport.options.connect_timeout;
-            }
-            hedge_after += match read {
-                Read::Linearizable => endpoint.health().read_latency(),
-                Read::Serializable | Read::Other => endpoint.health().round_trip(),
-            };
+            hedge_after = hedge_delay(transport, &endpoint, read);
             let attempt = Attempt {
                 deadline,
                 requires_leader: checks_leader && !endpoint.health().is_leaderless.load(Relaxed),
@@ -95,6 +90,12 @@ where
                     idle.push_back(endpoint);
                 }
                 Err(status) if classify_read(&status) == Disposition::Final => return Err(from_status(&status)),
+                Err(_) if is_last_round => {}
+                // Each attempt with a wrong password is a denial in the audit log, so no endpoint is retried after one.
+                Err(status) if is_unknown_password(&status) => {
+                    transport.route.failed(&endpoint, failure_of(&status));
+                    (last_error, is_last_round) = (Some(from_status(&status)), true);
+                }
                 Err(status) => {
                     transport.route.failed(&endpoint, failure_of(&status));
                     last_error = Some(from_status(&status));
@@ -106,11 +107,24 @@ where
                     }
                 }
             },
-            () = sleep_until(deadline) => return Err(transport.deadline_error(last_error)),
+            () = sleep_until(deadline) => break,
             () = sleep(hedge_after), if !idle.is_empty() => {
                 silence::check_if_silent(transport, &first, transport.route.term());
             }
         }
+    }
+    Err(transport.deadline_error(last_error))
+}
+
+/// Returns how long an attempt on `endpoint` may take before the next endpoint is tried too.
+fn hedge_delay(transport: &Transport, endpoint: &Endpoint, read: Read) -> Duration {
+    let mut delay = transport.options.hedge_after;
+    if !endpoint.wire.is_open() {
+        delay = delay.min(transport.options.connect_timeout);
+    }
+    match read {
+        Read::Linearizable => delay + endpoint.health().read_latency(),
+        Read::Serializable | Read::Other => delay + endpoint.health().round_trip(),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use dipper_client::{
-    Client, Error,
+    Client, Error, ServerError,
     etcdserverpb::{Member, MemberListRequest},
 };
 use futures_util::future::join_all;
@@ -43,7 +43,11 @@ pub async fn member_clients(global: &Global) -> Result<Vec<MemberClient>, Failur
             Error::Server { .. } => "cannot list the members",
             _ => "no member is reachable",
         };
-        let text = format!("{problem} at {}: {}", global.endpoints.join(", "), cause(error));
+        let advice = match error.row() {
+            Some(ServerError::NotSupportedForLearner) => ". Add a voting member to --endpoints",
+            _ => "",
+        };
+        let text = format!("{problem} at {}: {}{advice}", global.endpoints.join(", "), cause(error));
         Failure::new(Exit::Error, text)
     })?;
     let reachable = reachable_endpoints(global).await?;

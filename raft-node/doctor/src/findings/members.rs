@@ -95,8 +95,8 @@ pub fn without_members(endpoints: &[Endpoint]) -> Vec<Finding> {
     let mut findings = Vec::new();
     if !running.is_empty() {
         let text = "No quorum at these endpoints, so writes and logins fail. The other checks were skipped";
-        let finding =
-            bad(CHECK, text).step("With authentication, run doctor with a valid --user to see which members.");
+        let step = "To see which members, run doctor on a voter's endpoint. With authentication, add a valid --user.";
+        let finding = bad(CHECK, text).step(step);
         findings.push(restore_quorum(
             finding,
             running.iter().any(|(_, report)| report.can_recover()),

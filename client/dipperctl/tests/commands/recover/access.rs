@@ -55,6 +55,25 @@ fn member_without_a_quorum_shows_its_status_but_no_keys_to_a_new_login() {
         let text = fs::read_to_string(&audit_log).unwrap();
         text.lines().any(|line| fields.iter().all(|field| line.contains(field)))
     });
+    let rejected_logins = || {
+        fs::read_to_string(&audit_log)
+            .unwrap()
+            .matches("invalid user ID")
+            .count()
+    };
+    wait_for("the audit log to have the rejected login", || rejected_logins() > 0);
+    assert_eq!(rejected_logins(), 1);
+
+    let endpoints = format!("{url},{}", site.cluster.client_url(1));
+    let text = refusal(&[
+        "--endpoints",
+        &endpoints,
+        "--user=root:wrong",
+        "member",
+        "list",
+        "--consistency=s",
+    ]);
+    assert!(text.contains("invalid user ID or password"), "{text}");
 }
 
 #[test]
@@ -72,6 +91,9 @@ fn learner_accepts_a_login_only_without_a_leader_and_can_be_recovered() {
     let client = site.client(learner).with_deadline(Duration::from_secs(2));
     let refused = block_on(client.recover(&RecoverRequest::default())).unwrap_err();
     assert!(refused.to_string().contains("not supported for learner"), "{refused}");
+    let (url, login) = (site.cluster.client_url(learner), format!("--user=root:{PASSWORD}"));
+    let text = refusal(&["--endpoints", url, &login, "--command-timeout=2s", "doctor"]);
+    assert!(text.contains("Add a voting member to --endpoints"), "{text}");
     site.lose(&[0, 1], &[learner]);
 
     let read = block_on(site.client(learner).get("key/1").serializable().into_future());
