@@ -5,15 +5,23 @@ Kubernetes does. Prints each minute's resident memory of each member, and draws 
 the slow operations and what a bystander saw stay beside the picture.
 """
 
-import argparse, json, os, pathlib, shutil, subprocess, sys, time
+import argparse, json, os, pathlib, shutil, statistics, subprocess, sys, time
+from concurrent.futures import ThreadPoolExecutor
 
 from cluster import Cluster
 from drawing import chart
-from load import PUT, Bench
+from load import PUT, Bench, sound
 from stalls import SLOW_MS, Bystander, explain
 
 # What the last quarter may be above the second one: caches are full by then, a leak goes on.
 FLAT = 1.05
+# The loads that share the rate equally.
+LOADS = (
+    ["mix", "--clients", "100", "--conns", "10", "--reads", "50", *PUT],
+    ["put", "--clients", "300", "--conns", "3", "--stream", *PUT],
+    ["txn", "--clients", "300", "--conns", "5", "--val-size", "1024", "--key-space-size", "20000"],
+)
+CALIBRATION_SECONDS = 15
 
 
 def resident_mb(pid):
@@ -21,13 +29,38 @@ def resident_mb(pid):
     return int(fields[fields.index("VmRSS:") + 1]) / 1024
 
 
+def half_load(dipper: str, load: str) -> int:
+    """Returns the total rate at which each load runs half as fast as the slowest one does when none is throttled."""
+    cluster = Cluster(dipper, [])
+    try:
+        bench = Bench(load, "dipper", cluster, 0)
+        with ThreadPoolExecutor(len(LOADS)) as pool:
+            results = pool.map(lambda one: bench.ctl("bench", *one, "--seconds", str(CALIBRATION_SECONDS)), LOADS)
+            peaks = [sound(result)["ops_per_second"] for result in results]
+    finally:
+        cluster.stop()
+    print("unthrottled: " + ", ".join(f"{one[0]} {peak:,.0f}/s" for one, peak in zip(LOADS, peaks)), flush=True)
+    return int(min(peaks) / 2) * len(LOADS)
+
+
+def mean_resident_mb(pids: list[int], until: float) -> list[float]:
+    """Samples each process once per second, because a member's memory varies by about 10% between flushes."""
+    samples = [[resident_mb(pid) for pid in pids]]
+    while (left := until - time.monotonic()) > 0:
+        time.sleep(min(left, 1))
+        samples.append([resident_mb(pid) for pid in pids])
+    return [statistics.fmean(of_one) for of_one in zip(*samples)]
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name in ("dipper", "load", "svg"):
         parser.add_argument(f"--{name}", required=True)
     parser.add_argument("--minutes", type=int, default=60)
-    parser.add_argument("--rate", type=int, default=6000, help="operations a second")
+    parser.add_argument("--rate", type=int, help="requests per second; by default, half of what this machine sustains")
     options = parser.parse_args()
+    rate = options.rate or half_load(options.dipper, options.load)
+    print(f"{rate:,} requests/s", flush=True)
     cluster = Cluster(options.dipper, ["--warning-unary-request-duration", f"{SLOW_MS // 2}ms"])
     running, bystander, kept = [], Bystander(cluster.directory), pathlib.Path(options.svg).parent
     try:
@@ -39,10 +72,8 @@ def main():
             told = open(os.memfd_create("slow"), "w+")
             command = bench.command("bench", *arguments, *length)
             running.append((arguments[0], subprocess.Popen(command, text=True, stdout=subprocess.PIPE, stderr=told), told))
-        third = ["--rate", str(options.rate // 3), "--slow", f"{SLOW_MS}ms"]
-        begin("mix", "--clients", "100", "--conns", "10", "--reads", "50", *third, *PUT)
-        begin("put", "--clients", "300", "--conns", "3", "--stream", *third, *PUT)
-        begin("txn", "--clients", "300", "--conns", "5", *third, "--val-size", "1024", "--key-space-size", "20000")
+        for load in LOADS:
+            begin(*load, "--rate", str(rate // len(LOADS)), "--slow", f"{SLOW_MS}ms")
         begin("watch", "--watchers", "200", "--streams", "20", "--rate", "10")
         # They have their threads by then.
         time.sleep(1)
@@ -51,9 +82,8 @@ def main():
         began = time.monotonic()
         revision = 0
         for minute in range(options.minutes + 1):
-            time.sleep(max(0, began + 60 * minute - time.monotonic()))
-            for i, pid in enumerate(cluster.pids()):
-                curves[f"member {i}"].append((minute, resident_mb(pid)))
+            for points, mb in zip(curves.values(), mean_resident_mb(cluster.pids(), began + 60 * minute)):
+                points.append((minute, mb))
             print(f"minute {minute}: " + ", ".join(f"{points[-1][1]:,.0f}" for points in curves.values()) + " MB",
                   flush=True)
             if minute < options.minutes:

@@ -14,6 +14,8 @@ PHASES = {
     "apply_wait_ms": "a member applied earlier entries",
     "apply_ms": "a member applied the entry",
     "answer_ms": "a member answered",
+    "read_index_ms": "a member waited for a read index",
+    "read_ms": "a member read its state",
 }
 
 
@@ -94,12 +96,14 @@ def stalls(operations):
 
 
 def logged(text):
-    """(longest phase, begin, end) of the writes that members called slow."""
-    for line in (json.loads(line) for line in text.splitlines() if '"request took long"' in line and "queue_ms" in line):
+    """(longest phase, begin, end) of the requests that members called slow."""
+    for line in (json.loads(line) for line in text.splitlines() if '"request took long"' in line):
         end = 1000 * datetime.datetime.fromisoformat(line["ts"].replace("Z", "+00:00")).timestamp()
         # The wait for a majority begins with the member's own sync.
-        line["quorum_ms"] -= line["log_sync_ms"]
-        yield PHASES[max(PHASES, key=line.get)], end - line["took_ms"], end
+        if "queue_ms" in line:
+            line["quorum_ms"] -= line["log_sync_ms"]
+        if phases := [phase for phase in PHASES if phase in line]:
+            yield PHASES[max(phases, key=line.get)], end - line["took_ms"], end
 
 
 def cause(stall, *witnesses):
