@@ -1,20 +1,32 @@
 //! Retries for long-running commands that must survive a cluster outage.
 
-use std::{mem, time::Duration};
+use std::{
+    mem,
+    time::{Duration, Instant},
+};
 
 use dipper_client::{Client, Code, Error, ServerError};
 
 use crate::{failure::explain, output::print_note};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// A call that has used up a deadline of this length gets no longer one.
+const LONG_DEADLINE: Duration = Duration::from_mins(1);
 
 /// Retries `call` until it succeeds or fails with a non-transient error. `call` must be idempotent, because it is also
 /// retried after an unknown outcome.
+///
+/// An attempt that runs out of time doubles the deadline, because a large range or a slow link may always need longer.
 pub async fn retry<T>(client: &Client, mut call: impl AsyncFnMut(&Client) -> Result<T, Error>) -> Result<T, Error> {
-    let mut has_warned = false;
+    let (mut client, mut has_warned) = (client.clone(), false);
     loop {
-        match call(client).await {
+        let began = Instant::now();
+        match call(&client).await {
             Err(error) if is_transient(&error) => {
+                let ran_out = matches!(error, Error::Timeout { .. } | Error::Unavailable { .. });
+                if ran_out && began.elapsed() < LONG_DEADLINE {
+                    client = client.with_deadline(2 * began.elapsed());
+                }
                 if !mem::replace(&mut has_warned, true) {
                     let endpoints = client.endpoints().collect::<Vec<_>>().join(",");
                     print_note(&format!("{endpoints} is unavailable, retrying: {}", explain(&error)));

@@ -23,6 +23,7 @@ mod kubernetes;
 mod lock;
 mod members;
 mod mirror;
+mod move_comparison;
 mod move_limits;
 mod move_recovery;
 mod moving;

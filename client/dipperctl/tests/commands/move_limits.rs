@@ -29,7 +29,7 @@ impl Single {
         Self::of(Cluster::start(kind, 1, &[]))
     }
 
-    fn of(cluster: Cluster) -> Self {
+    pub fn of(cluster: Cluster) -> Self {
         let url = cluster.endpoints();
         let client = Client::builder().endpoints([&url]).lazy().unwrap();
         let client = client.with_deadline(Duration::from_mins(1));
@@ -71,12 +71,12 @@ impl Single {
         State::of(&destination.url).assert_copies(&State::of(&self.url));
     }
 
-    fn move_to(&self, destination: &Self) {
+    pub fn move_to(&self, destination: &Self) {
         dipperctl(&["--endpoints", &self.url, "move", "--max-pause=1m", &destination.url]);
         self.assert_moved_to(destination);
     }
 
-    fn refused_move_to(&self, destination: &Self) -> String {
+    pub fn refused_move_to(&self, destination: &Self) -> String {
         refusal(&["--endpoints", &self.url, "move", &destination.url])
     }
 }

@@ -37,6 +37,9 @@ const LAG_MAX: i64 = 20_000;
 /// Size of a source above which its state does not fit in one response, so that only its keys are compared.
 const DUMP_BYTES_MAX: i64 = 200 << 20;
 
+/// Page size for the writers' keys. It is large because etcd counts all remaining keys for every page.
+const WRITTEN_PAGE_KEYS: i64 = 50_000;
+
 /// Clients that write to the source until it rejects writes, and then to the destination.
 struct Writers {
     tasks: JoinSet<Vec<(String, i64, Instant)>>,
@@ -90,7 +93,10 @@ impl Writers {
         self.stop.store(true, Ordering::Relaxed);
         let mut written = self.tasks.join_all().await.concat();
         written.sort_by_key(|(_, revision, _)| *revision);
-        let (mut pages, mut stored) = (destination.get("written/").prefix().pages(5000), BTreeMap::new());
+        let (mut pages, mut stored) = (
+            destination.get("written/").prefix().pages(WRITTEN_PAGE_KEYS),
+            BTreeMap::new(),
+        );
         while let Some(page) = pages.next().await {
             stored.extend(page.unwrap().kvs.into_iter().map(|kv| (kv.key, kv.mod_revision)));
         }
@@ -178,16 +184,18 @@ async fn move_under_load(rate: u32, source: &Members, restored: impl FnOnce(&str
 
 async fn assert_same_keys(one: &Client, other: &Client, revision: i64) {
     let clients = [one, other].map(|client| client.with_deadline(Duration::from_mins(1)));
-    let [mut one, mut other] = clients
-        .each_ref()
-        .map(|client| client.get("").from_key().revision(revision).pages(2000));
-    while let Some(page) = one.next().await {
-        assert!(
-            page.unwrap().kvs == other.next().await.unwrap().unwrap().kvs,
-            "keys differ at revision {revision}"
-        );
+    for (from, to, keys) in [("\0", "written/", 2000), ("written/", "\0", WRITTEN_PAGE_KEYS)] {
+        let [mut one, mut other] = clients
+            .each_ref()
+            .map(|client| client.get(from).range_end(to).revision(revision).pages(keys));
+        while let Some(page) = one.next().await {
+            assert!(
+                page.unwrap().kvs == other.next().await.unwrap().unwrap().kvs,
+                "keys differ at revision {revision}"
+            );
+        }
+        assert!(other.next().await.is_none());
     }
-    assert!(other.next().await.is_none());
 }
 
 fn to_dipper(from: &str) -> Members {

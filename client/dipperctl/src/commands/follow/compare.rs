@@ -4,13 +4,13 @@
 //! comparison. This is sufficient because the link also verifies every change.
 
 use bytes::Bytes;
-use dipper_client::{Client, ServerError, mvccpb::KeyValue};
+use dipper_client::{Client, Error, ServerError, etcdserverpb::RangeResponse, mvccpb::KeyValue};
 use prost::Message;
 
 use super::{diverged, target::Target};
 use crate::{failure::Failure, support::retry::retry};
 
-/// Target page size. Pages are large because etcd counts all remaining keys for every page, however small.
+/// Target page size. Pages are large because `move` catches up before each one.
 const PAGE_BYTES: usize = 16 << 20;
 const PAGE_KEYS_MIN: usize = 16;
 const PAGE_KEYS_MAX: usize = 5_000;
@@ -40,26 +40,11 @@ impl KeyComparison {
 
     /// Compares the next page. Returns `false` if the destination's revision has been compacted.
     pub async fn compare_page(&mut self, source: &Client, target: &Target) -> Result<bool, Failure> {
-        let from = self.next.clone().unwrap_or_default();
         let (ours, theirs) = loop {
-            let keys = self.limit;
-            let page = async |client: &Client| {
-                client
-                    .get(from.clone())
-                    .from_key()
-                    .limit(keys as i64)
-                    .revision(target.revision())
-                    .await
-            };
-            let both = if keys > PAGE_KEYS_MIN {
-                tokio::try_join!(page(source), page(&target.client))
-            } else {
-                tokio::try_join!(retry(source, &page), retry(&target.client, &page))
-            };
-            match both {
+            match self.read_both(source, target).await {
                 Err(error) if error.row() == Some(&ServerError::Compacted) => return Ok(false),
                 // This page's values may be much larger than earlier ones, so retry with the smallest page.
-                Err(_) if keys > PAGE_KEYS_MIN => self.limit = PAGE_KEYS_MIN,
+                Err(_) if self.limit > PAGE_KEYS_MIN => self.limit = PAGE_KEYS_MIN,
                 both => break both?,
             }
         };
@@ -69,11 +54,51 @@ impl KeyComparison {
         }
         self.compared += ours.kvs.len();
         let last = ours.kvs.last().filter(|_| ours.more || theirs.more);
-        self.next = last.map(|last| [&last.key[..], &[0]].concat().into());
+        self.next = last.map(key_after);
         let fitting = PAGE_BYTES * ours.kvs.len() / ours.encoded_len().max(1);
         self.limit = fitting.min(2 * self.limit).clamp(PAGE_KEYS_MIN, PAGE_KEYS_MAX);
         Ok(true)
     }
+
+    /// Returns the next page of the source and of the destination.
+    ///
+    /// etcd visits every key of a range to count them, whatever the limit. Dipper is therefore read first, and its page
+    /// bounds the range that the other cluster is asked for.
+    async fn read_both(&self, source: &Client, target: &Target) -> Result<(RangeResponse, RangeResponse), Error> {
+        let revision = target.revision();
+        if target.is_etcd() {
+            let ours = self.read(source, revision, None).await?;
+            let theirs = self.read(&target.client, revision, end_of(&ours)).await?;
+            Ok((ours, theirs))
+        } else {
+            let theirs = self.read(&target.client, revision, None).await?;
+            Ok((self.read(source, revision, end_of(&theirs)).await?, theirs))
+        }
+    }
+
+    async fn read(&self, client: &Client, revision: i64, end: Option<Bytes>) -> Result<RangeResponse, Error> {
+        let page = async |client: &Client| {
+            let mut get = client.get(self.next.clone().unwrap_or_default()).from_key();
+            if let Some(end) = end.clone() {
+                get = get.range_end(end);
+            }
+            get.limit(self.limit as i64).revision(revision).await
+        };
+        if self.limit > PAGE_KEYS_MIN {
+            page(client).await
+        } else {
+            retry(client, page).await
+        }
+    }
+}
+
+/// Returns the end of the range that `page` covers, or `None` for the last page.
+fn end_of(page: &RangeResponse) -> Option<Bytes> {
+    page.kvs.last().filter(|_| page.more).map(key_after)
+}
+
+fn key_after(kv: &KeyValue) -> Bytes {
+    [&kv.key[..], &[0]].concat().into()
 }
 
 /// Returns the failure for two key-value pairs that should be equal. It omits the values, which may be secret.
