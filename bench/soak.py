@@ -111,7 +111,7 @@ def main():
         (kept / "soak-bystander.json").write_text(json.dumps(bystander.seen))
         cluster.stop()
     read = lambda names: "".join(path.read_text() for path in kept.glob(names))
-    causes, is_explained = explain(read("soak-slow-*.log"), bystander.seen, read("soak-m?.log"))
+    causes, is_explained = explain(read("soak-slow-*.log"), bystander, read("soak-m?.log"))
     print(causes)
     failed |= not is_explained
     pathlib.Path(options.svg).write_text(chart("Resident memory at half load, MB", curves, "minutes"))

@@ -1,7 +1,7 @@
 """Why operations of `make soak` were slow. Those that overlap are one stall. Each is held against what a bystander saw of the
 machine at that time, and against what the members logged. Times are milliseconds since 1970."""
 
-import collections, datetime, json, os, pathlib, re, threading, time
+import array, bisect, collections, datetime, json, os, pathlib, re, threading, time
 
 SLOW_MS = 100
 Stall = collections.namedtuple("Stall", "begin end operations longest")
@@ -28,6 +28,8 @@ class Bystander:
 
     def __init__(self, directory):
         self.seen, self.over = [], threading.Event()
+        # The time of each sample, and for each thread the sum of its waits for a processor until then.
+        self.sampled, self.waited = array.array("d"), []
         self.file = os.open(directory / "bystander", os.O_CREAT | os.O_WRONLY)
         self.threads = []
         self.begin(self.repeat, NO_DISK, self.sync, 0.02)
@@ -49,20 +51,26 @@ class Bystander:
         self.begin(self.note_waits, [os.open(thread / "schedstat", os.O_RDONLY) for thread in threads(loads) + serving])
 
     def note_waits(self, files):
-        waited = {}
+        self.waited = [array.array("d") for _ in files]
         while not self.over.wait(self.NOTED_MS / 1000):
-            end = 1000 * time.time()
-            for file in files:
+            self.sampled.append(end := 1000 * time.time())
+            for file, sums in zip(files, self.waited):
                 try:
-                    in_all = int(os.pread(file, 100, 0).split()[1]) / 1e6
+                    sums.append(int(os.pread(file, 100, 0).split()[1]) / 1e6)
                 except ProcessLookupError:
-                    continue
+                    sums.append(sums[-1] if sums else 0)
                 # The kernel adds a wait when it is over.
-                since, waited[file] = in_all - waited.get(file, in_all), in_all
-                if since >= self.NOTED_MS:
+                if len(sums) > 1 and (since := sums[-1] - sums[-2]) >= self.NOTED_MS:
                     self.seen.append((NOT_RUN, end - since, end))
         for file in files:
             os.close(file)
+
+    def starved_a_thread(self, stall: Stall) -> bool:
+        """Returns whether one thread's waits for a processor add up to 2/3 of the stall, however short each one is.
+
+        A half would be too little, because a busy thread often waits that much during a stall with another cause."""
+        first, last = (min(bisect.bisect(self.sampled, ms), len(self.sampled) - 1) for ms in (stall.begin, stall.end))
+        return any(3 * (sums[last] - sums[first]) >= 2 * (stall.end - stall.begin) for sums in self.waited)
 
     def sync(self):
         os.pwrite(self.file, bytes(4096), 0)
@@ -118,16 +126,16 @@ def cause(stall, *witnesses):
     return None
 
 
-def explain(slow, seen, logs):
+def explain(slow, bystander, logs):
     """A table of causes for what `dipperctl bench --slow` wrote, and whether every stall has one."""
     late = [(int(sent), int(end)) for sent, end in re.findall(r"slow: due \d+ sent (\d+) answered (\d+)", slow)]
     held_up = [(sent, end) for sent, end in late if end - sent > SLOW_MS]
     by_cause, members = collections.defaultdict(list), list(logged(logs))
-    of = lambda *causes: [one for one in seen if one[0] in causes]
+    of = lambda *causes: [one for one in bystander.seen if one[0] in causes]
     # Who has no processor waits for the disk, too. On a busy machine some thread often waits for one, so that comes last.
-    witnesses = of(NO_PROCESSOR), of(NO_PROCESSOR, NO_DISK), members, of(NOT_RUN)
+    witnesses = of(NO_PROCESSOR), of(NO_PROCESSOR, NO_DISK), members, bystander.seen + members
     for stall in stalls(held_up):
-        by_cause[cause(stall, *witnesses)].append(stall)
+        by_cause[cause(stall, *witnesses) or (NOT_RUN if bystander.starved_a_thread(stall) else None)].append(stall)
     text = [f"| while operations took more than {SLOW_MS} ms | stalls | operations | longest, ms |", "|---|---|---|---|"]
     for name, found in by_cause.items():
         text.append(f"| {name or 'NOT EXPLAINED'} | {len(found)} | {sum(one.operations for one in found):,} | "
