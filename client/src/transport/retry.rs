@@ -21,7 +21,7 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 use crate::{
     Error, Writes,
@@ -43,6 +43,28 @@ pub(crate) const ROUND_PAUSE: Duration = Duration::from_millis(25);
 /// Maximum backoff for writes, as a multiple of [`ROUND_PAUSE`]. The backoff grows after each pass over all endpoints.
 const BACKOFF_FACTOR_MAX: usize = 4;
 
+/// The error that a call reports at its deadline.
+#[derive(Default)]
+struct LastError {
+    error: Option<Error>,
+    explains_outage: bool,
+}
+
+impl LastError {
+    /// Keeps a connected member's reason for being unavailable, because "connection refused" from another member would
+    /// hide it. An expired token or a learner's refusal is no such reason.
+    fn record(&mut self, endpoint: &Endpoint, error: Error) {
+        let is_unavailable = match &error {
+            Error::Server { code, .. } => *code == Code::Unavailable,
+            other => matches!(other, Error::Unavailable { .. }),
+        };
+        let explains_outage = is_unavailable && endpoint.wire.is_open();
+        if explains_outage || !self.explains_outage {
+            (self.error, self.explains_outage) = (Some(error), explains_outage);
+        }
+    }
+}
+
 /// Retries and hedges `call` until a member responds or the deadline passes. `call` must be safe to repeat. The
 /// first attempt goes to the best member for this kind of read.
 pub(crate) async fn read<T, C, F>(transport: &Transport, read: Read, call: C) -> Result<T, Error>
@@ -51,14 +73,13 @@ where
     F: Future<Output = Result<Response<T>, Status>>,
 {
     let (began, deadline) = (Instant::now(), transport.deadline());
-    let mut may_renew = true;
+    let (mut may_renew, mut last_error) = (true, LastError::default());
     // The endpoints without an attempt in flight. Read their order only once, because failures of concurrent calls
     // can change it.
     let mut idle = VecDeque::from(transport.route.order(read));
     let (endpoints, first) = (idle.len(), Arc::clone(&idle[0]));
     let checks_leader = read == Read::Serializable && endpoints > 1 && transport.options.writes == Writes::ToLeader;
     let mut in_flight = FuturesUnordered::new();
-    let mut last_error = None;
     let (mut attempts, mut failures, mut is_last_round) = (0, 0, false);
     while !(idle.is_empty() && in_flight.is_empty()) {
         let mut hedge_after = transport.options.hedge_after;
@@ -94,11 +115,12 @@ where
                 // Each attempt with a wrong password is a denial in the audit log, so no endpoint is retried after one.
                 Err(status) if is_unknown_password(&status) => {
                     transport.route.failed(&endpoint, failure_of(&status));
-                    (last_error, is_last_round) = (Some(from_status(&status)), true);
+                    last_error.record(&endpoint, Error::from_text(Code::Unavailable, status.message()));
+                    is_last_round = true;
                 }
                 Err(status) => {
                     transport.route.failed(&endpoint, failure_of(&status));
-                    last_error = Some(from_status(&status));
+                    last_error.record(&endpoint, from_status(&status));
                     idle.push_back(endpoint);
                     failures += 1;
                     if failures >= idle.len() {
@@ -113,7 +135,7 @@ where
             }
         }
     }
-    Err(transport.deadline_error(last_error))
+    Err(transport.deadline_error(last_error.error))
 }
 
 /// Returns how long an attempt on `endpoint` may take before the next endpoint is tried too.
@@ -192,7 +214,7 @@ where
     let mut may_renew = true;
     let endpoints = transport.route.endpoint_count();
     let mut attempts = 0;
-    let mut last_error = None;
+    let mut last_error = LastError::default();
     let attempt = Attempt {
         deadline,
         requires_leader: endpoints > 1,
@@ -219,9 +241,9 @@ where
             // An unauthenticated request was not executed, so retrying is safe.
             Ok(Err(status)) if may_renew && transport.route.invalidate_token(&from_status(&status), began) => {
                 may_renew = false;
-                last_error = Some(from_status(&status));
+                last_error.record(&endpoint, from_status(&status));
             }
-            Ok(Err(status)) => last_error = Some(on_write_error(transport, &endpoint, &status)?),
+            Ok(Err(status)) => last_error.record(&endpoint, on_write_error(transport, &endpoint, &status)?),
             Err(_) => {
                 transport.route.failed(&endpoint, Failure::Unresponsive);
                 let error = Error::timeout(transport.options.call_deadline).at(&[&endpoint.name]);
@@ -239,7 +261,7 @@ where
         let rounds = (attempts / endpoints).min(BACKOFF_FACTOR_MAX);
         pause(ROUND_PAUSE * rounds as u32, deadline).await;
     }
-    Err(transport.deadline_error(last_error))
+    Err(transport.deadline_error(last_error.error))
 }
 
 /// Records a failed write attempt. Returns `Ok(error)` if the write may be retried, and `Err(error)` if the call

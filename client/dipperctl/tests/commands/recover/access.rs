@@ -63,17 +63,24 @@ fn member_without_a_quorum_shows_its_status_but_no_keys_to_a_new_login() {
     };
     wait_for("the audit log to have the rejected login", || rejected_logins() > 0);
     assert_eq!(rejected_logins(), 1);
+}
 
-    let endpoints = format!("{url},{}", site.cluster.client_url(1));
-    let text = refusal(&[
-        "--endpoints",
-        &endpoints,
-        "--user=root:wrong",
-        "member",
-        "list",
-        "--consistency=s",
-    ]);
-    assert!(text.contains("invalid user ID or password"), "{text}");
+#[test]
+fn failed_login_reports_the_running_member_and_not_the_one_that_is_down() {
+    let mut site = Site::new(2, &[]).with_auth().start();
+    site.lose(&[1], &[0]);
+    let endpoints = [0, 1].map(|member| site.cluster.client_url(member)).join(",");
+    for (password, command, reason) in [
+        (PASSWORD, "get key", "login is temporarily unavailable"),
+        ("wrong", "member list --consistency=s", "invalid user ID or password"),
+        ("wrong", "doctor", "invalid user ID or password"),
+    ] {
+        let line = format!("--endpoints={endpoints} --user=root:{password} --command-timeout=3s {command}");
+        let text = refusal(&line.split(' ').collect::<Vec<_>>());
+        assert!(text.contains(reason), "{command}: {text}");
+        let blames_the_network = text.contains("deadline exceeded") || text.contains("no member is reachable");
+        assert!(password == PASSWORD || !blames_the_network, "{command}: {text}");
+    }
 }
 
 #[test]
