@@ -182,6 +182,11 @@ impl Client {
         }
     }
 
+    /// Returns this client's [`ConnectOptions::call_deadline`].
+    pub fn deadline(&self) -> Duration {
+        self.transport.options.call_deadline
+    }
+
     /// Returns the endpoints as they were configured.
     pub fn endpoints(&self) -> impl Iterator<Item = &str> {
         self.transport.route.configured().iter().map(String::as_str)

@@ -23,9 +23,9 @@ pub async fn retry<T>(client: &Client, mut call: impl AsyncFnMut(&Client) -> Res
         let began = Instant::now();
         match call(&client).await {
             Err(error) if is_transient(&error) => {
-                let ran_out = matches!(error, Error::Timeout { .. } | Error::Unavailable { .. });
-                if ran_out && began.elapsed() < LONG_DEADLINE {
-                    client = client.with_deadline(2 * began.elapsed());
+                let deadline = client.deadline();
+                if began.elapsed() >= deadline && deadline < LONG_DEADLINE {
+                    client = client.with_deadline(2 * deadline);
                 }
                 if !mem::replace(&mut has_warned, true) {
                     let endpoints = client.endpoints().collect::<Vec<_>>().join(",");

@@ -9,6 +9,7 @@ use dipper_client::{Client, Code, Error, etcdserverpb::request_op::Request};
 use testkit::{
     Kind,
     copies::{State, add_lease_and_user},
+    proxy::Proxy,
 };
 use tokio::time::sleep;
 
@@ -283,4 +284,19 @@ async fn standby_that_stops_right_after_opening_archives_its_writes_or_says_that
     {
         await_revision(&archive, 2);
     }
+}
+
+#[tokio::test]
+async fn follow_continues_when_writes_to_the_destination_take_longer_than_the_command_timeout() {
+    let source = Single::start(Kind::Dipper);
+    let destination = source.destination(&Kind::Dipper, &[]);
+    let link = Proxy::start(destination.url.trim_start_matches("http://"), Duration::ZERO);
+    let mut following = Following::start(&["--endpoints", &source.url, "--command-timeout=1s", &link.url()]);
+    // A write that times out is still applied, so only the one after it shows whether `follow` went on.
+    for (key, round_trip_ms) in [("a", 0), ("b", 1_200), ("c", 1_200)] {
+        link.set_round_trip_ms(round_trip_ms);
+        source.client.put(key, "1").await.unwrap();
+        following.wait_for_catch_up(&source.client, &destination.client).await;
+    }
+    State::of(&destination.url).assert_copies(&State::of(&source.url));
 }

@@ -14,7 +14,7 @@ use std::{
 use dipper_client::Client;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use testkit::{Cluster, Kind, http::ask};
+use testkit::{Cluster, Kind, http::ask, proxy::Proxy};
 
 use super::{archive::await_revision, members::DIPPERCTL};
 
@@ -336,6 +336,20 @@ async fn interrupted_undo_resumes_without_overwriting_later_changes() {
     assert_contains(&member.run(1, &resume).0, "Restored 128 of 131 keys");
     assert_eq!(member.state().await, "a0=3 p=3 r=4 s=1");
     assert_eq!(member.write("").await, latest);
+}
+
+#[tokio::test]
+async fn undo_completes_on_a_link_whose_round_trip_exceeds_the_command_timeout() {
+    let member = Fixture::start(Kind::Dipper, &[]);
+    let revision = member.write("a=1 b=1").await;
+    member.write("a=2 b c=2").await;
+    let resume = member.interrupted(&format!("dipperctl undo --prefix '' --revision {revision} --yes"));
+    let address = member.cluster.client_url(0).trim_start_matches("http://");
+    let link = Proxy::start(address, Duration::from_millis(150));
+    let resume = resume.replace(address, &link.address());
+    let (_, stderr) = member.run(0, &format!("{resume} --command-timeout=250ms"));
+    assert_contains(&stderr, "is unavailable, retrying");
+    assert_eq!(member.state().await, "a=1 b=1");
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ use dipper_client::{Client, Error};
 
 use self::{
     diff::Diff,
-    plan::{Draft, Plan, Scope},
+    plan::{Draft, Plan, Progress, Scope},
     report::Report,
 };
 use crate::{
@@ -181,7 +181,14 @@ fn confirm(cluster_id: u64) -> Result<(), Failure> {
 
 /// Sends the rest of a plan, and deletes its file when every key has been handled.
 async fn execute(mut plan: Plan, client: &Client, global: &Global, report: &Report) -> Result<(), Failure> {
-    let header = past::header(client, &plan.scope.key).await?;
+    let resume = resume_command::build(&global.endpoints, std::env::args_os(), &plan.path);
+    let stopped = |Failure { exit, message }, progress: Progress| {
+        let (done, steps) = (progress.restored + progress.refused, progress.steps);
+        let text = format!("{message}. The undo stopped after {done} of {steps} keys. Continue with:\n  {resume}");
+        Failure::new(exit, text)
+    };
+    let header = with_retries(client, async |client| past::header(client, &plan.scope.key).await).await;
+    let header = header.map_err(|error| stopped(error.into(), plan.progress))?;
     if header.cluster_id != plan.scope.cluster_id || header.revision < plan.scope.start_revision {
         return Err(Failure::arguments(format!(
             "{} was made for cluster {:016x} at revision {}, but this is cluster {:016x} at revision {}. Check \
@@ -195,18 +202,13 @@ async fn execute(mut plan: Plan, client: &Client, global: &Global, report: &Repo
     }
     let mut interrupts = Interrupts::new()?;
     // Printed first, because the process may be killed without a chance to print it.
-    let resume = resume_command::build(&global.endpoints, std::env::args_os(), &plan.path);
     print_note(&format!("If this is interrupted, continue with:\n  {resume}"));
     let result = tokio::select! {
         result = apply::run(&mut plan, client, global, report) => result,
         () = interrupts.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
     };
     let progress = plan.progress;
-    if let Err(Failure { exit, message }) = result {
-        let (done, steps) = (progress.restored + progress.refused, progress.steps);
-        let text = format!("{message}. The undo stopped after {done} of {steps} keys. Continue with:\n  {resume}");
-        return Err(Failure::new(exit, text));
-    }
+    result.map_err(|failure| stopped(failure, progress))?;
     plan.remove()?;
     report.finished(progress)
 }
