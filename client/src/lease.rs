@@ -30,7 +30,7 @@ use crate::{
     transport::{
         attempt::request_under,
         leader,
-        retry::{self, ROUND_PAUSE},
+        retry::{self, LastError, ROUND_PAUSE},
         route::{Endpoint, Failure, failure_of},
         silence,
         wire::Wire,
@@ -186,7 +186,8 @@ pub enum KeepAliveState {
     Starting,
     /// The lease is alive. Holds the latest renewal response, whose `ttl` counts from the time of that renewal.
     Alive(LeaseKeepAliveResponse),
-    /// The lease expired or was revoked, or no renewal succeeded for a full TTL. The renewal task has stopped.
+    /// The lease expired or was revoked, no renewal succeeded for a full TTL, or the first renewal failed. The renewal
+    /// task has stopped.
     Lost(Error),
 }
 
@@ -240,7 +241,7 @@ impl Renewal {
     async fn run(self) {
         // The TTL is unknown until the first response, so use the call deadline as the limit for the first renewal.
         let mut lost_at = self.client.transport.deadline();
-        let mut last_error = None;
+        let mut last_error = LastError::default();
         let mut response_timeout = RESPONSE_TIMEOUT;
         while Instant::now() < lost_at {
             let mut endpoint = leader::write_endpoint(&self.client.transport).await;
@@ -261,27 +262,34 @@ impl Renewal {
             };
             match end {
                 StreamEnd::LeaseGone => {
-                    last_error = Some(lease_not_found());
+                    last_error.error = Some(lease_not_found());
                     break;
                 }
                 StreamEnd::Failed(status) => {
                     // If this stream renewed the lease, the cluster is not slow, so reset the timeout to detect a
                     // failed member quickly. If the stream timed out without a renewal, wait longer next time.
                     if lost_at != was_lost_at {
-                        response_timeout = RESPONSE_TIMEOUT;
+                        (response_timeout, last_error) = (RESPONSE_TIMEOUT, LastError::default());
                     } else if began.elapsed() >= response_timeout {
                         response_timeout += RESPONSE_TIMEOUT;
                     }
                     failure = failure_of(&status);
-                    let error = last_error.insert(from_status(&status));
-                    self.client.transport.route.invalidate_token(error, began);
+                    let error = from_status(&status);
+                    // A wrong password is not retried, because each attempt is a denial in the audit log.
+                    let is_starting = *self.state.borrow() == KeepAliveState::Starting;
+                    if is_starting && error.row() == Some(&proto::Error::AuthFailed) {
+                        last_error.error = Some(error);
+                        break;
+                    }
+                    self.client.transport.route.invalidate_token(&error, began);
+                    last_error.record(&endpoint, error);
                 }
                 StreamEnd::TtlElapsed => {}
             }
             self.client.transport.route.failed(&endpoint, failure);
             sleep(ROUND_PAUSE).await;
         }
-        let error = self.client.transport.deadline_error(last_error);
+        let error = self.client.transport.deadline_error(last_error.error);
         self.state.send_replace(KeepAliveState::Lost(error));
     }
 

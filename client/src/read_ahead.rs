@@ -39,7 +39,7 @@ use crate::{
     error::{Disposition, classify_read, from_status},
     transport::{
         nearest,
-        retry::{self, ROUND_PAUSE},
+        retry::{self, LastError, ROUND_PAUSE},
         route::{Endpoint, Failure},
         silence,
     },
@@ -144,14 +144,14 @@ impl Reader {
     /// start revision.
     pub async fn open(&mut self) -> Result<(ResponseHeader, i64), Error> {
         let deadline = self.client.transport.deadline();
-        let mut last = None;
+        let mut last = LastError::default();
         loop {
             let endpoint = self.client.transport.route.first();
             match timeout_at(deadline, self.connect(&endpoint)).await {
                 Ok(Ok(())) => return Ok((self.header, self.request.start_revision)),
                 Ok(Err(Stop::Final(error))) => return Err(error),
-                Ok(Err(Stop::Resume(error))) => last = Some(error),
-                Err(_) => return Err(self.client.transport.deadline_error(last)),
+                Ok(Err(Stop::Resume(error))) => last.record(&endpoint, error),
+                Err(_) => return Err(self.client.transport.deadline_error(last.error)),
             }
             sleep(ROUND_PAUSE).await;
         }

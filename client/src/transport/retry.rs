@@ -45,15 +45,15 @@ const BACKOFF_FACTOR_MAX: usize = 4;
 
 /// The error that a call reports at its deadline.
 #[derive(Default)]
-struct LastError {
-    error: Option<Error>,
+pub(crate) struct LastError {
+    pub error: Option<Error>,
     explains_outage: bool,
 }
 
 impl LastError {
     /// Keeps a connected member's reason for being unavailable, because "connection refused" from another member would
     /// hide it. An expired token or a learner's refusal is no such reason.
-    fn record(&mut self, endpoint: &Endpoint, error: Error) {
+    pub fn record(&mut self, endpoint: &Endpoint, error: Error) {
         let is_unavailable = match &error {
             Error::Server { code, .. } => *code == Code::Unavailable,
             other => matches!(other, Error::Unavailable { .. }),
@@ -224,6 +224,10 @@ where
         let mut is_sent = false;
         let outcome = timeout_at(deadline, async {
             endpoint = connected(transport, &endpoint).await?;
+            // The call would log in too, but a timeout during its login would then count as an unknown outcome.
+            if let Some(login) = endpoint.wire.pending_login() {
+                Box::pin(silence::supervised(transport, &endpoint, endpoint.wire.log_in(login))).await?;
+            }
             is_sent = true;
             silence::supervised(transport, &endpoint, call(Arc::clone(&endpoint), attempt)).await
         });
@@ -246,6 +250,9 @@ where
             Ok(Err(status)) => last_error.record(&endpoint, on_write_error(transport, &endpoint, &status)?),
             Err(_) => {
                 transport.route.failed(&endpoint, Failure::Unresponsive);
+                if !is_sent && last_error.explains_outage {
+                    break;
+                }
                 let error = Error::timeout(transport.options.call_deadline).at(&[&endpoint.name]);
                 let cause = error.to_string();
                 return Err(if is_sent {

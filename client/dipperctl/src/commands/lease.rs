@@ -221,13 +221,22 @@ impl KeepAlive {
             return print_renewal(&response, output);
         }
         let mut keep_alive = client.lease_keep_alive(id);
+        let mut has_renewed = false;
         while let Some(state) = keep_alive.changed().await {
             match state {
                 KeepAliveState::Starting => {}
-                KeepAliveState::Alive(response) => print_renewal(&response, output)?,
+                KeepAliveState::Alive(response) => {
+                    has_renewed = true;
+                    print_renewal(&response, output)?;
+                }
                 KeepAliveState::Lost(error) => {
+                    let is_gone = error.row() == Some(&ServerError::LeaseNotFound);
+                    // Without a first response the TTL is unknown, so nothing suggests that the lease has expired.
+                    if !has_renewed && !is_gone {
+                        return Err(bad_connection(&error));
+                    }
                     // The line below is only for the simple format, and blames the lease for every error.
-                    if output.format != Format::Simple || error.row() != Some(&ServerError::LeaseNotFound) {
+                    if output.format != Format::Simple || !is_gone {
                         print_remark(&format!("Stopped renewing lease {id:016x}: {}", explain(&error)));
                     }
                     break;

@@ -148,7 +148,9 @@ async fn hashed<M: Member>(member: &M, password: &mut String) -> Result<String, 
 /// permanently closes a watch if its login fails with a known text, whatever the status code.
 fn reword_unavailable(error: Error) -> Error {
     match error.code() {
-        Code::Unavailable => Error::Unavailable("auth: login is temporarily unavailable on this member, try again"),
+        Code::Unavailable => Error::Unavailable(
+            "auth: login is temporarily unavailable on this member, which may lack a quorum; try again",
+        ),
         _ => error,
     }
 }

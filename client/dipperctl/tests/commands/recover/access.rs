@@ -71,7 +71,10 @@ fn failed_login_reports_the_running_member_and_not_the_one_that_is_down() {
     site.lose(&[1], &[0]);
     let endpoints = [0, 1].map(|member| site.cluster.client_url(member)).join(",");
     for (password, command, reason) in [
-        (PASSWORD, "get key", "login is temporarily unavailable"),
+        (PASSWORD, "get key", "may lack a quorum"),
+        (PASSWORD, "put key 1", "may lack a quorum"),
+        (PASSWORD, "watch key", "may lack a quorum"),
+        (PASSWORD, "lease keep-alive 1", "may lack a quorum"),
         ("wrong", "member list --consistency=s", "invalid user ID or password"),
         ("wrong", "doctor", "invalid user ID or password"),
     ] {
@@ -81,6 +84,29 @@ fn failed_login_reports_the_running_member_and_not_the_one_that_is_down() {
         let blames_the_network = text.contains("deadline exceeded") || text.contains("no member is reachable");
         assert!(password == PASSWORD || !blames_the_network, "{command}: {text}");
     }
+}
+
+#[test]
+fn keep_alive_with_a_wrong_password_fails_after_one_login() {
+    let mut site = Site::new(1, &[]).with_auth();
+    let audit_log = site.cluster.directory().join("audit.log");
+    site.add_flag(0, &format!("--audit-log={}", audit_log.display()));
+    let site = site.start();
+    let arguments = ["--user=root:wrong", "lease", "keep-alive", "1"];
+    let output = run(DIPPERCTL, site.cluster.client_url(0), &arguments, "");
+    assert_eq!(
+        (output.status.code(), &output.stdout[..]),
+        (Some(2), &b""[..]),
+        "{output:?}"
+    );
+    let denials = || {
+        fs::read_to_string(&audit_log)
+            .unwrap()
+            .matches("invalid user ID")
+            .count()
+    };
+    wait_for("the audit log to have the rejected login", || denials() > 0);
+    assert_eq!(denials(), 1);
 }
 
 #[test]

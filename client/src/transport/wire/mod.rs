@@ -7,6 +7,8 @@
 //! A request fails with [`NotSent`] only when it provably was not executed. There are three such cases: connecting
 //! failed, `h2` rejected the request before writing it, or the member's GOAWAY frame excludes the request's stream.
 
+mod token;
+
 use std::{
     future::{Future, poll_fn},
     io,
@@ -26,15 +28,8 @@ use h2::{
 };
 use http_body::{Body as _, Frame};
 use prost::Message;
-use proto::{
-    etcdserverpb::{AuthenticateRequest, AuthenticateResponse},
-    socket::Socket,
-    stream::Stream,
-};
-use tokio::{
-    task::AbortHandle,
-    time::{timeout, timeout_at},
-};
+use proto::{socket::Socket, stream::Stream};
+use tokio::{task::AbortHandle, time::timeout};
 use tonic::{
     Status,
     body::Body,
@@ -55,14 +50,6 @@ use crate::{
     },
 };
 
-/// Path of the login RPC, which needs no token.
-const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
-
-/// Login timeout. It is generous because the member may have a queue of passwords to verify.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The header in which etcd's clients send the auth token.
-const TOKEN: http::HeaderName = http::HeaderName::from_static("token");
 const USER_AGENT: http::HeaderValue =
     http::HeaderValue::from_static(concat!("dipper-client/", env!("CARGO_PKG_VERSION")));
 
@@ -171,46 +158,6 @@ impl Wire {
         let response = response.await.map_err(no_response)?;
         self.0.health.record_headers(response.headers());
         Ok(response.map(|stream| Incoming { stream, call }))
-    }
-
-    /// Adds the auth token to `request`, logging in first if necessary.
-    async fn add_token(&self, request: &mut http::Request<()>) -> Result<(), Status> {
-        let Some(login) = &self.0.login else { return Ok(()) };
-        if login.accepts_status_token && request.uri().path() == AUTHENTICATE {
-            let value = http::HeaderValue::from_static("true");
-            request.headers_mut().insert(proto::STATUS_LOGIN_KEY, value);
-        }
-        let token = match login.cached_token() {
-            Some(token) => token.text,
-            None if request.uri().path() == AUTHENTICATE => None,
-            None => {
-                let _guard = self.0.logging_in.lock().await;
-                match login.cached_token() {
-                    Some(token) => token.text,
-                    None => login.accept(self.authenticate(login.request()).await)?,
-                }
-            }
-        };
-        if let Some(token) = token {
-            request.headers_mut().insert(TOKEN, token);
-        }
-        Ok(())
-    }
-
-    /// Sends the `Authenticate` RPC. The future is boxed to break a type cycle: logging in makes a call, and any call
-    /// may log in.
-    fn authenticate(
-        &self,
-        request: AuthenticateRequest,
-    ) -> Pin<Box<dyn Future<Output = Result<tonic::Response<AuthenticateResponse>, Status>> + Send + '_>> {
-        let attempt = Attempt {
-            deadline: tokio::time::Instant::now() + LOGIN_TIMEOUT,
-            requires_leader: false,
-        };
-        Box::pin(async move {
-            let response = timeout_at(attempt.deadline, self.unary(AUTHENTICATE, &request, attempt)).await;
-            response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
-        })
     }
 
     async fn begin(

@@ -1,0 +1,69 @@
+//! Logs in over a connection, and adds the token to its requests. See `login` for the token's cache.
+
+use std::{pin::Pin, time::Duration};
+
+use proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use tokio::time::timeout_at;
+use tonic::{Status, codegen::http};
+
+use super::Wire;
+use crate::transport::{attempt::Attempt, login::Login};
+
+/// Path of the login RPC, which needs no token.
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+
+/// Login timeout. It is generous because the member may have a queue of passwords to verify.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The header in which etcd's clients send the auth token.
+const TOKEN: http::HeaderName = http::HeaderName::from_static("token");
+
+impl Wire {
+    /// Adds the auth token to `request`, logging in first if necessary.
+    pub(super) async fn add_token(&self, request: &mut http::Request<()>) -> Result<(), Status> {
+        let Some(login) = &self.0.login else { return Ok(()) };
+        if login.accepts_status_token && request.uri().path() == AUTHENTICATE {
+            let value = http::HeaderValue::from_static("true");
+            request.headers_mut().insert(proto::STATUS_LOGIN_KEY, value);
+        }
+        let token = match login.cached_token() {
+            Some(token) => token.text,
+            None if request.uri().path() == AUTHENTICATE => None,
+            None => self.log_in(login).await?,
+        };
+        if let Some(token) = token {
+            request.headers_mut().insert(TOKEN, token);
+        }
+        Ok(())
+    }
+
+    /// Returns the credentials if the next call has to log in first.
+    pub fn pending_login(&self) -> Option<&Login> {
+        self.0.login.as_deref().filter(|login| login.cached_token().is_none())
+    }
+
+    /// Logs in, unless a concurrent call does so first, and returns the token.
+    pub async fn log_in(&self, login: &Login) -> Result<Option<http::HeaderValue>, Status> {
+        let _guard = self.0.logging_in.lock().await;
+        match login.cached_token() {
+            Some(token) => Ok(token.text),
+            None => login.accept(self.authenticate(login.request()).await),
+        }
+    }
+
+    /// Sends the `Authenticate` RPC. The future is boxed to break a type cycle: logging in makes a call, and any call
+    /// may log in.
+    fn authenticate(
+        &self,
+        request: AuthenticateRequest,
+    ) -> Pin<Box<dyn Future<Output = Result<tonic::Response<AuthenticateResponse>, Status>> + Send + '_>> {
+        let attempt = Attempt {
+            deadline: tokio::time::Instant::now() + LOGIN_TIMEOUT,
+            requires_leader: false,
+        };
+        Box::pin(async move {
+            let response = timeout_at(attempt.deadline, self.unary(AUTHENTICATE, &request, attempt)).await;
+            response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
+        })
+    }
+}
