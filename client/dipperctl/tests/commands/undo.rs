@@ -5,7 +5,7 @@ mod wrong_clock;
 
 use std::{
     fs,
-    io::{Read, Write},
+    io::{BufRead, BufReader, Read, Write},
     process::{Command, Stdio},
     thread::sleep,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -350,6 +350,30 @@ async fn undo_completes_on_a_link_whose_round_trip_exceeds_the_command_timeout()
     let (_, stderr) = member.run(0, &format!("{resume} --command-timeout=250ms"));
     assert_contains(&stderr, "is unavailable, retrying");
     assert_eq!(member.state().await, "a=1 b=1");
+}
+
+#[tokio::test]
+async fn undo_that_is_interrupted_before_its_first_response_names_its_plan() {
+    let member = Fixture::start(Kind::Dipper, &[]);
+    let revision = member.write("a=1").await;
+    member.write("a=2").await;
+    let resume = member.interrupted(&format!("dipperctl undo a --revision {revision} --yes"));
+    let address = member.cluster.client_url(0).trim_start_matches("http://");
+    let link = Proxy::start(address, Duration::ZERO);
+    link.set_cut(true);
+    let resume = resume.replace(address, &link.address());
+    let mut command = member.command(DIPPERCTL);
+    command.args(resume.split(' ').skip(1)).arg("--command-timeout=250ms");
+    let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let first: Vec<_> = lines.by_ref().take(1).collect();
+    assert_eq!(first, ["If this is interrupted, continue with:"]);
+    member.run(0, &format!("kill -INT {}", child.id()));
+    let stderr: Vec<_> = lines.collect();
+    assert_eq!(child.wait().unwrap().code(), Some(5), "{stderr:?}");
+    link.set_cut(false);
+    member.run(0, stderr.last().unwrap());
+    assert_eq!(member.state().await, "a=1");
 }
 
 #[tokio::test]

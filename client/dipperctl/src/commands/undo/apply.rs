@@ -15,6 +15,7 @@ use dipper_client::{
     history::RangeHistoryRequest,
     mvccpb::event::EventType,
 };
+use futures_util::future::try_join_all;
 use prost::Message;
 
 use super::{
@@ -28,6 +29,8 @@ use crate::{args::global::Global, failure::Failure, support::past};
 const BATCH_STEPS_MAX: usize = 127;
 /// Size at which a batch is closed. The default `--max-request-bytes` is 1.5 MiB.
 const BATCH_BYTES_MAX: usize = 512 << 10;
+/// How many keys with a failed guard are read at once. After a lost response, that is every key of the batch.
+const CONCURRENT_READS: usize = 16;
 
 /// Sends the unfinished steps of `plan`, recording its progress after each transaction.
 pub async fn run(plan: &mut Plan, client: &Client, global: &Global, report: &Report) -> Result<(), Failure> {
@@ -127,12 +130,17 @@ impl Writer<'_> {
             );
             Ok(failed)
         };
+        let failed = with_retries(self.client, attempt).await?;
         let mut changed = Vec::new();
-        for step in with_retries(self.client, attempt).await? {
-            let found = with_retries(self.client, async |client| client.get(step.key.clone()).await).await?;
-            let found = found.kvs.first().map(|kv| (&kv.value, kv.lease));
-            if found != step.value.as_ref().map(|value| (value, step.lease)) {
-                changed.push((step, Refusal::Changed));
+        for steps in failed.chunks(CONCURRENT_READS) {
+            let read = async |client: &Client| {
+                try_join_all(steps.iter().map(|step| client.get(step.key.clone()).into_future())).await
+            };
+            for (step, found) in steps.iter().zip(with_retries(self.client, read).await?) {
+                let found = found.kvs.first().map(|kv| (&kv.value, kv.lease));
+                if found != step.value.as_ref().map(|value| (value, step.lease)) {
+                    changed.push((*step, Refusal::Changed));
+                }
             }
         }
         Ok(changed)

@@ -187,8 +187,17 @@ async fn execute(mut plan: Plan, client: &Client, global: &Global, report: &Repo
         let text = format!("{message}. The undo stopped after {done} of {steps} keys. Continue with:\n  {resume}");
         Failure::new(exit, text)
     };
-    let header = with_retries(client, async |client| past::header(client, &plan.scope.key).await).await;
-    let header = header.map_err(|error| stopped(error.into(), plan.progress))?;
+    let mut interrupts = Interrupts::new()?;
+    let interrupted = || Failure::new(Exit::Interrupted, "interrupted");
+    // Printed first, because the process may be killed without a chance to print it.
+    print_note(&format!("If this is interrupted, continue with:\n  {resume}"));
+    let header = tokio::select! {
+        header = with_retries(client, async |client| past::header(client, &plan.scope.key).await) => {
+            header.map_err(Failure::from)
+        }
+        () = interrupts.next() => Err(interrupted()),
+    };
+    let header = header.map_err(|failure| stopped(failure, plan.progress))?;
     if header.cluster_id != plan.scope.cluster_id || header.revision < plan.scope.start_revision {
         return Err(Failure::arguments(format!(
             "{} was made for cluster {:016x} at revision {}, but this is cluster {:016x} at revision {}. Check \
@@ -200,12 +209,9 @@ async fn execute(mut plan: Plan, client: &Client, global: &Global, report: &Repo
             header.revision
         )));
     }
-    let mut interrupts = Interrupts::new()?;
-    // Printed first, because the process may be killed without a chance to print it.
-    print_note(&format!("If this is interrupted, continue with:\n  {resume}"));
     let result = tokio::select! {
         result = apply::run(&mut plan, client, global, report) => result,
-        () = interrupts.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
+        () = interrupts.next() => Err(interrupted()),
     };
     let progress = plan.progress;
     result.map_err(|failure| stopped(failure, progress))?;
