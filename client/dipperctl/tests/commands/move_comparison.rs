@@ -1,11 +1,19 @@
 //! The comparison of all keys, with which `follow` and `move` begin.
 
-use std::time::Duration;
+use std::{
+    io::{BufRead, BufReader},
+    process::{Command, Stdio},
+    time::Duration,
+};
 
 use serde_json::Value;
 use testkit::{Cluster, Kind, copies::State, proxy::Proxy};
 
-use super::{follow::Following, move_limits::Single};
+use super::{
+    follow::Following,
+    members::{DIPPERCTL, dipperctl, run},
+    move_limits::Single,
+};
 
 /// Writes `keys` in one revision.
 async fn put_all(member: &Single, keys: &[String]) {
@@ -30,6 +38,27 @@ async fn follow_starts_even_if_the_first_page_takes_longer_than_the_command_time
     let mut following = Following::start(&["--endpoints", &link.url(), "--command-timeout=1s", &destination.url]);
     following.wait_for_catch_up(&source.client, &destination.client).await;
     State::of(&destination.url).assert_copies(&State::of(&source.url));
+}
+
+#[tokio::test]
+async fn move_on_a_slow_link_says_why_it_waits_and_switches_with_a_longer_pause() {
+    let source = Single::start(Kind::Dipper);
+    put_all(&source, &numbered(3)).await;
+    let destination = source.destination(&Kind::Dipper, &[]);
+    let expected = State::of(&source.url);
+    let link = Proxy::start(source.url.trim_start_matches("http://"), Duration::ZERO);
+    link.set_round_trip_ms(550);
+    let arguments = ["--endpoints", &link.url(), "move", &destination.url];
+    let mut command = Command::new("timeout");
+    command.args(["120", DIPPERCTL]).args(arguments).stderr(Stdio::piped());
+    let mut waiting = command.spawn().unwrap();
+    let mut lines = BufReader::new(waiting.stderr.take().unwrap()).lines();
+    let has_explained = lines.any(|line| line.unwrap().contains("too long for --max-pause (4s)"));
+    run("kill", "", &[&waiting.id().to_string()], "");
+    waiting.wait().unwrap();
+    assert!(has_explained);
+    dipperctl(&[&arguments[..], &["--max-pause=60s"]].concat());
+    State::of(&destination.url).assert_copies(&expected);
 }
 
 /// etcd's work for a page grows with the number of keys in its range, so open ranges would make `move` quadratic.

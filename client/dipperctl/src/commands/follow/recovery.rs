@@ -187,7 +187,10 @@ pub fn no_response(cluster: &str, waited: Duration) -> Failure {
 fn unreachable_source(error: dipper_client::Error) -> Failure {
     let mut failure = Failure::from(error);
     failure.message.insert_str(0, "cannot read the source's alarms: ");
-    with_advice(failure, "This command changed nothing; check --endpoints and --user")
+    with_advice(
+        failure,
+        "This command changed nothing; check --endpoints, --user and --command-timeout",
+    )
 }
 
 /// Prints the result of a finished move. An output error is not a failure, because scripts redirect the clients only

@@ -41,6 +41,9 @@ use crate::{
 
 /// The source is closed once a round of catching up takes no longer than this.
 const CATCH_UP_THRESHOLD: Duration = Duration::from_millis(500);
+/// Rounds that have stopped getting shorter, as on a slow link, are accepted if this many fit in `--max-pause`. The
+/// switchover makes about that many requests in sequence.
+const ROUNDS_PER_PAUSE: u32 = 8;
 /// How long to keep trying to reopen an unresponsive source.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to keep trying to open an unresponsive destination. It covers an election.
@@ -130,25 +133,40 @@ fn interrupted() -> Failure {
 async fn prepare(source: Client, destination: Client, pause_max: Duration) -> Result<(Link, Baseline), Failure> {
     let mut link = Link::open(source, destination).await?;
     let (mut progress, mut keys) = (Progress::new(), KeyComparison::default());
+    let compared = |keys: &KeyComparison| format!("{} keys compared", keys.compared);
     users::compare_definitions(&link.source, &link.target.client).await?;
     while !keys.is_done() {
-        catch_up(&mut link, &keys, &mut progress).await?;
+        catch_up(&mut link, &compared(&keys), &mut progress).await?;
         keys.compare_page(&link.source, &link.target).await?;
     }
     let users = users::compare(&link.source, &link.target.client, pause_max).await?;
     link.refresh_leases().await?;
     link.sync_leases().await?;
     alarms::check_destination(&link.target.client).await?;
-    while catch_up(&mut link, &keys, &mut progress).await? > CATCH_UP_THRESHOLD {}
+    let (mut status, mut previous) = (compared(&keys), Duration::MAX);
+    loop {
+        let round = catch_up(&mut link, &status, &mut progress).await?;
+        if round <= CATCH_UP_THRESHOLD || (previous..=pause_max / ROUNDS_PER_PAUSE).contains(&round) {
+            break;
+        }
+        previous = round;
+        if round > pause_max / ROUNDS_PER_PAUSE {
+            status = format!(
+                "waiting to switch: catching up took {} ms, too long for --max-pause ({pause_max:?}). If this \
+                 persists, reduce the source's writes, run move nearer to both clusters, or raise --max-pause",
+                round.as_millis()
+            );
+        }
+    }
     print_line(&format!("{} keys are the same in both clusters", keys.compared)).ok();
     Ok((link, users))
 }
 
 /// Replays changes up to the source's current revision, and returns how long that took.
-async fn catch_up(link: &mut Link, keys: &KeyComparison, progress: &mut Progress) -> Result<Duration, Failure> {
+async fn catch_up(link: &mut Link, status: &str, progress: &mut Progress) -> Result<Duration, Failure> {
     let (began, revision) = (Instant::now(), revision_of(&link.source).await?);
     loop {
-        progress.report(format!("{}; {} keys compared", link.lag(), keys.compared));
+        progress.report(format!("{}; {status}", link.lag()));
         if link.target.revision() >= revision {
             return Ok(began.elapsed());
         }
