@@ -303,9 +303,8 @@ impl Author {
 
     fn mistype(&mut self) {
         let (hosts, item) = (self.some(), self.one());
-        let typo = self
-            .rng
-            .pick(&[Typo::Syntax, Typo::Syntax, Typo::Port, Typo::Omit, Typo::Only])(item);
+        let typos: [fn(usize) -> Typo; 5] = [Typo::Syntax, Typo::Syntax, Typo::Port, Typo::Omit, Typo::Only];
+        let typo = self.rng.pick(&typos)(item);
         self.each(&hosts, |host| Step::Mistype(host, typo));
         self.steps.push(Step::Wait(1500));
         match self.rng.below(3) {
