@@ -277,12 +277,12 @@ impl Renewal {
                     let error = from_status(&status);
                     // A wrong password is not retried, because each attempt is a denial in the audit log.
                     let is_starting = *self.state.borrow() == KeepAliveState::Starting;
-                    if is_starting && error.row() == Some(&proto::Error::AuthFailed) {
-                        last_error.error = Some(error);
-                        break;
-                    }
+                    let is_final = is_starting && error.row() == Some(&proto::Error::AuthFailed);
                     self.client.transport.route.invalidate_token(&error, began);
                     last_error.record(&endpoint, error);
+                    if is_final {
+                        break;
+                    }
                 }
                 StreamEnd::TtlElapsed => {}
             }

@@ -51,14 +51,15 @@ pub(crate) struct LastError {
 }
 
 impl LastError {
-    /// Keeps a connected member's reason for being unavailable, because "connection refused" from another member would
-    /// hide it. An expired token or a learner's refusal is no such reason.
+    /// Keeps a rejected login, or a connected member's reason for being unavailable, because "connection refused" from
+    /// another member would hide it. An expired token or a learner's refusal is no such reason.
     pub fn record(&mut self, endpoint: &Endpoint, error: Error) {
         let is_unavailable = match &error {
             Error::Server { code, .. } => *code == Code::Unavailable,
             other => matches!(other, Error::Unavailable { .. }),
         };
-        let explains_outage = is_unavailable && endpoint.wire.is_open();
+        let is_rejected = error.row() == Some(&proto::Error::AuthFailed);
+        let explains_outage = is_rejected || (is_unavailable && endpoint.wire.is_open());
         if explains_outage || !self.explains_outage {
             (self.error, self.explains_outage) = (Some(error), explains_outage);
         }
@@ -294,5 +295,25 @@ fn on_write_error(transport: &Transport, endpoint: &Arc<Endpoint>, status: &Stat
 async fn pause(length: Duration, deadline: Instant) {
     if !length.is_zero() {
         sleep_until(deadline.min(Instant::now() + length)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn rejected_login_replaces_an_earlier_outage_and_outlasts_a_refused_connection() {
+        let client = crate::Client::builder().endpoints(["127.0.0.1:1"]).lazy().unwrap();
+        let endpoint = client.transport.route.first();
+        let mut last = LastError {
+            error: Some(Error::from_text(Code::Unavailable, proto::Error::NoLeader.text())),
+            explains_outage: true,
+        };
+        let rejected = Error::from_text(Code::InvalidArgument, proto::Error::AuthFailed.text());
+        last.record(&endpoint, rejected.clone());
+        let cause = "connection refused".to_owned();
+        last.record(&endpoint, Error::Unavailable { cause });
+        assert_eq!(last.error, Some(rejected));
     }
 }
