@@ -50,10 +50,11 @@ async fn move_on_a_slow_link_says_why_it_waits_and_switches_with_a_longer_pause(
     link.set_round_trip_ms(550);
     let arguments = ["--endpoints", &link.url(), "move", &destination.url];
     let mut command = Command::new("timeout");
-    command.args(["120", DIPPERCTL]).args(arguments).stderr(Stdio::piped());
+    command.args(["120", DIPPERCTL]).args(arguments);
+    command.arg("--max-pause=6s").stderr(Stdio::piped());
     let mut waiting = command.spawn().unwrap();
     let mut lines = BufReader::new(waiting.stderr.take().unwrap()).lines();
-    let has_explained = lines.any(|line| line.unwrap().contains("too long for --max-pause (4s)"));
+    let has_explained = lines.any(|line| line.unwrap().contains("exceeds --max-pause (6s)"));
     run("kill", "", &[&waiting.id().to_string()], "");
     waiting.wait().unwrap();
     assert!(has_explained);

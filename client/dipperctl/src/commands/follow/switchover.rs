@@ -42,8 +42,8 @@ use crate::{
 /// The source is closed once a round of catching up takes no longer than this.
 const CATCH_UP_THRESHOLD: Duration = Duration::from_millis(500);
 /// Rounds that have stopped getting shorter, as on a slow link, are accepted if this many fit in `--max-pause`. The
-/// switchover makes about that many requests in sequence.
-const ROUNDS_PER_PAUSE: u32 = 8;
+/// switchover takes about 7 round trips, or 13 from an etcd 3.4 with authentication.
+const ROUNDS_PER_PAUSE: u32 = 16;
 /// How long to keep trying to reopen an unresponsive source.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to keep trying to open an unresponsive destination. It covers an election.
@@ -146,14 +146,16 @@ async fn prepare(source: Client, destination: Client, pause_max: Duration) -> Re
     let (mut status, mut previous) = (compared(&keys), Duration::MAX);
     loop {
         let round = catch_up(&mut link, &status, &mut progress).await?;
-        if round <= CATCH_UP_THRESHOLD || (previous..=pause_max / ROUNDS_PER_PAUSE).contains(&round) {
+        let pause = round * ROUNDS_PER_PAUSE;
+        if round <= CATCH_UP_THRESHOLD || (round >= previous && pause <= pause_max) {
             break;
         }
         previous = round;
-        if round > pause_max / ROUNDS_PER_PAUSE {
+        if pause > pause_max {
             status = format!(
-                "waiting to switch: catching up took {} ms, too long for --max-pause ({pause_max:?}). If this \
-                 persists, reduce the source's writes, run move nearer to both clusters, or raise --max-pause",
+                "waiting to switch: catching up took {} ms, so writes could pause for {pause:.1?}, which exceeds \
+                 --max-pause ({pause_max:?}). If this persists, reduce the source's writes, run move nearer to both \
+                 clusters, or raise --max-pause",
                 round.as_millis()
             );
         }
