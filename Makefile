@@ -126,7 +126,7 @@ judge: setup ## 200 seeds with debug assertions and overflow checks; compares tr
 # continues a run, and FULL="--part sim" runs one part. The report is written even if a part fails.
 JUDGED = $(BIN)/dipper
 RESULTS = $(CARGO_TARGET_DIR)/judge-results/$(shell git rev-parse --short=12 HEAD)
-judge-full: build ## 90 minutes of simulated and real faults on a quiet machine, with a report (needs root)
+judge-full: build ## about 2 hours of simulated and real faults on a quiet machine, with a report (needs root)
 	@scripts/setup test
 	$(BUILD_JEPSEN)
 	well=0; $(JEPSEN) full --dipper $(JUDGED) --dir $(RESULTS) $(FULL) || well=$$?; \

@@ -24,7 +24,7 @@ pub enum Command {
     Check(judge_file::Check),
     /// Verify that the seeded bugs are detected.
     Mutants(seeded::Mutants),
-    /// Run the full test suite (up to 2 hours) and record the results.
+    /// Run the full test suite (up to 3 hours) and record the results.
     Full(full::Full),
     /// Generate HTML and Markdown reports from the results of `full`.
     Report(report::entry::Write),

@@ -1,4 +1,4 @@
-//! `jepsen full`: runs the full test suite, sized to finish within 2 hours on 2 cores.
+//! `jepsen full`: runs the full test suite, sized to finish within 3 hours on 2 cores.
 //!
 //! ```text
 //!   steady  ->  failover  ->  process  ->  mutants  ->  sim        each result is printed
@@ -41,7 +41,7 @@ pub struct Full {
     #[arg(long)]
     resume: bool,
     /// Time limit. Nothing new starts after it, and unfinished targets are missed.
-    #[arg(long, default_value_t = 120.0)]
+    #[arg(long, default_value_t = 180.0)]
     minutes_cap: f64,
     /// Path of the dipper binary [default: dipper next to this program]
     #[arg(long)]

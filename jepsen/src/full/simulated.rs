@@ -19,8 +19,8 @@ use std::{
 /// Number of seeds summarized in one line of the results file.
 const BATCH: u64 = 250;
 /// Measured averages per seed, used only to estimate the run time.
-const OPERATIONS_PER_SEED: u64 = 3_600;
-const CPU_SECONDS_PER_SEED: f64 = 0.42;
+const OPERATIONS_PER_SEED: u64 = 2_500;
+const CPU_SECONDS_PER_SEED: f64 = 0.5;
 
 /// Estimates the duration of the `sim` part.
 pub fn seconds(sizes: &Sizes, jobs: usize) -> f64 {

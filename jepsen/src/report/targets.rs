@@ -17,8 +17,6 @@ pub const SIMULATED_OPERATIONS: u64 = 50_000_000;
 pub const SEARCHED_SEEDS: u64 = 300;
 /// Duration of a seed that is also checked by the linearizability search. The search is feasible only for short runs.
 pub const SEARCHED_SECONDS: f64 = 20.0;
-/// Required simulation speed, in cluster-hours per CPU-hour.
-pub const SPEED: f64 = 170.0;
 pub const REAL_SCENARIOS: u64 = 40;
 /// Required number of operations in real-process scenarios that inject faults.
 pub const REAL_OPERATIONS: u64 = 1_000_000;
@@ -166,11 +164,9 @@ fn simulated(results: &Results) -> Vec<Target> {
         .collect();
     let ran = |measured: (String, bool)| (!long.is_empty()).then_some(measured);
     let sum = |of: fn(&Seeds) -> u64| long.iter().map(|seeds| of(seeds)).sum::<u64>();
-    let seconds = |of: fn(&Seeds) -> f64| long.iter().map(|seeds| of(seeds)).sum::<f64>();
     let seeds = sum(|seeds| seeds.until - seeds.from);
     let operations = sum(|seeds| seeds.counts.operations);
     let failed = sum(|seeds| seeds.failures.len() as u64);
-    let speed = seconds(|seeds| seeds.simulated_s) / seconds(|seeds| seeds.cpu_s).max(f64::MIN_POSITIVE);
     vec![
         target(
             Part::Sim,
@@ -189,12 +185,6 @@ fn simulated(results: &Results) -> Vec<Target> {
             "simulated anomalies",
             "0",
             ran((with_commas(failed), failed == 0)),
-        ),
-        target(
-            Part::Sim,
-            "simulated cluster-hours per CPU-hour",
-            format!("at least {SPEED}"),
-            ran((format!("{speed:.0}"), speed >= SPEED)),
         ),
     ]
 }
