@@ -4,6 +4,7 @@
 mod import;
 
 use std::{
+    fs,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::Command,
@@ -100,4 +101,30 @@ fn log_has_etcds_lines_for_a_peer_connection_and_a_removed_member() {
     assert!(cluster.member_mut(2).await_exit(WITHIN).success());
     let log = files::log_from(cluster.member(2), from);
     assert!(log.contains(REMOVED) && !log.contains(ESTABLISHED), "{log}");
+}
+
+/// `kubeadm reset` empties the directory before it stops the member, and the next `kubeadm join` needs it empty.
+#[test]
+fn member_whose_directory_is_emptied_aborts_and_leaves_it_empty() {
+    let mut cluster = Cluster::start(Kind::Dipper, 2, &["--audit-log=stdout"]);
+    let (rpc, directory) = (Rpc::connect(cluster.client_url(0)), cluster.member(0).data_dir.clone());
+    let entries = || -> Vec<_> {
+        fs::read_dir(&directory)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+            .collect()
+    };
+    wait_for("both files", || {
+        ["WATERMARKS", "AUDIT"].iter().all(|name| directory.join(name).exists())
+    });
+    wait_for("an empty directory", || {
+        for path in entries() {
+            drop(fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)));
+        }
+        entries().is_empty()
+    });
+    // The put changes both files. It fails if RocksDB has already aborted the member for lack of its directory.
+    drop(rpc.put(b"k", b"v"));
+    assert!(!cluster.member_mut(0).await_exit(WITHIN).success());
+    assert_eq!(entries(), [] as [PathBuf; 0]);
 }

@@ -1,10 +1,16 @@
 //! Tests of the data directory's public API: interrupted first starts, restarts, and peer incarnations (the random IDs
 //! that distinguish a member's data directories).
 
-use std::{fs, os::unix::fs::PermissionsExt, path::Path};
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::Path,
+};
 
 use host::{
     Cause, ClusterId, MemberId, StartError,
+    audit::HeadFile,
     data_dir::{Amnesia, DataDir, DataDirLock, Incarnation, NewIdentity, directory_warnings, holds_member},
     open_files::{check_open_files, raise_open_files},
 };
@@ -189,6 +195,30 @@ fn peer_with_a_new_incarnation_id_is_detected_even_after_data_dir_is_reopened() 
     assert_eq!(again.peers.learn(MemberId(8), second), Ok(()));
     again.peers.forget(&[peer, MemberId(9)]);
     assert_eq!(again.peers.members().collect::<Vec<_>>(), [MemberId(8)]);
+}
+
+#[test]
+fn no_file_is_recreated_in_an_emptied_data_dir() {
+    let dir = tempfile::tempdir().unwrap();
+    // Deleting only LOCK does not stop the member, even while it waits to join.
+    let (mut made, _lock) = DataDir::open(dir.path(), None, || {
+        fs::remove_file(dir.path().join("LOCK")).unwrap();
+        Ok(newcomer())
+    })
+    .unwrap();
+    made.peers.learn(MemberId(7), Incarnation::random()).unwrap();
+    HeadFile::of(dir.path()).add_omission("lost lines").unwrap();
+
+    fs::remove_dir_all(dir.path()).unwrap();
+    fs::create_dir(dir.path()).unwrap();
+    assert!(made.begin().is_err());
+    assert!(made.watermarks_file().write(&replica::Watermarks::new()).is_err());
+    assert!(made.choice_file().write(7).is_err());
+    assert!(HeadFile::of(dir.path()).add_omission("lost lines").is_err());
+    assert!(catch_unwind(AssertUnwindSafe(|| made.peers.forget(&[MemberId(7)]))).is_err());
+    let learn = || made.peers.learn(MemberId(8), Incarnation::random());
+    assert!(catch_unwind(AssertUnwindSafe(learn)).is_err());
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use std::{
 };
 
 use super::Head;
-use crate::data_dir::AUDIT_HEAD;
+use crate::data_dir::{AUDIT_HEAD, small_file::check_not_wiped};
 
 /// Length of the first line. It is fixed, so that overwriting it needs no free space and leaves no old bytes.
 const HEAD_BYTES: usize = 86;
@@ -44,7 +44,15 @@ impl HeadFile {
         }
     }
 
-    /// Saves `head`. Fails with `NotFound` while the first start has not created the directory.
+    /// Saves this process's first head, and clears the omissions, which its Start line has reported. Fails with
+    /// `NotFound` while the first start has not created the directory.
+    pub(super) fn save_first(&self, head: Head) -> io::Result<()> {
+        let file = self.create()?;
+        self.save(head)?;
+        file.set_len(HEAD_BYTES as u64)
+    }
+
+    /// Saves `head`. Fails with `NotFound` if the directory has been emptied.
     pub fn save(&self, head: Head) -> io::Result<()> {
         let line = format!("{:0>width$}\n", head.to_string(), width = HEAD_BYTES - 1);
         self.open()?.write_all_at(line.as_bytes(), 0)
@@ -59,11 +67,12 @@ impl HeadFile {
         file.write_all_at(format!("{text}\n").as_bytes(), file.metadata()?.len())
     }
 
-    pub(super) fn clear_omissions(&self) -> io::Result<()> {
-        self.open()?.set_len(HEAD_BYTES as u64)
+    fn open(&self) -> io::Result<File> {
+        let existing = OpenOptions::new().write(true).open(&self.0);
+        existing.or_else(|_| check_not_wiped(&self.0).and_then(|()| self.create()))
     }
 
-    fn open(&self) -> io::Result<File> {
+    fn create(&self) -> io::Result<File> {
         let mut options = OpenOptions::new();
         options
             .write(true)

@@ -61,11 +61,10 @@ impl Writer {
         if self.saved == Some(self.head) {
             return;
         }
-        let mut saved = self.head_file.save(self.head);
-        if self.saved.is_none() {
-            // The Start line has been written, and has reported them.
-            saved = saved.and_then(|()| self.head_file.clear_omissions());
-        }
+        let saved = match self.saved {
+            None => self.head_file.save_first(self.head),
+            Some(_) => self.head_file.save(self.head),
+        };
         match saved {
             Ok(()) => (self.saved, self.has_warned) = (Some(self.head), false),
             Err(error) if error.kind() == io::ErrorKind::NotFound || self.has_warned => {}

@@ -204,6 +204,8 @@ impl FormatFile {
         let mut next = *written;
         change(&mut next);
         if next != *written {
+            small_file::check_not_wiped(&self.path)
+                .map_err(|error| StartError::unusable(&self.path, "writing it", &error))?;
             next.write(&self.path)?;
             *written = next;
         }

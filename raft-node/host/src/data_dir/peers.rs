@@ -77,7 +77,7 @@ impl KnownPeers {
                     "too many known peers: only members are recorded"
                 );
                 self.by_member.insert(member, incarnation);
-                if let Err(error) = small_file::replace(&self.path, &self.body()) {
+                if let Err(error) = small_file::update(&self.path, &self.body()) {
                     panic!(
                         "cannot store the incarnation of {member} in {}: {error}",
                         self.path.display()
@@ -93,7 +93,7 @@ impl KnownPeers {
         let before = self.by_member.len();
         self.by_member.retain(|member, _| !removed.contains(member));
         if self.by_member.len() != before
-            && let Err(error) = small_file::replace(&self.path, &self.body())
+            && let Err(error) = small_file::update(&self.path, &self.body())
         {
             panic!("cannot write {}: {error}", self.path.display());
         }

@@ -74,7 +74,7 @@ impl ChoiceFile {
     }
 
     pub fn write(&self, chosen: u64) -> io::Result<()> {
-        small_file::replace(&self.path, &format!("{}{chosen:x}\n", self.prefix))
+        small_file::update(&self.path, &format!("{}{chosen:x}\n", self.prefix))
     }
 
     pub fn remove(&self) -> io::Result<()> {

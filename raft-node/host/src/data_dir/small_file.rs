@@ -28,6 +28,22 @@ pub fn replace(path: &Path, body: &str) -> io::Result<()> {
     sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 
+/// Replaces a file in the directory of a running member, unless [`check_not_wiped`] fails.
+pub fn update(path: &Path, body: &str) -> io::Result<()> {
+    check_not_wiped(path)?;
+    replace(path, body)
+}
+
+/// Fails with `NotFound` if the member's directory that should hold `path` has been emptied. `kubeadm reset` does that
+/// before it stops the member, and `kubeadm join` refuses a directory in which a file has reappeared.
+pub fn check_not_wiped(path: &Path) -> io::Result<()> {
+    if path.with_file_name("LOCK").try_exists()? || path.with_file_name("FORMAT").try_exists()? {
+        return Ok(());
+    }
+    let text = "the data directory was emptied while the member was running. Replace the member";
+    Err(io::Error::new(io::ErrorKind::NotFound, text))
+}
+
 /// Returns the temporary path that is used while `path` is being written. A crash may leave the temporary file behind.
 pub fn temporary(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();

@@ -47,7 +47,7 @@ impl WatermarksFile {
             .iter()
             .map(|(peer, mark)| format!("{peer}: {} {} {}\n", mark.term, mark.entry_term, mark.index));
         let body = format!("{}\n{}", self.first_line, lines.collect::<String>());
-        small_file::replace(&self.path, &body)
+        small_file::update(&self.path, &body)
     }
 }
 
