@@ -11,11 +11,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use host::data_dir::FORMAT_VERSION;
 use proto::etcdserverpb::MemberRemoveRequest;
 use testkit::{
     Cluster, Kind, files, programs,
     rpc::{Rpc, block_on, within},
 };
+
+use super::upgrade::await_format;
 
 const WITHIN: Duration = Duration::from_mins(1);
 const ESTABLISHED: &str = "established TCP streaming connection with remote peer";
@@ -106,7 +109,11 @@ fn log_has_etcds_lines_for_a_peer_connection_and_a_removed_member() {
 /// `kubeadm reset` empties the directory before it stops the member, and the next `kubeadm join` needs it empty.
 #[test]
 fn member_whose_directory_is_emptied_aborts_and_leaves_it_empty() {
-    let mut cluster = Cluster::start(Kind::Dipper, 2, &["--audit-log=stdout"]);
+    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 2, &["--audit-log=stdout"]);
+    // Keep the log, or RocksDB could abort the member first, at the WAL switch that follows a start.
+    let wal_dir = format!("--wal-dir={}", cluster.directory().join("wal").display());
+    cluster.member_mut(0).arguments.push(wal_dir);
+    cluster.start_all();
     let (rpc, directory) = (Rpc::connect(cluster.client_url(0)), cluster.member(0).data_dir.clone());
     let entries = || -> Vec<_> {
         fs::read_dir(&directory)
@@ -114,6 +121,9 @@ fn member_whose_directory_is_emptied_aborts_and_leaves_it_empty() {
             .map(|entry| entry.unwrap().path())
             .collect()
     };
+    // RocksDB also needs new files until the member has applied the newest cluster version.
+    await_format(&cluster, FORMAT_VERSION);
+    wait_for("a put", || rpc.put(b"k", b"v").is_ok());
     wait_for("both files", || {
         ["WATERMARKS", "AUDIT"].iter().all(|name| directory.join(name).exists())
     });
@@ -123,8 +133,10 @@ fn member_whose_directory_is_emptied_aborts_and_leaves_it_empty() {
         }
         entries().is_empty()
     });
-    // The put changes both files. It fails if RocksDB has already aborted the member for lack of its directory.
+    // The put changes both files. On a slow machine, the member may have aborted already.
     drop(rpc.put(b"k", b"v"));
     assert!(!cluster.member_mut(0).await_exit(WITHIN).success());
     assert_eq!(entries(), [] as [PathBuf; 0]);
+    let log = cluster.member(0).log_text();
+    assert!(log.contains("the data directory was emptied"), "{log}");
 }
