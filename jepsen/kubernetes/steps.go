@@ -377,9 +377,14 @@ func (t *trial) restore(ctx context.Context) error {
 		return err
 	}
 	core := t.plane.client.CoreV1()
-	all := metav1.ListOptions{LabelSelector: "app=" + web}
-	now := int64(0)
-	if err := core.Pods(shop).DeleteCollection(ctx, metav1.DeleteOptions{GracePeriodSeconds: &now}, all); err != nil {
+	pods, err := core.Pods(shop).List(ctx, metav1.ListOptions{LabelSelector: "app=" + web})
+	if err != nil {
+		return err
+	}
+	// DeleteCollection deletes one pod at a time, and the API server cancels it after 60 s.
+	if err := parallel(ctx, len(pods.Items), func(i int) error {
+		return core.Pods(shop).Delete(ctx, pods.Items[i].Name, *metav1.NewDeleteOptions(0))
+	}); err != nil {
 		return err
 	}
 	space := &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: "later"}}
