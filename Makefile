@@ -175,10 +175,10 @@ test-move: setup ## migrate a live 1 GB etcd, and a Kubernetes, to Dipper and ba
 	$(TEST) --test commands moves_1_gb_under_1000_writes_per_second -- --ignored --nocapture
 	scripts/kubernetes move $(DEV)/dipper --nodes 50 --pods 500
 
-test-etcd: setup ## all of etcd's e2e tests; test-compat runs its common tests
+# Uses the shipped binary, because some tests have latency limits that were set for an optimized etcd.
+test-etcd: build ## all of etcd's e2e tests; test-compat runs its common tests
 	@scripts/setup test
-	$(BUILD_TESTED)
-	scripts/etcd-tests $(DEV)/dipper --e2e
+	scripts/etcd-tests $(BIN)/dipper --e2e
 
 test-kubernetes: setup ## Kubernetes' own tests, then 1,000 nodes and 5,000 pods under faults, on Dipper and on etcd
 	$(BUILD_TESTED)
