@@ -1,7 +1,8 @@
 //! Following a live cluster or an archive, and the cases in which `follow` and `move` must fail.
 
 use std::{
-    process::{Child, Command},
+    io::{BufRead as _, BufReader},
+    process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
 
@@ -299,4 +300,34 @@ async fn follow_continues_when_writes_to_the_destination_take_longer_than_the_co
         following.wait_for_catch_up(&source.client, &destination.client).await;
     }
     State::of(&destination.url).assert_copies(&State::of(&source.url));
+}
+
+#[tokio::test]
+async fn printed_lag_includes_changes_that_follow_has_not_received() {
+    let source = Single::start(Kind::Dipper);
+    let destination = source.destination(&Kind::Dipper, &[]);
+    let link = Proxy::start(destination.url.trim_start_matches("http://"), Duration::ZERO);
+    let mut command = Command::new(DIPPERCTL);
+    command.args(["follow", "--endpoints", &source.url, &link.url()]);
+    let mut following = Following(command.stderr(Stdio::piped()).spawn().unwrap());
+    let lines = BufReader::new(following.0.stderr.take().unwrap()).lines();
+    let mut reports = lines.take(20).filter_map(|line| {
+        let line = line.unwrap();
+        let figures = line.strip_prefix("at revision ")?.strip_suffix(" behind the source")?;
+        let (revision, lag) = figures.split_once(", ")?;
+        Some([revision, lag].map(|figure| figure.parse::<i64>().unwrap()))
+    });
+    let first = revision(&source.client).await;
+    assert_eq!(reports.next(), Some([first, 0]));
+
+    // Each value fills a batch, so `follow` stops reading its watch after the first one.
+    link.set_cut(true);
+    for _ in 0..10 {
+        source.client.put("a", vec![7; 500 << 10]).await.unwrap();
+    }
+    // The outage lasts one reporting interval, so that a report follows the first batch.
+    sleep(Duration::from_secs(10)).await;
+    link.set_cut(false);
+    let [reached, lag] = reports.find(|report| *report != [first, 0]).unwrap();
+    assert_eq!(reached + lag, first + 10, "at revision {reached}, {lag} behind");
 }

@@ -138,12 +138,14 @@ impl Link {
         events
     }
 
-    /// Copies leases and compactions if that is due. This also detects an unreachable source, whose watch would just go
-    /// quiet.
+    /// Copies leases and compactions, and reads the source's revision, if that is due. This also detects an unreachable
+    /// source, whose watch would just go quiet.
     pub async fn maintain(&mut self) -> Result<(), Failure> {
         let is_due = self.last_maintenance.elapsed() >= MAINTENANCE_INTERVAL;
         if is_due {
             self.sync_leases().await?;
+            // The revision in a watch response is stale if the response was queued, or if its member is behind.
+            self.source_revision = revision_of(&self.source).await?;
             self.last_maintenance = Instant::now();
         }
         if is_due || self.replayed_bytes - self.checked_bytes >= COMPACTION_CHECK_BYTES {
