@@ -216,6 +216,12 @@ impl Node {
 }
 
 impl Running {
+    /// Resolves when startup is complete: the member has caught up, accepts clients, and has published its name and
+    /// client URLs.
+    pub async fn ready(&self) {
+        self.node.introduced.wait().await;
+    }
+
     /// Resolves with the reason when the process must exit.
     pub async fn ending(&self) -> ExitReason {
         let published = &self.node.published;

@@ -24,7 +24,7 @@ use replica::Input;
 use slog::{info, warn};
 use tokio::time::{Instant, sleep};
 
-use super::{Node, Running, audit};
+use super::{Node, audit};
 use crate::config::RootPassword;
 
 const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -131,17 +131,5 @@ impl Node {
         while self.awaits_root_user() {
             sleep(POLL_EVERY).await;
         }
-    }
-}
-
-impl Running {
-    /// Returns whether the member rejects clients until `--initial-root-password-file` has taken effect.
-    pub fn awaits_root_user(&self) -> bool {
-        self.node.awaits_root_user()
-    }
-
-    /// Waits until [`Self::awaits_root_user`] is false.
-    pub async fn root_user_created(&self) {
-        self.node.root_user_created().await;
     }
 }

@@ -145,9 +145,6 @@ async fn publish_member(node: Arc<Node>, publish: PublishMember, listening: Vec<
         return;
     }
     node.root_user_created().await;
-    let listening: Vec<_> = listening.iter().map(ToString::to_string).collect();
-    info!(node.logger, "ready to serve client requests"; "name" => &publish.name,
-        "client_urls" => publish.client_urls.join(","), "listening" => listening.join(","));
     if node.latest().auth().is_enabled()
         && !node
             .certificates
@@ -169,8 +166,7 @@ async fn publish_member(node: Arc<Node>, publish: PublishMember, listening: Vec<
             .find(|member| member.id == publish.id)
             .cloned();
         if known.is_some_and(|known| known.name == publish.name && known.client_urls == publish.client_urls) {
-            drop(node.introduced.set(()));
-            return;
+            break;
         }
         let command = Command::from(Op::PublishMember(publish.clone()));
         if let Err(error) = node.propose_own(command).await {
@@ -178,6 +174,10 @@ async fn publish_member(node: Arc<Node>, publish: PublishMember, listening: Vec<
             sleep(Duration::from_millis(500)).await;
         }
     }
+    drop(node.introduced.set(()));
+    let listening: Vec<_> = listening.iter().map(ToString::to_string).collect();
+    info!(node.logger, "ready to serve client requests"; "name" => &publish.name,
+        "client_urls" => publish.client_urls.join(","), "listening" => listening.join(","));
 }
 
 /// Raises the NOSPACE alarm when the quota rejects a write or a disk is nearly full, and clears it automatically.

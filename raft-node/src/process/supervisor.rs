@@ -136,12 +136,12 @@ impl Supervisor {
         // Skip the first tick, which completes immediately.
         reports.tick().await;
         serving.mark_changed();
+        let mut is_ready = false;
         loop {
-            let awaits_root_user = running.awaits_root_user();
             tokio::select! {
-                () = running.root_user_created(), if awaits_root_user => {}
-                _ = serving.changed(), if !awaits_root_user => self.report_status(&member.status.load()),
-                _ = leader.changed(), if !awaits_root_user => self.report_status(&member.status.load()),
+                () = running.ready(), if !is_ready => is_ready = true,
+                _ = serving.changed(), if is_ready => self.report_status(&member.status.load()),
+                _ = leader.changed(), if is_ready => self.report_status(&member.status.load()),
                 _ = reports.tick(), if !member.status.load().raft.serving => {
                     let now = running.progress();
                     let advanced =

@@ -67,7 +67,6 @@ fn all_ancestors_of_data_and_wal_directories_are_fsynced() {
 /// Adding users requires a raised cluster version, and the version is raised only after all members have connected. A
 /// member that dies right after connecting must not block that.
 #[test]
-#[ignore = "make test-faults, alone: needs a member to publish its name within 10 ms"]
 fn user_add_succeeds_after_a_founding_member_dies_right_after_bootstrap() {
     for round in 0..4 {
         let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
@@ -80,8 +79,6 @@ fn user_add_succeeds_after_a_founding_member_dies_right_after_bootstrap() {
                 cluster.member(2).log_tail()
             );
         }
-        // Give the member just enough time to publish its name.
-        thread::sleep(Duration::from_millis(10));
         cluster.kill(2);
         let began = Instant::now();
         let add = AuthUserAddRequest {

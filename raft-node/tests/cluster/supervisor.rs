@@ -13,9 +13,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proto::etcdserverpb::{MemberAddRequest, MemberRemoveRequest};
+use proto::etcdserverpb::{MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 use testkit::{
     Cluster, Kind, programs,
+    proxy::Proxy,
     rpc::{Rpc, block_on, within},
     values::noise,
 };
@@ -108,6 +109,32 @@ fn member_notifies_systemd_when_ready_and_when_stopping() {
         assert!(systemd.wait_for("STOPPING=1", SOON).is_some());
         // Without `WATCHDOG_USEC`, no watchdog notifications are sent.
         assert_eq!(systemd.wait_for("WATCHDOG=1", Duration::from_millis(1)), None);
+    }
+}
+
+/// Scripts list or promote a new member as soon as its log or systemd says that it is ready.
+#[test]
+fn member_publishes_its_client_urls_before_it_reports_ready() {
+    for signal in ["log", "systemd"] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notify");
+        let systemd = NotifySocket(UnixDatagram::bind(&path).unwrap());
+        let mut cluster = cluster(2, path.to_str().unwrap(), &[]);
+        // Publishing takes a round trip, which is much longer than the request below.
+        let _links = [0, 1].map(|i| Proxy::for_member(&mut cluster, i, Duration::from_millis(100)));
+        (0..2).for_each(|i| cluster.restart(i));
+        if signal == "log" {
+            log_lines(&cluster, "ready to serve client requests");
+        } else {
+            systemd.wait_for("READY=1", SOON).unwrap();
+        }
+        let url = cluster.client_url(0);
+        let mut client = Rpc::connect(url).cluster;
+        let list = block_on(within(client.member_list(MemberListRequest { linearizable: false }))).unwrap();
+        assert!(
+            list.members.iter().any(|member| member.client_ur_ls == [url]),
+            "{signal}: {list:?}"
+        );
     }
 }
 
