@@ -84,7 +84,7 @@ pub trait Source: Send + Sync + 'static {
     fn position(&self) -> Place;
 
     /// Returns the incarnations of this member, which comes first, and of the peers that it has accepted.
-    fn incarnations(&self) -> impl Future<Output = Result<Vec<Incarnation>, Error>> + Send;
+    fn incarnations(&self) -> impl Future<Output = Vec<Incarnation>> + Send;
 
     /// Waits until this member has applied every acknowledged write. Returns false if it cannot reach a quorum.
     fn catch_up(&self) -> impl Future<Output = bool> + Send;

@@ -436,6 +436,10 @@ impl Incarnations for StoredIncarnations {
         let removed: Vec<_> = removed.iter().copied().map(MemberId).collect();
         self.0.forget(&removed);
     }
+
+    fn all(&self) -> Vec<[u8; 16]> {
+        self.0.incarnations().map(|incarnation| incarnation.0).collect()
+    }
 }
 
 fn peer_config(

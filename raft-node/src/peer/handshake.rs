@@ -59,6 +59,8 @@ pub trait Incarnations: Send + 'static {
     fn learn(&mut self, id: u64, incarnation: [u8; 16]) -> Result<(), OtherIncarnation>;
     /// Forgets members that were removed.
     fn forget(&mut self, removed: &[u64]);
+    /// Returns all recorded incarnations.
+    fn all(&self) -> Vec<[u8; 16]>;
 }
 
 /// Why a dial failed.

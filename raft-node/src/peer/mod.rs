@@ -307,6 +307,11 @@ impl PeerNet {
         self.local.link(member).map_or(0, |link| link.last_version())
     }
 
+    /// Returns the incarnations of the accepted peers. Blocks while one is being stored.
+    pub fn incarnations(&self) -> Vec<[u8; 16]> {
+        self.local.known.lock().unwrap_or_else(PoisonError::into_inner).all()
+    }
+
     /// Returns the counters for metrics.
     pub fn stats(&self) -> PeerStats {
         PeerStats {

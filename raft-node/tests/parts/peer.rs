@@ -105,6 +105,10 @@ impl Incarnations for Memory {
     fn forget(&mut self, removed: &[u64]) {
         self.0.lock().unwrap().retain(|id, _| !removed.contains(id));
     }
+
+    fn all(&self) -> Vec<[u8; 16]> {
+        self.0.lock().unwrap().values().copied().collect()
+    }
 }
 
 /// A member's state that survives a restart.

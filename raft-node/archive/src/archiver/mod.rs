@@ -244,7 +244,7 @@ impl<S: Source> Archiver<S> {
             self.health.update(self.source.clock(), None, false);
             return Err(Error::Conflict);
         }
-        let incarnations = self.source.incarnations().await?;
+        let incarnations = self.source.incarnations().await;
         open.claim.add_owners(&incarnations).await?;
         if self.settings.recipients.is_none() && open.head.base().is_some_and(|base| base.is_encrypted) {
             return Err(plaintext_refusal());
@@ -362,7 +362,7 @@ impl<S: Source> Archiver<S> {
         let cluster_id = self.settings.cluster_id;
         let mut claims = Claim::list(&self.archive, cluster_id).await?;
         claims.sort_by_key(|claim| Some(claim.timeline.id) != preferred);
-        let incarnations = self.source.incarnations().await?;
+        let incarnations = self.source.incarnations().await;
         for claim in &claims {
             let is_owned = claim.is_owned_by(&incarnations);
             if !is_owned && claim.generation.is_some() {

@@ -8,7 +8,7 @@ use futures_util::{StreamExt, stream};
 use prost::Message;
 use proto::node::{ArchivedEntry, ArchivedEvent, Journal, Place};
 
-use crate::{Clock, Compacted, Error, Event, Export, Incarnation, Source};
+use crate::{Clock, Compacted, Event, Export, Incarnation, Source};
 
 pub const MEMBERS: usize = 3;
 /// Part of every value, so that a test can search the storage for plaintext.
@@ -176,10 +176,10 @@ impl Source for Process {
         }
     }
 
-    async fn incarnations(&self) -> Result<Vec<Incarnation>, Error> {
+    async fn incarnations(&self) -> Vec<Incarnation> {
         let members = &self.cluster.state().members;
         let all = members.iter().cycle().skip(self.member).take(MEMBERS);
-        Ok(all.map(|member| member.incarnation).collect())
+        all.map(|member| member.incarnation).collect()
     }
 
     // Succeeds on a stale leader too, like one that was deposed just after its read.

@@ -54,9 +54,9 @@ impl KnownPeers {
         })
     }
 
-    /// Reads the incarnations that the member in `data_dir` has recorded. The member may be running.
-    pub fn read_all(data_dir: &Path) -> Result<Vec<Incarnation>, StartError> {
-        Ok(Self::open(&data_dir.join("PEERS"))?.by_member.into_values().collect())
+    /// Returns all recorded incarnations.
+    pub fn incarnations(&self) -> impl Iterator<Item = Incarnation> {
+        self.by_member.values().copied()
     }
 
     /// Returns a peer's recorded incarnation.

@@ -2,7 +2,6 @@
 //! log lines and metrics. The crate `archive` makes all decisions. Clients never wait for it.
 
 use std::{
-    path::PathBuf,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -11,11 +10,8 @@ use std::{
 };
 
 use api::{member::Member as _, metrics::ArchiveMetrics};
-use archive::{
-    Archive, Archiver, Clock, Compacted, Error, Event, Export, Health, Incarnation, Recipients, Settings, Source,
-};
+use archive::{Archive, Archiver, Clock, Compacted, Event, Export, Health, Incarnation, Recipients, Settings, Source};
 use doctor::unix_ms;
-use host::data_dir::KnownPeers;
 use kv::backup::Gap;
 use proto::node::{ArchivedEntry, Journal, Place};
 use slog::{info, warn};
@@ -86,7 +82,6 @@ impl Progress {
 pub struct Options {
     retention: Option<Duration>,
     recipients: Option<Recipients>,
-    data_dir: PathBuf,
     incarnation: Incarnation,
 }
 
@@ -95,7 +90,6 @@ impl Options {
         Self {
             retention,
             recipients: config.backup_recipients.clone(),
-            data_dir: config.data_dir.clone(),
             incarnation,
         }
     }
@@ -157,7 +151,6 @@ async fn archive_continuously(
     };
     let source = Arc::new(NodeSource {
         node: Arc::clone(node),
-        data_dir: options.data_dir,
         incarnation: options.incarnation,
     });
     let archiver = slot.insert(Archiver::new(archive, source, settings));
@@ -179,7 +172,6 @@ async fn archive_continuously(
 
 struct NodeSource {
     node: Arc<Node>,
-    data_dir: PathBuf,
     incarnation: Incarnation,
 }
 
@@ -196,14 +188,11 @@ impl Source for NodeSource {
         self.node.latest().place()
     }
 
-    async fn incarnations(&self) -> Result<Vec<Incarnation>, Error> {
-        let data_dir = self.data_dir.clone();
-        let peers = blocking(move || KnownPeers::read_all(&data_dir)).await;
-        let peers = peers.map_err(|error| Error::Storage(error.to_string()))?;
-        Ok([self.incarnation]
-            .into_iter()
-            .chain(peers.iter().map(|peer| peer.0))
-            .collect())
+    // These come from memory, so that a member that has lost its files still archives what it acknowledges.
+    async fn incarnations(&self) -> Vec<Incarnation> {
+        let node = Arc::clone(&self.node);
+        let peers = blocking(move || node.peers.incarnations()).await;
+        [self.incarnation].into_iter().chain(peers).collect()
     }
 
     async fn catch_up(&self) -> bool {

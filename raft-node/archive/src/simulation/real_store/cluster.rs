@@ -396,8 +396,8 @@ impl Source for Process {
         self.view().place()
     }
 
-    async fn incarnations(&self) -> Result<Vec<Incarnation>, Error> {
-        Ok(vec![self.state().incarnation])
+    async fn incarnations(&self) -> Vec<Incarnation> {
+        vec![self.state().incarnation]
     }
 
     async fn catch_up(&self) -> bool {
