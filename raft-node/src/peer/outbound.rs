@@ -74,7 +74,7 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
                 if let DialError::Refused(Refusal::Amnesia, reason) = &error
                     && !local.provisional.contains(link.id)
                 {
-                    local.sink.amnesia(amnesia(&local, reason));
+                    local.sink.amnesia(reason.clone());
                 }
                 if let DialError::Refused(Refusal::Removed, reason) = &error {
                     local.sink.removed(link.id, reason.clone());
@@ -150,15 +150,6 @@ fn unverified(reason: &str) -> String {
         "refused by {reason}. If this process runs on a copy of a data directory, it is dialling the original cluster: \
          give the copies their own list of members, or restore a snapshot instead. Otherwise, make this member \
          reachable at that URL, or change the URL with `dipperctl member update`"
-    )
-}
-
-fn amnesia(local: &Local, reason: &str) -> String {
-    format!(
-        "this member's data directory does not belong to the member {:x} that the cluster knows: {reason}. Its \
-         directory was lost or replaced, and it could vote twice. Remove the member from the cluster and add it \
-         again, or bring its own directory back",
-        local.member_id
     )
 }
 

@@ -529,8 +529,8 @@ fn peer_that_lost_its_data_dir_is_rejected_and_told_why() {
             None
         }
     });
-    let expected = "this member's data directory does not belong to the member 2 that the cluster knows: member 1 at";
-    assert!(text.starts_with(expected), "{text}");
+    assert!(text.starts_with("member 1 at"), "{text}");
+    assert!(text.contains("member 2 is known with incarnation"), "{text}");
     assert!(!first.net.stats().peers[&2].connected);
     assert!(
         first
