@@ -15,7 +15,7 @@ use testkit::{
     values::describe,
 };
 
-use super::members::{DIPPERCTL, Members, dipperctl, refusal, start, start_member};
+use super::members::{DIPPERCTL, Members, dipperctl, refusal, start, start_member, wait_for};
 
 fn run(program: &Path, arguments: &[&str]) -> Output {
     Command::new(program).args(arguments).output().unwrap()
@@ -141,8 +141,17 @@ async fn check_offline_snapshot(kind: &Kind, tool: &str) {
             .send()
             .await
             .unwrap();
+        if key == 30 {
+            // A compaction schedules a flush. Wait for it, so that the later writes are only in the log.
+            let before = client.status().await.unwrap().raft_index;
+            client.compact(30).await.unwrap();
+            wait_for("the flush", || {
+                let (_, page) = member.http(0, "/metrics").unwrap();
+                let flushed = page.lines().find_map(|line| line.strip_prefix("dipper_flushed_index "));
+                flushed.unwrap().parse::<u64>().unwrap() > before
+            });
+        }
     }
-    client.compact(30).await.unwrap();
     client.delete("k1").prefix().send().await.unwrap();
     client.put("k-last", "leased").lease(lease).send().await.unwrap();
     add_lease_and_user(member.client_url(0), "app");
