@@ -11,6 +11,7 @@ use dipper_client::Client;
 use testkit::{
     Kind,
     copies::{State, add_lease_and_user},
+    files::metric,
     programs,
     values::describe,
 };
@@ -147,8 +148,7 @@ async fn check_offline_snapshot(kind: &Kind, tool: &str) {
             client.compact(30).await.unwrap();
             wait_for("the flush", || {
                 let (_, page) = member.http(0, "/metrics").unwrap();
-                let flushed = page.lines().find_map(|line| line.strip_prefix("dipper_flushed_index "));
-                flushed.unwrap().parse::<u64>().unwrap() > before
+                metric(&page, "dipper_flushed_index").unwrap() > before as f64
             });
         }
     }
