@@ -6,7 +6,7 @@ import shutil
 import ssl
 import stat
 
-from helm_test.common import check
+from helm_test.common import check, require, wait_for
 
 from . import manual
 from .cluster import Cluster
@@ -63,14 +63,26 @@ def test_console(cluster: Cluster) -> None:
     host.shell(f"mkdir -p .pki/nssdb; certutil -d {store} -N --empty-password")
     host.run("certutil", "-d", store, "-A", "-n", "etcd", "-t", "C,,", "-i", f"{PKI}/etcd/ca.crt")
     urls = [f"https://{address}:2379/console/" for address in (host.address, "127.0.0.1")]
-    page = render(host, browser, urls[0])
-    check("ERR_BAD_SSL_CLIENT_AUTH_CERT" in page, f"the browser was not refused without a certificate:\n{page[-2000:]}")
+    check_rejects_browser(host, browser, urls[0])
     host.run("pk12util", "-d", store, "-i", "ann.p12", "-W", PASSWORD)
     for url in urls:
         check(url in manual.PAGE.read_text(), f"the manual does not name {url}")
         page = render(host, browser, url)
         for text in ("3 members · ", *(each.name for each in cluster.hosts)):
             check(text in page, f"{url} does not show {text!r}:\n{page[-2000:]}")
+
+
+def check_rejects_browser(host: Host, browser: str, url: str) -> None:
+    """Takes the reason from the member's log, because Chromium reports either the TLS alert or the closed socket."""
+
+    def rejections() -> int:
+        logs = host.path("/var/log/pods").glob("kube-system_etcd-*/etcd/*.log")
+        return sum(path.read_text().count("peer sent no certificates") for path in logs)
+
+    before = rejections()
+    page = render(host, browser, url)
+    check("Page load failed" in page, f"the browser was not refused without a certificate:\n{page[-2000:]}")
+    wait_for("the member to reject the browser", lambda: require(rejections() > before, "it logged no rejection"), 60)
 
 
 def render(host: Host, browser: str, url: str) -> str:
