@@ -100,6 +100,11 @@ impl CountIndex {
         }
     }
 
+    /// Makes [`Self::take_rows`] remove the saved blocks of another index, which start at the boundaries `dropped`.
+    pub fn replacing(self, dropped: Vec<Bytes>) -> Self {
+        Self { dropped, ..self }
+    }
+
     /// Returns the lower boundary of the gap that contains `key`.
     pub fn boundary_of(&self, key: &[u8]) -> Bytes {
         let (block, gap) = self.find(key);
@@ -204,7 +209,7 @@ impl CountIndex {
     }
 
     /// Returns the blocks that changed since the previous call, keyed by their first boundary. A removed block is
-    /// `None`.
+    /// `None`. Write them in order, because a new block can start where a removed one did.
     pub fn take_rows(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
         let mut rows: Vec<_> = std::mem::take(&mut self.dropped)
             .into_iter()
@@ -217,18 +222,18 @@ impl CountIndex {
         rows
     }
 
-    /// Loads the index from all its rows, in key order.
+    /// Loads the index from all its rows, in key order. Empty blocks merge into the preceding gap. That also removes
+    /// those of an earlier index, which the total would not reveal.
     pub fn from_rows(rows: impl Iterator<Item = Bytes>) -> Self {
-        let blocks: Vec<_> = rows.map(Block::decode).collect();
+        let is_needed = |block: &Block| block.total != 0 || block.gaps[0].low.is_empty();
+        let (blocks, empty): (Vec<_>, Vec<_>) = rows.map(Block::decode).partition(is_needed);
         let first = blocks.first().map(|block| &block.gaps[0].low);
         assert!(
             first.is_some_and(Bytes::is_empty),
             "corrupt count index: the first boundary is {first:?}"
         );
-        Self {
-            blocks,
-            dropped: Vec::new(),
-        }
+        let dropped = empty.iter().map(|block| block.gaps[0].low.clone()).collect();
+        Self { blocks, dropped }
     }
 
     /// Locates the gap that contains `key`. Returns the index of its block and its index within that block.

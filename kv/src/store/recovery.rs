@@ -13,7 +13,7 @@ use crate::{
     history::{self, event_cache::EventCache},
     integrity::Hashes,
     read::{
-        count_index::CountIndex,
+        count_index::{CountIndex, place_boundaries},
         shared::{Recent, Shared},
     },
     store::writer::CountUpdate,
@@ -89,76 +89,20 @@ fn undo(event: &Event, batch: &mut Batch) {
 
 /// Builds the shared state: an empty event cache and an up-to-date count index.
 pub(crate) fn shared<R: Rows>(rows: &R, state: State, options: &StoreOptions) -> Arc<Shared> {
-    let State {
-        revision,
-        compact_revision,
-        ..
-    } = state;
-    let event_cache = EventCache::new(revision + 1, options.event_cache_bytes);
-    let counted_at = rows
-        .get(Family::Meta, layout::COUNT_INDEX_REVISION)
-        .map(|row| layout::number_at(&row, 0));
-    let count_index = match counted_at {
-        Some(counted_at) if compact_revision <= counted_at + 1 => CountIndex::from_rows(
-            rows.scan(Family::Meta, &[layout::COUNT_INDEX], Some(&[layout::COUNT_INDEX + 1]))
-                .map(|(_, row)| row),
-        ),
-        _ => {
-            let shared = Shared::new(
-                options.read_buffer_bytes,
-                Recent {
-                    event_cache,
-                    count_index: rescanned(rows),
-                    revision,
-                    compact_revision,
-                    hold_floor: None,
-                    hashes: Hashes::default(),
-                },
-            );
-            return checked(shared, state);
-        }
-    };
+    let (count_index, deltas) = saved(rows, state).unwrap_or_else(|| (rescanned(rows), Deltas::new()));
     let shared = Shared::new(
         options.read_buffer_bytes,
         Recent {
-            event_cache,
+            event_cache: EventCache::new(state.revision + 1, options.event_cache_bytes),
             count_index,
-            revision,
-            compact_revision,
+            revision: state.revision,
+            compact_revision: state.compact_revision,
             hold_floor: None,
             hashes: Hashes::default(),
         },
     );
-    let deltas = since(rows, &shared, counted_at.unwrap_or_default());
-    let counted = CountUpdate::new(&shared, rows, deltas);
-    counted.add_to(&mut shared.write().count_index);
-    checked(shared, state)
-}
-
-/// Rebuilds the count index by scanning all keys.
-fn rescanned<R: Rows>(rows: &R) -> CountIndex {
-    CountIndex::new(crate::read::count_index::place_boundaries(
-        Bytes::new(),
-        rows.keys(Family::Cur, &[], None),
-    ))
-}
-
-/// Returns how much the key count of each count-index gap has changed since `revision`.
-fn since<R: Rows>(rows: &R, shared: &Shared, revision: i64) -> BTreeMap<Bytes, i64> {
-    let from = layout::revision_key(revision + 1);
-    let mut deltas = BTreeMap::new();
-    rows.measure(Family::Ev, &from, None, |_, row| {
-        let event = EventRef::read(row);
-        if event.keys_delta() != 0 {
-            let boundary = shared.read().count_index.boundary_of(event.key);
-            *deltas.entry(boundary).or_default() += event.keys_delta();
-        }
-        ControlFlow::Continue(())
-    });
-    deltas
-}
-
-fn checked(shared: Shared, state: State) -> Arc<Shared> {
+    let update = CountUpdate::new(&shared, rows, deltas);
+    update.add_to(&mut shared.write().count_index);
     let counted = shared.read().count_index.total();
     assert!(
         counted == state.keys_total,
@@ -166,4 +110,34 @@ fn checked(shared: Shared, state: State) -> Arc<Shared> {
         state.keys_total
     );
     Arc::new(shared)
+}
+
+/// The change of each count-index gap's key count, by its lower boundary.
+type Deltas = BTreeMap<Bytes, i64>;
+
+/// Returns the saved count index and the changes since it was saved. Returns `None` if those changes are compacted, or
+/// if the total is wrong: releases up to 0.4.0 could save a rebuilt index among the rows of its predecessor.
+fn saved<R: Rows>(rows: &R, state: State) -> Option<(CountIndex, Deltas)> {
+    let counted_at = layout::number_at(&rows.get(Family::Meta, layout::COUNT_INDEX_REVISION)?, 0);
+    if state.compact_revision > counted_at + 1 {
+        return None;
+    }
+    let blocks = rows.scan(Family::Meta, &[layout::COUNT_INDEX], Some(&[layout::COUNT_INDEX + 1]));
+    let index = CountIndex::from_rows(blocks.map(|(_, row)| row));
+    let mut deltas = Deltas::new();
+    rows.measure(Family::Ev, &layout::revision_key(counted_at + 1), None, |_, row| {
+        let event = EventRef::read(row);
+        if event.keys_delta() != 0 {
+            *deltas.entry(index.boundary_of(event.key)).or_default() += event.keys_delta();
+        }
+        ControlFlow::Continue(())
+    });
+    (index.total() + deltas.values().sum::<i64>() == state.keys_total).then_some((index, deltas))
+}
+
+/// Rebuilds the count index by scanning all keys. The next flush replaces all rows of the saved index.
+fn rescanned<R: Rows>(rows: &R) -> CountIndex {
+    let gaps = place_boundaries(Bytes::new(), rows.keys(Family::Cur, &[], None));
+    let saved = rows.keys(Family::Meta, &[layout::COUNT_INDEX], Some(&[layout::COUNT_INDEX + 1]));
+    CountIndex::new(gaps).replacing(saved.map(|key| key.slice(1..)).collect())
 }

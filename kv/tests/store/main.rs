@@ -3,6 +3,7 @@
 
 mod bounded;
 mod compression;
+mod count_index;
 mod engines;
 mod full;
 mod properties;

@@ -20,6 +20,7 @@ mod held_history;
 mod history;
 mod kube_bench;
 mod kubernetes;
+mod large_restore;
 mod lock;
 mod members;
 mod mirror;
