@@ -22,7 +22,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use host::StartError;
+use host::{StartError, pinned::with_configured_paths};
 use jiff::Timestamp;
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
@@ -237,7 +237,7 @@ impl Line {
     }
 
     fn text(&mut self, key: &str, value: &str) {
-        self.raw(key, &quoted(value));
+        self.raw(key, &quoted(&with_configured_paths(value)));
     }
 
     fn raw(&mut self, key: &str, json: &str) {

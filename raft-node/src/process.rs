@@ -14,6 +14,7 @@ use host::{
     end_process, import_etcd_restore,
     memory::MemoryBudget,
     open_files::{check_open_files, raise_open_files},
+    pinned::with_configured_paths,
 };
 use slog::{Logger, error, info, warn};
 
@@ -36,6 +37,11 @@ pub fn main() -> ExitCode {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         print(panic);
+        let message = panic.payload_as_str().unwrap_or_default();
+        let readable = with_configured_paths(message);
+        if readable != message {
+            eprintln!("dipper: {readable}");
+        }
         if !archive::is_storage_thread() {
             rejoin::note_panic(&panic.to_string());
             std::process::abort();
@@ -210,7 +216,8 @@ async fn serve_until_stopped(
         Some(ExitReason::Removed(says)) => (ExitCode::SUCCESS, removed(config, &running, &says, &logger), true),
         Some(ExitReason::Fatal(fatal)) => {
             error!(&logger, "stopping after a fatal error"; "error" => &fatal.text);
-            (ExitCode::FAILURE, fatal.text, fatal.cause == Some(Cause::Amnesia))
+            let reason = with_configured_paths(&fatal.text);
+            (ExitCode::FAILURE, reason, fatal.cause == Some(Cause::Amnesia))
         }
     };
     eprintln!("dipper: {reason}");
@@ -244,7 +251,7 @@ fn removed(config: &Config, running: &node::Running, says: &str, logger: &Logger
     let is_listed = view.membership().member(running.member().0).is_some();
     if is_listed
         && view.applied().index > 0
-        && let Err(error) = config.auto_dir().mark(Phase::Removed)
+        && let Err(error) = config.auto_dir().pinned().mark(Phase::Removed)
     {
         error!(logger, "cannot record that this member was removed"; "error" => %error);
     }

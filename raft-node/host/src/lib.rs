@@ -23,6 +23,7 @@ pub mod initial_cluster;
 pub mod limits;
 pub mod memory;
 pub mod open_files;
+pub mod pinned;
 pub mod priority;
 mod restoring;
 pub mod state_directory;

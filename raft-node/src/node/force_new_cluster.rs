@@ -179,7 +179,7 @@ impl Force {
         audit::record("ForceNewCluster", fields.raw("revision", revision));
         if config.auto.is_some() || config.auto_dir().is_marked_removed() {
             // The operator has chosen this data, even if it was marked as removed or damaged.
-            config.auto_dir().mark(Phase::Normal)?;
+            config.auto_dir().pinned().mark(Phase::Normal)?;
         }
         store.keep_only(&configured_member(config, data_dir.member), now_ms(), raised);
         Ok(())

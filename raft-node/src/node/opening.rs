@@ -9,9 +9,10 @@ use std::{
 use api::tls::Tls;
 use host::{
     Cause, InitialMember, MemberId, StartError,
-    data_dir::{DataDir, DataDirLock, NewIdentity, UnusedDir},
+    data_dir::{DataDir, DataDirLock, NewIdentity, UnusedDir, make_directory},
     disks::{Disks, Shares},
     dns::NameServers,
+    pinned,
     state_directory::{
         StateDirectory, {self},
     },
@@ -85,7 +86,15 @@ pub(super) fn open_member(
             Err(StartError::new(Cause::MissingPart, text))
         }
     };
-    let (data_dir, lock) = DataDir::open(&config.data_dir, config.wal_dir.as_deref(), newcomer)?;
+    for directory in std::iter::once(&config.data_dir).chain(&config.wal_dir) {
+        make_directory(directory)?;
+        if let Err(error) = pinned::pin(directory) {
+            warn!(logger, "cannot reach a directory through /proc: stop the member before mounting a volume over it";
+                "directory" => %directory.display(), "error" => %error);
+        }
+    }
+    let paths = config.auto_dir().pinned();
+    let (data_dir, lock) = DataDir::open(&paths.data_dir, paths.wal_dir.as_deref(), newcomer)?;
     let mut storage = Storage::open(config, data_dir, logger)?;
     // With automatic membership, the running member finds its peers, and learns whether its ID is still valid.
     if !storage.data_dir.is_new && config.auto.is_none() {
@@ -320,7 +329,7 @@ fn free_space(config: &Config, data_dir: &DataDir) -> Result<Disks, StartError> 
     StateDirectory::remove_leftovers(&data_dir.kv).map_err(refused)?;
     let disks = Disks::find(&data_dir.kv, &data_dir.raft).map_err(refused)?;
     if disks.is_short() {
-        config.auto_dir().delete_set_aside()?;
+        config.auto_dir().pinned().delete_set_aside()?;
         StateDirectory::remove_partial_snapshots(&data_dir.kv).map_err(refused)?;
     }
     Ok(disks)

@@ -44,7 +44,7 @@ pub fn enable(config: &Config) {
 pub fn note_panic(message: &str) {
     if let Some(directories) = DIRECTORIES.get()
         && DAMAGE.iter().any(|text| message.contains(text))
-        && let Err(error) = directories.mark(Phase::Damaged)
+        && let Err(error) = directories.pinned().mark(Phase::Damaged)
     {
         eprintln!("dipper: {error}");
     }
@@ -68,7 +68,7 @@ pub fn prepare((phase, reason): (Phase, &str), held: Option<Held>, logger: &Logg
     let Some(directories) = DIRECTORIES.get() else {
         return false;
     };
-    match directories.mark_holding(phase, held) {
+    match directories.pinned().mark_holding(phase, held) {
         Ok(()) => {
             warn!(logger, "restarting, to rejoin the cluster if this member is declared"; "reason" => reason);
             audit::record("Repair", Fields::default().text("cause", reason));

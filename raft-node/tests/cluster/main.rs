@@ -29,6 +29,7 @@ mod held_history;
 mod integrity;
 mod kill_leader;
 mod lagging;
+mod late_volume;
 mod leases;
 mod load_balancer;
 mod locks;

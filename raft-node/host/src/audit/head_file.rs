@@ -23,16 +23,16 @@ pub struct HeadFile(PathBuf);
 
 impl HeadFile {
     pub fn of(data_dir: &Path) -> Self {
-        Self(data_dir.join(AUDIT_HEAD))
+        Self(data_dir.to_owned())
     }
 
-    pub fn path(&self) -> &Path {
-        &self.0
+    pub fn path(&self) -> PathBuf {
+        crate::pinned::resolve(&self.0).join(AUDIT_HEAD)
     }
 
     /// Returns the saved head, and the descriptions of the events that the log lacks. A damaged file is such an event.
     pub fn read(&self) -> (Option<Head>, Vec<String>) {
-        let bytes = match fs::read(&self.0) {
+        let bytes = match fs::read(self.path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return (None, Vec::new()),
             read => read.unwrap_or_default(),
         };
@@ -68,8 +68,8 @@ impl HeadFile {
     }
 
     fn open(&self) -> io::Result<File> {
-        let existing = OpenOptions::new().write(true).open(&self.0);
-        existing.or_else(|_| check_not_wiped(&self.0).and_then(|()| self.create()))
+        let existing = OpenOptions::new().write(true).open(self.path());
+        existing.or_else(|_| check_not_wiped(&self.path()).and_then(|()| self.create()))
     }
 
     fn create(&self) -> io::Result<File> {
@@ -79,6 +79,6 @@ impl HeadFile {
             .create(true)
             .truncate(false)
             .mode(0o600)
-            .open(&self.0)
+            .open(self.path())
     }
 }

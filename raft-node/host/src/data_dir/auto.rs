@@ -37,6 +37,7 @@ use super::{
 use crate::{
     Cause, StartError,
     disks::{RESERVE, bytes_below, free_bytes},
+    pinned,
 };
 
 const SET_ASIDE: &str = "set-aside";
@@ -74,6 +75,15 @@ pub struct DivergedCopy {
 }
 
 impl AutoDir {
+    /// Returns the directories that the running member has opened, even if others have since taken their paths.
+    #[must_use]
+    pub fn pinned(&self) -> Self {
+        Self {
+            data_dir: pinned::resolve(&self.data_dir),
+            wal_dir: self.wal_dir.as_deref().map(pinned::resolve),
+        }
+    }
+
     /// Creates and locks the directories.
     pub fn lock(&self) -> Result<DataDirLock, StartError> {
         let mut files = vec![lock_directory(&self.data_dir)?];

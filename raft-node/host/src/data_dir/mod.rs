@@ -54,7 +54,7 @@ use rustix::fs::{FlockOperation, flock};
 pub use self::{
     auto::{AutoDir, AutoRecord, Contents, DivergedCopy, Held, Phase, Volumes},
     check::check,
-    directory::{AUDIT_HEAD, directory_warnings},
+    directory::{AUDIT_HEAD, directory_warnings, make_directory},
     etcd_wal::read_restored,
     format::{FORMAT_VERSION, FormatFile, Incarnation},
     importing::{begin_import, finish_import, pending_import},
@@ -66,7 +66,7 @@ pub use self::{
     watermarks::WatermarksFile,
 };
 use self::{
-    directory::{check_free, is_empty, make_directory, sync_ancestors},
+    directory::{check_free, is_empty, sync_ancestors},
     format::{FIRST_FORMAT, Format, LogLocation},
 };
 use crate::{Cause, ClusterId, MemberId, StartError};
