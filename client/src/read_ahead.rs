@@ -326,8 +326,13 @@ impl Reader {
             None if is_progress => self.header.revision,
             None => return Ok(None),
         };
-        self.awaits_progress &= !is_progress;
         *next = (*next).max(read + 1);
+        // A member sends the watch's progress before it ends the stream, also if the application expects only events.
+        // Responses to progress requests have a negative ID.
+        if is_progress && response.watch_id >= 0 && !self.request.progress_notify {
+            return Ok(None);
+        }
+        self.awaits_progress &= !is_progress;
         Ok(Some(events))
     }
 

@@ -11,6 +11,7 @@ mod member_replacement;
 mod namespaces;
 mod package;
 mod public_api;
+mod quiet_watch;
 mod routing;
 mod silent_members;
 mod sites;

@@ -111,6 +111,7 @@ pub fn resumed_too_early<E: Engine>(view: &View<E>, cursors: &HashMap<i64, Curso
     let without_events = cursors
         .iter()
         .filter_map(|(id, cursor)| Some((*id, cursor.without_events_since()?, cursor.range())));
-    let early = without_events.filter(|(_, opened_at, range)| is_early(*opened_at, range));
+    // Revision 1 is the empty store.
+    let early = without_events.filter(|(_, opened_at, range)| *opened_at > 1 && is_early(*opened_at, range));
     early.map(|(id, opened_at, _)| (id, opened_at)).collect()
 }

@@ -26,6 +26,8 @@ pub struct Cursor {
     /// The first revision that the watch has not read. A mark from the index can move this forward, past revisions
     /// without a matching event.
     next: i64,
+    /// The revision of the last event sent, or the one before the watch's first. A client resumes after it.
+    sent: i64,
     /// Whether the watch has events to pull. If `false`, the watch has seen all its events, except those reported by a
     /// mark that `follow_mark` has not consumed yet.
     lagging: bool,
@@ -62,6 +64,7 @@ pub struct EventOptions {
 #[derive(Clone)]
 pub struct EncodedPage {
     events: SharedEvents,
+    last_event_revision: Option<i64>,
     next_revision: i64,
     /// The revision of the view that the page was read from.
     revision: i64,
@@ -87,8 +90,10 @@ impl EventOptions {
 
     /// Filters and encodes a page that was read from a view at `revision`.
     pub fn encode(self, page: &EventsPage, revision: i64, encodings: &Encodings) -> EncodedPage {
+        let mut wanted = page.events.iter().filter(|event| self.wants(event));
         EncodedPage {
-            events: encodings.of(page.events.iter().filter(|event| self.wants(event)), self.prev_kv),
+            events: encodings.of(wanted.clone(), self.prev_kv),
+            last_event_revision: wanted.next_back().map(|event| event.revision),
             next_revision: page.next_revision,
             revision,
         }
@@ -103,16 +108,19 @@ impl EventOptions {
         reserve: Reserve<'_>,
     ) -> Result<Result<EncodedPage, Compacted>, Error> {
         let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut last_event_revision = None;
         let next = view.visit_events(range, from, (WATCH_CATCH_UP_BYTES, self.prev_kv), &mut |event| {
             if self.wants(&event) {
                 let encoded = encodings.of_one(&event, self.prev_kv);
                 bytes += ENCODED_EVENT_OVERHEAD_BYTES + encoded.bytes().len();
                 events.push(encoded);
+                last_event_revision = Some(event.revision);
             }
             reserve(bytes)
         })?;
         Ok(next.map(|next_revision| EncodedPage {
             events: events.into(),
+            last_event_revision,
             next_revision,
             revision: view.revision(),
         }))
@@ -186,6 +194,7 @@ impl Cursor {
                 start,
                 phase,
                 next,
+                sent: next - 1,
                 lagging,
                 options,
                 active: false,
@@ -251,6 +260,15 @@ impl Cursor {
         caught_up.then(|| self.start.max(self.next - 1))
     }
 
+    /// Returns the revision up to which the watch has had all its events, if that is beyond its last event. Call it
+    /// only when the stream ends, because it consumes the mark. `notified` is the index's revision.
+    pub fn final_progress(&mut self, notified: i64) -> Option<i64> {
+        self.follow_mark();
+        let read = self.next - 1;
+        let complete = if self.lagging { read } else { read.max(notified) };
+        (complete > self.sent).then_some(complete)
+    }
+
     /// Returns whether the watch has had no events since the last call.
     pub fn take_quiet(&mut self) -> bool {
         !std::mem::take(&mut self.active)
@@ -287,7 +305,8 @@ impl Cursor {
             Phase::CatchingUp if self.lagging => Phase::CatchingUp,
             _ => Phase::Live,
         };
-        if !page.events.is_empty() {
+        if let Some(revision) = page.last_event_revision {
+            self.sent = revision;
             self.active = true;
             let own = WatchResponse {
                 header: Some(header),

@@ -88,6 +88,8 @@ pub struct Session<M: Member> {
     /// The client's request stream. `None` once the client has half-closed it, which does not cancel its watches.
     requests: Option<Messages<WatchRequest>>,
     shutdown: StreamShutdown,
+    /// The error that ends the stream once the final progress notifications are sent.
+    closing: Option<Error>,
     auth: WatchAuth,
     /// The number of streams that were open when this stream opened. Used to stagger the streams' timers.
     number: usize,
@@ -158,6 +160,7 @@ impl<M: Member> Session<M> {
             trace,
             requests: Some(requests),
             shutdown,
+            closing: None,
             auth,
             number,
             stream,
@@ -172,6 +175,9 @@ impl<M: Member> Session<M> {
     }
 
     async fn run_iteration(&mut self) -> Result<(), Status> {
+        if let Some(error) = &self.closing {
+            return Err(self.context.status(error));
+        }
         if self.auth.must_log_in() {
             return Err(self.close_for_login().await);
         }
@@ -179,15 +185,19 @@ impl<M: Member> Session<M> {
         let request = next_request(&mut self.requests);
         tokio::select! {
             biased;
-            error = self.shutdown.wait() => return Err(self.context.status(&error)),
+            error = self.shutdown.wait() => self.closing = Some(error),
             request = request => match request {
-                Ok(Some(request)) => self.take_request(request).map_err(|error| self.context.status(&error))?,
+                Ok(Some(request)) => self.closing = self.take_request(request).err(),
                 Ok(None) => self.requests = None,
                 Err(status) => return Err(status),
             },
             () = self.stream.woken() => {}
             () = &mut self.progress.timer => self.send_due_progress(),
             () = ready(()), if has_pending_work => {}
+        }
+        if self.closing.is_some() {
+            self.send_final_progress();
+            return Ok(());
         }
         if let Some(lacking) = &self.lacking
             && self.outbox.is_empty()
@@ -203,7 +213,7 @@ impl<M: Member> Session<M> {
         let view = self.context.member.view();
         if self.auth.refresh_auth(&self.context, &view) {
             if self.auth.must_log_in() {
-                self.send_resume_revisions();
+                self.send_final_progress();
                 return Ok(());
             }
             self.cancel_denied();
@@ -346,12 +356,6 @@ impl<M: Member> Session<M> {
             () = sleep(LOGIN_SPACING * slot as u32) => authorization::LOG_IN,
         };
         self.context.status(&error)
-    }
-
-    fn send_resume_revisions(&mut self) {
-        for (watch_id, revision) in authorization::resumed_too_early(&self.context.member.view(), &self.cursors) {
-            self.outbox.push(self.response(watch_id, revision));
-        }
     }
 
     fn unused_id(&mut self) -> i64 {

@@ -520,6 +520,64 @@ async fn leader_loss_fails_both_new_and_existing_watch_streams_that_require_a_le
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn quiet_watches_learn_where_to_resume_before_their_stream_ends() {
+    for reason in [Error::Stopped, Error::NoLeader] {
+        let served = Served::start();
+        let mut stream = Stream::try_open(&served, true).await.unwrap();
+        let never_changed = stream.create(on("never")).await.watch_id;
+        let changed_once = stream.create(on("once")).await.watch_id;
+        // These two get no notification. Some clients would repeat the last event, or start too early.
+        stream.create(on("last")).await;
+        let future = WatchCreateRequest {
+            start_revision: 100,
+            ..on("never")
+        };
+        stream.create(future).await;
+        for key in ["once", "last", "last"] {
+            put(&served, key, "v");
+            assert_eq!(stream.next().await.events.len(), 1);
+        }
+        // etcd's Go client would resume this one at the put that preceded it.
+        let opened_last = stream.create(on("last")).await.watch_id;
+        match reason {
+            Error::Stopped => served.fake.lifecycle.close(),
+            _ => drop(served.fake.leader.send_replace(0)),
+        }
+        for watch_id in [never_changed, changed_once, opened_last] {
+            let progress = stream.next().await;
+            assert!(progress.events.is_empty() && !progress.canceled, "{progress:?}");
+            assert_eq!((progress.watch_id, progress.header.unwrap().revision), (watch_id, 4));
+        }
+        assert_eq!(refusal(stream.responses.message().await), row(&reason));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn final_progress_never_passes_an_unsent_event() {
+    let served = Served::start();
+    let mut stream = Stream::open(&served).await;
+    stream.create(on("large")).await;
+    let behind = stream.create(on("behind")).await.watch_id;
+    // The client reads nothing, so flow control stalls the stream.
+    let value = "v".repeat(1 << 20);
+    let mut unsent: Vec<i64> = (0..24).map(|_| put(&served, "large", &value)).collect();
+    let before_behind = put(&served, "behind", "v") - 1;
+    put(&served, "other", "v");
+    served.fake.lifecycle.close();
+    let mut progress = None;
+    while let Ok(Some(response)) = stream.responses.message().await {
+        let revision = response.header.unwrap().revision;
+        if response.watch_id == behind {
+            progress = Some((revision, response.events.len()));
+        } else {
+            unsent.drain(..response.events.len());
+            assert!(revision < unsent[0], "{revision} passes {unsent:?}");
+        }
+    }
+    assert_eq!(progress, Some((before_behind, 0)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn streams_end_when_the_member_stops() {
     let mut served = Served::start();
     let mut stream = Stream::open(&served).await;

@@ -5,15 +5,16 @@
 //!   requested   once per request, for the whole stream
 //!   periodic    for each idle watch with `progress_notify`
 //!   follow-up   for each watch with `progress_notify`, when the revision advances shortly after a request
+//!   final       for each quiet watch, before the member ends the stream; below `notified` if an event is unsent
 //! ```
 //! Follow-ups are for Kubernetes. Its API server serves a consistent read once a watch has reported the current
 //! revision, but requests progress at most every 100 ms. A read between two requests would wait for the second.
 
-use std::{pin::Pin, time::Duration};
+use std::{collections::BTreeMap, pin::Pin, time::Duration};
 
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::{Cursor, NO_WATCH, Session};
+use super::{Cursor, NO_WATCH, Session, authorization::resumed_too_early};
 use crate::{
     limits::{FOLLOW_UP_EVERY, FOLLOW_UP_PERIOD, FOLLOW_UP_WATCHES_MAX},
     member::Member,
@@ -85,6 +86,19 @@ impl<M: Member> Session<M> {
             Some(needed) => self.context.member.watchers().wake_after(&self.stream, needed),
             // A watch has a pending mark. That mark has also woken the stream, so the next iteration tries again.
             None => {}
+        }
+    }
+
+    /// Tells the client where to resume its watches. It would otherwise resume a quiet watch after its last event, which
+    /// may have been compacted long ago.
+    pub(super) fn send_final_progress(&mut self) {
+        let member = &self.context.member;
+        let notified = member.watchers().notified();
+        let mut revisions = BTreeMap::from_iter(resumed_too_early(&member.view(), &self.cursors));
+        let cursors = self.cursors.iter_mut();
+        revisions.extend(cursors.filter_map(|(&id, cursor)| Some((id, cursor.final_progress(notified)?))));
+        for (watch_id, revision) in revisions {
+            self.outbox.push(self.response(watch_id, revision));
         }
     }
 
