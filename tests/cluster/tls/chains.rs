@@ -319,7 +319,7 @@ fn put(program: &Path, openssl: &Openssl, urls: &[String], trusted: &str, shown:
 #[ignore = "make test-compat: needs openssl and etcdctl"]
 fn cluster_and_clients_work_with_openssl_certificates() {
     let openssl = make();
-    let dipperctl = Path::new(env!("CARGO_BIN_EXE_dipper")).with_file_name("dipperctl");
+    let dipperctl = programs::built("dipperctl");
     assert!(
         dipperctl.is_file(),
         "dipperctl is built with the tests of the workspace"

@@ -59,7 +59,7 @@ const LEASE_SECONDS: i64 = 8_000_000_000;
 const ZONE: &str = "east";
 
 fn fixture(version: u64) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/data-v{version}"))
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../raft-node/tests/fixtures/data-v{version}"))
 }
 
 fn expected_answers(version: u64) -> PathBuf {
@@ -338,7 +338,7 @@ fn member_that_followed() -> Cluster {
 }
 
 /// Writes the fixture for the current format. Run it manually, once per format, with
-/// `scripts/cargo test --workspace --test cluster -- --ignored generate_data_dir_fixture_for_current_format_version`.
+/// `scripts/cargo test --workspace --tests -- --ignored generate_data_dir_fixture_for_current_format_version`.
 ///
 /// Use a `TMPDIR` with less than 1 GiB free. With more free space, the Raft log preallocates megabytes of WAL.
 #[test]

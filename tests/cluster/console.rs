@@ -39,7 +39,7 @@ fn console_serves_all_of_its_files_under_a_strict_policy() {
         let path = format!("/console/{name}");
         ask(cluster.client_url(0), "GET", &path, HOST, "", usize::MAX)
     };
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("api/console");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../raft-node/api/console");
     let shipped_from_vendor = ["vendor/codemirror.min.js", "vendor/LICENSES"];
     for file in files_below(&directory) {
         let name = file.strip_prefix(&directory).unwrap().to_str().unwrap();

@@ -38,7 +38,7 @@ const ALONE: &str = "restored-alone-3.7";
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/fixtures/etcd")
+        .join("../../raft-node/tests/fixtures/etcd")
         .join(name)
 }
 

@@ -217,7 +217,7 @@ fn config_file_errors_include_path_line_and_key() {
 
 /// Returns the contents of `deploy/dipper.yaml`, with the test member's data directory and URLs substituted.
 fn example(cluster: &Cluster) -> String {
-    let text = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/dipper.yaml")).unwrap();
+    let text = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/dipper.yaml")).unwrap();
     let member = cluster.member(0);
     let others = ",star-2=http://10.0.0.2:2380,star-3=http://10.0.0.3:2380";
     let places = [
