@@ -23,6 +23,12 @@ fn third_release_opens_data_dir_that_retains_compacted_history_for_the_archive()
     roll_back_to(programs::third_release());
 }
 
+#[test]
+#[ignore = "make test-full: needs an earlier release"]
+fn fourth_release_opens_data_dir_that_retains_compacted_history_for_the_archive() {
+    roll_back_to(programs::fourth_release());
+}
+
 fn roll_back_to(release: PathBuf) {
     let archive = tempfile::tempdir().unwrap();
     let flag = format!("--backup-to={}", archive.path().display());

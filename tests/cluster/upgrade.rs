@@ -29,7 +29,7 @@ use testkit::{
 
 use crate::zones::{await_labels, await_log, await_zones, refusal};
 
-/// The data directory format of cluster version 4, at which the releases from the second on stay.
+/// The data directory format of cluster version 4, at which the second to fourth releases stay.
 const OLD_FORMAT: u64 = 5;
 /// The data directory format once all members run this build.
 const FORMAT: u64 = 8;
@@ -89,9 +89,15 @@ fn rolling_upgrade_from_third_release_and_rollback_lose_no_writes() {
 }
 
 #[test]
+#[ignore = "make test-full: needs an earlier release"]
+fn rolling_upgrade_from_fourth_release_and_rollback_lose_no_writes() {
+    upgrade_from(&programs::fourth_release(), OLD_FORMAT);
+}
+
+#[test]
 #[ignore = "make test-compat: needs the last release"]
 fn rolling_upgrade_from_latest_release_and_rollback_lose_no_writes() {
-    upgrade_from(&programs::last_release(), OLD_FORMAT);
+    upgrade_from(&programs::last_release(), FORMAT);
 }
 
 #[test]
@@ -154,11 +160,11 @@ fn zone_flag_takes_effect_only_after_the_last_member_is_upgraded() {
 }
 
 #[test]
-#[ignore = "make test-compat: needs the last release"]
-fn added_member_of_the_last_release_gets_no_data_until_it_is_upgraded() {
+#[ignore = "make test-full: needs an earlier release"]
+fn added_member_of_the_fourth_release_gets_no_data_until_it_is_upgraded() {
     // The log is truncated, so the leader would send a snapshot.
     let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=1"];
-    let previous = programs::last_release();
+    let previous = programs::fourth_release();
     let mut cluster = Cluster::start(Kind::Dipper, 3, &flags);
     await_format(&cluster, FORMAT);
     let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
@@ -191,13 +197,13 @@ fn added_member_of_the_last_release_gets_no_data_until_it_is_upgraded() {
 }
 
 #[test]
-#[ignore = "make test-compat: needs the last release"]
-fn new_cluster_with_a_member_of_the_last_release_reaches_version_4_and_enables_users() {
+#[ignore = "make test-full: needs an earlier release"]
+fn new_cluster_with_a_member_of_the_fourth_release_reaches_version_4_and_enables_users() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &["--bcrypt-cost=4"]);
     // The older member must not lead, because it would raise the version itself. It is part of the first quorum,
     // because a leader does not wait for an initial member that starts late.
     let older = cluster.member_mut(2);
-    older.binary = programs::last_release();
+    older.binary = programs::fourth_release();
     older.arguments.push("--election-timeout=10000".to_owned());
     cluster.restart(2);
     cluster.restart_ready(0);
@@ -225,9 +231,9 @@ fn new_cluster_with_a_member_of_the_last_release_reaches_version_4_and_enables_u
 }
 
 #[test]
-#[ignore = "make test-compat: needs the last release"]
+#[ignore = "make test-full: needs an earlier release"]
 fn last_older_member_can_rejoin_with_its_release_after_its_removal() {
-    let binary = programs::last_release();
+    let binary = programs::fourth_release();
     let mut cluster = Cluster::start(Kind::Other { binary }, 1, &[]);
     cluster.pin_version();
     assert!(cluster.stop(0, STOPS_WITHIN).success());
@@ -247,7 +253,7 @@ fn last_older_member_can_rejoin_with_its_release_after_its_removal() {
     assert_eq!(format_of(&cluster, 0), OLD_FORMAT);
     fs::remove_dir_all(cluster.directory().join("m1")).unwrap();
     // The newcomer gets this binary, and publishes its client URL only if the leader replicates to it.
-    cluster.member_mut(0).binary = programs::last_release();
+    cluster.member_mut(0).binary = programs::fourth_release();
     cluster.pin_version();
     assert_eq!(format_of(&cluster, 0), OLD_FORMAT);
 }
@@ -313,7 +319,7 @@ fn upgrade_from(previous: &PathBuf, format: u64) {
     await_format(&cluster, format);
     let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
     // The first release has no users.
-    let initial = (format == OLD_FORMAT).then(|| {
+    let initial = (format >= OLD_FORMAT).then(|| {
         add_lease_and_user(&urls[0], "app");
         State::of(&urls[0]).without_keys()
     });
@@ -349,7 +355,14 @@ fn upgrade_from(previous: &PathBuf, format: u64) {
     writes.extend(writers.stop());
     assert!(cluster.stop(0, STOPS_WITHIN).success());
     cluster.member_mut(0).binary.clone_from(previous);
-    assert_refuses_format(&mut cluster);
+    if format < FORMAT {
+        assert_refuses_format(&mut cluster);
+    } else {
+        // The format is unchanged, so a rollback is still possible.
+        cluster.restart_ready(0);
+        assert_nothing_is_lost(&urls, &writes);
+        assert!(cluster.stop(0, STOPS_WITHIN).success());
+    }
     cluster.member_mut(0).binary = new;
     cluster.restart_ready(0);
 

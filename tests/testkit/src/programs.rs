@@ -67,6 +67,11 @@ pub fn third_release() -> PathBuf {
     made_by("release", &["third"])
 }
 
+/// Returns the path of the fourth release's `dipper` (0.3.0), the last one whose clusters stay at version 4.
+pub fn fourth_release() -> PathBuf {
+    made_by("release", &["fourth"])
+}
+
 /// Returns the path of the latest release's `dipper`.
 pub fn last_release() -> PathBuf {
     made_by("release", &["last"])

@@ -112,6 +112,13 @@ fn doctor_finds_a_dead_member_of_the_last_release() {
     check_dead_member_behind_a_shared_client_url(&Kind::Other { binary });
 }
 
+#[test]
+#[ignore = "make test-full: needs an earlier release"]
+fn doctor_finds_a_dead_member_of_the_fourth_release() {
+    let binary = programs::fourth_release();
+    check_dead_member_behind_a_shared_client_url(&Kind::Other { binary });
+}
+
 fn check_dead_member_behind_a_shared_client_url(kind: &Kind) {
     let mut cluster = start_advertising(kind, |cluster, _| cluster.client_url(0).to_owned());
     cluster.kill(2);
@@ -127,7 +134,7 @@ fn check_dead_member_behind_a_shared_client_url(kind: &Kind) {
 }
 
 #[test]
-#[ignore = "make test-compat: needs the last release"]
+#[ignore = "make test-full: needs an earlier release"]
 fn doctor_names_a_member_whose_release_is_too_old_for_the_cluster() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[STEADY]);
     wait_for("the cluster version", || {
@@ -135,7 +142,7 @@ fn doctor_names_a_member_whose_release_is_too_old_for_the_cluster() {
         metrics.get("dipper_cluster_version") >= Some(7.0)
     });
     let newcomer = cluster.add_newcomer(false);
-    cluster.member_mut(newcomer).binary = programs::last_release();
+    cluster.member_mut(newcomer).binary = programs::fourth_release();
     cluster.restart(newcomer);
     let report = Doctor::at(cluster.client_url(0)).until_reports("runs an older release");
     assert!(report.find("peer link is broken").is_none(), "{report:#?}");

@@ -198,10 +198,10 @@ fn order_of_another_process_is_ignored() {
 }
 
 #[test]
-#[ignore = "make test-compat: needs the last release"]
-fn member_of_the_last_release_is_never_overruled_silently() {
+#[ignore = "make test-full: needs an earlier release"]
+fn member_of_the_fourth_release_is_never_overruled_silently() {
     let mut site = Site::new(4, &[]);
-    site.cluster.member_mut(1).binary = programs::last_release();
+    site.cluster.member_mut(1).binary = programs::fourth_release();
     let mut site = site.start();
     site.fill(0, "before");
     let (revision, state) = site.state(0);
