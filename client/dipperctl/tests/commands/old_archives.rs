@@ -65,6 +65,12 @@ fn encrypted_archive_of_format_2_restores_the_recorded_states() {
     assert_restores("archive-v2-encrypted");
 }
 
+/// Release 0.4.0 (`dbc26cd4`) wrote this fixture. Its change objects also record alarms.
+#[test]
+fn archive_of_format_2_with_alarms_restores_the_recorded_states() {
+    assert_restores("archive-v2-alarms");
+}
+
 fn fixture(name: &str) -> PathBuf {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../raft-node/tests/fixtures");
     fixtures.join(name)
@@ -103,7 +109,7 @@ fn assert_restores(name: &str) {
 /// Run it manually, once per format, for example:
 ///
 /// ```text
-/// FIXTURE=archive-v2 RELEASE=$(scripts/release last) \
+/// FIXTURE=archive-v2-alarms RELEASE=$(scripts/release last) \
 ///     scripts/cargo test --workspace --test commands -- --ignored generate_archive_fixture
 /// ```
 /// A restore to a time in the future is refused. The existing fixtures were therefore written with libfaketime's clock
@@ -268,13 +274,11 @@ async fn write_after_snapshot(root: &Client, client: &Client) -> Result<i64, Err
     client.put("expired", "1").lease(expiring.id).await?;
     wait_for_async("an expiry", async || client.get("expired").await.unwrap().count == 0).await;
     let last = client.put("z", "last").await?;
-    set_alarm(client, AlarmAction::Activate).await?;
     Ok(last.header.unwrap().revision)
 }
 
-/// Changes leases, users and roles, and enables authentication. None of these creates a revision.
+/// Changes leases, users, roles and alarms, and enables authentication. None of these creates a revision.
 async fn write_after_last_key(client: &Client) -> Result<(), Error> {
-    set_alarm(client, AlarmAction::Deactivate).await?;
     grant_lease(client, 5).await?;
     grant_lease(client, 6).await?;
     client.lease_revoke(3).await?;
@@ -304,8 +308,7 @@ async fn permit(client: &Client, role: &str, kind: Type, key: &'static str, end:
     client.role_grant_permission(role, permission).await.map(drop)
 }
 
-/// Raises or clears a NOSPACE alarm. Up to 0.3.0 only snapshots hold alarms, so every restore has the snapshot's. The
-/// alarm blocks writes, so it is cleared for them and raised again before the state is recorded.
+/// Raises or clears a NOSPACE alarm, which blocks writes.
 async fn set_alarm(client: &Client, action: AlarmAction) -> Result<(), Error> {
     let request = AlarmRequest {
         action: action.into(),
