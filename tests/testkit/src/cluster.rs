@@ -11,14 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proto::etcdserverpb::{MemberAddRequest, MemberListRequest};
-
-use crate::{
-    member::Member,
-    ports::Port,
-    programs,
-    rpc::{self, Rpc},
-};
+use crate::{files, member::Member, ports::Port, programs, rpc::Rpc};
 
 /// Startup timeout. A loaded CI machine needs several seconds to start three members.
 const READY_WITHIN: Duration = Duration::from_mins(1);
@@ -41,6 +34,13 @@ impl Kind {
     pub fn etcd() -> Self {
         Self::Etcd {
             binary: programs::etcd(),
+        }
+    }
+
+    /// Returns etcd 3.7, the reference for compatibility.
+    pub fn etcd_37() -> Self {
+        Self::Etcd {
+            binary: programs::etcd_37(),
         }
     }
 
@@ -128,6 +128,11 @@ impl Cluster {
             let restored = restored.unwrap_or_else(|error| panic!("{} does not start: {error}", program.display()));
             assert!(restored.status.success(), "{restored:?}");
         }
+    }
+
+    /// Like [`Cluster::prepare`], for this build and the system's temporary directory.
+    pub fn prepare_dipper(members: usize, flags: &[&str]) -> Cluster {
+        Self::prepare(&std::env::temp_dir(), &Kind::Dipper, members, flags)
     }
 
     /// Prepares directories, ports and command lines without starting any member.
@@ -222,15 +227,9 @@ impl Cluster {
     /// Prepares an additional member, adds it to the cluster through member 0 and returns its index. Does not start it.
     pub fn add_newcomer(&mut self, is_learner: bool) -> usize {
         let newcomer = self.lay_out_newcomer();
-        let request = MemberAddRequest {
-            peer_ur_ls: vec![self.members[newcomer].peer_url.clone()],
-            is_learner,
-        };
+        let peer_url = self.members[newcomer].peer_url.clone();
         // A cluster refuses membership changes during its first seconds.
-        let is_added = |cluster: &Self| {
-            let mut client = Rpc::connect(cluster.client_url(0)).cluster;
-            rpc::block_on(rpc::within(client.member_add(request.clone()))).is_ok()
-        };
+        let is_added = |cluster: &Self| cluster.rpc(0).member_add(&peer_url, is_learner).is_ok();
         self.await_condition(0, Instant::now() + READY_WITHIN, is_added)
             .unwrap();
         newcomer
@@ -244,8 +243,7 @@ impl Cluster {
         let learner = self.add_newcomer(true);
         self.restart(learner);
         let has_served = |cluster: &Self| {
-            let mut client = Rpc::connect(cluster.client_url(0)).cluster;
-            let list = rpc::block_on(rpc::within(client.member_list(MemberListRequest::default())));
+            let list = cluster.rpc(0).local_member_list();
             list.is_ok_and(|list| {
                 list.members
                     .iter()
@@ -272,9 +270,7 @@ impl Cluster {
     /// Waits until member `i` serves requests. If the member exits or `deadline` passes, returns an error that includes
     /// the end of the member's log.
     pub fn await_member(&mut self, i: usize, deadline: Instant) -> Result<(), String> {
-        self.await_condition(i, deadline, |cluster| {
-            outside_runtime(|| Rpc::connect(cluster.client_url(i)).serves())
-        })
+        self.await_condition(i, deadline, |cluster| outside_runtime(|| cluster.rpc(i).serves()))
     }
 
     /// Waits until `is_ready` holds. Fails if member `i` exits, or at `deadline`.
@@ -319,6 +315,30 @@ impl Cluster {
 
     pub fn client_url(&self, i: usize) -> &str {
         &self.members[i].client_url
+    }
+
+    pub fn client_urls(&self) -> Vec<String> {
+        self.members.iter().map(|member| member.client_url.clone()).collect()
+    }
+
+    /// Returns a new connection to member `i`.
+    pub fn rpc(&self, i: usize) -> Rpc {
+        Rpc::connect(self.client_url(i))
+    }
+
+    /// Asks member `i` for its ID.
+    pub fn member_id(&self, i: usize) -> u64 {
+        outside_runtime(|| self.rpc(i).status().unwrap().header.unwrap().member_id)
+    }
+
+    /// Returns member `i`'s metrics page.
+    pub fn metrics(&self, i: usize) -> String {
+        self.http(i, "/metrics").expect("the metrics page").1
+    }
+
+    /// Returns the first sample of a metric that member `i` must have.
+    pub fn metric(&self, i: usize, name: &str) -> f64 {
+        files::metric(&self.metrics(i), name).expect(name)
     }
 
     /// Returns member `i`'s client address as `HOST:PORT`.
@@ -382,7 +402,7 @@ impl Cluster {
                 self.members[i]
                     .child
                     .as_ref()
-                    .and_then(|_| outside_runtime(|| Rpc::connect(self.client_url(i)).status().ok()))
+                    .and_then(|_| outside_runtime(|| self.rpc(i).status().ok()))
             })
             .collect();
         let leads = |i: usize| {

@@ -3,6 +3,7 @@
 //! The helpers only report what happened. Each test decides which outcome is correct.
 
 use std::{
+    collections::BTreeMap,
     fs::{self, DirBuilder},
     os::unix::fs::{DirBuilderExt, FileExt},
     path::{Path, PathBuf},
@@ -54,6 +55,20 @@ pub fn files_below(root: &Path) -> Vec<PathBuf> {
     }
     found.sort();
     found
+}
+
+/// Returns the contents of all files below `root`, by relative path.
+pub fn contents(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let read = |path: PathBuf| (path.clone(), fs::read(root.join(path)).unwrap());
+    files_below(root).into_iter().map(read).collect()
+}
+
+/// Returns the names of the files and directories in `directory`, sorted.
+pub fn entry_names(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).unwrap();
+    let mut names: Vec<PathBuf> = entries.map(|entry| entry.unwrap().file_name().into()).collect();
+    names.sort();
+    names
 }
 
 /// A way to corrupt a file.

@@ -10,13 +10,16 @@ pub mod http;
 pub mod load;
 pub mod member;
 pub mod ports;
+pub mod process;
 pub mod programs;
 pub mod proxy;
 pub mod raw;
+pub mod request;
 pub mod rpc;
 pub mod s3;
 pub mod small_disk;
 pub mod state;
 pub mod values;
+pub mod wait;
 
 pub use cluster::{Cluster, Kind, http_get};

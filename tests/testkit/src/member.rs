@@ -52,6 +52,34 @@ impl Member {
         self.child = Some(child);
     }
 
+    /// Sets `--name=value` for later starts, in place of any earlier value.
+    pub fn set_flag(&mut self, name: &str, value: &str) {
+        let prefix = format!("--{name}=");
+        self.arguments.retain(|flag| !flag.starts_with(&prefix));
+        self.arguments.push(prefix + value);
+    }
+
+    /// Replaces the member's variables with ones that shift its wall clock in later starts.
+    pub fn skew_clock(&mut self, skew_s: i64) {
+        let variables = [
+            ("LD_PRELOAD", crate::programs::libfaketime().display().to_string()),
+            ("FAKETIME", format!("{skew_s:+}")),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+            ("NO_FAKE_STAT", "1".to_owned()),
+        ];
+        self.variables = variables.map(|(name, value)| (name.to_owned(), value)).into();
+    }
+
+    /// Waits until the log contains `text`. Panics if the member exits first.
+    pub fn await_log(&mut self, text: &str, within: Duration) {
+        let deadline = Instant::now() + within;
+        while !self.log_text().contains(text) {
+            let may_follow = self.exited().is_none() && Instant::now() < deadline;
+            assert!(may_follow, "no {text:?} in the log:\n{}", self.log_tail());
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
     /// Returns the exit status if the process has exited.
     pub fn exited(&mut self) -> Option<ExitStatus> {
         let status = self.child.as_mut()?.try_wait().expect("the status of our own child");

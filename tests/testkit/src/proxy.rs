@@ -47,6 +47,10 @@ struct LinkState {
     connection_bytes_per_s: u64,
     is_cut: bool,
     accepted: u64,
+    /// The number of open connections.
+    open: usize,
+    /// The first byte that each client sent.
+    first_bytes: Vec<u8>,
 }
 
 #[derive(Clone, Copy)]
@@ -66,12 +70,19 @@ struct Bandwidth {
 impl Proxy {
     /// Starts a proxy to `target` (`HOST:PORT`) with the one-way delay `delay`.
     pub fn start(target: &str, delay: Duration) -> Self {
-        let (port, link, mut task) = (Port::reserve(), Link::default(), JoinSet::new());
-        link.state().delay = delay;
+        let proxy = Self::listen(Port::reserve(), &[target]);
+        proxy.link.state().delay = delay;
+        proxy
+    }
+
+    /// Starts a proxy without a delay on `port`. It assigns connections to `targets` in turn.
+    pub fn listen(port: Port, targets: &[&str]) -> Self {
+        let (link, mut task) = (Link::default(), JoinSet::new());
+        let targets = targets.iter().map(|&target| target.to_owned()).collect();
         let listener = std::net::TcpListener::bind(port.address()).expect("the port is reserved");
         listener.set_nonblocking(true).unwrap();
         // The proxy does not use the test's runtime, so that it keeps working while the test blocks.
-        task.spawn_on(serve(listener, target.to_owned(), link.clone()), runtime().handle());
+        task.spawn_on(serve(listener, targets, link.clone()), runtime().handle());
         Self {
             port,
             link,
@@ -127,6 +138,16 @@ impl Proxy {
         self.link.state().accepted
     }
 
+    /// Returns the number of connections that are open in at least one direction.
+    pub fn connections(&self) -> usize {
+        self.link.state().open
+    }
+
+    /// Returns the first byte of each connection whose client began to send since the last call.
+    pub fn take_first_bytes(&self) -> Vec<u8> {
+        std::mem::take(&mut self.link.state().first_bytes)
+    }
+
     /// Returns the number of bytes forwarded towards the target.
     pub fn carried_bytes(&self) -> u64 {
         self.link.state().to_target.carried_bytes
@@ -150,16 +171,25 @@ impl Bandwidth {
     }
 }
 
-async fn serve(listener: std::net::TcpListener, target: String, link: Link) {
+async fn serve(listener: std::net::TcpListener, targets: Vec<String>, link: Link) {
     let (listener, mut pumps) = (TcpListener::from_std(listener).unwrap(), JoinSet::new());
-    while let Ok((client, _)) = listener.accept().await {
+    for target in targets.iter().cycle() {
+        let Ok((client, _)) = listener.accept().await else {
+            return;
+        };
         link.state().accepted += 1;
-        if let Ok(server) = TcpStream::connect(&target).await
+        if let Ok(server) = TcpStream::connect(target).await
             && client.set_nodelay(true).and(server.set_nodelay(true)).is_ok()
         {
             let ((from_client, to_client), (from_server, to_server)) = (client.into_split(), server.into_split());
-            pumps.spawn(pump(from_client, to_server, Direction::ToTarget, link.clone()));
-            pumps.spawn(pump(from_server, to_client, Direction::ToClient, link.clone()));
+            let requests = pump(from_client, to_server, Direction::ToTarget, link.clone());
+            let responses = pump(from_server, to_client, Direction::ToClient, link.clone());
+            let link = link.clone();
+            link.state().open += 1;
+            pumps.spawn(async move {
+                tokio::join!(requests, responses);
+                link.state().open -= 1;
+            });
         }
     }
 }
@@ -170,7 +200,11 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, direction: Direct
     let connected_at = Instant::now() + link.state().handshake;
     let read = async move {
         let mut buffer = vec![0; CHUNK_BYTES];
+        let mut awaits_first_byte = matches!(direction, Direction::ToTarget);
         while let Ok(length @ 1..) = from.read(&mut buffer).await {
+            if std::mem::take(&mut awaits_first_byte) {
+                link.state().first_bytes.push(buffer[0]);
+            }
             let passed_at = match direction {
                 Direction::ToTarget => link.state().to_target.reserve(length),
                 Direction::ToClient => None,
