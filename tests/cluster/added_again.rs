@@ -6,50 +6,33 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use host::Cause;
 use kv::backup::Import;
-use proto::etcdserverpb::{MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 
-use testkit::{
-    Cluster, Kind, files,
-    rpc::{Rpc, block_on, within},
-};
+use testkit::{Cluster, Kind, files, wait::Wait};
 
 const DEADLINE: Duration = Duration::from_mins(1);
+const WAIT: Wait = Wait::up_to(DEADLINE);
 /// Index of the member that loses its volume.
 const LOST: usize = 2;
-
-fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_done() {
-        assert!(began.elapsed() < DEADLINE, "timed out waiting until {what}");
-        thread::sleep(Duration::from_millis(50));
-    }
-}
-
-fn set_flag(cluster: &mut Cluster, name: &str, value: &str) {
-    let (arguments, prefix) = (&mut cluster.member_mut(LOST).arguments, format!("--{name}="));
-    arguments.retain(|argument| !argument.starts_with(&prefix));
-    arguments.push(prefix + value);
-}
 
 /// Kills member `LOST` and replaces its volumes with empty directories. Returns their paths.
 fn lose_volumes(cluster: &mut Cluster, has_wal_dir: bool) -> Vec<PathBuf> {
     // Wait until every member has published its client URLs, which shows that it has connected to its peers.
-    wait_until("all members have started", || {
-        let mut client = Rpc::connect(cluster.client_url(0)).cluster;
-        let list = block_on(within(client.member_list(MemberListRequest { linearizable: true })));
+    WAIT.until("all members have started", || {
+        let list = cluster.rpc(0).member_list();
         list.is_ok_and(|list| list.members.iter().all(|member| !member.client_ur_ls.is_empty()))
     });
     cluster.kill(LOST);
     let mut volumes = vec![cluster.member(LOST).data_dir.clone()];
     if has_wal_dir {
         volumes.push(cluster.directory().join("wal"));
-        set_flag(cluster, "wal-dir", volumes[1].to_str().unwrap());
+        cluster
+            .member_mut(LOST)
+            .set_flag("wal-dir", volumes[1].to_str().unwrap());
     }
     for volume in &volumes {
         if volume.exists() {
@@ -64,32 +47,27 @@ fn lose_volumes(cluster: &mut Cluster, has_wal_dir: bool) -> Vec<PathBuf> {
 /// membership changes until its members have been connected for 5 s.
 fn remove_and_add(cluster: &mut Cluster) {
     let url = cluster.member(LOST).peer_url.clone();
-    let mut client = Rpc::connect(cluster.client_url(0)).cluster;
+    let rpc = cluster.rpc(0);
     let mut old = None;
-    wait_until("the member is replaced", || {
-        let Ok(list) = block_on(within(client.member_list(MemberListRequest { linearizable: true }))) else {
+    WAIT.until("the member is replaced", || {
+        let Ok(list) = rpc.member_list() else {
             return false;
         };
         match list.members.iter().find(|member| member.peer_ur_ls == [url.clone()]) {
             Some(member) if *old.get_or_insert(member.id) != member.id => return true,
-            Some(member) => drop(block_on(within(
-                client.member_remove(MemberRemoveRequest { id: member.id }),
-            ))),
-            None => drop(block_on(within(client.member_add(MemberAddRequest {
-                peer_ur_ls: vec![url.clone()],
-                is_learner: false,
-            })))),
+            Some(member) => drop(rpc.member_remove(member.id)),
+            None => drop(rpc.member_add(&url, false)),
         }
         false
     });
     // The joining member may fetch the member list from either peer, so member 1 must have applied the change too.
-    wait_until("both peers know it", || Rpc::connect(cluster.client_url(1)).serves());
-    set_flag(cluster, "initial-cluster-state", "existing");
+    WAIT.until("both peers know it", || cluster.rpc(1).serves());
+    cluster.member_mut(LOST).set_flag("initial-cluster-state", "existing");
 }
 
 fn assert_joins(cluster: &mut Cluster) {
     cluster.restart_ready(LOST);
-    assert_eq!(Rpc::connect(cluster.client_url(LOST)).get(b"k").unwrap().count, 1);
+    assert_eq!(cluster.rpc(LOST).get(b"k").unwrap().count, 1);
 }
 
 fn assert_refused(cluster: &mut Cluster, cause: Cause) {
@@ -104,7 +82,7 @@ fn assert_refused(cluster: &mut Cluster, cause: Cause) {
 
 fn cluster_with_key() -> Cluster {
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
-    Rpc::connect(cluster.client_url(0)).put(b"k", b"v").unwrap();
+    cluster.rpc(0).put(b"k", b"v").unwrap();
     cluster
 }
 
@@ -121,7 +99,7 @@ fn incarnation(data_dir: &Path) -> String {
 fn start_and_kill(cluster: &mut Cluster) {
     cluster.restart(LOST);
     let format = cluster.member(LOST).data_dir.join("FORMAT");
-    wait_until("the first start is complete", || {
+    WAIT.until("the first start is complete", || {
         fs::read_to_string(&format).is_ok_and(|text| text.contains("begun: yes"))
     });
     cluster.kill(LOST);
@@ -137,7 +115,7 @@ fn member_refused_at_startup_leaves_its_volumes_empty_and_can_be_added_again() {
         ("new", true, Cause::Removed),
     ] {
         let volumes = lose_volumes(&mut cluster, has_wal_dir);
-        set_flag(&mut cluster, "initial-cluster-state", state);
+        cluster.member_mut(LOST).set_flag("initial-cluster-state", state);
         assert_refused(&mut cluster, cause);
         for volume in volumes {
             let left: Vec<_> = fs::read_dir(volume)
@@ -172,7 +150,7 @@ fn member_killed_during_first_start_while_peers_are_down_can_be_added_again() {
 fn member_started_with_wrong_cluster_token_can_be_added_again() {
     let mut cluster = cluster_with_key();
     lose_volumes(&mut cluster, false);
-    set_flag(&mut cluster, "initial-cluster-token", "another");
+    cluster.member_mut(LOST).set_flag("initial-cluster-token", "another");
     start_and_kill(&mut cluster);
     remove_and_add(&mut cluster);
     assert_joins(&mut cluster);
@@ -180,12 +158,12 @@ fn member_started_with_wrong_cluster_token_can_be_added_again() {
 
 #[test]
 fn member_killed_during_first_start_keeps_its_data_dir_if_it_was_never_removed() {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
+    let mut cluster = Cluster::prepare_dipper(3, &[]);
     start_and_kill(&mut cluster);
     let before = incarnation(&cluster.member(LOST).data_dir);
     (0..LOST).for_each(|i| cluster.restart(i));
     cluster.await_ready(DEADLINE).unwrap();
-    set_flag(&mut cluster, "initial-cluster-state", "existing");
+    cluster.member_mut(LOST).set_flag("initial-cluster-state", "existing");
     cluster.restart_ready(LOST);
     assert_eq!(incarnation(&cluster.member(LOST).data_dir), before);
 }
@@ -196,7 +174,7 @@ fn data_dir_with_keys_is_kept_after_member_is_removed_and_added_again() {
     let data_dir = cluster.member(LOST).data_dir.clone();
     let snapshot = cluster.directory().join("saved.db");
     let save = || host::backup::save_offline(&data_dir, None, &snapshot, &mut |_, _, _| {}).unwrap();
-    assert_eq!(Rpc::connect(cluster.client_url(LOST)).get(b"k").unwrap().count, 1);
+    assert_eq!(cluster.rpc(LOST).get(b"k").unwrap().count, 1);
     cluster.stop(LOST, DEADLINE);
     let before = incarnation(&data_dir);
     remove_and_add(&mut cluster);
@@ -221,7 +199,7 @@ fn data_dir_with_keys_is_kept_after_member_is_removed_and_added_again() {
     host::restore(&member, &file, (Import::default(), None), |_| {}).unwrap();
     let (before, from) = (incarnation(&data_dir), cluster.member(LOST).log_text().len());
     cluster.restart(LOST);
-    wait_until("the log is replayed", || {
+    WAIT.until("the log is replayed", || {
         files::log_from(cluster.member(LOST), from).contains("replayed the log")
     });
     cluster.kill(LOST);

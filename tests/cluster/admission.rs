@@ -9,9 +9,8 @@ use prost::Message;
 use proto::{
     Error,
     etcdserverpb::{
-        DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest,
+        RangeRequest,
         range_request::{SortOrder, SortTarget},
-        request_op::Request,
     },
 };
 use serde_json::Value;
@@ -19,7 +18,8 @@ use testkit::{
     Cluster, Kind,
     http::ask,
     raw,
-    rpc::{Rpc, block_on, runtime},
+    request::{self, DeleteExt, IntoOp, RangeExt},
+    rpc::{block_on, runtime},
 };
 use tonic::{Code, Status, codegen::http};
 
@@ -66,7 +66,7 @@ fn txn_with_too_many_operations_is_rejected_before_it_is_decoded() {
 fn response_above_half_of_the_budget_is_sent_only_if_it_can_be_streamed() {
     let keys = RESPONSE_MIB_MAX + 1;
     let cluster = loaded(keys);
-    let mut rpc = Rpc::connect(cluster.client_url(0));
+    let mut rpc = cluster.rpc(0);
     let revision = rpc.put(b"other", b"").unwrap().header.unwrap().revision - 1;
     assert_eq!(rpc.range(all()).unwrap().kvs.len(), keys);
     let json = post(&cluster, "range", r#"{"key":"ay8=","range_end":"azA="}"#);
@@ -80,9 +80,9 @@ fn response_above_half_of_the_budget_is_sent_only_if_it_can_be_streamed() {
     for status in [
         rpc.range(sorted()).map(drop),
         rpc.range(ascending.clone()).map(drop),
-        rpc.range(RangeRequest { revision, ..all() }).map(drop),
+        rpc.range(all().revision(revision)).map(drop),
         block_on(rpc.kv.range_stream(ascending)).map(drop),
-        block_on(rpc.kv.txn(txn(Request::RequestRange(all())))).map(drop),
+        block_on(rpc.kv.txn(request::txn(vec![all().into_op()]))).map(drop),
     ] {
         let status = status.unwrap_err();
         assert!(
@@ -95,11 +95,7 @@ fn response_above_half_of_the_budget_is_sent_only_if_it_can_be_streamed() {
         .unwrap_err();
     assert!(error.to_string().contains(&too_large), "{error}");
 
-    let delete = DeleteRangeRequest {
-        key: all().key,
-        range_end: all().range_end,
-        prev_kv: true,
-    };
+    let delete = request::delete_range(all().key, all().range_end).prev_kv();
     let status = block_on(rpc.kv.delete_range(delete)).map(drop).unwrap_err();
     assert!(status.message().contains(&format!("deleted={keys})")), "{status}");
     assert_eq!(rpc.range(all()).unwrap().count, 0);
@@ -108,8 +104,8 @@ fn response_above_half_of_the_budget_is_sent_only_if_it_can_be_streamed() {
 #[test]
 fn concurrent_responses_that_exceed_the_budget_wait_for_each_other() {
     let cluster = loaded(4);
-    let (rpc, client) = (Rpc::connect(cluster.client_url(0)), streaming_client(&cluster));
-    let write = txn(Request::RequestTxn(txn(Request::RequestRange(all()))));
+    let (rpc, client) = (cluster.rpc(0), streaming_client(&cluster));
+    let write = request::txn(vec![request::txn(vec![all().into_op()]).into_op()]);
     thread::scope(|scope| {
         for _ in 0..6 {
             for request in [all(), sorted()] {
@@ -130,7 +126,7 @@ fn concurrent_responses_that_exceed_the_budget_wait_for_each_other() {
 fn paused_reader_is_evicted_only_when_another_client_needs_its_memory() {
     let keys = RESPONSE_MIB_MAX - 2;
     let cluster = loaded(keys);
-    let mut rpc = Rpc::connect(cluster.client_url(0));
+    let mut rpc = cluster.rpc(0);
     for has_rival in [false, true] {
         let mut paused = block_on(connect(&cluster));
         let response = block_on(send(&mut paused, "Range", false, &sorted().encode_to_vec()));
@@ -147,7 +143,7 @@ fn paused_reader_is_evicted_only_when_another_client_needs_its_memory() {
         } else {
             // Requests that fit beside the unread response do not wait for it, and do not evict it.
             thread::sleep(api::limits::STALL_TIMEOUT * 3 / 2);
-            assert_eq!(rpc.range(RangeRequest { limit: 1, ..all() }).unwrap().kvs.len(), 1);
+            assert_eq!(rpc.range(all().limit(1)).unwrap().kvs.len(), 1);
         }
         let mut bytes = 0;
         while let Some(Ok(chunk)) = block_on(body.data()) {
@@ -161,7 +157,7 @@ fn paused_reader_is_evicted_only_when_another_client_needs_its_memory() {
 /// Starts a member and writes `keys` values of 1 MiB.
 fn loaded(keys: usize) -> Cluster {
     let cluster = Cluster::start(Kind::Dipper, 1, &["--memory-budget=32MiB"]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     for number in 0..keys {
         rpc.put(format!("k/{number:02}").as_bytes(), &vec![7; 1 << 20]).unwrap();
     }
@@ -169,11 +165,7 @@ fn loaded(keys: usize) -> Cluster {
 }
 
 fn all() -> RangeRequest {
-    RangeRequest {
-        key: "k/".into(),
-        range_end: "k0".into(),
-        ..RangeRequest::default()
-    }
+    request::range("k/", "k0")
 }
 
 fn sorted() -> RangeRequest {
@@ -184,17 +176,8 @@ fn sorted() -> RangeRequest {
     }
 }
 
-fn txn(request: Request) -> TxnRequest {
-    TxnRequest {
-        success: vec![RequestOp { request: Some(request) }],
-        ..TxnRequest::default()
-    }
-}
-
 fn patient<T>(message: T) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.set_timeout(PATIENCE);
-    request
+    request::with_timeout(message, PATIENCE)
 }
 
 fn post(cluster: &Cluster, method: &str, body: &str) -> Value {

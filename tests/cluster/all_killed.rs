@@ -23,7 +23,7 @@ const LOADED_FOR_READS: usize = 30;
 #[test]
 fn killing_all_members_keeps_acknowledged_writes() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
-    let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
+    let urls = cluster.client_urls();
     let writers = Writers::start(&urls, WRITERS);
     let readers = Readers::start(&urls);
     let mut served_again = Vec::new();
@@ -141,7 +141,7 @@ fn assert_not_older<'a>(reads: impl Iterator<Item = &'a Read>, mut returned: Vec
 #[test]
 fn member_killed_while_idle_restarts_at_the_latest_revision_without_a_quorum() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
-    let put = Rpc::connect(cluster.client_url(0)).put(b"key", b"value").unwrap();
+    let put = cluster.rpc(0).put(b"key", b"value").unwrap();
     // The commit index is written to disk after a delay, and that write cannot be observed from here. Sleep for 10
     // times the delay.
     std::thread::sleep(Duration::from_secs(2));
@@ -152,7 +152,7 @@ fn member_killed_while_idle_restarts_at_the_latest_revision_without_a_quorum() {
         cluster.restart(i);
         let began = std::time::Instant::now();
         let status = loop {
-            match Rpc::connect(cluster.client_url(i)).status() {
+            match cluster.rpc(i).status() {
                 Ok(status) => break status,
                 Err(error) => assert!(began.elapsed() < Duration::from_mins(1), "{error}"),
             }

@@ -6,16 +6,15 @@ use std::{fs, time::Duration};
 use host::Cause;
 
 use testkit::{
-    Cluster, Kind, files,
-    files::{Started, start},
-    rpc::Rpc,
+    Cluster, Kind,
+    files::{self, Started, start},
 };
 
 /// Time limit for a rejected member to complete a handshake and exit.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
 
 fn put_on(cluster: &Cluster, i: usize, key: &str) {
-    let put = Rpc::connect(cluster.client_url(i)).put(key.as_bytes(), b"v");
+    let put = cluster.rpc(i).put(key.as_bytes(), b"v");
     assert!(put.is_ok(), "a put on member {i} failed: {put:?}");
 }
 
@@ -55,9 +54,7 @@ fn member_with_deleted_directory_is_rejected_and_cluster_keeps_serving() {
     fs::remove_dir_all(&directory).expect("removing what the refused starts made");
     fs::rename(&kept, &directory).expect("bringing the old directory back");
     assert!(matches!(start(cluster.member_mut(lost)), Started::Serves));
-    let read = Rpc::connect(cluster.client_url(lost))
-        .get(b"attempt 2")
-        .expect("a read");
+    let read = cluster.rpc(lost).get(b"attempt 2").expect("a read");
     assert_eq!(read.kvs.len(), 1, "the member has not caught up");
     put_on(&cluster, lost, "back");
 }
@@ -79,9 +76,7 @@ fn member_with_deleted_directory_is_rejected_after_full_cluster_restart() {
     cluster.await_ready(Duration::from_mins(1)).expect("two of three serve");
     for survivor in 0..2 {
         put_on(&cluster, survivor, "after");
-        let read = Rpc::connect(cluster.client_url(survivor))
-            .get(b"before")
-            .expect("a read");
+        let read = cluster.rpc(survivor).get(b"before").expect("a read");
         assert_eq!(read.kvs.len(), 1);
     }
 }

@@ -19,9 +19,11 @@ use testkit::{
     ports::Port,
     rpc::{Rpc, block_on, runtime},
     small_disk::SmallDisk,
+    wait::Wait,
 };
 
 const WITHIN: Duration = Duration::from_mins(2);
+const WAIT: Wait = Wait::up_to(WITHIN);
 
 /// Machines that share a secret and a list of declared members.
 struct Fleet {
@@ -33,7 +35,7 @@ struct Fleet {
 impl Fleet {
     /// Prepares `machines` members, and declares the first `declared` of them.
     fn prepare(machines: usize, declared: usize, flags: &[&str]) -> Self {
-        let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, machines, flags);
+        let mut cluster = Cluster::prepare_dipper(machines, flags);
         let (list, secret) = (cluster.directory().join("members"), cluster.directory().join("secret"));
         fs::write(&secret, "0123456789abcdef\n").unwrap();
         let metrics_ports: Vec<Port> = (0..machines).map(|_| Port::reserve()).collect();
@@ -95,7 +97,7 @@ impl Fleet {
     }
 
     fn rpc(&self, i: usize) -> Rpc {
-        Rpc::connect(self.cluster.client_url(i))
+        self.cluster.rpc(i)
     }
 
     /// Returns the cluster and member IDs of a running member.
@@ -201,20 +203,12 @@ fn wal_dir(cluster: &Cluster, i: usize) -> PathBuf {
     cluster.member(i).data_dir.with_extension("wal")
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + WITHIN;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 /// Writes 10 keys below `prefix` through member `i`, and returns the last revision.
 fn write(cluster: &Cluster, i: usize, prefix: &str) -> i64 {
-    let rpc = Rpc::connect(cluster.client_url(i));
-    wait_until("a leader", || rpc.serves());
+    let rpc = cluster.rpc(i);
+    WAIT.until("a leader", || rpc.serves());
     for key in 0..10 {
-        wait_until("a put", || {
+        WAIT.until("a put", || {
             rpc.put(format!("{prefix}/{key}").as_bytes(), b"value").is_ok()
         });
     }

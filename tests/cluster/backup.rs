@@ -17,13 +17,13 @@ use host::{
     backup::{Import, SnapshotFile},
     restore,
 };
-use pb::{AlarmRequest, AlarmType, alarm_request::AlarmAction, request_op::Request};
+use pb::{AlarmType, alarm_request::AlarmAction, request_op::Request};
 use raft_node::config::{Config, Parsed};
 use testkit::{
     Cluster, Kind,
     copies::{State, add_lease_and_user},
-    programs,
-    rpc::{Rpc, block_on},
+    programs, request,
+    rpc::block_on,
 };
 
 const KEYS: usize = 20_000;
@@ -139,13 +139,8 @@ fn keys() -> usize {
 }
 
 fn raise_alarm(cluster: &Cluster) {
-    let mut maintenance = Rpc::connect(cluster.client_url(0)).maintenance;
-    let alarm = AlarmRequest {
-        action: AlarmAction::Activate.into(),
-        member_id: 5,
-        alarm: AlarmType::Nospace.into(),
-    };
-    block_on(maintenance.alarm(alarm)).unwrap();
+    let alarm = request::alarm(AlarmAction::Activate, 5, AlarmType::Nospace);
+    cluster.rpc(0).alarm(alarm).unwrap();
 }
 
 #[test]
@@ -233,7 +228,7 @@ fn dipper_restores_etcd_snapshot(etcd: PathBuf) {
     raise_alarm(&etcd);
     let snapshot = etcd.directory().join("snapshot");
     save(&from, &snapshot);
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[QUOTA]);
+    let mut cluster = Cluster::prepare_dipper(3, &[QUOTA]);
     for member in 0..3 {
         restore_into(&cluster, member, &snapshot, 0).unwrap();
         cluster.restart(member);
@@ -287,7 +282,7 @@ fn restored_cluster_rejects_old_watches_and_a_member_restored_from_another_snaps
     let second = old.directory().join("second");
     save(&from, &second);
 
-    let mut new = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
+    let mut new = Cluster::prepare_dipper(3, &[]);
     assert_eq!(restore_into(&new, 0, &first, 100), Ok(seen - 1 + 100));
     assert_eq!(restore_into(&new, 1, &first, 100), Ok(seen - 1 + 100));
     let again = restore_into(&new, 1, &first, 100).unwrap_err();
@@ -303,10 +298,7 @@ fn restored_cluster_rejects_old_watches_and_a_member_restored_from_another_snaps
     }
     let to = client(&new, 0);
     State::of(new.client_url(0)).assert_copies(&expected);
-    assert!(
-        !Rpc::connect(new.client_url(2)).serves(),
-        "member 2 must not have a leader"
-    );
+    assert!(!new.rpc(2).serves(), "member 2 must not have a leader");
     // A watch resumed from the old cluster gets a compaction error, regardless of what the new cluster has written.
     put(&to, "c");
     let resumed = block_on(async {
@@ -340,7 +332,7 @@ fn restore_rejects_corrupt_or_truncated_snapshot_and_can_be_retried() {
     let path = old.directory().join("snapshot");
     save(&from, &path);
     let whole = fs::read(&path).unwrap();
-    let mut new = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let mut new = Cluster::prepare_dipper(1, &[]);
     for (at, bytes) in [
         (whole.len() / 2, whole.clone()),
         (0, whole[..whole.len() - 5000].to_vec()),
@@ -387,14 +379,14 @@ fn automatic_backup_replaces_the_previous_one_and_its_age_is_exported_as_a_metri
     add_lease_and_user(old.client_url(0), "app");
     block_on(client(&old, 0).put("a", "b").send()).unwrap();
     wait_for("second one alone", &|| is_whole(&names()) && names() != first);
-    let page = old.http(0, "/metrics").unwrap().1;
+    let page = old.metrics(0);
     let metric = |name: &str| -> u64 {
         let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.unwrap().parse().unwrap()
     };
     assert!(metric("dipper_backup_age_seconds") < 10);
     assert_eq!(metric("dipper_backup_failures_total"), 0);
-    let mut new = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let mut new = Cluster::prepare_dipper(1, &[]);
     assert_eq!(restore_into(&new, 0, &names()[0], 0), Ok(2));
     new.restart_ready(0);
     State::of(new.client_url(0)).assert_copies(&State::of(old.client_url(0)));

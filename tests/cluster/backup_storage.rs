@@ -1,14 +1,9 @@
 //! A member with a mistyped, unsuitable or failing `--backup-to` storage.
 
-use std::{
-    process::Command,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{process::Command, time::Duration};
 
 use testkit::{
-    Cluster, Kind,
-    rpc::Rpc,
+    Cluster,
     s3::{ConditionalPuts, Fault, S3},
 };
 
@@ -16,7 +11,7 @@ const WITHIN: Duration = Duration::from_secs(30);
 
 fn prepare(location: &str, s3: &S3, more: &[(&str, &str)]) -> Cluster {
     let flag = format!("--backup-to={location}");
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[&flag]);
+    let mut cluster = Cluster::prepare_dipper(1, &[&flag]);
     let variables = &mut cluster.member_mut(0).variables;
     variables.extend(s3.variables());
     variables.extend(more.iter().map(|&(name, value)| (name.into(), value.into())));
@@ -85,8 +80,8 @@ fn unavailable_storage_is_an_error_with_the_check_flag_but_member_still_starts()
 
     s3.inject(|_| Some(Fault::Delay(2 * WITHIN)));
     cluster.restart_ready(0);
-    Rpc::connect(cluster.client_url(0)).put(b"a", b"b").unwrap();
-    await_log(&mut cluster, "did not respond within 3 s");
+    cluster.rpc(0).put(b"a", b"b").unwrap();
+    cluster.member_mut(0).await_log("did not respond within 3 s", WITHIN);
 }
 
 #[test]
@@ -112,19 +107,8 @@ fn panic_in_the_storage_client_does_not_stop_the_member() {
         ),
     ]);
     cluster.restart_ready(0);
-    await_log(&mut cluster, "the storage client failed on unexpected credentials");
-    Rpc::connect(cluster.client_url(0)).put(b"a", b"b").unwrap();
-}
-
-fn await_log(cluster: &mut Cluster, part: &str) {
-    let deadline = Instant::now() + WITHIN;
-    let member = cluster.member_mut(0);
-    while !member.log_text().contains(part) {
-        assert!(
-            member.exited().is_none() && Instant::now() < deadline,
-            "{}",
-            member.log_tail()
-        );
-        thread::sleep(Duration::from_millis(20));
-    }
+    cluster
+        .member_mut(0)
+        .await_log("the storage client failed on unexpected credentials", WITHIN);
+    cluster.rpc(0).put(b"a", b"b").unwrap();
 }

@@ -15,11 +15,10 @@ use prost::Message as _;
 use proto::{
     Error,
     etcdserverpb::{
-        CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
-        LeaseTimeToLiveRequest, MoveLeaderRequest, PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest,
-        WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+        Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, PutRequest,
+        PutResponse, RangeRequest, RequestOp, TxnRequest, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest,
+        WatchRequest, WatchResponse,
         compare::{CompareResult, CompareTarget},
-        request_op::Request as OpRequest,
         watch_request::RequestUnion,
     },
     node::{
@@ -33,9 +32,12 @@ use replica::{
 };
 use testkit::{
     Cluster, Kind,
-    files::{metric, resident_bytes, resident_bytes_peak},
+    files::{resident_bytes, resident_bytes_peak},
     raw,
-    rpc::{Rpc, block_on, runtime, within},
+    request::{self, IntoOp, PutExt, RangeExt, WatchExt, with_timeout},
+    rpc::{Rpc, block_on, call, runtime},
+    text::assert_lacks,
+    wait::Wait,
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming, metadata::MetadataValue};
@@ -63,85 +65,37 @@ fn assert_serves(rpc: &Rpc) {
 }
 
 fn put(key: &str) -> PutRequest {
-    PutRequest {
-        key: key.to_owned().into(),
-        value: "v".into(),
-        ..PutRequest::default()
-    }
-}
-
-fn range(key: &str) -> RangeRequest {
-    RangeRequest {
-        key: key.to_owned().into(),
-        ..RangeRequest::default()
-    }
-}
-
-fn op(request: OpRequest) -> RequestOp {
-    RequestOp { request: Some(request) }
-}
-
-fn txn(success: Vec<RequestOp>) -> TxnRequest {
-    TxnRequest {
-        success,
-        ..TxnRequest::default()
-    }
-}
-
-/// Calls an RPC on a generated client and blocks for the result.
-macro_rules! call {
-    ($rpc:expr, $service:ident . $method:ident ( $request:expr )) => {{
-        let (mut client, request) = ($rpc.$service.clone(), $request);
-        block_on(within(async move { client.$method(request).await }))
-    }};
+    request::put(key, "v")
 }
 
 #[test]
 fn invalid_requests_are_rejected() {
     let flags = ["--max-txn-ops=8", "--max-request-bytes=16384"];
     let cluster = Cluster::start(Kind::Dipper, 1, &flags);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
 
-    assert_is(call!(rpc, kv.range(RangeRequest::default())), &Error::EmptyKey);
-    assert_is(call!(rpc, kv.put(PutRequest::default())), &Error::EmptyKey);
-    assert_is(
-        call!(rpc, kv.delete_range(DeleteRangeRequest::default())),
-        &Error::EmptyKey,
-    );
+    assert_is(rpc.range(RangeRequest::default()), &Error::EmptyKey);
+    assert_is(rpc.put_with(PutRequest::default()), &Error::EmptyKey);
+    assert_is(rpc.delete_range(DeleteRangeRequest::default()), &Error::EmptyKey);
     let compare = TxnRequest {
         compare: vec![Compare::default()],
         ..TxnRequest::default()
     };
-    assert_is(call!(rpc, kv.txn(compare)), &Error::EmptyKey);
-    let nested = txn(vec![op(OpRequest::RequestTxn(txn(vec![op(OpRequest::RequestPut(
-        PutRequest::default(),
-    ))])))]);
-    assert_is(call!(rpc, kv.txn(nested)), &Error::EmptyKey);
+    assert_is(rpc.txn(compare), &Error::EmptyKey);
+    let nested = request::txn(vec![request::txn(vec![PutRequest::default().into_op()]).into_op()]);
+    assert_is(rpc.txn(nested), &Error::EmptyKey);
 
-    let no_op = txn(vec![RequestOp { request: None }]);
-    assert_is(call!(rpc, kv.txn(no_op)), &Error::KeyNotFound);
-    let missing = PutRequest {
-        ignore_value: true,
-        value: "".into(),
-        ..put("missing")
-    };
-    assert_is(call!(rpc, kv.put(missing)), &Error::KeyNotFound);
-    let valued = PutRequest {
-        ignore_value: true,
-        ..put("a")
-    };
-    assert_is(call!(rpc, kv.put(valued)), &Error::ValueProvided);
-    let leased = PutRequest {
-        ignore_lease: true,
-        lease: 7,
-        ..put("a")
-    };
-    assert_is(call!(rpc, kv.put(leased)), &Error::LeaseProvided);
+    let no_op = request::txn(vec![RequestOp { request: None }]);
+    assert_is(rpc.txn(no_op), &Error::KeyNotFound);
+    let missing = request::put("missing", "").ignore_value();
+    assert_is(rpc.put_with(missing), &Error::KeyNotFound);
+    let valued = put("a").ignore_value();
+    assert_is(rpc.put_with(valued), &Error::ValueProvided);
+    let leased = put("a").ignore_lease().lease(7);
+    assert_is(rpc.put_with(leased), &Error::LeaseProvided);
 
-    let many = txn((0..9)
-        .map(|i| op(OpRequest::RequestPut(put(&format!("k{i}")))))
-        .collect());
-    assert_is(call!(rpc, kv.txn(many)), &Error::TooManyOps);
+    let many = request::txn((0..9).map(|i| put(&format!("k{i}")).into_op()).collect());
+    assert_is(rpc.txn(many), &Error::TooManyOps);
     let many_compares = TxnRequest {
         compare: (0..9)
             .map(|i| Compare {
@@ -151,40 +105,34 @@ fn invalid_requests_are_rejected() {
             .collect(),
         ..TxnRequest::default()
     };
-    assert_is(call!(rpc, kv.txn(many_compares)), &Error::TooManyOps);
-    let twice = txn(vec![
-        op(OpRequest::RequestPut(put("a"))),
-        op(OpRequest::RequestPut(put("a"))),
-    ]);
-    assert_is(call!(rpc, kv.txn(twice)), &Error::DuplicateKey);
+    assert_is(rpc.txn(many_compares), &Error::TooManyOps);
+    let twice = request::txn(vec![put("a").into_op(), put("a").into_op()]);
+    assert_is(rpc.txn(twice), &Error::DuplicateKey);
 
     let unsorted = RangeRequest {
         sort_order: 99,
-        ..range("a")
+        ..request::get("a")
     };
-    assert_is(call!(rpc, kv.range(unsorted)), &Error::InvalidSortOption);
+    assert_is(rpc.range(unsorted), &Error::InvalidSortOption);
     let untargeted = RangeRequest {
         sort_target: -1,
-        ..range("a")
+        ..request::get("a")
     };
-    assert_is(call!(rpc, kv.range(untargeted)), &Error::InvalidSortOption);
+    assert_is(rpc.range(untargeted), &Error::InvalidSortOption);
 
-    let mut without_text = Request::new(range("a"));
+    let mut without_text = Request::new(request::get("a"));
     let version = MetadataValue::try_from(&b"3.\xff"[..]).expect("any bytes but control characters");
     without_text.metadata_mut().insert("client-api-version", version);
-    assert_is(call!(rpc, kv.range(without_text)), &Error::InvalidClientAPIVersion);
+    assert_is(
+        call(rpc.kv.clone().range(without_text)),
+        &Error::InvalidClientAPIVersion,
+    );
 
-    let large = PutRequest {
-        value: vec![b'x'; 20_000].into(),
-        ..put("large")
-    };
-    assert_is(call!(rpc, kv.put(large)), &Error::RequestTooLarge);
+    let large = request::put("large", vec![b'x'; 20_000]);
+    assert_is(rpc.put_with(large), &Error::RequestTooLarge);
     // A request just below the limit is accepted. The limit applies to the whole request, not to the value.
-    let fits = PutRequest {
-        value: vec![b'x'; 16_000].into(),
-        ..put("large")
-    };
-    assert!(call!(rpc, kv.put(fits)).is_ok());
+    let fits = request::put("large", vec![b'x'; 16_000]);
+    assert!(rpc.put_with(fits).is_ok());
 
     assert_serves(&rpc);
 }
@@ -192,74 +140,53 @@ fn invalid_requests_are_rejected() {
 #[test]
 fn requests_with_invalid_revision_lease_or_move_leader_target_are_rejected() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     for _ in 0..5 {
         rpc.put(b"a", b"v").expect("a put");
     }
-    let compaction = |revision| CompactionRequest {
-        revision,
-        physical: false,
-    };
-    call!(rpc, kv.compact(compaction(4))).expect("a compaction");
-    assert_is(call!(rpc, kv.compact(compaction(4))), &Error::Compacted);
-    assert_is(call!(rpc, kv.compact(compaction(0))), &Error::Compacted);
-    assert_is(call!(rpc, kv.compact(compaction(-5))), &Error::Compacted);
-    assert_is(call!(rpc, kv.compact(compaction(1_000))), &Error::FutureRev);
-    assert_is(call!(rpc, kv.compact(compaction(i64::MAX))), &Error::FutureRev);
-    let at = |revision| RangeRequest { revision, ..range("a") };
-    assert_is(call!(rpc, kv.range(at(3))), &Error::Compacted);
-    assert_is(call!(rpc, kv.range(at(1_000))), &Error::FutureRev);
-    assert_is(call!(rpc, kv.range(at(i64::MAX))), &Error::FutureRev);
+    rpc.compact(request::compact(4)).expect("a compaction");
+    assert_is(rpc.compact(request::compact(4)), &Error::Compacted);
+    assert_is(rpc.compact(request::compact(0)), &Error::Compacted);
+    assert_is(rpc.compact(request::compact(-5)), &Error::Compacted);
+    assert_is(rpc.compact(request::compact(1_000)), &Error::FutureRev);
+    assert_is(rpc.compact(request::compact(i64::MAX)), &Error::FutureRev);
+    let at = |revision| request::get("a").revision(revision);
+    assert_is(rpc.range(at(3)), &Error::Compacted);
+    assert_is(rpc.range(at(1_000)), &Error::FutureRev);
+    assert_is(rpc.range(at(i64::MAX)), &Error::FutureRev);
     assert_is(rpc.hash_kv(i64::MAX), &Error::FutureRev);
     assert_is(rpc.hash_kv(1), &Error::Compacted);
 
     let grant = |id, ttl| LeaseGrantRequest { id, ttl };
-    call!(rpc, lease.lease_grant(grant(7, 100))).expect("a lease");
-    assert_is(call!(rpc, lease.lease_grant(grant(7, 100))), &Error::LeaseExist);
-    assert_is(
-        call!(rpc, lease.lease_grant(grant(8, 9_000_000_001))),
-        &Error::LeaseTTLTooLarge,
-    );
-    assert_is(
-        call!(rpc, lease.lease_grant(grant(8, i64::MAX))),
-        &Error::LeaseTTLTooLarge,
-    );
-    assert_is(
-        call!(rpc, lease.lease_revoke(LeaseRevokeRequest { id: 99 })),
-        &Error::LeaseNotFound,
-    );
-    let leased = PutRequest { lease: 99, ..put("a") };
-    assert_is(call!(rpc, kv.put(leased)), &Error::LeaseNotFound);
+    rpc.lease_grant(grant(7, 100)).expect("a lease");
+    assert_is(rpc.lease_grant(grant(7, 100)), &Error::LeaseExist);
+    assert_is(rpc.lease_grant(grant(8, 9_000_000_001)), &Error::LeaseTTLTooLarge);
+    assert_is(rpc.lease_grant(grant(8, i64::MAX)), &Error::LeaseTTLTooLarge);
+    assert_is(rpc.lease_revoke(99), &Error::LeaseNotFound);
+    let leased = put("a").lease(99);
+    assert_is(rpc.put_with(leased), &Error::LeaseNotFound);
 
-    assert_is(
-        call!(rpc, maintenance.move_leader(MoveLeaderRequest { target_id: 4711 })),
-        &Error::BadLeaderTransferee,
-    );
-    assert_is(
-        call!(rpc, maintenance.move_leader(MoveLeaderRequest { target_id: 0 })),
-        &Error::BadLeaderTransferee,
-    );
+    assert_is(rpc.move_leader(4711), &Error::BadLeaderTransferee);
+    assert_is(rpc.move_leader(0), &Error::BadLeaderTransferee);
     assert_serves(&rpc);
 }
 
 #[test]
 fn extreme_limits_revisions_and_ttls_do_not_crash_the_member() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     for key in ["a", "b", "c"] {
         rpc.put(key.as_bytes(), b"v").expect("a put");
     }
-    let all = || RangeRequest {
-        key: "a".into(),
-        range_end: "z".into(),
-        ..RangeRequest::default()
-    };
+    let all = || request::range("a", "z");
     for limit in [-1, i64::MIN, i64::MAX] {
-        let reply = call!(rpc, kv.range(RangeRequest { limit, ..all() })).expect("a range");
+        let reply = rpc.range(all().limit(limit)).expect("a range");
         assert_eq!((reply.kvs.len(), reply.more), (3, false), "limit {limit}");
     }
     for revision in [-1, i64::MIN] {
-        let reply = call!(rpc, kv.range(RangeRequest { revision, ..all() })).expect("a range at the current revision");
+        let reply = rpc
+            .range(all().revision(revision))
+            .expect("a range at the current revision");
         assert_eq!(reply.kvs.len(), 3, "revision {revision}");
     }
     for bound in [-1, i64::MIN, i64::MAX] {
@@ -268,20 +195,18 @@ fn extreme_limits_revisions_and_ttls_do_not_crash_the_member() {
             max_create_revision: bound,
             ..all()
         };
-        call!(rpc, kv.range(filtered)).expect("a filtered range");
+        rpc.range(filtered).expect("a filtered range");
     }
-    let backwards = RangeRequest {
-        key: "z".into(),
-        range_end: "a".into(),
-        ..RangeRequest::default()
-    };
-    assert_eq!(call!(rpc, kv.range(backwards)).expect("an empty range").kvs.len(), 0);
+    let backwards = request::range("z", "a");
+    assert_eq!(rpc.range(backwards).expect("an empty range").kvs.len(), 0);
     for ttl in [0, -1, i64::MIN] {
-        let granted = call!(rpc, lease.lease_grant(LeaseGrantRequest { id: 0, ttl })).expect("the shortest lease");
+        let granted = rpc
+            .lease_grant(LeaseGrantRequest { id: 0, ttl })
+            .expect("the shortest lease");
         assert_eq!(granted.ttl, api::limits::LEASE_TTL_MIN, "TTL {ttl}");
     }
     for id in [-1, i64::MIN, i64::MAX, 0] {
-        let reply = call!(rpc, lease.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }));
+        let reply = rpc.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true });
         assert_eq!(reply.expect("an answer about no lease").ttl, -1, "lease {id}");
     }
     let strange = Compare {
@@ -293,13 +218,10 @@ fn extreme_limits_revisions_and_ttls_do_not_crash_the_member() {
     // etcd 3.4 responds with a failed comparison or an error. Any response is acceptable.
     println!(
         "an unknown comparison: {:?}",
-        call!(
-            rpc,
-            kv.txn(TxnRequest {
-                compare: vec![strange],
-                ..TxnRequest::default()
-            })
-        )
+        rpc.txn(TxnRequest {
+            compare: vec![strange],
+            ..TxnRequest::default()
+        })
         .map(|reply| reply.succeeded)
     );
     let typed = Compare {
@@ -309,13 +231,10 @@ fn extreme_limits_revisions_and_ttls_do_not_crash_the_member() {
         ..Compare::default()
     };
     assert!(
-        call!(
-            rpc,
-            kv.txn(TxnRequest {
-                compare: vec![typed],
-                ..TxnRequest::default()
-            })
-        )
+        rpc.txn(TxnRequest {
+            compare: vec![typed],
+            ..TxnRequest::default()
+        })
         .expect("a txn")
         .succeeded
     );
@@ -337,7 +256,7 @@ fn extreme_limits_revisions_and_ttls_do_not_crash_the_member() {
 #[test]
 fn member_over_its_quota_rejects_puts_but_allows_deletes() {
     let cluster = Cluster::start(Kind::Dipper, 1, &["--quota-backend-bytes=100000"]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     let mut refusal = None;
     for i in 0..200 {
         if let Err(status) = rpc.put(format!("key-{i}").as_bytes(), &[b'x'; 1000]) {
@@ -347,22 +266,11 @@ fn member_over_its_quota_rejects_puts_but_allows_deletes() {
     }
     assert_is::<()>(Err(refusal.expect("200 KB do not fit into 100")), &Error::NoSpace);
     // Exceeding the quota also raises the NOSPACE alarm, which makes `/health` fail.
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while cluster.http(0, "/health").unwrap().0 == 200 {
-        assert!(Instant::now() < deadline, "no alarm after the refusal");
-        thread::sleep(Duration::from_millis(50));
-    }
-    let all = DeleteRangeRequest {
-        key: "key-".into(),
-        range_end: "key.".into(),
-        ..DeleteRangeRequest::default()
-    };
-    call!(rpc, kv.delete_range(all)).expect("deleting makes room");
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while rpc.put(b"again", b"v").is_err() {
-        assert!(Instant::now() < deadline, "no room after everything was deleted");
-        thread::sleep(Duration::from_millis(50));
-    }
+    let wait = Wait::up_to(Duration::from_secs(10));
+    wait.until("an alarm", || cluster.http(0, "/health").unwrap().0 != 200);
+    let all = request::delete_range("key-", "key.");
+    rpc.delete_range(all).expect("deleting makes room");
+    wait.until("room after the delete", || rpc.put(b"again", b"v").is_ok());
 }
 
 #[test]
@@ -379,14 +287,11 @@ fn oversized_requests_are_not_buffered() {
 /// Checks the errors for oversized requests. Returns how many bytes the member's resident memory grew.
 fn check_oversized_requests() -> u64 {
     let cluster = Cluster::start(Kind::Dipper, 1, &["--max-request-bytes=16384"]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     let bound = 16384 + api::limits::GRPC_OVERHEAD_BYTES;
-    let request = PutRequest {
-        value: vec![b'x'; bound].into(),
-        ..put("large")
-    };
+    let request = request::put("large", vec![b'x'; bound]);
     let size = request.encoded_len();
-    let status = call!(rpc, kv.put(request)).expect_err("it is above the bound");
+    let status = rpc.put_with(request).expect_err("it is above the bound");
     assert_eq!(status.code(), Code::ResourceExhausted);
     assert_eq!(
         status.message(),
@@ -398,14 +303,9 @@ fn check_oversized_requests() -> u64 {
     let status = raw::unary(&channel, "/etcdserverpb.KV/Put", vec![0; 64 << 20]).expect_err("it is above the bound");
     assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
     let mut watch = rpc.watch.clone();
-    let create = WatchCreateRequest {
-        key: vec![b'k'; bound].into(),
-        ..WatchCreateRequest::default()
-    };
+    let create = request::watch(vec![b'k'; bound]);
     let status = block_on(async move {
-        let requests = tokio_stream::iter([WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        }]);
+        let requests = tokio_stream::iter([request::create_watch(create)]);
         let mut replies = watch.watch(requests).await?.into_inner();
         replies.message().await
     });
@@ -422,7 +322,7 @@ fn check_oversized_requests() -> u64 {
 
 /// Returns an encoded request with transactions nested `depth` levels deep.
 fn nested(depth: usize) -> Vec<u8> {
-    let mut inner = txn(vec![op(OpRequest::RequestPut(put("deep")))]).encode_to_vec();
+    let mut inner = request::txn(vec![put("deep").into_op()]).encode_to_vec();
     for _ in 0..depth {
         // Add one level of nesting: tag 0x22 is `RequestOp.request_txn`, and tag 0x12 is `TxnRequest.success`.
         for tag in [0x22, 0x12] {
@@ -455,7 +355,7 @@ const PATHS: [&str; 14] = [
 #[test]
 fn malformed_bodies_and_deep_nesting_return_errors() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     let channel = raw::channel(cluster.client_url(0));
     let truncated = [0x0a, 0x7f, 1, 2, 3];
     let endless_varint = [0xff; 40];
@@ -509,7 +409,7 @@ fn garbage_on_the_client_port_uses_little_memory() {
 /// Checks that the member survives garbage from clients. Returns the member's memory growth.
 fn check_garbage_on_the_client_port() -> u64 {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     assert_serves(&rpc);
     let before = resident_bytes(cluster.pid(0));
     let address = cluster.client_url(0).trim_start_matches("http://").to_owned();
@@ -541,11 +441,7 @@ fn check_garbage_on_the_client_port() -> u64 {
     assert_serves(&rpc);
     let grown = resident_bytes(cluster.pid(0)).saturating_sub(before);
     assert!(cluster.member_mut(0).exited().is_none());
-    assert!(
-        !cluster.member(0).log_text().contains("panicked"),
-        "{}",
-        cluster.member(0).log_text()
-    );
+    assert_lacks(&cluster.member(0).log_text(), "panicked");
     grown
 }
 
@@ -592,7 +488,7 @@ fn garbage_on_the_peer_port_uses_little_memory() {
 /// Checks that invalid handshakes and frames are rejected. Returns the member's memory growth.
 fn check_garbage_on_the_peer_port() -> u64 {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     assert_serves(&rpc);
     let before = resident_bytes(cluster.pid(0));
     let address = cluster.member(0).peer_url.trim_start_matches("http://").to_owned();
@@ -720,7 +616,7 @@ fn check_garbage_on_the_peer_port() -> u64 {
             );
         }
     }
-    let (_, page) = cluster.http(0, "/metrics").expect("its metrics");
+    let page = cluster.metrics(0);
     println!(
         "{}",
         page.lines()
@@ -731,12 +627,8 @@ fn check_garbage_on_the_peer_port() -> u64 {
     cluster.await_ready(Duration::from_secs(30)).expect("all members serve");
     for i in 0..3 {
         assert!(cluster.member_mut(i).exited().is_none());
-        assert_serves(&Rpc::connect(cluster.client_url(i)));
-        assert!(
-            !cluster.member(i).log_text().contains("panicked"),
-            "{}",
-            cluster.member(i).log_text()
-        );
+        assert_serves(&cluster.rpc(i));
+        assert_lacks(&cluster.member(i).log_text(), "panicked");
     }
     resident_bytes(cluster.pid(0)).saturating_sub(before)
 }
@@ -779,17 +671,13 @@ impl Watching {
 }
 
 fn create(key: &str, watch_id: i64) -> RequestUnion {
-    RequestUnion::CreateRequest(WatchCreateRequest {
-        key: key.to_owned().into(),
-        watch_id,
-        ..WatchCreateRequest::default()
-    })
+    RequestUnion::CreateRequest(request::watch(key).watch_id(watch_id))
 }
 
 #[test]
 fn invalid_watch_requests_are_rejected_or_ignored() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     block_on(async {
         let mut stream = watching(&rpc).await.expect("a stream");
         // Cancelling an unknown ID gets no response and leaves the stream open.
@@ -812,20 +700,12 @@ fn invalid_watch_requests_are_rejected_or_ignored() {
         assert!(twice.created && twice.canceled && twice.watch_id == -1, "{twice:?}");
         assert!(twice.cancel_reason.contains("duplicate watch ID"), "{twice:?}");
         for (start_revision, reason) in [(-1, Error::Compacted.text()), (i64::MIN, Error::Compacted.text())] {
-            let strange = WatchCreateRequest {
-                key: "a".into(),
-                start_revision,
-                ..WatchCreateRequest::default()
-            };
+            let strange = request::watch("a").start_revision(start_revision);
             stream.ask(RequestUnion::CreateRequest(strange)).await;
             let refused = stream.next().await;
             assert!(refused.canceled && refused.cancel_reason == reason, "{refused:?}");
         }
-        let backwards = WatchCreateRequest {
-            key: "b".into(),
-            range_end: "a".into(),
-            ..WatchCreateRequest::default()
-        };
+        let backwards = request::watch_range("b", "a");
         stream.ask(RequestUnion::CreateRequest(backwards)).await;
         let refused = stream.next().await;
         assert!(
@@ -833,11 +713,10 @@ fn invalid_watch_requests_are_rejected_or_ignored() {
             "{refused:?}"
         );
         let filters = WatchCreateRequest {
-            key: "z".into(),
             filters: vec![99, -1],
             watch_id: i64::MIN,
             start_revision: i64::MAX,
-            ..WatchCreateRequest::default()
+            ..request::watch("z")
         };
         stream.ask(RequestUnion::CreateRequest(filters)).await;
         assert!(stream.next().await.created);
@@ -846,22 +725,8 @@ fn invalid_watch_requests_are_rejected_or_ignored() {
     assert_serves(&rpc);
 }
 
-/// Polls until `is_so` returns true. `what` describes the condition in the timeout message.
-fn wait_until(what: &str, within: Duration, mut is_so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + within;
-    while !is_so() {
-        assert!(Instant::now() < deadline, "not within {within:?}: {what}");
-        thread::sleep(Duration::from_millis(50));
-    }
-}
-
-fn gauge(cluster: &Cluster, member: usize, name: &str) -> f64 {
-    let (_, page) = cluster.http(member, "/metrics").expect("its metrics");
-    metric(&page, name).expect(name)
-}
-
 fn open_watches(cluster: &Cluster) -> f64 {
-    gauge(cluster, 0, "etcd_debugging_mvcc_watcher_total")
+    cluster.metric(0, "etcd_debugging_mvcc_watcher_total")
 }
 
 const WATCHES: usize = 10_000;
@@ -880,7 +745,7 @@ fn ten_thousand_watches_on_one_stream_use_little_memory() {
 /// Opens, uses and drops `WATCHES` watches on one stream. Returns the member's memory growth.
 fn check_watches_on_one_stream() -> u64 {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     assert_serves(&rpc);
     let before = resident_bytes(cluster.pid(0));
     block_on(async {
@@ -908,9 +773,7 @@ fn check_watches_on_one_stream() -> u64 {
         assert_eq!(event.events.len(), 1, "{event:?}");
     });
     // The stream was dropped above, so the member must release its watches.
-    wait_until("the watches are gone", Duration::from_secs(20), || {
-        open_watches(&cluster) == 0.0
-    });
+    Wait::up_to(Duration::from_secs(20)).until("the watches are gone", || open_watches(&cluster) == 0.0);
     let grown = resident_bytes(cluster.pid(0)).saturating_sub(before);
     println!("{WATCHES} watches on one stream: {} KiB", grown >> 10);
     assert_serves(&rpc);
@@ -931,13 +794,13 @@ fn ten_thousand_watch_streams_use_little_memory() {
 /// Opens and uses `WATCHES` streams with one watch each. Returns the member's memory growth.
 fn check_watches_on_separate_streams() -> u64 {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     assert_serves(&rpc);
     let before = resident_bytes(cluster.pid(0));
     let grown = block_on(async {
         let mut streams = Vec::new();
         for connection in 0..10 {
-            let rpc = Rpc::connect(cluster.client_url(0));
+            let rpc = cluster.rpc(0);
             for i in 0..WATCHES / 10 {
                 let stream = watching(&rpc).await.expect("a stream");
                 stream.ask(create(&format!("w-{connection}-{i}"), 0)).await;
@@ -977,7 +840,7 @@ fn ten_thousand_unread_watches_use_little_memory() {
 fn check_unread_watches() -> u64 {
     const PUTS: u64 = 8;
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     assert_serves(&rpc);
     let before = resident_bytes(cluster.pid(0));
     let mut streams = block_on(async {
@@ -986,13 +849,12 @@ fn check_unread_watches() -> u64 {
         // streams would use up the flow-control window and would have to be cancelled first. That is not possible,
         // because an h2 client treats the connection as broken after cancelling 1,000 streams with data in flight.
         for watches in [2].into_iter().chain([WATCHES / 10; 10]) {
-            let rpc = Rpc::connect(cluster.client_url(0));
+            let rpc = cluster.rpc(0);
             for i in 0..watches {
                 let stream = watching(&rpc).await.expect("a stream");
                 let request = WatchCreateRequest {
-                    key: "large".into(),
                     prev_kv: i % 2 == 0,
-                    ..WatchCreateRequest::default()
+                    ..request::watch("large")
                 };
                 stream.ask(RequestUnion::CreateRequest(request)).await;
                 streams.push(stream);
@@ -1000,13 +862,13 @@ fn check_unread_watches() -> u64 {
         }
         streams
     });
-    wait_until("all watches are open", Duration::from_mins(1), || {
+    Wait::up_to(Duration::from_mins(1)).until("all watches are open", || {
         open_watches(&cluster) >= streams.len() as f64
     });
     let opened = resident_bytes(cluster.pid(0)).saturating_sub(before);
     for i in 0..PUTS {
-        let value = noise(i, LARGE_VALUE_BYTES).into();
-        call!(rpc, kv.put(PutRequest { value, ..put("large") })).expect("a put");
+        let value = noise(i, LARGE_VALUE_BYTES);
+        rpc.put_with(request::put("large", value)).expect("a put");
         // Let the member send the event to every watch, as far as flow control allows, before the next put.
         thread::sleep(Duration::from_millis(200));
     }
@@ -1040,13 +902,10 @@ fn check_unread_watches() -> u64 {
 fn write_large(rpc: &Rpc, count: usize) {
     for i in 0..count {
         let ops = (0..10).map(|j| {
-            let value = noise((i * 10 + j) as u64, 10_000).into();
-            op(OpRequest::RequestPut(PutRequest {
-                value,
-                ..put(&format!("large-{:02}-{j}", i % 50))
-            }))
+            let value = noise((i * 10 + j) as u64, 10_000);
+            request::put(format!("large-{:02}-{j}", i % 50), value).into_op()
         });
-        call!(rpc, kv.txn(txn(ops.collect()))).expect("a txn");
+        rpc.txn(request::txn(ops.collect())).expect("a txn");
     }
 }
 
@@ -1058,7 +917,7 @@ const UNREAD_LARGE: usize = 60;
 #[ignore = "make test-faults, alone: long run that asserts resident memory"]
 fn clients_that_never_read_use_little_memory_and_block_no_other_client() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     // Write until resident memory stops growing. The caches and memtables have their own limits, so their growth must
     // not be attributed to the clients.
     let (mut before, mut quiet) = (0, 0);
@@ -1079,30 +938,17 @@ fn clients_that_never_read_use_little_memory_and_block_no_other_client() {
         grown >> 10
     );
     before += grown;
-    let all = |watch_id| {
-        let request = WatchCreateRequest {
-            key: vec![0].into(),
-            range_end: vec![0].into(),
-            prev_kv: true,
-            watch_id,
-            ..WatchCreateRequest::default()
-        };
-        RequestUnion::CreateRequest(request)
-    };
+    let all = |watch_id| RequestUnion::CreateRequest(request::watch_all().prev_kv().watch_id(watch_id));
     // These streams stay open, but their responses are never polled.
     let idle: Vec<_> = (0..UNREAD_LARGE)
         .map(|_| {
-            let rpc = Rpc::connect(cluster.client_url(0));
+            let rpc = cluster.rpc(0);
             let rpc_range = rpc.clone();
             block_on(async move {
                 let stream = watching(&rpc).await.expect("a stream");
                 stream.ask(all(0)).await;
                 let mut kv = rpc_range.kv.clone();
-                let everything = RangeRequest {
-                    key: vec![0].into(),
-                    range_end: vec![0].into(),
-                    ..RangeRequest::default()
-                };
+                let everything = request::get_all();
                 let chunks = kv
                     .range_stream(everything)
                     .await
@@ -1141,39 +987,26 @@ fn clients_that_never_read_use_little_memory_and_block_no_other_client() {
 /// and a response holds at least one revision (20 KB here).
 fn a_thousand_idle_watches(cluster: &Cluster, rpc: &Rpc) {
     const UNREAD: usize = 1_000;
-    wait_until("the other watches are gone", Duration::from_secs(20), || {
-        open_watches(cluster) == 0.0
-    });
+    Wait::up_to(Duration::from_secs(20)).until("the other watches are gone", || open_watches(cluster) == 0.0);
     let before = resident_bytes(cluster.pid(0));
     let idle = block_on(async {
         let mut streams = Vec::new();
         for _ in 0..10 {
-            let rpc = Rpc::connect(cluster.client_url(0));
+            let rpc = cluster.rpc(0);
             for _ in 0..UNREAD / 10 {
                 let stream = watching(&rpc).await.expect("a stream");
-                let all = WatchCreateRequest {
-                    key: "key-".into(),
-                    range_end: "key.".into(),
-                    ..WatchCreateRequest::default()
-                };
+                let all = request::watch_range("key-", "key.");
                 stream.ask(RequestUnion::CreateRequest(all)).await;
                 streams.push(stream);
             }
         }
         streams
     });
-    wait_until("all watches are open", Duration::from_mins(1), || {
-        open_watches(cluster) >= UNREAD as f64
-    });
+    Wait::up_to(Duration::from_mins(1)).until("all watches are open", || open_watches(cluster) >= UNREAD as f64);
     let began = Instant::now();
     for i in 0..1_000 {
-        let ops = (0..20).map(|j| {
-            op(OpRequest::RequestPut(PutRequest {
-                value: noise(i * 20 + j, 1_000).into(),
-                ..put(&format!("key-{j}"))
-            }))
-        });
-        call!(rpc, kv.txn(txn(ops.collect()))).expect("a txn");
+        let ops = (0..20).map(|j| request::put(format!("key-{j}"), noise(i * 20 + j, 1_000)).into_op());
+        rpc.txn(request::txn(ops.collect())).expect("a txn");
     }
     let grown = resident_bytes(cluster.pid(0)).saturating_sub(before);
     println!(
@@ -1197,37 +1030,17 @@ fn outcome<T>(call: tokio::task::JoinHandle<Result<T, Status>>) -> Result<T, Sta
     outcome.expect("a response in time").expect("the call does not panic")
 }
 
-fn with_timeout(request: PutRequest, timeout: Duration) -> Request<PutRequest> {
-    let mut request = Request::new(request);
-    request.set_timeout(timeout);
-    request
-}
-
 #[test]
 fn move_leader_is_rejected_on_follower_or_for_unknown_target() {
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(LEADER_WITHIN);
     let follower = (leader + 1) % 3;
     let id = identity(&cluster, follower).1;
-    let on = |i: usize| Rpc::connect(cluster.client_url(i));
-    assert_is(
-        call!(
-            on(follower),
-            maintenance.move_leader(MoveLeaderRequest { target_id: id })
-        ),
-        &Error::NotLeader,
-    );
-    assert_is(
-        call!(
-            on(leader),
-            maintenance.move_leader(MoveLeaderRequest { target_id: 4711 })
-        ),
-        &Error::BadLeaderTransferee,
-    );
-    call!(on(leader), maintenance.move_leader(MoveLeaderRequest { target_id: id })).expect("it moves");
-    wait_until("the follower leads", Duration::from_secs(5), || {
-        cluster.leader() == Some(follower)
-    });
+    let on = |i: usize| cluster.rpc(i);
+    assert_is(on(follower).move_leader(id), &Error::NotLeader);
+    assert_is(on(leader).move_leader(4711), &Error::BadLeaderTransferee);
+    on(leader).move_leader(id).expect("it moves");
+    Wait::up_to(Duration::from_secs(5)).until("the follower leads", || cluster.leader() == Some(follower));
 }
 
 /// Asserts that `write` is acknowledged and was applied exactly once.
@@ -1241,7 +1054,7 @@ fn assert_done_once(write: tokio::task::JoinHandle<Result<PutResponse, Status>>,
 fn uncommitted_write_on_deposed_leader_is_retried_and_applied_once() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(LEADER_WITHIN);
-    let rpc = Rpc::connect(cluster.client_url(leader));
+    let rpc = cluster.rpc(leader);
     assert_serves(&rpc);
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     for other in others {
@@ -1260,7 +1073,7 @@ fn uncommitted_write_on_deposed_leader_is_retried_and_applied_once() {
             .await_member(other, Instant::now() + Duration::from_secs(20))
             .expect("the other members keep serving");
     }
-    let other = Rpc::connect(cluster.client_url(others[0]));
+    let other = cluster.rpc(others[0]);
     other.put(b"other", b"v").expect("a write without the old leader");
     cluster.resume(leader);
     assert_done_once(write, "replaced", &other);
@@ -1272,7 +1085,7 @@ fn forward_to_paused_leader(then: impl Fn(&mut Cluster, usize)) {
     // fsync during the election from causing that.
     let mut cluster = Cluster::start(Kind::Dipper, 3, &["--election-timeout=5000"]);
     let leader = cluster.await_leader(LEADER_WITHIN);
-    let rpc = Rpc::connect(cluster.client_url((leader + 1) % 3));
+    let rpc = cluster.rpc((leader + 1) % 3);
     assert_serves(&rpc);
     cluster.pause(leader);
     let mut kv = rpc.kv.clone();
@@ -1303,41 +1116,31 @@ fn forwarded_write_succeeds_when_the_leader_dies() {
 fn leaderless_member_rejects_writes_once_its_queue_is_full() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let alone = cluster.await_leader(LEADER_WITHIN);
-    let rpc = Rpc::connect(cluster.client_url(alone));
+    let rpc = cluster.rpc(alone);
     assert_serves(&rpc);
     cluster.kill((alone + 1) % 3);
     cluster.kill((alone + 2) % 3);
-    wait_until("it has no leader", Duration::from_secs(10), || {
+    Wait::up_to(Duration::from_secs(10)).until("it has no leader", || {
         rpc.status().is_ok_and(|status| status.leader == 0)
     });
-    let mut required = Request::new(range("a"));
-    required
-        .metadata_mut()
-        .insert("hasleader", "true".parse().expect("ascii"));
-    assert_is(call!(rpc, kv.range(required)), &Error::NoLeader);
+    let required = request::with_metadata(request::get("a"), "hasleader", "true");
+    assert_is(call(rpc.kv.clone().range(required)), &Error::NoLeader);
     assert_is(rpc.get(b"a"), &Error::NoLeader);
 
     // Up to 64 MiB of writes, and 8 MiB more per client, wait for a leader. The rest are rejected immediately. Send only
     // a few at a time, because requests in transit also use memory.
     let before = resident_bytes(cluster.pid(alone));
-    let value = bytes::Bytes::from(noise(1, 1 << 20));
+    let value = noise(1, 1 << 20);
     let mut writes = Vec::new();
     for i in 0..90 {
-        let (mut kv, value) = (rpc.kv.clone(), value.clone());
-        let request = PutRequest {
-            value,
-            ..put(&format!("waiting-{i}"))
-        };
+        let mut kv = rpc.kv.clone();
+        let request = request::put(format!("waiting-{i}"), &value);
         writes.push(later(async move { kv.put(request).await }));
         if writes.len() % 10 == 0 {
-            wait_until(
-                "the member has queued or rejected the writes",
-                Duration::from_secs(10),
-                || {
-                    let answered = writes.iter().filter(|write| write.is_finished()).count();
-                    answered as f64 + gauge(&cluster, alone, "etcd_server_proposals_pending") >= writes.len() as f64
-                },
-            );
+            Wait::up_to(Duration::from_secs(10)).until("the member has queued or rejected the writes", || {
+                let answered = writes.iter().filter(|write| write.is_finished()).count();
+                answered as f64 + cluster.metric(alone, "etcd_server_proposals_pending") >= writes.len() as f64
+            });
         }
     }
     let mut refused = 0;

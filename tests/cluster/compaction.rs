@@ -5,32 +5,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proto::{Error, etcdserverpb::RangeRequest};
-use testkit::{Cluster, Kind, rpc::Rpc};
+use proto::Error;
+use testkit::{
+    Cluster, Kind,
+    request::{self, RangeExt},
+    rpc::Rpc,
+    wait::Wait,
+};
 
 /// Maximum time to wait for a compaction. It is many times the compaction intervals that these tests configure.
 const COMPACTED_WITHIN: Duration = Duration::from_secs(20);
 
 fn at(rpc: &Rpc, revision: i64) -> Result<(), String> {
-    let request = RangeRequest {
-        key: "k".into(),
-        revision,
-        ..RangeRequest::default()
-    };
-    rpc.range(request)
+    rpc.range(request::get("k").revision(revision))
         .map(drop)
         .map_err(|status| status.message().to_owned())
 }
 
 fn await_compacted(rpc: &Rpc, revision: i64) {
-    let began = Instant::now();
-    while at(rpc, revision) != Err(Error::Compacted.text().to_owned()) {
-        assert!(
-            began.elapsed() < COMPACTED_WITHIN,
-            "revision {revision} was not compacted"
-        );
-        thread::sleep(Duration::from_millis(50));
-    }
+    let is_compacted = || at(rpc, revision) == Err(Error::Compacted.text().to_owned());
+    Wait::up_to(COMPACTED_WITHIN).until(&format!("revision {revision} is compacted"), is_compacted);
 }
 
 #[test]
@@ -41,7 +35,7 @@ fn revision_mode_keeps_the_configured_number_of_revisions() {
         "--auto-compaction-interval=1s",
     ];
     let cluster = Cluster::start(Kind::Dipper, 3, &flags);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     let last = (0..500)
         .map(|_| rpc.put(b"k", b"v").unwrap().header.unwrap().revision)
         .last()
@@ -54,7 +48,7 @@ fn revision_mode_keeps_the_configured_number_of_revisions() {
 fn revision_mode_does_not_compact_before_the_default_interval_elapses() {
     let flags = ["--auto-compaction-mode=revision", "--auto-compaction-retention=10"];
     let cluster = Cluster::start(Kind::Dipper, 1, &flags);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     let first = rpc.put(b"k", b"v").unwrap().header.unwrap().revision;
     for _ in 0..30 {
         rpc.put(b"busy", b"v").unwrap();
@@ -70,7 +64,7 @@ fn revision_mode_does_not_compact_before_the_default_interval_elapses() {
 #[test]
 fn periodic_mode_compacts_old_revisions() {
     let cluster = Cluster::start(Kind::Dipper, 1, &["--auto-compaction-retention=1s"]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     let old = rpc.put(b"k", b"v").unwrap().header.unwrap().revision;
     rpc.put(b"k", b"w").unwrap();
     await_compacted(&rpc, old);

@@ -6,7 +6,7 @@ use api::tls::{Allowed, OwnCertificate};
 use host::{Cause, StartError};
 use raft_node::config::{Config, LogNote, Parsed};
 use tempfile::TempDir;
-use testkit::{Cluster, Kind, rpc::Rpc};
+use testkit::Cluster;
 
 fn saved(content: impl AsRef<[u8]>) -> (TempDir, PathBuf) {
     let directory = tempfile::tempdir().unwrap();
@@ -258,7 +258,7 @@ fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
 
 #[test]
 fn example_config_file_yields_same_member_id_in_every_encoding() {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
     let yaml = example(&cluster);
     let path = cluster.directory().join("dipper.yaml");
     cluster.member_mut(0).arguments = vec![format!("--config-file={}", path.display())];
@@ -275,7 +275,7 @@ fn example_config_file_yields_same_member_id_in_every_encoding() {
     ] {
         fs::write(&path, content).unwrap();
         cluster.restart_ready(0);
-        let header = Rpc::connect(cluster.client_url(0)).status().unwrap().header.unwrap();
+        let header = cluster.rpc(0).status().unwrap().header.unwrap();
         let ids = (header.cluster_id, header.member_id);
         assert_eq!(known.get_or_insert(ids), &ids, "{how}");
         cluster.kill(0);

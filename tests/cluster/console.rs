@@ -1,14 +1,10 @@
 //! Web console tests that need no browser. The browser tests are in `jepsen/clients/browser`.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fs, path::Path, time::Duration};
 
 use serde_json::Value;
 
-use testkit::{Cluster, Kind, http::ask, programs};
+use testkit::{Cluster, Kind, files::files_below, http::ask, programs};
 
 const LOOK: &str = "/console/rpc/dipper.overview.Overview/Look";
 /// The `Host` header, which browsers always send and `ask` does not add.
@@ -25,13 +21,6 @@ fn members(url: &str) -> Vec<(String, Value)> {
     members.into_iter().map(named).collect()
 }
 
-fn files_below(directory: &Path) -> Vec<PathBuf> {
-    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    paths
-        .flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] })
-        .collect()
-}
-
 #[test]
 fn console_serves_all_of_its_files_under_a_strict_policy() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
@@ -42,14 +31,14 @@ fn console_serves_all_of_its_files_under_a_strict_policy() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../raft-node/api/console");
     let shipped_from_vendor = ["vendor/codemirror.min.js", "vendor/LICENSES"];
     for file in files_below(&directory) {
-        let name = file.strip_prefix(&directory).unwrap().to_str().unwrap();
+        let name = file.to_str().unwrap();
         let response = get(name);
         if name.starts_with("vendor/") && !shipped_from_vendor.contains(&name) {
             assert_eq!(response.status, 404, "{name} is only an input of the editor's build");
             continue;
         }
         assert_eq!(response.status, 200, "add {name} to FILES in api/src/web/console.rs");
-        let content = fs::read_to_string(&file).unwrap();
+        let content = fs::read_to_string(directory.join(&file)).unwrap();
         assert!(content.lines().eq(&response.lines), "{name} differs from its file");
     }
 
@@ -106,7 +95,7 @@ fn console_overview_counts_the_archive_as_a_backup() {
 fn console_overview_omits_status_only_for_members_on_an_older_release() {
     let binary = programs::second_release();
     let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[]);
-    let new = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let new = Cluster::prepare_dipper(1, &[]);
     for member in [0, 1] {
         assert!(cluster.stop(member, STOPS_WITHIN).success());
         cluster.member_mut(member).binary.clone_from(&new.member(0).binary);

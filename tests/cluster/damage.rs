@@ -14,18 +14,17 @@ use std::{
 };
 
 use host::state_directory::{StateDirectory, active_line};
-use proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseLeasesRequest, PutRequest, RangeRequest, RequestOp,
-    TxnRequest, request_op::Request,
-};
+use proto::etcdserverpb::{LeaseGrantRequest, RequestOp};
 use replica::log::{
     InstallIntent, Log as _,
     rocks::{RocksLog, wal},
 };
 use testkit::{
-    Cluster, Kind, files,
-    files::{Fault, Started, copy_tree, damage, files_below, flip_bit, metric, replace_tree, start},
-    rpc::{Rpc, block_on, within},
+    Cluster, Kind,
+    files::{self, Fault, Started, copy_tree, damage, files_below, flip_bit, metric, replace_tree, start},
+    request::{self, IntoOp, RangeExt},
+    rpc::Rpc,
+    wait::Wait,
 };
 
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
@@ -48,13 +47,7 @@ struct Answers {
 }
 
 fn range(rpc: &Rpc, revision: i64) -> Result<(i64, i64, Vec<(Vec<u8>, Vec<u8>, i64)>), tonic::Status> {
-    let all = RangeRequest {
-        key: vec![0].into(),
-        range_end: vec![0].into(),
-        revision,
-        ..RangeRequest::default()
-    };
-    let reply = rpc.range(all)?;
+    let reply = rpc.range(request::get_all().revision(revision))?;
     let kvs = reply
         .kvs
         .iter()
@@ -67,8 +60,7 @@ fn answers(rpc: &Rpc, old: i64) -> Result<Answers, tonic::Status> {
     let now = range(rpc, 0)?;
     let before = range(rpc, old)?;
     let hash = rpc.hash_kv(0)?.hash;
-    let mut client = rpc.lease.clone();
-    let leases = block_on(within(async move { client.lease_leases(LeaseLeasesRequest {}).await }))?;
+    let leases = rpc.lease_leases()?;
     let mut leases: Vec<i64> = leases.leases.iter().map(|lease| lease.id).collect();
     leases.sort_unstable();
     Ok(Answers {
@@ -84,14 +76,7 @@ fn put_op(i: usize, generation: usize) -> RequestOp {
     let value: String = (0..4)
         .map(|part| format!("{:016x}", replica::mix((i * 4 + part + generation * 99_991) as u64)))
         .collect();
-    let put = PutRequest {
-        key: format!("key-{i:06}").into(),
-        value: value.into(),
-        ..PutRequest::default()
-    };
-    RequestOp {
-        request: Some(Request::RequestPut(put)),
-    }
+    request::put(format!("key-{i:06}"), value).into_op()
 }
 
 /// Writes two versions of each key, deletes some, compacts and grants a lease. Returns a historical revision to read.
@@ -100,33 +85,18 @@ fn fill(rpc: &Rpc) -> i64 {
     for generation in 0..2 {
         for first in (0..KEYS).step_by(KEYS_PER_TXN) {
             let success = (first..first + KEYS_PER_TXN).map(|i| put_op(i, generation)).collect();
-            let txn = TxnRequest {
-                success,
-                ..TxnRequest::default()
-            };
-            let mut client = rpc.kv.clone();
-            let reply = block_on(within(async move { client.txn(txn).await })).expect("a write");
+            let reply = rpc.txn(request::txn(success)).expect("a write");
             if generation == 0 || first == 0 {
                 old = reply.header.map_or(0, |header| header.revision);
             }
         }
     }
-    let delete = DeleteRangeRequest {
-        key: "key-000100".into(),
-        range_end: "key-000200".into(),
-        ..DeleteRangeRequest::default()
-    };
-    let compaction = CompactionRequest {
-        revision: old / 2,
-        physical: false,
-    };
+    let delete = request::delete_range("key-000100", "key-000200");
+    let compaction = request::compact(old / 2);
     let grant = LeaseGrantRequest { ttl: 1_000_000, id: 77 };
-    let (mut kv, mut lease) = (rpc.kv.clone(), rpc.lease.clone());
-    block_on(async move {
-        within(kv.delete_range(delete)).await.expect("a delete");
-        within(kv.compact(compaction)).await.expect("a compaction");
-        within(lease.lease_grant(grant)).await.expect("a lease");
-    });
+    rpc.delete_range(delete).expect("a delete");
+    rpc.compact(compaction).expect("a compaction");
+    rpc.lease_grant(grant).expect("a lease");
     old
 }
 
@@ -135,7 +105,7 @@ fn fill(rpc: &Rpc) -> i64 {
 fn cluster_with_one_stopped() -> (Cluster, usize, i64) {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(Duration::from_secs(20));
-    let old = fill(&Rpc::connect(cluster.client_url(leader)));
+    let old = fill(&cluster.rpc(leader));
     let stopped = (leader + 1) % 3;
     assert!(cluster.stop(stopped, STOPS_WITHIN).success());
     write_to_wal(&mut cluster, stopped);
@@ -148,7 +118,7 @@ fn write_to_wal(cluster: &mut Cluster, i: usize) -> u64 {
     // A member switches to its preallocated WAL about a second after the start. If that follows the writes, none is left.
     for _ in 0..5 {
         cluster.restart_ready(i);
-        let rpc = Rpc::connect(cluster.client_url(i));
+        let rpc = cluster.rpc(i);
         for key in 0..50 {
             rpc.put(format!("late-{key}").as_bytes(), b"in the write-ahead log")
                 .expect("a write");
@@ -229,21 +199,16 @@ fn fate(cluster: &mut Cluster, i: usize, old: i64, named: &[String], what: &str)
         return Outcome::Refused;
     }
     let leader = cluster.await_leader(Duration::from_secs(20));
-    let expected = answers(&Rpc::connect(cluster.client_url(leader)), old).expect("the others serve");
-    match answers(&Rpc::connect(cluster.client_url(i)), old) {
+    let expected = answers(&cluster.rpc(leader), old).expect("the others serve");
+    match answers(&cluster.rpc(i), old) {
         Ok(found) => {
             assert!(found == expected, "{what}: the member's data differs from the leader's");
             Outcome::Everything
         }
         Err(status) => {
-            let deadline = Instant::now() + ENDS_WITHIN;
-            while cluster.member_mut(i).exited().is_none() {
-                assert!(
-                    Instant::now() < deadline,
-                    "{what}: a read failed with {status:?} but the member keeps running"
-                );
-                std::thread::sleep(Duration::from_millis(20));
-            }
+            let exit = format!("{what}: the member exits after a read failed with {status:?}");
+            let has_exited = || cluster.member_mut(i).exited().is_some();
+            Wait::up_to(ENDS_WITHIN).every_ms(20).until(&exit, has_exited);
             names_file(&files::log_from(cluster.member(i), from));
             Outcome::StoppedAtRead
         }
@@ -332,7 +297,8 @@ fn member_with_corrupt_file_reports_it_or_serves_correct_data() {
             };
             println!("{what}: {text} ({:?})", began.elapsed());
             let other = (victim + 1) % 3;
-            Rpc::connect(cluster.client_url(other))
+            cluster
+                .rpc(other)
                 .get(b"key-000001")
                 .expect("the other members keep serving");
         }
@@ -361,13 +327,14 @@ fn member_with_corrupt_file_reports_it_or_serves_correct_data() {
     }
     // With intact files, the member catches up on the writes that it missed.
     let leader = cluster.await_leader(Duration::from_secs(20));
-    Rpc::connect(cluster.client_url(leader))
+    cluster
+        .rpc(leader)
         .put(b"without it", b"v")
         .expect("the other members keep serving");
     replace_tree(&base, &root);
     assert!(matches!(start(cluster.member_mut(victim)), Started::Serves));
-    let expected = answers(&Rpc::connect(cluster.client_url(leader)), old).expect("the leader serves");
-    assert!(answers(&Rpc::connect(cluster.client_url(victim)), old).expect("it serves") == expected);
+    let expected = answers(&cluster.rpc(leader), old).expect("the leader serves");
+    assert!(answers(&cluster.rpc(victim), old).expect("it serves") == expected);
 }
 
 #[test]
@@ -409,8 +376,8 @@ fn member_refuses_to_start_and_keeps_its_data_if_kv_active_file_is_corrupt_or_mi
     fs::write(kv.join("ACTIVE"), &good).expect("writing ACTIVE");
     assert!(matches!(start(cluster.member_mut(victim)), Started::Serves));
     let leader = cluster.await_leader(Duration::from_secs(20));
-    let expected = answers(&Rpc::connect(cluster.client_url(leader)), old).expect("the leader serves");
-    assert!(answers(&Rpc::connect(cluster.client_url(victim)), old).expect("it serves") == expected);
+    let expected = answers(&cluster.rpc(leader), old).expect("the leader serves");
+    assert!(answers(&cluster.rpc(victim), old).expect("it serves") == expected);
 }
 
 #[test]
@@ -441,11 +408,9 @@ fn interrupted_snapshot_installation_completes_on_restart() {
         let said = files::log_from(cluster.member(victim), from);
         assert!(said.contains("finishing the installation of a snapshot"), "{said}");
         let leader = cluster.await_leader(Duration::from_secs(20));
-        let expected = answers(&Rpc::connect(cluster.client_url(leader)), old).expect("the leader serves");
-        assert!(answers(&Rpc::connect(cluster.client_url(victim)), old).expect("it serves") == expected);
-        Rpc::connect(cluster.client_url(victim))
-            .put(b"after", b"v")
-            .expect("it goes on");
+        let expected = answers(&cluster.rpc(leader), old).expect("the leader serves");
+        assert!(answers(&cluster.rpc(victim), old).expect("it serves") == expected);
+        cluster.rpc(victim).put(b"after", b"v").expect("it goes on");
         assert!(cluster.stop(victim, STOPS_WITHIN).success());
         cluster.restart_ready(victim);
         assert!(
@@ -479,7 +444,8 @@ fn background_scrub_stops_member_on_corrupt_sst_block_that_no_client_reads() {
     );
     println!("{} was found damaged after {:?}", table.display(), began.elapsed());
     for other in (0..3).filter(|i| *i != victim) {
-        Rpc::connect(cluster.client_url(other))
+        cluster
+            .rpc(other)
             .put(b"after", b"v")
             .expect("the other members keep serving");
     }
@@ -514,12 +480,12 @@ fn startup_truncates_torn_wal_tail_and_reports_it_in_metrics() {
     let said = files::log_from(cluster.member(victim), from);
     assert!(said.contains("discarded a torn write at the end of the log"), "{said}");
     let leader = cluster.await_leader(Duration::from_secs(20));
-    let expected = answers(&Rpc::connect(cluster.client_url(leader)), old).expect("the leader serves");
-    assert!(answers(&Rpc::connect(cluster.client_url(victim)), old).expect("it serves") == expected);
+    let expected = answers(&cluster.rpc(leader), old).expect("the leader serves");
+    assert!(answers(&cluster.rpc(victim), old).expect("it serves") == expected);
     // The truncation is durable: the next start finds no torn tail.
     assert!(cluster.stop(victim, STOPS_WITHIN).success());
     cluster.restart_ready(victim);
-    let (_, page) = cluster.http(victim, "/metrics").expect("its metrics");
+    let page = cluster.metrics(victim);
     assert_eq!(metric(&page, "dipper_torn_tail_cut_bytes"), Some(0.0));
     let mut log = String::new();
     fs::File::open(&cluster.member(victim).log)

@@ -8,19 +8,16 @@ use std::{
     os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::Command,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use host::data_dir::FORMAT_VERSION;
-use proto::etcdserverpb::MemberRemoveRequest;
-use testkit::{
-    Cluster, Kind, files, programs,
-    rpc::{Rpc, block_on, within},
-};
+use testkit::{Cluster, Kind, files, process::stdout, programs, rpc::Rpc, wait::Wait};
 
 use super::upgrade::await_format;
 
 const WITHIN: Duration = Duration::from_mins(1);
+const WAIT: Wait = Wait::up_to(WITHIN);
 const ESTABLISHED: &str = "established TCP streaming connection with remote peer";
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 
@@ -29,20 +26,6 @@ fn link_as_etcd(directory: &Path) -> PathBuf {
     let link = directory.join("etcd");
     symlink(programs::dipper(), &link).unwrap();
     link
-}
-
-fn stdout(command: &mut Command) -> String {
-    let output = command.output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
-fn wait_for(what: &str, mut is_done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + WITHIN;
-    while !is_done() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }
 
 #[test]
@@ -81,22 +64,19 @@ fn default_data_directory_is_etcds_when_called_as_etcd() {
 fn log_has_etcds_lines_for_a_peer_connection_and_a_removed_member() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     for i in 0..3 {
-        wait_for(ESTABLISHED, || cluster.member(i).log_text().contains(ESTABLISHED));
+        WAIT.until(ESTABLISHED, || cluster.member(i).log_text().contains(ESTABLISHED));
         assert!(!cluster.member(i).log_text().contains(REMOVED));
     }
-    let rpcs: Vec<Rpc> = (0..3).map(|i| Rpc::connect(cluster.client_url(i))).collect();
+    let rpcs: Vec<Rpc> = (0..3).map(|i| cluster.rpc(i)).collect();
     let id = rpcs[2].status().unwrap().header.unwrap().member_id;
     cluster.kill(2);
     // The cluster refuses a removal until it has a leader and has been connected for a while.
-    wait_for("the removal", || {
-        let mut client = rpcs[0].cluster.clone();
-        let removed = block_on(within(
-            async move { client.member_remove(MemberRemoveRequest { id }).await },
-        ));
+    WAIT.until("the removal", || {
+        let removed = rpcs[0].member_remove(id);
         removed.is_ok() || removed.is_err_and(|status| status.code() == tonic::Code::NotFound)
     });
     // A linearizable read makes each peer apply the removal.
-    wait_for("both peers", || rpcs[0].serves() && rpcs[1].serves());
+    WAIT.until("both peers", || rpcs[0].serves() && rpcs[1].serves());
 
     // Start scripts decide by whichever line comes first.
     let from = cluster.member(2).log_text().len();
@@ -109,12 +89,12 @@ fn log_has_etcds_lines_for_a_peer_connection_and_a_removed_member() {
 /// `kubeadm reset` empties the directory before it stops the member, and the next `kubeadm join` needs it empty.
 #[test]
 fn member_whose_directory_is_emptied_aborts_and_leaves_it_empty() {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 2, &["--audit-log=stdout"]);
+    let mut cluster = Cluster::prepare_dipper(2, &["--audit-log=stdout"]);
     // Keep the log, or RocksDB could abort the member first, at the WAL switch that follows a start.
     let wal_dir = format!("--wal-dir={}", cluster.directory().join("wal").display());
     cluster.member_mut(0).arguments.push(wal_dir);
     cluster.start_all();
-    let (rpc, directory) = (Rpc::connect(cluster.client_url(0)), cluster.member(0).data_dir.clone());
+    let (rpc, directory) = (cluster.rpc(0), cluster.member(0).data_dir.clone());
     let entries = || -> Vec<_> {
         fs::read_dir(&directory)
             .unwrap()
@@ -123,11 +103,11 @@ fn member_whose_directory_is_emptied_aborts_and_leaves_it_empty() {
     };
     // RocksDB also needs new files until the member has applied the newest cluster version.
     await_format(&cluster, FORMAT_VERSION);
-    wait_for("a put", || rpc.put(b"k", b"v").is_ok());
-    wait_for("both files", || {
+    WAIT.until("a put", || rpc.put(b"k", b"v").is_ok());
+    WAIT.until("both files", || {
         ["WATERMARKS", "AUDIT"].iter().all(|name| directory.join(name).exists())
     });
-    wait_for("an empty directory", || {
+    WAIT.until("an empty directory", || {
         for path in entries() {
             drop(fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)));
         }

@@ -9,11 +9,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proto::etcdserverpb::{AuthUserAddRequest, auth_client::AuthClient};
+use proto::etcdserverpb::auth_client::AuthClient;
 use tonic::transport::Endpoint;
 
 use testkit::{
-    Cluster, Kind, files, programs,
+    Cluster, Kind, files, programs, request,
     rpc::{block_on, runtime},
 };
 
@@ -24,7 +24,7 @@ const WHOLE_WITHIN: Duration = Duration::from_secs(10);
 #[ignore = "make test-faults: needs strace"]
 fn all_ancestors_of_data_and_wal_directories_are_fsynced() {
     let strace = programs::strace();
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
     let root = cluster.directory().canonicalize().unwrap();
     let report = root.join("strace");
     let (data_dir, wal_dir) = (root.join("a/b/c/d"), root.join("w/x/y"));
@@ -69,7 +69,7 @@ fn all_ancestors_of_data_and_wal_directories_are_fsynced() {
 #[test]
 fn user_add_succeeds_after_a_founding_member_dies_right_after_bootstrap() {
     for round in 0..4 {
-        let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
+        let mut cluster = Cluster::prepare_dipper(3, &[]);
         (0..3).for_each(|i| cluster.restart(i));
         let began = Instant::now();
         while !cluster.member(2).log_text().contains("ready to serve client requests") {
@@ -81,11 +81,7 @@ fn user_add_succeeds_after_a_founding_member_dies_right_after_bootstrap() {
         }
         cluster.kill(2);
         let began = Instant::now();
-        let add = AuthUserAddRequest {
-            name: "anna".to_owned(),
-            password: "pw".to_owned(),
-            ..AuthUserAddRequest::default()
-        };
+        let add = request::user_add("anna", "pw");
         let endpoint = Endpoint::from_shared(cluster.client_url(0).to_owned()).unwrap();
         let _inside = runtime().enter();
         let mut auth = AuthClient::new(endpoint.connect_lazy());
@@ -117,7 +113,7 @@ fn serve_members_slowly(url: &str, cluster_id: &str, members: &str) -> thread::J
 
 #[test]
 fn joining_member_fetches_member_list_from_a_slow_peer() {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 2, &[]);
+    let mut cluster = Cluster::prepare_dipper(2, &[]);
     let members = format!(r#"[{{"id":171,"peerURLs":["{}"]}}]"#, cluster.member(0).peer_url);
     let peer = serve_members_slowly(&cluster.member(1).peer_url, "c1", &members);
     let member = cluster.member_mut(0);

@@ -10,14 +10,10 @@ use std::{
 };
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
-use testkit::{Cluster, Kind, rpc::Rpc};
+use testkit::{Cluster, Kind};
 
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
-
-fn prepared(flags: &[&str]) -> Cluster {
-    Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, flags)
-}
 
 /// Reads an HTTP/2 frame and returns its type and payload, or `None` when the connection closes.
 fn frame(stream: &mut TcpStream) -> Option<(u8, Vec<u8>)> {
@@ -77,7 +73,7 @@ fn client_port_can_be_shared_only_with_socket_reuse_port_flag() {
 
 #[test]
 fn log_file_uses_the_configured_format() {
-    let mut cluster = prepared(&["--log-format=console"]);
+    let mut cluster = Cluster::prepare_dipper(1, &["--log-format=console"]);
     let path = cluster.directory().join("dipper.log");
     cluster
         .member_mut(0)
@@ -97,16 +93,12 @@ fn snapshots_needed(catchup: &str) -> u64 {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &["--snapshot-count=50", catchup]);
     let lagging = (cluster.await_leader(Duration::from_secs(20)) + 1) % 3;
     cluster.kill(lagging);
-    let rpc = Rpc::connect(cluster.client_url((lagging + 1) % 3));
+    let rpc = cluster.rpc((lagging + 1) % 3);
     for number in 0..500_u32 {
         rpc.put(&number.to_be_bytes(), b"x").unwrap();
     }
     cluster.restart_ready(lagging);
-    let (_, page) = cluster.http(lagging, "/metrics").unwrap();
-    let installed = page
-        .lines()
-        .find_map(|line| line.strip_prefix("dipper_snapshots_installed_total "));
-    installed.unwrap().parse().unwrap()
+    cluster.metric(lagging, "dipper_snapshots_installed_total") as u64
 }
 
 #[test]
@@ -128,7 +120,7 @@ fn text(bytes: &[u8]) -> String {
 
 #[test]
 fn check_flag_reports_startup_errors_without_side_effects() {
-    let mut cluster = prepared(&[]);
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
     let found = check(&cluster, &[]);
     let lines = text(&found.stdout);
     assert!(found.status.success() && found.stderr.is_empty(), "{found:?}");
@@ -158,7 +150,7 @@ fn check_flag_reports_startup_errors_without_side_effects() {
         assert!(refusals.contains(refusal), "{refusals}");
     }
     assert!(cluster.member_mut(0).exited().is_none());
-    Rpc::connect(cluster.client_url(0)).put(b"a", b"b").unwrap();
+    cluster.rpc(0).put(b"a", b"b").unwrap();
 
     cluster.stop(0, Duration::from_secs(30));
     let found = check(&cluster, &[]);
@@ -169,7 +161,7 @@ fn check_flag_reports_startup_errors_without_side_effects() {
 
 #[test]
 fn check_flag_exits_with_the_same_code_as_a_failed_startup() {
-    let cluster = prepared(&[]);
+    let cluster = Cluster::prepare_dipper(1, &[]);
     for (flag, code) in [
         ("--no-such-flag", 2),
         ("--log-level=loud", 1),
@@ -212,7 +204,7 @@ fn etcdctl_connects_over_a_unix_socket() {
     let directory = tempfile::tempdir().unwrap();
     let socket = format!("unix://{}", directory.path().join("dipper.sock").display());
     let cluster = Cluster::start(Kind::Dipper, 1, &[&format!("--listen-client-http-urls={socket}")]);
-    Rpc::connect(cluster.client_url(0)).put(b"a", b"").unwrap();
+    cluster.rpc(0).put(b"a", b"").unwrap();
     let got = Command::new(testkit::programs::etcdctl())
         .env("ETCDCTL_API", "3")
         .args(["--endpoints", &socket, "get", "a", "--keys-only"])

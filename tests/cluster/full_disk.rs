@@ -2,19 +2,19 @@
 //! working. The member can still restart, and deleting keys makes space for new values.
 
 use std::{
-    fs, thread,
+    fs,
     time::{Duration, Instant},
 };
 
-use proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest, request_op::Request,
-};
+use proto::etcdserverpb::LeaseGrantRequest;
 use testkit::{
-    Cluster, Kind,
+    Cluster,
     files::{Started, start},
-    rpc::{Rpc, block_on, within},
+    request::{self, IntoOp},
+    rpc::Rpc,
     small_disk::SmallDisk,
     values::noise,
+    wait::Wait,
 };
 use tonic::Status;
 
@@ -24,6 +24,7 @@ const IDLE_AFTER: Duration = Duration::from_secs(2);
 /// Maximum time for a member to accept writes again after a delete. It covers a flush, a compaction, a free-space check
 /// and clearing the alarm.
 const ROOM_WITHIN: Duration = Duration::from_secs(30);
+const WAIT: Wait = Wait::up_to(ROOM_WITHIN);
 const DISK_MEBIBYTES: u64 = 200;
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
 
@@ -35,7 +36,7 @@ struct Small {
 
 impl Small {
     fn start(mebibytes: u64) -> Self {
-        let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+        let mut cluster = Cluster::prepare_dipper(1, &[]);
         let disk = SmallDisk::mount(&cluster.member(0).data_dir, mebibytes);
         disk.serve(cluster.member_mut(0));
         let mut small = Self { cluster, disk };
@@ -49,7 +50,7 @@ impl Small {
     }
 
     fn rpc(&self) -> Rpc {
-        Rpc::connect(self.cluster.client_url(0))
+        self.cluster.rpc(0)
     }
 
     fn assert_runs(&mut self) {
@@ -64,20 +65,10 @@ impl Small {
 
 /// Puts `count` new keys under `v/` in one transaction.
 fn put(rpc: &Rpc, first: u64, count: u64, value_bytes: usize) -> Result<(), Status> {
-    let puts = (first..first + count).map(|number| RequestOp {
-        request: Some(Request::RequestPut(PutRequest {
-            key: format!("v/{:016x}", replica::mix(number)).into(),
-            value: noise(number, value_bytes).into(),
-            ..PutRequest::default()
-        })),
-    });
+    let puts = (first..first + count)
+        .map(|number| request::put(format!("v/{:016x}", replica::mix(number)), noise(number, value_bytes)).into_op());
     let success = puts.collect();
-    let txn = TxnRequest {
-        success,
-        ..TxnRequest::default()
-    };
-    let mut client = rpc.kv.clone();
-    block_on(within(async move { client.txn(txn).await })).map(drop)
+    rpc.txn(request::txn(success)).map(drop)
 }
 
 /// Puts consecutively numbered values, starting at `from`, until the member reports that it is out of space. Returns
@@ -108,45 +99,24 @@ fn fill_up(small: &Small, rpc: &Rpc, value_bytes: usize) -> u64 {
 }
 
 fn grant(rpc: &Rpc, id: i64) -> Result<(), Status> {
-    let mut client = rpc.lease.clone();
-    let grant = async move { client.lease_grant(LeaseGrantRequest { ttl: 60, id }).await };
-    block_on(within(grant)).map(drop)
+    rpc.lease_grant(LeaseGrantRequest { ttl: 60, id }).map(drop)
 }
 
 fn delete_all(rpc: &Rpc) {
-    let request = DeleteRangeRequest {
-        key: "v/".into(),
-        range_end: "v0".into(),
-        ..DeleteRangeRequest::default()
-    };
-    let mut client = rpc.kv.clone();
-    let deleted = block_on(within(async move { client.delete_range(request).await }));
+    let deleted = rpc.delete_range(request::delete_range("v/", "v0"));
     deleted.expect("a delete succeeds on a full disk");
 }
 
 /// Compacts all history.
 fn compact(rpc: &Rpc) {
     let revision = rpc.get(b"v").unwrap().header.unwrap().revision;
-    let request = CompactionRequest {
-        revision,
-        physical: false,
-    };
-    let mut client = rpc.kv.clone();
-    block_on(within(async move { client.compact(request).await })).expect("a compaction succeeds on a full disk");
-}
-
-fn await_that(what: &str, mut is_so: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < ROOM_WITHIN, "not within {ROOM_WITHIN:?}: {what}");
-        thread::sleep(Duration::from_millis(50));
-    }
-    println!("{what}: after {:?}", began.elapsed());
+    let request = request::compact(revision);
+    rpc.compact(request).expect("a compaction succeeds on a full disk");
 }
 
 fn await_idle(disk: &SmallDisk) {
     let (mut free, mut since) = (0, Instant::now());
-    await_that("the disk is idle", || {
+    WAIT.until("the disk is idle", || {
         if disk.free_bytes() != free {
             (free, since) = (disk.free_bytes(), Instant::now());
         }
@@ -194,14 +164,14 @@ fn deleting_keys_on_a_full_disk_makes_space_for_new_writes() {
         assert!((1..10).any(is_refused), "lease grants must be rejected on a full disk");
         delete_all(&rpc);
         if value_bytes < 1_000 {
-            await_that("a put works after the delete", || rpc.put(b"after", b"v").is_ok());
+            WAIT.until("a put works after the delete", || rpc.put(b"after", b"v").is_ok());
         }
         // A large value is stored only once, and the history still references it. Its space is freed only by a
         // compaction.
         small.assert_runs();
         compact(&rpc);
-        await_that("the space is given back", || small.disk.free_bytes() >= empty / 10 * 8);
-        await_that("a put works after the compaction", || rpc.put(b"after", b"v").is_ok());
+        WAIT.until("the space is given back", || small.disk.free_bytes() >= empty / 10 * 8);
+        WAIT.until("a put works after the compaction", || rpc.put(b"after", b"v").is_ok());
         assert!(
             fill_up(&small, &rpc, value_bytes) >= taken / 10 * 6,
             "the freed space was not reused"
@@ -221,7 +191,7 @@ fn member_restarts_on_a_full_disk() {
     small.cluster.kill(0);
     small.serve();
     let rpc = small.rpc();
-    await_that("a put works after the delete", || rpc.put(b"after", b"v").is_ok());
+    WAIT.until("a put works after the delete", || rpc.put(b"after", b"v").is_ok());
     assert!(small.cluster.stop(0, STOPS_WITHIN).success());
 }
 
@@ -232,12 +202,12 @@ fn member_deletes_its_space_reserve_file_when_another_process_fills_the_disk() {
     let rpc = small.rpc();
     put(&rpc, 0, 1, 1_000_000).unwrap();
     let reserve = small.disk.path().join("kv/RESERVE");
-    await_that("there is a reserve", || {
+    WAIT.until("there is a reserve", || {
         fs::metadata(&reserve).is_ok_and(|file| file.len() > 0)
     });
     fill_when_idle(&small.disk, 1 << 20);
-    await_that("the reserve is given up", || !reserve.exists());
-    await_that("growing writes are refused", || {
+    WAIT.until("the reserve is given up", || !reserve.exists());
+    WAIT.until("growing writes are refused", || {
         rpc.put(b"more", b"v").is_err_and(|status| status.message() == FULL)
     });
     for _ in 0..3 {
@@ -247,7 +217,7 @@ fn member_deletes_its_space_reserve_file_when_another_process_fills_the_disk() {
         small.serve();
     }
     small.disk.empty();
-    await_that("a put works when there is room again", || {
+    WAIT.until("a put works when there is room again", || {
         rpc.put(b"after", b"v").is_ok()
     });
     small.assert_runs();
@@ -256,7 +226,7 @@ fn member_deletes_its_space_reserve_file_when_another_process_fills_the_disk() {
 #[test]
 #[ignore = "make test-faults: needs root to mount a small disk"]
 fn puts_are_rejected_when_the_wal_disk_is_full() {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
     let wal_path = cluster.directory().join("log");
     let disk = SmallDisk::mount(&wal_path, 100);
     disk.serve(cluster.member_mut(0));
@@ -266,19 +236,19 @@ fn puts_are_rejected_when_the_wal_disk_is_full() {
         .push(format!("--wal-dir={}", wal_path.display()));
     let started = start(cluster.member_mut(0));
     assert!(matches!(started, Started::Serves), "{started:?}");
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     rpc.put(b"before", b"v").unwrap();
     // Write more than the WAL disk can hold. This succeeds because the values end up on the data disk.
     for number in 0..120 {
         put(&rpc, number, 1, 1_000_000).unwrap();
     }
     fill_when_idle(&disk, 1 << 20);
-    await_that("growing writes are refused", || {
+    WAIT.until("growing writes are refused", || {
         rpc.put(b"more", b"v").is_err_and(|status| status.message() == FULL)
     });
     assert_eq!(rpc.delete(b"before").unwrap(), 1);
     disk.empty();
-    await_that("a put works when there is room again", || {
+    WAIT.until("a put works when there is room again", || {
         rpc.put(b"after", b"v").is_ok()
     });
     assert!(cluster.member_mut(0).exited().is_none());
@@ -286,7 +256,7 @@ fn puts_are_rejected_when_the_wal_disk_is_full() {
 
 /// Prepares three members on disks of these sizes, without starting them.
 fn three_on(mebibytes: [u64; 3]) -> (Cluster, Vec<SmallDisk>) {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
+    let mut cluster = Cluster::prepare_dipper(3, &[]);
     let disks = mebibytes.into_iter().enumerate().map(|(i, mebibytes)| {
         let disk = SmallDisk::mount(&cluster.member(i).data_dir, mebibytes);
         disk.serve(cluster.member_mut(i));
@@ -305,12 +275,12 @@ fn puts_are_rejected_before_a_followers_smaller_disk_runs_out() {
     let leader = cluster.await_leader(ROOM_WITHIN);
     cluster.restart(2);
     cluster.await_ready(ROOM_WITHIN).unwrap();
-    let rpc = Rpc::connect(cluster.client_url(leader));
+    let rpc = cluster.rpc(leader);
     for _ in 0..3 {
         fill(&rpc, 0, 1_000_000);
         delete_all(&rpc);
         compact(&rpc);
-        await_that("a put works after the delete", || rpc.put(b"after", b"v").is_ok());
+        WAIT.until("a put works after the delete", || rpc.put(b"after", b"v").is_ok());
     }
     let small = cluster.member_mut(2);
     assert!(small.exited().is_none(), "{}", small.log_tail());
@@ -323,7 +293,7 @@ fn raft_log_does_not_fill_the_disks_while_a_member_is_down() {
     (0..3).for_each(|i| cluster.restart(i));
     cluster.await_ready(ROOM_WITHIN).unwrap();
     cluster.kill(2);
-    let rpc = Rpc::connect(cluster.client_url(cluster.await_leader(ROOM_WITHIN)));
+    let rpc = cluster.rpc(cluster.await_leader(ROOM_WITHIN));
     // Write twice the size of a disk, deleting in between. If the members kept their Raft logs for the killed member,
     // the logs would fill the disks despite the deletes.
     let (began, mut taken) = (Instant::now(), 0);
@@ -331,12 +301,12 @@ fn raft_log_does_not_fill_the_disks_while_a_member_is_down() {
         taken += fill(&rpc, 0, 1_000_000) * 1_000_000;
         delete_all(&rpc);
         compact(&rpc);
-        await_that("a put works after the delete", || rpc.put(b"after", b"v").is_ok());
+        WAIT.until("a put works after the delete", || rpc.put(b"after", b"v").is_ok());
         assert!(
             began.elapsed() < 2 * ROOM_WITHIN,
             "no more than {taken} bytes were taken"
         );
     }
     cluster.restart_ready(2);
-    assert_eq!(Rpc::connect(cluster.client_url(2)).get(b"after").unwrap().count, 1);
+    assert_eq!(cluster.rpc(2).get(b"after").unwrap().count, 1);
 }

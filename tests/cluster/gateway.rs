@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 use testkit::{
     Cluster, Kind,
     http::{Answer, ask},
-    programs,
 };
 use tokio_tungstenite::tungstenite::{
     Error, HandshakeError, Message, WebSocket,
@@ -84,9 +83,7 @@ impl Server {
     fn start(self, flags: &[&str]) -> Cluster {
         let kind = match self {
             Self::Dipper => Kind::Dipper,
-            Self::Etcd => Kind::Etcd {
-                binary: programs::etcd_37(),
-            },
+            Self::Etcd => Kind::etcd_37(),
         };
         Cluster::start(kind, 1, flags)
     }

@@ -3,12 +3,11 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use proto::etcdserverpb::{CompactionRequest, RangeRequest};
 use testkit::{
     Cluster, Kind,
     copies::{State, add_lease_and_user},
     programs,
-    rpc::{Rpc, block_on, within},
+    request::{self, CompactExt, RangeExt},
 };
 
 #[test]
@@ -40,15 +39,11 @@ fn roll_back_to(release: PathBuf) {
     cluster.member_mut(0).arguments.push(flag);
     cluster.restart_ready(0);
     for (round, next) in [release, Kind::Dipper.binary()].into_iter().enumerate() {
-        let rpc = Rpc::connect(cluster.client_url(0));
+        let rpc = cluster.rpc(0);
         let value = vec![round as u8; 10_000];
         rpc.put(b"k", &value).unwrap();
         let revision = rpc.put(b"k", &value).unwrap().header.unwrap().revision;
-        let (mut kv, physical) = (rpc.kv.clone(), true);
-        block_on(within(async move {
-            kv.compact(CompactionRequest { revision, physical }).await
-        }))
-        .unwrap();
+        rpc.compact(request::compact(revision).physical()).unwrap();
         add_lease_and_user(cluster.client_url(0), &round.to_string());
         let expected = State::of(cluster.client_url(0));
         assert!(cluster.stop(0, Duration::from_secs(20)).success());
@@ -56,12 +51,8 @@ fn roll_back_to(release: PathBuf) {
         cluster.member_mut(0).binary = next;
         cluster.restart_ready(0);
         State::of(cluster.client_url(0)).assert_copies(&expected);
-        let request = RangeRequest {
-            key: "k".into(),
-            revision,
-            ..RangeRequest::default()
-        };
-        let found = Rpc::connect(cluster.client_url(0)).range(request).unwrap();
+        let request = request::get("k").revision(revision);
+        let found = cluster.rpc(0).range(request).unwrap();
         assert!(found.kvs[0].value == value, "wrong value in round {round}");
     }
 }

@@ -6,14 +6,15 @@ use std::time::{Duration, Instant};
 use dipper_client::{Client, ConnectOptions, etcdserverpb::AlarmType};
 use testkit::{
     Cluster, Kind,
-    rpc::{Rpc, block_on, runtime},
+    rpc::{block_on, runtime},
+    text::assert_contains,
 };
 
 const FOUND_WITHIN: Duration = Duration::from_mins(1);
 
 /// Starts three members and injects `bug` into member 2.
 fn with_bug(bug: &'static str, flags: &[&str]) -> Cluster {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, flags);
+    let mut cluster = Cluster::prepare_dipper(3, flags);
     let (last, mutant) = (cluster.member_mut(2), Kind::Mutant(bug));
     (last.binary, last.variables) = (mutant.binary(), mutant.variables());
     cluster.start_all();
@@ -30,12 +31,7 @@ fn client(cluster: &Cluster, members: &[usize]) -> Client {
 /// write must succeed.
 fn assert_corruption_is_detected(mut cluster: Cluster) {
     let sound = client(&cluster, &[0, 1]);
-    let id = Rpc::connect(cluster.client_url(2))
-        .status()
-        .unwrap()
-        .header
-        .unwrap()
-        .member_id;
+    let id = cluster.member_id(2);
     let (began, mut puts) = (Instant::now(), 0);
     let exit = loop {
         if let Some(exit) = cluster.member_mut(2).exited() {
@@ -124,8 +120,5 @@ fn initial_corrupt_check_rejects_corrupt_state() {
     member.spawn();
     assert_eq!(member.await_exit(Duration::from_secs(20)).code(), Some(1));
     let output_text = member.log_text();
-    assert!(
-        output_text.contains("is damaged: its keys differ from what was written"),
-        "{output_text}"
-    );
+    assert_contains(&output_text, "is damaged: its keys differ from what was written");
 }

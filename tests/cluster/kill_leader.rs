@@ -42,7 +42,7 @@ fn twenty_leader_failovers_lose_no_writes_and_recover_within_a_second() {
 /// Kills the leader `count` times under load, and checks the history, the final state and the watches.
 fn check_failovers(count: usize) -> (Vec<Write>, Vec<Kill>) {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
-    let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
+    let urls = cluster.client_urls();
     let watchers: Vec<Watcher> = urls.iter().map(|url| Watcher::start(url, 2)).collect();
     let writers = Writers::start(&urls, WRITERS);
     std::thread::sleep(BETWEEN_KILLS);

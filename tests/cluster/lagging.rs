@@ -6,10 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proto::etcdserverpb::PutRequest;
 use testkit::{
     Cluster, Kind,
     load::{Writers, assert_final_state, assert_hashes_equal, history, judge},
+    request::{self, RangeExt},
     rpc::{Rpc, block_on, runtime},
     values::noise,
 };
@@ -28,7 +28,7 @@ const INSTALLED_WITHIN: Duration = Duration::from_mins(2);
 #[ignore = "make test-faults, alone: long run that kills members in the middle of a transfer"]
 fn lagging_member_catches_up_from_a_snapshot() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[SNAPSHOT_COUNT]);
-    let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
+    let urls = cluster.client_urls();
     let lagging = (cluster.await_leader(Duration::from_secs(10)) + 1) % 3;
     cluster.kill(lagging);
     let up: Vec<String> = (0..3).filter(|i| *i != lagging).map(|i| urls[i].clone()).collect();
@@ -172,11 +172,7 @@ fn put_values(urls: &[String]) {
             let rpc = Rpc::connect(&urls[loader % urls.len()]);
             runtime().spawn(async move {
                 for i in (loader..VALUES).step_by(LOADERS) {
-                    let request = PutRequest {
-                        key: format!("value/{i:06}").into(),
-                        value: noise(i as u64, VALUE_BYTES).into(),
-                        ..PutRequest::default()
-                    };
+                    let request = request::put(format!("value/{i:06}"), noise(i as u64, VALUE_BYTES));
                     rpc.kv.clone().put(request).await.expect("a put with two members");
                 }
             })
@@ -190,12 +186,7 @@ fn put_values(urls: &[String]) {
 }
 
 fn count_values(url: &str) -> i64 {
-    let request = proto::etcdserverpb::RangeRequest {
-        key: b"value/".to_vec().into(),
-        range_end: b"value0".to_vec().into(),
-        count_only: true,
-        ..Default::default()
-    };
+    let request = request::range("value/", "value0").count_only();
     Rpc::connect(url).range(request).expect("a count").count
 }
 

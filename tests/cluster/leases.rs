@@ -75,9 +75,7 @@ fn many_leases_on_one_stream_survive_a_leader_change() {
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(Duration::from_secs(20));
     // Open the stream on a follower. It must survive the leader change.
-    let members: Vec<_> = (1..=3)
-        .map(|offset| Rpc::connect(cluster.client_url((leader + offset) % 3)))
-        .collect();
+    let members: Vec<_> = (1..=3).map(|offset| cluster.rpc((leader + offset) % 3)).collect();
     let rpc = &members[0];
     let granted_at = Instant::now();
     block_on(grant(rpc));

@@ -1,37 +1,28 @@
 //! A member behind a load balancer fails its readiness check, and keeps serving, before it closes its port.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
 use dipper_client::Client;
 use rustix::process::Signal;
 use testkit::{
     Cluster, Kind,
-    rpc::{Rpc, block_on, runtime},
+    rpc::{block_on, runtime},
+    wait::Wait,
 };
 
 const WITHIN: Duration = Duration::from_mins(1);
-
-fn until(what: &str, mut is_done: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_done() {
-        assert!(began.elapsed() < WITHIN, "timed out waiting until {what}");
-        thread::sleep(Duration::from_millis(20));
-    }
-}
+const WAIT: Wait = Wait::up_to(WITHIN).every_ms(20);
 
 /// Waits until `member` is unready, and checks that it gives up leadership and still serves new connections.
 fn check_unready_but_serving(cluster: &Cluster, member: usize) {
-    until("the member is unready", || {
+    WAIT.until("the member is unready", || {
         cluster.http(member, "/readyz").unwrap().1.contains("[-]not_stopping")
     });
-    until("another member leads", || {
+    WAIT.until("another member leads", || {
         cluster.leader().is_some_and(|leader| leader != member)
     });
     assert_eq!(cluster.http(member, "/livez").unwrap().0, 200);
-    Rpc::connect(cluster.client_url(member)).put(b"k", b"v").unwrap();
+    cluster.rpc(member).put(b"k", b"v").unwrap();
 }
 
 #[test]
@@ -48,7 +39,7 @@ fn sigterm_waits_for_the_drain_delay_or_a_second_signal() {
 fn removal_waits_for_a_load_balancer_but_meets_its_deadline() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &["--strict-reconfig-check=false"]);
     let leader = cluster.await_leader(WITHIN);
-    let id = Rpc::connect(cluster.client_url(leader)).status().unwrap().leader;
+    let id = cluster.rpc(leader).status().unwrap().leader;
     for _ in 0..2 {
         assert_eq!(cluster.http(leader, "/readyz").unwrap().0, 200);
     }

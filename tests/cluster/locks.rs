@@ -5,11 +5,11 @@ use std::{fs, future::Future, time::Duration};
 
 use dipper_client::{Client, ConnectOptions, Writes};
 use proto::{
-    etcdserverpb::{RangeRequest, kv_client::KvClient},
+    etcdserverpb::kv_client::KvClient,
     v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest, election_client::ElectionClient},
     v3lockpb::{LockRequest, LockResponse, UnlockRequest, lock_client::LockClient},
 };
-use testkit::{Cluster, Kind, programs, rpc::block_on};
+use testkit::{Cluster, Kind, request, rpc::block_on};
 use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
@@ -23,14 +23,8 @@ const TTL_S: i64 = 600;
 /// Runs `steps` with the client URLs of a new three-member cluster.
 fn on_cluster(kind: Kind, steps: impl AsyncFnOnce(Vec<String>)) {
     let cluster = Cluster::start(kind, 3, &[]);
-    let urls = (0..3).map(|member| cluster.client_url(member).to_owned()).collect();
+    let urls = cluster.client_urls();
     block_on(steps(urls));
-}
-
-fn etcd() -> Kind {
-    Kind::Etcd {
-        binary: programs::etcd_37(),
-    }
 }
 
 async fn channel(url: &str) -> Channel {
@@ -76,7 +70,7 @@ fn lock_is_granted_in_request_order_across_members() {
 #[test]
 #[ignore = "make test-full: runs only etcd, to check the test itself"]
 fn etcd_grants_lock_in_the_same_order_as_dipper() {
-    on_cluster(etcd(), take_turns);
+    on_cluster(Kind::etcd_37(), take_turns);
 }
 
 async fn take_turns(urls: Vec<String>) {
@@ -187,7 +181,7 @@ fn election_has_one_leader_visible_to_all_observers() {
 #[test]
 #[ignore = "make test-full: runs only etcd, to check the test itself"]
 fn etcd_election_service_behaves_like_dippers() {
-    on_cluster(etcd(), elect);
+    on_cluster(Kind::etcd_37(), elect);
 }
 
 async fn elect(urls: Vec<String>) {
@@ -363,10 +357,7 @@ impl Queue<'_> {
     /// write, which raises the version of the waiter's key to `version`.
     async fn enqueue(&self, member: usize, lease: i64, version: i64) -> JoinHandle<Result<(), Status>> {
         let call = self.acquire(member, lease, None);
-        let request = RangeRequest {
-            key: self.key(lease).into(),
-            ..RangeRequest::default()
-        };
+        let request = request::get(self.key(lease));
         let mut kv = KvClient::new(self.channels[member].clone());
         soon(async {
             loop {

@@ -7,15 +7,15 @@ use std::{
 
 use proto::{
     cluster::{MemberReplaceRequest, cluster_client::ClusterClient},
-    etcdserverpb::{
-        Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest,
-        RangeRequest,
-    },
+    etcdserverpb::Member,
 };
 use testkit::{
     Cluster, Kind,
     load::{Writers, assert_dense, assert_final_state, assert_hashes_equal, history, judge},
-    rpc::{Rpc, block_on, within},
+    request::{self, RangeExt},
+    rpc::{Rpc, call},
+    text::assert_contains,
+    wait::Wait,
 };
 use tonic::{Code, Status, transport::Endpoint};
 
@@ -24,32 +24,19 @@ const SETTLED: Duration = Duration::from_millis(5_500);
 const CATCHES_UP_WITHIN: Duration = Duration::from_secs(30);
 
 fn add(rpc: &Rpc, url: &str, is_learner: bool) -> Result<Member, Status> {
-    let request = MemberAddRequest {
-        peer_ur_ls: vec![url.to_owned()],
-        is_learner,
-    };
-    let mut client = rpc.cluster.clone();
-    block_on(within(async move { client.member_add(request).await })).map(|added| added.member.unwrap())
+    Ok(rpc.member_add(url, is_learner)?.member.unwrap())
 }
 
 pub fn remove(rpc: &Rpc, id: u64) -> Result<Vec<Member>, Status> {
-    let mut client = rpc.cluster.clone();
-    let request = MemberRemoveRequest { id };
-    block_on(within(async move { client.member_remove(request).await })).map(|left| left.members)
+    Ok(rpc.member_remove(id)?.members)
 }
 
 fn promote(rpc: &Rpc, id: u64) -> Result<Vec<Member>, Status> {
-    let mut client = rpc.cluster.clone();
-    let request = MemberPromoteRequest { id };
-    block_on(within(async move { client.member_promote(request).await })).map(|all| all.members)
+    Ok(rpc.member_promote(id)?.members)
 }
 
 fn members(rpc: &Rpc) -> Vec<Member> {
-    let mut client = rpc.cluster.clone();
-    let request = MemberListRequest { linearizable: true };
-    block_on(within(async move { client.member_list(request).await }))
-        .unwrap()
-        .members
+    rpc.member_list().unwrap().members
 }
 
 fn replace(url: &str, id: u64, with: &str) -> Result<Member, Status> {
@@ -58,15 +45,8 @@ fn replace(url: &str, id: u64, with: &str) -> Result<Member, Status> {
         id,
         peer_ur_ls: vec![with.to_owned()],
     };
-    block_on(within(async move {
-        ClusterClient::new(channel.connect_lazy()).member_replace(request).await
-    }))
-    .map(|added| added.member.unwrap())
-}
-
-fn id_of(cluster: &Cluster, i: usize) -> u64 {
-    let status = Rpc::connect(cluster.client_url(i)).status().unwrap();
-    status.header.unwrap().member_id
+    call(async move { ClusterClient::new(channel.connect_lazy()).member_replace(request).await })
+        .map(|added| added.member.unwrap())
 }
 
 /// Waits until the member list satisfies `is_so`.
@@ -85,7 +65,7 @@ fn await_members(rpc: &Rpc, what: &str, is_so: impl Fn(&[Member]) -> bool) {
 #[test]
 fn learner_is_added_and_promoted_and_a_voter_is_removed() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &["--snapshot-count=100"]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     let unhealthy = add(&rpc, "http://127.0.0.1:9", true).unwrap_err();
     assert_eq!(
         unhealthy.message(),
@@ -129,13 +109,9 @@ fn learner_is_added_and_promoted_and_a_voter_is_removed() {
         all.iter()
             .any(|member| member.id == learner.id && !member.client_ur_ls.is_empty())
     });
-    let on_learner = Rpc::connect(cluster.client_url(new));
+    let on_learner = cluster.rpc(new);
     assert!(on_learner.status().unwrap().is_learner);
-    let serializable = RangeRequest {
-        key: b"k299".to_vec().into(),
-        serializable: true,
-        ..RangeRequest::default()
-    };
+    let serializable = request::get("k299").serializable();
     assert_eq!(on_learner.range(serializable).unwrap().kvs.len(), 1);
     for refused in [on_learner.get(b"k299").map(drop), on_learner.put(b"k", b"v").map(drop)] {
         let status = refused.unwrap_err();
@@ -150,7 +126,7 @@ fn learner_is_added_and_promoted_and_a_voter_is_removed() {
     assert_eq!(on_learner.get(b"k299").unwrap().kvs.len(), 1);
     on_learner.put(b"from the new one", b"v").unwrap();
 
-    let gone = id_of(&cluster, 2);
+    let gone = cluster.member_id(2);
     let left = remove(&rpc, gone).unwrap();
     assert!(left.len() == 3 && left.iter().all(|member| member.id != gone));
     let exit = cluster.member_mut(2).await_exit(Duration::from_secs(10));
@@ -181,7 +157,7 @@ struct Changes {
 impl Changes {
     /// Replaces member `old` with a new one, killing it first if `is_killed`.
     fn replace(&mut self, old: usize, is_killed: bool) {
-        let id = id_of(&self.cluster, old);
+        let id = self.cluster.member_id(old);
         if is_killed {
             self.cluster.kill(old);
         }
@@ -267,11 +243,9 @@ fn thirty_member_replacements_under_load_lose_no_acknowledged_write() {
 fn force_new_cluster_recovers_a_survivor_and_rejects_former_members() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     for i in 0..50 {
-        Rpc::connect(cluster.client_url(i % 3))
-            .put(format!("k{i}").as_bytes(), b"v")
-            .unwrap();
+        cluster.rpc(i % 3).put(format!("k{i}").as_bytes(), b"v").unwrap();
     }
-    let survivor = Rpc::connect(cluster.client_url(0));
+    let survivor = cluster.rpc(0);
     survivor.get(b"k0").unwrap();
     let force = "--force-new-cluster".to_owned();
     cluster.stop(0, Duration::from_secs(10));
@@ -288,9 +262,9 @@ fn force_new_cluster_recovers_a_survivor_and_rejects_former_members() {
     cluster.kill(2);
     cluster.restart_ready(0);
     let output_text = cluster.member(0).log_text();
-    assert!(
-        output_text.contains("Any later writes that other members acknowledged are lost"),
-        "{output_text}"
+    assert_contains(
+        &output_text,
+        "Any later writes that other members acknowledged are lost",
     );
     for i in 0..50 {
         assert_eq!(survivor.get(format!("k{i}").as_bytes()).unwrap().kvs.len(), 1, "k{i}");
@@ -319,41 +293,30 @@ fn force_new_cluster_recovers_a_survivor_and_rejects_former_members() {
     cluster.restart_ready(0);
     assert!(cluster.member(0).log_text().contains("is now ignored"));
     assert_eq!(members(&survivor).len(), 2);
-    assert_eq!(
-        Rpc::connect(cluster.client_url(new)).get(b"alone").unwrap().kvs.len(),
-        1
-    );
+    assert_eq!(cluster.rpc(new).get(b"alone").unwrap().kvs.len(), 1);
 }
 
 /// Retries a membership change until the leader accepts it. The leader rejects changes while its safety checks fail,
 /// for example until a learner has caught up.
 pub fn when_accepted<T>(change: impl Fn() -> Result<T, Status>) -> T {
-    let began = Instant::now();
-    loop {
-        match change() {
-            Ok(done) => return done,
-            Err(refusal) => assert!(began.elapsed() < CATCHES_UP_WITHIN, "{refusal}"),
-        }
-        thread::sleep(Duration::from_millis(100));
-    }
+    Wait::up_to(CATCHES_UP_WITHIN).every_ms(100).until_ok(change)
 }
 
 #[test]
 fn restarted_member_forms_quorum_with_member_added_while_it_was_down() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     cluster.stop(0, CATCHES_UP_WITHIN);
-    let old = Rpc::connect(cluster.client_url(2));
+    let old = cluster.rpc(2);
     let new = cluster.lay_out_newcomer();
     let id = when_accepted(|| add(&old, &cluster.member(new).peer_url, true)).id;
     cluster.restart(new);
     when_accepted(|| promote(&old, id));
-    let rpc = Rpc::connect(cluster.client_url(new));
+    let rpc = cluster.rpc(new);
     // A member ignores a leadership transfer until it has applied its promotion. It then serves linearizable reads.
     when_accepted(|| rpc.get(b"key"));
     let leader = cluster.await_leader(CATCHES_UP_WITHIN);
-    let mut at_leader = Rpc::connect(cluster.client_url(leader)).maintenance;
-    block_on(within(at_leader.move_leader(MoveLeaderRequest { target_id: id }))).unwrap();
-    let leaving = id_of(&cluster, 1);
+    cluster.rpc(leader).move_leader(id).unwrap();
+    let leaving = cluster.member_id(1);
     when_accepted(|| remove(&rpc, leaving));
     rpc.put(b"key", b"value").unwrap();
 
@@ -362,7 +325,7 @@ fn restarted_member_forms_quorum_with_member_added_while_it_was_down() {
     cluster.kill(new);
     cluster.restart(new);
     cluster.restart_ready(0);
-    let returned = Rpc::connect(cluster.client_url(0));
+    let returned = cluster.rpc(0);
     assert_eq!(returned.get(b"key").unwrap().kvs.len(), 1);
     returned.put(b"other", b"value").unwrap();
     assert!(members(&returned).iter().any(|member| member.id == id));
@@ -373,9 +336,9 @@ fn cluster_keeps_serving_if_member_is_killed_right_after_removing_itself() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(CATCHES_UP_WITHIN);
     let (follower, last) = ((leader + 1) % 3, (leader + 2) % 3);
-    let survivor = Rpc::connect(cluster.client_url(last));
+    let survivor = cluster.rpc(last);
     for leaving in [follower, leader] {
-        let (id, rpc) = (id_of(&cluster, leaving), Rpc::connect(cluster.client_url(leaving)));
+        let (id, rpc) = (cluster.member_id(leaving), cluster.rpc(leaving));
         thread::sleep(SETTLED);
         remove(&rpc, id).unwrap();
         cluster.kill(leaving);

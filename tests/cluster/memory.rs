@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dipper_client::{Client, ConnectOptions, Writes};
 use proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    Compare, RangeRequest, TxnRequest,
     compare::CompareTarget,
     range_request::{SortOrder, SortTarget},
     request_op::Request,
@@ -20,6 +20,7 @@ use testkit::{
     files::resident_bytes_peak,
     http::ask,
     load::assert_hashes_equal,
+    request::{self, DeleteExt, RangeExt},
     rpc::{Rpc, block_on, runtime},
 };
 
@@ -58,7 +59,7 @@ fn growth_of_others(kind: Kind) -> [u64; 2] {
     let responder = resident_bytes_peak(cluster.pid(0)) - before[0];
     assert!(responder < 400 * MIB, "the response was in memory twice: {responder}");
     let growth = |cluster: &Cluster| {
-        assert_eq!(Rpc::connect(cluster.client_url(1)).get(b"x").unwrap().count, 1);
+        assert_eq!(cluster.rpc(1).get(b"x").unwrap().count, 1);
         resident_bytes_peak(cluster.pid(1)).saturating_sub(before[1])
     };
     let applied = growth(&cluster);
@@ -144,7 +145,7 @@ fn gateway_returns_large_txn_responses_up_to_its_size_limit() {
 
     let message = post(65)["message"].as_str().unwrap_or_default().to_owned();
     assert!(message.contains("the request was applied"), "{message}");
-    assert_eq!(Rpc::connect(cluster.client_url(0)).get(b"x").unwrap().kvs[0].version, 2);
+    assert_eq!(cluster.rpc(0).get(b"x").unwrap().kvs[0].version, 2);
 }
 
 #[test]
@@ -161,14 +162,8 @@ fn requests_over_large_ranges_use_bounded_memory() {
         limit: 1,
         ..sorted.clone()
     };
-    let keys = RangeRequest {
-        keys_only: true,
-        ..sorted.clone()
-    };
-    let historical = RangeRequest {
-        revision: KEYS as i64,
-        ..all()
-    };
+    let keys = sorted.clone().keys_only();
+    let historical = all().revision(KEYS as i64);
     let compare = |number| Compare {
         key: key(number).into(),
         target: CompareTarget::Value as i32,
@@ -178,11 +173,7 @@ fn requests_over_large_ranges_use_bounded_memory() {
         compare: (0..KEYS).map(compare).collect(),
         ..txn(vec![put("x")])
     };
-    let delete = DeleteRangeRequest {
-        key: all().key,
-        range_end: all().range_end,
-        prev_kv: true,
-    };
+    let delete = request::delete_range(all().key, all().range_end).prev_kv();
     let with_put = txn(vec![Request::RequestRange(all()), put("x")]);
     // Restart the member for each request, because peak memory never decreases.
     let mut failures = Vec::new();
@@ -190,7 +181,7 @@ fn requests_over_large_ranges_use_bounded_memory() {
         assert!(cluster.stop(0, PATIENCE).success());
         cluster.restart_ready(0);
         // Fill the block cache before measuring, because its size depends on the machine.
-        let rpc = Rpc::connect(cluster.client_url(0));
+        let rpc = cluster.rpc(0);
         for number in 0..KEYS {
             rpc.get(key(number).as_bytes()).unwrap();
         }
@@ -221,14 +212,14 @@ fn requests_over_large_ranges_use_bounded_memory() {
         block_on(rpc.kv.delete_range(delete.clone())).map(drop)
     });
     assert!(failures.is_empty(), "{failures:#?}");
-    assert_eq!(Rpc::connect(cluster.client_url(0)).get(b"x").unwrap().count, 0);
+    assert_eq!(cluster.rpc(0).get(b"x").unwrap().count, 0);
 }
 
 /// Starts a cluster and writes `keys` values of 1 MiB, one per revision.
 fn loaded(kind: Kind, members: usize, keys: usize) -> Cluster {
     let flags: &[&str] = if keys > 128 { &["--max-txn-ops=1000"] } else { &[] };
     let cluster = Cluster::start(kind, members, flags);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     for number in 0..keys {
         rpc.put(key(number).as_bytes(), &vec![number as u8; VALUE_BYTES])
             .unwrap();
@@ -254,24 +245,13 @@ fn key(number: usize) -> String {
 }
 
 fn all() -> RangeRequest {
-    RangeRequest {
-        key: "k/".into(),
-        range_end: "k0".into(),
-        ..RangeRequest::default()
-    }
+    request::range("k/", "k0")
 }
 
 fn put(key: &'static str) -> Request {
-    Request::RequestPut(PutRequest {
-        key: key.into(),
-        ..PutRequest::default()
-    })
+    Request::RequestPut(request::put(key, ""))
 }
 
 fn txn(requests: Vec<Request>) -> TxnRequest {
-    let ops = requests.into_iter().map(|request| RequestOp { request: Some(request) });
-    TxnRequest {
-        success: ops.collect(),
-        ..TxnRequest::default()
-    }
+    request::txn(requests.into_iter().map(request::op).collect())
 }

@@ -10,17 +10,13 @@ use std::{
 
 use bytes::Bytes;
 use h2::{SendStream, client::ResponseFuture};
-use proto::{
-    Error,
-    etcdserverpb::{
-        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest, request_op::Request,
-    },
-};
+use proto::{Error, etcdserverpb::SnapshotRequest};
 use testkit::{
     Cluster, Kind,
     files::{metric, resident_bytes_peak},
     load::assert_hashes_equal,
-    rpc::{Rpc, block_on, within},
+    request::{self, IntoOp},
+    rpc::{Rpc, block_on, call},
     values::noise,
 };
 
@@ -32,7 +28,7 @@ fn large_requests_beyond_the_budget_are_rejected_without_being_applied() {
     let cluster = Cluster::start(Kind::Dipper, 3, &["--memory-budget=64MiB", "--election-timeout=5000"]);
     let leader = cluster.await_leader(WITHIN);
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
-    let (rpc, rejected) = (Rpc::connect(cluster.client_url(leader)), AtomicUsize::new(0));
+    let (rpc, rejected) = (cluster.rpc(leader), AtomicUsize::new(0));
     // Without a quorum, the admitted requests stay in memory.
     for i in followers {
         cluster.pause(i);
@@ -62,7 +58,7 @@ fn large_requests_beyond_the_budget_are_rejected_without_being_applied() {
 fn announced_but_unsent_requests_use_none_of_the_budget() {
     let cluster = Cluster::start(Kind::Dipper, 1, &["--memory-budget=32MiB"]);
     let _uploads: Vec<_> = (0..20).map(|_| block_on(begin_put(&cluster, 1 << 20, 10))).collect();
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     rpc.put(b"key", &vec![0; 1 << 20]).unwrap();
 }
 
@@ -71,7 +67,7 @@ fn trickling_request_loses_its_memory_to_other_requests() {
     let flags = ["--memory-budget=32MiB", "--max-request-bytes=10000000"];
     let cluster = Cluster::start(Kind::Dipper, 1, &flags);
     let (response, mut upload) = block_on(begin_put(&cluster, 9 << 20, 8 << 20));
-    let (rpc, began) = (Rpc::connect(cluster.client_url(0)), Instant::now());
+    let (rpc, began) = (cluster.rpc(0), Instant::now());
     // The upload first fills the budget, and is then rejected.
     for succeeds in [false, true] {
         while rpc.put(b"key", &vec![0; 100 << 10]).is_ok() != succeeds {
@@ -102,11 +98,11 @@ async fn begin_put(cluster: &Cluster, announced: u32, sent: usize) -> (ResponseF
 fn cluster_survives_load_restarts_and_catch_up_in_128_mib() {
     let groups = [0, 1, 2].map(|member| Cgroup::new(member, LIMIT_BYTES));
     let mut cluster = start_in(&groups, "--snapshot-catchup-entries=100");
-    let budget = metric(&cluster.http(0, "/metrics").unwrap().1, "dipper_memory_budget_bytes");
+    let budget = metric(&cluster.metrics(0), "dipper_memory_budget_bytes");
     assert_eq!(budget, Some((LIMIT_BYTES / 4) as f64));
     let leader = cluster.await_leader(WITHIN);
     let [follower, lagging] = [(leader + 1) % 3, (leader + 2) % 3];
-    let rpcs = [leader, follower].map(|i| Rpc::connect(cluster.client_url(i)));
+    let rpcs = [leader, follower].map(|i| cluster.rpc(i));
 
     let mut keys = write(&rpcs, 16, 100, 100, &[7; 200]);
     cluster.kill(lagging);
@@ -122,20 +118,12 @@ fn cluster_survives_load_restarts_and_catch_up_in_128_mib() {
     }
     cluster.start_all();
 
-    let mut rpc = Rpc::connect(cluster.client_url(leader));
-    let all = RangeRequest {
-        key: "k/".into(),
-        range_end: "k0".into(),
-        ..RangeRequest::default()
-    };
+    let mut rpc = cluster.rpc(leader);
+    let all = request::range("k/", "k0");
     assert_eq!(rpc.range(all.clone()).unwrap().kvs.len(), keys);
-    let mut snapshot = block_on(within(rpc.maintenance.snapshot(SnapshotRequest {}))).unwrap();
+    let mut snapshot = call(rpc.maintenance.snapshot(SnapshotRequest {})).unwrap();
     while block_on(snapshot.message()).unwrap().is_some() {}
-    let delete = DeleteRangeRequest {
-        key: all.key,
-        range_end: all.range_end,
-        prev_kv: false,
-    };
+    let delete = request::delete_range(all.key, all.range_end);
     let deleted = block_on(rpc.kv.delete_range(patient(delete))).unwrap().into_inner();
     assert_eq!(deleted.deleted, keys as i64);
 
@@ -151,7 +139,7 @@ fn flood_of_compressible_values_is_applied_and_replayed_in_128_mib() {
     let mut cluster = start_in(&groups, "--snapshot-catchup-entries=5000");
     let leader = cluster.await_leader(WITHIN);
     let [follower, lagging] = [(leader + 1) % 3, (leader + 2) % 3];
-    let rpcs = [leader, follower].map(|i| Rpc::connect(cluster.client_url(i)));
+    let rpcs = [leader, follower].map(|i| cluster.rpc(i));
     let urls = [0, 1, 2].map(|i| cluster.client_url(i).to_owned());
 
     // The entries that the lagging member misses take 3 MiB, and expand to 640 MiB.
@@ -171,7 +159,7 @@ fn flood_of_compressible_values_is_applied_and_replayed_in_128_mib() {
 fn start_in(groups: &[Cgroup], flag: &str) -> Cluster {
     // The members share one disk, and its stalls must not cause elections.
     let flags = ["--election-timeout=5000", flag];
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, groups.len(), &flags);
+    let mut cluster = Cluster::prepare_dipper(groups.len(), &flags);
     for (i, group) in groups.iter().enumerate() {
         group.enclose(cluster.member_mut(i));
     }
@@ -186,17 +174,8 @@ fn write(rpcs: &[Rpc], clients: usize, txns: usize, puts: usize, value: &[u8]) -
     let run = |client: usize| {
         let mut kv = rpcs[client % rpcs.len()].kv.clone();
         for txn in 0..txns {
-            let put = |put| RequestOp {
-                request: Some(Request::RequestPut(PutRequest {
-                    key: format!("k/{value_bytes}/{client}/{txn}/{put}").into(),
-                    value: value.clone(),
-                    ..PutRequest::default()
-                })),
-            };
-            let request = TxnRequest {
-                success: (0..puts).map(put).collect(),
-                ..TxnRequest::default()
-            };
+            let put = |put| request::put(format!("k/{value_bytes}/{client}/{txn}/{put}"), &value).into_op();
+            let request = request::txn((0..puts).map(put).collect());
             while let Err(status) = block_on(kv.txn(patient(request.clone()))) {
                 assert_eq!(status.message(), Error::RequestTooManyRequests.text());
                 assert!(began.elapsed() < WITHIN, "the writes make no progress");
@@ -215,9 +194,7 @@ fn write(rpcs: &[Rpc], clients: usize, txns: usize, puts: usize, value: &[u8]) -
 
 /// Returns a request whose deadline allows for a loaded machine.
 fn patient<T>(message: T) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.set_timeout(WITHIN);
-    request
+    request::with_timeout(message, WITHIN)
 }
 
 /// A cgroup with a memory limit, removed on drop.

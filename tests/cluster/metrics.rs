@@ -1,12 +1,9 @@
 //! Metrics of a running cluster. They are correct from the first scrape, and healthy members trigger none of the
 //! Prometheus alerts in etcd's monitoring mixin.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Duration};
 
-use testkit::{Cluster, Kind, rpc::Rpc};
+use testkit::{Cluster, Kind, wait::Wait};
 
 /// The result of one scrape: the value of each series, keyed by its name and labels.
 type Page = BTreeMap<String, f64>;
@@ -62,7 +59,7 @@ fn http_endpoints_do_not_count_as_grpc_traffic() {
     for path in ["/metrics", "/metrics", "/health", "/readyz", "/version"] {
         cluster.http(0, path).unwrap();
     }
-    let page = cluster.http(0, "/metrics").unwrap().1.len() as f64;
+    let page = cluster.metrics(0).len() as f64;
     // Allow a small increase: the harness's readiness check may still send a few gRPC bytes as its connection closes.
     assert!(sent() - before < page / 10.0, "{before}, then {}", sent());
 }
@@ -73,7 +70,7 @@ fn http_endpoints_do_not_count_as_grpc_traffic() {
 fn no_etcd_mixin_alert_fires_on_a_healthy_member() {
     let cluster = Cluster::start(Kind::Dipper, 3, &["--snapshot-count=50"]);
     let before: Vec<Page> = (0..3).map(|member| scrape(&cluster, member)).collect();
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     // Overwrite the same keys, so that the disk holds more than the live data.
     let mut noise = 1_u32;
     for number in 0..200 {
@@ -85,11 +82,8 @@ fn no_etcd_mixin_alert_fires_on_a_healthy_member() {
         rpc.put(format!("key-{}", number % 10).as_bytes(), &value).unwrap();
     }
     for member in 0..3 {
-        let until = Instant::now() + Duration::from_secs(30);
-        while scrape(&cluster, member)["dipper_store_disk_bytes"] < 1e6 {
-            assert!(Instant::now() < until, "the state of member {member} is not flushed");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let is_flushed = || scrape(&cluster, member)["dipper_store_disk_bytes"] >= 1e6;
+        Wait::up_to(Duration::from_secs(30)).until(&format!("member {member} has flushed"), is_flushed);
     }
     let bad = [
         "Unknown",

@@ -5,14 +5,13 @@
 
 use std::time::{Duration, Instant};
 
-use proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest,
-    RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, request_op, watch_request::RequestUnion,
-};
+use proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
 use testkit::{
     Cluster, Kind,
     load::{Outcome, Watcher, Write, Writers, assert_dense, assert_hashes_equal, history, judge},
+    request::{self, IntoOp, RangeExt},
     rpc::{Rpc, block_on, runtime},
+    text::assert_contains,
 };
 use tokio::{sync::mpsc, task::JoinHandle};
 use tokio_stream::wrappers::ReceiverStream;
@@ -103,10 +102,7 @@ fn member_restarted_without_quorum_reports_no_leader_to_readiness_probes() {
     cluster.await_condition(0, deadline, is_live).unwrap();
     let (status, body) = cluster.http(0, "/readyz").unwrap();
     assert_eq!(status, 503);
-    assert!(
-        body.contains(&format!("linearizable_read failed: {NO_LEADER}")),
-        "{body}"
-    );
+    assert_contains(&body, &format!("linearizable_read failed: {NO_LEADER}"));
 }
 
 fn one_member_left(fault: Fault, survivor: Survivor, timing: Timing) {
@@ -117,7 +113,7 @@ fn one_member_left(fault: Fault, survivor: Survivor, timing: Timing) {
     } else {
         (leader + 1) % 3
     };
-    let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
+    let urls = cluster.client_urls();
     let rpc = Rpc::connect(&urls[left]);
     rpc.put(b"kept", b"value").expect("a put to a complete cluster");
     let watcher = Watcher::start(&urls[left], 3);
@@ -244,28 +240,11 @@ fn ask_everything(rpc: &Rpc, timing: Timing) -> Vec<PendingRequest> {
 }
 
 fn ask_with(rpc: &Rpc, deadline: Option<Duration>) -> Vec<PendingRequest> {
-    let put = || PutRequest {
-        key: b"refused".to_vec().into(),
-        ..PutRequest::default()
-    };
-    let range = RangeRequest {
-        key: b"kept".to_vec().into(),
-        ..RangeRequest::default()
-    };
-    let delete = DeleteRangeRequest {
-        key: b"kept".to_vec().into(),
-        ..DeleteRangeRequest::default()
-    };
-    let txn = TxnRequest {
-        success: vec![RequestOp {
-            request: Some(request_op::Request::RequestPut(put())),
-        }],
-        ..TxnRequest::default()
-    };
-    let compact = CompactionRequest {
-        revision: 2,
-        ..CompactionRequest::default()
-    };
+    let put = || request::put("refused", "");
+    let range = request::get("kept");
+    let delete = request::delete("kept");
+    let txn = request::txn(vec![put().into_op()]);
+    let compact = request::compact(2);
     let grant = LeaseGrantRequest { ttl: 60, id: 0 };
     let kv = || rpc.kv.clone();
     let lease = rpc.lease.clone();
@@ -319,11 +298,7 @@ where
 /// Checks that serializable reads succeed, and that requests with the `hasleader` metadata (which requires a leader)
 /// are rejected immediately.
 fn check_immediate_responses(rpc: &Rpc, timing: Timing) {
-    let serializable = || RangeRequest {
-        key: b"kept".to_vec().into(),
-        serializable: true,
-        ..RangeRequest::default()
-    };
+    let serializable = || request::get("kept").serializable();
     let began = Instant::now();
     let read = rpc.range(serializable()).expect("a serializable read needs no leader");
     assert_eq!(read.kvs.first().map(|kv| &kv.value[..]), Some(&b"value"[..]));
@@ -331,10 +306,7 @@ fn check_immediate_responses(rpc: &Rpc, timing: Timing) {
 
     let began = Instant::now();
     let (mut kv, mut watch, mut lease) = (rpc.kv.clone(), rpc.watch.clone(), rpc.lease.clone());
-    let put = PutRequest {
-        key: b"refused".to_vec().into(),
-        ..PutRequest::default()
-    };
+    let put = request::put("refused", "");
     let refused = [
         block_on(kv.put(requiring_leader(put))).map(drop),
         block_on(kv.range(requiring_leader(serializable()))).map(drop),
@@ -360,11 +332,7 @@ fn check_immediate_responses(rpc: &Rpc, timing: Timing) {
 }
 
 fn requiring_leader<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request
-        .metadata_mut()
-        .insert("hasleader", "true".parse().expect("ascii"));
-    request
+    request::with_metadata(message, "hasleader", "true")
 }
 
 /// Task that returns the time and status with which a stream closed.
@@ -373,13 +341,7 @@ type End = JoinHandle<(Instant, Status)>;
 fn open_watch(rpc: &Rpc) -> End {
     let mut client = rpc.watch.clone();
     let (requests, receiver) = mpsc::channel(1);
-    let create = WatchCreateRequest {
-        key: b"nothing".to_vec().into(),
-        ..WatchCreateRequest::default()
-    };
-    let request = WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(create)),
-    };
+    let request = request::create_watch(request::watch("nothing"));
     let stream = block_on(async {
         requests.send(request).await.expect("the receiver lives");
         let mut stream = client

@@ -21,7 +21,7 @@ use api::rpc::{Access, Rpc};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use testkit::{Cluster, Kind, files::require_open_files, rpc::block_on};
+use testkit::{Cluster, files::require_open_files, rpc::block_on};
 use tokio::{task::JoinSet, time::timeout};
 
 use self::{
@@ -65,7 +65,7 @@ fn misbehaving_client_neither_kills_a_member_nor_starves_another_user() {
     require_open_files(4_096);
     let group = Cgroup::new(0, LIMIT_BYTES);
     let flags = ["--bcrypt-cost=4", "--auth-token-ttl=3600"];
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &flags);
+    let mut cluster = Cluster::prepare_dipper(1, &flags);
     group.enclose(cluster.member_mut(0));
     cluster.start_all();
     let site = block_on(Site::prepare(cluster.address(0)));

@@ -15,18 +15,16 @@ use http_body_util::BodyExt as _;
 use prost::Message as _;
 use proto::{
     TXN_DEPTH_MAX,
-    etcdserverpb::{
-        LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
-    },
+    etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, TxnRequest},
 };
 use testkit::{
     Cluster, Kind,
     files::{require_open_files, resident_bytes_peak},
     load::Writers,
     ports::Port,
-    raw,
-    raw::unary,
-    rpc::{Rpc, block_on},
+    raw::{self, unary},
+    request::{self, RangeExt},
+    rpc::block_on,
     values::noise,
 };
 use tonic::{
@@ -40,17 +38,7 @@ const LEADER_WITHIN: Duration = Duration::from_secs(20);
 const OPEN_FILES: usize = 1024;
 
 fn nested(depth: usize, key: &str) -> TxnRequest {
-    let within = |request| TxnRequest {
-        success: vec![RequestOp { request: Some(request) }],
-        ..TxnRequest::default()
-    };
-    let put = PutRequest {
-        key: key.to_owned().into(),
-        ..PutRequest::default()
-    };
-    (1..depth).fold(within(Request::RequestPut(put)), |txn, _| {
-        within(Request::RequestTxn(txn))
-    })
+    request::nested_txn(depth, request::put(key, ""))
 }
 
 #[test]
@@ -86,17 +74,9 @@ fn deeply_nested_transactions_crash_no_member() {
         cluster.kill(i);
     }
     cluster.start_all();
-    let all = proto::etcdserverpb::RangeRequest {
-        key: vec![0].into(),
-        range_end: vec![0].into(),
-        count_only: true,
-        ..Default::default()
-    };
+    let all = request::get_all().count_only();
     for i in 0..cluster.len() {
-        assert_eq!(
-            Rpc::connect(cluster.client_url(i)).range(all.clone()).unwrap().count,
-            admitted
-        );
+        assert_eq!(cluster.rpc(i).range(all.clone()).unwrap().count, admitted);
     }
 }
 
@@ -106,7 +86,7 @@ fn large_request_replicates_to_members_with_a_lower_size_limit() {
     // On a loaded machine, a 20 MiB entry can outlast the default election, slow-fsync and request timeouts. This flag
     // raises all three.
     let flags = ["--election-timeout=5000"];
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &flags);
+    let mut cluster = Cluster::prepare_dipper(3, &flags);
     let flag = format!("--max-request-bytes={}", 2 * LARGE);
     cluster.member_mut(0).arguments.push(flag);
     cluster.start_all();
@@ -115,22 +95,15 @@ fn large_request_replicates_to_members_with_a_lower_size_limit() {
     for leader in [0, 1] {
         let leads = cluster.await_leader(LEADER_WITHIN);
         if leads != leader {
-            let target_id = Rpc::connect(cluster.client_url(leader))
-                .status()
-                .unwrap()
-                .header
-                .unwrap()
-                .member_id;
-            let mut maintenance = Rpc::connect(cluster.client_url(leads)).maintenance;
+            let target_id = cluster.member_id(leader);
+            let mut maintenance = cluster.rpc(leads).maintenance;
             let request = proto::etcdserverpb::MoveLeaderRequest { target_id };
             block_on(maintenance.move_leader(request)).unwrap();
         }
         let key = format!("large/{leader}");
-        Rpc::connect(cluster.client_url(0))
-            .put(key.as_bytes(), &vec![7; LARGE])
-            .unwrap();
+        cluster.rpc(0).put(key.as_bytes(), &vec![7; LARGE]).unwrap();
         for i in 0..cluster.len() {
-            let found = Rpc::connect(cluster.client_url(i)).get(key.as_bytes()).unwrap();
+            let found = cluster.rpc(i).get(key.as_bytes()).unwrap();
             assert_eq!(found.kvs[0].value.len(), LARGE, "member {i}");
         }
     }
@@ -142,7 +115,7 @@ fn member_keeps_writing_when_idle_connections_exceed_its_open_file_limit() {
     let metrics_port = Port::reserve();
     let pages = format!("127.0.0.1:{}", metrics_port.number());
     let flag = format!("--listen-metrics-urls={}", metrics_port.url());
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[&flag]);
+    let mut cluster = Cluster::prepare_dipper(1, &[&flag]);
     let member = cluster.member_mut(0);
     let dipper = std::mem::replace(&mut member.binary, "sh".into());
     let script = format!(r#"ulimit -n {OPEN_FILES} && exec "$0" "$@""#);
@@ -150,7 +123,7 @@ fn member_keeps_writing_when_idle_connections_exceed_its_open_file_limit() {
         .arguments
         .splice(0..0, ["-c".to_owned(), script, dipper.display().to_string()]);
     cluster.start_all();
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     rpc.put(b"before", b"1").unwrap();
     let clients = cluster.client_url(0).trim_start_matches("http://").to_owned();
     let addresses = [clients, pages].into_iter().cycle().take(2 * OPEN_FILES);
@@ -176,12 +149,7 @@ impl Lists {
             .enable_all()
             .build()
             .unwrap();
-        let all = RangeRequest {
-            key: vec![0].into(),
-            range_end: vec![0].into(),
-            revision,
-            ..RangeRequest::default()
-        };
+        let all = request::get_all().revision(revision);
         let body = [
             &[0][..],
             &(all.encoded_len() as u32).to_be_bytes(),
@@ -228,10 +196,7 @@ fn flood_of_range_requests_and_writes_does_not_starve_other_clients() {
     const BYTES: usize = 100 << 20;
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(LEADER_WITHIN);
-    let (rpc, url) = (
-        Rpc::connect(cluster.client_url(leader)),
-        cluster.client_url(leader).to_owned(),
-    );
+    let (rpc, url) = (cluster.rpc(leader), cluster.client_url(leader).to_owned());
     for number in 0..1000 {
         rpc.put(format!("large/{number}").as_bytes(), &vec![7; BYTES / 1000])
             .unwrap();
@@ -272,7 +237,7 @@ fn flood_of_range_requests_and_writes_does_not_starve_other_clients() {
 fn concurrent_large_historical_ranges_use_bounded_memory() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     cluster.await_leader(LEADER_WITHIN);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     let written = (0..400).map(|number| {
         rpc.put(format!("{}", number % 200).as_bytes(), &vec![7; 100 << 10])
             .unwrap()

@@ -10,20 +10,19 @@ use host::{
 use prost::Message as _;
 use proto::{
     COMMAND_VERSION,
-    etcdserverpb::PutRequest,
     node::{Command, CommandBatch, command::Op},
 };
 use raft::eraftpb::Entry;
 use replica::log::{InstallIntent, Log as _, LogWrite, rocks::RocksLog};
 
-use testkit::{Cluster, Kind, files, rpc::Rpc};
+use testkit::{Cluster, Kind, files, request};
 
 const STOPS_WITHIN: Duration = Duration::from_secs(30);
 
 /// Returns a single member that has stopped cleanly after one put.
 fn stopped_member() -> Cluster {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    Rpc::connect(cluster.client_url(0)).put(b"first", b"v").unwrap();
+    cluster.rpc(0).put(b"first", b"v").unwrap();
     assert!(cluster.stop(0, STOPS_WITHIN).success());
     cluster
 }
@@ -39,10 +38,7 @@ fn offline_snapshot_includes_entries_beyond_the_commit_index() {
     let before = save(&cluster).unwrap();
     let mut log = RocksLog::open(&cluster.member(0).data_dir.join("raft")).unwrap();
     let last = log.recovered().last;
-    let put = PutRequest {
-        key: "second".into(),
-        ..PutRequest::default()
-    };
+    let put = request::put("second", "");
     let batch = CommandBatch {
         version: COMMAND_VERSION,
         commands: vec![Command::from(Op::Put(put))],
@@ -72,7 +68,7 @@ fn offline_snapshot_after_interrupted_install_contains_the_received_state() {
     let (data_dir, old) = (cluster.member(0).data_dir.clone(), cluster.directory().join("old"));
     files::copy_tree(&data_dir, &old);
     cluster.restart_ready(0);
-    Rpc::connect(cluster.client_url(0)).put(b"second", b"v").unwrap();
+    cluster.rpc(0).put(b"second", b"v").unwrap();
     assert!(cluster.stop(0, STOPS_WITHIN).success());
     let newer = save(&cluster).unwrap();
 

@@ -25,18 +25,17 @@ use kv::backup::Import;
 use prost::Message as _;
 use proto::{
     COMMAND_VERSION,
-    etcdserverpb::{
-        AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest,
-        RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, request_op, watch_request::RequestUnion,
-    },
+    etcdserverpb::{AlarmRequest, LeaseGrantRequest, LeaseTimeToLiveRequest},
     node::{Command, CommandBatch},
 };
 use raft::eraftpb::Entry;
 use replica::log::{Log as _, LogWrite, rocks::RocksLog};
 use testkit::{
-    Cluster, Kind,
+    Cluster,
     files::{Started, copy_tree, files_below, start},
-    rpc::{Rpc, block_on, within},
+    request::{self, IntoOp, PutExt, RangeExt, WatchExt},
+    rpc::{Rpc, block_on},
+    text::assert_contains,
     values::describe,
 };
 
@@ -68,7 +67,7 @@ fn expected_answers(version: u64) -> PathBuf {
 
 /// Prepares a single member with the fixture's identity, without starting it.
 fn member() -> Cluster {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
     for argument in &mut cluster.member_mut(0).arguments {
         if argument.starts_with("--initial-cluster=") {
             *argument = format!("--initial-cluster=m0={PEER_URL}");
@@ -99,12 +98,7 @@ fn refusal(cluster: &mut Cluster) -> String {
 /// Returns all client-visible state as text.
 fn answers(rpc: &Rpc) -> String {
     let mut text = String::new();
-    let all = |revision| RangeRequest {
-        key: vec![0].into(),
-        range_end: vec![0].into(),
-        revision,
-        ..RangeRequest::default()
-    };
+    let all = |revision| request::get_all().revision(revision);
     for revision in [0, OLD] {
         let reply = rpc.range(all(revision)).expect("a range");
         let now = reply.header.as_ref().map_or(0, |header| header.revision);
@@ -128,12 +122,7 @@ fn answers(rpc: &Rpc) -> String {
         hash.hash, hash.compact_revision, hash.hash_revision
     )
     .expect("a String takes it");
-    let mut lease = rpc.lease.clone();
-    let reply = block_on(within(async move {
-        lease
-            .lease_time_to_live(LeaseTimeToLiveRequest { id: LEASE, keys: true })
-            .await
-    }));
+    let reply = rpc.lease_time_to_live(LeaseTimeToLiveRequest { id: LEASE, keys: true });
     let reply = reply.expect("a lease");
     assert!(reply.ttl > 0 && reply.ttl <= reply.granted_ttl, "{reply:?}");
     let keys: Vec<_> = reply.keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
@@ -143,27 +132,14 @@ fn answers(rpc: &Rpc) -> String {
 
 /// Returns all events at or after the compaction revision, as text.
 fn events(rpc: &Rpc) -> String {
-    let create = WatchCreateRequest {
-        key: vec![0].into(),
-        range_end: vec![0].into(),
-        start_revision: COMPACTED,
-        prev_kv: true,
-        ..WatchCreateRequest::default()
-    };
+    let create = request::watch_all().start_revision(COMPACTED).prev_kv();
     let last = rpc
         .get(b"a")
         .expect("a read")
         .header
         .map_or(0, |header| header.revision);
-    let mut watch = rpc.watch.clone();
+    let mut replies = rpc.open_watch(create).expect("a watch");
     block_on(async move {
-        let (requests, outgoing) = tokio::sync::mpsc::channel(1);
-        let request = WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
-        requests.send(request).await.expect("it has room");
-        let replies = watch.watch(tokio_stream::wrappers::ReceiverStream::new(outgoing)).await;
-        let mut replies = replies.expect("a watch").into_inner();
         let (mut text, mut seen) = (String::new(), 0);
         while seen < last {
             let reply = tokio::time::timeout(Duration::from_secs(20), replies.message())
@@ -199,7 +175,7 @@ fn data_dir_of_every_format_version_opens_and_returns_the_recorded_responses() {
         for _ in 0..2 {
             let started = start(cluster.member_mut(0));
             assert!(matches!(started, Started::Serves), "{started:?}");
-            assert_eq!(answers(&Rpc::connect(cluster.client_url(0))), expected);
+            assert_eq!(answers(&cluster.rpc(0)), expected);
             // The version in `FORMAT` must be raised. Otherwise an older release would open the directory and mistake
             // the new data for corruption. A single member can raise it without waiting for peers.
             let format = || fs::read_to_string(cluster.member(0).data_dir.join("FORMAT")).expect("FORMAT");
@@ -211,9 +187,7 @@ fn data_dir_of_every_format_version_opens_and_returns_the_recorded_responses() {
             assert!(cluster.stop(0, STOPS_WITHIN).success());
         }
         cluster.restart_ready(0);
-        Rpc::connect(cluster.client_url(0))
-            .put(b"a", b"goes on")
-            .expect("it can be written to");
+        cluster.rpc(0).put(b"a", b"goes on").expect("it can be written to");
     }
 }
 
@@ -293,11 +267,8 @@ fn log_entry_from_newer_version_fails_startup_with_a_clear_error() {
         let index = append_committed(&cluster.member(0).data_dir.join("raft"), &batch);
         for _ in 0..2 {
             let output_text = refusal(&mut cluster);
-            assert!(
-                output_text.contains(&format!("entry {index} was written by a newer dipper"))
-                    && output_text.contains(words),
-                "{output_text}"
-            );
+            assert_contains(&output_text, &format!("entry {index} was written by a newer dipper"));
+            assert_contains(&output_text, words);
         }
     }
 }
@@ -348,56 +319,27 @@ fn generate_data_dir_fixture_for_current_format_version() {
     assert!(!fixture.exists(), "a fixture is never written again");
     let mut cluster = member_that_followed();
     await_format(&cluster, FORMAT_VERSION);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     for (key, value) in [("b", "1"), ("c", "1"), ("a", "2"), ("gone", "1")] {
         rpc.put(key.as_bytes(), value.as_bytes()).expect("a put");
     }
     rpc.delete(b"gone").expect("a delete");
     let op = |key: &str| {
-        let put = PutRequest {
-            key: key.to_owned().into(),
-            value: "txn".into(),
-            ..PutRequest::default()
-        };
-        RequestOp {
-            request: Some(request_op::Request::RequestPut(put)),
-        }
+        let put = request::put(key, "txn");
+        put.into_op()
     };
-    let txn = TxnRequest {
-        success: vec![op("t1"), op("t2")],
-        ..TxnRequest::default()
-    };
-    let leased = |key: &str| PutRequest {
-        key: key.to_owned().into(),
-        value: "leased".into(),
-        lease: LEASE,
-        ..PutRequest::default()
-    };
-    let (mut kv, mut lease) = (rpc.kv.clone(), rpc.lease.clone());
-    block_on(async move {
-        lease
-            .lease_grant(LeaseGrantRequest {
-                id: LEASE,
-                ttl: LEASE_SECONDS,
-            })
-            .await
-            .expect("a lease");
-        kv.txn(txn).await.expect("a txn");
-        kv.put(leased("l1")).await.expect("a put");
-        kv.put(leased("l2")).await.expect("a put");
-        kv.compact(CompactionRequest {
-            revision: COMPACTED,
-            physical: false,
-        })
-        .await
-        .expect("a compaction");
-        let delete = DeleteRangeRequest {
-            key: "b".into(),
-            range_end: "d".into(),
-            ..DeleteRangeRequest::default()
-        };
-        kv.delete_range(delete).await.expect("a delete");
-    });
+    let txn = request::txn(vec![op("t1"), op("t2")]);
+    let leased = |key: &str| request::put(key, "leased").lease(LEASE);
+    rpc.lease_grant(LeaseGrantRequest {
+        id: LEASE,
+        ttl: LEASE_SECONDS,
+    })
+    .expect("a lease");
+    rpc.txn(txn).expect("a txn");
+    rpc.put_with(leased("l1")).expect("a put");
+    rpc.put_with(leased("l2")).expect("a put");
+    rpc.compact(request::compact(COMPACTED)).expect("a compaction");
+    rpc.delete_range(request::delete_range("b", "d")).expect("a delete");
     put_compressed(&rpc, &["large", "overwritten", "overwritten"], "before the restart");
     // Restart, so that both the Raft log and the key-value state have SSTs. Later writes go to the WAL.
     assert!(cluster.stop(0, STOPS_WITHIN).success());

@@ -17,9 +17,8 @@ use raft::eraftpb::{Entry, HardState};
 use replica::log::{Log, LogWrite, rocks::RocksLog};
 use rustix::process::{Resource, Rlimit, Uid, geteuid, setrlimit};
 use testkit::{
-    Cluster, Kind,
+    Cluster,
     files::{Started, start},
-    rpc::Rpc,
     small_disk::SmallDisk,
 };
 
@@ -204,11 +203,11 @@ fn permission_error_is_not_reported_as_corruption() {
 #[test]
 #[ignore = "make test-faults: needs root to mount a small disk"]
 fn full_disk_at_startup_is_not_reported_as_corruption() {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
     let disk = SmallDisk::mount(&cluster.member(0).data_dir, 100);
     disk.serve(cluster.member_mut(0));
     assert!(matches!(start(cluster.member_mut(0)), Started::Serves));
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     rpc.put(b"key", b"value").unwrap();
     assert!(cluster.stop(0, STOPS_WITHIN).success());
     disk.fill(0);

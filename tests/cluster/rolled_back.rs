@@ -1,25 +1,15 @@
 //! A member whose disk is rolled back to an old copy loses no acknowledged write, and recovers without an operator.
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::{fs, time::Duration};
 
-use testkit::{Cluster, Kind, files, rpc::Rpc};
+use testkit::{Cluster, Kind, files, text::assert_contains, wait::Wait};
 
 const WITHIN: Duration = Duration::from_mins(1);
-
-fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + WITHIN;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
+const WAIT: Wait = Wait::up_to(WITHIN);
 
 fn put(cluster: &Cluster, i: usize, value: &str) {
-    let rpc = Rpc::connect(cluster.client_url(i));
-    wait_until("a put", || rpc.put(b"k", value.as_bytes()).is_ok());
+    let rpc = cluster.rpc(i);
+    WAIT.until("a put", || rpc.put(b"k", value.as_bytes()).is_ok());
 }
 
 fn metric(cluster: &Cluster, i: usize, name: &str) -> Option<f64> {
@@ -38,12 +28,7 @@ fn rolled_back_member_does_not_form_a_quorum_with_a_member_that_lacks_a_write() 
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let (victim, witness, holder) = (0, 1, 2);
     put(&cluster, victim, "1");
-    let id = Rpc::connect(cluster.client_url(victim))
-        .status()
-        .unwrap()
-        .header
-        .unwrap()
-        .member_id;
+    let id = cluster.member_id(victim);
     cluster.stop(victim, WITHIN);
     let (directory, copy) = (
         cluster.member(victim).data_dir.clone(),
@@ -52,11 +37,8 @@ fn rolled_back_member_does_not_form_a_quorum_with_a_member_that_lacks_a_write() 
     files::copy_tree(&directory, &copy);
     cluster.restart_ready(victim);
     put(&cluster, victim, "2");
-    let index = Rpc::connect(cluster.client_url(victim))
-        .status()
-        .unwrap()
-        .raft_applied_index;
-    wait_until("the watermark", || stored_index(&cluster, witness, id) >= Some(index));
+    let index = cluster.rpc(victim).status().unwrap().raft_applied_index;
+    WAIT.until("the watermark", || stored_index(&cluster, witness, id) >= Some(index));
 
     // Only the victim and the holder have the last write. No running process remembers the victim's acknowledgements.
     cluster.kill(witness);
@@ -66,25 +48,20 @@ fn rolled_back_member_does_not_form_a_quorum_with_a_member_that_lacks_a_write() 
     files::replace_tree(&copy, &directory);
     cluster.restart(witness);
     cluster.restart(victim);
-    wait_until("the fence", || {
+    WAIT.until("the fence", || {
         metric(&cluster, victim, "dipper_rolled_back") == Some(1.0)
     });
-    assert!(Rpc::connect(cluster.client_url(witness)).put(b"other", b"v").is_err());
+    assert!(cluster.rpc(witness).put(b"other", b"v").is_err());
     assert_eq!(cluster.leader(), None);
-    assert!(
-        cluster
-            .member(victim)
-            .log_text()
-            .contains("the data directory is an old copy")
-    );
+    assert_contains(&cluster.member(victim).log_text(), "the data directory is an old copy");
 
     cluster.restart(holder);
     cluster.await_ready(WITHIN).unwrap();
     // The victim votes and counts again.
     cluster.kill(holder);
-    let rpc = Rpc::connect(cluster.client_url(victim));
-    wait_until("a quorum with the victim", || rpc.put(b"other", b"v").is_ok());
-    wait_until("the last write", || {
+    let rpc = cluster.rpc(victim);
+    WAIT.until("a quorum with the victim", || rpc.put(b"other", b"v").is_ok());
+    WAIT.until("the last write", || {
         rpc.get(b"k").is_ok_and(|read| read.kvs[0].value == "3")
     });
     assert_eq!(metric(&cluster, victim, "dipper_rolled_back"), Some(0.0));
@@ -94,7 +71,7 @@ fn rolled_back_member_does_not_form_a_quorum_with_a_member_that_lacks_a_write() 
 fn damaged_watermarks_file_does_not_stop_a_member() {
     let mut cluster = Cluster::start(Kind::Dipper, 2, &[]);
     let file = cluster.member(0).data_dir.join("WATERMARKS");
-    wait_until("the file", || file.exists());
+    WAIT.until("the file", || file.exists());
     cluster.kill(0);
     files::flip_bit(&file, 3);
     cluster.restart_ready(0);

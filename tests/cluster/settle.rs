@@ -8,7 +8,7 @@ use std::{
 use testkit::{
     Cluster, Kind,
     files::{metric, resident_bytes},
-    rpc::Rpc,
+    request,
     values::noise,
 };
 
@@ -31,9 +31,9 @@ const WITHIN: Duration = Duration::from_secs(20);
 fn idle_member_flushes_and_releases_memory_after_a_burst() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     cluster.await_leader(WITHIN);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     let resident = || resident_bytes(cluster.pid(0));
-    let page = || cluster.http(0, "/metrics").unwrap().1;
+    let page = || cluster.metrics(0);
     let unflushed = |page: &str| {
         metric(page, "etcd_server_proposals_applied_total").unwrap() - metric(page, "dipper_flushed_index").unwrap()
     };
@@ -72,7 +72,7 @@ fn many_small_writes_are_flushed_once_the_minimum_flush_interval_elapses() {
     let began = Instant::now();
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     cluster.await_leader(WITHIN);
-    let read = |name| metric(&cluster.http(0, "/metrics").unwrap().1, name).unwrap();
+    let read = |name| cluster.metric(0, name);
     put_small_values(&cluster, 8_500);
     let (applied, end) = (read("etcd_server_proposals_applied_total"), Instant::now() + WITHIN);
     while read("dipper_flushed_index") < applied / 2.0 {
@@ -91,7 +91,7 @@ fn many_small_writes_are_flushed_once_the_minimum_flush_interval_elapses() {
 fn members_flush_at_different_revisions() {
     let cluster = Cluster::start(Kind::Dipper, 3, &["--election-timeout=5000"]);
     cluster.await_leader(WITHIN);
-    let read = |i, name| metric(&cluster.http(i, "/metrics").unwrap().1, name).unwrap();
+    let read = |i, name| cluster.metric(i, name);
     for (puts, expected) in [(6_500, 1), (1_000, 2)] {
         put_small_values(&cluster, puts);
         let (applied, end) = (read(0, "etcd_server_proposals_applied_total"), Instant::now() + WITHIN);
@@ -112,7 +112,7 @@ fn put_small_values(cluster: &Cluster, revisions: usize) {
     const WRITERS: usize = 50;
     thread::scope(|scope| {
         for _ in 0..WRITERS {
-            let rpc = Rpc::connect(cluster.client_url(0));
+            let rpc = cluster.rpc(0);
             scope.spawn(move || {
                 for _ in 0..revisions / WRITERS {
                     rpc.put(b"key", b"value").unwrap();
@@ -125,8 +125,8 @@ fn put_small_values(cluster: &Cluster, revisions: usize) {
 #[test]
 fn idle_member_flushes_a_large_delete() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    let mut rpc = Rpc::connect(cluster.client_url(0));
-    let read = |name| metric(&cluster.http(0, "/metrics").unwrap().1, name).unwrap();
+    let mut rpc = cluster.rpc(0);
+    let read = |name| cluster.metric(0, name);
     let await_flush_after = |index: f64| {
         let end = Instant::now() + 3 * WITHIN;
         while read("dipper_flushed_index") <= index {
@@ -139,11 +139,7 @@ fn idle_member_flushes_a_large_delete() {
         rpc.put(&[b'k', i], &noise(i.into(), VALUE_BYTES)).unwrap();
     }
     let flushed = await_flush_after(10.0);
-    let delete = proto::etcdserverpb::DeleteRangeRequest {
-        key: "k".into(),
-        range_end: "l".into(),
-        prev_kv: false,
-    };
+    let delete = request::delete_range("k", "l");
     testkit::rpc::block_on(rpc.kv.delete_range(delete)).unwrap();
     await_flush_after(flushed);
 }

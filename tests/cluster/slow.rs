@@ -7,37 +7,35 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberAddRequest,
-};
+use proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use testkit::{
     Cluster, Kind, programs,
     proxy::Proxy,
-    rpc::{Rpc, block_on, within},
+    rpc::{Rpc, block_on, call},
 };
 
 const READY_WITHIN: Duration = Duration::from_mins(1);
 
 fn grant(rpc: &Rpc, id: i64, ttl: i64) {
-    block_on(within(rpc.lease.clone().lease_grant(LeaseGrantRequest { ttl, id }))).unwrap();
+    rpc.lease_grant(LeaseGrantRequest { ttl, id }).unwrap();
 }
 
 #[test]
 fn every_member_serves_over_links_with_300_ms_delay() {
     let flags = ["--heartbeat-interval=300", "--election-timeout=3000"];
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &flags);
+    let mut cluster = Cluster::prepare_dipper(3, &flags);
     let _proxies = [0, 1, 2].map(|i| Proxy::for_member(&mut cluster, i, Duration::from_millis(300)));
     cluster.start_all();
-    grant(&Rpc::connect(cluster.client_url(0)), 1, 60);
+    grant(&cluster.rpc(0), 1, 60);
     for i in 0..3 {
-        let mut rpc = Rpc::connect(cluster.client_url(i));
+        let mut rpc = cluster.rpc(i);
         rpc.put(b"key", &[i as u8]).unwrap();
         assert_eq!(rpc.get(b"key").unwrap().kvs[0].value[..], [i as u8]);
         let renewals = tokio_stream::once(LeaseKeepAliveRequest { id: 1 });
-        let mut responses = block_on(within(rpc.lease.lease_keep_alive(renewals))).unwrap();
+        let mut responses = call(rpc.lease.lease_keep_alive(renewals)).unwrap();
         assert_eq!(block_on(responses.message()).unwrap().unwrap().ttl, 60);
     }
 }
@@ -51,11 +49,7 @@ fn idle_cluster_with_long_heartbeat_interval_accepts_a_new_learner() {
     );
     // A membership change needs a quorum that has been reachable for 5 s.
     std::thread::sleep(Duration::from_secs(6));
-    let request = MemberAddRequest {
-        peer_ur_ls: vec!["http://127.0.0.1:9".to_owned()],
-        is_learner: true,
-    };
-    block_on(within(Rpc::connect(cluster.client_url(0)).cluster.member_add(request))).unwrap();
+    cluster.rpc(0).member_add("http://127.0.0.1:9", true).unwrap();
 }
 
 const SLOW_RESOLVER: &str = r#"
@@ -72,7 +66,7 @@ int getaddrinfo(const char *name, const char *service, const struct addrinfo *hi
 
 #[test]
 fn members_connect_when_dns_lookups_take_3_s() {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
+    let mut cluster = Cluster::prepare_dipper(3, &[]);
     cluster.advertise("127.0.0.1", "localhost");
     cluster.start_all();
     let (source, library) = (cluster.directory().join("slow.c"), cluster.directory().join("slow.so"));
@@ -127,12 +121,12 @@ fn lease_renewals_succeed_while_the_leaders_apply_thread_is_stalled() {
     const TTL_S: i64 = 3;
     let cluster = Cluster::start(Kind::Dipper, 3, &["--election-timeout=2000"]);
     let leader = cluster.await_leader(READY_WITHIN);
-    let at_leader = Rpc::connect(cluster.client_url(leader));
-    let mut rpc = Rpc::connect(cluster.client_url((leader + 1) % 3));
+    let at_leader = cluster.rpc(leader);
+    let mut rpc = cluster.rpc((leader + 1) % 3);
     grant(&at_leader, REVOKED, 600);
     grant(&at_leader, KEPT, TTL_S);
     let (requests, queued) = mpsc::channel(1024);
-    let mut responses = block_on(within(rpc.lease.lease_keep_alive(ReceiverStream::new(queued)))).unwrap();
+    let mut responses = call(rpc.lease.lease_keep_alive(ReceiverStream::new(queued))).unwrap();
     let mut next_response = || {
         let response = block_on(async { tokio::time::timeout(READY_WITHIN, responses.message()).await });
         let response = response.unwrap().unwrap().unwrap();
@@ -153,7 +147,7 @@ fn lease_renewals_succeed_while_the_leaders_apply_thread_is_stalled() {
         assert!(began.elapsed() < READY_WITHIN, "strace does not stall the apply thread");
     }
     let stalled_at = revision_at_leader();
-    block_on(within(rpc.lease.lease_revoke(LeaseRevokeRequest { id: REVOKED }))).unwrap();
+    rpc.lease_revoke(REVOKED).unwrap();
     let (began, mut rounds) = (Instant::now(), 0);
     while began.elapsed() < Duration::from_secs(2 * TTL_S as u64) {
         request(REVOKED);
@@ -170,6 +164,6 @@ fn lease_renewals_succeed_while_the_leaders_apply_thread_is_stalled() {
     }
     assert_eq!(owed, BTreeMap::from([((REVOKED, 0), rounds)]));
     let request = LeaseTimeToLiveRequest { id: KEPT, keys: false };
-    let found = block_on(within(rpc.lease.lease_time_to_live(request))).unwrap();
+    let found = rpc.lease_time_to_live(request).unwrap();
     assert_eq!(found.granted_ttl, TTL_S);
 }

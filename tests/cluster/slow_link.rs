@@ -2,12 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use proto::etcdserverpb::MemberAddRequest;
 use testkit::{
-    Cluster, Kind,
+    Cluster,
     load::{assert_hashes_equal, distribution},
     proxy::Proxy,
-    rpc::{Rpc, block_on, within},
     values::noise,
 };
 
@@ -17,7 +15,7 @@ const READY_WITHIN: Duration = Duration::from_mins(1);
 
 #[test]
 fn cluster_forms_and_serves_at_600_ms_round_trips() {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
+    let mut cluster = Cluster::prepare_dipper(3, &[]);
     let _proxies = [0, 1, 2].map(|i| Proxy::for_member(&mut cluster, i, Duration::from_millis(300)));
     cluster.start_all();
     assert_every_member_serves(&cluster);
@@ -37,26 +35,25 @@ fn cluster_with_tls_forms_and_grows_at_1_s_round_trips() {
         cluster.advertise(&plain, &tls);
         Proxy::for_member(cluster, i, Duration::from_millis(500))
     };
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
+    let mut cluster = Cluster::prepare_dipper(3, &[]);
     let _proxies = [0, 1, 2].map(|i| start_proxy(&mut cluster, i));
     cluster.start_all();
     assert_every_member_serves(&cluster);
 
     let newcomer = cluster.lay_out_newcomer();
     let _proxy = start_proxy(&mut cluster, newcomer);
-    let request = MemberAddRequest {
-        peer_ur_ls: vec![cluster.member(newcomer).peer_url.clone()],
-        is_learner: false,
-    };
     // The writes and reads above took longer than the 5 s for which a membership change needs a reachable quorum.
-    block_on(within(Rpc::connect(cluster.client_url(0)).cluster.member_add(request))).unwrap();
+    cluster
+        .rpc(0)
+        .member_add(&cluster.member(newcomer).peer_url, false)
+        .unwrap();
     cluster.restart_ready(newcomer);
     assert_every_member_serves(&cluster);
 }
 
 fn assert_every_member_serves(cluster: &Cluster) {
     for i in 0..cluster.len() {
-        let rpc = Rpc::connect(cluster.client_url(i));
+        let rpc = cluster.rpc(i);
         rpc.put(b"key", &[i as u8]).unwrap();
         assert_eq!(rpc.get(b"key").unwrap().kvs[0].value[..], [i as u8]);
     }
@@ -69,13 +66,13 @@ fn lagging_member_catches_up_at_2_mb_per_s_with_one_snapshot() {
     const CATCHES_UP_WITHIN: Duration = Duration::from_secs(150);
     // One write of 128 KiB every 100 ms uses 66% of the link.
     const WRITE_EVERY: Duration = Duration::from_millis(100);
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &["--snapshot-count=50"]);
+    let mut cluster = Cluster::prepare_dipper(3, &["--snapshot-count=50"]);
     let proxies = [0, 1, 2].map(|i| Proxy::for_member(&mut cluster, i, Duration::from_millis(10)));
     cluster.start_all();
     let leader = cluster.await_leader(READY_WITHIN);
     let lagging = (leader + 1) % 3;
     cluster.kill(lagging);
-    let rpc = Rpc::connect(cluster.client_url(leader));
+    let rpc = cluster.rpc(leader);
     let mut count = 0;
     let mut write = || {
         count += 1;
@@ -88,7 +85,7 @@ fn lagging_member_catches_up_at_2_mb_per_s_with_one_snapshot() {
     let term = rpc.status().unwrap().raft_term;
     proxies[lagging].limit_rate(LINK_BYTES_PER_S);
     cluster.restart(lagging);
-    let at_lagging = Rpc::connect(cluster.client_url(lagging));
+    let at_lagging = cluster.rpc(lagging);
     let applied = || at_lagging.status().map_or(0, |status| status.header.unwrap().revision);
     let (began, mut latencies) = (Instant::now(), Vec::new());
     while applied() + 3 < revision && began.elapsed() < CATCHES_UP_WITHIN {
@@ -111,6 +108,6 @@ fn lagging_member_catches_up_at_2_mb_per_s_with_one_snapshot() {
         .matches("peer stream has ended")
         .count();
     assert_eq!(lost, 0, "a connection to the lagging member broke");
-    let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
+    let urls = cluster.client_urls();
     assert_hashes_equal(&urls, revision);
 }

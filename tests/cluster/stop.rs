@@ -13,19 +13,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proto::{
-    Error,
-    etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion},
-};
+use proto::{Error, etcdserverpb::WatchResponse};
 use rustix::{
     fs::{CWD, Mode, OFlags, mkfifoat},
     process::{Pid, Signal, getuid, kill_process},
 };
 use testkit::{
     Cluster, Kind, files,
+    request::{self, WatchExt},
     rpc::{Rpc, block_on, runtime},
+    text::{assert_contains, assert_lacks},
 };
-use tonic::{Request, Status, Streaming};
+use tonic::{Status, Streaming};
 
 const LEADER_WITHIN: Duration = Duration::from_secs(20);
 /// Time allowed beyond the shutdown limit for delivering the signal and reaping the process.
@@ -47,10 +46,7 @@ impl Load {
         let stop = Arc::new(AtomicBool::new(false));
         let writers = (0..WRITERS)
             .map(|writer| {
-                let (rpc, stop) = (
-                    Rpc::connect(cluster.client_url(writer % cluster.len())),
-                    Arc::clone(&stop),
-                );
+                let (rpc, stop) = (cluster.rpc(writer % cluster.len()), Arc::clone(&stop));
                 thread::spawn(move || write_until(&rpc, writer, &stop))
             })
             .collect();
@@ -89,14 +85,8 @@ fn write_until(rpc: &Rpc, writer: usize, stop: &AtomicBool) -> (BTreeMap<String,
 }
 
 fn assert_has_all(cluster: &Cluster, i: usize, acknowledged: &BTreeMap<String, i64>) {
-    let all = proto::etcdserverpb::RangeRequest {
-        key: "w".into(),
-        range_end: "x".into(),
-        ..Default::default()
-    };
-    let reply = Rpc::connect(cluster.client_url(i))
-        .range(all)
-        .expect("a read of everything");
+    let all = request::range("w", "x");
+    let reply = cluster.rpc(i).range(all).expect("a read of everything");
     let found: BTreeMap<String, i64> = reply
         .kvs
         .iter()
@@ -125,10 +115,8 @@ fn leader_stopped_under_load_transfers_leadership_and_loses_no_writes() {
         let took = began.elapsed();
         assert_eq!(exit.code(), Some(0), "{}", cluster.member(leader).log_tail());
         let output_text = files::log_from(cluster.member(leader), from);
-        assert!(
-            output_text.contains("leadership handed over") && output_text.contains(r#""msg":"stopped""#),
-            "{output_text}"
-        );
+        assert_contains(&output_text, "leadership handed over");
+        assert_contains(&output_text, r#""msg":"stopped""#);
         let next = cluster.await_leader(LEADER_WITHIN);
         assert_ne!(next, leader);
         terms.push((took, began.elapsed()));
@@ -177,7 +165,7 @@ fn stopping_the_leader_fails_no_request_on_other_members() {
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..8)
         .map(|writer| {
-            let (rpc, stop) = (Rpc::connect(cluster.client_url(others[writer % 2])), Arc::clone(&stop));
+            let (rpc, stop) = (cluster.rpc(others[writer % 2]), Arc::clone(&stop));
             thread::spawn(move || write_until(&rpc, writer, &stop))
         })
         .collect();
@@ -197,26 +185,8 @@ fn stopping_the_leader_fails_no_request_on_other_members() {
 }
 
 /// Watches the prefix "w" from `start_revision`.
-async fn watch(rpc: &Rpc, start_revision: i64) -> Result<Streaming<WatchResponse>, Status> {
-    let create = WatchCreateRequest {
-        key: "w".into(),
-        range_end: "x".into(),
-        start_revision,
-        ..WatchCreateRequest::default()
-    };
-    let (requests, outgoing) = tokio::sync::mpsc::channel(4);
-    let request = WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(create)),
-    };
-    requests.send(request).await.expect("it has room");
-    let mut client = rpc.watch.clone();
-    let replies = client
-        .watch(tokio_stream::wrappers::ReceiverStream::new(outgoing))
-        .await?
-        .into_inner();
-    // Keep the sender alive, so that the request side stays open for as long as the responses are read.
-    runtime().spawn(async move { requests.closed().await });
-    Ok(replies)
+fn watch(rpc: &Rpc, start_revision: i64) -> Result<Streaming<WatchResponse>, Status> {
+    rpc.open_watch(request::watch_range("w", "x").start_revision(start_revision))
 }
 
 /// Reads events into `seen`. Returns `None` once an event for the key `until` arrives, or the error if the stream
@@ -250,9 +220,9 @@ fn watch_closed_by_shutdown_resumes_on_another_member_without_gaps() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let stopped = cluster.await_leader(LEADER_WITHIN);
     let survivor = (stopped + 1) % 3;
-    let rpc = Rpc::connect(cluster.client_url(stopped));
-    let other = Rpc::connect(cluster.client_url(survivor));
-    let mut replies = block_on(watch(&rpc, 1)).expect("a watch");
+    let rpc = cluster.rpc(stopped);
+    let other = cluster.rpc(survivor);
+    let mut replies = watch(&rpc, 1).expect("a watch");
     let writer = {
         let other = other.clone();
         thread::spawn(move || {
@@ -280,7 +250,7 @@ fn watch_closed_by_shutdown_resumes_on_another_member_without_gaps() {
         (Error::Stopped.code() as i32, Error::Stopped.text())
     );
     let resumed_at = seen.last().map_or(1, |(revision, _)| revision + 1);
-    let mut replies = block_on(watch(&other, resumed_at)).expect("a watch elsewhere");
+    let mut replies = watch(&other, resumed_at).expect("a watch elsewhere");
     block_on(read_events(&mut replies, &mut seen, Some("w-end")));
     let acknowledged = writer.join().expect("a writer does not panic");
     println!("{} events, resumed at {resumed_at} of {:?}", seen.len(), seen.last());
@@ -304,13 +274,9 @@ fn second_signal_forces_an_immediate_exit() {
     let alone = cluster.await_leader(LEADER_WITHIN);
     cluster.kill((alone + 1) % 3);
     cluster.kill((alone + 2) % 3);
-    let mut kv = Rpc::connect(cluster.client_url(alone)).kv;
+    let mut kv = cluster.rpc(alone).kv;
     let write = runtime().spawn(async move {
-        let mut request = Request::new(PutRequest {
-            key: "never".into(),
-            ..PutRequest::default()
-        });
-        request.set_timeout(Duration::from_mins(1));
+        let request = request::with_timeout(request::put("never", ""), Duration::from_mins(1));
         kv.put(request).await
     });
     thread::sleep(Duration::from_millis(300));
@@ -320,19 +286,8 @@ fn second_signal_forces_an_immediate_exit() {
     cluster.member(alone).signal(Signal::TERM);
     let exit = cluster.member_mut(alone).await_exit(Duration::from_secs(1));
     println!("gone {:?} after the second signal: {exit}", began.elapsed());
-    assert!(
-        cluster
-            .member(alone)
-            .log_text()
-            .contains("received a second stop signal"),
-        "{}",
-        cluster.member(alone).log_tail()
-    );
-    assert!(
-        !cluster.member(alone).log_text().contains("panicked"),
-        "{}",
-        cluster.member(alone).log_tail()
-    );
+    assert_contains(&cluster.member(alone).log_text(), "received a second stop signal");
+    assert_lacks(&cluster.member(alone).log_text(), "panicked");
     assert!(block_on(write).expect("the call does not panic").is_err());
     // The cluster recovers after the forced exit.
     for i in 0..3 {
@@ -346,7 +301,7 @@ fn second_signal_forces_an_immediate_exit() {
 fn member_without_quorum_stops_within_the_time_limit() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let alone = cluster.await_leader(LEADER_WITHIN);
-    let rpc = Rpc::connect(cluster.client_url(alone));
+    let rpc = cluster.rpc(alone);
     rpc.put(b"acknowledged", b"v").expect("a put");
     cluster.kill((alone + 1) % 3);
     cluster.kill((alone + 2) % 3);
@@ -354,16 +309,12 @@ fn member_without_quorum_stops_within_the_time_limit() {
         .map(|i| {
             let mut kv = rpc.kv.clone();
             runtime().spawn(async move {
-                let mut request = Request::new(PutRequest {
-                    key: format!("open-{i}").into(),
-                    ..PutRequest::default()
-                });
-                request.set_timeout(Duration::from_mins(1));
+                let request = request::with_timeout(request::put(format!("open-{i}"), ""), Duration::from_mins(1));
                 kv.put(request).await
             })
         })
         .collect();
-    let mut replies = block_on(watch(&rpc, 0)).expect("a watch");
+    let mut replies = watch(&rpc, 0).expect("a watch");
     thread::sleep(Duration::from_millis(400));
     let began = Instant::now();
     let exit = cluster.stop(alone, raft_node::limits::STOP_MAX + SLACK);
@@ -451,7 +402,7 @@ fn signal_as_pid_1(mut cluster: Cluster, signal: Signal, mut is_waiting: impl Fn
 #[ignore = "make test-faults: needs a PID namespace"]
 fn member_as_pid_1_exits_on_signal_while_waiting_to_join() {
     for signal in [Signal::TERM, Signal::INT] {
-        let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 2, &[]);
+        let mut cluster = Cluster::prepare_dipper(2, &[]);
         let arguments = &mut cluster.member_mut(0).arguments;
         arguments.push("--initial-cluster-state=existing".to_owned());
         let code = signal_as_pid_1(cluster, signal, |log| log.contains("cannot join the cluster yet"));
@@ -464,7 +415,7 @@ fn member_as_pid_1_exits_on_signal_while_waiting_to_join() {
 #[ignore = "make test-faults: needs a PID namespace"]
 fn member_as_pid_1_exits_on_signal_while_blocked_on_a_file_read() {
     for (file, expected) in [("config.yaml", 128 + Signal::TERM.as_raw()), ("m0/FORMAT", 0)] {
-        let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+        let mut cluster = Cluster::prepare_dipper(1, &[]);
         fs::create_dir(&cluster.member(0).data_dir).unwrap();
         let fifo = cluster.directory().join(file);
         mkfifoat(CWD, &fifo, Mode::RUSR | Mode::WUSR).unwrap();

@@ -31,7 +31,7 @@ fn urls(cluster: &Cluster, first: usize) -> Vec<String> {
 
 /// Returns the number of calls to `method`, summed over all members.
 fn started(cluster: &Cluster, method: &str) -> u64 {
-    let pages = (0..cluster.len()).map(|i| cluster.http(i, "/metrics").unwrap().1);
+    let pages = (0..cluster.len()).map(|i| cluster.metrics(i));
     let name = format!("grpc_method=\"{method}\"");
     let count = |page: String| -> u64 {
         let mut lines = page

@@ -13,13 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proto::etcdserverpb::{MemberAddRequest, MemberListRequest, MemberRemoveRequest};
-use testkit::{
-    Cluster, Kind, programs,
-    proxy::Proxy,
-    rpc::{Rpc, block_on, within},
-    values::noise,
-};
+use testkit::{Cluster, Kind, programs, proxy::Proxy, rpc::Rpc, values::noise};
 
 /// Timeout that is long enough for a start on a busy machine.
 const SOON: Duration = Duration::from_secs(30);
@@ -53,7 +47,7 @@ impl NotifySocket {
 /// Prepares a cluster whose first member sends notifications to `socket` and has the extra environment variables
 /// `more`.
 fn cluster(members: usize, socket: &str, more: &[(&str, String)]) -> Cluster {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, members, &[]);
+    let mut cluster = Cluster::prepare_dipper(members, &[]);
     let variables = more.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
     cluster.member_mut(0).variables = [("NOTIFY_SOCKET".to_owned(), socket.to_owned())]
         .into_iter()
@@ -129,8 +123,7 @@ fn member_publishes_its_client_urls_before_it_reports_ready() {
             systemd.wait_for("READY=1", SOON).unwrap();
         }
         let url = cluster.client_url(0);
-        let mut client = Rpc::connect(url).cluster;
-        let list = block_on(within(client.member_list(MemberListRequest { linearizable: false }))).unwrap();
+        let list = Rpc::connect(url).local_member_list().unwrap();
         assert!(
             list.members.iter().any(|member| member.client_ur_ls == [url]),
             "{signal}: {list:?}"
@@ -174,7 +167,7 @@ fn systemd_start_timeout_is_extended_only_while_receiving_a_snapshot() {
     let path = dir.path().join("notify");
     let systemd = NotifySocket(UnixDatagram::bind(&path).unwrap());
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     for i in 0..8 {
         let value = noise(i, 1 << 20);
         rpc.put(format!("k{i}").as_bytes(), &value).unwrap();
@@ -182,12 +175,7 @@ fn systemd_start_timeout_is_extended_only_while_receiving_a_snapshot() {
     let new = cluster.lay_out_newcomer();
     let real = cluster.member(new).peer_url.clone();
     let slow = throttling_proxy(real.trim_start_matches("http://").to_owned());
-    let request = MemberAddRequest {
-        peer_ur_ls: vec![slow.clone()],
-        is_learner: true,
-    };
-    let mut client = rpc.cluster.clone();
-    block_on(within(async move { client.member_add(request).await })).unwrap();
+    rpc.member_add(&slow, true).unwrap();
     let member = cluster.member_mut(new);
     member.variables = vec![("NOTIFY_SOCKET".to_owned(), path.to_str().unwrap().to_owned())];
     for argument in &mut member.arguments {
@@ -228,19 +216,10 @@ fn removed_member_sends_ready_to_systemd_before_exiting() {
         cluster.restart(i);
     }
     cluster.await_ready(SOON).unwrap();
-    let id = Rpc::connect(cluster.client_url(0))
-        .status()
-        .unwrap()
-        .header
-        .unwrap()
-        .member_id;
+    let id = cluster.member_id(0);
     cluster.kill(0);
     while systemd.wait_for("", Duration::from_millis(1)).is_some() {}
-    let mut client = Rpc::connect(cluster.client_url(1)).cluster;
-    block_on(within(
-        async move { client.member_remove(MemberRemoveRequest { id }).await },
-    ))
-    .unwrap();
+    cluster.rpc(1).member_remove(id).unwrap();
     cluster.restart(0);
     assert!(cluster.member_mut(0).await_exit(SOON).success());
     assert!(

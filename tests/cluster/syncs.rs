@@ -8,7 +8,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::{Cluster, Kind, programs, rpc::Rpc};
+use testkit::{Cluster, Kind, programs};
 
 /// Number of puts. Members also fsync their durable-index file (`MARK`) 10 times per second. With this many puts, those
 /// fsyncs alone cannot pass the check.
@@ -49,7 +49,7 @@ fn check(syncs: &[usize]) -> Result<(), String> {
 fn syncs_of_members(strace: &Path, kind: Kind) -> Vec<usize> {
     let cluster = Cluster::start(kind, 3, &[]);
     let leader = cluster.await_leader(std::time::Duration::from_secs(10));
-    let rpc = Rpc::connect(cluster.client_url(leader));
+    let rpc = cluster.rpc(leader);
     rpc.put(b"before", b"the count begins")
         .expect("a put to a cluster that serves");
     let traces: Vec<Trace> = (0..3)

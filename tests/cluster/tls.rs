@@ -97,17 +97,8 @@ impl Load {
 }
 
 fn ids(url: &str) -> Vec<u64> {
-    let rpc = Rpc::connect(url);
-    let mut client = rpc.cluster.clone();
-    let request = proto::etcdserverpb::MemberListRequest { linearizable: true };
-    let members = block_on(async move { client.member_list(request).await });
-    let mut ids: Vec<u64> = members
-        .unwrap()
-        .into_inner()
-        .members
-        .iter()
-        .map(|member| member.id)
-        .collect();
+    let members = Rpc::connect(url).member_list().unwrap().members;
+    let mut ids: Vec<u64> = members.iter().map(|member| member.id).collect();
     ids.sort_unstable();
     ids
 }
@@ -123,7 +114,7 @@ fn running_cluster_migrates_to_tls_without_failed_requests() {
     let own = ca.certify("member", 1);
     let user = ca.certify("user", 2);
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
-    let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
+    let urls = cluster.client_urls();
     let before = ids(&urls[0]);
     let plain = Load::start(client(&urls, None), "plain");
 
@@ -243,7 +234,7 @@ fn every_port_rejects_missing_untrusted_and_revoked_certificates() {
     let stranger = other.certify("good", 2);
     let list = directory.path().join("revoked.pem");
     ca.revoke(&list, &[&revoked]);
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
     let member = cluster.member_mut(0);
     let metrics_port = Port::reserve();
     let metrics = https(&metrics_port.url());
@@ -288,7 +279,7 @@ fn stalled_handshakes_do_not_block_other_clients() {
     let directory = tempfile::tempdir().unwrap();
     let ca = Authority::new(directory.path(), "ca");
     let own = ca.certify("member", 1);
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
     let member = cluster.member_mut(0);
     member.arguments.extend(flags(&own, &ca.file()));
     for argument in &mut member.arguments {
@@ -328,7 +319,7 @@ fn certificates_are_renewed_and_revoked_without_breaking_watches() {
     old.revoke(&list, &[]);
     fs::write(&trusted, old.pem()).unwrap();
     let own: Vec<Certified> = (0..3).map(|i| old.certify("member", 10 + i)).collect();
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
+    let mut cluster = Cluster::prepare_dipper(3, &[]);
     for (i, own) in own.iter().enumerate() {
         let member = cluster.member_mut(i);
         member.arguments.extend(flags(own, &trusted));
@@ -393,7 +384,7 @@ fn certificates_are_renewed_and_revoked_without_breaking_watches() {
 #[test]
 fn insecure_suite_in_cipher_suites_flag_is_ignored_and_logged() {
     let suites = "--cipher-suites=TLS_RSA_WITH_AES_256_GCM_SHA384,TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &["--auto-tls", suites]);
+    let mut cluster = Cluster::prepare_dipper(1, &["--auto-tls", suites]);
     let member = cluster.member_mut(0);
     for argument in &mut member.arguments {
         if argument.contains("client-urls=") {

@@ -16,13 +16,11 @@ use opentelemetry_proto::tonic::{
     common::v1::{KeyValue, any_value::Value},
     trace::v1::{Span, span::SpanKind},
 };
-use proto::etcdserverpb::{
-    PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, kv_client::KvClient, watch_client::WatchClient,
-    watch_request::RequestUnion,
-};
+use proto::etcdserverpb::{kv_client::KvClient, watch_client::WatchClient};
 use testkit::{
     Cluster, Kind,
     ports::Port,
+    request,
     rpc::{block_on, runtime},
 };
 use tokio::net::TcpListener;
@@ -104,10 +102,7 @@ fn hex(bytes: &[u8]) -> String {
 
 /// Wraps `message` in a request with a sampled `traceparent` header.
 fn traced<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    let parent = format!("00-{TRACE}-{PARENT}-01").parse().unwrap();
-    request.metadata_mut().insert("traceparent", parent);
-    request
+    request::with_metadata(message, "traceparent", &format!("00-{TRACE}-{PARENT}-01"))
 }
 
 #[test]
@@ -121,27 +116,15 @@ fn put_is_traced_from_the_client_to_apply_on_every_member() {
     let leader = cluster.await_leader(Duration::from_secs(10));
     // Use a follower, so that the request is forwarded.
     let url = cluster.client_url((leader + 1) % 3).to_owned();
-    let put = |key: &str| PutRequest {
-        key: key.to_owned().into(),
-        ..PutRequest::default()
-    };
+    let put = |key: &str| request::put(key, "");
     block_on(async {
         let channel = Endpoint::from_shared(url).unwrap().connect().await.unwrap();
         let mut kv = KvClient::new(channel.clone());
         kv.put(put("unasked")).await.unwrap();
         kv.put(traced(put("asked"))).await.unwrap();
-        let range = RangeRequest {
-            key: "asked".into(),
-            ..RangeRequest::default()
-        };
+        let range = request::get("asked");
         kv.range(traced(range)).await.unwrap();
-        let create = WatchCreateRequest {
-            key: "asked".into(),
-            ..WatchCreateRequest::default()
-        };
-        let watch = WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
+        let watch = request::create_watch(request::watch("asked"));
         let mut watches = WatchClient::new(channel);
         let requests = tokio_stream::once(watch);
         watches

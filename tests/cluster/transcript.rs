@@ -12,11 +12,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proto::etcdserverpb::{Member, MemberListRequest, MoveLeaderRequest};
-use testkit::{
-    Cluster, Kind, programs,
-    rpc::{Rpc, block_on, within},
-};
+use proto::etcdserverpb::Member;
+use testkit::{Cluster, Kind, process::KillOnDrop, programs};
 
 const SCRIPT: &str = include_str!("transcript/script.txt");
 /// Time after which a command is killed. The output that it has printed by then is still compared.
@@ -109,7 +106,7 @@ struct ScriptRunner {
 
 /// A running etcdctl process.
 struct Running {
-    child: Child,
+    child: KillOnDrop,
     lines: mpsc::Receiver<String>,
 }
 
@@ -117,12 +114,8 @@ impl ScriptRunner {
     fn new(etcdctl: &Path, kind: Kind) -> ScriptRunner {
         let cluster = Cluster::start(kind, 3, &[]);
         make_first_member_leader(&cluster);
-        let rpc = Rpc::connect(cluster.client_url(0));
-        let mut client = rpc.cluster.clone();
-        let list = block_on(within(async move {
-            client.member_list(MemberListRequest { linearizable: true }).await
-        }))
-        .expect("the member list");
+        let rpc = cluster.rpc(0);
+        let list = rpc.member_list().expect("the member list");
         let cluster_id = list.header.expect("a header").cluster_id;
         let mut runner = ScriptRunner {
             etcdctl: etcdctl.to_owned(),
@@ -179,9 +172,7 @@ impl ScriptRunner {
             .iter()
             .fold(line.to_owned(), |line, (word, text)| line.replace(word, text));
         if command.contains("{next}") {
-            let found = Rpc::connect(self.cluster.client_url(0))
-                .get(b"\0")
-                .expect("a linearizable read");
+            let found = self.cluster.rpc(0).get(b"\0").expect("a linearizable read");
             let next = found.header.expect("a header").revision + 1;
             command = command.replace("{next}", &next.to_string());
         }
@@ -260,6 +251,7 @@ impl ScriptRunner {
                 }
             }
         });
+        let child = KillOnDrop(child);
         Running { child, lines }
     }
 
@@ -313,23 +305,15 @@ impl ScriptRunner {
 /// Makes the first member the leader, because list order and leader flags in the output depend on it.
 fn make_first_member_leader(cluster: &Cluster) {
     let deadline = Instant::now() + Duration::from_secs(20);
-    let target = Rpc::connect(cluster.client_url(0))
-        .status()
-        .expect("Status")
-        .header
-        .expect("a header")
-        .member_id;
+    let target = cluster.member_id(0);
     while cluster.await_leader(Duration::from_secs(10)) != 0 {
         assert!(
             Instant::now() < deadline,
             "leadership does not move to the first member"
         );
         let leader = cluster.await_leader(Duration::from_secs(10));
-        let mut client = Rpc::connect(cluster.client_url(leader)).maintenance;
         // This fails if the leader has just changed. The loop retries.
-        let _ = block_on(within(async move {
-            client.move_leader(MoveLeaderRequest { target_id: target }).await
-        }));
+        let _ = cluster.rpc(leader).move_leader(target);
     }
 }
 
@@ -375,14 +359,6 @@ impl Running {
             (false, false) => format!("{:?}", status.code()),
         };
         (lines.join("\n") + "\n", code)
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // Clean up after a panic. This does nothing if the process was already reaped.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -11,10 +11,7 @@ use std::{
 };
 
 use dipper_client::Client;
-use proto::{
-    Error,
-    etcdserverpb::{MemberAddRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request},
-};
+use proto::Error;
 use testkit::{
     Cluster, Kind,
     copies::{State, add_lease_and_user},
@@ -23,8 +20,10 @@ use testkit::{
         LARGE_EVERY, Outcome, Write, Writers, assert_dense, assert_final_state, assert_hashes_equal, history, judge,
     },
     programs,
-    rpc::{Rpc, block_on, within},
+    request::{self, IntoOp, RangeExt},
+    rpc::{Rpc, block_on},
     state::dump,
+    wait::Wait,
 };
 
 use crate::zones::{await_labels, await_log, await_zones, refusal};
@@ -51,22 +50,14 @@ pub fn format_of(cluster: &Cluster, member: usize) -> u64 {
 /// Waits until all members use `format`. The leader raises the cluster version once every member has reported its own
 /// version.
 pub fn await_format(cluster: &Cluster, format: u64) {
-    let began = Instant::now();
-    while (0..cluster.len()).any(|i| format_of(cluster, i) != format) {
-        assert!(began.elapsed() < RAISED_WITHIN, "the version is not raised");
-        thread::sleep(Duration::from_millis(50));
-    }
+    let is_raised = || (0..cluster.len()).all(|i| format_of(cluster, i) == format);
+    Wait::up_to(RAISED_WITHIN).until("the version is raised", is_raised);
 }
 
 /// Adds a learner and returns the error message on failure. The first release cannot read this membership change, so it
 /// must be rejected while that release is in the cluster.
 fn add_member(url: &str) -> Result<(), String> {
-    let mut client = Rpc::connect(url).cluster;
-    let request = MemberAddRequest {
-        peer_ur_ls: vec!["http://127.0.0.1:9".to_owned()],
-        is_learner: true,
-    };
-    let added = block_on(within(async move { client.member_add(request).await }));
+    let added = Rpc::connect(url).member_add("http://127.0.0.1:9", true);
     added.map(drop).map_err(|status| status.message().to_owned())
 }
 
@@ -135,7 +126,7 @@ fn zone_flag_takes_effect_only_after_the_last_member_is_upgraded() {
     // A member that has run with the flag can still be rolled back.
     switch(&mut cluster, 1, &previous);
     for i in 0..3 {
-        Rpc::connect(cluster.client_url(i)).put(b"k", b"mixed").unwrap();
+        cluster.rpc(i).put(b"k", b"mixed").unwrap();
         assert_eq!(format_of(&cluster, i), OLD_FORMAT);
     }
     add_lease_and_user(cluster.client_url(2), "app");
@@ -167,7 +158,7 @@ fn added_member_of_the_fourth_release_gets_no_data_until_it_is_upgraded() {
     let previous = programs::fourth_release();
     let mut cluster = Cluster::start(Kind::Dipper, 3, &flags);
     await_format(&cluster, FORMAT);
-    let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
+    let urls = cluster.client_urls();
     add_lease_and_user(&urls[0], "app");
     let mut writes = Vec::new();
     (0..10).for_each(|_| write_large_values(&urls, &mut writes));
@@ -178,12 +169,7 @@ fn added_member_of_the_fourth_release_gets_no_data_until_it_is_upgraded() {
     await_log(&cluster, cluster.await_leader(RAISED_WITHIN), "runs an older release");
     write_large_values(&urls, &mut writes);
     thread::sleep(MIXED_FOR);
-    let found = Rpc::connect(cluster.client_url(newcomer)).range(RangeRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
-        serializable: true,
-        ..RangeRequest::default()
-    });
+    let found = cluster.rpc(newcomer).range(request::get_all().serializable());
     assert_eq!(found.map_or(0, |found| found.count), 0, "the older release has data");
 
     cluster.kill(newcomer);
@@ -199,7 +185,7 @@ fn added_member_of_the_fourth_release_gets_no_data_until_it_is_upgraded() {
 #[test]
 #[ignore = "make test-full: needs an earlier release"]
 fn new_cluster_with_a_member_of_the_fourth_release_reaches_version_4_and_enables_users() {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &["--bcrypt-cost=4"]);
+    let mut cluster = Cluster::prepare_dipper(3, &["--bcrypt-cost=4"]);
     // The older member must not lead, because it would raise the version itself. It is part of the first quorum,
     // because a leader does not wait for an initial member that starts late.
     let older = cluster.member_mut(2);
@@ -210,7 +196,7 @@ fn new_cluster_with_a_member_of_the_fourth_release_reaches_version_4_and_enables
     cluster.restart(1);
     cluster.await_ready(RAISED_WITHIN).unwrap();
     await_format(&cluster, OLD_FORMAT);
-    let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
+    let urls = cluster.client_urls();
     write_large_values(&urls, &mut Vec::new());
     block_on(async {
         let client = Client::builder().endpoints([&urls[0][..]]).connect().await.unwrap();
@@ -273,7 +259,7 @@ fn assert_refuses_format(cluster: &mut Cluster) {
 fn write_large_values(urls: &[String], writes: &mut Vec<Write>) {
     let began = Instant::now();
     for (member, is_txn) in (0..urls.len()).flat_map(|member| [(member, false), (member, true)]) {
-        let mut kv = Rpc::connect(&urls[member]).kv;
+        let rpc = Rpc::connect(&urls[member]);
         loop {
             let mut write = Write {
                 writer: WRITERS + member,
@@ -283,20 +269,12 @@ fn write_large_values(urls: &[String], writes: &mut Vec<Write>) {
                 ended: Instant::now(),
                 outcome: Outcome::Unknown(String::new()),
             };
-            let put = PutRequest {
-                key: write.key().into(),
-                value: write.value().into(),
-                ..PutRequest::default()
-            };
+            let put = request::put(write.key(), write.value());
             let header = if is_txn {
-                let request = Some(Request::RequestPut(put));
-                let txn = TxnRequest {
-                    success: vec![RequestOp { request }],
-                    ..TxnRequest::default()
-                };
-                block_on(within(kv.txn(txn))).map(|response| response.header)
+                let txn = request::txn(vec![put.into_op()]);
+                rpc.txn(txn).map(|response| response.header)
             } else {
-                block_on(within(kv.put(put))).map(|response| response.header)
+                rpc.put_with(put).map(|response| response.header)
             };
             write.outcome = match header {
                 Ok(header) => Outcome::Acked(header.unwrap().revision),
@@ -317,7 +295,7 @@ fn upgrade_from(previous: &PathBuf, format: u64) {
     let (binary, new) = (previous.clone(), Kind::Dipper.binary());
     let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[SNAPSHOT_COUNT]);
     await_format(&cluster, format);
-    let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
+    let urls = cluster.client_urls();
     // The first release has no users.
     let initial = (format >= OLD_FORMAT).then(|| {
         add_lease_and_user(&urls[0], "app");

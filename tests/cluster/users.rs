@@ -15,9 +15,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dipper_client::{Client, ServerError, authpb::Permission, prefix_end};
+use dipper_client::{Client, ServerError, prefix_end};
 use testkit::{
-    Cluster, Kind,
+    Cluster, Kind, request,
     rpc::{block_on, runtime},
 };
 
@@ -29,11 +29,7 @@ async fn with_users(urls: &[String]) -> Client {
     open.user_add("ann", CANARY).await.unwrap();
     open.role_add("root").await.unwrap();
     open.role_add("shop").await.unwrap();
-    let permission = Permission {
-        perm_type: 2,
-        key: "order/".into(),
-        range_end: prefix_end(b"order/"),
-    };
+    let permission = request::read_write("order/", prefix_end(b"order/"));
     open.role_grant_permission("shop", permission).await.unwrap();
     open.user_grant_role("root", "root").await.unwrap();
     open.user_grant_role("ann", "shop").await.unwrap();
@@ -44,10 +40,6 @@ async fn with_users(urls: &[String]) -> Client {
         .connect()
         .await
         .unwrap()
-}
-
-fn urls(cluster: &Cluster) -> Vec<String> {
-    (0..cluster.len()).map(|i| cluster.client_url(i).to_owned()).collect()
 }
 
 fn files_with(text: &str, below: &Path, found: &mut Vec<String>) {
@@ -66,7 +58,7 @@ fn files_with(text: &str, below: &Path, found: &mut Vec<String>) {
 #[test]
 fn plaintext_passwords_never_reach_disk_or_logs() {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &["--log-level=debug"]);
-    let urls = urls(&cluster);
+    let urls = cluster.client_urls();
     block_on(async {
         let ann = with_users(&urls).await;
         ann.put("order/1", "the value is here").await.unwrap();
@@ -136,7 +128,7 @@ fn login(url: &str, name: &str) -> Duration {
 fn login_takes_under_2_s_while_every_cpu_core_is_busy() {
     const LOGINS: usize = 10;
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    let urls = urls(&cluster);
+    let urls = cluster.client_urls();
     block_on(with_users(&urls));
     let names = newcomers(&urls, LOGINS);
     let _busy = BusyCores::start();
@@ -150,7 +142,7 @@ fn login_takes_under_2_s_while_every_cpu_core_is_busy() {
 fn password_guessing_does_not_block_other_clients() {
     const GUESSERS: usize = 300;
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
-    let urls = urls(&cluster);
+    let urls = cluster.client_urls();
     let ann = block_on(with_users(&urls));
     let names = newcomers(&urls, 3);
     let term = || block_on(async { ann.status().await.unwrap().raft_term });
@@ -200,7 +192,7 @@ fn password_guessing_does_not_block_other_clients() {
 fn granted_permission_takes_effect_immediately_on_every_member() {
     const ROUNDS: usize = 60;
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
-    let urls = urls(&cluster);
+    let urls = cluster.client_urls();
     block_on(async {
         with_users(&urls).await;
         let of = |name: &str, member: usize| {
@@ -213,11 +205,7 @@ fn granted_permission_takes_effect_immediately_on_every_member() {
         );
         for round in 0..ROUNDS {
             let key = format!("new/{round}");
-            let permission = Permission {
-                perm_type: 2,
-                key: key.clone().into(),
-                ..Permission::default()
-            };
+            let permission = request::read_write(&key, "");
             roots[round % 3]
                 .role_grant_permission("shop", permission)
                 .await

@@ -5,48 +5,33 @@ use std::{
     fs,
     path::{Path, PathBuf},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use dipper_client::Client;
-use proto::{
-    Error,
-    etcdserverpb::{AuthenticateRequest, RangeRequest, auth_client::AuthClient},
-};
+use proto::Error;
 use serde_json::Value;
-use tonic::{Request, transport::Endpoint};
 
 use testkit::{
     Cluster, Kind,
-    rpc::{Rpc, block_on, within},
+    request::{self, RangeExt},
+    rpc::{block_on, call},
+    wait::Wait,
 };
 
 const DEADLINE: Duration = Duration::from_mins(1);
+const WAIT: Wait = Wait::up_to(DEADLINE).every_ms(100);
 const YEAR_S: i64 = 365 * 86_400;
 /// Wall-clock offset of each member, in seconds. Any two offsets differ by more than the default token TTL.
 const SKEWS_S: [i64; 3] = [0, 600, -600];
 
-fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !condition() {
-        assert!(began.elapsed() < DEADLINE, "timed out waiting for {what}");
-        thread::sleep(Duration::from_millis(100));
-    }
-}
-
 /// Restarts a member with its wall clock off by `skew_s`, and checks that the skew took effect.
 fn restart_with_skew(cluster: &mut Cluster, member: usize, skew_s: i64) {
     cluster.kill(member);
-    let variables = [
-        ("LD_PRELOAD", testkit::programs::libfaketime().display().to_string()),
-        ("FAKETIME", format!("{skew_s:+}")),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
-        ("NO_FAKE_STAT", "1".to_owned()),
-    ];
-    cluster.member_mut(member).variables = variables.map(|(name, value)| (name.to_owned(), value)).into();
+    cluster.member_mut(member).skew_clock(skew_s);
     cluster.restart(member);
     // Poll `/readyz`, because the harness's readiness check fails when authentication is enabled.
-    wait_for("the member to be ready", || {
+    WAIT.until("the member to be ready", || {
         cluster.http(member, "/readyz").is_ok_and(|(status, _)| status == 200)
     });
     let variables: Value = serde_json::from_str(&cluster.http(member, "/debug/vars").unwrap().1).unwrap();
@@ -70,20 +55,10 @@ fn skewed_cluster_with_auth(flag: &str) -> Cluster {
 }
 
 fn log_in(cluster: &Cluster, member: usize) -> String {
-    let (name, password) = ("root".to_owned(), "root".to_owned());
     let mut token = None;
     // A login fails while the cluster elects a leader.
-    wait_for("a login", || {
-        let request = AuthenticateRequest {
-            name: name.clone(),
-            password: password.clone(),
-        };
-        let response = block_on(async {
-            let endpoint = Endpoint::from_shared(cluster.client_url(member).to_owned()).unwrap();
-            let mut auth = AuthClient::new(endpoint.connect_lazy());
-            within(auth.authenticate(request)).await
-        });
-        match response {
+    WAIT.until("a login", || {
+        match cluster.rpc(member).authenticate("root", "root") {
             Ok(response) => token = Some(response.token),
             Err(status) => assert_eq!(status.code(), tonic::Code::Unavailable, "{status}"),
         }
@@ -93,14 +68,9 @@ fn log_in(cluster: &Cluster, member: usize) -> String {
 }
 
 fn accepts(cluster: &Cluster, member: usize, token: &str) -> bool {
-    let mut request = Request::new(RangeRequest {
-        key: "k".into(),
-        serializable: true,
-        ..RangeRequest::default()
-    });
-    request.metadata_mut().insert("token", token.parse().unwrap());
-    let mut rpc = Rpc::connect(cluster.client_url(member));
-    let response = block_on(within(rpc.kv.range(request)));
+    let request = request::with_metadata(request::get("k").serializable(), "token", token);
+    let mut rpc = cluster.rpc(member);
+    let response = call(rpc.kv.range(request));
     response
         .inspect_err(|status| assert_eq!(status.message(), Error::InvalidAuthToken.text()))
         .is_ok()
@@ -116,13 +86,13 @@ fn tokens_stay_valid_across_a_rolling_restart_despite_clock_skew() {
     let mut cluster = skewed_cluster_with_auth("--auth-token=simple");
     let tokens = [0, 1, 2].map(|member| log_in(&cluster, member));
     for token in &tokens {
-        wait_for("all members to accept a fresh token", || all_accept(&cluster, token));
+        WAIT.until("all members to accept a fresh token", || all_accept(&cluster, token));
     }
     // Restart every member with a different skew. This also forces a leader change.
     for (member, skew_s) in [YEAR_S, -YEAR_S, 0].into_iter().enumerate() {
         restart_with_skew(&mut cluster, member, skew_s);
         for token in &tokens {
-            wait_for("all members to accept an earlier token", || all_accept(&cluster, token));
+            WAIT.until("all members to accept an earlier token", || all_accept(&cluster, token));
         }
     }
 }
@@ -139,7 +109,7 @@ fn tokens_expire_on_every_member_despite_clock_skew() {
         let cluster = skewed_cluster_with_auth(flag);
         let mut tokens = Vec::new();
         for member in 0..3 {
-            wait_for("all members to accept a fresh token", || {
+            WAIT.until("all members to accept a fresh token", || {
                 tokens.push(log_in(&cluster, member));
                 all_accept(&cluster, tokens.last().unwrap())
             });
@@ -183,11 +153,11 @@ fn newest_backups_are_kept_after_clock_jumps() {
     // only if it cannot trust the timestamp of the newest one.
     let flags = ["--backup-interval=1h", "--backup-keep=2", &backup_dir];
     let mut cluster = Cluster::start(Kind::Dipper, 1, &flags);
-    wait_for("the first backup", || written_backups(&cluster).len() == 1);
+    WAIT.until("the first backup", || written_backups(&cluster).len() == 1);
     for (before, skew_s) in (1..).zip([YEAR_S, 2 * YEAR_S, 0, -YEAR_S, YEAR_S / 2]) {
         restart_with_skew(&mut cluster, 0, skew_s);
-        wait_for("another backup", || written_backups(&cluster).len() > before);
-        wait_for("pruning", || backup_count(directory.path()) == KEEP);
+        WAIT.until("another backup", || written_backups(&cluster).len() > before);
+        WAIT.until("pruning", || backup_count(directory.path()) == KEEP);
         let written = written_backups(&cluster);
         // The directory has exactly `KEEP` files. One of them may reuse the name of a pruned backup of the same second.
         let newest = &written[written.len() - KEEP..];
@@ -205,7 +175,7 @@ fn backup_age_metric_is_correct_after_the_clock_jumps_back() {
     let flags = ["--backup-interval=1h".to_owned(), backup_dir];
     cluster.member_mut(0).arguments.extend(flags);
     let age_s = |cluster: &Cluster| -> u64 {
-        let page = cluster.http(0, "/metrics").unwrap().1;
+        let page = cluster.metrics(0);
         let value = page
             .lines()
             .find_map(|line| line.strip_prefix("dipper_backup_age_seconds "));
@@ -213,12 +183,12 @@ fn backup_age_metric_is_correct_after_the_clock_jumps_back() {
     };
     for (count, skew_s) in [(1, YEAR_S), (2, 0)] {
         restart_with_skew(&mut cluster, 0, skew_s);
-        wait_for("a backup", || written_backups(&cluster).len() == count);
-        wait_for("the age to advance", || (2..600).contains(&age_s(&cluster)));
+        WAIT.until("a backup", || written_backups(&cluster).len() == count);
+        WAIT.until("the age to advance", || (2..600).contains(&age_s(&cluster)));
     }
     // Restart with the clock 30 minutes ahead. No new backup is due yet, so the member reports the age of the existing
     // backup.
     restart_with_skew(&mut cluster, 0, 1800);
-    wait_for("the age to be restored", || (1800..2400).contains(&age_s(&cluster)));
+    WAIT.until("the age to be restored", || (1800..2400).contains(&age_s(&cluster)));
     assert_eq!(written_backups(&cluster).len(), 2);
 }

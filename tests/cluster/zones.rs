@@ -1,9 +1,6 @@
 //! Zones in a running cluster: labels from `--zone`, the cluster version, preferred leader zones and drains.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
 use dipper_client::{
     Client, Error, ServerError,
@@ -11,7 +8,7 @@ use dipper_client::{
 };
 use kv::backup::Import;
 use proto::CLUSTER_VERSION;
-use testkit::{Cluster, Kind, files::metric, rpc::block_on};
+use testkit::{Cluster, Kind, files::metric, rpc::block_on, wait::Wait};
 
 use crate::{
     backup::{restore_with, save},
@@ -20,6 +17,7 @@ use crate::{
 
 const ZONES: &str = "--zone=m0=a,m1=b,m2=c";
 const SETTLES_WITHIN: Duration = Duration::from_mins(2);
+const WAIT: Wait = Wait::up_to(SETTLES_WITHIN);
 const STOPS_WITHIN: Duration = Duration::from_secs(30);
 const CALL_WITHIN: Duration = Duration::from_secs(30);
 const NO_QUORUM: &str = "would not be a quorum";
@@ -39,19 +37,8 @@ fn client_as(cluster: &Cluster, member: usize, user: Option<&str>) -> Client {
     builder.lazy().unwrap().with_deadline(CALL_WITHIN)
 }
 
-fn wait_for<T>(mut attempt: impl FnMut() -> Result<T, String>) -> T {
-    let began = Instant::now();
-    loop {
-        match attempt() {
-            Ok(found) => return found,
-            Err(state) => assert!(began.elapsed() < SETTLES_WITHIN, "timed out: {state}"),
-        }
-        thread::sleep(Duration::from_millis(50));
-    }
-}
-
 fn await_zones_of(client: &Client, is_wanted: impl Fn(&ZoneListResponse) -> bool) -> ZoneListResponse {
-    wait_for(|| match block_on(client.zone_list_with(ZoneListRequest::default())) {
+    WAIT.until_ok(|| match block_on(client.zone_list_with(ZoneListRequest::default())) {
         Ok(zones) if is_wanted(&zones) => Ok(zones),
         other => Err(format!("{other:?}")),
     })
@@ -73,7 +60,7 @@ pub fn await_labels(cluster: &Cluster, member: usize, wanted: &[&str]) {
 
 pub fn await_log(cluster: &Cluster, member: usize, words: &str) {
     let member = cluster.member(member);
-    wait_for(|| {
+    WAIT.until_ok(|| {
         member
             .log_text()
             .find(words)
@@ -90,12 +77,8 @@ pub fn refusal(
     block_on(call(&client(cluster, member))).unwrap_err().to_string()
 }
 
-fn metrics(cluster: &Cluster, member: usize) -> String {
-    cluster.http(member, "/metrics").unwrap().1
-}
-
 fn await_metric(cluster: &Cluster, member: usize, name: &str, wanted: f64) {
-    wait_for(|| match metric(&metrics(cluster, member), name) {
+    WAIT.until_ok(|| match metric(&cluster.metrics(member), name) {
         found if found == Some(wanted) => Ok(()),
         found => Err(format!("{name} is {found:?}")),
     });
@@ -121,7 +104,7 @@ fn label_is_replicated_and_follows_the_flag_across_restarts() {
     let mut cluster = three_zones();
     for (member, zone) in ["a", "b", "c"].into_iter().enumerate() {
         let info = format!("dipper_zone_info{{zone=\"{zone}\"}} 1\n");
-        assert!(metrics(&cluster, member).contains(&info), "no {info}");
+        assert!(cluster.metrics(member).contains(&info), "no {info}");
         await_metric(&cluster, member, "dipper_cluster_version", CLUSTER_VERSION.into());
         assert_eq!(format_of(&cluster, member), 8);
     }
@@ -129,7 +112,7 @@ fn label_is_replicated_and_follows_the_flag_across_restarts() {
     await_labels(&cluster, 0, &["a", "moved", "c"]);
     restart_in(&mut cluster, 1, None);
     (0..3).for_each(|member| await_labels(&cluster, member, &["a", "", "c"]));
-    assert_eq!(metric(&metrics(&cluster, 1), "dipper_zone_info"), None);
+    assert_eq!(metric(&cluster.metrics(1), "dipper_zone_info"), None);
 }
 
 #[test]
@@ -154,7 +137,7 @@ fn first_label_enables_zones_even_while_a_member_is_down() {
 
 #[test]
 fn initial_member_that_never_started_does_not_delay_the_labels() {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[ZONES]);
+    let mut cluster = Cluster::prepare_dipper(3, &[ZONES]);
     cluster.restart(0);
     cluster.restart_ready(1);
     // A member has no name until its first start, so it is listed first.
@@ -187,7 +170,7 @@ fn leader_moves_to_the_preferred_zone_and_returns_after_its_restart() {
     await_labels(&cluster, 0, &zones);
     let preferred = (cluster.await_leader(SETTLES_WITHIN) + 1) % 3;
     let await_placement = |cluster: &Cluster| {
-        wait_for(|| match cluster.leader() {
+        WAIT.until_ok(|| match cluster.leader() {
             Some(leader) if leader == preferred => Ok(()),
             other => Err(format!("the leader is {other:?}, not {preferred}")),
         });
@@ -272,7 +255,7 @@ fn recovered_clusters_have_their_own_labels_and_no_drained_zone() {
     (0..3).for_each(|member| source.kill(member));
 
     for follows in [false, true] {
-        let mut restored = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &["--zone=a"]);
+        let mut restored = Cluster::prepare_dipper(1, &["--zone=a"]);
         restore_with(&restored, 0, &snapshot, Import::default(), follows).unwrap();
         restored.restart_ready(0);
         let admin = client(&restored, 0);

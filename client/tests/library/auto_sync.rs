@@ -4,16 +4,13 @@
 
 use std::{
     sync::{Arc, Mutex},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use dipper_client::{Client, ClientBuilder, ConnectOptions, Tls, Writes, etcdserverpb as pb};
 use proto::etcdserverpb::cluster_server::{self, ClusterServer};
-use testkit::{Cluster, Kind, ca::Authority, ports::Port};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    task::JoinSet,
-};
+use testkit::{Cluster, Kind, ca::Authority, ports::Port, proxy::Proxy, wait::Wait};
+use tokio::{net::TcpListener, task::JoinSet};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, transport::Server};
 
@@ -35,46 +32,12 @@ pub fn options() -> ConnectOptions {
     }
 }
 
-pub async fn wait_for(what: &str, mut is_done: impl AsyncFnMut() -> bool) {
-    let began = Instant::now();
-    while !is_done().await {
-        assert!(began.elapsed() < Duration::from_mins(2), "timed out waiting for {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+pub async fn wait_for(what: &str, is_done: impl AsyncFnMut() -> bool) {
+    Wait::up_to(Duration::from_mins(2)).until_async(what, is_done).await;
 }
 
 async fn await_endpoints(client: &Client, expected: &[&str]) {
     wait_for(&format!("{expected:?}"), async || client.active_endpoints() == expected).await;
-}
-
-/// A TCP port-forward that counts its open connections. Dropping it closes them.
-struct Forward {
-    /// Each open connection holds a clone.
-    open: Arc<()>,
-    _task: JoinSet<()>,
-}
-
-impl Forward {
-    async fn start(from: &Port, to: String) -> Self {
-        let listener = TcpListener::bind(from.address()).await.unwrap();
-        let (open, mut task) = (Arc::new(()), JoinSet::new());
-        let counter = Arc::downgrade(&open);
-        task.spawn(async move {
-            let mut connections = JoinSet::new();
-            while let Ok((mut client, _)) = listener.accept().await {
-                let (open, mut server) = (counter.upgrade(), TcpStream::connect(&to).await.unwrap());
-                connections.spawn(async move {
-                    drop(tokio::io::copy_bidirectional(&mut client, &mut server).await);
-                    drop(open);
-                });
-            }
-        });
-        Self { open, _task: task }
-    }
-
-    fn connections(&self) -> usize {
-        Arc::strong_count(&self.open) - 1
-    }
 }
 
 #[derive(Default)]
@@ -90,9 +53,8 @@ struct MockState {
 struct Mock {
     url: String,
     state: Arc<Mutex<MockState>>,
-    forward: Forward,
+    forward: Proxy,
     _server: JoinSet<()>,
-    _port: Port,
 }
 
 impl Mock {
@@ -105,8 +67,8 @@ impl Mock {
             },
             ..MockState::default()
         }));
-        let (port, listener) = (Port::reserve(), TcpListener::bind("127.0.0.1:0").await.unwrap());
-        let forward = Forward::start(&port, listener.local_addr().unwrap().to_string()).await;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let forward = Proxy::start(&listener.local_addr().unwrap().to_string(), Duration::ZERO);
         let router = Server::builder().add_service(ClusterServer::new(Service(Arc::clone(&state))));
         let mut server = JoinSet::new();
         server.spawn(async move {
@@ -116,11 +78,10 @@ impl Mock {
                 .unwrap();
         });
         Self {
-            url: port.url(),
+            url: forward.url(),
             state,
             forward,
             _server: server,
-            _port: port,
         }
     }
 
@@ -298,14 +259,14 @@ async fn sync_runs_until_the_last_clone_is_dropped() {
 
 #[tokio::test]
 async fn dropping_the_client_closes_its_operation_streams() {
-    let (cluster, port) = (Cluster::start(Kind::Dipper, 1, &[]), Port::reserve());
-    let forward = Forward::start(&port, cluster.address(0).to_owned()).await;
+    let cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    let forward = Proxy::start(cluster.address(0), Duration::ZERO);
     let options = ConnectOptions {
         streams: true,
         writes: Writes::ToEndpoints,
         ..options()
     };
-    let client = Client::lazy([port.url()], options).unwrap();
+    let client = Client::lazy([forward.url()], options).unwrap();
     client.put("k", "v").await.unwrap();
     assert_eq!(forward.connections(), 1);
     drop(client);
@@ -314,7 +275,7 @@ async fn dropping_the_client_closes_its_operation_streams() {
 
 /// Starts one member. Each of `flags` replaces the default flag of the same name.
 fn start_with(flags: impl FnOnce(&str) -> Vec<String>) -> Cluster {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
     let member = cluster.member_mut(0);
     for flag in flags(&member.client_url) {
         let name = flag.split('=').next();
@@ -368,6 +329,6 @@ async fn sync_keeps_tls_and_renews_its_token() {
     // This invalidates the token. From here on, only the background task uses the client.
     root.user_change_password("ann", "secret").await.unwrap();
     // Until now, the plaintext URL was the only advertised one that worked.
-    let _forward = Forward::start(&advertised, listening.address()).await;
+    let _forward = Proxy::listen(advertised, &[&listening.address()]);
     await_endpoints(&client, &[&secure, &configured]).await;
 }

@@ -4,7 +4,7 @@
 
 use std::{fs, path::Path, process::Command};
 
-use testkit::{Cluster, Kind};
+use testkit::{Cluster, Kind, process::stdout};
 
 const PROGRAM: &str = r#"
 #[tokio::main(flavor = "current_thread")]
@@ -49,18 +49,6 @@ fn manifest(workspace: &str) -> String {
     )
 }
 
-#[track_caller]
-fn run(command: &mut Command) -> String {
-    let output = command.output().unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.success(),
-        "{command:?} exited with {}:\n{errors}",
-        output.status
-    );
-    String::from_utf8(output.stdout).unwrap()
-}
-
 #[test]
 #[ignore = "make test-compat: runs cargo package, and needs etcd"]
 fn packaged_crate_builds_and_runs() {
@@ -70,7 +58,7 @@ fn packaged_crate_builds_and_runs() {
     let cargo = |directory: &Path, arguments: &[&str]| {
         let mut command = Command::new(env!("CARGO"));
         command.current_dir(directory).args(arguments);
-        run(command.args(["--offline", "--target-dir"]).arg(target))
+        stdout(command.args(["--offline", "--target-dir"]).arg(target))
     };
     // Skip cargo's verification step, which recompiles everything. Building the program below is a stronger check.
     let packages = ["-p", "dipper-proto", "-p", "dipper-client"];
@@ -87,10 +75,12 @@ fn packaged_crate_builds_and_runs() {
         let file = format!("{package}-{}.crate", env!("CARGO_PKG_VERSION"));
         // Extract with current mtimes. Packaged files carry old mtimes, which would make cargo reuse a stale build.
         let mut unpack = Command::new("tar");
-        run(unpack
-            .arg("xzmf")
-            .arg(target.join("package").join(file))
-            .current_dir(&outside));
+        stdout(
+            unpack
+                .arg("xzmf")
+                .arg(target.join("package").join(file))
+                .current_dir(&outside),
+        );
     }
     let workspace = fs::read_to_string(checkout.join("Cargo.toml")).unwrap();
     fs::write(program.join("Cargo.toml"), manifest(&workspace)).unwrap();
@@ -100,6 +90,6 @@ fn packaged_crate_builds_and_runs() {
     fs::remove_dir_all(outside).unwrap();
 
     let cluster = Cluster::start(Kind::etcd(), 1, &[]);
-    let printed = run(Command::new(target.join("debug/program")).arg(cluster.address(0)));
+    let printed = stdout(Command::new(target.join("debug/program")).arg(cluster.address(0)));
     assert_eq!(printed, "b\"v\"\n");
 }

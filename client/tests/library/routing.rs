@@ -189,9 +189,9 @@ async fn leader_url_that_leads_to_another_cluster_gets_no_writes() {
     let misleading = Proxy::start(other.address(0), Duration::ZERO);
     let sites = Sites::start_with(3, STABLE, |cluster| {
         for i in 0..3 {
-            let arguments = &mut cluster.member_mut(i).arguments;
-            arguments.retain(|flag| !flag.starts_with("--advertise-client-urls="));
-            arguments.push(format!("--advertise-client-urls={}", misleading.url()));
+            cluster
+                .member_mut(i)
+                .set_flag("advertise-client-urls", &misleading.url());
         }
     });
     let [_, follower, _] = sites.leader_first();
@@ -240,15 +240,15 @@ async fn sole_endpoint_without_a_leader_is_dialed_again_and_gives_no_current_sna
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_with_the_same_ids_gets_no_writes() {
-    let prepare = || Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, STABLE);
+    let prepare = || Cluster::prepare_dipper(1, STABLE);
     let (mut cluster, mut twin) = (prepare(), prepare());
     let own_peer_url = twin.member(0).peer_url.clone();
     twin.advertise(&own_peer_url, &cluster.member(0).peer_url);
     twin.start_all();
     let misleading = Proxy::start(twin.address(0), Duration::ZERO);
-    let arguments = &mut cluster.member_mut(0).arguments;
-    arguments.retain(|flag| !flag.starts_with("--advertise-client-urls="));
-    arguments.push(format!("--advertise-client-urls={}", misleading.url()));
+    cluster
+        .member_mut(0)
+        .set_flag("advertise-client-urls", &misleading.url());
     cluster.start_all();
     let [founder, other] = [&cluster, &twin].map(|each| Client::lazy([each.client_url(0)], options()).unwrap());
     let ids = async |client: &Client| {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use testkit::{Cluster, Kind, proxy::Proxy};
+use testkit::{Cluster, proxy::Proxy};
 
 /// A cluster whose members advertise their links as their client URLs.
 pub struct Sites {
@@ -17,14 +17,12 @@ impl Sites {
 
     /// Like [`Sites::start`], but lets `prepare` change the members' command lines first.
     pub fn start_with(members: usize, flags: &[&str], prepare: impl FnOnce(&mut Cluster)) -> Self {
-        let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, members, flags);
+        let mut cluster = Cluster::prepare_dipper(members, flags);
         let links: Vec<_> = (0..members)
             .map(|i| Proxy::start(cluster.address(i), Duration::ZERO))
             .collect();
         for (i, link) in links.iter().enumerate() {
-            let arguments = &mut cluster.member_mut(i).arguments;
-            arguments.retain(|flag| !flag.starts_with("--advertise-client-urls="));
-            arguments.push(format!("--advertise-client-urls={}", link.url()));
+            cluster.member_mut(i).set_flag("advertise-client-urls", &link.url());
         }
         prepare(&mut cluster);
         cluster.start_all();

@@ -5,6 +5,7 @@ use std::{path::PathBuf, time::Duration};
 
 use host::{Cause, Url, initial_member_id};
 use raft_node::config::{ClusterState, Config, Effect, FLAGS, LogNote, LogOutput, Parsed, Retention};
+use testkit::text::assert_contains;
 
 fn parse(args: &[&str], env: &[(&str, &str)]) -> (Config, Vec<LogNote>) {
     let env = env
@@ -395,10 +396,8 @@ fn help_and_version_flags_return_the_text_to_print() {
         let Parsed::Help(text) = parse_arg(arg) else {
             panic!("{arg}")
         };
-        assert!(
-            text.contains("--initial-cluster-token <VALUE>") && text.contains("ETCD_DATA_DIR"),
-            "{text}"
-        );
+        assert_contains(&text, "--initial-cluster-token <VALUE>");
+        assert_contains(&text, "ETCD_DATA_DIR");
     }
     for arg in ["--version", "-version"] {
         let Parsed::Version(text) = parse_arg(arg) else {

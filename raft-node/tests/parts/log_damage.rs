@@ -17,6 +17,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
+use testkit::{files::entry_names, text::assert_contains};
 
 const TRUNCATED: u64 = 20;
 const MARKED: u64 = 300;
@@ -60,7 +61,7 @@ fn recycle(log: &mut RocksLog, directory: &Path, from: u64) {
         log.reader().lengthen_wal(128 << 10);
         log.reader().change_wal();
     }
-    panic!("{:?}: no WAL was recycled", files(directory));
+    panic!("{:?}: no WAL was recycled", entry_names(directory));
 }
 
 fn is_recycled(directory: &Path) -> bool {
@@ -99,18 +100,9 @@ fn copy(from: &Path) -> tempfile::TempDir {
 }
 
 fn copy_into(from: &Path, to: &Path) {
-    for file in files(from) {
+    for file in entry_names(from) {
         fs::copy(from.join(&file), to.join(&file)).unwrap();
     }
-}
-
-fn files(directory: &Path) -> Vec<PathBuf> {
-    let mut names: Vec<_> = fs::read_dir(directory)
-        .unwrap()
-        .map(|file| file.unwrap().file_name().into())
-        .collect();
-    names.sort();
-    names
 }
 
 /// Returns the message of a corruption error. Panics on an operating system error.
@@ -175,7 +167,7 @@ fn log_with_a_corrupt_file_either_fails_to_open_or_keeps_every_durable_entry() {
     ));
     let last = last_wal(whole.path());
     let mut outcomes: BTreeMap<String, [u64; 3]> = BTreeMap::new();
-    for file in files(whole.path()) {
+    for file in entry_names(whole.path()) {
         let content = fs::read(whole.path().join(&file)).unwrap();
         let is_wal = file.extension().is_some_and(|extension| extension == "log");
         let used = if whole.path().join(&file) == last {
@@ -310,10 +302,7 @@ fn log_fails_to_open_if_wal_is_truncated_below_the_durable_index() {
     let Outcome::Refused(text) = open_and_check(directory.path(), "cut before MARK") else {
         panic!("accepted")
     };
-    assert!(
-        text.contains("MARK says EntryId { index: 300, term: 3 } was synced"),
-        "{text}"
-    );
+    assert_contains(&text, "MARK says EntryId { index: 300, term: 3 } was synced");
 }
 
 #[test]
@@ -340,7 +329,7 @@ fn log_opens_empty_after_its_creation_was_interrupted() {
     fs::write(directory.path().join("MARK.new"), b"torn").unwrap();
     let log = RocksLog::open(directory.path()).unwrap();
     drop(log);
-    for file in files(directory.path()) {
+    for file in entry_names(directory.path()) {
         if file != Path::new(MARK_FILE) {
             fs::remove_file(directory.path().join(file)).unwrap();
         }
@@ -414,9 +403,9 @@ fn log_recovers_from_crash_between_log_write_and_durable_index_update() {
         panic!("a forgotten vote was accepted")
     };
     let text = damage(error);
-    assert!(
-        text.contains("MARK says term 9 and vote 1 were synced, but the log has 3 and 2"),
-        "{text}"
+    assert_contains(
+        &text,
+        "MARK says term 9 and vote 1 were synced, but the log has 3 and 2",
     );
 }
 
@@ -460,7 +449,7 @@ fn scrub_detects_file_corrupted_while_log_is_open() {
     // Opening starts a compaction, which would replace the damaged table.
     let only_table = |_| {
         std::thread::sleep(std::time::Duration::from_millis(10));
-        let mut tables = files(whole.path());
+        let mut tables = entry_names(whole.path());
         tables.retain(|file| file.extension().is_some_and(|extension| extension == "sst"));
         tables.pop().filter(|_| tables.is_empty())
     };

@@ -25,7 +25,7 @@ use raft_node::peer::{
     SnapshotSource, frame,
 };
 use tempfile::TempDir;
-use testkit::{files::require_open_files, ports::Port};
+use testkit::{files::require_open_files, ports::Port, wait::Wait};
 
 mod copies;
 
@@ -821,11 +821,8 @@ fn snapshot_transfer_completes_after_the_receiver_restarts() {
     }
     let (directory, source) = checkpoint();
     first.net.send_snapshot(2, source);
-    let until = Instant::now() + PATIENCE;
-    while between.limit.load(Ordering::SeqCst) != u64::MAX {
-        assert!(Instant::now() < until);
-        thread::sleep(Duration::from_millis(1));
-    }
+    let is_cut = || between.limit.load(Ordering::SeqCst) == u64::MAX;
+    Wait::up_to(PATIENCE).every_ms(1).until("the cut", is_cut);
     second.net.stop();
     let second = b.start(&[(1, a.url())]);
     assert!(first.wait_sent());

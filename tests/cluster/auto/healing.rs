@@ -138,13 +138,13 @@ fn member_that_cannot_leave_serves_again() {
     let mut cluster = Cluster::start(Kind::Dipper, 2, &[]);
     let stays = cluster.await_leader(WITHIN);
     let (leaves, url) = (1 - stays, cluster.client_url(stays).to_owned());
-    let status = |cluster: &Cluster| Rpc::connect(cluster.client_url(leaves)).status();
+    let status = |cluster: &Cluster| cluster.rpc(leaves).status();
     let id = status(&cluster).unwrap().header.unwrap().member_id;
     let _client = delay_drain(&cluster, leaves);
     let has_logged = |cluster: &Cluster, text| cluster.member(leaves).log_text().contains(text);
     let mut removals = Vec::new();
     // A new cluster refuses to remove a healthy member for its first 5 s.
-    wait_until("the dismissal", || {
+    WAIT.until("the dismissal", || {
         let client = runtime().block_on(async { Client::lazy([url.as_str()], ConnectOptions::default()).unwrap() });
         if removals.last().is_none_or(tokio::task::JoinHandle::is_finished) {
             removals.push(runtime().spawn(async move { drop(client.member_remove(id).await) }));
@@ -152,8 +152,8 @@ fn member_that_cannot_leave_serves_again() {
         has_logged(&cluster, "this member was dismissed")
     });
     cluster.kill(stays);
-    wait_until("the restart", || has_logged(&cluster, "removal is not confirmed"));
-    wait_until("open client ports", || status(&cluster).is_ok());
+    WAIT.until("the restart", || has_logged(&cluster, "removal is not confirmed"));
+    WAIT.until("open client ports", || status(&cluster).is_ok());
     cluster.restart(stays);
     assert!(cluster.member_mut(leaves).await_exit(WITHIN).success());
     write(&cluster, stays, "key");

@@ -82,12 +82,7 @@ fn diverged_member_exits_without_automatic_membership() {
 #[test]
 fn removal_in_an_abandoned_history_takes_no_voter_out_of_the_quorum() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
-    let id = Rpc::connect(cluster.client_url(0))
-        .status()
-        .unwrap()
-        .header
-        .unwrap()
-        .member_id;
+    let id = cluster.member_id(0);
     let directories = [0, 1].map(|i| cluster.member(i).data_dir.clone());
     write(&cluster, 0, "old");
     (0..2).for_each(|i| cluster.kill(i));
@@ -95,7 +90,7 @@ fn removal_in_an_abandoned_history_takes_no_voter_out_of_the_quorum() {
         files::copy_tree(directory, &directory.with_added_extension("copy"));
     }
     cluster.restart(1);
-    let rpc = Rpc::connect(cluster.client_url(2));
+    let rpc = cluster.rpc(2);
     crate::members::when_accepted(|| crate::members::remove(&rpc, id));
     write(&cluster, 2, "abandoned");
     assert!(cluster.stop(2, WITHIN).success());
@@ -109,15 +104,7 @@ fn removal_in_an_abandoned_history_takes_no_voter_out_of_the_quorum() {
     // Member 1 is paused, so that member 2 cannot learn from it that it has diverged.
     cluster.pause(1);
     cluster.restart(2);
-    let deadline = Instant::now() + WITHIN;
-    while !cluster.member(0).log_text().contains("in another history") {
-        assert!(
-            cluster.member_mut(0).exited().is_none() && Instant::now() < deadline,
-            "{}",
-            cluster.member(0).log_tail()
-        );
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    cluster.member_mut(0).await_log("in another history", WITHIN);
     cluster.resume(1);
     write(&cluster, 0, "later");
 }

@@ -6,11 +6,12 @@
 use bytes::Bytes;
 use proto::{
     etcdserverpb::{
-        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
-        WatchCreateRequest, compare::TargetUnion, request_op::Request as Op, response_op::Response as OpAnswer,
+        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+        compare::TargetUnion, response_op::Response as OpAnswer,
     },
     mvccpb::{Event, KeyValue},
 };
+use testkit::request::{self, IntoOp, WatchExt};
 
 use super::{
     generate::Random,
@@ -54,16 +55,8 @@ pub async fn phase(oracle: &mut Side, subject: &mut Side, random: &mut Random) -
 
 /// Returns requests that delete the tasks' keys and then put a key, so that the last revision is not a tombstone.
 pub fn clean_up() -> [Request; 2] {
-    let all = DeleteRangeRequest {
-        key: b"p".to_vec().into(),
-        range_end: b"q".to_vec().into(),
-        prev_kv: false,
-    };
-    let put = PutRequest {
-        key: b"a".to_vec().into(),
-        value: b"after".to_vec().into(),
-        ..PutRequest::default()
-    };
+    let all = request::delete_range("p", "q");
+    let put = request::put("a", "after");
     [Request::DeleteRange(all), Request::Put(put)]
 }
 
@@ -102,12 +95,7 @@ async fn watch_tasks(side: &Side) -> WatchStream {
     side.catch_up(member).await;
     let mut stream = WatchStream::open(&side.rpcs[member], member);
     for task in 0..TASKS {
-        let request = WatchCreateRequest {
-            key: key(task, ""),
-            range_end: key(task, "\u{7f}"),
-            prev_kv: true,
-            ..WatchCreateRequest::default()
-        };
+        let request = request::watch_range(key(task, ""), key(task, "\u{7f}")).prev_kv();
         stream.create(request).await;
     }
     stream
@@ -167,10 +155,7 @@ fn key(task: usize, suffix: &str) -> Bytes {
 
 fn script(random: &mut Random, task: usize) -> Vec<Request> {
     let mut script: Vec<Request> = (1..OPERATIONS_PER_TASK).map(|_| operation(random, task)).collect();
-    script.push(Request::Put(PutRequest {
-        key: key(task, END),
-        ..PutRequest::default()
-    }));
+    script.push(Request::Put(request::put(key(task, END), "")));
     script
 }
 
@@ -182,11 +167,7 @@ fn operation(random: &mut Random, task: usize) -> Request {
         prev_kv: true,
         ..PutRequest::default()
     };
-    let all = RangeRequest {
-        key: key(task, ""),
-        range_end: key(task, "\u{7f}"),
-        ..RangeRequest::default()
-    };
+    let all = request::range(key(task, ""), key(task, "\u{7f}"));
     match random.below(10) {
         0..5 => Request::Put(put(random)),
         5 | 6 => Request::Range(RangeRequest {
@@ -206,11 +187,11 @@ fn operation(random: &mut Random, task: usize) -> Request {
                 target_union: Some(union),
                 ..Compare::default()
             };
-            let op = |request| RequestOp { request: Some(request) };
+
             Request::Txn(TxnRequest {
                 compare: vec![compare],
-                success: vec![op(Op::RequestPut(put(random))), op(Op::RequestRange(all.clone()))],
-                failure: vec![op(Op::RequestRange(all))],
+                success: vec![put(random).into_op(), all.clone().into_op()],
+                failure: vec![all.into_op()],
             })
         }
     }

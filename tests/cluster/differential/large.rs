@@ -1,8 +1,8 @@
 //! Tests values near and above the size limits: fragmented watch responses, and the errors for exceeding the request
 //! size limit and the gRPC message size limit.
 
-use bytes::Bytes;
-use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, WatchCreateRequest};
+use proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, WatchCreateRequest};
+use testkit::request;
 
 use super::{request::Request, run::Pair, watching::WatchStream};
 
@@ -25,9 +25,8 @@ pub async fn compare(pair: &mut Pair) {
     let RangeRequest { key, range_end, .. } = all();
     let prev_kv = true;
     pair.step(&Request::DeleteRange(DeleteRangeRequest {
-        key,
-        range_end,
         prev_kv,
+        ..request::delete_range(key, range_end)
     }))
     .await;
     for fragment in [true, false] {
@@ -38,12 +37,10 @@ pub async fn compare(pair: &mut Pair) {
 /// Watches the revision that deleted the large values on both systems, and compares the results.
 async fn fragments(pair: &mut Pair, fragment: bool) {
     let request = WatchCreateRequest {
-        key: all().key,
-        range_end: all().range_end,
         start_revision: pair.revision(),
         prev_kv: true,
         fragment,
-        ..WatchCreateRequest::default()
+        ..request::watch_range(all().key, all().range_end)
     };
     let mut theirs = WatchStream::open(&pair.oracle.rpcs[0], 0);
     pair.subject.catch_up(0).await;
@@ -71,18 +68,10 @@ async fn fragments(pair: &mut Pair, fragment: bool) {
 }
 
 fn all() -> RangeRequest {
-    RangeRequest {
-        key: b"large/".to_vec().into(),
-        range_end: b"large0".to_vec().into(),
-        ..RangeRequest::default()
-    }
+    request::range("large/", "large0")
 }
 
 fn put(i: usize, bytes: usize) -> Request {
-    let value = Bytes::from(vec![b'0' + i as u8; bytes]);
-    Request::Put(PutRequest {
-        key: Bytes::from(format!("large/{i}")),
-        value,
-        ..PutRequest::default()
-    })
+    let value = vec![b'0' + i as u8; bytes];
+    Request::Put(request::put(format!("large/{i}"), value))
 }

@@ -9,9 +9,10 @@ use std::{
 
 use proto::{
     KeyRange,
-    etcdserverpb::{RangeRequest, WatchCreateRequest},
+    etcdserverpb::WatchCreateRequest,
     mvccpb::{Event, event::EventType},
 };
+use testkit::request::{self, CompactExt, RangeExt, WatchExt};
 
 use super::{
     compare::{canonical, print_allowed},
@@ -70,12 +71,7 @@ impl Pair {
     /// Pairs two systems, which must both be freshly started.
     pub async fn new(oracle: Side, subject: Side, differences_max: usize) -> Pair {
         let mut truth = WatchStream::open(&oracle.rpcs[0], 0);
-        let everything = WatchCreateRequest {
-            key: b"\0".to_vec().into(),
-            range_end: b"\0".to_vec().into(),
-            start_revision: 2,
-            ..WatchCreateRequest::default()
-        };
+        let everything = request::watch_all().start_revision(2);
         truth.create(everything).await;
         Pair {
             oracle,
@@ -392,13 +388,7 @@ impl Pair {
         let oldest = self.known.compact_revision.max(1);
         let older = oldest + random.below((self.known.revision - oldest + 1) as u64) as i64;
         for revision in [0, older, oldest] {
-            let all = RangeRequest {
-                key: b"\0".to_vec().into(),
-                range_end: b"\0".to_vec().into(),
-                revision,
-                ..RangeRequest::default()
-            };
-            self.ask(&Request::Range(all)).await;
+            self.ask(&Request::Range(request::get_all().revision(revision))).await;
         }
         self.ask(&Request::Leases).await;
         self.compare_hashes().await;
@@ -438,10 +428,7 @@ impl Pair {
         for request in concurrent::clean_up() {
             self.ask(&request).await;
         }
-        let everything = proto::etcdserverpb::CompactionRequest {
-            revision: self.known.revision,
-            physical: true,
-        };
+        let everything = request::compact(self.known.revision).physical();
         self.ask(&Request::Compact(everything)).await;
     }
 }

@@ -12,7 +12,7 @@ use super::{
     watching::WatchStream,
 };
 use testkit::{
-    Cluster,
+    Cluster, request,
     rpc::{Rpc, within},
 };
 
@@ -30,9 +30,7 @@ pub struct Side {
 
 impl Side {
     pub fn new(cluster: Cluster, version: (u32, u32)) -> Side {
-        let rpcs = (0..cluster.len())
-            .map(|i| Rpc::connect(cluster.client_url(i)))
-            .collect();
+        let rpcs = (0..cluster.len()).map(|i| cluster.rpc(i)).collect();
         let has_range_stream = version >= (3, 7);
         Side {
             _cluster: cluster,
@@ -92,10 +90,7 @@ impl Side {
     pub async fn catch_up(&self, member: usize) {
         if self.rpcs.len() > 1 {
             let mut kv = self.rpcs[member].kv.clone();
-            let request = RangeRequest {
-                key: b"\0".to_vec().into(),
-                ..RangeRequest::default()
-            };
+            let request = request::get("\0");
             // Ignore errors here: the step that follows would report them.
             let _ = within(kv.range(request)).await;
         }

@@ -7,10 +7,9 @@ use proto::{
     etcdserverpb::{
         AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest,
         AuthRoleGrantPermissionRequest, AuthRoleListRequest, AuthRoleRevokePermissionRequest, AuthStatusRequest,
-        AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
-        AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest, AuthenticateRequest,
-        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, auth_client::AuthClient,
-        kv_client::KvClient, request_op::Request as Op,
+        AuthUserAddRequest, AuthUserDeleteRequest, AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserListRequest,
+        AuthUserRevokeRoleRequest, AuthenticateRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
+        TxnRequest, auth_client::AuthClient, kv_client::KvClient, request_op::Request as Op,
     },
 };
 use tonic::{
@@ -19,7 +18,7 @@ use tonic::{
 };
 
 use super::generate::Random;
-use testkit::rpc::within;
+use testkit::{request, rpc::within};
 
 const USERS: [&str; 4] = ["root", "ann", "bob", ""];
 const ROLES: [&str; 4] = ["root", "a", "b", ""];
@@ -118,7 +117,7 @@ fn txn(random: &mut Random, depth: u64) -> TxnRequest {
                 }),
                 _ => Op::RequestTxn(txn(random, depth - 1)),
             };
-            RequestOp { request: Some(op) }
+            request::op(op)
         };
         (0..count).map(op).collect()
     };
@@ -226,11 +225,7 @@ impl Side {
             Step::GetUser(name) => response_text!(auth.user_get(by!(AuthUserGetRequest { name: text(name) }))),
             Step::Users => response_text!(auth.user_list(by!(AuthUserListRequest {}))),
             Step::Password(name, password) => {
-                let change = AuthUserChangePasswordRequest {
-                    name: text(name),
-                    password: text(password),
-                    ..AuthUserChangePasswordRequest::default()
-                };
+                let change = request::change_password(name, password);
                 response_text!(auth.user_change_password(by!(change)))
             }
             Step::GrantRole(user, role) => {

@@ -11,7 +11,6 @@
 //! | `ran-3.4` | etcd, which bootstrapped the directory |
 
 use std::{
-    collections::BTreeMap,
     fs::{self, File},
     net::TcpListener,
     os::unix::process::ExitStatusExt as _,
@@ -19,14 +18,14 @@ use std::{
     process::{Command, Output},
 };
 
-use dipper_client::{Client, Error, authpb::Permission, etcdserverpb::LeaseTimeToLiveRequest, prefix_end};
+use dipper_client::{Client, Error, etcdserverpb::LeaseTimeToLiveRequest, prefix_end};
 use host::{Cause, backup::save_offline, data_dir};
 use testkit::{
     Cluster, Kind,
     copies::State,
-    files::{self, Fault, Started},
-    programs,
-    rpc::{Rpc, block_on, runtime},
+    files::{self, Fault, Started, contents},
+    programs, request,
+    rpc::{block_on, runtime},
 };
 
 use super::{WITHIN, stdout};
@@ -50,11 +49,6 @@ fn lay_out(name: &str, data_dir: &Path, wal_dir: Option<&Path>) {
         fs::create_dir_all(directory).unwrap();
         fs::copy(fixture(&format!("{name}.{suffix}")), directory.join(file)).unwrap();
     }
-}
-
-fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let read = |path: PathBuf| (path.clone(), fs::read(directory.join(path)).unwrap());
-    files::files_below(directory).into_iter().map(read).collect()
 }
 
 /// Runs `dipper` through `command` with an occupied port, which ends a start that gets past the import.
@@ -112,14 +106,10 @@ fn assert_refused(data_dir: &Path, cause: Cause, text: &str) {
     assert!(contents(data_dir) == before);
 }
 
-fn prepare(members: usize, flags: &[&str]) -> Cluster {
-    Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, members, flags)
-}
-
 #[test]
 fn member_starts_on_what_etcdutl_has_restored_and_imports_it_once() {
     // As in etcd, a restored directory overrides the initial cluster flags.
-    let mut cluster = prepare(1, &["--initial-cluster-state=existing"]);
+    let mut cluster = Cluster::prepare_dipper(1, &["--initial-cluster-state=existing"]);
     let data_dir = cluster.member(0).data_dir.clone();
     lay_out(ALONE, &data_dir, None);
     let before = contents(&data_dir);
@@ -132,13 +122,13 @@ fn member_starts_on_what_etcdutl_has_restored_and_imports_it_once() {
     assert!(contents(&data_dir) == before);
 
     cluster.start_all();
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     let a = rpc.get(b"a").unwrap().kvs.remove(0);
     assert_eq!((&a.value[..], a.create_revision, a.mod_revision), (&b"3"[..], 2, 4));
     assert_eq!(rpc.put(b"a", b"new").unwrap().header.unwrap().revision, 5);
     cluster.kill(0);
     cluster.restart_ready(0);
-    let rpc = Rpc::connect(cluster.client_url(0));
+    let rpc = cluster.rpc(0);
     assert_eq!(rpc.get(b"a").unwrap().kvs[0].value, "new");
 }
 
@@ -160,7 +150,7 @@ fn restores_of_every_etcd_version_import_as_the_same_member() {
 #[test]
 fn directory_of_an_etcd_member_that_has_run_is_refused_with_the_migration_commands() {
     for name in ["ran-3.4", "restored-then-ran-3.7"] {
-        let mut cluster = prepare(1, &[]);
+        let mut cluster = Cluster::prepare_dipper(1, &[]);
         let data_dir = cluster.member(0).data_dir.clone();
         lay_out(name, &data_dir, None);
         assert_refused(&data_dir, Cause::Foreign, "an etcd member has run on it");
@@ -281,11 +271,7 @@ fn save_with_lease_and_users(kind: Kind, to: &Path) -> (i64, State) {
             client.role_add(name).await.unwrap();
             client.user_grant_role(name, name).await.unwrap();
         }
-        let permission = Permission {
-            perm_type: 2,
-            key: "app/".into(),
-            range_end: prefix_end(b"app/"),
-        };
+        let permission = request::read_write("app/", prefix_end(b"app/"));
         client.role_grant_permission("app", permission).await.unwrap();
         client.auth_enable().await.unwrap();
         lease
@@ -319,7 +305,7 @@ fn three_members_form_one_cluster_from_what_etcdutl_has_restored() {
         (of(&etcd_35), etcd_37.with_file_name("etcdutl"), 0),
         (Kind::etcd(), programs::etcdctl(), 0),
     ] {
-        let mut cluster = prepare(3, &[]);
+        let mut cluster = Cluster::prepare_dipper(3, &[]);
         let file = cluster.directory().join("backup.db");
         let (lease, saved) = save_with_lease_and_users(source, &file);
         let bump_flag = format!("--bump-revision={bump}");

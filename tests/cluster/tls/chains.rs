@@ -22,7 +22,7 @@ use rustls::{
 };
 
 use super::{await_answer, client, flag, https, knock_with, openssl::Openssl};
-use testkit::{Cluster, Kind, programs, rpc::block_on};
+use testkit::{Cluster, Kind, programs, rpc::block_on, wait::Wait};
 
 const HOST: &str = "subjectAltName=IP:127.0.0.1\n";
 const AUTHORITY: &str = "basicConstraints=CA:TRUE\n";
@@ -330,7 +330,7 @@ fn cluster_and_clients_work_with_openssl_certificates() {
         programs::etcd_37().with_file_name("etcdctl"),
     ];
     for files in [ONE_FOR_EVERYTHING, OF_VERSION_1] {
-        let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
+        let mut cluster = Cluster::prepare_dipper(3, &[]);
         for i in 0..3 {
             let member = cluster.member_mut(i);
             for argument in &mut member.arguments {
@@ -389,10 +389,7 @@ fn x509_v1_certificate_can_be_revoked() {
     let (mut cluster, url) = member(&Kind::Dipper, &openssl, "ca");
     let knock = |shown| knock_with(&url, Some(showing(&openssl, &[shown], shown)));
     let began = Instant::now();
-    while let Err(error) = knock("version-1") {
-        assert!(began.elapsed() < Duration::from_secs(30), "{error}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    Wait::up_to(Duration::from_secs(30)).until_ok(|| knock("version-1"));
     assert!(cluster.stop(0, Duration::from_secs(10)).success());
     let list = flag("client-crl-file", &openssl.file("revoked.pem"));
     cluster.member_mut(0).arguments.push(list);

@@ -4,7 +4,7 @@
 use std::{fs, path::Path, time::Duration};
 
 use super::{flag, openssl::Openssl};
-use testkit::{Cluster, Kind};
+use testkit::Cluster;
 
 /// Script that runs a member with a private `/etc/hosts` and `resolv.conf`, so that only the test's names resolve.
 const PRIVATE: &str =
@@ -22,7 +22,7 @@ fn start(openssl: &Openssl, dialling: &str) -> Cluster {
     openssl.sign_itself("ca", "");
     openssl.sign("member", "ca", "subjectAltName=DNS:*.x.test");
     openssl.sign("dialling", "ca", &format!("subjectAltName=DNS:{dialling}"));
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
+    let mut cluster = Cluster::prepare_dipper(3, &[]);
     for i in 0..3 {
         let member = cluster.member_mut(i);
         for argument in &mut member.arguments {

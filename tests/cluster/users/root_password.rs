@@ -6,7 +6,7 @@ use std::{
     process::Command,
     sync::atomic::{AtomicBool, Ordering},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use dipper_client::Client;
@@ -14,16 +14,18 @@ use testkit::{
     Cluster, Kind,
     http::{ask, connects},
     rpc::block_on,
+    wait::Wait,
 };
 
-use super::{CANARY, files_with, urls};
+use super::{CANARY, files_with};
 
 const FLAGS: &[&str] = &["--bcrypt-cost=4", "--election-timeout=5000"];
+const WAIT: Wait = Wait::up_to(Duration::from_mins(1)).every_ms(10);
 const RANGE: &str = r#"{"key":"YQ==","serializable":true}"#;
 const PUT: &str = r#"{"key":"YQ==","value":"YQ=="}"#;
 
 fn prepare(members: usize) -> Cluster {
-    Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, members, FLAGS)
+    Cluster::prepare_dipper(members, FLAGS)
 }
 
 /// Adds the flag to member `i`, with a file outside the cluster's directory.
@@ -52,18 +54,10 @@ fn assert_login_is_required(url: &str) {
     assert!(body.contains("user name is empty"), "{body}");
 }
 
-fn wait_until(what: &str, is_met: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_mins(1);
-    while !is_met() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        thread::sleep(Duration::from_millis(10));
-    }
-}
-
 fn restart(cluster: &mut Cluster, i: usize) {
     cluster.kill(i);
     cluster.restart(i);
-    wait_until("the member is ready", || {
+    WAIT.until("the member is ready", || {
         matches!(cluster.http(i, "/readyz"), Ok((200, _)))
     });
 }
@@ -72,11 +66,11 @@ fn restart(cluster: &mut Cluster, i: usize) {
 fn new_cluster_serves_no_anonymous_request() {
     let mut cluster = prepare(3);
     let _files: Vec<_> = (0..3).map(|i| add_flag(&mut cluster, i, CANARY)).collect();
-    let urls = urls(&cluster);
+    let urls = cluster.client_urls();
 
     // One member has no quorum, so it stays in the state before the first step.
     cluster.member_mut(0).spawn();
-    wait_until("the member listens", || connects(&urls[0]));
+    WAIT.until("the member listens", || connects(&urls[0]));
     for (path, body) in [("kv/put", PUT), ("kv/range", RANGE), ("maintenance/status", "{}")] {
         let (status, body) = post(&urls[0], path, body);
         assert!(status == 503 && body.contains("root"), "{path}: {status} {body}");
@@ -85,7 +79,7 @@ fn new_cluster_serves_no_anonymous_request() {
     let is_ready = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
-            wait_until("the cluster is ready", || {
+            WAIT.until("the cluster is ready", || {
                 let (status, body) = post(&urls[0], "kv/put", PUT);
                 assert_ne!(status, 200, "{body}");
                 is_ready.load(Ordering::Relaxed)
@@ -93,7 +87,7 @@ fn new_cluster_serves_no_anonymous_request() {
         });
         (1..3).for_each(|i| cluster.member_mut(i).spawn());
         for (i, url) in urls.iter().enumerate() {
-            wait_until("the member is ready", || {
+            WAIT.until("the member is ready", || {
                 matches!(cluster.http(i, "/readyz"), Ok((200, _)))
             });
             assert_login_is_required(url);
@@ -112,7 +106,7 @@ fn new_cluster_serves_no_anonymous_request() {
 fn interrupted_setup_is_finished_after_a_restart() {
     for steps_done in 0..=3 {
         let mut cluster = Cluster::start(Kind::Dipper, 1, FLAGS);
-        let urls = urls(&cluster);
+        let urls = cluster.client_urls();
         block_on(async {
             let client = Client::builder().endpoints(&urls).connect().await.unwrap();
             if steps_done >= 1 {
@@ -138,7 +132,7 @@ fn follower_enables_authentication_while_the_leader_lacks_the_flag() {
     let follower = (cluster.await_leader(Duration::from_mins(1)) + 1) % 3;
     let _file = add_flag(&mut cluster, follower, CANARY);
     restart(&mut cluster, follower);
-    for url in urls(&cluster) {
+    for url in cluster.client_urls() {
         assert!(can_log_in(&url, CANARY));
         assert_login_is_required(&url);
     }
@@ -149,7 +143,7 @@ fn changed_password_and_disabled_authentication_survive_restarts() {
     let mut cluster = prepare(1);
     let _file = add_flag(&mut cluster, 0, CANARY);
     cluster.start_all_and_probe("/readyz");
-    let urls = urls(&cluster);
+    let urls = cluster.client_urls();
     let root = |password: &str| Client::builder().endpoints(&urls).user("root", password).lazy();
 
     block_on(async { root(CANARY).unwrap().user_change_password("root", "changed").await }).unwrap();
@@ -166,7 +160,7 @@ fn disabling_authentication_immediately_is_not_undone() {
     let mut cluster = prepare(1);
     let _file = add_flag(&mut cluster, 0, CANARY);
     cluster.start_all_and_probe("/readyz");
-    let urls = urls(&cluster);
+    let urls = cluster.client_urls();
     block_on(async {
         let root = Client::builder().endpoints(&urls).user("root", CANARY).lazy().unwrap();
         root.auth_disable().await.unwrap();
@@ -178,7 +172,7 @@ fn disabling_authentication_immediately_is_not_undone() {
 #[test]
 fn cluster_with_other_users_is_left_alone() {
     let mut cluster = Cluster::start(Kind::Dipper, 1, FLAGS);
-    let urls = urls(&cluster);
+    let urls = cluster.client_urls();
     block_on(async {
         let client = Client::builder().endpoints(&urls).connect().await.unwrap();
         client.user_add("ann", "password").await.unwrap();

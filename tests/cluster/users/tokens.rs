@@ -10,9 +10,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use dipper_client::Client;
-use proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
 use serde_json::{Value, json};
-use tonic::transport::Endpoint;
 
 use testkit::{Cluster, Kind, programs, rpc::block_on};
 
@@ -78,13 +76,7 @@ fn pair(etcd: &Path, token: &str) -> [Cluster; 2] {
 }
 
 fn token_of(cluster: &Cluster) -> String {
-    let endpoint = Endpoint::from_shared(cluster.client_url(0).to_owned()).unwrap();
-    let (name, password) = ("root".to_owned(), "root".to_owned());
-    block_on(async {
-        let mut auth = AuthClient::new(endpoint.connect().await.unwrap());
-        let answer = auth.authenticate(AuthenticateRequest { name, password }).await;
-        answer.unwrap().into_inner().token
-    })
+    cluster.rpc(0).authenticate("root", "root").unwrap().token
 }
 
 fn takes(cluster: &Cluster, token: &str) -> bool {

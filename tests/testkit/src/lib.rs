@@ -19,6 +19,7 @@ pub mod rpc;
 pub mod s3;
 pub mod small_disk;
 pub mod state;
+pub mod text;
 pub mod values;
 pub mod wait;
 

@@ -12,6 +12,7 @@ use testkit::{
     Cluster, Kind,
     copies::{State, add_lease_and_user},
     files::files_below,
+    text::assert_contains,
 };
 
 use super::members::{Members, dipperctl, restored, wait_for};
@@ -92,10 +93,7 @@ async fn restores_to_any_time_or_revision() {
         };
         let restore = ["snapshot", "restore", "--from", &archive, "--data-dir", &to];
         let text = dipperctl(&[&restore[..], &as_of].concat());
-        assert!(
-            text.contains(&format!("at revision {} of 20", expected.revision)),
-            "{text}"
-        );
+        assert_contains(&text, &format!("at revision {} of 20", expected.revision));
         restored(&data_dir).await.assert_copies(expected);
     }
 }

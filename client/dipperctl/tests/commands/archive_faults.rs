@@ -11,10 +11,10 @@ use std::{
 
 use dipper_client::{
     Client,
-    etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
+    etcdserverpb::{AlarmType, alarm_request::AlarmAction},
 };
 use serde_json::Value;
-use testkit::{Cluster, Kind, programs, rpc::block_on, state::dump};
+use testkit::{Cluster, Kind, process::all_text, programs, request, rpc::block_on, state::dump, text::assert_contains};
 
 use super::{
     archive::await_revision,
@@ -34,7 +34,7 @@ impl Archived {
         let directory = tempfile::tempdir().unwrap();
         let archive = directory.path().join("archive").display().to_string();
         let flag = format!("--backup-to={archive}");
-        let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, members, &[&flag]);
+        let mut cluster = Cluster::prepare_dipper(members, &[&flag]);
         configure(&mut cluster);
         cluster.start_all();
         Self {
@@ -61,13 +61,7 @@ impl Archived {
     }
 
     fn metric(&self, member: usize, name: &str) -> i64 {
-        let (_, page) = self.cluster.http(member, "/metrics").unwrap();
-        let prefix = format!("dipper_archive_{name} ");
-        page.lines()
-            .find_map(|line| line.strip_prefix(&prefix))
-            .unwrap()
-            .parse()
-            .unwrap()
+        self.cluster.metric(member, &format!("dipper_archive_{name}")) as i64
     }
 
     fn doctor(&self) -> String {
@@ -87,7 +81,7 @@ impl Archived {
 
     /// Restores a new cluster of one member, and returns its whole state.
     fn restored_state(&self, flags: &[&str], history_from: i64) -> String {
-        let mut restored = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+        let mut restored = Cluster::prepare_dipper(1, &[]);
         let restore = ["snapshot", "restore", "--from", &self.archive];
         restored.restore_all(Path::new(DIPPERCTL), &[&restore[..], flags].concat());
         restored.start_all_and_probe("/readyz");
@@ -108,11 +102,7 @@ impl Archived {
 
     /// Raises or clears an alarm that no member clears automatically.
     fn set_alarm(&self, action: AlarmAction) {
-        let request = AlarmRequest {
-            action: action.into(),
-            member_id: 5,
-            alarm: AlarmType::Nospace.into(),
-        };
+        let request = request::alarm(action, 5, AlarmType::Nospace);
         block_on(async {
             let client = Client::builder()
                 .endpoints([self.cluster.client_url(0)])
@@ -167,10 +157,7 @@ fn old_and_new_cluster_can_both_be_restored_from_one_archive_after_a_data_wipe()
 
     assert!(archived.restore(refusal, &[]).contains("contains 2 clusters"));
     let restored = archived.restore(dipperctl, &["--cluster", &old]);
-    assert!(
-        restored.contains(&format!("restored 2 keys at revision {last} ")),
-        "{restored}"
-    );
+    assert_contains(&restored, &format!("restored 2 keys at revision {last} "));
     assert!(restored.contains("has a newer timeline"), "{restored}");
     assert_eq!(archived.restored_state(&["--cluster", &old], last), old_state);
     let spans = archived.spans();
@@ -178,10 +165,9 @@ fn old_and_new_cluster_can_both_be_restored_from_one_archive_after_a_data_wipe()
         .iter()
         .filter_map(|span| span["cluster"].as_str())
         .find(|id| *id != old);
-    assert!(
-        archived
-            .restore(dipperctl, &["--cluster", new.unwrap()])
-            .contains("restored 1 keys")
+    assert_contains(
+        &archived.restore(dipperctl, &["--cluster", new.unwrap()]),
+        "restored 1 keys",
     );
 }
 
@@ -205,22 +191,18 @@ fn truncated_archive_object_is_reported_by_verify_and_does_not_stop_archiving() 
     archived.cluster.restart_ready(0);
     let after = archived.put_archived("after");
 
-    assert!(
-        archived
-            .restore(dipperctl, &[])
-            .contains(&format!("restored 3 keys at revision {after} "))
+    assert_contains(
+        &archived.restore(dipperctl, &[]),
+        &format!("restored 3 keys at revision {after} "),
     );
-    assert!(
-        archived
-            .restore(dipperctl, &["--revision", &before.to_string()])
-            .contains("restored 1 keys")
+    assert_contains(
+        &archived.restore(dipperctl, &["--revision", &before.to_string()]),
+        "restored 1 keys",
     );
     assert_eq!(archived.spans().len(), 2);
     let report = refusal(&verify);
-    assert!(
-        report.contains("checksum mismatch") && report.contains("gaps: 1"),
-        "{report}"
-    );
+    assert_contains(&report, "checksum mismatch");
+    assert_contains(&report, "gaps: 1");
     assert!(dipperctl(&[&verify[..], &["--latest"]].concat()).contains(&format!("up to revision {after};")));
 }
 
@@ -251,10 +233,7 @@ fn corrupt_snapshot_is_skipped_by_restore_and_reported_by_verify() {
     fs::write(&snapshots[1], bytes).unwrap();
     let restored = archived.restore(dipperctl, &[]);
     assert!(restored.contains("Trying the snapshot before it"), "{restored}");
-    assert!(
-        restored.contains(&format!("restored 3 keys at revision {last} ")),
-        "{restored}"
-    );
+    assert_contains(&restored, &format!("restored 3 keys at revision {last} "));
     archived.cluster.resume(0);
     assert_eq!(archived.restored_state(&[], last), archived.state(last));
     archived.cluster.pause(0);
@@ -300,10 +279,8 @@ fn doctor_reports_a_member_without_the_backup_flag_and_a_missing_archive() {
         archived.metric(1, "restorable_revision") == revision
     });
     let report = archived.doctor();
-    assert!(
-        report.contains(&format!("(revision {revision})")) && report.contains("has no --backup-to"),
-        "{report}"
-    );
+    assert_contains(&report, &format!("(revision {revision})"));
+    assert_contains(&report, "has no --backup-to");
 
     lead(2);
     sleep(Duration::from_secs(3));
@@ -345,7 +322,7 @@ fn restore_to_a_relative_time_prints_commands_that_give_other_members_the_same_s
         .arg(DIPPERCTL)
         .output()
         .unwrap();
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let text = all_text(&output);
     assert!(
         command.contains("--name=b") && text.contains("restored 1 keys"),
         "{command}: {text}"
@@ -439,10 +416,8 @@ fn verify_fails_if_the_archive_is_too_old_or_has_lost_an_object() {
     archived.stop();
     let verify = ["snapshot", "verify", "--from", &archived.archive];
     let report = dipperctl(&[&verify[..], &["--max-age=1h"]].concat());
-    assert!(
-        report.contains("newest state: 20") && report.contains("encrypted: no"),
-        "{report}"
-    );
+    assert_contains(&report, "newest state: 20");
+    assert_contains(&report, "encrypted: no");
     assert!(refusal(&[&verify[..], &["--max-age=1ms"]].concat()).contains("older than --max-age"));
     // The last object has the third write.
     for file in archived.files("changes").iter().rev().skip(1) {
@@ -501,9 +476,8 @@ fn upgrade_and_roll_back(release: &Path) {
     let spans = archived.spans();
     assert!(spans.len() == 1 && spans[0]["snapshots"] == 1, "{spans:?}");
     assert!(archived.restore(dipperctl, &[]).contains("restored 4 keys"));
-    assert!(
-        archived
-            .restore(dipperctl, &["--revision", &old.to_string()])
-            .contains("restored 1 keys")
+    assert_contains(
+        &archived.restore(dipperctl, &["--revision", &old.to_string()]),
+        "restored 1 keys",
     );
 }

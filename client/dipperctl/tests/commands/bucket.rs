@@ -7,14 +7,13 @@ use std::{
     collections::BTreeMap,
     fs,
     io::{BufRead, BufReader},
-    net::TcpStream,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use dipper_client::{Client, Error};
@@ -22,6 +21,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use testkit::{
     copies::{State, add_lease_and_user},
     ports::Port,
+    process::all_text,
+    wait::Wait,
 };
 use tokio::time::{interval, sleep};
 
@@ -97,11 +98,8 @@ impl Bucket {
             .stderr(Stdio::null())
             .spawn();
         self.server = Some(server.unwrap());
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while TcpStream::connect(self.port.address()).is_err() {
-            assert!(Instant::now() < deadline, "the S3 server did not start listening");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let wait = Wait::up_to(Duration::from_secs(30)).every_ms(20);
+        wait.until("the S3 server listens", || testkit::http::connects(&self.port.url()));
     }
 
     fn kill(&mut self) {
@@ -189,7 +187,7 @@ fn restore(bucket: &Bucket, data_dir: &Path, as_of: &[&str]) -> i64 {
         .args(as_of)
         .output()
         .unwrap();
-    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let printed = all_text(&output);
     let revision = printed
         .split_once("at revision ")
         .and_then(|(_, rest)| rest.split_once(' '));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use dipper_client::{Client, TestServer};
 use testkit::{Cluster, Kind, ports::Port, programs};
 
-use self::harness::{Doctor, LOAD_CHECKS, STEADY, assert_writes_work, enable_auth, member_id};
+use self::harness::{Doctor, LOAD_CHECKS, STEADY, assert_writes_work, enable_auth};
 use super::members::{DIPPERCTL, Members, dipperctl, refusal, run, wait_for};
 
 #[test]
@@ -138,7 +138,7 @@ fn check_dead_member_behind_a_shared_client_url(kind: &Kind) {
 fn doctor_names_a_member_whose_release_is_too_old_for_the_cluster() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[STEADY]);
     wait_for("the cluster version", || {
-        let metrics = ::doctor::Metrics::parse(cluster.http(0, "/metrics").unwrap().1.as_bytes());
+        let metrics = ::doctor::Metrics::parse(cluster.metrics(0).as_bytes());
         metrics.get("dipper_cluster_version") >= Some(7.0)
     });
     let newcomer = cluster.add_newcomer(false);
@@ -190,7 +190,7 @@ fn check_server_that_relays_no_reports(kind: &Kind) {
 fn doctor_counts_elections_but_not_planned_leader_transfers() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[STEADY]);
     let (doctor, endpoints) = (Doctor::at(cluster.client_url(0)), cluster.endpoints());
-    let id = format!("{:x}", member_id(&cluster, 1));
+    let id = format!("{:x}", cluster.member_id(1));
     let mut restart_as_leader = |stop: fn(&mut Cluster)| {
         for _ in 0..4 {
             cluster.await_leader(Duration::from_mins(1));

@@ -17,6 +17,7 @@ use testkit::{
     Cluster, Kind,
     copies::{State, add_lease_and_user},
     files::{Fault, damage, files_below},
+    process::stdout,
     programs,
 };
 
@@ -187,7 +188,7 @@ async fn restored_cluster_without_recipients_adds_no_plaintext_to_an_encrypted_a
     await_revision(&archive, write(&cluster, 0, "old").await.revision);
     drop(cluster);
 
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[&to, "--log-level=info"]);
+    let mut cluster = Cluster::prepare_dipper(1, &[&to, "--log-level=info"]);
     let restore = ["snapshot", "restore", "--from", &archive, "--identity", &key.file];
     cluster.restore_all(Path::new(DIPPERCTL), &restore);
     cluster.start_all_and_probe("/readyz");
@@ -339,9 +340,7 @@ fn member_refuses_bad_recipients_without_printing_a_private_key() {
 }
 
 fn stdout_of(program: &Path, args: &[&str]) -> String {
-    let output = Command::new(program).args(args).output().unwrap();
-    assert!(output.status.success(), "{args:?}: {output:?}");
-    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    stdout(Command::new(program).args(args)).trim().to_owned()
 }
 
 #[tokio::test]

@@ -6,14 +6,14 @@ use std::{
     net::UdpSocket,
     process::{Command, Output, Stdio},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use simple_dns::{
     CLASS, Name, Packet, RCODE, ResourceRecord,
     rdata::{RData, SRV},
 };
-use testkit::{Cluster, Kind};
+use testkit::{Cluster, wait::Wait};
 
 const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
 /// Environment variable that is set when this test binary re-executes itself in a private network namespace.
@@ -25,7 +25,7 @@ struct Member(Cluster);
 impl Member {
     /// Starts a member that serves clients at `urls`, with `DIR` replaced by its temporary directory.
     fn start(urls: &str, more: &[&str]) -> Self {
-        let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, more);
+        let mut cluster = Cluster::prepare_dipper(1, more);
         let urls = urls.replace("DIR", cluster.directory().to_str().unwrap());
         let process = cluster.member_mut(0);
         process.arguments.retain(|flag| !flag.contains("-client-urls="));
@@ -36,11 +36,8 @@ impl Member {
         process.spawn();
         let member = Self(cluster);
         let first = urls.split(',').next().unwrap();
-        let until = Instant::now() + Duration::from_mins(1);
-        while !member.run(first, &["endpoint", "health"]).status.success() {
-            assert!(Instant::now() < until, "{first} did not become healthy");
-            thread::sleep(Duration::from_millis(50));
-        }
+        let is_healthy = || member.run(first, &["endpoint", "health"]).status.success();
+        Wait::up_to(Duration::from_mins(1)).until(&format!("{first} is healthy"), is_healthy);
         member
     }
 

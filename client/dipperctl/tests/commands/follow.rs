@@ -2,7 +2,7 @@
 
 use std::{
     io::{BufRead as _, BufReader},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
@@ -10,6 +10,7 @@ use dipper_client::{Client, Code, Error, etcdserverpb::request_op::Request};
 use testkit::{
     Kind,
     copies::{State, add_lease_and_user},
+    process::KillOnDrop,
     proxy::Proxy,
 };
 use tokio::time::sleep;
@@ -24,11 +25,12 @@ use super::{
 const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A `dipperctl follow` process that is killed on drop.
-pub struct Following(Child);
+pub struct Following(KillOnDrop);
 
 impl Following {
     pub fn start(args: &[&str]) -> Self {
-        Self(Command::new(DIPPERCTL).arg("follow").args(args).spawn().unwrap())
+        let child = Command::new(DIPPERCTL).arg("follow").args(args).spawn().unwrap();
+        Self(KillOnDrop(child))
     }
 
     /// Waits until the destination reaches the source's current revision, and returns that revision. Panics if the
@@ -45,13 +47,6 @@ impl Following {
             .await;
         }
         wanted
-    }
-}
-
-impl Drop for Following {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
     }
 }
 
@@ -309,7 +304,7 @@ async fn printed_lag_includes_changes_that_follow_has_not_received() {
     let link = Proxy::start(destination.url.trim_start_matches("http://"), Duration::ZERO);
     let mut command = Command::new(DIPPERCTL);
     command.args(["follow", "--endpoints", &source.url, &link.url()]);
-    let mut following = Following(command.stderr(Stdio::piped()).spawn().unwrap());
+    let mut following = Following(KillOnDrop(command.stderr(Stdio::piped()).spawn().unwrap()));
     let lines = BufReader::new(following.0.stderr.take().unwrap()).lines();
     let mut reports = lines.take(20).filter_map(|line| {
         let line = line.unwrap();

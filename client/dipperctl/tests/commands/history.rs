@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use serde_json::Value;
+use testkit::text::assert_contains;
 
 use super::members::{DIPPERCTL, dipperctl, one, start_member};
 
@@ -174,10 +175,7 @@ async fn history_reports_omitted_changes_and_empty_results() {
         "Showing the last 2 changes; there may be older ones",
     );
     let (stdout, stderr) = streams(DIPPERCTL, server.client_url(0), "history k");
-    assert!(
-        stdout.contains("  the previous value is not in the history\n+ 118\n"),
-        "{stdout}"
-    );
+    assert_contains(&stdout, "  the previous value is not in the history\n+ 118\n");
     assert!(stderr.contains("the cluster has compacted"), "{stderr}");
 }
 

@@ -9,7 +9,7 @@ use std::{
     process::Command,
 };
 
-use testkit::{Cluster, Kind, ca::Authority, files, ports::Port, programs};
+use testkit::{Cluster, ca::Authority, files, ports::Port, programs};
 
 use super::members::{DIPPERCTL, dipperctl, wait_for};
 
@@ -31,7 +31,7 @@ fn drop_in_member_passes_after_a_recovery_and_a_self_repair() {
 
     cluster.kill(1);
     wait_for("member 0 to lose its leader", || {
-        let page = cluster.http(0, "/metrics").unwrap().1;
+        let page = cluster.metrics(0);
         files::metric(&page, "etcd_server_has_leader") == Some(0.0)
     });
     let endpoint = format!("--endpoints={}", cluster.client_url(0));
@@ -83,7 +83,7 @@ fn drop_in_member_passes_after_an_import_and_a_restore() {
 
 /// Prepares members that run as `etcd` with kubeadm's TLS flags. The harness keeps its plaintext client URL.
 fn prepare(size: usize, flags: &[&str]) -> (Cluster, Vec<Port>) {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, size, flags);
+    let mut cluster = Cluster::prepare_dipper(size, flags);
     let etcd = cluster.directory().join("etcd");
     symlink(programs::dipper(), &etcd).unwrap();
     let ca = Authority::new(cluster.directory(), "ca");

@@ -2,6 +2,7 @@
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::Value;
+use testkit::text::assert_contains;
 
 use super::members::{dipperctl, one, refusal};
 
@@ -93,12 +94,9 @@ async fn history_names_changed_fields_and_hides_secrets() {
         !text.contains("example-") && !text.contains(&BASE64_STANDARD.encode("exampl")),
         "{text}"
     );
-    assert!(
-        text.contains("  data:\n-   password: (hidden)\n+   password: (hidden)\n"),
-        "{text}"
-    );
-    assert!(
-        text.contains("not decoded: the API server encrypted this Kubernetes object with aescbc"),
-        "{text}"
+    assert_contains(&text, "  data:\n-   password: (hidden)\n+   password: (hidden)\n");
+    assert_contains(
+        &text,
+        "not decoded: the API server encrypted this Kubernetes object with aescbc",
     );
 }

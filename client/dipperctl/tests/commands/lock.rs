@@ -2,17 +2,17 @@
 
 use std::{
     io::{BufRead, BufReader, Read},
-    process::{Child, ChildStdout, Command, Stdio},
+    process::{ChildStdout, Command, Stdio},
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::{Kind, ports::Port};
+use testkit::{Kind, ports::Port, process::KillOnDrop};
 
 use super::members::{DIPPERCTL, run, start};
 
 /// A child process that runs until it is interrupted.
 struct Running {
-    child: Child,
+    child: KillOnDrop,
     stdout: BufReader<ChildStdout>,
 }
 
@@ -28,6 +28,7 @@ impl Running {
             .spawn()
             .unwrap();
         let stdout = BufReader::new(child.stdout.take().unwrap());
+        let child = KillOnDrop(child);
         Self { child, stdout }
     }
 
@@ -47,14 +48,6 @@ impl Running {
         let mut stderr = String::new();
         self.child.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
         (self.child.wait().unwrap().code(), stderr)
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // The process has already exited unless the test failed.
-        drop(self.child.kill());
-        drop(self.child.wait());
     }
 }
 

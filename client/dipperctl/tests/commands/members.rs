@@ -4,8 +4,7 @@ use std::{
     io::Write as _,
     path::Path,
     process::{Command, Output, Stdio},
-    thread::sleep,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use dipper_client::Client;
@@ -13,32 +12,24 @@ use testkit::{
     Cluster, Kind,
     copies::State,
     http::{Answer, ask},
+    process::all_text,
+    wait::Wait,
 };
 
 pub const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
 
 /// Ends a command that hangs.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(4);
+const WAIT: Wait = Wait::up_to(Duration::from_mins(3)).every_ms(100);
 
 /// Polls `is_done` until it returns true. Panics after 3 minutes.
-pub fn wait_for(what: &str, mut is_done: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_done() {
-        sleep(next_pause(what, began));
-    }
+pub fn wait_for(what: &str, is_done: impl FnMut() -> bool) {
+    WAIT.until(what, is_done);
 }
 
 /// Like [`wait_for`], for an async condition. Other tasks keep running during the wait.
-pub async fn wait_for_async(what: &str, mut is_done: impl AsyncFnMut() -> bool) {
-    let began = Instant::now();
-    while !is_done().await {
-        tokio::time::sleep(next_pause(what, began)).await;
-    }
-}
-
-fn next_pause(what: &str, began: Instant) -> Duration {
-    assert!(began.elapsed() < Duration::from_mins(3), "timed out waiting for {what}");
-    Duration::from_millis(100)
+pub async fn wait_for_async(what: &str, is_done: impl AsyncFnMut() -> bool) {
+    WAIT.until_async(what, is_done).await;
 }
 
 /// Runs `dipperctl`, asserts that it succeeds, and returns its stdout followed by its stderr.
@@ -62,7 +53,7 @@ fn output_of(args: &[&str], succeeds: bool, limit: Duration) -> String {
         .args(args)
         .output()
         .unwrap();
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let text = all_text(&output);
     assert_eq!(output.status.success(), succeeds, "{args:?}: {text}");
     text
 }
@@ -132,7 +123,7 @@ impl Members {
         // Older etcd versions have no `/readyz` route.
         let is_etcd = matches!(kind, Kind::Etcd { .. });
         cluster.start_all_and_probe(if is_etcd { "/health" } else { "/readyz" });
-        let urls = (0..cluster.len()).map(|at| cluster.client_url(at).to_owned()).collect();
+        let urls = cluster.client_urls();
         Self { urls, cluster }
     }
 
@@ -169,7 +160,7 @@ pub async fn one() -> (Cluster, Client) {
 /// Starts a single Dipper member whose only flags are its URLs and `flags`, which must include `--data-dir`. The
 /// returned client waits for the member to start.
 pub fn start_member(flags: &[&str]) -> (Cluster, Client) {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
     let member = cluster.member_mut(0);
     member.arguments.retain(|flag| flag.contains("-urls="));
     member.arguments.extend(flags.iter().map(|&flag| flag.to_owned()));

@@ -2,25 +2,16 @@
 #![allow(clippy::disallowed_methods, reason = "the test waits for child processes")]
 
 use std::{
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use testkit::Kind;
+use testkit::{Kind, process::KillOnDrop, wait::Wait};
 
 use super::members::{DIPPERCTL, run, start};
 
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
-
-struct Mirror(Child);
-
-impl Drop for Mirror {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
-}
 
 fn ctl(endpoint: &str, args: &[&str]) -> Vec<u8> {
     let output = run(DIPPERCTL, endpoint, args, "");
@@ -33,15 +24,8 @@ fn ctl(endpoint: &str, args: &[&str]) -> Vec<u8> {
 }
 
 fn await_equal(source: &str, destination: &str) {
-    let began = Instant::now();
     let all = |endpoint| ctl(endpoint, &["get", "", "--prefix"]);
-    while all(source) != all(destination) {
-        assert!(
-            began.elapsed() < CONVERGENCE_TIMEOUT,
-            "the clusters did not converge within {CONVERGENCE_TIMEOUT:?}"
-        );
-        thread::sleep(Duration::from_millis(50));
-    }
+    Wait::up_to(CONVERGENCE_TIMEOUT).until("the clusters converge", || all(source) == all(destination));
 }
 
 #[test]
@@ -66,7 +50,7 @@ fn check_destination_outage(kind: &Kind) {
         .args(["--endpoints", &from, "--command-timeout", "1s", "make-mirror", &to])
         .stderr(Stdio::null())
         .spawn();
-    let mut mirror = Mirror(mirror.unwrap());
+    let mut mirror = KillOnDrop(mirror.unwrap());
     await_equal(&from, &to);
     destination.kill(0);
     let thousand = format!("{}1", "0".repeat(28));

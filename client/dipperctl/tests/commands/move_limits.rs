@@ -4,12 +4,12 @@ use std::{path::Path, time::Duration};
 
 use dipper_client::{
     Client, ServerError,
-    etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction, request_op::Request},
+    etcdserverpb::{AlarmType, alarm_request::AlarmAction, request_op::Request},
 };
 use testkit::{
     Cluster, Kind,
     copies::{State, add_lease_and_user},
-    programs,
+    request,
 };
 
 use super::{
@@ -53,11 +53,7 @@ impl Single {
     }
 
     pub async fn raise(&self, alarm: AlarmType, member_id: u64) {
-        let request = AlarmRequest {
-            action: AlarmAction::Activate.into(),
-            member_id,
-            alarm: alarm.into(),
-        };
+        let request = request::alarm(AlarmAction::Activate, member_id, alarm);
         self.client.alarm_with(request).await.unwrap();
     }
 
@@ -78,12 +74,6 @@ impl Single {
 
     pub fn refused_move_to(&self, destination: &Self) -> String {
         refusal(&["--endpoints", &self.url, "move", &destination.url])
-    }
-}
-
-fn etcd_37() -> Kind {
-    Kind::Etcd {
-        binary: programs::etcd_37(),
     }
 }
 
@@ -142,8 +132,8 @@ async fn move_to_dipper_copies_revisions_that_exceed_request_limits() {
 #[tokio::test]
 #[ignore = "make test-compat: needs etcd 3.7"]
 async fn move_from_or_to_etcd_copies_revisions_that_exceed_request_limits() {
-    assert_moves_irregular_revisions(etcd_37(), &Kind::Dipper).await;
-    assert_moves_irregular_revisions(Kind::Dipper, &etcd_37()).await;
+    assert_moves_irregular_revisions(Kind::etcd_37(), &Kind::Dipper).await;
+    assert_moves_irregular_revisions(Kind::Dipper, &Kind::etcd_37()).await;
 }
 
 #[tokio::test]
@@ -151,7 +141,7 @@ async fn move_from_or_to_etcd_copies_revisions_that_exceed_request_limits() {
 async fn move_fails_and_names_the_flag_to_raise_if_the_destination_request_limit_is_too_low() {
     let source = Single::start(Kind::Dipper);
     source.client.put("a", "1").await.unwrap();
-    let destination = source.destination(&etcd_37(), &["--max-request-bytes=10000"]);
+    let destination = source.destination(&Kind::etcd_37(), &["--max-request-bytes=10000"]);
     source.client.put("a", vec![1; 20_000]).await.unwrap();
     let output = source.refused_move_to(&destination);
     assert!(output.contains("rejected revision 3"), "{output}");
@@ -178,7 +168,7 @@ async fn dipper_destination_accepts_writes_after_move_from_a_source_with_a_nospa
 #[tokio::test]
 #[ignore = "make test-compat: needs etcd 3.7"]
 async fn etcd_destination_accepts_writes_after_move_from_a_source_with_a_nospace_alarm() {
-    assert_nospace_stays_behind(&etcd_37()).await;
+    assert_nospace_stays_behind(&Kind::etcd_37()).await;
 }
 
 #[tokio::test]
@@ -236,7 +226,7 @@ async fn source_compactions_are_replicated_to_a_dipper_destination() {
 #[tokio::test]
 #[ignore = "make test-compat: needs etcd 3.7"]
 async fn source_compactions_are_replicated_to_an_etcd_destination() {
-    assert_compactions_are_followed(&etcd_37()).await;
+    assert_compactions_are_followed(&Kind::etcd_37()).await;
 }
 
 #[tokio::test]
@@ -244,7 +234,7 @@ async fn source_compactions_are_replicated_to_an_etcd_destination() {
 async fn move_succeeds_even_if_source_history_exceeds_the_etcd_destination_quota() {
     let source = Single::start(Kind::Dipper);
     source.client.put("a", "1").await.unwrap();
-    let destination = source.destination(&etcd_37(), &["--quota-backend-bytes=150000000"]);
+    let destination = source.destination(&Kind::etcd_37(), &["--quota-backend-bytes=150000000"]);
     for _ in 0..1000 {
         source.client.put("a", vec![1; 200_000]).await.unwrap();
     }

@@ -4,7 +4,7 @@ use std::{
     io::{Read, Write},
     net::{Shutdown, TcpListener, TcpStream},
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -14,7 +14,12 @@ use std::{
 
 use dipper_client::etcdserverpb::AlarmType;
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::{Kind, copies::add_lease_and_user};
+use testkit::{
+    Kind,
+    copies::add_lease_and_user,
+    process::{KillOnDrop, all_text},
+    text::assert_contains,
+};
 
 use super::{
     members::{DIPPERCTL, refusal, wait_for_async},
@@ -100,14 +105,14 @@ enum Link {
 }
 
 /// A `dipperctl move` process that is killed on drop.
-struct Moving(Child);
+struct Moving(KillOnDrop);
 
 impl Moving {
     fn start(source: &str, destination: &str) -> Self {
         let mut command = Command::new(DIPPERCTL);
         command.args(["--endpoints", source, "move", destination]);
         command.args(["--max-pause=2m", "--command-timeout=1m"]);
-        Self(command.stderr(Stdio::piped()).spawn().unwrap())
+        Self(KillOnDrop(command.stderr(Stdio::piped()).spawn().unwrap()))
     }
 
     fn signal(&self, signal: Signal) {
@@ -121,12 +126,6 @@ impl Moving {
         self.0.stderr.take().unwrap().read_to_string(&mut text).unwrap();
         assert!(!self.0.wait().unwrap().success(), "{text}");
         text
-    }
-}
-
-impl Drop for Moving {
-    fn drop(&mut self) {
-        drop((self.0.kill(), self.0.wait()));
     }
 }
 
@@ -167,7 +166,7 @@ impl Pair {
             .env("DESTINATION", &self.destination.url)
             .output()
             .unwrap();
-        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        let text = all_text(&output);
         assert_eq!(output.status.success(), succeeds, "{commands}: {text}");
         text
     }
@@ -180,11 +179,6 @@ fn sections() -> impl Iterator<Item = (&'static str, String)> {
         let commands: Vec<_> = section.lines().filter_map(|line| line.strip_prefix("$ ")).collect();
         (!commands.is_empty()).then(|| (heading, commands.join("\n")))
     })
-}
-
-#[track_caller]
-fn assert_says(output: &str, words: &str) {
-    assert!(output.contains(words), "no {words:?} in: {output}");
 }
 
 #[test]
@@ -209,15 +203,15 @@ async fn move_fails_but_can_be_resumed_if_the_destination_is_unreachable_during_
     let pair = Pair::start().await;
     let relay = Trigger::at(OPEN_DESTINATION).relay(&pair.destination, Link::Breaks);
     let output = Moving::start(&pair.source.url, &relay).failure().await;
-    assert_says(&output, "The source is closed");
-    assert_says(&output, &format!("move --resume {relay}`"));
+    assert_contains(&output, "The source is closed");
+    assert_contains(&output, &format!("move --resume {relay}`"));
     assert!(pair.open().await.is_empty());
 
-    assert_says(&pair.run("Finish the move", true), "moved at revision 3");
+    assert_contains(&pair.run("Finish the move", true), "moved at revision 3");
     assert_eq!(pair.open().await, ["destination"]);
-    assert_says(&pair.run("Verify", true), "memberID:0 alarm:CORRUPT");
-    assert_says(&pair.run("Finish the move", true), "already open");
-    assert_says(&pair.run("If the move stops", false), "the move finished at revision 3");
+    assert_contains(&pair.run("Verify", true), "memberID:0 alarm:CORRUPT");
+    assert_contains(&pair.run("Finish the move", true), "already open");
+    assert_contains(&pair.run("If the move stops", false), "the move finished at revision 3");
     assert_eq!(pair.open().await, ["destination"]);
     pair.source.assert_moved_to(&pair.destination);
 }
@@ -229,8 +223,8 @@ async fn source_stays_read_only_if_move_gets_sigint_or_sigkill_while_promoting_t
         let mut moving = Moving::start(&pair.source.url, &trigger.relay(&pair.destination, Link::Breaks));
         wait_for_async("the triggering request", async || trigger.is_reached()).await;
         moving.signal(signal);
-        assert_says(&moving.failure().await, words);
-        assert_says(&pair.run("If the move stops", false), "move --resume");
+        assert_contains(&moving.failure().await, words);
+        assert_contains(&pair.run("If the move stops", false), "move --resume");
         assert!(pair.open().await.is_empty());
     }
 }
@@ -243,7 +237,7 @@ async fn source_becomes_writable_again_if_move_gets_sighup_then_sigterm_while_wr
     wait_for_async("the source to close", async || pair.open().await.is_empty()).await;
     moving.signal(Signal::HUP);
     moving.signal(Signal::TERM);
-    assert_says(&moving.failure().await, "the source accepts writes");
+    assert_contains(&moving.failure().await, "the source accepts writes");
     assert_eq!(pair.open().await, ["source"]);
 }
 
@@ -255,14 +249,14 @@ async fn source_stays_read_only_if_another_command_promoted_the_destination() {
     pair.run("When the source is lost", true);
     pair.destination.client.put("b", "1").await.unwrap();
     trigger.released.set(()).unwrap();
-    assert_says(&moving.failure().await, "the source stays closed");
+    assert_contains(&moving.failure().await, "the source stays closed");
     assert_eq!(pair.open().await, ["destination"]);
 }
 
 #[tokio::test]
 async fn resumed_move_copies_leases_that_the_destination_lacks() {
     let pair = Pair::start().await;
-    assert_says(&pair.run("Finish the move", false), "no move to resume");
+    assert_contains(&pair.run("Finish the move", false), "no move to resume");
     let destination = pair.source.destination(&Kind::Dipper, &[]);
     let pair = Pair { destination, ..pair };
     let lease = pair.source.client.lease_grant(600).await.unwrap().id;
@@ -278,7 +272,7 @@ async fn move_refuses_to_resume_with_an_open_destination_that_has_other_data() {
     pair.run("When the source is lost", true);
     pair.destination.client.put("b", "1").await.unwrap();
     pair.source.raise(AlarmType::Corrupt, 0).await;
-    assert_says(&pair.run("Finish the move", false), "the clusters differ");
+    assert_contains(&pair.run("Finish the move", false), "the clusters differ");
 }
 
 #[tokio::test]
@@ -292,7 +286,7 @@ async fn move_finishes_if_its_output_is_closed() {
         .arg("--max-pause=2m")
         .stdout(writer.try_clone().unwrap())
         .stderr(writer);
-    let mut moving = Moving(command.spawn().unwrap());
+    let mut moving = Moving(KillOnDrop(command.spawn().unwrap()));
     wait_for_async("move to exit", async || moving.0.try_wait().unwrap().is_some()).await;
     assert!(moving.0.wait().unwrap().success());
     assert_eq!(pair.open().await, ["destination"]);
@@ -305,8 +299,8 @@ async fn move_refuses_to_resume_if_the_destination_lacks_revisions() {
     pair.source.raise(AlarmType::Corrupt, 0).await;
     for heading in ["If the move stops", "Finish the move"] {
         let output = pair.run(heading, false);
-        assert_says(&output, "neither accepts writes");
-        assert_says(
+        assert_contains(&output, "neither accepts writes");
+        assert_contains(
             &output,
             &format!("`dipperctl --endpoints {} alarm disarm`", pair.source.url),
         );
@@ -314,7 +308,7 @@ async fn move_refuses_to_resume_if_the_destination_lacks_revisions() {
     assert!(pair.open().await.is_empty());
     pair.run("Reopen the source", true);
     assert_eq!(pair.open().await, ["source"]);
-    assert_says(&pair.run("Switch", true), "moved at revision 3");
+    assert_contains(&pair.run("Switch", true), "moved at revision 3");
     assert_eq!(pair.open().await, ["destination"]);
     pair.source.assert_moved_to(&pair.destination);
 }
@@ -325,7 +319,7 @@ async fn destination_is_not_promoted_if_the_source_disconnects_while_being_made_
     let pair = Pair::start().await;
     let source = Trigger::at(CLOSE_SOURCE).relay(&pair.source, Link::Breaks);
     let output = refusal(&["--endpoints", &source, "move", &pair.destination.url]);
-    assert_says(&output, "the destination was not opened");
-    assert_says(&output, &format!("`dipperctl --endpoints {source} alarm disarm`"));
+    assert_contains(&output, "the destination was not opened");
+    assert_contains(&output, &format!("`dipperctl --endpoints {source} alarm disarm`"));
     assert_eq!(pair.open().await, ["source"]);
 }

@@ -16,6 +16,7 @@ use testkit::{
     Kind,
     copies::{State, add_lease_and_user},
     programs,
+    text::assert_contains,
 };
 use tokio::{
     sync::SetOnce,
@@ -271,9 +272,6 @@ async fn stray_write_to_etcd_destination_aborts_move() {
     client.put("last", "ours").await.unwrap();
     destination.client().put("last", "else").await.unwrap();
     let output = refusal(&["--endpoints", &from, "move", &destination.endpoints()]);
-    assert!(
-        output.contains("the clusters differ: the source has \"last\""),
-        "{output}"
-    );
+    assert_contains(&output, "the clusters differ: the source has \"last\"");
     client.put("last", "still").await.unwrap();
 }

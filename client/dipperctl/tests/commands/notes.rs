@@ -6,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use testkit::{Kind, ports::Port};
+use testkit::{Kind, ports::Port, process::KillOnDrop};
 
 use super::members::{DIPPERCTL, one, run, start, wait_for};
 
@@ -19,27 +19,14 @@ fn ctl(endpoint: &str, line: &str, input: &str) -> (i32, String) {
 
 /// Runs a command that never ends until its `output`, which is both streams, contains each of `wanted`.
 fn await_output(endpoint: &str, line: &str, wanted: &[&str], meanwhile: impl FnOnce(&dyn Fn() -> String)) {
-    struct Running(std::process::Child);
-    impl Drop for Running {
-        fn drop(&mut self) {
-            drop(self.0.kill());
-            drop(self.0.wait());
-        }
-    }
     let log = tempfile::NamedTempFile::new().unwrap();
     let file = || File::options().append(true).open(&log).unwrap();
     let mut command = Command::new(DIPPERCTL);
     command
         .args(["--endpoints", endpoint, "--command-timeout=1m"])
         .args(line.split(' '));
-    let _running = Running(
-        command
-            .stdin(Stdio::null())
-            .stdout(file())
-            .stderr(file())
-            .spawn()
-            .unwrap(),
-    );
+    command.stdin(Stdio::null()).stdout(file()).stderr(file());
+    let _running = KillOnDrop(command.spawn().unwrap());
     let output = || fs::read_to_string(&log).unwrap();
     meanwhile(&output);
     for text in wanted {

@@ -1,9 +1,8 @@
 //! Tests dipperctl's commands that work on files, comparing with etcdutl where possible.
 
 use std::{
-    collections::BTreeMap,
     fs,
-    path::{Path, PathBuf},
+    path::Path,
     process::{Command, Output},
 };
 
@@ -11,7 +10,7 @@ use dipper_client::Client;
 use testkit::{
     Kind,
     copies::{State, add_lease_and_user},
-    files::metric,
+    files::{contents, metric},
     programs,
     values::describe,
 };
@@ -96,20 +95,6 @@ fn offline_defrag_and_migrate_only_check_their_arguments() {
     assert!(stderr.contains("Dipper's own versions need no migration"), "{stderr}");
 }
 
-/// Returns the content of every file below `directory`.
-fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut files = BTreeMap::new();
-    for entry in fs::read_dir(directory).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            files.extend(contents(&path));
-        } else {
-            files.insert(path.clone(), fs::read(path).unwrap());
-        }
-    }
-    files
-}
-
 #[tokio::test]
 async fn an_offline_snapshot_has_every_acknowledged_write() {
     check_offline_snapshot(&Kind::Dipper, DIPPERCTL).await;
@@ -147,7 +132,7 @@ async fn check_offline_snapshot(kind: &Kind, tool: &str) {
             let before = client.status().await.unwrap().raft_index;
             client.compact(30).await.unwrap();
             wait_for("the flush", || {
-                let (_, page) = member.http(0, "/metrics").unwrap();
+                let page = member.metrics(0);
                 metric(&page, "dipper_flushed_index").unwrap() > before as f64
             });
         }

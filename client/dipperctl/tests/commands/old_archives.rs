@@ -18,11 +18,12 @@ use std::{
 use dipper_client::{
     Client, Compare, Error,
     authpb::{Permission, permission::Type},
-    etcdserverpb::{AlarmRequest, AlarmType, LeaseGrantRequest, alarm_request::AlarmAction},
+    etcdserverpb::{AlarmType, LeaseGrantRequest, alarm_request::AlarmAction},
 };
 use testkit::{
     Cluster, Kind,
     files::{copy_tree, files_below},
+    request,
     rpc::{block_on, runtime},
     state,
 };
@@ -310,10 +311,8 @@ async fn permit(client: &Client, role: &str, kind: Type, key: &'static str, end:
 
 /// Raises or clears a NOSPACE alarm, which blocks writes.
 async fn set_alarm(client: &Client, action: AlarmAction) -> Result<(), Error> {
-    let request = AlarmRequest {
-        action: action.into(),
-        member_id: 5,
-        alarm: AlarmType::Nospace.into(),
-    };
-    client.alarm_with(request).await.map(drop)
+    client
+        .alarm_with(request::alarm(action, 5, AlarmType::Nospace))
+        .await
+        .map(drop)
 }

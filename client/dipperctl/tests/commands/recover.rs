@@ -8,11 +8,11 @@ use std::path::Path;
 
 use dipper_client::{
     Error,
-    etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
+    etcdserverpb::{AlarmType, alarm_request::AlarmAction},
 };
 use proto::recovery::{ContinueAlone, RecordChoice, recover_request::Step};
 use serde_json::Value;
-use testkit::{programs, rpc::block_on};
+use testkit::{programs, request, rpc::block_on};
 
 use self::harness::{RAISE, Site, WITHIN, state_at};
 use super::{
@@ -87,11 +87,7 @@ fn newest_member_is_chosen_through_a_lagging_one_which_then_exits() {
     site.fill(1, "second");
     let (revision, state) = site.state(1);
     // Only the lost member itself would clear its alarm.
-    let alarm = AlarmRequest {
-        action: AlarmAction::Activate.into(),
-        member_id: lost_id,
-        alarm: AlarmType::Nospace.into(),
-    };
+    let alarm = request::alarm(AlarmAction::Activate, lost_id, AlarmType::Nospace);
     block_on(site.client(1).alarm_with(alarm)).unwrap();
     site.lose(&[0, 2], &[1]);
     site.cluster.restart(3);

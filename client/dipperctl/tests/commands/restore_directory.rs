@@ -10,7 +10,11 @@ use std::{
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tempfile::TempDir;
-use testkit::{Cluster, Kind, copies::State, files::files_below, rpc::Rpc};
+use testkit::{
+    Cluster, Kind,
+    copies::State,
+    files::{entry_names, files_below},
+};
 
 use super::{
     archive::await_revision,
@@ -33,7 +37,7 @@ impl Backup {
         let keys = format!("--backup-recipients={}", printed.lines().next().unwrap());
         let cluster = Cluster::start(Kind::Dipper, 1, &[&format!("--backup-to={}", path("archive")), &keys]);
         await_revision(&path("archive"), 1);
-        Rpc::connect(cluster.client_url(0)).put(b"a", b"confidential").unwrap();
+        cluster.rpc(0).put(b"a", b"confidential").unwrap();
         await_revision(&path("archive"), 2);
         let state = State::of(cluster.client_url(0));
         Self { directory, state }
@@ -85,25 +89,18 @@ impl Backup {
     }
 }
 
-fn entries(directory: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).unwrap();
-    let mut names: Vec<PathBuf> = entries.map(|entry| entry.unwrap().file_name().into()).collect();
-    names.sort();
-    names
-}
-
 #[test]
 fn interrupted_restore_leaves_nothing_behind() {
     let backup = Backup::new();
     let with_default_signals = ["env", "--default-signal", DIPPERCTL];
     for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
         let (code, parent) = backup.interrupt(&with_default_signals, signal);
-        assert_eq!((code, entries(parent.path())), (5, vec![]), "{signal:?}");
+        assert_eq!((code, entry_names(parent.path())), (5, vec![]), "{signal:?}");
     }
     let (_, parent) = backup.interrupt(&with_default_signals, Signal::KILL);
     let new = parent.path().join("new/parent");
-    assert_eq!(entries(&new), ["data", "wal"].map(PathBuf::from));
-    for entry in entries(&new.join("data")) {
+    assert_eq!(entry_names(&new), ["data", "wal"].map(PathBuf::from));
+    for entry in entry_names(&new.join("data")) {
         let name = entry.file_stem().unwrap().to_str().unwrap();
         assert!(["FORMAT", "LOCK", "PEERS", "kv"].contains(&name), "{name}");
     }

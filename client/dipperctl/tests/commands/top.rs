@@ -1,12 +1,13 @@
 //! `dipperctl top` ranks a flooding client first, and reports a client that does not read its watch.
 
 use std::{
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use testkit::process::KillOnDrop;
 
 use super::members::{DIPPERCTL, one};
 
@@ -30,15 +31,6 @@ fn top(endpoint: &str, more: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"))
 }
 
-struct Paused(Child);
-
-impl Drop for Paused {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn top_reports_flooding_client_and_lagging_watch() {
     let (server, client) = one().await;
@@ -47,7 +39,7 @@ async fn top_reports_flooding_client_and_lagging_watch() {
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    let watch = Paused(watch);
+    let watch = KillOnDrop(watch);
     while top(server.client_url(0), &[])["watches"] == 0 {}
     kill_process(Pid::from_child(&watch.0), Signal::STOP).unwrap();
     // Write more than the socket buffers and HTTP/2 flow-control windows can hold.

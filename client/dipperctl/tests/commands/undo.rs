@@ -14,7 +14,7 @@ use std::{
 use dipper_client::Client;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use testkit::{Cluster, Kind, http::ask, proxy::Proxy};
+use testkit::{Cluster, Kind, http::ask, proxy::Proxy, text::assert_contains};
 
 use super::{archive::await_revision, members::DIPPERCTL};
 
@@ -150,11 +150,6 @@ fn now() -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     sleep(Duration::from_millis(20));
     format!("@{}.{:03}", now.as_secs(), now.subsec_millis())
-}
-
-#[track_caller]
-fn assert_contains(text: &str, part: &str) {
-    assert!(text.contains(part), "{part:?} is not in: {text}");
 }
 
 fn json_lines(text: &str) -> Vec<Value> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use dipper_client::cluster::ZoneListResponse;
 use prost::Message as _;
 use serde_json::{Value, json};
-use testkit::{Cluster, Kind};
+use testkit::{Cluster, Kind, text::assert_contains};
 
 use super::members::{DIPPERCTL, dipperctl, refusal, run, wait_for};
 
@@ -56,10 +56,8 @@ fn zones_and_preferences_are_printed_in_every_format() {
     );
     assert!(zone(at, "list -w table").contains("| ZONE | STATUS | PREFERENCE | VOTERS | LEADER | MEMBERS |"));
     let fields = zone(at, "list -w fields");
-    assert!(
-        fields.contains("\"Preferred\" : \"c\" \"a\"\n") && fields.contains("\"m1\"\n\"Zone\" : \"b\"\n"),
-        "{fields}"
-    );
+    assert_contains(&fields, "\"Preferred\" : \"c\" \"a\"\n");
+    assert_contains(&fields, "\"m1\"\n\"Zone\" : \"b\"\n");
     let json = list(at);
     assert_eq!(
         (&json["preferred"], &json["members"][1]["zone"]),

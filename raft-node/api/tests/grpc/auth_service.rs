@@ -1,7 +1,7 @@
 //! Authentication over gRPC: every RPC with every kind of caller, and the effect of revoked permissions.
 
 use crate::{
-    fake::{Served, get, put, refusal, row},
+    fake::{Served, refusal, row},
     over_tls::OverTls,
 };
 use api::{
@@ -15,15 +15,13 @@ use kv::Principal;
 use prost::Message;
 use proto::{
     Error,
-    authpb::{Permission, UserAddOptions, permission::Type},
+    authpb::UserAddOptions,
     cluster::MemberReplaceRequest,
     etcdserverpb::{
         AlarmRequest, AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGetRequest,
-        AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGetRequest,
-        AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, AuthenticateRequest, DeleteRangeRequest,
-        LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberListRequest,
-        PutRequest, WatchCreateRequest, WatchRequest, WatchResponse, auth_client::AuthClient,
-        watch_request::RequestUnion,
+        AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGetRequest, AuthUserGrantRoleRequest,
+        AuthUserRevokeRoleRequest, AuthenticateRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
+        LeaseTimeToLiveRequest, MemberListRequest, WatchRequest, WatchResponse, auth_client::AuthClient,
     },
     history::KeyHistoryRequest,
     node::{ChangeAuth, Command, EnableAuth, change_auth::Change, command::Op},
@@ -33,6 +31,7 @@ use proto::{
     v3lockpb::{LockRequest, UnlockRequest},
 };
 use std::{sync::atomic::Ordering, time::Duration};
+use testkit::request::{self, PutExt, WatchExt, get, put};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
@@ -100,25 +99,10 @@ fn matrix_row(rpc: Rpc) -> (Allowed, Vec<u8>) {
     match rpc {
         Rpc::Range | Rpc::RangeStream => (Allowed::App, get("k").encode_to_vec()),
         Rpc::Put => (Allowed::App, put("k", "1").encode_to_vec()),
-        Rpc::DeleteRange => {
-            let key = "k".into();
-            let delete = DeleteRangeRequest {
-                key,
-                ..DeleteRangeRequest::default()
-            };
-            (Allowed::App, delete.encode_to_vec())
-        }
+        Rpc::DeleteRange => (Allowed::App, request::delete("k").encode_to_vec()),
         // A put of a key other than `k`, nested in three transactions.
         Rpc::Txn => (Allowed::Root, crate::fake::nested(3).encode_to_vec()),
-        Rpc::Watch => {
-            let key = "k".into();
-            let create = WatchCreateRequest {
-                key,
-                ..WatchCreateRequest::default()
-            };
-            let request_union = Some(RequestUnion::CreateRequest(create));
-            (Allowed::App, WatchRequest { request_union }.encode_to_vec())
-        }
+        Rpc::Watch => (Allowed::App, request::create_watch(request::watch("k")).encode_to_vec()),
         Rpc::Stream => {
             let operation = Operation {
                 id: 1,
@@ -293,13 +277,7 @@ fn change(served: &Served, change: Change) {
 fn prepare(served: &Served) {
     enable(served);
     apply_as_member(served, Op::LeaseGrant(LeaseGrantRequest { ttl: 60, id: LEASE }));
-    apply_as_member(
-        served,
-        Op::Put(PutRequest {
-            lease: LEASE,
-            ..put("k", "0")
-        }),
-    );
+    apply_as_member(served, Op::Put(put("k", "0").lease(LEASE)));
 }
 
 fn client(served: &Served) -> AuthClient<tonic::transport::Channel> {
@@ -307,11 +285,7 @@ fn client(served: &Served) -> AuthClient<tonic::transport::Channel> {
 }
 
 async fn add_user(served: &Served, name: &str) {
-    let request = AuthUserAddRequest {
-        name: name.into(),
-        password: name.into(),
-        ..AuthUserAddRequest::default()
-    };
+    let request = request::user_add(name, name);
     client(served).user_add(request).await.unwrap();
 }
 
@@ -335,11 +309,7 @@ async fn add_users(served: &Served) {
         add_user(served, name).await;
     }
     auth.role_add(AuthRoleAddRequest { name: "app".into() }).await.unwrap();
-    let perm = Some(Permission {
-        perm_type: Type::Readwrite as i32,
-        key: "k".into(),
-        range_end: Bytes::new(),
-    });
+    let perm = Some(request::read_write("k", ""));
     let name = "app".to_owned();
     auth.role_grant_permission(AuthRoleGrantPermissionRequest { name, perm })
         .await
@@ -467,11 +437,7 @@ async fn login_without_a_quorum_is_opt_in_and_its_token_never_reaches_data() {
         let expected = invalid.clone().filter(|_| !is_valid);
         assert_eq!(refused(&served, rpc, Some(&limited)).await, expected, "{rpc:?}");
     }
-    let change = AuthUserChangePasswordRequest {
-        name: "root".into(),
-        password: "newer".into(),
-        ..AuthUserChangePasswordRequest::default()
-    };
+    let change = request::change_password("root", "newer");
     let changed = client(&served)
         .user_change_password(with_token(change, Some(&full)))
         .await;
@@ -492,11 +458,7 @@ async fn password_change_invalidates_tokens() {
     for token in [&app, &bearer] {
         assert_eq!(refused(&served, Rpc::Put, Some(token)).await, None);
     }
-    let change = AuthUserChangePasswordRequest {
-        name: "app".into(),
-        password: "new".into(),
-        ..AuthUserChangePasswordRequest::default()
-    };
+    let change = request::change_password("app", "new");
     client(&served)
         .user_change_password(with_token(change, Some(&root)))
         .await
@@ -542,15 +504,7 @@ async fn watch_is_cancelled_when_its_permission_is_revoked() {
     let request = with_token(ReceiverStream::new(receive), Some(&app));
     let mut watch = proto::etcdserverpb::watch_client::WatchClient::new(served.channel.clone());
     let mut responses = watch.watch(request).await.unwrap().into_inner();
-    let on = |key: &str, range_end: &str| {
-        let create = WatchCreateRequest {
-            key: key.to_owned().into(),
-            range_end: range_end.to_owned().into(),
-            ..WatchCreateRequest::default()
-        };
-        let request_union = Some(RequestUnion::CreateRequest(create));
-        WatchRequest { request_union }
-    };
+    let on = |key: &str, range_end: &str| request::create_watch(request::watch_range(key, range_end));
     requests.send(on("k", "")).await.unwrap();
     assert!(!responses.message().await.unwrap().unwrap().canceled);
     // Watch all keys at or after `k`. This is a regression test: permission for `k` alone used to allow this watch.
@@ -582,7 +536,7 @@ async fn every_stream_ends_when_its_user_is_deleted() {
     prepare(&served);
     // A snapshot and a range of these keys exceed the HTTP/2 windows, so they are still in progress after the deletion.
     for number in 0..40 {
-        apply_as_member(&served, Op::Put(put(&format!("queue/{number}"), &"v".repeat(200_000))));
+        apply_as_member(&served, Op::Put(put(format!("queue/{number}"), "v".repeat(200_000))));
     }
     for &rpc in Rpc::ALL.iter().filter(|rpc| rpc.has_response_stream()) {
         let mut message = matrix_row(rpc).1;
@@ -654,12 +608,7 @@ type Watch = (mpsc::Sender<WatchRequest>, Streaming<WatchResponse>);
 /// Opens a watch on the key `k` with the given token.
 async fn watch_of_k(served: &Served, token: Option<&str>) -> Watch {
     let (requests, receive) = mpsc::channel(4);
-    let create = WatchCreateRequest {
-        key: "k".into(),
-        ..WatchCreateRequest::default()
-    };
-    let request_union = Some(RequestUnion::CreateRequest(create));
-    requests.send(WatchRequest { request_union }).await.unwrap();
+    requests.send(request::create_watch(request::watch("k"))).await.unwrap();
     let request = with_token(ReceiverStream::new(receive), token);
     let mut watch = proto::etcdserverpb::watch_client::WatchClient::new(served.channel.clone());
     let mut responses = watch.watch(request).await.unwrap().into_inner();
@@ -699,11 +648,7 @@ async fn watch_continues_while_its_user_has_permission() {
     assert_eq!(cut_off.0, Code::Unavailable, "{cut_off:?}");
     assert!(cut_off.1.contains("log in"), "{cut_off:?}");
 
-    let change = AuthUserChangePasswordRequest {
-        name: "app".into(),
-        password: "new".into(),
-        ..AuthUserChangePasswordRequest::default()
-    };
+    let change = request::change_password("app", "new");
     let root = token(&served, "root", "root").await.unwrap();
     let change = with_token(change, Some(&root));
     client(&served).user_change_password(change).await.unwrap();
@@ -784,14 +729,8 @@ async fn watch_delivers_only_keys_that_its_user_may_read() {
     let (keys, mut opened) = (["", "\0", "a", "k", "k\0", "l"], 0);
     for key in keys {
         for range_end in keys {
-            let create = WatchCreateRequest {
-                key: key.into(),
-                range_end: range_end.into(),
-                start_revision: 1,
-                ..WatchCreateRequest::default()
-            };
-            let request_union = Some(RequestUnion::CreateRequest(create));
-            requests.send(WatchRequest { request_union }).await.unwrap();
+            let create = request::watch_range(key, range_end).start_revision(1);
+            requests.send(request::create_watch(create)).await.unwrap();
             opened += 1;
         }
     }

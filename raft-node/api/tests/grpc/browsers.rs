@@ -1,10 +1,13 @@
 //! Requests that a web page can send to a gRPC path.
 
-use crate::fake::{Served, get, put};
+use crate::fake::Served;
 use prost::Message;
 use proto::etcdserverpb::kv_client::KvClient;
 use std::future::poll_fn;
-use testkit::http::ask;
+use testkit::{
+    http::ask,
+    request::{get, put},
+};
 use tonic::{
     body::Body,
     codegen::{Service, http},

@@ -1,18 +1,19 @@
 //! The Cluster service: membership changes, etcd-compatible errors, and the requests that a learner serves.
 
-use crate::fake::{OTHER, OWN, Served, get, put, refusal, row};
+use crate::fake::{OTHER, OWN, Served, refusal, row};
 use api::member::Member as _;
 use proto::{
     Error,
     cluster::{MemberReplaceRequest, cluster_client::ClusterClient as ReplaceClient},
     etcdserverpb::{
-        AlarmRequest, AlarmType, LeaseGrantRequest, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
-        MemberRemoveRequest, MemberUpdateRequest, RangeRequest, StatusRequest, alarm_request::AlarmAction,
+        AlarmType, LeaseGrantRequest, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
+        MemberRemoveRequest, MemberUpdateRequest, StatusRequest, alarm_request::AlarmAction,
         cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
         maintenance_client::MaintenanceClient,
     },
 };
 use std::sync::atomic::Ordering;
+use testkit::request::{self, RangeExt, get, put};
 use tonic::{Status, transport::Channel};
 
 const UNKNOWN_ID: u64 = 0xdead;
@@ -165,10 +166,7 @@ async fn learner_serves_only_serializable_reads_and_status() {
         refusal(ClusterClient::new(served.channel.clone()).member_list(list).await),
         refused
     );
-    let serializable = RangeRequest {
-        serializable: true,
-        ..get("a")
-    };
+    let serializable = get("a").serializable();
     assert_eq!(kv.range(serializable).await.unwrap().into_inner().kvs[0].value, "1");
     let status = MaintenanceClient::new(served.channel.clone())
         .status(StatusRequest {})
@@ -182,11 +180,7 @@ async fn learner_serves_only_serializable_reads_and_status() {
 async fn member_without_a_quorum_does_not_queue_the_clearing_of_an_alarm() {
     let served = Served::start();
     let mut client = MaintenanceClient::new(served.channel.clone());
-    let request = |action: AlarmAction| AlarmRequest {
-        action: action.into(),
-        member_id: 0,
-        alarm: AlarmType::Corrupt.into(),
-    };
+    let request = |action: AlarmAction| request::alarm(action, 0, AlarmType::Corrupt);
     client.alarm(request(AlarmAction::Activate)).await.unwrap();
     served.fake.read_index_times_out.store(true, Ordering::SeqCst);
     assert!(client.alarm(request(AlarmAction::Deactivate)).await.is_err());

@@ -1,19 +1,19 @@
 //! Tests how a member of a drained zone moves its clients away.
 
-use crate::fake::{Fake, OTHER, OWN, Served, get, lifecycle, limits, put, refusal, row};
+use crate::fake::{Fake, OTHER, OWN, Served, lifecycle, limits, refusal, row};
 use api::tls::{Acceptor, Listener};
 use proto::{
     Error,
     etcdserverpb::{
-        LeaseKeepAliveRequest, StatusRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
-        lease_client::LeaseClient, maintenance_client::MaintenanceClient, watch_client::WatchClient,
-        watch_request::RequestUnion,
+        LeaseKeepAliveRequest, StatusRequest, WatchResponse, kv_client::KvClient, lease_client::LeaseClient,
+        maintenance_client::MaintenanceClient, watch_client::WatchClient,
     },
     node::{Member, Membership},
     operations::{OperationsRequest, operations_client::OperationsClient},
     v3electionpb::{LeaderRequest, election_client::ElectionClient},
 };
 use std::{os::unix::net::UnixListener, sync::Arc, time::Duration};
+use testkit::request::{self, get, put};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::{TcpStream, UnixStream},
@@ -74,12 +74,7 @@ pub async fn gets_settings(stream: &mut (impl AsyncRead + Unpin), within: Durati
 }
 
 async fn watch(channel: Channel) -> Streaming<WatchResponse> {
-    let create = WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
-            key: "k".into(),
-            ..WatchCreateRequest::default()
-        })),
-    };
+    let create = request::create_watch(request::watch("k"));
     let requests = tokio_stream::once(create).chain(tokio_stream::pending());
     let mut responses = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
     assert!(responses.message().await.unwrap().unwrap().created);

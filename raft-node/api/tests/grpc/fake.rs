@@ -16,7 +16,7 @@ use kv::{LogEntry, MemoryEngine, Response, Store, StoreOptions, View};
 use prost::Message;
 use proto::{
     Error,
-    etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request},
+    etcdserverpb::TxnRequest,
     node::{Command, CommandBatch, Member as NodeMember, Membership, command::Op},
     recovery::{RecoverRequest, RecoverResponse},
     usage::{Order, TopResponse},
@@ -31,6 +31,7 @@ use std::{
     },
     time::Duration,
 };
+use testkit::request;
 use tokio::{sync::watch, time::Instant};
 use tonic::transport::{Channel, Endpoint};
 
@@ -83,29 +84,9 @@ struct State {
     leases: BTreeMap<i64, i64>,
 }
 
-pub fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest {
-        key: key.to_owned().into(),
-        value: value.to_owned().into(),
-        ..PutRequest::default()
-    }
-}
-
 /// Returns a put nested in `depth` transactions.
 pub fn nested(depth: usize) -> TxnRequest {
-    let within = |request| TxnRequest {
-        success: vec![RequestOp { request: Some(request) }],
-        ..TxnRequest::default()
-    };
-    let innermost = within(Request::RequestPut(put("nested", "1")));
-    (1..depth).fold(innermost, |txn, _| within(Request::RequestTxn(txn)))
-}
-
-pub fn get(key: &str) -> RangeRequest {
-    RangeRequest {
-        key: key.to_owned().into(),
-        ..RangeRequest::default()
-    }
+    request::nested_txn(depth, request::put("nested", "1"))
 }
 
 pub fn limits() -> Limits {

@@ -1,6 +1,6 @@
 //! KV, and the checks, headers and errors that all services share.
 
-use crate::fake::{CLUSTER, OWN, Served, TERM, get, limits, nested, put, refusal, row};
+use crate::fake::{CLUSTER, OWN, Served, TERM, limits, nested, refusal, row};
 use api::{member::Limits, rpc::Rpc};
 use bytes::Bytes;
 use http_body::{Body, Frame};
@@ -8,10 +8,8 @@ use prost::Message;
 use proto::{
     Error, TXN_DEPTH_MAX,
     etcdserverpb::{
-        CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
-        ResponseHeader, TxnRequest, WatchCreateRequest, WatchRequest, compare, kv_client::KvClient,
-        range_request::SortTarget, request_op::Request, response_op::Response, watch_client::WatchClient,
-        watch_request::RequestUnion,
+        Compare, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, compare, kv_client::KvClient,
+        range_request::SortTarget, response_op::Response, watch_client::WatchClient,
     },
 };
 use std::{
@@ -22,6 +20,7 @@ use std::{
     task::{Context, Poll},
     time::Duration,
 };
+use testkit::request::{self, CompactExt, DeleteExt, IntoOp, PutExt, RangeExt, WatchExt, get, put};
 use tokio_stream::StreamExt as _;
 use tonic::{
     Code, Status,
@@ -29,14 +28,6 @@ use tonic::{
     codegen::{Service, http},
     transport::Channel,
 };
-
-fn all() -> RangeRequest {
-    RangeRequest {
-        key: vec![0].into(),
-        range_end: vec![0].into(),
-        ..RangeRequest::default()
-    }
-}
 
 /// Returns the expected header, as an `Option` like the response field.
 #[allow(clippy::unnecessary_wraps)]
@@ -64,24 +55,13 @@ async fn responses_carry_full_headers() {
         (range.header, range.count, &range.kvs[0].value[..]),
         (header(2), 1, &b"1"[..])
     );
-    let delete = DeleteRangeRequest {
-        key: "a".into(),
-        prev_kv: true,
-        ..DeleteRangeRequest::default()
-    };
+    let delete = request::delete("a").prev_kv();
     let deleted = kv.delete_range(delete).await.unwrap().into_inner();
     assert_eq!(
         (deleted.header, deleted.deleted, deleted.prev_kvs.len()),
         (header(3), 1, 1)
     );
-    let compacted = kv
-        .compact(CompactionRequest {
-            revision: 3,
-            physical: true,
-        })
-        .await
-        .unwrap()
-        .into_inner();
+    let compacted = kv.compact(request::compact(3).physical()).await.unwrap().into_inner();
     assert_eq!(compacted.header, header(3));
     assert_eq!(served.counters.handled(Rpc::Range, Code::Ok), 2);
     assert_eq!(served.counters.started(Rpc::Put), 1);
@@ -95,35 +75,14 @@ async fn errors_have_etcd_codes_and_texts() {
     assert_eq!(refusal(kv.put(put("", "1")).await), row(&Error::EmptyKey));
     assert_eq!(refusal(kv.range(get("")).await), row(&Error::EmptyKey));
     assert_eq!(
-        refusal(
-            kv.put(PutRequest {
-                ignore_value: true,
-                ..put("a", "1")
-            })
-            .await
-        ),
+        refusal(kv.put(put("a", "1").ignore_value()).await),
         row(&Error::ValueProvided)
     );
     assert_eq!(
-        refusal(
-            kv.put(PutRequest {
-                lease: 9,
-                ..put("a", "1")
-            })
-            .await
-        ),
+        refusal(kv.put(put("a", "1").lease(9)).await),
         row(&Error::LeaseNotFound)
     );
-    assert_eq!(
-        refusal(
-            kv.range(RangeRequest {
-                revision: 9,
-                ..get("a")
-            })
-            .await
-        ),
-        row(&Error::FutureRev)
-    );
+    assert_eq!(refusal(kv.range(get("a").revision(9)).await), row(&Error::FutureRev));
     assert_eq!(
         refusal(
             kv.range(RangeRequest {
@@ -134,22 +93,8 @@ async fn errors_have_etcd_codes_and_texts() {
         ),
         row(&Error::InvalidSortOption)
     );
-    kv.compact(CompactionRequest {
-        revision: 2,
-        physical: false,
-    })
-    .await
-    .unwrap();
-    assert_eq!(
-        refusal(
-            kv.range(RangeRequest {
-                revision: 1,
-                ..get("a")
-            })
-            .await
-        ),
-        row(&Error::Compacted)
-    );
+    kv.compact(request::compact(2)).await.unwrap();
+    assert_eq!(refusal(kv.range(get("a").revision(1)).await), row(&Error::Compacted));
     assert_eq!(served.counters.handled(Rpc::Put, Code::InvalidArgument), 2);
 }
 
@@ -157,12 +102,8 @@ async fn errors_have_etcd_codes_and_texts() {
 async fn write_and_read_only_transactions_are_served() {
     let served = Served::start();
     let mut kv = client(&served);
-    let range = RequestOp {
-        request: Some(Request::RequestRange(get("a"))),
-    };
-    let write = RequestOp {
-        request: Some(Request::RequestPut(put("a", "1"))),
-    };
+    let range = get("a").into_op();
+    let write = put("a", "1").into_op();
     let absent = Compare {
         key: "a".into(),
         target: compare::CompareTarget::Version as i32,
@@ -191,15 +132,9 @@ async fn write_and_read_only_transactions_are_served() {
     };
     let read = kv.txn(read_only.clone()).await.unwrap().into_inner();
     assert_eq!((read.header, read.succeeded), (header(2), false));
-    let twice = TxnRequest {
-        success: vec![write.clone(), write.clone()],
-        ..TxnRequest::default()
-    };
+    let twice = request::txn(vec![write.clone(), write.clone()]);
     assert_eq!(refusal(kv.txn(twice).await), row(&Error::DuplicateKey));
-    let many = TxnRequest {
-        success: vec![write; 129],
-        ..TxnRequest::default()
-    };
+    let many = request::txn(vec![write; 129]);
     assert_eq!(refusal(kv.txn(many).await), row(&Error::TooManyOps));
 
     // Without a leader, a serializable transaction succeeds and a linearizable one fails.
@@ -211,12 +146,7 @@ async fn write_and_read_only_transactions_are_served() {
     let counts = |took: &[_; 2]| took.each_ref().map(api::histogram::Histogram::<1000, 14>::count);
     assert_eq!(counts(&txn.took), [2, 2]);
     assert_eq!(counts(&served.counters.requests().read_only_txns), [1, 2]);
-    kv.range(RangeRequest {
-        serializable: true,
-        ..get("a")
-    })
-    .await
-    .unwrap();
+    kv.range(get("a").serializable()).await.unwrap();
     assert_eq!(refusal(kv.range(get("a")).await), row(&Error::Timeout));
 }
 
@@ -239,20 +169,13 @@ async fn transaction_nesting_depth_is_limited() {
 async fn compressed_requests_are_served() {
     let served = Served::start();
     let mut kv = client(&served).send_compressed(CompressionEncoding::Gzip);
-    kv.put(put("a", &"1".repeat(1000))).await.unwrap();
+    kv.put(put("a", "1".repeat(1000))).await.unwrap();
     assert_eq!(kv.range(get("a")).await.unwrap().into_inner().kvs[0].value.len(), 1000);
     // A small message that would decompress beyond the request limit is rejected before it is fully decompressed.
-    let bomb = kv.put(put("a", &"1".repeat(64 << 20))).await;
+    let bomb = kv.put(put("a", "1".repeat(64 << 20))).await;
     assert_eq!(refusal(bomb).0, Code::ResourceExhausted);
     let mut watch = WatchClient::new(served.channel.clone()).send_compressed(CompressionEncoding::Gzip);
-    let create = RequestUnion::CreateRequest(WatchCreateRequest {
-        key: "a".into(),
-        start_revision: 2,
-        ..WatchCreateRequest::default()
-    });
-    let request = WatchRequest {
-        request_union: Some(create),
-    };
+    let request = request::create_watch(request::watch("a").start_revision(2));
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
     let mut events = watch.watch(requests).await.unwrap().into_inner();
     assert!(events.message().await.unwrap().unwrap().created);
@@ -263,11 +186,7 @@ async fn compressed_requests_are_served() {
 async fn oversized_request_gets_etcd_error_or_grpc_error_depending_on_its_size() {
     let served = Served::start();
     let mut kv = client(&served).max_encoding_message_size(usize::MAX);
-    let of = |bytes: usize| PutRequest {
-        key: "a".into(),
-        value: vec![7; bytes].into(),
-        ..PutRequest::default()
-    };
+    let of = |bytes: usize| put("a", vec![7; bytes]);
     kv.put(of(1_572_000)).await.unwrap();
     assert_eq!(refusal(kv.put(of(1_572_864)).await), row(&Error::RequestTooLarge));
     // A message that exceeds the limit by more than 512 KiB is rejected before decoding. The key, tags and lengths add
@@ -368,9 +287,9 @@ async fn large_range_response_is_read_from_the_store_only_slightly_ahead_of_the_
     let served = Served::start();
     let mut kv = client(&served);
     for i in 0..16 {
-        kv.put(put(&format!("k{i:02}"), &"v".repeat(1 << 20))).await.unwrap();
+        kv.put(put(format!("k{i:02}"), "v".repeat(1 << 20))).await.unwrap();
     }
-    let message = all().encode_to_vec();
+    let message = request::get_all().encode_to_vec();
     let answer = call(&served, "Range", &[&prefix(0, message.len()), &message]).await;
     let reads = || served.fake.pool_reads.load(Ordering::SeqCst);
     // A busy machine can delay the read-ahead by more than one polling interval.
@@ -400,14 +319,9 @@ async fn exceeded_quota_rejects_puts_but_allows_reads_and_deletes() {
     );
     let mut kv = client(&served);
     kv.put(put("a", "1")).await.unwrap();
-    assert_eq!(refusal(kv.put(put("b", &"x".repeat(800))).await), row(&Error::NoSpace));
+    assert_eq!(refusal(kv.put(put("b", "x".repeat(800))).await), row(&Error::NoSpace));
     kv.range(get("a")).await.unwrap();
-    kv.delete_range(DeleteRangeRequest {
-        key: "a".into(),
-        ..DeleteRangeRequest::default()
-    })
-    .await
-    .unwrap();
+    kv.delete_range(request::delete("a")).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -416,26 +330,19 @@ async fn range_stream_chunks_equal_the_unary_range() {
     let mut kv = client(&served);
     // Write more data than a unary response buffers at a time.
     for i in 0..2600 {
-        kv.put(put(&format!("k{i:04}"), &"v".repeat(2000))).await.unwrap();
+        kv.put(put(format!("k{i:04}"), "v".repeat(2000))).await.unwrap();
     }
     for request in [
-        all(),
-        RangeRequest { limit: 777, ..all() },
-        RangeRequest {
-            count_only: true,
-            ..all()
-        },
-        RangeRequest {
-            keys_only: true,
-            revision: 1500,
-            ..all()
-        },
+        request::get_all(),
+        request::get_all().limit(777),
+        request::get_all().count_only(),
+        request::get_all().keys_only().revision(1500),
         get("k0007"),
         get("missing"),
         // As in a unary Range, a `sort_target` without a `sort_order` means ascending order.
         RangeRequest {
             sort_target: SortTarget::Value as i32,
-            ..all()
+            ..request::get_all()
         },
     ] {
         let unary = kv.range(request.clone()).await.unwrap().into_inner();
@@ -453,15 +360,21 @@ async fn range_stream_chunks_equal_the_unary_range() {
         assert!(request.limit == 0 || chunks > 1);
     }
     // Explicitly requesting the default order is allowed.
-    let ascending = RangeRequest { sort_order: 1, ..all() };
+    let ascending = RangeRequest {
+        sort_order: 1,
+        ..request::get_all()
+    };
     let mut chunks = kv.range_stream(ascending).await.unwrap().into_inner();
     while chunks.message().await.unwrap().is_some() {}
-    let sorted = RangeRequest { sort_order: 2, ..all() };
+    let sorted = RangeRequest {
+        sort_order: 2,
+        ..request::get_all()
+    };
     let text = "RangeStream does not support custom sort orders".to_owned();
     assert_eq!(refusal(kv.range_stream(sorted).await), (Code::Unimplemented, text));
     let filtered = RangeRequest {
         min_mod_revision: 2,
-        ..all()
+        ..request::get_all()
     };
     let text = "RangeStream does not support revision filters".to_owned();
     assert_eq!(refusal(kv.range_stream(filtered).await), (Code::Unimplemented, text));
@@ -473,10 +386,7 @@ async fn grpc_request_headers_are_checked_and_not_leader_error_includes_the_lead
     let served = Served::start();
     let mut kv = client(&served);
     let with = |key: &'static str, value: &[u8]| {
-        let mut request = tonic::Request::new(RangeRequest {
-            serializable: true,
-            ..get("a")
-        });
+        let mut request = tonic::Request::new(get("a").serializable());
         request.metadata_mut().insert(key, value.try_into().unwrap());
         request
     };

@@ -5,10 +5,11 @@ use proto::{
     Error,
     etcdserverpb::{
         LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
-        PutRequest, kv_client::KvClient, lease_client::LeaseClient,
+        kv_client::KvClient, lease_client::LeaseClient,
     },
 };
 use std::sync::atomic::Ordering;
+use testkit::request::{self, PutExt};
 use tonic::{Code, Request};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -40,13 +41,7 @@ async fn lease_can_be_granted_queried_and_revoked() {
     assert_eq!(refusal(lease.lease_grant(forever).await), row(&Error::LeaseTTLTooLarge));
 
     for key in ["b", "a"] {
-        kv.put(PutRequest {
-            key: key.into(),
-            lease: 100,
-            ..PutRequest::default()
-        })
-        .await
-        .unwrap();
+        kv.put(request::put(key, "").lease(100)).await.unwrap();
     }
     let ttl_request = |id, keys| LeaseTimeToLiveRequest { id, keys };
     let left = lease

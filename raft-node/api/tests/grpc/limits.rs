@@ -9,21 +9,23 @@ use proto::{
     Error,
     authpb::UserAddOptions,
     etcdserverpb::{
-        AuthRoleAddRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
-        DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
-        WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, auth_client::AuthClient,
-        kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient, watch_create_request::FilterType,
-        watch_request::RequestUnion,
+        AuthRoleAddRequest, AuthUserAddRequest, AuthUserDeleteRequest, LeaseGrantRequest, LeaseRevokeRequest,
+        LeaseTimeToLiveRequest, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+        auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
+        watch_create_request::FilterType, watch_request::RequestUnion,
     },
     history::{RangeHistoryRequest, history_client::HistoryClient},
     node::{Command, command::Op},
 };
-use testkit::http::ask;
+use testkit::{
+    http::ask,
+    request::{self, PutExt, get, put},
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
-use crate::fake::{Served, get, limits, put, refusal, row};
+use crate::fake::{Served, limits, refusal, row};
 
 const MEMORY: MemoryBudget = MemoryBudget::MIN;
 
@@ -112,10 +114,7 @@ async fn watches_are_limited_by_their_memory_until_one_is_canceled() {
     const KEY_BYTES: usize = 100 << 10;
     let served = start();
     let mut watch = open_stream(served.channel.clone(), 0).await.unwrap();
-    let create = RequestUnion::CreateRequest(WatchCreateRequest {
-        key: vec![1; KEY_BYTES].into(),
-        ..WatchCreateRequest::default()
-    });
+    let create = RequestUnion::CreateRequest(request::watch(vec![1; KEY_BYTES]));
     let refused = loop {
         let response = send(&mut watch, create.clone()).await;
         if response.canceled {
@@ -135,12 +134,7 @@ fn fill(served: &Served, key_bytes: usize, value_bytes: usize) {
     let apply = |op| drop(served.fake.apply(Command::from(op)).unwrap());
     apply(Op::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 }));
     for byte in b'a'..=b'l' {
-        apply(Op::Put(PutRequest {
-            key: vec![byte; key_bytes].into(),
-            value: vec![byte; value_bytes].into(),
-            lease: 1,
-            ..PutRequest::default()
-        }));
+        apply(Op::Put(put(vec![byte; key_bytes], vec![byte; value_bytes]).lease(1)));
     }
 }
 
@@ -148,11 +142,7 @@ fn fill(served: &Served, key_bytes: usize, value_bytes: usize) {
 async fn revision_beyond_the_response_limit_ends_only_the_watches_that_need_all_of_it() {
     let served = start();
     fill(&served, 1, 5 << 19);
-    let delete = Op::DeleteRange(DeleteRangeRequest {
-        key: "a".into(),
-        range_end: "z".into(),
-        prev_kv: false,
-    });
+    let delete = Op::DeleteRange(request::delete_range("a", "z"));
     served.fake.apply(Command::from(delete)).unwrap();
     let (requests, receiver) = mpsc::channel(1);
     let mut client = WatchClient::new(served.channel.clone()).max_decoding_message_size(usize::MAX);
@@ -160,11 +150,9 @@ async fn revision_beyond_the_response_limit_ends_only_the_watches_that_need_all_
     let mut watch = (requests, responses.into_inner());
     for (range_end, prev_kv, events) in [("z", true, 0), ("j", true, 9), ("z", false, 12)] {
         let create = RequestUnion::CreateRequest(WatchCreateRequest {
-            key: "a".into(),
-            range_end: range_end.into(),
             start_revision: 14,
             prev_kv,
-            ..WatchCreateRequest::default()
+            ..request::watch_range("a", range_end)
         });
         assert!(send(&mut watch, create).await.created);
         let response = watch.1.message().await.unwrap().unwrap();
@@ -172,12 +160,10 @@ async fn revision_beyond_the_response_limit_ends_only_the_watches_that_need_all_
         assert_eq!(response.cancel_reason.contains("at or after 14"), events == 0);
     }
     let no_deletes = RequestUnion::CreateRequest(WatchCreateRequest {
-        key: "a".into(),
-        range_end: "z".into(),
         start_revision: 14,
         prev_kv: true,
         filters: vec![FilterType::Nodelete.into()],
-        ..WatchCreateRequest::default()
+        ..request::watch_range("a", "z")
     });
     assert!(send(&mut watch, no_deletes).await.created);
     served.fake.apply(Command::from(Op::Put(put("y", "1")))).unwrap();
@@ -190,11 +176,7 @@ async fn revision_beyond_the_response_limit_ends_only_the_watches_that_need_all_
 async fn history_ends_its_page_before_a_revision_beyond_the_response_limit() {
     let served = start();
     fill(&served, 1, 1 << 20);
-    let delete = DeleteRangeRequest {
-        key: "a".into(),
-        range_end: "z".into(),
-        prev_kv: false,
-    };
+    let delete = request::delete_range("a", "z");
     for op in [Op::Put(put("y", "1")), Op::DeleteRange(delete)] {
         served.fake.apply(Command::from(op)).unwrap();
     }
@@ -264,11 +246,7 @@ async fn users_and_roles_are_limited_by_their_memory_and_can_still_be_secured() 
     let (code, text) = refusal(auth.role_add(AuthRoleAddRequest { name: name(0) }).await);
     assert_eq!(code, Code::ResourceExhausted);
     assert!(text.contains("too many users, roles and permissions"), "{text}");
-    let change = AuthUserChangePasswordRequest {
-        name: name(0),
-        password: "new".to_owned(),
-        ..AuthUserChangePasswordRequest::default()
-    };
+    let change = request::change_password(&name(0), "new");
     auth.user_change_password(change).await.unwrap();
     auth.user_delete(AuthUserDeleteRequest { name: name(0) }).await.unwrap();
     auth.user_add(user(0)).await.unwrap();

@@ -1,17 +1,18 @@
 //! Tests the Operations stream from the client's side.
 
-use crate::fake::{OWN, Served, TERM, get, nested, put, row};
+use crate::fake::{OWN, Served, TERM, nested, row};
 use api::limits::OPERATIONS_IN_FLIGHT_MAX;
 use prost::Message as _;
 use proto::{
     Error, TXN_DEPTH_MAX,
-    etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest, request_op::Request},
+    etcdserverpb::ResponseHeader,
     operations::{
         Failure, Operation, OperationsRequest, OperationsResponse, Outcome, operation::Op,
         operations_client::OperationsClient, outcome::Result as Outcomes,
     },
 };
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
+use testkit::request::{self, IntoOp, RangeExt, get, put};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
@@ -109,21 +110,8 @@ async fn each_operation_of_a_request_has_its_own_outcome() {
         };
         assert_eq!(revision(reply.header.as_ref()), at);
     }
-    let read_only = TxnRequest {
-        success: vec![RequestOp {
-            request: Some(Request::RequestRange(get("b"))),
-        }],
-        ..TxnRequest::default()
-    };
-    let deletes = TxnRequest {
-        success: vec![RequestOp {
-            request: Some(Request::RequestDeleteRange(DeleteRangeRequest {
-                key: "b".into(),
-                ..DeleteRangeRequest::default()
-            })),
-        }],
-        ..TxnRequest::default()
-    };
+    let read_only = request::txn(vec![get("b").into_op()]);
+    let deletes = request::txn(vec![request::delete("b").into_op()]);
     stream
         .send(vec![
             operation(3, Op::Range(get("a"))),
@@ -210,10 +198,7 @@ async fn leaderless_member_rejects_operations_that_require_a_leader() {
     let mut stream = Stream::open(&served).await;
     let mut needs = operation(1, Op::Put(put("a", "1")));
     needs.requires_leader = true;
-    let local = RangeRequest {
-        serializable: true,
-        ..get("a")
-    };
+    let local = get("a").serializable();
     stream.send(vec![needs, operation(2, Op::Range(local))]).await;
     let outcomes = stream.outcomes(2).await;
     assert_eq!(outcomes[&1], refused(&Error::NoLeader, ""));
@@ -229,7 +214,7 @@ async fn in_flight_limit_applies_backpressure() {
     // Send batches of 64 until the member stops reading and the flow-control windows are full.
     let full = loop {
         let operations = (0..64)
-            .map(|i| operation(id + i, Op::Put(put("k", &"v".repeat(512)))))
+            .map(|i| operation(id + i, Op::Put(put("k", "v".repeat(512)))))
             .collect();
         let cancels = Vec::new();
         let request = OperationsRequest { operations, cancels };

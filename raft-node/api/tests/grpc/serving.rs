@@ -5,12 +5,13 @@ use api::{member::Limits, rpc::Rpc};
 use proto::{
     Error,
     etcdserverpb::{
-        AlarmRequest, DefragmentRequest, HashKvRequest, HashRequest, MemberListRequest, MoveLeaderRequest, PutRequest,
+        AlarmRequest, DefragmentRequest, HashKvRequest, HashRequest, MemberListRequest, MoveLeaderRequest,
         StatusRequest, auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient,
         maintenance_client::MaintenanceClient, watch_client::WatchClient,
     },
 };
 use std::{sync::atomic::Ordering, time::Duration};
+use testkit::request;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::Code;
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
@@ -43,10 +44,7 @@ async fn maintenance_rpcs_return_expected_results() {
     let served = Served::start();
     let mut maintenance = MaintenanceClient::new(served.channel.clone());
     KvClient::new(served.channel.clone())
-        .put(PutRequest {
-            key: "a".into(),
-            ..Default::default()
-        })
+        .put(request::put("a", ""))
         .await
         .unwrap();
     let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
@@ -133,24 +131,8 @@ async fn active_alarms_appear_in_alarm_list_and_status() {
         member_id: OWN,
         alarm,
     };
-    assert!(
-        maintenance
-            .alarm(act(0, 0))
-            .await
-            .unwrap()
-            .into_inner()
-            .alarms
-            .is_empty()
-    );
-    assert!(
-        maintenance
-            .alarm(act(1, 0))
-            .await
-            .unwrap()
-            .into_inner()
-            .alarms
-            .is_empty()
-    );
+    assert_eq!(maintenance.alarm(act(0, 0)).await.unwrap().into_inner().alarms, []);
+    assert_eq!(maintenance.alarm(act(1, 0)).await.unwrap().into_inner().alarms, []);
     assert_eq!(maintenance.alarm(act(1, 1)).await.unwrap().into_inner().alarms.len(), 1);
     let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     assert_eq!(status.errors, [format!("memberID:{OWN} alarm:NOSPACE ")]);
@@ -164,15 +146,7 @@ async fn active_alarms_appear_in_alarm_list_and_status() {
         OWN
     );
     assert_eq!(maintenance.alarm(act(2, 1)).await.unwrap().into_inner().alarms.len(), 1);
-    assert!(
-        maintenance
-            .alarm(act(0, 0))
-            .await
-            .unwrap()
-            .into_inner()
-            .alarms
-            .is_empty()
-    );
+    assert_eq!(maintenance.alarm(act(0, 0)).await.unwrap().into_inner().alarms, []);
     // A member without a leader cannot know which alarms are active.
     served.fake.leader.send_replace(0);
     assert_eq!(refusal(maintenance.alarm(act(0, 0)).await), row(&Error::Timeout));
@@ -324,10 +298,7 @@ async fn put_during_rapid_reset_flood(put_timeout: Duration) {
     let mut kv = KvClient::new(served.channel.clone());
     let mut answers = 0;
     while !flooding.is_finished() || answers == 0 {
-        let put = PutRequest {
-            key: "k".into(),
-            ..PutRequest::default()
-        };
+        let put = request::put("k", "");
         let answer = tokio::time::timeout(put_timeout, kv.put(put)).await;
         answer.expect("other clients must still be served").unwrap();
         answers += 1;
@@ -339,12 +310,7 @@ async fn put_during_rapid_reset_flood(put_timeout: Duration) {
 async fn shutdown_drops_open_streams_at_the_deadline() {
     let mut served = Served::start();
     let mut kv = KvClient::new(served.channel.clone());
-    kv.put(PutRequest {
-        key: "a".into(),
-        ..Default::default()
-    })
-    .await
-    .unwrap();
+    kv.put(request::put("a", "")).await.unwrap();
     // A stream that is still open at the deadline is dropped.
     let (requests, receive) = tokio::sync::mpsc::channel(1);
     let stream = tokio_stream::wrappers::ReceiverStream::new(receive);

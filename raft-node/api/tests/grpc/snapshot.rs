@@ -1,6 +1,6 @@
 //! Tests Maintenance.Snapshot over the wire: message contents, learners, and clients that disconnect.
 
-use super::fake::{Served, put, refusal, row};
+use super::fake::{Served, refusal, row};
 use api::rpc::Rpc;
 use host::{
     backup::CHECKSUM_BYTES,
@@ -11,6 +11,7 @@ use proto::{
     etcdserverpb::{SnapshotRequest, SnapshotResponse, kv_client::KvClient, maintenance_client::MaintenanceClient},
 };
 use std::{sync::atomic::Ordering, time::Duration};
+use testkit::request::put;
 use tonic::{Code, Streaming};
 
 async fn pieces(served: &Served) -> Streaming<SnapshotResponse> {
@@ -21,7 +22,7 @@ async fn pieces(served: &Served) -> Streaming<SnapshotResponse> {
 async fn fill(served: &Served) {
     let mut kv = KvClient::new(served.channel.clone());
     for key in 0..40 {
-        kv.put(put(&format!("k{key}"), &"v".repeat(100_000))).await.unwrap();
+        kv.put(put(format!("k{key}"), "v".repeat(100_000))).await.unwrap();
     }
 }
 

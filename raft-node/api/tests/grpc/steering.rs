@@ -9,8 +9,9 @@ use api::{lifecycle::Link, member::Member as _};
 use bytes::{BufMut as _, Bytes};
 use h2::{Reason, client::SendRequest};
 use prost::Message;
-use proto::etcdserverpb::{RangeRequest, StatusRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
+use proto::etcdserverpb::StatusRequest;
 use proto::v3electionpb::{CampaignRequest, LeaderRequest, election_client::ElectionClient};
+use testkit::request::{self, RangeExt, get, put};
 use tokio::{
     net::TcpStream,
     task::JoinHandle,
@@ -20,7 +21,7 @@ use tonic::{Code, Status, codegen::http};
 
 use crate::{
     drain::{SOON, connect, gets_settings, set_drained, start_with_long_delay, until},
-    fake::{OTHER, Served, get, put},
+    fake::{OTHER, Served},
 };
 
 const GO: &str = "grpc-go/1.82.1";
@@ -121,10 +122,7 @@ async fn member_that_is_catching_up_refuses_writes_without_executing_them() {
     let served = catching_up().await;
     for (agent, outcome) in [(GO, Outcome::Refused), (NODE, Outcome::Refused), (JAVA, Outcome::Reset)] {
         let client = Client::connect(&served, agent).await;
-        let local = RangeRequest {
-            serializable: true,
-            ..get("k")
-        };
+        let local = get("k").serializable();
         assert_eq!(client.call(RANGE, &local).await, Outcome::Served);
         let status = client.call("/etcdserverpb.Maintenance/Status", &StatusRequest {});
         assert_eq!(status.await, Outcome::Served);
@@ -182,13 +180,7 @@ async fn member_that_is_cut_off_ends_only_the_streams_that_resume() {
     let mut watches = Vec::new();
     for agent in [GO, JAVA, NODE, PYTHON] {
         let client = Client::connect(&served, agent).await;
-        let create = RequestUnion::CreateRequest(WatchCreateRequest {
-            key: "k".into(),
-            ..WatchCreateRequest::default()
-        });
-        let request = WatchRequest {
-            request_union: Some(create),
-        };
+        let request = request::create_watch(request::watch("k"));
         let response = client.open("/etcdserverpb.Watch/Watch", &request).await;
         let mut events = response.unwrap().into_body();
         events.data().await.unwrap().unwrap();
@@ -234,7 +226,7 @@ async fn drained_member_keeps_serving_a_client_whose_requests_return() {
         let (client, began, mut puts) = (Client::connect(&served, agent).await, Instant::now(), 0);
         let mut probes = 0;
         while probes < 3 {
-            let request = put("k", &puts.to_string());
+            let request = put("k", puts.to_string());
             if client.call(PUT, &request).await != Outcome::Served {
                 probes += 1;
                 // The Go client pauses for this long before a retry.

@@ -6,34 +6,20 @@ use api::{member::Limits, rpc::Rpc};
 use proto::{
     Error, ReplicatedTxn,
     etcdserverpb::{
-        CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCancelRequest,
-        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse, request_op::Request,
+        WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
         watch_client::WatchClient, watch_request::RequestUnion,
     },
     mvccpb::{Event, event::EventType},
     node::{Command, command::Op},
 };
 use std::{sync::atomic::Ordering, time::Duration};
+use testkit::request::{self, IntoOp, WatchExt};
 use tokio::sync::mpsc;
 use tonic::{Code, Status, Streaming};
 
 struct Stream {
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
-}
-
-fn on(key: &str) -> WatchCreateRequest {
-    WatchCreateRequest {
-        key: key.to_owned().into(),
-        ..WatchCreateRequest::default()
-    }
-}
-
-fn everything() -> WatchCreateRequest {
-    WatchCreateRequest {
-        range_end: vec![0].into(),
-        ..on("\0")
-    }
 }
 
 impl Stream {
@@ -90,41 +76,25 @@ impl Stream {
 }
 
 fn put(served: &Served, key: &str, value: &str) -> i64 {
-    let put = PutRequest {
-        key: key.to_owned().into(),
-        value: value.to_owned().into(),
-        ..PutRequest::default()
-    };
-    served.fake.apply(Command::from(Op::Put(put))).unwrap();
+    served
+        .fake
+        .apply(Command::from(Op::Put(request::put(key, value))))
+        .unwrap();
     revision(served)
 }
 
 fn delete(served: &Served, key: &str) -> i64 {
-    let delete = DeleteRangeRequest {
-        key: key.to_owned().into(),
-        ..DeleteRangeRequest::default()
-    };
-    served.fake.apply(Command::from(Op::DeleteRange(delete))).unwrap();
+    served
+        .fake
+        .apply(Command::from(Op::DeleteRange(request::delete(key))))
+        .unwrap();
     revision(served)
 }
 
 fn put_many(served: &Served, keys: &[&str], value_bytes: usize) {
-    let put = |key: &&str| PutRequest {
-        key: (*key).to_owned().into(),
-        value: vec![7; value_bytes].into(),
-        ..PutRequest::default()
-    };
-    let success = keys
-        .iter()
-        .map(|key| RequestOp {
-            request: Some(Request::RequestPut(put(key))),
-        })
-        .collect();
-    let txn = TxnRequest {
-        success,
-        ..TxnRequest::default()
-    };
-    let op = Some(Op::Txn(ReplicatedTxn::new(txn).unwrap()));
+    let put = |key: &&str| request::put(key, vec![7; value_bytes]);
+    let success = keys.iter().map(|key| put(key).into_op()).collect();
+    let op = Some(Op::Txn(ReplicatedTxn::new(request::txn(success)).unwrap()));
     served
         .fake
         .apply(Command {
@@ -135,10 +105,7 @@ fn put_many(served: &Served, keys: &[&str], value_bytes: usize) {
 }
 
 fn compact(served: &Served, revision: i64) {
-    let compact = CompactionRequest {
-        revision,
-        physical: false,
-    };
+    let compact = request::compact(revision);
     served.fake.apply(Command::from(Op::Compact(compact))).unwrap();
 }
 
@@ -160,12 +127,7 @@ async fn watch_events_arrive_after_created_response_and_include_prev_kv() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     put(&served, "a", "0");
-    let created = stream
-        .create(WatchCreateRequest {
-            prev_kv: true,
-            ..on("a")
-        })
-        .await;
+    let created = stream.create(request::watch("a").prev_kv()).await;
     assert_eq!(
         (created.watch_id, header_revision(&created), created.canceled),
         (0, 2, false)
@@ -193,7 +155,7 @@ async fn watch_events_arrive_after_created_response_and_include_prev_kv() {
 async fn events_of_one_revision_arrive_in_one_response_in_order() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
-    stream.create(everything()).await;
+    stream.create(request::watch_all()).await;
     put_many(&served, &["c", "a", "b"], 1);
     let response = stream.next().await;
     let events: Vec<_> = response.events.iter().map(summary).collect();
@@ -214,13 +176,13 @@ async fn watch_gets_no_response_for_events_that_its_filter_excludes() {
     stream
         .create(WatchCreateRequest {
             filters: vec![0],
-            ..everything()
+            ..request::watch_all()
         })
         .await;
     stream
         .create(WatchCreateRequest {
             filters: vec![1],
-            ..everything()
+            ..request::watch_all()
         })
         .await;
     put(&served, "a", "1");
@@ -237,7 +199,7 @@ async fn watch_gets_no_response_for_events_that_its_filter_excludes() {
 async fn watch_ids_are_assigned_and_invalid_watches_rejected() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
-    let with = |watch_id| WatchCreateRequest { watch_id, ..on("a") };
+    let with = |watch_id| request::watch("a").watch_id(watch_id);
     assert_eq!(stream.create(with(1)).await.watch_id, 1);
     assert_eq!(stream.create(with(0)).await.watch_id, 0);
     assert_eq!(stream.create(with(0)).await.watch_id, 2);
@@ -248,15 +210,9 @@ async fn watch_ids_are_assigned_and_invalid_watches_rejected() {
     };
     let duplicate = "mvcc: duplicate watch ID provided on the WatchStream";
     assert_eq!(refused(stream.create(with(1)).await), duplicate);
-    let empty = WatchCreateRequest {
-        range_end: "a".into(),
-        ..on("b")
-    };
+    let empty = request::watch_range("b", "a");
     assert_eq!(refused(stream.create(empty).await), "mvcc: watcher range is empty");
-    let past = WatchCreateRequest {
-        start_revision: -1,
-        ..on("b")
-    };
+    let past = request::watch("b").start_revision(-1);
     assert_eq!(refused(stream.create(past).await), Error::Compacted.text());
 
     // Cancelling an unknown ID gets no response, so the next response is for the second cancel request.
@@ -299,12 +255,7 @@ impl Served {
 async fn watch_treats_empty_key_as_smallest_key() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
-    stream
-        .create(WatchCreateRequest {
-            range_end: vec![0].into(),
-            ..on("")
-        })
-        .await;
+    stream.create(request::watch_range("", "\0")).await;
     put(&served, "anything", "1");
     assert_eq!(summary(&stream.next().await.events[0]).1, b"anything");
 }
@@ -319,11 +270,7 @@ async fn compacted_start_revision_cancels_the_watch_but_not_the_stream() {
     put(&served, "b", "1");
     compact(&served, deleted);
     let mut stream = Stream::open(&served).await;
-    let from = |start_revision| WatchCreateRequest {
-        start_revision,
-        prev_kv: true,
-        ..on("a")
-    };
+    let from = |start_revision| request::watch("a").start_revision(start_revision).prev_kv();
     let created = stream.create(from(deleted - 1)).await;
     assert_eq!(
         (created.watch_id, created.canceled, created.compact_revision),
@@ -349,12 +296,7 @@ async fn compacted_start_revision_cancels_the_watch_but_not_the_stream() {
 async fn watch_starting_at_a_future_revision_gets_no_earlier_events() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
-    let created = stream
-        .create(WatchCreateRequest {
-            start_revision: 4,
-            ..on("a")
-        })
-        .await;
+    let created = stream.create(request::watch("a").start_revision(4)).await;
     assert_eq!((created.canceled, header_revision(&created)), (false, 1));
     stream.ask_progress().await;
     for _ in 0..3 {
@@ -374,7 +316,7 @@ async fn progress_response_follows_all_earlier_events() {
     let mut stream = Stream::open(&served).await;
     // A stream without watches gets no progress response.
     stream.ask_progress().await;
-    stream.create(everything()).await;
+    stream.create(request::watch_all()).await;
     stream.ask_progress().await;
     let progress = stream.next().await;
     assert_eq!((progress.watch_id, header_revision(&progress)), (-1, 1));
@@ -390,7 +332,7 @@ async fn progress_response_follows_all_earlier_events() {
     let revision = put(&served, "a", "silent");
     stream.ask_progress().await;
     stream.cancel(77).await;
-    let created = stream.create(on("other")).await;
+    let created = stream.create(request::watch("other")).await;
     assert_eq!((created.watch_id, header_revision(&created)), (1, revision));
     served.fake.tell();
     assert_eq!(summary(&stream.next().await.events[0]).2, revision);
@@ -402,13 +344,8 @@ async fn progress_response_follows_all_earlier_events() {
 async fn follow_up_progress_reports_new_revisions_without_overtaking_events() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
-    stream
-        .create(WatchCreateRequest {
-            progress_notify: true,
-            ..on("a")
-        })
-        .await;
-    stream.create(on("no progress")).await;
+    stream.create(request::watch("a").progress_notify()).await;
+    stream.create(request::watch("no progress")).await;
     let (mut follow_ups, mut reported) = (0, 0);
     for _ in 0..100 {
         stream.ask_progress().await;
@@ -445,19 +382,10 @@ async fn idle_watch_gets_periodic_progress_notifications_only_if_it_requested_th
         1 << 20,
     );
     let mut stream = Stream::open(&served).await;
-    stream.create(on("a")).await;
+    stream.create(request::watch("a")).await;
+    stream.create(request::watch("b").progress_notify()).await;
     stream
-        .create(WatchCreateRequest {
-            progress_notify: true,
-            ..on("b")
-        })
-        .await;
-    stream
-        .create(WatchCreateRequest {
-            progress_notify: true,
-            start_revision: 1000,
-            ..on("c")
-        })
+        .create(request::watch("c").progress_notify().start_revision(1000))
         .await;
     let revision = put(&served, "not watched", "1");
     for _ in 0..3 {
@@ -477,13 +405,8 @@ async fn large_revisions_are_fragmented_only_on_request() {
         64 << 20,
     );
     let mut stream = Stream::open(&served).await;
-    stream
-        .create(WatchCreateRequest {
-            fragment: true,
-            ..everything()
-        })
-        .await;
-    stream.create(everything()).await;
+    stream.create(request::watch_all().fragment()).await;
+    stream.create(request::watch_all()).await;
     let keys: Vec<String> = (0..40).map(|i| format!("k{i:02}")).collect();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     put_many(&served, &keys, 100 << 10);
@@ -508,12 +431,12 @@ async fn leader_loss_fails_both_new_and_existing_watch_streams_that_require_a_le
     let served = Served::start();
     let mut stream = Stream::try_open(&served, true).await.unwrap();
     let mut tolerant = Stream::open(&served).await;
-    stream.create(on("a")).await;
+    stream.create(request::watch("a")).await;
     served.fake.leader.send_replace(0);
     let refused = Stream::try_open(&served, true).await.map(|_| ());
     assert_eq!(refusal(refused), row(&Error::NoLeader));
     assert_eq!(refusal(stream.responses.message().await), row(&Error::NoLeader));
-    tolerant.create(on("a")).await;
+    tolerant.create(request::watch("a")).await;
     put(&served, "a", "1");
     assert_eq!(tolerant.next().await.events.len(), 1);
     assert_eq!(served.counters.handled(Rpc::Watch, Code::Unavailable), 2);
@@ -524,13 +447,13 @@ async fn quiet_watches_learn_where_to_resume_before_their_stream_ends() {
     for reason in [Error::Stopped, Error::NoLeader] {
         let served = Served::start();
         let mut stream = Stream::try_open(&served, true).await.unwrap();
-        let never_changed = stream.create(on("never")).await.watch_id;
-        let changed_once = stream.create(on("once")).await.watch_id;
+        let never_changed = stream.create(request::watch("never")).await.watch_id;
+        let changed_once = stream.create(request::watch("once")).await.watch_id;
         // These two get no notification. Some clients would repeat the last event, or start too early.
-        stream.create(on("last")).await;
+        stream.create(request::watch("last")).await;
         let future = WatchCreateRequest {
             start_revision: 100,
-            ..on("never")
+            ..request::watch("never")
         };
         stream.create(future).await;
         for key in ["once", "last", "last"] {
@@ -538,7 +461,7 @@ async fn quiet_watches_learn_where_to_resume_before_their_stream_ends() {
             assert_eq!(stream.next().await.events.len(), 1);
         }
         // etcd's Go client would resume this one at the put that preceded it.
-        let opened_last = stream.create(on("last")).await.watch_id;
+        let opened_last = stream.create(request::watch("last")).await.watch_id;
         match reason {
             Error::Stopped => served.fake.lifecycle.close(),
             _ => drop(served.fake.leader.send_replace(0)),
@@ -556,8 +479,8 @@ async fn quiet_watches_learn_where_to_resume_before_their_stream_ends() {
 async fn final_progress_never_passes_an_unsent_event() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
-    stream.create(on("large")).await;
-    let behind = stream.create(on("behind")).await.watch_id;
+    stream.create(request::watch("large")).await;
+    let behind = stream.create(request::watch("behind")).await.watch_id;
     // The client reads nothing, so flow control stalls the stream.
     let value = "v".repeat(1 << 20);
     let mut unsent: Vec<i64> = (0..24).map(|_| put(&served, "large", &value)).collect();
@@ -581,7 +504,7 @@ async fn final_progress_never_passes_an_unsent_event() {
 async fn streams_end_when_the_member_stops() {
     let mut served = Served::start();
     let mut stream = Stream::open(&served).await;
-    stream.create(on("a")).await;
+    stream.create(request::watch("a")).await;
     served.fake.lifecycle.close();
     assert_eq!(refusal(stream.responses.message().await), row(&Error::Stopped));
     drop(stream);
@@ -592,7 +515,7 @@ async fn streams_end_when_the_member_stops() {
 async fn watch_continues_after_the_client_half_closes() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
-    stream.create(on("a")).await;
+    stream.create(request::watch("a")).await;
     stream.requests = mpsc::channel(1).0;
     put(&served, "a", "1");
     assert_eq!(stream.next().await.events.len(), 1);
@@ -606,12 +529,7 @@ async fn watch_retries_history_read_when_blocking_pool_is_full() {
     }
     served.fake.refused_reads.store(3, Ordering::SeqCst);
     let mut stream = Stream::open(&served).await;
-    stream
-        .create(WatchCreateRequest {
-            start_revision: 2,
-            ..on("a")
-        })
-        .await;
+    stream.create(request::watch("a").start_revision(2)).await;
     let mut expected = 2;
     while expected <= 3001 {
         for event in stream.next().await.events {
@@ -634,10 +552,7 @@ async fn watch_replaying_history_reports_the_current_store_revision_in_response_
         let value = "v".repeat(20_000);
         let last = (0..30).map(|_| put(&served, "k", &value)).max().unwrap();
         let mut stream = Stream::open(&served).await;
-        let from_the_start = WatchCreateRequest {
-            start_revision: 1,
-            ..on("k")
-        };
+        let from_the_start = request::watch("k").start_revision(1);
         stream.create(from_the_start).await;
         stream.ask_progress().await;
         let (mut revisions, mut responses) = (Vec::new(), 0);
@@ -662,10 +577,7 @@ async fn header_revision_is_that_of_the_last_sent_event_when_a_synced_watch_fall
     let served = Served::start();
     let first = put(&served, "k", "v");
     let mut stream = Stream::open(&served).await;
-    let from_the_start = WatchCreateRequest {
-        start_revision: first,
-        ..on("k")
-    };
+    let from_the_start = request::watch("k").start_revision(first);
     stream.create(from_the_start).await;
     assert_eq!(summary(&stream.next().await.events[0]).2, first);
     // Write more data than HTTP/2 flow control admits, so that the watch lags behind the store.
@@ -685,15 +597,9 @@ async fn events_reach_only_matching_watches_among_ten_thousand() {
     let mut stream = Stream::open(&served).await;
     for i in 0..10_000 {
         let request = match i % 3 {
-            0 => on(&format!("key{i}")),
-            1 => WatchCreateRequest {
-                range_end: format!("key{i}0").into(),
-                ..on(&format!("key{i}/"))
-            },
-            _ => WatchCreateRequest {
-                range_end: vec![0].into(),
-                ..on(&format!("z{i}"))
-            },
+            0 => request::watch(format!("key{i}")),
+            1 => request::watch_range(format!("key{i}/"), format!("key{i}0")),
+            _ => request::watch_range(format!("z{i}"), "\0"),
         };
         assert_eq!(stream.create(request).await.watch_id, i);
     }
@@ -721,7 +627,7 @@ async fn stalled_watch_clients_lose_no_events_and_do_not_block_other_clients() {
     let mut lazy = Vec::new();
     for _ in 0..2000 {
         let mut stream = Stream::open(&served).await;
-        stream.create(everything()).await;
+        stream.create(request::watch_all()).await;
         lazy.push(stream);
     }
     for i in 0..2000 {
@@ -731,12 +637,7 @@ async fn stalled_watch_clients_lose_no_events_and_do_not_block_other_clients() {
     let mut other = served.share();
     other.channel = served.another_channel();
     let mut reader = Stream::open(&other).await;
-    reader
-        .create(WatchCreateRequest {
-            start_revision: 2,
-            ..everything()
-        })
-        .await;
+    reader.create(request::watch_all().start_revision(2)).await;
     let mut seen = 1;
     while seen < 2001 {
         for event in reader.next().await.events {
@@ -787,11 +688,7 @@ async fn every_watch_receives_each_event_in_its_range_once_and_in_order() {
                     let key = format!("{}", rng.below(4));
                     let range_end = [String::new(), "\0".to_owned(), "3".to_owned()][rng.below(3) as usize].clone();
                     let start = [0, 2, revision(&served) / 2 + 1, revision(&served) + 9][rng.below(4) as usize];
-                    let request = WatchCreateRequest {
-                        range_end: range_end.into(),
-                        start_revision: start,
-                        ..on(&key)
-                    };
+                    let request = request::watch_range(&key, range_end).start_revision(start);
                     pending_created.push_back(request.clone());
                     stream.send(RequestUnion::CreateRequest(request)).await;
                     let response = loop {
@@ -861,11 +758,11 @@ fn note(response: &WatchResponse, watches: &mut [(WatchCreateRequest, i64, Vec<i
 impl Stream {
     /// Adds one more watch, because a stream without watches does not respond to progress requests.
     async fn create_tail(&mut self, watches: &mut Vec<(WatchCreateRequest, i64, Vec<i64>)>) {
-        self.send(RequestUnion::CreateRequest(on("tail"))).await;
+        self.send(RequestUnion::CreateRequest(request::watch("tail"))).await;
         loop {
             let response = self.next().await;
             if response.created {
-                watches.push((on("tail"), header_revision(&response) + 1, Vec::new()));
+                watches.push((request::watch("tail"), header_revision(&response) + 1, Vec::new()));
                 return;
             }
             note(&response, watches);

@@ -15,9 +15,10 @@ use testkit::{
     Cluster,
     load::{Outcome, Writers},
     rpc::{block_on, runtime},
+    text::assert_contains,
 };
 
-use super::harness::{head, lines, log_of, metric, options, parse, post, prepare, start, verify};
+use super::harness::{head, lines, log_of, options, parse, post, prepare, start, verify};
 use crate::members::{DIPPERCTL, dipperctl, refusal, run, wait_for};
 
 /// Puts keys over gRPC and the Operations stream until `action` returns. Returns the key and revision of each
@@ -48,9 +49,9 @@ fn puts_during(cluster: &mut Cluster, action: impl FnOnce(&mut Cluster)) -> Vec<
 }
 
 fn await_more_lines(cluster: &Cluster) {
-    let before = metric(cluster, 0, "dipper_audit_last_seq");
+    let before = cluster.metric(0, "dipper_audit_last_seq");
     wait_for("more lines", || {
-        metric(cluster, 0, "dipper_audit_last_seq") > before + 200.0
+        cluster.metric(0, "dipper_audit_last_seq") > before + 200.0
     });
 }
 
@@ -279,12 +280,7 @@ fn start_line_reports_lost_lines_and_a_run_without_the_log() {
     run_with("", &|| fs::rename(&moved, log.parent().unwrap()).unwrap());
     run_with(log.to_str().unwrap(), &|| ());
     run_with(log.to_str().unwrap(), &|| ());
-    assert!(
-        cluster
-            .member(0)
-            .log_text()
-            .contains("the audit log is off, but was on before")
-    );
+    assert_contains(&cluster.member(0).log_text(), "the audit log is off, but was on before");
     let starts = lines(&log).into_iter().filter(|line| line["operation"] == "Start");
     let omissions = ["lines lost at a stop: at most 1", "the member ran without --audit-log"];
     assert_eq!(

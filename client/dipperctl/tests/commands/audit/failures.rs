@@ -11,11 +11,15 @@ use std::{
 
 use dipper_client::Client;
 use serde_json::{Value, json};
-use testkit::{Cluster, programs, rpc::block_on, small_disk::SmallDisk};
+use testkit::{
+    Cluster, programs,
+    rpc::block_on,
+    small_disk::SmallDisk,
+    text::{assert_contains, assert_lacks},
+};
 
 use super::harness::{
-    SECRET, add_users, client, head, lines, log_of, metric, operations, options, parse, post, prepare, start, token,
-    verify,
+    SECRET, add_users, client, head, lines, log_of, operations, options, parse, post, prepare, start, token, verify,
 };
 use crate::members::{DIPPERCTL, refusal, run, wait_for};
 
@@ -43,7 +47,7 @@ impl Users {
 
     /// Checks member 0 while its log fails with `cause`.
     fn assert_only_audited_requests_fail(&self, cluster: &Cluster, cause: &str) {
-        wait_for("the failure", || metric(cluster, 0, FAILING) > 0.0);
+        wait_for("the failure", || cluster.metric(0, FAILING) > 0.0);
         let k8s = client(cluster, "k8s", false);
         let revision = || {
             block_on(async { k8s.get("app/a").await })
@@ -85,20 +89,15 @@ impl Users {
             assert_eq!(cluster.http(0, probe).unwrap().0, 200, "{probe}");
         }
         let report = doctor(cluster);
-        assert!(
-            report.contains("BAD   m0 cannot write its audit log") && report.contains(cause),
-            "{report}"
-        );
+        assert_contains(&report, "BAD   m0 cannot write its audit log");
+        assert_contains(&report, cause);
     }
 
     fn await_recovery(&self, cluster: &Cluster) {
-        wait_for("the recovery", || metric(cluster, 0, FAILING) == 0.0);
+        wait_for("the recovery", || cluster.metric(0, FAILING) == 0.0);
         assert_eq!(post(cluster, &self.ann, "kv/put", &json!({"key": KEY})).0, 200);
         let report = doctor(cluster);
-        assert!(
-            report.contains("ok    The audit log is being written. Exempt users: k8s"),
-            "{report}"
-        );
+        assert_contains(&report, "ok    The audit log is being written. Exempt users: k8s");
     }
 }
 
@@ -162,7 +161,7 @@ fn full_audit_disk_refuses_only_audited_requests() {
     let problems = String::from_utf8_lossy(&checked.stderr);
     assert!(problems.contains("its disk has less than 1 MiB free"), "{checked:?}");
     cluster.start_all_and_probe("/readyz");
-    wait_for("the failure", || metric(&cluster, 0, FAILING) > 0.0);
+    wait_for("the failure", || cluster.metric(0, FAILING) > 0.0);
     disk.empty();
     users.await_recovery(&cluster);
     assert!(verify(&[&log]).starts_with("Seq 1 to "));
@@ -185,7 +184,7 @@ fn blocked_pipe_withholds_responses_and_then_refuses_only_audited_requests() {
         doctor(&cluster).contains("no process reads this pipe")
     });
     let mut reader = File::open(&pipe).unwrap();
-    wait_for("the reader", || metric(&cluster, 0, FAILING) == 0.0);
+    wait_for("the reader", || cluster.metric(0, FAILING) == 0.0);
     let users = Users::add(&cluster);
 
     let mut acknowledged = 0;
@@ -246,11 +245,9 @@ fn streams_withhold_responses_on_a_blocked_stdout_and_the_member_still_stops() {
             result.err().map(|error| error.to_string())
         });
         assert!(cluster.stop(0, Duration::from_mins(1)).success());
-        assert!(
-            cluster
-                .member(0)
-                .log_text()
-                .contains("exiting without the last lines of the audit log")
+        assert_contains(
+            &cluster.member(0).log_text(),
+            "exiting without the last lines of the audit log",
         );
         let mut text = vec![0; 1 << 20];
         let bytes = unread.read(&mut text).unwrap();
@@ -271,7 +268,7 @@ fn idle_member_notices_that_its_pipe_has_lost_the_reader() {
     cluster.start_all_and_probe("/readyz");
     assert_eq!(post(&cluster, "", "kv/put", &json!({"key": KEY})).0, 200);
     drop(reader);
-    wait_for("the failure", || metric(&cluster, 0, FAILING) > 0.0);
+    wait_for("the failure", || cluster.metric(0, FAILING) > 0.0);
 }
 
 #[test]
@@ -305,16 +302,14 @@ fn deleted_file_is_created_again_and_a_deleted_directory_refuses_audited_request
 fn refused_snapshot_and_recovery_name_the_audit_log() {
     let cluster = start(1, &[]);
     fs::rename(log_of(&cluster, 0).parent().unwrap(), cluster.directory().join("moved")).unwrap();
-    wait_for("the failure", || metric(&cluster, 0, FAILING) > 0.0);
+    wait_for("the failure", || cluster.metric(0, FAILING) > 0.0);
     let flags = ["--endpoints", cluster.client_url(0), "--command-timeout=4s"];
     let file = cluster.directory().join("snapshot.db");
     let output = refusal(&[&flags[..], &["snapshot", "save", file.to_str().unwrap()]].concat());
     assert!(output.contains(REFUSED), "{output}");
     let output = refusal(&[&flags[..], &["recover", "--yes"]].concat());
-    assert!(
-        output.contains("Repair that first") && !output.contains("credentials"),
-        "{output}"
-    );
+    assert_contains(&output, "Repair that first");
+    assert_lacks(&output, "credentials");
 }
 
 #[test]
@@ -329,7 +324,7 @@ fn dipper_client_avoids_a_leader_whose_audit_log_fails() {
     });
     let log = log_of(&cluster, leader);
     fs::rename(log.parent().unwrap(), cluster.directory().join("moved")).unwrap();
-    wait_for("the failure", || metric(&cluster, leader, FAILING) > 0.0);
+    wait_for("the failure", || cluster.metric(leader, FAILING) > 0.0);
     for client in &clients {
         block_on(async {
             let mut watch = client.watch("a").open().await.unwrap();
@@ -338,7 +333,7 @@ fn dipper_client_avoids_a_leader_whose_audit_log_fails() {
             watch.next().await.unwrap().unwrap();
         });
     }
-    assert!(metric(&cluster, leader, "dipper_audit_refused_requests_total") > 0.0);
+    assert!(cluster.metric(leader, "dipper_audit_refused_requests_total") > 0.0);
 }
 
 #[test]

@@ -5,9 +5,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dipper_client::{Client, ConnectOptions, authpb::Permission, prefix_end};
+use dipper_client::{Client, ConnectOptions, prefix_end};
 use serde_json::{Value, json};
-use testkit::{Cluster, Kind, files, http::ask, rpc::block_on};
+use testkit::{Cluster, http::ask, request, rpc::block_on};
 
 use crate::members::dipperctl;
 
@@ -18,7 +18,7 @@ pub const SECRET_BASE64: &str = "c2VjcmV0LWNhbmFyeQ==";
 /// Prepares members that each have an audit log in a directory of its own. The user `k8s` is exempt.
 pub fn prepare(members: usize, flags: &[&str]) -> Cluster {
     let flags = [&["--audit-exempt-users=k8s", "--bcrypt-cost=4"], flags].concat();
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, members, &flags);
+    let mut cluster = Cluster::prepare_dipper(members, &flags);
     for i in 0..members {
         let path = log_of(&cluster, i);
         fs::create_dir(path.parent().unwrap()).unwrap();
@@ -41,11 +41,7 @@ pub fn log_of(cluster: &Cluster, i: usize) -> PathBuf {
 /// Enables authentication, with the users `root`, `ann` and `k8s`. The last two may use the prefix `app/`.
 pub fn add_users(cluster: &Cluster) {
     let open = Client::builder().endpoints([cluster.client_url(0)]).lazy().unwrap();
-    let permission = Permission {
-        perm_type: 2,
-        key: "app/".into(),
-        range_end: prefix_end(b"app/"),
-    };
+    let permission = request::read_write("app/", prefix_end(b"app/"));
     block_on(async {
         open.role_add("root").await.unwrap();
         open.role_add("app").await.unwrap();
@@ -160,8 +156,4 @@ pub fn verify(files: &[&Path]) -> String {
 pub fn head(cluster: &Cluster) -> String {
     let variables: Value = serde_json::from_str(&cluster.http(0, "/debug/vars").unwrap().1).unwrap();
     variables["notices"]["audit"]["head"].as_str().unwrap().to_owned()
-}
-
-pub fn metric(cluster: &Cluster, i: usize, name: &str) -> f64 {
-    files::metric(&cluster.http(i, "/metrics").unwrap().1, name).expect(name)
 }

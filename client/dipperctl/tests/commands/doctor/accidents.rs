@@ -2,7 +2,7 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
-use testkit::{Cluster, Kind, ca, files, rpc::Rpc};
+use testkit::{Cluster, Kind, ca, files};
 
 use super::harness::{Doctor, Finding, LOAD_CHECKS, assert_writes_work, enable_auth, paste};
 use crate::members::{dipperctl, wait_for};
@@ -11,7 +11,7 @@ const WITHIN: Duration = Duration::from_mins(1);
 
 /// Prepares 3 members with automatic membership. Each has its own list and secret.
 fn prepare_automatic(flags: &[&str]) -> Cluster {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, flags);
+    let mut cluster = Cluster::prepare_dipper(3, flags);
     for member in 0..3 {
         let (list, secret) = (file(&cluster, member, "list"), file(&cluster, member, "secret"));
         fs::write(&secret, "0123456789abcdef").unwrap();
@@ -195,14 +195,14 @@ fn copy_with_its_own_list_runs_next_to_the_original() {
     check_copy_is_refused(&mut original, &mut copy, || {
         assert_writes_work(&["--endpoints", &endpoint]);
     });
-    let probe = Rpc::connect(original.client_url(0)).get(b"probe").unwrap();
+    let probe = original.rpc(0).get(b"probe").unwrap();
     assert_eq!(probe.kvs, []);
 }
 
 #[test]
 fn copy_that_dials_the_original_over_tls_is_refused_and_reported() {
     let [mut original, mut copy] = [(); 2].map(|()| {
-        let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &["--peer-auto-tls"]);
+        let mut cluster = Cluster::prepare_dipper(3, &["--peer-auto-tls"]);
         for member in 0..3 {
             let arguments = cluster.member_mut(member).arguments.iter_mut();
             let peer_flags =
@@ -235,7 +235,7 @@ fn check_copy_is_refused(original: &mut Cluster, copy: &mut Cluster, wait: impl 
     (0..3).for_each(|member| files::copy_tree(&original.member(member).data_dir, &copy.member(member).data_dir));
     original.start_all();
     let disconnects = || {
-        let pages = (0..3).map(|member| original.http(member, "/metrics").unwrap().1);
+        let pages = (0..3).map(|member| original.metrics(member));
         let pages: Vec<_> = pages.map(|page| ::doctor::Metrics::parse(page.as_bytes())).collect();
         let series = pages
             .iter()

@@ -6,14 +6,12 @@ use std::{fs, time::Duration};
 use ::doctor::Command;
 use dipper_client::{
     Client,
-    etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
+    etcdserverpb::{AlarmType, alarm_request::AlarmAction},
 };
 use serde_json::Value;
-use testkit::{Cluster, Kind, ca::Authority, http::ask, ports::Port, rpc::block_on};
+use testkit::{Cluster, Kind, ca::Authority, http::ask, ports::Port, request, rpc::block_on};
 
-use super::harness::{
-    Doctor, Finding, LOAD_CHECKS, STEADY, assert_writes_work, enable_auth, member_id, paste, start_replacement,
-};
+use super::harness::{Doctor, Finding, LOAD_CHECKS, STEADY, assert_writes_work, enable_auth, paste, start_replacement};
 use crate::members::{DIPPERCTL, dipperctl, run, wait_for};
 
 /// Returns the test that runs `command`. A new command does not compile until it is listed here.
@@ -149,14 +147,10 @@ fn corrupt_member_is_replaced_and_its_alarm_disarmed() {
     let doctor = Doctor::at(cluster.client_url(0));
     // Alarms name a single member only from cluster version 4 on.
     wait_for("the cluster version", || {
-        let metrics = ::doctor::Metrics::parse(cluster.http(0, "/metrics").unwrap().1.as_bytes());
+        let metrics = ::doctor::Metrics::parse(cluster.metrics(0).as_bytes());
         metrics.get("dipper_cluster_version") >= Some(4.0)
     });
-    let alarm = AlarmRequest {
-        action: AlarmAction::Activate.into(),
-        member_id: member_id(&cluster, 2),
-        alarm: AlarmType::Corrupt.into(),
-    };
+    let alarm = request::alarm(AlarmAction::Activate, cluster.member_id(2), AlarmType::Corrupt);
     block_on(async {
         let client = Client::builder().endpoints([cluster.client_url(0)]).lazy().unwrap();
         client
@@ -217,7 +211,7 @@ fn zones_are_diagnosed_through_a_drain_and_an_outage() {
 
 #[test]
 fn commands_carry_the_tls_flags_and_the_user_but_not_the_password() {
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &["--bcrypt-cost=4"]);
+    let mut cluster = Cluster::prepare_dipper(1, &["--bcrypt-cost=4"]);
     let directory = cluster.directory().join("the operator's $files");
     fs::create_dir(&directory).unwrap();
     let authority = Authority::new(&directory, "ca");

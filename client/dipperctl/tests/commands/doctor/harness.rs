@@ -9,7 +9,7 @@ use std::{
 };
 
 use serde_json::Value;
-use testkit::{Cluster, rpc::Rpc};
+use testkit::Cluster;
 
 use crate::members::{DIPPERCTL, dipperctl, wait_for};
 
@@ -197,9 +197,4 @@ pub fn enable_auth(flags: &[&str]) {
         let command: Vec<_> = command.split(' ').collect();
         dipperctl(&[flags, &["--command-timeout=1m"], &command].concat());
     }
-}
-
-pub fn member_id(cluster: &Cluster, index: usize) -> u64 {
-    let status = Rpc::connect(cluster.client_url(index)).status().unwrap();
-    status.header.unwrap().member_id
 }

@@ -4,11 +4,7 @@ use std::{fs, time::Duration};
 
 use dipper_client::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
 use proto::recovery::RecoverRequest;
-use testkit::{ca::Authority, files, ports::Port, rpc::block_on};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    task::JoinSet,
-};
+use testkit::{ca::Authority, files, ports::Port, proxy::Proxy, rpc::block_on, text::assert_contains};
 
 use super::harness::{PASSWORD, RAISE, Site};
 use crate::members::{DIPPERCTL, dipperctl, refusal, run, wait_for};
@@ -166,10 +162,8 @@ fn root_certificate_recovers_over_tls_and_never_falls_back_to_plaintext() {
     let flags = flags.map(|(name, file)| format!("--{name}={}", file.display()));
     let line = [&flags[0], &flags[1], &flags[2], "recover", "--yes", "--member=m1"];
     let text = refusal(&[&["--endpoints", &urls[0]], &line[..]].concat());
-    assert!(
-        text.contains("it has no TLS") && text.contains("on the host of m1"),
-        "{text}"
-    );
+    assert_contains(&text, "it has no TLS");
+    assert_contains(&text, "on the host of m1");
     assert_eq!(site.report(0).chosen, 0);
     let output = run(DIPPERCTL, &urls[..2].join(","), &line, "");
     assert!(output.status.success(), "{output:?}");
@@ -187,21 +181,8 @@ fn chosen_member_is_found_behind_a_load_balancer() {
     site.lose(&[2, 3], &[0, 1]);
     site.assert_fails(0, "recover --yes --member m1", "Run this command on the host of m1");
 
-    let targets = [0, 0, 1].map(|i| site.cluster.address(i).to_owned());
-    let listener = block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let mut balancer = JoinSet::new();
-    let balance = async move {
-        let mut connections = JoinSet::new();
-        for target in targets.into_iter().cycle() {
-            let (mut client, _) = listener.accept().await.unwrap();
-            connections.spawn(async move {
-                let mut member = TcpStream::connect(target).await?;
-                tokio::io::copy_bidirectional(&mut client, &mut member).await
-            });
-        }
-    };
-    balancer.spawn_on(balance, testkit::rpc::runtime().handle());
+    let balancer = Proxy::listen(Port::reserve(), &[0, 0, 1].map(|i| site.cluster.address(i)));
+    let address = balancer.address();
     let text = dipperctl(&["--endpoints", &address, "recover", "--yes", "--member=m1"]);
     assert!(text.contains("Recovered: m1"), "{text}");
     assert_eq!(site.state(1), (revision + RAISE, state));

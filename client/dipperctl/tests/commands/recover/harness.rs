@@ -8,7 +8,7 @@ use proto::{
     recovery::{RecoverRequest, RecoverResponse, recover_request::Step},
 };
 use testkit::{
-    Cluster, Kind, files,
+    Cluster, files,
     rpc::{block_on, runtime},
     state,
 };
@@ -28,7 +28,7 @@ impl Site {
     /// Prepares `size` members with manual membership.
     pub fn new(size: usize, flags: &[&str]) -> Self {
         Self {
-            cluster: Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, size, flags),
+            cluster: Cluster::prepare_dipper(size, flags),
             has_auth: false,
         }
     }

@@ -2,20 +2,14 @@
 
 use std::time::Duration;
 
-use testkit::{Kind, programs};
+use testkit::Kind;
 
 use super::{Fixture, assert_contains, await_revision, json_lines, now};
 
 /// Restarts the member with its wall clock off by `skew_s`.
 fn restart(member: &mut Fixture, skew_s: i64) {
     member.cluster.stop(0, Duration::from_mins(1));
-    let variables = [
-        ("LD_PRELOAD", programs::libfaketime().display().to_string()),
-        ("FAKETIME", format!("{skew_s:+}")),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
-        ("NO_FAKE_STAT", "1".to_owned()),
-    ];
-    member.cluster.member_mut(0).variables = variables.map(|(name, value)| (name.to_owned(), value)).into();
+    member.cluster.member_mut(0).skew_clock(skew_s);
     member.cluster.restart_ready(0);
 }
 
