@@ -7,7 +7,7 @@
 //!   web          the JSON gateway, the console, and health and metrics over plain HTTP
 //!   dispatch     calls the handler of an RPC
 //!   services     the handlers, one file per gRPC service
-//!   watch        the Watch service, and the index that maps changed keys to watches
+//!   watch        the Watch service, built on the cursors and the index of `dipper_watch`
 //!   operations   Dipper's own service that multiplexes KV operations over one stream
 //!   rpc          the RPC table, and the steps that all handlers share, such as the audit log
 //!   member       the interface to the rest of the node
@@ -32,9 +32,9 @@
 //!
 //! The watch event that the put causes:
 //!
-//! 1. `watch/index/mod.rs` runs on the apply thread. It marks the matching watches and wakes their streams.
-//! 2. `watch/session.rs` reads the events from the store, starting at each marked watch's position (`watch/cursor.rs`).
-//! 3. `watch/encoded_events.rs` encodes each event once for all watches.
+//! 1. `dipper_watch::Watchers` runs on the apply thread. It marks the matching watches and wakes their streams.
+//! 2. `watch/session.rs` reads the events from the store, starting at each marked watch's position (its `Cursor`).
+//! 3. `dipper_watch::Encodings` encodes each event once for all watches.
 //! 4. `watch/body.rs` passes the bytes to HTTP/2 as flow control allows.
 
 pub mod auth;
@@ -54,7 +54,8 @@ pub mod tls;
 pub mod tracing;
 pub mod transport;
 pub mod usage;
-pub mod wake;
 pub mod watch;
 pub mod web;
 pub mod work;
+
+pub use dipper_watch::wake;

@@ -51,40 +51,18 @@ pub const DRAINED_CONNECTION_IDLE_MAX: Duration = Duration::from_secs(3);
 pub const BALANCER_CHECKS_WITHIN: Duration = Duration::from_secs(25);
 
 // gRPC.
-/// Memory of one watch without its keys: its cursor, and its entries in the index.
-pub const WATCH_BYTES: usize = 600;
 /// Memory of the ID of a watch that a compaction has canceled.
 pub const WATCH_ID_BYTES: usize = 32;
 /// Size of a page: the events that one watch reads from the event cache at a time. The size allows for 10,000 streams
 /// with stalled clients. Each such stream holds at most one page, as references to encoded events that all streams
 /// share.
 pub const WATCH_PAGE_BYTES: usize = 16 << 10;
-/// Size of a page of events that one watch reads from disk. Larger than `WATCH_PAGE_BYTES`, because each disk read
-/// costs a handoff to the blocking pool. The pool's size limits how many such pages are read concurrently.
-pub const WATCH_CATCH_UP_BYTES: usize = 128 << 10;
-/// Memory of an encoded event without its bytes: its allocations, and its entries in a page and in the cache.
-pub const ENCODED_EVENT_OVERHEAD_BYTES: usize = 128;
 /// Maximum pages that a watch stream reads per event-loop iteration, so that the client's next request waits at most a
 /// few hundred microseconds.
 pub const WATCH_PAGES_PER_ITERATION: usize = 128;
-/// Response bytes at which a watch stream ends an event-loop iteration. A stream with a stalled client buffers at most
-/// this many bytes plus one response.
-pub const WATCH_ITERATION_BYTES: usize = 16 << 10;
-/// Maximum bytes that a watch stream copies into one HTTP/2 chunk. This equals the largest frame that clients accept by
-/// default. An event of this size or more is sent without a copy.
-pub const WATCH_CHUNK_BYTES: usize = 16 << 10;
-/// Smaller chunk size that replaces `WATCH_CHUNK_BYTES` while the unsent chunks of all streams total at least
-/// `WATCH_COPIED_BYTES`, or their share of the memory budget. At this size, 10,000 stalled clients with 2 chunks each
-/// add 20 MB.
-pub const WATCH_CHUNK_BYTES_MIN: usize = 1 << 10;
-pub const WATCH_COPIED_BYTES: usize = 32 << 20;
 /// Size up to which a page or chunk of events is charged to its connection, and never needs a claim on the memory for
 /// responses. It covers the chunks that streams copy while memory is short.
-pub const WATCH_UNCLAIMED_BYTES_MAX: usize = 2 * WATCH_CHUNK_BYTES_MIN;
-/// Size of the cache of recently encoded events, not counting older events that streams still reference. The cache
-/// spans many pages, because streams that read the same events are usually within a few pages of each other.
-pub const WATCH_RECENT_BYTES: usize = 4 << 20;
-pub const WATCH_RECENT_EVENTS: usize = 2 << 10;
+pub const WATCH_UNCLAIMED_BYTES_MAX: usize = 2 * dipper_watch::limits::WATCH_CHUNK_BYTES_MIN;
 /// How long a stream gets follow-up progress notifications after a requested one. It covers the 100 ms for which the
 /// Kubernetes API server sends no further request.
 pub const FOLLOW_UP_PERIOD: Duration = Duration::from_millis(120);

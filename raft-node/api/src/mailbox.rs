@@ -6,10 +6,8 @@ use kv::Response;
 use proto::Error;
 use tokio::task::JoinSet;
 
-use crate::{
-    rpc::admission::{Account, Claim},
-    wake::WakeQueue,
-};
+use crate::rpc::admission::{Account, Claim};
+use dipper_watch::wake::WakeQueue;
 
 /// The ID under which a write was submitted, and its result.
 pub type Written = (u64, Result<Response, Error>);

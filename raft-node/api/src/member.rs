@@ -7,8 +7,8 @@ use crate::{
     auth::{Passwords, Tokens},
     lifecycle::Lifecycle,
     mailbox::Mailbox,
-    watch::Watchers,
 };
+use dipper_watch::Watchers;
 use host::{audit::AuditLog, backup::Outgoing, memory::MemoryBudget};
 use kv::{Response, View, engine::Engine};
 use proto::{

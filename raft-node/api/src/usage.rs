@@ -19,10 +19,8 @@ use std::{
 
 use proto::usage::{Asked, Behind, Order, TopRequest, TopResponse};
 
-use crate::{
-    limits::{USAGE_NAME_BYTES_MAX, USAGE_ROWS_MAX},
-    watch::Watchers,
-};
+use crate::limits::{USAGE_NAME_BYTES_MAX, USAGE_ROWS_MAX};
+use dipper_watch::Watchers;
 
 /// One unary request, or one operation on a stream.
 #[derive(Clone, Debug, Default)]

@@ -13,7 +13,7 @@ use super::{
     world::{Event, Index, Node, OpId, World, id_of, index_of, trace_event},
     zones::{Placements, ZoneEvent},
 };
-use api::watch::Watchers;
+use dipper_watch::Watchers;
 use kv::{Flush, Store, StoreOptions};
 use proto::node::Membership;
 use replica::{

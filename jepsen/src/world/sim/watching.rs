@@ -11,7 +11,7 @@ use crate::{
     history::{Record, Watch, WatchRequest, WatchStep},
     world::messages,
 };
-use api::watch::{Cursor, Outbox, Stream, requested_range};
+use dipper_watch::{Cursor, Outbox, Stream, requested_range};
 use prost::Message;
 use proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use std::sync::Arc;

@@ -33,9 +33,9 @@ use crate::{
         caller::Caller,
         request::Head,
     },
-    watch::{Registration, Stream, watch_bytes},
 };
 use bytes::Bytes;
+use dipper_watch::{Registration, Stream, watch_bytes};
 use proto::{
     Error, KeyRange,
     etcdserverpb::{

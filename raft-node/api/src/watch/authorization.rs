@@ -15,11 +15,11 @@ use kv::{Auth, PrevKv, Principal, View, engine::Engine};
 use proto::{Error, KeyRange};
 use tonic::metadata::MetadataMap;
 
-use super::cursor::Cursor;
 use crate::{
     member::Member,
     rpc::{call::Context, metadata::token_of},
 };
+use dipper_watch::Cursor;
 
 /// The error that closes an anonymous stream when authentication is enabled.
 pub const LOG_IN: Error = Error::Unavailable("auth: authentication was enabled, log in and resume");

@@ -5,15 +5,12 @@
 //! costs 2 small chunks plus the events in its outbox. Small messages are copied into one chunk, because sending a
 //! separate frame costs more than the copy.
 
-use super::{
-    encoded_events::Encodings,
-    events_response::{Chunk, Chunks, EventsResponse},
-};
 use crate::rpc::{
     lazy_stream::{LazyStream, Source},
     response_body::trailers,
 };
 use bytes::Bytes;
+use dipper_watch::{Chunk, Chunks, Encodings, EventsResponse};
 use host::memory::MemoryBudget;
 use http_body::Frame;
 use std::{

@@ -19,9 +19,6 @@ use self::{
 use super::{
     authorization::{self, WatchAuth},
     body::WatchBody,
-    cursor::{Cursor, requested_range, watch_bytes},
-    events_response::{EventsResponse, Outbox},
-    index::Stream,
 };
 use crate::{
     connections::{Charge, Use},
@@ -41,6 +38,7 @@ use crate::{
     },
     tracing::{self, Trace},
 };
+use dipper_watch::{Cursor, EventsResponse, Outbox, Stream, requested_range, watch_bytes};
 use host::audit::Fields;
 use kv::Compacted;
 use proto::{

@@ -13,8 +13,8 @@ use crate::{
     limits::{GRPC_OVERHEAD_BYTES, STALL_TIMEOUT, WATCH_UNCLAIMED_BYTES_MAX},
     member::Limits,
     rpc::admission::{Account, Claim, Kind, Priority},
-    watch::{EncodedPage, Encodings},
 };
+use dipper_watch::{EncodedPage, Encodings};
 
 /// A stream's means to claim the memory of a page.
 pub(super) struct PageMemory {

@@ -15,8 +15,8 @@ use crate::{
         metered_read::{self, Effort, explain_size},
         response_header::header,
     },
-    watch::{Cursor, EncodedPage, Encodings, EventOptions},
 };
+use dipper_watch::{Cursor, EncodedPage, Encodings, EventOptions};
 
 impl<M: Member> Session<M> {
     /// Pulls one page for each lagging watch, longest waiting first. Stops early when the outbox is full, a page is

@@ -9,12 +9,11 @@
 //! The module also tracks how many bytes all streams have copied but not yet sent. Above `WATCH_COPIED_BYTES`, streams
 //! use smaller chunks and send more events by reference.
 //!
-//! `session` decides which events a watch receives, and `body` sends the bytes.
+//! The API's `session` decides which events a watch receives, and `body` sends the bytes.
 
 use crate::limits::{
     WATCH_CHUNK_BYTES, WATCH_CHUNK_BYTES_MIN, WATCH_COPIED_BYTES, WATCH_RECENT_BYTES, WATCH_RECENT_EVENTS,
 };
-use crate::rpc::admission::Claim;
 use bytes::{Bytes, BytesMut};
 use host::memory::MemoryBudget;
 use kv::{Event, PrevKv};
@@ -40,6 +39,9 @@ pub struct Encoded(Vec<u8>, Arc<AtomicUsize>);
 
 /// A sequence of encoded events, either with or without previous values.
 pub type SharedEvents = Arc<[Arc<Encoded>]>;
+
+/// A reservation of memory, which is released on drop.
+pub(crate) type Claim = dyn Send + Sync;
 
 /// A member's cache of encoded events.
 #[derive(Default)]

@@ -100,7 +100,7 @@ impl EventOptions {
     }
 
     /// Reads, filters and encodes a page within the memory that `reserve` grants. May read the disk.
-    pub(crate) fn read<E: Engine>(
+    pub fn read<E: Engine>(
         self,
         view: &View<E>,
         (range, from): (&KeyRange, i64),
@@ -148,7 +148,7 @@ pub fn requested_range(request: &WatchCreateRequest) -> KeyRange {
 }
 
 /// Returns the memory that a watch of `range` takes. The index may hold a second copy of the keys.
-pub(crate) fn watch_bytes(range: &KeyRange) -> usize {
+pub fn watch_bytes(range: &KeyRange) -> usize {
     let end_bytes = match range {
         KeyRange::Between(_, end) => end.len(),
         KeyRange::Key(_) | KeyRange::From(_) => 0,

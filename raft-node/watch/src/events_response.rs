@@ -7,8 +7,8 @@
 //! ```
 //! A protobuf message is the concatenation of its fields, so the events can be appended without a copy.
 
-use super::encoded_events::{Encoded, SharedEvents};
-use crate::{limits::WATCH_ITERATION_BYTES, rpc::admission::Claim};
+use super::encoded_events::{Claim, Encoded, SharedEvents};
+use crate::limits::WATCH_ITERATION_BYTES;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use proto::etcdserverpb::WatchResponse;
@@ -110,8 +110,8 @@ impl Outbox {
     }
 
     /// Keeps `claim` until the responses that were added since the previous claim have been sent.
-    pub(crate) fn attach(&mut self, claim: Claim) {
-        let claim = Arc::new(claim);
+    pub fn attach(&mut self, claim: impl Send + Sync + 'static) {
+        let claim: Arc<Claim> = Arc::new(claim);
         for reply in self.replies.iter_mut().rev().take_while(|reply| reply.claim.is_none()) {
             reply.claim = Some(Arc::clone(&claim));
         }
@@ -241,7 +241,7 @@ fn put_own(reply: &EventsResponse, copied: &mut BytesMut) -> Result<(), Status> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::watch::encoded_events::Encodings;
+    use crate::encoded_events::Encodings;
     use kv::{Event, PrevKv, Record, Revision};
     use proto::etcdserverpb::ResponseHeader;
 
