@@ -12,11 +12,12 @@
 //! keeps responding to every request until the client half-closes the stream.
 
 mod body;
+mod charging;
 
 use self::body::Frames;
 use crate::{
     limits::{OPERATIONS_BYTES_MAX, OPERATIONS_IN_FLIGHT_MAX, OUTCOMES_CHUNK_BYTES, SMALL_OUTCOME_BYTES_MAX},
-    mailbox::{Charged, ChargingMailbox, Mailbox},
+    mailbox::Mailbox,
     member::Member,
     rpc::{
         admission::{Account, Claim, Kind},
@@ -42,6 +43,7 @@ use crate::{
 };
 use ::kv::Response as Applied;
 use bytes::Bytes;
+use charging::{Charged, ChargingMailbox};
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use host::audit::Fields;
 use prost::Message;
