@@ -1,10 +1,9 @@
 //! The subcommands of `jepsen`. Each reports success or failure through its exit code.
 
-use crate::{
-    campaign, full, judge_file, report, scenarios, seeded,
-    world::process::{entry, operators, zones},
-};
+use crate::{full, judge_file, report, seeded};
 use clap::Subcommand;
+use dipper_process::{entry, operators, zones};
+use sim::{campaign, scenarios};
 use std::process::ExitCode;
 
 /// A subcommand of `jepsen`.

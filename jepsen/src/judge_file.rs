@@ -2,11 +2,8 @@
 //!
 //! This module handles files and exit codes. `checkers` and `report` do the work.
 
-use crate::{
-    checkers::{check_all, expectations_of},
-    history::Record,
-    report::{shrink::shrink, timeline::draw},
-};
+use crate::report::{shrink::shrink, timeline::draw};
+use checkers::{check_all, expectations_of, history::Record};
 use clap::Args;
 use std::{
     collections::BTreeMap,

@@ -4,10 +4,6 @@ use clap::Parser;
 use jepsen::commands::Command;
 use std::process::ExitCode;
 
-/// Uses mimalloc, because the C library's allocator takes 20% of a simulation's CPU time.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 /// Run workloads and faults against a cluster, and check for data loss and consistency violations.
 #[derive(Parser)]
 #[command(name = "jepsen", version)]

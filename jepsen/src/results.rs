@@ -10,11 +10,9 @@
 //! it stopped, and resuming never reruns a failed item in the hope that it passes. `report::targets` evaluates the
 //! results.
 
-use crate::{
-    tally::Tally,
-    world::sim::{Counts, mutant::Seeded},
-};
+use checkers::tally::Tally;
 use serde::{Deserialize, Serialize};
+use sim::{Counts, mutant::Seeded};
 use std::{
     collections::BTreeMap,
     fs::{File, OpenOptions},

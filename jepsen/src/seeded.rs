@@ -3,15 +3,13 @@
 //! For each bug, consecutive seeds run until one detects it. The search is repeated from different starting seeds, and
 //! the command reports the median number of seeds needed. The command fails if a bug goes undetected.
 
-use crate::{
-    campaign::run_and_check,
-    results::{Mutant as Caught, ResultLine},
-    world::sim::{
-        Plan,
-        mutant::{Mutant, SEEDED, Seeded, by_number},
-    },
-};
+use crate::results::{Mutant as Caught, ResultLine};
 use clap::Args;
+use sim::{
+    Plan,
+    campaign::run_and_check,
+    mutant::{Mutant, SEEDED, Seeded, by_number},
+};
 use std::{
     process::ExitCode,
     sync::{

@@ -2,13 +2,9 @@
 //!
 //! `report::timeline` draws the timeline.
 
-use crate::{
-    campaign::history_of,
-    checkers::{Anomaly, expectations_of},
-    history::Record,
-    report::{shrink::shrink, timeline::draw},
-    world::sim::Plan,
-};
+use crate::report::{shrink::shrink, timeline::draw};
+use checkers::{Anomaly, expectations_of, history::Record};
+use sim::{Plan, campaign::history_of};
 use std::{
     fs::{self, File},
     io::{BufWriter, Write as _},

@@ -17,9 +17,9 @@ mod simulated;
 use crate::{
     report::targets::{self, Verdict},
     results::{Broken, Part, ResultLine, ResultsFile},
-    world::process::entry,
 };
 use clap::Args;
+use dipper_process::entry;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::{
     io::IsTerminal as _,

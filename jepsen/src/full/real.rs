@@ -2,21 +2,20 @@
 
 use super::{Session, Sizes, bar, keep};
 use crate::{
-    checkers::Anomaly,
     report::targets::Results,
     results::{Failover, Part, Real, ResultLine, Steady},
-    tally,
-    world::process::{
-        command::{self, Error},
-        failover::{self, Case, Gaps},
-        fault::Fault,
-        member::System,
-        scenario::{Run, Scenario},
-        sets::Set,
-        steady,
-    },
 };
+use checkers::{Anomaly, tally};
 use clap::ValueEnum as _;
+use dipper_process::{
+    command::{self, Error},
+    failover::{self, Case, Gaps},
+    fault::Fault,
+    member::System,
+    scenario::{Run, Scenario},
+    sets::Set,
+    steady,
+};
 use std::{
     collections::BTreeMap,
     time::{Duration, Instant},

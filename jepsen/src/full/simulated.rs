@@ -2,14 +2,17 @@
 
 use super::{Session, Sizes, bar, keep};
 use crate::{
-    campaign::{cpu_seconds, regressions, run_all},
     report::targets::{LONG_SECONDS, SEARCHED_SECONDS},
     results::{Failure, Part, ResultLine, Scenario, Seeds},
-    rng::Rng,
-    scenarios::ALL,
-    world::sim::{Plan, swarm::Swarm},
 };
+use checkers::rng::Rng;
 use indicatif::ProgressBar;
+use sim::{
+    Plan,
+    campaign::{cpu_seconds, regressions, run_all},
+    scenarios::ALL,
+    swarm::Swarm,
+};
 use std::{
     io::{BufRead as _, BufReader},
     process::{Command, Stdio},
@@ -171,7 +174,7 @@ impl Session<'_> {
     pub(super) fn mutants(&mut self) -> Result<(), String> {
         let path = std::env::current_exe().map_err(|error| error.to_string())?;
         let done: Vec<String> = self.results.lines.iter().filter_map(number).collect();
-        let mut left = crate::world::sim::mutant::SEEDED
+        let mut left = sim::mutant::SEEDED
             .iter()
             .filter(|seeded| !done.iter().any(|done| done == seeded.number))
             .map(|seeded| seeded.number)

@@ -8,10 +8,8 @@ use super::{
     targets::{self, Results, Target, Verdict, as_words, cases, with_commas},
     worlds,
 };
-use crate::{
-    results::{Began, Failover, Part, ResultLine},
-    world::sim::mutant::SEEDED,
-};
+use crate::results::{Began, Failover, Part, ResultLine};
+use sim::mutant::SEEDED;
 
 const CATALOGUE: &str = include_str!("../../CATALOGUE.md");
 

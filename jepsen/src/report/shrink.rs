@@ -9,8 +9,8 @@
 //! cannot explain a read whose write is missing. Removed writes leave unexplained revisions, so candidates are checked
 //! with `Expectations::closed` off. `timeline` draws the result.
 
-use crate::{
-    checkers::{Anomaly, check_all},
+use checkers::{
+    Anomaly, check_all,
     expectations::Expectations,
     history::{Operation, Record, Request},
 };

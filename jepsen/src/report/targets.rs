@@ -2,12 +2,10 @@
 //!
 //! A target is met, missed or not run. Missing results and items that failed without a result never count as met.
 
-use crate::{
-    results::{Failover, Mutant, Part, Real, ResultLine, Scenario, Seeds, Steady},
-    scenarios,
-    world::{process::failover::Case, sim::mutant::SEEDED},
-};
+use crate::results::{Failover, Mutant, Part, Real, ResultLine, Scenario, Seeds, Steady};
 use clap::ValueEnum as _;
+use dipper_process::failover::Case;
+use sim::{mutant::SEEDED, scenarios};
 use std::collections::BTreeSet;
 
 /// Required number of simulation seeds of [`LONG_SECONDS`].

@@ -10,8 +10,8 @@
 //! readable. The output is a self-contained HTML page and a text version. Only the anomaly's records and nearby records
 //! are drawn, and the page states how many records it shows.
 
-use crate::{
-    checkers::{Anomaly, describe},
+use checkers::{
+    Anomaly, describe,
     history::{NEVER, Operation, Outcome, Record, Watch},
 };
 use std::{

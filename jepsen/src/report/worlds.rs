@@ -11,11 +11,8 @@ use super::{
     content::{Block, Cell, Table, Tone},
     targets::{Results, as_words, with_commas},
 };
-use crate::{
-    results::{Real, Seeds},
-    tally::Tally,
-    workload::Kind,
-};
+use crate::results::{Real, Seeds};
+use checkers::{tally::Tally, workload::Kind};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The matrix row of one fault kind.

@@ -1,9 +1,7 @@
 //! Checks that the scenarios, injected bugs and files that CATALOGUE.md names exist.
 
-use jepsen::{
-    scenarios::ALL,
-    world::{process::sets::Set, sim::mutant::SEEDED},
-};
+use dipper_process::sets::Set;
+use sim::{mutant::SEEDED, scenarios::ALL};
 use std::{collections::BTreeSet, path::Path};
 
 const CATALOGUE: &str = include_str!("../../CATALOGUE.md");

@@ -6,4 +6,3 @@ mod checkers;
 mod process;
 mod report;
 mod scripts;
-mod sim;

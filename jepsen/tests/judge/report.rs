@@ -1,16 +1,15 @@
 //! Tests that a report reflects its results: anomalies are listed, missing parts are `not run`, and exceeded limits are
 //! `missed`.
 
+use checkers::tally::Tally;
 use jepsen::{
     report::{
         entry::{Rendered, render},
         targets::{self, Verdict},
     },
     results::{Began, Broken, Failover, Failure, Mutant, Part, Real, ResultLine, ResultsFile, Scenario, Seeds, Steady},
-    scenarios::ALL,
-    tally::Tally,
-    world::sim::{Counts, mutant::SEEDED},
 };
+use sim::{Counts, mutant::SEEDED, scenarios::ALL};
 use std::{collections::BTreeMap, path::Path, process::Command};
 
 /// Returns results that meet every target.

@@ -1,11 +1,11 @@
 //! Tests `jepsen check`: shrinking, timelines and exit codes.
 
 use super::generate::{self, Mix, Plan, expectations};
-use jepsen::{
-    checkers::check_all,
+use checkers::{
+    check_all,
     history::{Outcome, Record, Reply},
-    report::{shrink::shrink, timeline::draw},
 };
+use jepsen::report::{shrink::shrink, timeline::draw};
 use std::{
     path::{Path, PathBuf},
     process::{Command, Output},

@@ -1,16 +1,8 @@
-//! Tests the checkers: correct histories pass, and faulty ones yield the expected anomaly.
-//!
-//! These tests run no Dipper code.
+//! Tests how anomalies are presented, on histories from the generator of the checkers' own tests.
 
-mod brute;
-mod corpus;
-mod cycles;
 mod drawing;
+#[allow(dead_code, reason = "these tests need only some kinds of history")]
+#[path = "../../../checkers/tests/checkers/generate.rs"]
 mod generate;
-mod linearizable;
-mod mutate;
-mod mutations;
-mod outcomes;
+#[path = "../../../checkers/tests/checkers/random.rs"]
 mod random;
-mod revision;
-mod workloads;

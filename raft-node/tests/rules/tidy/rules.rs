@@ -11,14 +11,9 @@ pub const FILE_LINES_MAX: usize = 500;
 pub const FUNCTION_LINES_MAX: usize = 70;
 
 /// Jepsen's checkers and their dependencies. They must not share code with Dipper, or a shared bug would go unnoticed.
-const CHECKER_PATHS: &[&str] = &[
-    "jepsen/src/checkers/",
-    "jepsen/src/model/",
-    "jepsen/src/history.rs",
-    "jepsen/src/expectations.rs",
-];
+pub const CHECKERS: &str = "jepsen/checkers/";
 
-/// The crates under test, by their names in `use` and in `Cargo.toml`.
+/// The crates under test and the backends that link them, by their names in `use` and in `Cargo.toml`.
 const CRATES_UNDER_TEST: &[&str] = &[
     "kv",
     "replica",
@@ -31,6 +26,10 @@ const CRATES_UNDER_TEST: &[&str] = &[
     "dipper_raft_node",
     "dipper_proto",
     "dipper_client",
+    "dipper_watch",
+    "dipper_process",
+    "messages",
+    "sim",
 ];
 
 /// Words that are banned in type names, because they say nothing about what a type is for.
@@ -56,7 +55,7 @@ fn at(source: &Source, word: &Word, message: &str) -> String {
 }
 
 fn checkers_are_independent(source: &Source) -> Vec<String> {
-    if !CHECKER_PATHS.iter().any(|path| source.path.starts_with(path)) {
+    if !source.path.starts_with(CHECKERS) {
         return Vec::new();
     }
     let shared = words(&source.shipped).filter(|word| {
@@ -64,11 +63,7 @@ fn checkers_are_independent(source: &Source) -> Vec<String> {
         // path or directly after `use`.
         let is_first = !word.is_preceded_by("::") || [" ::", "(::"].iter().any(|root| word.is_preceded_by(root));
         let is_used = ["use", "crate"].iter().any(|keyword| word.is_preceded_by(keyword));
-        let is_crate = CRATES_UNDER_TEST.contains(&word.text) && (is_used || (is_first && word.is_followed_by("::")));
-        // Checkers must not use Jepsen's `world` module either. It holds the simulator and the clients, which depend on
-        // the crates under test.
-        let is_world = word.text == "world" && (word.is_preceded_by("::") || word.is_followed_by("::"));
-        is_crate || is_world
+        CRATES_UNDER_TEST.contains(&word.text) && (is_used || (is_first && word.is_followed_by("::")))
     });
     shared
         .map(|word| at(source, &word, "checkers must not share code with the system under test"))
@@ -266,10 +261,10 @@ mod tests {
     #[test]
     fn lint_reports_jepsen_checker_that_imports_the_code_under_test() {
         let judges = [
-            "jepsen/src/checkers/canonical.rs",
-            "jepsen/src/model/execute.rs",
-            "jepsen/src/history.rs",
-            "jepsen/src/expectations.rs",
+            "jepsen/checkers/src/canonical.rs",
+            "jepsen/checkers/src/model/execute.rs",
+            "jepsen/checkers/src/history.rs",
+            "jepsen/checkers/src/expectations.rs",
         ];
         for path in judges {
             fails(path, "use kv::Store;", "must not share code");
@@ -281,13 +276,13 @@ mod tests {
         fails(path, "use client as other;", "must not share code");
         fails(path, "extern crate kv;", "must not share code");
         fails(path, "f(replica::f());", "must not share code");
-        fails(path, "use crate::world::sim::run;", "must not share code");
-        fails(path, "use crate::{history, world::sim::run};", "must not share code");
+        fails(path, "use sim::run;", "must not share code");
+        fails(path, "use {crate::history, sim::run};", "must not share code");
         holds(
             path,
             "// unlike kv::Store\nlet kv = event.kv.key; x::kv(kv); crate::history::client();",
         );
-        holds("jepsen/src/world/sim/mod.rs", "use kv::Store;");
+        holds("jepsen/sim/src/lib.rs", "use kv::Store;");
     }
 
     #[test]

@@ -1,0 +1,90 @@
+//! The checkers. Each is a pure function from a history to a list of anomalies.
+//!
+//! ```text
+//!   canonical      builds one log from every member's watch, and checks that the members agree
+//!   revision       checks every operation against that log: complete, and O(n log n)
+//!   watch          checks every watch against that log
+//!   lease          checks every lease against real time and that log
+//!   linearizable   searches for a linearization without trusting revisions, as a cross-check
+//!   cycles         finds dependency cycles between transactions, with Adya's anomaly names
+//!   promises       checks workload invariants: bank, set, payments, lock
+//! ```
+//!
+//! Both the simulator and the process backend finish a run with one call:
+//! ```
+//! # use checkers::{check_all, expectations::Expectations};
+//! let anomalies = check_all(&[], &Expectations { members: 0, ..Expectations::default() });
+//! assert!(anomalies.is_empty());
+//! ```
+//!
+//! The backends take their requests from `workload` and record a `history`. This crate shares no code with the system
+//! under test. It takes etcd's semantics from `model`, which is written from the specification.
+
+pub mod canonical;
+mod compactions;
+pub mod cycles;
+pub mod describe;
+pub mod expectations;
+pub mod finals;
+pub mod history;
+pub mod lease;
+pub mod linearizable;
+pub mod model;
+pub mod promises;
+pub mod revision;
+pub mod rng;
+pub mod tally;
+pub mod watch;
+pub mod workload;
+
+use crate::{expectations::Expectations, history::Record};
+use serde::{Deserialize, Serialize};
+
+/// Behaviour that a correct etcd never shows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Anomaly {
+    /// Name of the checker that found the anomaly.
+    pub checker: String,
+    /// The kind of anomaly, such as `lost update`. The name of a kind does not depend on the history.
+    pub name: String,
+    /// Human-readable description of what was expected and what was found.
+    pub text: String,
+    /// History indexes of the records that demonstrate the anomaly.
+    pub operations: Vec<usize>,
+}
+
+impl Anomaly {
+    pub fn new(checker: &str, name: &str, text: impl Into<String>, operations: &[usize]) -> Anomaly {
+        Anomaly {
+            checker: checker.to_owned(),
+            name: name.to_owned(),
+            text: text.into(),
+            operations: operations.to_vec(),
+        }
+    }
+}
+
+/// Runs every applicable checker and returns all anomalies.
+pub fn check_all(history: &[Record], expectations: &Expectations) -> Vec<Anomaly> {
+    let (log, mut anomalies) = canonical::read(history, expectations);
+    let (claims, wrong) = revision::check(history, &log, expectations);
+    anomalies.extend(wrong);
+    anomalies.extend(watch::check(history, &log, expectations));
+    anomalies.extend(lease::check(history, &log, &claims, expectations));
+    anomalies.extend(promises::check(history, &log, &claims, expectations));
+    anomalies.extend(cycles::check(history, expectations));
+    if expectations.search.steps_max > 0 {
+        anomalies.extend(linearizable::check(history, &log, &claims, expectations));
+    }
+    anomalies.extend(finals::check(history, &log, expectations));
+    anomalies
+}
+
+/// Returns the expectations recorded in the history, or the default.
+pub fn expectations_of(history: &[Record]) -> Expectations {
+    let recorded = history.iter().find_map(|record| match record {
+        Record::Expectations(expectations) => Some(expectations.clone()),
+        _ => None,
+    });
+    recorded.unwrap_or_default()
+}

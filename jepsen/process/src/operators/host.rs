@@ -1,0 +1,330 @@
+//! One machine: a member's process, its volumes and its configuration.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, OpenOptions},
+    io::{BufRead, BufReader},
+    net::{Ipv4Addr, SocketAddr},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use tokio::net::TcpSocket;
+
+use super::{gateway::Gateway, ledger::Disk, plan::Volumes};
+use crate::command::{Error, Result, failed};
+
+/// Time after which the supervisor restarts a member that has exited.
+const RESTART_AFTER: Duration = Duration::from_secs(1);
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A loopback port that stays reserved, also while no member listens on it. Linux does not hand out a port that is
+/// bound, but a server that sets `SO_REUSEADDR` can listen on it.
+pub struct Port {
+    pub address: SocketAddr,
+    _socket: TcpSocket,
+}
+
+impl Port {
+    pub fn reserve() -> Result<Self> {
+        let socket = TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+        Ok(Self {
+            address: socket.local_addr()?,
+            _socket: socket,
+        })
+    }
+
+    pub fn url(&self) -> String {
+        format!("http://{}", self.address)
+    }
+}
+
+/// Volumes that are not mounted: a snapshot, or the originals behind empty mount points.
+#[derive(Clone)]
+pub struct Shelved {
+    /// The directory of each volume, by its index in [`Host::volumes`].
+    pub directories: BTreeMap<usize, PathBuf>,
+    pub disk: Disk,
+}
+
+/// A machine that runs one member.
+pub struct Host {
+    pub name: String,
+    pub client: Port,
+    pub peer: Port,
+    pub gateway: Gateway,
+    /// The data directory, and the WAL directory if there is one.
+    pub volumes: Vec<PathBuf>,
+    pub disk: Disk,
+    pub snapshots: Vec<Shelved>,
+    pub unmounted: Option<Shelved>,
+    pub list: PathBuf,
+    pub flags: Vec<String>,
+    pub has_force_flag: bool,
+    /// Whether the operator cannot start the member yet.
+    pub is_given_up: bool,
+    /// Whether the member has been started since the cluster was last whole without it.
+    pub is_in_service: bool,
+    /// The error with which the process last exited, until it has stayed up for a while.
+    pub last_words: Option<String>,
+    /// When the supervisor may start the member. `None` if it has been stopped.
+    start_at: Option<Instant>,
+    dipper: PathBuf,
+    log: BufReader<File>,
+    log_path: PathBuf,
+    last_line: String,
+    child: Option<Child>,
+}
+
+impl Host {
+    /// Creates a stopped host. Its log and its list are named after `stem`.
+    pub fn new(name: &str, stem: &Path, volumes: Vec<PathBuf>, dipper: &Path, has_auth: bool) -> Result<Self> {
+        volumes.iter().try_for_each(fs::create_dir_all)?;
+        let (client, log_path) = (Port::reserve()?, stem.with_extension("log"));
+        File::create(&log_path)?;
+        Ok(Self {
+            name: name.to_owned(),
+            gateway: Gateway::new(client.address, has_auth),
+            client,
+            peer: Port::reserve()?,
+            volumes,
+            disk: Disk::default(),
+            snapshots: Vec::new(),
+            unmounted: None,
+            list: stem.with_extension("list"),
+            flags: Vec::new(),
+            has_force_flag: false,
+            is_given_up: false,
+            is_in_service: false,
+            last_words: None,
+            start_at: None,
+            dipper: dipper.to_owned(),
+            log: BufReader::new(File::open(&log_path)?),
+            log_path,
+            last_line: String::new(),
+            child: None,
+        })
+    }
+
+    /// Starts the member, and restarts it whenever it exits.
+    pub fn start(&mut self) -> Result<()> {
+        (self.start_at, self.is_in_service) = (Some(Instant::now()), true);
+        self.supervise()
+    }
+
+    pub fn is_started(&self) -> bool {
+        self.start_at.is_some()
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.child.is_some()
+    }
+
+    pub fn supervise(&mut self) -> Result<()> {
+        let Some(start_at) = self.start_at else { return Ok(()) };
+        match self.child.as_mut().map(Child::try_wait).transpose()? {
+            Some(Some(_)) => {
+                (self.child, self.start_at) = (None, Some(Instant::now() + RESTART_AFTER));
+                self.last_words = fs::read_to_string(&self.log_path)?.lines().last().map(str::to_owned);
+            }
+            Some(None) if start_at.elapsed() > 5 * RESTART_AFTER => self.last_words = None,
+            None if Instant::now() >= start_at => self.child = Some(self.command()?.spawn()?),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn command(&self) -> Result<Command> {
+        let log = OpenOptions::new().append(true).open(&self.log_path)?;
+        let (client, peer) = (self.client.url(), self.peer.url());
+        let mut command = Command::new(&self.dipper);
+        for (flag, volume) in ["--data-dir", "--wal-dir"].iter().zip(&self.volumes) {
+            command.arg(flag).arg(volume);
+        }
+        command
+            .args(["--name", &self.name, "--memory-budget=64MiB", "--bcrypt-cost=4"])
+            // Fewer heartbeats save CPU time, and a busy machine causes fewer elections.
+            .args(["--heartbeat-interval=100", "--election-timeout=800"])
+            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
+            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
+            .args(&self.flags)
+            .args(self.has_force_flag.then_some("--force-new-cluster"))
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
+        Ok(command)
+    }
+
+    /// Ends the process with `signal`, and keeps the supervisor from restarting it.
+    pub fn stop(&mut self, signal: Signal) -> Result<()> {
+        (self.start_at, self.last_words) = (None, None);
+        self.signal(signal)?;
+        if signal == Signal::SIGKILL && self.is_running() {
+            self.disk.crash();
+        }
+        let began = Instant::now();
+        while let Some(child) = &mut self.child {
+            if child.try_wait()?.is_some() {
+                self.child = None;
+            } else if began.elapsed() > SIGNAL_TIMEOUT {
+                return failed(format!(
+                    "{} has not exited {SIGNAL_TIMEOUT:?} after {signal}",
+                    self.name
+                ));
+            } else {
+                thread::sleep(Duration::from_millis(5));
+            }
+        }
+        Ok(())
+    }
+
+    fn signal(&self, signal: Signal) -> Result<()> {
+        let Some(child) = &self.child else { return Ok(()) };
+        kill(Pid::from_raw(child.id().cast_signed()), signal)
+            .map_err(|errno| Error::Failed(format!("{signal} to {}: {errno}", self.name)))
+    }
+
+    /// Copies the volumes as they are at one instant.
+    pub fn copy_volumes(&self, to: &[PathBuf]) -> Result<()> {
+        self.signal(Signal::SIGSTOP)?;
+        let began = Instant::now();
+        while self.has_running_thread() {
+            if began.elapsed() > SIGNAL_TIMEOUT {
+                return failed(format!("{} has not paused after {SIGNAL_TIMEOUT:?}", self.name));
+            }
+            thread::sleep(Duration::from_millis(2));
+        }
+        self.volumes.iter().zip(to).try_for_each(|(from, to)| copy(from, to))?;
+        self.signal(Signal::SIGCONT)
+    }
+
+    fn has_running_thread(&self) -> bool {
+        let threads = self
+            .child
+            .iter()
+            .flat_map(|child| fs::read_dir(format!("/proc/{}/task", child.id())));
+        let mut states = threads
+            .flatten()
+            .flatten()
+            .flat_map(|thread| fs::read_to_string(thread.path().join("stat")));
+        states.any(|stat| !stat.contains(") T ") && !stat.contains(") Z "))
+    }
+
+    /// Returns the complete lines that the member has logged since the last call.
+    pub fn new_lines(&mut self) -> Result<Vec<String>> {
+        let mut lines = Vec::new();
+        loop {
+            let mut line = String::new();
+            let length = self.log.read_line(&mut line)?;
+            if !line.ends_with('\n') {
+                self.log.seek_relative(-(length as i64))?;
+                return Ok(lines);
+            }
+            self.last_line.clone_from(&line);
+            lines.push(line);
+        }
+    }
+
+    pub fn last_line(&self) -> &str {
+        self.last_line.trim_end()
+    }
+
+    /// Returns the line of the log that tells why a started member does not run.
+    pub fn complaint(&self) -> Option<&str> {
+        let is_waiting = self.is_running() && self.last_line.contains("waiting to start");
+        self.last_words.as_deref().or(is_waiting.then(|| self.last_line()))
+    }
+
+    /// Returns the ID of the cluster that the data directory belongs to.
+    pub fn cluster(&self) -> Option<u64> {
+        let format = fs::read_to_string(self.volumes[0].join("FORMAT")).ok()?;
+        let id = format.lines().find_map(|line| line.strip_prefix("cluster: "))?;
+        u64::from_str_radix(id, 16).ok()
+    }
+
+    /// Returns how many peer connections have broken, other than by a timeout.
+    pub fn disconnects(&self) -> Result<usize> {
+        let is_broken = |line: &&str| line.contains("peer is unreachable") && !line.contains("no answer");
+        Ok(fs::read_to_string(&self.log_path)?.lines().filter(is_broken).count())
+    }
+
+    pub fn write_list(&self, text: &str) -> Result<()> {
+        let temporary = self.list.with_extension("new");
+        fs::write(&temporary, text)?;
+        Ok(fs::rename(temporary, &self.list)?)
+    }
+
+    /// Returns the indexes of the selected volumes.
+    pub fn select(&self, volumes: Volumes) -> Vec<usize> {
+        match volumes {
+            Volumes::All => (0..self.volumes.len()).collect(),
+            Volumes::Data => vec![0],
+            Volumes::Wal => vec![self.volumes.len() - 1],
+        }
+    }
+
+    /// Returns the FORMAT files, which change when the member replaces its data.
+    pub fn identity(&self) -> Vec<Vec<u8>> {
+        let read = |volume: &PathBuf| fs::read(volume.join("FORMAT")).unwrap_or_default();
+        self.volumes.iter().map(read).collect()
+    }
+
+    /// Returns each copy in `diverged/`, as its directory on each volume.
+    pub fn kept_copies(&self) -> Vec<Vec<PathBuf>> {
+        let entries = self
+            .volumes
+            .iter()
+            .flat_map(|volume| fs::read_dir(volume.join("diverged")));
+        let mut copies = BTreeMap::<_, Vec<PathBuf>>::new();
+        for entry in entries.flatten().flatten() {
+            copies.entry(entry.file_name()).or_default().push(entry.path());
+        }
+        copies.into_values().collect()
+    }
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        drop(self.stop(Signal::SIGKILL));
+    }
+}
+
+/// Copies a directory, except for the large file in which a member reserves disk space.
+pub fn copy(from: &Path, to: &Path) -> Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            copy(&entry.path(), &to.join(entry.file_name()))?;
+        } else if entry.file_name() != "RESERVE" {
+            fs::copy(entry.path(), to.join(entry.file_name()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the contents of all files below `directory`, by their path within it.
+pub fn contents(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(directory)? {
+        let (path, name) = entry.map(|entry| (entry.path(), PathBuf::from(entry.file_name())))?;
+        if path.is_dir() {
+            files.extend(
+                contents(&path)?
+                    .into_iter()
+                    .map(|(below, bytes)| (name.join(below), bytes)),
+            );
+        } else {
+            files.insert(name, fs::read(path)?);
+        }
+    }
+    Ok(files)
+}
