@@ -11,12 +11,10 @@ use std::{
 
 use raft_node::config::{Effect, FLAGS, Flag};
 
+use crate::root;
+
 /// Markdown pages by relative path, with code blocks removed.
 type Pages = BTreeMap<PathBuf, String>;
-
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
-}
 
 fn pages() -> Pages {
     let (root, mut pages) = (root(), Pages::new());

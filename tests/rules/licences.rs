@@ -1,9 +1,9 @@
 //! Licence and advisory checks that `cargo deny` cannot perform offline. `scripts/lint` runs `cargo deny` itself.
 
-use std::{fs, path::Path};
+use std::fs;
 
 fn read(file: &str) -> String {
-    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file)).expect(file)
+    fs::read_to_string(crate::root().join(file)).expect(file)
 }
 
 #[test]

@@ -8,12 +8,9 @@ mod imports;
 mod rules;
 mod source;
 
+use crate::root;
 use source::{Source, is_test, words};
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{collections::BTreeMap, path::Path, process::Command};
 
 /// Errors that no test triggers yet, as `(name, reason)`. The reason is usually a feature that Dipper lacks. Remove an
 /// entry once a test triggers its error.
@@ -34,14 +31,6 @@ const PENDING: &[(&str, &str)] = &[
         "none: gRPC itself ends a call at its client's deadline, on both sides",
     ),
 ];
-
-fn root() -> PathBuf {
-    let here = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets it");
-    PathBuf::from(here)
-        .parent()
-        .expect("the workspace is one up")
-        .to_owned()
-}
 
 /// Returns the contents of all text files that Git tracks or does not ignore, keyed by relative path.
 fn tree() -> BTreeMap<String, String> {
@@ -146,7 +135,7 @@ fn every_api_error_is_triggered_by_a_test_or_listed_as_not_yet_tested() {
         // Exclude files that name errors without triggering them: `PENDING`, the error table itself, and the HTTP
         // tests, whose fake member can return any error.
         .filter(|(path, _)| {
-            !path.starts_with("raft-node/tests/rules/")
+            !path.starts_with("tests/rules/")
                 && *path != "proto/src/error.rs"
                 && !path.starts_with("raft-node/api/src/web/http/")
         })
