@@ -32,6 +32,17 @@ const PENDING: &[(&str, &str)] = &[
     ),
 ];
 
+/// Modules whose own files may import each other. No cycle may include a file outside the module.
+const CYCLIC_MODULES: &[&str] = &[
+    "raft-node/api/src/metrics",
+    "raft-node/api/src/rpc/admission",
+    "raft-node/api/src/tls",
+    "raft-node/api/src/watch/session",
+    "raft-node/api/src/web/gateway",
+    "raft-node/api/src/web/http",
+    "raft-node/watch/src/index",
+];
+
 /// Returns the contents of all text files that Git tracks or does not ignore, keyed by relative path.
 fn tree() -> BTreeMap<String, String> {
     let root = root();
@@ -101,8 +112,67 @@ fn every_rust_file_passes_the_source_lints() {
 #[test]
 fn files_of_a_crate_have_no_import_cycle() {
     let sources = rust_files();
-    let crates = ["client/src", "kv/src", "raft-node/replica/src"];
-    assert_none(&crates.map(|directory| imports::cycles(directory, &sources)).concat());
+    let crates = [
+        "client/src",
+        "kv/src",
+        "raft-node/api/src",
+        "raft-node/replica/src",
+        "raft-node/watch/src",
+    ];
+    assert_none(
+        &crates
+            .map(|directory| imports::cycles(directory, &sources, CYCLIC_MODULES))
+            .concat(),
+    );
+}
+
+/// Returns the workspace's crates that a manifest depends on, without their `dipper-` prefix.
+fn own_dependencies(manifest: &str) -> Vec<&str> {
+    let lines = manifest
+        .lines()
+        .filter(|line| !line.starts_with('#') && !line.starts_with("name = "));
+    lines
+        .filter_map(|line| line.split_once("dipper-")?.1.split(['.', ' ', '"', ']']).next())
+        .collect()
+}
+
+#[test]
+fn checkers_and_process_backend_link_no_server_crate() {
+    let tree = tree();
+    assert_eq!(
+        own_dependencies(&tree[&format!("{}Cargo.toml", rules::CHECKERS)]),
+        [""; 0]
+    );
+    assert_eq!(
+        own_dependencies(&tree["jepsen/messages/Cargo.toml"]),
+        ["checkers", "proto"]
+    );
+    for name in own_dependencies(&tree["jepsen/process/Cargo.toml"]) {
+        let allowed = ["checkers", "client", "messages", "proto", "testkit"];
+        assert!(allowed.contains(&name), "the process backend depends on dipper-{name}");
+    }
+}
+
+#[test]
+fn simulator_does_not_link_the_api() {
+    let tree = tree();
+    let names = own_dependencies(&tree["jepsen/sim/Cargo.toml"]);
+    assert!(!names.contains(&"api") && !names.contains(&"raft-node"), "{names:?}");
+}
+
+#[test]
+fn jepsen_libraries_without_a_test_target_have_no_inline_tests() {
+    let directories = ["checkers", "messages", "model", "sim"].map(|name| format!("jepsen/{name}/src/"));
+    let mut files = tree();
+    files.retain(|path, text| {
+        directories.iter().any(|directory| path.starts_with(directory)) && text.contains("#[test]")
+    });
+    // The checkers' integration test includes this file.
+    files.remove("jepsen/checkers/src/linearizable/keyvalue/cells.rs");
+    let broken = files
+        .keys()
+        .map(|path| format!("{path}: inline tests do not run here, so move them to tests/"));
+    assert_none(&broken.collect::<Vec<_>>());
 }
 
 #[test]

@@ -32,8 +32,8 @@ struct Crate<'a> {
 }
 
 /// Returns the cycles of the library whose `lib.rs` is in `directory`: for each file, the shortest cycle in which it
-/// sorts first.
-pub fn cycles(directory: &str, sources: &[Source]) -> Vec<String> {
+/// sorts first. A cycle is allowed if all its files are in the same one of the `exempt` modules.
+pub fn cycles(directory: &str, sources: &[Source], exempt: &[&str]) -> Vec<String> {
     let mut library = Crate {
         directory,
         sources,
@@ -41,20 +41,28 @@ pub fn cycles(directory: &str, sources: &[Source]) -> Vec<String> {
     };
     library.add_file(&[]);
     let graph = library.graph();
-    graph.keys().filter_map(|file| shortest_cycle(&graph, file)).collect()
+    graph
+        .keys()
+        .filter_map(|file| shortest_cycle(&graph, file, exempt))
+        .collect()
 }
 
-fn shortest_cycle(graph: &Graph, start: &str) -> Option<String> {
+fn shortest_cycle(graph: &Graph, start: &str, exempt: &[&str]) -> Option<String> {
+    let module_of = |file: &str| {
+        let stem = std::path::Path::new(file.trim_end_matches(".rs"));
+        exempt.iter().find(|module| stem.starts_with(module))
+    };
     let mut seen = BTreeSet::new();
-    let mut queue = VecDeque::from([(start, start.to_owned())]);
-    while let Some((file, trail)) = queue.pop_front() {
+    let mut queue = VecDeque::from([(start, start.to_owned(), module_of(start).is_some())]);
+    while let Some((file, trail, is_allowed)) = queue.pop_front() {
         for (&next, item) in graph.get(file).into_iter().flatten() {
             let trail = format!("{trail}\n    uses `{item}` from {next}");
-            if next == start {
+            let is_allowed = is_allowed && module_of(next) == module_of(start);
+            if next == start && !is_allowed {
                 return Some(trail);
             }
-            if next > start && seen.insert(next) {
-                queue.push_back((next, trail));
+            if next > start && seen.insert((next, is_allowed)) {
+                queue.push_back((next, trail, is_allowed));
             }
         }
     }
@@ -202,7 +210,21 @@ fn cycles_with(code: &str) -> Vec<String> {
         ("src/a/leaf.rs", "pub struct Leaf; pub fn leaf() {}"),
         ("src/b.rs", code),
     ];
-    cycles("src", &files.map(|(path, text)| Source::new(path, text)))
+    cycles("src", &files.map(|(path, text)| Source::new(path, text)), &[])
+}
+
+#[test]
+fn cycle_is_allowed_only_within_an_exempt_module() {
+    for (code, count) in [("", 0), ("use crate::a::A;", 1)] {
+        let files = [
+            ("src/lib.rs", "mod a; mod ab;"),
+            ("src/a.rs", "mod leaf; use leaf::Leaf;"),
+            ("src/a/leaf.rs", "use super::A; use crate::ab::B;"),
+            ("src/ab.rs", code),
+        ];
+        let sources = files.map(|(path, text)| Source::new(path, text));
+        assert_eq!(cycles("src", &sources, &["src/a"]).len(), count, "{code}");
+    }
 }
 
 #[test]

@@ -171,7 +171,7 @@ pub fn proto_maps(path: &str, text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Reports machine-specific paths, and unknown hosts in build files.
+/// Reports machine-specific paths, and unknown hosts in build files and scripts.
 pub fn machine_facts(path: &str, text: &str) -> Vec<String> {
     let directories = [
         concat!("/wo", "rk/"),
@@ -183,7 +183,7 @@ pub fn machine_facts(path: &str, text: &str) -> Vec<String> {
     for (line, content) in text.lines().enumerate() {
         let found = directories.iter().find(|directory| content.contains(**directory));
         broken.extend(found.map(|directory| format!("{path}:{}: {directory} exists on one machine", line + 1)));
-        if is_build_file(path) {
+        if is_build_file(path) || text.starts_with("#!") {
             // An XML namespace looks like a URL but is never fetched.
             let content = content.replace(concat!("xmlns=\"http", "://"), "");
             let strange = hosts(&content).find(|host| !is_known_host(host));
@@ -194,10 +194,15 @@ pub fn machine_facts(path: &str, text: &str) -> Vec<String> {
 }
 
 fn is_build_file(path: &str) -> bool {
+    // In these files of a suite, a URL is test data or metadata.
+    let has_sample_urls = ["parts.py", ".rs", ".go", ".js", ".json", ".xml", ".txt", ".md"]
+        .iter()
+        .any(|end| path.ends_with(end));
     [".ci/", ".github/", "bench/", "scripts/"]
         .iter()
         .any(|directory| path.starts_with(directory))
         || path.starts_with(".cargo/")
+        || (path.starts_with("tests/") && !has_sample_urls)
         || path.ends_with("Makefile")
         || [".toml", ".lock", ".sh"].iter().any(|end| path.ends_with(end))
 }
@@ -320,6 +325,18 @@ mod tests {
             "client/src/x.rs",
             "struct Database; struct Information; fn data() -> PeerInfo {}",
         );
+    }
+
+    #[test]
+    fn lints_apply_to_external_suites() {
+        let long = "let a = 1;\n".repeat(FILE_LINES_MAX);
+        fails("tests/clients/rust/src/x.rs", &long, "lines without tests");
+        holds("tests/cluster/x.rs", &long);
+        holds("tests/testkit/src/x.rs", &long);
+        for (path, first_line) in [("tests/helm/x.py", ""), ("deploy/x", "#!/bin/sh")] {
+            let text = format!("{first_line}\nhttps://registry.example.org/x");
+            assert_eq!(machine_facts(path, &text).len(), 1, "{path}");
+        }
     }
 
     #[test]

@@ -54,8 +54,12 @@ impl Source {
     }
 }
 
-/// Returns whether the file at `path` contains only tests.
+/// Returns whether the file at `path` contains only tests. The external suites in `tests/` are ordinary programs.
 pub fn is_test(path: &str) -> bool {
+    if path.starts_with("tests/cluster/") || path.starts_with("tests/rules/") {
+        return true;
+    }
+    let path = path.strip_prefix("tests/").unwrap_or(path);
     path.split('/')
         .any(|part| ["tests", "benches", "testkit"].contains(&part))
         || path.ends_with("/tests.rs")
