@@ -4,7 +4,7 @@
 //!   members  0 1 2 | 3 4 5      0, 1 and 2 form the cluster; 3 replaces 0, 4 replaces 1, 5 replaces 2
 //!   clients  have all 6 endpoints from the start, as if the operator had configured the new machines first
 //! ```
-//! Random membership changes with a check of every response are in `raft-node/tests/cluster/members.rs`.
+//! Random membership changes with a check of every response are in `tests/cluster/members.rs`.
 
 use std::{
     thread,
