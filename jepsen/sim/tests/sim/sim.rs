@@ -1,7 +1,7 @@
 //! Simulator tests: the regression seeds, 1,000 further seeds, every named scenario, and determinism.
 //!
 //! `make test` runs the regression seeds and the first 40 seeds, `make test-faults` a few hundred more, and
-//! `make test-full` the 1,000. For more seeds:
+//! `make test-full` the 1,000. `DIPPER_FIRST_SEED` and `DIPPER_SEEDS` select the rotating range. For more seeds:
 //!
 //! ```sh
 //! JEPSEN_SEEDS=10000 scripts/cargo test --workspace --test sim sim::every_seed -- --ignored
@@ -31,6 +31,33 @@ fn regression_seeds_and_a_small_seed_range_satisfy_all_invariants() {
 fn every_seed_satisfies_all_invariants() {
     let seeds = std::env::var("JEPSEN_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     check_seeds(seeds.unwrap_or(SEEDS));
+}
+
+#[test]
+#[ignore = "make test-faults: runs a range of seeds that the commit selects"]
+fn rotating_simulator_seeds_satisfy_all_invariants() {
+    let first = number_from_env("DIPPER_FIRST_SEED", 0);
+    let count = number_from_env("DIPPER_SEEDS", 200);
+    assert!(count > 0, "DIPPER_SEEDS must be at least 1");
+    let seeds = first..first + count;
+    println!("seeds {seeds:?}; repeat with DIPPER_FIRST_SEED={first} DIPPER_SEEDS={count}");
+    assert!(seeds.end <= AUTO_SEEDS, "plain seeds end at {AUTO_SEEDS}");
+    let plans: Vec<Plan> = seeds.map(|seed| Plan::new(seed, FAULTY)).collect();
+    // A seed may draw no crash or lease, but every run ends with requests to a leader.
+    let counts = check_plans(&plans);
+    assert!(
+        counts.elections >= count && counts.operations >= count,
+        "too few elections or operations"
+    );
+}
+
+/// Returns the number in the environment variable `name`, or `default` if it is not set.
+fn number_from_env(name: &str, default: u32) -> u64 {
+    let number = std::env::var_os(name).map_or(default, |text| {
+        let text = text.to_string_lossy();
+        text.parse().unwrap_or_else(|error| panic!("{name}={text}: {error}"))
+    });
+    number.into()
 }
 
 #[test]

@@ -250,3 +250,24 @@ fn every_point_reported_as_restorable_restores_the_expected_state() {
 fn every_point_reported_as_restorable_restores_the_expected_state_for_1000_seeds() {
     run_seeds(0..1_000, run_seed);
 }
+
+#[test]
+#[ignore = "make test-faults: runs a range of seeds that the commit selects"]
+fn rotating_archive_seeds_restore_the_expected_state() {
+    let first = number_from_env("DIPPER_FIRST_SEED", 0);
+    let count = number_from_env("DIPPER_SEEDS", 200);
+    assert!(count > 0, "DIPPER_SEEDS must be at least 1");
+    let seeds = first..first + count;
+    println!("seeds {seeds:?}; repeat with DIPPER_FIRST_SEED={first} DIPPER_SEEDS={count}");
+    println!("to repeat one failed seed, run this test with DIPPER_SEED set to it");
+    run_seeds(seeds, run_seed);
+}
+
+/// Returns the number in the environment variable `name`, or `default` if it is not set.
+fn number_from_env(name: &str, default: u32) -> u64 {
+    let number = std::env::var_os(name).map_or(default, |text| {
+        let text = text.to_string_lossy();
+        text.parse().unwrap_or_else(|error| panic!("{name}={text}: {error}"))
+    });
+    number.into()
+}
