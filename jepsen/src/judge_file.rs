@@ -3,12 +3,14 @@
 //! This module handles files and exit codes. `checkers` and `report` do the work.
 
 use crate::report::{shrink::shrink, timeline::draw};
-use checkers::{check_all, expectations_of, history::Record};
+use checkers::{
+    check_all, expectations_of,
+    history::{Record, read},
+};
 use clap::Args;
 use std::{
     collections::BTreeMap,
-    fs::{File, write},
-    io::{BufRead, BufReader},
+    fs::write,
     path::{Path, PathBuf},
     process::ExitCode,
 };
@@ -84,18 +86,4 @@ impl Check {
 
 fn save(path: &Path, content: &str) -> Result<(), String> {
     write(path, content).map_err(|error| format!("{}: {error}", path.display()))
-}
-
-/// Reads a history file. A parse error includes the line number.
-pub fn read(path: &Path) -> Result<Vec<Record>, String> {
-    let file = File::open(path).map_err(|error| error.to_string())?;
-    let mut history = Vec::new();
-    for (number, line) in BufReader::new(file).lines().enumerate() {
-        let line = line.map_err(|error| format!("line {}: {error}", number + 1))?;
-        if !line.trim().is_empty() {
-            let record = serde_json::from_str(&line).map_err(|error| format!("line {}: {error}", number + 1))?;
-            history.push(record);
-        }
-    }
-    Ok(history)
 }

@@ -6,8 +6,8 @@
 //!
 //! Compactions do not appear in the canonical log, so they are derived from the requests in the history.
 
-use super::revision::{Indexed, operations};
-use crate::history::{Outcome, Record, Request};
+use super::revision::Indexed;
+use crate::history::{Outcome, Record, Request, operations};
 
 pub struct Compactions<'a> {
     all: Vec<(i64, Indexed<'a>)>,

@@ -11,6 +11,11 @@
 
 use crate::expectations::Expectations;
 use serde::{Deserialize, Serialize};
+use std::{
+    fs::File,
+    io::{self, BufRead, BufReader, BufWriter, Write},
+    path::Path,
+};
 
 /// The end time of an operation whose completion was never observed.
 pub const NEVER: u64 = u64::MAX;
@@ -263,4 +268,49 @@ pub struct Final {
     pub compact_revision: i64,
     /// Result of `HashKV` at `revision`.
     pub hash: u32,
+}
+
+impl WatchRequest {
+    /// Returns a watch of all keys from the first revision, with previous values.
+    pub fn everything() -> Self {
+        Self {
+            key: "\0".to_owned(),
+            range_end: "\0".to_owned(),
+            start_revision: 1,
+            prev_kv: true,
+            ..Self::default()
+        }
+    }
+}
+
+/// Returns the operations of a history, each with the index of its record.
+pub fn operations(history: &[Record]) -> impl Iterator<Item = (usize, &Operation)> {
+    history.iter().enumerate().filter_map(|(index, record)| match record {
+        Record::Operation(operation) => Some((index, operation)),
+        _ => None,
+    })
+}
+
+/// Reads a history file. A parse error includes the line number.
+pub fn read(path: &Path) -> Result<Vec<Record>, String> {
+    let file = File::open(path).map_err(|error| error.to_string())?;
+    let mut history = Vec::new();
+    for (number, line) in BufReader::new(file).lines().enumerate() {
+        let line = line.map_err(|error| format!("line {}: {error}", number + 1))?;
+        if !line.trim().is_empty() {
+            let record = serde_json::from_str(&line).map_err(|error| format!("line {}: {error}", number + 1))?;
+            history.push(record);
+        }
+    }
+    Ok(history)
+}
+
+/// Writes a history file, with one record per line.
+pub fn write(path: &Path, history: &[Record]) -> io::Result<()> {
+    let mut file = BufWriter::new(File::create(path)?);
+    for record in history {
+        serde_json::to_writer(&mut file, record)?;
+        file.write_all(b"\n")?;
+    }
+    file.flush()
 }

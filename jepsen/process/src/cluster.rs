@@ -19,7 +19,8 @@ use super::{
     footprint::Footprint,
     load::Plan,
     member::{Member, System},
-    network::{Network, Node},
+    network::{Network, Node, in_new_network},
+    tasks::poll,
 };
 use checkers::history::{Fault, NEVER};
 
@@ -54,6 +55,17 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// Passes a stopped cluster in a new network to `work`, which runs in the clients' namespace.
+    pub fn run<T: Send + 'static>(
+        system: System,
+        size: usize,
+        work: impl FnOnce(Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        in_new_network(size, move |footprint, network| {
+            work(Self::prepare(footprint, network, system, size)?)
+        })
+    }
+
     /// Creates the members without starting them, so that disks and environments can be set up first.
     pub fn prepare(footprint: Footprint, network: Network, system: System, size: usize) -> Result<Self> {
         let new = |i| Member::new(i, network.namespace(Node::Member(i)), footprint.directory());
@@ -137,14 +149,9 @@ impl Cluster {
     }
 
     pub fn await_leader(&self) -> Result<usize> {
-        let began = Instant::now();
-        while began.elapsed() < self.system.election_time_max() {
-            if let Some(leader) = self.leader() {
-                return Ok(leader);
-            }
-            thread::sleep(Duration::from_millis(20));
-        }
-        failed(format!("no leader within {:?}", self.system.election_time_max()))
+        let within = self.system.election_time_max();
+        poll(within, Duration::from_millis(20), || self.leader())
+            .ok_or_else(|| Error::Failed(format!("no leader within {within:?}")))
     }
 
     /// Waits until all running members respond, agree on a leader and have caught up.
@@ -193,7 +200,7 @@ impl Cluster {
     pub fn fail_on_unexpected_exit(&mut self) -> Result<()> {
         for member in &mut self.members {
             let is_expected = self.may_exit.contains(&member.index) || self.damaged.contains(&member.index);
-            if let Some(status) = member.ended()?
+            if let Some(status) = member.ended()
                 && !is_expected
             {
                 let how = status
@@ -216,7 +223,7 @@ impl Cluster {
             if began.elapsed() > Duration::from_secs(5) {
                 return failed(format!("member {member} is still running but should have exited"));
             }
-            self.members[member].ended()?;
+            self.members[member].ended();
             thread::sleep(Duration::from_millis(10));
         }
         self.may_exit.remove(&member);
@@ -225,7 +232,7 @@ impl Cluster {
 
     /// Restarts the member if a fault made it exit.
     pub fn restart_if_exited(&mut self, member: usize) -> Result<()> {
-        self.members[member].ended()?;
+        self.members[member].ended();
         self.may_exit.remove(&member);
         if self.members[member].is_running() {
             Ok(())

@@ -23,10 +23,7 @@ use proto::{
     v3electionpb::{CampaignRequest, LeaderKey, ResignRequest, election_client::ElectionClient},
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
-use tokio::{
-    task::LocalSet,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, transport::Channel};
 
 use super::{
@@ -34,6 +31,7 @@ use super::{
     clock::Clock,
     command::{Result, failed},
     load::Plan,
+    tasks,
 };
 use checkers::{promises::mutex::Hold, rng::Rng};
 use messages::text;
@@ -72,10 +70,7 @@ impl Contenders {
     pub fn start(plan: Plan, rng: Rng) -> Self {
         let shared = Arc::new(Shared::default());
         let theirs = Arc::clone(&shared);
-        let thread = thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            LocalSet::new().block_on(&runtime, run(&plan, rng, &theirs))
-        });
+        let thread = tasks::spawn(async move || run(&plan, rng, &theirs).await);
         Self {
             shared,
             thread: Some(thread),
@@ -92,7 +87,7 @@ impl Contenders {
     pub fn finish(mut self) -> Result<(Vec<Hold>, u64)> {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
         let thread = self.thread.take().expect("only this method takes the thread");
-        let holds = thread.join().unwrap_or_else(|_| failed("a lock client panicked"))?;
+        let holds = tasks::join(thread, "a lock client")?;
         match self.shared.retried.load(Ordering::Relaxed) {
             0 => failed("no lock was acquired by a retry, so the run proves nothing"),
             retried => Ok((holds, retried)),

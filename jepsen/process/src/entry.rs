@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
-    io::{BufWriter, Write},
     path::{Path, PathBuf},
     process::ExitCode,
     thread,
@@ -23,7 +22,7 @@ use super::{
     sets::Set,
     steady,
 };
-use checkers::history::Record;
+use checkers::history::{self, Record};
 
 /// Test real processes under real faults.
 #[derive(Args, Debug)]
@@ -237,13 +236,7 @@ fn summary(run: &Run) -> String {
 
 fn keep(directory: &Path, name: &str, history: &[Record]) -> Result<()> {
     fs::create_dir_all(directory)?;
-    let mut file = BufWriter::new(File::create(directory.join(format!("{name}.jsonl")))?);
-    for record in history {
-        serde_json::to_writer(&mut file, record).map_err(std::io::Error::from)?;
-        writeln!(file)?;
-    }
-    file.flush()?;
-    Ok(())
+    Ok(history::write(&directory.join(format!("{name}.jsonl")), history)?)
 }
 
 /// Makes SIGINT and SIGTERM clean up this run's resources and then exit.

@@ -16,9 +16,7 @@ use super::{
     cluster::Cluster,
     command::{Result, failed},
     fault::{Fault, Victims},
-    footprint::Footprint,
     member::System,
-    network::{Network, Node, inside},
     writers::{MEMBERS, Write, Writers},
 };
 use checkers::rng::Rng;
@@ -77,18 +75,11 @@ pub struct Gaps {
 }
 
 pub fn measure(case: Case, system: &System, rounds: usize) -> Result<Gaps> {
-    let footprint = Footprint::begin()?;
-    let network = Network::new(&footprint, MEMBERS)?;
-    let hub = network.namespace(Node::Clients).to_owned();
     let mut system = system.clone();
     // Use the production value of `--snapshot-count`. The low value of the other scenarios would flush the key-value
     // store several times per second.
     system.flags.push("--snapshot-count=10000".to_owned());
-    let thread = inside(&hub, move || {
-        let cluster = Cluster::prepare(footprint, network, system, MEMBERS)?;
-        play(case, cluster, rounds)
-    })?;
-    thread.join().unwrap_or_else(|_| failed("the measurement panicked"))
+    Cluster::run(system, MEMBERS, move |cluster| play(case, cluster, rounds))
 }
 
 fn play(case: Case, mut cluster: Cluster, rounds: usize) -> Result<Gaps> {

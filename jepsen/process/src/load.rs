@@ -20,17 +20,14 @@ use std::{
 };
 
 use dipper_client::{Client, Writes};
-use tokio::{
-    sync::watch,
-    task::{JoinHandle, LocalSet},
-    time::sleep,
-};
+use tokio::{sync::watch, task::JoinHandle, time::sleep};
 
 use super::{
     client::{Access, Service, Transport, connect, perform},
     clock::Clock,
     command::{Result, failed},
     finale::Finale,
+    tasks,
     watcher::Watcher,
 };
 use checkers::{
@@ -120,11 +117,7 @@ impl Load {
         let (phase, phases) = watch::channel(Phase::Running);
         let tally = Arc::new(Tally::default());
         let counts = Arc::clone(&tally);
-        let thread = thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let tasks = LocalSet::new();
-            tasks.block_on(&runtime, run(plan, kinds, rng, phases, counts))
-        });
+        let thread = tasks::spawn(async move || run(plan, kinds, rng, phases, counts).await);
         Self { tally, phase, thread }
     }
 
@@ -136,9 +129,7 @@ impl Load {
     /// Runs the final phase on `members` and returns the complete history.
     pub fn finish(self, members: Vec<usize>) -> Result<Vec<Record>> {
         let _ = self.phase.send(Phase::Finishing(members));
-        self.thread
-            .join()
-            .unwrap_or_else(|_| failed("the clients' thread panicked"))
+        tasks::join(self.thread, "the clients' thread")
     }
 }
 
@@ -227,13 +218,9 @@ fn start_watchers(plan: &Rc<Plan>, records: &Records) -> (Vec<JoinHandle<()>>, V
             member,
             starts: Arc::clone(&plan.starts[member]),
             request: WatchRequest {
-                key: "\0".to_owned(),
-                range_end: "\0".to_owned(),
-                start_revision: 1,
-                prev_kv: true,
                 progress_notify: true,
                 fragment: member % 2 == 0,
-                ..WatchRequest::default()
+                ..WatchRequest::everything()
             },
             token: plan.access.token.clone(),
             clock: plan.clock,

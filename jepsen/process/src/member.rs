@@ -13,18 +13,17 @@ use std::{
         atomic::{AtomicU32, Ordering},
     },
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
+use rustix::process::Signal;
 
 use super::{
     command::{Error, Result, failed},
     footprint::{Footprint, Resource, creating, state},
+    launch::{self, Process, SIGNAL_POLL},
     network::{CLIENT_PORT, PEER_PORT, client_address, peer_address},
+    tasks::poll,
 };
 
 /// The system under test: its binary and flags.
@@ -76,7 +75,6 @@ impl System {
 }
 
 /// A member, whose process may be running or stopped.
-#[derive(Debug)]
 pub struct Member {
     pub index: usize,
     pub namespace: String,
@@ -92,8 +90,7 @@ pub struct Member {
     pub joins: bool,
     /// The binary that this member runs instead of `System::binary`, if any.
     pub binary: Option<PathBuf>,
-    log: PathBuf,
-    child: Option<Child>,
+    process: Process,
     starts: Arc<AtomicU32>,
 }
 
@@ -101,6 +98,12 @@ impl Member {
     pub fn new(index: usize, namespace: &str, directory: &Path) -> Result<Self> {
         let data = directory.join(format!("m{index}"));
         fs::create_dir(&data)?;
+        let process = launch::prepare(
+            data.join("data"),
+            directory.join(format!("m{index}.log")),
+            format!("http://{}:{CLIENT_PORT}", client_address(index)),
+            format!("http://{}:{PEER_PORT}", peer_address(index)),
+        );
         Ok(Self {
             index,
             namespace: namespace.to_owned(),
@@ -110,8 +113,7 @@ impl Member {
             cgroup: None,
             joins: false,
             binary: None,
-            log: directory.join(format!("m{index}.log")),
-            child: None,
+            process,
             starts: Arc::default(),
         })
     }
@@ -124,12 +126,12 @@ impl Member {
 
     /// Starts the process. `cluster` lists the indexes of all members, including this one.
     pub fn start(&mut self, system: &System, cluster: &[usize], footprint: &Footprint) -> Result<()> {
-        assert!(self.child.is_none(), "member {} runs already", self.index);
+        assert!(self.process.child.is_none(), "member {} runs already", self.index);
         let _creating = creating();
-        let log = OpenOptions::new().create(true).append(true).open(&self.log)?;
+        let log = OpenOptions::new().create(true).append(true).open(&self.process.log)?;
         let child = self.command(system, cluster, log)?.spawn()?;
         footprint.note(&Resource::Process(child.id()))?;
-        self.child = Some(child);
+        self.process.child = Some(child);
         self.starts.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
@@ -141,7 +143,6 @@ impl Member {
             .iter()
             .map(|i| format!("m{i}=http://{}:{PEER_PORT}", peer_address(*i)))
             .collect();
-        let (peer, client) = (peer_address(self.index), client_address(self.index));
         let join = self
             .cgroup
             .as_ref()
@@ -153,19 +154,12 @@ impl Member {
             .args(["ip", "netns", "exec", &self.namespace, "env"])
             .args(&self.environment)
             .arg(self.binary.as_ref().unwrap_or(&system.binary))
-            .args([
-                format!("--name=m{}", self.index),
-                format!("--initial-cluster={}", cluster.join(",")),
-            ])
+            .args(launch::identity_flags(&self.process, &format!("m{}", self.index)))
+            .arg(format!("--initial-cluster={}", cluster.join(",")))
             .arg(format!(
                 "--initial-cluster-state={}",
                 if self.joins { "existing" } else { "new" }
             ))
-            .arg(format!("--data-dir={}", self.data.join("data").display()))
-            .arg(format!("--listen-peer-urls=http://{peer}:{PEER_PORT}"))
-            .arg(format!("--initial-advertise-peer-urls=http://{peer}:{PEER_PORT}"))
-            .arg(format!("--listen-client-urls=http://{client}:{CLIENT_PORT}"))
-            .arg(format!("--advertise-client-urls=http://{client}:{CLIENT_PORT}"))
             .args(&system.flags)
             .args(&self.flags)
             .stdin(Stdio::null())
@@ -177,29 +171,24 @@ impl Member {
     }
 
     pub fn pid(&self) -> Option<u32> {
-        self.child.as_ref().map(Child::id)
+        self.process.child.as_ref().map(Child::id)
     }
 
     /// Returns the exit status if the process has exited since the last call.
-    pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
-        let Some(child) = &mut self.child else { return Ok(None) };
-        let status = child.try_wait()?;
-        if status.is_some() {
-            self.child = None;
-        }
-        Ok(status)
+    pub fn ended(&mut self) -> Option<ExitStatus> {
+        self.process.exited()
     }
 
     pub fn is_running(&self) -> bool {
-        self.child.is_some()
+        self.process.child.is_some()
     }
 
     /// Sends SIGKILL and verifies the exit status.
     pub fn kill(&mut self) -> Result<()> {
-        self.signal(Signal::SIGKILL)?;
-        let mut child = self.child.take().expect("the process was just signalled");
+        self.signal(Signal::KILL)?;
+        let mut child = self.process.child.take().expect("the process was just signalled");
         let status = child.wait()?;
-        if status.signal() == Some(Signal::SIGKILL as i32) {
+        if status.signal() == Some(Signal::KILL.as_raw()) {
             return Ok(());
         }
         failed(format!("member {} was killed but exited with {status}", self.index))
@@ -207,28 +196,24 @@ impl Member {
 
     /// Sends SIGTERM and waits for the process to exit.
     pub fn stop(&mut self, within: Duration) -> Result<ExitStatus> {
-        self.signal(Signal::SIGTERM)?;
-        let began = Instant::now();
-        while began.elapsed() < within {
-            if let Some(status) = self.ended()? {
-                return Ok(status);
-            }
-            thread::sleep(Duration::from_millis(2));
-        }
-        failed(format!(
-            "member {} did not exit within {within:?} of SIGTERM",
-            self.index
-        ))
+        self.signal(Signal::TERM)?;
+        let late = || {
+            Error::Failed(format!(
+                "member {} did not exit within {within:?} of SIGTERM",
+                self.index
+            ))
+        };
+        poll(within, SIGNAL_POLL, || self.process.exited()).ok_or_else(late)
     }
 
     /// Sends SIGSTOP and verifies the process state.
     pub fn pause(&self) -> Result<()> {
-        self.signal(Signal::SIGSTOP)?;
+        self.signal(Signal::STOP)?;
         self.await_state(|state| state == 'T')
     }
 
     pub fn resume(&self) -> Result<()> {
-        self.signal(Signal::SIGCONT)?;
+        self.signal(Signal::CONT)?;
         self.await_state(|state| state != 'T')
     }
 
@@ -238,7 +223,7 @@ impl Member {
             if state(pid).is_some_and(&wanted) {
                 return Ok(());
             }
-            thread::sleep(Duration::from_millis(2));
+            thread::sleep(SIGNAL_POLL);
         }
         failed(format!(
             "member {} is in state {:?} after a signal",
@@ -248,21 +233,21 @@ impl Member {
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
-        let Some(pid) = self.pid() else {
-            return failed(format!("cannot send {signal}: member {} is not running", self.index));
-        };
-        kill(Pid::from_raw(pid.cast_signed()), signal)
-            .map_err(|errno| Error::Failed(format!("{signal} to member {}: {errno}", self.index)))
+        if !self.is_running() {
+            return failed(format!("cannot send {signal:?}: member {} is not running", self.index));
+        }
+        self.process.signal(signal);
+        Ok(())
     }
 
     /// Returns the last lines of the member's log, for error messages.
     pub fn log_tail(&self) -> String {
-        let text = fs::read_to_string(&self.log).unwrap_or_default();
+        let text = self.process.log_text();
         let last: Vec<&str> = text.lines().rev().take(3).collect();
         last.into_iter().rev().collect::<Vec<_>>().join("\n    ")
     }
 
     pub fn log(&self) -> &Path {
-        &self.log
+        &self.process.log
     }
 }

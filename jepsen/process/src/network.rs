@@ -17,6 +17,7 @@ use nix::sched::{CloneFlags, setns};
 use super::{
     command::{Error, Result, failed, need, run, run_with},
     footprint::{Footprint, Resource, creating},
+    tasks,
 };
 
 pub const PEER_PORT: u16 = 2380;
@@ -194,6 +195,17 @@ pub fn inside<T: Send + 'static>(
         Ok(Err(errno)) => failed(format!("cannot enter the namespace {namespace}: {errno}")),
         Err(_) => failed("the thread that was to enter a namespace is gone"),
     }
+}
+
+/// Creates a network of `hosts` members, and runs `work` to completion in its clients' namespace.
+pub fn in_new_network<T: Send + 'static>(
+    hosts: usize,
+    work: impl FnOnce(Footprint, Network) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let footprint = Footprint::begin()?;
+    let network = Network::new(&footprint, hosts)?;
+    let hub = network.namespace(Node::Clients).to_owned();
+    tasks::join(inside(&hub, move || work(footprint, network))?, "the run")
 }
 
 pub fn peer_address(member: usize) -> String {

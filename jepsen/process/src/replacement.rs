@@ -17,9 +17,8 @@ use super::{
     cluster::Cluster,
     command::{Error, Result, failed},
     failover::{Gaps, gaps},
-    footprint::Footprint,
     member::System,
-    network::{CLIENT_PORT, Network, Node, PEER_PORT, client_address, inside, peer_address},
+    network::{CLIENT_PORT, PEER_PORT, client_address, peer_address},
     writers::{MEMBERS, Write, Writers},
 };
 
@@ -42,15 +41,7 @@ pub struct ClientImpact {
 }
 
 pub fn measure(system: &System, is_killed: bool) -> Result<ClientImpact> {
-    let footprint = Footprint::begin()?;
-    let network = Network::new(&footprint, 2 * MEMBERS)?;
-    let hub = network.namespace(Node::Clients).to_owned();
-    let system = system.clone();
-    let thread = inside(&hub, move || {
-        let cluster = Cluster::prepare(footprint, network, system, 2 * MEMBERS)?;
-        play(cluster, is_killed)
-    })?;
-    thread.join().unwrap_or_else(|_| failed("the measurement panicked"))
+    Cluster::run(system.clone(), 2 * MEMBERS, move |cluster| play(cluster, is_killed))
 }
 
 fn play(mut cluster: Cluster, is_killed: bool) -> Result<ClientImpact> {

@@ -17,10 +17,8 @@ use super::{
     fault::Fault,
     faultfs::FaultFs,
     feature::{Exercise, Feature},
-    footprint::Footprint,
     load::{Counts, Load},
     member::System,
-    network::{Network, Node, inside},
 };
 use checkers::{
     Anomaly, check_all,
@@ -74,15 +72,10 @@ impl Scenario {
 
     /// Runs the scenario in its own network namespaces.
     pub fn run(&self, system: &System, seed: u64) -> Result<Run> {
-        let footprint = Footprint::begin()?;
-        let network = Network::new(&footprint, self.members)?;
-        let hub = network.namespace(Node::Clients).to_owned();
-        let (scenario, system) = (self.clone(), system.clone());
-        let thread = inside(&hub, move || {
-            let cluster = Cluster::prepare(footprint, network, system, scenario.members)?;
+        let scenario = self.clone();
+        Cluster::run(system.clone(), self.members, move |cluster| {
             scenario.play(cluster, seed)
-        })?;
-        thread.join().unwrap_or_else(|_| failed("the scenario panicked"))
+        })
     }
 
     fn play(&self, mut cluster: Cluster, seed: u64) -> Result<Run> {

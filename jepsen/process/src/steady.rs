@@ -8,9 +8,7 @@ use std::{
 use super::{
     cluster::Cluster,
     command::{Result, failed},
-    footprint::Footprint,
     member::System,
-    network::{Network, Node, inside},
     writers::{MEMBERS, Writers},
 };
 
@@ -28,12 +26,7 @@ pub struct Steady {
 
 /// Runs a cluster at full load for `time`, and fails if the Raft term changes.
 pub fn watch(system: &System, time: Duration) -> Result<Steady> {
-    let footprint = Footprint::begin()?;
-    let network = Network::new(&footprint, MEMBERS)?;
-    let hub = network.namespace(Node::Clients).to_owned();
-    let system = system.clone();
-    let thread = inside(&hub, move || {
-        let mut cluster = Cluster::prepare(footprint, network, system, MEMBERS)?;
+    Cluster::run(system.clone(), MEMBERS, move |mut cluster| {
         cluster.start()?;
         let writers = Writers::start(cluster.clock, cluster.system.is_etcd, CLIENTS, Duration::ZERO);
         let terms = watch_term(&mut cluster, time);
@@ -44,10 +37,7 @@ pub fn watch(system: &System, time: Duration) -> Result<Steady> {
             acknowledged,
             refused: writes.len() - acknowledged,
         })
-    })?;
-    thread
-        .join()
-        .unwrap_or_else(|_| failed("the steady-load measurement panicked"))
+    })
 }
 
 fn watch_term(cluster: &mut Cluster, time: Duration) -> Result<u64> {

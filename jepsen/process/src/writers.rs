@@ -14,12 +14,12 @@ use std::{
 };
 
 use dipper_client::{Client, Writes};
-use tokio::task::LocalSet;
 
 use super::{
     client::{Access, Transport, connect},
     clock::Clock,
-    command::{Error, Result, failed},
+    command::{Error, Result},
+    tasks,
 };
 
 pub const MEMBERS: usize = 3;
@@ -54,19 +54,13 @@ impl Writers {
     pub fn start_at(member_count: usize, clock: Clock, is_etcd: bool, clients: usize, pause: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
-        let thread = thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            LocalSet::new().block_on(
-                &runtime,
-                write_all(member_count, clock, is_etcd, clients, pause, stopped),
-            )
-        });
+        let thread = tasks::spawn(async move || write_all(member_count, clock, is_etcd, clients, pause, stopped).await);
         Self { stop, thread }
     }
 
     pub fn stop(self) -> Result<Vec<Write>> {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().unwrap_or_else(|_| failed("the writers panicked"))
+        tasks::join(self.thread, "the writers")
     }
 }
 

@@ -14,12 +14,17 @@ use crate::{
     run,
     scenarios::{ALL, FAULTY},
 };
-use checkers::{Anomaly, check_all, expectations_of, history::Record, rng::parse_seeds, tally::by_workload};
+use checkers::{
+    Anomaly, check_all, expectations_of,
+    history::{self, Record},
+    rng::parse_seeds,
+    tally::by_workload,
+};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::{
     collections::BTreeMap,
-    io::{IsTerminal as _, Write as _},
+    io::IsTerminal as _,
     ops::Range,
     panic::{AssertUnwindSafe, catch_unwind},
     path::PathBuf,
@@ -107,7 +112,9 @@ impl Sim {
 
     fn one(&self, plan: &Plan) -> ExitCode {
         let kept = |ran: &RunResult| match &self.history {
-            Some(path) => write_history(path, ran).map_err(|error| format!("cannot write {}: {error}", path.display())),
+            Some(path) => {
+                history::write(path, &ran.history).map_err(|error| format!("cannot write {}: {error}", path.display()))
+            }
             None => Ok(()),
         };
         // Write the history before checking it, so that it is also available for a failing run.
@@ -156,15 +163,6 @@ impl Sim {
         );
         ExitCode::FAILURE
     }
-}
-
-fn write_history(path: &PathBuf, ran: &RunResult) -> std::io::Result<()> {
-    let mut file = std::io::BufWriter::new(std::fs::File::create(path)?);
-    for record in &ran.history {
-        serde_json::to_writer(&mut file, record)?;
-        file.write_all(b"\n")?;
-    }
-    file.flush()
 }
 
 /// Totals over many runs.

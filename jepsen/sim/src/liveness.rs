@@ -10,7 +10,10 @@ use super::{
     swarm::{MS, S},
     world::{Index, World, id_of},
 };
-use checkers::history::{DeleteRange, Final, Outcome, Put, Range, Record, Reply, Request, Txn};
+use checkers::{
+    history::{Final, Outcome, Range, Record, Reply, Request, Txn},
+    workload,
+};
 use std::collections::BTreeSet;
 
 /// Lease ids of the probes start here, above those of the workloads.
@@ -205,25 +208,15 @@ impl World {
 }
 
 pub fn put(value: String) -> Request {
-    Request::Put(Put {
-        key: "probe".to_owned(),
-        value,
-        ..Put::default()
-    })
+    workload::put("probe", value)
 }
 
 fn get() -> Request {
-    Request::Range(Range {
-        key: "probe".to_owned(),
-        ..Range::default()
-    })
+    workload::get("probe")
 }
 
 fn delete() -> Request {
-    Request::DeleteRange(DeleteRange {
-        key: "probe".to_owned(),
-        ..DeleteRange::default()
-    })
+    workload::delete("probe")
 }
 
 /// If `record` is an acknowledged write to a lock-protected list, returns the list's key and last element.

@@ -57,13 +57,7 @@ impl World {
     /// Starts the history with the checkers' expectations and the canonical watcher's request.
     pub fn begin_history(&mut self, expectations: Expectations) {
         self.judge.history.push(Record::Expectations(expectations));
-        self.record_canonical(WatchStep::Asked(WatchRequest {
-            key: "\0".to_owned(),
-            range_end: "\0".to_owned(),
-            start_revision: 1,
-            prev_kv: true,
-            ..WatchRequest::default()
-        }));
+        self.record_canonical(WatchStep::Asked(WatchRequest::everything()));
         self.record_canonical(WatchStep::Created { revision: 1 });
     }
 

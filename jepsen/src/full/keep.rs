@@ -3,13 +3,12 @@
 //! `report::timeline` draws the timeline.
 
 use crate::report::{shrink::shrink, timeline::draw};
-use checkers::{Anomaly, expectations_of, history::Record};
-use sim::{Plan, campaign::history_of};
-use std::{
-    fs::{self, File},
-    io::{BufWriter, Write as _},
-    path::Path,
+use checkers::{
+    Anomaly, expectations_of,
+    history::{self, Record},
 };
+use sim::{Plan, campaign::history_of};
+use std::{fs, path::Path};
 
 const FOLDER: &str = "counter-examples";
 
@@ -46,12 +45,7 @@ fn save(
 ) -> std::io::Result<String> {
     let folder = directory.join(FOLDER);
     fs::create_dir_all(&folder)?;
-    let mut file = BufWriter::new(File::create(folder.join(format!("{name}.jsonl")))?);
-    for record in history {
-        serde_json::to_writer(&mut file, record)?;
-        file.write_all(b"\n")?;
-    }
-    file.flush()?;
+    history::write(&folder.join(format!("{name}.jsonl")), history)?;
     let title = format!("{name}: {}", anomaly.name);
     let drawing = draw(&title, drawn, std::slice::from_ref(anomaly));
     fs::write(folder.join(format!("{name}.txt")), drawing.text)?;

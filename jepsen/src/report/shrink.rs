@@ -12,7 +12,7 @@
 use checkers::{
     Anomaly, check_all,
     expectations::Expectations,
-    history::{Operation, Record, Request},
+    history::{Operation, Record, Request, operations},
 };
 use std::collections::BTreeSet;
 
@@ -123,13 +123,6 @@ impl Shrink<'_> {
             self.best = Shrunk { history, anomaly };
         }
     }
-}
-
-fn operations(history: &[Record]) -> impl Iterator<Item = (usize, &Operation)> {
-    history.iter().enumerate().filter_map(|(index, record)| match record {
-        Record::Operation(operation) => Some((index, operation)),
-        _ => None,
-    })
 }
 
 /// Returns the key used to group operations. Requests without a key form one group.

@@ -8,25 +8,25 @@ use testkit::programs;
 
 const JEPSEN: &str = env!("CARGO_BIN_EXE_jepsen");
 
+#[track_caller]
+fn assert_succeeds(command: &mut Command) {
+    assert!(command.status().unwrap().success(), "see above");
+}
+
 #[test]
 #[ignore = "make test-faults, alone: needs root"]
 fn short_scenario_set_finds_no_anomalies() {
-    let status = Command::new(JEPSEN)
-        .args(["process", "run", "--set", "short"])
-        .status()
-        .unwrap();
-    assert!(status.success(), "see above");
+    assert_succeeds(Command::new(JEPSEN).args(["process", "run", "--set", "short"]));
 }
 
 #[test]
 #[ignore = "make test-faults, alone: needs root and the latest release"]
 fn lock_auth_and_mixed_version_scenarios_pass_under_faults() {
-    let status = Command::new(JEPSEN)
-        .args(["process", "run", "--set", "features", "--previous"])
-        .arg(programs::last_release())
-        .status()
-        .unwrap();
-    assert!(status.success(), "see above");
+    assert_succeeds(
+        Command::new(JEPSEN)
+            .args(["process", "run", "--set", "features", "--previous"])
+            .arg(programs::last_release()),
+    );
 }
 
 #[test]
@@ -55,25 +55,23 @@ fn injected_lock_cleanup_bug_is_reported_as_two_holders() {
 #[test]
 #[ignore = "make test-faults, alone: needs root"]
 fn zone_losses_keep_writes_reads_and_leader_placement() {
-    let status = Command::new(JEPSEN)
-        .args(["zones", "--stores", "dipper", "--delays", "100", "--losses", "2"])
-        .args(["--idle-seconds", "5", "--latency-seconds", "2"])
-        .status()
-        .unwrap();
-    assert!(status.success(), "see above");
+    assert_succeeds(
+        Command::new(JEPSEN)
+            .args(["zones", "--stores", "dipper", "--delays", "100", "--losses", "2"])
+            .args(["--idle-seconds", "5", "--latency-seconds", "2"]),
+    );
 }
 
 #[test]
 #[ignore = "make test-faults: takes 1 minute"]
 fn operator_mistakes_end_in_a_whole_cluster() {
-    let status = Command::new(JEPSEN)
-        .args(["operators", "--seeds", "0..5", "--jobs", "5", "--dipper"])
-        .arg(programs::dipper())
-        .arg("--dipperctl")
-        .arg(programs::built("dipperctl"))
-        .status()
-        .unwrap();
-    assert!(status.success(), "see above");
+    assert_succeeds(
+        Command::new(JEPSEN)
+            .args(["operators", "--seeds", "0..5", "--jobs", "5", "--dipper"])
+            .arg(programs::dipper())
+            .arg("--dipperctl")
+            .arg(programs::built("dipperctl")),
+    );
 }
 
 #[test]

@@ -11,9 +11,9 @@
 
 use super::{ListOperation, RegisterOperation, Status, Transaction};
 use crate::{
-    history::{CompareResult, CompareTarget, Operation, Outcome, RangeReply, Record, Reply, Request, Txn},
+    history::{CompareResult, CompareTarget, Operation, Outcome, RangeReply, Record, Reply, Request, Txn, operations},
     model::contains,
-    revision::{is_linearizable, operations},
+    revision::is_linearizable,
 };
 use std::collections::BTreeSet;
 

@@ -12,11 +12,11 @@ mod set;
 use super::{
     Anomaly,
     canonical::Log,
-    revision::{Claims, is_linearizable, operations},
+    revision::{Claims, is_linearizable},
 };
 use crate::{
     expectations::{Expectations, Promise},
-    history::{Operation, Outcome, RangeReply, Record, Reply, Request},
+    history::{Operation, Outcome, RangeReply, Record, Reply, Request, operations},
     model::contains,
 };
 

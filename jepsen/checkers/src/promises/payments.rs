@@ -8,8 +8,8 @@ use super::anomaly;
 use crate::{
     Anomaly,
     canonical::{Log, describe},
-    history::{Outcome, Record, Reply, Request},
-    revision::{Claims, operations},
+    history::{Outcome, Record, Reply, Request, operations},
+    revision::Claims,
 };
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,8 +4,7 @@ use super::{anomaly, full_prefix_reads, must_be_current};
 use crate::{
     Anomaly,
     canonical::Log,
-    history::{Outcome, Record, Request},
-    revision::operations,
+    history::{Outcome, Record, Request, operations},
 };
 use std::collections::{BTreeMap, BTreeSet};
 

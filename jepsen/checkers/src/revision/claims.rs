@@ -15,7 +15,7 @@
 //! `order` checks the real-time order of acknowledged operations.
 
 use super::{
-    Indexed, about, anomaly, operations,
+    Indexed, about, anomaly,
     order::Floors,
     replies::{agree, reports_change},
 };
@@ -23,7 +23,7 @@ use crate::{
     Anomaly,
     canonical::{Log, describe},
     expectations::Expectations,
-    history::{Event, Operation, Outcome, Record, Reply, Request},
+    history::{Event, Operation, Outcome, Record, Reply, Request, operations},
     model::{Snapshot, execute, revision_of},
 };
 use std::collections::{BTreeMap, VecDeque};

@@ -43,13 +43,6 @@ pub fn check(history: &[Record], log: &Log, expectations: &Expectations) -> (Cla
     (claims, anomalies)
 }
 
-pub(crate) fn operations(history: &[Record]) -> impl Iterator<Item = Indexed<'_>> {
-    history.iter().enumerate().filter_map(|(index, record)| match record {
-        Record::Operation(operation) => Some((index, operation)),
-        _ => None,
-    })
-}
-
 fn anomaly(name: &str, text: String, operations: &[usize]) -> Anomaly {
     Anomaly::new(CHECKER, name, text, operations)
 }

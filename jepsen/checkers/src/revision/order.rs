@@ -7,10 +7,10 @@
 //!
 //! A sorted list of (time, highest revision observed by then) makes each check O(log n).
 
-use super::{about, anomaly, claims::Claims, operations};
+use super::{about, anomaly, claims::Claims};
 use crate::{
     Anomaly, describe,
-    history::{NEVER, Operation, Outcome, Record, Request, WatchStep},
+    history::{NEVER, Operation, Outcome, Record, Request, WatchStep, operations},
     model::{FIRST_REVISION, revision_of},
 };
 use std::collections::BTreeMap;

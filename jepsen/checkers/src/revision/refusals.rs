@@ -13,14 +13,13 @@
 use super::{
     Indexed, about, anomaly,
     claims::Claims,
-    operations,
     order::{Floors, is_linearizable},
 };
 use crate::{
     Anomaly,
     canonical::Log,
     compactions::Compactions,
-    history::{Event, Outcome, Put, Record, Reply, Request},
+    history::{Event, Outcome, Put, Record, Reply, Request, operations},
     model::{Refusal, validate},
 };
 

@@ -1,6 +1,6 @@
 //! The lease workload: grants leases, attaches keys, and renews them or lets them expire.
 
-use super::{Step, Values, get};
+use super::{Step, Values, get, put};
 use crate::{
     history::{Outcome, Put, Reply, Request},
     rng::Rng,
@@ -32,11 +32,7 @@ impl OwnedLeases {
                 lease: id,
                 ..Put::default()
             }),
-            11 => Request::Put(Put {
-                key,
-                value: values.next(),
-                ..Put::default()
-            }),
+            11 => put(key, values.next()),
             12 => Request::Put(Put {
                 key,
                 value: values.next(),

@@ -22,7 +22,9 @@ mod txns;
 pub use promises::of as promises_of;
 
 use crate::{
-    history::{Compare, CompareResult, CompareTarget, Outcome, Put, Range, RangeReply, Request, Txn, WatchRequest},
+    history::{
+        Compare, CompareResult, CompareTarget, DeleteRange, Outcome, Put, Range, RangeReply, Request, Txn, WatchRequest,
+    },
     rng::Rng,
 };
 
@@ -214,7 +216,7 @@ fn appended(list: &str, element: &str) -> String {
     }
 }
 
-fn put(key: impl Into<String>, value: impl Into<String>) -> Request {
+pub fn put(key: impl Into<String>, value: impl Into<String>) -> Request {
     Request::Put(Put {
         key: key.into(),
         value: value.into(),
@@ -222,10 +224,25 @@ fn put(key: impl Into<String>, value: impl Into<String>) -> Request {
     })
 }
 
-fn get(key: impl Into<String>) -> Request {
+pub fn get(key: impl Into<String>) -> Request {
     Request::Range(Range {
         key: key.into(),
         ..Range::default()
+    })
+}
+
+pub fn delete(key: impl Into<String>) -> Request {
+    Request::DeleteRange(DeleteRange {
+        key: key.into(),
+        ..DeleteRange::default()
+    })
+}
+
+/// Builds a transaction without a condition.
+pub fn txn(success: Vec<Request>) -> Request {
+    Request::Txn(Txn {
+        success,
+        ..Txn::default()
     })
 }
 

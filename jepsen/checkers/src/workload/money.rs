@@ -1,6 +1,6 @@
 //! Two workloads about money: transfers that keep a sum, and payments that happen exactly once.
 
-use super::{Step, Values, equal, found, get, list, put};
+use super::{Step, Values, equal, found, get, list, put, txn};
 use crate::{
     history::{CompareTarget, Outcome, Reply, Request, Txn},
     rng::Rng,
@@ -51,10 +51,7 @@ impl Teller {
         }
         let from = rng.below(ACCOUNTS);
         let to = (from + 1 + rng.below(ACCOUNTS - 1)) % ACCOUNTS;
-        Step::Request(Request::Txn(Txn {
-            success: vec![get(account(from)), get(account(to))],
-            ..Txn::default()
-        }))
+        Step::Request(txn(vec![get(account(from)), get(account(to))]))
     }
 
     pub fn done(&mut self, request: &Request, outcome: &Outcome) {
@@ -170,10 +167,7 @@ impl Payment {
 
     /// Builds a read of the receipt and both balances.
     fn read_state(&self) -> Request {
-        Request::Txn(Txn {
-            success: vec![get(self.receipt()), get(paid(self.from)), get(paid(self.to))],
-            ..Txn::default()
-        })
+        txn(vec![get(self.receipt()), get(paid(self.from)), get(paid(self.to))])
     }
 
     /// Builds the payment transaction. It applies only if the receipt does not exist yet, which makes it idempotent,

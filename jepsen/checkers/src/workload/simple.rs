@@ -1,6 +1,6 @@
 //! The register, set, Kubernetes and watch workloads.
 
-use super::{Step, Values, appended, end_of, found, get, if_unchanged, list, put};
+use super::{Step, Values, appended, delete, end_of, found, get, if_unchanged, list, put, txn};
 use crate::{
     history::{CompareTarget, DeleteRange, Outcome, Range, Reply, Request, Txn, WatchRequest},
     rng::Rng,
@@ -119,10 +119,7 @@ impl Objects {
             }
             10..=12 if !self.listed.is_empty() => {
                 let (key, modified) = known(rng, &self.listed);
-                let delete = Request::DeleteRange(DeleteRange {
-                    key: key.clone(),
-                    ..DeleteRange::default()
-                });
+                let delete = delete(key.clone());
                 if_unchanged(&key, modified, vec![delete])
             }
             _ if !self.listed.is_empty() => {
@@ -177,15 +174,9 @@ pub fn write_and_watch(values: &mut Values, rng: &mut Rng) -> Step {
         _ => {
             // Produce several events in one revision. The deleted key is never one of the keys that are put.
             let other = format!("watch/{}", WATCHED + rng.below(WATCHED));
-            let delete = Request::DeleteRange(DeleteRange {
-                key: other,
-                ..DeleteRange::default()
-            });
+            let delete = delete(other);
             let success = vec![put(key, values.next()), put("watch/both", values.next()), delete];
-            Step::Request(Request::Txn(Txn {
-                success,
-                ..Txn::default()
-            }))
+            Step::Request(txn(success))
         }
     }
 }

@@ -3,7 +3,7 @@
 //! etcd has no append operation. One transaction reads the list, and a second writes the longer list if the key is
 //! unchanged. `append/KEY` holds the comma-separated elements.
 
-use super::{Step, Values, appended, equal, found, get, put};
+use super::{Step, Values, appended, equal, found, get, put, txn};
 use crate::{
     history::{Compare, CompareTarget, Outcome, Reply, Request, Txn},
     rng::Rng,
@@ -80,10 +80,7 @@ fn keys(round: u64, rng: &mut Rng) -> Vec<String> {
 }
 
 fn reads(keys: &[String]) -> Request {
-    Request::Txn(Txn {
-        success: keys.iter().map(get).collect(),
-        ..Txn::default()
-    })
+    txn(keys.iter().map(get).collect())
 }
 
 /// Returns a transaction with up to 4 register reads and writes.
@@ -99,8 +96,5 @@ pub fn read_and_write(values: &mut Values, rng: &mut Rng) -> Step {
         }
     });
     let success = success.collect();
-    Step::Request(Request::Txn(Txn {
-        success,
-        ..Txn::default()
-    }))
+    Step::Request(txn(success))
 }

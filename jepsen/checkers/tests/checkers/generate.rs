@@ -140,13 +140,7 @@ impl Generator {
 
     fn run(mut self) -> Vec<Record> {
         for member in 0..MEMBERS {
-            let everything = WatchRequest {
-                key: "\0".to_owned(),
-                range_end: "\0".to_owned(),
-                start_revision: 1,
-                prev_kv: true,
-                ..WatchRequest::default()
-            };
+            let everything = WatchRequest::everything();
             self.open_watch(member, everything);
         }
         while self.requested < self.plan.operations || self.processes.iter().any(|process| process.pending.is_some()) {

@@ -14,10 +14,10 @@ use checkers::{
     canonical,
     expectations::{Expectations, SearchLimits},
     history::{
-        Event, KeyValue, NEVER, Operation, Outcome, Put, Range, RangeReply, Record, Reply, Request, Watch,
-        WatchRequest, WatchStep,
+        Event, KeyValue, NEVER, Operation, Outcome, Range, RangeReply, Record, Reply, Request, Watch, WatchRequest,
+        WatchStep,
     },
-    linearizable, revision,
+    linearizable, revision, workload,
 };
 
 /// Returns expectations for a log that may lack its last revisions.
@@ -70,11 +70,7 @@ fn operation(invoked: u64, returned: u64, request: Request, outcome: Outcome) ->
 }
 
 fn put_of(value: &str) -> Request {
-    Request::Put(Put {
-        key: "a".to_owned(),
-        value: value.to_owned(),
-        ..Put::default()
-    })
+    workload::put("a", value)
 }
 
 fn put(invoked: u64, returned: u64, value: &str, revision: i64) -> Record {
@@ -274,11 +270,7 @@ fn large_partition_stays_within_the_memory_limit() {
     let receipts: Vec<_> = (1..=5_000).map(receipt).collect();
     let mut history = watch(90_000, &receipts);
     for kv in &receipts {
-        let request = Request::Put(Put {
-            key: kv.key.clone(),
-            value: kv.value.clone(),
-            ..Put::default()
-        });
+        let request = workload::put(kv.key.clone(), kv.value.clone());
         let (revision, prev_kv) = (kv.mod_revision, None);
         let called = 10 + 2 * revision as u64;
         let done = Outcome::Ok(Reply::Put { revision, prev_kv });

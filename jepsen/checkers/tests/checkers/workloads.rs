@@ -6,10 +6,11 @@ use checkers::{
     Anomaly,
     canonical::Log,
     expectations::{Expectations, Promise},
-    history::{Operation, Outcome, Put, Range, RangeReply, Record, Reply, Request, Txn},
+    history::{Operation, Outcome, Put, Range, RangeReply, Record, Reply, Request},
     lease,
     model::{Etcd, execute},
     promises, revision,
+    workload::txn,
 };
 
 const MS: u64 = 1_000_000;
@@ -85,13 +86,6 @@ fn get(key: &str, range_end: &str) -> Request {
         key: key.to_owned(),
         range_end: range_end.to_owned(),
         ..Range::default()
-    })
-}
-
-fn txn(success: Vec<Request>) -> Request {
-    Request::Txn(Txn {
-        success,
-        ..Txn::default()
     })
 }
 

@@ -6,7 +6,7 @@ use std::{
     path::PathBuf,
 };
 
-use nix::sys::signal::Signal;
+use rustix::process::Signal;
 
 use super::{
     finding::Finding,
@@ -247,7 +247,7 @@ impl Site {
         // A leftover flag is armed again only by a start without it, which the next round follows up.
         let is_due = self.is_every_member_stuck();
         if is_due {
-            self.stop(host, Signal::SIGKILL)?;
+            self.stop(host, Signal::KILL)?;
             if !std::mem::take(&mut self.hosts[host].has_force_flag) {
                 self.force(host)?;
                 self.ledger.incident.forced_after_removal = Some(host);

@@ -2,50 +2,27 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File, OpenOptions},
+    fs::{self, File},
     io::{BufRead, BufReader},
-    net::{Ipv4Addr, SocketAddr},
+    net::Ipv4Addr,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    thread,
+    process::Child,
     time::{Duration, Instant},
 };
 
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
-use tokio::net::TcpSocket;
+use rustix::process::Signal;
+use testkit::ports::Port;
 
 use super::{gateway::Gateway, ledger::Disk, plan::Volumes};
-use crate::command::{Error, Result, failed};
+use crate::{
+    command::{Result, failed},
+    launch::{self, Process, SIGNAL_POLL},
+    tasks::poll,
+};
 
 /// Time after which the supervisor restarts a member that has exited.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A loopback port that stays reserved, also while no member listens on it. Linux does not hand out a port that is
-/// bound, but a server that sets `SO_REUSEADDR` can listen on it.
-pub struct Port {
-    pub address: SocketAddr,
-    _socket: TcpSocket,
-}
-
-impl Port {
-    pub fn reserve() -> Result<Self> {
-        let socket = TcpSocket::new_v4()?;
-        socket.set_reuseaddr(true)?;
-        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
-        Ok(Self {
-            address: socket.local_addr()?,
-            _socket: socket,
-        })
-    }
-
-    pub fn url(&self) -> String {
-        format!("http://{}", self.address)
-    }
-}
 
 /// Volumes that are not mounted: a snapshot, or the originals behind empty mount points.
 #[derive(Clone)]
@@ -77,24 +54,25 @@ pub struct Host {
     pub last_words: Option<String>,
     /// When the supervisor may start the member. `None` if it has been stopped.
     start_at: Option<Instant>,
-    dipper: PathBuf,
+    process: Process,
     log: BufReader<File>,
-    log_path: PathBuf,
     last_line: String,
-    child: Option<Child>,
 }
 
 impl Host {
     /// Creates a stopped host. Its log and its list are named after `stem`.
     pub fn new(name: &str, stem: &Path, volumes: Vec<PathBuf>, dipper: &Path, has_auth: bool) -> Result<Self> {
         volumes.iter().try_for_each(fs::create_dir_all)?;
-        let (client, log_path) = (Port::reserve()?, stem.with_extension("log"));
+        let (client, peer) = (Port::reserve(), Port::reserve());
+        let log_path = stem.with_extension("log");
+        let mut process = launch::prepare(volumes[0].clone(), log_path.clone(), client.url(), peer.url());
+        dipper.clone_into(&mut process.binary);
         File::create(&log_path)?;
         Ok(Self {
             name: name.to_owned(),
-            gateway: Gateway::new(client.address, has_auth),
+            gateway: Gateway::new((Ipv4Addr::LOCALHOST, client.number()).into(), has_auth),
             client,
-            peer: Port::reserve()?,
+            peer,
             volumes,
             disk: Disk::default(),
             snapshots: Vec::new(),
@@ -106,11 +84,9 @@ impl Host {
             is_in_service: false,
             last_words: None,
             start_at: None,
-            dipper: dipper.to_owned(),
+            process,
             log: BufReader::new(File::open(&log_path)?),
-            log_path,
             last_line: String::new(),
-            child: None,
         })
     }
 
@@ -125,89 +101,75 @@ impl Host {
     }
 
     pub fn is_running(&self) -> bool {
-        self.child.is_some()
+        self.process.child.is_some()
     }
 
     pub fn supervise(&mut self) -> Result<()> {
         let Some(start_at) = self.start_at else { return Ok(()) };
-        match self.child.as_mut().map(Child::try_wait).transpose()? {
+        match self.process.child.as_mut().map(Child::try_wait).transpose()? {
             Some(Some(_)) => {
-                (self.child, self.start_at) = (None, Some(Instant::now() + RESTART_AFTER));
-                self.last_words = fs::read_to_string(&self.log_path)?.lines().last().map(str::to_owned);
+                (self.process.child, self.start_at) = (None, Some(Instant::now() + RESTART_AFTER));
+                self.last_words = fs::read_to_string(&self.process.log)?.lines().last().map(str::to_owned);
             }
             Some(None) if start_at.elapsed() > 5 * RESTART_AFTER => self.last_words = None,
-            None if Instant::now() >= start_at => self.child = Some(self.command()?.spawn()?),
+            None if Instant::now() >= start_at => self.spawn(),
             _ => {}
         }
         Ok(())
     }
 
-    fn command(&self) -> Result<Command> {
-        let log = OpenOptions::new().append(true).open(&self.log_path)?;
-        let (client, peer) = (self.client.url(), self.peer.url());
-        let mut command = Command::new(&self.dipper);
-        for (flag, volume) in ["--data-dir", "--wal-dir"].iter().zip(&self.volumes) {
-            command.arg(flag).arg(volume);
-        }
-        command
-            .args(["--name", &self.name, "--memory-budget=64MiB", "--bcrypt-cost=4"])
-            // Fewer heartbeats save CPU time, and a busy machine causes fewer elections.
-            .args(["--heartbeat-interval=100", "--election-timeout=800"])
-            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-            .args(&self.flags)
-            .args(self.has_force_flag.then_some("--force-new-cluster"))
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
-        Ok(command)
+    fn spawn(&mut self) {
+        // An operator may have changed these since the last start.
+        self.process.peer_url = self.peer.url();
+        self.process.data_dir.clone_from(&self.volumes[0]);
+        let mut arguments = launch::identity_flags(&self.process, &self.name);
+        arguments.extend(self.volumes.get(1).map(|wal| format!("--wal-dir={}", wal.display())));
+        arguments.extend(["--memory-budget=64MiB", "--bcrypt-cost=4"].map(String::from));
+        // Fewer heartbeats save CPU time, and a busy machine causes fewer elections.
+        arguments.extend(["--heartbeat-interval=100", "--election-timeout=800"].map(String::from));
+        arguments.extend_from_slice(&self.flags);
+        arguments.extend(self.has_force_flag.then(|| "--force-new-cluster".to_owned()));
+        self.process.arguments = arguments;
+        self.process.spawn();
     }
 
     /// Ends the process with `signal`, and keeps the supervisor from restarting it.
     pub fn stop(&mut self, signal: Signal) -> Result<()> {
         (self.start_at, self.last_words) = (None, None);
-        self.signal(signal)?;
-        if signal == Signal::SIGKILL && self.is_running() {
+        self.signal(signal);
+        if signal == Signal::KILL && self.is_running() {
             self.disk.crash();
         }
-        let began = Instant::now();
-        while let Some(child) = &mut self.child {
-            if child.try_wait()?.is_some() {
-                self.child = None;
-            } else if began.elapsed() > SIGNAL_TIMEOUT {
-                return failed(format!(
-                    "{} has not exited {SIGNAL_TIMEOUT:?} after {signal}",
-                    self.name
-                ));
-            } else {
-                thread::sleep(Duration::from_millis(5));
-            }
+        if self.is_running() && poll(SIGNAL_TIMEOUT, SIGNAL_POLL, || self.process.exited()).is_none() {
+            return failed(format!(
+                "{} has not exited {SIGNAL_TIMEOUT:?} after {signal:?}",
+                self.name
+            ));
         }
         Ok(())
     }
 
-    fn signal(&self, signal: Signal) -> Result<()> {
-        let Some(child) = &self.child else { return Ok(()) };
-        kill(Pid::from_raw(child.id().cast_signed()), signal)
-            .map_err(|errno| Error::Failed(format!("{signal} to {}: {errno}", self.name)))
+    fn signal(&self, signal: Signal) {
+        if self.is_running() {
+            self.process.signal(signal);
+        }
     }
 
     /// Copies the volumes as they are at one instant.
     pub fn copy_volumes(&self, to: &[PathBuf]) -> Result<()> {
-        self.signal(Signal::SIGSTOP)?;
-        let began = Instant::now();
-        while self.has_running_thread() {
-            if began.elapsed() > SIGNAL_TIMEOUT {
-                return failed(format!("{} has not paused after {SIGNAL_TIMEOUT:?}", self.name));
-            }
-            thread::sleep(Duration::from_millis(2));
+        self.signal(Signal::STOP);
+        let paused = || (!self.has_running_thread()).then_some(());
+        if poll(SIGNAL_TIMEOUT, SIGNAL_POLL, paused).is_none() {
+            return failed(format!("{} has not paused after {SIGNAL_TIMEOUT:?}", self.name));
         }
         self.volumes.iter().zip(to).try_for_each(|(from, to)| copy(from, to))?;
-        self.signal(Signal::SIGCONT)
+        self.signal(Signal::CONT);
+        Ok(())
     }
 
     fn has_running_thread(&self) -> bool {
         let threads = self
+            .process
             .child
             .iter()
             .flat_map(|child| fs::read_dir(format!("/proc/{}/task", child.id())));
@@ -253,7 +215,7 @@ impl Host {
     /// Returns how many peer connections have broken, other than by a timeout.
     pub fn disconnects(&self) -> Result<usize> {
         let is_broken = |line: &&str| line.contains("peer is unreachable") && !line.contains("no answer");
-        Ok(fs::read_to_string(&self.log_path)?.lines().filter(is_broken).count())
+        Ok(fs::read_to_string(&self.process.log)?.lines().filter(is_broken).count())
     }
 
     pub fn write_list(&self, text: &str) -> Result<()> {
@@ -293,7 +255,7 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        drop(self.stop(Signal::SIGKILL));
+        drop(self.stop(Signal::KILL));
     }
 }
 

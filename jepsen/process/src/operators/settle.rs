@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use nix::sys::signal::Signal;
+use rustix::process::Signal;
 
 use super::{
     advice::Remedy,
@@ -283,7 +283,7 @@ impl Site {
     /// Shuts down the members that have left, and makes the whole cluster the starting point.
     fn begin_incident(&mut self, state: &State) -> Result<()> {
         self.check_foreign_files()?;
-        (self.size..HOSTS).try_for_each(|host| self.stop(host, Signal::SIGTERM))?;
+        (self.size..HOSTS).try_for_each(|host| self.stop(host, Signal::TERM))?;
         self.correct_lists()?;
         for host in &mut self.hosts {
             (host.unmounted, host.is_in_service) = (None, host.is_started());

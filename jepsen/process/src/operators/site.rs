@@ -14,12 +14,13 @@ use std::{
 use super::{
     finding::Finding,
     gateway::{PASSWORD, State},
-    host::{Host, Port},
+    host::Host,
     ledger::Ledger,
     plan::{HOSTS, Plan},
 };
 use crate::command::{Result, failed};
 use checkers::rng::Rng;
+use testkit::ports::Port;
 
 /// The subdirectory that holds all data, as opposed to logs.
 pub const VOLUMES: &str = "volumes";

@@ -9,15 +9,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use nix::sys::signal::Signal;
+use rustix::process::Signal;
 
 use super::{
-    host::{Host, Port, Shelved, contents, copy},
+    host::{Host, Shelved, contents, copy},
     ledger::Disk,
     plan::{Event, File, Step, Typo, Volumes},
     site::{Site, list_of},
 };
 use crate::command::{Result, failed};
+use testkit::ports::Port;
 
 /// Maximum time that [`Step::KillAt`] waits for its event. A removal waits until members have been connected for 5 s.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -34,8 +35,8 @@ impl Site {
         match *step {
             Step::Start(host) if self.hosts[host].is_given_up => Ok(()),
             Step::Start(host) => self.hosts[host].start(),
-            Step::Kill(host) => self.stop(host, Signal::SIGKILL),
-            Step::Stop(host) => self.stop(host, Signal::SIGTERM),
+            Step::Kill(host) => self.stop(host, Signal::KILL),
+            Step::Stop(host) => self.stop(host, Signal::TERM),
             Step::Wait(ms) => self.wait(Duration::from_millis(ms)),
             Step::Wipe(host, volumes) => self.wipe(host, volumes),
             Step::Unmount(host, volumes) => self.unmount(host, volumes),
@@ -54,8 +55,8 @@ impl Site {
                 Ok(())
             }
             Step::Move(host) => {
-                self.stop(host, Signal::SIGTERM)?;
-                let old = std::mem::replace(&mut self.hosts[host].peer, Port::reserve()?);
+                self.stop(host, Signal::TERM)?;
+                let old = std::mem::replace(&mut self.hosts[host].peer, Port::reserve());
                 self.retired_ports.push(old);
                 Ok(())
             }
@@ -79,7 +80,7 @@ impl Site {
 
     /// Kills a member whose volumes are about to be replaced.
     fn prepare(&mut self, host: usize) -> Result<()> {
-        self.stop(host, Signal::SIGKILL)?;
+        self.stop(host, Signal::KILL)?;
         self.check_foreign_files()?;
         if self.foreign.remove(&host).is_some() {
             self.hosts[host].volumes.iter().try_for_each(|volume| empty(volume))?;
@@ -228,7 +229,7 @@ impl Site {
             let mut other = self.new_host("other", "", "other-cluster")?;
             other.write_list(&list_of([&other]))?;
             self.start_beside(&mut other)?;
-            other.stop(Signal::SIGKILL)?;
+            other.stop(Signal::KILL)?;
             copy(&other.volumes[1], wal_dir)?;
         } else {
             fs::create_dir(volumes[0].join("kv"))?;
@@ -260,7 +261,7 @@ impl Site {
     }
 
     pub fn force(&mut self, index: usize) -> Result<()> {
-        self.stop(index, Signal::SIGKILL)?;
+        self.stop(index, Signal::KILL)?;
         let host = &mut self.hosts[index];
         if !std::mem::replace(&mut host.has_force_flag, true) {
             // Restoring a disk from before the flag is the same as setting the flag for that disk.
@@ -272,14 +273,14 @@ impl Site {
     }
 
     fn give_up(&mut self, index: usize) -> Result<()> {
-        self.stop(index, Signal::SIGKILL)?;
+        self.stop(index, Signal::KILL)?;
         self.hosts[index].is_given_up = true;
         self.harm(index, false);
         Ok(())
     }
 
     fn mistype(&mut self, index: usize, typo: Typo) -> Result<()> {
-        let (correct, unused) = (self.correct_list(), Port::reserve()?);
+        let (correct, unused) = (self.correct_list(), Port::reserve());
         let item = |host: usize| list_of([&self.hosts[host]]);
         let list = match typo {
             Typo::Syntax(host) => correct.replace(&item(host), &item(host).replace('=', " ")),
@@ -308,7 +309,7 @@ impl Site {
             }
             thread::sleep(Duration::from_millis(5));
         }
-        self.hosts[index].stop(Signal::SIGKILL)
+        self.hosts[index].stop(Signal::KILL)
     }
 
     /// Runs a copy of the cluster with its own list, and checks that the original does not notice.
@@ -347,9 +348,9 @@ impl Site {
 
     /// Kills a host that was started beside the cluster, and deletes its data.
     pub fn retire(&mut self, mut host: Host) -> Result<()> {
-        host.stop(Signal::SIGKILL)?;
+        host.stop(Signal::KILL)?;
         self.retired_ports
-            .push(std::mem::replace(&mut host.peer, Port::reserve()?));
+            .push(std::mem::replace(&mut host.peer, Port::reserve()));
         Ok(host.volumes.iter().try_for_each(fs::remove_dir_all)?)
     }
 }

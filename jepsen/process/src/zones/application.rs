@@ -18,8 +18,9 @@ use tokio::{sync::oneshot, task::JoinSet, time::MissedTickBehavior};
 use super::wan::{MEMBERS, Zone};
 use crate::{
     clock::Clock,
-    command::{Error, Result, failed},
+    command::{Error, Result},
     network::{CLIENT_PORT, Network, Node, client_address, inside},
+    tasks,
 };
 use messages::revision;
 
@@ -129,19 +130,15 @@ impl Application {
     /// Stops the application as a power cut does. Its pending requests are not recorded.
     pub fn kill(self) -> Result<()> {
         drop(self.finish);
-        join(self.thread)
+        tasks::join(self.thread, "an application")
     }
 
     /// Stops the application once its pending requests have completed.
     pub fn finish(self) -> Result<()> {
         // The send fails only if the thread has ended, and `join` reports why.
         let _ = self.finish.send(());
-        join(self.thread)
+        tasks::join(self.thread, "an application")
     }
-}
-
-fn join(thread: thread::JoinHandle<Result<()>>) -> Result<()> {
-    thread.join().unwrap_or_else(|_| failed("an application panicked"))
 }
 
 async fn send_requests(zone: Zone, traffic: Arc<Traffic>, mut finished: oneshot::Receiver<()>) -> Result<()> {

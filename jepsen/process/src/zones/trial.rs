@@ -24,9 +24,9 @@ use crate::{
     cluster::Cluster,
     command::{Error, Result, failed},
     failover::longest_gap_ms,
-    footprint::Footprint,
     member::System,
-    network::{Network, Node, inside},
+    network::in_new_network,
+    tasks,
 };
 use messages::text;
 
@@ -61,11 +61,8 @@ impl fmt::Display for Plan {
 
 /// Runs a trial in a new network, and removes the network afterwards.
 pub fn measure(plan: &Plan) -> Result<Measurement> {
-    let footprint = Footprint::begin()?;
-    let network = Network::new(&footprint, HOSTS)?;
-    let hub = network.namespace(Node::Clients).to_owned();
     let plan = plan.clone();
-    let thread = inside(&hub, move || {
+    in_new_network(HOSTS, move |footprint, network| {
         let wan = Wan::new(&network, plan.far_delay)?;
         let cluster = Cluster::prepare(footprint, network, plan.system.clone(), MEMBERS)?;
         let mut trial = Trial {
@@ -80,8 +77,7 @@ pub fn measure(plan: &Plan) -> Result<Measurement> {
             trial.keep_logs(directory)?;
         }
         outcome
-    })?;
-    thread.join().unwrap_or_else(|_| failed("the measurement panicked"))
+    })
 }
 
 // `cluster` must be the last field, because dropping it removes the namespaces that the others use.
@@ -363,15 +359,8 @@ impl Trial {
 }
 
 /// Calls `probe` until it returns a value, for at most [`WAIT_MAX`].
-fn poll<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
-    let began = Instant::now();
-    loop {
-        let value = probe();
-        if value.is_some() || began.elapsed() > WAIT_MAX {
-            return value;
-        }
-        thread::sleep(POLL_INTERVAL);
-    }
+fn poll<T>(probe: impl FnMut() -> Option<T>) -> Option<T> {
+    tasks::poll(WAIT_MAX, POLL_INTERVAL, probe)
 }
 
 fn require<T>(what: &str, probe: impl FnMut() -> Option<T>) -> Result<T> {

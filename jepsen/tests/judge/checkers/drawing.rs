@@ -34,10 +34,7 @@ fn broken() -> (Vec<Record>, u32) {
 }
 
 fn operations(history: &[Record]) -> usize {
-    history
-        .iter()
-        .filter(|record| matches!(record, Record::Operation(_)))
-        .count()
+    checkers::history::operations(history).count()
 }
 
 #[test]
@@ -90,11 +87,7 @@ fn jepsen(arguments: &[&Path]) -> Output {
 
 fn save(directory: &Path, name: &str, history: &[Record]) -> PathBuf {
     let path = directory.join(name);
-    let lines: Vec<_> = history
-        .iter()
-        .map(|record| serde_json::to_string(record).unwrap())
-        .collect();
-    std::fs::write(&path, lines.join("\n")).unwrap();
+    checkers::history::write(&path, history).unwrap();
     path
 }
 

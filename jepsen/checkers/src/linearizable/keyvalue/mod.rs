@@ -36,9 +36,9 @@ use crate::{
     canonical::Log,
     describe,
     expectations::Expectations,
-    history::{NEVER, Operation, Outcome, Record, Reply, Request},
+    history::{NEVER, Operation, Outcome, Record, Reply, Request, operations},
     model::{contains, revision_of},
-    revision::{Claims, Floors, operations},
+    revision::{Claims, Floors},
 };
 use compile::Interner;
 use machine::{KeyValues, Step};
