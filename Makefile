@@ -45,12 +45,12 @@ build-arm64:
 $(if $(filter-out arm64,$(CROSS)),$(error ARCH=$(ARCH) is not supported: leave it out, or use ARCH=arm64))
 dist: build$(CROSS:%=-%) ## build a tarball, Debian packages and OCI images; ARCH=arm64 cross-compiles. See docs/deploy.md
 	@scripts/setup dist
-	scripts/package $(if $(CROSS),$(ARM64_BIN),$(BIN)) $(CARGO_TARGET_DIR)/packages$(CROSS:%=-%)
+	deploy/packaging/package $(if $(CROSS),$(ARM64_BIN),$(BIN)) $(CARGO_TARGET_DIR)/packages$(CROSS:%=-%)
 
 kubernetes: ## start Kubernetes on three members; Ctrl-C stops it. STORE=etcd uses etcd instead
 	@scripts/setup run
 	$(CARGO) build -p dipper-raft-node -p dipperctl --bins
-	@scripts/kubernetes up $(DEV)/dipper
+	@tests/kubernetes/run up $(DEV)/dipper
 
 clean: ## remove all build products, including RocksDB
 	rm -rf $(CARGO_TARGET_DIR)
@@ -71,13 +71,13 @@ test-compat: ## etcd's own tests, comparisons with etcd, clients, upgrades, the 
 	@scripts/setup test
 	$(BUILD_TESTED)
 	scripts/part "test-compat: etcd's tests, builds and linters" \
-		scripts/beside $(MAKE) test-builds ::: scripts/etcd-tests $(DEV)/dipper
+		scripts/beside $(MAKE) test-builds ::: tests/etcd/run $(DEV)/dipper
 	scripts/part "test-compat: Rust tests" scripts/test compat
-	scripts/part "test-compat: Python, Go and browser clients" scripts/clients $(DEV)/dipper python grpcio go browser
+	scripts/part "test-compat: Python, Go and browser clients" tests/clients/run $(DEV)/dipper python grpcio go browser
 
 test-builds:
 	scripts/lint
-	helm=$$(scripts/tool helm) && PATH="$$helm:$$PATH" PYTHONPATH=scripts python3 -B -m helm_test.rendering
+	helm=$$(scripts/tool helm) && PATH="$$helm:$$PATH" PYTHONPATH=tests python3 -B -m helm.rendering
 	$(TEST) --no-run
 	scripts/age && scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release last
 
@@ -89,7 +89,7 @@ test-faults: ## disk and network faults, latency and memory bounds, injected bug
 	scripts/tool cargo-nextest && scripts/release last
 	scripts/part "test-faults" scripts/beside $(MAKE) test-simulated ::: scripts/test faults 'not ($(SIMULATIONS))'
 	$(BUILD_TESTED)
-	scripts/part "test-faults: availability for the Go client" scripts/availability $(DEV)/dipper --stores dipper --clients go
+	scripts/part "test-faults: availability for the Go client" tests/availability/run $(DEV)/dipper --stores dipper --clients go
 
 test-simulated:
 	scripts/test faults '$(SIMULATIONS)'
@@ -146,19 +146,19 @@ model: setup ## model-check the recovery decisions, with larger bounds than `mak
 
 test-packages: dist ## install and run the packages in a clean Debian, with and without systemd (needs root)
 	@scripts/setup packages
-	scripts/package-test $(CARGO_TARGET_DIR)/packages
+	tests/packages/run $(CARGO_TARGET_DIR)/packages
 
 test-helm: setup ## install the Helm chart on a real Kubernetes, and fail its members under load (needs root)
 	$(BUILD_TESTED)
-	scripts/helm-test $(DEV)/dipper $(DEV)/dipperctl
+	tests/helm/run $(DEV)/dipper $(DEV)/dipperctl
 
 test-kubeadm: setup ## real kubeadm with the drop-in image on three hosts: init, join, upgrade, reset, and a migration (needs root)
 	$(BUILD_TESTED)
-	scripts/kubeadm-test $(DEV)/dipper $(DEV)/dipperctl
+	tests/kubeadm/run $(DEV)/dipper $(DEV)/dipperctl
 
 test-arm64: build-arm64 ## three arm64 members under qemu-user, also on data directories written on amd64
 	$(BUILD_TESTED)
-	scripts/arm64-test $(ARM64_BIN) $(DEV)
+	tests/arm64/run $(ARM64_BIN) $(DEV)
 
 test-large: build ## one member in 1 GiB of memory with 8 GB of data (needs root and 30 GB of disk)
 	python3 -B bench/beyond_memory.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl
@@ -173,37 +173,37 @@ test-restores: setup ## 1,000 seeds of the properties of copies and damaged arch
 test-move: setup ## migrate a live 1 GB etcd, and a Kubernetes, to Dipper and back
 	$(BUILD_TESTED)
 	$(TEST) --test commands moves_1_gb_under_1000_writes_per_second -- --ignored --nocapture
-	scripts/kubernetes move $(DEV)/dipper --nodes 50 --pods 500
+	tests/kubernetes/run move $(DEV)/dipper --nodes 50 --pods 500
 
 # Uses the shipped binary, because some tests have latency limits that were set for an optimized etcd.
 test-etcd: build ## all of etcd's e2e tests; test-compat runs its common tests
 	@scripts/setup test
-	scripts/etcd-tests $(BIN)/dipper --e2e
+	tests/etcd/run $(BIN)/dipper --e2e
 
 test-kubernetes: setup ## Kubernetes' own tests, then 1,000 nodes and 5,000 pods under faults, on Dipper and on etcd
 	$(BUILD_TESTED)
-	scripts/kubernetes-tests $(DEV)/dipper
+	tests/kubernetes/upstream $(DEV)/dipper
 	scripts/kubernetes-schema --check
-	scripts/kubernetes decode $(DEV)/dipper
-	scripts/kubernetes undo $(DEV)/dipper
-	scripts/kubernetes test $(DEV)/dipper --nodes 1000 --pods 5000
+	tests/kubernetes/run decode $(DEV)/dipper
+	tests/kubernetes/run undo $(DEV)/dipper
+	tests/kubernetes/run test $(DEV)/dipper --nodes 1000 --pods 5000
 
 test-clients: setup ## client libraries of five languages, each against three members
 	@scripts/setup clients
 	$(BUILD_TESTED)
-	scripts/clients $(DEV)/dipper
+	tests/clients/run $(DEV)/dipper
 
 # Set AVAILABILITY to pass options, such as AVAILABILITY="--stores dipper --events leader-kill".
 test-availability: setup ## five stock clients through maintenance and faults, on Dipper and on etcd (needs root)
 	@scripts/setup clients
 	$(BUILD_TESTED)
-	scripts/availability $(DEV)/dipper $(AVAILABILITY)
+	tests/availability/run $(DEV)/dipper $(AVAILABILITY)
 
 test-monitoring: build ## alerts and dashboard, with a Prometheus that scrapes three members
-	scripts/monitoring $(BIN)/dipper
+	tests/monitoring/run $(BIN)/dipper
 
 test-patroni: build ## PostgreSQL under Patroni, with failures: no acknowledged row is lost
-	scripts/patroni $(BIN)/dipper --logs $(CARGO_TARGET_DIR)/patroni-logs
+	tests/patroni/run $(BIN)/dipper --logs $(CARGO_TARGET_DIR)/patroni-logs
 
 ### Benchmarks
 
@@ -212,16 +212,16 @@ null: build
 	$(CARGO) build --profile dist -p dipper-raft-node --example null_service
 
 bench: null ## compare with etcd 3.7 in one run; BENCH=--quick takes 12 minutes
-	scripts/bench $(BIN)
+	bench/compare $(BIN)
 
 bench-apiserver: build ## latency of each Kubernetes verb, beside etcd 3.7 (needs kube-apiserver in PATH, or APISERVER=path)
 	python3 -B bench/apiserver.py --apiserver $(or $(APISERVER),kube-apiserver) --load $(BIN)/dipperctl $(BIN)/dipper $$(scripts/etcd-3.7)
 
 bench-large: null ## one member with 30 GB of pods, 10 million keys and 5 million revisions; GB=4 uses less data
-	BENCH="--large $(or $(GB),30) $(BENCH)" scripts/bench $(BIN)
+	BENCH="--large $(or $(GB),30) $(BENCH)" bench/compare $(BIN)
 
 bench-latency: build ## plot p99 latency against offered load, beside etcd 3.7; takes about 3 minutes
-	BENCH="--latency --no-checks --seconds 14 --svg $(CARGO_TARGET_DIR)/latency.svg $(BENCH)" scripts/bench $(BIN)
+	BENCH="--latency --no-checks --seconds 14 --svg $(CARGO_TARGET_DIR)/latency.svg $(BENCH)" bench/compare $(BIN)
 
 bench-nodes: build ## a million nodes, leases and pods on one member in 4 GB, and 300,000 on three (needs root and 40 GB of disk)
 	python3 -B bench/nodes.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --nodes 1000000 --members 1

@@ -1,4 +1,4 @@
-"""Side by side: see scripts/bench. A row uses one load program (clientv3 or dipperctl bench) for all systems.
+"""Side by side: see bench/compare. A row uses one load program (clientv3 or dipperctl bench) for all systems.
 
 Every round starts from an empty directory. No ratio is printed at all unless both systems were seen to sync (at least
 once per acknowledged put on a majority, one client), and what they had acknowledged was there after a kill -9 of all

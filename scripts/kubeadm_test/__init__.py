@@ -1,1 +1,0 @@
-"""Tests the drop-in image under real kubeadm. scripts/kubeadm-test runs it."""

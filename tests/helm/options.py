@@ -1,0 +1,109 @@
+"""The chart with other values: existing Secrets, the archive and the join secret, and recovery from disasters."""
+
+import json
+import ssl
+from pathlib import Path
+
+from lib.common import check, check_refused, log, require, run, wait_for
+from lib.kube.gateway import Gateway
+from lib.kube.kubectl import create, is_ready, resource
+
+from . import recovery
+from .release import NAME, Release
+from .writer import Writer
+
+CERTIFICATES = Path("/run/certificates")
+
+
+def test_secrets() -> None:
+    """Loses every volume of a cluster with mutual TLS on both ports, restores the archive, and loses the quorum."""
+    release = Release("secrets")
+    create_secrets(release)
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    create(resource("PersistentVolumeClaim", "archive", release.namespace, spec=claim))
+    # The chart cannot check this Secret, whose keys become variables. A member would not start with either.
+    flags = {"ETCD_FORCE_NEW_CLUSTER": "invalid", "ETCD_CONFIG_FILE": "/missing"}
+    create(resource("Secret", "storage", release.namespace, stringData=flags))
+    release.apply({
+        "auth.existingSecret": "login",
+        "auth.existingSecretKey": "root",
+        "tls.peer.existingSecret": "members",
+        "tls.client": {"enabled": True, "existingSecret": "members", "requireCertificate": True},
+        "archive.existingClaim": "archive",
+        "archive.existingSecret": "storage",
+    })
+    release.await_redundancy()
+    generated = release.get("secrets", f"--selector=app.kubernetes.io/name={NAME}")["items"]
+    check(not generated, "the chart generated a Secret although all were given")
+    release.kubectl("exec", f"{NAME}-0", "--", "dipperctl", "endpoint", "health", "--cluster")
+    with Writer(release.service()) as writer:
+        no_certificate = ssl.create_default_context(cafile=CERTIFICATES / "ca.crt")
+        stranger = Gateway(release.member(f"{NAME}-0").host, release.password, no_certificate)
+        # The alert races with the connection's reset, so the error varies.
+        check_refused(lambda: stranger.call("auth/status"), "Error")
+
+    log("lose all volumes")
+    wait_for("the archive", lambda: require_archived(release, writer.acknowledged[-1].revision))
+    release.uninstall()
+    release.kubectl("delete", "persistentvolumeclaim", *(f"data-{pod}" for pod in release.declared()))
+    release.apply({})
+    wait_for("the refusal to found a cluster", lambda: release.require_logged(release.declared(), "auto-restore"))
+    check(not any(map(is_ready, release.pods().values())), "a member is ready although it has no data")
+
+    log("restore the archive")
+    release.apply({"archive.autoRestore": True})
+    # A rolling update does not replace pods that are not ready.
+    release.kubectl("delete", "pods", "--all")
+    release.gateways.clear()
+    release.await_redundancy()
+    for pod in release.declared():
+        writer.verify(release.member(pod))
+    recovery.lose_one_volume_and_roll_back_another(release)
+    release.uninstall()
+
+
+def test_join_secret() -> None:
+    """Grows a single member to 3 without peer TLS, with a generated client certificate. Then loses the quorum."""
+    release = Release("join")
+    release.apply({"replicaCount": 1, "tls.peer.enabled": False, "tls.client.enabled": True})
+    release.password = release.secret(f"{NAME}-root", "password")
+    release.tls = ssl.create_default_context(cadata=release.secret(f"{NAME}-client-tls", "ca.crt"))
+    release.await_redundancy()
+    with Writer(release.service()) as writer:
+        release.apply({"replicaCount": 3})
+        release.await_redundancy()
+        writer.await_writes()
+    for pod in release.declared():
+        writer.verify(release.member(pod))
+    recovery.lose_two_volumes(release)
+    for pod in release.declared():
+        writer.verify(release.member(pod))
+    release.uninstall()
+
+
+def create_secrets(release: Release) -> None:
+    """Creates the Secrets `login` and `members`, and gives the release's clients the matching credentials."""
+    CERTIFICATES.mkdir()
+    domain = f"{release.namespace}.svc.cluster.local"
+    issue("ca", "keyUsage=keyCertSign")
+    issue("tls", f"subjectAltName=DNS:*.{NAME}-headless.{domain},DNS:{NAME}.{domain}")
+    issue("client", "extendedKeyUsage=clientAuth")
+    files = [f"--from-file={CERTIFICATES / name}" for name in ("ca.crt", "tls.crt", "tls.key")]
+    release.kubectl("create", "secret", "generic", "members", *files)
+    release.password = "it's $(not) a: \"template\""
+    release.kubectl("create", "secret", "generic", "login", f"--from-literal=root={release.password}")
+    release.tls = ssl.create_default_context(cafile=CERTIFICATES / "ca.crt")
+    release.tls.load_cert_chain(CERTIFICATES / "client.crt", CERTIFICATES / "client.key")
+
+
+def issue(name: str, extension: str) -> None:
+    key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", f"{name}.key"]
+    signer = [] if name == "ca" else ["-CA", "ca.crt", "-CAkey", "ca.key", "-addext", "basicConstraints=CA:FALSE"]
+    subject = ["-subj", f"/CN={name}", "-addext", extension]
+    run("openssl", "req", "-x509", *key, *signer, *subject, "-out", f"{name}.crt", cwd=CERTIFICATES)
+
+
+def require_archived(release: Release, revision: int) -> None:
+    command = ["dipperctl", "snapshot", "list", "--from=/mnt/archive", "--write-out=json"]
+    spans = json.loads(release.kubectl("exec", f"{NAME}-0", "--", *command))
+    require(any(span["to_revision"] >= revision for span in spans), f"revision {revision} is not in {spans}")

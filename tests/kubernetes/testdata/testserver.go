@@ -1,0 +1,115 @@
+// Package testserver takes the place of the one with which k8s.io/apiserver tests its storage. That one starts an etcd inside of the
+// test's process; this one runs the `etcd` on the PATH. tests/kubernetes/upstream puts it there.
+package testserver
+
+import (
+	"context"
+	"net"
+	"net/url"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/kubernetes"
+	"go.etcd.io/etcd/server/v3/embed"
+	storagetesting "k8s.io/apiserver/pkg/storage/testing"
+)
+
+const startSecondsMax = 60
+
+// NewTestConfig is what a test may change before it calls RunEtcd, which says what of it counts.
+func NewTestConfig(t testing.TB) *embed.Config {
+	config := embed.NewConfig()
+	config.Dir = filepath.Join(t.TempDir(), "data")
+	config.ListenClientUrls, config.ListenPeerUrls = freeURL(t), freeURL(t)
+	config.AdvertiseClientUrls = config.ListenClientUrls
+	return config
+}
+
+func freeURL(t testing.TB) []url.URL {
+	t.Helper()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer listener.Close()
+	return []url.URL{{Scheme: "http", Host: listener.Addr().String()}}
+}
+
+// RunEtcd starts a member, of which the test's end is the end, and returns a client of it.
+func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
+	t.Helper()
+	if config == nil {
+		config = NewTestConfig(t)
+	}
+	endpoint, peers := config.ListenClientUrls[0].String(), config.ListenPeerUrls[0].String()
+	flags := []string{
+		"--data-dir=" + config.Dir,
+		"--listen-client-urls=" + endpoint, "--advertise-client-urls=" + endpoint,
+		"--listen-peer-urls=" + peers, "--initial-advertise-peer-urls=" + peers, "--initial-cluster=default=" + peers,
+		"--quota-backend-bytes=" + strconv.FormatInt(config.QuotaBackendBytes, 10),
+		"--watch-progress-notify-interval=" + config.WatchProgressNotifyInterval.String(),
+	}
+	if secure := config.ClientTLSInfo; !secure.Empty() {
+		flags = append(flags, "--cert-file="+secure.CertFile, "--key-file="+secure.KeyFile, "--trusted-ca-file="+secure.TrustedCAFile)
+	}
+	said, err := os.Create(config.Dir + ".log")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer said.Close()
+	member := exec.Command("etcd", flags...)
+	member.Stdout, member.Stderr = said, said
+	if err := member.Start(); err != nil {
+		t.Fatal(err)
+	}
+	ended := make(chan error, 1)
+	go func() { ended <- member.Wait() }()
+	t.Cleanup(func() {
+		_ = member.Process.Kill()
+		<-ended
+	})
+
+	secure, err := config.ClientTLSInfo.ClientConfig()
+	if err != nil {
+		t.Fatal(err)
+	}
+	client, err := kubernetes.New(clientv3.Config{Endpoints: []string{endpoint}, TLS: secure, DialTimeout: 10 * time.Second})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = client.Close() })
+	awaitStart(t, client, ended, said.Name())
+	// The tests count what their storage asks for.
+	lists := storagetesting.NewKubernetesRecorder(client.Kubernetes)
+	client.Kubernetes, client.KV = lists, storagetesting.NewKVRecorder(client.KV, lists)
+	return client
+}
+
+func awaitStart(t testing.TB, client *kubernetes.Client, ended chan error, log string) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(context.Background(), startSecondsMax*time.Second)
+	defer cancel()
+	for {
+		asking, done := context.WithTimeout(ctx, time.Second)
+		_, err := client.KV.Get(asking, "started")
+		done()
+		if err == nil {
+			return
+		}
+		select {
+		case why := <-ended:
+			ended <- why
+			err = why
+		case <-ctx.Done():
+		case <-time.After(10 * time.Millisecond):
+			continue
+		}
+		said, _ := os.ReadFile(log)
+		t.Fatalf("the member did not start: %v\n%s", err, said)
+	}
+}

@@ -1,0 +1,1 @@
+"""Kubernetes nodes in a sandbox, for the Helm and kubeadm suites."""

@@ -1,0 +1,55 @@
+"""A client of the JSON gateway. It shares no code with Dipper, and it never retries a write."""
+
+import base64
+import http.client
+import json
+import ssl
+import time
+from contextlib import closing
+
+from lib.common import Json, NotYet, require
+
+# A new member rejects a token that is older than 5 minutes. A client library would log in again and repeat the request.
+LOGIN_EVERY_SECONDS = 120
+
+
+def encode(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+def decode(text: str) -> str:
+    return base64.b64decode(text).decode()
+
+
+class Gateway:
+    """Opens a connection for each request, so that a Service spreads the requests over its members."""
+
+    def __init__(self, host: str, password: str | None, tls: ssl.SSLContext | None = None, timeout: float = 30) -> None:
+        self.host, self.password, self.tls, self.timeout = host, password, tls, timeout
+        self.token, self.logged_in_at = "", 0.0
+
+    def call(self, path: str, **request: Json) -> Json:
+        """Sends a request as root, or anonymously if there is no password."""
+        if self.password is not None and (not self.token or time.monotonic() > self.logged_in_at + LOGIN_EVERY_SECONDS):
+            self.token, self.logged_in_at = "", time.monotonic()
+            self.token = self.post("auth/authenticate", {"name": "root", "password": self.password})["token"]
+        return self.post(path, request)
+
+    def post(self, path: str, request: Json) -> Json:
+        if self.tls:
+            connection: http.client.HTTPConnection
+            connection = http.client.HTTPSConnection(self.host, 2379, timeout=self.timeout, context=self.tls)
+        else:
+            connection = http.client.HTTPConnection(self.host, 2379, timeout=self.timeout)
+        headers = {"Authorization": self.token} if self.token else {}
+        try:
+            with closing(connection):
+                connection.request("POST", f"/v3/{path}", json.dumps(request), headers)
+                response = connection.getresponse()
+                body = response.read().decode()
+        except (OSError, http.client.HTTPException) as error:
+            raise NotYet(f"{path} at {self.host}: {error!r}") from None
+        if response.status == http.HTTPStatus.UNAUTHORIZED:
+            self.token = ""
+        require(response.status == http.HTTPStatus.OK, f"{path} at {self.host}: {response.status} {body}")
+        return json.loads(body)
