@@ -20,7 +20,9 @@ import subprocess
 import time
 from collections.abc import Iterator
 
-from cluster import ANYBODY, Cluster, free_ports
+from cluster import Cluster  # Also puts `lib` on the module path.
+from lib.common import Failure, check_alive, running, wait_until
+from lib.members import UNVERIFIED, free_ports
 from load import PUT, Bench
 from report import SAMPLES_MIN
 
@@ -105,17 +107,13 @@ def apiserver(binary: str, cluster: Cluster) -> Iterator[int]:
         "service-account-signing-key-file": key,
         "service-account-issuer": "https://127.0.0.1",
     }
-    command = [binary, *(f"--{name}={value}" for name, value in flags.items())]
-    with log.open("w") as output, subprocess.Popen(command, stderr=output) as process:
+    with running(log, binary, *(f"--{name}={value}" for name, value in flags.items())) as process:
         try:
-            deadline = time.monotonic() + START_SECONDS_MAX
-            while not is_ready(port):
-                if process.poll() is not None or time.monotonic() > deadline:
-                    raise SystemExit(f"the API server did not start:\n{log.read_text()[-2000:]}")
-                time.sleep(0.2)
-            yield port
-        finally:
-            process.kill()
+            wait_until("the API server", lambda: process.poll() is not None or is_ready(port), START_SECONDS_MAX)
+        except Failure as failure:
+            raise SystemExit(f"{failure}\n{log.read_text()[-2000:]}") from None
+        check_alive(process, log)
+        yield port
 
 
 def is_ready(port: int) -> bool:
@@ -127,7 +125,7 @@ def is_ready(port: int) -> bool:
 
 
 def connect(port: int) -> http.client.HTTPSConnection:
-    return http.client.HTTPSConnection("127.0.0.1", port, timeout=30, context=ANYBODY)
+    return http.client.HTTPSConnection("127.0.0.1", port, timeout=30, context=UNVERIFIED)
 
 
 def request(connection: http.client.HTTPSConnection, method: str, path: str, body: object = None) -> str:

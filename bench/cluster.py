@@ -1,16 +1,9 @@
 """The members of one system in a temporary directory, and what the machine is doing beside them."""
 
-import collections, os, pathlib, re, shutil, signal, socket, ssl, subprocess, sys, tempfile, time, urllib.request
+import collections, os, pathlib, re, shutil, signal, subprocess, sys, tempfile, time
 
-
-def free_ports(count):
-    sockets = [socket.socket() for _ in range(count)]
-    for s in sockets:
-        s.bind(("127.0.0.1", 0))
-    ports = [s.getsockname()[1] for s in sockets]
-    for s in sockets:
-        s.close()
-    return ports
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "tests"))
+from lib.members import Members, free_ports, on_loopback
 
 
 def thread_seconds(pids):
@@ -77,51 +70,22 @@ class Null:
         self.process.wait()
 
 
-ANYBODY = ssl.create_default_context()
-ANYBODY.check_hostname, ANYBODY.verify_mode = False, ssl.CERT_NONE
-
-
-class Cluster:
+class Cluster(Members):
     """Members of one system in a temporary directory; ends only its own processes."""
 
     def __init__(self, binary, flags=(), members=3, scheme="http", memory_bytes=None):
-        self.directory = pathlib.Path(tempfile.mkdtemp(prefix="dipper-bench-"))
-        ports = free_ports(2 * members)
-        url = f"{scheme}://127.0.0.1"
-        peers = ",".join(f"m{i}={url}:{ports[i]}" for i in range(members))
-        self.endpoints = ",".join(f"{url}:{port}" for port in ports[members:])
         if scheme == "https":
             # Certificates that nobody checks cost as much as others.
             flags = [*flags, "--auto-tls", "--peer-auto-tls"]
-        self.processes, self.commands, self.groups = [], [], []
-        for i in range(members):
-            command = [binary, "--name", f"m{i}", "--data-dir", str(self.directory / f"m{i}"),
-                       "--listen-peer-urls", f"{url}:{ports[i]}",
-                       "--initial-advertise-peer-urls", f"{url}:{ports[i]}",
-                       "--listen-client-urls", f"{url}:{ports[i + members]}",
-                       "--advertise-client-urls", f"{url}:{ports[i + members]}",
-                       "--initial-cluster", peers, *flags]
+        directory = pathlib.Path(tempfile.mkdtemp(prefix="dipper-bench-"))
+        super().__init__(on_loopback(["setsid", binary, *flags], free_ports(2 * members), scheme), directory)
+        self.endpoints = ",".join(member.client_url for member in self.members)
+        self.groups = []
+        for i, member in enumerate(self.members):
             if memory_bytes:
                 self.groups.append(memory_group(f"{self.directory.name}-{i}", memory_bytes))
-                command = ["sh", "-c", 'echo $$ >"$0" && exec "$@"', self.groups[-1] / "cgroup.procs", *command]
-            self.commands.append(command)
+                member.command = ["sh", "-c", 'echo $$ >"$0" && exec "$@"', self.groups[-1] / "cgroup.procs", *member.command]
         self.start()
-
-    def wait_healthy(self, endpoint, process):
-        deadline = time.monotonic() + 300
-        while time.monotonic() < deadline:
-            if process.poll() is not None:
-                raise SystemExit(f"the member at {endpoint} ended with {process.returncode}: see {self.directory}")
-            try:
-                with urllib.request.urlopen(f"{endpoint}/health", timeout=1, context=ANYBODY) as answer:
-                    if b'"true"' in answer.read():
-                        return
-            except OSError:
-                time.sleep(0.02)
-        raise SystemExit(f"no healthy member at {endpoint} after 300 s: see {self.directory}")
-
-    def pids(self):
-        return [process.pid for process in self.processes]
 
     def rss_mb(self, field="VmHWM"):
         """Peak resident memory of all, or VmRSS: as it is now."""
@@ -155,19 +119,10 @@ class Cluster:
             total += int(fields[11]) + int(fields[12])
         return total / 100
 
-    def kill(self):
-        for process in self.processes:
-            process.send_signal(signal.SIGKILL)
-            process.wait()
-
     def start(self):
         """All members, on what their directories hold."""
-        self.processes = []
-        for i, command in enumerate(self.commands):
-            log = open(self.directory / f"m{i}.log", "ab")
-            self.processes.append(subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True))
-        for endpoint, process in zip(self.endpoints.split(","), self.processes):
-            self.wait_healthy(endpoint, process)
+        super().start()
+        self.await_healthy(300)
 
     def restart_cold(self):
         """Kills all members and takes their files out of the page cache: seconds until all are healthy again."""

@@ -12,13 +12,18 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
+from lib.common import (
+    REPOSITORY,
+    TARGET,
+    Failure,
+)
+
 from .balancer import Balancer
 from .cluster import ZONES, Cluster, Machine
-from .common import ROOT, TARGET, WORK, Failure
 from .events import EVENTS
 from .judge import Cell, violations
 from .loads import CLIENTS, COMMANDS, TOPOLOGIES, Application
-from .network import set_up_router
+from .network import WORK, set_up_router
 from .report import STORES, print_report
 from .trial import run_trial
 
@@ -81,11 +86,13 @@ def enter_sandbox(options: argparse.Namespace) -> int:
         if not program.exists():
             sys.exit(f"{program} is missing: run `scripts/cargo build --workspace --bins --examples`")
     if not options.no_build:
-        subprocess.run([ROOT / "tests/clients/run", "--build", *sorted(languages & COMMANDS.keys())], check=True)
+        subprocess.run([REPOSITORY / "tests/clients/run", "--build", *sorted(languages & COMMANDS.keys())], check=True)
     arguments = [*sys.argv[1:], "--in-sandbox"]
     if "etcd" in options.stores and not options.etcd:
-        arguments += ["--etcd", subprocess.check_output([ROOT / "scripts/etcd-3.7"], text=True).strip()]
-    return subprocess.call([*SANDBOX, sys.executable, "-B", "-m", "availability", *arguments])
+        arguments += ["--etcd", subprocess.check_output([REPOSITORY / "scripts/etcd-3.7"], text=True).strip()]
+    # Programs inherit no proxy settings and no ETCD_* variables.
+    variables = {"PATH": os.environ["PATH"], "PYTHONPATH": f"{REPOSITORY}/tests", "CARGO_TARGET_DIR": str(TARGET)}
+    return subprocess.call([*SANDBOX, sys.executable, "-B", "-m", "availability", *arguments], env=variables)
 
 
 def run_events(options: argparse.Namespace) -> tuple[list[Cell], list[str]]:

@@ -6,9 +6,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from lib.common import (
+    NotYet,
+    running,
+    wait_until,
+)
+
 from .cluster import CLIENT_PORT, Machine
-from .common import WORK, wait_for
-from .network import Host
+from .network import WORK, Host
 
 ADDRESS = "10.1.1.1"
 URL = f"http://{ADDRESS}:{CLIENT_PORT}"
@@ -43,12 +48,9 @@ class Balancer(Host):
         path, log = WORK / "haproxy.cfg", logs / "haproxy.log"
         servers = "".join(f"    server {each.name} {each.address}:{CLIENT_PORT}\n" for each in self.machines)
         path.write_text(CONFIGURATION + servers)
-        with self.spawn(["haproxy", "-db", "-f", str(path)], log, log) as process:
-            try:
-                self.await_all_up()
-                yield
-            finally:
-                process.kill()
+        with running(log, *self.enter, "haproxy", "-db", "-f", path):
+            self.await_all_up()
+            yield
 
     @contextmanager
     def pinned_to(self, target: Machine) -> Iterator[None]:
@@ -61,7 +63,7 @@ class Balancer(Host):
             self.command(f"set weight members/{name} 1")
 
     def await_all_up(self) -> None:
-        wait_for("the load balancer to use all members", lambda: all(map(self.is_up, self.machines)))
+        wait_until("the load balancer to use all members", lambda: all(map(self.is_up, self.machines)))
 
     def is_up(self, machine: Machine) -> bool:
         server = self.statistics(machine)
@@ -71,9 +73,12 @@ class Balancer(Host):
         return next(row for row in csv.DictReader(self.command("show stat")) if row["svname"] == machine.name)
 
     def command(self, line: str) -> list[str]:
-        with socket.socket(socket.AF_UNIX) as admin:
-            admin.settimeout(5)
-            admin.connect(str(ADMIN_SOCKET))
-            admin.sendall(f"{line}\n".encode())
-            with admin.makefile() as response:
-                return response.readlines()
+        try:
+            with socket.socket(socket.AF_UNIX) as admin:
+                admin.settimeout(5)
+                admin.connect(str(ADMIN_SOCKET))
+                admin.sendall(f"{line}\n".encode())
+                with admin.makefile() as response:
+                    return response.readlines()
+        except OSError as error:
+            raise NotYet(f"HAProxy: {line}: {error}") from None

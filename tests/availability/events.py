@@ -8,9 +8,14 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from typing import NamedTuple
 
+from lib.common import (
+    Failure,
+    require,
+    wait_until,
+)
+
 from .balancer import Balancer
 from .cluster import Cluster, Machine
-from .common import Failure, require, wait_for
 from .loads import LEASE_SECONDS, TIMEOUT_SECONDS, Load
 from .network import cut, throttle
 
@@ -37,19 +42,19 @@ class Scene(NamedTuple):
     loads: list[Load]
 
     def zone(self, name: str) -> list[Machine]:
-        return [machine for machine in self.cluster.machines if machine.zone == name]
+        return [machine for machine in self.cluster.members if machine.zone == name]
 
     def isolate_victim(self) -> AbstractContextManager[None]:
-        others = [machine.peer_address for machine in self.cluster.machines if machine is not self.victim]
+        others = [machine.peer_address for machine in self.cluster.members if machine is not self.victim]
         return cut([self.victim.peer_address], others)
 
     def await_healthy(self) -> None:
-        self.cluster.await_ready(*self.cluster.machines)
+        self.cluster.await_ready(*self.cluster.members)
         self.balancer.await_all_up()
 
 
 def rolling_restart(scene: Scene) -> None:
-    for machine in scene.cluster.machines:
+    for machine in scene.cluster.members:
         scene.cluster.stop(machine)
         scene.cluster.start(machine)
         scene.await_healthy()
@@ -60,7 +65,7 @@ def slow_catch_up(scene: Scene) -> None:
     cluster.stop(victim)
     for number in range(BACKLOG_PUTS):
         value = os.urandom(BACKLOG_BYTES // BACKLOG_PUTS)
-        written = cluster.machines[LEADER].call("kv/put", key=f"backlog/{number}".encode(), value=value)
+        written = cluster.members[LEADER].call("kv/put", key=f"backlog/{number}".encode(), value=value)
     revision = int(written["header"]["revision"])
 
     def has_caught_up() -> bool:
@@ -70,8 +75,8 @@ def slow_catch_up(scene: Scene) -> None:
     with throttle(victim.peer_address, SLOW_LINK_BYTES_PER_SECOND):
         cluster.start(victim)
         with suppress(Failure):
-            wait_for("the catch-up", has_caught_up, SLOW_LINK_SECONDS_MAX)
-    wait_for("the catch-up", has_caught_up)
+            wait_until("the catch-up", has_caught_up, SLOW_LINK_SECONDS_MAX)
+    wait_until("the catch-up", has_caught_up)
     seconds = time.monotonic() - started
     require(seconds > 0.8 * BACKLOG_BYTES / SLOW_LINK_BYTES_PER_SECOND, f"the catch-up took only {seconds:.1f} s")
     scene.await_healthy()
@@ -115,10 +120,10 @@ def replacement(scene: Scene) -> None:
     cluster.start(victim)
 
     def is_replaced() -> bool:
-        members = cluster.machines[LEADER].call("cluster/member/list")["members"]
+        members = cluster.members[LEADER].call("cluster/member/list")["members"]
         return not any(member.get("isLearner") or int(member["ID"]) == old for member in members)
 
-    wait_for("the new member's promotion", is_replaced)
+    wait_until("the new member's promotion", is_replaced)
     scene.await_healthy()
 
 
@@ -132,7 +137,7 @@ def zone_drain(scene: Scene) -> None:
             print(f"    {error}", flush=True)
             require(not any(machine.is_ready() for machine in zone), "zone a was not drained")
     else:
-        wait_for("the leader to move", lambda: cluster.move_leader(cluster.machines[FOLLOWER]))
+        wait_until("the leader to move", lambda: cluster.move_leader(cluster.members[FOLLOWER]))
     require(cluster.leader() not in zone, "the leader is still in zone a")
     time.sleep(DRAINED_SECONDS)
     cluster.stop(*zone)
@@ -166,12 +171,12 @@ def drained_zone_loss(scene: Scene) -> None:
     await_drained_restart(zone)
     cluster.control("zone", "undrain", "a")
     undrained = time.time()
-    wait_for("zone a to serve the Go client", lambda: has_responded(undrained) or not go_loads, RECONNECT_SECONDS_MAX)
+    wait_until("zone a to serve the Go client", lambda: has_responded(undrained) or not go_loads, RECONNECT_SECONDS_MAX)
     scene.await_healthy()
 
 
 def await_drained_restart(zone: list[Machine]) -> None:
-    wait_for("the drained members to restart", lambda: all(each.is_ready("?exclude=not_drained") for each in zone))
+    wait_until("the drained members to restart", lambda: all(each.is_ready("?exclude=not_drained") for each in zone))
     require(not any(machine.is_ready() for machine in zone), "a drained member passes /readyz after its restart")
 
 
@@ -183,7 +188,7 @@ def follower_cut_off(scene: Scene) -> None:
 
 def prefer_zone_a(cluster: Cluster) -> None:
     if cluster.is_dipper:
-        wait_for("zone a to be preferred", lambda: cluster.control("zone", "prefer", "a"))
+        wait_until("zone a to be preferred", lambda: cluster.control("zone", "prefer", "a"))
 
 
 def zone_link_cut(scene: Scene) -> None:

@@ -17,14 +17,19 @@ from collections import defaultdict
 from pathlib import Path
 from typing import NamedTuple
 
+from lib.common import (
+    REPOSITORY,
+    TARGET,
+    spawn,
+)
+
 from . import balancer
 from .cluster import Machine
-from .common import ROOT, TARGET
 from .network import CLIENT_NETWORK, Host
 
 TIMEOUT_SECONDS = 5
 LEASE_SECONDS = 10
-BUILT, SOURCES = TARGET / "clients", ROOT / "tests/clients"
+BUILT, SOURCES = TARGET / "clients", REPOSITORY / "tests/clients"
 # The JVM options shorten its start.
 JAVA = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{BUILT}/java/classes:{BUILT}/java/libraries/*"]
 # The keys are languages of tests/clients/run. Cargo builds the load of dipper-client.
@@ -87,7 +92,8 @@ class Load:
         urls = [machine.client_url for machine in machines] if host.topology == "all" else [balancer.URL]
         endpoints = urls[0] if variant == "one-endpoint" else ",".join(urls)
         self.output, self.errors, self.offset = logs / f"{host.name}.out", logs / f"{host.name}.err", 0
-        self.process = host.spawn([*host.command, endpoints, self.prefix, variant], self.output, self.errors)
+        command = [*host.enter, *host.command, endpoints, self.prefix, variant]
+        self.process = spawn(self.output, *command, errors=self.errors)
 
     def close(self) -> None:
         self.process.kill()

@@ -4,13 +4,17 @@ Each host is a network namespace. The test's own namespace routes between them, 
 """
 
 import json
-import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from .common import ENVIRONMENT, WORK, require, run
+from lib.common import (
+    require,
+    run,
+)
 
+# A tmpfs of the test's mount namespace, so that nothing is left behind and a busy disk does not affect the results.
+WORK = Path("/run")
 CLIENT_NETWORK = "10.1.0.0/16"
 PEER_NETWORK = "10.2.0.0/16"
 
@@ -27,6 +31,7 @@ class Host:
 
     def __init__(self, name: str, address: str, route: str = CLIENT_NETWORK) -> None:
         self.name, self.address = name, address
+        self.enter = ["ip", "netns", "exec", name]
         run("ip", "netns", "add", name)
         run("ip", "-netns", name, "link", "set", "lo", "up")
         self.add_interface(address, route)
@@ -40,13 +45,8 @@ class Host:
         inside = link.format(address, gateway) + f"route add {route} via {gateway}\n"
         run("ip", "-netns", self.name, "-batch", "-", stdin=inside)
 
-    def spawn(self, command: list[str], output: Path, errors: Path) -> subprocess.Popen[bytes]:
-        with output.open("ab") as stdout, errors.open("ab") as stderr:
-            command = ["ip", "netns", "exec", self.name, *command]
-            return subprocess.Popen(command, env=ENVIRONMENT, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr)
-
     def is_connected_to(self, address: str) -> bool:
-        return bool(run("ip", "netns", "exec", self.name, "ss", "-Htn", "state", "established", "dst", address))
+        return bool(run(*self.enter, "ss", "-Htn", "state", "established", "dst", address))
 
 
 @contextmanager

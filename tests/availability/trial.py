@@ -4,10 +4,16 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 
+from lib.common import (
+    Failure,
+    check_alive,
+    require,
+    wait_until,
+)
+
 from . import judge
 from .balancer import Balancer
 from .cluster import Cluster
-from .common import Failure, require, wait_for
 from .events import EVENTS, Scene
 from .loads import LEASE_SECONDS, TIMEOUT_SECONDS, Application, Load
 
@@ -20,8 +26,8 @@ def run_trial(
 ) -> list[judge.Cell]:
     """Returns one cell for each host. The loads are new, so that no reconnect backoff is left from an earlier event."""
     event = EVENTS[name]
-    victim = cluster.machines[event.victim]
-    endpoints = sorted(cluster.machines, key=lambda machine: machine is not victim)
+    victim = cluster.members[event.victim]
+    endpoints = sorted(cluster.members, key=lambda machine: machine is not victim)
     with closing(cluster), ExitStack() as running:
         cluster.form()
         event.prepare(cluster)
@@ -29,8 +35,8 @@ def run_trial(
         with balancer.pinned_to(victim):
             loads = [running.enter_context(closing(Load(host, endpoints, cluster.logs))) for host in hosts]
             scene = Scene(cluster, balancer, victim, loads)
-            wait_for("the loads to start", lambda: check_started(scene))
-        wait_for("the leader to be m0", lambda: cluster.move_leader(cluster.machines[0]))
+            wait_until("the loads to start", lambda: check_started(scene))
+        wait_until("the leader to be m0", lambda: cluster.move_leader(cluster.members[0]))
 
         start = time.time()
         event.run(scene)
@@ -42,12 +48,11 @@ def run_trial(
         end = time.time()
         settle(loads, lambda load: judge.is_complete(load, end), TIMEOUT_SECONDS + judge.WATCH_DELAY_SECONDS_MAX)
 
-        for machine, process in cluster.processes.items():
-            require(process.poll() is None, f"{machine.name} exited with code {process.returncode}")
+        cluster.check_running()
         leader = cluster.leader()
         cells = []
         for load in loads:
-            require_running(load)
+            check_alive(load.process, load.errors)
             cell = judge.Cell(store, name, load.host.topology, load.host.client)
             cell.has_recovered = load.read().has_progressed(finished)
             judge.fill(cell, load, leader, start, end)
@@ -56,9 +61,9 @@ def run_trial(
 
 
 def check_started(scene: Scene) -> bool:
-    """Raises `Failure` unless all loads are warm and connected to the victim."""
+    """Raises `NotYet` unless all loads are warm and connected to the victim."""
     for load in scene.loads:
-        require_running(load)
+        check_alive(load.process, load.errors)
         require(load.read().has_progressed(0), f"{load.host.name} has made no progress")
         last = max(load.requests)
         recent = [load.requests.get(number) for number in range(last - WARM_REQUESTS, last)]
@@ -75,12 +80,7 @@ def check_started(scene: Scene) -> bool:
     return True
 
 
-def require_running(load: Load) -> None:
-    if load.process.poll() is not None:
-        raise Failure(f"{load.host.name} exited with code {load.process.returncode}: {load.errors.read_text()[-2000:]}")
-
-
 def settle(loads: list[Load], condition: Callable[[Load], bool], seconds: float) -> None:
     """Waits until all loads meet `condition`. After a timeout, the cells show what is missing."""
     with suppress(Failure):
-        wait_for("the loads", lambda: all(condition(load.read()) for load in loads), seconds)
+        wait_until("the loads", lambda: all(condition(load.read()) for load in loads), seconds)

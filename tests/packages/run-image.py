@@ -4,6 +4,8 @@ import json, os, pathlib, subprocess, sys, time, urllib.error, urllib.request
 
 import yaml
 
+from lib.certificates import issue
+
 START_MAX_S = 60
 
 
@@ -71,16 +73,9 @@ def answers(url):
 def certify(directory):
     """An authority, and a certificate of it for clients and one for members, each good for both sides, as kubeadm's are."""
     directory.mkdir(parents=True)
-
-    def openssl(*arguments):
-        subprocess.run(["openssl", *arguments], cwd=directory, check=True, capture_output=True)
-
-    key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"]
-    openssl("req", "-x509", *key, "-subj", "/CN=etcd-ca", "-keyout", "ca.key", "-out", "ca.crt")
+    issue(directory, "ca", subject="etcd-ca")
     for name in ("server", "peer"):
-        openssl("req", "-x509", *key, "-subj", "/CN=m1", "-CA", "ca.crt", "-CAkey", "ca.key", "-keyout", f"{name}.key",
-                "-out", f"{name}.crt", "-addext", "subjectAltName=IP:10.0.0.1,IP:127.0.0.1",
-                "-addext", "basicConstraints=critical,CA:FALSE", "-addext", "extendedKeyUsage=serverAuth,clientAuth")
+        issue(directory, name, "subjectAltName=IP:10.0.0.1,IP:127.0.0.1", "extendedKeyUsage=serverAuth,clientAuth", subject="m1")
 
 
 if __name__ == "__main__":

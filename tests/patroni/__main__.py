@@ -10,7 +10,7 @@ from collections.abc import Callable
 from cluster import WHOLE_SECONDS_MAX, Cluster
 from instance import TTL_S, Instance
 from judge import faults
-from ports import reserved_ports
+from lib.members import reserved_ports
 from processes import end_processes_in
 from store import Store
 from writers import Writers
@@ -33,7 +33,7 @@ class Run:
     def start(self) -> None:
         began = time.monotonic()
         self.store.start()
-        self.store.wait_healthy()
+        self.store.await_healthy()
         self.postgres.start()
         primary = self.postgres.wait_whole()
         self.writers = Writers(self.postgres.instances, primary)
@@ -44,7 +44,7 @@ class Run:
         """Hands the primary to `act`, and ends when everything that failed is back and writes go on."""
         primary, began = self.postgres.wait_whole(), time.monotonic()
         act(primary)
-        self.store.wait_healthy()
+        self.store.await_healthy()
         successor = self.postgres.wait_whole()
         self.writers.wait_for_commit(time.monotonic(), stop_s_max)
         stop_s = self.writers.longest_stop(began)
