@@ -1,7 +1,6 @@
 """Starts Kubernetes in the sandbox, and runs the parts of the test."""
 
 import sys
-import time
 from pathlib import Path
 
 from lib.common import Failure, log
@@ -30,16 +29,13 @@ def test(work: Path, dipper: Path, dipperctl: Path, parts: list[str]) -> None:
     node.start(work, dipper, dipperctl)
     pod_logs.keep()
     for part in parts:
-        log(f"== {part}")
-        began = time.monotonic()
         try:
-            PARTS[part]()
+            launcher.run_part(part, PARTS[part])
         except Failure:
             node.check_running()
             (LOGS / "events.log").write_text(kubectl("events", "--all-namespaces"))
             print(kubectl("get", "pods", "--all-namespaces", "--output=wide"), flush=True)
             raise
-        log(f"== {part} passed in {time.monotonic() - began:.0f} s")
 
 
 if __name__ == "__main__":

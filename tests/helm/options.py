@@ -4,7 +4,8 @@ import json
 import ssl
 from pathlib import Path
 
-from lib.common import check, check_refused, log, require, run, wait_for
+from lib.certificates import issue
+from lib.common import check, check_refused, log, require, wait_for
 from lib.kube.gateway import Gateway
 from lib.kube.kubectl import create, is_ready, resource
 
@@ -85,22 +86,15 @@ def create_secrets(release: Release) -> None:
     """Creates the Secrets `login` and `members`, and gives the release's clients the matching credentials."""
     CERTIFICATES.mkdir()
     domain = f"{release.namespace}.svc.cluster.local"
-    issue("ca", "keyUsage=keyCertSign")
-    issue("tls", f"subjectAltName=DNS:*.{NAME}-headless.{domain},DNS:{NAME}.{domain}")
-    issue("client", "extendedKeyUsage=clientAuth")
+    issue(CERTIFICATES, "ca", "keyUsage=keyCertSign")
+    issue(CERTIFICATES, "tls", f"subjectAltName=DNS:*.{NAME}-headless.{domain},DNS:{NAME}.{domain}")
+    issue(CERTIFICATES, "client", "extendedKeyUsage=clientAuth")
     files = [f"--from-file={CERTIFICATES / name}" for name in ("ca.crt", "tls.crt", "tls.key")]
     release.kubectl("create", "secret", "generic", "members", *files)
     release.password = "it's $(not) a: \"template\""
     release.kubectl("create", "secret", "generic", "login", f"--from-literal=root={release.password}")
     release.tls = ssl.create_default_context(cafile=CERTIFICATES / "ca.crt")
     release.tls.load_cert_chain(CERTIFICATES / "client.crt", CERTIFICATES / "client.key")
-
-
-def issue(name: str, extension: str) -> None:
-    key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", f"{name}.key"]
-    signer = [] if name == "ca" else ["-CA", "ca.crt", "-CAkey", "ca.key", "-addext", "basicConstraints=CA:FALSE"]
-    subject = ["-subj", f"/CN={name}", "-addext", extension]
-    run("openssl", "req", "-x509", *key, *signer, *subject, "-out", f"{name}.crt", cwd=CERTIFICATES)
 
 
 def require_archived(release: Release, revision: int) -> None:

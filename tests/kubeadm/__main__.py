@@ -1,14 +1,13 @@
 """Creates clusters with kubeadm in the sandbox, and runs the parts of the test."""
 
 import sys
-import time
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from lib.common import REPOSITORY, log, run
+from lib.common import REPOSITORY, TARGET, log, run
 from lib.kube import launcher, sandbox, tools
 from lib.kube.images import build_static
+from lib.kube.launcher import run_part
 
 from . import access, images, manual, migration, operations
 from .cluster import start_hosts
@@ -23,8 +22,8 @@ PARTS = {
     "upgrade": operations.test_upgrade,
     "reset": operations.test_reset,
 }
-ETCD = tools.TARGET / "etcd-3.6.5/etcd"
-ETCDUTL = tools.TARGET / "etcd-3.7.1/etcdutl"
+ETCD = TARGET / "etcd-3.6.5/etcd"
+ETCDUTL = TARGET / "etcd-3.7.1/etcdutl"
 
 
 def install() -> None:
@@ -48,13 +47,6 @@ def test(work: Path, dipper: Path, dipperctl: Path, parts: list[str]) -> None:
         with start_hosts(work / "migration", [*archives, build_static(work, images.ETCD, ETCD, {})]) as cluster:
             run_part("init and join on etcd", partial(cluster.create, {}))
             run_part("migration", partial(migration.test, cluster, [dipperctl, ETCDUTL]))
-
-
-def run_part(name: str, part: Callable[[], None]) -> None:
-    log(f"== {name}")
-    began = time.monotonic()
-    part()
-    log(f"== {name} passed in {time.monotonic() - began:.0f} s")
 
 
 if __name__ == "__main__":

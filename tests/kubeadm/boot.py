@@ -5,12 +5,11 @@ All files that the host writes are in DIRECTORY or in memory. The machine's root
 
 import os
 import shutil
-import subprocess
 import sys
 import time
 from pathlib import Path
 
-from lib.common import run
+from lib.common import run, spawn
 from lib.kube import pod_logs, sandbox
 from lib.kube.node import CONFIG, LOGS, configure_containerd
 
@@ -28,7 +27,7 @@ def main(name: str, directory: Path) -> None:
     pod_logs.keep()
     CONFIG.mkdir()
     SERVICE.mkdir()
-    containerd = spawn("containerd", f"--config={configure_containerd(PAUSE)}")
+    containerd = spawn(LOGS / "containerd.log", "containerd", f"--config={configure_containerd(PAUSE)}")
     (directory / "booted").touch()
     while containerd.poll() is None:
         if (SERVICE / "wanted").exists():
@@ -57,6 +56,7 @@ def run_kubelet() -> None:
     (SERVICE / "running").touch()
     flags = Path("/var/lib/kubelet/kubeadm-flags.env").read_text().split('"')[1].split()
     kubelet = spawn(
+        LOGS / "kubelet.log",
         "kubelet",
         "--bootstrap-kubeconfig=/etc/kubernetes/bootstrap-kubelet.conf",
         "--kubeconfig=/etc/kubernetes/kubelet.conf",
@@ -68,11 +68,6 @@ def run_kubelet() -> None:
     kubelet.terminate()
     kubelet.wait()
     (SERVICE / "running").unlink()
-
-
-def spawn(*command: str) -> subprocess.Popen[bytes]:
-    with (LOGS / f"{command[0]}.log").open("ab") as output:
-        return subprocess.Popen(command, stdout=output, stderr=output)
 
 
 if __name__ == "__main__":

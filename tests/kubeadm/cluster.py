@@ -3,13 +3,12 @@
 import json
 import secrets
 import shlex
-import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
-from lib.common import Json, check, log, require, wait_for
+from lib.common import Json, check, log, require, running, wait_for
 from lib.kube.images import DROP_IN
 from lib.kube.kubectl import is_ready
 from lib.kube.node import LOGS, kubelet_config
@@ -162,13 +161,8 @@ def load_balancer(work: Path, hosts: list[Host]) -> Iterator[None]:
         timeout check 10s
         {servers}
     """.rstrip() + "\n")
-    with (LOGS / "haproxy.log").open("ab") as output:
-        haproxy = subprocess.Popen(["haproxy", "-db", "-f", work / "haproxy.cfg"], stdout=output, stderr=output)
-    try:
+    with running(LOGS / "haproxy.log", "haproxy", "-db", "-f", work / "haproxy.cfg"):
         yield
-    finally:
-        haproxy.kill()
-        haproxy.wait()
 
 
 def write_config(host: Host, *documents: Json) -> str:

@@ -1,18 +1,16 @@
 """Creates ConfigMaps through every API server, and checks that each acknowledged one was kept."""
 
 import base64
-import http.client
 import itertools
 import json
 import re
 import ssl
 import threading
 import time
-from contextlib import closing
 from functools import partial
 from typing import NamedTuple, Self
 
-from lib.common import Json, NotYet, check, log, require, wait_for
+from lib.common import Json, NotYet, check, fetch, log, require, wait_for
 from lib.kube.gateway import decode, encode
 
 from .host import HOME, Host
@@ -38,17 +36,11 @@ class ApiServer:
         self.tls = ssl.create_default_context(cafile=host.path("/etc/kubernetes/pki/ca.crt"))
         self.tls.load_cert_chain(identity)
 
-    def request(self, method: str, path: str, body: Json = None) -> Json:
-        connection = http.client.HTTPSConnection(self.host.address, 6443, timeout=60, context=self.tls)
-        try:
-            with closing(connection):
-                headers = {"Content-Type": "application/json"}
-                connection.request(method, f"/api/v1/{path}", body and json.dumps(body), headers)
-                response = connection.getresponse()
-                text = response.read().decode()
-        except (OSError, http.client.HTTPException) as error:
-            raise NotYet(f"{method} {path} at {self.host.name}: {error!r}") from None
-        require(response.status in (200, 201), f"{method} {path} at {self.host.name}: {response.status} {text}")
+    def request(self, path: str, body: Json = None) -> Json:
+        """Sends a GET, or a POST of `body`."""
+        url = f"https://{self.host.address}:6443/api/v1/{path}"
+        status, text = fetch(url, body and json.dumps(body), 60, self.tls, {"Content-Type": "application/json"})
+        require(status in (200, 201), f"{path} at {self.host.name}: {status} {text}")
         return json.loads(text)
 
 
@@ -57,7 +49,7 @@ class Workload:
 
     def __init__(self, hosts: list[Host]) -> None:
         self.servers = [ApiServer(host) for host in hosts]
-        namespace = self.servers[0].request("POST", "namespaces", {"metadata": {"generateName": "workload-"}})
+        namespace = self.servers[0].request("namespaces", {"metadata": {"generateName": "workload-"}})
         self.namespace: str = namespace["metadata"]["name"]
         self.acknowledged: list[Write] = []
         self.errors: list[str] = []
@@ -82,7 +74,7 @@ class Workload:
             name = f"{server.host.name}-{number}"
             config_map = {"metadata": {"name": name}, "data": data_of(name)}
             try:
-                created = server.request("POST", f"namespaces/{self.namespace}/configmaps", config_map)
+                created = server.request(f"namespaces/{self.namespace}/configmaps", config_map)
             except NotYet as error:
                 # The outcome is unknown, so the object may or may not exist.
                 self.errors.append(str(error))
@@ -106,7 +98,7 @@ class Workload:
         prefix = f"/registry/configmaps/{self.namespace}/"
         for server in map(ApiServer, hosts):
             # Only a failed request is repeated. Both reads are linearizable, so the first response must be complete.
-            request = partial(server.request, "GET", f"namespaces/{self.namespace}/configmaps")
+            request = partial(server.request, f"namespaces/{self.namespace}/configmaps")
             items = wait_for("a list", request)["items"]
             listed = {each["metadata"]["name"]: (each["data"], each["metadata"]["resourceVersion"]) for each in items}
             request = partial(server.host.member().call, "kv/range", key=encode(prefix), range_end=encode(prefix + "~"))

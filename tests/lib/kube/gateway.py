@@ -1,13 +1,12 @@
 """A client of the JSON gateway. It shares no code with Dipper, and it never retries a write."""
 
 import base64
-import http.client
+import http
 import json
 import ssl
 import time
-from contextlib import closing
 
-from lib.common import Json, NotYet, require
+from lib.common import Json, fetch, require
 
 # A new member rejects a token that is older than 5 minutes. A client library would log in again and repeat the request.
 LOGIN_EVERY_SECONDS = 120
@@ -36,20 +35,10 @@ class Gateway:
         return self.post(path, request)
 
     def post(self, path: str, request: Json) -> Json:
-        if self.tls:
-            connection: http.client.HTTPConnection
-            connection = http.client.HTTPSConnection(self.host, 2379, timeout=self.timeout, context=self.tls)
-        else:
-            connection = http.client.HTTPConnection(self.host, 2379, timeout=self.timeout)
+        url = f"{'https' if self.tls else 'http'}://{self.host}:2379/v3/{path}"
         headers = {"Authorization": self.token} if self.token else {}
-        try:
-            with closing(connection):
-                connection.request("POST", f"/v3/{path}", json.dumps(request), headers)
-                response = connection.getresponse()
-                body = response.read().decode()
-        except (OSError, http.client.HTTPException) as error:
-            raise NotYet(f"{path} at {self.host}: {error!r}") from None
-        if response.status == http.HTTPStatus.UNAUTHORIZED:
+        status, body = fetch(url, json.dumps(request), self.timeout, self.tls, headers)
+        if status == http.HTTPStatus.UNAUTHORIZED:
             self.token = ""
-        require(response.status == http.HTTPStatus.OK, f"{path} at {self.host}: {response.status} {body}")
+        require(status == http.HTTPStatus.OK, f"{path} at {self.host}: {status} {body}")
         return json.loads(body)

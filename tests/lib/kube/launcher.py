@@ -5,10 +5,11 @@ import os
 import shutil
 import sys
 import tempfile
+import time
 from collections.abc import Callable
 from pathlib import Path
 
-from lib.common import Failure, check, log
+from lib.common import TARGET, Failure, check, log
 
 from . import sandbox, tools
 
@@ -42,8 +43,15 @@ def main(name: str, description: str, parts: list[str], install: Callable[[], No
         return 130
 
 
+def run_part(name: str, part: Callable[[], None]) -> None:
+    log(f"== {name}")
+    began = time.monotonic()
+    part()
+    log(f"== {name} passed in {time.monotonic() - began:.0f} s")
+
+
 def run_in_sandbox(name: str) -> int:
-    kept_logs = tools.TARGET / f"{name}-logs"
+    kept_logs = TARGET / f"{name}-logs"
     with tempfile.TemporaryDirectory(prefix=f"dipper-{name}-") as directory:
         work = Path(directory)
         command = [sys.executable, "-B", "-m", name, *sys.argv[1:], f"--inside={work}"]
@@ -63,4 +71,4 @@ def enter(work: Path) -> None:
     # deploy/packaging/oci-image needs this Python.
     path = [*tools.PATH, Path(sys.executable).parent, os.environ["PATH"]]
     os.environ.clear()
-    os.environ.update(PATH=os.pathsep.join(map(str, path)), HOME=str(work), CARGO_TARGET_DIR=str(tools.TARGET))
+    os.environ.update(PATH=os.pathsep.join(map(str, path)), HOME=str(work), CARGO_TARGET_DIR=str(TARGET))

@@ -10,7 +10,8 @@ import secrets
 import subprocess
 from pathlib import Path
 
-from lib.common import Json, check, require, run, wait_for
+from lib.certificates import issue
+from lib.common import Json, check_alive, require, run, spawn, wait_for
 
 from . import images, sandbox, tools
 from .kubectl import create, get, is_ready, kubectl, resource
@@ -58,14 +59,11 @@ class Node:
 
     def check_running(self) -> None:
         for name, process in self.daemons.items():
-            if process.poll() is not None:
-                end = (LOGS / f"{name}.log").read_text(errors="replace")[-3000:]
-                check(False, f"{name} exited with {process.returncode}:\n{end}")
+            check_alive(process, LOGS / f"{name}.log")
 
     def spawn(self, program: str | Path, *arguments: str | Path) -> None:
         name = Path(program).name
-        with (LOGS / f"{name}.log").open("wb") as output:
-            self.daemons[name] = subprocess.Popen([program, *arguments], stdout=output, stderr=output)
+        self.daemons[name] = spawn(LOGS / f"{name}.log", program, *arguments)
 
     def wait(self, what: str, *command: str) -> None:
         def attempt() -> None:
@@ -81,8 +79,7 @@ class Node:
 
     def start_api_server(self, dipper: Path) -> None:
         key, certificate, token = CONFIG / "api.key", CONFIG / "api.crt", secrets.token_hex(16)
-        subject = ["-subj", "/CN=kubernetes", "-addext", f"subjectAltName=IP:{NODE_ADDRESS}"]
-        run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", key, "-out", certificate, *subject)
+        issue(CONFIG, "api", f"subjectAltName=IP:{NODE_ADDRESS}", subject="kubernetes", ca="api")
         (CONFIG / "tokens").write_text(f"{token},admin,admin,system:masters\n")
         cluster = {"server": f"https://{NODE_ADDRESS}:6443", "certificate-authority": str(certificate)}
         kubeconfig = {

@@ -1,11 +1,9 @@
 """Installs Kubernetes, Helm and a container runtime beside the build products. No system service is installed."""
 
 import hashlib
-import os
 import shutil
-from pathlib import Path
 
-from lib.common import REPOSITORY, check, log, run
+from lib.common import REPOSITORY, TARGET, check, log, run
 
 KUBERNETES_VERSION = "1.34.3"
 CONDA_PACKAGES = [
@@ -19,7 +17,6 @@ CONDA_PACKAGES = [
 DEBIAN_PACKAGES = ["containerd", "runc", "containernetworking-plugins", "libnss3-tools"]
 SYSTEM_TOOLS = ["gcc", "ip", "nft", "openssl", "strip"]
 
-TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or Path.home() / ".cache/dipper-target").resolve()
 PREFIX = TARGET / "tools" / f"helm-{hashlib.sha256(repr(CONDA_PACKAGES + DEBIAN_PACKAGES).encode()).hexdigest()[:8]}"
 CNI_PLUGINS = PREFIX / "debian/usr/lib/cni"
 PATH = [PREFIX / "conda/bin", PREFIX / "debian/usr/bin", PREFIX / "debian/usr/sbin"]
