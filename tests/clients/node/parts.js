@@ -3,8 +3,8 @@
 
 const assert = require('node:assert/strict');
 const { once } = require('node:events');
-const net = require('node:net');
 const etcd3 = require('etcd3');
+const { startProxy } = require('../proxy.js');
 
 const HOSTS = process.env.ENDPOINTS.split(',');
 const MILLISECONDS_MAX = 20_000;
@@ -118,30 +118,9 @@ async function watches(client) {
   await deletes.cancel();
 }
 
-/** A way to a member that can be cut. */
-async function cuttableWay(url) {
-  const { hostname, port } = new URL(url);
-  const sockets = [];
-  const server = net.createServer(near => {
-    const far = net.connect(port, hostname);
-    for (const [from, to] of [[near, far], [far, near]]) {
-      from.pipe(to);
-      from.on('error', () => to.destroy());
-      from.on('close', () => to.destroy());
-      sockets.push(from);
-    }
-  });
-  await once(server.listen(0, '127.0.0.1'), 'listening');
-  return {
-    host: `http://127.0.0.1:${server.address().port}`,
-    cut: () => sockets.splice(0).forEach(socket => socket.destroy()),
-    close: () => server.close(),
-  };
-}
-
 async function watchesResume(client) {
-  const way = await cuttableWay(HOSTS[0]);
-  const far = connect({ hosts: way.host });
+  const way = await startProxy(() => HOSTS[0]);
+  const far = connect({ hosts: way.url });
   const watcher = await far.watch().key('resumed').create();
   const seen = [];
   watcher.on('put', row => seen.push(row.value.toString()));

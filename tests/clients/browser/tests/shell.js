@@ -2,9 +2,8 @@
 // Behaviour that all pages share: the cluster's label, and telling a slow member from a dead one.
 
 const assert = require("node:assert/strict");
-const { once } = require("node:events");
-const net = require("node:net");
 const { setTimeout: sleep } = require("node:timers/promises");
+const { startProxy } = require("../../proxy.js");
 const { prefixRange, until } = require("../member.js");
 
 /** @type {(member: {call: Function}) => Promise<string>} */
@@ -50,21 +49,14 @@ exports.anotherClusterAtTheSameAddressRefusesThePage = async ({ tab, page, start
   const [staging, production] = [await start("--initial-cluster-token=staging"), await start()];
   for (const member of [staging, production]) await member.put("k", "value");
   let target = staging;
-  const sockets = [];
-  const tunnel = net.createServer((client) => {
-    const server = net.connect(Number(new URL(target.url).port), "127.0.0.1");
-    for (const socket of [client, server]) sockets.push(socket.on("error", () => socket.destroy()));
-    client.pipe(server).pipe(client);
-  });
-  const disconnect = () => sockets.splice(0).forEach((socket) => socket.destroy());
-  await once(tunnel.listen(0, "127.0.0.1"), "listening");
-  defer(() => disconnect(tunnel.close()));
+  const tunnel = await startProxy(() => target.url);
+  defer(tunnel.close);
 
-  await tab.open({ url: `http://127.0.0.1:${tunnel.address().port}` }, "#keys/k");
+  await tab.open(tunnel, "#keys/k");
   await tab.press("Delete");
   await tab.see("staging", tab.dialog);
   target = production;
-  disconnect();
+  tunnel.cut();
   await tab.see(/out of date.*another cluster/);
   await tab.dialog.getByRole("button", { name: /^Delete/ }).click();
   await tab.see("another cluster", tab.dialog);
