@@ -132,15 +132,15 @@ class Cluster:
 def start_hosts(work: Path, archives: list[Path]) -> Iterator[Cluster]:
     """Yields three hosts that have the images, but no cluster yet."""
     log("starting 3 hosts, and importing the images")
-    with ExitStack() as running:
-        cluster = Cluster([running.enter_context(boot(number, work)) for number in (1, 2, 3)])
+    with ExitStack() as stack:
+        cluster = Cluster([stack.enter_context(boot(number, work)) for number in (1, 2, 3)])
         for host in cluster.hosts:
             for archive in archives:
                 host.ctr("images", "import", archive)
         # A data directory on a disk of its own is a mount point, which cannot be renamed or removed.
         cluster.hosts[-1].shell("mkdir -m 700 /var/lib/etcd && mount --bind /var/lib/etcd /var/lib/etcd")
         cluster.push_drop_in(manual.image_of(manual.image_settings()))
-        running.enter_context(load_balancer(work, cluster.hosts))
+        stack.enter_context(load_balancer(work, cluster.hosts))
         yield cluster
 
 
