@@ -1,4 +1,4 @@
-"""Puts at a steady rate, alone and while a snapshot of a large state is saved to the same disk; see `make bench-backup`.
+"""Puts at a steady rate, alone and while a snapshot of a large state is saved to the same disk; see `make bench NAME=backup`.
 
 Dipper and etcd one after the other, each in alternating rounds, with the medians as a Markdown table.
 """

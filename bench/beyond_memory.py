@@ -1,4 +1,4 @@
-"""One member in 1 GiB of memory holds 8 GB of values of 1 KiB: whether everything still works, and how fast. See `make test-large`.
+"""One member in 1 GiB of memory holds 8 GB of values of 1 KiB: whether everything still works, and how fast. See `make suite NAME=large`.
 
 Loads, reads points, pages through a list, counts, reads at an old revision; kills the member, takes its files out of the page cache
 and wants it serving within 5 s. Needs root, and three times the data in free disk.

@@ -1,4 +1,4 @@
-"""Cost per operation as things grow: keys, connections, watches. Dipper alone; see `make curve`.
+"""Cost per operation as things grow: keys, connections, watches. Dipper alone; see `make bench NAME=curve`.
 
 Prints a table, and draws server CPU per operation over each size, each line relative to its own start: flat is 1. Over
 connections a service that does nothing stands beside it: each connection's packets cost the kernel something by themselves.

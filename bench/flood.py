@@ -1,4 +1,4 @@
-"""What a modest client sees while another one floods the leader; see `make bench-flood`.
+"""What a modest client sees while another one floods the leader; see `make bench NAME=flood`.
 
 The flood has the lowest priority for the processors, as if it came from other machines. A cluster that takes more than half of the
 machine's memory is killed, as the kernel would do a little later."""

@@ -1,4 +1,4 @@
-"""The rows of `make bench-large`: one member, as much data as was asked for and fits on the disk."""
+"""The rows of `make bench NAME=large`: one member, as much data as was asked for and fits on the disk."""
 
 import json, shutil, subprocess, sys, tempfile, time
 

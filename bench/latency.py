@@ -1,4 +1,4 @@
-"""The table and the plot of `make bench-latency`: p99 latency against offered load."""
+"""The table and the plot of `make bench NAME=latency`: p99 latency against offered load."""
 
 import html
 import math

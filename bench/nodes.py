@@ -1,4 +1,4 @@
-"""The store of a large Kubernetes: see `make bench-nodes`. Dipper alone, each member in 4 GB of memory.
+"""The store of a large Kubernetes: see `make bench NAME=nodes`. Dipper alone, each member in 4 GB of memory.
 
 Makes so many nodes, pods and leases in no order, kills the members, lists everything, and then renews the leases at the highest
 rate whose p99 stays below 50 ms, while three API servers watch and history is compacted each minute.

@@ -1,4 +1,4 @@
-"""Half load for an hour: whether memory stays flat; see `make soak`. Dipper alone.
+"""Half load for an hour: whether memory stays flat; see `make bench NAME=soak`. Dipper alone.
 
 The load writes and reads over calls and over streams, watches, lets leases expire, and compacts every minute, as
 Kubernetes does. Prints each minute's resident memory of each member, and draws it; says why operations were slow. The members' logs,

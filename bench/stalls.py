@@ -1,4 +1,4 @@
-"""Why operations of `make soak` were slow. Those that overlap are one stall. Each is held against what a bystander saw of the
+"""Why operations of `make bench NAME=soak` were slow. Those that overlap are one stall. Each is held against what a bystander saw of the
 machine at that time, and against what the members logged. Times are milliseconds since 1970."""
 
 import array, bisect, collections, datetime, json, os, pathlib, re, threading, time
