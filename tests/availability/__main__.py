@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
+from lib import shards
 from lib.common import (
     REPOSITORY,
     TARGET,
@@ -63,6 +64,7 @@ def parse_options() -> argparse.Namespace:
     add_selection("--clients", CLIENTS, [name for name, client in CLIENTS.items() if client.variant == "stock"])
     add_selection("--topologies", TOPOLOGIES, TOPOLOGIES)
     add_selection("--events", EVENTS, EVENTS)
+    parser.add_argument("--shard", metavar="K/N", help="run only the Kth of N parts of those events")
     parser.add_argument("--json", type=Path, default=TARGET / "availability.json", help="file for the results")
     parser.add_argument("--baseline", type=Path, help="results of an earlier run, for the store that is not selected")
     parser.add_argument("--logs", type=Path, help="directory in which to keep the output of the members and loads")
@@ -71,7 +73,10 @@ def parse_options() -> argparse.Namespace:
     rust_load = TARGET / "debug/examples/availability_load"
     parser.add_argument("--rust-load", type=Path, default=rust_load, help="the load program of dipper-client")
     parser.add_argument("--in-sandbox", action="store_true", help=argparse.SUPPRESS)
-    return parser.parse_args()
+    options = parser.parse_args()
+    if options.shard is not None:
+        options.events = shards.select(options.shard, {name: EVENTS[name].seconds for name in options.events})
+    return options
 
 
 def enter_sandbox(options: argparse.Namespace) -> int:

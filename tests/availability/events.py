@@ -210,6 +210,8 @@ class Event(NamedTuple):
     run: Callable[[Scene], None]
     # The member that is first in each client's endpoints, and that has the load balancer's connections.
     victim: int
+    # The usual duration on Dipper, for balancing shards.
+    seconds: int
     is_planned: bool = True
     prepare: Callable[[Cluster], None] = lambda _: None
     # If not empty, the event runs only on Dipper, and only with these loads.
@@ -217,19 +219,19 @@ class Event(NamedTuple):
 
 
 EVENTS = {
-    "rolling-restart": Event("Rolling restart", rolling_restart, LEADER),
-    "slow-catch-up": Event("Restart, then 10 MB to catch up at 1 MB/s", slow_catch_up, FOLLOWER),
-    "restart-cut-off": Event("Restart with the peer links down for 8 s", restart_cut_off, FOLLOWER),
-    "zone-stop": Event("SIGTERM to both members of the leader's zone", zone_stop, LEADER),
-    "removal": Event("Removal of the leader", removal, LEADER),
-    "replacement": Event("Replacement of a follower", replacement, FOLLOWER),
-    "zone-drain": Event("Drain and restart of the leader's zone", zone_drain, LEADER),
+    "rolling-restart": Event("Rolling restart", rolling_restart, LEADER, 25),
+    "slow-catch-up": Event("Restart, then 10 MB to catch up at 1 MB/s", slow_catch_up, FOLLOWER, 20),
+    "restart-cut-off": Event("Restart with the peer links down for 8 s", restart_cut_off, FOLLOWER, 17),
+    "zone-stop": Event("SIGTERM to both members of the leader's zone", zone_stop, LEADER, 11),
+    "removal": Event("Removal of the leader", removal, LEADER, 10),
+    "replacement": Event("Replacement of a follower", replacement, FOLLOWER, 12),
+    "zone-drain": Event("Drain and restart of the leader's zone", zone_drain, LEADER, 22),
     "drained-zone-loss": Event(
-        "Drain, then SIGSTOP and `kill -9`", drained_zone_loss, LEADER, only_loads=("go.all", "dipper-client.all")
+        "Drain, then SIGSTOP and `kill -9`", drained_zone_loss, LEADER, 17, only_loads=("go.all", "dipper-client.all")
     ),
-    "follower-cut-off": Event("Follower cut off for 8 s", follower_cut_off, FOLLOWER, is_planned=False),
+    "follower-cut-off": Event("Follower cut off for 8 s", follower_cut_off, FOLLOWER, 14, is_planned=False),
     "zone-link-cut": Event(
-        "Link between two zones cut for 15 s", zone_link_cut, FOLLOWER, is_planned=False, prepare=prefer_zone_a
+        "Link between two zones cut for 15 s", zone_link_cut, FOLLOWER, 20, is_planned=False, prepare=prefer_zone_a
     ),
-    "leader-kill": Event("`kill -9` of the leader", leader_kill, LEADER, is_planned=False),
+    "leader-kill": Event("`kill -9` of the leader", leader_kill, LEADER, 10, is_planned=False),
 }
