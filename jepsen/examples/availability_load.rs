@@ -1,4 +1,4 @@
-//! The `dipper-client` load of the availability test. `jepsen/availability/loads.py` describes its arguments and output.
+//! The `dipper-client` load of the availability test. `tests/availability/loads.py` describes its arguments and output.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

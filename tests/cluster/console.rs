@@ -1,4 +1,4 @@
-//! Web console tests that need no browser. The browser tests are in `jepsen/clients/browser`.
+//! Web console tests that need no browser. The browser tests are in `tests/clients/browser`.
 
 use std::{fs, path::Path, time::Duration};
 

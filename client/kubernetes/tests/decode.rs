@@ -1,7 +1,7 @@
 //! Decodes the fixtures, mutations of them, and oversized objects. The console's tests read the same fixtures.
 //!
 //! `objects.jsonl` has values from a real API server, each with the output of `kubectl get -o json`. To capture them again,
-//! run `scripts/kubernetes decode` with `DIPPER_WRITE_FIXTURES=1`. `edge-cases.jsonl` has constructed values.
+//! run `tests/kubernetes/run decode` with `DIPPER_WRITE_FIXTURES=1`. `edge-cases.jsonl` has constructed values.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::collections::BTreeSet;
@@ -69,7 +69,7 @@ fn objects_of_an_api_server_match_kubectl() {
         assert_eq!(decoded, case["decoded"].as_str().unwrap());
         let yaml = decoded + "\n";
         let actual = next_value(&mut Parser::new_from_str(&yaml).map(|event| event.unwrap().0)).unwrap();
-        // `compareDecoded` in jepsen/kubernetes/decode.go explains these two exceptions.
+        // `compareDecoded` in tests/kubernetes/decode.go explains these two exceptions.
         let mut expected = case["kubectl"].take();
         remove_nulls(&mut expected);
         if actual["metadata"]["resourceVersion"].is_null() {

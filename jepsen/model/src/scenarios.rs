@@ -147,7 +147,7 @@ pub const SMALL: &[Scenario] = &[
     random("random-5", 5, 20_000, &[ANY_FAULT; 12]),
 ];
 
-/// The scenarios that `make model` adds.
+/// The scenarios that `make suite NAME=model` adds.
 pub const LARGE: &[Scenario] = &[
     exhaustive("two-faults-3", 3, 0, &[WRITE, (AtRest, ANY_FAULT.1), ANY_FAULT]),
     exhaustive(

@@ -1,7 +1,7 @@
 //! Tests `--backup-to` against a real S3 server that is killed, paused and filled up during the run.
 //!
 //! `DIPPER_S3` is the path of the server binary (see `scripts/s3`). `DIPPER_RESTORES` is the number of restores to check;
-//! `make test-archive` uses 50.
+//! `make suite NAME=archive` uses 50.
 
 use std::{
     collections::BTreeMap,
@@ -211,10 +211,10 @@ async fn assert_restored(data_dir: &Path, expected: (i64, BTreeMap<String, Strin
 }
 
 #[tokio::test]
-#[ignore = "run by make test-archive: takes 1 minute and needs root and an S3 server"]
+#[ignore = "run by make suite NAME=archive: takes 1 minute and needs root and an S3 server"]
 async fn point_in_time_restore_survives_s3_faults() {
     let program = std::env::var_os("DIPPER_S3").filter(|program| !program.is_empty());
-    let program = program.expect("set DIPPER_S3 to an S3 server binary; make test-archive builds one");
+    let program = program.expect("set DIPPER_S3 to an S3 server binary; make suite NAME=archive builds one");
     let restores = std::env::var("DIPPER_RESTORES").map_or(5, |count| count.parse().unwrap());
     let directory = tempfile::tempdir().unwrap();
     let mut bucket = Bucket::new(program.into(), &directory.path().join("s3"));

@@ -253,7 +253,7 @@ async fn moves_older_etcd_versions_to_dipper() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by make test-move: takes minutes and needs 15 GB of disk"]
+#[ignore = "run by make suite NAME=move: takes minutes and needs 15 GB of disk"]
 async fn moves_1_gb_under_1000_writes_per_second() {
     move_to_dipper_and_back(&programs::etcd_37(), 1000, 1000, 100).await;
 }

@@ -49,7 +49,7 @@ fn every_copy_has_the_whole_state() {
 }
 
 #[test]
-#[ignore = "make test-restores: takes minutes"]
+#[ignore = "make suite NAME=restores: takes minutes"]
 fn every_copy_has_the_whole_state_for_1000_seeds() {
     run_seeds(0..1_000, copies::check);
 }
@@ -72,7 +72,7 @@ fn verify_list_health_and_restore_agree_after_damage() {
 }
 
 #[test]
-#[ignore = "make test-restores: takes minutes"]
+#[ignore = "make suite NAME=restores: takes minutes"]
 fn verify_list_health_and_restore_agree_after_damage_for_1000_seeds() {
     run_seeds(0..1_000, damage::check);
 }
