@@ -1,13 +1,10 @@
 // Package testserver takes the place of the one with which k8s.io/apiserver tests its storage. That one starts an etcd inside of the
-// test's process; this one runs the `etcd` on the PATH. tests/kubernetes/upstream puts it there.
+// test's process; this one runs the `etcd` on the PATH. tests/kubernetes/upstream puts it there, with ../process.go.
 package testserver
 
 import (
 	"context"
-	"net"
 	"net/url"
-	"os"
-	"os/exec"
 	"path/filepath"
 	"strconv"
 	"testing"
@@ -32,12 +29,11 @@ func NewTestConfig(t testing.TB) *embed.Config {
 
 func freeURL(t testing.TB) []url.URL {
 	t.Helper()
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	ports, err := freePorts(1)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer listener.Close()
-	return []url.URL{{Scheme: "http", Host: listener.Addr().String()}}
+	return []url.URL{{Scheme: "http", Host: "127.0.0.1:" + strconv.Itoa(ports[0])}}
 }
 
 // RunEtcd starts a member, of which the test's end is the end, and returns a client of it.
@@ -57,22 +53,11 @@ func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
 	if secure := config.ClientTLSInfo; !secure.Empty() {
 		flags = append(flags, "--cert-file="+secure.CertFile, "--key-file="+secure.KeyFile, "--trusted-ca-file="+secure.TrustedCAFile)
 	}
-	said, err := os.Create(config.Dir + ".log")
+	member, err := start(filepath.Dir(config.Dir), filepath.Base(config.Dir), "etcd", flags...)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer said.Close()
-	member := exec.Command("etcd", flags...)
-	member.Stdout, member.Stderr = said, said
-	if err := member.Start(); err != nil {
-		t.Fatal(err)
-	}
-	ended := make(chan error, 1)
-	go func() { ended <- member.Wait() }()
-	t.Cleanup(func() {
-		_ = member.Process.Kill()
-		<-ended
-	})
+	t.Cleanup(member.kill)
 
 	secure, err := config.ClientTLSInfo.ClientConfig()
 	if err != nil {
@@ -83,14 +68,14 @@ func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = client.Close() })
-	awaitStart(t, client, ended, said.Name())
+	awaitStart(t, client, member)
 	// The tests count what their storage asks for.
 	lists := storagetesting.NewKubernetesRecorder(client.Kubernetes)
 	client.Kubernetes, client.KV = lists, storagetesting.NewKVRecorder(client.KV, lists)
 	return client
 }
 
-func awaitStart(t testing.TB, client *kubernetes.Client, ended chan error, log string) {
+func awaitStart(t testing.TB, client *kubernetes.Client, member *process) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), startSecondsMax*time.Second)
 	defer cancel()
@@ -102,14 +87,12 @@ func awaitStart(t testing.TB, client *kubernetes.Client, ended chan error, log s
 			return
 		}
 		select {
-		case why := <-ended:
-			ended <- why
-			err = why
+		case <-member.ended:
+			t.Fatal(member.died())
 		case <-ctx.Done():
 		case <-time.After(10 * time.Millisecond):
 			continue
 		}
-		said, _ := os.ReadFile(log)
-		t.Fatalf("the member did not start: %v\n%s", err, said)
+		t.Fatalf("the member did not start: %v\n%s", err, member.tail())
 	}
 }
