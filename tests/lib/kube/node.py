@@ -101,7 +101,7 @@ class Node:
             f"--tls-cert-file={certificate}",
             f"--tls-private-key-file={key}",
             f"--token-auth-file={CONFIG}/tokens",
-            f"--service-account-key-file={key}",
+            f"--service-account-key-file={certificate}",
             f"--service-account-signing-key-file={key}",
             "--service-account-issuer=kubernetes",
             "--kubelet-preferred-address-types=InternalIP",
