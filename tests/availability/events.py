@@ -219,19 +219,19 @@ class Event(NamedTuple):
 
 
 EVENTS = {
-    "rolling-restart": Event("Rolling restart", rolling_restart, LEADER, 25),
-    "slow-catch-up": Event("Restart, then 10 MB to catch up at 1 MB/s", slow_catch_up, FOLLOWER, 20),
-    "restart-cut-off": Event("Restart with the peer links down for 8 s", restart_cut_off, FOLLOWER, 17),
+    "rolling-restart": Event("Rolling restart", rolling_restart, LEADER, 32),
+    "slow-catch-up": Event("Restart, then 10 MB to catch up at 1 MB/s", slow_catch_up, FOLLOWER, 25),
+    "restart-cut-off": Event("Restart with the peer links down for 8 s", restart_cut_off, FOLLOWER, 18),
     "zone-stop": Event("SIGTERM to both members of the leader's zone", zone_stop, LEADER, 11),
-    "removal": Event("Removal of the leader", removal, LEADER, 10),
-    "replacement": Event("Replacement of a follower", replacement, FOLLOWER, 12),
-    "zone-drain": Event("Drain and restart of the leader's zone", zone_drain, LEADER, 22),
+    "removal": Event("Removal of the leader", removal, LEADER, 11),
+    "replacement": Event("Replacement of a follower", replacement, FOLLOWER, 11),
+    "zone-drain": Event("Drain and restart of the leader's zone", zone_drain, LEADER, 29),
     "drained-zone-loss": Event(
-        "Drain, then SIGSTOP and `kill -9`", drained_zone_loss, LEADER, 17, only_loads=("go.all", "dipper-client.all")
+        "Drain, then SIGSTOP and `kill -9`", drained_zone_loss, LEADER, 25, only_loads=("go.all", "dipper-client.all")
     ),
-    "follower-cut-off": Event("Follower cut off for 8 s", follower_cut_off, FOLLOWER, 14, is_planned=False),
+    "follower-cut-off": Event("Follower cut off for 8 s", follower_cut_off, FOLLOWER, 15, is_planned=False),
     "zone-link-cut": Event(
-        "Link between two zones cut for 15 s", zone_link_cut, FOLLOWER, 20, is_planned=False, prepare=prefer_zone_a
+        "Link between two zones cut for 15 s", zone_link_cut, FOLLOWER, 22, is_planned=False, prepare=prefer_zone_a
     ),
-    "leader-kill": Event("`kill -9` of the leader", leader_kill, LEADER, 10, is_planned=False),
+    "leader-kill": Event("`kill -9` of the leader", leader_kill, LEADER, 12, is_planned=False),
 }
