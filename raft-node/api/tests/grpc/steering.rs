@@ -9,7 +9,7 @@ use api::{lifecycle::Link, member::Member as _};
 use bytes::{BufMut as _, Bytes};
 use h2::{Reason, client::SendRequest};
 use prost::Message;
-use proto::etcdserverpb::StatusRequest;
+use proto::etcdserverpb::{StatusRequest, WatchResponse};
 use proto::v3electionpb::{CampaignRequest, LeaderRequest, election_client::ElectionClient};
 use testkit::request::{self, RangeExt, get, put};
 use tokio::{
@@ -205,6 +205,9 @@ async fn member_that_is_cut_off_ends_only_the_streams_that_resume() {
     set_link(&served, Link::CutOff).await;
     let (_python, open) = watches.pop().unwrap();
     for (client, mut events) in watches {
+        let progress = timeout(SOON, events.data()).await.unwrap().unwrap().unwrap();
+        let progress = WatchResponse::decode(&progress[5..]).unwrap();
+        assert_eq!((progress.header.unwrap().revision, progress.events.len()), (2, 0));
         let trailers = timeout(SOON, events.trailers()).await.unwrap().unwrap().unwrap();
         let code = if client.agent == NODE {
             Code::FailedPrecondition
