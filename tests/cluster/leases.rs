@@ -1,14 +1,15 @@
-//! One client keeps many leases alive over one stream, as clientv3 does, across a leader change.
+//! Leases across a leader change: their expiry, and many renewals over one stream, as clientv3 sends them.
 
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, MoveLeaderRequest, StatusRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, MoveLeaderRequest, PutRequest, StatusRequest,
 };
 use testkit::{
-    Cluster, Kind,
+    Cluster, Kind, request,
     rpc::{Rpc, block_on},
+    wait::Wait,
 };
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -89,4 +90,24 @@ fn many_leases_on_one_stream_survive_a_leader_change() {
         let leases = rpc.lease.clone().lease_leases(LeaseLeasesRequest {}).await.unwrap();
         assert_eq!(leases.into_inner().leases.len() as i64, LEASES);
     });
+}
+
+#[test]
+fn new_leader_expires_only_the_lease_that_ran_out() {
+    const WAIT: Wait = Wait::up_to(Duration::from_mins(1));
+    let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
+    let leader = cluster.await_leader(Duration::from_secs(20));
+    let rpc = cluster.rpc(leader);
+    for (key, ttl) in [("long", 600), ("short", TTL_S)] {
+        let lease = rpc.lease_grant(LeaseGrantRequest { ttl, id: 0 }).unwrap().id;
+        let put = request::put(key, "v");
+        rpc.put_with(PutRequest { lease, ..put }).unwrap();
+    }
+    cluster.kill(leader);
+    for rpc in [1, 2].map(|offset| cluster.rpc((leader + offset) % 3)) {
+        WAIT.until("the expiry", || rpc.get(b"short").is_ok_and(|found| found.count == 0));
+        let kept = rpc.get(b"long").unwrap().kvs[0].lease;
+        let leases = rpc.lease_leases().unwrap().leases;
+        assert_eq!(leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [kept]);
+    }
 }
