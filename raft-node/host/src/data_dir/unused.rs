@@ -88,9 +88,35 @@ impl UnusedDir {
 
 fn remove_durably(path: &Path) -> io::Result<()> {
     if path.is_dir() {
-        fs::remove_dir_all(path)?;
+        // RocksDB closes with its last reader, and can finish a compaction until then. It never recreates a directory.
+        while let Err(error) = fs::remove_dir_all(path) {
+            if error.kind() != io::ErrorKind::DirectoryNotEmpty {
+                return Err(error);
+            }
+        }
     } else {
         fs::remove_file(path)?;
     }
     small_file::sync_dir(path.parent().expect("the path was joined from a directory and a name"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_is_removed_although_files_appear_in_it() {
+        let parent = tempfile::tempdir().unwrap();
+        let path = parent.path().join("kv");
+        let create = |number: u32| fs::write(path.join(number.to_string()), "");
+        for _ in 0..5 {
+            fs::create_dir(&path).unwrap();
+            (0..200).try_for_each(create).unwrap();
+            std::thread::scope(|scope| {
+                scope.spawn(|| (200..1_000).try_for_each(create));
+                remove_durably(&path).unwrap();
+            });
+            assert!(!path.exists());
+        }
+    }
 }
