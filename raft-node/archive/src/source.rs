@@ -29,6 +29,9 @@ pub struct Compacted;
 pub struct Export {
     /// The position of the state.
     pub position: Place,
+    /// Unix time in milliseconds at which that state was current. Preparing a large export takes seconds, and the
+    /// changes of those seconds must not seem older than the snapshot.
+    pub time_ms: u64,
     /// Total size of the chunks.
     pub bytes: u64,
     /// The snapshot file, which ends with its SHA-256 checksum.

@@ -163,13 +163,12 @@ struct SnapshotJob<S> {
 impl<S: Source> SnapshotJob<S> {
     async fn run(self, number: u64) -> Result<Snapshot, Error> {
         let export = self.source.export().await.map_err(Error::Storage)?;
-        // Read after the export has begun, so that the state is not newer than its label.
         let clock = self.source.clock();
         let recipients = self.settings.recipients.as_ref();
         let name = SnapshotName {
             number,
             position: export.position,
-            time_ms: clock.wall_ms,
+            time_ms: export.time_ms,
             elapsed_ms: self.elapsed_at.0 + (clock.monotonic_ms - self.elapsed_at.1),
             is_encrypted: recipients.is_some(),
         };

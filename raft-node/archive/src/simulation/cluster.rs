@@ -57,6 +57,8 @@ pub struct State {
     pub dropped: i64,
     pub leader: Option<usize>,
     pub members: [Member; MEMBERS],
+    /// Real time until which exports sort their keys, after they have chosen their state.
+    pub exports_begin_at_ms: u64,
     /// Real time until which exports do not deliver their content.
     pub exports_stall_until_ms: u64,
     pub events: Vec<Event>,
@@ -224,8 +226,14 @@ impl Source for Process {
             }
             Ok(file)
         };
+        let (position, time_ms) = (self.position(), self.clock().wall_ms);
+        let begins_at_ms = self.cluster.state().exports_begin_at_ms;
+        while self.cluster.state().now_ms < begins_at_ms {
+            tokio::task::yield_now().await;
+        }
         Ok(Export {
-            position: self.position(),
+            position,
+            time_ms,
             bytes,
             chunks: stream::once(content).boxed(),
         })

@@ -469,3 +469,15 @@ async fn stopping_follower_archives_its_last_writes_unless_the_leader_has_other_
     let mut stopping = world.running[2].take().expect("the member runs");
     assert!(matches!(stopping.archiver.finish().await, Err(Error::Key(_))));
 }
+
+#[tokio::test]
+async fn write_during_a_slow_export_does_not_look_like_a_wrong_clock() {
+    let mut world = World::new(1, |_| {});
+    world.cluster.state().exports_begin_at_ms = START_MS + 20_000;
+    world.cluster.state().exports_stall_until_ms = START_MS + 30_000;
+    world.run(10, true).await;
+    world.run(15, false).await;
+    let (time_ms, revision) = (world.now_ms(), world.revision());
+    world.run(20, true).await;
+    assert_eq!(world.restore(Until::Time(time_ms)).await, Ok(revision));
+}

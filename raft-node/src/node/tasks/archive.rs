@@ -16,7 +16,7 @@ use kv::backup::Gap;
 use proto::node::{ArchivedEntry, Journal, Place};
 use slog::{info, warn};
 use tokio::{
-    sync::SetOnce,
+    sync::{SetOnce, watch},
     time::{Instant, sleep, timeout_at},
 };
 
@@ -216,10 +216,19 @@ impl Source for NodeSource {
     async fn export(&self) -> Result<Export, String> {
         let published = Arc::clone(&self.node.published);
         let deadline = Instant::now() + limits::ARCHIVE_SNAPSHOT_WAITS_MAX;
-        let begun = self.node.backups.begin(move || published.view.load_full(), deadline);
+        let (taken, taken_ms) = watch::channel(0);
+        let latest = move || {
+            let view = published.view.load_full();
+            // Read the clock second, so that the state is not newer than its label.
+            taken.send_replace(unix_ms() as u64);
+            view
+        };
+        let begun = self.node.backups.begin(latest, deadline);
         let outgoing = begun.await.map_err(|error| error.to_string())?;
+        let time_ms = *taken_ms.borrow();
         Ok(Export {
             position: outgoing.place,
+            time_ms,
             bytes: outgoing.bytes_left,
             chunks: Box::pin(futures_util::stream::unfold(outgoing, |mut outgoing| async {
                 let chunk = outgoing.next().await?;

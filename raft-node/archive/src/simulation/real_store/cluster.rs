@@ -418,6 +418,7 @@ impl Source for Process {
         file.extend_from_slice(digest(&SHA256, &file).as_ref());
         Ok(Export {
             position: view.place(),
+            time_ms: self.clock().wall_ms,
             bytes: file.len() as u64,
             chunks: stream::iter([Ok(file.into())]).boxed(),
         })
