@@ -11,6 +11,7 @@ use testkit::{
     Cluster, Kind,
     copies::{State, add_lease_and_user},
     files::files_below,
+    wait::Wait,
 };
 
 #[test]
@@ -45,6 +46,26 @@ fn member_never_changes_a_volume_that_is_mounted_over_its_directories() {
     for i in 0..3 {
         State::of(cluster.client_url(i)).assert_copies(&expected);
     }
+}
+
+#[test]
+fn scheduled_backups_inside_the_data_directory_stay_off_the_volume() {
+    let flags = ["--backup-interval=10s", "--backup-keep=1", "--log-level=info"];
+    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &flags);
+    let directory = cluster.member(0).data_dir.clone();
+    let backups = directory.join("backups");
+    let flag = format!("--backup-dir={}", backups.display());
+    cluster.member_mut(0).arguments.push(flag);
+    cluster.start_all();
+    let written = || cluster.member(0).log_text().matches("wrote a backup").count();
+    let wait = Wait::up_to(Duration::from_mins(1));
+    wait.until("the first backup", || written() > 0);
+    fs::rename(&directory, directory.with_extension("hidden")).unwrap();
+    fs::create_dir_all(&backups).unwrap();
+    let before = written();
+    wait.until("another backup", || written() > before);
+    assert_eq!(listing(&directory), BTreeMap::new());
+    assert!(!cluster.member(0).log_text().contains("/proc/self/fd"));
 }
 
 fn stop_all(cluster: &mut Cluster) {

@@ -25,11 +25,14 @@ pub fn pin(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the pinned path of `directory`, or `directory` itself if it is not pinned.
-pub fn resolve(directory: &Path) -> PathBuf {
-    let all = PINNED.read().unwrap_or_else(PoisonError::into_inner);
-    let latest = all.iter().rfind(|(configured, _)| configured == directory);
-    latest.map_or_else(|| directory.to_owned(), |(_, pinned)| pinned.into())
+/// Returns `path` through the pinned directory that contains it, or unchanged if there is none.
+pub fn resolve(path: &Path) -> PathBuf {
+    for (configured, pinned) in PINNED.read().unwrap_or_else(PoisonError::into_inner).iter().rev() {
+        if let Ok(rest) = path.strip_prefix(configured) {
+            return Path::new(pinned).iter().chain(rest).collect();
+        }
+    }
+    path.to_owned()
 }
 
 /// Replaces the pinned paths in a message with the configured ones, which the operator knows.

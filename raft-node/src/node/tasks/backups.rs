@@ -83,7 +83,7 @@ pub async fn write(node: Arc<Node>, schedule: Schedule, recipients: Option<Recip
     if !wait_until_serving(&node).await {
         return;
     }
-    let mut files = BackupFiles::new(schedule.directory.clone(), node.identity.member_id);
+    let mut files = BackupFiles::new(host::pinned::resolve(&schedule.directory), node.identity.member_id);
     if recipients.is_some() {
         files = files.encrypted();
     }
@@ -104,7 +104,8 @@ pub async fn write(node: Arc<Node>, schedule: Schedule, recipients: Option<Recip
                 node.backup_history.note_good(Duration::ZERO);
                 info!(node.logger, "wrote a backup and verified it"; "path" => %path.display(), "revision" => revision,
                     "bytes" => bytes);
-                let fields = Fields::default().text("path", path.as_os_str().as_encoded_bytes());
+                let configured = schedule.directory.join(path.file_name().unwrap_or_default());
+                let fields = Fields::default().text("path", configured.as_os_str().as_encoded_bytes());
                 audit::record("ScheduledBackup", fields.raw("revision", revision));
                 let keep = schedule.keep;
                 if let Err(error) = on_disk(&files, move |files| files.add_and_prune(&path, keep)).await {
