@@ -327,12 +327,13 @@ impl Reader {
             None => return Ok(None),
         };
         *next = (*next).max(read + 1);
-        // A member sends the watch's progress before it ends the stream, also if the application expects only events.
-        // Responses to progress requests have a negative ID.
-        if is_progress && response.watch_id >= 0 && !self.request.progress_notify {
+        // Only the response to a progress request has a negative ID. A member also sends the watch's progress before
+        // it ends the stream, even if the application expects only events.
+        if is_progress && response.watch_id < 0 {
+            self.awaits_progress = false;
+        } else if is_progress && !self.request.progress_notify {
             return Ok(None);
         }
-        self.awaits_progress &= !is_progress;
         Ok(Some(events))
     }
 

@@ -210,7 +210,7 @@ impl Service {
                     published = *self.published.borrow_and_update();
                 }
                 request = requests.message() => match request {
-                    Ok(Some(_)) => parts = vec![empty_response(published)],
+                    Ok(Some(_)) => parts = vec![pb::WatchResponse { watch_id: -1, ..empty_response(published) }],
                     _ => return,
                 },
             }
