@@ -198,7 +198,7 @@ fn is_build_file(path: &str) -> bool {
     let has_sample_urls = ["parts.py", ".rs", ".go", ".js", ".json", ".xml", ".txt", ".md"]
         .iter()
         .any(|end| path.ends_with(end));
-    [".ci/", ".github/", "bench/", "scripts/"]
+    [".ci/", ".github/", "bench/", "deploy/packaging/", "scripts/"]
         .iter()
         .any(|directory| path.starts_with(directory))
         || path.starts_with(".cargo/")
