@@ -167,6 +167,7 @@ impl Timeline {
     pub(crate) async fn resolve_time(&self, snapshots: &[Snapshot], time_ms: u64) -> Result<Target, Error> {
         let (mut search, mut number) = self.start_search(snapshots, time_ms).await?;
         let mut previous: Option<Link> = None;
+        let mut unvisited = snapshots.iter();
         while !search.is_done {
             let stored = self.head(number).await?.as_ref().map(stored_ms);
             let object = match stored {
@@ -187,7 +188,9 @@ impl Timeline {
                     (number, previous) = (next.piece.number, None);
                     continue;
                 }
-                let Some(next) = snapshots.iter().find(|next| next.name.number > number) else {
+                // Snapshots share a number if no object could be written between them.
+                let current = (number, search.found.index);
+                let Some(next) = unvisited.find(|next| (next.name.number, next.position().index) > current) else {
                     return Err(self.end_of_search(&search, number).await?);
                 };
                 search.doubt = Some(Doubt::Gap);
