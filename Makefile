@@ -4,7 +4,8 @@ CARGO := scripts/cargo
 BIN := $(CARGO_TARGET_DIR)/dist
 DEV := $(CARGO_TARGET_DIR)/debug
 JEPSEN := $(CARGO_TARGET_DIR)/sim/jepsen
-# The binaries under test. `--examples` enables the features of dev-dependencies; without it everything compiles twice.
+# The workspace and an example give every crate the features that it has in the tests, so these share their build.
+BUILD_SERVER := $(CARGO) build --workspace --bin dipper --bin dipperctl --example test_features
 BUILD_TESTED := $(CARGO) build --workspace --bins --examples
 BUILD_JEPSEN := $(CARGO) build --profile sim -p dipper-jepsen
 TEST := $(CARGO) test --workspace
@@ -14,10 +15,12 @@ PROFILE = dist
 CROSS := $(filter-out $(shell dpkg --print-architecture 2>/dev/null),$(ARCH))
 ARM64 := aarch64-unknown-linux-gnu
 ARM64_BIN := $(CARGO_TARGET_DIR)/$(ARM64)/$(PROFILE:dev=debug)
-SIMULATIONS := binary(judge) & test(/^sim::/) | test(/^simulation::/)
+SIMULATIONS := binary(=sim) | test(/^simulation::/)
+# Narrows the slow tests of test-compat and test-faults to one shard of tests/shards.
+export SHARD ?= all
 
-.PHONY: help setup build build-arm64 dist run kubernetes clean lint msrv test test-compat test-builds test-faults test-simulated
-.PHONY: build-tested test-full suite judge-full fuzz bench
+.PHONY: help setup build build-tested build-arm64 dist run kubernetes clean unit lint msrv
+.PHONY: test test-cluster test-compat test-builds test-faults test-simulated test-full suite judge-full fuzz bench
 .DEFAULT_GOAL := help
 
 help:
@@ -31,7 +34,7 @@ setup: ## check for the build tools; as root on Debian, install them
 # Uses the dev profile, because link-time optimization takes minutes.
 run: ## start three members on loopback; Ctrl-C stops them
 	@scripts/setup run
-	$(CARGO) build -p dipper-raft-node -p dipperctl --bins
+	$(BUILD_SERVER)
 	@scripts/cluster $(DEV)/dipper
 
 build: setup ## build dipper and dipperctl as they are shipped and benchmarked
@@ -51,31 +54,37 @@ dist: build$(CROSS:%=-%) ## build a tarball, Debian packages and OCI images; ARC
 
 kubernetes: ## start Kubernetes on three members; Ctrl-C stops it. STORE=etcd uses etcd instead
 	@scripts/setup run
-	$(BUILD_TESTED)
+	$(BUILD_SERVER)
 	@tests/kubernetes/run up $(DEV)/dipper
 
 clean: ## remove all build products, including RocksDB
 	rm -rf $(CARGO_TARGET_DIR)
 
-### Tests that CI runs
+### Tests; CI runs all but unit
+
+CRATE = kv
+unit: setup ## rebuild one crate incrementally and run its unit tests, as in CRATE=replica ARGS=leases
+	CARGO_INCREMENTAL=1 $(CARGO) test -p dipper-$(CRATE) --lib -- $(ARGS)
+
+test: setup ## unit, model, API and simulation tests, and the core tests of real clusters; needs neither root nor Go
+	$(TEST) --no-run
+	scripts/test default
 
 lint: setup ## rustfmt and clippy
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 
-test: ## lint, then unit, API, simulation and cluster tests; needs neither root nor Go
-	@scripts/part "test: RocksDB and lint" $(MAKE) --no-print-directory lint
-	scripts/part "test: build" $(TEST) --no-run
-	scripts/part "test: run" scripts/test default
+test-cluster: setup ## the other tests of real processes that need nothing but Dipper
+	$(TEST) --no-run
+	scripts/test cluster
 
 # etcd's tests mostly wait and have generous timeouts, so the remaining builds run beside them at idle priority.
-test-compat: ## etcd's own tests, comparisons with etcd, clients, upgrades, the chart's templates, other linters; needs Go and the git history
-	@scripts/setup test
+test-compat: ## etcd's own tests, comparisons with etcd, clients, upgrades, the chart, other linters; needs Go and the git history. SHARD=1 runs a part
+	@scripts/shard fraction >/dev/null && scripts/setup test
 	$(BUILD_TESTED)
-	scripts/part "test-compat: etcd's tests, builds and linters" \
-		scripts/beside $(MAKE) test-builds ::: tests/etcd/run $(DEV)/dipper
-	scripts/part "test-compat: Rust tests" scripts/test compat
-	scripts/part "test-compat: Python, Go and browser clients" tests/clients/run $(DEV)/dipper python grpcio go browser
+	scripts/beside $(MAKE) test-builds ::: tests/etcd/run $(DEV)/dipper --shard $$(scripts/shard fraction)
+	scripts/test compat
+	clients=$$(scripts/shard pick browser go python grpcio) && echo $$clients | xargs -r tests/clients/run $(DEV)/dipper
 
 test-builds:
 	scripts/lint
@@ -84,18 +93,18 @@ test-builds:
 	scripts/age && scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release last
 
 # Simulations write little, so they can run at idle priority without delaying the fsyncs of the other tests.
-test-faults: ## disk and network faults, latency and memory bounds, injected bugs, 800 seeds; needs root
+test-faults: ## disk and network faults, latency and memory bounds, injected bugs, more seeds; needs root. SHARD=1 runs a part
 	@[ "$$(id -u)" = 0 ] || { echo "make test-faults needs root for namespaces and mounts" >&2; exit 1; }
-	@scripts/setup test
+	@scripts/shard fraction >/dev/null && scripts/setup test
 	$(TEST) --no-run
-	scripts/tool cargo-nextest && scripts/release last
-	scripts/part "test-faults" scripts/beside $(MAKE) test-simulated ::: scripts/test faults 'not ($(SIMULATIONS))'
 	$(BUILD_TESTED)
-	scripts/part "test-faults: availability for the Go client" tests/availability/run $(DEV)/dipper --stores dipper --clients go
+	scripts/tool cargo-nextest && scripts/release last
+	scripts/beside $(MAKE) test-simulated ::: scripts/test faults 'not ($(SIMULATIONS))'
+	tests/availability/run $(DEV)/dipper --stores dipper --clients go --shard $$(scripts/shard fraction)
 
 test-simulated:
 	scripts/test faults '$(SIMULATIONS)'
-	$(DEV)/jepsen mutants --rounds 1 --jobs 2
+	$(if $(filter all 6,$(SHARD)),$(DEV)/jepsen mutants --rounds 1 --jobs 2)
 
 msrv: setup ## check that the minimum Rust version compiles everything; needs rustup
 	version=$$(sed -n 's/^rust-version = "\(.*\)"/\1.0/p' Cargo.toml) && rustup toolchain install $$version --profile minimal && \
@@ -103,7 +112,7 @@ msrv: setup ## check that the minimum Rust version compiles everything; needs ru
 
 ### Long tests and benchmarks
 
-test-full: lint test test-compat test-faults ## every test; takes hours and needs root and 30 GB of disk
+test-full: lint test test-cluster test-compat test-faults ## every test; takes hours and needs root and 30 GB of disk
 	tests/run all
 	$(MAKE) judge-full
 	bench/run soak

@@ -5,41 +5,46 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    # Weekly, to find new security advisories.
-    - cron: "17 4 * * 1"
+    # Nightly, to run all shards and to find new security advisories.
+    - cron: "17 4 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 env:
   CARGO_TARGET_DIR: ${{ github.workspace }}/target
+  # Test with the RocksDB build that is shipped.
+  DIPPER_ROCKSDB: source
+  # If empty, the commit selects the shard.
+  SHARD: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && 'all' || '' }}
   CARGO_INCREMENTAL: 0
 
 jobs:
-  make:
-    name: make ${{ matrix.target }}
+  tier:
+    name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
         include:
-          - target: test
-          - target: msrv
+          - { name: test, command: .ci/run test test-cluster }
+          - { name: lint, command: .ci/run lint }
+          - { name: msrv, command: make msrv }
           # These two install system packages and create network namespaces.
-          - target: test-compat
-            root: true
-          - target: test-faults
-            root: true
+          - { name: test-compat, command: .ci/run test-compat, root: true }
+          - { name: test-faults, command: .ci/run test-faults, root: true }
     steps:
       - uses: actions/checkout@v4
         with:
           # The upgrade tests build earlier releases from the history.
           fetch-depth: 0
+      # This also pins clippy and rustfmt. scripts/lint pins the linters that it installs.
       - uses: dtolnay/rust-toolchain@1.95.0
         with:
           components: clippy, rustfmt
@@ -47,17 +52,22 @@ jobs:
         if: matrix.root
         with:
           go-version: "1.26"
-          cache: false
+          cache-dependency-path: "**/go.sum"
       - uses: taiki-e/install-action@v2
         with:
-          tool: cargo-nextest@0.9.132,cargo-deny@0.19.0
+          tool: cargo-nextest@0.9.132,cargo-deny@0.19.0,shellcheck@0.9.0
+      # RocksDB, the dependencies, the tools and the last release.
       - uses: actions/cache@v4
         with:
-          path: target/rocksdb-*
-          key: rocksdb-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'scripts/rocksdb') }}
-      - run: make ${{ matrix.target }}
+          path: |
+            ~/.cargo/registry
+            target
+          key: ${{ matrix.name }}-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'scripts/*', '.github/**') }}
+      - run: ${{ matrix.command }}
         if: ${{ !matrix.root }}
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make ${{ matrix.target }}
+      - run: |
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" ${{ matrix.command }}
+          sudo chown -R "$USER" target ~/.cargo "$(go env GOCACHE)" "$(go env GOMODCACHE)"
         if: matrix.root
 
   advisories:

@@ -1,7 +1,8 @@
 //! Tests that need running members, one topic per file. `testkit` starts and stops the members. All files are compiled
 //! into one test binary to save link time.
 //!
-//! `make test` runs the tests that are not ignored. They need no other program, no privileges and no idle machine.
+//! `make test-cluster` runs the tests that are not ignored, except those of `tests/core`, which `make test` runs. They
+//! need no other program, no privileges and no idle machine.
 //! Every other test has an `#[ignore]` attribute that names the `make` target that runs it and says why it is ignored.
 
 // Tests may panic on unexpected results.
