@@ -63,7 +63,7 @@ clean: ## remove all build products, including RocksDB
 ### Tests; CI runs all but unit
 
 CRATE = kv
-unit: setup ## rebuild one crate incrementally and run its unit tests, as in CRATE=replica ARGS=leases
+unit: setup ## rebuild one library incrementally and run its unit tests, as in CRATE=replica ARGS=leases
 	CARGO_INCREMENTAL=1 $(CARGO) test -p dipper-$(CRATE) --lib -- $(ARGS)
 
 test: setup ## unit, model, API and simulation tests, and the core tests of real clusters; needs neither root nor Go

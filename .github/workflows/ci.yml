@@ -18,7 +18,7 @@ concurrency:
 
 env:
   CARGO_TARGET_DIR: ${{ github.workspace }}/target
-  # Test with the RocksDB build that is shipped.
+  # Compile RocksDB from the source that is shipped.
   DIPPER_ROCKSDB: source
   # If empty, the commit selects the shard.
   SHARD: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && 'all' || '' }}
@@ -28,7 +28,7 @@ jobs:
   tier:
     name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 150
     strategy:
       fail-fast: false
       matrix:
@@ -69,6 +69,9 @@ jobs:
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" ${{ matrix.command }}
           sudo chown -R "$USER" target ~/.cargo "$(go env GOCACHE)" "$(go env GOMODCACHE)"
         if: matrix.root
+      # Only these tests mix members of different cluster versions.
+      - run: make suite NAME=old-releases
+        if: matrix.name == 'test-compat' && env.SHARD == 'all'
 
   advisories:
     runs-on: ubuntu-24.04

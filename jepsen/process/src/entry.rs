@@ -47,7 +47,7 @@ pub struct Process {
 enum Action {
     /// Run workloads under faults and check the history
     Run {
-        /// The scenario set. `make test` runs short and features; `jepsen full` runs full
+        /// The scenario set. `make test-faults` runs short and features; `jepsen full` runs full
         #[arg(long, value_enum, default_value = "full")]
         set: Set,
         /// Only scenarios whose name contains this
