@@ -19,7 +19,8 @@ use proto::{INTEGRITY_FROM, etcdserverpb::AlarmType, node::Membership};
 
 use crate::{
     engine::{Family, Snapshot},
-    format::record::row_hash,
+    format::record::RecordRef,
+    history::values,
 };
 
 /// Number of entries between two recorded hashes.
@@ -70,8 +71,8 @@ pub(crate) fn stops_cluster(alarms: impl Iterator<Item = (i32, u64)>, membership
 pub(crate) fn sum_of_latest_rows(snapshot: &impl Snapshot, mut pause: impl FnMut()) -> u64 {
     let (mut sum, mut read) = (0_u64, 0);
     snapshot.visit_once(Family::Cur, |key, row| {
-        sum = sum.wrapping_add(row_hash(key, row));
-        read += key.len() + row.len();
+        sum = sum.wrapping_add(values::rehash(snapshot, key, row));
+        read += key.len() + row.len().max(RecordRef::read(row).value.len());
         if read >= STEP_BYTES {
             read = 0;
             pause();

@@ -19,7 +19,7 @@
 //! The other modules can be read when needed: `check` validates requests, `integrity` detects corruption, [`auth`] has
 //! users, roles and permissions, [`backup`] converts the state to and from etcd's snapshot files, and [`bolt`]
 //! implements their file format. [`mutants`] lists the bugs that tests inject, and `arena` packs small rows into shared
-//! allocations.
+//! allocations. `options` has the cache sizes and thresholds.
 
 mod arena;
 pub mod auth;
@@ -31,6 +31,7 @@ mod format;
 mod history;
 mod integrity;
 pub mod mutants;
+mod options;
 mod read;
 mod store;
 
@@ -41,12 +42,14 @@ pub use engine::{
     rocks::{RocksEngine, RocksOptions, VerifyProgress},
 };
 pub use format::{
+    event::{Event, PrevKv},
     hash::HashKv,
-    record::{Event, PrevKv, Record, Revision},
+    record::{Record, Revision},
     state::Applied,
 };
 pub use history::journal::{AtTime, Origin};
 pub use integrity::IndexedHash;
+pub use options::{Portion, StoreOptions};
 pub use read::{
     encoded_range::{EncodedRange, RangeTail},
     events::{Compacted, EventsPage},
@@ -55,7 +58,7 @@ pub use read::{
     view::{LeaseRow, View},
 };
 pub use store::{
-    EntryOutcome, Flush, LogEntry, Store, StoreOptions,
+    EntryOutcome, Flush, LogEntry, Store,
     apply::{
         budget::{SMALL_RESPONSE_BYTES, applied_without_response},
         follow::NOT_FOLLOWING,

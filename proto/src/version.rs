@@ -11,12 +11,13 @@
 //! | 5 | `Follow`; a cluster that is created to follow another starts here |
 //! | 6 | zones; `--zone` raises a cluster this far as soon as all members support it |
 //! | 7 | compressed values, in log entries and in the state |
+//! | 8 | events that refer to the out-of-line value that they replace; hashes in the records of such values |
 //!
 //! Keepalive pongs on peer connections store nothing, so they do not wait for the cluster version. A member sends them
 //! to any peer whose handshake reports support for version 6.
 
 /// The newest cluster version that this build supports. A cluster is raised to it once all members support it.
-pub const CLUSTER_VERSION: u32 = COMPRESSION_FROM;
+pub const CLUSTER_VERSION: u32 = BLOB_REFERENCES_FROM;
 
 /// The version of a restored cluster. It never changes, because the members of one cluster may be restored by different
 /// releases and must have the same state.
@@ -42,3 +43,6 @@ pub const ZONES_FROM: u32 = 6;
 
 /// First cluster version with compressed values.
 pub const COMPRESSION_FROM: u32 = 7;
+
+/// First cluster version in which replacing an out-of-line value neither copies nor reads it.
+pub const BLOB_REFERENCES_FROM: u32 = 8;

@@ -181,6 +181,7 @@ impl Swarm {
                 response_bytes_max: usize::MAX,
                 write_bytes_max: rng.pick(&[100, 1 << 10, 64 << 20]),
                 out_of_line_bytes_min: rng.pick(&[1, 1 << 20]),
+                ..StoreOptions::default()
             },
             queue_bytes: QueueBytes::MAX,
             has_long_timeouts: false,

@@ -15,11 +15,8 @@ use super::Imported;
 use crate::{
     Store,
     engine::{Batch, Engine, Family, FileError, Rows},
-    format::{
-        hash, layout,
-        record::{EventRef, Record, Revision},
-    },
-    history::journal,
+    format::{event::EventRef, hash, layout, record::Revision},
+    history::{journal, values},
     mutants,
     read::view::View,
     store::{
@@ -79,7 +76,7 @@ impl<E: Engine> View<E> {
             }
             let mut changes = Vec::new();
             while let Some((at, row)) = events.next_if(|(key, _)| layout::revision_of(key).main <= at.main) {
-                changes.push(change(layout::revision_of(&at), &row));
+                changes.push(change(&self.snapshot, layout::revision_of(&at), &row));
             }
             let entry = ArchivedEntry {
                 place: Some(Place {
@@ -113,14 +110,14 @@ impl<E: Engine> View<E> {
     }
 }
 
-fn change(at: Revision, row: &Bytes) -> ArchivedEvent {
+fn change(rows: &impl Rows, at: Revision, row: &Bytes) -> ArchivedEvent {
     let event = EventRef::read(row);
-    let record = event.record.map(|record| Record::decode(row.slice_ref(record)));
+    let record = event.record().map(|record| values::load(rows, record.within(row)));
     let (value, lease) = record.map_or_else(Default::default, |record| (record.value, record.lease));
     ArchivedEvent {
         revision: at.main,
         key: Bytes::copy_from_slice(event.key),
-        is_delete: event.record.is_none(),
+        is_delete: event.record().is_none(),
         value,
         lease,
         range_end: Bytes::new(),

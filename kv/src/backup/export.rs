@@ -29,9 +29,11 @@ use crate::{
     bolt::{Bucket, Content, Writer},
     engine::{Engine, Family, Rows, Snapshot},
     format::{
+        event::EventRef,
         layout,
-        record::{EventRef, RecordRef, Revision},
+        record::{RecordRef, Revision, StoredRecord},
     },
+    history::values,
     read::{
         key_value_ref::KeyValueRef,
         view::{LeaseRow, View},
@@ -67,7 +69,7 @@ impl<E: Engine> Export<E> {
     pub fn begin(latest: impl Fn() -> Arc<View<E>>, directory: &Path, pace: Pace<'_>) -> io::Result<Self> {
         loop {
             let view = latest();
-            let mut changes = Sorter::new(view.shared.read_buffer_bytes / 4, directory);
+            let mut changes = Sorter::new(view.shared.options.read_buffer_bytes / 4, directory);
             let mut keys = Content::default();
             deletes(&view, &mut changes, &mut keys)?;
             // A compaction beyond the view's revision removes events even from an open snapshot, unless they are held
@@ -154,7 +156,7 @@ fn deletes<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content) 
     let (from, to) = (layout::revision_key(revision), layout::revision_key(revision + 1));
     for (at, row) in view.snapshot.scan(Family::Ev, &from, Some(&to)) {
         let event = EventRef::read(&row);
-        if event.record.is_none() {
+        if event.record().is_none() {
             let value = deleted(Bytes::copy_from_slice(event.key));
             keys.add(CHANGE_KEY_BYTES + 1, value.encoded_len());
             changes.add(layout::revision_of(&at), true, 0, event.key)?;
@@ -170,7 +172,7 @@ fn puts<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content, pac
         let record = RecordRef::read(row);
         keys.add(CHANGE_KEY_BYTES, KeyValueRef::new(key, &record).body);
         read += key.len() + row.len();
-        result = changes.add(record.modified, false, row.len(), key);
+        result = changes.add(record.modified, false, row.len().max(record.value.len()), key);
         if read >= LOOKUP_BYTES && result.is_ok() {
             result = pace(std::mem::take(&mut read));
         }
@@ -201,9 +203,10 @@ fn write_changes<E: Engine, W: Write>(
     by_key.sort_unstable_by(|a, b| a.key.cmp(&b.key));
     let keys: Vec<Bytes> = by_key.iter().map(|change| change.key.clone()).collect();
     let rows = view.snapshot.get_once(Family::Cur, &keys);
-    let mut rows: Vec<(Revision, Option<Bytes>)> = by_key.iter().map(|change| change.at).zip(rows).collect();
-    rows.sort_unstable_by_key(|(at, _)| *at);
-    let (mut rows, mut bytes) = (rows.into_iter(), 0);
+    let mut records: Vec<_> = rows.iter().flatten().map(StoredRecord::decode).collect();
+    records.sort_unstable_by_key(|record| record.modified);
+    values::load_all(records.iter_mut(), |family, keys| view.snapshot.get_once(family, keys));
+    let (mut records, mut bytes) = (records.iter().map(StoredRecord::borrowed), 0);
     for change in changes {
         let (key, length) = change_key(change.at, change.is_delete);
         let key = &key[..length];
@@ -212,12 +215,11 @@ fn write_changes<E: Engine, W: Write>(
             bucket.put_with(key, |row| encode(&value, row))?;
             continue;
         }
-        let row = rows.next().and_then(|(_, row)| row);
-        let row =
-            row.unwrap_or_else(|| panic!("the second pass over a snapshot did not find the key {:?}", change.key));
-        let record = RecordRef::read(&row);
+        let Some(record) = records.next().filter(|record| record.modified == change.at) else {
+            panic!("the second pass over a snapshot did not find the key {:?}", change.key);
+        };
         bucket.put_with(key, |value| KeyValueRef::new(&change.key, &record).encode_body(value))?;
-        bytes += change.key.len() + row.len();
+        bytes += change.key.len() + change.row_bytes as usize;
     }
     Ok(bytes)
 }

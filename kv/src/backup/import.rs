@@ -1,7 +1,8 @@
 //! Imports a snapshot file written by etcd or Dipper. The imported store holds only the latest record of each key and
 //! is compacted at the file's last revision. Older history in the file is discarded.
 //!
-//! Records are written in file order, so later ones overwrite earlier ones. A final scan computes totals and hashes.
+//! Records are written in file order, so later ones overwrite earlier ones. A final scan computes totals and hashes,
+//! and finds the out-of-line values that were overwritten.
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
@@ -25,8 +26,11 @@ use crate::{
     bolt::Reader,
     engine::{Batch, Engine, Family, FileError, Snapshot},
     format::{
-        hash, layout,
-        record::{self, Before, Record, Revision, row_hash},
+        event::{self, Before},
+        hash,
+        large_values::OUT_OF_LINE_BYTES_MIN,
+        layout,
+        record::{Record, RecordRef, Revision, row_hash, value_key},
         state::State,
     },
     store::writer::key_cache::KeyMetadata,
@@ -62,11 +66,13 @@ impl Import {
         members: impl FnOnce(u64) -> Membership,
         mut progress: impl FnMut(usize),
     ) -> Result<Imported, FileError> {
+        engine.enable_out_of_line_values();
         let mut loader = Loader {
             engine,
             batch: Batch::default(),
             bytes: 0,
             last: Vec::new(),
+            blobs: BTreeMap::new(),
             revision: compacted(file)?,
         };
         for row in file.rows(KEY.as_bytes()) {
@@ -105,6 +111,8 @@ struct Loader<'a, E> {
     bytes: usize,
     /// The changes of the revision currently being read.
     last: Vec<(Revision, Bytes, Option<Record>)>,
+    /// The length of each out-of-line value and the hash of its record.
+    blobs: BTreeMap<Revision, (usize, u64)>,
     revision: i64,
 }
 
@@ -146,6 +154,15 @@ impl<E: Engine> Loader<'_, E> {
             value: Bytes::copy_from_slice(&kv.value),
         });
         match &record {
+            Some(record) if record.value.len() >= OUT_OF_LINE_BYTES_MIN => {
+                // The version of a restored cluster does not allow hashes in records.
+                let (stored, hash) = (record.out_of_line(None), row_hash(&key, &record.encode()));
+                if self.blobs.insert(at, (record.value.len(), hash)).is_some() {
+                    return Err(damaged("the revision of a key"));
+                }
+                self.put(Family::Val, stored.value_key(), record.value.clone());
+                self.put(Family::Cur, key.clone(), stored.to_row());
+            }
             Some(record) => self.put(Family::Cur, key.clone(), record.encode()),
             None => self.batch.delete(Family::Cur, key.clone()),
         }
@@ -159,7 +176,7 @@ impl<E: Engine> Loader<'_, E> {
         self.revision = self.revision.max(1) + bump_revision;
         let (revision, mut arena) = (self.revision, Arena::default());
         for (at, key, record) in last.into_iter().filter(|(at, ..)| at.main == revision) {
-            let (event, _) = record::encode_event(&key, record.as_ref(), Before::Nothing, at.main, &mut arena);
+            let (event, _) = event::encode_event(&key, record.as_ref(), Before::Nothing, at.main, &mut arena);
             self.put(Family::Ev, layout::event_key(at), event);
         }
     }
@@ -244,8 +261,9 @@ fn compute_totals<E: Engine>(loader: &mut Loader<'_, E>, state: &mut State) {
     let leases = crate::read::view::lease_rows(&snapshot);
     let leases: BTreeMap<i64, i64> = leases.into_iter().map(|lease| (lease.id, lease.ttl)).collect();
     snapshot.visit_once(Family::Cur, |key, row| {
-        let hash = row_hash(key, row);
-        let record = Record::decode(Bytes::copy_from_slice(row));
+        let record = RecordRef::read(row);
+        let blob = record.value.is_blob().then(|| loader.blobs.remove(&record.modified));
+        let hash = blob.flatten().map_or_else(|| row_hash(key, row), |(_, hash)| hash);
         state.keys_total += 1;
         state.live_bytes += KeyMetadata::new(&record, hash).live_bytes(key);
         state.rows_hash = state.rows_hash.wrapping_add(hash);
@@ -256,4 +274,7 @@ fn compute_totals<E: Engine>(loader: &mut Loader<'_, E>, state: &mut State) {
         }
         ControlFlow::Continue(())
     });
+    for (at, (bytes, _)) in std::mem::take(&mut loader.blobs) {
+        loader.batch.delete(Family::Val, value_key(at, bytes));
+    }
 }

@@ -14,7 +14,7 @@
     reason = "handles share the tables, so that the simulator can crash and reopen them"
 )]
 
-use super::{Batch, Cached, Engine, Family, ObsoleteFiles, Op, Row, Rows, Snapshot, out_of_line::resolve};
+use super::{Batch, Cached, Engine, Family, ObsoleteFiles, Op, Row, Rows, Snapshot};
 use bytes::Bytes;
 use std::{
     collections::BTreeMap,
@@ -200,12 +200,7 @@ impl Snapshot for MemorySnapshot {
 
 impl Tables {
     fn get(&self, family: Family, key: &[u8], sequence: u64) -> Option<Bytes> {
-        let row = visible(self.rows[family as usize].get(key)?, sequence)?;
-        Some(self.resolve(family, row, sequence))
-    }
-
-    fn resolve(&self, family: Family, row: Bytes, sequence: u64) -> Bytes {
-        resolve(family, row, |value_key| self.get(Family::Val, value_key, sequence))
+        visible(self.rows[family as usize].get(key)?, sequence)
     }
 
     fn set(&mut self, family: Family, key: &Bytes, value: Option<Bytes>) {
@@ -249,7 +244,7 @@ impl Tables {
                 return (rows, Some(key.clone()));
             }
             if let Some(value) = visible(versions, sequence) {
-                rows.push((key.clone(), self.resolve(family, value, sequence)));
+                rows.push((key.clone(), value));
             }
         }
         (rows, None)

@@ -4,9 +4,8 @@
 //! An engine knows nothing about user keys or revisions. `rocks` is the engine of a real member, and `memory` that of
 //! the simulator. `tests/store/engines.rs` tests both against the same contract.
 //!
-//! `out_of_line` reassembles records whose values are stored separately, `codec` compresses such values,
-//! `checkpoint` reads the applied index from written files, and `file_error` tells damaged files from operating
-//! system failures.
+//! `codec` compresses large values, `checkpoint` reads the applied index from written files, and `file_error` tells
+//! damaged files from operating system failures.
 //!
 //! Reads and writes panic on a disk error instead of returning it, so a caller cannot ignore one.
 
@@ -14,14 +13,11 @@ mod checkpoint;
 pub(crate) mod codec;
 mod file_error;
 pub mod memory;
-mod out_of_line;
 pub mod rocks;
 
-pub(crate) use self::out_of_line::value_bytes;
 pub use self::{
     checkpoint::{checkpoint, flushed, members},
     file_error::FileError,
-    out_of_line::{encode_reference, value_key},
 };
 use bytes::Bytes;
 use std::{
@@ -141,18 +137,6 @@ pub trait Rows {
         }
     }
 
-    /// Visits records like [`Rows::visit`], but may skip reading out-of-line values. Such a value is passed to `see`
-    /// with the correct length and unspecified content.
-    fn measure(
-        &self,
-        family: Family,
-        from: &[u8],
-        to: Option<&[u8]>,
-        see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) {
-        self.visit(family, from, to, see);
-    }
-
     /// Returns the keys that a scan would yield.
     fn keys<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Bytes> + 'a {
         self.scan(family, from, to).map(|(key, _)| key)
@@ -160,7 +144,12 @@ pub trait Rows {
 
     /// Returns the number of records that a scan would yield.
     fn count(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> usize {
-        self.keys(family, from, to).count()
+        let mut count = 0;
+        self.visit(family, from, to, |_, _| {
+            count += 1;
+            ControlFlow::Continue(())
+        });
+        count
     }
 }
 
@@ -309,6 +298,12 @@ pub trait Engine: Clone + Send + Sync + 'static {
     ///
     /// The caller must first flush the state that makes these records obsolete.
     fn reclaim(&self, family: Family, last: &[u8]) -> ObsoleteFiles;
+
+    /// Flushes, and frees the space of the deleted records from the key `from` on. Blocks until the engine has no more
+    /// background work.
+    fn purge(&self, _family: Family, _from: &[u8]) {
+        self.flush();
+    }
 
     /// Creates a checkpoint of all previous writes in a new `directory`, in time independent of the data size.
     fn checkpoint(&self, directory: &Path) -> Result<(), String>;

@@ -16,12 +16,13 @@ mod snapshot;
 
 pub use self::snapshot::RocksSnapshot;
 
-use self::db::{DB, column, columns, copied, found};
-use super::{Batch, Engine, Family, FileError, ObsoleteFiles, Op, out_of_line::resolve};
+use self::db::{DB, column, columns, copied};
+use super::{Batch, Engine, Family, FileError, ObsoleteFiles, Op};
 use bytes::Bytes;
 use rocksdb::{
     BlockBasedOptions, BlockBasedTablePinningTier, BoundColumnFamily, Cache, ColumnFamilyDescriptor, DBCompressionType,
-    DataBlockIndexType, FlushOptions, Options, ReadOptions, ReadTier, WriteBatch, WriteOptions, checkpoint::Checkpoint,
+    DataBlockIndexType, FlushOptions, Options, ReadOptions, ReadTier, WaitForCompactOptions, WriteBatch, WriteOptions,
+    checkpoint::Checkpoint,
 };
 use std::{fs, io, path::Path, sync::Arc};
 
@@ -121,15 +122,6 @@ impl RocksEngine {
         })
     }
 
-    fn resolve(&self, family: Family, row: Bytes) -> Bytes {
-        resolve(family, row, |value_key| {
-            found(
-                Family::Val,
-                self.db.get_pinned_cf(&column(&self.db, Family::Val), value_key),
-            )
-        })
-    }
-
     /// Removes the obsolete files of the instance in `path`, which must not be open.
     pub fn remove_obsolete_files(path: &Path) -> io::Result<()> {
         match fs::remove_dir_all(path.join(OBSOLETE_DIRECTORY)) {
@@ -179,14 +171,13 @@ impl Engine for RocksEngine {
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        copied(family, self.db.get_pinned_cf(&column(&self.db, family), key)).map(|row| self.resolve(family, row))
+        copied(family, self.db.get_pinned_cf(&column(&self.db, family), key))
     }
 
     fn multi_get(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>> {
         debug_assert!(keys.is_sorted());
         let found = self.db.batched_multi_get_cf(&column(&self.db, family), keys, true);
-        let rows = found.into_iter().map(|row| copied(family, row));
-        rows.map(|row| row.map(|row| self.resolve(family, row))).collect()
+        found.into_iter().map(|row| copied(family, row)).collect()
     }
 
     fn enable_out_of_line_values(&self) {
@@ -262,6 +253,15 @@ impl Engine for RocksEngine {
         let left =
             fs::read_dir(&obsolete).unwrap_or_else(|error| panic!("cannot read {}: {error}", obsolete.display()));
         ObsoleteFiles::new(left.filter_map(Result::ok).map(|file| file.path()).collect())
+    }
+
+    fn purge(&self, family: Family, from: &[u8]) {
+        self.flush();
+        self.db
+            .compact_range_cf(&column(&self.db, family), Some(from), None::<&[u8]>);
+        self.db
+            .wait_for_compact(&WaitForCompactOptions::default())
+            .unwrap_or_else(|error| panic!("compacting the state failed: {error}"));
     }
 
     fn checkpoint(&self, directory: &Path) -> Result<(), String> {

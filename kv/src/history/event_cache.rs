@@ -73,11 +73,6 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// Returns all events of the segment.
-    pub fn changes(&self) -> &[Change] {
-        &self.changes
-    }
-
     /// Returns the events of revisions `first` to `last`, inclusive.
     pub fn between(&self, first: i64, last: i64) -> &[Change] {
         let from_first = &self.changes[self.changes.partition_point(|change| change.at.main < first)..];
@@ -138,6 +133,11 @@ impl EventCache {
         }
     }
 
+    /// Returns the first revision whose events are cached.
+    pub fn start(&self) -> i64 {
+        self.start
+    }
+
     fn last(&self) -> i64 {
         self.segments.back().map_or(self.start - 1, |segment| segment.last)
     }
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
     use crate::{
         arena::Arena,
-        format::record::{Before, encode_event},
+        format::event::{Before, encode_event},
     };
 
     fn change(key: &'static str, revision: i64, sub: i64) -> Change {

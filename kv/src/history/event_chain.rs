@@ -17,8 +17,9 @@
 use crate::{
     engine::{Family, Rows},
     format::{
+        event::{Before, EventRef},
         layout,
-        record::{Before, Event, EventRef, Record, Revision},
+        record::{RecordRef, Revision, StoredRecord},
     },
     history::historical_cache::{HistoricalRows, RecordLocations},
 };
@@ -34,15 +35,15 @@ const AHEAD_BYTES_MAX: usize = 1 << 20;
 const UNSHARED_LOCATIONS_MAX: usize = 1 << 18;
 
 /// A key that is live at the requested revision, and its record.
-pub type Live = (Bytes, Record);
+pub type Live = (Bytes, StoredRecord);
 
 /// The error for a missing event: the history was compacted during the read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MissingEvent;
 
 /// Returns the latest record of a key.
-pub fn latest<R: Rows>(rows: &R, key: &[u8]) -> Option<Record> {
-    rows.get(Family::Cur, key).map(Record::decode)
+pub fn latest<R: Rows>(rows: &R, key: &[u8]) -> Option<StoredRecord> {
+    rows.get(Family::Cur, key).as_ref().map(StoredRecord::decode)
 }
 
 /// Returns the revision of a key's last change, if the key is live or still has a tombstone.
@@ -57,7 +58,7 @@ pub(crate) fn change_before(row: &[u8]) -> Option<Revision> {
 }
 
 /// Returns the record that `key` had at `revision`. The revision must not be compacted.
-pub fn record_at<R: HistoricalRows>(rows: &R, key: &[u8], revision: i64) -> Result<Option<Record>, MissingEvent> {
+pub fn record_at<R: HistoricalRows>(rows: &R, key: &[u8], revision: i64) -> Result<Option<StoredRecord>, MissingEvent> {
     let (record, at) = match latest(rows, key) {
         Some(record) => {
             let modified = record.modified;
@@ -71,7 +72,7 @@ pub fn record_at<R: HistoricalRows>(rows: &R, key: &[u8], revision: i64) -> Resu
     let next = [key, &[0]].concat();
     match HistoricalRead::new(rows, revision, key, Some(&next)).follow(key, record, at)? {
         KeyAtRevision::Known(record) => Ok(record),
-        KeyAtRevision::InEvent(then) => read_record(rows, then).map(|row| Some(Record::decode(row))),
+        KeyAtRevision::InEvent(then) => read_record(rows, then).map(Some),
     }
 }
 
@@ -82,7 +83,7 @@ pub fn scan_latest<'a, R: Rows>(
     to: Option<&'a [u8]>,
 ) -> impl Iterator<Item = Result<Live, MissingEvent>> + 'a {
     rows.scan(Family::Cur, from, to)
-        .map(|(key, row)| Ok((key, Record::decode(row))))
+        .map(|(key, row)| Ok((key, StoredRecord::decode(&row))))
 }
 
 /// Returns the keys in `[from, to)` that were live at `revision`, in order. The revision must not be compacted.
@@ -116,7 +117,33 @@ pub fn scan_at<'a, R: HistoricalRows>(
     })
 }
 
-type LastChange = (Bytes, Option<Record>, Revision);
+/// Counts the keys in `[from, to)` that were live at `revision`. Reads events only for the keys that were created or
+/// deleted since. The revision must not be compacted.
+pub fn count_at<R: HistoricalRows>(
+    rows: &R,
+    from: &[u8],
+    to: Option<&[u8]>,
+    revision: i64,
+) -> Result<i64, MissingEvent> {
+    let (mut reader, mut keys) = (HistoricalRead::new(rows, revision, from, to), Ok(0));
+    let mut was_live = |family, key: &[u8], row: &[u8]| {
+        let last = match (family == Family::Cur).then(|| RecordRef::read(row)) {
+            Some(record) if record.create_revision.min(record.modified.main) <= revision => return Ok(true),
+            Some(record) => record.modified,
+            None => layout::revision_of(row),
+        };
+        Ok(!matches!(reader.follow(key, None, last)?, KeyAtRevision::Known(None)))
+    };
+    for family in [Family::Cur, Family::Gone] {
+        rows.visit(family, from, to, |key, row| {
+            keys = keys.and_then(|keys| Ok(keys + i64::from(was_live(family, key, row)?)));
+            keys.map_or(ControlFlow::Break(()), |_| ControlFlow::Continue(()))
+        });
+    }
+    keys
+}
+
+type LastChange = (Bytes, Option<StoredRecord>, Revision);
 
 /// Returns the smallest remaining key of the `live` and `gone` (tombstone) scans. A key never occurs in both scans.
 fn next_key<I: Iterator<Item = (Bytes, Bytes)>, J: Iterator<Item = (Bytes, Bytes)>>(
@@ -137,7 +164,7 @@ fn next_key<I: Iterator<Item = (Bytes, Bytes)>, J: Iterator<Item = (Bytes, Bytes
         gone.next().map(|(key, row)| (key, None, layout::revision_of(&row)))
     } else {
         live.next().map(|(key, row)| {
-            let record = Record::decode(row);
+            let record = StoredRecord::decode(&row);
             let at = record.modified;
             (key, Some(record), at)
         })
@@ -146,7 +173,7 @@ fn next_key<I: Iterator<Item = (Bytes, Bytes)>, J: Iterator<Item = (Bytes, Bytes
 
 /// The state of a key at the requested revision.
 enum KeyAtRevision {
-    Known(Option<Record>),
+    Known(Option<StoredRecord>),
     /// The key's record is in the event at this revision. That event has not been read yet.
     InEvent(Revision),
 }
@@ -198,7 +225,7 @@ impl<'a, R: HistoricalRows> HistoricalRead<'a, R> {
                     .binary_search(&at)
                     .ok()
                     .and_then(|position| rows[position].as_ref());
-                let record = row.map(|row| Record::decode(record_of(at, row)));
+                let record = row.map(|row| record_of(at, row));
                 *then = record
                     .map(|record| KeyAtRevision::Known(Some(record)))
                     .ok_or(MissingEvent);
@@ -217,7 +244,7 @@ impl<'a, R: HistoricalRows> HistoricalRead<'a, R> {
     fn follow(
         &mut self,
         key: &[u8],
-        mut record: Option<Record>,
+        mut record: Option<StoredRecord>,
         mut at: Revision,
     ) -> Result<KeyAtRevision, MissingEvent> {
         self.newest = self.newest.max(at.main);
@@ -233,7 +260,7 @@ impl<'a, R: HistoricalRows> HistoricalRead<'a, R> {
                     record = None;
                     then
                 }
-                Before::Embedded(embedded) => record.insert(Record::decode(row.slice_ref(embedded))).modified,
+                Before::Embedded(embedded) => record.insert(RecordRef::read(embedded).within(&row)).modified,
                 Before::Referenced(then) if then.main <= self.revision => return Ok(KeyAtRevision::InEvent(then)),
                 Before::Referenced(then) => then,
             };
@@ -266,24 +293,24 @@ impl<'a, R: HistoricalRows> HistoricalRead<'a, R> {
     }
 }
 
-/// Decodes an event and loads its previous value.
-pub(crate) fn event<R: Rows>(rows: &R, at: Revision, row: &Bytes) -> Result<Event, MissingEvent> {
-    let referenced = match EventRef::read(row).before() {
-        Before::Referenced(then) => Some(read_record(rows, then)?),
-        _ => None,
-    };
-    Ok(Event::decode(at, row, referenced))
+/// Returns the record that the event `row` replaced.
+pub(crate) fn previous<R: Rows>(rows: &R, row: &Bytes) -> Result<Option<StoredRecord>, MissingEvent> {
+    match EventRef::read(row).before() {
+        Before::Nothing | Before::Deleted(_) => Ok(None),
+        Before::Embedded(embedded) => Ok(Some(RecordRef::read(embedded).within(row))),
+        Before::Referenced(then) => read_record(rows, then).map(Some),
+    }
 }
 
-/// Returns the encoded record that the event at `then` wrote.
-fn read_record<R: Rows>(rows: &R, then: Revision) -> Result<Bytes, MissingEvent> {
+/// Returns the record that the event at `then` wrote.
+fn read_record<R: Rows>(rows: &R, then: Revision) -> Result<StoredRecord, MissingEvent> {
     let row = rows.get(Family::Ev, &layout::event_key(then)).ok_or(MissingEvent)?;
     Ok(record_of(then, &row))
 }
 
-/// Extracts the encoded record from the row of the event at `then`.
-pub(crate) fn record_of(then: Revision, row: &Bytes) -> Bytes {
-    let record = EventRef::read(row).record.map(|record| row.slice_ref(record));
+/// Extracts the record from the row of the event at `then`.
+pub(crate) fn record_of(then: Revision, row: &Bytes) -> StoredRecord {
+    let record = EventRef::read(row).record().map(|record| record.within(row));
     record.unwrap_or_else(|| panic!("the event at {then:?} is referenced as a put but is a delete"))
 }
 
@@ -293,7 +320,7 @@ mod tests {
     use crate::{
         arena::Arena,
         engine::{Batch, Engine, Row, memory::MemoryEngine},
-        format::record::encode_event,
+        format::{event::encode_event, record::Record},
         history::{
             event_cache::Change,
             historical_cache::{CachedRows, EVENTS_PER_LOOKUP, HistoricalCache, STEP_EVENTS},

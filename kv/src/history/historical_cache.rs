@@ -17,8 +17,9 @@
 use crate::{
     engine::{Family, Rows, Snapshot},
     format::{
+        event::{Before, EventRef},
         layout,
-        record::{Before, EventRef, Revision},
+        record::Revision,
     },
     history::revision_pointers::RevisionPointers,
 };
@@ -208,7 +209,7 @@ impl RecordLocations {
         let by_key = self.by_key.write();
         let mut by_key = by_key.expect("nothing that holds this lock panics: a panic ends the process");
         let (mut last, mut left) = (self.read.load(Ordering::Relaxed), STEP_EVENTS as usize);
-        rows.measure(Family::Ev, &layout::revision_key(last + 1), None, |at, row| {
+        rows.visit(Family::Ev, &layout::revision_key(last + 1), None, |at, row| {
             let at = layout::revision_of(at);
             // Stop only between revisions, because the next step starts at the next revision.
             if left == 0 && at.main != last {
@@ -280,18 +281,8 @@ impl<R: Rows> Rows for CachedRows<'_, R> {
         self.rows.scan(family, from, to)
     }
 
-    fn measure(
-        &self,
-        family: Family,
-        from: &[u8],
-        to: Option<&[u8]>,
-        see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) {
-        self.rows.measure(family, from, to, see);
-    }
-
-    fn count(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> usize {
-        self.rows.count(family, from, to)
+    fn visit(&self, family: Family, from: &[u8], to: Option<&[u8]>, see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
+        self.rows.visit(family, from, to, see);
     }
 }
 

@@ -6,6 +6,8 @@
 //! |---|---|
 //! | `event_cache` | keeps the most recent events in memory |
 //! | `reference_window` | decides whether a new event references the previous value or embeds a copy |
+//! | `values` | loads out-of-line values |
+//! | `range_events` | finds the stored events of a key range, for a watch that catches up |
 //! | `journal` | records the time and author of each revision, and changes to leases and users |
 //!
 //! # Finding an old value
@@ -29,12 +31,16 @@ pub(crate) mod event_cache;
 mod event_chain;
 pub(crate) mod historical_cache;
 pub(crate) mod journal;
+mod range_events;
 pub(crate) mod reference_window;
 mod revision_pointers;
+pub(crate) mod values;
 
 pub(crate) use self::{
     event_chain::{
-        Live, MissingEvent, change_before, event, last_change, latest, record_at, record_of, scan_at, scan_latest,
+        Live, MissingEvent, change_before, count_at, last_change, latest, previous, record_at, record_of, scan_at,
+        scan_latest,
     },
     historical_cache::HistoricalRows,
+    range_events::events_in,
 };

@@ -7,22 +7,21 @@
 //!
 //! A delete that embeds the previous value writes as much as it deletes, just when the user wants to free space. Large
 //! deletes, and all deletes on a full disk, may therefore reference any event that is not compacted, even outside the
-//! window. One row ([`FarReferences`]) records the oldest event that such deletes reference. That event and all later
-//! events are kept until the last such delete is compacted. Dipper's first release does not know this row, so such
+//! window. One row ([`FarReferences`]) records the oldest event that each such delete references. That event and all
+//! later events are kept until the delete is compacted. Dipper's first release does not know this row, so such
 //! references require cluster version [`FAR_REFERENCES_FROM`].
+//!
+//! None of this applies to out-of-line values from cluster version [`proto::BLOB_REFERENCES_FROM`] on. An event embeds
+//! only their record, which refers to the blob.
 
 use crate::format::{layout::number_at, state::State};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// Maximum total size of the previous values that the deletes of one batch embed. Beyond this limit, deletes store
-/// references where possible.
-pub(crate) const EMBEDDED_BYTES_MAX: usize = 4 << 20;
-
 /// First cluster version in which a delete may reference an event outside the window.
 pub(crate) const FAR_REFERENCES_FROM: u32 = 2;
 
-/// Number of buckets in which the window's bytes are tracked.
+/// Number of buckets in which the window's bytes are tracked, and maximum number of far references.
 const BUCKETS: usize = 64;
 
 /// The window of recent events that a new event may reference.
@@ -52,6 +51,11 @@ impl ReferenceWindow {
         self.floor
     }
 
+    /// Forbids references to the revisions before `floor`.
+    pub(crate) fn advance(&mut self, floor: i64) {
+        self.floor = self.floor.max(floor);
+    }
+
     /// Sets the window's size, which takes effect with the next `add`.
     pub(crate) fn resize(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
@@ -67,20 +71,20 @@ impl ReferenceWindow {
         while self.bytes > self.bytes_max {
             let (_, bucket) = self.buckets.pop_front().expect("a window with bytes has a bucket");
             self.bytes -= bucket;
-            self.floor = self.buckets.front().map_or(next, |(first, _)| *first);
+            self.advance(self.buckets.front().map_or(next, |(first, _)| *first));
         }
     }
 }
 
 /// The rules for which events the changes of a batch may reference.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ReferenceRules {
     /// The oldest revision that any event may reference.
     pub(crate) floor: i64,
-    /// Summary of the existing deletes that reference events older than `floor`.
-    pub(crate) far: Option<FarReferences>,
-    /// Whether the cluster version allows a delete to reference an event older than `floor`.
-    pub(crate) allows_far_references: bool,
+    /// The existing deletes that reference events older than `floor`.
+    pub(crate) far: FarReferences,
+    /// The cluster version whose storage features are in use.
+    pub(crate) version: u32,
     /// The last revision whose events a compaction may have dropped. Deleting a record written at or before this
     /// revision may require an embedded copy.
     unreferenceable_until: i64,
@@ -89,16 +93,12 @@ pub(crate) struct ReferenceRules {
 }
 
 impl ReferenceRules {
-    /// Creates the rules after a compaction or a restart. If the store was ever compacted, assumes that any live record
+    /// Updates the rules after a compaction or a restart. If the store was ever compacted, assumes that any live record
     /// may have lost its event.
-    pub(crate) fn new(floor: i64, far: Option<FarReferences>, allows_far_references: bool, state: &State) -> Self {
-        let is_compacted = state.compact_revision > 0;
-        Self {
-            floor,
-            far,
-            allows_far_references,
-            unreferenceable_until: if is_compacted { state.revision } else { 0 },
-            unreferenceable_bytes: if is_compacted { state.live_bytes } else { 0 },
+    pub(crate) fn compact(&mut self, state: &State) {
+        if state.compact_revision > 0 {
+            self.far.0.retain(|(last, _)| *last > state.compact_revision);
+            (self.unreferenceable_until, self.unreferenceable_bytes) = (state.revision, state.live_bytes);
         }
     }
 
@@ -111,7 +111,7 @@ impl ReferenceRules {
 
     /// Returns the maximum number of bytes of previous values that deleting all keys would copy into events.
     pub(crate) fn delete_rewrite_bytes(&self, live_bytes: i64) -> u64 {
-        let embedded = if self.allows_far_references {
+        let embedded = if self.version >= FAR_REFERENCES_FROM {
             self.unreferenceable_bytes
         } else {
             live_bytes
@@ -120,41 +120,40 @@ impl ReferenceRules {
     }
 }
 
-/// A summary of the deletes that reference events outside the window.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FarReferences {
-    /// The revision of the last delete that references an event outside the window.
-    last: i64,
-    /// The oldest revision that any of these deletes references.
-    referenced: i64,
-}
+/// The uncompacted deletes that reference events outside the window. Each pair holds a delete's revision and the oldest
+/// revision that it references. Both increase from pair to pair.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct FarReferences(Vec<(i64, i64)>);
 
 impl FarReferences {
-    /// Adds a delete to the summary `before` and returns the result. The delete happened at `revision` and references
-    /// the event at `referenced`.
-    pub(crate) fn with(before: Option<Self>, revision: i64, referenced: i64) -> Self {
-        let referenced = before.map_or(referenced, |before| before.referenced.min(referenced));
-        Self {
-            last: revision,
-            referenced,
+    /// Adds a delete that happened at `revision` and references the event at `referenced`.
+    pub(crate) fn add(&mut self, revision: i64, mut referenced: i64) {
+        while let Some(&(last, oldest)) = self.0.last()
+            && (last == revision || oldest >= referenced || self.0.len() >= BUCKETS)
+        {
+            referenced = referenced.min(oldest);
+            self.0.pop();
         }
+        self.0.push((revision, referenced));
     }
 
-    /// Returns the oldest revision that must be kept for these deletes after a compaction at `compacted`. Returns
-    /// `None` if the compaction has reached the last of the deletes.
-    pub(crate) fn needed(self, compacted: i64) -> Option<i64> {
-        (compacted < self.last).then_some(self.referenced)
+    /// Returns the oldest revision that must be kept for these deletes.
+    pub(crate) fn needed(&self) -> Option<i64> {
+        self.0.first().map(|(_, referenced)| *referenced)
     }
 
-    pub(crate) fn encode(self) -> Bytes {
-        [self.last.to_be_bytes(), self.referenced.to_be_bytes()].concat().into()
+    /// Encodes the pairs, if there are any. They follow one pair that covers them all, which is all that releases up to
+    /// 0.4.0 read and write.
+    pub(crate) fn encode(&self) -> Option<Bytes> {
+        let all = (self.0.last()?.0, self.needed()?);
+        let numbers = [&all].into_iter().chain(&self.0).flat_map(|pair| [pair.0, pair.1]);
+        Some(numbers.flat_map(i64::to_be_bytes).collect())
     }
 
     pub(crate) fn decode(row: &[u8]) -> Self {
-        Self {
-            last: number_at(row, 0),
-            referenced: number_at(row, 8),
-        }
+        let pairs = row.chunks(16).map(|pair| (number_at(pair, 0), number_at(pair, 8)));
+        let has_details = pairs.len() > 1;
+        Self(pairs.skip(usize::from(has_details)).collect())
     }
 }
 

@@ -15,7 +15,10 @@
 #![allow(clippy::disallowed_types, reason = "a short lock that readers share with the writer")]
 
 use crate::{
-    format::record::{Before, EventRef, Revision},
+    format::{
+        event::{Before, EventRef},
+        record::Revision,
+    },
     history::event_cache::Change,
 };
 use std::{
@@ -138,7 +141,7 @@ mod tests {
     use super::*;
     use crate::{
         arena::Arena,
-        format::record::{Record, encode_event},
+        format::{event::encode_event, record::Record},
     };
     use ControlFlow::{Break, Continue};
 

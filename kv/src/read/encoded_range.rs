@@ -16,7 +16,7 @@
 use crate::{
     engine::{Engine, Family, Rows},
     format::{record::RecordRef, state::header},
-    history,
+    history::{self, Live, values},
     read::{
         key_value_ref::KeyValueRef,
         range::{self, At, Cost, REPLY_BYTES_MAX, RESPONSE_ROW_BYTES, Reserve, UNMEASURED_BYTES_MAX},
@@ -65,7 +65,7 @@ impl<E: Engine> View<E> {
     /// in flight, and the result is capped at `most`.
     fn share(&self, most: usize) -> usize {
         let responses = Arc::strong_count(&self.shared.large_responses);
-        (self.shared.read_buffer_bytes / responses).clamp(STEP_BYTES_MIN, most)
+        (self.shared.options.read_buffer_bytes / responses).clamp(STEP_BYTES_MIN, most)
     }
 
     /// Reads a range like [`View::range_metered`], and encodes its rows. May read the disk.
@@ -90,7 +90,7 @@ impl<E: Engine> View<E> {
         at: At,
         reserve: Reserve<'_>,
     ) -> Result<EncodedRange<E>, Error> {
-        let (mut walk, mut pieces) = (Walk::new(request), RowBuffers::default());
+        let (mut walk, mut pieces) = (Walk::new(request), RowBuffers::new(&self.snapshot));
         let tail = match at {
             At::Latest => self.walk_latest(range, &mut walk, &mut pieces, reserve)?,
             At::Revision(revision) => {
@@ -125,22 +125,23 @@ impl<E: Engine> View<E> {
         &self,
         range: &KeyRange,
         walk: &mut Walk<'_>,
-        pieces: &mut RowBuffers,
+        pieces: &mut RowBuffers<'_, E::Snapshot>,
         reserve: Reserve<'_>,
     ) -> Result<Option<RangeTail<E>>, Error> {
         let (request, end) = (walk.request, range.to());
         let (mut from, mut bytes, mut row_bytes_max) = (None, 0, 0);
         let bytes_max = self.share(PIECES_BYTES_MAX);
-        self.visit(request, range.from(), end.as_deref(), |key, row| {
-            if pieces.bytes >= bytes_max {
-                from = Some(Bytes::copy_from_slice(key));
-                return ControlFlow::Break(());
-            }
-            walk.take(key, RecordRef::read(row), |row| pieces.add(row))
-        });
+        self.snapshot
+            .visit(Family::Cur, range.from(), end.as_deref(), |key, row| {
+                if pieces.bytes >= bytes_max {
+                    from = Some(Bytes::copy_from_slice(key));
+                    return ControlFlow::Break(());
+                }
+                walk.take(key, RecordRef::read(row), |row| pieces.add(row))
+            });
         reserve(pieces.bytes)?;
         let Some(from) = from else { return Ok(None) };
-        self.snapshot.measure(Family::Cur, &from, end.as_deref(), |key, row| {
+        self.snapshot.visit(Family::Cur, &from, end.as_deref(), |key, row| {
             walk.take(key, RecordRef::read(row), |row| {
                 let row_bytes = row.bytes();
                 bytes += row_bytes;
@@ -163,7 +164,7 @@ impl<E: Engine> View<E> {
         range: &KeyRange,
         revision: i64,
         walk: &mut Walk<'_>,
-        pieces: &mut RowBuffers,
+        pieces: &mut RowBuffers<'_, E::Snapshot>,
         reserve: Reserve<'_>,
     ) -> Result<(), Error> {
         let (rows, end, request) = (self.rows(), range.to(), walk.request);
@@ -185,22 +186,6 @@ impl<E: Engine> View<E> {
             }
         }
         Ok(())
-    }
-
-    /// Calls `see` with the latest record of each key in `[from, to)`. Skips reading out-of-line values if the request
-    /// is `keys_only`.
-    fn visit(
-        &self,
-        request: &RangeRequest,
-        from: &[u8],
-        to: Option<&[u8]>,
-        see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) {
-        if request.keys_only {
-            self.snapshot.measure(Family::Cur, from, to, see);
-        } else {
-            self.snapshot.visit(Family::Cur, from, to, see);
-        }
     }
 }
 
@@ -239,7 +224,7 @@ impl<'a> Walk<'a> {
             return ControlFlow::Break(());
         }
         self.rows += 1;
-        self.bytes += key.len() + row.value.len() + RESPONSE_ROW_BYTES;
+        self.bytes += key.len() + row.record.value.len() + RESPONSE_ROW_BYTES;
         if self.bytes > REPLY_BYTES_MAX {
             return ControlFlow::Break(());
         }
@@ -267,7 +252,7 @@ impl<E: Engine> RangeTail<E> {
     /// Encodes and returns up to about 1 MiB of the remaining rows. Returns an empty list if no rows remain. May read
     /// the disk.
     pub fn next_pieces(&mut self) -> Vec<Bytes> {
-        let mut pieces = RowBuffers::default();
+        let mut pieces = RowBuffers::new(&self.view.snapshot);
         let mut next = None;
         let range = KeyRange::new(self.request.key.clone(), self.request.range_end.clone());
         let end = range.to();
@@ -289,7 +274,7 @@ impl<E: Engine> RangeTail<E> {
             ControlFlow::Continue(())
         };
         if left > 0 {
-            self.view.visit(request, &self.from, end.as_deref(), see);
+            self.view.snapshot.visit(Family::Cur, &self.from, end.as_deref(), see);
         }
         let read = pieces.bytes;
         assert!(
@@ -305,22 +290,56 @@ impl<E: Engine> RangeTail<E> {
 }
 
 /// Buffers of consecutive encoded rows.
-#[derive(Default)]
-struct RowBuffers {
+struct RowBuffers<'a, R> {
+    rows: &'a R,
     full: Vec<Bytes>,
     current: BytesMut,
+    /// The last rows, from one with an out-of-line value on. They wait so that their values are read in one batch.
+    waiting: Vec<Live>,
+    waiting_bytes: usize,
+    /// The encoded size of all rows, including the waiting ones.
     bytes: usize,
 }
 
-impl RowBuffers {
+impl<'a, R: Rows> RowBuffers<'a, R> {
     const FIRST_BYTES: usize = 4 << 10;
     const BYTES_MAX: usize = 256 << 10;
 
+    fn new(rows: &'a R) -> Self {
+        Self {
+            rows,
+            full: Vec::new(),
+            current: BytesMut::new(),
+            waiting: Vec::new(),
+            waiting_bytes: 0,
+            bytes: 0,
+        }
+    }
+
     fn add(&mut self, row: &KeyValueRef<'_>) {
-        let bytes = row.bytes();
-        self.reserve(bytes);
+        self.bytes += row.bytes();
+        if self.waiting.is_empty() && !row.record.value.is_blob() {
+            return self.encode(row);
+        }
+        let record = row.record.map(Bytes::copy_from_slice);
+        self.waiting.push((Bytes::copy_from_slice(row.key), record));
+        self.waiting_bytes += row.bytes() + size_of::<Live>();
+        if self.waiting_bytes >= Self::BYTES_MAX {
+            self.encode_waiting();
+        }
+    }
+
+    fn encode_waiting(&mut self) {
+        values::load_pairs(self.rows, &mut self.waiting);
+        for (key, record) in std::mem::take(&mut self.waiting) {
+            self.encode(&KeyValueRef::new(&key, &record.borrowed()));
+        }
+        self.waiting_bytes = 0;
+    }
+
+    fn encode(&mut self, row: &KeyValueRef<'_>) {
+        self.reserve(row.bytes());
         row.encode(&mut self.current);
-        self.bytes += bytes;
     }
 
     /// Ensures that the current buffer has space for `bytes` more bytes. Each new buffer is twice as large as the last,
@@ -341,6 +360,7 @@ impl RowBuffers {
     }
 
     fn finish(mut self) -> Vec<Bytes> {
+        self.encode_waiting();
         let last = std::mem::take(&mut self.current);
         self.keep(last);
         self.full

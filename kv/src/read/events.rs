@@ -8,12 +8,14 @@
 use crate::{
     engine::{Cached, Engine, Family, Rows, Snapshot},
     format::{
+        event::{Before, Event, EventRef, PrevKv},
         layout,
-        record::{Before, Event, EventRef, PrevKv, Revision},
+        record::{Record, RecordRef, Revision, StoredRecord},
     },
     history::{
         self,
         event_cache::{Change, Pace, Segment},
+        values,
     },
     mutants,
     read::view::View,
@@ -24,8 +26,6 @@ use std::{borrow::Borrow, sync::Arc};
 
 /// Maximum event-cache segments per page, so that a lagging watch holds the cache's lock only briefly.
 const PAGE_SEGMENTS_MAX: usize = 1024;
-/// Maximum number of events scanned for one page, including events outside the watched range.
-const PAGE_EVENTS_MAX: usize = 64 * 1024;
 /// Maximum bytes by which the last revision takes a page from [`View::events_in_memory`] over its size. The largest put
 /// fits with its previous value.
 const IN_MEMORY_EXCESS_BYTES_MAX: usize = 4 << 20;
@@ -57,6 +57,13 @@ struct PageBuilder<'a> {
     scanned: usize,
     revision: i64,
     visit: Visit<'a>,
+}
+
+/// Where a page may get the previous values of its events.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Memory,
+    Disk,
 }
 
 /// The reason why a page was not filled.
@@ -96,9 +103,8 @@ impl<E: Engine> View<E> {
         visit: Visit<'_>,
     ) -> Result<Result<i64, Compacted>, Error> {
         let builder = PageBuilder::new(range, from_revision, bytes_max, &mut *visit);
-        let read = |key: &[u8]| Ok(self.snapshot.get(Family::Ev, key));
-        let page = match self.recent_events(builder, prev_kv, read) {
-            // `read` never misses, so no event has been visited yet.
+        let page = match self.recent_events(builder, prev_kv, Source::Disk) {
+            // The disk never misses, so no event has been visited yet.
             Err(Unfilled::CacheMiss) => {
                 self.stored_events(PageBuilder::new(range, from_revision, bytes_max, visit), prev_kv)
             }
@@ -114,21 +120,25 @@ impl<E: Engine> View<E> {
         }
     }
 
-    /// Fills a page from a scan of `ev`.
+    /// Fills a page from `ev`.
     fn stored_events(&self, builder: PageBuilder<'_>, prev_kv: PrevKv) -> Result<Result<i64, Compacted>, Unfilled> {
         let from_revision = builder.revision;
         let from = layout::revision_key(from_revision);
-        let end = layout::revision_key(self.revision() + 1);
-        let rows = self.snapshot.scan(Family::Ev, &from, Some(&end));
+        let skipped_max = self.shared.options.skipped_events_max;
+        let changes = history::events_in(
+            &self.snapshot,
+            builder.range,
+            &from,
+            self.compact_revision(),
+            skipped_max,
+        );
         let mut incomplete = None;
-        let changes = rows.map(|(key, row)| Change {
-            at: layout::revision_of(&key),
-            row,
-        });
-        let page = builder.fill(changes, PAGE_EVENTS_MAX, self.revision(), |change| {
-            let read = |then| Ok(self.snapshot.get(Family::Ev, &layout::event_key(then)));
-            self.event(change, prev_kv, read, &mut incomplete)
-        })?;
+        let page = builder.fill(
+            changes,
+            self.shared.options.page_events_max,
+            self.revision(),
+            |change| self.event(change, prev_kv, (Source::Disk, None), &mut incomplete),
+        )?;
         Ok(self.check_not_compacted(from_revision, incomplete).map(|()| page))
     }
 
@@ -150,12 +160,9 @@ impl<E: Engine> View<E> {
             if events.len() == count || bytes >= bytes_max {
                 return (events, true);
             }
-            let event = if self.needs_previous_value(at, PrevKv::With) {
-                history::event(&self.snapshot, at, &row)
-            } else {
-                Ok(Event::decode(at, &row, None))
-            };
-            let Ok(event) = event else { break };
+            let mut incomplete = None;
+            let event = self.event(&Change { at, row }, PrevKv::With, (Source::Disk, None), &mut incomplete);
+            let (Ok(event), None) = (event, incomplete) else { break };
             bytes += event.bytes();
             events.push(event);
         }
@@ -181,11 +188,7 @@ impl<E: Engine> View<E> {
             }
         };
         let builder = PageBuilder::new(range, from_revision, bytes_max, &mut collect);
-        let read = |key: &[u8]| match self.snapshot.get_cached(Family::Ev, key) {
-            Cached::Hit(row) => Ok(row),
-            Cached::Miss => Err(Unfilled::CacheMiss),
-        };
-        let next = self.recent_events(builder, prev_kv, read).ok()?;
+        let next = self.recent_events(builder, prev_kv, Source::Memory).ok()?;
         Some(next.map(|next_revision| EventsPage { events, next_revision }))
     }
 
@@ -213,13 +216,12 @@ impl<E: Engine> View<E> {
         )
     }
 
-    /// Fills a page from the event cache, or returns `CacheMiss` if the requested events were evicted. Calls `read` to
-    /// load a previous value whose event is not cached.
+    /// Fills a page from the event cache, or returns `CacheMiss` if the requested events were evicted.
     fn recent_events(
         &self,
         builder: PageBuilder<'_>,
         prev_kv: PrevKv,
-        read: impl Fn(&[u8]) -> Result<Option<Bytes>, Unfilled>,
+        source: Source,
     ) -> Result<Result<i64, Compacted>, Unfilled> {
         let from_revision = builder.revision;
         if from_revision < self.compact_revision() {
@@ -238,19 +240,8 @@ impl<E: Engine> View<E> {
         let changes = segments.iter().flat_map(|segment| segment.between(from_revision, last));
         let mut incomplete = None;
         let pace = Pace::of(&segments);
-        let read = |then| {
-            let cached = self.shared.read().event_cache.look_back(then, pace);
-            if cached.is_some() {
-                return Ok(cached);
-            }
-            let row = read(&layout::event_key(then))?;
-            if let Some(row) = &row {
-                self.shared.read().event_cache.record_read(then, row, pace);
-            }
-            Ok(row)
-        };
-        let event = |change: &Change| self.event(change, prev_kv, read, &mut incomplete);
-        let page = builder.fill(changes, PAGE_EVENTS_MAX, last, event)?;
+        let event = |change: &Change| self.event(change, prev_kv, (source, Some(pace)), &mut incomplete);
+        let page = builder.fill(changes, self.shared.options.page_events_max, last, event)?;
         if incomplete.is_some()
             && let Err(compacted) = self.check_not_compacted(from_revision, incomplete)
         {
@@ -276,36 +267,78 @@ impl<E: Engine> View<E> {
         Ok(())
     }
 
-    /// Returns whether to load the previous value of the event at `at`. An event at the compacted revision has no
-    /// readable previous value.
-    fn needs_previous_value(&self, at: Revision, prev_kv: PrevKv) -> bool {
-        prev_kv == PrevKv::With && at.main > self.compact_revision()
-    }
-
-    /// Decodes `change` into an event. If the previous value is needed and is stored in an earlier event, loads it with
-    /// `read`. If that earlier event is missing, sets `incomplete` to the revision of `change`.
+    /// Decodes `change` into an event, and loads its values. `pace` is that of a reader of the event cache. If the
+    /// earlier event with the previous value is missing, sets `incomplete` to the revision of `change`.
     fn event(
         &self,
-        change: &Change,
+        Change { at, row }: &Change,
         prev_kv: PrevKv,
-        read: impl Fn(Revision) -> Result<Option<Bytes>, Unfilled>,
+        (source, pace): (Source, Option<Pace>),
         incomplete: &mut Option<i64>,
     ) -> Result<Event, Unfilled> {
-        let mut referenced = None;
-        if self.needs_previous_value(change.at, prev_kv)
-            && let Before::Referenced(then) = EventRef::read(&change.row).before()
-        {
-            referenced = read(then)?.map(|row| history::record_of(then, &row));
-            if referenced.is_none() {
-                *incomplete = Some(change.at.main);
+        let (event, mut prev) = (EventRef::read(row), None);
+        // An event at the compacted revision has no readable previous value.
+        if prev_kv == PrevKv::With && at.main > self.compact_revision() && event.keys_delta() < 1 {
+            prev = self.previous(row, event.before(), source, pace)?;
+            if prev.is_none() {
+                *incomplete = Some(at.main);
             }
         }
-        let mut event = Event::decode(change.at, &change.row, referenced);
-        // Hide a compacted previous value, even if the row still embeds a copy of it.
-        if event.revision <= self.compact_revision() {
-            event.prev = None;
+        Ok(Event {
+            revision: at.main,
+            sub: at.sub,
+            key: row.slice_ref(event.key),
+            record: event
+                .record()
+                .map(|record| values::load(&self.snapshot, record.within(row))),
+            prev,
+        })
+    }
+
+    /// Returns the record that the event `row` replaced, preferably from the event cache.
+    fn previous(
+        &self,
+        row: &Bytes,
+        before: Before<'_>,
+        source: Source,
+        pace: Option<Pace>,
+    ) -> Result<Option<Record>, Unfilled> {
+        let (then, mut stored) = match before {
+            Before::Nothing | Before::Deleted(_) => return Ok(None),
+            Before::Referenced(then) => (then, None),
+            Before::Embedded(embedded) => match RecordRef::read(embedded).within(row) {
+                record if record.value.is_blob() => (record.modified, Some(record)),
+                record => return Ok(Some(record.loaded())),
+            },
+        };
+        if let Some(cached) = pace.and_then(|pace| self.shared.read().event_cache.look_back(then, pace)) {
+            return Ok(Some(history::record_of(then, &cached).loaded()));
         }
-        Ok(event)
+        if stored.is_none() {
+            stored = self.stored_record(then, source)?;
+        }
+        let Some(stored) = stored else { return Ok(None) };
+        if stored.value.is_blob() && source == Source::Memory {
+            return Err(Unfilled::CacheMiss);
+        }
+        let record = values::load(&self.snapshot, stored);
+        // A replaced value can be of any age, but the cache grows only for those in the back-reference window.
+        if let Some(pace) = pace.filter(|_| EventRef::read(row).floor() <= Some(then.main)) {
+            self.shared.read().event_cache.record_read(then, &record.value, pace);
+        }
+        Ok(Some(record))
+    }
+
+    fn stored_record(&self, then: Revision, source: Source) -> Result<Option<StoredRecord>, Unfilled> {
+        let key = layout::event_key(then);
+        let row = match source {
+            Source::Disk => self.snapshot.get(Family::Ev, &key),
+            Source::Memory => match self.snapshot.get_cached(Family::Ev, &key) {
+                Cached::Hit(row) => row,
+                Cached::Miss => return Err(Unfilled::CacheMiss),
+            },
+        };
+        Ok(row.map(|row| history::record_of(then, &row)))
     }
 }
 

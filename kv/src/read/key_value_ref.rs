@@ -1,6 +1,9 @@
 //! Encodes a stored record as etcd's `KeyValue` directly from the engine's memory, for a response or a backup.
 
-use crate::{format::record::RecordRef, read::range};
+use crate::{
+    format::record::{RecordRef, Value},
+    read::range,
+};
 use bytes::{BufMut, BytesMut};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use proto::etcdserverpb::RangeRequest;
@@ -14,10 +17,10 @@ const VERSION: u32 = 4;
 const VALUE: u32 = 5;
 const LEASE: u32 = 6;
 
-/// A `KeyValue` that borrows its key and value.
+/// A `KeyValue` that borrows its key and value. Its size is known before the value is loaded.
 pub(crate) struct KeyValueRef<'a> {
-    key: &'a [u8],
-    pub(crate) value: &'a [u8],
+    pub(crate) key: &'a [u8],
+    pub(crate) record: RecordRef<'a>,
     /// The numeric fields as (field number, value). Zeros are not encoded.
     numbers: [(u32, i64); 4],
     /// The encoded size of all fields.
@@ -31,14 +34,13 @@ impl<'a> KeyValueRef<'a> {
             return None;
         }
         if request.keys_only {
-            record.value = &[];
+            record.value = Value::Inline(&[]);
         }
         Some(Self::new(key, &record))
     }
 
     /// Creates a `KeyValue` with all fields of `key` and `record`.
     pub(crate) fn new(key: &'a [u8], record: &RecordRef<'a>) -> Self {
-        let value = record.value;
         let numbers = [
             (CREATE_REVISION, record.create_revision),
             (MOD_REVISION, record.modified.main),
@@ -49,14 +51,15 @@ impl<'a> KeyValueRef<'a> {
             0 => 0,
             number => key_len(*field) + encoded_len_varint(*number as u64),
         };
-        let slice_bytes = |field, slice: &[u8]| match slice.len() {
+        let slice_bytes = |field, length: usize| match length {
             0 => 0,
             length => key_len(field) + encoded_len_varint(length as u64) + length,
         };
-        let body = numbers.iter().map(number_bytes).sum::<usize>() + slice_bytes(KEY, key) + slice_bytes(VALUE, value);
+        let slices = slice_bytes(KEY, key.len()) + slice_bytes(VALUE, record.value.len());
+        let body = numbers.iter().map(number_bytes).sum::<usize>() + slices;
         Self {
             key,
-            value,
+            record: *record,
             numbers,
             body,
         }
@@ -76,7 +79,7 @@ impl<'a> KeyValueRef<'a> {
 
     /// Encodes the pair as a standalone message.
     pub(crate) fn encode_body(&self, buffer: &mut impl BufMut) {
-        for (field, slice) in [(KEY, self.key), (VALUE, self.value)] {
+        for (field, slice) in [(KEY, self.key), (VALUE, self.record.value.loaded())] {
             if !slice.is_empty() {
                 encode_key(field, WireType::LengthDelimited, buffer);
                 encode_varint(slice.len() as u64, buffer);

@@ -7,7 +7,7 @@
 //! | `encoded_range` | the fast path of Range, which encodes the response while it scans |
 //! | `range_chunks` | splits a range into the chunks of a RangeStream response |
 //! | `range_size` | computes a response's size without building it |
-//! | `count_index` | counts the keys of a range without scanning all of them |
+//! | `count`, `count_index` | count the keys of a range without scanning all of them |
 //! | `events` | reads pages of events for watches |
 //! | `leases` | reads leases and their keys |
 //! | `shared` | the caches and the count index that the store shares with its views |
@@ -15,6 +15,7 @@
 //!
 //! Transactions also use `range`, on top of the uncommitted write batch. Reads at an earlier revision are in `history`.
 
+pub(crate) mod count;
 pub(crate) mod count_index;
 pub(crate) mod encoded_range;
 pub(crate) mod events;

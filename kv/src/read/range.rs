@@ -14,9 +14,12 @@
 
 use crate::{
     arena::Arena,
-    engine::Family,
-    format::{record::Record, state::header},
-    history::{self, HistoricalRows, Live, MissingEvent},
+    engine::{Family, Rows},
+    format::{
+        record::{StoredRecord, Value},
+        state::header,
+    },
+    history::{self, HistoricalRows, Live, MissingEvent, values},
     mutants,
 };
 use bytes::Bytes;
@@ -88,7 +91,7 @@ pub fn scan<'a, R: HistoricalRows>(
 }
 
 /// Returns the record of one key.
-pub fn get<R: HistoricalRows>(rows: &R, key: &[u8], at: At) -> Result<Option<Record>, MissingEvent> {
+pub fn get<R: HistoricalRows>(rows: &R, key: &[u8], at: At) -> Result<Option<StoredRecord>, MissingEvent> {
     match at {
         At::Latest => Ok(history::latest(rows, key)),
         At::Revision(revision) => history::record_at(rows, key, revision),
@@ -97,10 +100,10 @@ pub fn get<R: HistoricalRows>(rows: &R, key: &[u8], at: At) -> Result<Option<Rec
 
 /// Counts the live keys in `[from, to)` by scanning them.
 pub fn walk<R: HistoricalRows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result<i64, MissingEvent> {
-    if at == At::Latest {
-        return Ok(rows.count(Family::Cur, from, to) as i64);
+    match at {
+        At::Latest => Ok(rows.count(Family::Cur, from, to) as i64),
+        At::Revision(revision) => history::count_at(rows, from, to, revision),
     }
-    scan(rows, from, to, at).try_fold(0, |keys, live| live.map(|_| keys + 1))
 }
 
 /// A rule for how many bytes a key-value pair counts toward a size limit.
@@ -134,13 +137,13 @@ impl Cost {
         }
     }
 
-    pub(crate) fn of(self, key: &[u8], value: &[u8]) -> usize {
-        self.overhead_bytes + key.len() + if self.counts_value { value.len() } else { 0 }
+    pub(crate) fn of(self, key: &[u8], value_bytes: usize) -> usize {
+        self.overhead_bytes + key.len() + if self.counts_value { value_bytes } else { 0 }
     }
 
     /// Returns the memory of the pairs in a finished response.
     pub(crate) fn of_pairs(kvs: &[KeyValue]) -> usize {
-        kvs.iter().map(|kv| Self::PAIR.of(&kv.key, &kv.value)).sum()
+        kvs.iter().map(|kv| Self::PAIR.of(&kv.key, kv.value.len())).sum()
     }
 }
 
@@ -184,9 +187,9 @@ pub fn range<R: HistoricalRows>(
         if let (Some(record), At::Revision(_)) = (&mut record, at) {
             // Copy the value. It comes from an event, whose buffer may hold a second value that would otherwise stay in
             // memory.
-            record.value = Bytes::copy_from_slice(&record.value);
+            *record = record.map(Bytes::copy_from_slice);
         }
-        fill_single(&mut reply, request, record);
+        fill_single(rows, &mut reply, request, record);
         return Ok(reply);
     }
     if request.count_only {
@@ -197,7 +200,7 @@ pub fn range<R: HistoricalRows>(
     let end = range.to();
     for live in scan(rows, range.from(), end.as_deref(), at) {
         let (key, record) = live?;
-        let walk = collector.add(key, record)?;
+        let walk = collector.add(rows, key, record)?;
         reserve(collector.bytes + collector.kept.len() * SCRATCH_ROW_BYTES).map_err(Failure::Refused)?;
         if walk == Walk::Stop {
             break;
@@ -207,7 +210,7 @@ pub fn range<R: HistoricalRows>(
         Some(keys) => keys,
         None => count(&range)?,
     };
-    (reply.kvs, reply.more) = collector.finish();
+    (reply.kvs, reply.more) = collector.finish(rows);
     if mutants::is("count-after-filter") && has_filter(request) {
         reply.count = reply.kvs.len() as i64;
     }
@@ -215,21 +218,29 @@ pub fn range<R: HistoricalRows>(
 }
 
 /// Fills in the response for a single key.
-pub fn fill_single(reply: &mut RangeResponse, request: &RangeRequest, record: Option<Record>) {
+pub fn fill_single(rows: &impl Rows, reply: &mut RangeResponse, request: &RangeRequest, record: Option<StoredRecord>) {
     let Some(record) = record else { return };
     reply.count = 1;
     if !request.count_only && passes(request, record.create_revision, record.modified.main) {
-        reply.kvs.push(to_key_value(request, request.key.clone(), &record));
+        let record = if request.keys_only {
+            record.with(Bytes::new())
+        } else {
+            values::load(rows, record)
+        };
+        reply.kvs.push(record.to_proto(request.key.clone()));
     }
 }
 
-/// Converts a record to a response pair. Omits the value for `keys_only`.
-pub fn to_key_value(request: &RangeRequest, key: Bytes, record: &Record) -> KeyValue {
-    let mut kv = record.to_proto(key);
-    if request.keys_only {
-        kv.value = Bytes::new();
-    }
-    kv
+/// Converts records to the pairs of a response, and loads their values.
+pub fn to_key_values(rows: &impl Rows, mut pairs: Vec<Live>) -> Vec<KeyValue> {
+    values::load_pairs(rows, &mut pairs);
+    let pairs = pairs.into_iter();
+    pairs.map(|(key, record)| record.loaded().to_proto(key)).collect()
+}
+
+/// Drops a pair's value. Copies the key, which may share a buffer with the value.
+pub fn key_only((key, record): &Live) -> Live {
+    (Bytes::copy_from_slice(key), record.with(Value::Inline(Bytes::new())))
 }
 
 /// Returns whether a request filters by revision.
@@ -362,16 +373,19 @@ impl<'a> Collector<'a> {
         }
     }
 
-    fn add(&mut self, key: Bytes, mut record: Record) -> Result<Walk, Failure> {
+    fn add(&mut self, rows: &impl Rows, key: Bytes, mut record: StoredRecord) -> Result<Walk, Failure> {
         self.walked += 1;
         if !passes(self.request, record.create_revision, record.modified.main) {
             return Ok(Walk::Continue);
         }
-        self.bytes += self.cost.of(&key, &record.value);
-        record.value = if self.cost.counts_value {
-            self.storage.store(record.value)
-        } else {
-            Bytes::new()
+        self.bytes += self.cost.of(&key, record.value.len());
+        record.value = match record.value {
+            _ if !self.cost.counts_value => Value::Inline(Bytes::new()),
+            Value::Inline(value) => Value::Inline(self.storage.store(value)),
+            _ if self.request.sort_target() == SortTarget::Value => {
+                Value::Inline(values::load(rows, record.clone()).value)
+            }
+            blob @ Value::Blob { .. } => blob,
         };
         self.kept.push((self.storage.store(key), record));
         let Some(keep) = self.keep else {
@@ -410,7 +424,10 @@ impl<'a> Collector<'a> {
     fn truncate_to(&mut self, keep: usize) {
         self.sort();
         self.kept.truncate(keep);
-        let sizes = self.kept.iter().map(|(key, record)| self.cost.of(key, &record.value));
+        let sizes = self
+            .kept
+            .iter()
+            .map(|(key, record)| self.cost.of(key, record.value.len()));
         self.bytes = sizes.sum();
         self.truncated_bytes = self.bytes;
     }
@@ -427,7 +444,7 @@ impl<'a> Collector<'a> {
             SortTarget::Version => a.version.cmp(&b.version),
             SortTarget::Create => a.create_revision.cmp(&b.create_revision),
             SortTarget::Mod => a.modified.main.cmp(&b.modified.main),
-            SortTarget::Value => a.value.cmp(&b.value),
+            SortTarget::Value => a.borrowed().value.loaded().cmp(b.borrowed().value.loaded()),
         };
         let ordered = |a: &Live, b: &Live| -> Ordering {
             if order == SortOrder::Descend {
@@ -443,24 +460,15 @@ impl<'a> Collector<'a> {
         (!self.stopped).then_some(self.walked)
     }
 
-    fn finish(mut self) -> (Vec<KeyValue>, bool) {
+    fn finish(mut self, rows: &impl Rows) -> (Vec<KeyValue>, bool) {
         self.sort();
         let limit = self.keep.map_or(usize::MAX, |keep| keep - 1);
         let more = self.kept.len() > limit;
         self.kept.truncate(limit);
         self.kept.shrink_to_fit();
-        let request = self.request;
-        let to_pair = |(key, record): Live| {
-            // When a `keys_only` request sorts by value, the key may share a buffer with the value. Copy the key so
-            // that the value is freed.
-            let is_shared = request.keys_only && self.cost.counts_value;
-            to_key_value(
-                request,
-                if is_shared { Storage::Separate.store(key) } else { key },
-                &record,
-            )
-        };
-        let kvs = self.kept.into_iter().map(to_pair).collect();
-        (kvs, more)
+        if self.request.keys_only && self.cost.counts_value {
+            self.kept = self.kept.iter().map(key_only).collect();
+        }
+        (to_key_values(rows, self.kept), more)
     }
 }

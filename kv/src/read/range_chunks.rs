@@ -179,26 +179,21 @@ fn read_chunk<E: Engine>(
     to: Option<&[u8]>,
     bytes_max: usize,
 ) -> Result<Chunk, Error> {
-    let mut chunk = Chunk {
-        kvs: Vec::new(),
-        next: None,
-    };
     let keys_max = chunks.keys.min(chunks.left);
-    let mut bytes = 0;
+    let (mut pairs, mut next, mut bytes) = (Vec::new(), None, 0);
     let rows = chunks.view.rows();
     for live in range::scan(&rows, from, to, chunks.at) {
-        let (key, record) = chunks.view.check_compacted(chunks.at, live)?;
-        if chunk.kvs.len() >= keys_max || (bytes >= bytes_max && !chunk.kvs.is_empty()) {
-            chunk.next = Some(key);
+        let mut pair = chunks.view.check_compacted(chunks.at, live)?;
+        if pairs.len() >= keys_max || (bytes >= bytes_max && !pairs.is_empty()) {
+            next = Some(pair.0);
             break;
         }
-        let mut kv = range::to_key_value(&chunks.request, key, &record);
         if chunks.request.keys_only {
-            // Copy the key, because it shares its buffer with the omitted value.
-            kv.key = Bytes::copy_from_slice(&kv.key);
+            pair = range::key_only(&pair);
         }
-        bytes += kv.key.len() + kv.value.len();
-        chunk.kvs.push(kv);
+        bytes += pair.0.len() + pair.1.value.len();
+        pairs.push(pair);
     }
-    Ok(chunk)
+    let kvs = range::to_key_values(&rows, pairs);
+    Ok(Chunk { kvs, next })
 }

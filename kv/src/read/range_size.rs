@@ -3,7 +3,7 @@
 use crate::{
     engine::Family,
     format::{record::RecordRef, state::State},
-    history::{self, HistoricalRows, MissingEvent},
+    history::{self, HistoricalRows, MissingEvent, values},
     read::range::{self, At, Cost, Order},
 };
 use bytes::Bytes;
@@ -39,8 +39,8 @@ pub(crate) fn exceeds<R: HistoricalRows>(
 ) -> Result<bool, MissingEvent> {
     if let (Order::By(..), Some(limit)) = (range::order(request), range::limit(request)) {
         let (mut total, mut largest) = (0, 0);
-        visit(rows, request, at, Values::LengthOnly, |key, record| {
-            let bytes = cost.of(key, record.value);
+        visit(rows, request, at, |key, record| {
+            let bytes = cost.of(key, record.value.len());
             (total, largest) = (total + bytes, bytes.max(largest));
             ControlFlow::Continue(())
         })?;
@@ -72,9 +72,9 @@ pub(crate) fn measure<R: HistoricalRows>(
         return measure_best(rows, request, at, cost, bytes_max, (target, order, keep));
     }
     let (mut pairs, mut bytes) = (0, 0);
-    visit(rows, request, at, Values::LengthOnly, |key, record| {
+    visit(rows, request, at, |key, record| {
         pairs += 1;
-        bytes += cost.of(key, record.value);
+        bytes += cost.of(key, record.value.len());
         stop_if(bytes > bytes_max || Some(pairs) == limit)
     })?;
     Ok(bytes)
@@ -91,14 +91,17 @@ fn measure_best<R: HistoricalRows>(
     let is_descending = order == SortOrder::Descend;
     if target != SortTarget::Value {
         let mut best = Best::new(keep);
-        visit(rows, request, at, Values::LengthOnly, |key, record| {
+        visit(rows, request, at, |key, record| {
             let rank = match target {
                 SortTarget::Version => record.version,
                 SortTarget::Create => record.create_revision,
                 SortTarget::Mod => record.modified.main,
                 SortTarget::Key | SortTarget::Value => best.seen,
             };
-            best.add(if is_descending { !rank } else { rank }, cost.of(key, record.value));
+            best.add(
+                if is_descending { !rank } else { rank },
+                cost.of(key, record.value.len()),
+            );
             stop_if(best.peak_bytes > bytes_max)
         })?;
         return Ok(best.peak_bytes);
@@ -106,17 +109,24 @@ fn measure_best<R: HistoricalRows>(
     let is_event_missing = Cell::new(false);
     let read = |key: &[u8]| {
         let record = range::get(rows, key, at).inspect_err(|_| is_event_missing.set(true));
-        record.ok().flatten().map_or_else(Bytes::new, |record| record.value)
+        record
+            .ok()
+            .flatten()
+            .map_or_else(Bytes::new, |record| values::load(rows, record).value)
     };
     let mut best = Best::new(keep);
-    visit(rows, request, at, Values::Whole, |key, record| {
+    visit(rows, request, at, |key, record| {
         let is_kept = record.value.len() <= key.len().max(RANKED_VALUES_BYTES_MAX / keep);
         let rank = ValueRank {
-            bytes: if is_kept { record.value } else { key }.into(),
+            bytes: if is_kept {
+                values::load(rows, record.map(Bytes::copy_from_slice)).value
+            } else {
+                Bytes::copy_from_slice(key)
+            },
             read: if is_kept { None } else { Some(&read) },
             is_descending,
         };
-        best.add(rank, cost.of(key, record.value));
+        best.add(rank, cost.of(key, record.value.len()));
         stop_if(best.peak_bytes > bytes_max)
     })?;
     if is_event_missing.get() {
@@ -168,7 +178,7 @@ type ReadValue<'a> = &'a dyn Fn(&[u8]) -> Bytes;
 /// The rank of a pair in a range that is sorted by value.
 struct ValueRank<'a> {
     /// The value itself if it is kept in memory, or else the key with which `read` fetches the value.
-    bytes: Box<[u8]>,
+    bytes: Bytes,
     read: Option<ReadValue<'a>>,
     is_descending: bool,
 }
@@ -207,19 +217,11 @@ impl PartialEq for ValueRank<'_> {
 
 impl Eq for ValueRank<'_> {}
 
-/// How much of each value a scan needs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Values {
-    Whole,
-    LengthOnly,
-}
-
 /// Calls `see` for each key of the range that passes the request's filters.
 fn visit<R: HistoricalRows>(
     rows: &R,
     request: &RangeRequest,
     at: At,
-    values: Values,
     mut see: impl FnMut(&[u8], RecordRef<'_>) -> ControlFlow<()>,
 ) -> Result<(), MissingEvent> {
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
@@ -243,11 +245,9 @@ fn visit<R: HistoricalRows>(
         }
         return Ok(());
     }
-    let see = |key: &[u8], row: &[u8]| see(key, RecordRef::read(row));
-    match values {
-        Values::Whole => rows.visit(Family::Cur, from, end.as_deref(), see),
-        Values::LengthOnly => rows.measure(Family::Cur, from, end.as_deref(), see),
-    }
+    rows.visit(Family::Cur, from, end.as_deref(), |key, row| {
+        see(key, RecordRef::read(row))
+    });
     Ok(())
 }
 
@@ -344,7 +344,7 @@ mod tests {
     fn values_sort_the_same_whether_held_in_memory_or_reread_from_storage() {
         let read = |key: &[u8]| Bytes::from(key.repeat(2));
         let rank = |bytes: &[u8], read| ValueRank {
-            bytes: bytes.into(),
+            bytes: Bytes::copy_from_slice(bytes),
             read,
             is_descending: false,
         };

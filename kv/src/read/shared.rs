@@ -12,6 +12,7 @@
 use crate::{
     history::{event_cache::EventCache, historical_cache::HistoricalCache},
     integrity::Hashes,
+    options::StoreOptions,
     read::count_index::CountIndex,
 };
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -40,17 +41,16 @@ pub struct Shared {
     pub(crate) historical_cache: HistoricalCache,
     /// Counts the large responses in flight. Each of them holds a clone of this `Arc`.
     pub(crate) large_responses: Arc<()>,
-    /// See [`crate::StoreOptions::read_buffer_bytes`].
-    pub(crate) read_buffer_bytes: usize,
+    pub(crate) options: StoreOptions,
 }
 
 impl Shared {
     /// Wraps the initial state of an opened store.
-    pub fn new(read_buffer_bytes: usize, recent: Recent) -> Self {
+    pub fn new(options: StoreOptions, recent: Recent) -> Self {
         Self {
             recent: RwLock::new(recent),
-            historical_cache: HistoricalCache::new(read_buffer_bytes / 4),
-            read_buffer_bytes,
+            historical_cache: HistoricalCache::new(options.read_buffer_bytes / 4),
+            options,
             large_responses: Arc::default(),
         }
     }

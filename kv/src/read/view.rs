@@ -14,17 +14,17 @@ use crate::{
     format::{
         hash::{self, HashKv},
         layout,
-        record::{EventRef, Record, row_hash},
+        record::{StoredRecord, row_hash},
         state::{Applied, State, header},
     },
     history::{
         HistoricalRows, MissingEvent,
         historical_cache::{CachedRows, PageRemainder},
         journal::{self, AtTime, Origin},
+        values,
     },
     integrity::{self, IndexedHash},
     read::{
-        count_index::WholeGaps,
         range::{self, At, Cost, Failure, REPLY_BYTES_MAX, Reserve, UNMEASURED_BYTES_MAX},
         range_size,
         shared::Shared,
@@ -37,10 +37,6 @@ use proto::{
     node::Membership,
 };
 use std::sync::Arc;
-
-/// Cost of counting one key at an earlier revision, as the number of cached events that can be examined in the same
-/// time.
-const EVENTS_PER_KEY: i64 = 32;
 
 /// The state as of one applied entry.
 pub struct View<E: Engine> {
@@ -320,50 +316,6 @@ impl<E: Engine> View<E> {
         }
     }
 
-    /// Counts the keys of `range` that were live at `at`.
-    ///
-    /// The count index supplies the current count for the middle of the range, and cached events adjust that count to
-    /// the requested revision. Only the two ends of the range are scanned. If the needed events are not cached, the
-    /// whole range is scanned.
-    pub(crate) fn count(&self, range: &KeyRange, at: At) -> Result<i64, MissingEvent> {
-        if range.is_empty() {
-            return Ok(0);
-        }
-        let (revision, rows) = (self.revision_at(at), self.rows());
-        let end = range.to();
-        if let Some((next, keys)) = self
-            .shared
-            .historical_cache
-            .remainder(revision, range.from(), end.as_deref())
-            && has_no_keys(&rows, range.from(), Some(&next), at)?
-        {
-            return Ok(keys);
-        }
-        let around = |key: &[u8]| self.shared.read().count_index.around(key);
-        let (from, end) = widened(&rows, range, at, around)?;
-        let recent = self.shared.read();
-        let whole = recent.count_index.whole(&from, end.as_deref());
-        // Scan the keys instead if that is cheaper than examining the events.
-        let is_near = |whole: &WholeGaps| recent.revision - revision <= EVENTS_PER_KEY * whole.keys;
-        let whole = whole.filter(is_near);
-        let since = whole.as_ref().and_then(|_| recent.event_cache.since(revision + 1));
-        let since = since.map(|segments| segments.cloned().collect::<Vec<_>>());
-        drop(recent);
-        let (Some(whole), Some(since)) = (whole, since) else {
-            return range::walk(&rows, &from, end.as_deref(), at);
-        };
-        let later = since.iter().flat_map(|segment| segment.changes());
-        let later = later.filter(|change| change.at.main > revision);
-        let later = later.map(|change| EventRef::read(&change.row));
-        let within = later.filter(|event| whole.contains(event.key));
-        let since: i64 = within.map(|event| event.keys_delta()).sum();
-        let mut keys = whole.keys - since + range::walk(&rows, &from, Some(&whole.from), at)?;
-        if let Some(to) = &whole.to {
-            keys += range::walk(&rows, to, end.as_deref(), at)?;
-        }
-        Ok(keys)
-    }
-
     /// Converts a `MissingEvent` error to `Error::Compacted`. Panics if the revision `at` is not compacted.
     pub(crate) fn check_compacted<T>(&self, at: At, found: Result<T, MissingEvent>) -> Result<T, Error> {
         match (found, at) {
@@ -393,13 +345,14 @@ impl<E: Engine> View<E> {
         let Cached::Hit(row) = self.snapshot.get_cached(Family::Cur, &request.key) else {
             return None;
         };
-        let record = row.map(Record::decode);
+        let record = row.as_ref().map(StoredRecord::decode);
         let is_conclusive = match (at, &record) {
+            (_, Some(record)) if record.value.is_blob() && !request.keys_only && !request.count_only => false,
             (At::Latest, _) => true,
             (At::Revision(revision), Some(record)) => record.modified.main <= revision,
             (At::Revision(_), None) => false,
         };
-        is_conclusive.then(|| range::fill_single(reply, request, record))
+        is_conclusive.then(|| range::fill_single(&self.snapshot, reply, request, record))
     }
 }
 
@@ -407,7 +360,7 @@ impl<E: Engine> View<E> {
 fn sum_of_rows<R: HistoricalRows>(rows: &R, at: At) -> Result<u64, MissingEvent> {
     range::scan(rows, &[], None, at).try_fold(0_u64, |sum, live| {
         let (key, record) = live?;
-        Ok(sum.wrapping_add(row_hash(&key, &record.encode())))
+        Ok(sum.wrapping_add(row_hash(&key, &values::load(rows, record).encode())))
     })
 }
 
@@ -418,32 +371,4 @@ pub(crate) fn lease_rows<R: Rows>(rows: &R) -> Vec<LeaseRow> {
     // The rows are sorted as unsigned numbers, but IDs are signed.
     leases.sort_by_key(|lease| lease.id);
     leases
-}
-
-/// Returns the bounds of `range`, each moved outward to the nearest count-index boundary if that adds no keys. Counting
-/// then needs no scan at that end. This helps for a range over the whole store, and for most prefixes at the end of the
-/// key space.
-pub(crate) fn widened<R: HistoricalRows>(
-    rows: &R,
-    range: &KeyRange,
-    at: At,
-    around: impl Fn(&[u8]) -> (Bytes, Option<Bytes>),
-) -> Result<(Bytes, Option<Bytes>), MissingEvent> {
-    let (mut from, mut to) = (range.from().clone(), range.to());
-    let (low, _) = around(&from);
-    if low < from && has_no_keys(rows, &low, Some(&from), at)? {
-        from = low;
-    }
-    if let Some(end) = &to {
-        let (low, next) = around(end);
-        if low < *end && has_no_keys(rows, end, next.as_deref(), at)? {
-            to = next;
-        }
-    }
-    Ok((from, to))
-}
-
-fn has_no_keys<R: HistoricalRows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result<bool, MissingEvent> {
-    let live = range::scan(rows, from, to, at).next().transpose()?;
-    Ok(live.is_none())
 }

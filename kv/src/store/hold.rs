@@ -40,17 +40,15 @@ use bytes::Bytes;
 
 use super::sweep::delete_blob;
 use crate::{
-    engine::{Batch, Family, Rows, value_bytes},
-    format::{layout, record::Revision},
+    engine::{Batch, Family, Rows},
+    format::{event::EventRef, large_values::value_bytes, layout, record::Revision},
+    options::Portion,
 };
 
 /// Suffix of the `r` row that a store with a hold writes. All releases ignore it when they read the row.
 pub(super) const FLUSH_MARK: &[u8] = b"h";
 /// Number of buckets in which the held bytes are tracked. The size limit is met to within one bucket.
 const BUCKETS: u64 = 64;
-/// Maximum rows and bytes of each kind that one step measures, because it delays the next batch.
-const STEP_ROWS_MAX: usize = 1024;
-const STEP_BYTES_MAX: usize = 1 << 20;
 
 /// A shared handle that controls how much compacted history a store keeps for the archive. The default is inactive: it
 /// keeps nothing and ignores all calls.
@@ -119,12 +117,20 @@ pub(super) struct HeldHistory {
     bytes: u64,
     /// The first row of each [`Kind`] that is not measured yet.
     unmeasured: [Revision; 3],
+    /// The rows of each kind that one step measures.
+    step: Portion,
 }
 
 impl HeldHistory {
     /// Takes over the history that `rows` already hold, and adds the rows that record the hold to `batch`. Returns
     /// `None` if `hold` is inactive.
-    pub(super) fn open(hold: &HistoryHold, rows: &impl Rows, compacted: i64, batch: &mut Batch) -> Option<Self> {
+    pub(super) fn open(
+        hold: &HistoryHold,
+        step: Portion,
+        rows: &impl Rows,
+        compacted: i64,
+        batch: &mut Batch,
+    ) -> Option<Self> {
         let limits = hold.0.clone()?;
         let stored = rows
             .keys(Family::Meta, &[layout::TOMBSTONE_AT], Some(&first_tombstone()))
@@ -150,6 +156,7 @@ impl HeldHistory {
             buckets: BTreeMap::new(),
             bytes: 0,
             unmeasured: [Revision { main: 0, sub: 0 }; 3],
+            step,
         })
     }
 
@@ -203,22 +210,27 @@ impl HeldHistory {
             return false;
         }
         let [from, to] = [first, end].map(|at| [prefix, &layout::revision_bytes(at)].concat());
-        let (mut next, mut step_rows, mut step_bytes) = (end, 0, 0);
-        rows.measure(family, &from, Some(&to), |key, row| {
+        let (mut next, mut left) = (end, self.step);
+        rows.visit(family, &from, Some(&to), |key, row| {
             let at = layout::revision_of(&key[prefix.len()..]);
-            if step_rows == STEP_ROWS_MAX || step_bytes >= STEP_BYTES_MAX {
+            if !left.take(row.len()) {
                 next = at;
                 return ControlFlow::Break(());
             }
-            (step_rows, step_bytes) = (step_rows + 1, step_bytes + row.len());
+            let bytes = key.len() + row.len();
             match kind {
                 // The archive already has this value. Keeping it would charge a delete for all that it frees.
                 Kind::ReplacedBlob if layout::number_at(row, 0) < self.floor => {
                     delete_blob(batch, Bytes::copy_from_slice(row));
                     batch.delete(family, Bytes::copy_from_slice(key));
                 }
-                Kind::ReplacedBlob => self.add(at.main, key.len() + row.len() + value_bytes(row), bucket_bytes),
-                Kind::Event | Kind::Journal => self.add(at.main + offset, key.len() + row.len(), bucket_bytes),
+                Kind::ReplacedBlob => self.add(at.main, bytes + value_bytes(row), bucket_bytes),
+                Kind::Event => self.add(
+                    at.main,
+                    bytes + EventRef::read(row).blob_bytes.unwrap_or(0),
+                    bucket_bytes,
+                ),
+                Kind::Journal => self.add(at.main + offset, bytes, bucket_bytes),
             }
             ControlFlow::Continue(())
         });

@@ -16,11 +16,10 @@
 //! | `writer` | turns puts and deletes into rows, and writes a batch to the engine |
 //! | `registry` | the leases, alarms, members, users and roles that commands consult in memory |
 //! | `flush` | the disk work of a flush |
-//! | `recovery` | crash recovery when the store opens |
+//! | `rollback`, `recovery` | crash recovery when the store opens |
 //! | `survivor` | lets one member continue alone after the loss of a quorum |
 //! | `sweep` | deletes obsolete rows after a compaction |
 //! | `hold` | keeps compacted history until the archive has it |
-//! | `options` | cache sizes and other limits |
 
 pub(crate) mod apply;
 mod compression;
@@ -28,9 +27,9 @@ mod entry;
 mod flush;
 pub(crate) mod hold;
 mod journal;
-mod options;
 mod recovery;
 mod registry;
+mod rollback;
 mod survivor;
 mod sweep;
 pub(crate) mod writer;
@@ -39,7 +38,6 @@ pub use self::{
     compression::compress_values,
     entry::{EntryOutcome, LogEntry},
     flush::Flush,
-    options::StoreOptions,
 };
 
 use std::sync::Arc;
@@ -62,27 +60,26 @@ use crate::{
     arena::Arena,
     engine::{Batch, Engine, Family, Rows},
     format::{
+        event::{Before, EventRef},
         hash,
         large_values::OUT_OF_LINE_FROM,
         layout,
-        record::{EventRef, Revision},
+        record::Revision,
         state::{Applied, State},
     },
     history::{
-        event_cache::{RECENT_BYTES_MAX, RECENT_REVISIONS},
-        reference_window::{FAR_REFERENCES_FROM, FarReferences, ReferenceRules, ReferenceWindow},
+        event_cache::RECENT_REVISIONS,
+        reference_window::{FarReferences, ReferenceRules, ReferenceWindow},
     },
     integrity::{Hashes, IndexedHash},
     mutants,
+    options::StoreOptions,
     read::{
         shared::{Recent, Shared},
         view::View,
     },
 };
 
-/// Maximum total size of the entries that are decoded together. The last entry may exceed the limit. Decoded commands
-/// can take 40 times as much memory as their encoding.
-const DECODED_BYTES_MAX: usize = 2 << 20;
 /// Maximum size of the previous-revision pointers, enough for 4 million revisions.
 const POINTER_BYTES_MAX: usize = 16 << 20;
 
@@ -101,8 +98,6 @@ pub struct Store<E: Engine> {
     reference_rules: ReferenceRules,
     /// Whether the engine is set up for out-of-line values.
     allows_blobs: bool,
-    /// Whether out-of-line values may be stored compressed.
-    allows_compression: bool,
     sweeper: Sweeper,
     /// The last compacted revision whose files were reclaimed. Reset when the hold releases more of them.
     reclaimed: i64,
@@ -112,16 +107,15 @@ pub struct Store<E: Engine> {
 impl<E: Engine> Store<E> {
     /// Opens the store in `engine`. Panics on a corrupt row.
     pub fn open(engine: E, options: StoreOptions) -> Self {
-        recovery::roll_back_unpublished(&engine);
+        let state = recovery::state(&engine.snapshot());
+        rollback::roll_back(&engine, state.revision, &options);
         let snapshot = engine.snapshot();
-        let state = recovery::state(&snapshot);
         let registry = Registry::open(&snapshot);
         let shared = recovery::shared(&snapshot, state, &options);
-        let far = snapshot
-            .get(Family::Meta, layout::FAR_REFERENCES)
-            .map(|row| FarReferences::decode(&row));
-        let allows_far_references = registry.membership.version >= FAR_REFERENCES_FROM;
-        let reference_rules = ReferenceRules::new(state.revision + 1, far, allows_far_references, &state);
+        let far = FarReferences::decode(&snapshot.get(Family::Meta, layout::FAR_REFERENCES).unwrap_or_default());
+        let mut reference_rules = ReferenceRules::default();
+        (reference_rules.far, reference_rules.version) = (far, registry.membership.version);
+        reference_rules.compact(&state);
         let view = registry.view(snapshot, state, &shared);
         Self {
             engine,
@@ -135,8 +129,7 @@ impl<E: Engine> Store<E> {
             reference_window: ReferenceWindow::new(state.revision + 1, options.reference_window_bytes),
             reference_rules,
             allows_blobs: false,
-            allows_compression: false,
-            sweeper: Sweeper::new(),
+            sweeper: Sweeper::new(options.step),
             reclaimed: -1,
             held: None,
         }
@@ -146,7 +139,7 @@ impl<E: Engine> Store<E> {
     /// once, directly after [`Store::open`]: a sweep or flush without a hold discards that history.
     pub fn hold_history(&mut self, hold: &HistoryHold) {
         let (rows, mut batch) = (self.engine.snapshot(), Batch::default());
-        if let Some(held) = HeldHistory::open(hold, &rows, self.state.compact_revision, &mut batch) {
+        if let Some(held) = HeldHistory::open(hold, self.options.step, &rows, self.state.compact_revision, &mut batch) {
             self.engine.write(&batch);
             self.set_held(held);
         }
@@ -248,13 +241,20 @@ impl<E: Engine> Store<E> {
     /// later events may reference or that is held for the archive.
     fn first_needed(&self, compacted: i64) -> i64 {
         let after = layout::revision_key(compacted + 1);
-        let first = self.view.snapshot.scan(Family::Ev, &after, None).next();
-        let floor = first.map_or(Some(self.reference_window.floor()), |(_, row)| {
-            EventRef::read(&row).floor()
-        });
-        let far = self.reference_rules.far.and_then(|far| far.needed(compacted));
         let kept = compacted.min(self.history_floor() + 1);
-        floor.into_iter().chain(far).fold(kept, i64::min)
+        let mut needed = kept.min(self.reference_rules.far.needed().unwrap_or(kept));
+        // A floor only bounds the references. If few events follow, as in a quiet store, their actual references count.
+        let mut left = self.options.step;
+        for (_, row) in self.view.snapshot.scan(Family::Ev, &after, None) {
+            let event = EventRef::read(&row);
+            if !left.take(row.len()) {
+                return needed.min(event.floor().unwrap_or(needed));
+            }
+            if let Before::Referenced(then) = event.before() {
+                needed = needed.min(then.main);
+            }
+        }
+        needed.min(self.reference_window.floor())
     }
 
     /// Returns the revision after which all changes are kept: the hold's floor, or else the compacted revision.
@@ -329,7 +329,7 @@ impl<E: Engine> Store<E> {
         loop {
             let (first, mut bytes) = (outcomes.len(), 0);
             let fits = |entry: &&LogEntry| {
-                let fits = bytes < DECODED_BYTES_MAX;
+                let fits = bytes < self.options.decoded_bytes_max;
                 bytes += entry.expanded_bytes();
                 fits
             };
@@ -343,8 +343,7 @@ impl<E: Engine> Store<E> {
 
     /// Enables the storage features that a cluster version allows.
     pub(crate) fn begin_version(&mut self, version: u32) {
-        self.reference_rules.allows_far_references = version >= FAR_REFERENCES_FROM;
-        self.allows_compression = version >= COMPRESSION_FROM;
+        self.reference_rules.version = version;
         if version >= OUT_OF_LINE_FROM && !self.allows_blobs {
             self.engine.enable_out_of_line_values();
             self.allows_blobs = true;
@@ -381,7 +380,7 @@ impl<E: Engine> Store<E> {
         let mut compressed = CompressedValues::default();
         let decode = |entry| entry::decode(entry, &mut compressed);
         let batches: Vec<CommandBatch> = entries.iter().map(decode).collect();
-        if !self.allows_compression {
+        if self.reference_rules.version < COMPRESSION_FROM {
             compressed = CompressedValues::default();
         }
         let shared_bytes = self.options.response_bytes_max;
@@ -414,16 +413,6 @@ impl<E: Engine> Store<E> {
     /// Runs `change` as one write batch, and publishes the resulting view.
     pub(crate) fn write<T>(&mut self, change: impl FnOnce(&mut Writer<'_, E>) -> (T, Vec<IndexedHash>)) -> T {
         let shared = self.shared.clone();
-        let out_of_line_bytes_min = if self.allows_blobs {
-            self.options.out_of_line_bytes_min
-        } else {
-            usize::MAX
-        };
-        let bounds = (
-            self.options.event_cache_bytes.min(RECENT_BYTES_MAX),
-            self.options.write_bytes_max,
-            out_of_line_bytes_min,
-        );
         let was_compacted = self.state.compact_revision;
         self.reference_rules.floor = self.reference_window.floor();
         let mut writer = Writer::new(
@@ -432,24 +421,15 @@ impl<E: Engine> Store<E> {
             &mut self.registry,
             (&mut self.arena, &mut self.key_cache),
             self.state,
-            self.reference_rules,
-            bounds,
+            &mut self.reference_rules,
         );
         let (done, hashes) = change(&mut writer);
         let written = writer.finish();
         self.publish(written, hashes);
         if self.state.compact_revision != was_compacted {
             self.shared.historical_cache.compact(self.state.compact_revision);
-            let far = self
-                .reference_rules
-                .far
-                .filter(|far| far.needed(self.state.compact_revision).is_some());
-            self.reference_rules = ReferenceRules::new(
-                self.reference_window.floor(),
-                far,
-                self.reference_rules.allows_far_references,
-                &self.state,
-            );
+            self.reference_window.advance(self.state.compact_revision);
+            self.reference_rules.compact(&self.state);
             self.sweeper.resume();
         }
         self.sweep();
@@ -465,7 +445,6 @@ impl<E: Engine> Store<E> {
         );
         self.reference_window.add(first, next, written.events_bytes);
         self.state = written.state;
-        self.reference_rules = written.reference_rules;
         if let Some(changes) = &written.recent {
             self.shared
                 .historical_cache
@@ -632,8 +611,12 @@ mod tests {
             apply(&mut store, op);
             let view = store.view();
             assert_eq!(view.snapshot.count(Family::Val, &[], None), kept);
-            // This scan panics if any remaining event refers to a deleted out-of-line value.
-            view.snapshot.scan(Family::Ev, &[], None).for_each(drop);
+            // Loading panics if any remaining event has set a deleted out-of-line value.
+            for (_, row) in view.snapshot.scan(Family::Ev, &[], None) {
+                if let Some(record) = EventRef::read(&row).record() {
+                    crate::history::values::load(&view.snapshot, record.within(&row));
+                }
+            }
             let range = KeyRange::new("k".into(), Bytes::new());
             let first = view.compact_revision().max(1);
             let page = view

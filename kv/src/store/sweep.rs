@@ -3,13 +3,15 @@
 use bytes::Bytes;
 
 use crate::{
+    arena::Arena,
     engine::{Batch, Family, Row, Rows},
-    format::layout,
+    format::{
+        event::{Before, EventRef, encode_event},
+        layout,
+        record::RecordRef,
+    },
+    options::Portion,
 };
-
-/// Maximum number of obsolete rows that one sweep deletes. Deleting this many takes about as long as a few hundred
-/// puts.
-const SWEEP_ROWS_MAX: usize = 1024;
 
 /// The progress of deleting obsolete tombstones, replaced blobs and journal rows.
 pub(super) struct Sweeper {
@@ -18,11 +20,16 @@ pub(super) struct Sweeper {
     /// The last deleted key among the rows for tombstones, replaced blobs and the journal. Resuming at these keys
     /// avoids scanning over deleted rows.
     swept: [Bytes; 3],
+    /// The key of the first event that [`Self::drop_copies`] has not seen.
+    unseen: Bytes,
+    step: Portion,
 }
 
 impl Sweeper {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(step: Portion) -> Self {
         Self {
+            step,
+            unseen: Bytes::new(),
             is_done: false,
             swept: [layout::TOMBSTONE_AT, layout::REPLACED_AT, layout::JOURNAL]
                 .map(|kind| Bytes::copy_from_slice(&[kind])),
@@ -45,7 +52,7 @@ impl Sweeper {
         if self.is_done || compacted <= 0 {
             return false;
         }
-        let mut left = SWEEP_ROWS_MAX;
+        let mut left = self.step;
         // The values that the floor's revision wrote stay readable, but those that it replaced do not.
         let kinds = [
             (Some(Family::Gone), compacted),
@@ -58,8 +65,7 @@ impl Sweeper {
             // Nested transactions can replace a value in the revision that set it. A watch still needs both events.
             let is_obsolete = |(_, key): &Row| family != Some(Family::Val) || layout::number_at(key, 0) < floor;
             let rows = rows.scan(Family::Meta, swept, Some(&end));
-            for (row, key) in rows.take_while(is_obsolete).take(left) {
-                left -= 1;
+            for (row, key) in rows.take_while(is_obsolete).take_while(|(_, key)| left.take(key.len())) {
                 match family {
                     Some(Family::Val) => delete_blob(batch, key),
                     Some(family) => batch.delete(family, key),
@@ -72,8 +78,33 @@ impl Sweeper {
                 *swept = Bytes::copy_from_slice(&last);
             }
         }
-        self.is_done = left > 0;
+        self.drop_copies(rows, compacted, &mut left, batch);
+        self.is_done = !left.is_used_up();
         !self.is_done
+    }
+
+    /// Rewrites the deletes of the compacted revision that consist mostly of the previous value. A watch may still start
+    /// with these events, but it gets no previous values for them.
+    fn drop_copies(&mut self, rows: &impl Rows, compacted: i64, left: &mut Portion, batch: &mut Batch) {
+        let [first, end] = [compacted, compacted + 1].map(layout::revision_key);
+        let (from, mut arena) = (
+            first.max(std::mem::replace(&mut self.unseen, end.clone())),
+            Arena::default(),
+        );
+        for (key, row) in rows.scan(Family::Ev, &from, Some(&end)) {
+            if !left.take(row.len()) {
+                self.unseen = Bytes::copy_from_slice(&key);
+                return;
+            }
+            let event = EventRef::read(&row);
+            if let (None, Before::Embedded(copy)) = (event.record(), event.before())
+                && 3 * copy.len() > 2 * (key.len() + row.len())
+            {
+                let before = Before::Referenced(RecordRef::read(copy).modified);
+                let (row, _) = encode_event(event.key, None, before, event.floor().unwrap_or(compacted), &mut arena);
+                batch.put(Family::Ev, key, row);
+            }
+        }
     }
 }
 

@@ -449,6 +449,7 @@ fn options(
         response_bytes_max: usize::MAX,
         write_bytes_max,
         out_of_line_bytes_min,
+        ..StoreOptions::default()
     }
 }
 

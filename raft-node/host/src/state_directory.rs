@@ -297,6 +297,7 @@ pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares, memory:
     // Compacted events stay on disk while later events may reference them, so shrink the window on a small disk.
     if disk.file_bytes < RocksOptions::default().file_bytes {
         store.reference_window_bytes = disk.file_bytes as usize;
+        store.rollback_bytes_max = disk.file_bytes as usize;
         store.growth_max = 1;
     }
     StateOptions {

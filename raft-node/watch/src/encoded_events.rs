@@ -210,7 +210,6 @@ mod tests {
             key: "k".into(),
             record: Some(record(revision)),
             prev: prev.then(|| record(revision - 1)),
-            before: None,
         }
     }
 

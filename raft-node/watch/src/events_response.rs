@@ -261,7 +261,6 @@ mod tests {
                 value: vec![7; *size].into(),
             }),
             prev: None,
-            before: None,
         };
         let events: Vec<_> = value_sizes.iter().enumerate().map(event).collect();
         Encodings::default().of(events.iter(), PrevKv::Without)

@@ -10,15 +10,9 @@ use crate::engine::Family;
 /// The RocksDB handle type. Multi-threaded mode allows adding a column family while the instance is in use.
 pub(super) type DB = DBWithThreadMode<MultiThreaded>;
 
-pub(super) fn found(
-    family: Family,
-    row: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>,
-) -> Option<DBPinnableSlice<'_>> {
-    row.unwrap_or_else(|error| panic!("reading {} failed: {error}", family.name()))
-}
-
 pub(super) fn copied(family: Family, row: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>) -> Option<Bytes> {
-    found(family, row).map(|row| Bytes::copy_from_slice(&row))
+    let row = row.unwrap_or_else(|error| panic!("reading {} failed: {error}", family.name()));
+    row.map(|row| Bytes::copy_from_slice(&row))
 }
 
 /// Returns the instance's column families in discriminant order.

@@ -1,6 +1,12 @@
 //! Evaluates the compares of a transaction, following etcd's rules for missing keys and malformed operands.
 
-use crate::{engine::Rows, format::record::Record, history, mutants};
+use crate::{
+    engine::Rows,
+    format::record::{Record, StoredRecord},
+    history::{self, values},
+    mutants,
+};
+use bytes::Bytes;
 use proto::{
     KeyRange,
     etcdserverpb::{
@@ -19,9 +25,16 @@ pub(super) fn holds<R: Rows>(rows: &R, latest: &Latest<'_>, compare: &Compare) -
     let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
     let has_no_value = compare.target == CompareTarget::Value as i32 && !mutants::is("value-compare-missing");
     let missing = || !has_no_value && satisfies(compare, None);
+    let compared = |record: StoredRecord| {
+        if compare.target == CompareTarget::Value as i32 {
+            values::load(rows, record)
+        } else {
+            record.with(Bytes::new())
+        }
+    };
     if let KeyRange::Key(key) = &range {
         let record = if compare.target == CompareTarget::Value as i32 {
-            history::latest(rows, key)
+            history::latest(rows, key).map(compared)
         } else {
             latest(key)
         };
@@ -34,7 +47,7 @@ pub(super) fn holds<R: Rows>(rows: &R, latest: &Latest<'_>, compare: &Compare) -
     let mut is_missing = true;
     for live in history::scan_latest(rows, range.from(), end.as_deref()) {
         is_missing = false;
-        if !live.is_ok_and(|(_, record)| satisfies(compare, Some(&record))) {
+        if !live.is_ok_and(|(_, record)| satisfies(compare, Some(&compared(record)))) {
             return false;
         }
     }

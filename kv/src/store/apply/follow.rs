@@ -179,7 +179,7 @@ fn is_applicable<E: Engine>(writer: &Writer<'_, E>, events: &[ArchivedEvent]) ->
     let mut put = BTreeSet::new();
     events.iter().all(|event| {
         if event.is_delete {
-            return put.contains(&event.key) || writer.metadata(&event.key).is_some();
+            return put.contains(&event.key) || writer.header(&event.key).is_some();
         }
         put.insert(&event.key);
         !event.key.is_empty() && (event.lease == 0 || writer.registry.leases.contains_key(&event.lease))

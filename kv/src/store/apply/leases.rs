@@ -13,11 +13,6 @@ use proto::{
     node::LeaseExpire,
 };
 
-/// Maximum number of a lease's keys that are read at a time during a revoke.
-const REVOKE_PAGE_KEYS: usize = 4096;
-/// Maximum total size of the keys that a lease revoke reads at a time. The last key read may exceed the limit.
-const REVOKE_PAGE_BYTES: usize = 4 << 20;
-
 pub(super) fn grant<E: Engine>(
     writer: &mut Writer<'_, E>,
     request: &LeaseGrantRequest,
@@ -93,13 +88,12 @@ pub(super) fn delete_attached<E: Engine>(writer: &mut Writer<'_, E>, id: i64) {
     let end = layout::prefix_end(&prefix);
     let mut from = Some(prefix);
     while let Some(start) = from.take() {
-        let (mut keys, mut bytes) = (Vec::new(), 0);
+        let (mut keys, mut left) = (Vec::new(), writer.options.page);
         for (row, _) in writer.scan(Family::Meta, &start, Some(&end)) {
-            if keys.len() == REVOKE_PAGE_KEYS || bytes >= REVOKE_PAGE_BYTES {
+            if !left.take(row.len()) {
                 from = Some(row);
                 break;
             }
-            bytes += row.len();
             keys.push(row.slice(layout::LEASE_KEY_PREFIX_BYTES..));
         }
         let order = if mutants::is("unordered-apply") {

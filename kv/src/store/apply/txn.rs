@@ -15,19 +15,20 @@
 use super::compare::{Latest, holds};
 use crate::{
     check::check_txn,
-    engine::{Engine, Rows},
-    format::state::{State, header},
-    history::{self, HistoricalRows, Live, MissingEvent},
+    engine::{Engine, Family, Row, Rows},
+    format::{
+        record::StoredRecord,
+        state::{State, header},
+    },
+    history::{self, HistoricalRows, MissingEvent, values},
     mutants,
     read::{
+        count::widened,
         range::{self, At, Cost, Failure, REPLY_BYTES_MAX, Reserve},
         range_size,
-        view::{self, View},
+        view::View,
     },
-    store::{
-        apply::budget::Budget,
-        writer::{Writer, key_cache::KeyMetadata},
-    },
+    store::{apply::budget::Budget, writer::Writer},
 };
 use bytes::Bytes;
 use proto::{
@@ -36,12 +37,10 @@ use proto::{
         DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
         ResponseHeader, ResponseOp, TxnRequest, TxnResponse, request_op::Request, response_op::Response,
     },
+    mvccpb::KeyValue,
 };
 use std::slice;
 
-/// Maximum keys and bytes that a range delete holds in memory at a time.
-const DELETE_PAGE_KEYS: usize = 4096;
-const DELETE_PAGE_BYTES: usize = 4 << 20;
 /// Assumed size of one key-value pair, used to decide whether a response could be too large and must be measured. This
 /// is the default request size limit, rounded up.
 const PAIR_BYTES_ASSUMED: usize = 2 << 20;
@@ -86,7 +85,7 @@ impl<E: Engine> View<E> {
 
 fn read_only<E: Engine>(view: &View<E>, request: &TxnRequest, reserve: Reserve<'_>) -> Result<TxnResponse, Error> {
     let mut path = Path::new();
-    let latest = |key: &[u8]| history::latest(&view.snapshot, key);
+    let latest = |key: &[u8]| history::latest(&view.snapshot, key).map(|record| record.with(Bytes::new()));
     choose(&view.snapshot, &latest, request, &mut path);
     check(
         &view.snapshot,
@@ -127,7 +126,7 @@ fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
 }
 
 fn choose_now<E: Engine>(writer: &Writer<'_, E>, request: &TxnRequest, path: &mut Path) {
-    let latest = |key: &[u8]| writer.metadata(key).map(KeyMetadata::into_record);
+    let latest = |key: &[u8]| writer.header(key);
     choose(writer, &latest, request, path);
 }
 
@@ -295,7 +294,9 @@ pub(crate) fn run_put<E: Engine>(writer: &mut Writer<'_, E>, put: &PutRequest, b
     let (mut value, mut lease) = (put.value.clone(), put.lease);
     let prev = reads_value(put).then(|| history::latest(&*writer, &put.key)).flatten();
     if put.ignore_value {
-        value = prev.as_ref().map(|prev| prev.value.clone()).unwrap_or_default();
+        value = prev
+            .clone()
+            .map_or_else(Bytes::new, |prev| values::load(writer, prev).value);
     }
     if put.ignore_lease {
         lease = prev.as_ref().map_or(0, |prev| prev.lease);
@@ -304,11 +305,17 @@ pub(crate) fn run_put<E: Engine>(writer: &mut Writer<'_, E>, put: &PutRequest, b
         lease = history::latest(&*writer, &put.key).map_or(0, |kept| kept.lease);
     }
     writer.put(&put.key, value, lease);
-    let prev_kv = prev.filter(|_| put.prev_kv).map(|prev| prev.to_proto(put.key.clone()));
+    let prev = prev.filter(|_| put.prev_kv);
     PutResponse {
         header: header(writer.revision()),
-        prev_kv: prev_kv.filter(|kv| budget.spend(slice::from_ref(kv))),
+        prev_kv: prev.and_then(|prev| prev_kv(writer, put.key.clone(), prev, budget)),
     }
+}
+
+/// Returns a replaced pair for the response. Reads its value only while the response is wanted.
+fn prev_kv(rows: &impl Rows, key: Bytes, record: StoredRecord, budget: &mut Budget) -> Option<KeyValue> {
+    budget.left()?;
+    Some(values::load(rows, record).to_proto(key)).filter(|kv| budget.spend(slice::from_ref(kv)))
 }
 
 /// Applies a delete that is not part of a transaction.
@@ -338,7 +345,7 @@ fn run_delete<E: Engine>(
     let range = KeyRange::new(delete.key.clone(), delete.range_end.clone());
     let mut reply = DeleteRangeResponse::default();
     let mut from = if let KeyRange::Key(key) = &range {
-        let live = history::latest(&*writer, key).map(|record| (key.clone(), record));
+        let live = writer.get(Family::Cur, key).map(|row| (key.clone(), row));
         delete_all(writer, delete, live, &mut reply, budget);
         None
     } else {
@@ -346,17 +353,13 @@ fn run_delete<E: Engine>(
     };
     let end = range.to();
     while let Some(start) = from.take() {
-        let (mut page, mut bytes) = (Vec::new(), 0);
-        for live in history::scan_latest(&*writer, &start, end.as_deref()) {
-            let Ok((key, record)) = live else {
-                unreachable!("the latest state is never compacted")
-            };
-            if page.len() == DELETE_PAGE_KEYS || bytes >= DELETE_PAGE_BYTES {
+        let (mut page, mut left) = (Vec::new(), writer.options.page);
+        for (key, row) in writer.scan(Family::Cur, &start, end.as_deref()) {
+            if !left.take(key.len() + row.len()) {
                 from = Some(key);
                 break;
             }
-            bytes += key.len() + record.value.len();
-            page.push((key, record));
+            page.push((key, row));
         }
         delete_all(writer, delete, page, &mut reply, budget);
     }
@@ -370,20 +373,18 @@ fn run_delete<E: Engine>(
 fn delete_all<E: Engine>(
     writer: &mut Writer<'_, E>,
     delete: &DeleteRangeRequest,
-    keys: impl IntoIterator<Item = Live>,
+    keys: impl IntoIterator<Item = Row>,
     reply: &mut DeleteRangeResponse,
     budget: &mut Budget,
 ) {
-    for (key, record) in keys {
+    for (key, row) in keys {
         reply.deleted += 1;
         // Copy the key. The writer keeps it until the batch ends, and a scanned key shares a buffer with its value,
         // which would otherwise stay in memory too.
-        writer.delete(&Bytes::copy_from_slice(&key), &record);
+        writer.delete(&Bytes::copy_from_slice(&key), &row);
         if delete.prev_kv {
-            let prev = record.to_proto(key);
-            if budget.spend(slice::from_ref(&prev)) {
-                reply.prev_kvs.push(prev);
-            }
+            let prev = prev_kv(writer, key, StoredRecord::decode(&row), budget);
+            reply.prev_kvs.extend(prev);
         }
     }
 }
@@ -426,9 +427,8 @@ fn walk<E: Engine>(writer: &Writer<'_, E>, range: &KeyRange, at: At) -> Result<i
 }
 
 fn count<E: Engine>(writer: &Writer<'_, E>, range: &KeyRange) -> i64 {
-    let around = |key: &[u8]| writer.around(key);
-    let (from, end) = view::widened(writer, range, At::Latest, around).expect("the latest state is never compacted");
-    let walk = |from: &[u8], to: Option<&[u8]>| writer.count(crate::engine::Family::Cur, from, to) as i64;
+    let (from, end) = widened(writer, range, |key| writer.around(key));
+    let walk = |from: &[u8], to: Option<&[u8]>| writer.count(Family::Cur, from, to) as i64;
     match writer.whole(&from, end.as_deref()) {
         None => walk(&from, end.as_deref()),
         Some(whole) => {

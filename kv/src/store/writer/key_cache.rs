@@ -7,7 +7,10 @@
 //! The generations grow when evicted keys are written again, as when a million nodes renew their leases every 10 s.
 //! Keys that are written only once do not make them grow.
 
-use crate::format::record::{Record, Revision};
+use crate::{
+    format::record::{Record, RecordRef, Revision},
+    options::StoreOptions,
+};
 use bytes::Bytes;
 use std::{hint::black_box, mem};
 use xxhash_rust::xxh3::xxh3_64;
@@ -18,7 +21,7 @@ const LIVE_ROW_BYTES: i64 = 48;
 /// Average key length for which a generation has space. With longer keys, it holds fewer.
 const KEY_BYTES_AVERAGE: usize = 80;
 /// Maximum memory per unit of the cache's capacity: a key, its slot and up to 4 buckets.
-pub(crate) const BYTES_PER_KEY: usize = KEY_BYTES_AVERAGE + size_of::<Slot>() + 4 * size_of::<u32>();
+const BYTES_PER_KEY: usize = KEY_BYTES_AVERAGE + size_of::<Slot>() + 4 * size_of::<u32>();
 /// Maximum length of a cached key.
 const KEY_BYTES_MAX: usize = 1 << 10;
 /// Number of low bits in a bucket that hold the slot's position. The remaining bits hold part of the key's hash.
@@ -29,6 +32,19 @@ const MISS_SHARE: usize = 16;
 /// Maximum hash-table probes per key. Only keys crafted to collide need more, and they are not cached.
 const PROBES_MAX: usize = 64;
 
+impl StoreOptions {
+    /// Lowers `cached_keys` and `growth_max` so that the key metadata cache never exceeds `bytes`.
+    #[must_use]
+    pub fn with_key_cache_bytes(self, bytes: usize) -> Self {
+        let keys = bytes / BYTES_PER_KEY;
+        Self {
+            cached_keys: self.cached_keys.min(keys),
+            growth_max: self.growth_max.min(keys / self.cached_keys).max(1),
+            ..self
+        }
+    }
+}
+
 /// A record without its value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KeyMetadata {
@@ -36,20 +52,22 @@ pub(crate) struct KeyMetadata {
     pub(crate) modified: Revision,
     pub(crate) version: i64,
     pub(crate) lease: i64,
-    pub(crate) value_bytes: usize,
+    pub(crate) value_bytes: u32,
+    pub(crate) is_blob: bool,
     /// The hash of the record's encoded row, from [`crate::format::record::row_hash`].
     pub(crate) hash: u64,
 }
 
 impl KeyMetadata {
     /// Creates the metadata of `record`. `hash` is the hash of the record's encoded row.
-    pub(crate) fn new(record: &Record, hash: u64) -> Self {
+    pub(crate) fn new(record: &RecordRef<'_>, hash: u64) -> Self {
         Self {
             create_revision: record.create_revision,
             modified: record.modified,
             version: record.version,
             lease: record.lease,
-            value_bytes: record.value.len(),
+            value_bytes: record.value.len() as u32,
+            is_blob: record.value.is_blob(),
             hash,
         }
     }
@@ -67,7 +85,7 @@ impl KeyMetadata {
 
     /// Returns the bytes that the pair counts against the quota.
     pub(crate) fn live_bytes(&self, key: &[u8]) -> i64 {
-        (key.len() + self.value_bytes) as i64 + LIVE_ROW_BYTES
+        (key.len() + self.value_bytes as usize) as i64 + LIVE_ROW_BYTES
     }
 }
 

@@ -5,7 +5,7 @@
 //! reads      overlay (changed or prefetched rows)  ->  base (snapshot of the engine)
 //! put k      writes cur[k], ev[revision], val if large, lease rows; removes gone[k]; updates totals and hashes
 //! ```
-//! The rows and the state row normally go into one atomic write. A batch larger than [`WRITE_BYTES_MAX`] takes several
+//! The rows and the state row normally go into one atomic write. A batch larger than `write_bytes_max` takes several
 //! writes, with the state row in the last:
 //!
 //! | crash after | state at open | recovery |
@@ -20,6 +20,7 @@
 //! | `overlay` | the rows that the batch has read or changed |
 //! | `batch_events` | the events that the batch has appended |
 //! | `rows` | reads that merge both with the engine's snapshot |
+//! | `previous` | what a change needs to know of the record that it replaces |
 //! | `prefetch` | bulk reads into the overlay |
 //! | `key_cache` | metadata of recently changed keys, which outlives the batch and lets most writes skip a read |
 
@@ -27,28 +28,33 @@ mod batch_events;
 pub(crate) mod key_cache;
 mod overlay;
 mod prefetch;
+mod previous;
 mod rows;
 
 pub(crate) use self::prefetch::PrefetchKey;
 
 use self::{
     batch_events::BatchEvents,
-    key_cache::{KeyCache, KeyMetadata, Lookup},
+    key_cache::{KeyCache, KeyMetadata},
     overlay::{BatchOverlay, MaybeRow},
 };
 use crate::{
     arena::Arena,
     engine::{Batch, Engine, Family, Rows},
     format::{
-        hash, large_values, layout,
-        record::{self, Before, Record, Revision, row_hash},
+        event::{self, Before},
+        hash,
+        large_values::OUT_OF_LINE_FROM,
+        layout,
+        record::{Record, Revision, Value, row_hash, value_key},
         state::State,
     },
     history::{
-        event_cache::Change,
-        reference_window::{EMBEDDED_BYTES_MAX, FarReferences, ReferenceRules},
+        event_cache::{Change, RECENT_BYTES_MAX},
+        reference_window::ReferenceRules,
     },
     mutants,
+    options::StoreOptions,
     read::{
         count_index::{self, CountIndex},
         shared::Shared,
@@ -56,11 +62,9 @@ use crate::{
     store::{compression::CompressedValues, registry::Registry},
 };
 use bytes::Bytes;
-use proto::etcdserverpb::AlarmType;
+use proto::BLOB_REFERENCES_FROM;
 use std::collections::BTreeMap;
 
-/// Maximum bytes per engine write. This bounds the memory that a large batch needs.
-pub const WRITE_BYTES_MAX: usize = 8 << 20;
 /// Memory overhead of a row beyond its key and value.
 const ROW_BYTES: usize = 96;
 
@@ -71,7 +75,7 @@ type Changes = BTreeMap<Bytes, MaybeRow>;
 /// The state of a key before a change.
 struct PreviousState {
     live: Option<KeyMetadata>,
-    /// The key's previous record, encoded. Set only if the new event must embed a copy.
+    /// The key's previous record, encoded. Set only if the new event must embed it.
     row: Option<Bytes>,
     /// The revision of the key's tombstone, if it has one.
     deleted: Option<Revision>,
@@ -86,23 +90,20 @@ pub(crate) struct Writer<'s, E: Engine> {
     key_cache: &'s mut KeyCache,
     pub(crate) state: State,
     base: E::Snapshot,
-    overlays: [BatchOverlay; 4],
+    overlays: [BatchOverlay; Family::KNOWN.len()],
     /// The batch's events. They are kept here instead of in `overlays`.
     events: BatchEvents,
     changed_bytes: usize,
-    write_bytes_max: usize,
-    /// Minimum size of an out-of-line value.
-    out_of_line_bytes_min: usize,
+    pub(crate) options: &'s StoreOptions,
     /// The values that the batch's entries have compressed.
     pub(crate) compressed_values: CompressedValues,
-    /// The compressed values of the changes that are not written yet.
-    blobs: BTreeMap<Revision, Bytes>,
     /// Rows of `meta` that are written only in the batch's last write, together with the state row. They have no
     /// events, so recovery could not roll them back after a partial batch.
     deferred: Changes,
     /// Number of changes made by the current request.
     sub: i64,
-    reference_rules: ReferenceRules,
+    reference_rules: &'s mut ReferenceRules,
+    has_far_references: bool,
     /// Bytes of previous values that this batch's deletes embed.
     embedded_bytes: usize,
     events_bytes: usize,
@@ -116,7 +117,6 @@ pub(crate) struct Writer<'s, E: Engine> {
 /// A batch that is written and ready to be published.
 pub(crate) struct Written<S> {
     pub(crate) state: State,
-    pub(crate) reference_rules: ReferenceRules,
     pub(crate) snapshot: S,
     /// Bytes written to `ev`.
     pub(crate) events_bytes: usize,
@@ -157,8 +157,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         registry: &'s mut Registry,
         (arena, key_cache): (&'s mut Arena, &'s mut KeyCache),
         state: State,
-        reference_rules: ReferenceRules,
-        (recent_bytes_max, write_bytes_max, out_of_line_bytes_min): (usize, usize, usize),
+        reference_rules: &'s mut ReferenceRules,
     ) -> Self {
         Self {
             engine,
@@ -171,18 +170,17 @@ impl<'s, E: Engine> Writer<'s, E> {
             overlays: Default::default(),
             events: BatchEvents::default(),
             changed_bytes: 0,
-            write_bytes_max,
-            out_of_line_bytes_min,
+            options: &shared.options,
             compressed_values: CompressedValues::default(),
-            blobs: BTreeMap::new(),
             deferred: Changes::new(),
             sub: 0,
             reference_rules,
+            has_far_references: false,
             embedded_bytes: 0,
             events_bytes: 0,
             recent: Recent::default(),
             recent_bytes: 0,
-            recent_bytes_max,
+            recent_bytes_max: shared.options.event_cache_bytes.min(RECENT_BYTES_MAX),
             counted: BTreeMap::new(),
         }
     }
@@ -198,25 +196,12 @@ impl<'s, E: Engine> Writer<'s, E> {
         self.sub = 0;
     }
 
-    /// Returns the latest record of a key, without its value.
-    pub(crate) fn metadata(&self, key: &[u8]) -> Option<KeyMetadata> {
-        match self.key_cache.get(key) {
-            Lookup::Live(metadata) => Some(metadata),
-            Lookup::Absent => None,
-            Lookup::Unknown => self.get(Family::Cur, key).map(|row| {
-                let hash = row_hash(key, &row);
-                KeyMetadata::new(&Record::decode(row), hash)
-            }),
-        }
-    }
-
     /// Sets a key.
     pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, lease: i64) {
         let live = self.metadata(key);
-        let is_far = live.is_some_and(|live| live.modified.main < self.reference_rules.floor);
         let was = PreviousState {
             live,
-            row: is_far.then(|| self.get(Family::Cur, key).expect("a live key has a row")),
+            row: live.and_then(|live| self.embedded_by_put(key, live)),
             deleted: if live.is_none() {
                 self.remove_tombstone(key)
             } else {
@@ -224,8 +209,6 @@ impl<'s, E: Engine> Writer<'s, E> {
             },
         };
         let at = self.next_change();
-        self.blobs
-            .extend(self.compressed_values.of(&value).map(|data| (at, data)));
         let record = Record {
             create_revision: live.map_or(at.main, |live| live.create_revision),
             modified: at,
@@ -236,38 +219,27 @@ impl<'s, E: Engine> Writer<'s, E> {
         self.change(at, key, Some(&record), &was);
     }
 
-    /// Deletes a live key whose record the caller has read.
-    pub(crate) fn delete(&mut self, key: &Bytes, record: &Record) {
-        let at = self.next_change();
-        let row = record.encode();
-        let live = KeyMetadata::new(record, row_hash(key, &row));
-        let embedded = self.should_embed(at, record, row.len()).then_some(row);
-        self.write_delete(at, key, live, embedded);
+    /// Deletes a live key whose row the caller has read.
+    pub(crate) fn delete(&mut self, key: &Bytes, row: &Bytes) {
+        let live = self.metadata_of(key, row);
+        let embedded = self.embedded_by_delete(live, row);
+        self.write_delete(key, live, embedded);
     }
 
     /// Deletes a key, without reading its record if the cached metadata is sufficient. Returns whether the key existed.
     pub(crate) fn delete_key(&mut self, key: &Bytes) -> bool {
-        if let Some(live) = self.cached_within_window(key) {
-            let at = self.next_change();
-            self.write_delete(at, key, live, None);
+        if let Some(live) = self.sufficient_metadata(key) {
+            self.write_delete(key, live, self.blob_reference(live));
         } else if let Some(row) = self.get(Family::Cur, key) {
-            self.delete(key, &Record::decode(row));
+            self.delete(key, &row);
         } else {
             return false;
         }
         true
     }
 
-    /// Returns a live key's cached metadata if its last event is in the back-reference window. The key's next event
-    /// then needs no copy of the value.
-    fn cached_within_window(&self, key: &[u8]) -> Option<KeyMetadata> {
-        match self.key_cache.get(key) {
-            Lookup::Live(live) if live.modified.main >= self.reference_rules.floor => Some(live),
-            _ => None,
-        }
-    }
-
-    fn write_delete(&mut self, at: Revision, key: &Bytes, live: KeyMetadata, embedded: Option<Bytes>) {
+    fn write_delete(&mut self, key: &Bytes, live: KeyMetadata, embedded: Option<Bytes>) {
+        let at = self.next_change();
         self.set(Family::Gone, key.clone(), Some(layout::event_key(at)));
         self.set(Family::Meta, layout::tombstone_at(at), Some(key.clone()));
         let was = PreviousState {
@@ -276,24 +248,6 @@ impl<'s, E: Engine> Writer<'s, E> {
             deleted: None,
         };
         self.change(at, key, None, &was);
-    }
-
-    /// Returns whether the delete at `at` must embed a copy of the previous record instead of referencing the event
-    /// that wrote the record.
-    fn should_embed(&mut self, at: Revision, record: &Record, bytes: usize) -> bool {
-        let written_at = record.modified.main;
-        if written_at >= self.reference_rules.floor {
-            return false;
-        }
-        let is_event_retained = written_at > self.state.compact_revision;
-        let must_save_space =
-            self.embedded_bytes + bytes > EMBEDDED_BYTES_MAX || self.registry.has_alarm(AlarmType::Nospace);
-        if is_event_retained && must_save_space && self.reference_rules.allows_far_references {
-            self.reference_rules.far = Some(FarReferences::with(self.reference_rules.far, at.main, written_at));
-            return false;
-        }
-        self.embedded_bytes += bytes;
-        true
     }
 
     /// Sets a row of `meta`, or deletes it if `row` is `None`. The change is written atomically with the state row.
@@ -330,8 +284,10 @@ impl<'s, E: Engine> Writer<'s, E> {
     pub(crate) fn finish(mut self) -> Written<E::Snapshot> {
         assert!(self.sub == 0, "a batch ends with a request that has not ended");
         let mut batch = self.take_batch();
-        if let Some(far) = self.reference_rules.far {
-            batch.put(Family::Meta, Bytes::from_static(layout::FAR_REFERENCES), far.encode());
+        if self.has_far_references
+            && let Some(far) = self.reference_rules.far.encode()
+        {
+            batch.put(Family::Meta, Bytes::from_static(layout::FAR_REFERENCES), far);
         }
         for (key, row) in std::mem::take(&mut self.deferred) {
             match row {
@@ -351,7 +307,6 @@ impl<'s, E: Engine> Writer<'s, E> {
         let recent = (self.recent_bytes <= self.recent_bytes_max).then_some(self.recent);
         Written {
             state: self.state,
-            reference_rules: self.reference_rules,
             snapshot,
             events_bytes: self.events_bytes,
             recent,
@@ -383,11 +338,20 @@ impl<'s, E: Engine> Writer<'s, E> {
             (None, _, Some(deleted)) => Before::Deleted(deleted),
             (None, _, None) => Before::Nothing,
         };
-        let (event, mut row) = record::encode_event(key, record, before, self.reference_rules.floor, self.arena);
+        let (mut event, mut row) = event::encode_event(key, record, before, self.reference_rules.floor, self.arena);
         let is = record.zip(row.as_ref());
-        let is = is.map(|(record, row)| KeyMetadata::new(record, row_hash(key, row)));
+        let mut is =
+            is.map(|(record, row)| KeyMetadata::new(&record.with(Value::Inline(&record.value)), row_hash(key, row)));
         if mutants::is("rotten-row") && at.main % 100 == 0 {
             row = row.as_ref().map(corrupted);
+        }
+        self.keep_recent(Change { at, row: event.clone() });
+        if let (Some(record), Some(is)) = (record, &mut is)
+            && self.is_large(record.value.len())
+        {
+            is.is_blob = true;
+            row = Some(self.write_blob(record, is.hash));
+            event = event::without_value(&event);
         }
         let bytes = |metadata: Option<KeyMetadata>| metadata.map_or(0, |metadata| metadata.live_bytes(key));
         let hash = |metadata: Option<KeyMetadata>| metadata.map(|metadata| metadata.hash);
@@ -395,8 +359,9 @@ impl<'s, E: Engine> Writer<'s, E> {
         let keys = i64::from(is.is_some()) - i64::from(was.live.is_some());
         if let Some(live) = was.live {
             self.reference_rules.replaced(live.modified.main, bytes(was.live));
-            if live.value_bytes >= self.out_of_line_bytes_min {
-                let value_key = large_values::value_key(live.modified, live.value_bytes);
+            // A rollback by a release up to 0.4.0 left a value both inline and in its blob.
+            if live.is_blob || self.is_large(live.value_bytes as usize) {
+                let value_key = value_key(live.modified, live.value_bytes as usize);
                 self.set(Family::Meta, layout::replaced_at(at), Some(value_key));
             }
         }
@@ -414,18 +379,31 @@ impl<'s, E: Engine> Writer<'s, E> {
         }
         self.attach(key, lease(was.live), lease(is));
         self.key_cache.set(key, is);
-        self.keep_recent(Change { at, row: event.clone() });
         let event_key = layout::event_key_in(at, self.arena);
         let bytes = event_key.len() + event.len();
-        let value_bytes = record.map_or(0, |record| record.value.len());
-        let is_out_of_line = value_bytes >= self.out_of_line_bytes_min;
-        self.events_bytes += bytes - if is_out_of_line { value_bytes } else { 0 };
+        self.events_bytes += bytes;
         self.changed_bytes += ROW_BYTES + bytes;
         self.events.push(event_key, event);
         self.set(Family::Cur, key.clone(), row);
-        if self.changed_bytes > self.write_bytes_max {
+        if self.changed_bytes > self.options.write_bytes_max {
             self.write_partial_batch();
         }
+    }
+
+    fn is_large(&self, value_bytes: usize) -> bool {
+        value_bytes >= self.options.out_of_line_bytes_min && self.reference_rules.version >= OUT_OF_LINE_FROM
+    }
+
+    /// Stores the value of `record` out of line, and returns the row that refers to it.
+    fn write_blob(&mut self, record: &Record, hash: u64) -> Bytes {
+        let stored = record.out_of_line((self.reference_rules.version >= BLOB_REFERENCES_FROM).then_some(hash));
+        let compressed = self.compressed_values.of(&record.value);
+        self.set(
+            Family::Val,
+            stored.value_key(),
+            compressed.or_else(|| Some(record.value.clone())),
+        );
+        stored.to_row()
     }
 
     fn attach(&mut self, key: &[u8], was: i64, is: i64) {
@@ -463,21 +441,13 @@ impl<'s, E: Engine> Writer<'s, E> {
     fn take_batch(&mut self) -> Batch {
         let mut batch = Batch::with_capacity(2 * self.recent.len() + self.deferred.len() + 2);
         let mut add = |family, key, row| match row {
-            Some(row) if matches!(family, Family::Cur | Family::Ev) => {
-                large_values::put(
-                    &mut batch,
-                    (family, key, row),
-                    self.out_of_line_bytes_min,
-                    &mut self.blobs,
-                );
-            }
             Some(row) => batch.put(family, key, row),
             None => batch.delete(family, key),
         };
         for (key, row) in std::mem::take(&mut self.events).into_rows() {
             add(Family::Ev, key, row);
         }
-        for (family, overlay) in Family::ALL.into_iter().zip(std::mem::take(&mut self.overlays)) {
+        for (family, overlay) in Family::KNOWN.into_iter().zip(std::mem::take(&mut self.overlays)) {
             for (key, row) in overlay.into_changes() {
                 add(family, key, row);
             }

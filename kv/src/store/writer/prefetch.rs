@@ -32,7 +32,7 @@ impl<E: Engine> Writer<'_, E> {
         let (mut cur, mut gone) = (Vec::new(), Vec::new());
         for PrefetchKey { key, value } in keys {
             match self.key_cache.get(&key) {
-                Lookup::Live(metadata) if !value && metadata.modified.main >= self.reference_rules.floor => {}
+                Lookup::Live(metadata) if !value && self.is_referable(metadata) => {}
                 Lookup::Live(_) | Lookup::Unknown => cur.push(key),
                 Lookup::Absent => gone.push(key),
             }
@@ -45,9 +45,9 @@ impl<E: Engine> Writer<'_, E> {
     /// so that a run of large values is not read all at once.
     pub(crate) fn prefetch_for_delete(&mut self, mut keys: &[Bytes]) {
         let (mut count, mut bytes) = (1, 0);
-        while !keys.is_empty() && bytes < self.write_bytes_max {
+        while !keys.is_empty() && bytes < self.options.write_bytes_max {
             let (next, rest) = keys.split_at(count.min(keys.len()));
-            let needed = next.iter().filter(|key| self.cached_within_window(key).is_none());
+            let needed = next.iter().filter(|key| self.sufficient_metadata(key).is_none());
             bytes += self.read(Family::Cur, needed.cloned().collect(), &mut Vec::new());
             (keys, count) = (rest, PREFETCH_KEYS.min(2 * count));
         }
@@ -57,7 +57,7 @@ impl<E: Engine> Writer<'_, E> {
     /// Stops once it has read `write_bytes_max` bytes. Commands read any remaining rows one at a time.
     fn read(&mut self, family: Family, keys: Vec<Bytes>, missing: &mut Vec<Bytes>) -> usize {
         let (mut keys, mut bytes) = (overlay::sorted(keys).into_iter(), 0);
-        while keys.len() > 0 && bytes < self.write_bytes_max {
+        while keys.len() > 0 && bytes < self.options.write_bytes_max {
             let next = &keys.as_slice()[..keys.len().min(PREFETCH_KEYS)];
             for (row, key) in self.engine.multi_get(family, next).into_iter().zip(&mut keys) {
                 match &row {

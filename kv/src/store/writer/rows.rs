@@ -34,20 +34,19 @@ impl<E: Engine> Rows for Writer<'_, E> {
         std::iter::from_fn(move || next_row(&mut stored, &mut changes))
     }
 
-    fn measure(
+    fn visit(
         &self,
         family: Family,
         from: &[u8],
         to: Option<&[u8]>,
-        see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+        mut see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) {
-        // The snapshot's `measure` is faster because it skips out-of-line values. Use it only if this batch has not
-        // changed the range.
+        // The snapshot's `visit` copies no rows, but it applies only if this batch has not changed the range.
         if family != Family::Ev && self.overlays[family as usize].changes_in(from, to).next().is_none() {
-            self.base.measure(family, from, to, see);
-        } else {
-            self.visit(family, from, to, see);
+            return self.base.visit(family, from, to, see);
         }
+        let mut rows = self.scan(family, from, to);
+        while rows.next().is_some_and(|(key, row)| see(&key, &row).is_continue()) {}
     }
 }
 

@@ -22,6 +22,7 @@
 //! | 6 | the cluster follows another one, or did | version 5 of the cluster |
 //! | 7 | the member table has zones | version 6 of the cluster |
 //! | 8 | large values may be compressed | version 7 of the cluster |
+//! | 9 | events may refer to the large value that they replace | version 8 of the cluster |
 //!
 //! A directory in an older format is read without conversion. The version in FORMAT is raised just before the first
 //! record that needs the newer format is written. Until then, the previous release can still open the directory.
@@ -36,7 +37,7 @@ use super::small_file;
 use crate::{Cause, ClusterId, MemberId, StartError};
 
 /// The newest format version that this build reads.
-pub const FORMAT_VERSION: u64 = 8;
+pub const FORMAT_VERSION: u64 = 9;
 /// The oldest format version that this build writes.
 pub const FIRST_FORMAT: u64 = 2;
 
@@ -49,7 +50,8 @@ fn needed(cluster_version: u32) -> u64 {
         4 => 5,
         5 => 6,
         6 => 7,
-        _ => 8,
+        7 => 8,
+        _ => 9,
     }
 }
 

@@ -1,0 +1,119 @@
+//! Counts the keys of a range at any revision.
+//!
+//! The count index supplies the current count for the middle of the range, and the events since the requested revision
+//! adjust it. Only the two ends of the range are scanned, unless scanning all of it is cheaper than reading the events.
+
+use crate::{
+    engine::{Engine, Family, Rows},
+    format::{event::EventRef, layout},
+    history::MissingEvent,
+    read::{
+        count_index::WholeGaps,
+        range::{self, At},
+        view::View,
+    },
+};
+use bytes::Bytes;
+use proto::KeyRange;
+use std::ops::ControlFlow;
+
+/// Number of cached events that can be examined in the time of scanning one key.
+const CACHED_EVENTS_PER_KEY: i64 = 8;
+/// Number of keys whose scan is worth reading one stored event. If there are more events, that time is lost.
+const KEYS_PER_STORED_EVENT: i64 = 4;
+
+impl<E: Engine> View<E> {
+    /// Counts the keys of `range` that were live at `at`.
+    pub(crate) fn count(&self, range: &KeyRange, at: At) -> Result<i64, MissingEvent> {
+        if range.is_empty() {
+            return Ok(0);
+        }
+        let (revision, rows, cache) = (self.revision_at(at), self.rows(), &self.shared.historical_cache);
+        let (mut from, mut end) = (range.from().clone(), range.to());
+        if let Some((next, keys)) = cache.remainder(revision, &from, end.as_deref())
+            && range::scan(&rows, &from, Some(&next), at).next().transpose()?.is_none()
+        {
+            return Ok(keys);
+        }
+        if at == At::Latest {
+            (from, end) = widened(&rows, range, |key| self.shared.read().count_index.around(key));
+        }
+        let Some(whole) = self.whole_gaps(&from, end.as_deref(), revision) else {
+            return range::walk(&rows, &from, end.as_deref(), at);
+        };
+        let mut keys = whole.keys + range::walk(&rows, &from, Some(&whole.from), at)?;
+        if let Some(to) = &whole.to {
+            keys += range::walk(&rows, to, end.as_deref(), at)?;
+        }
+        Ok(keys)
+    }
+
+    /// Returns the complete count-index gaps in `[from, to)`, with their key count at `revision`. Returns `None` if
+    /// there are none, or if the later events are too many or out of reach.
+    fn whole_gaps(&self, from: &[u8], to: Option<&[u8]>, revision: i64) -> Option<WholeGaps> {
+        let recent = self.shared.read();
+        let mut whole = recent.count_index.whole(from, to)?;
+        let first_cached = recent.event_cache.start().clamp(revision + 1, self.revision() + 1);
+        let mut stored_left = whole.keys / KEYS_PER_STORED_EVENT;
+        if recent.revision - revision > CACHED_EVENTS_PER_KEY * whole.keys || first_cached - 1 - revision > stored_left
+        {
+            return None;
+        }
+        let segments: Vec<_> = recent.event_cache.since(first_cached)?.cloned().collect();
+        drop(recent);
+        let mut undo = |row: &[u8]| {
+            let event = EventRef::read(row);
+            if whole.contains(event.key) {
+                whole.keys -= event.keys_delta();
+            }
+        };
+        if first_cached > revision + 1 {
+            let [first, end] = [revision + 1, first_cached].map(layout::revision_key);
+            self.snapshot.visit(Family::Ev, &first, Some(&end), |_, row| {
+                undo(row);
+                stored_left -= 1;
+                if stored_left < 0 {
+                    return ControlFlow::Break(());
+                }
+                ControlFlow::Continue(())
+            });
+            // A compaction removes events even from an open snapshot.
+            if stored_left < 0 || self.is_compacted_by_now(revision) {
+                return None;
+            }
+        }
+        for change in segments
+            .iter()
+            .flat_map(|segment| segment.between(first_cached, i64::MAX))
+        {
+            undo(&change.row);
+        }
+        Some(whole)
+    }
+}
+
+/// Returns the bounds of `range`, each moved outward to the nearest count-index boundary if that adds no live keys.
+/// Counting then needs no scan at that end. This helps for a range over the whole store, and for most prefixes at the
+/// end of the key space. A range within one gap stays as it is.
+pub(crate) fn widened(
+    rows: &impl Rows,
+    range: &KeyRange,
+    around: impl Fn(&[u8]) -> (Bytes, Option<Bytes>),
+) -> (Bytes, Option<Bytes>) {
+    let has_no_keys = |from: &[u8], to: Option<&[u8]>| rows.keys(Family::Cur, from, to).next().is_none();
+    let (mut from, mut to) = (range.from().clone(), range.to());
+    let (first, _) = around(&from);
+    if let Some(end) = &to {
+        let (last, next) = around(end);
+        if last == first {
+            return (from, to);
+        }
+        if last < *end && has_no_keys(end, next.as_deref()) {
+            to = next;
+        }
+    }
+    if first < from && has_no_keys(&first, Some(&from)) {
+        from = first;
+    }
+    (from, to)
+}
