@@ -162,6 +162,37 @@ mod tests {
     use super::*;
 
     #[test]
+    fn far_references_expire_with_their_deletes_and_stay_readable_by_earlier_releases() {
+        let summary = [30_i64.to_be_bytes(), 2_i64.to_be_bytes()].concat();
+        let mut rules = ReferenceRules {
+            far: FarReferences::decode(&summary),
+            ..ReferenceRules::default()
+        };
+        for revision in 40..400 {
+            rules.far.add(revision, revision - 20);
+        }
+        let row = rules.far.encode().unwrap();
+        assert_eq!(
+            (number_at(&row, 0), number_at(&row, 8), row.len()),
+            (399, 2, 16 * (1 + BUCKETS))
+        );
+        assert_eq!(FarReferences::decode(&row), rules.far);
+        for (compact_revision, needed) in [
+            (29, Some(2)),
+            (30, Some(20)),
+            (50, Some(31)),
+            (398, Some(82)),
+            (399, None),
+        ] {
+            rules.compact(&State {
+                compact_revision,
+                ..State::EMPTY
+            });
+            assert_eq!(rules.far.needed(), needed);
+        }
+    }
+
+    #[test]
     fn oldest_revisions_leave_the_window_when_its_byte_limit_is_exceeded() {
         let mut window = ReferenceWindow::new(5, 1000);
         assert_eq!(window.floor(), 5);

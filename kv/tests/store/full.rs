@@ -3,10 +3,11 @@
 
 use bytes::Bytes;
 use kv::{
-    MemoryEngine, Store, StoreOptions,
+    MemoryEngine, PrevKv, Store, StoreOptions,
     engine::{Engine, Family, Rows},
 };
 use proto::{
+    KeyRange,
     etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest},
     node::{Membership, command::Op},
 };
@@ -18,16 +19,34 @@ const HELD_BYTES_MAX: usize = 5 << 20;
 
 struct Full {
     store: Store<MemoryEngine>,
+    options: StoreOptions,
 }
 
 impl Full {
     fn new() -> Self {
-        let mut store = Store::open(MemoryEngine::new(), options());
+        Self::with(proto::CLUSTER_VERSION, options())
+    }
+
+    /// Returns stores with each way of replacing a value: by reference to its blob, by a copy of its blob, and inline.
+    fn all() -> [Self; 3] {
+        let inline = StoreOptions {
+            out_of_line_bytes_min: usize::MAX,
+            ..options()
+        };
+        [
+            Self::new(),
+            Self::with(proto::BLOB_REFERENCES_FROM - 1, options()),
+            Self::with(proto::CLUSTER_VERSION, inline),
+        ]
+    }
+
+    fn with(version: u32, options: StoreOptions) -> Self {
+        let mut store = Store::open(MemoryEngine::new(), options);
         store.bootstrap(Membership {
-            version: proto::CLUSTER_VERSION,
+            version,
             ..Membership::default()
         });
-        let mut full = Self { store };
+        let mut full = Self { store, options };
         full.put_all();
         full
     }
@@ -60,17 +79,20 @@ impl Full {
     fn compact(&mut self, revision: i64) {
         let physical = false;
         self.apply(Op::Compact(CompactionRequest { revision, physical }));
+        while self.store.sweep() {}
         self.store.flush();
     }
 
     fn restart(&mut self) {
         self.store.flush();
-        self.store = Store::open(self.store.engine().crash(), options());
+        self.store = Store::open(self.store.engine().crash(), self.options);
     }
 
+    /// Returns the size of the events and their out-of-line values.
     fn event_bytes(&self) -> usize {
         let rows = self.store.engine().snapshot();
         rows.scan(Family::Ev, &[], None)
+            .chain(rows.scan(Family::Val, &[], None))
             .map(|(_, row): (Bytes, Bytes)| row.len())
             .sum()
     }
@@ -99,24 +121,78 @@ fn options() -> StoreOptions {
 
 #[test]
 fn deleting_all_keys_writes_few_bytes_and_keeps_the_previous_revision_readable() {
-    let mut full = Full::new();
-    let (before, revision) = (full.event_bytes(), full.store.view().revision());
-    full.restart();
-    full.delete_all();
-    let written = full.event_bytes() - before;
-    assert!(written <= HELD_BYTES_MAX, "{written} bytes for the delete of {before}");
-    assert_eq!((full.keys_at(revision), full.keys_at(0)), (KEYS, 0));
-    // The values that the deletes reference are kept until the deletes are compacted, even across a restart.
-    full.compact(revision);
-    full.restart();
-    full.store.flush();
-    assert_eq!(full.keys_at(revision), KEYS);
-    full.compact(revision + 1);
-    assert!(
-        full.event_bytes() <= HELD_BYTES_MAX,
-        "{} bytes are left",
-        full.event_bytes()
-    );
+    for mut full in Full::all() {
+        let (before, revision) = (full.event_bytes(), full.store.view().revision());
+        full.restart();
+        full.delete_all();
+        let written = full.event_bytes() - before;
+        assert!(written <= HELD_BYTES_MAX, "{written} bytes for the delete of {before}");
+        assert_eq!((full.keys_at(revision), full.keys_at(0)), (KEYS, 0));
+        // The values that the deletes reference are kept until the deletes are compacted, even across a restart.
+        full.compact(revision);
+        full.restart();
+        full.store.flush();
+        assert_eq!(full.keys_at(revision), KEYS);
+        full.compact(revision + 1);
+        assert!(
+            full.event_bytes() <= HELD_BYTES_MAX,
+            "{} bytes are left",
+            full.event_bytes()
+        );
+    }
+}
+
+#[test]
+fn compacting_at_a_delete_frees_the_values_that_it_copied() {
+    for mut full in Full::all() {
+        full.compact(full.store.view().revision());
+        full.restart();
+        full.delete_all();
+        full.compact(full.store.view().revision());
+        assert!(
+            full.event_bytes() < VALUE_BYTES,
+            "{} bytes are left",
+            full.event_bytes()
+        );
+        let (view, all) = (full.store.view(), KeyRange::From(vec![0].into()));
+        let page = view.events(&all, view.revision(), usize::MAX, PrevKv::With).unwrap();
+        assert_eq!(page.events.len(), KEYS);
+    }
+}
+
+#[test]
+fn recurring_deletes_do_not_pin_the_history() {
+    for mut full in Full::all() {
+        for round in 0..6 {
+            // Each compaction stays behind the latest delete.
+            let revision = full.store.view().revision();
+            full.delete_all();
+            full.put_all();
+            if round % 2 == 0 {
+                full.restart();
+            }
+            full.compact(revision);
+            assert_eq!(full.keys_at(revision), KEYS);
+            let bytes = full.event_bytes();
+            assert!(
+                bytes < 2 * KEYS * VALUE_BYTES + HELD_BYTES_MAX,
+                "{bytes} bytes in round {round}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_quiet_store_keeps_no_compacted_events_for_the_reference_window() {
+    let inline = StoreOptions {
+        out_of_line_bytes_min: usize::MAX,
+        ..StoreOptions::default()
+    };
+    for behind in [0, 2] {
+        let mut full = Full::with(proto::CLUSTER_VERSION, inline);
+        full.compact(full.store.view().revision() - behind);
+        assert_eq!(full.event_bytes() / VALUE_BYTES, 1 + behind as usize);
+    }
 }
 
 #[test]

@@ -3,7 +3,9 @@
 
 mod bounded;
 mod compression;
+mod costs;
 mod count_index;
+mod counting;
 mod engines;
 mod full;
 mod properties;

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use kv::{
     MemoryEngine, Store, StoreOptions,
-    engine::{Batch, Cached, Engine, Family, ObsoleteFiles, Row, Rows, Snapshot},
+    engine::{Engine, Family, Rows},
 };
 use proto::{
     authpb::Permission,
@@ -15,7 +15,8 @@ use proto::{
     },
     node::{ChangeAuth, LeaseExpire, Membership, change_auth::Change, command::Op},
 };
-use std::{cell::Cell, path::Path};
+
+use crate::counting::{Counting, WORK};
 
 type TestStore = Store<Counting<MemoryEngine>>;
 
@@ -167,17 +168,17 @@ struct Cost {
 /// Applies `ops` as one entry, checks that they succeed, and returns the cost.
 fn apply(store: &mut TestStore, ops: impl IntoIterator<Item = Op>) -> Cost {
     let entry = crate::entry(store.applied().index + 1, ops.into_iter().collect());
-    READS.take();
+    WORK.take();
     let allocations = allocation_counter::measure(|| {
         for result in store.apply(&[entry]).remove(0).results {
             result.unwrap();
         }
     });
-    let (read_calls, records_read) = READS.take();
+    let work = WORK.take();
     Cost {
         allocated_bytes: allocations.bytes_total,
-        read_calls,
-        records_read,
+        read_calls: work.calls,
+        records_read: work.rows,
     }
 }
 
@@ -223,82 +224,4 @@ fn grant_permission(role: &str, key: &str) -> Change {
             ..Permission::default()
         }),
     })
-}
-
-thread_local! {
-    /// Number of read calls that this thread made, and number of records that they read.
-    static READS: Cell<(i64, usize)> = const { Cell::new((0, 0)) };
-}
-
-fn count_reads(calls: i64, records: usize) {
-    let (calls_before, records_before) = READS.get();
-    READS.set((calls_before + calls, records_before + records));
-}
-
-/// An engine or a snapshot that counts its reads in `READS`.
-#[derive(Clone)]
-struct Counting<T>(T);
-
-impl<S: Rows> Rows for Counting<S> {
-    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        count_reads(1, 1);
-        self.0.get(family, key)
-    }
-
-    fn scan<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a {
-        count_reads(1, 0);
-        self.0.scan(family, from, to).inspect(|_| count_reads(0, 1))
-    }
-}
-
-impl<S: Snapshot> Snapshot for Counting<S> {
-    fn get_cached(&self, family: Family, key: &[u8]) -> Cached {
-        Cached::Hit(self.get(family, key))
-    }
-}
-
-impl<E: Engine> Engine for Counting<E> {
-    type Snapshot = Counting<E::Snapshot>;
-
-    fn snapshot(&self) -> Self::Snapshot {
-        Counting(self.0.snapshot())
-    }
-
-    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        count_reads(1, 1);
-        self.0.get(family, key)
-    }
-
-    fn multi_get(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>> {
-        count_reads(1, keys.len());
-        self.0.multi_get(family, keys)
-    }
-
-    fn write(&self, batch: &Batch) {
-        self.0.write(batch);
-    }
-
-    fn flush(&self) {
-        self.0.flush();
-    }
-
-    fn get_persisted(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        self.0.get_persisted(family, key)
-    }
-
-    fn prepare_reclaim(&self, family: Family, last: &[u8]) {
-        self.0.prepare_reclaim(family, last);
-    }
-
-    fn reclaim(&self, family: Family, last: &[u8]) -> ObsoleteFiles {
-        self.0.reclaim(family, last)
-    }
-
-    fn checkpoint(&self, directory: &Path) -> Result<(), String> {
-        self.0.checkpoint(directory)
-    }
-
-    fn disk_bytes(&self) -> u64 {
-        self.0.disk_bytes()
-    }
 }
