@@ -5,12 +5,12 @@ It fails if the responses differ. A cell above the target is only marked.
 """
 
 import argparse
-import hashlib
 import random
 import signal
 import sys
 import tempfile
 import time
+import zlib
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -209,9 +209,9 @@ def compare(dipper: Path, etcd: Path, shape: Shape) -> Column:
     with ThreadPoolExecutor() as pool, started(dipper, shape) as ours, started(etcd, shape) as theirs:
         list(pool.map(Store.fill, (ours, theirs)))
         for name, times, request in rows():
-            our_ms, our_digest = measure(ours, times, request)
-            their_ms, their_digest = measure(theirs, times, request)
-            check(our_digest == their_digest, f"the responses differ: {name}; {shape} of {shape.value_bytes} bytes")
+            our_ms, our_checksum = measure(ours, times, request)
+            their_ms, their_checksum = measure(theirs, times, request)
+            check(our_checksum == their_checksum, f"the responses differ: {name}; {shape} of {shape.value_bytes} bytes")
             column[name] = (our_ms, their_ms)
     print(f"{shape} of {shape.value_bytes:,} bytes: {time.monotonic() - began:.0f} s", file=sys.stderr)
     return column
@@ -229,20 +229,20 @@ def started(binary: Path, shape: Shape) -> Iterator[Store]:
                 store.client.close()
 
 
-def measure(store: Store, times: int, request: Request) -> tuple[float, bytes]:
-    """Returns the mean CPU time in ms, and a digest of the responses.
+def measure(store: Store, times: int, request: Request) -> tuple[float, int]:
+    """Returns the mean CPU time in ms, and a checksum of the responses.
 
     A median would hide the first request, which fills caches, and Go's garbage collections.
     """
     before = store.cpu_ms()
     messages = [message for number in range(times) for message in request(store, number)]
     mean_ms = (store.cpu_ms() - before) / times
-    digest = hashlib.sha256()
+    checksum = 0
     for message in messages:
         if hasattr(message, "header"):
             message.header.cluster_id = message.header.member_id = message.header.raft_term = 0
-        digest.update(message.SerializeToString())
-    return mean_ms, digest.digest()
+        checksum = zlib.crc32(message.SerializeToString(), checksum)
+    return mean_ms, checksum
 
 
 def markdown(value_bytes: int, columns: dict[Shape, Column]) -> str:
