@@ -23,11 +23,8 @@ use std::{
 use api::tls::Tls;
 use bytes::BytesMut;
 use proto::{
-    COMPRESSION_FROM,
-    {
-        node::{Hello, Lane, Refusal, Welcome},
-        stream::{Duplex, Stream},
-    },
+    node::{Hello, Lane, Refusal, Welcome},
+    stream::{Duplex, Stream},
 };
 use rustix::{fd::AsFd, net::sockopt};
 use slog::info;
@@ -162,13 +159,15 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
         link.route.send_modify(|route| route.reach(welcome.process));
     }
     let reason = || format!("member {peer:x} at {address}: {}", welcome.reason);
+    // The first release reports no version.
+    let supported = welcome.version.max(1);
     match welcome.refusal() {
         Refusal::Accepted if welcome.member_id != peer => Err(DialError::WrongPeer(format!(
             "{address} answers as member {:x}, not {peer:x}",
             welcome.member_id
         ))),
-        // An earlier release would accept a snapshot, and serve its compressed values as they are.
-        Refusal::Accepted if welcome.version < COMPRESSION_FROM && local.table.load().version >= COMPRESSION_FROM => {
+        // An earlier release would accept a snapshot, and misread its records.
+        Refusal::Accepted if supported < local.table.load().version => {
             let reason = format!(
                 "member {peer:x} at {address} runs an older release, which cannot read this cluster's data. Upgrade it"
             );
@@ -176,7 +175,7 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
         }
         Refusal::Accepted => {
             local.learn(peer, &welcome.incarnation).map_err(DialError::WrongPeer)?;
-            link.set_version(welcome.version.max(1));
+            link.set_version(supported);
             link.route.send_modify(|route| route.connect(welcome.process));
             Ok((stream, welcome.process))
         }

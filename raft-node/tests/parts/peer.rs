@@ -726,6 +726,24 @@ fn checkpoint() -> (TempDir, SnapshotSource) {
     (directory, source)
 }
 
+#[test]
+fn snapshot_is_sent_only_to_a_peer_that_supports_the_cluster_version() {
+    for (version, is_sent) in [(proto::CLUSTER_VERSION, true), (proto::CLUSTER_VERSION + 1, false)] {
+        let (_sender, receiver, first, second) = pair();
+        // The version is raised while the peers are connected.
+        let table = Membership {
+            version,
+            ..Membership::default()
+        };
+        first.net.set_peers(vec![(2, receiver.url())], Arc::new(table));
+        let (_directory, source) = checkpoint();
+        first.net.send_snapshot(2, source);
+        assert_eq!(first.wait_sent(), is_sent, "version {version}");
+        first.net.stop();
+        second.net.stop();
+    }
+}
+
 fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     entries

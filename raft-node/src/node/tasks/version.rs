@@ -8,7 +8,7 @@
 use std::{sync::Arc, time::Duration};
 
 use proto::{
-    CLUSTER_VERSION, Error, INTEGRITY_FROM, MEMBERS_CHANGE_FROM,
+    CLUSTER_VERSION, COMPRESSION_FROM, Error, INTEGRITY_FROM, MEMBERS_CHANGE_FROM,
     node::{Command, Member, RaiseVersion, command::Op},
 };
 use slog::{info, warn};
@@ -21,9 +21,11 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 /// How long a member waits for the other initial members to connect before it raises the version without them. Members
 /// rarely start at the same moment.
 const FOUNDERS_AWAITED: Duration = Duration::from_secs(2);
-/// How long the newest version waits after a member is removed. That member may be about to rejoin with an empty disk
-/// and its older release.
+/// How long the versions above `INTEGRITY_FROM` wait after a member is removed. That member may be about to rejoin with
+/// an empty disk and its older release.
 const REPLACEMENT_AWAITED: Duration = Duration::from_mins(1);
+/// The versions to which this release and the earlier ones raise a cluster, newest first.
+const TARGETS: [u32; 3] = [CLUSTER_VERSION, COMPRESSION_FROM, INTEGRITY_FROM];
 
 /// Raises the cluster version to `CLUSTER_VERSION` once all members support it. `has_founded` is true if this process
 /// bootstrapped the cluster.
@@ -39,13 +41,13 @@ pub async fn raise(node: Arc<Node>, has_founded: bool) {
                 && leads_since.is_some_and(|since| blockers(&node, *version, has_founded, since.elapsed()).is_empty())
         };
         // A new cluster in which some members run an earlier release still needs the version that they support.
-        let supported = [CLUSTER_VERSION, INTEGRITY_FROM].map(|version| Some(version).filter(is_supported));
+        let supported = TARGETS.map(|version| Some(version).filter(is_supported));
         // This follows the check above, so that it sees every removal that the check has seen.
         if std::mem::replace(&mut last_removed, removed()) != last_removed {
             held_until = Instant::now() + REPLACEMENT_AWAITED;
         }
-        let [newest, older] = supported;
-        let Some(version) = newest.filter(|_| Instant::now() >= held_until).or(older) else {
+        let is_due = |version: &u32| *version <= INTEGRITY_FROM || Instant::now() >= held_until;
+        let Some(version) = supported.into_iter().flatten().find(is_due) else {
             continue;
         };
         match propose(&node, version).await {
