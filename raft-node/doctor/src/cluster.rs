@@ -2,12 +2,17 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use proto::{COMPRESSION_FROM, ZONES_FROM, etcdserverpb::AlarmMember};
+use proto::{COMPRESSION_FROM, FOLLOWS_FROM, INTEGRITY_FROM, ZONES_FROM, etcdserverpb::AlarmMember};
 
 use crate::{Metrics, Notices};
 
-/// The start of each version that supports only cluster versions below [`COMPRESSION_FROM`].
-const RELEASES_WITHOUT_COMPRESSION: [&str; 3] = ["0.1.", "0.2.", "0.3."];
+/// The start of each earlier release's version, and the newest cluster version that it supports.
+const EARLIER_RELEASES: [(&str, u32); 4] = [
+    ("0.1.", INTEGRITY_FROM),
+    ("0.2.", FOLLOWS_FROM),
+    ("0.3.", ZONES_FROM),
+    ("0.4.", COMPRESSION_FROM),
+];
 
 /// Two status samples of every member.
 #[derive(Debug, Default)]
@@ -200,17 +205,18 @@ impl Cluster {
 
     /// Returns whether the other members refuse `member`, because its release cannot read the cluster's data.
     pub(crate) fn is_outdated(&self, member: &Member) -> bool {
-        let lacks_compression = match &member.report {
-            Ok(report) => report.config.as_ref().is_some_and(|config| {
-                let is_of = |release| config.version.starts_with(release);
-                RELEASES_WITHOUT_COMPRESSION.into_iter().any(is_of)
+        let supported = match &member.report {
+            Ok(report) => report.config.as_ref().and_then(|config| {
+                let of_release = |(release, supported)| config.version.starts_with(release).then_some(supported);
+                EARLIER_RELEASES.into_iter().find_map(of_release)
             }),
-            Err(no_report) => no_report.cause == NoReport::EARLIER_RELEASE,
+            // Every release that supports a later version reports its status.
+            Err(no_report) => (no_report.cause == NoReport::EARLIER_RELEASE).then_some(ZONES_FROM),
         };
         let mut versions = self
             .reports()
             .map(|(_, report)| report.now.get("dipper_cluster_version"));
-        lacks_compression && versions.any(|version| version >= Some(f64::from(COMPRESSION_FROM)))
+        supported.is_some_and(|supported| versions.any(|version| version > Some(f64::from(supported))))
     }
 
     /// Returns the names of the members that most checks skip, because they sent no report or no metrics.

@@ -4,7 +4,7 @@ mod accidents;
 mod fixes;
 mod harness;
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use dipper_client::{Client, TestServer};
 use testkit::{Cluster, Kind, ports::Port, programs};
@@ -136,13 +136,23 @@ fn check_dead_member_behind_a_shared_client_url(kind: &Kind) {
 #[test]
 #[ignore = "make test-full: needs an earlier release"]
 fn doctor_names_a_member_whose_release_is_too_old_for_the_cluster() {
+    check_outdated_member(&programs::fourth_release());
+}
+
+#[test]
+#[ignore = "make test-compat: needs the last release"]
+fn doctor_names_a_member_of_the_last_release_in_an_upgraded_cluster() {
+    check_outdated_member(&programs::last_release());
+}
+
+fn check_outdated_member(release: &Path) {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[STEADY]);
     wait_for("the cluster version", || {
         let metrics = ::doctor::Metrics::parse(cluster.metrics(0).as_bytes());
-        metrics.get("dipper_cluster_version") >= Some(7.0)
+        metrics.get("dipper_cluster_version") >= Some(proto::CLUSTER_VERSION.into())
     });
     let newcomer = cluster.add_newcomer(false);
-    cluster.member_mut(newcomer).binary = programs::fourth_release();
+    cluster.member_mut(newcomer).binary = release.into();
     cluster.restart(newcomer);
     let report = Doctor::at(cluster.client_url(0)).until_reports("runs an older release");
     assert!(report.find("peer link is broken").is_none(), "{report:#?}");
