@@ -28,10 +28,14 @@ use testkit::{
 
 use crate::zones::{await_labels, await_log, await_zones, refusal};
 
+mod last_release;
+
 /// The data directory format of cluster version 4, at which the second to fourth releases stay.
 const OLD_FORMAT: u64 = 5;
+/// The data directory format of the last release.
+const LAST_FORMAT: u64 = 8;
 /// The data directory format once all members run this build.
-const FORMAT: u64 = 8;
+const FORMAT: u64 = 9;
 const WRITERS: usize = 16;
 const STOPS_WITHIN: Duration = Duration::from_secs(20);
 /// How long the load runs after each upgrade or rollback step. It is longer than a leader needs to raise the cluster
@@ -88,7 +92,7 @@ fn rolling_upgrade_from_fourth_release_and_rollback_lose_no_writes() {
 #[test]
 #[ignore = "make test-compat: needs the last release"]
 fn rolling_upgrade_from_latest_release_and_rollback_lose_no_writes() {
-    upgrade_from(&programs::last_release(), FORMAT);
+    upgrade_from(&programs::last_release(), LAST_FORMAT);
 }
 
 #[test]
@@ -153,9 +157,12 @@ fn zone_flag_takes_effect_only_after_the_last_member_is_upgraded() {
 #[test]
 #[ignore = "make test-full: needs an earlier release"]
 fn added_member_of_the_fourth_release_gets_no_data_until_it_is_upgraded() {
+    add_outdated_member(programs::fourth_release());
+}
+
+fn add_outdated_member(previous: PathBuf) {
     // The log is truncated, so the leader would send a snapshot.
     let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=1"];
-    let previous = programs::fourth_release();
     let mut cluster = Cluster::start(Kind::Dipper, 3, &flags);
     await_format(&cluster, FORMAT);
     let urls = cluster.client_urls();
@@ -185,17 +192,22 @@ fn added_member_of_the_fourth_release_gets_no_data_until_it_is_upgraded() {
 #[test]
 #[ignore = "make test-full: needs an earlier release"]
 fn new_cluster_with_a_member_of_the_fourth_release_reaches_version_4_and_enables_users() {
+    found_with_older_member(programs::fourth_release(), OLD_FORMAT);
+}
+
+/// Founds a cluster with one member of the release `previous`, whose data directories have the version `format`.
+fn found_with_older_member(previous: PathBuf, format: u64) {
     let mut cluster = Cluster::prepare_dipper(3, &["--bcrypt-cost=4"]);
     // The older member must not lead, because it would raise the version itself. It is part of the first quorum,
     // because a leader does not wait for an initial member that starts late.
     let older = cluster.member_mut(2);
-    older.binary = programs::fourth_release();
+    older.binary = previous;
     older.arguments.push("--election-timeout=10000".to_owned());
     cluster.restart(2);
     cluster.restart_ready(0);
     cluster.restart(1);
     cluster.await_ready(RAISED_WITHIN).unwrap();
-    await_format(&cluster, OLD_FORMAT);
+    await_format(&cluster, format);
     let urls = cluster.client_urls();
     write_large_values(&urls, &mut Vec::new());
     block_on(async {
@@ -210,7 +222,7 @@ fn new_cluster_with_a_member_of_the_fourth_release_reaches_version_4_and_enables
     // A member that is down may return with an older release.
     assert!(cluster.stop(2, STOPS_WITHIN).success());
     thread::sleep(MIXED_FOR);
-    assert!((0..3).all(|i| format_of(&cluster, i) == OLD_FORMAT));
+    assert!((0..3).all(|i| format_of(&cluster, i) == format));
     cluster.member_mut(2).binary = Kind::Dipper.binary();
     cluster.restart(2);
     await_format(&cluster, FORMAT);

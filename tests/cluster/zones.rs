@@ -6,6 +6,7 @@ use dipper_client::{
     Client, Error, ServerError,
     cluster::{ZoneListRequest, ZoneListResponse},
 };
+use host::data_dir::FORMAT_VERSION;
 use kv::backup::Import;
 use proto::CLUSTER_VERSION;
 use testkit::{Cluster, Kind, files::metric, rpc::block_on, wait::Wait};
@@ -106,7 +107,7 @@ fn label_is_replicated_and_follows_the_flag_across_restarts() {
         let info = format!("dipper_zone_info{{zone=\"{zone}\"}} 1\n");
         assert!(cluster.metrics(member).contains(&info), "no {info}");
         await_metric(&cluster, member, "dipper_cluster_version", CLUSTER_VERSION.into());
-        assert_eq!(format_of(&cluster, member), 8);
+        assert_eq!(format_of(&cluster, member), FORMAT_VERSION);
     }
     restart_in(&mut cluster, 1, Some("moved"));
     await_labels(&cluster, 0, &["a", "moved", "c"]);
