@@ -33,7 +33,7 @@ use replica::log::{Log as _, LogWrite, rocks::RocksLog};
 use testkit::{
     Cluster,
     files::{Started, copy_tree, files_below, start},
-    request::{self, IntoOp, PutExt, RangeExt, WatchExt},
+    request::{self, CompactExt, IntoOp, PutExt, RangeExt, WatchExt},
     rpc::{Rpc, block_on},
     text::assert_contains,
     values::describe,
@@ -42,7 +42,7 @@ use testkit::{
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
 const RAISED_WITHIN: Duration = Duration::from_secs(20);
 /// The format version that older directories are upgraded to.
-const RAISED_TO: u64 = 8;
+const RAISED_TO: u64 = 9;
 /// Maximum size of a fixture. It is small because fixtures are checked into the repository.
 const FIXTURE_BYTES_MAX: u64 = 200 << 10;
 /// The member's advertised peer URL. Member and cluster IDs are derived from it, so it must match the URL that the
@@ -56,6 +56,8 @@ const LEASE: i64 = 7;
 const LEASE_SECONDS: i64 = 8_000_000_000;
 /// The zone of the member, and the preferred zone, in fixtures from format 7 on.
 const ZONE: &str = "east";
+/// The keys whose large values were written before `COMPACTED`, in fixtures from format 9 on.
+const OLD_BLOBS: [&str; 3] = ["old-deleted", "old-kept", "old-overwritten"];
 
 fn fixture(version: u64) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../raft-node/tests/fixtures/data-v{version}"))
@@ -198,6 +200,32 @@ fn data_dir_of_format_7_keeps_its_preferred_zone() {
     await_zones(&cluster, 0, |zones| zones.preferred == [ZONE]);
 }
 
+#[test]
+fn data_dir_of_format_9_returns_replaced_blobs_whose_events_are_compacted() {
+    let mut cluster = member_with_fixture(9);
+    cluster.restart_ready(0);
+    cluster.rpc(0).delete(b"old-kept").expect("a delete");
+    cluster
+        .rpc(0)
+        .compact(request::compact(OLD).physical())
+        .expect("a compaction");
+    assert!(cluster.stop(0, STOPS_WITHIN).success());
+    cluster.restart_ready(0);
+    for key in OLD_BLOBS {
+        let found = cluster.rpc(0).range(request::get(key).revision(OLD)).expect("a range");
+        assert!(found.kvs[0].mod_revision < COMPACTED, "{key}");
+        assert_eq!(
+            describe(&found.kvs[0].value),
+            describe(old_blob(key).as_bytes()),
+            "{key}"
+        );
+    }
+}
+
+fn old_blob(key: &str) -> String {
+    key.repeat(2000)
+}
+
 fn says(version: u64) -> String {
     format!("\nformat: {version}\n")
 }
@@ -319,10 +347,9 @@ fn generate_data_dir_fixture_for_current_format_version() {
     assert!(!fixture.exists(), "a fixture is never written again");
     let mut cluster = member_that_followed();
     await_format(&cluster, FORMAT_VERSION);
+    write_compacted_revisions(&mut cluster);
     let rpc = cluster.rpc(0);
-    for (key, value) in [("b", "1"), ("c", "1"), ("a", "2"), ("gone", "1")] {
-        rpc.put(key.as_bytes(), value.as_bytes()).expect("a put");
-    }
+    rpc.put(b"gone", b"1").expect("a put");
     rpc.delete(b"gone").expect("a delete");
     let op = |key: &str| {
         let put = request::put(key, "txn");
@@ -358,7 +385,8 @@ fn generate_data_dir_fixture_for_current_format_version() {
     for (key, value) in [("a", "3"), ("c", "again"), ("z", "last")] {
         rpc.put(key.as_bytes(), value.as_bytes()).expect("a put");
     }
-    put_compressed(&rpc, &["overwritten", "recent"], "after the restart");
+    put_compressed(&rpc, &["overwritten", "recent", "old-overwritten"], "after the restart");
+    rpc.delete(b"old-deleted").expect("a delete");
     let url = cluster.client_url(0).to_owned();
     block_on(async {
         let client = Client::builder().endpoints([url]).lazy().expect("a client");
@@ -379,6 +407,19 @@ fn generate_data_dir_fixture_for_current_format_version() {
     }
     let is_blob = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "blob");
     assert!(files_below(&fixture).iter().any(is_blob), "no blob file");
+}
+
+/// Writes the revisions before `COMPACTED`, which include the blobs of `OLD_BLOBS`.
+fn write_compacted_revisions(cluster: &mut Cluster) {
+    let rpc = cluster.rpc(0);
+    let mut puts = vec![request::put("b", "1").into_op()];
+    puts.extend(OLD_BLOBS.map(|key| request::put(key, old_blob(key)).into_op()));
+    rpc.txn(request::txn(puts)).expect("a txn");
+    rpc.put(b"c", b"1").expect("a put");
+    rpc.put(b"a", b"2").expect("a put");
+    // A restart empties the back-reference window, so the compaction need not keep these events.
+    assert!(cluster.stop(0, STOPS_WITHIN).success());
+    cluster.restart_ready(0);
 }
 
 /// Writes a different value of about 20 kB to each of `keys`, which the leader compresses.
