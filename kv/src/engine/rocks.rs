@@ -12,6 +12,7 @@
 
 mod blob_gc;
 mod db;
+mod row_bytes;
 mod snapshot;
 
 pub use self::snapshot::RocksSnapshot;
