@@ -51,6 +51,7 @@ pub use history::journal::{AtTime, Origin};
 pub use integrity::IndexedHash;
 pub use options::{Portion, StoreOptions};
 pub use read::{
+    delete_size::Deletion,
     encoded_range::{EncodedRange, RangeTail},
     events::{Compacted, EventsPage},
     range::{REPLY_BYTES_MAX, Reserve, too_large},

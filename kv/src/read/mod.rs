@@ -7,6 +7,7 @@
 //! | `encoded_range` | the fast path of Range, which encodes the response while it scans |
 //! | `range_chunks` | splits a range into the chunks of a RangeStream response |
 //! | `range_size` | computes a response's size without building it |
+//! | `delete_size` | computes the disk space that a delete needs |
 //! | `count`, `count_index` | count the keys of a range without scanning all of them |
 //! | `events` | reads pages of events for watches |
 //! | `leases` | reads leases and their keys |
@@ -17,6 +18,7 @@
 
 pub(crate) mod count;
 pub(crate) mod count_index;
+pub(crate) mod delete_size;
 pub(crate) mod encoded_range;
 pub(crate) mod events;
 pub(crate) mod key_value_ref;

@@ -6,6 +6,7 @@ mod compression;
 mod costs;
 mod count_index;
 mod counting;
+mod delete_size;
 mod engines;
 mod full;
 mod properties;
