@@ -13,7 +13,7 @@ use host::{audit::AuditLog, backup::Outgoing, memory::MemoryBudget};
 use kv::{Response, View, engine::Engine};
 use proto::{
     Error,
-    node::{Command, Membership},
+    node::{Command, Membership, command::Op},
     recovery::{RecoverRequest, RecoverResponse},
     usage::{Order, TopResponse},
 };
@@ -104,6 +104,10 @@ pub trait Member: Send + Sync + 'static {
     fn limits(&self) -> &Limits;
     /// Records that the quota rejected a write.
     fn quota_is_reached(&self) {}
+    /// Returns whether the deletes of an operation may not fit on a disk. Only [`Self::propose`] checks that they do.
+    fn may_lack_space_for(&self, _: &Op) -> bool {
+        false
+    }
     /// Replicates and applies `command`. A follower forwards the command to the leader.
     fn propose(&self, command: Command, deadline: Instant) -> impl Future<Output = Result<Response, Error>> + Send;
     /// Proposes a batch of `(ID, command, deadline)` tuples without waiting. Each result is delivered to the mailbox

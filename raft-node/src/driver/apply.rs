@@ -26,7 +26,7 @@ use api::{
     status::SlowHistogram,
     tracing::{PhaseTimes, Tracer},
 };
-use host::{data_dir::FormatFile, disks::owed_bytes, state_directory::StateDirectory};
+use host::{data_dir::FormatFile, state_directory::StateDirectory};
 use kv::{Applied, LeaseRow, LogEntry, RocksEngine, Store};
 use proto::node::Membership;
 use replica::{Committed, Input, log::EntryId};
@@ -160,6 +160,7 @@ impl ApplyThread {
 
     pub fn run(mut self) {
         let mut tasks = Vec::new();
+        self.update_owed_bytes();
         loop {
             self.inbox
                 .drain(&mut tasks, limits::FLUSHED_POLL_EVERY, WakePolicy::NONE);
@@ -329,12 +330,12 @@ impl ApplyThread {
         }
     }
 
-    /// Publishes an estimate of the extra disk space that the state will need even if no more writes arrive.
+    /// Publishes the inputs for the extra disk space that the state will need even if no more writes arrive.
     fn update_owed_bytes(&self) {
-        let view = self.store.view();
         let unflushed = (self.unflushed_bytes + self.flushing_bytes) as u64;
-        let owed = owed_bytes(unflushed, view.keys_total(), self.store.delete_rewrite_bytes());
-        self.published.owed_bytes.store(owed, Ordering::Relaxed);
+        self.published.unflushed_bytes.store(unflushed, Ordering::Relaxed);
+        let rewrite = self.store.delete_rewrite_bytes();
+        self.published.delete_rewrite_bytes.store(rewrite, Ordering::Relaxed);
     }
 
     /// Deletes compacted records until none are left or another task arrives.

@@ -85,8 +85,10 @@ pub struct Published {
     pub watchers: Watchers,
     /// Whether a disk is low on space. While set, flushes and deletions that free space run without delay.
     pub is_short_of_space: AtomicBool,
-    /// Disk space that the state will need even without new writes. See [`host::disks::owed_bytes`].
-    pub owed_bytes: AtomicU64,
+    /// Size of the applied entries that are not flushed yet.
+    pub unflushed_bytes: AtomicU64,
+    /// The latest result of [`kv::Store::delete_rewrite_bytes`].
+    pub delete_rewrite_bytes: AtomicU64,
     /// Maximum size of the log that the leader keeps for followers that are catching up.
     pub catch_up_bytes_max: AtomicU64,
     /// The reason why this member must stop, if any.
@@ -126,7 +128,8 @@ impl Published {
             serving: watch::Sender::new(false),
             watchers,
             is_short_of_space: AtomicBool::new(false),
-            owed_bytes: AtomicU64::new(0),
+            unflushed_bytes: AtomicU64::new(0),
+            delete_rewrite_bytes: AtomicU64::new(0),
             catch_up_bytes_max: AtomicU64::new(replica::limits::CATCH_UP_LOG_BYTES),
             fatal: watch::Sender::new(None),
             rejections: watch::Sender::default(),

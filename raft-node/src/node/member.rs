@@ -17,7 +17,7 @@ use host::{audit::AuditLog, backup::Outgoing};
 use kv::{Response, RocksEngine};
 use proto::{
     Error,
-    node::{Command, Membership},
+    node::{Command, Membership, command::Op},
     recovery::{RecoverRequest, RecoverResponse},
     usage::{Order, TopResponse},
 };
@@ -52,7 +52,15 @@ impl Member for Node {
         self.quota_is_reached.store(true, Ordering::Relaxed);
     }
 
+    fn may_lack_space_for(&self, op: &Op) -> bool {
+        self.delete_space.must_measure(op)
+    }
+
     async fn propose(&self, command: Command, deadline: Instant) -> Result<Response, Error> {
+        let _claim = match command.op.as_ref().filter(|op| self.may_lack_space_for(op)) {
+            Some(op) => Some(Box::pin(self.admit_deletes(&command, op.clone(), deadline)).await?),
+            None => None,
+        };
         self.write(command, deadline).await
     }
 

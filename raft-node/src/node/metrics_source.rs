@@ -20,7 +20,7 @@ use proto::{
 use serde_json::json;
 
 use super::{
-    Node, Running, auto, members, status_samples, survey,
+    Node, Running, auto, delete_space, members, status_samples, survey,
     tasks::{integrity, token_clocks},
     usage,
 };
@@ -213,6 +213,7 @@ pub fn peer_page(path: &str, view: &View, node: Option<Arc<Node>>) -> Option<Str
         page if page.starts_with(auto::PAGE) => auto::running::page(&*node?, page),
         page if page.starts_with(members::DELAY_PAGE) => node?.delay_page(page),
         status_samples::PAGE => node.map(|node| node.status_page()),
+        delete_space::PAGE => Some(node?.delete_space.own_room.load(Ordering::Relaxed).to_string()),
         survey::PAGE => node.map(|node| survey::page(&node.recovery_report())),
         "/version" => Some(
             json!({"etcdserver": proto::ETCD_VERSION, "etcdcluster": proto::ETCD_CLUSTER_VERSION,

@@ -13,6 +13,7 @@ pub mod archive_storage;
 pub mod audit;
 mod auto;
 pub mod check;
+mod delete_space;
 mod force_new_cluster;
 pub mod joining;
 mod listen;
@@ -103,6 +104,7 @@ pub struct Node {
     introduced: SetOnce<()>,
     /// Whether free space is so low that writes that add data must be rejected.
     disk_full: watch::Sender<bool>,
+    delete_space: delete_space::DeleteSpace,
     /// Whether the quota has rejected a write since the alarm was last evaluated.
     quota_is_reached: AtomicBool,
     disk_bytes: AtomicU64,

@@ -42,6 +42,7 @@ use super::{
         Automatic,
         waiting::{Start, is_damage},
     },
+    delete_space::{self, DeleteSpace},
     force_new_cluster::{self, Force},
     listen::{Reserved, bind, reserve, sockets},
     lookups::Lookups,
@@ -196,6 +197,7 @@ impl Prepared {
             watermarks,
         };
         tasks::start(&background, &node, config, found);
+        background.spawn(delete_space::poll_peers(Arc::clone(&node)));
         background.spawn(recovery::forget_choice(Arc::clone(&node)));
         let (driver, peers) = (core.driver, core.peers);
         Ok(Running {
@@ -358,6 +360,7 @@ impl Core {
             leaves_by: watch::Sender::new(None),
             introduced: SetOnce::new(),
             disk_full: watch::Sender::new(false),
+            delete_space: DeleteSpace::new(),
             quota_is_reached: AtomicBool::new(false),
             disk_bytes: AtomicU64::new(0),
             // Lease IDs must be unique across restarts and members, so the first ID has the time in its high bits and

@@ -366,8 +366,10 @@ impl<M: Member> Session<M> {
             None => return Err(Error::Unimplemented("this member does not know the operation")),
         };
         // A write that reads large values must wait for their memory. A denied one must wait until this member has applied
-        // recent permission changes. Each gets a task, for the same reason as `ChargingMailbox`.
-        if !kv_memory::implied_reads(&op).is_empty() || kv::authorize(&*member, &op, &caller).is_err() {
+        // recent permission changes, and a delete on a full disk until it is measured. Each gets a task, for the same
+        // reason as `ChargingMailbox`.
+        let is_measured = !kv_memory::implied_reads(&op).is_empty() || member.may_lack_space_for(&op);
+        if is_measured || kv::authorize(&*member, &op, &caller).is_err() {
             let (account, mut task) = (self.account.clone(), JoinSet::new());
             task.spawn(async move {
                 let written = kv::write_charged(&*member, op, &caller, &account).await;

@@ -16,7 +16,7 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use slog::{Logger, info, warn};
 
 use self::shares::DiskContents;
-pub use self::shares::{Shares, owed_bytes};
+pub use self::shares::{DELETES_BYTES_MAX, Shares, owed_bytes};
 
 /// Name of the reserve file, which is created in the directory of the state machine or of the log.
 pub(crate) const RESERVE: &str = "RESERVE";
@@ -62,6 +62,13 @@ impl Disks {
                 log.left(pending_bytes).min(state)
             }
         }
+    }
+
+    /// Returns how many bytes deletes may write. They leave half of the minimum free space, which together with the
+    /// reserve file holds one compaction.
+    pub fn delete_room(&self) -> u64 {
+        let kept = self.state.shares.free_bytes_min / 2 + self.state.missing_reserve_bytes();
+        free_bytes(&self.state.directory).map_or(u64::MAX, |free| free.saturating_sub(kept))
     }
 
     /// Returns whether a reserve file should be created or deleted.
@@ -113,10 +120,13 @@ impl Disk {
         };
         // Hysteresis: otherwise a cluster near the threshold would toggle the alarm with every write.
         let min = self.shares.free_bytes_min / 4 * if self.is_short { 5 } else { 4 };
-        let missing = if self.has_reserve { 0 } else { self.shares.reserve_bytes };
-        let left = free.saturating_sub(min + missing + expected_bytes);
+        let left = free.saturating_sub(min + self.missing_reserve_bytes() + expected_bytes);
         self.is_short = left == 0;
         left
+    }
+
+    fn missing_reserve_bytes(&self) -> u64 {
+        if self.has_reserve { 0 } else { self.shares.reserve_bytes }
     }
 
     /// Returns whether the reserve file should be created or deleted.

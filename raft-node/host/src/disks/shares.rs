@@ -23,9 +23,7 @@
 //! With enough cores and disk space, several compactions run concurrently, and free space is kept for each compaction.
 //!
 //! The minimum free space is increased by the space that existing data may still need. That covers accepted writes that
-//! are not flushed yet, and the records that deleting every key would write before any space is freed. A delete
-//! normally writes little per key. However, it rewrites the whole value if a compaction has dropped the event that
-//! created the value.
+//! are not flushed yet, and the records that deleting every key would write before any space is freed.
 //!
 //! The parent module, `disks`, measures the disks.
 
@@ -44,17 +42,14 @@ const FREE_FILES_MIN: u64 = 16;
 const LOG_FREE_FILES_MIN: u64 = 4;
 const RESERVE_FILES: u64 = 4;
 
-/// Estimated bytes that deleting one key writes: an event, a record indexed by key, a record indexed by revision, and a
-/// tombstone for the old record. The estimate assumes that table files compress common key prefixes.
-const DELETE_BYTES: u64 = 160;
-/// Maximum space kept free for deletes. A single delete that needs more space is rare, and is not budgeted for.
-const DELETES_BYTES_MAX: u64 = 1 << 30;
+/// Maximum space kept free for deletes. A delete that needs more is refused unless the disks have that much room.
+pub const DELETES_BYTES_MAX: u64 = 1 << 30;
 
 /// Returns the disk space that the state machine may still need even if no new write is accepted. The result has two
 /// parts. Flushing `unflushed_bytes` of entries writes each value twice, to the key's record and to the event. Deleting
-/// all `keys` writes a few records per key and rewrites `held_bytes` of values.
-pub fn owed_bytes(unflushed_bytes: u64, keys: u64, held_bytes: u64) -> u64 {
-    2 * unflushed_bytes + (keys * DELETE_BYTES + held_bytes).min(DELETES_BYTES_MAX)
+/// all keys writes `delete_bytes`.
+pub fn owed_bytes(unflushed_bytes: u64, delete_bytes: u64) -> u64 {
+    2 * unflushed_bytes + delete_bytes.min(DELETES_BYTES_MAX)
 }
 
 /// The data that a disk holds.

@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use host::{data_dir::AutoDir, disks::Disks};
+use host::{
+    data_dir::AutoDir,
+    disks::{Disks, owed_bytes},
+};
 use replica::limits::CATCH_UP_LOG_BYTES;
 use slog::{info, warn};
 use tokio::time::{Instant, sleep};
@@ -16,13 +19,26 @@ use tokio::time::{Instant, sleep};
 use super::blocking;
 use crate::{limits, node::Node};
 
+/// Pause after reading the engine's statistics, as a multiple of the time taken. It matters with many files.
+const ROW_BYTES_PAUSE_FACTOR: u32 = 100;
+
 /// Monitors free space, updates `disk_full`, and allocates or releases the reserve files.
 pub async fn watch(node: Arc<Node>, mut disks: Disks, dir: AutoDir) {
     let (mut full_since, measured) = (None, dir.clone());
     let mut set_aside_bytes = blocking(move || measured.set_aside_bytes()).await;
+    let (mut row_bytes, mut row_bytes_due) = (None, Instant::now());
     loop {
-        let owed_bytes = node.published.owed_bytes.load(Ordering::Relaxed);
-        let left = disks.left(owed_bytes, pending_bytes(&node));
+        let now = Instant::now();
+        if now >= row_bytes_due {
+            row_bytes = node.published.engine.load().latest_row_bytes();
+            row_bytes_due = now + (now.elapsed() * ROW_BYTES_PAUSE_FACTOR).min(limits::SPACE_POLL_EVERY);
+        }
+        let rewrite_bytes = node.published.delete_rewrite_bytes.load(Ordering::Relaxed);
+        let delete_bytes = node.latest().delete_all_bytes(row_bytes, rewrite_bytes);
+        node.delete_space.all_keys.store(delete_bytes, Ordering::Relaxed);
+        node.delete_space.own_room.store(disks.delete_room(), Ordering::Relaxed);
+        let unflushed_bytes = node.published.unflushed_bytes.load(Ordering::Relaxed);
+        let left = disks.left(owed_bytes(unflushed_bytes, delete_bytes), pending_bytes(&node));
         // Keep the old data for as long as possible, but leave time to delete it.
         if left < set_aside_bytes.div_ceil(16) {
             let dir = dir.clone();
