@@ -1,6 +1,8 @@
 //! Behaviour on a full disk. Writes that need space are rejected before the disk runs out, and other requests keep
 //! working. The member can still restart, and deleting keys makes space for new values.
 
+mod deletes;
+
 use std::{
     fs,
     time::{Duration, Instant},

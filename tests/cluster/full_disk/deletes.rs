@@ -1,0 +1,197 @@
+//! Large deletes on a full disk. A delete either fits, also if the member crashes during it, or is refused.
+
+use std::{collections::BTreeSet, ops::Range, path::PathBuf, thread};
+
+use proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest};
+use testkit::{
+    files::entry_names,
+    request::{self, IntoOp},
+    rpc::Rpc,
+    values::noise,
+};
+use tonic::{Code, Status};
+
+use super::{
+    DISK_MEBIBYTES, FULL, ROOM_WITHIN, STOPS_WITHIN, Small, WAIT, await_idle, compact, delete_all, fill_when_idle,
+    three_on,
+};
+
+const LEASE: i64 = 7;
+
+/// The sizes of incompressible keys and values, and how many of them make a batch.
+#[derive(Clone, Copy)]
+struct Shape {
+    key_bytes: usize,
+    value_bytes: usize,
+    keys: u64,
+}
+
+const LONG_KEYS: Shape = Shape {
+    key_bytes: 1_000,
+    value_bytes: 1,
+    keys: 128,
+};
+const INLINE_VALUES: Shape = Shape {
+    key_bytes: 8,
+    value_bytes: 7_000,
+    keys: 128,
+};
+const LARGE_VALUES: Shape = Shape {
+    key_bytes: 8,
+    value_bytes: 100_000,
+    keys: 10,
+};
+/// The keys are long, so that their delete takes several writes.
+const LARGE_KEYS_AND_VALUES: Shape = Shape {
+    key_bytes: 2_000,
+    value_bytes: 10_000,
+    keys: 80,
+};
+
+fn prefix(batch: u64) -> String {
+    format!("v/{batch:05}/")
+}
+
+fn put_batch(rpc: &Rpc, batch: u64, shape: Shape, lease: i64) -> Result<(), Status> {
+    let puts = (batch * shape.keys..(batch + 1) * shape.keys).map(|number| {
+        let key = [prefix(batch).into_bytes(), noise(number, shape.key_bytes)].concat();
+        let put = request::put(key, noise(!number, shape.value_bytes));
+        PutRequest { lease, ..put }.into_op()
+    });
+    rpc.txn(request::txn(puts.collect())).map(drop)
+}
+
+fn delete_batches(batches: Range<u64>) -> DeleteRangeRequest {
+    request::delete_range(prefix(batches.start), prefix(batches.end))
+}
+
+fn count(rpc: &Rpc) -> u64 {
+    let request = RangeRequest {
+        count_only: true,
+        ..request::range("v/", "v0")
+    };
+    rpc.range(request).unwrap().count as u64
+}
+
+/// Returns a member that was filled until NOSPACE, with compactions on the way, and then restarted.
+fn full_of_old(shape: Shape) -> Small {
+    let mut small = Small::start(DISK_MEBIBYTES);
+    let rpc = small.rpc();
+    let refusal = (0..10_000).find_map(|batch| {
+        if batch % 8 == 7 {
+            compact(&rpc);
+        }
+        put_batch(&rpc, batch, shape, 0).err()
+    });
+    assert_eq!(refusal.expect("the disk fills up").message(), FULL);
+    await_idle(&small.disk);
+    assert!(small.cluster.stop(0, STOPS_WITHIN).success());
+    small.serve();
+    small
+}
+
+fn assert_compaction_ends_nospace(mut small: Small) {
+    let rpc = small.rpc();
+    assert_eq!(count(&rpc), 0);
+    compact(&rpc);
+    WAIT.until("a put works after the compaction", || {
+        small.assert_runs();
+        rpc.put(b"after", b"v").is_ok()
+    });
+}
+
+#[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
+fn long_keys_and_old_inline_values_can_be_deleted_at_once() {
+    for shape in [LONG_KEYS, INLINE_VALUES] {
+        let small = full_of_old(shape);
+        delete_all(&small.rpc());
+        assert_compaction_ends_nospace(small);
+    }
+}
+
+#[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
+fn old_large_values_need_no_space_for_their_delete() {
+    let small = full_of_old(LARGE_VALUES);
+    let stored = count(&small.rpc()) * LARGE_VALUES.value_bytes as u64;
+    assert!(stored > (DISK_MEBIBYTES << 20) / 2, "only {stored} bytes of values");
+    delete_all(&small.rpc());
+    assert_compaction_ends_nospace(small);
+}
+
+/// Returns the names and sizes of the state's table files.
+fn table_files(small: &Small) -> Vec<(PathBuf, u64)> {
+    let state = small.disk.path().join("kv/state-0");
+    let names = entry_names(&state).into_iter();
+    let tables = names.filter(|name| name.extension().is_some_and(|extension| extension == "sst"));
+    tables
+        .filter_map(|name| state.join(&name).metadata().ok().map(|file| (name, file.len())))
+        .collect()
+}
+
+#[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
+fn member_that_is_killed_during_a_delete_starts_twice() {
+    /// More than one write of a batch, so that a part of the delete is durable.
+    const WRITTEN_BYTES: u64 = 12 << 20;
+    for shape in [LARGE_KEYS_AND_VALUES, INLINE_VALUES] {
+        let mut small = full_of_old(shape);
+        await_idle(&small.disk);
+        let old: BTreeSet<_> = table_files(&small).into_iter().map(|(name, _)| name).collect();
+        let rpc = small.rpc();
+        let delete = thread::spawn(move || rpc.delete_range(request::delete_range("v/", "v0")).is_ok());
+        WAIT.every_ms(1).until("a part of the delete is flushed", || {
+            let new = table_files(&small).into_iter().filter(|(name, _)| !old.contains(name));
+            new.map(|(_, bytes)| bytes).sum::<u64>() > WRITTEN_BYTES
+        });
+        small.cluster.kill(0);
+        println!("acknowledged before the kill: {}", delete.join().unwrap());
+        small.serve();
+        small.cluster.kill(0);
+        small.serve();
+        assert_compaction_ends_nospace(small);
+    }
+}
+
+fn assert_refused(status: &Status) {
+    assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+    assert!(status.message().contains("delete fewer keys at a time"), "{status}");
+}
+
+#[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
+fn delete_that_does_not_fit_on_one_member_is_refused_and_works_in_steps() {
+    const BATCHES: u64 = 40;
+    let (mut cluster, disks) = three_on([2 * DISK_MEBIBYTES; 3]);
+    (0..3).for_each(|i| cluster.restart(i));
+    cluster.await_ready(ROOM_WITHIN).unwrap();
+    let rpc = cluster.rpc(0);
+    rpc.lease_grant(LeaseGrantRequest { ttl: 3_600, id: LEASE }).unwrap();
+    (0..BATCHES).for_each(|batch| put_batch(&rpc, batch, INLINE_VALUES, LEASE).unwrap());
+    compact(&rpc);
+    // A restart drops the compacted events, which would otherwise free space later.
+    assert!(cluster.stop(2, STOPS_WITHIN).success());
+    cluster.restart_ready(2);
+    fill_when_idle(&disks[2], 28 << 20);
+
+    let mut untaken_branch = request::txn(Vec::new());
+    untaken_branch.failure.push(delete_batches(0..BATCHES).into_op());
+    for rpc in [cluster.rpc(2), cluster.rpc(0)] {
+        WAIT.until("the member knows of the full disk", || {
+            rpc.txn(untaken_branch.clone())
+                .is_err_and(|status| status.message().contains("disk space"))
+        });
+        assert_refused(&rpc.delete_range(delete_batches(0..BATCHES)).unwrap_err());
+        assert_refused(&rpc.lease_revoke(LEASE).unwrap_err());
+    }
+    assert_eq!(count(&rpc), BATCHES * INLINE_VALUES.keys);
+
+    for batch in 0..BATCHES {
+        rpc.delete_range(delete_batches(batch..batch + 1)).unwrap();
+        compact(&rpc);
+    }
+    rpc.lease_revoke(LEASE).unwrap();
+    WAIT.until("a put works after the deletes", || rpc.put(b"after", b"v").is_ok());
+    assert_eq!(count(&cluster.rpc(2)), 0);
+}
