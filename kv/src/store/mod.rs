@@ -99,7 +99,7 @@ pub struct Store<E: Engine> {
     /// Whether the engine is set up for out-of-line values.
     allows_blobs: bool,
     sweeper: Sweeper,
-    /// The last compacted revision whose files were reclaimed. Reset when the hold releases more of them.
+    /// The last compacted revision whose files were reclaimed. Reset when the hold or a sweep releases more.
     reclaimed: i64,
     held: Option<HeldHistory>,
 }
@@ -223,7 +223,7 @@ impl<E: Engine> Store<E> {
         let mark = if self.held.is_some() { FLUSH_MARK } else { &[] };
         let revision = [&self.state.revision.to_be_bytes()[..], mark].concat().into();
         batch.put(Family::Meta, Bytes::from_static(layout::COUNT_INDEX_REVISION), revision);
-        self.engine.write(&batch);
+        self.write_cleanup(&batch);
         let compacted = self.state.compact_revision;
         let has_obsolete_files = self.has_obsolete_files();
         self.reclaimed = self.reclaimed.max(compacted);
@@ -273,6 +273,10 @@ impl<E: Engine> Store<E> {
         let (compacted, floor) = (self.state.compact_revision, self.history_floor());
         let mut batch = Batch::default();
         let has_more = self.sweeper.step(&self.view.snapshot, compacted, floor, &mut batch);
+        if !batch.is_empty() {
+            // The swept rows free their space only with another flush.
+            self.reclaimed = -1;
+        }
         self.write_cleanup(&batch);
         has_more || is_measuring
     }

@@ -340,14 +340,11 @@ impl ApplyThread {
 
     /// Deletes compacted records until none are left or another task arrives.
     fn sweep(&mut self) {
-        let before = self.store.view();
-        while self.inbox.is_empty() && self.store.sweep() {
-            // The deleted records free their disk space only after a flush, so schedule a flush.
-            self.burst_bytes = self.burst_bytes.max(limits::SETTLE_BYTES);
-        }
-        let after = self.store.view();
-        if !Arc::ptr_eq(&before, &after) {
-            self.published.view.store(after);
+        while self.inbox.is_empty() && self.store.sweep() {}
+        // Sweeps and flushes replace the view. An older one would keep the engine from collecting garbage.
+        let view = self.store.view();
+        if !Arc::ptr_eq(&self.published.view.load(), &view) {
+            self.published.view.store(view);
         }
     }
 
@@ -477,7 +474,7 @@ impl ApplyThread {
         self.published.view.store(Arc::clone(&view));
         self.published.watchers.published(&view);
         self.published.flushed.store(at.index, Ordering::Relaxed);
-        // The old engine is no longer published to readers. It closes when its last reference is dropped.
+        // The old engine is no longer published to readers. The flush thread closes it after the last of them.
         self.flusher
             .supersede(before, self.state_directory.place_of(&superseded));
         info!(self.logger, "installed a snapshot"; "index" => at.index, "revision" => view.revision());
