@@ -28,7 +28,7 @@ use proto::{
         ResignRequest, ResignResponse,
     },
 };
-use std::{collections::VecDeque, sync::Arc};
+use std::collections::VecDeque;
 use tonic::{Code, Status};
 
 const NOT_LEADER: Error = Error::Unknown("election: not leader");
@@ -153,9 +153,10 @@ impl<M: Member> Observer<M> {
             let view = self.queue.member.view();
             let caller = self.queue.request_caller();
             view.auth().may_read(&caller.principal, &range)?;
-            let (pulled, from) = (Arc::clone(&view), range.clone());
+            // The read consumes the view. An idle observer that kept it would pin deleted data on disk.
+            let (revision, from) = (view.revision(), range.clone());
             let read = move |reserve: Reserve<'_>| {
-                let page = pulled.events(&from, next, RANGE_CHUNK_BYTES, PrevKv::Without);
+                let page = view.events(&from, next, RANGE_CHUNK_BYTES, PrevKv::Without);
                 let events = page.iter().flat_map(|page| &page.events);
                 reserve(events.map(Event::bytes).sum()).map(|()| page)
             };
@@ -179,7 +180,7 @@ impl<M: Member> Observer<M> {
             }
             // Wait only after reading all events. Each page scans a limited number of events, so the event that woke
             // this observer may be on a later page.
-            if next > view.revision() {
+            if next > revision {
                 self.queue.wait(&watched).await?;
             }
         }
