@@ -173,11 +173,10 @@ impl StateDirectory {
     pub fn store_received(&self, files: &Path, at: EntryId) -> Result<(), String> {
         let target = self.root.join(Self::name_of(at));
         let moved = (|| {
-            if Self::active(&self.root)? == Self::name_of(at) {
-                // This snapshot is already active. The leader did not learn that it was installed, and sent it again.
+            if target.exists() {
+                // A leader sent this snapshot again. The first copy may be active, or replaced and still being read.
                 return remove(files);
             }
-            remove(&target)?;
             fs::rename(files, &target)?;
             sync_dir(&self.root)
         })();
