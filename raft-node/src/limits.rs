@@ -40,8 +40,6 @@ pub const CHECKPOINT_RETRY: Duration = Duration::from_secs(1);
 pub const CHECKPOINT_LEAVES_WITHIN: Duration = Duration::from_secs(1);
 /// Maximum number of directories queued for deletion. Further directories are deleted at the next start.
 pub const REMOVALS_WAITING_MAX: usize = 64;
-/// How long the files of a state that a snapshot has replaced are kept, for readers that still use them.
-pub const SUPERSEDED_KEPT: Duration = Duration::from_mins(1);
 
 /// Time allowed during shutdown for a response to travel from the Raft thread to the client's connection.
 pub const RESPONSE_GRACE: Duration = Duration::from_millis(500);
@@ -80,11 +78,18 @@ pub const PEER_BULK_BYTES_MAX: usize = 64 << 20;
 /// How long the NOSPACE alarm stays raised after the quota last rejected a write. Deleting keys can clear the alarm
 /// sooner. The delay is needed because the quota may reject a large write while small writes still fit.
 pub const QUOTA_ALARM_MIN: Duration = Duration::from_secs(10);
-/// Garbage ratio at which blob files are rewritten. At this ratio, 2 bytes are written for each byte freed.
-pub const BLOB_GARBAGE_RATIO_MIN: f64 = 1.0 / 3.0;
+/// Garbage ratio at which files are rewritten. At this ratio, 2 bytes are written for each byte freed.
+pub const GARBAGE_RATIO_MIN: f64 = 1.0 / 3.0;
 /// Garbage ratio at which blob files are rewritten when the disk is full. It is lower than usual because nothing else
 /// is being written and operators are waiting for space.
 pub const BLOB_GARBAGE_RATIO_MIN_WHEN_FULL: f64 = 0.05;
+/// Pause between two rounds of garbage collection, and the time after which a round starts no further step.
+pub const GARBAGE_ROUND_EVERY: Duration = Duration::from_secs(1);
+pub const GARBAGE_ROUND_MAX: Duration = Duration::from_millis(200);
+/// Revisions between two rounds from which a store is busy. RocksDB's own compactions then remove most garbage.
+pub const GARBAGE_BUSY_REVISIONS: i64 = 100;
+/// Ratio of the pause to the duration of a round in a busy store. Collection then takes 0.5% of one thread's time.
+pub const GARBAGE_BUSY_SLEEP_RATIO: u32 = 200;
 /// Interval between free-space checks while there is plenty of space.
 pub const SPACE_POLL_EVERY: Duration = Duration::from_millis(500);
 /// Interval between free-space checks when space is low. A check takes about 1 us.

@@ -33,7 +33,7 @@ use std::{
 pub enum Family {
     /// Maps each live key to its latest record. Records are overwritten in place.
     Cur,
-    /// Maps each revision and sub-revision to the event for that change. Append-only.
+    /// Maps each revision and sub-revision to the event for that change. Events are appended and rarely rewritten.
     Ev,
     /// Maps each deleted key to the revision of its delete (a tombstone), until that revision is compacted.
     Gone,
@@ -294,7 +294,7 @@ pub trait Engine: Clone + Send + Sync + 'static {
     fn prepare_reclaim(&self, family: Family, last: &[u8]);
 
     /// Frees the disk space of the records whose keys are at most `last`. Those records may disappear even from open
-    /// snapshots. Only whole files are dropped, without being read, so some of the records may remain.
+    /// snapshots. Only whole files are dropped, without being read, so some of the records may remain until later.
     ///
     /// The caller must first flush the state that makes these records obsolete.
     fn reclaim(&self, family: Family, last: &[u8]) -> ObsoleteFiles;
@@ -317,6 +317,11 @@ pub trait Engine: Clone + Send + Sync + 'static {
 
     /// Returns the size on disk, or in memory for an engine without a disk.
     fn disk_bytes(&self) -> u64;
+
+    /// Returns whether a clone or a snapshot still uses the engine's files. If not, dropping this handle closes them.
+    fn is_shared(&self) -> bool {
+        false
+    }
 }
 
 #[cfg(test)]

@@ -12,18 +12,22 @@
 
 mod blob_gc;
 mod db;
+mod garbage;
 mod row_bytes;
 mod snapshot;
 
 pub use self::snapshot::RocksSnapshot;
 
-use self::db::{DB, column, columns, copied};
+use self::{
+    db::{DB, column, columns, copied},
+    garbage::Collector,
+};
 use super::{Batch, Engine, Family, FileError, ObsoleteFiles, Op};
 use bytes::Bytes;
 use rocksdb::{
-    BlockBasedOptions, BlockBasedTablePinningTier, BoundColumnFamily, Cache, ColumnFamilyDescriptor, DBCompressionType,
-    DataBlockIndexType, FlushOptions, Options, ReadOptions, ReadTier, WaitForCompactOptions, WriteBatch, WriteOptions,
-    checkpoint::Checkpoint,
+    BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor, DBCompressionType,
+    DataBlockIndexType, FlushOptions, LiveFile, Options, ReadOptions, ReadTier, WaitForCompactOptions, WriteBatch,
+    WriteOptions, checkpoint::Checkpoint,
 };
 use std::{fs, io, path::Path, sync::Arc};
 
@@ -98,6 +102,7 @@ pub struct RocksEngine {
     db: Arc<DB>,
     /// Options for creating the `val` column family.
     val_options: Arc<Options>,
+    collector: Arc<Collector>,
 }
 
 impl RocksEngine {
@@ -107,7 +112,14 @@ impl RocksEngine {
         let event_bytes = EVENT_BLOCK_CACHE_BYTES_MAX.min(options.block_cache_bytes / 4);
         let event_blocks = Cache::new_hyper_clock_cache(event_bytes, 0);
         let cache = Cache::new_hyper_clock_cache(options.block_cache_bytes - event_bytes, 0);
-        let options_of = |family| family_options(family, options, &cache, &event_blocks);
+        let collector = Arc::<Collector>::default();
+        let options_of = |family| {
+            let mut options = family_options(family, options, &cache, &event_blocks);
+            if family == Family::Ev {
+                Arc::clone(&collector).filter_events(&mut options);
+            }
+            options
+        };
         // Ignore errors here: opening the instance reports them.
         let found = DB::list_cf(&Options::default(), path).unwrap_or_default();
         let exists = |family: &Family| Family::ALL.contains(family) || found.iter().any(|name| name == family.name());
@@ -120,6 +132,7 @@ impl RocksEngine {
         Ok(Self {
             db: Arc::new(db),
             val_options: Arc::new(options_of(Family::Val)),
+            collector,
         })
     }
 
@@ -161,6 +174,18 @@ impl RocksEngine {
             families: from.families + 1,
             key: Vec::new(),
         }))
+    }
+
+    fn live_files(&self) -> Vec<LiveFile> {
+        let files = self.db.live_files();
+        files.unwrap_or_else(|error| panic!("listing the files of the state failed: {error}"))
+    }
+
+    /// Returns a numeric property, or 0 if the column family does not exist.
+    fn property(&self, family: Family, name: &str) -> u64 {
+        let column = self.db.cf_handle(family.name());
+        let value = column.and_then(|column| self.db.property_int_value_cf(&column, name).ok()?);
+        value.unwrap_or_default()
     }
 }
 
@@ -231,8 +256,7 @@ impl Engine for RocksEngine {
         if !obsolete.is_dir() {
             fs::create_dir(&obsolete).unwrap_or_else(|error| panic!("cannot make {}: {error}", obsolete.display()));
         }
-        let files = self.db.live_files();
-        let files = files.unwrap_or_else(|error| panic!("listing the files of {} failed: {error}", family.name()));
+        let files = self.live_files();
         // RocksDB does not drop level-0 files.
         let own = files
             .iter()
@@ -250,6 +274,9 @@ impl Engine for RocksEngine {
         self.db
             .delete_file_in_range_cf(&column(&self.db, family), &[][..], last)
             .unwrap_or_else(|error| panic!("dropping files of {} failed: {error}", family.name()));
+        if family == Family::Ev {
+            self.collector.reclaim_events(last);
+        }
         let obsolete = self.db.path().join(OBSOLETE_DIRECTORY);
         let left =
             fs::read_dir(&obsolete).unwrap_or_else(|error| panic!("cannot read {}: {error}", obsolete.display()));
@@ -258,8 +285,7 @@ impl Engine for RocksEngine {
 
     fn purge(&self, family: Family, from: &[u8]) {
         self.flush();
-        self.db
-            .compact_range_cf(&column(&self.db, family), Some(from), None::<&[u8]>);
+        self.rewrite(family, Some(from), None);
         self.db
             .wait_for_compact(&WaitForCompactOptions::default())
             .unwrap_or_else(|error| panic!("compacting the state failed: {error}"));
@@ -285,13 +311,12 @@ impl Engine for RocksEngine {
 
     fn disk_bytes(&self) -> u64 {
         let sizes = ["rocksdb.total-sst-files-size", "rocksdb.total-blob-file-size"];
-        let size = |column: &Arc<BoundColumnFamily<'_>>, of: &str| {
-            let size = self.db.property_int_value_cf(column, of).ok().flatten();
-            size.unwrap_or_default()
-        };
-        columns(&self.db)
-            .flat_map(|(_, column)| sizes.map(|of| size(&column, of)))
-            .sum()
+        let sizes_of = |family| sizes.map(|name| self.property(family, name));
+        Family::KNOWN.into_iter().flat_map(sizes_of).sum()
+    }
+
+    fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.db) > 1
     }
 }
 
@@ -398,7 +423,7 @@ fn family_options(family: Family, chosen: &RocksOptions, cache: &Cache, event_bl
 /// Returns the options for which the `rocksdb` crate has no setters.
 ///
 /// RocksDB rewrites a bottommost file as soon as no snapshot needs its old versions. Every `View` is a snapshot, so
-/// this would affect every file. The rewrite is disabled for `ev`, which never holds two versions of a key. Other
+/// this would affect every file. The rewrite is disabled for `ev`, which rarely holds two versions of a key. Other
 /// column families hold old versions if a `View` was open during a compaction. For them the rewrite is only delayed, so
 /// that a normal compaction can do the work first.
 ///

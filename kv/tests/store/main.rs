@@ -11,6 +11,7 @@ mod engines;
 mod full;
 mod properties;
 mod scaling;
+mod space;
 
 use bytes::Bytes;
 use kv::LogEntry;

@@ -64,7 +64,7 @@ enum Task<E> {
     /// Flush, and make a checkpoint in this directory.
     Checkpoint(Flush<E>, E, PathBuf),
     Remove(PathBuf),
-    /// Close the engine that a snapshot has replaced, unless a reader still holds it. Closing an engine takes as long
+    /// Close the engine that a snapshot has replaced, once its last reader has ended. Closing an engine takes as long
     /// as a flush, so it runs on this thread.
     Supersede(E, PathBuf),
     Stop,
@@ -154,7 +154,7 @@ impl<E: Engine> Flusher<E> {
         drop(self.tasks.push(Task::Remove(directory), Bounded, Wake::Now(Urgent)));
     }
 
-    /// Closes a replaced state and deletes its directory after a grace period for readers.
+    /// Closes a replaced state and deletes its directory once its last reader has ended.
     pub fn supersede(&self, engine: E, directory: PathBuf) {
         self.tasks
             .push(Task::Supersede(engine, directory), Unbounded, Wake::Now(Urgent));
@@ -184,8 +184,9 @@ struct Worker<E> {
     apply: Arc<Inbox<ApplyTask>>,
     is_short_of_space: Box<dyn Fn() -> bool + Send>,
     obsolete_files: Vec<ObsoleteFiles>,
-    /// Directories of the states that snapshots have replaced, each with the time of its replacement.
-    superseded: Vec<(Instant, PathBuf)>,
+    /// The states that snapshots have replaced, with their directories. These handles outlive all readers, so no
+    /// reader's thread has to close an engine.
+    superseded: Vec<(E, PathBuf)>,
     /// When to return the memory freed after a burst of writes to the kernel.
     release_memory_at: Option<Instant>,
     logger: Logger,
@@ -203,10 +204,7 @@ impl<E: Engine> Worker<E> {
                     Task::Flush(flush, engine, load) => self.flush(flush, &engine, load),
                     Task::Checkpoint(flush, engine, directory) => self.checkpoint(flush, &engine, &directory),
                     Task::Remove(directory) => self.remove(&directory),
-                    Task::Supersede(engine, directory) => {
-                        drop(engine);
-                        self.superseded.push((Instant::now(), directory));
-                    }
+                    Task::Supersede(engine, directory) => self.superseded.push((engine, directory)),
                     Task::Stop => return,
                 }
             }
@@ -262,6 +260,10 @@ impl<E: Engine> Worker<E> {
     }
 
     fn remove(&mut self, directory: &Path) {
+        // A stale copy of a snapshot has the same directory as the state that was installed from it.
+        if self.superseded.iter().any(|(_, open)| open == directory) {
+            return;
+        }
         match StateDirectory::give_up(directory) {
             Ok(Some(obsolete)) => self.obsolete_files.push(obsolete),
             Ok(None) => {}
@@ -273,9 +275,10 @@ impl<E: Engine> Worker<E> {
     }
 
     fn remove_superseded(&mut self) {
-        let is_expired = |(since, _): &mut (Instant, PathBuf)| since.elapsed() >= limits::SUPERSEDED_KEPT;
-        let expired: Vec<_> = self.superseded.extract_if(.., is_expired).collect();
-        for (_, directory) in expired {
+        let is_unused = |(engine, _): &mut (E, PathBuf)| !engine.is_shared();
+        let unused: Vec<_> = self.superseded.extract_if(.., is_unused).collect();
+        for (engine, directory) in unused {
+            drop(engine);
             self.remove(&directory);
         }
     }
@@ -372,6 +375,10 @@ mod tests {
         fn disk_bytes(&self) -> u64 {
             self.inner.disk_bytes()
         }
+
+        fn is_shared(&self) -> bool {
+            Arc::strong_count(&self.flush) > 1
+        }
     }
 
     fn entry(index: u64) -> LogEntry {
@@ -440,6 +447,29 @@ mod tests {
             Some(Done::Checkpoint(Ok((first, Membership::default())))),
             "a checkpoint reports the last entry that it contains"
         );
+    }
+
+    #[test]
+    fn replaced_state_is_deleted_when_its_last_reader_ends() {
+        let root = tempfile::tempdir().unwrap();
+        let replaced = root.path().join("replaced");
+        fs::create_dir(&replaced).unwrap();
+        let (store, _engine) = store(Vec::new());
+        let (mut flusher, reader) = (flusher(), Gated::default());
+        flusher.supersede(reader.clone(), replaced.clone());
+        flusher.remove(replaced.clone());
+        // The second job runs after the thread has looked for states to delete.
+        for _ in 0..2 {
+            flusher.poll_durable(&store);
+            flusher.wait();
+        }
+        assert!(replaced.exists());
+        drop(reader);
+        let began = Instant::now();
+        while replaced.exists() {
+            assert!(began.elapsed() < Duration::from_mins(1), "the state is still there");
+            thread::sleep(Duration::from_millis(10));
+        }
     }
 
     #[test]

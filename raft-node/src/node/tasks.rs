@@ -110,6 +110,7 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Startu
     runtime.spawn(replacement::finish(Arc::clone(node)));
     runtime.spawn(super::status_samples::record_load(Arc::clone(node)));
     runtime.spawn(measure(Arc::clone(node)));
+    runtime.spawn(collect_garbage(Arc::clone(node)));
     runtime.spawn(make_spare_wal(Arc::clone(node), log.clone()));
     runtime.spawn(scrub_files(Arc::clone(node), log));
     runtime.spawn(certificates::watch(Arc::clone(node)));
@@ -326,7 +327,7 @@ pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     }
 }
 
-/// Refreshes the state's size on disk for `Status` and metrics, and rewrites files that hold much garbage.
+/// Refreshes the state's size on disk for `Status` and metrics.
 async fn measure(node: Arc<Node>) {
     let mut ticks = interval(Duration::from_secs(1));
     loop {
@@ -334,11 +335,31 @@ async fn measure(node: Arc<Node>) {
         node.subscribers.expire_idle();
         let engine = node.published.engine.load_full();
         node.disk_bytes.store(engine.disk_bytes(), Ordering::Relaxed);
-        let gone_min = if *node.disk_full.borrow() {
+    }
+}
+
+/// Rewrites the state's files that hold much garbage.
+async fn collect_garbage(node: Arc<Node>) {
+    let mut due_when_busy = Instant::now();
+    loop {
+        let revision = node.latest().revision();
+        sleep(limits::GARBAGE_ROUND_EVERY).await;
+        let is_busy = node.latest().revision() - revision >= limits::GARBAGE_BUSY_REVISIONS;
+        let is_full = *node.disk_full.borrow();
+        let blob_ratio_min = if is_full {
             limits::BLOB_GARBAGE_RATIO_MIN_WHEN_FULL
         } else {
-            limits::BLOB_GARBAGE_RATIO_MIN
+            limits::GARBAGE_RATIO_MIN
         };
-        blocking(move || engine.rewrite_values(gone_min)).await;
+        // RocksDB's own compactions never rewrite blob files, so this must keep up with any load.
+        let engine = node.published.engine.load_full();
+        blocking(move || engine.rewrite_values(blob_ratio_min)).await;
+        let began = Instant::now();
+        if is_full || !is_busy || began >= due_when_busy {
+            let engine = node.published.engine.load_full();
+            let has_time = move || began.elapsed() < limits::GARBAGE_ROUND_MAX;
+            blocking(move || while engine.collect_garbage(limits::GARBAGE_RATIO_MIN) && has_time() {}).await;
+            due_when_busy = began + limits::GARBAGE_BUSY_SLEEP_RATIO * began.elapsed();
+        }
     }
 }

@@ -6,7 +6,6 @@
 //! ratio is high, which bounds the write amplification.
 
 use super::{COMPACTION_FILES_MAX, Family, RocksEngine};
-use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
 /// Maximum number of blob files that one call to `rewrite_values` rewrites, starting with the oldest. The rewritten
 /// files and the output of concurrent compactions must together fit in the disk space reserved for compaction.
@@ -16,32 +15,27 @@ const GC_AGE_CUTOFF: &str = "blob_garbage_collection_age_cutoff";
 
 impl RocksEngine {
     /// Rewrites some blob files if at least `garbage_ratio_min` (0 to 1) of their bytes is garbage. Call it
-    /// periodically from a thread that may block.
-    pub fn rewrite_values(&self, garbage_ratio_min: f64) {
+    /// periodically from a thread that may block. Returns whether it rewrote any.
+    pub fn rewrite_values(&self, garbage_ratio_min: f64) -> bool {
         let Some(values) = self.db.cf_handle(Family::Val.name()) else {
-            return;
+            return false;
         };
-        let property = |name: &str| self.db.property_int_value_cf(&values, name).ok().flatten().unwrap_or(0);
+        let property = |name: &str| self.property(Family::Val, name);
         let gone = property("rocksdb.live-blob-file-garbage-size") as f64;
         if gone == 0.0 || gone < garbage_ratio_min * property("rocksdb.live-blob-file-size") as f64 {
-            return;
+            return false;
         }
         // RocksDB's age cutoff is a fraction of all blob files, and the resulting file count is rounded down.
         let files = property("rocksdb.num-blob-files").max(1) as f64;
         let oldest = ((REWRITE_FILES_MAX as f64 + 0.5) / files).min(1.0).to_string();
         // Setting options writes a file, which fails on a full disk. The next call retries.
-        if self
-            .db
-            .set_options_cf(&values, &[(GC_ENABLED, "true"), (GC_AGE_CUTOFF, &oldest)])
-            .is_ok()
-        {
-            let mut options = CompactOptions::default();
-            options.set_exclusive_manual_compaction(false);
-            options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-            self.db
-                .compact_range_cf_opt(&values, None::<&[u8]>, None::<&[u8]>, &options);
+        let options = [(GC_ENABLED, "true"), (GC_AGE_CUTOFF, &oldest)];
+        let is_enabled = self.db.set_options_cf(&values, &options).is_ok();
+        if is_enabled {
+            self.rewrite(Family::Val, None, None);
         }
         drop(self.db.set_options_cf(&values, &[(GC_ENABLED, "false")]));
+        is_enabled
     }
 }
 
@@ -130,7 +124,7 @@ mod tests {
         let bytes = engine.disk_bytes();
         // The oldest files have no garbage.
         delete(&engine, |file, value| file >= FILES / 2 && value % 3 != 0);
-        (0..FILES).for_each(|_| engine.rewrite_values(0.1));
+        assert!((0..FILES).any(|_| !engine.rewrite_values(0.1)));
         let left = engine.disk_bytes();
         assert!(left < bytes / 10 * 8, "{left} of {bytes}");
         for (file, value) in (0..FILES).flat_map(|file| (0..IN_EACH).map(move |value| (file, value))) {
