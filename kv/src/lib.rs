@@ -49,7 +49,7 @@ pub use format::{
 };
 pub use history::journal::{AtTime, Origin};
 pub use integrity::IndexedHash;
-pub use options::{Portion, StoreOptions};
+pub use options::{Portion, Spacing, StoreOptions};
 pub use read::{
     delete_size::Deletion,
     encoded_range::{EncodedRange, RangeTail},

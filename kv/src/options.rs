@@ -43,6 +43,19 @@ pub struct StoreOptions {
     pub page_events_max: usize,
     /// Number of stored events of other keys that a watch scans before it tries to follow its own keys instead.
     pub skipped_events_max: usize,
+    /// The granularity of the count index. An index that was saved with other values stays valid.
+    pub count_index: Spacing,
+}
+
+/// The sizes of the count index's parts. A gap or a block is split when it exceeds twice its initial size.
+#[derive(Clone, Copy, Debug)]
+pub struct Spacing {
+    /// Number of keys in a new gap, which is the interval between two adjacent boundaries.
+    pub gap_keys: usize,
+    /// Number of keys below which a gap is merged into the previous one.
+    pub gap_keys_min: usize,
+    /// Number of gaps in a new block. With 100 million keys, a full block has about as many gaps as there are blocks.
+    pub block_gaps: usize,
 }
 
 /// A limit on the rows that are handled at a time. The last row may exceed `bytes`.
@@ -89,6 +102,11 @@ impl Default for StoreOptions {
             rollback_bytes_max: 64 << 20,
             page_events_max: 64 << 10,
             skipped_events_max: 64,
+            count_index: Spacing {
+                gap_keys: 256,
+                gap_keys_min: 32,
+                block_gaps: 256,
+            },
         }
     }
 }
@@ -108,6 +126,9 @@ impl StoreOptions {
             (&mut self.rollback_bytes_max, 300),
             (&mut self.page_events_max, 50),
             (&mut self.skipped_events_max, 40),
+            (&mut self.count_index.gap_keys, 3),
+            (&mut self.count_index.gap_keys_min, 2),
+            (&mut self.count_index.block_gaps, 2),
         ] {
             seed = xxh3_64(&seed.to_le_bytes());
             *threshold = [1, small, *threshold][(seed % 3) as usize];

@@ -11,19 +11,10 @@
 //!
 //! `view` and `writer` scan the two ends of a range and correct for changes since the index's revision.
 
+use crate::options::Spacing;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::{decode_varint, encode_varint};
 use std::collections::BTreeMap;
-
-/// Number of keys between newly placed boundaries.
-pub const GAP_KEYS: i64 = 256;
-/// Maximum number of keys in a gap, which is the interval between two adjacent boundaries. A larger gap is split.
-pub const GAP_KEYS_MAX: i64 = 2 * GAP_KEYS;
-/// Number of keys below which a gap is merged into the previous one.
-const GAP_KEYS_MIN: i64 = 32;
-/// Maximum number of boundaries per block. This is about the square root of the number of boundaries for 100 million
-/// keys.
-const BLOCK_GAPS_MAX: usize = 512;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Gap {
@@ -43,15 +34,16 @@ struct Block {
 pub struct CountIndex {
     blocks: Vec<Block>,
     dropped: Vec<Bytes>,
+    spacing: Spacing,
 }
 
-/// Divides a gap into smaller gaps of `GAP_KEYS` keys each. `low` is the gap's lower boundary, and `keys` are its keys.
+/// Divides a gap into smaller gaps of `gap_keys` keys each. `low` is the gap's lower boundary, and `keys` are its keys.
 /// Returns each new boundary with its key count. Boundaries are long-lived, so their keys are copied.
-pub fn place_boundaries(low: Bytes, keys: impl Iterator<Item = Bytes>) -> Vec<(Bytes, i64)> {
+pub fn place_boundaries(low: Bytes, keys: impl Iterator<Item = Bytes>, spacing: Spacing) -> Vec<(Bytes, i64)> {
     let mut gaps = vec![(low, 0)];
     for key in keys {
         match gaps.last_mut() {
-            Some((_, counted)) if *counted < GAP_KEYS => *counted += 1,
+            Some((_, counted)) if *counted < spacing.gap_keys as i64 => *counted += 1,
             _ => gaps.push((Bytes::copy_from_slice(&key), 1)),
         }
     }
@@ -76,27 +68,22 @@ impl WholeGaps {
     }
 }
 
-impl Default for CountIndex {
-    fn default() -> Self {
-        Self::new(vec![(Bytes::new(), 0)])
-    }
-}
-
 impl CountIndex {
     /// Creates an index from boundaries and their counts. The first boundary must be the empty key.
-    pub fn new(gaps: Vec<(Bytes, i64)>) -> Self {
+    pub fn new(gaps: Vec<(Bytes, i64)>, spacing: Spacing) -> Self {
         assert!(
             gaps.first().is_some_and(|(low, _)| low.is_empty()),
             "the first boundary must be the empty key"
         );
         let gaps: Vec<_> = gaps.into_iter().map(|(low, keys)| Gap { low, keys }).collect();
         let blocks = gaps
-            .chunks(BLOCK_GAPS_MAX / 2)
+            .chunks(spacing.block_gaps)
             .map(|gaps| Block::new(gaps.to_vec()))
             .collect();
         Self {
             blocks,
             dropped: Vec::new(),
+            spacing,
         }
     }
 
@@ -122,11 +109,11 @@ impl CountIndex {
         )
     }
 
-    /// Returns the bounds of the gaps that would hold more than `GAP_KEYS_MAX` keys after adding `deltas`.
+    /// Returns the bounds of the gaps that must be split after adding `deltas`.
     pub fn oversized_gaps(&self, deltas: &BTreeMap<Bytes, i64>) -> Vec<(Bytes, Option<Bytes>)> {
         let oversized_gaps = deltas
             .iter()
-            .filter(|(low, delta)| self.keys_at(low) + *delta > GAP_KEYS_MAX);
+            .filter(|(low, delta)| self.keys_at(low) + *delta > 2 * self.spacing.gap_keys as i64);
         oversized_gaps.map(|(low, _)| self.around(low)).collect()
     }
 
@@ -178,7 +165,7 @@ impl CountIndex {
             block.is_dirty = true;
             let keys = block.gaps[gap].keys;
             assert!(keys >= 0, "the count-index gap at {low:?} counts {keys} keys");
-            if keys < GAP_KEYS_MIN {
+            if keys < self.spacing.gap_keys_min as i64 {
                 self.merge(at, gap);
             }
         }
@@ -201,9 +188,11 @@ impl CountIndex {
             .gaps
             .splice(gap..=gap, new_gaps.into_iter().map(|(low, keys)| Gap { low, keys }));
         block.is_dirty = true;
-        if block.gaps.len() > BLOCK_GAPS_MAX {
+        if block.gaps.len() > 2 * self.spacing.block_gaps {
             let gaps = std::mem::take(&mut block.gaps);
-            let halves = gaps.chunks(BLOCK_GAPS_MAX / 2).map(|gaps| Block::new(gaps.to_vec()));
+            let halves = gaps
+                .chunks(self.spacing.block_gaps)
+                .map(|gaps| Block::new(gaps.to_vec()));
             self.blocks.splice(at..=at, halves.collect::<Vec<_>>());
         }
     }
@@ -224,7 +213,7 @@ impl CountIndex {
 
     /// Loads the index from all its rows, in key order. Empty blocks merge into the preceding gap. That also removes
     /// those of an earlier index, which the total would not reveal.
-    pub fn from_rows(rows: impl Iterator<Item = Bytes>) -> Self {
+    pub fn from_rows(rows: impl Iterator<Item = Bytes>, spacing: Spacing) -> Self {
         let is_needed = |block: &Block| block.total != 0 || block.gaps[0].low.is_empty();
         let (blocks, empty): (Vec<_>, Vec<_>) = rows.map(Block::decode).partition(is_needed);
         let first = blocks.first().map(|block| &block.gaps[0].low);
@@ -233,7 +222,11 @@ impl CountIndex {
             "corrupt count index: the first boundary is {first:?}"
         );
         let dropped = empty.iter().map(|block| block.gaps[0].low.clone()).collect();
-        Self { blocks, dropped }
+        Self {
+            blocks,
+            dropped,
+            spacing,
+        }
     }
 
     /// Locates the gap that contains `key`. Returns the index of its block and its index within that block.
@@ -264,12 +257,12 @@ impl CountIndex {
         keys(&self.blocks[first.0].gaps[first.1..]) + between + ending
     }
 
-    /// Merges a small key interval (`gap`) into the previous one if together they hold at most `GAP_KEYS` keys.
+    /// Merges a small key interval (`gap`) into the previous one if together they hold at most `gap_keys` keys.
     fn merge(&mut self, at: usize, gap: usize) {
         let keys = self.blocks[at].gaps[gap].keys;
         if gap > 0 {
             let block = &mut self.blocks[at];
-            if block.gaps[gap - 1].keys + keys <= GAP_KEYS {
+            if block.gaps[gap - 1].keys + keys <= self.spacing.gap_keys as i64 {
                 block.gaps[gap - 1].keys += keys;
                 block.gaps.remove(gap);
             }
@@ -277,7 +270,7 @@ impl CountIndex {
             // This is the block's only boundary, so merging removes the block.
             let before = &mut self.blocks[at - 1];
             let last = before.gaps.last_mut().expect("a block has a boundary");
-            if last.keys + keys <= GAP_KEYS {
+            if last.keys + keys <= self.spacing.gap_keys as i64 {
                 last.keys += keys;
                 before.total += keys;
                 before.is_dirty = true;
@@ -333,6 +326,10 @@ impl Block {
 mod tests {
     use super::*;
 
+    fn spacing() -> Spacing {
+        crate::StoreOptions::default().count_index
+    }
+
     fn key(number: i64) -> Bytes {
         Bytes::from(format!("{number:06}"))
     }
@@ -341,7 +338,7 @@ mod tests {
         let index = (0..keys / 10)
             .map(|i| (if i == 0 { Bytes::new() } else { key(i * 10) }, 10))
             .collect();
-        CountIndex::new(index)
+        CountIndex::new(index, spacing())
     }
 
     #[test]
@@ -376,7 +373,7 @@ mod tests {
                     None => rows.remove(&low),
                 };
             }
-            CountIndex::from_rows(rows.values().cloned())
+            CountIndex::from_rows(rows.values().cloned(), spacing())
         };
         assert_eq!(save(&mut index).total(), 20_000);
         let mut left = 20_000;
@@ -393,7 +390,7 @@ mod tests {
 
     #[test]
     fn splitting_an_index_interval_preserves_the_total_key_count() {
-        let mut index = CountIndex::default();
+        let mut index = CountIndex::new(vec![(Bytes::new(), 0)], spacing());
         index.add(&BTreeMap::from([(Bytes::new(), 600)]));
         index.split(
             (0..600)

@@ -2,11 +2,11 @@
 //! engine also flushes automatically, so the saved index can be older than the other rows.
 
 use crate::{
-    StoreOptions,
     engine::{Family, Rows},
     format::{event::EventRef, layout, state::State},
     history::event_cache::EventCache,
     integrity::Hashes,
+    options::{Spacing, StoreOptions},
     read::{
         count_index::{CountIndex, place_boundaries},
         shared::{Recent, Shared},
@@ -24,7 +24,9 @@ pub(crate) fn state<R: Rows>(rows: &R) -> State {
 
 /// Builds the shared state: an empty event cache and an up-to-date count index.
 pub(crate) fn shared<R: Rows>(rows: &R, state: State, options: &StoreOptions) -> Arc<Shared> {
-    let (count_index, deltas) = saved(rows, state).unwrap_or_else(|| (rescanned(rows), Deltas::new()));
+    let spacing = options.count_index;
+    let (count_index, deltas) =
+        saved(rows, state, spacing).unwrap_or_else(|| (rescanned(rows, spacing), Deltas::new()));
     let shared = Shared::new(
         *options,
         Recent {
@@ -52,13 +54,13 @@ type Deltas = BTreeMap<Bytes, i64>;
 
 /// Returns the saved count index and the changes since it was saved. Returns `None` if those changes are compacted, or
 /// if the total is wrong: releases up to 0.4.0 could save a rebuilt index among the rows of its predecessor.
-fn saved<R: Rows>(rows: &R, state: State) -> Option<(CountIndex, Deltas)> {
+fn saved<R: Rows>(rows: &R, state: State, spacing: Spacing) -> Option<(CountIndex, Deltas)> {
     let counted_at = layout::number_at(&rows.get(Family::Meta, layout::COUNT_INDEX_REVISION)?, 0);
     if state.compact_revision > counted_at + 1 {
         return None;
     }
     let blocks = rows.scan(Family::Meta, &[layout::COUNT_INDEX], Some(&[layout::COUNT_INDEX + 1]));
-    let index = CountIndex::from_rows(blocks.map(|(_, row)| row));
+    let index = CountIndex::from_rows(blocks.map(|(_, row)| row), spacing);
     let mut deltas = Deltas::new();
     rows.visit(Family::Ev, &layout::revision_key(counted_at + 1), None, |_, row| {
         let event = EventRef::read(row);
@@ -71,8 +73,8 @@ fn saved<R: Rows>(rows: &R, state: State) -> Option<(CountIndex, Deltas)> {
 }
 
 /// Rebuilds the count index by scanning all keys. The next flush replaces all rows of the saved index.
-fn rescanned<R: Rows>(rows: &R) -> CountIndex {
-    let gaps = place_boundaries(Bytes::new(), rows.keys(Family::Cur, &[], None));
+fn rescanned<R: Rows>(rows: &R, spacing: Spacing) -> CountIndex {
+    let gaps = place_boundaries(Bytes::new(), rows.keys(Family::Cur, &[], None), spacing);
     let saved = rows.keys(Family::Meta, &[layout::COUNT_INDEX], Some(&[layout::COUNT_INDEX + 1]));
-    CountIndex::new(gaps).replacing(saved.map(|key| key.slice(1..)).collect())
+    CountIndex::new(gaps, spacing).replacing(saved.map(|key| key.slice(1..)).collect())
 }

@@ -135,9 +135,10 @@ impl CountUpdate {
     /// Computes new boundaries for the gaps that grew too large. `rows` must already contain the changes.
     pub(crate) fn new<R: Rows>(shared: &Shared, rows: &R, deltas: BTreeMap<Bytes, i64>) -> Self {
         let oversized = shared.read().count_index.oversized_gaps(&deltas);
-        let splits = oversized
-            .into_iter()
-            .map(|(low, to)| count_index::place_boundaries(low.clone(), rows.keys(Family::Cur, &low, to.as_deref())));
+        let splits = oversized.into_iter().map(|(low, to)| {
+            let keys = rows.keys(Family::Cur, &low, to.as_deref());
+            count_index::place_boundaries(low.clone(), keys, shared.options.count_index)
+        });
         let splits = splits.collect();
         Self { deltas, splits }
     }
