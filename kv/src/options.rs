@@ -33,9 +33,10 @@ pub struct StoreOptions {
     /// Maximum total size of the previous values that the deletes of one batch embed. Beyond this limit, deletes store
     /// references where possible.
     pub embedded_bytes_max: usize,
-    /// The rows that a range delete, a lease revoke or a rollback holds in memory at a time.
+    /// The rows that a range delete, a lease revoke, a rollback, an import or an export holds in memory at a time.
     pub page: Portion,
-    /// The rows that one step of cleanup handles. It delays the next batch about as long as a few hundred puts.
+    /// The rows that one step of cleanup handles, or that a reader handles under a cache's lock. A step takes about as
+    /// long as a few hundred puts.
     pub step: Portion,
     /// Number of bytes that a rollback writes before it waits for the engine to free the space of the undone changes.
     pub rollback_bytes_max: usize,
@@ -43,6 +44,17 @@ pub struct StoreOptions {
     pub page_events_max: usize,
     /// Number of stored events of other keys that a watch scans before it tries to follow its own keys instead.
     pub skipped_events_max: usize,
+    /// Number of revisions that the event cache keeps even if no reader requests old events. A watch can lag by this much
+    /// merely because its client is waiting for a CPU.
+    pub recent_revisions: usize,
+    /// Maximum number of previous-revision pointers that are followed in a row, which takes about as long as one engine
+    /// lookup. For longer chains the historical-read cache is faster.
+    pub pointers_per_lookup: usize,
+    /// Maximum number of bytes that one step of a large range response encodes. The first scan encodes twice as many.
+    /// Scanning later rows again is cheaper than holding them in memory.
+    pub encoded_bytes_max: usize,
+    /// The rows that a sorted scan with a limit may buffer beyond twice those that it keeps, before it drops the rest.
+    pub sort_slack: Portion,
     /// The granularity of the count index. An index that was saved with other values stays valid.
     pub count_index: Spacing,
 }
@@ -102,6 +114,13 @@ impl Default for StoreOptions {
             rollback_bytes_max: 64 << 20,
             page_events_max: 64 << 10,
             skipped_events_max: 64,
+            recent_revisions: 12 << 10,
+            pointers_per_lookup: 64,
+            encoded_bytes_max: 1 << 20,
+            sort_slack: Portion {
+                rows: 1024,
+                bytes: 4 << 20,
+            },
             count_index: Spacing {
                 gap_keys: 256,
                 gap_keys_min: 32,
@@ -129,6 +148,11 @@ impl StoreOptions {
             (&mut self.count_index.gap_keys, 3),
             (&mut self.count_index.gap_keys_min, 2),
             (&mut self.count_index.block_gaps, 2),
+            (&mut self.recent_revisions, 10),
+            (&mut self.pointers_per_lookup, 3),
+            (&mut self.encoded_bytes_max, 100),
+            (&mut self.sort_slack.rows, 3),
+            (&mut self.sort_slack.bytes, 500),
         ] {
             seed = xxh3_64(&seed.to_le_bytes());
             *threshold = [1, small, *threshold][(seed % 3) as usize];

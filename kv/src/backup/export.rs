@@ -34,15 +34,12 @@ use crate::{
         record::{RecordRef, Revision, StoredRecord},
     },
     history::values,
+    options::Portion,
     read::{
         key_value_ref::KeyValueRef,
         view::{LeaseRow, View},
     },
 };
-
-/// Maximum number of records that the second pass reads in one batched lookup.
-const LOOKUP_ROWS: usize = 4096;
-const LOOKUP_BYTES: usize = 8 << 20;
 
 /// A throttling callback that receives the number of bytes read or written since its previous call. It can sleep to
 /// slow the export down, or return an error to abort the export.
@@ -133,7 +130,7 @@ impl<E: Engine> Export<E> {
             write_small(&mut writer, bucket)?;
         }
         let mut bucket = writer.bucket(KEY);
-        while let Some(changes) = next_changes(&mut self.changes)? {
+        while let Some(changes) = next_changes(&mut self.changes, self.view.shared.options.page)? {
             let bytes = write_changes(&self.view, &mut bucket, &changes)?;
             pace(bytes)?;
         }
@@ -173,7 +170,7 @@ fn puts<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content, pac
         keys.add(CHANGE_KEY_BYTES, KeyValueRef::new(key, &record).body);
         read += key.len() + row.len();
         result = changes.add(record.modified, false, row.len().max(record.value.len()), key);
-        if read >= LOOKUP_BYTES && result.is_ok() {
+        if read >= view.shared.options.page.bytes && result.is_ok() {
             result = pace(std::mem::take(&mut read));
         }
         match result {
@@ -184,11 +181,11 @@ fn puts<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content, pac
     result
 }
 
-fn next_changes(sorted: &mut Sorted) -> io::Result<Option<Vec<Change>>> {
-    let (mut changes, mut bytes) = (Vec::new(), 0);
-    while changes.len() < LOOKUP_ROWS && bytes < LOOKUP_BYTES {
+fn next_changes(sorted: &mut Sorted, mut left: Portion) -> io::Result<Option<Vec<Change>>> {
+    let mut changes = Vec::new();
+    while !left.is_used_up() {
         let Some(change) = sorted.next()? else { break };
-        bytes += change.row_bytes as usize;
+        left.take(change.row_bytes as usize);
         changes.push(change);
     }
     Ok((!changes.is_empty()).then_some(changes))

@@ -27,17 +27,13 @@ use crate::{
     engine::{Batch, Engine, Family, FileError, Snapshot},
     format::{
         event::{self, Before},
-        hash,
-        large_values::OUT_OF_LINE_BYTES_MIN,
-        layout,
+        hash, layout,
         record::{Record, RecordRef, Revision, row_hash, value_key},
         state::State,
     },
+    options::StoreOptions,
     store::writer::key_cache::KeyMetadata,
 };
-
-/// Number of bytes at which the import writes its pending batch to the engine.
-const BATCH_BYTES: usize = 4 << 20;
 
 /// Options of an import.
 #[derive(Clone, Copy, Debug, Default)]
@@ -64,11 +60,24 @@ impl Import {
         engine: &E,
         file: &Reader,
         members: impl FnOnce(u64) -> Membership,
+        progress: impl FnMut(usize),
+    ) -> Result<Imported, FileError> {
+        self.run_with(engine, &StoreOptions::default(), file, members, progress)
+    }
+
+    /// Imports like [`Self::run`], with the thresholds of `options`.
+    pub fn run_with<E: Engine>(
+        self,
+        engine: &E,
+        options: &StoreOptions,
+        file: &Reader,
+        members: impl FnOnce(u64) -> Membership,
         mut progress: impl FnMut(usize),
     ) -> Result<Imported, FileError> {
         engine.enable_out_of_line_values();
         let mut loader = Loader {
             engine,
+            options,
             batch: Batch::default(),
             bytes: 0,
             last: Vec::new(),
@@ -107,6 +116,7 @@ impl Import {
 
 struct Loader<'a, E> {
     engine: &'a E,
+    options: &'a StoreOptions,
     batch: Batch,
     bytes: usize,
     /// The changes of the revision currently being read.
@@ -120,7 +130,7 @@ impl<E: Engine> Loader<'_, E> {
     fn put(&mut self, family: Family, key: Bytes, row: Bytes) {
         self.bytes += key.len() + row.len();
         self.batch.put(family, key, row);
-        if self.bytes >= BATCH_BYTES {
+        if self.bytes >= self.options.page.bytes {
             self.write();
         }
     }
@@ -154,7 +164,7 @@ impl<E: Engine> Loader<'_, E> {
             value: Bytes::copy_from_slice(&kv.value),
         });
         match &record {
-            Some(record) if record.value.len() >= OUT_OF_LINE_BYTES_MIN => {
+            Some(record) if record.value.len() >= self.options.out_of_line_bytes_min => {
                 // The version of a restored cluster does not allow hashes in records.
                 let (stored, hash) = (record.out_of_line(None), row_hash(&key, &record.encode()));
                 if self.blobs.insert(at, (record.value.len(), hash)).is_some() {

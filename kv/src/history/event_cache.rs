@@ -19,10 +19,7 @@ use std::{
     },
 };
 
-/// Number of revisions that are cached even if no reader requests old events. A watch can lag by this much merely
-/// because its client is waiting for a CPU.
-pub const RECENT_REVISIONS: i64 = 12 << 10;
-/// Maximum size of the [`RECENT_REVISIONS`], and of the events of one batch. It holds several batches of large values.
+/// Maximum size of the recent revisions, and of the events of one batch. It holds several batches of large values.
 pub const RECENT_BYTES_MAX: usize = 16 << 20;
 /// Decay rate of `EventCache::stretch`: the number of new revisions after which it decreases by 1.
 const SHRINKS_EVERY: i64 = 8;

@@ -273,8 +273,8 @@ impl<'a, R: HistoricalRows> HistoricalRead<'a, R> {
     /// Returns the earliest change of `key`, going back from `at`, that the in-memory pointers and the historical-read
     /// cache can reach. The result is never older than the event that wrote the requested record.
     fn skip_back(&mut self, key: &[u8], mut at: Revision) -> Revision {
-        let cache = self.rows.historical_cache();
-        match cache.map(|cache| cache.pointers.follow(at, self.revision)) {
+        let (cache, steps_max) = (self.rows.historical_cache(), self.rows.options().pointers_per_lookup);
+        match cache.map(|cache| cache.pointers.follow(at, self.revision, steps_max)) {
             Some(ControlFlow::Break(location)) => return location,
             Some(ControlFlow::Continue(earlier)) => at = earlier,
             None => {}
@@ -323,7 +323,7 @@ mod tests {
         format::{event::encode_event, record::Record},
         history::{
             event_cache::Change,
-            historical_cache::{CachedRows, EVENTS_PER_LOOKUP, HistoricalCache, STEP_EVENTS},
+            historical_cache::{CachedRows, EVENTS_PER_LOOKUP, HistoricalCache},
         },
     };
     use std::{cell::Cell, collections::BTreeMap};
@@ -385,9 +385,10 @@ mod tests {
         let counted = after((1..=KEYS * CHANGES).map(|main| (Revision { main, sub: 0 }, main % KEYS)));
         let rows = CachedRows {
             rows: &counted,
+            options: &counted.options(),
             historical_cache: &HistoricalCache::new(32 << 20),
         };
-        let revision = 2 * KEYS;
+        let (revision, step_events) = (2 * KEYS, rows.options.step.rows as i64);
         let then = |from: &[u8]| -> Vec<_> {
             let live = scan_at(&rows, from, None, revision);
             live.map(|live| live.map(|(_, record)| (record.version, record.modified.main)))
@@ -399,10 +400,10 @@ mod tests {
         assert_eq!(then(b"k"), expected);
         let (lookups, events) = (counted.lookups.take(), counted.events.take());
         assert!(
-            lookups <= STEP_EVENTS / EVENTS_PER_LOOKUP + 2 * KEYS,
+            lookups <= step_events / EVENTS_PER_LOOKUP + 2 * KEYS,
             "{lookups} look-ups"
         );
-        assert!(events <= STEP_EVENTS + 1, "{events} events");
+        assert!(events <= step_events + 1, "{events} events");
         // A second read of the same revision uses the cache.
         assert_eq!(then(b"k0005"), expected[5..]);
         assert_eq!(counted.lookups.get(), 5, "one look-up for each key");
@@ -421,6 +422,7 @@ mod tests {
         historical_cache.pointers.push(&changes.collect::<Vec<_>>(), 1 << 20);
         let rows = CachedRows {
             rows: &counted,
+            options: &counted.options(),
             historical_cache: &historical_cache,
         };
         let found = scan_at(&rows, b"k", None, 2 * KEYS - 1).map(|live| live.map(|(_, record)| record.modified.main));

@@ -22,6 +22,7 @@ use crate::{
         record::Revision,
     },
     history::revision_pointers::RevisionPointers,
+    options::StoreOptions,
 };
 use bytes::Bytes;
 use std::{
@@ -36,9 +37,6 @@ use std::{
 /// Cost of one point lookup, as the number of events that a scan reads in the same time. A lookup often reads a whole
 /// block for a single event.
 pub(crate) const EVENTS_PER_LOOKUP: i64 = 32;
-/// Number of events scanned per step. A frequently updated key is likely to change soon after the requested revision,
-/// so the first few steps usually find that key.
-pub(crate) const STEP_EVENTS: i64 = 1 << 10;
 /// Approximate memory per cached key.
 const LOCATION_BYTES: usize = 128;
 /// Maximum number of cached ranges, and of cached page counts.
@@ -184,15 +182,17 @@ impl RecordLocations {
     /// Returns the event at which to start looking for the record of `key`, or `None` on a cache miss. `newest` is the
     /// newest revision that the reader has seen.
     ///
-    /// Once the lookups caused by misses have cost as much as a scan step, scans more events to extend the index.
-    pub(crate) fn locate<R: Rows>(&self, rows: &R, key: &[u8], newest: i64) -> Option<Revision> {
+    /// Once the lookups caused by misses have cost as much as a scan step, scans more events to extend the index. A
+    /// frequently updated key is likely to change soon after the requested revision, so the first steps usually find it.
+    pub(crate) fn locate<R: HistoricalRows>(&self, rows: &R, key: &[u8], newest: i64) -> Option<Revision> {
         let cached = self.cached(key);
         if cached.is_some() {
             return cached;
         }
         let unread = newest - self.read.load(Ordering::Relaxed);
         let lookups = self.lookups.fetch_add(1, Ordering::Relaxed);
-        if unread <= 0 || lookups * EVENTS_PER_LOOKUP < unread.min(STEP_EVENTS) || self.key_count() == self.keys_max {
+        let step = unread.min(rows.options().step.rows as i64);
+        if unread <= 0 || lookups * EVENTS_PER_LOOKUP < step || self.key_count() == self.keys_max {
             return None;
         }
         self.scan_step(rows);
@@ -205,10 +205,10 @@ impl RecordLocations {
         by_key.get(key).copied()
     }
 
-    fn scan_step<R: Rows>(&self, rows: &R) {
+    fn scan_step<R: HistoricalRows>(&self, rows: &R) {
         let by_key = self.by_key.write();
         let mut by_key = by_key.expect("nothing that holds this lock panics: a panic ends the process");
-        let (mut last, mut left) = (self.read.load(Ordering::Relaxed), STEP_EVENTS as usize);
+        let (mut last, mut left) = (self.read.load(Ordering::Relaxed), rows.options().step.rows);
         rows.visit(Family::Ev, &layout::revision_key(last + 1), None, |at, row| {
             let at = layout::revision_of(at);
             // Stop only between revisions, because the next step starts at the next revision.
@@ -253,6 +253,11 @@ pub(crate) trait HistoricalRows: Rows {
     fn historical_cache(&self) -> Option<&HistoricalCache> {
         None
     }
+
+    /// Returns the options of the store that the rows belong to.
+    fn options(&self) -> StoreOptions {
+        StoreOptions::default()
+    }
 }
 
 impl<S: Snapshot> HistoricalRows for S {}
@@ -261,6 +266,7 @@ impl<S: Snapshot> HistoricalRows for S {}
 pub(crate) struct CachedRows<'a, R> {
     pub(crate) rows: &'a R,
     pub(crate) historical_cache: &'a HistoricalCache,
+    pub(crate) options: &'a StoreOptions,
 }
 
 impl<R: Rows> Rows for CachedRows<'_, R> {
@@ -289,5 +295,9 @@ impl<R: Rows> Rows for CachedRows<'_, R> {
 impl<R: Rows> HistoricalRows for CachedRows<'_, R> {
     fn historical_cache(&self) -> Option<&HistoricalCache> {
         Some(self.historical_cache)
+    }
+
+    fn options(&self) -> StoreOptions {
+        *self.options
     }
 }

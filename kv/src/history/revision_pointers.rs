@@ -29,9 +29,6 @@ use std::{
     sync::{RwLock, RwLockWriteGuard},
 };
 
-/// Maximum number of pointers that one call to `follow` visits, which takes about as long as one engine lookup. For
-/// longer chains the historical-read cache is faster.
-const POINTERS_PER_LOOKUP: usize = 64;
 const NO_PANIC: &str = "nothing that holds this lock panics: a panic ends the process";
 
 /// The pointers of the latest revisions.
@@ -74,9 +71,9 @@ impl RevisionPointers {
     /// stores a reference, that is the referenced event. Otherwise it is the later change itself.
     ///
     /// Returns `Continue` with the earliest change reached if a pointer is missing or the step limit is reached.
-    pub(crate) fn follow(&self, mut at: Revision, revision: i64) -> ControlFlow<Revision, Revision> {
+    pub(crate) fn follow(&self, mut at: Revision, revision: i64, steps_max: usize) -> ControlFlow<Revision, Revision> {
         let window = self.0.read().expect(NO_PANIC);
-        for _ in 0..POINTERS_PER_LOOKUP {
+        for _ in 0..steps_max {
             let Some(pointer) = window.pointer(at) else { break };
             let main = at.main - pointer.revisions();
             let earlier = Revision { main, sub: 0 };
@@ -145,6 +142,7 @@ mod tests {
     };
     use ControlFlow::{Break, Continue};
 
+    const STEPS_MAX: usize = 64;
     const AMPLE_BYTES: usize = 1 << 20;
 
     fn first(main: i64) -> Revision {
@@ -177,7 +175,7 @@ mod tests {
         ];
         let pointers = RevisionPointers::default();
         pointers.push(&changes, AMPLE_BYTES);
-        let found = [14, 11, 8, 5, 2].map(|revision| pointers.follow(first(15), revision));
+        let found = [14, 11, 8, 5, 2].map(|revision| pointers.follow(first(15), revision, STEPS_MAX));
         let [a, b, c, d] = [12, 12, 9, 3].map(|main| Break(first(main)));
         assert_eq!(found, [a, b, c, d, Continue(first(3))]);
     }
@@ -193,7 +191,7 @@ mod tests {
         let pointers = RevisionPointers::default();
         pointers.push(&changes, AMPLE_BYTES);
         for at in [second, first(7)] {
-            assert_eq!(pointers.follow(at, 5), Continue(at));
+            assert_eq!(pointers.follow(at, 5, STEPS_MAX), Continue(at));
         }
     }
 
@@ -202,16 +200,16 @@ mod tests {
         let pointers = RevisionPointers::default();
         let changes: Vec<_> = (2..=50).map(|main| referenced(main, main - 1)).collect();
         pointers.push(&changes, 40);
-        assert_eq!(pointers.follow(first(50), 0), Continue(first(40)));
+        assert_eq!(pointers.follow(first(50), 0, STEPS_MAX), Continue(first(40)));
         pointers.compact(45);
-        assert_eq!(pointers.follow(first(50), 45), Break(first(45)));
+        assert_eq!(pointers.follow(first(50), 45, STEPS_MAX), Break(first(45)));
         assert_eq!(pointers.write().pointers.len(), 5);
         // The skipped revisions have no pointers and take no space. The second change is too far from its predecessor
         // for a 4-byte pointer.
         pointers.push(&[referenced(1 << 30, 50), referenced(1 << 40, 1 << 30)], 40);
         assert_eq!(pointers.write().pointers.len(), 1);
-        assert_eq!(pointers.follow(first(1 << 30), 0), Continue(first(50)));
-        assert_eq!(pointers.follow(first(1 << 40), 0), Continue(first(1 << 40)));
+        assert_eq!(pointers.follow(first(1 << 30), 0, STEPS_MAX), Continue(first(50)));
+        assert_eq!(pointers.follow(first(1 << 40), 0, STEPS_MAX), Continue(first(1 << 40)));
     }
 
     #[test]
@@ -219,7 +217,7 @@ mod tests {
         let pointers = RevisionPointers::default();
         let changes: Vec<_> = (2..=1000).map(|main| referenced(main, main - 1)).collect();
         pointers.push(&changes, AMPLE_BYTES);
-        let reached = first(1000 - POINTERS_PER_LOOKUP as i64);
-        assert_eq!(pointers.follow(first(1000), 1), Continue(reached));
+        let reached = first(1000 - STEPS_MAX as i64);
+        assert_eq!(pointers.follow(first(1000), 1, STEPS_MAX), Continue(reached));
     }
 }

@@ -31,11 +31,6 @@ use proto::{
 };
 use std::{ops::ControlFlow, sync::Arc};
 
-/// Maximum number of bytes that the first scan encodes. For rows beyond this limit, scanning them again later is
-/// cheaper than holding them in memory.
-const PIECES_BYTES_MAX: usize = 2 << 20;
-/// Maximum number of bytes that one call to `RangeTail::next_pieces` encodes.
-const STEP_BYTES: usize = 1 << 20;
 /// Minimum number of bytes encoded per step. The overhead of smaller steps would outweigh the memory saved.
 const STEP_BYTES_MIN: usize = 64 << 10;
 
@@ -62,10 +57,11 @@ pub struct RangeTail<E: Engine> {
 
 impl<E: Engine> View<E> {
     /// Returns how many bytes one large response may encode now. The read buffer is divided equally among the responses
-    /// in flight, and the result is capped at `most`.
-    fn share(&self, most: usize) -> usize {
+    /// in flight, and the result is capped at the size of `steps` steps.
+    fn share(&self, steps: usize) -> usize {
         let responses = Arc::strong_count(&self.shared.large_responses);
-        (self.shared.options.read_buffer_bytes / responses).clamp(STEP_BYTES_MIN, most)
+        let share = STEP_BYTES_MIN.max(self.shared.options.read_buffer_bytes / responses);
+        share.min(steps * self.shared.options.encoded_bytes_max)
     }
 
     /// Reads a range like [`View::range_metered`], and encodes its rows. May read the disk.
@@ -130,7 +126,7 @@ impl<E: Engine> View<E> {
     ) -> Result<Option<RangeTail<E>>, Error> {
         let (request, end) = (walk.request, range.to());
         let (mut from, mut bytes, mut row_bytes_max) = (None, 0, 0);
-        let bytes_max = self.share(PIECES_BYTES_MAX);
+        let bytes_max = self.share(2);
         self.snapshot
             .visit(Family::Cur, range.from(), end.as_deref(), |key, row| {
                 if pieces.bytes >= bytes_max {
@@ -241,12 +237,12 @@ impl<E: Engine> RangeTail<E> {
 
     /// Returns the memory that [`Self::next_pieces`] would need at most if it were called now.
     pub fn step_bytes_max(&self) -> usize {
-        self.bytes.min(self.view.share(STEP_BYTES) + self.row_bytes_max)
+        self.bytes.min(self.view.share(1) + self.row_bytes_max)
     }
 
     /// Returns whether so many large responses are in flight that each gets a reduced share of memory.
     pub fn is_one_of_many(&self) -> bool {
-        self.view.share(STEP_BYTES) < STEP_BYTES
+        self.view.share(1) < self.view.shared.options.encoded_bytes_max
     }
 
     /// Encodes and returns up to about 1 MiB of the remaining rows. Returns an empty list if no rows remain. May read
@@ -257,7 +253,7 @@ impl<E: Engine> RangeTail<E> {
         let range = KeyRange::new(self.request.key.clone(), self.request.range_end.clone());
         let end = range.to();
         let (request, left) = (&self.request, self.bytes);
-        let bytes_max = self.view.share(STEP_BYTES);
+        let bytes_max = self.view.share(1);
         let see = |key: &[u8], row: &[u8]| {
             let Some(row) = KeyValueRef::of(request, key, RecordRef::read(row)) else {
                 return ControlFlow::Continue(());

@@ -24,8 +24,6 @@ use bytes::Bytes;
 use proto::{Error, KeyRange};
 use std::{borrow::Borrow, sync::Arc};
 
-/// Maximum event-cache segments per page, so that a lagging watch holds the cache's lock only briefly.
-const PAGE_SEGMENTS_MAX: usize = 1024;
 /// Maximum bytes by which the last revision takes a page from [`View::events_in_memory`] over its size. The largest put
 /// fits with its previous value.
 const IN_MEMORY_EXCESS_BYTES_MAX: usize = 4 << 20;
@@ -232,10 +230,10 @@ impl<E: Engine> View<E> {
         if from_revision > self.revision() {
             return Ok(Ok(from_revision));
         }
-        let segments = self
-            .segments(from_revision, PAGE_SEGMENTS_MAX)
-            .ok_or(Unfilled::CacheMiss)?;
-        let cut = segments.get(PAGE_SEGMENTS_MAX - 1);
+        // A lagging watch holds the cache's lock only briefly.
+        let count_max = self.shared.options.step.rows;
+        let segments = self.segments(from_revision, count_max).ok_or(Unfilled::CacheMiss)?;
+        let cut = segments.get(count_max - 1);
         let last = cut.map_or(i64::MAX, |segment| segment.last).min(self.revision());
         let changes = segments.iter().flat_map(|segment| segment.between(from_revision, last));
         let mut incomplete = None;

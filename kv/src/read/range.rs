@@ -21,6 +21,7 @@ use crate::{
     },
     history::{self, HistoricalRows, Live, MissingEvent, values},
     mutants,
+    options::Portion,
 };
 use bytes::Bytes;
 use proto::{
@@ -42,12 +43,6 @@ pub const REPLY_BYTES_MAX: usize = 512 << 20;
 pub const UNMEASURED_BYTES_MAX: usize = 64 << 20;
 /// Bytes counted for each key-value pair of an encoded response, in addition to its key and value.
 pub const RESPONSE_ROW_BYTES: usize = 64;
-/// Extra rows that a sorted scan with a limit may buffer. The scan sorts and truncates its buffer at
-/// `2 * limit + SORT_SLACK_ROWS` rows.
-const SORT_SLACK_ROWS: usize = 1024;
-/// Extra bytes that a sorted scan with a limit may buffer. The scan sorts and truncates its buffer when the buffer
-/// reaches twice its size after the previous truncation, plus `SORT_SLACK_BYTES`.
-const SORT_SLACK_BYTES: usize = 4 << 20;
 /// Bytes per collected pair for the spare capacity of the list and for sorting it.
 const SCRATCH_ROW_BYTES: usize = 128;
 
@@ -373,7 +368,7 @@ impl<'a> Collector<'a> {
         }
     }
 
-    fn add(&mut self, rows: &impl Rows, key: Bytes, mut record: StoredRecord) -> Result<Walk, Failure> {
+    fn add(&mut self, rows: &impl HistoricalRows, key: Bytes, mut record: StoredRecord) -> Result<Walk, Failure> {
         self.walked += 1;
         if !passes(self.request, record.create_revision, record.modified.main) {
             return Ok(Walk::Continue);
@@ -396,15 +391,15 @@ impl<'a> Collector<'a> {
                 self.stopped = true;
                 return Ok(Walk::Stop);
             }
-            Order::By(..) if self.is_truncation_due(keep) => self.truncate_to(keep),
+            Order::By(..) if self.is_truncation_due(keep, rows.options().sort_slack) => self.truncate_to(keep),
             _ => {}
         }
         self.check_size()
     }
 
-    fn is_truncation_due(&self, keep: usize) -> bool {
-        let has_many = self.kept.len() >= keep.saturating_mul(2).saturating_add(SORT_SLACK_ROWS);
-        has_many || self.kept.len() > keep && self.bytes >= 2 * self.truncated_bytes + SORT_SLACK_BYTES
+    fn is_truncation_due(&self, keep: usize, slack: Portion) -> bool {
+        let has_many = self.kept.len() >= keep.saturating_mul(2).saturating_add(slack.rows);
+        has_many || self.kept.len() > keep && self.bytes >= 2 * self.truncated_bytes + slack.bytes
     }
 
     /// Fails if the collected pairs exceed `bytes_max`. A sorted scan with a limit first drops the pairs that can no

@@ -292,6 +292,7 @@ impl<E: Engine> View<E> {
         CachedRows {
             rows: &self.snapshot,
             historical_cache: &self.shared.historical_cache,
+            options: &self.shared.options,
         }
     }
 

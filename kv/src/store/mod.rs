@@ -67,10 +67,7 @@ use crate::{
         record::Revision,
         state::{Applied, State},
     },
-    history::{
-        event_cache::RECENT_REVISIONS,
-        reference_window::{FarReferences, ReferenceRules, ReferenceWindow},
-    },
+    history::reference_window::{FarReferences, ReferenceRules, ReferenceWindow},
     integrity::{Hashes, IndexedHash},
     mutants,
     options::StoreOptions,
@@ -465,7 +462,7 @@ impl<E: Engine> Store<E> {
             ..
         } = &mut *recent;
         match written.recent {
-            Some(changes) => event_cache.push(changes, RECENT_REVISIONS),
+            Some(changes) => event_cache.push(changes, self.options.recent_revisions as i64),
             None => event_cache.restart(self.state.revision + 1),
         }
         (*revision, *compact_revision) = (self.state.revision, self.state.compact_revision);

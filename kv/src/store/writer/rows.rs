@@ -4,12 +4,17 @@ use super::Writer;
 use crate::{
     engine::{Engine, Family, Row, Rows},
     history::HistoricalRows,
+    options::StoreOptions,
     store::writer::overlay::MaybeRow,
 };
 use bytes::Bytes;
 use std::{cmp::Ordering, iter::Peekable, ops::ControlFlow};
 
-impl<E: Engine> HistoricalRows for Writer<'_, E> {}
+impl<E: Engine> HistoricalRows for Writer<'_, E> {
+    fn options(&self) -> StoreOptions {
+        *self.options
+    }
+}
 
 impl<E: Engine> Rows for Writer<'_, E> {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
