@@ -213,20 +213,20 @@ impl CountIndex {
 
     /// Loads the index from all its rows, in key order. Empty blocks merge into the preceding gap. That also removes
     /// those of an earlier index, which the total would not reveal.
-    pub fn from_rows(rows: impl Iterator<Item = Bytes>, spacing: Spacing) -> Self {
+    ///
+    /// Returns `None` if the rows do not form an index.
+    pub fn from_rows(rows: impl Iterator<Item = Bytes>, spacing: Spacing) -> Option<Self> {
         let is_needed = |block: &Block| block.total != 0 || block.gaps[0].low.is_empty();
-        let (blocks, empty): (Vec<_>, Vec<_>) = rows.map(Block::decode).partition(is_needed);
-        let first = blocks.first().map(|block| &block.gaps[0].low);
-        assert!(
-            first.is_some_and(Bytes::is_empty),
-            "corrupt count index: the first boundary is {first:?}"
-        );
+        let blocks: Vec<_> = rows.map(Block::decode).collect::<Option<_>>()?;
+        let (blocks, empty): (Vec<_>, Vec<_>) = blocks.into_iter().partition(is_needed);
+        let gaps = blocks.iter().flat_map(|block| &block.gaps);
+        let is_valid = blocks.first()?.gaps[0].low.is_empty() && gaps.is_sorted_by(|a, b| a.low < b.low);
         let dropped = empty.iter().map(|block| block.gaps[0].low.clone()).collect();
-        Self {
+        is_valid.then_some(Self {
             blocks,
             dropped,
             spacing,
-        }
+        })
     }
 
     /// Locates the gap that contains `key`. Returns the index of its block and its index within that block.
@@ -301,24 +301,19 @@ impl Block {
         row.freeze()
     }
 
-    fn decode(mut row: Bytes) -> Self {
+    fn decode(mut row: Bytes) -> Option<Self> {
         let mut gaps = Vec::new();
-        while row.has_remaining() {
-            let length = decode_varint(&mut row).expect("corrupt count index: truncated length") as usize;
-            assert!(
-                length <= row.len(),
-                "corrupt count index: a key of {length} bytes in {}",
-                row.len()
-            );
-            let low = Bytes::copy_from_slice(&row.split_to(length));
-            let keys = decode_varint(&mut row).expect("corrupt count index: truncated count") as i64;
+        while row.has_remaining() || gaps.is_empty() {
+            let length = decode_varint(&mut row).ok()? as usize;
+            let low = Bytes::copy_from_slice(row.get(..length)?);
+            row.advance(length);
+            let keys = u32::try_from(decode_varint(&mut row).ok()?).ok()?.into();
             gaps.push(Gap { low, keys });
         }
-        assert!(!gaps.is_empty(), "corrupt count index: empty block");
-        Self {
+        Some(Self {
             is_dirty: false,
             ..Self::new(gaps)
-        }
+        })
     }
 }
 
@@ -373,7 +368,7 @@ mod tests {
                     None => rows.remove(&low),
                 };
             }
-            CountIndex::from_rows(rows.values().cloned(), spacing())
+            CountIndex::from_rows(rows.values().cloned(), spacing()).expect("the rows are intact")
         };
         assert_eq!(save(&mut index).total(), 20_000);
         let mut left = 20_000;

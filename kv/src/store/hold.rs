@@ -137,7 +137,7 @@ impl HeldHistory {
             .next();
         let unmarked = rows
             .get(Family::Meta, layout::COUNT_INDEX_REVISION)
-            .filter(|row| row.len() == size_of::<i64>());
+            .filter(|row| row.len() <= size_of::<i64>());
         let floor = match (&stored, &unmarked) {
             (Some(key), None) => layout::revision_of(&key[1..]).sub,
             _ => compacted.max(0),
@@ -146,7 +146,7 @@ impl HeldHistory {
             batch.delete(Family::Meta, key);
         }
         batch.put(Family::Meta, floor_key(floor), Bytes::new());
-        if let Some(row) = unmarked {
+        if let Some(row) = unmarked.filter(|row| row.len() == size_of::<i64>()) {
             let marked = [&row[..], FLUSH_MARK].concat().into();
             batch.put(Family::Meta, Bytes::from_static(layout::COUNT_INDEX_REVISION), marked);
         }

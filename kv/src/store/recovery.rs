@@ -53,14 +53,14 @@ pub(crate) fn shared<R: Rows>(rows: &R, state: State, options: &StoreOptions) ->
 type Deltas = BTreeMap<Bytes, i64>;
 
 /// Returns the saved count index and the changes since it was saved. Returns `None` if those changes are compacted, or
-/// if the total is wrong: releases up to 0.4.0 could save a rebuilt index among the rows of its predecessor.
+/// if the index is malformed or miscounts. Releases up to 0.4.0 could save a rebuilt index among its predecessor's rows.
 fn saved<R: Rows>(rows: &R, state: State, spacing: Spacing) -> Option<(CountIndex, Deltas)> {
-    let counted_at = layout::number_at(&rows.get(Family::Meta, layout::COUNT_INDEX_REVISION)?, 0);
-    if state.compact_revision > counted_at + 1 {
+    let counted_at = i64::from_be_bytes(*rows.get(Family::Meta, layout::COUNT_INDEX_REVISION)?.first_chunk()?);
+    if !(state.compact_revision.max(1) - 1..=state.revision).contains(&counted_at) {
         return None;
     }
     let blocks = rows.scan(Family::Meta, &[layout::COUNT_INDEX], Some(&[layout::COUNT_INDEX + 1]));
-    let index = CountIndex::from_rows(blocks.map(|(_, row)| row), spacing);
+    let index = CountIndex::from_rows(blocks.map(|(_, row)| row), spacing)?;
     let mut deltas = Deltas::new();
     rows.visit(Family::Ev, &layout::revision_key(counted_at + 1), None, |_, row| {
         let event = EventRef::read(row);
@@ -69,7 +69,8 @@ fn saved<R: Rows>(rows: &R, state: State, spacing: Spacing) -> Option<(CountInde
         }
         ControlFlow::Continue(())
     });
-    (index.total() + deltas.values().sum::<i64>() == state.keys_total).then_some((index, deltas))
+    let is_possible = deltas.iter().all(|(low, delta)| index.keys_at(low) + delta >= 0);
+    (is_possible && index.total() + deltas.values().sum::<i64>() == state.keys_total).then_some((index, deltas))
 }
 
 /// Rebuilds the count index by scanning all keys. The next flush replaces all rows of the saved index.

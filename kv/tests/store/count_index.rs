@@ -6,7 +6,7 @@ use kv::{
     engine::{Batch, Engine, Family, Rows},
 };
 use proto::{
-    etcdserverpb::{CompactionRequest, PutRequest, RangeRequest},
+    etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest},
     node::{Membership, command::Op},
 };
 
@@ -49,6 +49,48 @@ fn block_left_by_an_earlier_index_is_removed() {
             assert_counts(&store, 2_600);
             store.flush();
             assert_eq!(saved_blocks(&store), 1);
+        }
+    }
+}
+
+#[test]
+fn malformed_index_is_rebuilt() {
+    let cases: [(&str, Option<&[u8]>); 12] = [
+        ("r", None),
+        ("r", Some(b"\0\0\0")),
+        ("r", Some(b"\x7f\xff\xff\xff\xff\xff\xff\xff")),
+        ("f", None),
+        ("f", Some(b"")),
+        ("f", Some(b"\x80")),
+        ("f", Some(b"\x09key")),
+        ("f", Some(b"\0")),
+        // The others have the right total: no empty boundary, a wrong order, a count of -1, and a delete in an empty gap.
+        ("f", Some(b"\x01a\x65")),
+        ("f", Some(b"\0\x01\x02kz\x32\x02ka\x32")),
+        ("f", Some(b"\0\x66\x02kz\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01")),
+        ("f", Some(b"\0\x65\x01k\0")),
+    ];
+    for (name, row) in cases {
+        let (mut store, mut batch) = (store_with(101), Batch::default());
+        match row {
+            Some(row) => batch.put(Family::Meta, name.into(), row.into()),
+            None => batch.delete(Family::Meta, name.into()),
+        }
+        store.engine().write(&batch);
+        let delete = DeleteRangeRequest {
+            key: key(100).into(),
+            ..DeleteRangeRequest::default()
+        };
+        apply(&mut store, [Op::DeleteRange(delete)]);
+        for _ in 0..2 {
+            store = reopened(&store);
+            assert_counts(&store, 100);
+            store.flush();
+            assert_eq!(
+                store.engine().get(Family::Meta, b"f").unwrap(),
+                b"\0\x64"[..],
+                "{name}: {row:?}"
+            );
         }
     }
 }

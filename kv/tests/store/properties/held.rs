@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kv::{
     HistoryHold, LogEntry, MemoryEngine, RocksEngine, RocksOptions, Store, StoreOptions, View,
     backup::{Export, Gap},
-    engine::{Engine, Family, Rows},
+    engine::{Batch, Engine, Family, Rows},
 };
 use proptest::{collection::vec, prelude::*, sample::select};
 use prost::Message;
@@ -282,6 +282,20 @@ fn without_window() -> StoreOptions {
         reference_window_bytes: 0,
         ..StoreOptions::default()
     }
+}
+
+#[test]
+fn truncated_flush_mark_does_not_vouch_for_retained_history() {
+    let (mut store, _) = start_holding(MemoryEngine::new(), without_window(), UNLIMITED);
+    let first = put(&mut store, 0, 1);
+    put(&mut store, 0, 1);
+    compact(&mut store);
+    assert_eq!(entries_after(&store, &first), Ok(1));
+    let mut batch = Batch::default();
+    batch.put(Family::Meta, "r".into(), Bytes::new());
+    store.engine().write(&batch);
+    let (store, _) = start_holding(store.engine().clone(), without_window(), UNLIMITED);
+    assert_eq!(entries_after(&store, &first), Err(Gap));
 }
 
 #[test]
