@@ -148,13 +148,15 @@ impl<E: Engine> Store<E> {
         place: Place,
         members: impl FnOnce(u64) -> Membership,
     ) -> Imported {
-        let mut state = self.state();
+        let (mut state, mut batch) = (self.state(), Batch::default());
         state.revision += bump_revision;
         if bump_revision > 0 {
             state.compact_revision = state.revision;
+            // The bump changes no key, so the count index that the flush saves stays valid.
+            let revision = Bytes::copy_from_slice(&state.revision.to_be_bytes());
+            batch.put(Family::Meta, Bytes::from_static(layout::COUNT_INDEX_REVISION), revision);
         }
         let membership = members(hash::of_state(&state, &Membership::default()));
-        let mut batch = Batch::default();
         if membership.follows {
             batch.put(
                 Family::Meta,

@@ -7,7 +7,7 @@ use kv::{
 };
 use proto::{
     etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest},
-    node::{Membership, command::Op},
+    node::{Membership, Place, command::Op},
 };
 
 type TestStore = Store<MemoryEngine>;
@@ -93,6 +93,19 @@ fn malformed_index_is_rebuilt() {
             );
         }
     }
+}
+
+#[test]
+fn restore_with_a_revision_bump_keeps_the_index() {
+    // A rebuild would divide these keys into two gaps.
+    let store = store_with(400);
+    let engine = store.engine().clone();
+    let saved = engine.get(Family::Meta, b"f");
+    store.finish_restore(1_000, Place::default(), |_| Membership::default());
+    let mut store = Store::open(engine.crash(), StoreOptions::default());
+    store.flush();
+    assert_eq!(store.engine().get(Family::Meta, b"f"), saved);
+    assert_counts(&store, 400);
 }
 
 #[test]
