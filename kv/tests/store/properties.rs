@@ -3,6 +3,7 @@
 
 #![allow(clippy::disallowed_types, reason = "a test may inspect state that is in use")]
 
+mod generations;
 mod held;
 mod model;
 
@@ -12,11 +13,11 @@ use kv::{
     LeaseChange, LogEntry, MemoryEngine, PrevKv, Response, RocksEngine, RocksOptions, Store, StoreOptions,
     backup::{Export, Gap, Import, Status},
     bolt::Reader,
-    engine::{Batch, Engine, Family, ObsoleteFiles},
+    engine::{Batch, Engine, Family, ObsoleteFiles, Rows},
 };
 use model::{Model, header};
 use proptest::{collection::vec, option, prelude::*, sample::select};
-use prost::Message;
+use prost::{Message, encoding::decode_varint};
 use proto::{
     CLUSTER_VERSION, COMMAND_VERSION, Error, FOLLOWS_FROM, KeyRange, ReplicatedTxn,
     etcdserverpb::{
@@ -274,6 +275,32 @@ fn start<E: Engine>(engine: E, options: StoreOptions) -> Store<E> {
     store
 }
 
+/// Opens a store after a crash or a restore, flushes it and opens it again, which reads what the recovery has saved.
+fn recover(engine: MemoryEngine, options: StoreOptions) -> Store<MemoryEngine> {
+    let mut store = start(engine, options);
+    store.flush();
+    // The next open would rebuild a wrong index without a trace.
+    assert_eq!(
+        saved_count(store.engine()),
+        store.view().keys_total(),
+        "keys in the saved count index"
+    );
+    let reopened = start(store.engine().crash(), options);
+    assert_eq!(reopened.state_hash(), store.state_hash());
+    reopened
+}
+
+fn saved_count(engine: &MemoryEngine) -> u64 {
+    let mut keys = 0;
+    for (_, mut block) in engine.snapshot().scan(Family::Meta, b"f", Some(b"g")) {
+        while let Ok(boundary_bytes) = decode_varint(&mut block) {
+            block = block.slice(boundary_bytes as usize..);
+            keys += decode_varint(&mut block).unwrap();
+        }
+    }
+    keys
+}
+
 fn assert_reads<E: Engine>(store: &Store<E>, model: &Model, ranges: &[RangeRequest]) {
     let view = store.view();
     assert_eq!(view.revision(), model.revision());
@@ -488,11 +515,12 @@ proptest! {
         reach in reach(),
         piece in select(vec![100, 2_000, 1 << 20]),
         large in large(),
+        seed in any::<u64>(),
         ranges in vec(range(), 30),
     ) {
         let (entries, answers, model) = script(&steps, &sizes);
         let engine = MemoryEngine::new();
-        let mut store = start(engine.clone(), options(ring, reach, piece, large));
+        let mut store = start(engine.clone(), options(ring, reach, piece, large).shrunk(seed));
         let mut outcomes = vec![];
         for chunk in entries.chunks(per_apply) {
             outcomes.extend(store.apply_and_respond(chunk, |_| 0..));
@@ -502,7 +530,7 @@ proptest! {
             prop_assert_eq!(outcome.index, entry.index);
             prop_assert_eq!(&outcome.results, &wanted);
         }
-        let mut follower = start(MemoryEngine::new(), options(ring, reach, piece, large));
+        let mut follower = start(MemoryEngine::new(), options(ring, reach, piece, large).shrunk(!seed));
         for (silent, outcome) in follower.apply(&entries).iter().zip(&outcomes) {
             prop_assert_eq!((silent.response_bytes, silent.tally), (0, outcome.tally));
         }
@@ -510,7 +538,7 @@ proptest! {
         assert_reads(&store, &model, &ranges);
         store.flush();
         prop_assert_eq!(store.flushed(), store.applied());
-        let reopened = start(engine.crash(), options(ring, reach, piece, large));
+        let reopened = recover(engine.crash(), options(ring, reach, piece, large).shrunk(!seed));
         prop_assert_eq!(reopened.state_hash(), store.state_hash());
         assert_reads(&reopened, &model, &ranges);
     }
@@ -522,11 +550,12 @@ proptest! {
         flush_every in 1..9_usize,
         reach in reach(),
         large in large(),
+        seed in any::<u64>(),
         ranges in vec(range(), 10),
     ) {
         let (entries, _, model) = script(&steps, &sizes);
         let recorder = Recorder { inner: MemoryEngine::new(), images: Arc::default() };
-        let mut store = start(recorder.clone(), options(1000, reach, 300, large));
+        let mut store = start(recorder.clone(), options(1000, reach, 300, large).shrunk(seed));
         for chunk in entries.chunks(2) {
             store.apply(chunk);
             if (chunk[0].index as usize).is_multiple_of(flush_every) {
@@ -535,7 +564,7 @@ proptest! {
         }
         let images = std::mem::take(&mut *recorder.images.lock().unwrap());
         for image in images {
-            let mut replayed = start(image, options(1 << 20, reach, 1 << 20, large));
+            let mut replayed = recover(image, options(1 << 20, reach, 1 << 20, large).shrunk(!seed));
             let from = replayed.applied().index as usize;
             replayed.apply(&entries[from..]);
             prop_assert_eq!(replayed.state_hash(), store.state_hash());
@@ -544,11 +573,11 @@ proptest! {
     }
 
     #[test]
-    fn later_writes_do_not_change_an_old_view(steps in vec(step(), 2..40), ranges in vec(range(), 20), ring in select(vec![0, 1 << 20]), reach in reach(), large in large()) {
+    fn later_writes_do_not_change_an_old_view(steps in vec(step(), 2..40), ranges in vec(range(), 20), ring in select(vec![0, 1 << 20]), reach in reach(), large in large(), seed in any::<u64>()) {
         let half = steps.len() / 2;
         let (_, _, model) = script(&steps[..half], &[1]);
         let (entries, _, _) = script(&steps, &[1]);
-        let mut store = start(MemoryEngine::new(), options(ring, reach, 1 << 20, large));
+        let mut store = start(MemoryEngine::new(), options(ring, reach, 1 << 20, large).shrunk(seed));
         store.apply(&entries[..half]);
         let view = store.view();
         for entry in &entries[half..] {
@@ -566,6 +595,7 @@ proptest! {
         steps in vec(step(), 0..40),
         later in vec(step(), 0..20),
         bump in select(vec![0_usize, 0, 5]),
+        seed in any::<u64>(),
         on_disk in proptest::bool::weighted(0.05),
         ranges in vec(range(), 10),
     ) {
@@ -575,19 +605,19 @@ proptest! {
         let backup = directory.path().join("backup");
         if on_disk {
             let engine = RocksEngine::open(&place, &RocksOptions::default()).unwrap();
-            save(engine, &entries, &backup);
+            save(engine, &entries, seed, &backup);
         } else {
-            save(MemoryEngine::new(), &entries, &backup);
+            save(MemoryEngine::new(), &entries, seed, &backup);
         }
         let engine = MemoryEngine::new();
         let members = |_| Membership { cluster_id: 5, ..Default::default() };
         let file = Reader::open(&backup, std::fs::metadata(&backup).unwrap().len()).unwrap();
         let status = Status::read(&file, |_| {}).unwrap();
         prop_assert_eq!(status.total_keys, model.latest().len());
-        let made = Import { bump_revision: bump as i64 }.run(&engine, &file, members, |_| {}).unwrap();
+        let made = Import { bump_revision: bump as i64 }.run_with(&engine, &options(0, 0, 0, 2).shrunk(seed), &file, members, |_| {}).unwrap();
         model.restore_from_backup(bump);
         prop_assert_eq!((made.revision, made.keys), (model.revision(), model.latest().len() as i64));
-        let mut restored = start(engine.crash(), options(1000, 1000, 1000, 2));
+        let mut restored = recover(engine.crash(), options(1000, 1000, 1000, 2).shrunk(seed));
         assert_reads(&restored, &model, &ranges);
         for (index, step) in later.iter().enumerate() {
             let batch = CommandBatch { version: COMMAND_VERSION, commands: vec![command(step, &model)], ..CommandBatch::default() };
@@ -600,8 +630,8 @@ proptest! {
 }
 
 /// Applies entries and writes a backup of the resulting state.
-fn save<E: Engine>(engine: E, entries: &[LogEntry], to: &Path) {
-    let mut store = start(engine, options(1000, 1000, 1000, 2));
+fn save<E: Engine>(engine: E, entries: &[LogEntry], seed: u64, to: &Path) {
+    let mut store = start(engine, options(1000, 1000, 1000, 2).shrunk(seed));
     store.apply(entries);
     export(&store, to);
 }
@@ -627,9 +657,10 @@ proptest! {
         again in 0..4_usize,
         piece in select(vec![100, 1 << 20]),
         large in large(),
+        seed in any::<u64>(),
     ) {
         let (entries, _, _) = script(&steps, &sizes);
-        let open = |engine| Store::open(engine, options(1000, 1000, piece, large));
+        let open = |engine| Store::open(engine, options(1000, 1000, piece, large).shrunk(seed));
         let (mut source, mut follower) = (start(MemoryEngine::new(), StoreOptions::default()), open(MemoryEngine::new()));
         follower.bootstrap(Membership { cluster_id: 6, version: [FOLLOWS_FROM, CLUSTER_VERSION][again % 2], follows: true, ..Default::default() });
         let mut sent = Vec::new();
@@ -665,10 +696,11 @@ proptest! {
         back in select(vec![0_i64, 0, 1, 2, 5]),
         page_bytes in select(vec![1_usize, 200, 1 << 20]),
         large in large(),
+        seed in any::<u64>(),
     ) {
         let (entries, _, _) = script(&steps, &sizes);
         let (before, behind) = entries.split_at(cut.min(entries.len()));
-        let mut store = start(MemoryEngine::new(), options(1000, 1000, 300, large));
+        let mut store = start(MemoryEngine::new(), options(1000, 1000, 300, large).shrunk(seed));
         store.apply(before);
         let directory = tempfile::tempdir().unwrap();
         let backup = directory.path().join("backup");
@@ -697,13 +729,13 @@ proptest! {
         let engine = MemoryEngine::new();
         let members = |_| Membership { cluster_id: 5, version: CLUSTER_VERSION, ..Default::default() };
         let file = Reader::open(&backup, std::fs::metadata(&backup).unwrap().len()).unwrap();
-        Import::default().run(&engine, &file, members, |_| {}).unwrap();
-        let mut made = start(engine.clone(), options(1000, 1000, 300, large));
+        Import::default().run_with(&engine, &options(0, 0, 0, large).shrunk(seed), &file, members, |_| {}).unwrap();
+        let mut made = start(engine.clone(), options(1000, 1000, 300, large).shrunk(seed));
         for page in changes.chunks(3) {
             made.replay(page, last).unwrap();
         }
         made.finish_restore(0, place, members);
-        let made = start(engine.crash(), options(1000, 1000, 300, large)).view();
+        let made = recover(engine.crash(), options(1000, 1000, 300, large).shrunk(seed)).view();
         prop_assert_eq!(made.revision(), last);
         assert!(made.verify_rows(|| {}));
         let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), revision: last, ..Default::default() };
@@ -722,11 +754,11 @@ proptest! {
     #![proptest_config(seeded(20))]
 
     #[test]
-    fn rocksdb_responses_match_the_model(steps in vec(step(), 1..80), ranges in vec(range(), 30), piece in select(vec![100, 1 << 20]), reach in reach(), large in large()) {
+    fn rocksdb_responses_match_the_model(steps in vec(step(), 1..80), ranges in vec(range(), 30), piece in select(vec![100, 1 << 20]), reach in reach(), large in large(), seed in any::<u64>()) {
         let directory = tempfile::tempdir().unwrap();
         let open = || RocksEngine::open(&directory.path().join("kv"), &RocksOptions { block_cache_bytes: 8 << 20, background_jobs: 1, ..RocksOptions::default() });
         let (entries, answers, model) = script(&steps, &[2]);
-        let mut store = start(open().unwrap(), options(0, reach, piece, large));
+        let mut store = start(open().unwrap(), options(0, reach, piece, large).shrunk(seed));
         let mut outcomes = vec![];
         for chunk in entries.chunks(3) {
             outcomes.extend(store.apply_and_respond(chunk, |_| 0..));
@@ -741,7 +773,7 @@ proptest! {
         prop_assert_eq!(store.flushed(), store.applied());
         let hash = store.state_hash();
         drop(store);
-        let reopened = start(open().unwrap(), options(0, reach, piece, large));
+        let reopened = start(open().unwrap(), options(0, reach, piece, large).shrunk(seed));
         prop_assert_eq!(reopened.state_hash(), hash);
         assert_reads(&reopened, &model, &ranges);
     }

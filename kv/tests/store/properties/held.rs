@@ -193,9 +193,10 @@ proptest! {
         actions in vec(action(), 1..40),
         reach in reach(),
         large in large(),
+        seed in any::<u64>(),
         ranges in vec(range(), 10),
     ) {
-        let options = options(0, reach, 300, large);
+        let options = options(0, reach, 300, large).shrunk(seed);
         check(MemoryEngine::new(), |engine| engine.crash(), options, (&steps, &sizes), &actions, &ranges);
     }
 }
@@ -208,6 +209,7 @@ proptest! {
         steps in steps(),
         actions in vec(action(), 1..40),
         large in large(),
+        seed in any::<u64>(),
         ranges in vec(range(), 10),
     ) {
         let directory = tempfile::tempdir().unwrap();
@@ -216,7 +218,7 @@ proptest! {
             drop(engine);
             open_rocks(&path)
         };
-        check(open_rocks(&path), restart, options(0, 0, 300, large), (&steps, &[2]), &actions, &ranges);
+        check(open_rocks(&path), restart, options(0, 0, 300, large).shrunk(seed), (&steps, &[2]), &actions, &ranges);
     }
 }
 
