@@ -1,20 +1,21 @@
 //! Verifies a timeline by restoring all of it in one pass: imports each snapshot, replays the changes up to the next one,
-//! and compares the two states.
+//! and compares the two states. It then finishes the restore of each replayed state, and opens the result.
 //!
 //! | finding | result |
 //! |---|---|
 //! | one skipped number before an object without a predecessor | a gap, which the archiver marked |
 //! | an object or snapshot that is missing after the retention expired it | at most a gap |
-//! | any other missing or corrupt object or snapshot, or states that differ | a problem |
+//! | any other missing or corrupt object or snapshot, states that differ, or one that does not open | a problem |
 
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::Range,
+    panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
 };
 
-use kv::{Store, engine::Engine};
-use proto::node::{ArchivedEntry, Place};
+use kv::{Store, StoreOptions, engine::Engine};
+use proto::node::{ArchivedEntry, Membership, Place};
 
 use crate::{
     Error, OnProgress, Progress, Snapshot, Timeline, Until,
@@ -22,6 +23,9 @@ use crate::{
     names::SnapshotName,
     objects::Found,
 };
+
+/// The revision bump of the trial restores.
+const REVISION_BUMP: i64 = 1_000_000_000;
 
 /// The part of a timeline to verify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -329,8 +333,30 @@ impl<E: Engine, G> Pass<'_, E, G> {
             _ => {}
         }
         self.result.time_ms = self.result.time_ms.max(snapshot.time_ms());
+        self.finish_restore();
         self.state = Some(restored);
         Ok(true)
+    }
+
+    /// Takes the state through the last steps of a restore and the first start of a member, and discards it.
+    fn finish_restore(&mut self) {
+        let Some(state) = self.state.take() else { return };
+        let (engine, membership) = (
+            state.store.engine().clone(),
+            Membership::clone(state.store.membership()),
+        );
+        let start = || {
+            state
+                .store
+                .finish_restore(REVISION_BUMP, state.position, |_| membership);
+            Store::open(engine.clone(), StoreOptions::default()).flush();
+            Store::open(engine, StoreOptions::default());
+        };
+        // A store reports damage by a panic, which prints the reason.
+        if catch_unwind(AssertUnwindSafe(start)).is_err() {
+            let revision = state.position.revision;
+            self.add_problem(format!("a member that is restored to revision {revision} cannot start"));
+        }
     }
 
     /// Returns the result, without the losses that precede `needed_from`.
@@ -352,6 +378,7 @@ impl<E: Engine, G> Pass<'_, E, G> {
             }
             None => self.add_problem("no snapshot is intact".to_owned()),
         }
+        self.finish_restore();
         self.result
     }
 }

@@ -13,6 +13,12 @@ mod commands;
 mod copies;
 mod damage;
 
+use std::{env::temp_dir, sync::Mutex};
+
+use kv::{
+    MemoryEngine,
+    engine::{Batch, Engine, Family},
+};
 use proto::{
     etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
     node::command::Op,
@@ -24,7 +30,7 @@ use super::{
     seeds::{fails, run_seeds},
     storage::Storage,
 };
-use crate::Until;
+use crate::{Progress, Scope, Until};
 
 /// Seeds for which `verify` once panicked, or `list` hid a gap.
 const DAMAGE_REGRESSIONS: [u64; 2] = [245, 957];
@@ -108,4 +114,31 @@ async fn alarms_that_a_forced_cluster_drops_are_not_restored() {
     let timeline = archive(&storage).timeline(CLUSTER_ID).with_identities(identities);
     let expected = Dump::of(&cluster.member.view());
     assert_eq!(restore_dump(&timeline, Until::End).await, Ok(expected));
+}
+
+#[tokio::test]
+async fn verify_fails_if_the_restored_state_does_not_open() {
+    let (storage, (settings, identities)) = (Storage::default(), settings(&mut Random(0)));
+    let mut cluster = Cluster::start(Random(0), &storage, &settings, START_MS).await;
+    cluster.run(5).await;
+    cluster.stop().await;
+    let timeline = archive(&storage).timeline(CLUSTER_ID).with_identities(identities);
+    let newest = Mutex::new(MemoryEngine::default());
+    let new_engine = || {
+        let engine = MemoryEngine::default();
+        newest.lock().unwrap().clone_from(&engine);
+        Ok((engine, ()))
+    };
+    // A store reads the rows of users only when it opens.
+    let damage = |progress: Progress<'_>| {
+        if matches!(progress, Progress::Replayed(_)) {
+            let mut batch = Batch::default();
+            batch.put(Family::Meta, "u?".into(), vec![0xff].into());
+            newest.lock().unwrap().write(&batch);
+        }
+    };
+    let verified = timeline.verify(Scope::Latest, (&temp_dir(), new_engine), &damage).await;
+    let revision = cluster.member.view().revision();
+    let problem = format!("a member that is restored to revision {revision} cannot start");
+    assert_eq!(verified.unwrap().problems, [problem]);
 }
