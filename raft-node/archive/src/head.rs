@@ -13,8 +13,6 @@ use crate::{
 
 /// Number of objects at the end that are tried in order to recover the archiver's state from an intact one.
 const RECOVERY_OBJECTS: usize = 8;
-/// Number of new objects above which listing them is cheaper than probing their numbers.
-const PROBES_MAX: u64 = 32;
 
 /// The end of a timeline.
 #[derive(Clone, Debug, Default)]
@@ -101,7 +99,7 @@ impl Head {
         let mut next = self.next;
         while timeline.exists(next).await? {
             next += 1;
-            if next - self.next > PROBES_MAX {
+            if next - self.next > timeline.archive.thresholds.probes_max {
                 return Ok(false);
             }
         }

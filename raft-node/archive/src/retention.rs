@@ -9,9 +9,6 @@ use bytes::Bytes;
 
 use crate::{Error, Timeline, names, names::SnapshotName};
 
-/// Number of objects per delete request, which is S3's maximum.
-const BATCH: u64 = 1_000;
-
 impl Timeline {
     /// Deletes everything before the newest snapshot whose `elapsed_ms` is at most `expired_ms`, but keeps `base`.
     /// Returns that snapshot's revision, if there was anything to delete.
@@ -37,7 +34,7 @@ impl Timeline {
         let mut first = expired[0].name.number;
         while first > 1 && self.exists(first - 1).await? {
             let end = first;
-            first = end.saturating_sub(BATCH).max(1);
+            first = end.saturating_sub(self.archive.thresholds.deletes_max).max(1);
             self.delete_objects(first..end).await?;
         }
         // A snapshot goes after its objects, so that a cleanup that is interrupted finds the rest again.
@@ -68,8 +65,9 @@ impl Timeline {
 
     /// Deletes the highest numbers first, so that what remains is still a span.
     async fn delete_objects(&self, mut numbers: Range<u64>) -> Result<(), Error> {
+        let count = self.archive.thresholds.deletes_max;
         while !numbers.is_empty() {
-            let start = numbers.end.saturating_sub(BATCH).max(numbers.start);
+            let start = numbers.end.saturating_sub(count).max(numbers.start);
             let paths = (start..numbers.end)
                 .rev()
                 .map(|number| names::change_object(self.id, number));

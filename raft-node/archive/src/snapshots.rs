@@ -14,8 +14,7 @@ use crate::{
     timeline::stored_ms,
 };
 
-/// Minimum part size of a multipart upload. S3 allows at most 10,000 parts.
-const PART_BYTES_MIN: u64 = 8 << 20;
+/// Number of parts of a large multipart upload. S3 allows at most 10,000.
 const PARTS: u64 = 9_000;
 /// Maximum number of parts that are uploaded concurrently.
 const CONCURRENT_PARTS: usize = 2;
@@ -93,7 +92,7 @@ impl Timeline {
         let path = names::snapshot(self.id, &name.file_name(writer));
         let failed = |error: object_store::Error| self.archive.failed("write", &path, &error);
         let parts = self.archive.store.put_multipart(&path).await.map_err(failed)?;
-        let part_bytes = (export.bytes / PARTS).max(PART_BYTES_MIN) as usize;
+        let part_bytes = (export.bytes / PARTS).max(self.archive.thresholds.part_bytes_min) as usize;
         let mut parts = WriteMultipart::new_with_chunk_size(parts, part_bytes);
         let (mut written, mut bytes) = (Context::new(&SHA256), 0);
         let (mut chunks, mut encryptor) = (export.chunks, recipients.map(Recipients::encryptor));

@@ -38,6 +38,18 @@ pub struct Archive {
     pub(crate) store: Arc<dyn ObjectStore>,
     name: String,
     warnings: Vec<String>,
+    pub(crate) thresholds: Thresholds,
+}
+
+/// The sizes at which requests to the storage are divided or replaced. Only tests change them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Thresholds {
+    /// Minimum part size of a multipart upload.
+    pub part_bytes_min: u64,
+    /// Number of objects per delete request. S3 allows 1,000.
+    pub deletes_max: u64,
+    /// Number of new objects above which listing them is cheaper than probing their numbers.
+    pub probes_max: u64,
 }
 
 impl Archive {
@@ -81,6 +93,11 @@ impl Archive {
             store,
             name: name.to_owned(),
             warnings: Vec::new(),
+            thresholds: Thresholds {
+                part_bytes_min: 8 << 20,
+                deletes_max: 1_000,
+                probes_max: 32,
+            },
         }
     }
 

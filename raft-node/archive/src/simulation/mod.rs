@@ -97,7 +97,7 @@ impl World {
 
     fn restart(&mut self, member: usize) {
         let process = Arc::new(self.process(member));
-        let archive = Archive::with_store(Arc::new(self.storage.clone()), "simulated");
+        let archive = self.storage.archive();
         self.running[member] = Some(Running {
             archiver: Archiver::new(archive, Arc::clone(&process), self.settings.clone()),
             process,

@@ -180,6 +180,8 @@ async fn run_seed(seed: u64) {
         settings.retention = (seed & 8 != 0).then_some(RETENTION);
         settings.snapshot_bytes_min = if seed & 16 == 0 { 4_000 } else { 1 << 20 };
     });
+    // The archivers get these thresholds when they restart. A regression needs the requests that it was found with.
+    world.storage.state().thresholds_seed = (!REGRESSIONS.contains(&seed)).then_some(seed);
     let mut run = Run {
         world,
         faults,

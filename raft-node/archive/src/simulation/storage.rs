@@ -16,6 +16,7 @@ use object_store::{
 };
 
 use super::Random;
+use crate::Archive;
 
 /// The kinds of requests that can be refused separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +39,8 @@ pub struct State {
     /// Number of requests plus number of listed objects.
     pub cost: usize,
     pub uploads: usize,
+    /// The seed that selects tiny thresholds for archives in this storage. `None` keeps the real ones.
+    pub thresholds_seed: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -61,6 +64,21 @@ fn meta(path: &Path, (bytes, stored_ms): &(Bytes, u64)) -> ObjectMeta {
 }
 
 impl Storage {
+    pub fn archive(&self) -> Archive {
+        let mut archive = Archive::with_store(Arc::new(self.clone()), "simulated");
+        if let Some(mut random) = self.state().thresholds_seed.map(Random) {
+            let thresholds = &mut archive.thresholds;
+            for (threshold, tiny) in [
+                (&mut thresholds.part_bytes_min, 10_000),
+                (&mut thresholds.deletes_max, 3),
+                (&mut thresholds.probes_max, 1),
+            ] {
+                *threshold = [tiny, *threshold][random.below(2) as usize];
+            }
+        }
+        archive
+    }
+
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().expect("no test has panicked")
     }

@@ -21,8 +21,8 @@ use proto::{
 
 use super::commands::{MEMBER_ID, TERM};
 use crate::{
-    Archive, Archiver, Clock, Compacted, Error, Event, Export, Identities, Incarnation, Settings, Source, Timeline,
-    Until, encryption,
+    Archiver, Clock, Compacted, Error, Event, Export, Identities, Incarnation, Settings, Source, Timeline, Until,
+    encryption,
     simulation::{CLUSTER_ID, JOB_TURNS, Random, storage::Storage},
 };
 
@@ -184,12 +184,12 @@ pub fn export(view: &Arc<View<MemoryEngine>>) -> Vec<u8> {
     file
 }
 
-pub fn open(engine: MemoryEngine) -> Store<MemoryEngine> {
+pub fn open(engine: MemoryEngine, seed: u64) -> Store<MemoryEngine> {
     let options = StoreOptions {
         cached_keys: 16,
         ..StoreOptions::default()
     };
-    Store::open(engine, options)
+    Store::open(engine, options.shrunk(seed))
 }
 
 /// Restores as `dipperctl` does, but into memory.
@@ -215,10 +215,6 @@ pub fn settings(random: &mut Random) -> (Settings, Identities) {
         snapshot_interval: Duration::from_secs(15 + random.below(40)),
     };
     (settings, identities.unwrap_or_default())
-}
-
-pub fn archive(storage: &Storage) -> Archive {
-    Archive::with_store(Arc::new(storage.clone()), "simulated")
 }
 
 /// The member, as the archiver sees it.
@@ -254,7 +250,7 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a new cluster at `now_ms`, and runs it until its archive has a snapshot.
     pub async fn start(mut random: Random, storage: &Storage, settings: &Settings, now_ms: u64) -> Self {
-        let (mut store, hold) = (open(MemoryEngine::default()), HistoryHold::new(u64::MAX));
+        let (mut store, hold) = (open(MemoryEngine::default(), random.0), HistoryHold::new(u64::MAX));
         store.hold_history(&hold);
         store.bootstrap(Membership {
             version: CLUSTER_VERSION,
@@ -280,7 +276,7 @@ impl Cluster {
             incarnation: u128::from(random.below(u64::MAX)).to_be_bytes(),
         })));
         let mut cluster = Self {
-            archiver: Archiver::new(archive(storage), Arc::clone(&member), settings.clone()),
+            archiver: Archiver::new(storage.archive(), Arc::clone(&member), settings.clone()),
             member,
             random,
             storage: storage.clone(),
@@ -317,7 +313,7 @@ impl Cluster {
 
     /// Replaces the archiver, as a restart or an election does.
     pub fn restart(&mut self) {
-        self.archiver = Archiver::new(archive(&self.storage), Arc::clone(&self.member), self.settings.clone());
+        self.archiver = Archiver::new(self.storage.archive(), Arc::clone(&self.member), self.settings.clone());
     }
 
     /// Stops cleanly, after the other members: this one no longer has a quorum.

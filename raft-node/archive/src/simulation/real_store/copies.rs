@@ -9,7 +9,7 @@ use proto::{
     node::{ArchivedEntry, ArchivedEvent, ChangedLease, Follow, Journal, Membership, Place, command::Op},
 };
 
-use super::cluster::{Cluster, Dump, apply, archive, disarm, export, open, restore, restore_dump, settings};
+use super::cluster::{Cluster, Dump, apply, disarm, export, open, restore, restore_dump, settings};
 use crate::{
     Scope, Tail, Timeline, Until,
     simulation::{CLUSTER_ID, DAY_MS, Random, START_MS, storage::Storage},
@@ -19,9 +19,10 @@ const REVISION_BUMP: i64 = 1_000;
 
 pub async fn check(seed: u64) {
     let (mut random, storage) = (Random(seed), Storage::default());
+    storage.state().thresholds_seed = Some(!seed);
     let (settings, identities) = settings(&mut random);
     let mut cluster = Cluster::start(Random(!seed), &storage, &settings, START_MS).await;
-    let timeline = archive(&storage).timeline(CLUSTER_ID).with_identities(identities);
+    let timeline = storage.archive().timeline(CLUSTER_ID).with_identities(identities);
     let first_ms = cluster.now_ms();
 
     // Copies that begin while the cluster runs on.
@@ -179,17 +180,18 @@ fn import(snapshot: &[u8], membership: Membership) -> Store<MemoryEngine> {
     let (mut file, engine) = (ScratchFile::create(&temp_dir()).unwrap(), MemoryEngine::default());
     file.write_all(snapshot).unwrap();
     let database = SnapshotFile::find(&file.path()).unwrap().open().unwrap();
-    Import::default()
+    let imported = Import::default()
         .run(&engine, &database, |_| membership, |_| {})
         .unwrap();
-    open(engine)
+    open(engine, imported.revision as u64)
 }
 
 /// Makes a restored state that of a new cluster, and starts it.
 fn finish((store, position): (Store<MemoryEngine>, Place), bump: i64, membership: Membership) -> Store<MemoryEngine> {
     let engine = store.engine().clone();
     store.finish_restore(bump, position, |_| membership);
-    open(engine)
+    open(engine.clone(), position.index).flush();
+    open(engine.crash(), !position.index)
 }
 
 fn following() -> Membership {

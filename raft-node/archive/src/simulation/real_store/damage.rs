@@ -12,7 +12,7 @@ use proto::{
     node::{Place, command::Op},
 };
 
-use super::cluster::{Cluster, archive, restore_dump, settings};
+use super::cluster::{Cluster, restore_dump, settings};
 use crate::{
     Error, Scope, Settings, Snapshot, Timeline, Until, Verification, names,
     simulation::{Random, START_MS, storage::Storage},
@@ -46,13 +46,14 @@ struct Archived {
 
 pub async fn check(seed: u64) {
     let (mut random, storage) = (Random(seed), Storage::default());
+    storage.state().thresholds_seed = (!super::DAMAGE_REGRESSIONS.contains(&seed)).then_some(!seed);
     let (mut settings, identities) = settings(&mut random);
     settings.retention = random.one_in(3).then_some(Duration::from_secs(20));
     let (mut all, mut now_ms) = (Vec::<Archived>::new(), START_MS);
     for _ in 0..=random.below(2) {
         let cluster = run_cluster(&mut random, &storage, &settings, now_ms).await;
         now_ms = cluster.now_ms();
-        let timelines = archive(&storage).timelines_of(settings.cluster_id).await.unwrap();
+        let timelines = storage.archive().timelines_of(settings.cluster_id).await.unwrap();
         assert_eq!(timelines.len(), all.len() + 1);
         all.push(Archived::read(cluster, timelines[0].clone().with_identities(identities.clone())).await);
     }
@@ -70,7 +71,7 @@ pub async fn check(seed: u64) {
 
     // `--auto-restore` refuses rather than take an older timeline, or found an empty cluster.
     let newest = all.last().unwrap();
-    if let Ok(latest) = archive(&storage).latest_timeline().await {
+    if let Ok(latest) = storage.archive().latest_timeline().await {
         let mut paths = newest.objects.iter().map(|object| &object.path);
         let is_gone = paths.all(|path| damage.get(path) == Some(&Harm::Deleted));
         assert!(is_gone || latest.map(|latest| latest.id()) == Some(newest.timeline.id()));

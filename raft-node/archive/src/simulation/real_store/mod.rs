@@ -24,7 +24,7 @@ use proto::{
     node::command::Op,
 };
 
-use self::cluster::{Cluster, Dump, archive, restore_dump, settings};
+use self::cluster::{Cluster, Dump, restore_dump, settings};
 use super::{
     CLUSTER_ID, Random, START_MS,
     seeds::{fails, run_seeds},
@@ -111,7 +111,7 @@ async fn alarms_that_a_forced_cluster_drops_are_not_restored() {
         state.apply(Vec::new());
     }
     cluster.stop().await;
-    let timeline = archive(&storage).timeline(CLUSTER_ID).with_identities(identities);
+    let timeline = storage.archive().timeline(CLUSTER_ID).with_identities(identities);
     let expected = Dump::of(&cluster.member.view());
     assert_eq!(restore_dump(&timeline, Until::End).await, Ok(expected));
 }
@@ -122,7 +122,7 @@ async fn verify_fails_if_the_restored_state_does_not_open() {
     let mut cluster = Cluster::start(Random(0), &storage, &settings, START_MS).await;
     cluster.run(5).await;
     cluster.stop().await;
-    let timeline = archive(&storage).timeline(CLUSTER_ID).with_identities(identities);
+    let timeline = storage.archive().timeline(CLUSTER_ID).with_identities(identities);
     let newest = Mutex::new(MemoryEngine::default());
     let new_engine = || {
         let engine = MemoryEngine::default();
