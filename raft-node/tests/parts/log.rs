@@ -62,18 +62,31 @@ trait Disk: Default {
     fn reopen(&mut self, log: Self::Log) -> Self::Log;
 }
 
-struct Files(tempfile::TempDir);
+struct Files {
+    directory: tempfile::TempDir,
+    file_bytes: u64,
+    memtable_bytes: usize,
+}
 
 impl Default for Files {
     fn default() -> Files {
-        Files(tempfile::tempdir().unwrap())
+        Files {
+            directory: tempfile::tempdir().unwrap(),
+            file_bytes: 64 << 20,
+            memtable_bytes: usize::MAX,
+        }
     }
 }
 
 impl Disk for Files {
     type Log = RocksLog;
     fn open(&mut self) -> RocksLog {
-        RocksLog::open(&self.0.path().join("raft")).unwrap()
+        RocksLog::open_sized(
+            &self.directory.path().join("raft"),
+            self.file_bytes,
+            self.memtable_bytes,
+        )
+        .unwrap()
     }
     fn reopen(&mut self, log: RocksLog) -> RocksLog {
         log.verify_checksums().unwrap();
@@ -382,9 +395,15 @@ fn durable_index_file_is_updated_on_vote_and_index_is_lowered_when_entries_are_o
 
 #[test]
 fn random_log_operations_match_reference_model() {
-    proptest!(ProptestConfig { cases: 60, rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() }, |(steps in prop::collection::vec(step(), 1..40))| {
-        check_against_model::<Files>(&steps);
-        check_against_model::<Memory>(&steps);
+    // Small files turn off WAL recycling. RocksDB's smallest memtable has 64 KiB.
+    let sizes = prop::sample::select(vec![
+        (128 << 10, 64 << 10),
+        (16 << 20, 64 << 10),
+        (64 << 20, usize::MAX),
+    ]);
+    proptest!(ProptestConfig { cases: 60, rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() }, |(steps in prop::collection::vec(step(), 1..40), (file_bytes, memtable_bytes) in sizes)| {
+        check_against_model(Files { file_bytes, memtable_bytes, ..Files::default() }, &steps);
+        check_against_model(Memory, &steps);
     });
 }
 
@@ -445,7 +464,9 @@ impl Model {
     fn overwrite(&mut self, from: u64, count: u64) -> LogWrite {
         let from = from.max(self.truncated.index.max(self.hard_state.commit) + 1);
         self.all.retain(|entry| entry.index < from);
-        let new = entries(from, from + count - 1, self.hard_state.term);
+        let mut new = entries(from, from + count - 1, self.hard_state.term);
+        // A few writes fill a small memtable.
+        new.entries[0].data = new.entries[0].data.repeat(1_000).into();
         self.all.extend(new.entries.iter().cloned());
         LogWrite {
             hard_state: Some(self.hard_state.clone()),
@@ -484,8 +505,7 @@ impl Model {
     }
 }
 
-fn check_against_model<D: Disk>(steps: &[Step]) {
-    let mut disk = D::default();
+fn check_against_model<D: Disk>(mut disk: D, steps: &[Step]) {
     let mut log = disk.open();
     let mut model = Model {
         all: Vec::new(),
