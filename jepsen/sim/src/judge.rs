@@ -376,11 +376,16 @@ impl World {
             return;
         }
         let everything = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
-        let page = view
-            .events(&everything, from, usize::MAX, PrevKv::With)
-            .unwrap_or_else(|_| panic!("member {index}: the events of the entry just applied are compacted"));
+        let (mut next, mut events) = (from, Vec::new());
+        while next <= view.revision() {
+            let page = view
+                .events(&everything, next, usize::MAX, PrevKv::With)
+                .unwrap_or_else(|_| panic!("member {index}: the events of the entry just applied are compacted"));
+            events.extend(page.events);
+            next = page.next_revision;
+        }
         let mut by_revision: BTreeMap<i64, u64> = (from..=view.revision()).map(|revision| (revision, 0)).collect();
-        for event in &page.events {
+        for event in &events {
             let known = by_revision.entry(event.revision).or_default();
             let record = event.record.as_ref().map_or(&[][..], |record| &record.value);
             *known = mix(*known ^ hash(&event.key) ^ hash(record).rotate_left(9) ^ u64::from(event.record.is_some()));
@@ -394,8 +399,7 @@ impl World {
                 None => branch.events.push(events),
             }
         }
-        let new: Vec<Event> = page
-            .events
+        let new: Vec<Event> = events
             .iter()
             .filter(|event| event.revision >= known)
             .map(|event| messages::event(&event.to_proto(PrevKv::With)))

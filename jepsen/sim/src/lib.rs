@@ -199,6 +199,10 @@ pub fn run(plan: &Plan) -> RunResult {
         None if swarm.topology.is_some() => {}
         None => swarm.draw_timing(&mut Rng::new(plan.seed ^ TIMING)),
     }
+    // Thresholds move the engine's flushes and the pages of watches, on which the pinned seed of a mutant may depend.
+    if plan.world.is_none() && plan.mutant == Mutant::None {
+        swarm.store = swarm.store.shrunk(plan.seed);
+    }
     if let Mutant::Core(name) = plan.mutant {
         kv::mutants::choose(name);
     }

@@ -8,8 +8,11 @@ use super::{
     world::{Event, Index, World, id_of, index_of},
 };
 use bytes::Bytes;
-use kv::engine::{Batch, Engine as _, Family, Rows as _};
-use prost::Message as _;
+use kv::{
+    Record, Revision,
+    engine::{Batch, Engine as _, Family, Rows},
+};
+use prost::{Message as _, encoding::decode_varint};
 use proto::node::{Lane, PeerFrame, peer_frame::Body};
 use replica::{Input, MemberId, Outgoing, Time, log::EntryId};
 
@@ -171,7 +174,7 @@ fn rot(image: &SimEngine) {
     let snapshot = image.snapshot();
     let mut rows: Vec<_> = snapshot.scan(Family::Cur, &[], None).collect();
     let Some((key, row)) = rows.pop() else { return };
-    let mut row = row.to_vec();
+    let mut row = with_inline_value(&snapshot, row).to_vec();
     if let Some(last) = row.last_mut() {
         *last ^= 1;
     }
@@ -179,4 +182,28 @@ fn rot(image: &SimEngine) {
     batch.put(Family::Cur, key, row.into());
     image.write(&batch);
     image.flush();
+}
+
+/// Returns a row of `cur` in the form that ends with its value. The out-of-line forms end with a hash or a length.
+fn with_inline_value(rows: &impl Rows, row: Bytes) -> Bytes {
+    let mut numbers = match &row[..] {
+        [1, ..] => return row,
+        [2, numbers @ ..] | [255, _, 1, numbers @ ..] => numbers,
+        _ => panic!("the row {row:?} has an unknown form"),
+    };
+    let [create_revision, main, sub, version, lease] =
+        [(); 5].map(|()| decode_varint(&mut numbers).expect("a record has five numbers") as i64);
+    let prefix = [main.to_be_bytes(), sub.to_be_bytes()].concat();
+    let (_, value) = rows
+        .scan(Family::Val, &prefix, None)
+        .next()
+        .expect("the record has a blob");
+    let record = Record {
+        create_revision,
+        modified: Revision { main, sub },
+        version,
+        lease,
+        value,
+    };
+    record.encode()
 }
