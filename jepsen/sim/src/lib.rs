@@ -84,6 +84,12 @@ const USERS: u64 = 0x7573_6572;
 const TIMING: u64 = 0x7469_6d65;
 const RESTORES: u64 = 0x7265_7374;
 
+/// The regression seeds that failed with the store's default thresholds, and keep them.
+const UNSHRUNK_SEEDS: &[u64] = &[
+    16, 270, 291, 603, 938, 1_419, 2_225, 2_866, 4_089, 6_405, 6_944, 7_073, 1_000_046, 1_000_047, 1_000_083,
+    1_001_662, 2_000_594, 2_000_959,
+];
+
 /// The first seed that runs with automatic membership.
 pub const AUTO_SEEDS: u64 = 1_000_000;
 /// The first seed that runs with zones instead. All higher seeds do too.
@@ -199,8 +205,8 @@ pub fn run(plan: &Plan) -> RunResult {
         None if swarm.topology.is_some() => {}
         None => swarm.draw_timing(&mut Rng::new(plan.seed ^ TIMING)),
     }
-    // Thresholds move the engine's flushes and the pages of watches, on which the pinned seed of a mutant may depend.
-    if plan.world.is_none() && plan.mutant == Mutant::None {
+    // Thresholds move the engine's flushes and the pages of watches, on which a pinned seed may depend.
+    if plan.world.is_none() && plan.mutant == Mutant::None && !UNSHRUNK_SEEDS.contains(&plan.seed) {
         swarm.store = swarm.store.shrunk(plan.seed);
     }
     if let Mutant::Core(name) = plan.mutant {

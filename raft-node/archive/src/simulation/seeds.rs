@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{CLUSTER_ID, DAY_MS, START_MS, World, cluster::MEMBERS, storage::Request};
 use crate::{Event, Until};
 
-/// Seeds that once restored a wrong state, or refused a reported one.
+/// Seeds that once restored a wrong state, or refused a reported one, with the real thresholds. They keep those.
 const REGRESSIONS: [u64; 9] = [98, 427, 559, 587, 748, 852, 861, 916, 5_180];
 const FAULTY_SECONDS: u64 = 600;
 /// Covers an audit and the longest snapshot backoff.

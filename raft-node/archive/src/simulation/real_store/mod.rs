@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{Progress, Scope, Until};
 
-/// Seeds for which `verify` once panicked, or `list` hid a gap.
+/// Seeds for which `verify` once panicked, or `list` hid a gap, with the archive's real thresholds. They keep those.
 const DAMAGE_REGRESSIONS: [u64; 2] = [245, 957];
 /// Number of seeds within which a property must detect each injected bug.
 const DETECTION_SEEDS: u64 = 200;
