@@ -206,3 +206,64 @@ fn files_found(directory: &Path) -> io::Result<String> {
     names.sort();
     Ok(names.join(", "))
 }
+
+#[cfg(test)]
+mod tests {
+    use raft::eraftpb::Entry;
+
+    use super::*;
+    use crate::log::{
+        interface::{Log, LogWrite},
+        row::{HARD_STATE_KEY, INSTALL_INTENT_KEY, TRUNCATED_KEY},
+    };
+
+    /// Writes 5 entries, of which MARK covers 2, and then garbage under `key`, which RocksDB's checksums do not reveal.
+    fn garbled(key: &[u8]) -> tempfile::TempDir {
+        let directory = tempfile::tempdir().unwrap();
+        let mut log = RocksLog::open(directory.path()).unwrap();
+        for index in 1..=5 {
+            let entries = vec![Entry {
+                index,
+                term: 1,
+                ..Entry::default()
+            }];
+            log.write(&[LogWrite {
+                entries,
+                hard_state: None,
+            }]);
+            if index == 2 {
+                log.mark();
+            }
+        }
+        log.reader.db.put(key, "garbage").unwrap();
+        assert!(matches!(log.verify_checksums(), Err(FileError::Damaged(_))));
+        directory
+    }
+
+    #[test]
+    fn broken_entry_after_the_durable_index_is_deleted_with_all_later_entries() {
+        let directory = garbled(&entry_key(4));
+        for cut in [2, 0] {
+            let log = RocksLog::open(directory.path()).unwrap();
+            assert_eq!((log.recovered().last.index, log.recovered().torn_tail_cut), (3, cut));
+            log.verify_checksums().unwrap();
+        }
+    }
+
+    #[test]
+    fn broken_durable_record_is_reported_as_damage() {
+        for (key, expected) in [
+            (HARD_STATE_KEY, "the HardState is corrupt"),
+            (TRUNCATED_KEY, "the truncation is corrupt"),
+            (INSTALL_INTENT_KEY, "the install intent is corrupt"),
+            (&entry_key(2), "entry 2, which MARK says was synced, is corrupt"),
+            (&[&entry_key(2)[..], b"x"].concat(), "is not the key of an entry"),
+        ] {
+            let error = RocksLog::open(garbled(key).path()).err();
+            assert!(
+                matches!(&error, Some(FileError::Damaged(text)) if text.contains(expected)),
+                "{error:?}"
+            );
+        }
+    }
+}
