@@ -26,6 +26,8 @@ use super::{
 use crate::compressed;
 
 const BUMP: usize = 3;
+/// The last cluster version that stores large values inline.
+const INLINE_VERSION: u32 = 3;
 
 #[derive(Clone, Debug)]
 struct Generation {
@@ -94,12 +96,12 @@ fn generation() -> impl Strategy<Value = Generation> {
 }
 
 proptest! {
-    #![proptest_config(seeded(100))]
+    #![proptest_config(seeded(300))]
 
     #[test]
     fn store_matches_the_model_through_generations_of_crashes(
         generations in vec(generation(), 1..6),
-        version in select(vec![BLOB_REFERENCES_FROM - 1, CLUSTER_VERSION]),
+        version in select(vec![INLINE_VERSION, BLOB_REFERENCES_FROM - 1, CLUSTER_VERSION]),
         large in large(),
         ranges in vec(range(), 6),
     ) {
@@ -110,7 +112,7 @@ proptest! {
             assert_recent_reads(&store, &model, &ranges);
             let store = recover(end(store, generation.ending, &mut model), generation.options);
             engine = store.engine().crash();
-            assert_compaction_leaves_only_live_rows(store, model.clone(), large);
+            assert_compaction_leaves_only_live_rows(store, model.clone(), (version > INLINE_VERSION).then_some(large));
         }
     }
 
@@ -228,7 +230,8 @@ fn assert_recent_reads<E: Engine>(store: &Store<E>, model: &Model, ranges: &[Ran
     assert_reads(store, model, &[ranges, &after_compaction(ranges, model)].concat());
 }
 
-fn assert_compaction_leaves_only_live_rows(mut store: Store<MemoryEngine>, mut model: Model, large: usize) {
+/// `large` is the size from which all values must be out of line, if there is one.
+fn assert_compaction_leaves_only_live_rows(mut store: Store<MemoryEngine>, mut model: Model, large: Option<usize>) {
     // The changes of the compacted revision stay, so make that a single put.
     let put = PutRequest {
         key: "last".into(),
@@ -240,7 +243,11 @@ fn assert_compaction_leaves_only_live_rows(mut store: Store<MemoryEngine>, mut m
     // This loads every value.
     assert_reads(&store, &model, &[]);
     let (rows, live) = (store.engine().snapshot(), || model.latest().values());
-    let blobs = live().filter(|kv| kv.value.len() >= large).count();
+    let blobs = match large {
+        Some(large) => live().filter(|kv| kv.value.len() >= large).count(),
+        // Format 1 is that of a record with an inline value.
+        None => rows.scan(Family::Cur, &[], None).filter(|(_, row)| row[0] != 1).count(),
+    };
     assert_eq!(
         [Family::Val, Family::Gone, Family::Ev].map(|family| rows.count(family, &[], None)),
         [blobs, 0, 1]

@@ -13,7 +13,7 @@ use prost::Message;
 use proto::{
     COMMAND_VERSION,
     etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest},
-    node::{ArchivedEntry, CommandBatch, Place, command::Op},
+    node::{ArchivedEntry, CommandBatch, Member, Place, command::Op},
 };
 
 use super::{Model, Step, assert_reads, large, options, range, reach, script, seeded, start, step};
@@ -284,6 +284,16 @@ fn without_window() -> StoreOptions {
         reference_window_bytes: 0,
         ..StoreOptions::default()
     }
+}
+
+#[test]
+fn forced_recovery_keeps_retained_history() {
+    let (mut store, _) = start_holding(MemoryEngine::new(), without_window(), UNLIMITED);
+    let first = put(&mut store, 0, 1);
+    put(&mut store, 0, 1);
+    store.keep_only(&Member::default(), 1, None);
+    compact(&mut store);
+    assert_eq!(entries_after(&store, &first), Ok(1));
 }
 
 #[test]
