@@ -36,7 +36,7 @@ pub(crate) fn events_in<'a>(
         let (key, row) = scan.next()?;
         let at = layout::revision_of(&key);
         skipped += usize::from(!range.contains(EventRef::read(&row).key));
-        // The events that an import leaves at the compacted revision are not linked to their keys.
+        // The events of the compacted revision are not all linked to their keys.
         if skipped >= skipped_max && at.main > compacted {
             located = changes_after(rows, range, at, skipped as i64).map(Vec::into_iter);
             skipped_max = 4 * skipped;

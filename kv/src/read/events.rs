@@ -146,7 +146,11 @@ impl<E: Engine> View<E> {
     pub fn last_events(&self, key: &[u8], before: i64, count: usize, bytes_max: usize) -> (Vec<Event>, bool) {
         let (mut events, mut bytes) = (Vec::new(), 0);
         let mut next = history::last_change(&self.snapshot, key);
-        while let Some(at) = next.filter(|at| at.main >= self.compact_revision()) {
+        let mut newer = i64::MAX;
+        while let Some(at) = next.or_else(|| self.delete_at_compaction(key, newer))
+            && at.main >= self.compact_revision()
+        {
+            newer = at.main;
             // A missing event was compacted concurrently.
             let Some(row) = self.snapshot.get(Family::Ev, &layout::event_key(at)) else {
                 break;
@@ -165,6 +169,15 @@ impl<E: Engine> View<E> {
             events.push(event);
         }
         (events, false)
+    }
+
+    /// Finds a delete of `key` at the compacted revision, if that precedes `newer`. Its tombstone may be swept already.
+    fn delete_at_compaction(&self, key: &[u8], newer: i64) -> Option<Revision> {
+        let compacted = Some(self.compact_revision()).filter(|compacted| (1..newer).contains(compacted))?;
+        let [first, end] = [compacted, compacted + 1].map(layout::revision_key);
+        let events = self.snapshot.scan(Family::Ev, &first, Some(&end));
+        let (at, _) = events.filter(|(_, row)| EventRef::read(row).key == key).last()?;
+        Some(layout::revision_of(&at))
     }
 
     /// Returns a page like [`Self::events`] using only data in memory. Returns `None` if a disk read would be needed,

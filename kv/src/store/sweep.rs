@@ -55,7 +55,7 @@ impl Sweeper {
         let mut left = self.step;
         // The values that the floor's revision wrote stay readable, but those that it replaced do not.
         let kinds = [
-            (Some(Family::Gone), compacted),
+            (Some(Family::Gone), compacted + 1),
             (Some(Family::Val), floor + 1),
             (None, floor),
         ];

@@ -157,6 +157,12 @@ fn compacting_at_a_delete_frees_the_values_that_it_copied() {
         let (view, all) = (full.store.view(), KeyRange::From(vec![0].into()));
         let page = view.events(&all, view.revision(), usize::MAX, PrevKv::With).unwrap();
         assert_eq!(page.events.len(), KEYS);
+        // The tombstones are gone too, but a key's history still shows its delete.
+        assert_eq!(full.store.engine().snapshot().count(Family::Gone, &[], None), 0);
+        assert_eq!(view.last_events(b"001", i64::MAX, 9, usize::MAX).0, page.events[1..2]);
+        full.put_all();
+        let (events, _) = full.store.view().last_events(b"001", i64::MAX, 9, usize::MAX);
+        assert_eq!(events[1..], page.events[1..2]);
     }
 }
 
