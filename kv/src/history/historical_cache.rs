@@ -37,6 +37,8 @@ use std::{
 /// Cost of one point lookup, as the number of events that a scan reads in the same time. A lookup often reads a whole
 /// block for a single event.
 pub(crate) const EVENTS_PER_LOOKUP: i64 = 32;
+/// Cost of caching one key, as the number of events that a scan reads in the same time.
+const EVENTS_PER_INSERT: i64 = 4;
 /// Approximate memory per cached key.
 const LOCATION_BYTES: usize = 128;
 /// Maximum number of cached ranges, and of cached page counts.
@@ -160,7 +162,7 @@ pub(crate) struct RecordLocations {
     keys_max: usize,
     /// The last revision whose events were scanned.
     read: AtomicI64,
-    /// Cache misses since the last scan step.
+    /// Cache misses since the last scan step, less what its inserts have cost.
     lookups: AtomicI64,
 }
 
@@ -228,9 +230,12 @@ impl RecordLocations {
             }
             ControlFlow::Continue(())
         });
-        self.key_count.store(by_key.len(), Ordering::Relaxed);
+        let inserted = by_key.len() - self.key_count.swap(by_key.len(), Ordering::Relaxed);
         self.read.store(last, Ordering::Relaxed);
-        self.lookups.store(0, Ordering::Relaxed);
+        self.lookups.store(
+            -(inserted as i64) * EVENTS_PER_INSERT / EVENTS_PER_LOOKUP,
+            Ordering::Relaxed,
+        );
     }
 
     fn covers(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> bool {

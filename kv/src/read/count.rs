@@ -13,7 +13,6 @@ use crate::{
         view::View,
     },
 };
-use bytes::Bytes;
 use proto::KeyRange;
 use std::ops::ControlFlow;
 
@@ -29,14 +28,11 @@ impl<E: Engine> View<E> {
             return Ok(0);
         }
         let (revision, rows, cache) = (self.revision_at(at), self.rows(), &self.shared.historical_cache);
-        let (mut from, mut end) = (range.from().clone(), range.to());
+        let (from, end) = (range.from().clone(), range.to());
         if let Some((next, keys)) = cache.remainder(revision, &from, end.as_deref())
             && range::scan(&rows, &from, Some(&next), at).next().transpose()?.is_none()
         {
             return Ok(keys);
-        }
-        if at == At::Latest {
-            (from, end) = widened(&rows, range, |key| self.shared.read().count_index.around(key));
         }
         let Some(whole) = self.whole_gaps(&from, end.as_deref(), revision) else {
             return range::walk(&rows, &from, end.as_deref(), at);
@@ -90,30 +86,4 @@ impl<E: Engine> View<E> {
         }
         Some(whole)
     }
-}
-
-/// Returns the bounds of `range`, each moved outward to the nearest count-index boundary if that adds no live keys.
-/// Counting then needs no scan at that end. This helps for a range over the whole store, and for most prefixes at the
-/// end of the key space. A range within one gap stays as it is.
-pub(crate) fn widened(
-    rows: &impl Rows,
-    range: &KeyRange,
-    around: impl Fn(&[u8]) -> (Bytes, Option<Bytes>),
-) -> (Bytes, Option<Bytes>) {
-    let has_no_keys = |from: &[u8], to: Option<&[u8]>| rows.keys(Family::Cur, from, to).next().is_none();
-    let (mut from, mut to) = (range.from().clone(), range.to());
-    let (first, _) = around(&from);
-    if let Some(end) = &to {
-        let (last, next) = around(end);
-        if last == first {
-            return (from, to);
-        }
-        if last < *end && has_no_keys(end, next.as_deref()) {
-            to = next;
-        }
-    }
-    if first < from && has_no_keys(&first, Some(&from)) {
-        from = first;
-    }
-    (from, to)
 }

@@ -99,7 +99,7 @@ impl CountIndex {
     }
 
     /// Returns the lower and upper boundary of the gap that contains `key`.
-    pub fn around(&self, key: &[u8]) -> (Bytes, Option<Bytes>) {
+    fn around(&self, key: &[u8]) -> (Bytes, Option<Bytes>) {
         let (block, gap) = self.find(key);
         let next = self.blocks[block].gaps.get(gap + 1);
         let next = next.or_else(|| self.blocks.get(block + 1).map(|block| &block.gaps[0]));

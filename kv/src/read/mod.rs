@@ -16,7 +16,7 @@
 //!
 //! Transactions also use `range`, on top of the uncommitted write batch. Reads at an earlier revision are in `history`.
 
-pub(crate) mod count;
+mod count;
 pub(crate) mod count_index;
 pub(crate) mod delete_size;
 pub(crate) mod encoded_range;

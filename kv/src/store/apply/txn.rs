@@ -23,7 +23,6 @@ use crate::{
     history::{self, HistoricalRows, MissingEvent, values},
     mutants,
     read::{
-        count::widened,
         range::{self, At, Cost, Failure, REPLY_BYTES_MAX, Reserve},
         range_size,
         view::View,
@@ -427,7 +426,7 @@ fn walk<E: Engine>(writer: &Writer<'_, E>, range: &KeyRange, at: At) -> Result<i
 }
 
 fn count<E: Engine>(writer: &Writer<'_, E>, range: &KeyRange) -> i64 {
-    let (from, end) = widened(writer, range, |key| writer.around(key));
+    let (from, end) = (range.from().clone(), range.to());
     let walk = |from: &[u8], to: Option<&[u8]>| writer.count(Family::Cur, from, to) as i64;
     match writer.whole(&from, end.as_deref()) {
         None => walk(&from, end.as_deref()),

@@ -268,11 +268,6 @@ impl<'s, E: Engine> Writer<'s, E> {
         self.set_with_state(key, None);
     }
 
-    /// Returns the count-index boundaries on both sides of a key.
-    pub(crate) fn around(&self, key: &[u8]) -> (Bytes, Option<Bytes>) {
-        self.shared.read().count_index.around(key)
-    }
-
     /// Returns the complete count-index gaps in `[from, to)` and their key count, including this batch's changes.
     pub(crate) fn whole(&self, from: &[u8], to: Option<&[u8]>) -> Option<count_index::WholeGaps> {
         let mut whole = self.shared.read().count_index.whole(from, to)?;
