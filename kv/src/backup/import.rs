@@ -167,9 +167,7 @@ impl<E: Engine> Loader<'_, E> {
             Some(record) if record.value.len() >= self.options.out_of_line_bytes_min => {
                 // The version of a restored cluster does not allow hashes in records.
                 let (stored, hash) = (record.out_of_line(None), row_hash(&key, &record.encode()));
-                if self.blobs.insert(at, (record.value.len(), hash)).is_some() {
-                    return Err(damaged("the revision of a key"));
-                }
+                self.blobs.insert(at, (record.value.len(), hash));
                 self.put(Family::Val, stored.value_key(), record.value.clone());
                 self.put(Family::Cur, key.clone(), stored.to_row());
             }
