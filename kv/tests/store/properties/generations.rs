@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use kv::{
-    LogEntry, MemoryEngine, Store, StoreOptions,
-    engine::{Engine, Family, Rows},
+    LogEntry, MemoryEngine, RocksEngine, RocksOptions, Store, StoreOptions,
+    engine::{Batch, Engine, Family, Rows},
 };
 use proptest::{
     collection::vec,
@@ -133,6 +133,45 @@ proptest! {
         }
         store.flush();
         assert_events(&store, &model, &after_compaction(&ranges, &model));
+    }
+}
+
+#[test]
+fn rollback_on_rocksdb_purges_only_the_undone_events() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut options = options(0, 1 << 20, 0, 2);
+    (options.page.rows, options.rollback_bytes_max) = (2, 1);
+    let open = || {
+        super::start(
+            RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap(),
+            options,
+        )
+    };
+    let put = |key: &'static str| PutRequest {
+        key: key.into(),
+        value: key.into(),
+        ..PutRequest::default()
+    };
+    let (mut store, mut model, steps) = (open(), Model::new(), ["a", "bb", "cc"].map(put).map(Step::Put));
+    apply(&mut store, &mut model, &steps, None);
+    // Restoring the state row leaves the next entry's events unpublished.
+    let mut batch = Batch::default();
+    batch.put(
+        Family::Meta,
+        "s".into(),
+        store.engine().get(Family::Meta, b"s").unwrap(),
+    );
+    apply(&mut store, &mut model.clone(), &steps, None);
+    store.engine().write(&batch);
+    store.engine().flush();
+    drop(store);
+    let all = [RangeRequest {
+        key: "a".into(),
+        range_end: "z".into(),
+        ..RangeRequest::default()
+    }];
+    for _ in 0..2 {
+        assert_reads(&open(), &model, &all);
     }
 }
 

@@ -45,8 +45,11 @@ fn import_rejects_two_changes_with_one_revision() {
 }
 
 #[test]
-fn replay_rejects_a_missing_entry_or_event() {
+fn replay_rejects_missing_and_surplus_changes() {
     let mut changes = after_puts(2).view().changes_after(&ORIGIN, usize::MAX).unwrap();
+    let mut misplaced = changes[0].clone();
+    misplaced.place = Some(ORIGIN);
+    changes.push(misplaced);
     changes[0].events.clear();
     for entry in changes {
         assert!(matches!(after_puts(0).replay(&[entry], 3), Err(FileError::Damaged(_))));

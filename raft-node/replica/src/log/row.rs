@@ -195,3 +195,21 @@ fn number(payload: &[u8], at: usize) -> Option<u64> {
     let bytes = payload.get(at * 8..at * 8 + 8)?;
     Some(u64::from_le_bytes(bytes.try_into().expect("8 bytes were taken")))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn malformed_record_with_a_valid_checksum_is_rejected() {
+        let errors = [
+            decode_truncated(&sealed(TRUNCATED_KEY, &[0; 23])).err(),
+            decode_install_intent(&sealed(INSTALL_INTENT_KEY, &[0; 15])).err(),
+            decode_entry(1, &sealed(&entry_key(1), &[0; 7]), None).err(),
+        ];
+        assert_eq!(errors.map(Option::unwrap_or_default), ["the record is too short"; 3]);
+        let misplaced = decode_entry(1, &sealed(&entry_key(1), &[0; 8]), None);
+        assert_eq!(misplaced.err().as_deref(), Some("the record holds entry 0"));
+        assert_eq!(entry_index(TRUNCATED_KEY), None);
+    }
+}
