@@ -41,8 +41,8 @@ const OBSOLETE: &str = "void-";
 /// The sizes with which a member opens its state. See [`options`].
 #[derive(Clone, Debug)]
 pub struct StateOptions {
-    engine: RocksOptions,
-    store: StoreOptions,
+    pub engine: RocksOptions,
+    pub store: StoreOptions,
     flush_pause: Duration,
     flush_revisions: i64,
 }
@@ -124,7 +124,7 @@ impl StateDirectory {
     }
 
     /// Returns the path of the active state directory below `root`, without changing anything.
-    pub(crate) fn active_path(root: &Path) -> Result<PathBuf, FileError> {
+    pub fn active_path(root: &Path) -> Result<PathBuf, FileError> {
         let active = Self::active(root).map_err(|error| Self::error(root, "finding the active state", &error))?;
         Ok(root.join(active))
     }
