@@ -122,12 +122,15 @@ impl State {
         let first = self.store.view().revision() + 1;
         drop(apply(&mut self.store, ops, self.now_ms));
         let view = self.store.view();
-        if view.revision() >= first {
-            let page = view.events(&KeyRange::From(Bytes::new()), first, usize::MAX, PrevKv::Without);
-            self.events.extend(page.expect("the entry is not compacted").events);
-            let keys = (first..=view.revision()).filter_map(|revision| Some((revision, keys_at(&view, revision)?)));
-            self.keys.extend(keys);
+        let mut next = first;
+        while next <= view.revision() {
+            let page = view.events(&KeyRange::From(Bytes::new()), next, usize::MAX, PrevKv::Without);
+            let page = page.expect("the entry is not compacted");
+            self.events.extend(page.events);
+            next = page.next_revision;
         }
+        let keys = (first..=view.revision()).filter_map(|revision| Some((revision, keys_at(&view, revision)?)));
+        self.keys.extend(keys);
         self.moments.push(Moment {
             index: view.place().index,
             time_ms: self.now_ms,
