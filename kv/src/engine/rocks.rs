@@ -11,6 +11,7 @@
 //! `val` keeps its large values in blob files, which compactions of keys do not rewrite.
 
 mod blob_gc;
+mod collector;
 mod db;
 mod garbage;
 mod row_bytes;
@@ -19,8 +20,8 @@ mod snapshot;
 pub use self::snapshot::RocksSnapshot;
 
 use self::{
+    collector::Collector,
     db::{DB, column, columns, copied},
-    garbage::Collector,
 };
 use super::{Batch, Engine, Family, FileError, ObsoleteFiles, Op};
 use bytes::Bytes;

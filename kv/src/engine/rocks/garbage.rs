@@ -7,20 +7,15 @@
 //! rows in its key range with the bytes on disk. The inspection waits until no snapshot is older than the file, because
 //! a rewrite would have to keep what that snapshot sees. RocksDB splits a rewrite into compactions of the usual size.
 
-#![allow(
-    clippy::disallowed_types,
-    reason = "shared with RocksDB's threads, and without effect on any result"
-)]
+use std::cmp::Reverse;
 
-use std::{
-    cmp::Reverse,
-    collections::BTreeMap,
-    sync::{Arc, Mutex, RwLock},
+use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, Range, ReadOptions};
+
+use super::{
+    Family, RocksEngine,
+    collector::{Inspection, UNPOISONED},
+    column, columns,
 };
-
-use rocksdb::{BottommostLevelCompaction, CompactOptions, CompactionDecision, LiveFile, Options, Range, ReadOptions};
-
-use super::{Family, RocksEngine, column, columns};
 use crate::format::large_values::OUT_OF_LINE_BYTES_MIN;
 
 /// Minimum garbage that is worth the fsyncs of a rewrite.
@@ -29,45 +24,6 @@ const GARBAGE_BYTES_MIN: u64 = 256 << 10;
 const TOMBSTONE_BYTES: u64 = 4 << 10;
 /// Bytes that an SST file adds to a row: lengths, sequence number, filter and index.
 const ROW_OVERHEAD_BYTES: usize = 16;
-const UNPOISONED: &str = "a panic ends the process";
-
-/// The state of garbage collection. After a restart, every file is inspected again.
-#[derive(Default)]
-pub(super) struct Collector {
-    /// The key of the last obsolete event.
-    reclaimed: RwLock<Vec<u8>>,
-    files: Mutex<BTreeMap<FileKey, Inspection>>,
-}
-
-/// A file's name, and the key of the last obsolete event if the file has such events. A reclaim changes the latter, so
-/// the file is inspected again.
-type FileKey = (String, Option<Vec<u8>>);
-
-#[derive(Clone, Copy)]
-struct Inspection {
-    /// A sequence number that no row of the file exceeds.
-    sequence: u64,
-    /// The share of garbage that the file's range may have. It is 1 until the file is inspected.
-    garbage_ratio: f64,
-}
-
-impl Collector {
-    /// Makes the compactions of the column family with `options` drop obsolete events.
-    pub(super) fn filter_events(self: Arc<Self>, options: &mut Options) {
-        options.set_compaction_filter("reclaimed", move |_, key: &[u8], _: &[u8]| {
-            if key <= self.reclaimed.read().expect(UNPOISONED).as_slice() {
-                CompactionDecision::Remove
-            } else {
-                CompactionDecision::Keep
-            }
-        });
-    }
-
-    /// Declares the events up to the key `last` obsolete.
-    pub(super) fn reclaim_events(&self, last: &[u8]) {
-        *self.reclaimed.write().expect(UNPOISONED) = last.to_vec();
-    }
-}
 
 impl RocksEngine {
     /// Inspects one file, and rewrites its key range if at least `garbage_ratio_min` (above 0, up to 1) of that is
