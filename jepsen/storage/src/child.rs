@@ -191,10 +191,7 @@ impl Worker<'_> {
     fn fill_disk(&mut self) {
         self.wait_for_flush();
         let row_bytes = self.store.engine().rocks.latest_row_bytes();
-        let delete_bytes = self
-            .store
-            .view()
-            .delete_all_bytes(row_bytes, self.store.delete_rewrite_bytes());
+        let delete_bytes = self.store.view().delete_all_bytes(row_bytes);
         let owed = owed_bytes(self.unflushed_bytes as u64, delete_bytes);
         let shares = self.files.shares;
         leave_free(self.generation, shares.free_bytes_min + shares.reserve_bytes + owed);

@@ -14,7 +14,7 @@
 //! None of this applies to out-of-line values from cluster version [`proto::BLOB_REFERENCES_FROM`] on. An event embeds
 //! only their record, which refers to the blob.
 
-use crate::format::{layout::number_at, state::State};
+use crate::format::layout::number_at;
 use bytes::Bytes;
 use std::collections::VecDeque;
 
@@ -77,7 +77,7 @@ impl ReferenceWindow {
 }
 
 /// The rules for which events the changes of a batch may reference.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ReferenceRules {
     /// The oldest revision that any event may reference.
     pub(crate) floor: i64,
@@ -85,39 +85,6 @@ pub(crate) struct ReferenceRules {
     pub(crate) far: FarReferences,
     /// The cluster version whose storage features are in use.
     pub(crate) version: u32,
-    /// The last revision whose events a compaction may have dropped. Deleting a record written at or before this
-    /// revision may require an embedded copy.
-    unreferenceable_until: i64,
-    /// Total size of the live records that were written up to `unreferenceable_until`.
-    unreferenceable_bytes: i64,
-}
-
-impl ReferenceRules {
-    /// Updates the rules after a compaction or a restart. If the store was ever compacted, assumes that any live record
-    /// may have lost its event.
-    pub(crate) fn compact(&mut self, state: &State) {
-        if state.compact_revision > 0 {
-            self.far.0.retain(|(last, _)| *last > state.compact_revision);
-            (self.unreferenceable_until, self.unreferenceable_bytes) = (state.revision, state.live_bytes);
-        }
-    }
-
-    /// Records that a record written at revision `written_at` was overwritten or deleted.
-    pub(crate) fn replaced(&mut self, written_at: i64, live_bytes: i64) {
-        if written_at <= self.unreferenceable_until {
-            self.unreferenceable_bytes -= live_bytes;
-        }
-    }
-
-    /// Returns the maximum number of bytes of previous values that deleting all keys would copy into events.
-    pub(crate) fn delete_rewrite_bytes(&self, live_bytes: i64) -> u64 {
-        let embedded = if self.version >= FAR_REFERENCES_FROM {
-            self.unreferenceable_bytes
-        } else {
-            live_bytes
-        };
-        embedded.max(0) as u64
-    }
 }
 
 /// The uncompacted deletes that reference events outside the window. Each pair holds a delete's revision and the oldest
@@ -135,6 +102,11 @@ impl FarReferences {
             self.0.pop();
         }
         self.0.push((revision, referenced));
+    }
+
+    /// Forgets the deletes up to the revision `compacted`.
+    pub(crate) fn compact(&mut self, compacted: i64) {
+        self.0.retain(|(last, _)| *last > compacted);
     }
 
     /// Returns the oldest revision that must be kept for these deletes.
@@ -164,19 +136,16 @@ mod tests {
     #[test]
     fn far_references_expire_with_their_deletes_and_stay_readable_by_earlier_releases() {
         let summary = [30_i64.to_be_bytes(), 2_i64.to_be_bytes()].concat();
-        let mut rules = ReferenceRules {
-            far: FarReferences::decode(&summary),
-            ..ReferenceRules::default()
-        };
+        let mut far = FarReferences::decode(&summary);
         for revision in 40..400 {
-            rules.far.add(revision, revision - 20);
+            far.add(revision, revision - 20);
         }
-        let row = rules.far.encode().unwrap();
+        let row = far.encode().unwrap();
         assert_eq!(
             (number_at(&row, 0), number_at(&row, 8), row.len()),
             (399, 2, 16 * (1 + BUCKETS))
         );
-        assert_eq!(FarReferences::decode(&row), rules.far);
+        assert_eq!(FarReferences::decode(&row), far);
         for (compact_revision, needed) in [
             (29, Some(2)),
             (30, Some(20)),
@@ -184,11 +153,8 @@ mod tests {
             (398, Some(82)),
             (399, None),
         ] {
-            rules.compact(&State {
-                compact_revision,
-                ..State::EMPTY
-            });
-            assert_eq!(rules.far.needed(), needed);
+            far.compact(compact_revision);
+            assert_eq!(far.needed(), needed);
         }
     }
 

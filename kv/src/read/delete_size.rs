@@ -59,9 +59,10 @@ impl Deletion {
 }
 
 impl<E: Engine> View<E> {
-    /// Returns an upper bound for the bytes that deleting all keys writes. The arguments are the results of
-    /// `RocksEngine::latest_row_bytes` and `Store::delete_rewrite_bytes`.
-    pub fn delete_all_bytes(&self, row_bytes: Option<(u64, u64)>, mut rewrite_bytes: u64) -> u64 {
+    /// Returns an upper bound for the bytes that deleting all keys writes, now or after a compaction. `row_bytes` is the
+    /// result of `RocksEngine::latest_row_bytes`.
+    pub fn delete_all_bytes(&self, row_bytes: Option<(u64, u64)>) -> u64 {
+        let mut rewrite_bytes = self.live_bytes();
         let (key_bytes, inline_bytes) = row_bytes.unwrap_or((u64::MAX, u64::MAX));
         if self.membership.version >= BLOB_REFERENCES_FROM {
             rewrite_bytes = rewrite_bytes.min(inline_bytes);

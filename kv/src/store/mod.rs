@@ -109,10 +109,13 @@ impl<E: Engine> Store<E> {
         let snapshot = engine.snapshot();
         let registry = Registry::open(&snapshot);
         let shared = recovery::shared(&snapshot, state, &options);
-        let far = FarReferences::decode(&snapshot.get(Family::Meta, layout::FAR_REFERENCES).unwrap_or_default());
-        let mut reference_rules = ReferenceRules::default();
-        (reference_rules.far, reference_rules.version) = (far, registry.membership.version);
-        reference_rules.compact(&state);
+        let mut far = FarReferences::decode(&snapshot.get(Family::Meta, layout::FAR_REFERENCES).unwrap_or_default());
+        far.compact(state.compact_revision);
+        let reference_rules = ReferenceRules {
+            floor: state.revision + 1,
+            far,
+            version: registry.membership.version,
+        };
         let view = registry.view(snapshot, state, &shared);
         Self {
             engine,
@@ -189,12 +192,6 @@ impl<E: Engine> Store<E> {
     pub fn flushed(&self) -> Applied {
         let row = self.engine.get_persisted(Family::Meta, layout::STATE);
         row.map_or_else(Applied::default, |row| State::decode(&row).applied)
-    }
-
-    /// Returns the maximum number of bytes that deleting all keys would copy into events. A delete copies the previous
-    /// value if a compaction may have dropped the event that holds that value.
-    pub fn delete_rewrite_bytes(&self) -> u64 {
-        self.reference_rules.delete_rewrite_bytes(self.state.live_bytes)
     }
 
     /// Returns whether a compaction has made files obsolete since the last flush. The next flush reclaims them.
@@ -430,7 +427,7 @@ impl<E: Engine> Store<E> {
         if self.state.compact_revision != was_compacted {
             self.shared.historical_cache.compact(self.state.compact_revision);
             self.reference_window.advance(self.state.compact_revision);
-            self.reference_rules.compact(&self.state);
+            self.reference_rules.far.compact(self.state.compact_revision);
             self.sweeper.resume();
         }
         self.sweep();

@@ -82,14 +82,20 @@ fn predicted_size_of_a_delete_is_a_close_upper_bound() {
         }
         let view = store.view();
         let predicted = view.delete_bytes(&Deletion::of(&delete)[0]);
-        let bound = || view.delete_all_bytes(engine.latest_row_bytes(), store.delete_rewrite_bytes());
+        let bound = || view.delete_all_bytes(engine.latest_row_bytes());
         assert!(bound() >= predicted, "{case:?}: unflushed rows are not counted");
         engine.flush();
         let (bound, before) = (bound(), engine.disk_bytes());
         apply(&mut store, vec![delete]);
         engine.flush();
         let written = engine.disk_bytes() - before;
-        let sizes = [written, predicted, bound, 2 * written];
-        assert!(sizes.is_sorted(), "{case:?}: {sizes:?}");
+        // The bound also covers the copies that a compaction would make necessary.
+        let after_compaction = written + if is_compacted { 0 } else { KEYS * value_bytes };
+        for sizes in [
+            [written, predicted, 2 * written],
+            [predicted.max(after_compaction), bound, 2 * after_compaction],
+        ] {
+            assert!(sizes.is_sorted(), "{case:?}: {sizes:?}");
+        }
     }
 }

@@ -160,7 +160,6 @@ impl ApplyThread {
 
     pub fn run(mut self) {
         let mut tasks = Vec::new();
-        self.update_owed_bytes();
         loop {
             self.inbox
                 .drain(&mut tasks, limits::FLUSHED_POLL_EVERY, WakePolicy::NONE);
@@ -199,7 +198,7 @@ impl ApplyThread {
             }
             self.apply(&mut batch, committed_at);
             self.flush_if_due();
-            self.update_owed_bytes();
+            self.publish_unflushed_bytes();
             self.sweep();
         }
     }
@@ -330,12 +329,9 @@ impl ApplyThread {
         }
     }
 
-    /// Publishes the inputs for the extra disk space that the state will need even if no more writes arrive.
-    fn update_owed_bytes(&self) {
+    fn publish_unflushed_bytes(&self) {
         let unflushed = (self.unflushed_bytes + self.flushing_bytes) as u64;
         self.published.unflushed_bytes.store(unflushed, Ordering::Relaxed);
-        let rewrite = self.store.delete_rewrite_bytes();
-        self.published.delete_rewrite_bytes.store(rewrite, Ordering::Relaxed);
     }
 
     /// Deletes compacted records until none are left or another task arrives.

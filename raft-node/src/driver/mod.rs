@@ -87,8 +87,6 @@ pub struct Published {
     pub is_short_of_space: AtomicBool,
     /// Size of the applied entries that are not flushed yet.
     pub unflushed_bytes: AtomicU64,
-    /// The latest result of [`kv::Store::delete_rewrite_bytes`].
-    pub delete_rewrite_bytes: AtomicU64,
     /// Maximum size of the log that the leader keeps for followers that are catching up.
     pub catch_up_bytes_max: AtomicU64,
     /// The reason why this member must stop, if any.
@@ -129,7 +127,6 @@ impl Published {
             watchers,
             is_short_of_space: AtomicBool::new(false),
             unflushed_bytes: AtomicU64::new(0),
-            delete_rewrite_bytes: AtomicU64::new(0),
             catch_up_bytes_max: AtomicU64::new(replica::limits::CATCH_UP_LOG_BYTES),
             fatal: watch::Sender::new(None),
             rejections: watch::Sender::default(),

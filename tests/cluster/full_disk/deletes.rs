@@ -120,6 +120,18 @@ fn old_large_values_need_no_space_for_their_delete() {
     assert_compaction_ends_nospace(small);
 }
 
+#[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
+fn inline_values_can_be_deleted_directly_after_their_first_compaction() {
+    let small = Small::start(2 * DISK_MEBIBYTES);
+    let rpc = small.rpc();
+    let refusal = (0..10_000).find_map(|batch| put_batch(&rpc, batch, INLINE_VALUES, 0).err());
+    assert_eq!(refusal.expect("the disk fills up").message(), FULL);
+    compact(&rpc);
+    delete_all(&rpc);
+    assert_compaction_ends_nospace(small);
+}
+
 /// Returns the names and sizes of the state's table files.
 fn table_files(small: &Small) -> Vec<(PathBuf, u64)> {
     let state = small.disk.path().join("kv/state-0");

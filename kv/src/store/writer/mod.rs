@@ -353,13 +353,12 @@ impl<'s, E: Engine> Writer<'s, E> {
         let hash = |metadata: Option<KeyMetadata>| metadata.map(|metadata| metadata.hash);
         let lease = |metadata: Option<KeyMetadata>| metadata.map_or(0, |metadata| metadata.lease);
         let keys = i64::from(is.is_some()) - i64::from(was.live.is_some());
-        if let Some(live) = was.live {
-            self.reference_rules.replaced(live.modified.main, bytes(was.live));
-            // A rollback by a release up to 0.4.0 left a value both inline and in its blob.
-            if live.is_blob || self.is_large(live.value_bytes as usize) {
-                let value_key = value_key(live.modified, live.value_bytes as usize);
-                self.set(Family::Meta, layout::replaced_at(at), Some(value_key));
-            }
+        // A rollback by a release up to 0.4.0 left a value both inline and in its blob.
+        if let Some(live) = was.live
+            && (live.is_blob || self.is_large(live.value_bytes as usize))
+        {
+            let value_key = value_key(live.modified, live.value_bytes as usize);
+            self.set(Family::Meta, layout::replaced_at(at), Some(value_key));
         }
         self.state.live_bytes += bytes(is) - bytes(was.live);
         self.state.keys_total += keys;

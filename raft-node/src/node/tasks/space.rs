@@ -33,8 +33,7 @@ pub async fn watch(node: Arc<Node>, mut disks: Disks, dir: AutoDir) {
             row_bytes = node.published.engine.load().latest_row_bytes();
             row_bytes_due = now + (now.elapsed() * ROW_BYTES_PAUSE_FACTOR).min(limits::SPACE_POLL_EVERY);
         }
-        let rewrite_bytes = node.published.delete_rewrite_bytes.load(Ordering::Relaxed);
-        let delete_bytes = node.latest().delete_all_bytes(row_bytes, rewrite_bytes);
+        let delete_bytes = node.latest().delete_all_bytes(row_bytes);
         node.delete_space.all_keys.store(delete_bytes, Ordering::Relaxed);
         node.delete_space.own_room.store(disks.delete_room(), Ordering::Relaxed);
         let unflushed_bytes = node.published.unflushed_bytes.load(Ordering::Relaxed);
