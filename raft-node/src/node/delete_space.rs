@@ -33,6 +33,7 @@ const QUIET_POLL_TICKS: u32 = 20;
 pub struct DeleteSpace {
     /// An upper bound for deleting all keys.
     pub all_keys: AtomicU64,
+    /// This member's room, minus the deletes since it was measured.
     pub own_room: AtomicU64,
     /// The least room of a peer, minus the deletes since it was polled.
     peer_room: AtomicU64,
@@ -69,7 +70,7 @@ impl DeleteSpace {
             Ok(_) => Ok(Claim { space: self, bytes }),
             Err(claimed) => Err(Error::ResourceExhausted(format!(
                 "dipper: deleting these keys needs {} KiB of disk space, and a member has only {} KiB for it: compact, \
-                 then delete fewer keys at a time and compact after each delete, or enlarge the disk",
+                 wait 10 s, and delete fewer keys at a time, or enlarge the disk",
                 bytes.div_ceil(1024),
                 room.saturating_sub(claimed) / 1024
             ))),
@@ -86,7 +87,9 @@ pub struct Claim<'a> {
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
         let spend = |room: u64| Some(room.saturating_sub(self.bytes));
-        let _ = self.space.peer_room.fetch_update(Relaxed, Relaxed, spend);
+        for room in [&self.space.own_room, &self.space.peer_room] {
+            let _ = room.fetch_update(Relaxed, Relaxed, spend);
+        }
         self.space.in_flight.fetch_sub(self.bytes, Relaxed);
     }
 }
@@ -147,6 +150,14 @@ mod tests {
     use proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 
     use super::*;
+
+    #[test]
+    fn a_finished_delete_counts_until_the_own_disk_is_measured_again() {
+        let space = DeleteSpace::new();
+        space.own_room.store(100, Relaxed);
+        drop(space.claim(60, 0).unwrap());
+        assert!(space.claim(60, 0).is_err());
+    }
 
     #[test]
     fn deletes_in_flight_and_in_a_row_share_the_room() {

@@ -64,10 +64,10 @@ impl Disks {
         }
     }
 
-    /// Returns how many bytes deletes may write. They leave half of the minimum free space, which together with the
-    /// reserve file holds one compaction.
+    /// Returns how many bytes deletes may write. They leave 3/4 of the minimum free space, which together with the
+    /// reserve file holds a compaction, the memtables and the log.
     pub fn delete_room(&self) -> u64 {
-        let kept = self.state.shares.free_bytes_min / 2 + self.state.missing_reserve_bytes();
+        let kept = self.state.shares.free_bytes_min / 4 * 3 + self.state.missing_reserve_bytes();
         free_bytes(&self.state.directory).map_or(u64::MAX, |free| free.saturating_sub(kept))
     }
 
