@@ -57,8 +57,8 @@ const VERIFY_STEP_BYTES: usize = 8 << 20;
 pub const MANIFEST_STEP_BYTES: usize = 64 << 10;
 /// Open-file limit for a checkpoint, from which only one record is read.
 const CHECKPOINT_OPEN_FILES_MAX: i32 = 20;
-/// Rotation limits of RocksDB's info log.
-const TEXT_LOG_BYTES: usize = 4 << 20;
+/// Rotation limits of RocksDB's info log. Above the minimum, its files have 1/16 of the size of an SST file.
+const TEXT_LOG_BYTES_MIN: usize = 512 << 10;
 const TEXT_LOG_FILES: usize = 4;
 
 /// Tuning options of the engine.
@@ -368,7 +368,7 @@ fn instance_options(options: &RocksOptions, is_new: bool) -> Options {
     instance.set_max_background_jobs(options.background_jobs);
     instance.set_db_write_buffer_size(MEMTABLES_MAX as usize * options.memtable_bytes);
     instance.set_bytes_per_sync(1 << 20);
-    instance.set_max_log_file_size(TEXT_LOG_BYTES);
+    instance.set_max_log_file_size((options.file_bytes as usize / 16).max(TEXT_LOG_BYTES_MIN));
     instance.set_keep_log_file_num(TEXT_LOG_FILES);
     instance.set_manifest_preallocation_size(MANIFEST_STEP_BYTES);
     instance.set_stats_dump_period_sec(0);

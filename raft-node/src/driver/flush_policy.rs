@@ -62,14 +62,14 @@ pub fn next_job(backlog: &Backlog, thresholds: &Thresholds) -> Option<Job> {
     }
     let is_log_long = backlog.entries >= thresholds.entries || backlog.bytes >= thresholds.bytes;
     // When space is low, flush any pending change. Deletions free disk space only once they are flushed, and they are
-    // too small to reach the size threshold.
-    let frees_space = backlog.is_short_of_space && (backlog.entries > 0 || backlog.has_obsolete_files);
+    // too small to reach the size threshold. A flush for each of them would take more space than it frees.
+    let has_paused = backlog.since_flush >= thresholds.pause;
+    let frees_space = backlog.is_short_of_space && ((backlog.entries > 0 && has_paused) || backlog.has_obsolete_files);
     if is_log_long || frees_space {
         return Some(Job::Flush(ExpectedLoad::Heavy));
     }
     // All members apply a compaction at the same time. If they all flushed immediately, every possible quorum would be
     // slow, so wait for `thresholds.pause`.
-    let has_paused = backlog.since_flush >= thresholds.pause;
     let has_many_revisions = backlog.revisions >= thresholds.revisions;
     if has_paused && (has_many_revisions || backlog.has_obsolete_files) {
         // A member under a steady load is never idle, and would otherwise keep the memory of its largest burst.
@@ -128,7 +128,8 @@ mod tests {
             { bytes: 2_000 } => FLUSH,
 
             { is_short_of_space: true } => None,
-            { is_short_of_space: true, entries: 1 } => FLUSH,
+            { is_short_of_space: true, entries: 1, since_flush: just_under(PAUSE) } => None,
+            { is_short_of_space: true, entries: 1, since_flush: PAUSE } => FLUSH,
             { is_short_of_space: true, has_obsolete_files: true } => FLUSH,
 
             { revisions: 29, since_flush: PAUSE } => None,

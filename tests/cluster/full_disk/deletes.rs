@@ -166,6 +166,23 @@ fn member_that_is_killed_during_a_delete_starts_twice() {
     }
 }
 
+#[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
+fn single_deletes_do_not_use_up_the_last_free_space() {
+    let mut small = Small::start(DISK_MEBIBYTES);
+    let (rpc, keys) = (small.rpc(), (0..2_000).map(|number| format!("v/{number}")));
+    keys.clone()
+        .for_each(|key| drop(rpc.put(key.as_bytes(), b"v").unwrap()));
+    compact(&rpc);
+    fill_when_idle(&small.disk, 4 << 20);
+    WAIT.until("the member knows of the full disk", || rpc.put(b"other", b"v").is_err());
+    for key in keys {
+        rpc.delete_range(request::delete_range(key, "")).unwrap();
+    }
+    small.assert_runs();
+    assert_eq!(count(&rpc), 0);
+}
+
 fn assert_refused(status: &Status) {
     assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
     assert!(status.message().contains("delete fewer keys at a time"), "{status}");
