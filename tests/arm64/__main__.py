@@ -12,7 +12,7 @@ import sys
 import tempfile
 
 from lib.common import check, run
-from lib.members import Member, Members, free_ports, on_loopback
+from lib.members import Member, Members, on_loopback, reserved_ports
 
 QEMU = ["qemu-aarch64", "-L", "/usr/aarch64-linux-gnu"]
 WAIT_MAX_S = 180
@@ -28,8 +28,8 @@ class Build:
 
 
 class Cluster(Members[Member]):
-    def __init__(self, directory: pathlib.Path) -> None:
-        super().__init__(on_loopback([], free_ports(6)), directory)
+    def __init__(self, directory: pathlib.Path, ports: list[int]) -> None:
+        super().__init__(on_loopback([], ports), directory)
         self.clients = [member.client_url for member in self.members]
         self.expected: list[str] = []
 
@@ -77,8 +77,8 @@ def main(arm64_directory: str, amd64_directory: str) -> None:
     arm64, amd64 = Build("arm64", arm64_directory, QEMU), Build("amd64", amd64_directory, [])
     # The builds of the three members at each start of a cluster.
     for starts in ([[arm64] * 3, [arm64] * 3], [[amd64] * 3, [arm64] * 3, [arm64, amd64, amd64]]):
-        with tempfile.TemporaryDirectory() as directory:
-            cluster = Cluster(pathlib.Path(directory))
+        with tempfile.TemporaryDirectory() as directory, reserved_ports(6) as ports:
+            cluster = Cluster(pathlib.Path(directory), ports)
             for number, builds in enumerate(starts):
                 for member, build in zip(cluster.members, builds):
                     member.command = [*build.dipper, "--election-timeout=5000"]
