@@ -10,7 +10,7 @@ use std::{
 
 use host::{
     data_dir::AutoDir,
-    disks::{Disks, owed_bytes},
+    disks::{DELETES_BYTES_MAX, Disks, owed_bytes},
 };
 use replica::limits::CATCH_UP_LOG_BYTES;
 use slog::{info, warn};
@@ -29,7 +29,9 @@ pub async fn watch(node: Arc<Node>, mut disks: Disks, dir: AutoDir) {
     let (mut row_bytes, mut row_bytes_due) = (None, Instant::now());
     loop {
         let now = Instant::now();
-        if now >= row_bytes_due {
+        // Below its limit, the room for deletes follows these statistics. Stale ones would raise the alarm too late.
+        let is_below_limit = node.delete_space.all_keys.load(Ordering::Relaxed) < DELETES_BYTES_MAX;
+        if is_below_limit || now >= row_bytes_due {
             row_bytes = node.published.engine.load().latest_row_bytes();
             row_bytes_due = now + (now.elapsed() * ROW_BYTES_PAUSE_FACTOR).min(limits::SPACE_POLL_EVERY);
         }
