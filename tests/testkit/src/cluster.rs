@@ -372,7 +372,7 @@ impl Cluster {
         self.members[i].stop(within)
     }
 
-    /// Sends SIGSTOP.
+    /// Sends SIGSTOP, and waits until the member has stopped.
     pub fn pause(&self, i: usize) {
         self.members[i].signal(rustix::process::Signal::STOP);
     }

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 /// Number of log bytes shown on failure.
 const TAIL_BYTES: u64 = 4096;
@@ -98,7 +98,7 @@ impl Member {
     pub fn signal(&self, signal: Signal) {
         // The child is not reaped while `child` is `Some`, so its PID cannot have been reused.
         let pid = Pid::from_raw(self.pid().cast_signed()).expect("a pid is not 0");
-        kill_process(pid, signal).expect("a signal to our own child");
+        signal_child(pid, signal);
     }
 
     /// Sends SIGKILL and reaps the process. Does nothing if it is not running.
@@ -154,5 +154,15 @@ impl Member {
             |error| error.to_string(),
             |bytes| String::from_utf8_lossy(&bytes).into_owned(),
         )
+    }
+}
+
+/// Sends `signal` to a child process. After SIGSTOP, waits until the child has stopped: the signal goes to one thread,
+/// and the others keep serving until that one is scheduled.
+pub fn signal_child(pid: Pid, signal: Signal) {
+    kill_process(pid, signal).expect("a signal to our own child");
+    if signal == Signal::STOP {
+        let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(pid), stopped).expect("the child is not reaped");
     }
 }

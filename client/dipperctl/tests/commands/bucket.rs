@@ -17,7 +17,7 @@ use std::{
 };
 
 use dipper_client::{Client, Error};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal};
 use testkit::{
     copies::{State, add_lease_and_user},
     ports::Port,
@@ -110,7 +110,7 @@ impl Bucket {
     }
 
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(self.server.as_ref().unwrap()), signal).unwrap();
+        testkit::member::signal_child(Pid::from_child(self.server.as_ref().unwrap()), signal);
     }
 
     /// Fills the server's disk if `is_full` is true, and frees that space otherwise.

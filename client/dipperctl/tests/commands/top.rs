@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal};
 use serde_json::Value;
 use testkit::process::KillOnDrop;
 
@@ -41,7 +41,7 @@ async fn top_reports_flooding_client_and_lagging_watch() {
         .unwrap();
     let watch = KillOnDrop(watch);
     while top(server.client_url(0), &[])["watches"] == 0 {}
-    kill_process(Pid::from_child(&watch.0), Signal::STOP).unwrap();
+    testkit::member::signal_child(Pid::from_child(&watch.0), Signal::STOP);
     // Write more than the socket buffers and HTTP/2 flow-control windows can hold.
     for number in 0..60 {
         client.put(format!("large/{number}"), vec![7; 1 << 20]).await.unwrap();
