@@ -31,6 +31,9 @@ pub enum Input<W> {
     LeaseRenew { ids: Vec<i64>, waiter: W, deadline: Time },
     /// A request for the remaining TTL of a lease.
     LeaseRemaining { id: i64, waiter: W, deadline: Time },
+    /// Expires those of the leases `ids` whose TTL has ended, although expiry is held. The response lists the leases
+    /// that are still due. See `Replica::hold_expiry`.
+    ExpireLeases { ids: Vec<i64>, waiter: W },
     /// A request to transfer leadership to `target`. If `target` is `None`, as at shutdown, the replica picks the best
     /// follower.
     MoveLeader {

@@ -89,6 +89,8 @@ pub struct Published {
     pub unflushed_bytes: AtomicU64,
     /// Maximum size of the log that the leader keeps for followers that are catching up.
     pub catch_up_bytes_max: AtomicU64,
+    /// Whether leases must be measured before they expire.
+    pub holds_expiry: AtomicBool,
     /// The reason why this member must stop, if any.
     pub fatal: watch::Sender<Option<host::FatalError>>,
     /// The peers that have rejected this member as removed, with their reasons, until that has been checked.
@@ -127,6 +129,7 @@ impl Published {
             watchers,
             is_short_of_space: AtomicBool::new(false),
             unflushed_bytes: AtomicU64::new(0),
+            holds_expiry: AtomicBool::new(false),
             catch_up_bytes_max: AtomicU64::new(replica::limits::CATCH_UP_LOG_BYTES),
             fatal: watch::Sender::new(None),
             rejections: watch::Sender::default(),

@@ -57,6 +57,8 @@ impl EventLoop for RaftLoop {
         self.inbox.take(&mut self.inputs);
         let is_short_of_space = self.published.is_short_of_space.load(Ordering::Relaxed);
         self.replica.set_short_of_space(is_short_of_space);
+        self.replica
+            .hold_expiry(self.published.holds_expiry.load(Ordering::Relaxed));
         let catch_up_bytes_max = self.published.catch_up_bytes_max.load(Ordering::Relaxed);
         self.replica.set_catch_up_bytes_max(catch_up_bytes_max);
         self.replica.set_wall_clock(unix_ms() as u64);

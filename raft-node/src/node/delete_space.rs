@@ -3,6 +3,8 @@
 //! A member without a NOSPACE alarm keeps room for deleting all keys, up to [`DELETES_BYTES_MAX`]. Beyond that limit, or
 //! during an alarm, members poll each other's room. Requests are measured only while deleting all keys would not fit.
 
+pub mod expiry;
+
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering::Relaxed},

@@ -198,6 +198,7 @@ impl Prepared {
         };
         tasks::start(&background, &node, config, found);
         background.spawn(delete_space::poll_peers(Arc::clone(&node)));
+        background.spawn(delete_space::expiry::run(Arc::clone(&node)));
         background.spawn(recovery::forget_choice(Arc::clone(&node)));
         let (driver, peers) = (core.driver, core.peers);
         Ok(Running {

@@ -124,6 +124,11 @@ impl<W> Replica<W> {
         self.retention.set_catch_up_bytes_max(bytes);
     }
 
+    /// Sets whether leases expire only through `Input::ExpireLeases`, because their deletes may not fit on the disks.
+    pub fn hold_expiry(&mut self, is_held: bool) {
+        self.leases.is_expiry_held = is_held;
+    }
+
     /// Sets the wall-clock time in Unix milliseconds. It is recorded in proposed entries and affects no decision.
     pub fn set_wall_clock(&mut self, ms: u64) {
         self.raft.set_wall_clock(ms);

@@ -72,6 +72,7 @@ impl<W> Replica<W> {
             Input::Read { waiter, deadline } => self.read(ReadKind::Index, waiter, deadline),
             Input::LeaseRenew { ids, waiter, deadline } => self.read(ReadKind::Renew(ids), waiter, deadline),
             Input::LeaseRemaining { id, waiter, deadline } => self.read(ReadKind::Remaining(id), waiter, deadline),
+            Input::ExpireLeases { ids, waiter } => self.expire_leases(ids, waiter),
             Input::MoveLeader {
                 target,
                 waiter,
@@ -257,6 +258,15 @@ impl<W> Replica<W> {
             since: self.now,
             deadline,
         });
+    }
+
+    fn expire_leases(&mut self, ids: Vec<i64>, waiter: W) {
+        // A new leader must restart the TTLs first.
+        self.notice_leader();
+        let due = self
+            .leases
+            .expire_chosen(ids, &mut self.raft, self.members.table(), self.now);
+        self.responses.push(waiter, Answer::Leases(due));
     }
 
     /// Proposes the lease expiries, the writes and the membership changes that are due, or forwards them to the leader.

@@ -36,6 +36,7 @@ pub struct Leases {
     unapplied: UnappliedLeases,
     /// Number of ticks for which expiry stays paused after a process stall.
     expiry_pause_ticks: u32,
+    pub is_expiry_held: bool,
 }
 
 /// Following the state machine and the role.
@@ -75,14 +76,31 @@ impl Leases {
         if kv::mutants::is("stale-leader-revokes") {
             self.revoke_as_follower(raft, outbox, now);
         }
+        if self.may_expire(raft, table) && !self.is_expiry_held {
+            let ids = self.lessor.take_expired(now, limits::LEASES_EXPIRED_PER_ENTRY_MAX);
+            self.propose_expiry(&ids, raft);
+        }
+    }
+
+    /// Proposes the expiry of those of `ids` whose TTL has ended, and returns the other such leases.
+    pub fn expire_chosen(&mut self, mut ids: Vec<i64>, raft: &mut Raft, table: &Membership, now: Time) -> Vec<i64> {
+        if !self.may_expire(raft, table) {
+            return Vec::new();
+        }
+        ids.retain(|id| self.lessor.begin_expiry(*id, now));
+        self.propose_expiry(&ids, raft);
+        self.lessor.due(now).collect()
+    }
+
+    fn may_expire(&self, raft: &Raft, table: &Membership) -> bool {
         // Wait until all entries of earlier terms are applied, because such an entry may revoke a lease. A cluster that
         // replicates (follows) another cluster expires no leases, because the source cluster does that.
-        if !raft.leads() || !raft.has_applied_in_term() || table.follows || self.expiry_pause_ticks > 0 {
-            return;
-        }
-        let ids = self.lessor.take_expired(now, limits::LEASES_EXPIRED_PER_ENTRY_MAX);
-        if !ids.is_empty() && raft.propose(expiry(raft.term(), ids.clone())).is_none() {
-            self.lessor.expiry_refused(&ids);
+        raft.leads() && raft.has_applied_in_term() && !table.follows && self.expiry_pause_ticks == 0
+    }
+
+    fn propose_expiry(&mut self, ids: &[i64], raft: &mut Raft) {
+        if !ids.is_empty() && raft.propose(expiry(raft.term(), ids.to_vec())).is_none() {
+            self.lessor.expiry_refused(ids);
         }
     }
 

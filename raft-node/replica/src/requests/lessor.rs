@@ -114,15 +114,23 @@ impl Lessor {
 
     /// Returns the IDs of up to `count_max` expired leases, earliest expiry first, and marks those leases as expiring.
     pub fn take_expired(&mut self, now: Time, count_max: usize) -> Vec<i64> {
-        let mut expired = Vec::new();
-        while expired.len() < count_max && self.by_end.first().is_some_and(|(ends, _)| *ends <= now) {
-            let Some((_, id)) = self.by_end.pop_first() else { break };
-            if let Some(lease) = self.leases.get_mut(&id) {
-                lease.expiring = true;
-                expired.push(id);
-            }
-        }
+        let mut expired: Vec<i64> = self.due(now).take(count_max).collect();
+        expired.retain(|id| self.begin_expiry(*id, now));
         expired
+    }
+
+    /// Returns the leases whose TTL has ended and that are not expiring, earliest first.
+    pub fn due(&self, now: Time) -> impl Iterator<Item = i64> {
+        self.by_end.range(..=(now, i64::MAX)).map(|(_, id)| *id)
+    }
+
+    /// Marks a lease as expiring if it is due, and returns whether it was.
+    pub fn begin_expiry(&mut self, id: i64, now: Time) -> bool {
+        let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.ends <= now) else {
+            return false;
+        };
+        lease.expiring = true;
+        self.by_end.remove(&(lease.ends, id))
     }
 
     fn grant(&mut self, id: i64, ttl: i64, now: Time) {
@@ -152,6 +160,18 @@ mod tests {
     use super::*;
 
     const S: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn chosen_lease_does_not_expire_if_it_was_renewed_meanwhile() {
+        let mut lessor = Lessor::default();
+        lessor.change(&LeaseChange::Granted { id: 7, ttl: 5 }, S);
+        assert!(lessor.due(6 * S).eq([7]));
+        lessor.renew(7, 6 * S);
+        assert_eq!(
+            [7, 11, 12].map(|now| lessor.begin_expiry(7, now * S)),
+            [false, true, false]
+        );
+    }
 
     #[test]
     fn lease_expiry_is_proposed_only_once_and_a_new_leader_restarts_the_ttl() {

@@ -1,0 +1,98 @@
+//! Postpones the expiry of a lease whose deletes may not fit on some member's disk. Other leases still expire.
+
+use std::{
+    collections::HashSet,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use api::member::Member as _;
+use kv::Deletion;
+use proto::Error;
+use replica::{Answer, Input, limits::LEASES_EXPIRED_PER_ENTRY_MAX};
+use slog::warn;
+use tokio::time::{Instant, sleep};
+
+use super::SMALL_DELETE_BYTES;
+use crate::{limits::SPACE_POLL_EVERY, node::Node};
+
+/// Interval at which postponed leases are measured again.
+const RETRY_EVERY: Duration = Duration::from_secs(5);
+/// Most bytes that one lease may write without any room. It covers a lock, and a key with the largest inline value.
+const SMALL_LEASE_BYTES: u64 = 16 << 10;
+
+#[derive(Default)]
+struct Expiry {
+    postponed: HashSet<i64>,
+    /// The bytes that small leases have written without room, since the compaction at `compact_revision`.
+    small_bytes: u64,
+    compact_revision: i64,
+}
+
+/// Chooses the leases that expire, for as long as deleting all keys would not fit.
+pub async fn run(node: Arc<Node>) {
+    let (mut expiry, mut retried_at) = (Expiry::default(), Instant::now());
+    loop {
+        let is_short = node.delete_space.room() < node.delete_space.all_keys.load(Relaxed);
+        node.published.holds_expiry.store(is_short, Relaxed);
+        if retried_at.elapsed() >= RETRY_EVERY {
+            if let Some(id) = expiry.postponed.iter().min() {
+                warn!(node.logger, "leases cannot expire, because a member lacks the disk space to delete their keys: \
+                    compact and delete the keys in steps, or enlarge the disk";
+                    "leases" => expiry.postponed.len(), "first" => format!("{id:016x}"));
+            }
+            (expiry.postponed, retried_at) = (HashSet::new(), Instant::now());
+        }
+        // After an error, the leases are still due in the next round.
+        if !is_short || !expiry.run_round(&node).await.unwrap_or(false) {
+            sleep(SPACE_POLL_EVERY).await;
+        }
+    }
+}
+
+impl Expiry {
+    /// Measures one entry's worth of due leases, and expires those that fit. Returns whether more may be due.
+    async fn run_round(&mut self, node: &Node) -> Result<bool, Error> {
+        let deadline = Instant::now() + node.limits.request_timeout;
+        let expire = |ids| node.query(deadline, |waiter, _| Input::ExpireLeases { ids, waiter });
+        let Answer::Leases(mut due) = expire(Vec::new()).await? else {
+            unreachable!("the response lists leases")
+        };
+        due.retain(|id| !self.postponed.contains(id));
+        due.truncate(LEASES_EXPIRED_PER_ENTRY_MAX);
+        if due.is_empty() {
+            return Ok(false);
+        }
+        let (view, has_more) = (
+            node.read_index(deadline).await?,
+            due.len() == LEASES_EXPIRED_PER_ENTRY_MAX,
+        );
+        if view.compact_revision() != self.compact_revision {
+            (self.compact_revision, self.small_bytes) = (view.compact_revision(), 0);
+        }
+        let sizes = due
+            .into_iter()
+            .map(move |id| (id, view.delete_bytes(&Deletion::Lease(id))));
+        let (mut fitting, mut claims) = (Vec::new(), Vec::new());
+        for (id, bytes) in node.blocking(|| sizes.collect::<Vec<_>>()).await? {
+            if let Ok(claim) = node.delete_space.claim(bytes, 0) {
+                claims.push(claim);
+            } else if bytes <= SMALL_LEASE_BYTES.min(SMALL_DELETE_BYTES - self.small_bytes) {
+                self.small_bytes += bytes;
+            } else {
+                self.postponed.insert(id);
+                continue;
+            }
+            fitting.push(id);
+        }
+        expire(fitting).await?;
+        // Keep the claims until the deletes are applied, so that the measured room includes them.
+        let status = || node.published.status.load_full();
+        sleep(2 * replica::limits::TICK).await;
+        let proposed = status();
+        while status().raft.applied < proposed.raft.last_index && status().raft.term == proposed.raft.term {
+            sleep(replica::limits::TICK).await;
+        }
+        Ok(has_more)
+    }
+}
