@@ -187,39 +187,37 @@ fn single_deletes_do_not_use_up_the_last_free_space() {
 #[ignore = "make test-faults: needs root to mount a small disk"]
 fn lease_whose_deletes_do_not_fit_expires_only_when_they_do() {
     const BATCHES: u64 = 40;
-    const LOCK_LEASE: i64 = LEASE + 1;
+    const ONE_KEY_LEASE: i64 = LEASE + 1;
+    const LOCK_LEASE: i64 = LEASE + 2;
+    const POSTPONED_KEYS: u64 = BATCHES * INLINE_VALUES.keys + 1;
     let mut small = Small::start(2 * DISK_MEBIBYTES);
     let rpc = small.rpc();
-    for id in [LEASE, LOCK_LEASE] {
+    for id in [LEASE, ONE_KEY_LEASE, LOCK_LEASE] {
         rpc.lease_grant(LeaseGrantRequest { ttl: 20, id }).unwrap();
     }
     (0..BATCHES).for_each(|batch| put_batch(&rpc, batch, INLINE_VALUES, LEASE).unwrap());
-    put_batch(
-        &rpc,
-        BATCHES,
-        Shape {
+    for (batch, value_bytes, lease) in [(BATCHES, 7_000, ONE_KEY_LEASE), (BATCHES + 1, 8, LOCK_LEASE)] {
+        let shape = Shape {
+            key_bytes: 8,
+            value_bytes,
             keys: 1,
-            ..INLINE_VALUES
-        },
-        LOCK_LEASE,
-    )
-    .unwrap();
+        };
+        put_batch(&rpc, batch, shape, lease).unwrap();
+    }
     compact(&rpc);
-    // The restart drops the compacted events, and makes both TTLs end together.
+    // The restart drops the compacted events, and makes the TTLs end together.
     assert!(small.cluster.stop(0, STOPS_WITHIN).success());
     small.serve();
     fill_when_idle(&small.disk, 8 << 20);
 
     let rpc = small.rpc();
-    WAIT.until("the small lease has expired", || {
-        count(&rpc) <= BATCHES * INLINE_VALUES.keys
-    });
+    WAIT.until("the lock's lease has expired", || count(&rpc) <= POSTPONED_KEYS);
     WAIT.until("the member warns", || {
         small.cluster.member(0).log_text().contains("leases cannot expire")
     });
-    assert_eq!(count(&rpc), BATCHES * INLINE_VALUES.keys);
+    assert_eq!(count(&rpc), POSTPONED_KEYS);
     small.disk.empty();
-    WAIT.until("the large lease has expired", || count(&rpc) == 0);
+    WAIT.until("the other leases have expired", || count(&rpc) == 0);
 }
 
 fn assert_refused(status: &Status) {

@@ -13,13 +13,14 @@ use replica::{Answer, Input, limits::LEASES_EXPIRED_PER_ENTRY_MAX};
 use slog::warn;
 use tokio::time::{Instant, sleep};
 
-use super::SMALL_DELETE_BYTES;
 use crate::{limits::SPACE_POLL_EVERY, node::Node};
 
 /// Interval at which postponed leases are measured again.
 const RETRY_EVERY: Duration = Duration::from_secs(5);
-/// Most bytes that one lease may write without any room. It covers a lock, and a key with the largest inline value.
-const SMALL_LEASE_BYTES: u64 = 16 << 10;
+/// Most bytes that one lease may write without any room. It covers a lock.
+const SMALL_LEASE_BYTES: u64 = 1 << 10;
+/// The same for all such leases between two compactions. It is low, because the reserve file's space may be gone too.
+const SMALL_LEASES_BYTES_MAX: u64 = 128 << 10;
 
 #[derive(Default)]
 struct Expiry {
@@ -77,7 +78,7 @@ impl Expiry {
         for (id, bytes) in node.blocking(|| sizes.collect::<Vec<_>>()).await? {
             if let Ok(claim) = node.delete_space.claim(bytes, 0) {
                 claims.push(claim);
-            } else if bytes <= SMALL_LEASE_BYTES.min(SMALL_DELETE_BYTES - self.small_bytes) {
+            } else if bytes <= SMALL_LEASE_BYTES.min(SMALL_LEASES_BYTES_MAX - self.small_bytes) {
                 self.small_bytes += bytes;
             } else {
                 self.postponed.insert(id);
