@@ -100,7 +100,7 @@ test-faults: ## disk and network faults, latency and memory bounds, injected bug
 	$(BUILD_TESTED)
 	scripts/tool cargo-nextest && scripts/release last
 	scripts/beside $(MAKE) test-simulated ::: scripts/test faults 'not ($(SIMULATIONS))'
-	tests/availability/run $(DEV)/dipper --stores dipper --clients go --shard $$(scripts/shard fraction)
+	tests/availability/run $(DEV)/dipper --stores dipper --clients go --events ci --shard $$(scripts/shard fraction)
 
 test-simulated:
 	scripts/test faults '$(SIMULATIONS)'

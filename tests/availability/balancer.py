@@ -1,4 +1,4 @@
-"""HAProxy as a TCP load balancer in front of the members."""
+"""The load balancers in front of the members: HAProxy for TCP connections, and nginx for gRPC requests."""
 
 import csv
 import socket
@@ -8,6 +8,7 @@ from pathlib import Path
 
 from lib.common import (
     NotYet,
+    run,
     running,
     wait_until,
 )
@@ -16,7 +17,7 @@ from .cluster import CLIENT_PORT, Machine
 from .network import WORK, Host
 
 ADDRESS = "10.1.1.1"
-URL = f"http://{ADDRESS}:{CLIENT_PORT}"
+NGINX_ADDRESS = "10.1.1.2"
 ADMIN_SOCKET = WORK / "haproxy.sock"
 CONFIGURATION = f"""
 global
@@ -36,6 +37,45 @@ listen members
     timeout server 1h
     default-server check inter 1s fall 2 rise 1
 """
+# The limits are raised for long streams. The handling of failed upstreams is the default.
+NGINX_CONFIGURATION = f"""
+daemon off;
+master_process off;
+pid nginx.pid;
+error_log stderr warn;
+events {{ worker_connections 4096; }}
+http {{
+    access_log off;
+    client_body_temp_path nginx;
+    fastcgi_temp_path nginx;
+    proxy_temp_path nginx;
+    scgi_temp_path nginx;
+    uwsgi_temp_path nginx;
+    include upstreams.conf;
+    server {{
+        listen {NGINX_ADDRESS}:{CLIENT_PORT} http2;
+        keepalive_requests 1000000;
+        client_max_body_size 0;
+        client_body_timeout 1h;
+        grpc_read_timeout 1h;
+        grpc_send_timeout 1h;
+        location / {{ grpc_pass grpc://for-$remote_addr; }}
+    }}
+}}
+"""
+
+
+@contextmanager
+def nginx(machines: list[Machine], clients: list[str], logs: Path) -> Iterator[None]:
+    """Runs nginx with an upstream group for each client address, so that one client's errors affect no other."""
+    host, path = Host("nginx", NGINX_ADDRESS), WORK / "nginx.conf"
+    servers = " ".join(f"server {machine.address}:{CLIENT_PORT};" for machine in machines)
+    groups = [f"upstream for-{address} {{ {servers} keepalive 16; }}\n" for address in clients]
+    (WORK / "upstreams.conf").write_text("".join(groups))
+    path.write_text(NGINX_CONFIGURATION)
+    with running(logs / "nginx.log", *host.enter, "prlimit", "--nofile=4096:", "nginx", "-p", WORK, "-c", path):
+        wait_until("nginx to listen", lambda: run(*host.enter, "ss", "-Htln"))
+        yield
 
 
 class Balancer(Host):

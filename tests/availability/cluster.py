@@ -1,6 +1,5 @@
-"""A cluster of five Dipper or etcd members, and an operator's actions on it."""
+"""A cluster of Dipper or etcd members, and an operator's actions on it."""
 
-import shutil
 import signal
 from pathlib import Path
 
@@ -9,16 +8,16 @@ from lib.members import Member, Members
 
 from .network import PEER_NETWORK, WORK, Host
 
-ZONES = "aabbc"
 CLIENT_PORT = 2379
+PASSWORD = "availability"
 
 
 class Machine(Host, Member):
     """The host of a member, with separate client and peer addresses."""
 
-    def __init__(self, index: int) -> None:
+    def __init__(self, index: int, zone: str) -> None:
         Host.__init__(self, f"m{index}", f"10.1.0.{10 + index}")
-        self.zone, self.peer_address = ZONES[index], f"10.2.0.{10 + index}"
+        self.zone, self.peer_address = zone, f"10.2.0.{10 + index}"
         Member.__init__(self, self.name, f"http://{self.address}:{CLIENT_PORT}", f"http://{self.peer_address}:2380")
         self.data = WORK / self.name
         self.add_interface(self.peer_address, PEER_NETWORK)
@@ -35,7 +34,7 @@ class Cluster(Members[Machine]):
         self.is_dipper, self.dipperctl = store == "dipper", dipperctl
         for machine in machines:
             flags = [f"--zone={machine.zone}", "--drain-delay=3s"] if self.is_dipper else []
-            machine.command = [*machine.enter, binary, *flags]
+            machine.command = [*machine.enter, binary, "--bcrypt-cost=4", *flags]
 
     def form(self) -> None:
         self.start()
@@ -43,10 +42,24 @@ class Cluster(Members[Machine]):
         self.await_ready(*self.members)
         wait_until("the leader to move", lambda: self.move_leader(self.members[0]))
 
-    def close(self) -> None:
-        self.kill()
+    def enable_auth(self) -> None:
+        leader = self.leader()
+        leader.call("auth/user/add", name="root", password=PASSWORD)
+        leader.call("auth/role/add", name="root")
+        leader.call("auth/user/grant", user="root", role="root")
+        leader.call("auth/enable")
+        self.log_in()
+
+    def log_in(self) -> None:
+        """Gets a token for the test's own requests. An etcd member forgets tokens when it restarts."""
+        first = self.members[0]
+        first.headers = {}
+        response = wait_until("a login", lambda: first.call("auth/authenticate", name="root", password=PASSWORD))
         for machine in self.members:
-            shutil.rmtree(machine.data, ignore_errors=True)
+            machine.headers = {"Authorization": response["token"]}
+
+    def term(self) -> int:
+        return int(self.leader().call("maintenance/status")["raftTerm"])
 
     def stop(self, *machines: Machine, how: signal.Signals = signal.SIGTERM) -> None:
         self.send(*machines, how=how)

@@ -1,4 +1,4 @@
-"""The planned operations and unplanned faults. Each starts on a new cluster whose leader is m0, in zone a."""
+"""Planned operations and faults of five members. Each starts on a new cluster whose leader is m0, in zone a."""
 
 import os
 import shutil
@@ -6,6 +6,7 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from lib.common import (
@@ -16,6 +17,7 @@ from lib.common import (
 
 from .balancer import Balancer
 from .cluster import Cluster, Machine
+from .delays import Disks
 from .loads import LEASE_SECONDS, TIMEOUT_SECONDS, Load
 from .network import cut, throttle
 
@@ -35,11 +37,20 @@ RENEWAL_SECONDS = LEASE_SECONDS / 3 + 0.5
 RECONNECT_SECONDS_MAX = 150
 
 
-class Scene(NamedTuple):
+@dataclass
+class Scene:
     cluster: Cluster
     balancer: Balancer
     victim: Machine
     loads: list[Load]
+    disks: Disks | None
+    # The Unix time at which the event began.
+    start: float = 0
+
+    def hold_fault(self, seconds: float) -> None:
+        """Dates the event from now, because setting up a fault takes a while on a busy machine, and sleeps."""
+        self.start = time.time()
+        time.sleep(seconds)
 
     def zone(self, name: str) -> list[Machine]:
         return [machine for machine in self.cluster.members if machine.zone == name]
@@ -216,9 +227,22 @@ class Event(NamedTuple):
     prepare: Callable[[Cluster], None] = lambda _: None
     # If not empty, the event runs only on Dipper, and only with these loads.
     only_loads: tuple[str, ...] = ()
+    # The zone of each member.
+    zones: str = "aabbc"
+    topologies: tuple[str, ...] = ("all", "haproxy")
+    is_grid: bool = False
+    # Only the Go load can log in, so the other clients skip such an event.
+    has_auth: bool = False
+    # Further clients that run with all endpoints whenever the Go client does.
+    go_variants: tuple[str, ...] = ()
+    slows_disks: bool = False
+    padding_bytes: int = 0
+    # The duration of the fault, if the cluster has time to adapt to it.
+    lasting_seconds: float = 0
+    has_one_slow_member: bool = False
 
 
-EVENTS = {
+FIVE_MEMBER_EVENTS = {
     "rolling-restart": Event("Rolling restart", rolling_restart, LEADER, 32),
     "slow-catch-up": Event("Restart, then 10 MB to catch up at 1 MB/s", slow_catch_up, FOLLOWER, 25),
     "restart-cut-off": Event("Restart with the peer links down for 8 s", restart_cut_off, FOLLOWER, 18),

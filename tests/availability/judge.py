@@ -1,17 +1,22 @@
 """Turns the output of a load into a table cell, and decides whether the cell is acceptable."""
 
 import base64
+import itertools
 import math
+import statistics
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from .catalog import EVENTS, HARMLESS_BLIPS, HUNG_FOLLOWER
 from .cluster import Machine
-from .events import EVENTS
 from .loads import CLIENTS, Load, Request
 
 WATCH_DELAY_SECONDS_MAX = 5
+LATE_EVENT = f"event more than {WATCH_DELAY_SECONDS_MAX} s late"
 # After an unplanned fault, only the requests of the first second should fail. The test allows for a slow machine.
 RECOVERY_SECONDS_TARGET, RECOVERY_SECONDS_MAX = 1, 3
+# The same for a slow member, which takes longer to notice.
+SLOW_SECONDS_TARGET, SLOW_SECONDS_MAX = 2, 6
 
 
 @dataclass
@@ -22,18 +27,31 @@ class Cell:
     event: str
     topology: str
     client: str
+    has_auth: bool
     requests: int = 0
     slowest_seconds: float = 0
+    # The longest time without an acknowledged write.
+    write_gap_seconds: float = 0
+    # The median latency of the writes near the end of a lasting fault, including those that failed.
+    final_write_ms: int | None = None
+    # The number of Raft terms that began.
+    leader_changes: int = 0
     has_recovered: bool = False
     # Each of these maps a description to the times of its occurrences. For a request, that is when it was sent.
     failures: dict[str, list[float]] = field(default_factory=dict)
     lost_leases: dict[str, list[float]] = field(default_factory=dict)
     watch_breaks: dict[str, list[float]] = field(default_factory=dict)
+    ended_waiters: dict[str, list[float]] = field(default_factory=dict)
+    has_stolen_lock: bool = False
     lost_writes: int = 0
     repeated_writes: int = 0
 
     def failed(self, after: float = -math.inf) -> int:
         return sum(sent > after for times in self.failures.values() for sent in times)
+
+    def ended_watches(self) -> int:
+        """Counts the waiters that were not woken, and the busy watch unless it was merely late."""
+        return len(self.ended_waiters) + any(text != LATE_EVENT for text in self.watch_breaks)
 
     def label(self) -> str:
         return f"{self.event}, {self.client}, {self.topology}"
@@ -45,7 +63,7 @@ def is_complete(load: Load, end: float) -> bool:
 
     def is_done(number: int) -> bool:
         request = load.requests.get(number)
-        return request is not None and (request.kind == "get" or bool(request.error) or number in load.deliveries)
+        return request is not None and (not request.is_acknowledged_write() or number in load.deliveries)
 
     return bool(later) and all(map(is_done, range(min(later))))
 
@@ -57,15 +75,22 @@ def fill(cell: Cell, load: Load, member: Machine, start: float, end: float) -> N
         occurrences.setdefault(text, []).append(round(time - start, 2))
 
     prefix = load.prefix.encode()
-    stored = member.call("kv/range", key=prefix, range_end=prefix + b"\xff").get("kvs", [])
-    versions = {int(base64.b64decode(kv["key"]).removeprefix(prefix)): int(kv["version"]) for kv in stored}
+    stored = member.call("kv/range", key=prefix, range_end=prefix + b"\xff")
+    keys = stored.get("kvs", [])
+    versions = {int(base64.b64decode(kv["key"]).removeprefix(prefix)): int(kv["version"]) for kv in keys}
     cell.repeated_writes = sum(version > 1 for version in versions.values())
+    if load.waiters:
+        counter = member.call("kv/range", key=b"counter/" + prefix, revision=stored["header"]["revision"])["kvs"][0]
+        # The Go load's transactions have these numbers.
+        receipts = sum(version for number, version in versions.items() if number % 4 == 2)
+        cell.lost_writes += abs(receipts - int(counter["version"]))
+    time_writes(cell, load, start, end)
     for number, request in requests_between(load, start, end):
         cell.requests += 1
         cell.slowest_seconds = max(cell.slowest_seconds, round(request.finished - request.sent, 3))
         if request.error:
             note(cell.failures, f"{request.kind}: {request.error}", request.sent)
-        elif request.kind == "put":
+        elif request.is_acknowledged_write():
             deliveries = load.deliveries.get(number, [])
             if number not in versions:
                 cell.lost_writes += 1
@@ -74,15 +99,29 @@ def fill(cell: Cell, load: Load, member: Machine, start: float, end: float) -> N
             elif len(deliveries) > versions[number]:
                 note(cell.watch_breaks, "event duplicated", request.sent)
             elif deliveries[0] - request.finished > WATCH_DELAY_SECONDS_MAX:
-                note(cell.watch_breaks, f"event more than {WATCH_DELAY_SECONDS_MAX} s late", request.sent)
+                note(cell.watch_breaks, LATE_EVENT, request.sent)
     for time, reason in load.watch_breaks:
         if time >= start:
             note(cell.watch_breaks, reason, time)
+    for waiter in sorted(load.waiters - load.woken.keys()):
+        time, reason = load.gave_up.get(waiter, (end, "not woken by the final put"))
+        note(cell.ended_waiters, f"{waiter}: {reason}", time)
     for time, reason in load.lost_leases.values():
         note(cell.lost_leases, reason, time)
     for lease, renewed in load.renewed.items():
         if lease not in load.lost_leases and int(member.call("lease/timetolive", ID=str(lease)).get("TTL", 0)) < 0:
             note(cell.lost_leases, "expired on the server; last renewal", renewed)
+
+
+def time_writes(cell: Cell, load: Load, start: float, end: float) -> None:
+    writes = [request for request in load.requests.values() if request.kind in ("put", "txn")]
+    acknowledged = sorted(each.finished for each in writes if not each.error and start < each.finished < end)
+    gaps = (later - earlier for earlier, later in itertools.pairwise([start, *acknowledged, end]))
+    cell.write_gap_seconds = round(max(gaps), 3)
+    if seconds := EVENTS[cell.event].lasting_seconds:
+        # The heal would shorten the writes of the last second.
+        final = [each.finished - each.sent for each in writes if seconds - 3 <= each.sent - start < seconds - 1]
+        cell.final_write_ms = round(1000 * statistics.median(final)) if final else None
 
 
 def requests_between(load: Load, start: float, end: float) -> Iterator[tuple[int, Request]]:
@@ -107,9 +146,27 @@ def violations(cell: Cell) -> Iterator[str]:
     # Node's etcd3 retries writes of unknown outcome.
     if cell.repeated_writes and client.language != "node":
         yield f"{cell.repeated_writes} writes were executed twice"
-    # This client's only member is stopped or cut off, so it is only compared with etcd.
-    if client.variant == "one-endpoint":
-        return
+    if cell.has_stolen_lock:
+        yield "a lock was acquired before its release"
+    event = EVENTS[cell.event]
+    if event.is_grid:
+        if client.language == "go":
+            yield from grid_violations(cell)
+    # The other topologies cannot avoid a member that is stopped or cut off, so they are only compared with etcd.
+    elif cell.topology in event.topologies:
+        yield from five_member_violations(cell)
+
+
+def grid_violations(cell: Cell) -> Iterator[str]:
+    if not cell.has_recovered:
+        yield "the load made no progress after the event"
+    if cell.event in HARMLESS_BLIPS:
+        yield from (f"{name} in a harmless blip: {count}" for name, count in harms(cell).items() if count)
+    if cell.event == HUNG_FOLLOWER and cell.topology == "all" and (late := cell.failed(SLOW_SECONDS_MAX)):
+        yield f"{late} requests failed that were sent more than {SLOW_SECONDS_MAX} s after the fault"
+
+
+def five_member_violations(cell: Cell) -> Iterator[str]:
     if not cell.has_recovered:
         yield "the load made no progress after the event"
     if cell.lost_leases:
@@ -131,10 +188,22 @@ def refused_twice(cell: Cell) -> int:
     return sum(sent > RECOVERY_SECONDS_MAX for times in refused for sent in times)
 
 
-def is_worse(cell: Cell, other: Cell) -> bool:
-    return (
-        cell.failed() > other.failed()
-        or bool(cell.lost_leases) > bool(other.lost_leases)
-        or bool(cell.watch_breaks) > bool(other.watch_breaks)
-        or cell.has_recovered < other.has_recovered
-    )
+def harms(cell: Cell) -> dict[str, int]:
+    return {
+        "failed requests": cell.failed(),
+        "repeated writes": cell.repeated_writes,
+        "ended watches": cell.ended_watches(),
+        # Only the first lease is placed on the victim, so the fate of its replacement is chance.
+        "lost leases": int(bool(cell.lost_leases)),
+        "stalled clients": int(not cell.has_recovered),
+    }
+
+
+def regressions(cell: Cell, etcd_runs: list[Cell]) -> Iterator[str]:
+    """Yields the counts that exceed those of etcd's worst run by more than their noise."""
+    for name, count in harms(cell).items():
+        worst = max(harms(run)[name] for run in etcd_runs)
+        # Two standard deviations of a Poisson count. A load has too few watches and leases for any allowance.
+        noise = 2 * math.sqrt(worst) if name in ("failed requests", "repeated writes") else 0
+        if count > worst + noise:
+            yield f"{name}: {count}, against {worst} on etcd"

@@ -11,6 +11,13 @@ up. Each line of its output starts with the Unix time in milliseconds, followed 
     renewed LEASE
     lease-lost LEASE REASON
     from MEMBER_ID                   the sender of a response of any kind (Go only)
+
+The Go load takes flags after these arguments. In the grid, every second write is a transaction that also increments the
+version of `counter/PREFIX`, and one get per second is a login. It starts each of the WAITERS once:
+
+    txn|login NUMBER SENT_MS [ERROR]
+    waiting|woken WAITER
+    gave-up WAITER REASON
 """
 
 from collections import defaultdict
@@ -24,7 +31,7 @@ from lib.common import (
 )
 
 from . import balancer
-from .cluster import Machine
+from .cluster import CLIENT_PORT, Machine
 from .network import CLIENT_NETWORK, Host
 
 TIMEOUT_SECONDS = 5
@@ -39,7 +46,8 @@ COMMANDS = {
     "node": ["env", f"NODE_PATH={BUILT}/node/node_modules", "node", f"{SOURCES}/node/load.js"],
     "grpcio": ["env", f"PYTHONPATH={BUILT}/grpcio", f"{BUILT}/grpcio/bin/python", "-B", f"{SOURCES}/grpcio/load.py"],
 }
-TOPOLOGIES = {"all": "All endpoints", "balancer": "Behind a load balancer"}
+TOPOLOGIES = {"one": "One endpoint", "all": "All endpoints", "haproxy": "HAProxy", "nginx": "nginx"}
+WAITERS = {"quiet", "quiet-require-leader", "lock"}
 
 
 class Client(NamedTuple):
@@ -57,7 +65,7 @@ CLIENTS = {
     "jetcd-pick-first": Client("jetcd, `pick_first`", "java", "pick-first"),
     "grpcio-round-robin": Client("grpcio, `round_robin`", "grpcio", "round-robin"),
     "go-require-leader": Client("Go, `WithRequireLeader`", "go", "require-leader"),
-    "go-one-endpoint": Client("Go, one endpoint", "go", "one-endpoint"),
+    "go-keepalive": Client("Go, keepalive", "go", "keepalive"),
 }
 
 
@@ -67,20 +75,30 @@ class Request(NamedTuple):
     finished: float
     error: str
 
+    def is_acknowledged_write(self) -> bool:
+        return self.kind in ("put", "txn") and not self.error
+
 
 class Application(Host):
-    """The host of one client in one topology. Behind the load balancer, it has no route to the members."""
+    """The host of one client in one topology. With a single endpoint, it has no route to any other address."""
 
-    def __init__(self, index: int, client: str, topology: str, command: list[str]) -> None:
-        route = CLIENT_NETWORK if topology == "all" else balancer.ADDRESS
+    def __init__(self, index: int, client: str, topology: str, machines: list[Machine]) -> None:
+        addresses = {
+            "one": [machines[0].address],
+            "all": [machine.address for machine in machines],
+            "haproxy": [balancer.ADDRESS],
+            "nginx": [balancer.NGINX_ADDRESS],
+        }[topology]
+        route = CLIENT_NETWORK if topology == "all" else addresses[0]
         super().__init__(f"{client}.{topology}", f"10.1.2.{10 + index}", route)
-        self.client, self.topology, self.command = client, topology, command
+        self.client, self.topology = client, topology
+        self.endpoints = ",".join(f"http://{address}:{CLIENT_PORT}" for address in addresses)
 
 
 class Load:
     """A running load program, and its output up to the last `read`. Times are Unix times in seconds."""
 
-    def __init__(self, host: Application, machines: list[Machine], logs: Path) -> None:
+    def __init__(self, host: Application, program: list[str], flags: list[str], logs: Path) -> None:
         self.host, self.prefix = host, f"{host.name}/"
         self.requests: dict[int, Request] = {}
         self.deliveries: dict[int, list[float]] = defaultdict(list)  # by the number of the put
@@ -88,11 +106,12 @@ class Load:
         self.renewed: dict[int, float] = {}  # the last renewal of each lease
         self.lost_leases: dict[int, tuple[float, str]] = {}
         self.heard_from: dict[int, float] = {}  # the last response of each member
-        variant = CLIENTS[host.client].variant
-        urls = [machine.client_url for machine in machines] if host.topology == "all" else [balancer.URL]
-        endpoints = urls[0] if variant == "one-endpoint" else ",".join(urls)
+        self.waiters = WAITERS if "-grid" in flags else set()
+        self.waiting: set[str] = set()
+        self.woken: dict[str, float] = {}
+        self.gave_up: dict[str, tuple[float, str]] = {}
         self.output, self.errors, self.offset = logs / f"{host.name}.out", logs / f"{host.name}.err", 0
-        command = [*host.enter, *host.command, endpoints, self.prefix, variant]
+        command = [*host.enter, *program, host.endpoints, self.prefix, CLIENTS[host.client].variant, *flags]
         self.process = spawn(self.output, *command, errors=self.errors)
 
     def close(self) -> None:
@@ -111,7 +130,7 @@ class Load:
 
     def record(self, time: float, fields: list[str]) -> None:
         match fields:
-            case ["put" | "get" as kind, number, sent_ms, *error]:
+            case ["put" | "get" | "txn" | "login" as kind, number, sent_ms, *error]:
                 self.requests[int(number)] = Request(kind, int(sent_ms) / 1000, time, " ".join(error))
             case ["event", key]:
                 self.deliveries[int(key.removeprefix(self.prefix))].append(time)
@@ -123,14 +142,27 @@ class Load:
                 self.lost_leases[int(lease)] = (time, " ".join(reason))
             case ["from", member]:
                 self.heard_from[int(member)] = time
+            case ["waiting", waiter]:
+                self.waiting.add(waiter)
+            case ["woken", waiter]:
+                self.woken[waiter] = time
+            case ["gave-up", waiter, *reason]:
+                self.gave_up[waiter] = (time, " ".join(reason))
             case _:
                 raise ValueError(f"{self.output}: unknown line {fields}")
 
     def has_progressed(self, since: float) -> bool:
         """Returns whether a put, a get, the watch and the lease have each succeeded after `since`."""
-        succeeded = {number: each for number, each in self.requests.items() if each.sent > since and not each.error}
         return (
-            {each.kind for each in succeeded.values()} == {"put", "get"}
-            and any(number in self.deliveries for number in succeeded)
+            {each.kind for each in self.requests.values() if each.sent > since and not each.error} >= {"put", "get"}
+            and self.has_watched(since)
             and any(time > since for time in self.renewed.values())
         )
+
+    def has_watched(self, since: float) -> bool:
+        """Returns whether the watch has delivered an acknowledged write that was sent after `since`."""
+        succeeded = (number for number, each in self.requests.items() if each.sent > since and not each.error)
+        return any(number in self.deliveries for number in succeeded)
+
+    def still_waiting(self) -> set[str]:
+        return self.waiters - self.woken.keys() - self.gave_up.keys()

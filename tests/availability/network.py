@@ -4,11 +4,12 @@ Each host is a network namespace. The test's own namespace routes between them, 
 """
 
 import json
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from lib.common import (
+    Json,
     require,
     run,
 )
@@ -17,6 +18,9 @@ from lib.common import (
 WORK = Path("/run")
 CLIENT_NETWORK = "10.1.0.0/16"
 PEER_NETWORK = "10.2.0.0/16"
+
+# Pairs of a source and a destination address.
+Links = set[tuple[str, str]]
 
 
 def set_up_router() -> None:
@@ -49,16 +53,29 @@ class Host:
         return bool(run(*self.enter, "ss", "-Htn", "state", "established", "dst", address))
 
 
+def links_between(one_side: list[str], other_side: list[str]) -> Links:
+    outward = {(one, other) for one in one_side for other in other_side if one != other}
+    return outward | {(other, one) for one, other in outward}
+
+
+def cut(one_side: list[str], other_side: list[str]) -> AbstractContextManager[None]:
+    return drop_packets(links_between(one_side, other_side))
+
+
 @contextmanager
-def cut(one_side: Iterable[str], other_side: Iterable[str]) -> Iterator[None]:
-    """Silently drops all packets between two groups of addresses. Fails if there were none to drop."""
-    one, other = ("{" + ",".join(side) + "}" for side in (one_side, other_side))
+def drop_packets(links: Links, percent: int = 100, seconds_max: float = 3600) -> Iterator[None]:
+    """Silently drops packets, and fails if there were none. The kernel keeps `seconds_max` even on a busy machine."""
+    elements = ", ".join(f"{source} . {destination}" for source, destination in links)
     rules = f"""table ip cut {{
         counter dropped {{}}
+        set links {{
+            type ipv4_addr . ipv4_addr
+            timeout {round(seconds_max * 1000)}ms
+            elements = {{ {elements} }}
+        }}
         chain forward {{
             type filter hook forward priority 0
-            ip saddr {one} ip daddr {other} counter name dropped drop
-            ip saddr {other} ip daddr {one} counter name dropped drop
+            ip saddr . ip daddr @links numgen random mod 100 <= {percent - 1} counter name dropped drop
         }}
     }}\n"""
     run("nft", "--file", "-", stdin=rules)
@@ -71,11 +88,15 @@ def cut(one_side: Iterable[str], other_side: Iterable[str]) -> Iterator[None]:
 
 
 @contextmanager
-def throttle(address: str, bytes_per_second: int) -> Iterator[None]:
-    """Limits the rate of the traffic to `address`."""
-    rate = f"{bytes_per_second}bps"
-    run("tc", "qdisc", "add", "dev", address, "root", "tbf", "rate", rate, "burst", "64kb", "latency", "100ms")
+def throttle(address: str, bytes_per_second: int, enter: Sequence[str] = ()) -> Iterator[None]:
+    """Limits the rate of the traffic to `address`, or from it if `enter` is that of its host."""
+    limit = ["tbf", "rate", f"{bytes_per_second}bps", "burst", "64kb", "latency", "100ms"]
+    run(*enter, "tc", "qdisc", "add", "dev", address, "root", *limit)
     try:
         yield
     finally:
-        run("tc", "qdisc", "delete", "dev", address, "root")
+        run(*enter, "tc", "qdisc", "delete", "dev", address, "root")
+
+
+def throttle_statistics(address: str, enter: Sequence[str]) -> Json:
+    return json.loads(run(*enter, "tc", "-json", "-statistics", "qdisc", "show", "dev", address))[0]

@@ -1,8 +1,11 @@
 """Runs one event on a new cluster, under all loads."""
 
+import statistics
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import NamedTuple
 
 from lib.common import (
     Failure,
@@ -11,53 +14,122 @@ from lib.common import (
     wait_until,
 )
 
-from . import judge
-from .balancer import Balancer
-from .cluster import Cluster
-from .events import EVENTS, Scene
-from .loads import LEASE_SECONDS, TIMEOUT_SECONDS, Application, Load
+from . import judge, waiters
+from .balancer import Balancer, nginx
+from .catalog import EVENTS
+from .cluster import PASSWORD, Cluster, Machine
+from .delays import Disks
+from .events import Scene
+from .loads import CLIENTS, LEASE_SECONDS, TIMEOUT_SECONDS, Application, Load
+from .network import WORK, set_up_router
 
 # A load has warmed up when this many consecutive requests succeed within WARM_LATENCY_SECONDS_MAX each.
 WARM_REQUESTS, WARM_LATENCY_SECONDS_MAX = 10, 0.25
+# Whether a lease outlasts a fault depends on its last renewal, so each fault of the grid begins at the same lease age.
+GO_RENEWAL_INTERVAL_SECONDS, LEASE_AGE_SECONDS = 3.5, 2.7
+# The minimum time for which requests are counted after a fault of the grid has healed.
+AFTERMATH_SECONDS = 2
+# A member that is no event's victim.
+BYSTANDER = 1
 
 
-def run_trial(
-    store: str, name: str, cluster: Cluster, balancer: Balancer, hosts: list[Application]
-) -> list[judge.Cell]:
-    """Returns one cell for each host. The loads are new, so that no reconnect backoff is left from an earlier event."""
-    event = EVENTS[name]
-    victim = cluster.members[event.victim]
-    endpoints = sorted(cluster.members, key=lambda machine: machine is not victim)
-    with closing(cluster), ExitStack() as running:
-        cluster.form()
-        event.prepare(cluster)
-        running.enter_context(balancer.running(cluster.logs))
-        with balancer.pinned_to(victim):
-            loads = [running.enter_context(closing(Load(host, endpoints, cluster.logs))) for host in hosts]
-            scene = Scene(cluster, balancer, victim, loads)
-            wait_until("the loads to start", lambda: check_started(scene))
+class Trial(NamedTuple):
+    title: str
+    store: str
+    event: str
+    has_auth: bool
+    # Pairs of a client and a topology.
+    loads: list[tuple[str, str]]
+    binary: Path
+    dipperctl: Path
+    # The load program of each language.
+    programs: dict[str, list[str]]
+    logs: Path | None
+
+
+def run_trial(trial: Trial) -> list[judge.Cell]:
+    """Returns one cell for each load. Must run in a new sandbox."""
+    event = EVENTS[trial.event]
+    with ExitStack() as running:
+        scene = set_up(trial, running)
+        cluster, loads = scene.cluster, scene.loads
+        if event.is_grid:
+            running.enter_context(waiters.compacting(cluster.members[BYSTANDER], loads))
+            await_lease_age(loads)
         wait_until("the leader to be m0", lambda: cluster.move_leader(cluster.members[0]))
+        first_term = cluster.term()
 
-        start = time.time()
+        scene.start = time.time()
         event.run(scene)
         finished = time.time()
+        if event.is_grid:
+            time.sleep(AFTERMATH_SECONDS)
         # A lease whose renewals have stopped expires during this wait.
         settle(
             loads, lambda load: load.has_progressed(finished) and judge.is_complete(load, finished), LEASE_SECONDS + 2
         )
         end = time.time()
-        settle(loads, lambda load: judge.is_complete(load, end), TIMEOUT_SECONDS + judge.WATCH_DELAY_SECONDS_MAX)
+        lock_holders = [load for load in loads if "lock" in load.read().woken]
+        if trial.has_auth:
+            cluster.log_in()
+        if event.is_grid:
+            waiters.wake(cluster.leader(), [load.host for load in loads])
+        patience = TIMEOUT_SECONDS + judge.WATCH_DELAY_SECONDS_MAX
+        settle(loads, lambda load: judge.is_complete(load, end) and not load.still_waiting(), patience)
 
         cluster.check_running()
-        leader = cluster.leader()
+        leader, leader_changes = cluster.leader(), cluster.term() - first_term
         cells = []
         for load in loads:
             check_alive(load.process, load.errors)
-            cell = judge.Cell(store, name, load.host.topology, load.host.client)
+            cell = judge.Cell(trial.store, trial.event, load.host.topology, load.host.client, trial.has_auth)
             cell.has_recovered = load.read().has_progressed(finished)
-            judge.fill(cell, load, leader, start, end)
+            cell.has_stolen_lock = load in lock_holders
+            cell.leader_changes = leader_changes
+            judge.fill(cell, load, leader, scene.start, end)
             cells.append(cell)
         return cells
+
+
+def set_up(trial: Trial, running: ExitStack) -> Scene:
+    """Starts the members, load balancers and loads, which end with `running`."""
+    event, logs = EVENTS[trial.event], trial.logs or WORK
+    set_up_router()
+    disks = Disks() if event.slows_disks else None
+    machines = [Machine(index, zone) for index, zone in enumerate(event.zones)]
+    victim = machines[event.victim]
+    endpoints = sorted(machines, key=lambda machine: machine is not victim)
+    hosts = [Application(index, client, topology, endpoints) for index, (client, topology) in enumerate(trial.loads)]
+
+    cluster = Cluster(trial.store, trial.binary, trial.dipperctl, machines, logs)
+    running.callback(cluster.kill)
+    cluster.form()
+    event.prepare(cluster)
+    go_flags = [f"-victim={victim.member_id()}", f"-padding={event.padding_bytes}"]
+    if event.is_grid:
+        waiters.hold_locks(cluster.leader(), hosts)
+        go_flags.append("-grid")
+    if trial.has_auth:
+        cluster.enable_auth()
+        go_flags.append(f"-password={PASSWORD}")
+
+    scene = Scene(cluster, Balancer(machines), victim, [], disks)
+    running.enter_context(scene.balancer.running(logs))
+    if proxied := [host.address for host in hosts if host.topology == "nginx"]:
+        running.enter_context(nginx(endpoints, proxied, logs))
+    with scene.balancer.pinned_to(victim):
+        for host in hosts:
+            language = CLIENTS[host.client].language
+            load = Load(host, trial.programs[language], go_flags if language == "go" else [], logs)
+            scene.loads.append(running.enter_context(closing(load)))
+        wait_until("the loads to start", lambda: check_started(scene), 90)
+    return scene
+
+
+def await_lease_age(loads: list[Load]) -> None:
+    if renewals := [max(load.read().renewed.values()) for load in loads if load.waiters]:
+        age = time.time() - statistics.median_high(renewals)
+        time.sleep((LEASE_AGE_SECONDS - age) % GO_RENEWAL_INTERVAL_SECONDS)
 
 
 def check_started(scene: Scene) -> bool:
@@ -65,13 +137,14 @@ def check_started(scene: Scene) -> bool:
     for load in scene.loads:
         check_alive(load.process, load.errors)
         require(load.read().has_progressed(0), f"{load.host.name} has made no progress")
+        require(load.waiting == load.waiters, f"the waiters of {load.host.name} have not started")
         last = max(load.requests)
         recent = [load.requests.get(number) for number in range(last - WARM_REQUESTS, last)]
         is_warm = all(
             each and not each.error and each.finished - each.sent < WARM_LATENCY_SECONDS_MAX for each in recent
         )
         require(is_warm, f"the requests of {load.host.name} fail or are slow")
-    balanced = sum(load.host.topology == "balancer" for load in scene.loads)
+    balanced = sum(load.host.topology == "haproxy" for load in scene.loads)
     require(int(scene.balancer.statistics(scene.victim)["scur"]) >= balanced, "the load balancer avoids the victim")
     for host in (load.host for load in scene.loads):
         # dipper-client chooses its members by latency.

@@ -26,6 +26,7 @@ class Member:
         self.name, self.client_url, self.peer_url = name, client_url, peer_url
         self.listen_urls = [client_url]
         self.command = list(command)
+        self.headers: dict[str, str] = {}
 
     def get(self, path: str) -> tuple[int, str]:
         return fetch(self.client_url + path, None, 1, UNVERIFIED)
@@ -33,7 +34,7 @@ class Member:
     def call(self, method: str, timeout: float = 5, **fields: object) -> Json:
         """Calls an RPC through the JSON gateway."""
         body = json.dumps(fields, default=lambda data: base64.b64encode(data).decode())
-        status, response = fetch(f"{self.client_url}/v3/{method}", body, timeout, UNVERIFIED)
+        status, response = fetch(f"{self.client_url}/v3/{method}", body, timeout, UNVERIFIED, self.headers)
         require(status == 200, f"{self.name}: {method}: {response}")
         return json.loads(response)
 

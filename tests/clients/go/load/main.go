@@ -3,8 +3,11 @@ package main
 
 import (
 	"context"
+	cryptorand "crypto/rand"
 	"errors"
+	"flag"
 	"fmt"
+	"math/rand/v2"
 	"os"
 	"strings"
 	"sync/atomic"
@@ -25,18 +28,33 @@ var (
 	acknowledged               atomic.Pointer[string]
 )
 
+var (
+	// The balancer chooses the member of a stream, so each stream is reopened until it is on the victim.
+	victim       = flag.Uint64("victim", 0, "ID of the member that the test disturbs")
+	isGrid       = flag.Bool("grid", false, "also count with transactions, keep quiet watches and wait for a lock")
+	password     = flag.String("password", "", "log in as root, and again once per second")
+	paddingBytes = flag.Int("padding", 0, "random bytes to append to each value")
+)
+
 func main() {
-	client, err := clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop()})
+	flag.CommandLine.Parse(os.Args[4:])
+	config := clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop()}
+	if *password != "" {
+		config.Username, config.Password = "root", *password
+	}
+	if variant == "keepalive" {
+		// gRPC raises a shorter interval to 10 s.
+		config.DialKeepAliveTime, config.DialKeepAliveTimeout = 10*time.Second, 2*time.Second
+	}
+	client, err := clientv3.New(config)
 	if err != nil {
 		panic(err)
 	}
-	// The balancer chooses the member of a stream. Reopen each stream until it is on the member that the test disturbs.
-	first, err := client.Status(context.Background(), endpoints[0])
-	if err != nil {
-		panic(err)
+	go watch(client)
+	go holdLease(client)
+	if *isGrid {
+		go startWaiters(client)
 	}
-	go watch(client, first.Header.MemberId)
-	go holdLease(client, first.Header.MemberId)
 	ticks := time.Tick(interval)
 	for number := 0; ; number++ {
 		<-ticks
@@ -51,15 +69,37 @@ func request(client *clientv3.Client, number int) {
 		ctx = clientv3.WithRequireLeader(ctx)
 	}
 	sent := time.Now().UnixMilli()
-	if key := acknowledged.Load(); key != nil && number%2 == 1 {
-		report("get", number, sent, describe(get(ctx, client, *key)))
-	} else {
-		report("put", number, sent, describe(put(ctx, client, fmt.Sprint(prefix, number))))
+	key := fmt.Sprint(prefix, number)
+	switch last := acknowledged.Load(); {
+	case *password != "" && number%20 == 19:
+		_, err := client.Authenticate(ctx, "root", *password)
+		report("login", number, sent, describe(err))
+	case *isGrid && number%4 == 2:
+		report("txn", number, sent, describe(count(ctx, client, key)))
+	case last != nil && number%2 == 1:
+		report("get", number, sent, describe(get(ctx, client, *last)))
+	default:
+		report("put", number, sent, describe(put(ctx, client, key)))
 	}
 }
 
+// count adds 1 to the version of the counter, and writes the key as a receipt.
+func count(ctx context.Context, client *clientv3.Client, key string) error {
+	_, err := client.Txn(ctx).Then(clientv3.OpPut("counter/"+prefix, ""), clientv3.OpPut(key, padded(key))).Commit()
+	if err == nil {
+		acknowledged.Store(&key)
+	}
+	return err
+}
+
+func padded(value string) string {
+	padding := make([]byte, *paddingBytes)
+	cryptorand.Read(padding)
+	return value + string(padding)
+}
+
 func put(ctx context.Context, client *clientv3.Client, key string) error {
-	response, err := client.Put(ctx, key, key)
+	response, err := client.Put(ctx, key, padded(key))
 	if err == nil {
 		report("from", response.Header.MemberId)
 		acknowledged.Store(&key)
@@ -73,19 +113,23 @@ func get(ctx context.Context, client *clientv3.Client, key string) error {
 		return err
 	}
 	report("from", response.Header.MemberId)
-	if len(response.Kvs) != 1 || string(response.Kvs[0].Value) != key {
+	if len(response.Kvs) != 1 || !isValueOf(key, string(response.Kvs[0].Value)) {
 		return errors.New("stale read")
 	}
 	return nil
 }
 
-func watch(client *clientv3.Client, firstMember uint64) {
+func isValueOf(key, value string) bool {
+	return len(value) == len(key)+*paddingBytes && strings.HasPrefix(value, key)
+}
+
+func watch(client *clientv3.Client) {
 	isPlaced := false
-	for next := int64(1); ; time.Sleep(interval) {
+	for next := int64(1); ; pauseBeforeReopening() {
 		watcher := clientv3.NewWatcher(client)
 		var err error
 		for response := range watcher.Watch(context.Background(), prefix, clientv3.WithPrefix(), clientv3.WithRev(next), clientv3.WithCreatedNotify()) {
-			isPlaced = isPlaced || response.Header.GetMemberId() == firstMember
+			isPlaced = isPlaced || response.Header.GetMemberId() == *victim
 			if err = response.Err(); err != nil || !isPlaced {
 				break
 			}
@@ -102,8 +146,8 @@ func watch(client *clientv3.Client, firstMember uint64) {
 	}
 }
 
-func holdLease(client *clientv3.Client, firstMember uint64) {
-	for isPlaced := false; ; time.Sleep(interval) {
+func holdLease(client *clientv3.Client) {
+	for isPlaced := false; ; pauseBeforeReopening() {
 		lease, err := client.Grant(context.Background(), leaseSeconds)
 		if err != nil {
 			continue
@@ -111,7 +155,7 @@ func holdLease(client *clientv3.Client, firstMember uint64) {
 		keeper := clientv3.NewLease(client)
 		responses, err := keeper.KeepAlive(context.Background(), lease.ID)
 		for response := range responses {
-			if isPlaced = isPlaced || response.MemberId == firstMember; !isPlaced {
+			if isPlaced = isPlaced || response.MemberId == *victim; !isPlaced {
 				break
 			}
 			report("from", response.MemberId)
@@ -122,6 +166,11 @@ func holdLease(client *clientv3.Client, firstMember uint64) {
 			report("lease-lost", lease.ID, "channel closed", describe(err))
 		}
 	}
+}
+
+// pauseBeforeReopening sleeps for a random time, so that round robin does not pick the same member for every attempt.
+func pauseBeforeReopening() {
+	time.Sleep(rand.N(interval))
 }
 
 func describe(err error) string {
