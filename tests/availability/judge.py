@@ -193,7 +193,7 @@ def harms(cell: Cell) -> dict[str, int]:
         "failed requests": cell.failed(),
         "repeated writes": cell.repeated_writes,
         "ended watches": cell.ended_watches(),
-        # Only the first lease is placed on the victim, so the fate of its replacement is chance.
+        # A load's leases share a stream, and a replacement is on a random member, so their number says nothing.
         "lost leases": int(bool(cell.lost_leases)),
         "stalled clients": int(not cell.has_recovered),
     }

@@ -13,7 +13,7 @@ up. Each line of its output starts with the Unix time in milliseconds, followed 
     from MEMBER_ID                   the sender of a response of any kind (Go only)
 
 The Go load takes flags after these arguments. In the grid, every second write is a transaction that also increments the
-version of `counter/PREFIX`, and one get per second is a login. It starts each of the WAITERS once:
+version of `counter/PREFIX`, and one get per second is a login. It holds 3 leases, and starts the WAITERS once:
 
     txn|login NUMBER SENT_MS [ERROR]
     waiting|woken WAITER
@@ -36,6 +36,7 @@ from .network import CLIENT_NETWORK, Host
 
 TIMEOUT_SECONDS = 5
 LEASE_SECONDS = 10
+GRID_LEASES = 3
 BUILT, SOURCES = TARGET / "clients", REPOSITORY / "tests/clients"
 # The JVM options shorten its start.
 JAVA = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{BUILT}/java/classes:{BUILT}/java/libraries/*"]
@@ -137,6 +138,9 @@ class Load:
             case ["watch-broken", *reason]:
                 self.watch_breaks.append((time, " ".join(reason)))
             case ["renewed", lease]:
+                # The Go client checks this deadline only once per second, which would leave a cut of 8 s to chance.
+                if self.waiters and time - self.renewed.get(int(lease), time) > LEASE_SECONDS:
+                    self.lost_leases[int(lease)] = (time, "not renewed within its TTL")
                 self.renewed[int(lease)] = time
             case ["lease-lost", lease, *reason]:
                 self.lost_leases[int(lease)] = (time, " ".join(reason))

@@ -1,6 +1,5 @@
 """Runs one event on a new cluster, under all loads."""
 
-import statistics
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
@@ -20,13 +19,18 @@ from .catalog import EVENTS
 from .cluster import PASSWORD, Cluster, Machine
 from .delays import Disks
 from .events import Scene
-from .loads import CLIENTS, LEASE_SECONDS, TIMEOUT_SECONDS, Application, Load
+from .loads import (
+    CLIENTS,
+    GRID_LEASES,
+    LEASE_SECONDS,
+    TIMEOUT_SECONDS,
+    Application,
+    Load,
+)
 from .network import WORK, set_up_router
 
 # A load has warmed up when this many consecutive requests succeed within WARM_LATENCY_SECONDS_MAX each.
 WARM_REQUESTS, WARM_LATENCY_SECONDS_MAX = 10, 0.25
-# Whether a lease outlasts a fault depends on its last renewal, so each fault of the grid begins at the same lease age.
-GO_RENEWAL_INTERVAL_SECONDS, LEASE_AGE_SECONDS = 3.5, 2.7
 # The minimum time for which requests are counted after a fault of the grid has healed.
 AFTERMATH_SECONDS = 2
 # A member that is no event's victim.
@@ -55,7 +59,6 @@ def run_trial(trial: Trial) -> list[judge.Cell]:
         cluster, loads = scene.cluster, scene.loads
         if event.is_grid:
             running.enter_context(waiters.compacting(cluster.members[BYSTANDER], loads))
-            await_lease_age(loads)
         wait_until("the leader to be m0", lambda: cluster.move_leader(cluster.members[0]))
         first_term = cluster.term()
 
@@ -126,18 +129,13 @@ def set_up(trial: Trial, running: ExitStack) -> Scene:
     return scene
 
 
-def await_lease_age(loads: list[Load]) -> None:
-    if renewals := [max(load.read().renewed.values()) for load in loads if load.waiters]:
-        age = time.time() - statistics.median_high(renewals)
-        time.sleep((LEASE_AGE_SECONDS - age) % GO_RENEWAL_INTERVAL_SECONDS)
-
-
 def check_started(scene: Scene) -> bool:
     """Raises `NotYet` unless all loads are warm and connected to the victim."""
     for load in scene.loads:
         check_alive(load.process, load.errors)
         require(load.read().has_progressed(0), f"{load.host.name} has made no progress")
         require(load.waiting == load.waiters, f"the waiters of {load.host.name} have not started")
+        require(not load.waiters or len(load.renewed) >= GRID_LEASES, f"{load.host.name} lacks a lease")
         last = max(load.requests)
         recent = [load.requests.get(number) for number in range(last - WARM_REQUESTS, last)]
         is_warm = all(

@@ -21,6 +21,8 @@ const (
 	interval     = 50 * time.Millisecond
 	timeout      = 5 * time.Second
 	leaseSeconds = 10
+	// A third of the interval between renewals.
+	leaseStagger = leaseSeconds * time.Second / 9
 )
 
 var (
@@ -155,9 +157,14 @@ func holdLease(client *clientv3.Client) {
 		keeper := clientv3.NewLease(client)
 		responses, err := keeper.KeepAlive(context.Background(), lease.ID)
 		for response := range responses {
-			if isPlaced = isPlaced || response.MemberId == *victim; !isPlaced {
+			if !isPlaced && response.MemberId != *victim {
 				break
 			}
+			if !isPlaced && *isGrid {
+				go holdStaggeredLease(keeper, leaseStagger)
+				go holdStaggeredLease(keeper, 2*leaseStagger)
+			}
+			isPlaced = true
 			report("from", response.MemberId)
 			report("renewed", lease.ID)
 		}
@@ -166,6 +173,21 @@ func holdLease(client *clientv3.Client) {
 			report("lease-lost", lease.ID, "channel closed", describe(err))
 		}
 	}
+}
+
+// holdStaggeredLease adds a lease to the keeper's stream, so that one is nearly due whenever a fault begins.
+func holdStaggeredLease(keeper clientv3.Lease, delay time.Duration) {
+	due := time.After(delay)
+	lease, err := keeper.Grant(context.Background(), leaseSeconds)
+	if err != nil {
+		panic(err)
+	}
+	<-due
+	responses, err := keeper.KeepAlive(context.Background(), lease.ID)
+	for range responses {
+		report("renewed", lease.ID)
+	}
+	report("lease-lost", lease.ID, "channel closed", describe(err))
 }
 
 // pauseBeforeReopening sleeps for a random time, so that round robin does not pick the same member for every attempt.
