@@ -75,7 +75,7 @@ def fill(cell: Cell, load: Load, member: Machine, start: float, end: float) -> N
         occurrences.setdefault(text, []).append(round(time - start, 2))
 
     prefix = load.prefix.encode()
-    stored = member.call("kv/range", key=prefix, range_end=prefix + b"\xff")
+    stored = member.call("kv/range", timeout=60, key=prefix, range_end=prefix + b"\xff")
     keys = stored.get("kvs", [])
     versions = {int(base64.b64decode(kv["key"]).removeprefix(prefix)): int(kv["version"]) for kv in keys}
     cell.repeated_writes = sum(version > 1 for version in versions.values())
