@@ -120,6 +120,16 @@ impl Raft {
         }
     }
 
+    /// Returns the last index at which the log of the sender of `rejection` can match this one. It skips all entries
+    /// of later terms than the sender's.
+    pub fn last_possible_match(&self, rejection: &Message) -> u64 {
+        let (log, hint) = (&self.raw.raft.raft_log, rejection.reject_hint);
+        if rejection.log_term == 0 || hint > log.last_index() {
+            return hint;
+        }
+        log.find_conflict_by_term(hint, rejection.log_term).0
+    }
+
     /// Passes an append response of the current term to this leader.
     pub fn step_append_response(&mut self, response: Message) {
         // raft-rs ignores the acknowledgement of an empty probe at the match index, and would probe forever.

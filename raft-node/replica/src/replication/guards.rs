@@ -50,7 +50,9 @@ impl Guards {
                 if message.index <= matched && message.request_snapshot == 0 {
                     return Screening::Drop;
                 }
-                message.reject_hint = message.reject_hint.max(matched);
+                // Search for the conflict here, so that the result can be clamped. Without a term, raft-rs takes the
+                // hint as it is.
+                message.reject_hint = raft.last_possible_match(message).max(matched);
                 message.log_term = 0;
             }
             // A follower acknowledges its commit index without comparing entries. One of an earlier release does not

@@ -260,3 +260,50 @@ fn log_is_released_when_it_exceeds_its_limit_or_the_snapshot_fails() {
         assert_eq!(link.truncate(), link.last().index - 2);
     }
 }
+
+#[test]
+fn divergent_tail_is_skipped_after_one_rejection() {
+    let mut trio = Trio::led();
+    for waiter in 0..50 {
+        trio.propose(1, put("lost"), waiter);
+    }
+    trio.wire.clear();
+    trio.elect(2, 1);
+    for waiter in 50..110 {
+        trio.propose(2, put("kept"), waiter);
+        trio.settle_if(|sent| sent.to != 1);
+    }
+    let rejections = std::cell::Cell::new(0);
+    trio.elect_if(3, 2, |sent| {
+        let is_rejection = sent.is(MessageType::MsgAppendResponse) && sent.raft().unwrap().reject;
+        rejections.set(rejections.get() + u32::from(is_rejection));
+        true
+    });
+    assert_eq!(rejections.get(), 1);
+    assert_eq!(trio.status(1).applied, trio.status(3).last_index);
+}
+
+#[test]
+fn conflict_search_of_a_late_rejection_stops_at_the_match_index() {
+    let mut trio = Trio::led();
+    trio.elect(2, 1);
+    let RaftStatus { term, last_index, .. } = trio.status(2);
+    trio.propose(2, put("unsent"), 0);
+    let progress = trio.peer(2).replica.raft().raw().raft.mut_prs().get_mut(3).unwrap();
+    progress.state = ProgressState::Probe;
+    let late = Message {
+        msg_type: MessageType::MsgAppendResponse,
+        from: 3,
+        to: 2,
+        term,
+        index: last_index + 1,
+        reject: true,
+        reject_hint: last_index,
+        log_term: term - 1,
+        ..Message::default()
+    };
+    let frame = Body::Raft(late.write_to_bytes().unwrap().into()).into();
+    trio.deliver(Sent { from: 3, to: 2, frame });
+    let progress = trio.peer(2).replica.raft().progress(MemberId(3)).unwrap();
+    assert_eq!((progress.matched, progress.next), (last_index, last_index + 1));
+}
