@@ -8,6 +8,7 @@ mod members;
 mod quorum_loss;
 mod rollback;
 mod slow;
+mod slow_members;
 mod succession;
 mod zones;
 

@@ -33,6 +33,13 @@ pub enum SlowDiskAction {
     Resign,
 }
 
+/// Returns whether this leader's `oldest` log write is overdue although all entries are durable. The log thread may hang
+/// in MARK, a truncation or a commit index. Only a new entry can show whether the followers' disks still work.
+pub fn hangs_without_entry(oldest: Option<UnsyncedWrite>, raft: &Raft, now: Time) -> bool {
+    let is_overdue = oldest.is_some_and(|write| now.saturating_sub(write.since) >= limits::SLOW_SYNC / 2);
+    is_overdue && raft.leads() && raft.persisted() == raft.last_index()
+}
+
 impl Stalls {
     /// Returns what to do if this leader's `oldest` log write hangs. The leader stays if the followers are not
     /// committing entries either: their disks also hang, so an election would be as slow as a write.

@@ -5,7 +5,10 @@ use proto::Error;
 use super::state::Replica;
 use crate::{
     elections::{
-        campaign_order::CampaignOrder, leader_timers::LeaderTimers, placement::PlacementFacts, stalls::SlowDiskAction,
+        campaign_order::CampaignOrder,
+        leader_timers::LeaderTimers,
+        placement::PlacementFacts,
+        stalls::{SlowDiskAction, hangs_without_entry},
         transfer,
     },
     member_id::MemberId,
@@ -100,6 +103,10 @@ impl<W> Replica<W> {
             }
             Some(SlowDiskAction::ContinueTransfer) => self.hand_over(),
             Some(SlowDiskAction::Resign) => self.resign(Departure::SlowDisk),
+            // The change waits for the disk, and no client may be writing.
+            None if self.members.are_changing() && hangs_without_entry(oldest, &self.raft, self.now) => {
+                self.raft.propose_empty();
+            }
             None => {}
         }
     }

@@ -7,7 +7,7 @@ use proto::Error;
 
 use super::state::Replica;
 use crate::{
-    elections::campaign_order::CampaignOrder,
+    elections::{campaign_order::CampaignOrder, stalls::hangs_without_entry},
     input::{Idle, Input},
     limits,
     membership::change_rules::ChangeRules,
@@ -312,8 +312,10 @@ impl<W> Replica<W> {
     }
 
     fn backlog(&self) -> Backlog {
+        let needs_entry = hangs_without_entry(self.durability.oldest_unsynced(), &self.raft, self.now);
+        let log_writes = self.durability.writes_in_flight();
         Backlog {
-            log_writes: self.durability.writes_in_flight(),
+            log_writes: if needs_entry { 0 } else { log_writes },
             is_apply_queue_full: self.apply_queue.is_full(),
         }
     }

@@ -12,7 +12,7 @@ const OTHER_LEASE: i64 = 8;
 
 impl Trio {
     /// Ticks every member for `time`, and delivers the frames that `passes` lets through.
-    fn run_all_if(&mut self, time: Time, passes: impl Fn(&Sent) -> bool) {
+    pub(super) fn run_all_if(&mut self, time: Time, passes: impl Fn(&Sent) -> bool) {
         let end = self.now + time;
         while self.now < end {
             self.tick_all();
