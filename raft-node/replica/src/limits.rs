@@ -140,9 +140,18 @@ pub const HAND_OVER_SLOW_DISK: Duration = Duration::from_millis(150);
 /// and that disk may never recover. The other members have had time to elect a leader by then. Scales with the election
 /// timeout.
 pub const HUNG_SYNC: Duration = Duration::from_millis(600);
-/// A leader transfers leadership if its apply queue is full and no entry is applied for this long. Scales with
+
+/// A member is behind once it applies entries this much later than a quorum, plus its round trip to the leader. Scales
+/// with `--election-timeout`.
+pub const BEHIND_LAG: Duration = Duration::from_secs(1);
+/// The lag must also be this many times the quorum's own recent lag, and the leader's recent silence. After a silence,
+/// TCP's backoff can hold up the entries for as long again.
+pub const BEHIND_RATIO: u32 = 5;
+/// Maximum lag that [`BEHIND_RATIO`] excuses.
+pub const BEHIND_EXCUSED_MAX: Duration = Duration::from_secs(20);
+/// A member stays behind until its lag has been below half of [`BEHIND_LAG`] for this long. Scales with
 /// `--election-timeout`.
-pub const APPLY_STALL_MAX: Duration = Duration::from_secs(1);
+pub const CAUGHT_UP_FOR: Duration = Duration::from_secs(3);
 
 /// Number of recent pings whose minimum is a peer's round trip. Members ping once per second.
 pub const ROUND_TRIP_SAMPLES: usize = 5;

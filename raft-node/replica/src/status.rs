@@ -39,6 +39,8 @@ pub struct RaftStatus {
     pub rollbacks: u64,
     /// Whether this member has caught up since it started, by applying a commit index confirmed by the current leader.
     pub serving: bool,
+    /// Whether this member applies entries much later than a quorum of the other members, which can serve its clients.
+    pub is_behind: bool,
     /// Number of leader elections observed. Losing contact with a leader and regaining it does not count.
     pub leader_changes: u64,
     /// Number of elections observed that a leadership transfer started. A learner observes none.
@@ -119,7 +121,7 @@ impl Departure {
         match self {
             Self::NoMajority => "it had no contact with a quorum for an election timeout",
             Self::SlowDisk => "a WAL fsync is hanging while the other members keep committing",
-            Self::StalledApply => "its apply queue is full and makes no progress",
+            Self::StalledApply => "its apply queue is full while the other members keep up",
             Self::Asked => "it was asked to transfer leadership, or is shutting down",
             Self::Placed => "a healthy voter is in a better zone, or reaches more voters",
             Self::Removed => "it was removed from the cluster",

@@ -29,6 +29,23 @@ impl ProcessStall {
     }
 }
 
+/// Measures how long an index takes to reach a moving target. It follows one value of the target at a time.
+#[derive(Default)]
+pub struct Lag {
+    awaited: u64,
+    since: Time,
+}
+
+impl Lag {
+    /// Returns how long ago the target had a value that `reached` is still short of.
+    pub fn measure(&mut self, reached: u64, target: u64, now: Time) -> Time {
+        if reached >= self.awaited.min(target) {
+            (self.awaited, self.since) = (target, now);
+        }
+        now.saturating_sub(self.since)
+    }
+}
+
 /// The time of the last tick, and the maximum number of ticks that the next step may process.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticks {

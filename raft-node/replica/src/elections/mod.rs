@@ -8,7 +8,8 @@
 //! | `unanimous` | every member | who leads when too many voters are fenced for an ordinary election |
 //! | `leader_timers` | the leader | when to send heartbeats and to check for a quorum |
 //! | `contacts` | the leader | which peers are reachable |
-//! | `stalls` | the leader | that its disk or its apply thread is too slow to lead |
+//! | `pace` | every member | that it is behind the quorum |
+//! | `stalls` | the leader | that its disk hangs |
 //! | `placement` | the leader | that a better voter should lead |
 //! | `transfer` | the leader | which follower takes over |
 //! | `step_down` | the leader | what to tell the voters and the operator when it stops leading |
@@ -19,6 +20,7 @@ pub mod candidacy;
 pub mod contacts;
 pub mod known_leader;
 pub mod leader_timers;
+pub mod pace;
 pub mod placement;
 mod round_trips;
 pub mod stalls;

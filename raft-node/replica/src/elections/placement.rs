@@ -17,7 +17,13 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use proto::{Backoff, node::Membership};
 
 use super::{contacts::Contacts, timing::AdaptiveTiming};
-use crate::{consensus::Raft, limits, member_id::MemberId, status::RaftStatus, time::Time};
+use crate::{
+    consensus::Raft,
+    limits,
+    member_id::MemberId,
+    status::RaftStatus,
+    time::{Lag, Time},
+};
 
 const DELAY: Backoff = Backoff {
     min: limits::PLACEMENT_DELAY,
@@ -85,25 +91,6 @@ struct Voter {
     healthy_since: Option<Time>,
     /// The time since which it has reached more voters than the leader.
     reaches_more_since: Option<Time>,
-}
-
-/// Measures how long an index takes to reach a moving target.
-#[derive(Default)]
-struct Lag(Option<(u64, Time)>);
-
-impl Lag {
-    /// Returns how long ago the target had a value that `reached` is still short of.
-    fn measure(&mut self, reached: u64, target: u64, now: Time) -> Time {
-        let (awaited, since) = *self.0.get_or_insert((target, now));
-        if reached >= awaited {
-            self.0 = Some((target, now));
-        }
-        if reached >= target {
-            Time::ZERO
-        } else {
-            now.saturating_sub(since)
-        }
-    }
 }
 
 impl Placement {

@@ -37,6 +37,14 @@ impl RoundTrips {
         times.copied().unwrap_or_default()
     }
 
+    /// Returns a `percentile` of the recent round trips to `peer`, if it responds.
+    pub fn percentile(&self, peer: MemberId, percentile: usize, now: Time) -> Option<Time> {
+        let samples = self.0.get(&peer).filter(|_| self.responds(peer, now))?;
+        let mut times = Vec::from(samples.times.clone());
+        times.sort_unstable();
+        Some(times[(times.len() - 1) * percentile / 100])
+    }
+
     /// Returns whether `peer` has responded to a ping recently.
     pub fn responds(&self, peer: MemberId, now: Time) -> bool {
         let samples = self.0.get(&peer);

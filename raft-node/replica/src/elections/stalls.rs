@@ -1,12 +1,7 @@
-//! Decides that a leader should give up leadership because its disk hangs or its apply thread makes no progress.
+//! Decides that a leader should give up leadership because its disk hangs.
 
 use super::timing::AdaptiveTiming;
-use crate::{
-    consensus::Raft,
-    limits,
-    replication::durability::UnsyncedWrite,
-    time::{ProcessStall, Time},
-};
+use crate::{consensus::Raft, limits, replication::durability::UnsyncedWrite, time::Time};
 
 /// The stalls that this member has had as leader, and that may not be over.
 #[derive(Default)]
@@ -15,14 +10,6 @@ pub struct Stalls {
     transferring_since: Option<Time>,
     /// Number of the log write whose hanging fsync made this member transfer leadership.
     hung_write: Option<u64>,
-    apply: Option<ApplyStall>,
-}
-
-/// The time and term at which the leader first found the apply queue full.
-#[derive(Clone, Copy)]
-struct ApplyStall {
-    since: Time,
-    term: u64,
 }
 
 /// The next action of a leader whose disk hangs.
@@ -97,24 +84,5 @@ impl Stalls {
     /// Records that this member does not lead.
     pub fn end_transfer(&mut self) {
         self.transferring_since = None;
-    }
-
-    /// Records that this leader's apply queue is full in `term`. Returns whether it should transfer leadership, because
-    /// it has been holding back the writes of all members. One large entry can stall every member, so a member that
-    /// leads again during the same stall stays.
-    pub fn check_full_apply_queue(&mut self, term: u64, timing: &AdaptiveTiming, now: Time) -> bool {
-        let first = *self.apply.get_or_insert(ApplyStall { since: now, term });
-        term == first.term && now.saturating_sub(first.since) >= timing.flags().scaled(limits::APPLY_STALL_MAX)
-    }
-
-    /// Records that an entry was applied.
-    pub fn end_apply_stall(&mut self) {
-        self.apply = None;
-    }
-
-    pub fn discount(&mut self, stall: ProcessStall) {
-        if let Some(apply) = &mut self.apply {
-            stall.discount(&mut apply.since);
-        }
     }
 }

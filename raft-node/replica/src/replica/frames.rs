@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proto::{
     Error,
     node::{
-        Forward, PeerFrame, PeerReply, PeerRequest, peer_frame::Body, peer_reply::Body as ReplyBody,
+        Forward, PeerFrame, PeerReply, PeerRequest, QuorumPace, peer_frame::Body, peer_reply::Body as ReplyBody,
         peer_request::Body as RequestBody,
     },
 };
@@ -59,7 +59,10 @@ impl<W> Replica<W> {
                     voters_reached: frame.voters_reached,
                 };
                 self.placement.record_fitness(from, fitness);
-                self.raft_frame(from, &bytes, &stamp);
+                if let Some(pace) = frame.member_pace {
+                    self.pacer.record(from, pace.applied);
+                }
+                self.raft_frame(from, &bytes, &stamp, frame.quorum_pace);
                 if self.raft.leader() == Some(from) {
                     self.retention.record_replicated(frame.replicated);
                 }
@@ -117,7 +120,7 @@ impl<W> Replica<W> {
 
 /// Raft messages.
 impl<W> Replica<W> {
-    fn raft_frame(&mut self, from: MemberId, bytes: &Bytes, stamp: &Stamp) {
+    fn raft_frame(&mut self, from: MemberId, bytes: &Bytes, stamp: &Stamp, quorum: Option<QuorumPace>) {
         let Some(mut message) = guards::decode(bytes, from, self.raft.id()) else {
             return;
         };
@@ -132,6 +135,12 @@ impl<W> Replica<W> {
             // The leader learns the reason from this member's next response, and chooses another successor.
             MessageType::MsgTimeoutNow if self.placement.fitness().is_stopping => return,
             _ if !self.is_safe_after_restore(&mut message, stamp) => return,
+            MessageType::MsgHeartbeat if message.term == self.raft.term() => {
+                // Under a leader of an earlier release, no member lags.
+                let quorum = quorum.unwrap_or_default();
+                self.pace
+                    .observe(quorum, message.commit, &self.raft, &self.timing, self.now);
+            }
             MessageType::MsgRequestPreVote if self.raft.leader().is_some() => {
                 self.candidacy.keep_pre_vote(message.clone());
             }

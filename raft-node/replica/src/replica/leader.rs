@@ -7,6 +7,7 @@ use crate::{
     elections::{
         campaign_order::CampaignOrder,
         leader_timers::LeaderTimers,
+        pace::Pacer,
         placement::PlacementFacts,
         stalls::{SlowDiskAction, hangs_without_entry},
         transfer,
@@ -39,6 +40,7 @@ impl<W> Replica<W> {
             self.leases.promote(now);
             self.contacts.restart(now);
             self.leader_timers = LeaderTimers::default();
+            self.pacer = Pacer::default();
         } else {
             self.leases.demote();
             self.stalls.end_transfer();
@@ -111,13 +113,17 @@ impl<W> Replica<W> {
         }
     }
 
-    pub(super) fn check_apply_stall(&mut self) {
-        if self.raft.leads()
-            && self.apply_queue.is_full()
-            && self
-                .stalls
-                .check_full_apply_queue(self.raft.term(), &self.timing, self.now)
-        {
+    /// Measures the quorum's progress for the next heartbeats, and compares this leader with it.
+    pub(super) fn check_pace(&mut self) {
+        let (raft, timing, now) = (&self.raft, &self.timing, self.now);
+        if !raft.leads() {
+            return;
+        }
+        self.pacer.record(raft.id(), self.pace.applied(raft));
+        let quorum = self.pacer.measure(raft, &self.contacts, timing, now);
+        self.pace.observe(quorum, raft.committed(), raft, timing, now);
+        // A full queue holds back the writes of all members.
+        if self.pace.is_behind() && self.apply_queue.is_full() {
             self.departures.expect(Departure::StalledApply, self.now);
             self.hand_over();
         }

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use proto::node::{Lane, Membership, PeerFrame, peer_frame::Body};
+use proto::node::{Lane, MemberPace, Membership, PeerFrame, peer_frame::Body};
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::state::Replica;
@@ -62,7 +62,8 @@ impl<W> Replica<W> {
             if self.members.is_joining() {
                 guards::request_snapshot(&mut message);
             }
-            let lane = match message.get_msg_type() {
+            let kind = message.get_msg_type();
+            let lane = match kind {
                 MessageType::MsgSnapshot => {
                     history::attach_to_snapshot(&mut message, &self.raft);
                     self.snapshots.queue(message);
@@ -88,6 +89,10 @@ impl<W> Replica<W> {
                 is_stopping: fitness.is_stopping,
                 voters_reached: fitness.voters_reached,
                 replicated: retention::replicated(&self.raft),
+                quorum_pace: self.pacer.latest().filter(|_| kind == MessageType::MsgHeartbeat),
+                member_pace: (kind == MessageType::MsgHeartbeatResponse).then(|| MemberPace {
+                    applied: self.pace.applied(&self.raft),
+                }),
             };
             self.outbox.send(to, lane, frame);
         }
@@ -125,7 +130,6 @@ impl<W> Replica<W> {
     pub(super) fn applied(&mut self, index: u64) {
         self.raft.on_applied(index);
         self.raft.evict();
-        self.stalls.end_apply_stall();
         self.apply_queue.applied(index);
         let reads = self.reads.take_applied(index);
         self.answer_reads(reads);

@@ -8,9 +8,17 @@ use crate::{
     config::ReplicaConfig,
     consensus::Raft,
     elections::{
-        candidacy::Candidacy, contacts::Contacts, known_leader::KnownLeader, leader_timers::LeaderTimers,
-        placement::Placement, stalls::Stalls, step_down::Departures, timing::AdaptiveTiming,
-        transfer::TransferRequests, unanimous::Unanimous,
+        candidacy::Candidacy,
+        contacts::Contacts,
+        known_leader::KnownLeader,
+        leader_timers::LeaderTimers,
+        pace::{Pace, Pacer},
+        placement::Placement,
+        stalls::Stalls,
+        step_down::Departures,
+        timing::AdaptiveTiming,
+        transfer::TransferRequests,
+        unanimous::Unanimous,
     },
     log::{LogReader, Recovered},
     member_id::MemberId,
@@ -48,6 +56,8 @@ pub struct Replica<W> {
     pub(super) candidacy: Candidacy,
     pub(super) leader_timers: LeaderTimers,
     pub(super) contacts: Contacts,
+    pub(super) pacer: Pacer,
+    pub(super) pace: Pace,
     pub(super) stalls: Stalls,
     pub(super) placement: Placement,
     pub(super) transfer_requests: TransferRequests<W>,
@@ -91,6 +101,8 @@ impl<W> Replica<W> {
             candidacy: Candidacy::new(&raft, &timing, config.seed),
             leader_timers: LeaderTimers::default(),
             contacts: Contacts::new(timing.current().peer_silence_max()),
+            pacer: Pacer::default(),
+            pace: Pace::default(),
             stalls: Stalls::default(),
             placement: Placement::default(),
             transfer_requests: TransferRequests::new(),
@@ -160,6 +172,7 @@ impl<W> Replica<W> {
         status.awaits_transfer = self.known_leader.awaits_transfer(raft, &self.timing, self.now);
         status.is_electing = raft.leader().is_none()
             && (self.known_leader.was_just_lost(&self.timing, self.now) || self.unanimous.is_quorum_leaderless(raft));
+        status.is_behind = self.pace.is_behind() && (raft.leader().is_some() || status.awaits_transfer);
         status.unapplied_bytes = self.apply_queue.bytes();
         status.is_removed = self.members.is_self_removed();
         status.proposals_waiting = self.pending.waiting();

@@ -50,8 +50,10 @@ impl<W> Replica<W> {
         self.leases.pause_expiry();
         self.durability.discount(stall);
         self.known_leader.discount(stall);
-        self.stalls.discount(stall);
         self.contacts.discount(stall);
+        if self.raft.leads() {
+            self.pace.restart();
+        }
     }
 
     pub(crate) fn handle(&mut self, now: Time, input: Input<W>) {
@@ -130,7 +132,7 @@ impl<W> Replica<W> {
 
         // Placement starts no transfer while another is running, so a leader that must leave does so first.
         self.check_disk_stall();
-        self.check_apply_stall();
+        self.check_pace();
         self.place_leader();
 
         // Requests fail before the retries, so that nothing is resent or renewed for a client that has given up. A

@@ -75,7 +75,7 @@ fn process_pause_does_not_count_as_an_apply_stall() {
 }
 
 #[test]
-fn apply_stall_on_all_members_causes_at_most_one_transfer_each() {
+fn apply_stall_on_all_members_causes_no_transfer() {
     let mut trio = flooded(|trio| {
         for id in IDS {
             trio.peer(id).apply_stalls = true;
@@ -83,7 +83,7 @@ fn apply_stall_on_all_members_causes_at_most_one_transfer_each() {
     });
     let term = trio.status(1).term;
     trio.run_all(20 * S);
-    assert!(trio.status(1).term <= term + 3);
+    assert_eq!(trio.status(1).term, term);
     assert_ne!(trio.status(1).leader, None);
 }
 

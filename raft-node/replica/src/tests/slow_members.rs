@@ -42,3 +42,61 @@ fn idle_leader_whose_disk_hangs_at_a_membership_commit_hands_over() {
     trio.run_all_if(limits::SLOW_SYNC + 20 * MS, |sent| sent.to != 4);
     assert_eq!(trio.status(1).departure, Some(Departure::SlowDisk));
 }
+
+impl Trio {
+    /// Writes through member 2 for `time`. Returns the successive sets of members that were behind.
+    fn behind_during(&mut self, time: Time, passes: impl Fn(&Sent) -> bool) -> Vec<Vec<u64>> {
+        let (end, mut seen) = (self.now + time, Vec::new());
+        while self.now < end {
+            self.propose(2, put("load"), 0);
+            self.run_all_if(50 * MS, &passes);
+            seen.push(IDS.into_iter().filter(|id| self.status(*id).is_behind).collect());
+        }
+        seen.dedup();
+        seen
+    }
+}
+
+const NONE: &[u64] = &[];
+
+#[test]
+fn member_is_behind_while_its_disk_or_apply_thread_hangs() {
+    let faults: [fn(&mut Peer) -> &mut bool; 2] = [|peer| &mut peer.hangs, |peer| &mut peer.apply_stalls];
+    for (fault, id) in faults.into_iter().flat_map(|fault| [(fault, 1), (fault, 3)]) {
+        let mut trio = Trio::led();
+        *fault(trio.peer(id)) = true;
+        assert_eq!(trio.behind_during(1_300 * MS, |_| true), [NONE, &[id]]);
+        for _ in 0..3 {
+            *fault(trio.peer(id)) = false;
+            assert_eq!(trio.behind_during(S, |_| true), [[id]]);
+            *fault(trio.peer(id)) = true;
+            assert_eq!(trio.behind_during(2 * S, |_| true), [[id]]);
+        }
+        *fault(trio.peer(id)) = false;
+        assert_eq!(trio.behind_during(4 * S, |_| true), [&[id], NONE]);
+    }
+}
+
+#[test]
+fn member_that_is_needed_is_not_behind() {
+    let mut trio = Trio::led();
+    trio.peer(3).apply_stalls = true;
+    trio.behind_during(2 * S, |_| true);
+    trio.peer(2).apply_stalls = true;
+    assert_eq!(trio.behind_during(1_100 * MS, |_| true), [&[3], NONE]);
+    assert_eq!(trio.behind_during(4 * S, |_| true), [NONE]);
+    // As with a large entry, one member takes longer than the quorum, but not several times as long.
+    trio.peer(2).apply_stalls = false;
+    assert_eq!(trio.behind_during(4 * S, |_| true), [NONE]);
+}
+
+#[test]
+fn member_is_not_behind_if_entries_resume_later_than_heartbeats_after_a_blip() {
+    for blip in [700 * MS, 1_500 * MS, 3 * S] {
+        let mut trio = Trio::led();
+        assert_eq!(trio.behind_during(blip, |sent| sent.to != 3 && sent.from != 3), [NONE]);
+        let without_entries = |sent: &Sent| sent.to != 3 || !sent.is(MessageType::MsgAppend);
+        assert_eq!(trio.behind_during(blip + 200 * MS, without_entries), [NONE]);
+        assert_eq!(trio.behind_during(S, |_| true), [NONE]);
+    }
+}
