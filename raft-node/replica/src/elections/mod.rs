@@ -10,7 +10,8 @@
 //! | `contacts` | the leader | which peers are reachable |
 //! | `pace` | every member | that it is behind the quorum |
 //! | `stalls` | the leader | that its disk hangs |
-//! | `placement` | the leader | that a better voter should lead |
+//! | `latency` | every member | how fast it would be as leader |
+//! | `placement` | the leader | that a better or a much faster voter should lead |
 //! | `transfer` | the leader | which follower takes over |
 //! | `step_down` | the leader | what to tell the voters and the operator when it stops leading |
 //! | `timing`, `round_trips` | every member | the timeouts that all of these use |
@@ -19,6 +20,7 @@ pub mod campaign_order;
 pub mod candidacy;
 pub mod contacts;
 pub mod known_leader;
+mod latency;
 pub mod leader_timers;
 pub mod pace;
 pub mod placement;

@@ -11,17 +11,28 @@
 //! zone, because the members of a zone may pass leadership to each other before it leaves the zone. A flapping zone
 //! thus causes a logarithmic number of transfers. Every member counts the failures that it observes, because any of
 //! them may be the next leader.
+//!
+//! A leader that stays much slower than a healthy voter (see `latency.rs`) hands over too, even to a worse zone, and no
+//! voter gets leadership for its zone while it is much slower than the leader. Distance does not count against the
+//! member in the better zone, because the operator has chosen it.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use proto::{Backoff, node::Membership};
+use proto::{
+    Backoff,
+    node::{Latency, Membership},
+};
 
-use super::{contacts::Contacts, timing::AdaptiveTiming};
+use super::{
+    contacts::Contacts,
+    latency::{LatencyMeter, is_much_slower},
+    timing::AdaptiveTiming,
+};
 use crate::{
     consensus::Raft,
     limits,
     member_id::MemberId,
-    status::RaftStatus,
+    status::{Departure, RaftStatus},
     time::{Lag, Time},
 };
 
@@ -29,14 +40,21 @@ const DELAY: Backoff = Backoff {
     min: limits::PLACEMENT_DELAY,
     max: limits::PLACEMENT_DELAY_MAX,
 };
+const SLOWER_FOR: Backoff = Backoff {
+    min: limits::SLOWER_FOR,
+    ..DELAY
+};
 
 /// The state of leader placement.
 #[derive(Default)]
 pub struct Placement {
     /// The other voters. Only a leader tracks them.
     voters: BTreeMap<MemberId, Voter>,
-    /// The number of failures of each zone, by rank, and the time of the last one.
-    failures: BTreeMap<usize, (u32, Time)>,
+    /// The failures of each zone, by rank.
+    failures: BTreeMap<usize, Failures>,
+    /// The transfers that this member has started because it was slow.
+    slow_transfers: Failures,
+    latency: LatencyMeter,
     /// The last leader, or the better member that leadership is being transferred to.
     expected: Option<MemberId>,
     /// The progress of this member's apply thread.
@@ -54,6 +72,8 @@ pub struct PlacementFacts<'a> {
     pub contacts: &'a Contacts,
     /// Whether this member may campaign and has enough disk space.
     pub is_eligible: bool,
+    /// When the oldest log write that is not durable yet was issued.
+    pub unsynced_since: Option<Time>,
     pub now: Time,
 }
 
@@ -91,11 +111,34 @@ struct Voter {
     healthy_since: Option<Time>,
     /// The time since which it has reached more voters than the leader.
     reaches_more_since: Option<Time>,
+    latency: Option<Latency>,
+    responds_until: Time,
+    /// The time since which it has been much faster than the leader, and the last time that it was much slower.
+    faster_since: Option<Time>,
+    slower_at: Time,
+}
+
+/// A count that is forgotten after [`limits::PLACEMENT_FAILURES_KEPT`] without a failure.
+#[derive(Default)]
+struct Failures {
+    count: u32,
+    kept_until: Time,
+}
+
+impl Failures {
+    fn count(&self, now: Time) -> u32 {
+        if now < self.kept_until { self.count } else { 0 }
+    }
+
+    fn add(&mut self, now: Time) {
+        self.count = self.count(now) + 1;
+        self.kept_until = now + limits::PLACEMENT_FAILURES_KEPT;
+    }
 }
 
 impl Placement {
-    /// Runs one tick of placement. Returns the voter to transfer leadership to now, if there is one.
-    pub fn tick(&mut self, facts: &PlacementFacts) -> Option<MemberId> {
+    /// Runs one tick of placement. Returns the voter to transfer leadership to now, if there is one, and the reason.
+    pub fn tick(&mut self, facts: &PlacementFacts) -> Option<(MemberId, Departure)> {
         let PlacementFacts { raft, table, now, .. } = *facts;
         let voters = raft.voters();
         self.assess_self(&voters, facts);
@@ -112,10 +155,22 @@ impl Placement {
         if raft.has_pending_change() {
             return None;
         }
-        let target = self.target(facts)?;
-        self.transfers_total += u64::from(!self.own.is_stopping);
+        let (target, why) = match self.target(facts) {
+            Some(target) if self.own.is_stopping => (target, Departure::Asked),
+            Some(target) => (target, Departure::Placed),
+            None => (self.faster_voter(facts)?, Departure::Slow),
+        };
+        // Writes wait during a transfer, so start one only to a voter that has just responded.
+        let silence = 3 * facts.timing.current().heartbeat + facts.timing.round_trip_to(target);
+        if !facts.contacts.was_heard_within(target, now, silence) {
+            return None;
+        }
+        if why == Departure::Slow {
+            self.slow_transfers.add(now);
+        }
+        self.transfers_total += u64::from(why == Departure::Placed);
         self.expected = Some(target);
-        Some(target)
+        Some((target, why))
     }
 
     /// Records that `candidate` is taking over through a leadership transfer.
@@ -158,6 +213,16 @@ impl Placement {
         self.voters.entry(voter).or_default().fitness = fitness;
     }
 
+    /// Records the `latency` in a voter's response to a heartbeat.
+    pub fn record_latency(&mut self, voter: MemberId, latency: Option<Latency>, now: Time) {
+        let voter = self.voters.entry(voter).or_default();
+        (voter.latency, voter.responds_until) = (latency, now + limits::PONG_WITHIN / 2);
+    }
+
+    pub fn latency(&mut self) -> &mut LatencyMeter {
+        &mut self.latency
+    }
+
     pub fn is_stopping(&self, voter: MemberId) -> bool {
         self.voters.get(&voter).is_some_and(|voter| voter.fitness.is_stopping)
     }
@@ -192,7 +257,11 @@ impl Placement {
     fn assess_self(&mut self, voters: &[MemberId], facts: &PlacementFacts) {
         let PlacementFacts { raft, timing, now, .. } = *facts;
         let apply_lag = self.applying.measure(raft.applied(), raft.committed(), now);
-        let is_reachable = |voter: &&MemberId| **voter == raft.id() || timing.responds_to_pings(**voter, now);
+        let disk_lag = now.saturating_sub(facts.unsynced_since.unwrap_or(now));
+        self.latency.tick(apply_lag.max(disk_lag), raft, timing, now);
+        // On a narrow link, a leader's pings time out behind its entries, and those of any successor would too.
+        let follows = |id| self.voters.get(&id).is_some_and(|voter| now < voter.responds_until);
+        let is_reachable = |id: &&MemberId| **id == raft.id() || timing.responds_to_pings(**id, now) || follows(**id);
         let reached = voters.iter().filter(is_reachable).count();
         self.own.voters_reached = reached as u32;
         self.own.is_unfit = reached <= voters.len() / 2
@@ -217,16 +286,30 @@ impl Placement {
             voter.healthy_since = is_healthy.then(|| voter.healthy_since.unwrap_or(now));
             let reaches_more = voter.fitness.voters_reached > self.own.voters_reached;
             voter.reaches_more_since = reaches_more.then(|| voter.reaches_more_since.unwrap_or(now));
+
+            let Some(theirs) = voter.latency else { continue };
+            let own = self.latency.latest();
+            let is_preferred = facts.table.leader_rank(raft.id().0) < facts.table.leader_rank(id.0);
+            let own_ms = if is_preferred { own.excess_ms } else { own.typical_ms };
+            // If all links lose packets, a voter's median ping is often good by chance, but its slowest is not.
+            let is_faster = is_much_slower(own_ms, theirs.worst_ms);
+            voter.faster_since = is_faster.then(|| voter.faster_since.unwrap_or(now));
+            if is_much_slower(theirs.excess_ms, own.typical_ms) {
+                voter.slower_at = now.saturating_sub(limits::LATENCY_WINDOW);
+            }
         }
     }
 
     fn target(&self, facts: &PlacementFacts) -> Option<MemberId> {
-        let PlacementFacts { table, timing, now, .. } = *facts;
+        let PlacementFacts { table, now, .. } = *facts;
         let own = self.standing_of(facts.raft.id(), self.own, table);
         let due = self.voters.iter().filter_map(|(&id, voter)| {
             let standing = self.standing(id, table).filter(|standing| *standing < own)?;
             let must_leave = own.is_stopping || (own.is_drained && !standing.is_drained);
             let mut since = voter.healthy_since?;
+            if !must_leave {
+                since = since.max(voter.slower_at);
+            }
             if !must_leave && standing.rank >= own.rank {
                 since = since.max(voter.reaches_more_since?);
             }
@@ -235,14 +318,27 @@ impl Placement {
             (due_at <= now + limits::PLACEMENT_LOOKAHEAD).then_some((standing, due_at, id))
         });
         let (_, due_at, target) = due.min()?;
-        // Writes wait during a transfer, so start one only to a voter that has just responded.
-        let silence = 3 * timing.current().heartbeat + timing.round_trip_to(target);
-        (due_at <= now && facts.contacts.was_heard_within(target, now, silence)).then_some(target)
+        (due_at <= now).then_some(target)
+    }
+
+    /// Returns the best of the much faster voters, once one of them has been so for long enough.
+    fn faster_voter(&self, facts: &PlacementFacts) -> Option<MemberId> {
+        let PlacementFacts { table, now, .. } = *facts;
+        let own = self.standing_of(facts.raft.id(), self.own, table);
+        let faster = self.voters.iter().filter_map(|(&id, voter)| {
+            let (since, standing) = (voter.faster_since?, self.standing(id, table)?);
+            // Speed outweighs only the zone, and a better zone still waits for its own delay.
+            let may_lead = Standing { rank: 0, ..standing } <= own && standing.rank >= own.rank;
+            may_lead.then_some((standing, voter.latency?.worst_ms, since, id))
+        });
+        let since = faster.clone().map(|(_, _, since, _)| since).min()?;
+        let (.., target) = faster.min()?;
+        (since + SLOWER_FOR.delay(self.slow_transfers.count(now)) <= now).then_some(target)
     }
 
     /// Returns how long a voter in the zone with `rank` must have been healthy before it gets leadership.
     fn delay(&self, rank: usize, must_leave: bool, now: Time) -> Time {
-        match self.failures(rank, now) {
+        match self.failures.get(&rank).map_or(0, |failures| failures.count(now)) {
             0 if must_leave => Time::ZERO,
             _ if kv::mutants::is("placement-without-backoff") => limits::PLACEMENT_DELAY,
             failures => DELAY.delay(failures),
@@ -250,15 +346,7 @@ impl Placement {
     }
 
     fn count_failure(&mut self, rank: usize, now: Time) {
-        self.failures.insert(rank, (self.failures(rank, now) + 1, now));
+        self.failures.entry(rank).or_default().add(now);
         self.failures_total += 1;
-    }
-
-    fn failures(&self, rank: usize, now: Time) -> u32 {
-        let is_recent = |(_, at): &&(u32, Time)| now.saturating_sub(*at) < limits::PLACEMENT_FAILURES_KEPT;
-        self.failures
-            .get(&rank)
-            .filter(is_recent)
-            .map_or(0, |(count, _)| *count)
     }
 }

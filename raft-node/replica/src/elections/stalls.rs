@@ -1,11 +1,19 @@
 //! Decides that a leader should give up leadership because its disk hangs.
 
 use super::timing::AdaptiveTiming;
-use crate::{consensus::Raft, limits, replication::durability::UnsyncedWrite, time::Time};
+use crate::{
+    consensus::Raft,
+    limits,
+    replication::durability::UnsyncedWrite,
+    time::{Lag, Time},
+};
 
 /// The stalls that this member has had as leader, and that may not be over.
 #[derive(Default)]
 pub struct Stalls {
+    committing: Lag,
+    /// The time until which slow commits show that the followers' disks are not much faster.
+    stays_until: Time,
     /// When the transfer away from a hanging disk began.
     transferring_since: Option<Time>,
     /// Number of the log write whose hanging fsync made this member transfer leadership.
@@ -29,7 +37,7 @@ pub fn hangs_without_entry(oldest: Option<UnsyncedWrite>, raft: &Raft, now: Time
 
 impl Stalls {
     /// Returns what to do if this leader's `oldest` log write hangs. The leader stays if the followers are not
-    /// committing entries either: their disks also hang, so an election would be as slow as a write.
+    /// committing entries much sooner: their disks are slow too, so an election would be as slow as a write.
     pub fn check_disk(
         &mut self,
         oldest: Option<UnsyncedWrite>,
@@ -38,7 +46,13 @@ impl Stalls {
         now: Time,
     ) -> Option<SlowDiskAction> {
         let hangs = |write: &UnsyncedWrite| now.saturating_sub(write.since) >= timing.flags().scaled(limits::SLOW_SYNC);
-        let are_followers_ahead = raft.committed() > raft.persisted();
+        let commit_lag = self.committing.measure(raft.committed(), raft.last_index(), now);
+        if raft.leads() && !commit_lag.is_zero() && !self.is_transferring() {
+            let their_sync = commit_lag.saturating_sub(timing.round_trip_to_quorum(raft, 0, now));
+            let patience = (their_sync * limits::SLOWER_RATIO).min(limits::PLACEMENT_DELAY);
+            self.stays_until = self.stays_until.max(now + patience);
+        }
+        let are_followers_ahead = raft.committed() > raft.persisted() && now >= self.stays_until;
         let Some(hung) = oldest.filter(|write| hangs(write) && raft.leads() && are_followers_ahead) else {
             self.transferring_since = None;
             return None;

@@ -137,15 +137,10 @@ impl<W> Replica<W> {
             timing: &self.timing,
             contacts: &self.contacts,
             is_eligible: self.may_campaign() && !self.retention.is_short_of_space(),
+            unsynced_since: self.durability.oldest_unsynced().map(|write| write.since),
             now: self.now,
         };
-        if let Some(target) = self.placement.tick(&facts) {
-            let is_stopping = self.placement.fitness().is_stopping;
-            let why = if is_stopping {
-                Departure::Asked
-            } else {
-                Departure::Placed
-            };
+        if let Some((target, why)) = self.placement.tick(&facts) {
             self.departures.expect(why, self.now);
             self.raft.transfer_leader(target);
         }

@@ -92,6 +92,7 @@ impl<W> Replica<W> {
                 quorum_pace: self.pacer.latest().filter(|_| kind == MessageType::MsgHeartbeat),
                 member_pace: (kind == MessageType::MsgHeartbeatResponse).then(|| MemberPace {
                     applied: self.pace.applied(&self.raft),
+                    latency: Some(self.placement.latency().latest()),
                 }),
             };
             self.outbox.send(to, lane, frame);

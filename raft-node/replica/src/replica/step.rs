@@ -27,6 +27,7 @@ impl<W> Replica<W> {
     pub fn step(&mut self, now: Time, inputs: impl IntoIterator<Item = Input<W>>) -> Output<W> {
         self.now = self.now.max(now);
         let late = now.saturating_sub(self.ticks.next());
+        self.placement.latency().record_cpu_wait(late);
         if late >= limits::STALL_THRESHOLD {
             self.handle_stall(late);
         }

@@ -100,3 +100,18 @@ fn member_is_not_behind_if_entries_resume_later_than_heartbeats_after_a_blip() {
         assert_eq!(trio.behind_during(S, |_| true), [NONE]);
     }
 }
+
+#[test]
+fn leader_stays_if_its_disk_is_only_the_slowest_of_three_slow_ones() {
+    let mut trio = Trio::led();
+    for id in IDS {
+        trio.peer(id).hangs = true;
+    }
+    trio.propose(1, put("slow"), 1);
+    trio.run_all(400 * MS);
+    (trio.peer(2).hangs, trio.peer(3).hangs) = (false, false);
+    trio.run_all(S);
+    assert_eq!(trio.status(1).departure, None);
+    trio.run_all(S);
+    assert_eq!(trio.status(1).departure, Some(Departure::SlowDisk));
+}

@@ -409,3 +409,36 @@ fn member_without_a_leader_is_electing_only_with_a_quorum() {
     assert_eq!([3, 4, 5].map(|id| sites.peer(id).replica.status().leader), [None; 3]);
     assert_eq!([1, 2].map(|id| is_cut_off(&mut sites, id)), [true; 2]);
 }
+
+#[test]
+fn far_leader_hands_over_unless_its_zone_is_preferred() {
+    for (preferred, departure) in [("", Some(Departure::Slow)), ("c", None)] {
+        let mut sites = Sites::new("cab", preferred, near_and_far::<1>);
+        assert_eq!(sites.leader_zone(), Some('c'));
+        sites.delay = near_and_far::<100>;
+        sites.run(8 * S);
+        assert_eq!(sites.peer(1).replica.status().departure, departure);
+        let before = sites.leader();
+        sites.run(60 * S);
+        assert_eq!(sites.leader(), before);
+    }
+}
+
+#[test]
+fn slowness_that_follows_leadership_causes_few_transfers() {
+    let mut sites = Sites::new("abc", "", near_and_far::<1>);
+    let term = sites.leader().1;
+    for _ in 0..600 {
+        let leader = sites.leader().0;
+        sites.peer(leader).apply_stalls = true;
+        sites.propose(put("slow on the leader"));
+        sites.run(400 * MS);
+        sites.peer(leader).apply_stalls = false;
+        sites.run(100 * MS);
+        if sites.leader_zone().is_none() {
+            sites.run(100 * MS);
+        }
+    }
+    let transfers = sites.leader().1 - term;
+    assert!((3..=15).contains(&transfers), "{transfers}");
+}
