@@ -14,7 +14,7 @@
 //!     auto        automatic membership, for seeds from `AUTO_SEEDS`
 //!     repairs     its faults: wiped and damaged disks, and changes of size
 //!     restores    rolled-back disks and quorums, and the operator who recovers a lost quorum
-//!     zones       data centres and leader placement, for seeds from `ZONE_SEEDS`
+//!     zones       data centres and leader placement, for seeds from `ZONE_SEEDS`; slow members, from `SLOW_SEEDS`
 //!     judge       the 21 invariants, after every event
 //!     renewals    a renewal that reaches the leader in time keeps its lease alive
 //!     liveness    a healed quorum must make progress; then the final states are compared
@@ -92,8 +92,10 @@ const UNSHRUNK_SEEDS: &[u64] = &[
 
 /// The first seed that runs with automatic membership.
 pub const AUTO_SEEDS: u64 = 1_000_000;
-/// The first seed that runs with zones instead. All higher seeds do too.
+/// The first seed that runs with zones instead.
 pub const ZONE_SEEDS: u64 = 2_000_000;
+/// The first seed that runs with slow members instead. All higher seeds do too.
+pub const SLOW_SEEDS: u64 = 3_000_000;
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
@@ -189,7 +191,10 @@ impl Counts {
 pub fn run(plan: &Plan) -> RunResult {
     let mut rng = Rng::new(plan.seed);
     let mut swarm = Swarm::of(&mut rng);
-    if plan.seed >= ZONE_SEEDS && plan.world.is_none() {
+    let slow_case = plan.seed.checked_sub(SLOW_SEEDS).filter(|_| plan.world.is_none());
+    if slow_case.is_some() {
+        swarm.prepare_for_slow_members(&mut rng);
+    } else if plan.seed >= ZONE_SEEDS && plan.world.is_none() {
         swarm.spread_over_zones(&mut rng);
     } else if plan.seed >= AUTO_SEEDS && plan.world.is_none() {
         swarm.automate_membership(&mut rng);
@@ -216,7 +221,14 @@ pub fn run(plan: &Plan) -> RunResult {
     let mut world = World::new(plan.seed, swarm, rng, plan.mutant, plan.prints_trace);
     world.begin_history(expectations);
     world.schedule_restores(plan.faulty);
-    world.run_until(plan.faulty);
+    if let Some(case) = slow_case {
+        world.check_slow_members(case);
+    } else {
+        world.run_until(plan.faulty);
+        if world.swarm.topology.is_some() {
+            world.check_zones();
+        }
+    }
     world.live();
     ran(world)
 }

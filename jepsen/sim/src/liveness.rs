@@ -41,9 +41,6 @@ impl World {
         if self.auto.is_some() {
             self.converge();
         }
-        if self.swarm.topology.is_some() {
-            self.check_zones();
-        }
         let healed = self.now;
         self.heal();
         // Apply entries quickly until there is a leader, so that the time limit for the election does not depend on how

@@ -114,7 +114,7 @@ impl World {
     }
 
     fn deliver(&mut self, from: Index, to: Index, lane: Lane, frame: PeerFrame) {
-        let mut at = self.now + self.transit_time(from, to);
+        let mut at = self.now + self.transit_time(from, to) + self.slow_link_delay(from, to, Some(&frame));
         if self.swarm.ordered || !self.is_faulty {
             // Keep frames in order only within a connection class, because each class has its own TCP connection.
             let (sender, receiver) = (self.machine_of(from), self.machine_of(to));

@@ -240,6 +240,17 @@ impl Swarm {
         (self.clients, self.think) = (3, MS * rng.pick(&[60, 200, 500]));
     }
 
+    /// Makes the cluster fast and free of faults, so that the checks of slow members decide what is slow.
+    pub fn prepare_for_slow_members(&mut self, rng: &mut Rng) {
+        self.members = rng.pick(&[3, 3, 4, 5]);
+        self.topology = Some(Topology::near(self.members));
+        self.harms.clear();
+        (self.loss, self.spike) = (0, 0);
+        (self.clients, self.think) = (3, 200 * MS);
+        // Snapshots would bypass a narrow link.
+        self.catch_up = 1_000;
+    }
+
     /// Randomly chooses the timing flags, the network latency and the apply speed, and enables the related faults.
     pub fn draw_timing(&mut self, rng: &mut Rng) {
         if rng.permille(300) {

@@ -10,6 +10,7 @@ use super::{
     mutant::Mutant,
     swarm::{MS, US},
     world::{Event, Index, World, trace_event},
+    zones::Slowness,
 };
 use kv::{LeaseChange, LogEntry, Store, engine::Engine as _};
 use prost::Message as _;
@@ -67,6 +68,11 @@ impl World {
     fn write(&mut self, index: Index, groups: Vec<LogWrite>, number: u64) {
         let delay = if self.nodes[index].slow_until > self.now {
             self.rng.between(50 * MS, 900 * MS)
+        } else if let Some(Slowness::Disk(ms)) = self.nodes[index].slowness
+            && groups.iter().any(|group| group.hard_state.is_some())
+        {
+            // The write may have to wait for an fsync of MARK.
+            self.rng.between(ms * MS, 2 * ms * MS)
         } else {
             let sync = if self.is_faulty { self.swarm.sync } else { US * 200 };
             self.rng.between(20 * US, sync.max(50 * US))

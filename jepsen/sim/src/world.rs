@@ -13,7 +13,7 @@ use super::{
     restores::Epoch,
     swarm::{MS, S, Swarm, US},
     watching::Watcher,
-    zones::{ZoneEvent, Zones},
+    zones::{Slowness, ZoneEvent, Zones},
 };
 use bytes::Bytes;
 use checkers::rng::{Rng, mix};
@@ -54,6 +54,7 @@ pub struct Node {
     /// Events that arrived while the process was paused.
     pub parked: Vec<Event>,
     pub slow_until: Time,
+    pub slowness: Option<Slowness>,
     pub full_until: Time,
     /// The time until which the apply thread is stalled on one slow entry.
     pub apply_stalls_until: Time,
@@ -426,6 +427,7 @@ impl Node {
             paused_until: Time::ZERO,
             parked: Vec::new(),
             slow_until: Time::ZERO,
+            slowness: None,
             full_until: Time::ZERO,
             apply_stalls_until: Time::ZERO,
             asleep_until: Time::ZERO,

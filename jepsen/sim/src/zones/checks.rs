@@ -79,7 +79,11 @@ impl World {
         while Some(self.rank(leader)) > best || self.healthy().iter().any(|to| self.is_much_nearer(*to, leader)) {
             let doublings = self.process(leader).placements.recent_failures.min(16);
             let backoff = (HEALTHY_FOR * (1 << doublings)).min(HEALTHY_FOR_MAX);
-            let backoff = if Some(self.rank(leader)) > best { backoff } else { NEARER_WITHIN };
+            let backoff = if Some(self.rank(leader)) > best {
+                backoff
+            } else {
+                NEARER_WITHIN
+            };
             let next = self.await_transfer(leader, backoff + 3 * S + 16 * self.round_trip());
             assert!(
                 self.rank(next) < self.rank(leader) || self.is_much_nearer(next, leader),
@@ -213,7 +217,7 @@ impl World {
         self.agreed_leader().expect("the wait has ended")
     }
 
-    fn wait_for(&mut self, within: Time, problem: &str, is_done: impl Fn(&Self) -> bool) {
+    pub(super) fn wait_for(&mut self, within: Time, problem: &str, is_done: impl Fn(&Self) -> bool) {
         let end = self.now + within;
         while !is_done(self) {
             assert!(self.now < end, "{problem} within {within:?}: {}", self.describe());
@@ -233,7 +237,7 @@ impl World {
     }
 
     /// Returns whether there is a leader, no request is pending, and the healthy members have applied the whole log.
-    fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         let Some(leader) = self.agreed_leader() else {
             return false;
         };
@@ -249,7 +253,7 @@ impl World {
             .collect()
     }
 
-    fn status(&self, index: Index) -> &RaftStatus {
+    pub(super) fn status(&self, index: Index) -> &RaftStatus {
         let process = self.nodes[index].process.as_ref();
         process.expect("a healthy member runs").replica.status()
     }
@@ -267,7 +271,7 @@ impl World {
         (4 * self.round_trip()).max(500 * MS)
     }
 
-    fn describe(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         let member = |index: Index| {
             let RaftStatus { role, term, .. } = self.status(index);
             let (zone, rank) = (self.zone_of(index), self.rank(index));

@@ -69,6 +69,15 @@ impl Topology {
         }
     }
 
+    /// Returns a layout with each member in a zone of its own, and no delays.
+    pub fn near(members: usize) -> Self {
+        Self {
+            zone_of: (0..members).collect(),
+            delays: vec![vec![Time::ZERO; members]; members],
+            jitter_percent: 0,
+        }
+    }
+
     pub fn zones(&self) -> usize {
         self.delays.len()
     }
@@ -126,7 +135,7 @@ impl World {
     fn transmit(&mut self, from: Index, to: Index, event: ZoneEvent) {
         let is_lost = self.is_faulty && self.rng.permille(self.swarm.loss);
         if !is_lost && !self.is_cut(from, to) {
-            let delay = self.transit_time(from, to);
+            let delay = self.transit_time(from, to) + self.slow_link_delay(from, to, None);
             self.after(delay, Event::Zone(event));
         }
     }

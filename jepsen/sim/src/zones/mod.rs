@@ -6,12 +6,14 @@
 //!   faults      faults that hit a whole zone
 //!   checks      after the faults: placement, quiet periods, the loss of the leader's zone, and drains
 //!   unreliable  after the faults: a preferred zone that keeps failing
+//!   slow        instead of the faults: members that are slow but alive
 //! ```
 
 mod checks;
 mod faults;
 mod links;
 mod operator;
+mod slow;
 mod unreliable;
 
 use proto::node::Membership;
@@ -20,8 +22,9 @@ use serde::{Deserialize, Serialize};
 
 pub use faults::{Outage, ZoneHarm};
 pub use links::Topology;
+pub use slow::Slowness;
 
-use super::world::{Index, World};
+use super::world::{Index, MEMBERS_MAX, World};
 
 /// A zone's position in the `Topology`.
 pub type Zone = usize;
@@ -34,6 +37,8 @@ pub struct Zones {
     lost: Option<Zone>,
     /// Whether the operator has labelled all members and set the first preferred zones.
     is_set_up: bool,
+    /// The time until which each narrow link is busy, by sender and receiver.
+    busy_until: [[Time; MEMBERS_MAX]; MEMBERS_MAX],
 }
 
 /// The placement counters of one process, as of its last step.

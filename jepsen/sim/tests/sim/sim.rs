@@ -8,7 +8,7 @@
 //! ```
 
 use sim::{
-    AUTO_SEEDS, Counts, Plan, ZONE_SEEDS,
+    AUTO_SEEDS, Counts, Plan, SLOW_SEEDS, ZONE_SEEDS,
     campaign::{progress, regressions, run_all, run_and_check},
     scenarios::ALL,
 };
@@ -122,6 +122,27 @@ fn check_zone_seeds(seeds: u64) {
     ] {
         assert!(count >= minimum, "too few {what}: {count} in {seeds} seeds");
     }
+}
+
+#[test]
+fn slow_members_cause_bounded_transfers_in_a_small_seed_range() {
+    // These seeds cover the first 6 faults with every victim.
+    check_slow_seeds(24);
+}
+
+#[test]
+#[ignore = "make test-full: runs 1,000 seeds with slow members"]
+fn slow_members_cause_bounded_transfers_in_every_seed() {
+    check_slow_seeds(number_from_env("JEPSEN_SEEDS", 1_000));
+}
+
+fn check_slow_seeds(seeds: u64) {
+    let plans: Vec<Plan> = (0..seeds).map(|seed| Plan::new(SLOW_SEEDS + seed, FAULTY)).collect();
+    assert_eq!(
+        check_plans(&plans).faults,
+        seeds,
+        "each seed has one period with slow members"
+    );
 }
 
 /// Runs the regression seeds and the seeds `0..seeds`.
