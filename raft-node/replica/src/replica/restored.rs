@@ -23,6 +23,7 @@ impl<W> Replica<W> {
             // A fenced member follows no leader. Without the peer's commit index, it might never find out that it
             // belongs to a new history, and stay fenced by a witness of the abandoned one.
             self.raft.learn_commits(peer);
+            self.rollback.recheck_witnesses(from, peer, &self.raft.lineage());
         }
         is_same
     }

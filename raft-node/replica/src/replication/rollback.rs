@@ -30,7 +30,7 @@ use proto::node::{
 };
 use raft::eraftpb::{Message, MessageType};
 
-use super::history::is_from_leader;
+use super::history::{Kinship, is_from_leader, kinship};
 use crate::{
     consensus::Raft, limits, log::EntryId, member_id::MemberId, outbox::Outbox, output::Watermarks, status::RaftStatus,
     time::Time,
@@ -88,6 +88,8 @@ struct Fence {
     evidence: Watermark,
     /// The peers that have shown the rollback, and when each last did.
     witnesses: BTreeMap<MemberId, Time>,
+    /// The last lineage of each peer.
+    lineages: BTreeMap<MemberId, Lineage>,
     /// The response of the unanimously elected leader that this member is catching up with.
     follows: Option<Recovered>,
 }
@@ -241,6 +243,7 @@ impl Rollback {
                 nonce: outbox.new_request_id(),
                 evidence,
                 witnesses: BTreeMap::new(),
+                lineages: BTreeMap::new(),
                 follows: None,
             }
         });
@@ -252,6 +255,18 @@ impl Rollback {
     pub fn forget_witness(&mut self, peer: MemberId) {
         self.fence
             .take_if(|fence| fence.witnesses.remove(&peer).is_some() && fence.witnesses.is_empty());
+    }
+
+    /// Records the `lineage` of `peer`, and compares all recorded ones with this member's `own` again. A witness may have
+    /// fallen silent before this member had committed enough to see that their histories differ.
+    pub fn recheck_witnesses(&mut self, peer: MemberId, lineage: &Lineage, own: &Lineage) {
+        let Some(fence) = &mut self.fence else { return };
+        fence.lineages.insert(peer, lineage.clone());
+        let is_forked = |_: &MemberId, theirs: &mut Lineage| kinship(own, theirs, false) == Kinship::Forked;
+        let forked: Vec<_> = fence.lineages.extract_if(.., is_forked).collect();
+        for (witness, _) in forked {
+            self.forget_witness(witness);
+        }
     }
 
     /// Handles the leader's response, if it answers this member's current request.

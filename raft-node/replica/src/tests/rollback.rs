@@ -226,8 +226,8 @@ fn member_with_an_abandoned_history_serves_no_read_under_its_former_leader() {
     assert_eq!(trio.answer(7), None);
 }
 
-#[test]
-fn follower_that_missed_the_first_commit_of_a_new_history_does_not_stay_fenced() {
+/// Returns a cluster in which member 3 has fenced member 2, before that learned of the first commit of a new history.
+fn fenced_before_the_first_commit() -> Trio {
     let mut trio = quorum_rolled_back();
     let (term, committed) = (trio.status(3).term, trio.status(3).committed);
     // A reused term would show the fork without any commit.
@@ -242,7 +242,20 @@ fn follower_that_missed_the_first_commit_of_a_new_history_does_not_stay_fenced()
     trio.run_only(&[2, 3], 20);
     trio.run_only(&[1], 100);
     assert_eq!((trio.status(2).is_fenced, trio.status(1).leader), (true, None));
+    trio
+}
 
+#[test]
+fn witness_of_an_abandoned_history_that_fell_silent_leaves_no_fence() {
+    let mut trio = fenced_before_the_first_commit();
+    trio.run_only(&[1, 2], 100);
+    assert!(!trio.status(2).is_fenced);
+    trio.leader_among(&[1, 2]);
+}
+
+#[test]
+fn follower_that_missed_the_first_commit_of_a_new_history_does_not_stay_fenced() {
+    let mut trio = fenced_before_the_first_commit();
     trio.run_only(&IDS, 100);
     assert_eq!(IDS.map(|id| trio.status(id).is_diverged), [false, false, true]);
     assert!(!trio.status(2).is_fenced);
