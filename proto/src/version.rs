@@ -35,6 +35,9 @@ pub const AUTH_FROM: u32 = 3;
 /// First cluster version in which a CORRUPT alarm stops only the affected member instead of all members.
 pub const INTEGRITY_FROM: u32 = 4;
 
+/// First cluster version in which every leader's entries name the forwarded requests that they hold.
+pub const ORIGINS_FROM: u32 = 4;
+
 /// The version of a cluster that follows, or once followed, another cluster.
 pub const FOLLOWS_FROM: u32 = 5;
 

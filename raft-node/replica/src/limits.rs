@@ -100,17 +100,11 @@ pub const EXPIRY_PAUSE_TICKS: u32 = 10;
 /// How long the log must be idle before a new commit index gets a separate disk write. Under load, the commit index is
 /// written with the next entry.
 pub const COMMIT_PERSISTED_AFTER: Duration = Duration::from_millis(200);
-/// How long a former leader must be silent before the writes forwarded to it fail. If the former leader is alive, it
-/// reports the outcome of those writes within a round trip. If it is unreachable, no report comes, and clients are
-/// blocked until this timeout. Scales with the election timeout.
-pub const FORMER_LEADER_SILENCE: Duration = Duration::from_millis(400);
-/// How long to wait for responses that are still in transit after a leader resigns. The wait is short because the
-/// leader has already responded to every request that it received. Scales with the election timeout.
-pub const RESIGNED_RESPONSES_WITHIN: Duration = Duration::from_millis(100);
-/// How long a member may have no leader before it fails pending reads and sent writes. The outcome of those writes is
-/// unknown. The limit is this value or half of `--election-timeout`, whichever is longer, plus [`ELECTION_ROUND_TRIPS`]
-/// round trips to the farthest voter. The other members have held an election by then, so this member must be
-/// partitioned from them. The value lets clients fail over within 1 s.
+/// Interval at which a follower repeats the withdrawal of its forwarded writes until the leader responds.
+pub const WITHDRAW_EVERY: Duration = Duration::from_millis(200);
+/// How long a member may have no leader before it counts as cut off. The limit is this value or half of
+/// `--election-timeout`, whichever is longer, plus [`ELECTION_ROUND_TRIPS`] round trips to the farthest voter. The other
+/// members have held an election by then. The value lets clients fail over within 1 s.
 pub const LEADERLESS_MAX: Duration = Duration::from_millis(250);
 /// Delay between the campaigns of successive voters when the leader is known to be gone. On a good disk, this is long
 /// enough for a pre-vote, a vote and two fsyncs. Scales with the timing flags.
@@ -135,11 +129,6 @@ pub const SLOW_SYNC: Duration = Duration::from_millis(300);
 /// Timeout of a leadership transfer caused by [`SLOW_SYNC`]. If the transfer times out, the leader steps down and the
 /// other members hold an election. Scales with the election timeout.
 pub const HAND_OVER_SLOW_DISK: Duration = Duration::from_millis(150);
-/// If the fsync that triggered [`SLOW_SYNC`] still hangs after this time, the former leader fails its sent writes with
-/// an unknown outcome. The writes may be committed, but a member applies only entries that are durable on its own disk,
-/// and that disk may never recover. The other members have had time to elect a leader by then. Scales with the election
-/// timeout.
-pub const HUNG_SYNC: Duration = Duration::from_millis(600);
 
 /// A member is behind once it applies entries this much later than a quorum, plus its round trip to the leader. Scales
 /// with `--election-timeout`.

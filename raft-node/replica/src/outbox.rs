@@ -3,8 +3,8 @@
 use proto::{
     Error,
     node::{
-        Accepted, Lane, NotDone, PeerFrame, PeerReply, PeerRequest, peer_frame::Body, peer_reply::Body as ReplyBody,
-        peer_request::Body as RequestBody,
+        Accepted, Lane, NotDone, PeerFrame, PeerReply, PeerRequest, Withdraw, peer_frame::Body,
+        peer_reply::Body as ReplyBody, peer_request::Body as RequestBody,
     },
 };
 
@@ -22,6 +22,7 @@ use crate::{
 /// never resent.
 pub struct Outbox {
     frames: Vec<Outgoing>,
+    first_request: u64,
     last_request: u64,
 }
 
@@ -33,10 +34,13 @@ pub struct Requester {
 }
 
 impl Outbox {
-    /// Creates an outbox that numbers requests upwards from `seed + 1`.
+    /// Creates an outbox that numbers requests upwards from a number that depends on `seed`.
     pub fn new(seed: u64) -> Self {
+        // Without the top bit, the numbers never wrap.
+        let seed = seed & (u64::MAX >> 1);
         Self {
             frames: Vec::new(),
+            first_request: seed + 1,
             last_request: seed,
         }
     }
@@ -50,12 +54,23 @@ impl Outbox {
     }
 
     pub fn new_request_id(&mut self) -> u64 {
-        self.last_request = self.last_request.wrapping_add(1);
+        self.last_request += 1;
         self.last_request
     }
 
     pub fn request(&mut self, to: MemberId, lane: Lane, id: u64, body: RequestBody) {
         self.send(to, lane, Body::Request(PeerRequest { id, body: Some(body) }).into());
+    }
+
+    /// Asks `leader` to append none of this process's forwarded requests up to the ID `last` from now on.
+    pub fn withdraw(&mut self, leader: MemberId, term: u64, last: u64) {
+        let first = self.first_request;
+        self.request(
+            leader,
+            Lane::Bulk,
+            last,
+            RequestBody::Withdraw(Withdraw { term, first }),
+        );
     }
 
     pub fn reply(&mut self, to: Requester, lane: Lane, body: ReplyBody) {

@@ -2,6 +2,7 @@
 //! directly here, and a test can delay or drop any of them. Randomized testing is left to the simulator (`jepsen`).
 
 mod backpressure;
+mod blips;
 mod catch_up;
 mod large_values;
 mod members;
@@ -785,49 +786,6 @@ fn leader_keeps_leadership_when_all_disks_hang() {
 }
 
 #[test]
-fn hung_leader_disk_times_out_pending_writes_but_later_writes_wait_for_it_to_recover() {
-    let mut trio = Trio::led();
-    trio.peer(1).hangs = true;
-    trio.propose(1, put("committed"), 32);
-    trio.settle();
-    trio.propose(1, put("forwarded"), 33);
-    let begun_at = trio.now;
-    trio.run_until(begun_at + limits::HUNG_SYNC.saturating_sub(limits::TICK));
-    assert_ne!(trio.status(1).role, Role::Leader);
-    assert_eq!([32, 33].map(|waiter| trio.answer(waiter)), [None, None]);
-    trio.run_until(begun_at + limits::HUNG_SYNC + 4 * limits::TICK);
-    let unknown = || Some(Answer::Failed(Error::Timeout));
-    assert_eq!([32, 33].map(|waiter| trio.answer(waiter)), [unknown(), unknown()]);
-    // The other members executed both writes. From now on member 1 is just a slow follower.
-    trio.propose(1, put("slow"), 34);
-    let now = trio.now;
-    trio.run_until(now + 2 * limits::HUNG_SYNC);
-    assert_eq!(trio.answer(34), None);
-    trio.peer(1).hangs = false;
-    trio.tick(1);
-    trio.settle();
-    assert!(matches!(trio.outcome(34), Some(Ok(_))), "{:?}", trio.answer(34));
-    assert_eq!([32, 33].map(|waiter| trio.outcome(waiter)), [None, None]);
-}
-
-#[test]
-fn unsent_writes_fail_with_no_leader_error_when_leader_disk_hangs() {
-    let mut trio = Trio::led();
-    trio.peer(1).hangs = true;
-    trio.propose(1, put("sent"), 35);
-    trio.settle();
-    // Only one batch is written at a time, so this write waits. No follower takes over before `HUNG_SYNC` elapses.
-    trio.propose(1, put("waits"), 36);
-    let end = trio.now + limits::HUNG_SYNC + 5 * limits::TICK;
-    while trio.now < end {
-        trio.tick(1);
-        trio.settle_if(|sent| sent.to == 1 || sent.from == 1 && !sent.is(MessageType::MsgTimeoutNow));
-    }
-    assert_eq!(trio.answer(35), Some(Answer::Failed(Error::Timeout)));
-    assert_eq!(trio.answer(36), Some(Answer::Failed(Error::NoLeader)));
-}
-
-#[test]
 fn leader_with_slow_disk_transfers_leadership_even_right_after_check_quorum_reset() {
     let mut trio = Trio::led();
     // Move to a point between two of check-quorum's periodic resets.
@@ -935,7 +893,7 @@ fn follower_does_not_campaign_right_after_a_long_process_pause() {
 fn broken(what_arrives: impl Fn(&Sent) -> bool) -> Trio {
     let mut trio = Trio::led();
     trio.propose(2, put("once"), 40);
-    let is_forward = |sent: &Sent| matches!(sent.frame.body, Some(Body::Request(_)));
+    let is_forward = |sent: &Sent| forwarded_writes(&sent.frame) > 0;
     let forwards = trio.hold(is_forward);
     assert_eq!(forwards.len(), 1);
     for forward in forwards {
@@ -951,12 +909,6 @@ fn broken(what_arrives: impl Fn(&Sent) -> bool) -> Trio {
         "a write that may have been executed was resent"
     );
     trio
-}
-
-#[test]
-fn forwarded_write_has_unknown_outcome_if_reply_and_entry_are_lost() {
-    let trio = broken(|sent| sent.to != 2);
-    assert_eq!(trio.answer(40), Some(Answer::Failed(Error::TimeoutDueToConnectionLost)));
 }
 
 #[test]
@@ -1047,36 +999,6 @@ fn move_leader_fails_when_another_member_wins() {
 }
 
 #[test]
-fn write_forwarded_to_dead_leader_fails_after_failover() {
-    let mut trio = Trio::led();
-    trio.propose(3, put("lost"), 42);
-    trio.wire.clear();
-    trio.elect(2, 1);
-    assert_eq!(trio.answer(42), None);
-    trio.now += limits::FORMER_LEADER_SILENCE;
-    trio.tick(3);
-    assert_eq!(trio.answer(42), Some(Answer::Failed(Error::TimeoutDueToLeaderFail)));
-}
-
-#[test]
-fn write_forwarded_to_dead_leader_fails_if_no_leader_is_elected() {
-    let mut trio = Trio::led();
-    trio.propose(3, put("lost"), 43);
-    let began = trio.now;
-    let alone_for = |trio: &mut Trio, time: Time| {
-        while trio.now < began + time {
-            trio.tick(3);
-            trio.wire.clear();
-        }
-    };
-    alone_for(&mut trio, limits::FORMER_LEADER_SILENCE + 2 * limits::TICK);
-    assert_eq!(trio.status(3).leader, None);
-    assert_eq!(trio.answer(43), None);
-    alone_for(&mut trio, limits::FORMER_LEADER_SILENCE + limits::LEADERLESS_MAX);
-    assert_eq!(trio.answer(43), Some(Answer::Failed(Error::TimeoutDueToLeaderFail)));
-}
-
-#[test]
 fn forwarded_write_rejected_by_former_leader_goes_to_next_leader() {
     let mut trio = Trio::led();
     trio.propose(3, put("moved"), 41);
@@ -1155,66 +1077,6 @@ fn deposed_leader_retries_a_write_only_after_its_log_entry_is_overwritten() {
     assert!(matches!(trio.outcome(70), Some(Ok(_))), "{:?}", trio.answer(70));
     assert!(matches!(trio.outcome(71), Some(Ok(_))));
     assert_eq!(trio.versions(), [2; 3]);
-}
-
-#[test]
-fn leaderless_member_fails_pending_requests() {
-    let mut trio = Trio::led();
-    // Leader 1 is partitioned in both directions.
-    trio.propose(1, put("sent"), 72);
-    trio.read(1, 73);
-    trio.wire.clear();
-    let deadline = trio.now + 100 * S;
-    let renewal = Input::LeaseRenew {
-        ids: vec![7],
-        waiter: 74,
-        deadline,
-    };
-    trio.ask(1, renewal);
-    let until = trio.now + S;
-    while trio.now < until && trio.status(1).leader.is_some() {
-        trio.tick(1);
-        trio.wire.clear();
-    }
-    assert_eq!(trio.status(1).leader, None, "a partitioned leader steps down");
-    trio.propose(1, put("waits"), 75);
-    let lost_at = trio.now;
-    while trio.now + 2 * limits::TICK < lost_at + limits::LEADERLESS_MAX {
-        trio.tick(1);
-        trio.wire.clear();
-    }
-    assert_eq!([72, 73, 74].map(|waiter| trio.answer(waiter)), [None, None, None]);
-    for _ in 0..3 {
-        trio.tick(1);
-        trio.wire.clear();
-    }
-    let unknown = Some(Answer::Failed(Error::TimeoutDueToLeaderFail));
-    assert_eq!(trio.answer(72), unknown, "it is in the log, and may still be committed");
-    assert_eq!(trio.answer(73), Some(Answer::Failed(Error::NoLeader)));
-    assert_eq!(trio.answer(74), Some(Answer::Failed(Error::NoLeader)));
-    assert_eq!(
-        trio.answer(75),
-        None,
-        "the write was never sent, so it can keep waiting"
-    );
-    // A later read also waits before it fails. Otherwise a client that retries immediately would keep the member busy.
-    trio.read(1, 76);
-    let asked_at = trio.now;
-    while trio.now + 2 * limits::TICK < asked_at + limits::LEADERLESS_MAX {
-        trio.tick(1);
-        trio.wire.clear();
-    }
-    assert_eq!(trio.answer(76), None);
-    for _ in 0..3 {
-        trio.tick(1);
-        trio.wire.clear();
-    }
-    assert_eq!(trio.answer(76), Some(Answer::Failed(Error::NoLeader)));
-    // The partition heals. Write 72, which already failed with an unknown outcome, commits. Write 75 is executed once.
-    trio.elect(1, 3);
-    trio.settle();
-    assert_eq!(trio.outcome(72), None, "the client already got an error");
-    assert!(matches!(trio.outcome(75), Some(Ok(_))), "{:?}", trio.answer(75));
 }
 
 #[test]

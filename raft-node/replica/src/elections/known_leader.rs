@@ -1,4 +1,4 @@
-//! Tracks which member leads, as far as this member knows, and when it was last heard from.
+//! Tracks which member leads, as far as this member knows.
 
 use raft::{
     CAMPAIGN_TRANSFER,
@@ -19,8 +19,6 @@ use crate::{
 pub struct KnownLeader {
     /// The leader at the last call to `observe`.
     current: Option<MemberId>,
-    /// When the latest message arrived from `current`.
-    heard_at: Time,
     /// When this member lost its leader. `None` while a leader is known, and before the first leader is known.
     none_since: Option<Time>,
     /// The most recent known leader. Until there is one, it holds the term at startup.
@@ -54,8 +52,6 @@ pub struct LeaderChange {
     pub previous: Option<MemberId>,
     /// The new leader if it has won an election, and `None` if this member only lost or regained contact with a leader.
     pub elected: Option<MemberId>,
-    /// The time since which the outcome of writes that were forwarded to an earlier leader is uncertain.
-    pub doubted_since: Time,
 }
 
 impl KnownLeader {
@@ -79,11 +75,7 @@ impl KnownLeader {
         }
         self.none_since = leader.is_none().then_some(now);
         let previous = std::mem::replace(&mut self.current, leader);
-        Some(LeaderChange {
-            previous,
-            elected,
-            doubted_since: if previous.is_some() { self.heard_at } else { now },
-        })
+        Some(LeaderChange { previous, elected })
     }
 
     pub fn last_elected(&self) -> Tenure {
@@ -91,11 +83,8 @@ impl KnownLeader {
     }
 
     /// Records that a frame has arrived from `peer`.
-    pub fn record_contact(&mut self, peer: MemberId, raft: &Raft, now: Time) {
+    pub fn record_contact(&mut self, peer: MemberId) {
         self.unheard.take_if(|unheard| *unheard == peer);
-        if !raft.leads() && self.current == Some(peer) {
-            self.heard_at = now;
-        }
     }
 
     pub fn connection_lost(&mut self, peer: MemberId) {
@@ -110,24 +99,10 @@ impl KnownLeader {
     }
 
     /// Records that `peer` has resigned in `term`. Returns whether this member has thereby lost its leader.
-    pub fn record_resignation(
-        &mut self,
-        peer: MemberId,
-        term: u64,
-        raft: &Raft,
-        timing: &AdaptiveTiming,
-        now: Time,
-    ) -> bool {
+    pub fn record_resignation(&mut self, peer: MemberId, term: u64, raft: &Raft) -> bool {
         let leader = Some(peer);
         self.resigned = Tenure { leader, term };
-        let is_lost = leader == raft.leader() && term == raft.term() && !raft.leads();
-        if is_lost {
-            // The leader has already responded to every request that it received, so no other forwarded write will get
-            // a response. Backdate the leader's last message, so that those writes fail sooner.
-            let silence = limits::FORMER_LEADER_SILENCE.saturating_sub(limits::RESIGNED_RESPONSES_WITHIN);
-            self.heard_at = now.saturating_sub(timing.current().scaled(silence));
-        }
-        is_lost
+        leader == raft.leader() && term == raft.term() && !raft.leads()
     }
 
     pub fn has_resigned(&self, peer: MemberId, term: u64) -> bool {
@@ -157,18 +132,11 @@ impl KnownLeader {
         self.transfer_term == raft.term() && self.none_since.is_some_and(is_recent)
     }
 
-    /// If this member has had no leader for too long, returns the time by which a request must have arrived to have
-    /// waited that long. Returns `None` before the first leader after startup is known, so that requests keep waiting.
-    pub fn leaderless_cutoff(&self, timing: &AdaptiveTiming, now: Time) -> Option<Time> {
-        let since = self.none_since?;
-        let election = timing.current().round_trip * limits::ELECTION_ROUND_TRIPS;
-        let timeout = limits::LEADERLESS_MAX.max(timing.flags().election / 2) + election;
-        (now.saturating_sub(since) >= timeout).then(|| now.saturating_sub(timeout))
-    }
-
     /// Returns whether this member has lost its leader so recently that an election may still be running.
     pub fn was_just_lost(&self, timing: &AdaptiveTiming, now: Time) -> bool {
-        self.none_since.is_some() && self.leaderless_cutoff(timing, now).is_none()
+        let election = timing.current().round_trip * limits::ELECTION_ROUND_TRIPS;
+        let timeout = limits::LEADERLESS_MAX.max(timing.flags().election / 2) + election;
+        self.none_since.is_some_and(|since| now.saturating_sub(since) < timeout)
     }
 
     pub fn discount(&mut self, stall: ProcessStall) {

@@ -69,25 +69,9 @@ impl Stalls {
         Some(SlowDiskAction::Resign)
     }
 
-    /// Returns whether this member is a former leader whose disk still hangs, so that it cannot learn the outcome of
-    /// its writes. Returns `true` once per hang. Afterwards the member behaves like any slow follower, and new requests
-    /// wait.
-    pub fn take_lasting_hang(
-        &mut self,
-        oldest: Option<UnsyncedWrite>,
-        raft: &Raft,
-        timing: &AdaptiveTiming,
-        now: Time,
-    ) -> bool {
-        let Some(hung) = oldest.filter(|write| self.hung_write == Some(write.number)) else {
-            self.hung_write = None;
-            return false;
-        };
-        let lasts = !raft.leads() && now.saturating_sub(hung.since) >= timing.current().scaled(limits::HUNG_SYNC);
-        if lasts {
-            self.hung_write = None;
-        }
-        lasts
+    /// Returns whether the write that made this member give up leadership still hangs.
+    pub fn still_hangs(&self, oldest: Option<UnsyncedWrite>) -> bool {
+        oldest.is_some_and(|write| self.hung_write == Some(write.number))
     }
 
     /// Returns whether a transfer away from a hanging disk is running.

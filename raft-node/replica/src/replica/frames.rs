@@ -47,7 +47,7 @@ impl<W> Replica<W> {
             Some(Body::Endorsement(vote)) => return self.count_vote(from, vote.term, Some(vote.nonce)),
             _ => {}
         }
-        self.known_leader.record_contact(from, &self.raft, self.now);
+        self.known_leader.record_contact(from);
         if self.raft.leads() {
             self.contacts.record(from, self.now);
         }
@@ -80,7 +80,9 @@ impl<W> Replica<W> {
     pub(super) fn unreachable(&mut self, member: MemberId) {
         self.raft.report_unreachable(member);
         self.known_leader.connection_lost(member);
-        self.responses.fail_writes(self.pending.lost(member, self.now));
+        if self.raft.leader() == Some(member) {
+            self.pending.mark_in_doubt();
+        }
         self.reads.connection_lost(member);
     }
 
@@ -94,10 +96,7 @@ impl<W> Replica<W> {
     }
 
     fn resigned(&mut self, peer: MemberId, term: u64) {
-        if self
-            .known_leader
-            .record_resignation(peer, term, &self.raft, &self.timing, self.now)
-        {
+        if self.known_leader.record_resignation(peer, term, &self.raft) {
             self.leader_lost(peer);
         }
     }
@@ -207,6 +206,9 @@ impl<W> Replica<W> {
         };
         match request.body {
             Some(RequestBody::Forward(forward)) => self.forwarded_writes(from, forward),
+            Some(RequestBody::Withdraw(withdraw)) => {
+                self.proposer.withdraw(from, withdraw, &self.raft, &mut self.outbox);
+            }
             Some(body) => self.relayed_read(from, body),
             None => {}
         }
@@ -241,11 +243,13 @@ impl<W> Replica<W> {
     fn reply(&mut self, reply: PeerReply) {
         match reply.body {
             Some(ReplyBody::Accepted(accepted)) => {
-                self.forwarder.record_response(&accepted);
                 let failed = self
                     .pending
                     .accepted(reply.id, &accepted, self.apply_queue.handed_out());
                 self.responses.fail_writes(failed);
+            }
+            Some(ReplyBody::WithdrawnAfter(index)) => {
+                self.pending.withdrawn(reply.id, index, self.apply_queue.handed_out());
             }
             Some(ReplyBody::NotDone(_)) => {
                 self.pending.not_done(reply.id);

@@ -28,7 +28,7 @@ impl<W> Replica<W> {
         if let Some(elected) = change.elected {
             self.placement.observe_leader(elected, self.members.table(), now);
         }
-        self.pending.mark_in_doubt(leader, change.doubted_since);
+        self.pending.mark_in_doubt();
         // Requeue the reads before `redirect_peers`, which rejects only those that are waiting.
         self.reads.requeue_after_leader_change(self.raft.committed());
         if change.previous == own {
@@ -87,17 +87,6 @@ impl<W> Replica<W> {
 
     pub(super) fn check_disk_stall(&mut self) {
         let oldest = self.durability.oldest_unsynced();
-        if self
-            .stalls
-            .take_lasting_hang(oldest, &self.raft, &self.timing, self.now)
-        {
-            // Use a plain timeout error, because a leader-failure error makes clients retry on this member.
-            self.responses.fail_writes(self.pending.abandon_sent(&Error::Timeout));
-            // These writes arrived while this member was leader. If they were forwarded now, their responses would
-            // still wait for this member's disk.
-            self.responses
-                .fail_writes(self.pending.abandon_waiting(&Error::NoLeader));
-        }
         match self.stalls.check_disk(oldest, &self.raft, &self.timing, self.now) {
             Some(SlowDiskAction::StartTransfer) => {
                 self.departures.expect(Departure::SlowDisk, self.now);

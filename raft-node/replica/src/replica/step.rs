@@ -14,6 +14,7 @@ use crate::{
     output::{Answer, Output},
     replication::history,
     requests::{
+        forwarder::Destination,
         pending::Waiting,
         proposer::Backlog,
         read::{Read, ReadKind, ReadOrigin},
@@ -136,13 +137,10 @@ impl<W> Replica<W> {
         self.check_pace();
         self.place_leader();
 
-        // Requests fail before the retries, so that nothing is resent or renewed for a client that has given up. A
-        // request that is past its deadline fails with the error for that, not with the one for a lost leader.
+        // Requests fail before the retries, so that nothing is resent or renewed for a client that has given up.
         self.expire(self.now);
-        self.abandon_if_leaderless();
         self.reads.resend_overdue(&mut self.outbox, self.now);
         self.renew_ahead_of_apply();
-        self.expire_in_doubt();
 
         // Only `take_output` looks at these two pauses.
         self.forwarder.resume();
@@ -285,7 +283,12 @@ impl<W> Replica<W> {
             // Membership changes come last, because one may start a leadership transfer, which blocks proposals.
             self.change_members();
         } else if let Some(leader) = self.known_leader.forward_target(raft) {
-            self.forwarder.forward(pending, leader, raft.term(), outbox, now);
+            let to = Destination {
+                leader,
+                term: raft.term(),
+                cluster_version: table.version,
+            };
+            self.forwarder.forward(pending, to, outbox, now);
         }
     }
 
@@ -342,26 +345,5 @@ impl<W> Replica<W> {
         self.responses.fail_writes(self.pending.expire(now, &unsent));
         self.responses.fail_reads(self.reads.expire(now, &unsent));
         self.transfer_requests.expire(now, &mut self.responses);
-    }
-
-    /// Fails pending reads and sent writes if this member has had no leader for too long, so that clients try another
-    /// member.
-    fn abandon_if_leaderless(&mut self) {
-        if let Some(arrived_by) = self.known_leader.leaderless_cutoff(&self.timing, self.now) {
-            let failed = self.pending.abandon_sent(&Error::TimeoutDueToLeaderFail);
-            self.responses.fail_writes(failed);
-            self.responses.fail_reads(self.reads.abandon(arrived_by));
-        }
-    }
-
-    /// Fails the writes that were forwarded to a former leader, but only when a new leader is known. Otherwise the
-    /// clients' retries might go to the former leader again.
-    fn expire_in_doubt(&mut self) {
-        if self.raft.leader().is_some() {
-            let silence = self.timing.current().scaled(limits::FORMER_LEADER_SILENCE);
-            let before = self.now.saturating_sub(silence);
-            let failed = self.pending.expire_in_doubt(before, self.raft.term());
-            self.responses.fail_writes(failed);
-        }
     }
 }

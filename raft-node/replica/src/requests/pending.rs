@@ -6,18 +6,18 @@
 //!      |                     |                            |
 //!      +------ NotDone ------+                            |
 //!      +------ in no entry of its term -------------------+--- another term's entry took its index
-//!
-//!                            +--- no leader for too long, or the leader's own disk hangs: outcome unknown
 //! ```
 //!
 //! A write is resent only when it is certain that the write was not executed. It then moves back to the waiting state.
-//! Every write has a deadline.
+//! Every write waits for its outcome until its deadline, because some clients repeat a write after any error.
 //!
 //! If a leader dies, its responses are lost. However, each entry records which forwarded requests it holds (`Origins`).
 //! Once an entry of a later term commits, no more entries of earlier terms can commit, and later leaders reject
 //! requests meant for an earlier term. So a forwarded write that is not in a committed entry by then was never
-//! executed. Leaders that run an earlier release record no origins, so writes forwarded to them fail with an unknown
-//! outcome.
+//! executed.
+//!
+//! If only the connection breaks, the follower withdraws its open requests. The leader promises to append none of them
+//! after its current last entry, so the same conclusion holds once that entry's index is committed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -38,22 +38,15 @@ pub struct Waiting<W> {
     pub deadline: Time,
 }
 
-/// The receiver of forwarded writes.
-#[derive(Clone, Copy)]
-pub struct Destination {
-    pub leader: MemberId,
-    /// The leader's term, if its entries record the origins of these writes.
-    pub origins_term: Option<u64>,
-}
-
 struct Forwarded<W> {
-    to: MemberId,
     at: Time,
     bytes: usize,
-    /// The term of leader `to`, if that leader records the origins of forwarded writes in its entries.
+    /// The leader's term, if the committed entries will show whether they hold these writes.
     origins_term: Option<u64>,
-    /// When the outcome became uncertain, because `to` stopped being the known leader or the connection to `to` broke.
-    doubted_at: Option<Time>,
+    /// Whether the request or its response may be lost, because contact with the leader was interrupted.
+    is_in_doubt: bool,
+    /// The last index that can hold the writes, once they are withdrawn.
+    withdrawn_after: Option<u64>,
     /// The writes, each with its position in the request. Positions are stored because timed-out writes are removed.
     writes: Vec<(usize, Waiting<W>)>,
 }
@@ -186,24 +179,24 @@ impl<W> Pending<W> {
     }
 
     /// Records that writes were forwarded in `request`.
-    pub fn forwarded(&mut self, request: u64, to: Destination, at: Time, writes: Vec<Waiting<W>>) {
+    pub fn forwarded(&mut self, request: u64, origins_term: Option<u64>, at: Time, writes: Vec<Waiting<W>>) {
         self.forwarded.insert(
             request,
             Forwarded {
-                to: to.leader,
                 at,
                 bytes: writes.iter().map(|write| write.command.encoded_len()).sum(),
-                origins_term: to.origins_term,
-                doubted_at: None,
+                origins_term,
+                is_in_doubt: false,
+                withdrawn_after: None,
                 writes: writes.into_iter().enumerate().collect(),
             },
         );
     }
 
-    /// Returns whether another forward request may be sent. Old requests and those to a former leader do not count.
+    /// Returns whether another forward request may be sent. Old requests and those in doubt do not count.
     pub fn may_forward(&self, now: Time) -> bool {
         let is_fresh = |forwarded: &&Forwarded<W>| {
-            forwarded.doubted_at.is_none() && now.saturating_sub(forwarded.at) < limits::FORWARD_SLOT_TIMEOUT
+            !forwarded.is_in_doubt && now.saturating_sub(forwarded.at) < limits::FORWARD_SLOT_TIMEOUT
         };
         let fresh = self.forwarded.values().filter(is_fresh);
         let (count, bytes) = fresh.fold((0, 0), |(count, bytes), one| (count + 1, bytes + one.bytes));
@@ -237,10 +230,14 @@ impl<W> Pending<W> {
         }
     }
 
-    /// Requeues the writes that were forwarded in terms before `term` to a leader that records origins. Call this when
-    /// an entry of `term` commits. From then on, a write that is not yet in a committed entry can never commit.
-    fn settle_before(&mut self, term: u64) {
-        let is_settled = |forwarded: &Forwarded<W>| forwarded.origins_term.is_some_and(|own| own < term);
+    /// Requeues the forwarded writes that are in no entry up to the `committed` one, and can be in no later one.
+    fn settle(&mut self, committed: EntryId) {
+        let is_settled = |forwarded: &Forwarded<W>| {
+            let is_withdrawn = forwarded.withdrawn_after.is_some_and(|last| last <= committed.index);
+            forwarded
+                .origins_term
+                .is_some_and(|own| own < committed.term || is_withdrawn)
+        };
         let settled = self.forwarded.extract_if(.., |_, forwarded| is_settled(forwarded));
         let writes = settled.flat_map(|(_, forwarded)| forwarded.writes);
         let writes = writes.map(|(_, write)| write).collect();
@@ -260,71 +257,37 @@ impl<W> Pending<W> {
         forwarded.map_or_else(Vec::new, |forwarded| fail(forwarded.writes, error))
     }
 
-    /// Marks the requests that were forwarded to any member other than `leader` as having an uncertain outcome. They do
-    /// not fail yet, because a former leader that is still alive will respond.
-    pub fn mark_in_doubt(&mut self, leader: Option<MemberId>, now: Time) {
-        for forwarded in self
-            .forwarded
-            .values_mut()
-            .filter(|forwarded| Some(forwarded.to) != leader)
-        {
-            forwarded.doubted_at.get_or_insert(now);
+    /// Records that any open request, or its response, may be lost.
+    pub fn mark_in_doubt(&mut self) {
+        for forwarded in self.forwarded.values_mut() {
+            forwarded.is_in_doubt = true;
         }
     }
 
-    /// Fails the requests whose outcome became uncertain at or before the time `before`. A request keeps waiting if it
-    /// was sent in a term before `term` to a leader that records origins, because the committed entries will reveal its
-    /// outcome.
-    pub fn expire_in_doubt(&mut self, before: Time, term: u64) -> Vec<Failed<W>> {
-        let is_resolved_by_log = |forwarded: &Forwarded<W>| forwarded.origins_term.is_some_and(|own| own < term);
-        self.take_forwarded(
-            |forwarded| forwarded.doubted_at.is_some_and(|at| at <= before) && !is_resolved_by_log(forwarded),
-            &Error::TimeoutDueToLeaderFail,
-        )
+    /// Returns the ID of the last request that must be withdrawn from the leader of `term`.
+    pub fn last_in_doubt(&self, term: u64) -> Option<u64> {
+        let last = self.forwarded.iter().rfind(|(_, forwarded)| {
+            forwarded.is_in_doubt && forwarded.withdrawn_after.is_none() && forwarded.origins_term == Some(term)
+        });
+        last.map(|(request, _)| *request)
     }
 
-    /// Handles a broken connection to `member`. Marks the requests forwarded to `member` as having an uncertain
-    /// outcome, and fails those whose origins `member` does not record in its entries.
-    pub fn lost(&mut self, member: MemberId, now: Time) -> Vec<Failed<W>> {
-        for forwarded in self.forwarded.values_mut().filter(|forwarded| forwarded.to == member) {
-            forwarded.doubted_at.get_or_insert(now);
-        }
-        self.take_forwarded(
-            |forwarded| forwarded.to == member && forwarded.origins_term.is_none(),
-            &Error::TimeoutDueToConnectionLost,
-        )
-    }
-
-    /// Fails all sent writes with `error`, because this member will not learn their outcome soon. Unsent writes keep
-    /// waiting.
-    pub fn abandon_sent(&mut self, error: &Error) -> Vec<Failed<W>> {
-        let mut failed = self.take_forwarded(|_| true, error);
-        let sent = std::mem::take(&mut self.sent).into_values().flatten();
-        failed.extend(sent.map(|sent| (sent.write.waiter, error.clone())));
-        self.sent_count = 0;
-        failed
-    }
-
-    /// Fails all unsent writes, which were certainly not executed.
-    pub fn abandon_waiting(&mut self, error: &Error) -> Vec<Failed<W>> {
-        self.waiting_bytes = 0;
-        let mut waiting = std::mem::take(&mut self.waiting);
-        waiting.append(&mut self.changes);
-        waiting.into_iter().map(|write| (write.waiter, error.clone())).collect()
-    }
-
-    fn take_forwarded(&mut self, matches: impl Fn(&Forwarded<W>) -> bool, error: &Error) -> Vec<Failed<W>> {
-        let requests: Vec<u64> = self
+    /// Records that the leader that got `request` appends neither it nor an earlier one after `index`. `handed_out` is
+    /// the last index passed to the apply thread.
+    pub fn withdrawn(&mut self, request: u64, index: u64, handed_out: u64) {
+        let term = self
             .forwarded
-            .iter()
-            .filter(|(_, forwarded)| matches(forwarded))
-            .map(|(request, _)| *request)
-            .collect();
-        requests
-            .iter()
-            .filter_map(|request| self.forwarded.remove(request))
-            .flat_map(|forwarded| fail(forwarded.writes, error))
-            .collect()
+            .get(&request)
+            .and_then(|forwarded| forwarded.origins_term);
+        for (_, forwarded) in self.forwarded.range_mut(..=request) {
+            if forwarded.origins_term == term {
+                forwarded.withdrawn_after.get_or_insert(index);
+            }
+        }
+        self.settle(EntryId {
+            index: handed_out,
+            term: 0,
+        });
     }
 
     /// Records that a write is the command at `offset` of entry `id`.
@@ -334,17 +297,14 @@ impl<W> Pending<W> {
     }
 
     /// Returns the waiters that member `own` has for a committed entry, each with the offset of its command. Also
-    /// requeues the writes of entries that were overwritten at or before its index, because those writes were not
-    /// executed.
+    /// requeues the writes of entries that can no longer commit: those at or before its index, and those of earlier
+    /// terms.
     pub fn committed(&mut self, entry: &Entry, own: MemberId) -> Vec<(usize, W)> {
         let (index, term) = (entry.index, entry.term);
         self.find_forwarded(EntryId { index, term }, &entry.context, own);
-        self.settle_before(term);
+        self.settle(EntryId { index, term });
         let (mut done, mut undone) = (Vec::new(), Vec::new());
-        while self.sent.first_key_value().is_some_and(|(id, _)| id.index <= index) {
-            let Some((id, writes)) = self.sent.pop_first() else {
-                break;
-            };
+        for (id, writes) in self.sent.extract_if(.., |id, _| id.index <= index || id.term < term) {
             self.sent_count -= writes.len();
             if id == (EntryId { index, term }) {
                 done.extend(writes.into_iter().map(|sent| (sent.offset, sent.write.waiter)));

@@ -1,11 +1,11 @@
 //! Batches the leader's own writes and the forwarded ones into log entries. `batch_delay` decides when.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use prost::Message as _;
 use proto::{
     Error,
-    node::{Command, Forward, Origin},
+    node::{Command, Forward, Lane, Origin, Withdraw, peer_reply::Body as ReplyBody},
 };
 
 use super::{
@@ -17,6 +17,7 @@ use crate::{
     input::Idle,
     limits,
     log::EntryId,
+    member_id::MemberId,
     outbox::{Failed, Outbox, Requester},
     time::Time,
 };
@@ -24,6 +25,8 @@ use crate::{
 /// The leader's next batch.
 pub struct Proposer {
     forwarded: VecDeque<ForwardedWrites>,
+    /// The last withdrawn request ID of each process, which is known by its member and its first request ID.
+    withdrawn: BTreeMap<(MemberId, u64), u64>,
     delay: BatchDelay,
     uncommitted_bytes_max: usize,
     /// Whether a full queue held back writes in the last step. A commit later in that step may have made space, so the
@@ -69,6 +72,7 @@ impl Proposer {
     pub fn new(uncommitted_bytes_max: usize) -> Self {
         Self {
             forwarded: VecDeque::new(),
+            withdrawn: BTreeMap::new(),
             delay: BatchDelay::default(),
             uncommitted_bytes_max,
             was_throttled: false,
@@ -121,8 +125,23 @@ impl Proposer {
         self.forwarded.push_back(writes);
     }
 
+    /// Promises a peer to append none of its requests up to that of `from`. A broken connection may still deliver them.
+    pub fn withdraw(&mut self, from: Requester, withdraw: Withdraw, raft: &Raft, outbox: &mut Outbox) {
+        if raft.leads() && raft.term() == withdraw.term {
+            let last = self.withdrawn.entry((from.member, withdraw.first)).or_default();
+            *last = from.request.max(*last);
+            outbox.reply(from, Lane::Bulk, ReplyBody::WithdrawnAfter(raft.last_index()));
+        }
+    }
+
+    fn is_withdrawn(&self, from: Requester) -> bool {
+        let mut processes = self.withdrawn.range((from.member, 0)..=(from.member, from.request));
+        processes.any(|(_, last)| from.request <= *last)
+    }
+
     /// Rejects the queued forwarded writes, because this member is no longer leader.
     pub fn redirect_peers(&mut self, raft: &Raft, outbox: &mut Outbox) {
+        self.withdrawn.clear();
         for writes in std::mem::take(&mut self.forwarded) {
             outbox.redirect(writes.from, raft.leader());
         }
@@ -190,7 +209,7 @@ impl Proposer {
         while bytes < limits::ENTRY_BYTES_MAX
             && let Some(theirs) = self.forwarded.pop_front()
         {
-            if theirs.term != 0 && theirs.term != raft.term() {
+            if (theirs.term != 0 && theirs.term != raft.term()) || self.is_withdrawn(theirs.from) {
                 outbox.redirect(theirs.from, raft.leader());
             } else if !theirs.commands.iter().all(is_known) {
                 outbox.refuse(theirs.from, &Error::NotCapable);

@@ -18,10 +18,10 @@ pub struct Read<W> {
 }
 
 impl<W> Read<W> {
-    /// Returns the read that a peer requests with `body`, or `None` if the request forwards writes.
+    /// Returns the read that a peer requests with `body`, or `None` if the request is about writes.
     pub fn of_peer(from: Requester, body: RequestBody, since: Time, deadline: Time) -> Option<Self> {
         let (kind, accepts_undecided) = match body {
-            RequestBody::Forward(_) => return None,
+            RequestBody::Forward(_) | RequestBody::Withdraw(_) => return None,
             RequestBody::ReadIndex(_) => (ReadKind::Index, false),
             RequestBody::LeaseRenew(renew) => (ReadKind::Renew(renew.ids), renew.accepts_undecided),
             RequestBody::LeaseRemaining(remaining) => (ReadKind::Remaining(remaining.id), false),

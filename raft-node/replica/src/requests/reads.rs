@@ -372,19 +372,6 @@ impl<W> Reads<W> {
         self.put_back(reads);
     }
 
-    /// Fails the local reads that arrived at or before the time `before`, so that clients of a leaderless member try
-    /// another member. Newer reads keep waiting instead of failing fast, because etcd clients retry immediately after
-    /// an error.
-    pub fn abandon(&mut self, before: Time) -> Vec<Failed<W>> {
-        let is_over = |read: &Read<W>| matches!(read.origin, ReadOrigin::Local(_)) && read.since <= before;
-        let mut reads = extract(&mut self.waiting, is_over);
-        for confirmed in self.confirmed.values_mut() {
-            reads.extend(confirmed.extract_if(.., |read| is_over(read)));
-        }
-        self.confirmed.retain(|_, reads| !reads.is_empty());
-        answers(reads.into_iter().map(|read| (read, Error::NoLeader)))
-    }
-
     /// Fails the reads that are past their deadline. A read that was not dispatched fails with `unsent`.
     pub fn expire(&mut self, now: Time, unsent: &Error) -> Vec<Failed<W>> {
         let late = |read: &Read<W>| read.deadline <= now;
