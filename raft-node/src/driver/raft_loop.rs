@@ -174,8 +174,14 @@ impl RaftLoop {
         {
             info!(self.logger, "this member leads no more"; "why" => why.text(), "term" => raft.term);
         }
-        let leadership = (raft.leader, raft.term, raft.role, raft.serving);
-        let previous = (self.last.leader, self.last.term, self.last.role, self.last.serving);
+        let leadership = (raft.leader, raft.term, raft.role, raft.serving, raft.is_behind);
+        let previous = (
+            self.last.leader,
+            self.last.term,
+            self.last.role,
+            self.last.serving,
+            self.last.is_behind,
+        );
         // Publish role changes immediately. Otherwise, Raft's own fields may be up to one tick stale, and the other
         // threads' counters up to 1 s.
         let now = self.clock.elapsed();
@@ -190,10 +196,15 @@ impl RaftLoop {
                 "term" => raft.term, "leader" => format!("{:x}", MemberId::to_raw(raft.leader)),
                 "committed" => raft.committed, "last" => raft.last_index);
         }
+        let has_fallen_behind = raft.is_behind && !self.last.is_behind;
         self.last = raft.clone();
         self.published.status.store(Arc::new(self.status()));
         set_if_new(&self.published.leader, MemberId::to_raw(self.last.leader));
         set_if_new(&self.published.serving, self.last.serving);
+        if has_fallen_behind {
+            // This wakes the lifecycle, which then polls the status.
+            self.published.serving.send_modify(|_| {});
+        }
         if self.last.is_diverged {
             let reason = "a leader has committed entries that conflict with its log";
             self.published.diverged.send_replace(Some(reason.to_owned()));

@@ -9,6 +9,7 @@ use api::{
     lifecycle::{Lifecycle, Link},
     member::Member as _,
     metrics::{ClientBytes, MetricsSnapshot, PeerMetrics, RoundTrips, StoreMetrics, WatchMetrics, ZoneMetrics},
+    rpc::leaderless::promptly,
     status::Status,
     web::http::HealthSource,
 };
@@ -65,16 +66,17 @@ impl HealthSource for Source {
     }
 
     async fn read_linearizable(&self) -> Result<(), Error> {
-        match self.0.lifecycle.link() {
-            Link::CatchingUp => return Err(Error::Unavailable("dipper: this member is catching up with the leader")),
-            // Until the first leader is known, a read would wait for its whole timeout.
-            Link::Starting if !self.status().has_leader() => return Err(Error::NoLeader),
-            _ => {}
+        const CATCHING_UP: Error = Error::Unavailable("dipper: this member is catching up with the leader");
+        // Until the first leader is known, a read would wait for its whole timeout.
+        if self.0.lifecycle.link() == Link::Starting && !self.status().has_leader() {
+            return Err(Error::NoLeader);
         }
-        let view = self
-            .0
-            .read_index(tokio::time::Instant::now() + self.check_time_max())
-            .await?;
+        let read = self.0.read_index(tokio::time::Instant::now() + self.check_time_max());
+        let view = tokio::select! {
+            biased;
+            () = self.0.lifecycle.falls_behind() => return Err(CATCHING_UP),
+            view = promptly(&*self.0, read) => view?,
+        };
         self.0.blocking(move || read_one(&view)).await??;
         // A member that still sends its clients away is not ready, even if a slow read has succeeded.
         self.0.lifecycle.caught_up().await;

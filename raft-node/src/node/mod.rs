@@ -457,8 +457,7 @@ fn request_limits(config: &Config) -> Limits {
         progress_interval: config.watch_progress_notify_interval,
         election_timeout: election,
         request_timeout: replica::request_timeout(election),
-        // etcd uses 3 election timeouts, which is 3 s with its default flags. Clients rely on those 3 s, so never use
-        // less.
-        require_leader_after: (3 * election).max(Duration::from_secs(3)),
+        // etcd uses 3 election timeouts. With its default flags, it also takes up to 2 s to notice the loss.
+        require_leader_after: (3 * election).max(Duration::from_secs(5)),
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn follow<M: Member>(member: Arc<M>) -> impl Future<Output = ()> {
         tokio::join!(
             follow_link(&*member),
             follow_drain(&*member),
-            evict_while_cut_off(&*member)
+            evict_while_faulty(&*member)
         );
     }
 }
@@ -40,11 +40,16 @@ async fn follow_link<M: Member>(member: &M) {
         members.mark_unchanged();
         let has_served = *serving.borrow_and_update();
         let status = member.cluster_status();
+        if (status.leader == 0) != lifecycle.state().leader_lost_at.is_some() {
+            lifecycle.update(|state| state.leader_lost_at = (status.leader == 0).then(Instant::now));
+        }
         is_caught_up &= has_served && (status.leader != 0 || status.is_electing);
         if status.leader != 0 && !is_caught_up {
             let began = Instant::now();
-            is_caught_up = reads_promptly(member).await && *serving.borrow();
-            // A read that fails early shows only that the leader has changed.
+            tokio::select! {
+                is_prompt = reads_promptly(member) => is_caught_up = is_prompt && *serving.borrow(),
+                _ = leader.changed() => continue,
+            }
             if !is_caught_up && began.elapsed() >= CAUGHT_UP_READ_MAX {
                 lifecycle.set_link(Link::CatchingUp);
             }
@@ -53,6 +58,7 @@ async fn follow_link<M: Member>(member: &M) {
             (0, _) if status.is_electing && has_served => lifecycle.set_link(Link::Electing),
             (0, _) if has_served => lifecycle.set_link(Link::CutOff),
             (_, true) if member.is_learner() => lifecycle.set_link(Link::Learner),
+            (_, true) if status.is_behind => lifecycle.set_link(Link::CatchingUp),
             (_, true) => lifecycle.set_link(Link::Serving),
             (0, false) => lifecycle.set_link(Link::Starting),
             (_, false) if !has_served && lifecycle.link() == Link::Serving => lifecycle.set_link(Link::Starting),
@@ -63,7 +69,7 @@ async fn follow_link<M: Member>(member: &M) {
             _ = leader.changed() => {}
             _ = serving.changed() => {}
             _ = members.changed() => {}
-            () = sleep(STATUS_POLL_EVERY), if status.leader == 0 || !is_caught_up => {}
+            () = sleep(STATUS_POLL_EVERY), if status.leader == 0 || !is_caught_up || status.is_behind => {}
         }
     }
 }
@@ -76,17 +82,17 @@ async fn reads_promptly<M: Member>(member: &M) -> bool {
     member.read_index(deadline).await.is_ok()
 }
 
-/// Evicts the clients of a member that is cut off, at growing intervals. A load balancer sends some of them back until
+/// Evicts the clients of a member that cannot serve, at growing intervals. A load balancer sends some of them back until
 /// it has noticed.
-async fn evict_while_cut_off<M: Member>(member: &M) {
+async fn evict_while_faulty<M: Member>(member: &M) {
     let lifecycle = member.lifecycle();
     loop {
-        lifecycle.until(|state| state.link == Link::CutOff).await;
+        lifecycle.until(|state| state.link.is_faulty()).await;
         let mut interval = EVICTION_INTERVAL_MIN;
         loop {
             lifecycle.update(|state| state.evictions += 1);
-            let has_leader = lifecycle.until(|state| state.link != Link::CutOff);
-            if timeout(interval, has_leader).await.is_ok() {
+            let is_back = lifecycle.until(|state| !state.link.is_faulty());
+            if timeout(interval, is_back).await.is_ok() {
                 break;
             }
             interval = EVICTION_INTERVAL_MAX.min(2 * interval);

@@ -36,6 +36,7 @@ pub(crate) enum Library {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
     GoError,
+    GoStreamError,
     NodeError,
     NodeStreamError,
     Reset,
@@ -75,8 +76,8 @@ impl Library {
 
     pub fn refusal(self, rpc: Rpc) -> Option<Refusal> {
         match self {
-            // The Go client pauses for up to 500 ms before it reopens a stream after an error.
             Self::EtcdGo if !rpc.has_response_stream() => Some(Refusal::GoError),
+            Self::EtcdGo if self.resumes(rpc) => Some(Refusal::GoStreamError),
             Self::EtcdGo | Self::Java => Some(Refusal::Reset),
             Self::Node if rpc.has_request_stream() => Some(Refusal::NodeStreamError),
             Self::Node => Some(Refusal::NodeError),
@@ -86,12 +87,12 @@ impl Library {
 }
 
 impl Refusal {
-    /// Returns the number of refusals after which a request that returns must be admitted.
+    /// Returns the number of refusals after which a request without a timeout that returns must be admitted.
     pub fn count_max(self) -> u32 {
         match self {
             // With concurrent requests, round-robin picks the same member again by chance.
             Self::GoError => 8,
-            Self::NodeStreamError => 3,
+            Self::GoStreamError | Self::NodeStreamError => 3,
             Self::NodeError | Self::Reset => 1,
         }
     }
@@ -100,7 +101,7 @@ impl Refusal {
         let text = "dipper: this member cannot serve the request now; try another";
         let mut status = match self {
             Self::GoError => Status::unavailable("there is no connection available"),
-            Self::NodeError | Self::Reset => Status::unavailable(text),
+            Self::GoStreamError | Self::NodeError | Self::Reset => Status::unavailable(text),
             // See `Library::stream_error`.
             Self::NodeStreamError => Status::failed_precondition(text),
         };

@@ -1,7 +1,7 @@
 //! A member's lifecycle. It decides readiness and gRPC health, and whether clients are steered to other members.
 //!
 //! ```text
-//!   Starting --> CatchingUp --> Serving <--> Electing --> CutOff --> CatchingUp ...      the link to the cluster
+//!   Starting --> CatchingUp <--> Serving <--> Electing --> CutOff --> CatchingUp ...     the link to the cluster
 //!
 //!   zone drain     unready, and after --drain-delay Evicted: clients that have another endpoint are sent there
 //!   stop, removal  unready, and after --drain-delay Closed: streams end and the ports close
@@ -33,7 +33,10 @@ use std::{
 
 use futures_util::{Stream, stream};
 use slog::{Logger, info, warn};
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 pub(crate) use self::follow::follow;
 use self::refusals::Refusals;
@@ -91,6 +94,10 @@ impl Link {
     fn is_useful(self) -> bool {
         matches!(self, Self::Serving | Self::Electing)
     }
+
+    fn is_faulty(self) -> bool {
+        matches!(self, Self::CatchingUp | Self::CutOff)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,15 +118,16 @@ enum Stop {
 struct State {
     link: Link,
     link_since: Instant,
+    /// Since when the member has had no leader.
+    leader_lost_at: Option<Instant>,
     drain: Drain,
     drain_since: Instant,
     stop: Stop,
     /// When load balancers could first have seen this member unready. `None` while it is ready.
     unready_since: Option<Instant>,
-    /// Number of evictions. An eviction applies to the connections that were admitted before it, and to their streams. A
-    /// client that reopens a stream before it has seen the GOAWAY is therefore evicted again.
+    /// Number of evictions. An eviction applies to the connections that were admitted before it.
     evictions: u64,
-    /// The value of `evictions` after the last one for a drain, which also applies to unknown libraries.
+    /// The value of `evictions` after the last one for a drain, which also applies to streams and to unknown libraries.
     drain_eviction: u64,
     /// Number of times that the parked clients were recalled.
     recalls: u64,
@@ -145,6 +153,7 @@ impl Lifecycle {
             state: watch::Sender::new(State {
                 link: Link::Starting,
                 link_since: now,
+                leader_lost_at: None,
                 drain: Drain::None,
                 drain_since: now,
                 stop: Stop::None,
@@ -185,9 +194,7 @@ impl Lifecycle {
     pub(crate) fn is_avoided(&self) -> bool {
         !self.is_plain.load(Relaxed) && {
             let state = self.state();
-            matches!(state.link, Link::CatchingUp | Link::CutOff)
-                || state.drain != Drain::None
-                || state.stop != Stop::None
+            state.link.is_faulty() || state.drain != Drain::None || state.stop != Stop::None
         }
     }
 
@@ -199,10 +206,34 @@ impl Lifecycle {
         self.clients.load(Relaxed).max(u64::from(!is_settled))
     }
 
+    /// Waits until the member is catching up.
+    pub async fn falls_behind(&self) {
+        self.until(|state| state.link == Link::CatchingUp).await;
+    }
+
     /// Waits until the member is no longer starting or catching up.
     pub async fn caught_up(&self) {
         let is_caught_up = |state: &State| !matches!(state.link, Link::Starting | Link::CatchingUp);
         self.until(is_caught_up).await;
+    }
+
+    /// Returns when a member that has no leader now lost it, or `None` if it has had none since its start.
+    pub(crate) fn leader_lost_at(&self) -> Option<Instant> {
+        let state = self.state();
+        // The lifecycle notices the loss a moment after the status shows it.
+        (state.link != Link::Starting).then(|| state.leader_lost_at.unwrap_or_else(Instant::now))
+    }
+
+    /// Resolves once `is_fault` has held for `time`. A fault that has already begun must also last as long again, so
+    /// that a client which keeps coming back is disturbed ever less often.
+    async fn lasts(&self, is_fault: fn(Link) -> bool, time: Duration) {
+        loop {
+            self.until(|state| is_fault(state.link)).await;
+            let time = time + self.state().link_since.elapsed();
+            if timeout(time, self.until(|state| !is_fault(state.link))).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Records that a readiness check has passed, which may be a load balancer's.
@@ -253,7 +284,7 @@ impl Lifecycle {
         match link {
             Link::CutOff => warn!(self.logger, "cut off from the leader: sending clients to other members"),
             Link::CatchingUp => info!(self.logger, "catching up: sending clients to other members"),
-            Link::Serving if matches!(before, Link::CutOff | Link::CatchingUp) => {
+            Link::Serving if before.is_faulty() => {
                 info!(self.logger, "caught up: accepting clients again");
             }
             _ => {}

@@ -1,7 +1,7 @@
 //! Remembers recent refusals, to recognize a request that returns because its client has no other endpoint.
 //!
 //! Nothing in a request marks it as a retry. It is recognized by a fingerprint of its host, RPC and first bytes, and by
-//! its deadline, which a new request with the same content has later. Without a deadline, the two look alike.
+//! its timeout, which is shorter than that of a new request with the same content. Without one, the two look alike.
 
 use std::{collections::HashMap, hash::Hash, net::IpAddr, time::Duration};
 
@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use super::library::Refusal;
 use crate::limits::{NODE_RETURN_WITHIN, REFUSALS_KEPT_FOR, REFUSALS_KEPT_MAX};
 
-/// Difference between two deadlines that network jitter can explain.
-const JITTER: Duration = Duration::from_millis(100);
+/// How long a request must keep returning. A client that has another endpoint has tried it by then.
+const RETURNS_FOR: Duration = Duration::from_millis(200);
 
 /// The recent refusals of a member, and the hosts whose next connections are parked.
 pub(super) struct Refusals {
@@ -33,7 +33,7 @@ struct NodeTrial {
 #[derive(Clone, Copy)]
 pub(super) struct Attempt {
     pub fingerprint: u64,
-    pub deadline: Option<Instant>,
+    pub timeout: Option<Duration>,
     pub refusal: Refusal,
     /// When the request's connection was opened.
     pub connected_at: Instant,
@@ -42,8 +42,8 @@ pub(super) struct Attempt {
 #[derive(Clone, Copy)]
 struct Refused {
     first_at: Instant,
-    last_at: Instant,
-    deadline: Option<Instant>,
+    /// The longest timeout with which the request has arrived.
+    timeout: Duration,
     count: u32,
 }
 
@@ -59,35 +59,28 @@ impl Refusals {
     /// Records that `attempt` is refused, and returns how often that has happened. Returns `None` if the request has
     /// returned so often that it must be admitted.
     pub fn refuse(&mut self, attempt: Attempt, now: Instant) -> Option<u32> {
-        let new = Refused {
+        let mut seen = self.requests.take(&attempt.fingerprint, now).unwrap_or(Refused {
             first_at: now,
-            last_at: now,
-            deadline: attempt.deadline,
+            timeout: Duration::ZERO,
             count: 0,
-        };
-        let mut seen = self.requests.take(&attempt.fingerprint, now).unwrap_or(new);
-        if attempt.deadline > seen.deadline.map(|deadline| deadline + JITTER) {
-            // This is another request with the same content. It waits for its turn while the first keeps returning.
-            if now < seen.last_at + JITTER {
-                self.requests.put(attempt.fingerprint, seen);
-                return Some(1);
-            }
-            seen = new;
-        }
-        // A reset comes with a GOAWAY, so its retry needs a new connection.
-        let is_retry = attempt.refusal != Refusal::Reset || attempt.connected_at >= seen.first_at;
+        });
         let count_max = attempt.refusal.count_max();
-        if is_retry && seen.count >= count_max && now >= seen.first_at + 2 * JITTER {
-            // Equal requests may have been refused together.
-            seen.count -= count_max;
-            if seen.count > 0 && attempt.refusal == Refusal::Reset {
-                self.requests.put(attempt.fingerprint, seen);
-            }
-            return None;
-        }
-        (seen.count, seen.last_at) = (seen.count + 1, now);
-        self.requests.put(attempt.fingerprint, seen);
-        Some(seen.count)
+        let has_returned = if let Some(timeout) = attempt.timeout {
+            seen.timeout = seen.timeout.max(timeout);
+            timeout + RETURNS_FOR <= seen.timeout
+        } else {
+            // A reset comes with a GOAWAY, so its retry needs a new connection.
+            let is_retry = attempt.refusal != Refusal::Reset || attempt.connected_at >= seen.first_at;
+            is_retry && seen.count >= count_max && now >= seen.first_at + RETURNS_FOR
+        };
+        // Equal requests may have been refused together, so an admitted one takes only its share of the count.
+        seen.count = if has_returned {
+            seen.count.saturating_sub(count_max)
+        } else {
+            seen.count + 1
+        };
+        let is_remembered = self.requests.put(attempt.fingerprint, seen);
+        (is_remembered && !has_returned).then_some(seen.count)
     }
 
     /// Returns whether a request by Node's `etcd3` on `host` is refused, or `None` if that is not known yet.
@@ -159,10 +152,11 @@ impl<K: Eq + Hash, V> Recent<K, V> {
         self.current.remove(key).or_else(|| self.previous.remove(key))
     }
 
-    fn put(&mut self, key: K, value: V) {
-        if self.current.len() < REFUSALS_KEPT_MAX {
-            self.current.insert(key, value);
-        }
+    /// Returns `false` if the map is full.
+    fn put(&mut self, key: K, value: V) -> bool {
+        let has_room = self.current.len() < REFUSALS_KEPT_MAX;
+        self.current.extend(has_room.then_some((key, value)));
+        has_room
     }
 }
 
@@ -183,7 +177,7 @@ mod tests {
         let is_admitted = |ms: &u32| {
             let attempt = Attempt {
                 fingerprint: 1,
-                deadline: deadline_ms(*ms).map(|deadline| start + deadline * MS),
+                timeout: deadline_ms(*ms).map(|deadline| (deadline - ms) * MS),
                 refusal,
                 connected_at: start + *ms * MS,
             };
@@ -194,7 +188,10 @@ mod tests {
 
     #[test]
     fn returning_request_is_admitted() {
-        assert_eq!(admitted(Refusal::GoError, (0..250).step_by(25), |_| Some(5_000)), [200]);
+        assert_eq!(
+            admitted(Refusal::GoError, (0..=200).step_by(25), |_| Some(5_000)),
+            [200]
+        );
         assert_eq!(
             admitted(Refusal::NodeStreamError, (0..400).step_by(100), |_| None),
             [300]
@@ -204,6 +201,17 @@ mod tests {
             [400, 400]
         );
         assert_eq!(admitted(Refusal::Reset, [0, 5_000].into_iter(), |_| None), [0; 0]);
+    }
+
+    #[test]
+    fn equal_requests_that_overlap_are_each_admitted_when_they_have_returned() {
+        // A request begins every 10 ms. The attempts at odd times are those of requests that began 200 ms ago.
+        let times = (0..500).step_by(5).filter(|ms| ms % 2 == 0 || *ms > 200);
+        let deadline = |ms| Some(ms + 5_000 - ms % 2 * 200);
+        assert_eq!(
+            admitted(Refusal::GoError, times, deadline),
+            (205..500).step_by(10).collect::<Vec<_>>()
+        );
     }
 
     #[test]

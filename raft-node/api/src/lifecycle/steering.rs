@@ -2,7 +2,8 @@
 //!
 //! | Step | Member that cannot serve | Drained member |
 //! |---|---|---|
-//! | Open connections | Get a GOAWAY, and their streams end | The same |
+//! | Open connections | Get a GOAWAY | The same |
+//! | Open streams | End if the fault outlasts a blip, and their client resumes them | End |
 //! | A new connection | Waits for its handshake, until gRPC's `pick_first` has tried the next address | The same |
 //! | A request | Is refused if it needs a leader, unless it has returned | Is served, unless it is a probe |
 //! | A client with another endpoint | Keeps being refused | Is parked: its next handshake waits for [`PARKED_FOR`] |
@@ -38,8 +39,9 @@ use super::{
 use crate::{
     connections::Slot,
     limits::{
-        DRAINED_CONNECTION_IDLE_MAX, ELECTION_WAIT_MAX, HANDSHAKE_DELAY, HANDSHAKE_DELAY_PER_ADDRESS, PARKED_FOR,
-        PROBE_RETURN_WITHIN, REFUSAL_PAUSE, RESET_REQUEST_BYTES_MAX,
+        BLIP_WAIT, DRAINED_CONNECTION_IDLE_MAX, ELECTION_WAIT_MAX, HANDSHAKE_DELAY, HANDSHAKE_DELAY_PER_ADDRESS,
+        PARKED_FOR, PROBE_RETURN_WITHIN, REFUSAL_PAUSE, RESET_REQUEST_BYTES_MAX, URGENT_STREAMS_MOVE_AFTER,
+        WATCHES_MOVE_AFTER,
     },
     member::Member,
     rpc::table::Rpc,
@@ -52,7 +54,6 @@ const FINGERPRINT_BYTES: usize = 1 << 10;
 pub(crate) struct Opening<'a> {
     pub rpc: Rpc,
     pub timeout: Option<Duration>,
-    pub requires_leader: bool,
     /// The first bytes of the body, or nothing for a client stream.
     pub bytes: &'a [u8],
     /// Whether a member without a leader can serve the request.
@@ -145,88 +146,79 @@ impl Steering {
     }
 
     /// Notes the library that sent a gRPC request. Returns whether the request needs [`Self::screen`].
-    pub fn must_screen(&self, headers: &HeaderMap, requires_leader: impl FnOnce() -> bool) -> bool {
+    pub fn must_screen(&self, headers: &HeaderMap) -> bool {
         let library = *self.library.get_or_init(|| Library::of(headers));
-        library != Library::Unknown && (!self.lifecycle.is_plain.load(Relaxed) || requires_leader())
+        library != Library::Unknown && !self.lifecycle.is_plain.load(Relaxed)
     }
 
     /// Admits a request, or returns its refusal.
     pub async fn screen<M: Member>(&self, member: &M, request: Opening<'_>) -> Result<(), Status> {
-        let (lifecycle, deadline) = (&self.lifecycle, request.timeout.map(|timeout| Instant::now() + timeout));
+        let (lifecycle, status) = (&self.lifecycle, member.cluster_status());
         let is_small = request.bytes.get(1..5).is_none_or(|length| {
             u32::from_be_bytes([length[0], length[1], length[2], length[3]]) <= RESET_REQUEST_BYTES_MAX
         });
         let refusal = self.library().refusal(request.rpc);
-        let refusal = refusal.filter(|refusal| is_small || *refusal != Refusal::Reset);
-        if refusal.is_some() && !request.is_local {
-            self.await_election(member).await;
+        let refusal = refusal.filter(|refusal| *refusal != Refusal::Reset || (is_small && self.probes.is_some()));
+        // A restarted member serves no keys until it has caught up. Renewals need only a leader.
+        let can_serve = match request.rpc {
+            Rpc::MemberList => request.is_local,
+            Rpc::LeaseKeepAlive => status.leader != 0 && lifecycle.link() == Link::CatchingUp && status.serving,
+            _ => request.is_local && status.serving,
+        };
+        if let Some(refusal) = refusal.filter(|_| !request.is_local) {
+            self.await_verdict(refusal, request.timeout).await;
         }
-        let state = lifecycle.state();
-        let refusal = match refusal {
-            Some(refusal) if state.link.is_useful() => self.probe(member, &request, refusal).then_some(refusal),
-            // A restarted member serves no keys until it has caught up.
-            _ if request.is_local && (request.rpc == Rpc::MemberList || member.cluster_status().serving) => None,
-            Some(Refusal::NodeError) => self.refuses_node(&request).await.then_some(Refusal::NodeError),
-            Some(refusal) => self.turn_away(member, &request, refusal, deadline).await,
+        let is_useful = lifecycle.link().is_useful();
+        let refuses = match refusal {
+            Some(refusal) if is_useful => self.probe(member, &request, refusal),
+            _ if is_useful || can_serve => false,
+            Some(Refusal::NodeError) => self.refuses_node(&request).await,
+            Some(refusal) => self.turns_away(&request, refusal, status.serving).await,
             None => {
                 // This request has to wait, but the next one may reach another member.
-                if self.probes.is_some() && !state.link.is_useful() {
+                if self.probes.is_some() {
                     let _ = self.must_close.set(());
                 }
-                None
+                false
             }
         };
-        refusal.map_or(Ok(()), |refusal| Err(refusal.status()))
+        refusal
+            .filter(|_| refuses)
+            .map_or(Ok(()), |refusal| Err(refusal.status()))
     }
 
-    /// Waits for the end of an election, which would fail a request that requires a leader. If this member turns out to
-    /// be cut off instead, the request can still be refused.
-    async fn await_election<M: Member>(&self, member: &M) {
-        let (lifecycle, mut leader, status) = (&self.lifecycle, member.leader(), member.cluster_status());
-        // The lifecycle notices a lost leader a moment after the status shows it.
-        if status.leader != 0 || !(status.is_electing || lifecycle.link().is_useful()) {
-            return;
-        }
-        let has_leader = async {
-            drop(leader.wait_for(|leader| *leader != 0).await);
-            let has_noticed = |link| !matches!(link, Link::Starting | Link::Electing);
-            lifecycle.until(|state| has_noticed(state.link)).await;
+    /// Holds a request, unexecuted, while it is unclear whether another member would serve it sooner.
+    async fn await_verdict(&self, refusal: Refusal, time_left: Option<Duration>) {
+        let lifecycle = &self.lifecycle;
+        let leaves = async |link: Link, within: Duration| {
+            let within = time_left.map_or(within, |left| within.min(left / 2));
+            let _ = timeout(within, lifecycle.until(|state| state.link != link)).await;
         };
-        tokio::select! {
-            () = has_leader => {}
-            () = lifecycle.until(|state| state.link == Link::CutOff) => {}
-            () = sleep(ELECTION_WAIT_MAX) => {}
+        leaves(Link::Electing, ELECTION_WAIT_MAX).await;
+        if matches!(refusal, Refusal::Reset | Refusal::NodeError) && lifecycle.link() == Link::CutOff {
+            let _ = self.must_close.set(());
+            leaves(Link::CutOff, BLIP_WAIT).await;
         }
     }
 
-    /// Decides on a request that this member cannot serve now.
-    async fn turn_away<M: Member>(
-        &self,
-        member: &M,
-        request: &Opening<'_>,
-        refusal: Refusal,
-        deadline: Option<Instant>,
-    ) -> Option<Refusal> {
+    /// Returns whether a request that this member cannot serve now is refused.
+    async fn turns_away(&self, request: &Opening<'_>, refusal: Refusal, has_served: bool) -> bool {
         let (lifecycle, state) = (&self.lifecycle, self.lifecycle.state());
         let attempt = Attempt {
             fingerprint: self.fingerprint(request),
-            deadline,
+            timeout: request.timeout,
             refusal,
             connected_at: self.connected_at,
         };
         let count = locked(&lifecycle.refusals).refuse(attempt, Instant::now());
-        let fails_fast = request.requires_leader || state.link == Link::Learner;
         match (refusal, count) {
-            // This may be a new request with the same content, which must not wait for long. The pauses make the
+            // This may be a new request with the same content, which a restart must not fail. The pauses make the
             // client's attempts last longer than etcd's request timeout.
-            (Refusal::GoError, None | Some(2..)) if deadline.is_none() && !fails_fast => {
+            (Refusal::GoError | Refusal::GoStreamError, None | Some(2..))
+                if request.timeout.is_none() && !has_served =>
+            {
                 let is_back = lifecycle.until(|state| state.link.is_useful());
-                return timeout(REFUSAL_PAUSE, is_back).await.is_err().then_some(refusal);
-            }
-            // The stream of a client without another endpoint gets as long as if it had not been evicted.
-            (_, None) if request.requires_leader && request.rpc.has_response_stream() => {
-                let until = state.link_since + member.limits().require_leader_after;
-                let _ = timeout_at(until, lifecycle.until(|state| state.link != Link::CutOff)).await;
+                return timeout(REFUSAL_PAUSE, is_back).await.is_err();
             }
             // The retry must not pick this connection again, so the GOAWAY comes first.
             (Refusal::Reset, Some(_)) => {
@@ -239,7 +231,7 @@ impl Steering {
             }
             _ => {}
         }
-        count.map(|_| refusal)
+        count.is_some()
     }
 
     async fn refuses_node(&self, request: &Opening<'_>) -> bool {
@@ -299,15 +291,24 @@ impl Steering {
     }
 
     /// Returns a future that resolves when a stream of `rpc` on this connection must end.
-    pub fn stream_ends(self: &Arc<Self>, rpc: Rpc) -> impl Future<Output = ()> + Send + Sync + use<> {
-        let (this, evictions, resumes) = (Arc::clone(self), self.evictions, self.library().resumes(rpc));
-        let is_evicted = self
-            .lifecycle
-            .until(move |state| state.drain_eviction > evictions || (resumes && state.evictions > evictions));
+    pub fn stream_ends(
+        self: &Arc<Self>,
+        rpc: Rpc,
+        requires_leader: bool,
+    ) -> impl Future<Output = ()> + Send + Sync + use<> {
+        let this = Arc::clone(self);
         async move {
+            let (lifecycle, resumes) = (&this.lifecycle, this.library().resumes(rpc));
+            let (is_fault, after): (fn(Link) -> bool, _) = match rpc {
+                Rpc::LeaseKeepAlive if resumes => (|link| link == Link::CutOff, URGENT_STREAMS_MOVE_AFTER),
+                Rpc::Watch if resumes && requires_leader => (Link::is_faulty, URGENT_STREAMS_MOVE_AFTER),
+                Rpc::Watch if resumes || requires_leader => (Link::is_faulty, WATCHES_MOVE_AFTER),
+                _ => (|_| false, Duration::ZERO),
+            };
             tokio::select! {
-                () = is_evicted => {}
+                () = lifecycle.until(|state| state.drain_eviction > this.evictions) => {}
                 &() = this.is_parked.wait() => {}
+                () = lifecycle.lasts(is_fault, after) => {}
             }
         }
     }

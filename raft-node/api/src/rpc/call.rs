@@ -19,7 +19,8 @@ use super::{
     audit::{Duty, Outcome, PendingLine, Receipt, Requester, Summary, Via, details},
     caller::Caller,
     counters::{CallTracker, RpcCounters},
-    metadata::{client_api_version_is_valid, client_timeout, requires_leader, token_of},
+    leaderless::outlast_blip,
+    metadata::{client_api_version_is_valid, client_timeout, is_dipper_client, requires_leader, token_of},
     metered_read::{self, Effort},
     table::{Access, Audited, Rpc},
     usage_record::UsageRecord,
@@ -174,6 +175,7 @@ impl<M: Member> Context<M> {
         Caller {
             deadline: self.deadline(client_timeout(metadata)),
             requires_leader: requires_leader(metadata),
+            fails_over: is_dipper_client(metadata) || self.via == Via::Console,
             accepts_status_token: rpc == Rpc::Authenticate && metadata.contains_key(proto::STATUS_LOGIN_KEY),
             principal: Principal::default(),
             trace,
@@ -183,6 +185,9 @@ impl<M: Member> Context<M> {
 
     /// Runs the admission checks, and repeats them after catching up if this member's state may be stale.
     async fn admit_when_current(&self, rpc: Rpc, metadata: &MetadataMap, caller: &Caller) -> Result<Principal, Error> {
+        if caller.requires_leader && !caller.fails_over && self.member.cluster_status().is_leaderless {
+            Box::pin(outlast_blip(&*self.member, rpc, caller.deadline)).await;
+        }
         let admitted = self.admit(rpc, metadata, caller);
         if admitted.as_ref().is_err_and(may_be_stale) && catch_up(&*self.member, caller).await {
             return self.admit(rpc, metadata, caller);

@@ -1,8 +1,11 @@
 //! The identity and deadline of a request's sender.
 
-use crate::tracing::Trace;
+use super::leaderless::promptly;
+use crate::{member::Member, tracing::Trace};
 use bytes::Bytes;
-use kv::Principal;
+use kv::{Principal, View};
+use proto::Error;
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// The sender, deadline and trace context of a request, as passed to every handler.
@@ -12,6 +15,8 @@ pub struct Caller {
     pub deadline: Instant,
     /// Whether the request must fail if this member has no leader.
     pub requires_leader: bool,
+    /// Whether the client prefers "no leader" to waiting for one, because it repeats its requests by itself.
+    pub fails_over: bool,
     /// Whether a login accepts a token for status requests only, if this member has no quorum.
     pub accepts_status_token: bool,
     /// The authenticated user. Empty while authentication is disabled.
@@ -23,11 +28,21 @@ pub struct Caller {
 }
 
 impl Caller {
+    /// Returns a view that holds all acknowledged writes.
+    pub async fn read_index<M: Member>(&self, member: &M) -> Result<Arc<View<M::Engine>>, Error> {
+        if self.fails_over {
+            promptly(member, member.read_index(self.deadline)).await
+        } else {
+            member.read_index(self.deadline).await
+        }
+    }
+
     /// Returns a `Caller` for an internal request, which comes from the member itself instead of a client.
     pub fn member(deadline: Instant) -> Self {
         Self {
             deadline,
             requires_leader: false,
+            fails_over: false,
             accepts_status_token: false,
             principal: Principal::MEMBER,
             trace: Trace::default(),

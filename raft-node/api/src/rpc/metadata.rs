@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tonic::metadata::MetadataMap;
+use tonic::{codegen::http::header::USER_AGENT, metadata::MetadataMap};
 
 use super::metadata_keys;
 
@@ -18,6 +18,11 @@ pub fn token_of(metadata: &MetadataMap) -> Option<&[u8]> {
 pub(super) fn requires_leader(metadata: &MetadataMap) -> bool {
     let value = metadata.as_ref().get(&metadata_keys::HAS_LEADER);
     value.is_some_and(|value| value.as_bytes() == b"true")
+}
+
+pub(super) fn is_dipper_client(metadata: &MetadataMap) -> bool {
+    let agent = metadata.as_ref().get(USER_AGENT);
+    agent.is_some_and(|agent| agent.as_bytes().starts_with(b"dipper-client/"))
 }
 
 /// Returns whether the `client-api-version` header is absent or valid UTF-8. As in etcd, the value is otherwise used

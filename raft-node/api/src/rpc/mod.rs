@@ -13,6 +13,7 @@
 //!   decoded_size           estimates the memory of a request before it is decoded
 //!   call                   admission checks, the deadline, and conversion of errors to gRPC statuses
 //!   caller                 the identity and deadline that a handler receives
+//!   leaderless             how long a request waits for a leader
 //!   metadata               reads the token and the timeout
 //!   metadata_keys          pre-parsed header names
 //!
@@ -39,6 +40,7 @@ pub(crate) mod grpc_go_errors;
 pub(crate) mod incremental_encoding;
 pub mod json;
 pub(crate) mod lazy_stream;
+pub mod leaderless;
 mod message_reader;
 pub(crate) mod metadata;
 pub(crate) mod metadata_keys;

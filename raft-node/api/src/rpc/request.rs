@@ -24,7 +24,7 @@ use super::{
     decoded_size::decoded_bytes,
     framing::Framing,
     message_reader::{Failure, Input, MessageReader, RequestBody},
-    metadata::{client_timeout, requires_leader, token_of},
+    metadata::{client_timeout, token_of},
     metadata_keys,
     table::Rpc,
 };
@@ -69,9 +69,8 @@ impl<M: Member> Head<M> {
 
     /// Returns the connection's steering, if it has a say on this request.
     fn steering(&self) -> Option<&Steering> {
-        let would_fail = || requires_leader(&self.metadata) && self.context.member.cluster_status().is_leaderless;
         let steering = self.context.steering.as_deref()?;
-        let must_screen = steering.must_screen(self.metadata.as_ref(), would_fail);
+        let must_screen = steering.must_screen(self.metadata.as_ref());
         (must_screen && !self.rpc.is_about_one_member()).then_some(steering)
     }
 
@@ -80,7 +79,6 @@ impl<M: Member> Head<M> {
         let opening = Opening {
             rpc: self.rpc,
             timeout: client_timeout(&self.metadata),
-            requires_leader: requires_leader(&self.metadata),
             bytes,
             is_local: message.is_some_and(|message| is_local(self.rpc, message)),
         };

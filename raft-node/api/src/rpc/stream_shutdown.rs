@@ -30,7 +30,7 @@ impl StreamShutdown {
     /// Creates the conditions for a newly opened stream of `rpc`.
     pub(crate) fn new<M: Member>(context: &Context<M>, rpc: Rpc, requires_leader: bool) -> Self {
         let (member, steering) = (&context.member, context.steering.as_ref());
-        let (closed, evicted) = (member.lifecycle().closed(), evicted(context, rpc));
+        let (closed, evicted) = (member.lifecycle().closed(), evicted(context, rpc, requires_leader));
         let leave = async move {
             tokio::select! {
                 () = closed => {}
@@ -63,10 +63,10 @@ impl StreamShutdown {
 }
 
 /// Returns a future that resolves when the connection's steering ends a stream of `rpc`.
-pub(crate) fn evicted<M>(context: &Context<M>, rpc: Rpc) -> Signal {
+pub(crate) fn evicted<M>(context: &Context<M>, rpc: Rpc, requires_leader: bool) -> Signal {
     // An operator's view of this member's requests has no reason to move.
     let steering = context.steering.as_ref().filter(|_| rpc != Rpc::Top);
-    let evicted = steering.map(|steering| steering.stream_ends(rpc));
+    let evicted = steering.map(|steering| steering.stream_ends(rpc, requires_leader));
     Box::pin(async move {
         match evicted {
             Some(evicted) => evicted.await,

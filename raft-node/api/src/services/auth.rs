@@ -163,10 +163,7 @@ pub async fn authenticate<M: Member>(
     caller: &Caller,
 ) -> Result<AuthenticateResponse, Error> {
     let (view, scope) = if !caller.accepts_status_token {
-        (
-            member.read_index(caller.deadline).await.map_err(reword_unavailable)?,
-            Scope::All,
-        )
+        (caller.read_index(member).await.map_err(reword_unavailable)?, Scope::All)
     } else if !member.cluster_status().is_leaderless && catch_up(member, caller).await {
         (member.view(), Scope::All)
     } else {
@@ -204,7 +201,7 @@ pub async fn auth_status<M: Member>(
     _: AuthStatusRequest,
     caller: &Caller,
 ) -> Result<AuthStatusResponse, Error> {
-    let view = member.read_index(caller.deadline).await?;
+    let view = caller.read_index(member).await?;
     Ok(AuthStatusResponse {
         header: Some(header(member, view.revision())),
         enabled: view.auth().is_enabled(),
@@ -218,7 +215,7 @@ pub async fn user_get<M: Member>(
     request: AuthUserGetRequest,
     caller: &Caller,
 ) -> Result<AuthUserGetResponse, Error> {
-    let view = member.read_index(caller.deadline).await?;
+    let view = caller.read_index(member).await?;
     if caller.principal.name != request.name.as_bytes() {
         view.auth().may_administer(&caller.principal)?;
     }
@@ -235,7 +232,7 @@ pub async fn role_get<M: Member>(
     request: AuthRoleGetRequest,
     caller: &Caller,
 ) -> Result<AuthRoleGetResponse, Error> {
-    let view = member.read_index(caller.deadline).await?;
+    let view = caller.read_index(member).await?;
     let user = view.auth().user(&caller.principal.name);
     if !user.is_some_and(|user| user.roles().contains(&request.role)) {
         view.auth().may_administer(&caller.principal)?;
@@ -271,7 +268,7 @@ pub async fn role_list<M: Member>(
 }
 
 async fn administered<M: Member>(member: &M, caller: &Caller) -> Result<std::sync::Arc<View<M::Engine>>, Error> {
-    let view = member.read_index(caller.deadline).await?;
+    let view = caller.read_index(member).await?;
     view.auth().may_administer(&caller.principal)?;
     Ok(view)
 }

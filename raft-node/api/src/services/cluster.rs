@@ -26,7 +26,7 @@ pub async fn member_list<M: Member>(
     caller: &Caller,
 ) -> Result<MemberListResponse, Error> {
     if request.linearizable {
-        member.read_index(caller.deadline).await?;
+        caller.read_index(member).await?;
     }
     let (header, members) = header_and_members(member);
     Ok(MemberListResponse { header, members })

@@ -99,7 +99,7 @@ pub(crate) async fn handle_observe<M: Member>(request: Request<M>) -> Result<Res
     let (member, keys) = (&*head.context.member, queue_range(&request.name));
     let may_read = || member.view().auth().may_read(&call.caller.principal, &keys);
     if may_read().is_err()
-        && let Err(error) = member.read_index(call.caller.deadline).await.and_then(|_| may_read())
+        && let Err(error) = call.caller.read_index(member).await.and_then(|_| may_read())
     {
         return Err(call.refuse(&error).await);
     }
@@ -204,7 +204,7 @@ impl<M: Member> Source for Observer<M> {
                 self.tracker.sent(1, 0);
                 return Some(Ok(unsent));
             }
-            let evicted = evicted(&self.context, Rpc::Observe);
+            let evicted = evicted(&self.context, Rpc::Observe, false);
             let observed = async {
                 match self.leader.take() {
                     None => self.find_leader().await,

@@ -24,7 +24,7 @@ pub(crate) async fn revision_at<M: Member>(
     request: RevisionAtRequest,
     call: &Call<'_, M>,
 ) -> Result<RevisionAtResponse, Error> {
-    let view = member.read_index(call.caller.deadline).await?;
+    let view = call.caller.read_index(member).await?;
     let (revision, time_ms) = match call
         .read(Effort::Scan, move |_| Ok(view.at_time(request.time_ms)))
         .await?
@@ -43,7 +43,7 @@ pub(crate) async fn key_history<M: Member>(
     if request.key.is_empty() {
         return Err(Error::EmptyKey);
     }
-    let view = member.read_index(call.caller.deadline).await?;
+    let view = call.caller.read_index(member).await?;
     view.auth()
         .may_read(&call.caller.principal, &KeyRange::Key(request.key.clone()))?;
     let before = match request.before_revision {
@@ -69,7 +69,7 @@ pub(crate) async fn range_history<M: Member>(
     request: RangeHistoryRequest,
     call: &Call<'_, M>,
 ) -> Result<RangeHistoryResponse, Error> {
-    let view = member.read_index(call.caller.deadline).await?;
+    let view = call.caller.read_index(member).await?;
     let range = KeyRange::new(request.key, request.range_end);
     view.auth().may_read(&call.caller.principal, &range)?;
     let read = move |reserve: Reserve<'_>| match request.from_revision {

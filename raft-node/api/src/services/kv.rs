@@ -214,7 +214,7 @@ pub(crate) async fn read_txn<M: Member>(
 ) -> Result<Claimed<TxnResponse>, Error> {
     ::kv::check_txn(&request, member.limits().max_txn_ops)?;
     let view = if validate::txn_read(&request) == TxnRead::Linearizable {
-        member.read_index(caller.deadline).await?
+        caller.read_index(member).await?
     } else {
         member.settled_view(caller.deadline).await?
     };
@@ -340,7 +340,7 @@ async fn checked_view<M: Member>(
     let view = if request.serializable {
         member.settled_view(caller.deadline).await
     } else {
-        member.read_index(caller.deadline).await
+        caller.read_index(member).await
     }?;
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
     view.auth().may_read(&caller.principal, &range)?;

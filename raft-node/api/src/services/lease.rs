@@ -1,7 +1,10 @@
 //! The Lease service. Grants and revocations go through the log. Only the leader tracks the remaining TTL, so other
 //! members query it. Non-deterministic values (the id, the effective TTL) are chosen here, before proposing.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    future::pending,
+};
 
 use ::kv::{Principal, Reserve, Response as Applied};
 use futures_util::FutureExt;
@@ -29,6 +32,7 @@ use crate::{
         caller::Caller,
         counters::CallTracker,
         lazy_stream::Source,
+        leaderless::promptly,
         metered_read::{self, Effort, explain_size, with_encoding},
         request::{Messages, Request},
         response_body::ResponseBody,
@@ -53,6 +57,7 @@ pub(crate) async fn handle_keep_alives<M: Member>(request: Request<M>) -> Result
         context: head.context,
         tracker,
         principal: caller.principal.for_open_stream(),
+        fails_over: caller.fails_over,
         trace: caller.trace,
         requests,
         shutdown,
@@ -145,7 +150,7 @@ pub(crate) async fn time_to_live<M: Member>(
     call: &Call<'_, M>,
 ) -> Result<LeaseTimeToLiveResponse, Error> {
     let (id, caller) = (request.id, &call.caller);
-    let view = member.read_index(caller.deadline).await?;
+    let view = caller.read_index(member).await?;
     let ttl = member.lease_remaining(id, caller.deadline).await?;
     let readable = view.auth().readable(&caller.principal)?;
     let read = move |reserve: Reserve<'_>| {
@@ -194,6 +199,7 @@ pub struct KeepAlives<M: Member> {
     principal: Principal,
     /// The sender of each renewal, if the audit log is enabled.
     requester: Option<Requester>,
+    fails_over: bool,
     trace: Trace,
     requests: Messages<LeaseKeepAliveRequest>,
     shutdown: StreamShutdown,
@@ -273,9 +279,18 @@ impl<M: Member> KeepAlives<M> {
         if ids.is_empty() {
             return;
         }
+        let (context, principal) = (&self.context, &self.principal);
+        let renewal = async {
+            tokio::select! {
+                biased;
+                result = renewed(context, &ids, principal) => result,
+                error = self.shutdown.wait() => Err(error),
+                result = promptly(&*context.member, pending()), if self.fails_over => result,
+            }
+        };
         let renewed = match &self.requester {
-            Some(requester) => Box::pin(renewed_and_audited(&self.context, ids, (&self.principal, requester))).await,
-            None => renewed(&self.context, ids, &self.principal).await,
+            Some(requester) => Box::pin(audited(context, &ids, requester, renewal)).await,
+            None => renewal.await,
         };
         match renewed {
             Ok(responses) => self.queue(responses, earlier.into_values()),
@@ -306,18 +321,19 @@ impl<M: Member> KeepAlives<M> {
     }
 }
 
-/// Like [`renewed`], with a line in the audit log for each lease.
-async fn renewed_and_audited<M: Member>(
+/// Awaits the `renewal` of the leases `ids`, and writes a line to the audit log for each.
+async fn audited<M: Member>(
     context: &Context<M>,
-    ids: Vec<i64>,
-    (principal, requester): (&Principal, &Requester),
+    ids: &[i64],
+    requester: &Requester,
+    renewal: impl Future<Output = Result<Vec<LeaseKeepAliveResponse>, Error>>,
 ) -> Result<Vec<LeaseKeepAliveResponse>, Error> {
     static NOT_FOUND: Error = Error::LeaseNotFound;
     let duty = requester.data_duty();
     duty.admit(&requester.log)?;
-    let result = renewed(context, ids.clone(), principal).await;
+    let result = renewal.await;
     let (summary, mut receipt) = (Summary::default(), None);
-    for (at, id) in ids.into_iter().enumerate() {
+    for (at, &id) in ids.iter().enumerate() {
         let outcome = match result.as_ref().map(|responses| responses[at].ttl) {
             // The next round retries it.
             Ok(LEASE_UNDECIDED) => continue,
@@ -334,7 +350,7 @@ async fn renewed_and_audited<M: Member>(
 
 async fn renewed<M: Member>(
     context: &Context<M>,
-    ids: Vec<i64>,
+    ids: &[i64],
     principal: &Principal,
 ) -> Result<Vec<LeaseKeepAliveResponse>, Error> {
     let member = &*context.member;
@@ -348,11 +364,11 @@ async fn renewed<M: Member>(
     // Read the revision before renewing, as etcd does. The header's revision may then be slightly old, but never too
     // new.
     let header = header(member, member.view().revision());
-    let ttls = member.lease_renew(ids.clone(), deadline).await?;
+    let ttls = member.lease_renew(ids.to_vec(), deadline).await?;
     let response = |(id, ttl)| LeaseKeepAliveResponse {
         header: Some(header),
         id,
         ttl,
     };
-    Ok(ids.into_iter().zip(ttls).map(response).collect())
+    Ok(ids.iter().copied().zip(ttls).map(response).collect())
 }

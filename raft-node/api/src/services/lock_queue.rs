@@ -110,6 +110,8 @@ impl<M: Member> LockQueue<M> {
     pub fn request_caller(&self) -> Caller {
         let soon = Instant::now() + self.member.limits().request_timeout;
         Caller {
+            // A failed read would cost the call its place in the queue.
+            fails_over: false,
             deadline: self.until.map_or(soon, |until| until.min(soon)),
             ..self.caller.clone()
         }

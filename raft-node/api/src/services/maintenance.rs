@@ -33,7 +33,7 @@ pub async fn alarm<M: Member>(member: &M, request: AlarmRequest, caller: &Caller
         member.view().auth().may_administer(&caller.principal)?;
     }
     if request.action == AlarmAction::Get as i32 {
-        let view = member.read_index(caller.deadline).await?;
+        let view = caller.read_index(member).await?;
         let is_selected = |alarm: &AlarmMember| {
             (request.member_id == 0 || request.member_id == alarm.member_id) && (none || request.alarm == alarm.alarm)
         };
@@ -57,7 +57,7 @@ pub async fn alarm<M: Member>(member: &M, request: AlarmRequest, caller: &Caller
     if request.action == AlarmAction::Deactivate as i32 {
         // Without a quorum, the write would stay queued after its client has given up. It could then clear an alarm that
         // is raised later, such as the one with which `dipperctl move` closes a cluster.
-        member.read_index(caller.deadline).await?;
+        caller.read_index(member).await?;
     }
     match write(member, Op::Alarm(request), caller).await? {
         Applied::Alarm(reply) => Ok(AlarmResponse {

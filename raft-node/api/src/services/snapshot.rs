@@ -18,6 +18,7 @@ use crate::{
         call::Context,
         counters::CallTracker,
         lazy_stream::Source,
+        leaderless::promptly,
         request::{Request, decoded},
         response_body::ResponseBody,
     },
@@ -57,7 +58,7 @@ impl<M: Member> SnapshotStream<M> {
         // Without a leader there is no read index to wait for.
         let must_be_current = || self.requires_leader || member.cluster_status().leader != 0;
         if must_be_current()
-            && let Err(error) = member.read_index(self.deadline).await
+            && let Err(error) = promptly(&**member, member.read_index(self.deadline)).await
             && must_be_current()
         {
             // A snapshot could silently lack acknowledged writes. The client can get a complete one from another member.

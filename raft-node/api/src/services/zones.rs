@@ -24,7 +24,7 @@ pub async fn list<M: Member>(member: &M, request: ZoneListRequest, caller: &Call
         if member.is_learner() {
             return Err(Error::NotSupportedForLearner);
         }
-        member.read_index(caller.deadline).await?;
+        caller.read_index(member).await?;
     }
     Ok(response(member))
 }
@@ -64,7 +64,7 @@ async fn change<M: Member>(member: &M, change: Change, caller: &Caller) -> Resul
         table.version >= ZONES_FROM && (!needs_label || table.members.iter().any(|one| !one.zone.is_empty()))
     };
     // This member may lag, so it catches up before it refuses.
-    if !is_enabled(member.view().membership()) && !is_enabled(member.read_index(caller.deadline).await?.membership()) {
+    if !is_enabled(member.view().membership()) && !is_enabled(caller.read_index(member).await?.membership()) {
         return Err(NOT_ENABLED);
     }
     let op = Op::ChangeZones(ChangeZones { change: Some(change) });

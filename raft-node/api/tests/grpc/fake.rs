@@ -56,6 +56,7 @@ pub struct Fake {
     pub is_cut_off: AtomicBool,
     /// While set, linearizable reads last until their deadline.
     pub lags: AtomicBool,
+    pub is_behind: AtomicBool,
     /// Whether the other member is reachable.
     pub is_reachable: AtomicBool,
     lease_ids: AtomicI64,
@@ -162,6 +163,7 @@ impl Fake {
             members: watch::Sender::default(),
             lifecycle: lifecycle(Duration::ZERO),
             is_cut_off: AtomicBool::new(false),
+            is_behind: AtomicBool::new(false),
             lags: AtomicBool::new(false),
             is_reachable: AtomicBool::new(false),
             lease_ids: AtomicI64::new(100),
@@ -357,6 +359,7 @@ impl Member for Fake {
             leader,
             is_leaderless: leader == 0,
             is_electing: leader == 0 && !self.is_cut_off.load(Ordering::SeqCst),
+            is_behind: self.is_behind.load(Ordering::SeqCst),
             term: TERM,
             term_id: 0,
             round_trip: Duration::ZERO,
