@@ -17,7 +17,7 @@ use super::{
     command::{Result, failed},
     fault::{Fault, Victims},
     member::System,
-    writers::{MEMBERS, Write, Writers},
+    writers::{MEMBERS, Pacing, Write, Writers},
 };
 use checkers::rng::Rng;
 
@@ -58,6 +58,18 @@ impl Case {
         }
     }
 
+    /// A leader that still responds holds the writes in flight until it knows their outcome. The gap then shows when a
+    /// client's further writes succeed.
+    fn pacing(self) -> Pacing {
+        match self {
+            Self::DeafLeader | Self::SlowDisk => Pacing {
+                pause: PAUSE,
+                patience: Duration::from_millis(100),
+            },
+            _ => PAUSE.into(),
+        }
+    }
+
     pub fn gap_max(self) -> Duration {
         if self == Self::Stop { PLANNED_MAX } else { UNPLANNED_MAX }
     }
@@ -86,7 +98,7 @@ fn play(case: Case, mut cluster: Cluster, rounds: usize) -> Result<Gaps> {
     let mut rng = Rng::new(1);
     case.fault().arrange(&mut cluster)?;
     cluster.start()?;
-    let writers = Writers::start(cluster.clock, cluster.system.is_etcd, CLIENTS, PAUSE);
+    let writers = Writers::start(cluster.clock, cluster.system.is_etcd, CLIENTS, case.pacing());
     let mut windows = Vec::new();
     for _ in 0..rounds {
         thread::sleep(BETWEEN);

@@ -14,6 +14,10 @@ use std::{
 };
 
 use dipper_client::{Client, Writes};
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 
 use super::{
     client::{Access, Transport, connect},
@@ -39,22 +43,45 @@ impl Write {
     }
 }
 
-/// Closed-loop writers on their own thread.
+/// When a writer sends its next write.
+#[derive(Clone, Copy)]
+pub struct Pacing {
+    pub pause: Duration,
+    /// How long it waits for a response first. The write stays in flight afterwards.
+    pub patience: Duration,
+}
+
+/// A closed loop with this pause.
+impl From<Duration> for Pacing {
+    fn from(pause: Duration) -> Self {
+        let patience = Duration::MAX;
+        Self { pause, patience }
+    }
+}
+
+/// Writers on their own thread.
 pub struct Writers {
     stop: Arc<AtomicBool>,
     thread: thread::JoinHandle<Result<Vec<Write>>>,
 }
 
 impl Writers {
-    pub fn start(clock: Clock, is_etcd: bool, clients: usize, pause: Duration) -> Self {
-        Self::start_at(MEMBERS, clock, is_etcd, clients, pause)
+    pub fn start(clock: Clock, is_etcd: bool, clients: usize, pacing: impl Into<Pacing>) -> Self {
+        Self::start_at(MEMBERS, clock, is_etcd, clients, pacing)
     }
 
     /// Starts writers with the endpoints of the first `member_count` members, some of which may not be running.
-    pub fn start_at(member_count: usize, clock: Clock, is_etcd: bool, clients: usize, pause: Duration) -> Self {
+    pub fn start_at(
+        member_count: usize,
+        clock: Clock,
+        is_etcd: bool,
+        clients: usize,
+        pacing: impl Into<Pacing>,
+    ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let stopped = Arc::clone(&stop);
-        let thread = tasks::spawn(async move || write_all(member_count, clock, is_etcd, clients, pause, stopped).await);
+        let (stopped, pacing) = (Arc::clone(&stop), pacing.into());
+        let thread =
+            tasks::spawn(async move || write_all(member_count, clock, is_etcd, clients, pacing, stopped).await);
         Self { stop, thread }
     }
 
@@ -69,7 +96,7 @@ async fn write_all(
     clock: Clock,
     is_etcd: bool,
     clients: usize,
-    pause: Duration,
+    pacing: Pacing,
     stop: Arc<AtomicBool>,
 ) -> Result<Vec<Write>> {
     let mut tasks = Vec::new();
@@ -93,7 +120,7 @@ async fn write_all(
             client,
             connection,
             clock,
-            pause,
+            pacing,
             Arc::clone(&stop),
         )));
     }
@@ -104,19 +131,24 @@ async fn write_all(
     Ok(writes)
 }
 
-async fn write(client: usize, connection: Client, clock: Clock, pause: Duration, stop: Arc<AtomicBool>) -> Vec<Write> {
-    let mut writes = Vec::new();
+async fn write(client: usize, connection: Client, clock: Clock, pacing: Pacing, stop: Arc<AtomicBool>) -> Vec<Write> {
+    let (mut writes, mut overdue) = (Vec::new(), JoinSet::new());
     while !stop.load(Ordering::Relaxed) {
-        let outcome = connection
-            .put(format!("w{client}"), writes.len().to_string())
-            .send()
-            .await;
-        writes.push(Write {
-            client,
-            ended: clock.now(),
-            error: outcome.err().map(|error| error.to_string()),
+        let (connection, value) = (connection.clone(), writes.len().to_string());
+        let mut write = Box::pin(async move {
+            let outcome = connection.put(format!("w{client}"), value).send().await;
+            Write {
+                client,
+                ended: clock.now(),
+                error: outcome.err().map(|error| error.to_string()),
+            }
         });
-        tokio::time::sleep(pause).await;
+        match timeout(pacing.patience, &mut write).await {
+            Ok(write) => writes.push(write),
+            Err(_) => drop(overdue.spawn_local(write)),
+        }
+        sleep(pacing.pause).await;
     }
+    writes.extend(overdue.join_all().await);
     writes
 }
