@@ -36,6 +36,10 @@ pub async fn run(node: Arc<Node>) {
     loop {
         let is_short = node.delete_space.room() < node.delete_space.all_keys.load(Relaxed);
         node.published.holds_expiry.store(is_short, Relaxed);
+        // After an error, the leases are still due in the next round.
+        if is_short && expiry.run_round(&node).await.unwrap_or(false) {
+            continue;
+        }
         if retried_at.elapsed() >= RETRY_EVERY {
             if let Some(id) = expiry.postponed.iter().min() {
                 warn!(node.logger, "leases cannot expire, because a member lacks the disk space to delete their keys: \
@@ -44,10 +48,7 @@ pub async fn run(node: Arc<Node>) {
             }
             (expiry.postponed, retried_at) = (HashSet::new(), Instant::now());
         }
-        // After an error, the leases are still due in the next round.
-        if !is_short || !expiry.run_round(&node).await.unwrap_or(false) {
-            sleep(SPACE_POLL_EVERY).await;
-        }
+        sleep(SPACE_POLL_EVERY).await;
     }
 }
 
