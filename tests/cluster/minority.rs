@@ -1,6 +1,6 @@
 //! Quorum loss: two of three members get SIGKILL or SIGSTOP, and the survivor is either the leader or a follower.
 //!
-//! Writes and linearizable reads must fail promptly with the right error. Serializable reads keep working, and streams
+//! Writes and linearizable reads must fail at their deadline. Serializable reads keep working, and streams
 //! that require a leader are closed. Once the members return, requests succeed again and watches have missed no event.
 
 use std::time::{Duration, Instant};
@@ -19,23 +19,16 @@ use tonic::{Code, Request, Status};
 
 /// The server's timeout for a request without a deadline.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(7);
-/// Time without a leader after which a member rejects reads, so that the client can try another member. Writes keep
-/// waiting, because clients do not retry them.
-const LEADERLESS_READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time allowed after a deadline for the error to reach the client.
 const GRACE: Duration = Duration::from_millis(500);
 /// Time from the loss of the leader until the member closes the streams that require a leader.
-const STREAM_END: Duration = Duration::from_secs(3);
+const STREAM_END: Duration = Duration::from_secs(5);
 const STREAM_GRACE: Duration = Duration::from_secs(1);
 /// Maximum latency of a response that should be immediate.
 const AT_ONCE: Duration = Duration::from_millis(250);
 const NO_LEADER: &str = "etcdserver: no leader";
-/// Allowed errors for a write that was in flight when the quorum was lost.
-const IN_FLIGHT_ERRORS: [&str; 3] = [
-    "etcdserver: request timed out",
-    "etcdserver: request timed out, possibly due to previous leader failure",
-    "etcdserver: request timed out, possibly due to connection lost",
-];
+/// The error for a write that was in flight when the quorum was lost.
+const TIMED_OUT: &str = "etcdserver: request timed out";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -133,9 +126,11 @@ fn one_member_left(fault: Fault, survivor: Survivor, timing: Timing) {
     let writers = std::thread::spawn(move || writers.stop());
     await_leaderless(&rpc, gone_at, timing);
     let answers = ask_everything(&rpc, timing);
-    check_immediate_responses(&rpc, timing);
+    let required = ask_requiring_leader(&rpc);
     check_stream(watch_ends, "watch", gone_at, timing);
     check_stream(keep_alive_ends, "keep-alive", gone_at, timing);
+    check_immediate_responses(&rpc, timing);
+    required.check(timing);
     for answer in answers {
         answer.check(timing);
     }
@@ -220,10 +215,7 @@ impl PendingRequest {
         if timing == Timing::Unchecked {
             return;
         }
-        let end = match self.what {
-            "range" => self.deadline.min(LEADERLESS_READ_TIMEOUT),
-            _ => self.deadline,
-        };
+        let end = self.deadline;
         assert!(took <= end + GRACE, "{}: {took:?} for {end:?}", self.what);
         assert!(took >= end / 2, "{} did not wait for a leader: {took:?}", self.what);
     }
@@ -276,6 +268,16 @@ fn ask_with(rpc: &Rpc, deadline: Option<Duration>) -> Vec<PendingRequest> {
     ]
 }
 
+/// Sends a put with `hasleader` just after the leader was lost. etcd might not have noticed for another 2 s.
+fn ask_requiring_leader(rpc: &Rpc) -> PendingRequest {
+    let mut kv = rpc.kv.clone();
+    let call = async move |put: Request<_>| kv.put(requiring_leader(put.into_inner())).await.map(drop);
+    PendingRequest {
+        deadline: Duration::from_secs(2),
+        ..start_request("put with hasleader", None, request::put("refused", ""), call)
+    }
+}
+
 fn start_request<R, C, F>(what: &'static str, deadline: Option<Duration>, message: R, call: C) -> PendingRequest
 where
     C: FnOnce(Request<R>) -> F,
@@ -296,7 +298,7 @@ where
 }
 
 /// Checks that serializable reads succeed, and that requests with the `hasleader` metadata (which requires a leader)
-/// are rejected immediately.
+/// are rejected immediately once the fault has outlasted a blip.
 fn check_immediate_responses(rpc: &Rpc, timing: Timing) {
     let serializable = || request::get("kept").serializable();
     let began = Instant::now();
@@ -407,7 +409,7 @@ fn check_stream(end: End, what: &str, gone_at: Instant, timing: Timing) {
     if timing == Timing::Checked {
         assert!(after <= STREAM_END + STREAM_GRACE, "{what} ended after {after:?}");
     }
-    assert!(after >= STREAM_END / 3, "{what} closed too early: {after:?}");
+    assert!(after >= STREAM_END, "{what} closed too early: {after:?}");
 }
 
 /// Checks that every write was either acknowledged, or failed after the fault with an expected error. With
@@ -424,8 +426,7 @@ fn check_in_flight_writes(writes: &[Write], gone_at: Instant, survivor: Survivor
             Outcome::Refused(text) | Outcome::Unknown(text) => text,
         };
         *outcome_counts.entry(text).or_default() += 1;
-        let is_named =
-            matches!(write.outcome, Outcome::Acked(_)) || text == NO_LEADER || IN_FLIGHT_ERRORS.contains(&text);
+        let is_named = matches!(write.outcome, Outcome::Acked(_)) || text == NO_LEADER || text == TIMED_OUT;
         assert!(is_named, "unexpected error: {write:?}");
         assert!(
             write.ended > gone_at || matches!(write.outcome, Outcome::Acked(_)),

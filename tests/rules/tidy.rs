@@ -16,6 +16,10 @@ use std::{collections::BTreeMap, path::Path, process::Command};
 /// entry once a test triggers its error.
 const PENDING: &[(&str, &str)] = &[
     ("ClusterIDMismatch", "etcd's peer protocol, which Dipper does not use"),
+    (
+        "TimeoutDueToConnectionLost",
+        "etcd's guess at a timeout's cause, which only the client reads",
+    ),
     ("WrongDowngradeVersionFormat", "downgrade"),
     ("InvalidDowngradeTargetVersion", "downgrade"),
     ("ClusterVersionUnavailable", "downgrade"),

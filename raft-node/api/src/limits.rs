@@ -27,18 +27,23 @@ pub const PROMPT_READ_WAIT: Duration = Duration::from_millis(250);
 /// How long a member that is cut off holds a request whose client survives only a few refusals. All members may be cut
 /// off, and two such waits outlast a blip of 3 s.
 pub const BLIP_WAIT: Duration = Duration::from_secs(2);
-/// How long a member sends clients away before it ends their keep-alives, and their watches that require a leader. It
-/// outlasts a blip of 3 s, and leaves time to renew a lease of 10 s elsewhere.
-pub const URGENT_STREAMS_MOVE_AFTER: Duration = Duration::from_millis(3_500);
+/// How long a renewal waits before a member that cannot serve ends its stream. It outlasts a blip of 3 s, and leaves
+/// time to renew a lease of 10 s elsewhere.
+pub const RENEWALS_MOVE_AFTER: Duration = Duration::from_secs(4);
+/// How long a member sends clients away before it ends the watches that require a leader. It outlasts a blip of 3 s.
+pub const URGENT_WATCHES_MOVE_AFTER: Duration = Duration::from_millis(3_500);
 /// The same for other watches. Moving one fails if the cluster has meanwhile compacted this member's last revision.
 pub const WATCHES_MOVE_AFTER: Duration = Duration::from_secs(10);
 /// Time after which gRPC's `pick_first` tries the next address, while a handshake is incomplete.
 pub const HANDSHAKE_DELAY_PER_ADDRESS: Duration = Duration::from_millis(250);
 /// Time that the handshake with that address gets, before a delayed one completes.
 pub const HANDSHAKE_DELAY: Duration = Duration::from_millis(150);
-/// First and longest interval between the evictions of a member that cannot serve. Each costs its clients a handshake.
-pub const EVICTION_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// First and longest interval between the evictions of a member that cannot serve. A blip must end before the second
+/// eviction: if it affects all members, a load balancer accepts no new connection by then.
+pub const EVICTION_INTERVAL_MIN: Duration = Duration::from_millis(3_300);
 pub const EVICTION_INTERVAL_MAX: Duration = Duration::from_mins(1);
+/// Time for which a load balancer still accepts connections, after all members have found themselves cut off.
+pub const BALANCER_NOTICES_AFTER: Duration = Duration::from_millis(900);
 /// How long a refusal is remembered at least. It covers a delayed TLS handshake at a round trip of 400 ms.
 pub const REFUSALS_KEPT_FOR: Duration = Duration::from_secs(2);
 /// Number of refusals remembered from that time, which take 3 MiB. Further requests are not refused.

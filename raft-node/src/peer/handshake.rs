@@ -302,6 +302,8 @@ pub(super) fn welcome(local: &Local, refusal: Refusal, reason: &str) -> Welcome 
 /// Disables Nagle's algorithm, and calls [`set_stall`].
 pub(super) fn prepare(stream: &impl AsFd, stall: Duration) -> io::Result<()> {
     sockopt::set_tcp_nodelay(stream, true)?;
+    // Exponential backoff would make a blip last up to twice as long. Sandboxed kernels may lack the option.
+    let _ = sockopt::set_tcp_thin_linear_timeouts(stream, true);
     set_stall(stream, stall)
 }
 

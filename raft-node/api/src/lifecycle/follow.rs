@@ -55,8 +55,10 @@ async fn follow_link<M: Member>(member: &M) {
             }
         }
         match (status.leader, is_caught_up) {
-            (0, _) if status.is_electing && has_served => lifecycle.set_link(Link::Electing),
-            (0, _) if has_served => lifecycle.set_link(Link::CutOff),
+            (0, true) => lifecycle.set_link(Link::Electing),
+            // A member on a lossy link keeps finding and losing its leader, which must not count as a recovery.
+            (0, false) if status.is_electing && has_served => {}
+            (0, false) if has_served => lifecycle.set_link(Link::CutOff),
             (_, true) if member.is_learner() => lifecycle.set_link(Link::Learner),
             (_, true) if status.is_behind => lifecycle.set_link(Link::CatchingUp),
             (_, true) => lifecycle.set_link(Link::Serving),

@@ -224,13 +224,16 @@ impl Lifecycle {
         (state.link != Link::Starting).then(|| state.leader_lost_at.unwrap_or_else(Instant::now))
     }
 
-    /// Resolves once `is_fault` has held for `time`. A fault that has already begun must also last as long again, so
+    /// Resolves once a fault has lasted for `time`. A fault that has already begun must also last as long again, so
     /// that a client which keeps coming back is disturbed ever less often.
-    async fn lasts(&self, is_fault: fn(Link) -> bool, time: Duration) {
+    async fn stays_faulty(&self, time: Duration) {
         loop {
-            self.until(|state| is_fault(state.link)).await;
+            self.until(|state| state.link.is_faulty()).await;
             let time = time + self.state().link_since.elapsed();
-            if timeout(time, self.until(|state| !is_fault(state.link))).await.is_err() {
+            if timeout(time, self.until(|state| !state.link.is_faulty()))
+                .await
+                .is_err()
+            {
                 return;
             }
         }

@@ -23,6 +23,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use proto::Error;
 use tokio::{
     sync::{Notify, SetOnce},
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
@@ -39,9 +40,9 @@ use super::{
 use crate::{
     connections::Slot,
     limits::{
-        BLIP_WAIT, DRAINED_CONNECTION_IDLE_MAX, ELECTION_WAIT_MAX, HANDSHAKE_DELAY, HANDSHAKE_DELAY_PER_ADDRESS,
-        PARKED_FOR, PROBE_RETURN_WITHIN, REFUSAL_PAUSE, RESET_REQUEST_BYTES_MAX, URGENT_STREAMS_MOVE_AFTER,
-        WATCHES_MOVE_AFTER,
+        BALANCER_NOTICES_AFTER, BLIP_WAIT, DRAINED_CONNECTION_IDLE_MAX, ELECTION_WAIT_MAX, HANDSHAKE_DELAY,
+        HANDSHAKE_DELAY_PER_ADDRESS, PARKED_FOR, PROBE_RETURN_WITHIN, REFUSAL_PAUSE, RENEWALS_MOVE_AFTER,
+        RESET_REQUEST_BYTES_MAX, URGENT_WATCHES_MOVE_AFTER, WATCHES_MOVE_AFTER,
     },
     member::Member,
     rpc::table::Rpc,
@@ -175,16 +176,23 @@ impl Steering {
             Some(Refusal::NodeError) => self.refuses_node(&request).await,
             Some(refusal) => self.turns_away(&request, refusal, status.serving).await,
             None => {
-                // This request has to wait, but the next one may reach another member.
-                if self.probes.is_some() {
-                    let _ = self.must_close.set(());
-                }
+                self.ask_to_reconnect();
                 false
             }
         };
         refusal
             .filter(|_| refuses)
             .map_or(Ok(()), |refusal| Err(refusal.status()))
+    }
+
+    /// Closes the connection of a client that has come back. Its endpoint may be a load balancer that has not noticed
+    /// the fault yet, and would choose another member. Later, it might have none left.
+    fn ask_to_reconnect(&self) {
+        let state = self.lifecycle.state();
+        let is_safe = state.link != Link::CutOff || state.link_since.elapsed() < BALANCER_NOTICES_AFTER;
+        if is_safe && self.probes.is_some() {
+            let _ = self.must_close.set(());
+        }
     }
 
     /// Holds a request, unexecuted, while it is unclear whether another member would serve it sooner.
@@ -196,14 +204,14 @@ impl Steering {
         };
         leaves(Link::Electing, ELECTION_WAIT_MAX).await;
         if matches!(refusal, Refusal::Reset | Refusal::NodeError) && lifecycle.link() == Link::CutOff {
-            let _ = self.must_close.set(());
+            self.ask_to_reconnect();
             leaves(Link::CutOff, BLIP_WAIT).await;
         }
     }
 
     /// Returns whether a request that this member cannot serve now is refused.
     async fn turns_away(&self, request: &Opening<'_>, refusal: Refusal, has_served: bool) -> bool {
-        let (lifecycle, state) = (&self.lifecycle, self.lifecycle.state());
+        let lifecycle = &self.lifecycle;
         let attempt = Attempt {
             fingerprint: self.fingerprint(request),
             timeout: request.timeout,
@@ -225,9 +233,8 @@ impl Steering {
                 let _ = self.must_close.set(());
                 self.is_closing.wait().await;
             }
-            // The only endpoint may be a load balancer that has not noticed yet, and would choose another member.
-            (Refusal::GoError, Some(4)) if state.link_since.elapsed() < lifecycle.delay.get() => {
-                let _ = self.must_close.set(());
+            (Refusal::GoError, Some(4)) if lifecycle.state().link_since.elapsed() < lifecycle.delay.get() => {
+                self.ask_to_reconnect()
             }
             _ => {}
         }
@@ -299,18 +306,28 @@ impl Steering {
         let this = Arc::clone(self);
         async move {
             let (lifecycle, resumes) = (&this.lifecycle, this.library().resumes(rpc));
-            let (is_fault, after): (fn(Link) -> bool, _) = match rpc {
-                Rpc::LeaseKeepAlive if resumes => (|link| link == Link::CutOff, URGENT_STREAMS_MOVE_AFTER),
-                Rpc::Watch if resumes && requires_leader => (Link::is_faulty, URGENT_STREAMS_MOVE_AFTER),
-                Rpc::Watch if resumes || requires_leader => (Link::is_faulty, WATCHES_MOVE_AFTER),
-                _ => (|_| false, Duration::ZERO),
+            let is_movable = rpc == Rpc::Watch && (resumes || requires_leader);
+            let after = if resumes && requires_leader {
+                URGENT_WATCHES_MOVE_AFTER
+            } else {
+                WATCHES_MOVE_AFTER
             };
             tokio::select! {
                 () = lifecycle.until(|state| state.drain_eviction > this.evictions) => {}
                 &() = this.is_parked.wait() => {}
-                () = lifecycle.lasts(is_fault, after) => {}
+                () = lifecycle.stays_faulty(after), if is_movable => {}
             }
         }
+    }
+
+    /// Returns the error that ends a keep-alive stream, once a renewal that begins now would do better elsewhere.
+    pub async fn renewal_stalls(steering: Option<&Self>) -> Error {
+        let Some(this) = steering.filter(|this| this.library().resumes(Rpc::LeaseKeepAlive)) else {
+            return pending().await;
+        };
+        sleep(RENEWALS_MOVE_AFTER).await;
+        this.lifecycle.until(|state| state.link.is_faulty()).await;
+        this.library().stream_error()
     }
 
     /// Resolves once the probes show that the client has another endpoint.

@@ -24,6 +24,7 @@ use tonic::{Code, Status};
 
 use super::kv::write;
 use crate::{
+    lifecycle::steering::Steering,
     limits::{LEASE_TTL_MAX, LEASE_TTL_MIN, LEASES_PER_RENEWAL_MAX, LEASES_UNDECIDED_MAX, LISTED_LEASE_BYTES},
     member::Member,
     rpc::{
@@ -285,6 +286,7 @@ impl<M: Member> KeepAlives<M> {
                 biased;
                 result = renewed(context, &ids, principal) => result,
                 error = self.shutdown.wait() => Err(error),
+                error = Steering::renewal_stalls(context.steering.as_deref()) => Err(error),
                 result = promptly(&*context.member, pending()), if self.fails_over => result,
             }
         };

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use api::{lifecycle::Link, member::Member as _};
+use api::{lifecycle::Link, limits::WATCHES_MOVE_AFTER, member::Member as _};
 use bytes::{BufMut as _, Bytes};
 use h2::{Reason, client::SendRequest};
 use prost::Message;
@@ -144,6 +144,38 @@ async fn member_that_is_catching_up_refuses_writes_without_executing_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn member_that_falls_behind_sends_clients_away_until_it_keeps_up() {
+    let served = Served::start();
+    set_link(&served, Link::Serving).await;
+    let python = Client::connect(&served, PYTHON).await;
+    assert_eq!(python.call(PUT, &put("k", "v")).await, Outcome::Served);
+    for (link, outcome) in [(Link::CatchingUp, Outcome::Refused), (Link::Serving, Outcome::Served)] {
+        served.fake.is_behind.store(link == Link::CatchingUp, SeqCst);
+        served.fake.leader.send_replace(OTHER);
+        until(|| served.fake.lifecycle.link() == link).await;
+        let client = Client::connect(&served, GO).await;
+        assert_eq!(client.call(PUT, &put("k", "v")).await, outcome);
+    }
+    python.closed().await;
+}
+
+/// nginx forwards its client's user agent, and takes a reset as a reason to avoid the member for 10 s.
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_of_a_proxy_is_never_reset() {
+    let served = catching_up().await;
+    let stream = TcpStream::connect(served.address).await.unwrap();
+    // A proxy sends its request without waiting for the server's SETTINGS.
+    let (sender, connection) = h2::client::handshake(stream).await.unwrap();
+    let proxy = Client {
+        agent: JAVA,
+        sender,
+        connection: tokio::spawn(async { drop(connection.await) }),
+        deadline: Instant::now() + SOON,
+    };
+    assert_eq!(proxy.call(PUT, &put("k", "v")).await, Outcome::Served);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn request_that_returns_is_admitted() {
     let served = catching_up().await;
     for agent in [GO, NODE, JAVA] {
@@ -162,6 +194,7 @@ async fn request_that_returns_is_admitted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn request_waits_for_an_election_and_is_refused_if_the_member_is_cut_off() {
     let served = Served::start();
+    set_link(&served, Link::Serving).await;
     for (end, outcome) in [(Link::Serving, Outcome::Served), (Link::CutOff, Outcome::Refused)] {
         set_link(&served, Link::Electing).await;
         let (client, request) = (Client::connect(&served, GO).await, put("k", "v"));
@@ -174,7 +207,7 @@ async fn request_waits_for_an_election_and_is_refused_if_the_member_is_cut_off()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn member_that_is_cut_off_ends_only_the_streams_that_resume() {
+async fn member_that_stays_cut_off_ends_only_the_streams_that_resume() {
     let served = Served::start();
     set_link(&served, Link::Serving).await;
     let mut watches = Vec::new();
@@ -202,10 +235,20 @@ async fn member_that_is_cut_off_ends_only_the_streams_that_resume() {
         .into_body();
     leaders.data().await.unwrap().unwrap();
 
+    // A blip ends no stream, and does not count toward a later fault.
+    set_link(&served, Link::CutOff).await;
+    sleep(Duration::from_millis(300)).await;
+    set_link(&served, Link::Serving).await;
+    let cut_at = Instant::now();
     set_link(&served, Link::CutOff).await;
     let (_python, open) = watches.pop().unwrap();
     for (client, mut events) in watches {
-        let progress = timeout(SOON, events.data()).await.unwrap().unwrap().unwrap();
+        let progress = timeout(WATCHES_MOVE_AFTER + SOON, events.data())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap();
+        assert!(cut_at.elapsed() >= WATCHES_MOVE_AFTER, "{}", client.agent);
         let progress = WatchResponse::decode(&progress[5..]).unwrap();
         assert_eq!((progress.header.unwrap().revision, progress.events.len()), (2, 0));
         let trailers = timeout(SOON, events.trailers()).await.unwrap().unwrap().unwrap();
