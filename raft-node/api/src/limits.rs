@@ -24,7 +24,7 @@ pub const CAUGHT_UP_READ_MAX: Duration = Duration::from_secs(1);
 pub const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long a read waits without a leader, if its client then tries another member.
 pub const PROMPT_READ_WAIT: Duration = Duration::from_millis(250);
-/// How long a member that is cut off holds a request whose client survives only a few refusals. All members may be cut
+/// How long a member that is cut off holds a request whose client survives only one refusal. All members may be cut
 /// off, and two such waits outlast a blip of 3 s.
 pub const BLIP_WAIT: Duration = Duration::from_secs(2);
 /// How long a renewal waits before a member that cannot serve ends its stream. It outlasts a blip of 3 s, and leaves
@@ -50,8 +50,6 @@ pub const REFUSALS_KEPT_FOR: Duration = Duration::from_secs(2);
 pub const REFUSALS_KEPT_MAX: usize = 16 << 10;
 /// Pause before a repeated refusal of a Go request without a deadline. Its 100 attempts then take 12 s.
 pub const REFUSAL_PAUSE: Duration = Duration::from_millis(100);
-/// Time in which a refused request of Node's `etcd3` returns. It reconnects first, and so waits for a delayed handshake.
-pub const NODE_RETURN_WITHIN: Duration = Duration::from_millis(1_300);
 /// Largest request that is refused with a reset. gRPC keeps 256 KiB or more of a request for its retry.
 pub const RESET_REQUEST_BYTES_MAX: u32 = 128 << 10;
 /// Time in which a refused request returns if its client has no other endpoint. It covers a round trip of 900 ms.

@@ -8,7 +8,7 @@ use std::{collections::HashMap, hash::Hash, net::IpAddr, time::Duration};
 use tokio::time::Instant;
 
 use super::library::Refusal;
-use crate::limits::{NODE_RETURN_WITHIN, REFUSALS_KEPT_FOR, REFUSALS_KEPT_MAX};
+use crate::limits::{REFUSALS_KEPT_FOR, REFUSALS_KEPT_MAX};
 
 /// How long a request must keep returning. A client that has another endpoint has tried it by then.
 const RETURNS_FOR: Duration = Duration::from_millis(200);
@@ -17,16 +17,6 @@ const RETURNS_FOR: Duration = Duration::from_millis(200);
 pub(super) struct Refusals {
     requests: Recent<u64, Refused>,
     parked: Recent<IpAddr, u32>,
-    node_trials: Recent<IpAddr, NodeTrial>,
-}
-
-/// The first refusal of a request by Node's `etcd3`. That library stops using a host after 3 errors in a row, even its
-/// only one, so further refusals wait for this one's outcome.
-#[derive(Clone, Copy)]
-struct NodeTrial {
-    fingerprint: u64,
-    began: Instant,
-    has_returned: bool,
 }
 
 /// A request that the member cannot serve.
@@ -52,7 +42,6 @@ impl Refusals {
         Self {
             requests: Recent::new(now),
             parked: Recent::new(now),
-            node_trials: Recent::new(now),
         }
     }
 
@@ -81,33 +70,6 @@ impl Refusals {
         };
         let is_remembered = self.requests.put(attempt.fingerprint, seen);
         (is_remembered && !has_returned).then_some(seen.count)
-    }
-
-    /// Returns whether a request by Node's `etcd3` on `host` is refused, or `None` if that is not known yet.
-    pub fn refuses_node(&mut self, host: IpAddr, fingerprint: u64, now: Instant) -> Option<bool> {
-        let trial = self.node_trials.take(&host, now);
-        let (trial, refuses) = match trial.filter(|trial| now < trial.began + 2 * REFUSALS_KEPT_FOR) {
-            None => {
-                let trial = NodeTrial {
-                    fingerprint,
-                    began: now,
-                    has_returned: false,
-                };
-                (trial, Some(true))
-            }
-            Some(trial) if trial.has_returned => (trial, Some(false)),
-            Some(trial) if now >= trial.began + NODE_RETURN_WITHIN => (trial, Some(true)),
-            Some(trial) if trial.fingerprint == fingerprint => (
-                NodeTrial {
-                    has_returned: true,
-                    ..trial
-                },
-                Some(false),
-            ),
-            Some(trial) => (trial, None),
-        };
-        self.node_trials.put(host, trial);
-        refuses
     }
 
     /// Parks the next connection from `host`. A client that balances its requests reconnects right after a GOAWAY.
@@ -212,20 +174,6 @@ mod tests {
             admitted(Refusal::GoError, times, deadline),
             (205..500).step_by(10).collect::<Vec<_>>()
         );
-    }
-
-    #[test]
-    fn node_client_gets_one_refusal_until_it_shows_another_endpoint() {
-        let (start, host) = (Instant::now(), IpAddr::from([10, 0, 0, 1]));
-        for (later, verdicts) in [
-            ([(1, 500), (2, 600)], [Some(false); 2]),
-            ([(2, 1_500), (3, 1_600)], [Some(true); 2]),
-        ] {
-            let mut refusals = Refusals::new(start);
-            let mut verdict = |(fingerprint, ms): (u64, u32)| refusals.refuses_node(host, fingerprint, start + ms * MS);
-            assert_eq!([(1, 0), (2, 0), (3, 100)].map(&mut verdict), [Some(true), None, None]);
-            assert_eq!(later.map(verdict), verdicts);
-        }
     }
 
     #[test]

@@ -154,7 +154,7 @@ impl Steering {
 
     /// Admits a request, or returns its refusal.
     pub async fn screen<M: Member>(&self, member: &M, request: Opening<'_>) -> Result<(), Status> {
-        let (lifecycle, status) = (&self.lifecycle, member.cluster_status());
+        let (lifecycle, status, began) = (&self.lifecycle, member.cluster_status(), Instant::now());
         let is_small = request.bytes.get(1..5).is_none_or(|length| {
             u32::from_be_bytes([length[0], length[1], length[2], length[3]]) <= RESET_REQUEST_BYTES_MAX
         });
@@ -173,7 +173,7 @@ impl Steering {
         let refuses = match refusal {
             Some(refusal) if is_useful => self.probe(member, &request, refusal),
             _ if is_useful || can_serve => false,
-            Some(Refusal::NodeError) => self.refuses_node(&request).await,
+            Some(Refusal::NodeError) => self.refuses_node(member, began, request.timeout).await,
             Some(refusal) => self.turns_away(&request, refusal, status.serving).await,
             None => {
                 self.ask_to_reconnect();
@@ -203,7 +203,7 @@ impl Steering {
             let _ = timeout(within, lifecycle.until(|state| state.link != link)).await;
         };
         leaves(Link::Electing, ELECTION_WAIT_MAX).await;
-        if matches!(refusal, Refusal::Reset | Refusal::NodeError) && lifecycle.link() == Link::CutOff {
+        if refusal == Refusal::Reset && lifecycle.link() == Link::CutOff {
             self.ask_to_reconnect();
             leaves(Link::CutOff, BLIP_WAIT).await;
         }
@@ -241,17 +241,15 @@ impl Steering {
         count.is_some()
     }
 
-    async fn refuses_node(&self, request: &Opening<'_>) -> bool {
-        loop {
-            let (host, fingerprint) = (self.host, self.fingerprint(request));
-            if let Some(refuses) = locked(&self.lifecycle.refusals).refuses_node(host, fingerprint, Instant::now()) {
-                return refuses;
-            }
-            let is_back = self.lifecycle.until(|state| state.link.is_useful());
-            if timeout(REFUSAL_PAUSE, is_back).await.is_ok() {
-                return false;
-            }
-        }
+    /// Holds a request of Node's `etcd3` for most of its time, and returns whether it is refused then. That library
+    /// stops using even its only host after 3 errors, so it is refused only if the request would fail anyway.
+    async fn refuses_node<M: Member>(&self, member: &M, began: Instant, time_left: Option<Duration>) -> bool {
+        self.ask_to_reconnect();
+        let (has_served, time_max) = (member.cluster_status().serving, member.limits().request_timeout);
+        let may_succeed = |link: Link| link.is_useful() || (link == Link::CatchingUp && has_served);
+        let until = began + time_left.map_or(time_max, |left| left.min(time_max)) * 2 / 3;
+        let is_back = self.lifecycle.until(|state| may_succeed(state.link));
+        self.lifecycle.link() == Link::Learner || timeout_at(until, is_back).await.is_err()
     }
 
     /// Returns whether a request that this member can serve is refused as a probe.
