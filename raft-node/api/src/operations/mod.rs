@@ -28,6 +28,7 @@ use crate::{
         decoded_size::decoded_bytes,
         incremental_encoding::PIECE_BYTES,
         lazy_stream::Source,
+        leaderless::lacks_leader,
         metered_read::Claimed,
         request::{Messages, Request},
         response_body::ResponseBody,
@@ -240,7 +241,7 @@ impl<M: Member> Session<M> {
             }
         }
         self.context.counters.count_operations(request.operations.len());
-        let is_leaderless = self.context.member.cluster_status().is_leaderless;
+        let is_leaderless = lacks_leader(&*self.context.member, true);
         if self.context.counters.usage().has_subscribers() {
             request
                 .operations

@@ -19,7 +19,7 @@ use super::{
     audit::{Duty, Outcome, PendingLine, Receipt, Requester, Summary, Via, details},
     caller::Caller,
     counters::{CallTracker, RpcCounters},
-    leaderless::outlast_blip,
+    leaderless::{lacks_leader, outlast_blip},
     metadata::{client_api_version_is_valid, client_timeout, is_dipper_client, requires_leader, token_of},
     metered_read::{self, Effort},
     table::{Access, Audited, Rpc},
@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     connections::Slot,
-    lifecycle::steering::Steering,
+    lifecycle::{library::Library, steering::Steering},
     limits::{AUTH_CATCH_UP_TIMEOUT, DEADLINE_MARGIN},
     member::Member,
     tracing::Trace,
@@ -172,8 +172,15 @@ impl<M: Member> Context<M> {
     }
 
     fn caller(&self, rpc: Rpc, metadata: &MetadataMap, trace: Trace) -> Caller {
+        // Node's `etcd3` would use the response margin to repeat a write that has timed out.
+        let is_node = self
+            .steering
+            .as_ref()
+            .is_some_and(|steering| steering.library() == Library::Node);
+        let repeats = is_node && matches!(rpc, Rpc::Put | Rpc::DeleteRange | Rpc::Txn);
+        let extension = if repeats { 2 * DEADLINE_MARGIN } else { Duration::ZERO };
         Caller {
-            deadline: self.deadline(client_timeout(metadata)),
+            deadline: self.deadline(client_timeout(metadata).map(|timeout| timeout + extension)),
             requires_leader: requires_leader(metadata),
             fails_over: is_dipper_client(metadata) || self.via == Via::Console,
             accepts_status_token: rpc == Rpc::Authenticate && metadata.contains_key(proto::STATUS_LOGIN_KEY),
@@ -270,7 +277,8 @@ impl<M: Member> Context<M> {
         if !client_api_version_is_valid(metadata) {
             return Err(Error::InvalidClientAPIVersion);
         }
-        if caller.requires_leader && self.member.cluster_status().is_leaderless {
+        let has_other_endpoint = caller.fails_over && !rpc.has_response_stream();
+        if caller.requires_leader && lacks_leader(&*self.member, has_other_endpoint) {
             return Err(Error::NoLeader);
         }
         if self.member.awaits_root_user() {

@@ -11,6 +11,13 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::table::Rpc;
 use crate::{limits::PROMPT_READ_WAIT, member::Member};
 
+/// Returns whether a request that requires a leader is refused. `dipper-client` requires one for its writes if it
+/// `has_other_endpoint`, so a member that is behind its leader refuses those too.
+pub(crate) fn lacks_leader<M: Member>(member: &M, has_other_endpoint: bool) -> bool {
+    let status = member.cluster_status();
+    status.is_leaderless || (has_other_endpoint && status.is_behind)
+}
+
 /// Waits for a leader, for as long as etcd might still accept a request of `rpc` that requires one.
 pub(super) async fn outlast_blip<M: Member>(member: &M, rpc: Rpc, deadline: Instant) {
     let Some(lost_at) = member.lifecycle().leader_lost_at() else {

@@ -96,8 +96,14 @@ pub async fn remove<M: Member>(member: &M, id: u64, caller: &Caller) -> Result<(
         if id == own {
             return member.leave_cluster(caller.deadline).await;
         }
-        let until = caller.deadline.min(Instant::now() + delay + DRAIN_TIMEOUT);
-        while Instant::now() < until {
+        // A member that is cut off or behind never leaves, so keep time to remove it.
+        let reserve = caller
+            .deadline
+            .saturating_duration_since(Instant::now())
+            .min(LEAVE_TIME)
+            / 4;
+        let until = (caller.deadline - reserve).min(Instant::now() + delay + DRAIN_TIMEOUT);
+        while Instant::now() < until && member.is_reachable(id) {
             if members(member).member(id).is_none() {
                 return Ok(());
             }

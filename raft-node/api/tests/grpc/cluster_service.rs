@@ -186,3 +186,20 @@ async fn member_without_a_quorum_does_not_queue_the_clearing_of_an_alarm() {
     assert!(client.alarm(request(AlarmAction::Deactivate)).await.is_err());
     assert_eq!(served.fake.view().alarms().len(), 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_that_never_leaves_is_removed_within_the_deadline() {
+    let served = Served::start();
+    served.fake.is_reachable.store(true, Ordering::SeqCst);
+    let mut request = tonic::Request::new(MemberRemoveRequest { id: OTHER });
+    request.set_timeout(std::time::Duration::from_secs(4));
+    let response = ClusterClient::new(served.channel.clone()).member_remove(request).await;
+    assert!(
+        response
+            .unwrap()
+            .get_ref()
+            .members
+            .iter()
+            .all(|member| member.id != OTHER)
+    );
+}

@@ -56,6 +56,8 @@ pub struct Fake {
     pub is_cut_off: AtomicBool,
     /// While set, linearizable reads last until their deadline.
     pub lags: AtomicBool,
+    /// The same for writes.
+    pub writes_hang: AtomicBool,
     pub is_behind: AtomicBool,
     /// Whether the other member is reachable.
     pub is_reachable: AtomicBool,
@@ -164,6 +166,7 @@ impl Fake {
             lifecycle: lifecycle(Duration::ZERO),
             is_cut_off: AtomicBool::new(false),
             is_behind: AtomicBool::new(false),
+            writes_hang: AtomicBool::new(false),
             lags: AtomicBool::new(false),
             is_reachable: AtomicBool::new(false),
             lease_ids: AtomicI64::new(100),
@@ -292,8 +295,11 @@ impl Member for Fake {
         &self.limits
     }
 
-    async fn propose(&self, command: Command, _: Instant) -> Result<Response, Error> {
-        if *self.leader.borrow() == 0 {
+    async fn propose(&self, command: Command, deadline: Instant) -> Result<Response, Error> {
+        if self.writes_hang.load(Ordering::SeqCst) {
+            tokio::time::sleep_until(deadline).await;
+        }
+        if *self.leader.borrow() == 0 || Instant::now() >= deadline {
             Err(Error::Timeout)
         } else if take_one(&self.early_writes) {
             Err(Error::NotCapable)

@@ -5,11 +5,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use api::{lifecycle::Link, limits::WATCHES_MOVE_AFTER, member::Member as _};
+use api::{
+    lifecycle::Link,
+    limits::{RENEWALS_MOVE_AFTER, WATCHES_MOVE_AFTER},
+    member::Member as _,
+};
 use bytes::{BufMut as _, Bytes};
 use h2::{Reason, client::SendRequest};
 use prost::Message;
-use proto::etcdserverpb::{StatusRequest, WatchResponse};
+use proto::etcdserverpb::{LeaseKeepAliveRequest, StatusRequest, WatchResponse};
 use proto::v3electionpb::{CampaignRequest, LeaderRequest, election_client::ElectionClient};
 use testkit::request::{self, RangeExt, get, put};
 use tokio::{
@@ -28,6 +32,8 @@ const GO: &str = "grpc-go/1.82.1";
 const JAVA: &str = "grpc-java-netty/1.82.0";
 const NODE: &str = "grpc-node-js/1.14.7";
 const PYTHON: &str = "grpc-python/1.86.1 grpc-c/59.0.0 (linux; chttp2)";
+/// It has several endpoints, and so requires a leader.
+const DIPPER: &str = "dipper-client/0.4.0";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 
@@ -67,6 +73,7 @@ impl Client {
         let request = http::Request::post(format!("http://member{path}"))
             .header("content-type", "application/grpc")
             .header("user-agent", self.agent)
+            .header("hasleader", (self.agent == DIPPER).to_string())
             .header("client-api-version", "3.7")
             .header("grpc-timeout", format!("{}m", left.as_millis()));
         let mut sender = self.sender.clone().ready().await?;
@@ -120,7 +127,7 @@ async fn catching_up() -> Served {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_that_is_catching_up_refuses_writes_without_executing_them() {
     let served = catching_up().await;
-    for (agent, outcome) in [(GO, Outcome::Refused), (NODE, Outcome::Refused), (JAVA, Outcome::Reset)] {
+    for (agent, outcome) in [(GO, Outcome::Refused), (JAVA, Outcome::Reset)] {
         let client = Client::connect(&served, agent).await;
         let local = get("k").serializable();
         assert_eq!(client.call(RANGE, &local).await, Outcome::Served);
@@ -137,6 +144,9 @@ async fn member_that_is_catching_up_refuses_writes_without_executing_them() {
     let python = Client::connect(&served, PYTHON).await;
     assert_eq!(python.call(PUT, &put("k", "v")).await, Outcome::Served);
     python.closed().await;
+    // Node's `etcd3` might stop using its only host, which is merely slow.
+    let node = Client::connect(&served, NODE).await;
+    assert_eq!(node.call(PUT, &put("k", "v")).await, Outcome::Served);
 
     set_link(&served, Link::Serving).await;
     let client = Client::connect(&served, GO).await;
@@ -153,10 +163,41 @@ async fn member_that_falls_behind_sends_clients_away_until_it_keeps_up() {
         served.fake.is_behind.store(link == Link::CatchingUp, SeqCst);
         served.fake.leader.send_replace(OTHER);
         until(|| served.fake.lifecycle.link() == link).await;
-        let client = Client::connect(&served, GO).await;
-        assert_eq!(client.call(PUT, &put("k", "v")).await, outcome);
+        for agent in [GO, DIPPER] {
+            let client = Client::connect(&served, agent).await;
+            assert_eq!(client.call(PUT, &put("k", "v")).await, outcome, "{agent}");
+        }
     }
     python.closed().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_write_fails_early_only_if_it_was_not_executed() {
+    let (served, time) = (Served::start(), Duration::from_millis(900));
+    served.fake.writes_hang.store(true, SeqCst);
+    for (link, wait, text) in [
+        (Link::Serving, time, "timed out"),
+        (Link::CutOff, time / 2, "try another"),
+    ] {
+        set_link(&served, link).await;
+        let (mut node, began) = (Client::connect(&served, NODE).await, Instant::now());
+        node.deadline = began + time;
+        let response = node.open(PUT, &put("k", "v")).await.unwrap();
+        testkit::text::assert_contains(Status::from_header_map(response.headers()).unwrap().message(), text);
+        assert!(began.elapsed() >= wait, "{link:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keep_alive_ends_when_its_renewal_stalls_on_a_member_that_is_catching_up() {
+    let served = catching_up().await;
+    let _stall = served.fake.renewing.lock().await;
+    let (client, began) = (Client::connect(&served, GO).await, Instant::now());
+    let response = client.open("/etcdserverpb.Lease/LeaseKeepAlive", &LeaseKeepAliveRequest { id: 1 });
+    let mut responses = response.await.unwrap().into_body();
+    let trailers = timeout(SOON, responses.trailers()).await.unwrap().unwrap().unwrap();
+    assert_eq!(Status::from_header_map(&trailers).unwrap().code(), Code::Unavailable);
+    assert!(began.elapsed() >= RENEWALS_MOVE_AFTER);
 }
 
 /// nginx forwards its client's user agent, and takes a reset as a reason to avoid the member for 10 s.

@@ -136,8 +136,8 @@ impl<W> Replica<W> {
             MessageType::MsgTimeoutNow if self.placement.fitness().is_stopping => return,
             _ if !self.is_safe_after_restore(&mut message, stamp) => return,
             MessageType::MsgHeartbeat if message.term == self.raft.term() => {
-                // Under a leader of an earlier release, no member lags.
-                let quorum = quorum.unwrap_or_default();
+                // Under a leader of an earlier release, no member lags. Nor does one that is still starting.
+                let quorum = quorum.filter(|_| self.reads.is_serving).unwrap_or_default();
                 self.pace
                     .observe(quorum, message.commit, &self.raft, &self.timing, self.now);
             }

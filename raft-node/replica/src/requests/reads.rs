@@ -61,7 +61,7 @@ pub struct Reads<W> {
     undecided: Vec<(u64, Read<W>)>,
     last_context: u64,
     /// Whether the member's startup read has completed.
-    is_serving: bool,
+    pub is_serving: bool,
     rounds_total: u64,
     retries_total: u64,
 }

@@ -78,6 +78,18 @@ fn member_is_behind_while_its_disk_or_apply_thread_hangs() {
 }
 
 #[test]
+fn member_is_not_behind_once_a_long_start_is_over() {
+    let mut trio = Trio::new(config);
+    trio.peer(3).apply_stalls = true;
+    trio.elect(1, 0);
+    trio.behind_during(2 * S, |_| true);
+    assert!(!trio.status(3).serving);
+    trio.peer(3).apply_stalls = false;
+    assert_eq!(trio.behind_during(S, |_| true), [NONE]);
+    assert!(trio.status(3).serving);
+}
+
+#[test]
 fn member_that_is_needed_is_not_behind() {
     let mut trio = Trio::led();
     trio.peer(3).apply_stalls = true;
