@@ -59,7 +59,8 @@ http {{
         client_body_timeout 1h;
         grpc_read_timeout 1h;
         grpc_send_timeout 1h;
-        location / {{ grpc_pass grpc://for-$remote_addr; }}
+        set $group for-$remote_addr;
+        location / {{ grpc_pass $group; }}
     }}
 }}
 """

@@ -101,10 +101,14 @@ impl Pace {
             lag_max.max(self.excused)
         };
         if lag >= threshold + round_trip {
-            self.behind_until = Some(now + timing.flags().scaled(limits::CAUGHT_UP_FOR));
+            self.fall_behind(timing, now);
         }
         self.behind_until
             .take_if(|until| *until <= now || quorum_lag >= lag_max);
+    }
+
+    pub fn fall_behind(&mut self, timing: &AdaptiveTiming, now: Time) {
+        self.behind_until = Some(now + timing.flags().scaled(limits::CAUGHT_UP_FOR));
     }
 
     /// Restarts the measurement after a stall of this leader's process, which is neither lag nor silence.

@@ -69,9 +69,11 @@ impl Stalls {
         Some(SlowDiskAction::Resign)
     }
 
-    /// Returns whether the write that made this member give up leadership still hangs.
-    pub fn still_hangs(&self, oldest: Option<UnsyncedWrite>) -> bool {
-        oldest.is_some_and(|write| self.hung_write == Some(write.number))
+    /// Returns `true` once, when the write that made this member give up leadership has hung for as long again.
+    pub fn still_hangs(&mut self, oldest: Option<UnsyncedWrite>, timing: &AdaptiveTiming, now: Time) -> bool {
+        let time = 2 * timing.flags().scaled(limits::SLOW_SYNC);
+        let hung = oldest.filter(|write| now.saturating_sub(write.since) >= time);
+        hung.is_some_and(|write| self.hung_write.take() == Some(write.number))
     }
 
     /// Returns whether a transfer away from a hanging disk is running.

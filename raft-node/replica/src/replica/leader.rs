@@ -106,6 +106,9 @@ impl<W> Replica<W> {
     pub(super) fn check_pace(&mut self) {
         let (raft, timing, now) = (&self.raft, &self.timing, self.now);
         if !raft.leads() {
+            if self.stalls.still_hangs(self.durability.oldest_unsynced(), timing, now) {
+                self.pace.fall_behind(timing, now);
+            }
             return;
         }
         self.pacer.record(raft.id(), self.pace.applied(raft));

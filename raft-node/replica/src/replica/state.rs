@@ -172,9 +172,7 @@ impl<W> Replica<W> {
         status.awaits_transfer = self.known_leader.awaits_transfer(raft, &self.timing, self.now);
         status.is_electing = raft.leader().is_none()
             && (self.known_leader.was_just_lost(&self.timing, self.now) || self.unanimous.is_quorum_leaderless(raft));
-        let has_hung_disk = !raft.leads() && self.stalls.still_hangs(self.durability.oldest_unsynced());
-        let lags = self.pace.is_behind() && (raft.leader().is_some() || status.awaits_transfer);
-        status.is_behind = has_hung_disk || lags;
+        status.is_behind = self.pace.is_behind() && (raft.leader().is_some() || status.awaits_transfer);
         status.unapplied_bytes = self.apply_queue.bytes();
         status.is_removed = self.members.is_self_removed();
         status.proposals_waiting = self.pending.waiting();

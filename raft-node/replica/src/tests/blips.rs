@@ -106,7 +106,7 @@ fn writes_of_a_leader_whose_disk_hangs_succeed_when_it_recovers() {
     trio.propose(1, put("committed"), 1);
     trio.settle();
     trio.propose(1, put("forwarded"), 2);
-    run_for(&mut trio, 2 * limits::SLOW_SYNC, |_| true);
+    run_for(&mut trio, 2 * limits::SLOW_SYNC + 2 * limits::TICK, |_| true);
     assert!(trio.status(1).is_behind && trio.status(1).role != Role::Leader);
     run_for(&mut trio, 2 * S, |_| true);
     trio.peer(1).hangs = false;
