@@ -24,9 +24,6 @@ pub const CAUGHT_UP_READ_MAX: Duration = Duration::from_secs(1);
 pub const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long a read waits without a leader, if its client then tries another member.
 pub const PROMPT_READ_WAIT: Duration = Duration::from_millis(250);
-/// How long a member that is cut off holds a request whose client survives only one refusal. All members may be cut
-/// off, and two such waits outlast a blip of 3 s.
-pub const BLIP_WAIT: Duration = Duration::from_secs(2);
 /// How long a renewal waits before a member that cannot serve ends its stream. It outlasts a blip of 3 s, and leaves
 /// time to renew a lease of 10 s elsewhere.
 pub const RENEWALS_MOVE_AFTER: Duration = Duration::from_secs(4);

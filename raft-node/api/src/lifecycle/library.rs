@@ -25,6 +25,8 @@ const JAVA_RETRIES_FROM: u32 = 45;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Library {
     EtcdGo,
+    /// grpc-go without etcd's retries, as in `etcd grpc-proxy`.
+    Go,
     Node,
     Java,
     /// Any other library that is known to reconnect after a GOAWAY without failing a request.
@@ -54,6 +56,7 @@ impl Library {
         let minor = version.split('.').nth(1).and_then(|minor| minor.parse().ok());
         match name {
             "grpc-go" if headers.contains_key(&metadata_keys::CLIENT_API_VERSION) => Self::EtcdGo,
+            "grpc-go" => Self::Go,
             "grpc-node-js" => Self::Node,
             _ if name.starts_with("grpc-java") && minor >= Some(JAVA_RETRIES_FROM) => Self::Java,
             _ => Self::Grpc,
@@ -81,6 +84,7 @@ impl Library {
             Self::EtcdGo | Self::Java => Some(Refusal::Reset),
             Self::Node if rpc.has_request_stream() => Some(Refusal::NodeStreamError),
             Self::Node => Some(Refusal::NodeError),
+            Self::Go => (!rpc.has_response_stream()).then_some(Refusal::Reset),
             Self::Grpc | Self::Unknown => None,
         }
     }
@@ -122,7 +126,7 @@ mod tests {
         for (agent, is_etcd, library) in [
             ("grpc-go/1.82.1", true, Library::EtcdGo),
             ("kube-apiserver grpc-go/1.58.3", true, Library::EtcdGo),
-            ("grpc-go/1.82.1", false, Library::Grpc),
+            ("grpc-go/1.82.1", false, Library::Go),
             ("grpc-node-js/1.14.7", false, Library::Node),
             ("grpc-java-netty/1.82.0", false, Library::Java),
             ("grpc-java-netty/1.37.0", false, Library::Grpc),

@@ -40,7 +40,7 @@ use super::{
 use crate::{
     connections::Slot,
     limits::{
-        BALANCER_NOTICES_AFTER, BLIP_WAIT, DRAINED_CONNECTION_IDLE_MAX, ELECTION_WAIT_MAX, HANDSHAKE_DELAY,
+        BALANCER_NOTICES_AFTER, DRAINED_CONNECTION_IDLE_MAX, ELECTION_WAIT_MAX, EVICTION_INTERVAL_MIN, HANDSHAKE_DELAY,
         HANDSHAKE_DELAY_PER_ADDRESS, PARKED_FOR, PROBE_RETURN_WITHIN, REFUSAL_PAUSE, RENEWALS_MOVE_AFTER,
         RESET_REQUEST_BYTES_MAX, URGENT_WATCHES_MOVE_AFTER, WATCHES_MOVE_AFTER,
     },
@@ -199,13 +199,15 @@ impl Steering {
     async fn await_verdict(&self, refusal: Refusal, time_left: Option<Duration>) {
         let lifecycle = &self.lifecycle;
         let leaves = async |link: Link, within: Duration| {
-            let within = time_left.map_or(within, |left| within.min(left / 2));
+            let within = time_left.map_or(within, |left| within.min(left * 2 / 3));
             let _ = timeout(within, lifecycle.until(|state| state.link != link)).await;
         };
         leaves(Link::Electing, ELECTION_WAIT_MAX).await;
         if refusal == Refusal::Reset && lifecycle.link() == Link::CutOff {
             self.ask_to_reconnect();
-            leaves(Link::CutOff, BLIP_WAIT).await;
+            // gRPC retries only once, and a blip may have cut off all members.
+            let blip_left = EVICTION_INTERVAL_MIN.saturating_sub(lifecycle.state().link_since.elapsed());
+            leaves(Link::CutOff, blip_left).await;
         }
     }
 
@@ -255,7 +257,7 @@ impl Steering {
     /// Returns whether a request that this member can serve is refused as a probe.
     fn probe<M: Member>(&self, member: &M, request: &Opening<'_>, refusal: Refusal) -> bool {
         // Node's `etcd3` connects to each host on demand, so it cannot be parked.
-        let is_suitable = self.library() != Library::Node && request.rpc.is_client_traffic();
+        let is_suitable = matches!(self.library(), Library::EtcdGo | Library::Java) && request.rpc.is_client_traffic();
         let is_evicted = self.lifecycle.state().drain == Drain::Evicted;
         let Some(probes) = self.probes.as_ref().filter(|_| is_suitable && is_evicted) else {
             return false;

@@ -29,6 +29,8 @@ use crate::{
 };
 
 const GO: &str = "grpc-go/1.82.1";
+/// It sends no `client-api-version`.
+const GRPC_PROXY: &str = "grpc-go/1.80.0";
 const JAVA: &str = "grpc-java-netty/1.82.0";
 const NODE: &str = "grpc-node-js/1.14.7";
 const PYTHON: &str = "grpc-python/1.86.1 grpc-c/59.0.0 (linux; chttp2)";
@@ -70,12 +72,14 @@ impl Client {
 
     async fn open(&self, path: &str, message: &impl Message) -> Result<http::Response<h2::RecvStream>, h2::Error> {
         let left = self.deadline.saturating_duration_since(Instant::now());
-        let request = http::Request::post(format!("http://member{path}"))
+        let mut request = http::Request::post(format!("http://member{path}"))
             .header("content-type", "application/grpc")
             .header("user-agent", self.agent)
             .header("hasleader", (self.agent == DIPPER).to_string())
-            .header("client-api-version", "3.7")
             .header("grpc-timeout", format!("{}m", left.as_millis()));
+        if self.agent != GRPC_PROXY {
+            request = request.header("client-api-version", "3.7");
+        }
         let mut sender = self.sender.clone().ready().await?;
         let (response, mut body) = sender.send_request(request.body(()).unwrap(), false)?;
         let mut bytes = vec![0];
@@ -127,14 +131,18 @@ async fn catching_up() -> Served {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_that_is_catching_up_refuses_writes_without_executing_them() {
     let served = catching_up().await;
-    for (agent, outcome) in [(GO, Outcome::Refused), (JAVA, Outcome::Reset)] {
+    for (agent, outcome) in [
+        (GO, Outcome::Refused),
+        (JAVA, Outcome::Reset),
+        (GRPC_PROXY, Outcome::Reset),
+    ] {
         let client = Client::connect(&served, agent).await;
         let local = get("k").serializable();
         assert_eq!(client.call(RANGE, &local).await, Outcome::Served);
         let status = client.call("/etcdserverpb.Maintenance/Status", &StatusRequest {});
         assert_eq!(status.await, Outcome::Served);
         assert_eq!(client.call(PUT, &put("k", "v")).await, outcome, "{agent}");
-        if agent == JAVA {
+        if outcome == Outcome::Reset {
             client.closed().await;
         }
     }
