@@ -77,14 +77,18 @@ impl Library {
         }
     }
 
-    pub fn refusal(self, rpc: Rpc) -> Option<Refusal> {
+    /// Returns how `rpc` is refused. `may_reset` says whether a reset reaches gRPC, and gRPC can retry the request.
+    pub fn refusal(self, rpc: Rpc, may_reset: bool) -> Option<Refusal> {
+        let reset = may_reset.then_some(Refusal::Reset);
         match self {
             Self::EtcdGo if !rpc.has_response_stream() => Some(Refusal::GoError),
+            // After an error, the client pauses for 500 ms and may pick this member again, while its leases run out.
+            Self::EtcdGo if rpc == Rpc::LeaseKeepAlive && may_reset => reset,
             Self::EtcdGo if self.resumes(rpc) => Some(Refusal::GoStreamError),
-            Self::EtcdGo | Self::Java => Some(Refusal::Reset),
+            Self::EtcdGo | Self::Java => reset,
             Self::Node if rpc.has_request_stream() => Some(Refusal::NodeStreamError),
             Self::Node => Some(Refusal::NodeError),
-            Self::Go => (!rpc.has_response_stream()).then_some(Refusal::Reset),
+            Self::Go => reset.filter(|_| !rpc.has_response_stream()),
             Self::Grpc | Self::Unknown => None,
         }
     }

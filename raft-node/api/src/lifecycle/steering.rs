@@ -158,8 +158,7 @@ impl Steering {
         let is_small = request.bytes.get(1..5).is_none_or(|length| {
             u32::from_be_bytes([length[0], length[1], length[2], length[3]]) <= RESET_REQUEST_BYTES_MAX
         });
-        let refusal = self.library().refusal(request.rpc);
-        let refusal = refusal.filter(|refusal| *refusal != Refusal::Reset || (is_small && self.probes.is_some()));
+        let refusal = self.library().refusal(request.rpc, is_small && self.probes.is_some());
         // A restarted member serves no keys until it has caught up. Renewals need only a leader.
         let can_serve = match request.rpc {
             Rpc::MemberList => request.is_local,
@@ -236,7 +235,7 @@ impl Steering {
                 self.is_closing.wait().await;
             }
             (Refusal::GoError, Some(4)) if lifecycle.state().link_since.elapsed() < lifecycle.delay.get() => {
-                self.ask_to_reconnect()
+                self.ask_to_reconnect();
             }
             _ => {}
         }

@@ -206,6 +206,12 @@ async fn keep_alive_ends_when_its_renewal_stalls_on_a_member_that_is_catching_up
     let trailers = timeout(SOON, responses.trailers()).await.unwrap().unwrap().unwrap();
     assert_eq!(Status::from_header_map(&trailers).unwrap().code(), Code::Unavailable);
     assert!(began.elapsed() >= RENEWALS_MOVE_AFTER);
+
+    // After a reset, gRPC tries another member without a pause.
+    set_link(&served, Link::CutOff).await;
+    let client = Client::connect(&served, GO).await;
+    let reopened = client.call("/etcdserverpb.Lease/LeaseKeepAlive", &LeaseKeepAliveRequest { id: 1 });
+    assert_eq!(reopened.await, Outcome::Reset);
 }
 
 /// nginx forwards its client's user agent, and takes a reset as a reason to avoid the member for 10 s.
