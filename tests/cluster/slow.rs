@@ -2,7 +2,6 @@
 //! thread.
 
 use std::{
-    collections::BTreeMap,
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
@@ -134,6 +133,8 @@ fn lease_renewals_succeed_while_the_leaders_apply_thread_is_stalled() {
     };
     let request = |id| requests.try_send(LeaseKeepAliveRequest { id }).unwrap();
     let revision_at_leader = || at_leader.status().unwrap().header.unwrap().revision;
+    let leader_id = at_leader.status().unwrap().leader;
+    let still_leads = || rpc.status().unwrap().leader == leader_id;
 
     let stall = StalledApply::of(cluster.pid(leader));
     let began = Instant::now();
@@ -148,21 +149,25 @@ fn lease_renewals_succeed_while_the_leaders_apply_thread_is_stalled() {
     }
     let stalled_at = revision_at_leader();
     rpc.lease_revoke(REVOKED).unwrap();
-    let (began, mut rounds) = (Instant::now(), 0);
-    while began.elapsed() < Duration::from_secs(2 * TTL_S as u64) {
+    let (began, mut owed) = (Instant::now(), 0);
+    while began.elapsed() < Duration::from_secs(2 * TTL_S as u64) || still_leads() {
+        assert!(began.elapsed() < READY_WITHIN, "the stalled leader does not hand over");
         request(REVOKED);
         request(KEPT);
-        assert_eq!(next_response(), (KEPT, TTL_S));
-        rounds += 1;
+        owed += 1;
+        for response in std::iter::repeat_with(&mut next_response).take_while(|response| *response != (KEPT, TTL_S)) {
+            // Only a successor has applied the revoke.
+            assert_eq!((response, still_leads()), ((REVOKED, 0), false));
+            owed -= 1;
+        }
     }
     assert_eq!(revision_at_leader(), stalled_at);
     drop(stall);
 
-    let mut owed = BTreeMap::new();
-    for _ in 0..rounds {
-        *owed.entry(next_response()).or_insert(0) += 1;
+    assert!(owed >= 0, "a renewal got several responses");
+    for _ in 0..owed {
+        assert_eq!(next_response(), (REVOKED, 0));
     }
-    assert_eq!(owed, BTreeMap::from([((REVOKED, 0), rounds)]));
     let request = LeaseTimeToLiveRequest { id: KEPT, keys: false };
     let found = rpc.lease_time_to_live(request).unwrap();
     assert_eq!(found.granted_ttl, TTL_S);
