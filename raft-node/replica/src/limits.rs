@@ -138,7 +138,7 @@ pub const BEHIND_LAG: Duration = Duration::from_secs(1);
 pub const BEHIND_RATIO: u32 = 5;
 /// Maximum lag that [`BEHIND_RATIO`] excuses.
 pub const BEHIND_EXCUSED_MAX: Duration = Duration::from_secs(20);
-/// A member stays behind until its lag has been below half of [`BEHIND_LAG`] for this long. Scales with
+/// A member stays behind until its lag has been below 1/4 of [`BEHIND_LAG`] for this long. Scales with
 /// `--election-timeout`.
 pub const CAUGHT_UP_FOR: Duration = Duration::from_secs(3);
 

@@ -96,7 +96,7 @@ impl Pace {
         let round_trip = raft.leader().map_or(Time::ZERO, |leader| timing.round_trip_to(leader));
         let lag_max = timing.flags().scaled(limits::BEHIND_LAG);
         let threshold = if self.is_behind() {
-            lag_max / 2
+            lag_max / 4
         } else {
             lag_max.max(self.excused)
         };
