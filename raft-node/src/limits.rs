@@ -152,9 +152,11 @@ pub const REMOVAL_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 pub const LEAVE_DRAIN_MAX: Duration = Duration::from_millis(500);
 /// Minimum interval between two writes of the WATERMARKS file. Each write costs two fsyncs.
 pub const WATERMARKS_STORED_EVERY: Duration = Duration::from_secs(1);
-/// Number of those writes that may find the data directory emptied before the member aborts. The delay lets
-/// `kubeadm reset` stop the kubelet, which would otherwise restart the member in that directory.
-pub const WIPED_WRITES_MAX: u32 = 5;
+/// Interval at which a member checks that it still has its files.
+pub const FILES_CHECKED_EVERY: Duration = Duration::from_millis(250);
+/// Time before each check whether a member that has lost its files may exit. The delay lets `kubeadm reset` stop the
+/// kubelet, which would otherwise restart the member in the emptied directory.
+pub const LOST_FILES_EXIT_AFTER: Duration = Duration::from_secs(5);
 /// Interval between the polls of automatic membership, while there is something to do.
 pub const MEMBERSHIP_POLL_EVERY: Duration = Duration::from_millis(250);
 /// Interval between its polls otherwise. They find differing secrets, and a second cluster among the declared members.

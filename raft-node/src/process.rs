@@ -11,7 +11,7 @@ use host::{
     Cause, StartError,
     data_dir::{Held, Phase, UnusedDir, directory_warnings, holds_member},
     dns::NameServers,
-    end_process, import_etcd_restore,
+    end_process, import_etcd_restore, lost_files,
     memory::MemoryBudget,
     open_files::{check_open_files, raise_open_files},
     pinned::with_configured_paths,
@@ -36,9 +36,13 @@ pub fn main() -> ExitCode {
     // share no state with the member, and turn a panic into an error.
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        print(panic);
         let message = panic.payload_as_str().unwrap_or_default();
         let readable = with_configured_paths(message);
+        // The member then acknowledges nothing more, and its process may hold the only copy of the data.
+        if let Some(loss) = lost_files::check() {
+            return eprintln!("dipper: {loss}: {readable}");
+        }
+        print(panic);
         if readable != message {
             eprintln!("dipper: {readable}");
         }
@@ -127,7 +131,7 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
     check_open_files(raise_open_files()?)?;
     node::audit::start(config, logger)?;
     supervisor.extend_timeout_during(|| import_etcd_restore(&config.data_dir, config.wal_dir.as_deref(), logger))?;
-    for directory in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
+    for directory in config.directories() {
         for oddity in directory_warnings(directory) {
             warn!(logger, "a directory has unsafe permissions or unrelated files"; "directory" => %directory.display(), "why" => oddity);
         }
@@ -181,6 +185,9 @@ async fn serve_until_stopped(
         }
         never = supervisor.follow(&running, config.election_timeout) => match never {},
     };
+    if let Some(loss) = ending.as_ref().and_then(|_| lost_files::check()) {
+        return outlive_files(running, loss, config, (supervisor, stops), logger).await;
+    }
     if let Some(ending) = &ending
         && let Some(phase) = rejoin::phase_after(ending)
     {
@@ -231,6 +238,25 @@ async fn serve_until_stopped(
     code
 }
 
+/// Keeps a member that has lost its files running, until a peer has its data or a stop signal arrives.
+async fn outlive_files(
+    running: node::Running,
+    loss: &str,
+    config: &Config,
+    (mut supervisor, mut stops): (Supervisor, StopSignals),
+    logger: Logger,
+) -> ExitCode {
+    tokio::select! {
+        () = stops.next() => {}
+        () = running.until_dispensable(loss) => {}
+        never = supervisor.follow(&running, config.election_timeout) => match never {},
+    }
+    supervisor.stopping();
+    let code = stop(running, stops, logger).await;
+    eprintln!("dipper: {loss}");
+    code
+}
+
 /// Resolves after a stop signal, once load balancers have noticed. A second signal skips that wait.
 async fn stop_requested(running: &node::Running, stops: &mut StopSignals) {
     stops.next().await;
@@ -251,7 +277,7 @@ fn removed(config: &Config, running: &node::Running, says: &str, logger: &Logger
     let is_listed = view.membership().member(running.member().0).is_some();
     if is_listed
         && view.applied().index > 0
-        && let Err(error) = config.auto_dir().pinned().mark(Phase::Removed)
+        && let Err(error) = config.auto_dir().mark(Phase::Removed)
     {
         error!(logger, "cannot record that this member was removed"; "error" => %error);
     }
@@ -325,10 +351,7 @@ async fn stop(running: node::Running, mut stops: StopSignals, logger: Logger) ->
     let task_logger = logger.clone();
     let stopped = tokio::spawn(async move { running.stop(&task_logger).await });
     tokio::select! {
-        stopped = stopped => {
-            stopped.expect("a panic in any task aborts the process");
-            ExitCode::SUCCESS
-        }
+        stopped = stopped => ExitCode::from(u8::from(stopped.is_err() || lost_files::check().is_some())),
         () = tokio::time::sleep(crate::limits::STOP_MAX) => {
             // Exiting is safe even if a thread is hung, because acknowledged writes are already on disk.
             error!(logger, "graceful shutdown timed out: exiting immediately");

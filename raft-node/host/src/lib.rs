@@ -21,6 +21,7 @@ mod etcd_import;
 mod ids;
 pub mod initial_cluster;
 pub mod limits;
+pub mod lost_files;
 pub mod memory;
 pub mod open_files;
 pub mod pinned;

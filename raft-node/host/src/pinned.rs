@@ -5,42 +5,59 @@
 //! are never closed, so a number cannot be reused while a background thread still holds such a path.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     io,
-    os::fd::{AsRawFd as _, IntoRawFd as _},
+    os::{
+        fd::{AsRawFd as _, OwnedFd},
+        unix::fs::MetadataExt as _,
+    },
     path::{Path, PathBuf},
     sync::{PoisonError, RwLock},
 };
 
-/// The configured and the pinned path of each directory, oldest first.
-static PINNED: RwLock<Vec<(PathBuf, String)>> = RwLock::new(Vec::new());
+use rustix::io::{DupFlags, dup3};
 
-/// Pins the directory that is at `path` now. Fails if `/proc` is not mounted.
-pub fn pin(path: &Path) -> io::Result<()> {
-    let directory = File::open(path)?;
-    Path::new(&format!("/proc/self/fd/{}", directory.as_raw_fd())).metadata()?;
-    let pinned = format!("/proc/self/fd/{}", directory.into_raw_fd());
+/// The original path and the descriptor of each directory, oldest first. A path may lead through an older descriptor.
+static PINNED: RwLock<Vec<(PathBuf, OwnedFd)>> = RwLock::new(Vec::new());
+
+/// Pins what is at `path` now. If `path` was pinned before, its resolved paths move along. Fails without `/proc`.
+pub fn pin(path: &Path) -> io::Result<PathBuf> {
+    let opened = OwnedFd::from(File::open(path)?);
+    fs::metadata(path_of(&opened))?;
     let mut all = PINNED.write().unwrap_or_else(PoisonError::into_inner);
-    all.push((path.components().collect(), pinned));
-    Ok(())
+    match all.iter_mut().find(|(known, _)| known == path) {
+        Some((_, earlier)) => dup3(opened, earlier, DupFlags::CLOEXEC)?,
+        None => all.push((path.components().collect(), opened)),
+    }
+    drop(all);
+    Ok(resolve(path))
 }
 
 /// Returns `path` through the pinned directory that contains it, or unchanged if there is none.
 pub fn resolve(path: &Path) -> PathBuf {
     for (configured, pinned) in PINNED.read().unwrap_or_else(PoisonError::into_inner).iter().rev() {
         if let Ok(rest) = path.strip_prefix(configured) {
-            return Path::new(pinned).iter().chain(rest).collect();
+            return Path::new(&path_of(pinned)).iter().chain(rest).collect();
         }
     }
     path.to_owned()
 }
 
+/// Returns whether `path` is missing, or no longer leads to what was pinned there. Other I/O errors prove neither.
+pub fn is_displaced(path: &Path) -> bool {
+    match (fs::metadata(path), fs::metadata(resolve(path))) {
+        (Ok(now), Ok(pinned)) => (now.dev(), now.ino()) != (pinned.dev(), pinned.ino()),
+        (Err(error), _) | (_, Err(error)) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
 /// Replaces the pinned paths in a message with the configured ones, which the operator knows.
 pub fn with_configured_paths(message: &str) -> String {
     let mut message = message.to_owned();
-    for (configured, pinned) in &*PINNED.read().unwrap_or_else(PoisonError::into_inner) {
+    for (configured, pinned) in PINNED.read().unwrap_or_else(PoisonError::into_inner).iter().rev() {
+        let pinned = path_of(pinned);
         let found: Vec<_> = message
-            .rmatch_indices(pinned)
+            .rmatch_indices(&pinned)
             .map(|(at, _)| at..at + pinned.len())
             .collect();
         for range in found {
@@ -50,6 +67,10 @@ pub fn with_configured_paths(message: &str) -> String {
         }
     }
     message
+}
+
+fn path_of(descriptor: &OwnedFd) -> String {
+    format!("/proc/self/fd/{}", descriptor.as_raw_fd())
 }
 
 #[cfg(test)]

@@ -264,11 +264,17 @@ impl Config {
         })
     }
 
+    /// Returns the directories that the member has opened, even if others have since taken their paths.
     pub fn auto_dir(&self) -> AutoDir {
         AutoDir {
-            data_dir: self.data_dir.clone(),
-            wal_dir: self.wal_dir.clone(),
+            data_dir: host::pinned::resolve(&self.data_dir),
+            wal_dir: self.wal_dir.as_deref().map(host::pinned::resolve),
         }
+    }
+
+    /// Returns `--data-dir` and `--wal-dir`.
+    pub fn directories(&self) -> impl Iterator<Item = &PathBuf> {
+        std::iter::once(&self.data_dir).chain(&self.wal_dir)
     }
 
     fn own(&self) -> &InitialMember {

@@ -108,7 +108,8 @@ pub struct Published {
     timings: Mutex<Timings>,
     work: Mutex<Work>,
     fsync_times: FsyncTimes,
-    flushed: AtomicU64,
+    /// The state's durable index.
+    pub flushed: AtomicU64,
     log_bytes: AtomicU64,
     installing: AtomicU64,
     installed: AtomicU64,
@@ -279,9 +280,12 @@ impl Driver {
     /// state.
     pub fn stop(self) {
         self.stop.send_replace(true);
-        for thread in [self.raft, self.log, self.apply] {
-            thread.join().expect("a panic on any thread aborts the process");
-        }
+        // A panic aborts the process, unless the files are lost. The later threads may then never be told to stop.
+        drop(
+            [self.raft, self.log, self.apply]
+                .into_iter()
+                .try_for_each(JoinHandle::join),
+        );
     }
 }
 

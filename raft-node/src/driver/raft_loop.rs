@@ -49,9 +49,9 @@ pub struct RaftLoop {
 }
 
 impl EventLoop for RaftLoop {
-    /// Runs one iteration. Returns false when the member is stopping.
+    /// Runs one iteration. Returns false when the member is stopping, or has lost its files.
     fn run_once(&mut self) -> bool {
-        if *self.stopping.borrow() {
+        if *self.stopping.borrow() || host::lost_files::found().is_some() {
             return false;
         }
         self.inbox.take(&mut self.inputs);

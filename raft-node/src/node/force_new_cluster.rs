@@ -74,17 +74,20 @@ impl fmt::Display for Order {
 /// if it is spent.
 pub fn arm(config: &mut Config, logger: &Logger) -> Result<Option<Force>, StartError> {
     let order = Order::from_environment();
-    if config.force_new_cluster || read_force_record(&config.data_dir) != ForceRecord::None {
-        let directories = config.auto_dir();
+    let directories = config.auto_dir();
+    if config.force_new_cluster || read_force_record(&directories.data_dir) != ForceRecord::None {
         let lock = directories.lock()?;
         if config.auto.is_some() {
             // Data that a crash left half set aside or half restored does not count.
             directories.inspect(&lock)?;
         }
-        let (stored, has_data) = (read_force_record(&config.data_dir), holds_member(&config.data_dir));
+        let (stored, has_data) = (
+            read_force_record(&directories.data_dir),
+            holds_member(&directories.data_dir),
+        );
         let record = stored.at_start(config.force_new_cluster, has_data && order.is_none(), now_ms());
         if record != stored {
-            write_force_record(&config.data_dir, record)?;
+            write_force_record(&directories.data_dir, record)?;
         }
         if record == ForceRecord::Spent {
             warn!(
@@ -179,7 +182,7 @@ impl Force {
         audit::record("ForceNewCluster", fields.raw("revision", revision));
         if config.auto.is_some() || config.auto_dir().is_marked_removed() {
             // The operator has chosen this data, even if it was marked as removed or damaged.
-            config.auto_dir().pinned().mark(Phase::Normal)?;
+            config.auto_dir().mark(Phase::Normal)?;
         }
         store.keep_only(&configured_member(config, data_dir.member), now_ms(), raised);
         Ok(())
@@ -202,7 +205,7 @@ pub fn give_up(config: &mut Config, logger: &Logger) -> Result<(), StartError> {
         "--force-new-cluster is now ignored, because the data is damaged: remove the flag"
     );
     config.force_new_cluster = false;
-    write_force_record(&config.data_dir, ForceRecord::Spent)
+    write_force_record(&config.auto_dir().data_dir, ForceRecord::Spent)
 }
 
 /// Returns the revision at which a recovery continues after `highest`. A cluster that `follows` another one keeps its

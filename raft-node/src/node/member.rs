@@ -75,7 +75,8 @@ impl Member for Node {
                 waiter,
                 deadline,
             };
-            if self.inbox.push(input, Bounded, Wake::Batched(Weight(1))).is_err() {
+            if host::lost_files::found().is_some() || self.inbox.push(input, Bounded, Wake::Batched(Weight(1))).is_err()
+            {
                 refused.push(id);
             }
         }

@@ -67,6 +67,7 @@ impl HealthSource for Source {
 
     async fn read_linearizable(&self) -> Result<(), Error> {
         const CATCHING_UP: Error = Error::Unavailable("dipper: this member is catching up with the leader");
+        super::lost_files::refuse_if_lost()?;
         // Until the first leader is known, a read would wait for its whole timeout.
         if self.0.lifecycle.link() == Link::Starting && !self.status().has_leader() {
             return Err(Error::NoLeader);
@@ -156,6 +157,7 @@ impl Node {
             membership: self.auto.as_ref().map(|auto| auto.metrics()),
             audit: self.audit_log().map(|log| log.report()),
             diverged_copies: self.diverged_copies.borrow().clone(),
+            has_lost_files: host::lost_files::found().is_some(),
             certificates: self
                 .certificates
                 .iter()
@@ -216,6 +218,8 @@ pub fn peer_page(path: &str, view: &View, node: Option<Arc<Node>>) -> Option<Str
         page if page.starts_with(members::DELAY_PAGE) => node?.delay_page(page),
         status_samples::PAGE => node.map(|node| node.status_page()),
         delete_space::PAGE => Some(node?.delete_space.own_room.load(Ordering::Relaxed).to_string()),
+        // Peers must not count on a copy that is on no disk.
+        survey::PAGE if host::lost_files::check().is_some() => None,
         survey::PAGE => node.map(|node| survey::page(&node.recovery_report())),
         "/version" => Some(
             json!({"etcdserver": proto::ETCD_VERSION, "etcdcluster": proto::ETCD_CLUSTER_VERSION,

@@ -18,6 +18,7 @@ mod force_new_cluster;
 pub mod joining;
 mod listen;
 mod lookups;
+mod lost_files;
 mod member;
 mod members;
 mod metrics_source;
@@ -155,6 +156,7 @@ impl Node {
         deadline: tokio::time::Instant,
         input: impl FnOnce(Waiter, Time) -> Input<Waiter>,
     ) -> Result<Outcome, Error> {
+        lost_files::refuse_if_lost().map_err(|_| Error::NoLeader)?;
         // Accept requests even while stopping. The client may have sent this request before it saw the connection
         // close, and an error would leave it unsure whether the write was applied. This cannot delay shutdown
         // indefinitely: streams are closed, new connections are refused, and the drain timeout limits the remaining
@@ -229,6 +231,7 @@ impl Running {
         let published = &self.node.published;
         tokio::select! {
             reason = wait_for_reason(&published.fatal) => ExitReason::Fatal(reason),
+            loss = self.node.until_files_are_lost() => ExitReason::Fatal(loss.into()),
             reason = wait_for_reason(&published.removed) => ExitReason::Removed(reason),
             reason = wait_for_reason(&published.diverged) => ExitReason::Diverged(reason),
             () = self.node.removal_grace_elapsed() => ExitReason::Removed("its own state says so".to_owned()),

@@ -86,14 +86,7 @@ pub(super) fn open_member(
             Err(StartError::new(Cause::MissingPart, text))
         }
     };
-    for directory in std::iter::once(&config.data_dir).chain(&config.wal_dir) {
-        make_directory(directory)?;
-        if let Err(error) = pinned::pin(directory) {
-            warn!(logger, "cannot reach a directory through /proc: stop the member before mounting a volume over it";
-                "directory" => %directory.display(), "error" => %error);
-        }
-    }
-    let paths = config.auto_dir().pinned();
+    let paths = config.auto_dir();
     let (data_dir, lock) = DataDir::open(&paths.data_dir, paths.wal_dir.as_deref(), newcomer)?;
     let mut storage = Storage::open(config, data_dir, logger)?;
     // With automatic membership, the running member finds its peers, and learns whether its ID is still valid.
@@ -110,9 +103,21 @@ pub(super) fn open_member(
     Ok((open(config, storage, (joined, force), tls, logger)?, lock, unused))
 }
 
+/// Creates the directories, and makes [`Config::auto_dir`] lead to those that are at the configured paths now.
+pub(super) fn pin_directories(config: &Config, logger: &Logger) -> Result<(), StartError> {
+    for directory in config.directories() {
+        make_directory(directory)?;
+        if let Err(error) = pinned::pin(directory) {
+            warn!(logger, "cannot reach a directory through /proc: stop the member before mounting a volume over it";
+                "directory" => %directory.display(), "error" => %error);
+        }
+    }
+    Ok(())
+}
+
 impl Storage {
-    fn open(config: &Config, data_dir: DataDir, logger: &Logger) -> Result<Self, StartError> {
-        let disks = free_space(config, &data_dir)?;
+    fn open(config: &Config, mut data_dir: DataDir, logger: &Logger) -> Result<Self, StartError> {
+        let disks = free_space(config, &mut data_dir)?;
         let (log, state_directory) = open_files(config, &data_dir, disks.shares(), logger)?;
         let hold = config
             .archive
@@ -323,13 +328,15 @@ fn others(known: &Membership, own: MemberId) -> Vec<PeerUrls> {
 }
 
 /// Removes obsolete files before the databases are opened, because opening them may need free disk space.
-fn free_space(config: &Config, data_dir: &DataDir) -> Result<Disks, StartError> {
-    let refused =
-        |error: io::Error| StartError::refused(&FileError::refused(&data_dir.kv, "freeing space in it", &error));
+fn free_space(config: &Config, data_dir: &mut DataDir) -> Result<Disks, StartError> {
+    let kv = data_dir.kv.clone();
+    let refused = |error: io::Error| StartError::refused(&FileError::refused(&kv, "freeing space in it", &error));
     StateDirectory::remove_leftovers(&data_dir.kv).map_err(refused)?;
+    // That has created the state's directory if it was missing.
+    data_dir.pin();
     let disks = Disks::find(&data_dir.kv, &data_dir.raft).map_err(refused)?;
     if disks.is_short() {
-        config.auto_dir().pinned().delete_set_aside()?;
+        config.auto_dir().delete_set_aside()?;
         StateDirectory::remove_partial_snapshots(&data_dir.kv).map_err(refused)?;
     }
     Ok(disks)

@@ -79,6 +79,8 @@ impl Node {
     }
 
     pub(super) async fn take_recovery_step(&self, request: RecoverRequest) -> Result<RecoverResponse, Error> {
+        // A recovery would restart this member without its data.
+        super::lost_files::refuse_if_lost()?;
         let is_addressed =
             (request.cluster_id, request.member_id) == (self.identity.cluster_id, self.identity.member_id);
         let (plan, refusal) = match request.step.filter(|_| is_addressed) {
@@ -98,7 +100,7 @@ impl Node {
         })
     }
 
-    async fn survey(&self, relayed: Vec<RunningMember>) -> Result<Survey, Error> {
+    pub(super) async fn survey(&self, relayed: Vec<RunningMember>) -> Result<Survey, Error> {
         let (own, tls) = (self.recovery_report(), self.certificates.peers.clone());
         let declared = self.auto.as_ref().map(|auto| auto.declared()).unwrap_or_default();
         let timeout = self.limits.election_timeout.max(limits::SURVEY_TIMEOUT_MIN);

@@ -46,7 +46,7 @@ use super::{
     force_new_cluster::{self, Force},
     listen::{Reserved, bind, reserve, sockets},
     lookups::Lookups,
-    opening::{Opened, open_member},
+    opening::{Opened, open_member, pin_directories},
     recovery::{self, Recovery},
     request_limits,
     status_samples::StatusSamples,
@@ -111,6 +111,7 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
         clients,
         config.ports,
     )?;
+    pin_directories(config, logger)?;
     let (listeners, auto) = (Listeners { peer, pages }, Automatic::new(config, peers, logger)?);
     let has_flag = config.force_new_cluster;
     let (mut force, mut damage) = (force_new_cluster::arm(config, logger)?, None);
@@ -165,6 +166,7 @@ impl Prepared {
         let (log, has_founded) = (opened.log.reader(), opened.has_founded);
         let history_hold = opened.state_directory.history_hold().clone();
         let (incarnation, watermarks) = (opened.data_dir.incarnation.0, opened.data_dir.watermarks_file());
+        opened.data_dir.watch_files();
         let recovery = Recovery::open(&opened.data_dir);
         let core = Core::start(config, identity, opened, (listeners.peer, certificates), logger)?;
         if auto.is_none() && config.auto_dir().is_marked_removed() {

@@ -86,7 +86,7 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Startu
     if let Some(retention) = config.auto_compaction {
         runtime.spawn(compaction::keep(Arc::clone(node), retention));
     }
-    runtime.spawn(space::watch(Arc::clone(node), disks, config.auto_dir().pinned()));
+    runtime.spawn(space::watch(Arc::clone(node), disks, config.auto_dir()));
     runtime.spawn(space::count_diverged_copies(Arc::clone(node), config.auto_dir()));
     runtime.spawn(keep_alarm(Arc::clone(node)));
     runtime.spawn(watermarks::store(Arc::clone(node), watermarks));

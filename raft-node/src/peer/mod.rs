@@ -337,7 +337,8 @@ impl PeerNet {
         } = self;
         // The peer thread exits when these channels close. Dropping the `PeerNet` closes them too.
         drop((peers, transfers));
-        thread.join().expect("the peer thread does not panic");
+        // A panic aborts the process, unless the files are lost.
+        drop(thread.join());
     }
 }
 

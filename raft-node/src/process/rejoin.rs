@@ -14,7 +14,7 @@ use std::{
 use host::{
     Cause,
     audit::Fields,
-    data_dir::{AutoDir, Held, Phase},
+    data_dir::{Held, Phase},
 };
 use slog::{Logger, error, warn};
 
@@ -23,8 +23,8 @@ use crate::{
     node::{ExitReason, Order, audit},
 };
 
-/// The member's directories, if it uses automatic membership. The panic hook needs them.
-static DIRECTORIES: OnceLock<AutoDir> = OnceLock::new();
+/// The member's configuration, if it uses automatic membership. The panic hook needs it.
+static CONFIG: OnceLock<Config> = OnceLock::new();
 /// Set once the process must run again.
 static IS_DUE: OnceLock<()> = OnceLock::new();
 /// The order of `dipperctl recover`. Only the next process image gets it.
@@ -36,15 +36,15 @@ const DAMAGE: [&str; 3] = ["Corruption:", "corrupt row", "cannot trust entry"];
 /// Enables this module if `config` selects automatic membership.
 pub fn enable(config: &Config) {
     if config.auto.is_some() {
-        DIRECTORIES.get_or_init(|| config.auto_dir());
+        CONFIG.get_or_init(|| config.clone());
     }
 }
 
 /// Records the damage that a panic reports. The next start might not read the damaged block, and would crash again later.
 pub fn note_panic(message: &str) {
-    if let Some(directories) = DIRECTORIES.get()
+    if let Some(config) = CONFIG.get()
         && DAMAGE.iter().any(|text| message.contains(text))
-        && let Err(error) = directories.pinned().mark(Phase::Damaged)
+        && let Err(error) = config.auto_dir().mark(Phase::Damaged)
     {
         eprintln!("dipper: {error}");
     }
@@ -52,7 +52,7 @@ pub fn note_panic(message: &str) {
 
 /// Returns the phase that `ending` calls for and its reason, if automatic membership replaces the member then.
 pub fn phase_after(ending: &ExitReason) -> Option<(Phase, &str)> {
-    DIRECTORIES.get()?;
+    CONFIG.get()?;
     match ending {
         ExitReason::Removed(reason) => Some((Phase::Removed, reason)),
         ExitReason::Corrupt(reason) | ExitReason::Diverged(reason) => Some((Phase::Damaged, reason)),
@@ -65,10 +65,10 @@ pub fn phase_after(ending: &ExitReason) -> Option<(Phase, &str)> {
 
 /// Records that the member, which holds `held`, must be replaced. Returns whether [`restart_if_due`] will restart it.
 pub fn prepare((phase, reason): (Phase, &str), held: Option<Held>, logger: &Logger) -> bool {
-    let Some(directories) = DIRECTORIES.get() else {
+    let Some(config) = CONFIG.get() else {
         return false;
     };
-    match directories.pinned().mark_holding(phase, held) {
+    match config.auto_dir().mark_holding(phase, held) {
         Ok(()) => {
             warn!(logger, "restarting, to rejoin the cluster if this member is declared"; "reason" => reason);
             audit::record("Repair", Fields::default().text("cause", reason));

@@ -68,6 +68,7 @@ pub struct MetricsSnapshot {
     pub membership: Option<MembershipMetrics>,
     /// The member's former data directories that may hold acknowledged writes which the cluster lacks.
     pub diverged_copies: Vec<DivergedCopy>,
+    pub has_lost_files: bool,
     /// The audit log, if it is enabled.
     pub audit: Option<host::audit::Report>,
     /// The member's zone and the leader's placement.
@@ -199,6 +200,11 @@ pub fn render(page: &mut Page, snapshot: &MetricsSnapshot, process: &Process) {
     dipper::render(page, &snapshot.status);
     dipper::certificates(page, &snapshot.certificates);
     dipper::backups(page, snapshot.backups, snapshot.archive);
+    page.gauge(
+        "dipper_files_lost",
+        "Whether this member's files were deleted or replaced while it runs.",
+        u8::from(snapshot.has_lost_files),
+    );
     dipper::membership(page, snapshot.membership.as_ref(), snapshot.diverged_copies.len());
     dipper::audit(page, snapshot.audit.as_ref());
     dipper::zone(page, &snapshot.zone);

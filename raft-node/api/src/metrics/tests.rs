@@ -147,6 +147,7 @@ fn busy_member() -> MetricsSnapshot {
             problems: vec![("stuck", "m2 is stuck".to_owned())],
         }),
         diverged_copies: Vec::new(),
+        has_lost_files: false,
         archive: Some(ArchiveMetrics {
             restorable_revision: 3,
             restorable_seconds: 4,

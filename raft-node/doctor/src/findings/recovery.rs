@@ -12,6 +12,7 @@ const RESTART_CACHES: &str =
 pub fn recovery(cluster: &Cluster) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (member, report) in cluster.reports() {
+        findings.extend((report.now.get("dipper_files_lost") > Some(0.0)).then(|| lost_files(member)));
         findings.extend(rollback(cluster, member, report));
         let copies = report
             .notices()
@@ -22,6 +23,20 @@ pub fn recovery(cluster: &Cluster) -> Vec<Finding> {
     }
     findings.extend(quorum_rollback(cluster));
     findings
+}
+
+fn lost_files(member: &Member) -> Finding {
+    let text = format!(
+        "{} has lost its files, and its process may hold the only copy of the data",
+        member.name
+    );
+    bad(CHECK, text)
+        .step("Do not restart it, whatever other findings advise. It exits once another member has all its data.")
+        .shell_step(
+            "Otherwise save its data:",
+            "dipperctl --endpoints ITS_CLIENT_URL snapshot save rescued.db",
+        )
+        .step("Then restore the cluster from that snapshot. See docs/backup.md.")
 }
 
 fn rollback(cluster: &Cluster, member: &Member, report: &MemberReport) -> Option<Finding> {

@@ -14,7 +14,10 @@ use std::{
 };
 
 use super::Head;
-use crate::data_dir::{AUDIT_HEAD, small_file::check_not_wiped};
+use crate::data_dir::{
+    AUDIT_HEAD,
+    small_file::{check_not_lost, check_not_wiped},
+};
 
 /// Length of the first line. It is fixed, so that overwriting it needs no free space and leaves no old bytes.
 const HEAD_BYTES: usize = 86;
@@ -68,6 +71,7 @@ impl HeadFile {
     }
 
     fn open(&self) -> io::Result<File> {
+        check_not_lost()?;
         let existing = OpenOptions::new().write(true).open(self.path());
         existing.or_else(|_| check_not_wiped(&self.path()).and_then(|()| self.create()))
     }

@@ -143,6 +143,9 @@ impl Output {
     /// Writes the lines in `text`. After an error, call it again with the same `text` and `done`, which counts the bytes
     /// that a pipe has accepted.
     pub fn write(&mut self, text: &[u8], done: &mut usize) -> io::Result<()> {
+        if let Destination::Path(path) = &mut self.destination {
+            *path = crate::pinned::resolve(path);
+        }
         loop {
             let opened = if let Some(opened) = self.opened.take().filter(|opened| opened.is_at(&self.destination)) {
                 opened

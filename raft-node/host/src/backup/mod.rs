@@ -85,7 +85,7 @@ pub struct Head {
 }
 
 impl Backups {
-    /// Creates the backup runner. `directory` must exist for as long as the member runs.
+    /// Creates the backup runner.
     pub fn new(directory: PathBuf) -> Self {
         let permits = Arc::new(Semaphore::new(limits::BACKUPS_MAX));
         Self { directory, permits }
@@ -103,7 +103,11 @@ impl Backups {
             .map_err(|_| Error::Stopped)?;
         let directory = self.directory.clone();
         let run = move || {
-            let done = work(&directory);
+            // A member that has lost its directory must still save its state.
+            let candidates = [directory.clone(), directory.join(".."), std::env::temp_dir()];
+            let is_usable =
+                |path: &&PathBuf| crate::lost_files::found().is_none() || tempfile::tempfile_in(path).is_ok();
+            let done = work(candidates.iter().find(is_usable).unwrap_or(&directory));
             drop(permit);
             done
         };

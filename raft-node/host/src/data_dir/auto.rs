@@ -75,15 +75,6 @@ pub struct DivergedCopy {
 }
 
 impl AutoDir {
-    /// Returns the directories that the running member has opened, even if others have since taken their paths.
-    #[must_use]
-    pub fn pinned(&self) -> Self {
-        Self {
-            data_dir: pinned::resolve(&self.data_dir),
-            wal_dir: self.wal_dir.as_deref().map(pinned::resolve),
-        }
-    }
-
     /// Creates and locks the directories.
     pub fn lock(&self) -> Result<DataDirLock, StartError> {
         let mut files = vec![lock_directory(&self.data_dir)?];
@@ -256,6 +247,8 @@ impl AutoDir {
     pub fn diverged_copies(&self) -> Vec<DivergedCopy> {
         let mut copies = BTreeMap::new();
         for parent in self.directories().map(|directory| directory.join(DIVERGED)) {
+            // Operators can act only on the copies at the configured paths.
+            let parent = PathBuf::from(pinned::with_configured_paths(&parent.to_string_lossy()));
             for name in names(&parent).unwrap_or_default() {
                 let path = parent.join(&name);
                 let text = fs::read_to_string(path.join(REVISION)).unwrap_or_default();
@@ -348,6 +341,7 @@ fn bytes_of(directory: &Path, names: &[&str]) -> u64 {
 
 fn remove(directory: &Path, names: &[&str]) -> Result<(), StartError> {
     let remove = |path: PathBuf| {
+        small_file::check_not_lost()?;
         if path.is_dir() {
             fs::remove_dir_all(path)
         } else {

@@ -171,6 +171,22 @@ impl DataDir {
         Ok((opened, lock))
     }
 
+    /// Pins the directories of the state and the log, which must exist, so that a copy in their place stays untouched.
+    pub fn pin(&mut self) {
+        for directory in [&mut self.kv, &mut self.raft] {
+            // The member has warned already if `/proc` is missing.
+            if let Ok(pinned) = crate::pinned::pin(directory) {
+                *directory = pinned;
+            }
+        }
+    }
+
+    /// Makes `lost_files` watch the state and the log, which must be open.
+    pub fn watch_files(&self) {
+        let paths = MemberPaths::of(&self.root, self.wal_dir.as_deref());
+        crate::lost_files::watch(paths.kv, paths.raft);
+    }
+
     /// Durably marks the first start as complete, after which the member may vote and acknowledge entries. The log must
     /// already be created and fsynced.
     pub fn begin(&mut self) -> Result<(), StartError> {

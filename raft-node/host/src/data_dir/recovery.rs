@@ -88,7 +88,7 @@ fn first_line(path: &Path) -> Option<String> {
 }
 
 fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
+    match small_file::check_not_lost().and_then(|()| fs::remove_file(path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.and_then(|()| small_file::sync_dir(path.parent().unwrap_or(Path::new(".")))),
     }

@@ -15,6 +15,7 @@ use crate::{Cause, StartError, limits::SMALL_FILE_BYTES_MAX};
 
 /// Atomically replaces the contents of `path` with `body`. After this returns, the new contents survive a crash.
 pub fn replace(path: &Path, body: &str) -> io::Result<()> {
+    check_not_lost()?;
     let temporary = temporary(path);
     let mut file = OpenOptions::new()
         .write(true)
@@ -42,6 +43,11 @@ pub fn check_not_wiped(path: &Path) -> io::Result<()> {
     }
     let text = "the data directory was emptied while the member was running. Replace the member";
     Err(io::Error::new(io::ErrorKind::NotFound, text))
+}
+
+/// Fails with `NotFound` if the running member has lost its files. Those in its directories may be a restored copy's.
+pub fn check_not_lost() -> io::Result<()> {
+    crate::lost_files::check().map_or(Ok(()), |loss| Err(io::Error::new(io::ErrorKind::NotFound, loss)))
 }
 
 /// Returns the temporary path that is used while `path` is being written. A crash may leave the temporary file behind.

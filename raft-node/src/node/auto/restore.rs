@@ -92,9 +92,10 @@ pub fn restore(
     }
     info!(logger, "restoring the cluster from the archive"; "timeline" => format!("{:016x}", timeline.id()),
         "revision" => target.revision);
+    let directories = config.auto_dir();
     let member = NewMember {
-        data_dir: &config.data_dir,
-        wal_dir: config.wal_dir.as_deref(),
+        data_dir: &directories.data_dir,
+        wal_dir: directories.wal_dir.as_deref(),
         name: &config.name,
         members: &config.initial_cluster,
         follows: false,

@@ -31,7 +31,7 @@ pub fn page(node: &Node, path: &str) -> Option<String> {
     let auto = node.auto.as_ref()?;
     let running = node.report();
     // Only other founders need the timeline, and only until the first entry is committed.
-    let record = (running.applied == 0).then(|| auto.dir.pinned().record());
+    let record = (running.applied == 0).then(|| auto.dir.record());
     let running = RunningMember {
         restored_from: record.map_or(0, |record| record.restored_from),
         ..running
@@ -74,7 +74,7 @@ pub async fn run(node: Arc<Node>, auto: Arc<Automatic>) {
         }
         if Instant::now() >= forget_repairs_at {
             forget_repairs_at += limits::REPAIRS_FORGOTTEN_AFTER;
-            let dir = auto.dir.pinned();
+            let dir = auto.dir.clone();
             if let Err(error) = blocking(move || dir.update(|record| record.repairs = 0)).await {
                 warn!(node.logger, "cannot reset the number of repairs"; "error" => %error);
             }
@@ -93,8 +93,8 @@ pub async fn run(node: Arc<Node>, auto: Arc<Automatic>) {
 async fn claim(node: &Node, auto: &Arc<Automatic>) -> bool {
     let (auto, is_accepted) = (Arc::clone(auto), is_healthy(node));
     blocking(move || {
-        let is_due = is_accepted || auto.dir.pinned().volumes().foreign(&auto.name).is_none();
-        is_due && auto.dir.pinned().claim(&auto.name).is_ok()
+        let is_due = is_accepted || auto.dir.volumes().foreign(&auto.name).is_none();
+        is_due && auto.dir.claim(&auto.name).is_ok()
     })
     .await
 }
@@ -288,7 +288,7 @@ async fn disarm_removed(node: &Node, auto: &Automatic) -> Result<(), Error> {
 fn check_own_membership(node: &Node, auto: &Automatic, poll: &Poll) {
     let (cluster_id, id) = (node.identity.cluster_id, node.identity.member_id);
     let is_idle_founder = || {
-        let (record, status) = (auto.dir.pinned().record(), node.published.status.load());
+        let (record, status) = (auto.dir.record(), node.published.status.load());
         record.is_founder && record.id.0 == id && status.raft.term == 0 && status.raft.last_index == 0
     };
     let ending = match fate(&node.report(), poll) {

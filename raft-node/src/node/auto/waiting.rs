@@ -3,7 +3,7 @@
 //! A waiting member serves its report, and the health endpoints at `--listen-metrics-urls`. `/livez` succeeds, because a
 //! restart would not help, and `/readyz` fails. Its client ports are closed.
 
-use std::{collections::BTreeMap, sync::Arc, thread, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, thread, time::Duration};
 
 use api::{
     metrics::MetricsSnapshot,
@@ -25,7 +25,7 @@ use super::{Automatic, Counted, Problem, Repeated, reports::describe, restore};
 use crate::{
     config::Config,
     limits,
-    node::{joining, start::Listeners, status_samples},
+    node::{joining, opening::pin_directories, start::Listeners, status_samples},
     peer,
 };
 
@@ -58,7 +58,7 @@ impl Automatic {
             match self.try_wait(config, listeners, damage.take()) {
                 Ok(start) => break start,
                 Err(Interrupt::Failed(error)) => return Err(error),
-                Err(Interrupt::Retry) => {}
+                Err(Interrupt::Retry) => pin_directories(config, &self.logger)?,
             }
         };
         self.set_problem(Problem::Waiting, None);
@@ -110,6 +110,7 @@ pub(super) struct Waiting {
     pub(super) auto: Arc<Automatic>,
     /// The files that the member has inspected. Its decisions hold for no others.
     pub(super) volumes: Volumes,
+    configured_paths: Vec<PathBuf>,
     /// The state to report, once there has been a poll.
     state: Arc<ArcSwapOption<Option<State>>>,
     logged: Repeated,
@@ -155,6 +156,7 @@ impl Waiting {
         Ok(Self {
             auto: Arc::clone(auto),
             volumes,
+            configured_paths: config.directories().cloned().collect(),
             state,
             logged: Repeated::default(),
             runtime,
@@ -173,7 +175,11 @@ impl Waiting {
     }
 
     fn check_volumes(&self) -> Result<(), Interrupt> {
-        if self.auto.dir.volumes() == self.volumes {
+        let is_displaced = self
+            .configured_paths
+            .iter()
+            .any(|path| host::pinned::is_displaced(path));
+        if !is_displaced && self.auto.dir.volumes() == self.volumes {
             return Ok(());
         }
         thread::sleep(VOLUME_SETTLES);

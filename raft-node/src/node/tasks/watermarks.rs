@@ -1,6 +1,6 @@
 //! Stores the peers' watermarks when they change. See `replica/src/replication/rollback.rs`.
 
-use std::{io::ErrorKind, sync::Arc};
+use std::sync::Arc;
 
 use host::data_dir::WatermarksFile;
 use slog::warn;
@@ -11,7 +11,7 @@ use crate::{limits, node::Node};
 
 pub async fn store(node: Arc<Node>, file: WatermarksFile) {
     let mut watermarks = node.published.watermarks.subscribe();
-    let (mut has_failed, mut wiped_writes) = (false, 0);
+    let mut has_failed = false;
     // The replica may have published before this task started.
     while watermarks.wait_for(|known| !known.is_empty()).await.is_ok() {
         let (latest, file) = (watermarks.borrow_and_update().clone(), file.clone());
@@ -23,14 +23,6 @@ pub async fn store(node: Arc<Node>, file: WatermarksFile) {
             warn!(node.logger, "cannot write the WATERMARKS file"; "error" => %error);
         }
         has_failed = written.is_err();
-        match written {
-            // Fsyncs of the deleted log still succeed, so the member would keep acknowledging writes that are not durable.
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                wiped_writes += 1;
-                assert!(wiped_writes <= limits::WIPED_WRITES_MAX, "{error}");
-            }
-            _ => wiped_writes = 0,
-        }
         sleep(limits::WATERMARKS_STORED_EVERY).await;
         if !has_failed && watermarks.changed().await.is_err() {
             return;

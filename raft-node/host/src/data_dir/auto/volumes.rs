@@ -9,11 +9,7 @@
 //!   names a member                                              this member's, once its cluster has removed that member
 //! ```
 
-use std::{
-    fs,
-    os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use proto::node::DamagedMember;
 
@@ -23,7 +19,7 @@ use crate::{
     data_dir::{directory::is_empty, format::Format},
 };
 
-/// The identities in a member's directories at one moment. It changes when a volume is mounted or emptied.
+/// The identities in a member's directories at one moment. It changes when a volume is filled or emptied.
 #[derive(Debug, PartialEq)]
 pub struct Volumes {
     data: Volume,
@@ -33,7 +29,6 @@ pub struct Volumes {
 #[derive(Debug, PartialEq)]
 struct Volume {
     path: PathBuf,
-    device: Option<u64>,
     has_data: bool,
     /// The member whose data this is, if that can be read.
     ids: Option<DamagedMember>,
@@ -99,7 +94,6 @@ impl Volume {
         let has_files = |name: &&str| !is_empty(&path.join(name)).unwrap_or(false);
         Self {
             path: path.to_owned(),
-            device: fs::metadata(path).ok().map(|metadata| metadata.dev()),
             has_data: path.join("FORMAT").exists() || ["raft", "kv"].iter().any(has_files),
             ids: ids.or(owner.as_ref().map(|owner| owner.ids)),
             name: owner.map(|owner| owner.name),
@@ -107,7 +101,7 @@ impl Volume {
     }
 
     fn describe(&self) -> String {
-        let path = self.path.display();
+        let path = crate::pinned::with_configured_paths(&self.path.to_string_lossy());
         let Some(DamagedMember { cluster_id, id }) = self.ids else {
             return format!("{path} holds files of an unknown member");
         };

@@ -1,0 +1,90 @@
+//! A member whose files were deleted or replaced while it runs. It leaves Raft, but its open files may be the only copy
+//! of the data, so it serves snapshots until a peer has all of it.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use api::status::Status;
+use host::lost_files;
+use proto::{Error, node::RunningMember};
+use replica::Role;
+use slog::error;
+use tokio::time::{Instant, sleep};
+
+use super::{
+    Node, Running,
+    tasks::{archive, blocking},
+};
+use crate::limits::{FILES_CHECKED_EVERY, LOST_FILES_EXIT_AFTER, STOP_ARCHIVE};
+
+const ADVICE: &str = "dipper: this member has lost its files. Do not restart it: it exits once another member has all \
+    its data. Otherwise run `dipperctl snapshot save` against it, and restore that snapshot";
+
+/// Fails if this member has lost its files.
+pub(super) fn refuse_if_lost() -> Result<(), Error> {
+    lost_files::found().map_or(Ok(()), |_| Err(Error::Unavailable(ADVICE)))
+}
+
+impl Running {
+    /// Resolves once this member, which has lost its files, can exit without taking the only copy of a write along.
+    pub async fn until_dispensable(&self, loss: &str) {
+        let node = &self.node;
+        error!(node.logger, "{loss}"; "revision" => node.latest().revision(), "remedy" => ADVICE);
+        let until_copied = async {
+            loop {
+                sleep(LOST_FILES_EXIT_AFTER).await;
+                archive::finish(node, Instant::now() + STOP_ARCHIVE).await;
+                if node.has_complete_peer().await {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            () = until_copied => {}
+            () = node.stay_leaderless() => {}
+        }
+    }
+}
+
+impl Node {
+    /// Resolves with a description of the loss.
+    pub(super) async fn until_files_are_lost(&self) -> String {
+        let mut flushed = None;
+        loop {
+            sleep(FILES_CHECKED_EVERY).await;
+            if let Some(loss) = blocking(lost_files::check).await {
+                return loss.to_owned();
+            }
+            let now = self.published.flushed.load(Ordering::Relaxed);
+            if flushed.replace(now) != Some(now) {
+                let engine = self.published.engine.load_full();
+                blocking(move || engine.open_value_files()).await;
+            }
+        }
+    }
+
+    /// Stands in for the Raft loop, which has ended: fails queued requests, and publishes that there is no leader.
+    async fn stay_leaderless(&self) {
+        loop {
+            self.inbox.take(&mut Vec::new());
+            let mut status = Status::clone(&self.published.status.load());
+            (status.raft.leader, status.raft.role) = (None, Role::Follower);
+            (status.raft.is_electing, status.raft.awaits_transfer) = (false, false);
+            self.published.status.store(Arc::new(status));
+            self.published
+                .leader
+                .send_if_modified(|leader| std::mem::take(leader) != 0);
+            sleep(FILES_CHECKED_EVERY).await;
+        }
+    }
+
+    async fn has_complete_peer(&self) -> bool {
+        let own = self.report();
+        let lineage = own.lineage.unwrap_or_default();
+        // The published lineage can lag the last applied entry.
+        let is_complete = |peer: &RunningMember| {
+            (peer.lineage.as_ref()).is_some_and(|log| log.supersedes(&lineage) && log.last_index >= own.applied)
+        };
+        let survey = self.survey(Vec::new()).await;
+        survey.is_ok_and(|survey| survey.survivors[1..].iter().any(is_complete))
+    }
+}
