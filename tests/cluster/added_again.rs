@@ -173,7 +173,15 @@ fn data_dir_with_keys_is_kept_after_member_is_removed_and_added_again() {
     let mut cluster = cluster_with_key();
     let data_dir = cluster.member(LOST).data_dir.clone();
     let snapshot = cluster.directory().join("saved.db");
-    let save = || host::backup::save_offline(&data_dir, None, &snapshot, &mut |_, _, _| {}).unwrap();
+    let save = || {
+        host::backup::save_offline(
+            &data_dir,
+            host::data_dir::LogUse::Replay(None),
+            &snapshot,
+            &mut |_, _, _| {},
+        )
+        .unwrap()
+    };
     assert_eq!(cluster.rpc(LOST).get(b"k").unwrap().count, 1);
     cluster.stop(LOST, DEADLINE);
     let before = incarnation(&data_dir);

@@ -29,7 +29,12 @@ fn stopped_member() -> Cluster {
 
 fn save(cluster: &Cluster) -> Result<OfflineSnapshot, StartError> {
     let path = cluster.directory().join("saved.db");
-    save_offline(&cluster.member(0).data_dir, None, &path, &mut |_, _, _| {})
+    save_offline(
+        &cluster.member(0).data_dir,
+        host::data_dir::LogUse::Replay(None),
+        &path,
+        &mut |_, _, _| {},
+    )
 }
 
 #[test]

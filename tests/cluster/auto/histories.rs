@@ -31,7 +31,12 @@ fn continue_without_the_last_member(cluster: &mut Cluster) -> i64 {
 /// Saves a snapshot of stopped data as an operator would, and returns its revision.
 fn saved_revision(cluster: &Cluster, data_dir: &Path, wal_dir: Option<&Path>) -> i64 {
     let file = cluster.directory().join("saved.db");
-    let saved = save_offline(data_dir, wal_dir, &file, &mut |_, _, _| {});
+    let saved = save_offline(
+        data_dir,
+        host::data_dir::LogUse::Replay(wal_dir),
+        &file,
+        &mut |_, _, _| {},
+    );
     saved.unwrap().revision
 }
 

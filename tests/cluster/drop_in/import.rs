@@ -78,7 +78,13 @@ fn import(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), String> {
 /// Asserts that the directories hold a member with the fixture's data, and etcd's files unchanged but set aside.
 fn assert_imported(name: &str, data_dir: &Path, wal_dir: Option<&Path>) {
     let scratch = tempfile::tempdir().unwrap();
-    let saved = save_offline(data_dir, wal_dir, &scratch.path().join("db"), &mut |_, _, _| {}).unwrap();
+    let saved = save_offline(
+        data_dir,
+        host::data_dir::LogUse::Replay(wal_dir),
+        &scratch.path().join("db"),
+        &mut |_, _, _| {},
+    )
+    .unwrap();
     assert_eq!((saved.keys, saved.revision), (2, 4));
     let wal = match wal_dir {
         Some(wal_dir) => wal_dir.join(format!("{SEGMENT}.imported")),

@@ -4,7 +4,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use host::backup::{HistoryHash, OfflineSnapshot, OfflineStep, SnapshotFile, save_offline};
+use host::{
+    Cause,
+    backup::{HistoryHash, OfflineSnapshot, OfflineStep, SnapshotFile, save_offline},
+    data_dir::LogUse,
+};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::{
@@ -55,10 +59,10 @@ impl HashKv {
 }
 
 /// Saves a snapshot from the data directory of a stopped member and prints what it contains.
-pub fn save_snapshot(data_dir: &Path, wal_dir: Option<&Path>, path: &Path) -> Result<(), Failure> {
+pub fn save_snapshot(data_dir: &Path, log: LogUse<'_>, path: &Path) -> Result<(), Failure> {
     check_data_dir(data_dir, "etcdutl snapshot restore --skip-hash-check member/snap/db")?;
     let (mut current, mut progress) = (None, ProgressBar::hidden());
-    let saved = save_offline(data_dir, wal_dir, path, &mut |step, done, total| {
+    let saved = save_offline(data_dir, log, path, &mut |step, done, total| {
         if current.replace(step) != Some(step) {
             progress.finish_and_clear();
             progress = step_bar(step, total);
@@ -66,6 +70,15 @@ pub fn save_snapshot(data_dir: &Path, wal_dir: Option<&Path>, path: &Path) -> Re
         progress.set_position(done);
     });
     progress.finish_and_clear();
+    let causes = [
+        Cause::MissingPart,
+        Cause::DamagedLog,
+        Cause::WalDirMoved,
+        Cause::OtherMember,
+    ];
+    if saved.as_ref().is_err_and(|error| causes.contains(&error.cause())) {
+        print_note("If no member has an intact log, --without-log saves the state without the latest writes.");
+    }
     let OfflineSnapshot {
         member,
         members,
@@ -81,6 +94,12 @@ pub fn save_snapshot(data_dir: &Path, wal_dir: Option<&Path>, path: &Path) -> Re
         "Member {member}: {keys} keys at revision {revision}, log term {last_term}, log index {last_index}\n\
          Log entries replayed: {replayed} ({beyond_commit} beyond the persisted commit index)"
     ))?;
+    if matches!(log, LogUse::Ignore) {
+        print_note(&format!(
+            "Warning: the log was not read. Unless the member stopped cleanly, acknowledged writes after revision \
+             {revision} may be missing, and so may later changes to leases, users and roles."
+        ));
+    }
     if beyond_commit > 0 {
         print_line(
             "Entries beyond the commit index are included because they may have been acknowledged. They may also hold \

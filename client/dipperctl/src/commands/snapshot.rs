@@ -17,7 +17,8 @@ use futures_util::future::select_ok;
 use host::{
     InitialMember, NewMember, StartError, Url,
     backup::{Import, Imported, NewFile, Status},
-    data_dir, initial_cluster, restore,
+    data_dir::{self, LogUse},
+    initial_cluster, restore,
     url::parse_peers,
 };
 use tokio::time::{Instant, timeout};
@@ -69,6 +70,9 @@ pub struct Save {
     /// With --data-dir: the member's --wal-dir, if it has one
     #[arg(long, requires = "data_dir")]
     wal_dir: Option<PathBuf>,
+    /// With --data-dir: ignore a lost or damaged Raft log, and give up the writes that only it holds
+    #[arg(long, requires = "data_dir")]
+    without_log: bool,
 }
 
 #[derive(Debug, Args)]
@@ -155,7 +159,12 @@ impl Snapshot {
             Self::Save(save) => {
                 let data_dir = save.data_dir.expect("without --data-dir it needs a cluster");
                 let wal_dir = save.wal_dir.filter(|path| !path.as_os_str().is_empty());
-                offline::save_snapshot(&data_dir, wal_dir.as_deref(), &one_file(&save.args, "snapshot save")?)
+                let log = if save.without_log {
+                    LogUse::Ignore
+                } else {
+                    LogUse::Replay(wal_dir.as_deref())
+                };
+                offline::save_snapshot(&data_dir, log, &one_file(&save.args, "snapshot save")?)
             }
         }
     }

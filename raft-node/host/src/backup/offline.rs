@@ -27,7 +27,7 @@ use replica::{
 use super::{NewFile, SnapshotFile, checksum::ChecksumWriter};
 use crate::{
     Cause, MemberId, StartError,
-    data_dir::StoppedDir,
+    data_dir::{LogUse, StoppedDir},
     disks::{Disks, free_bytes},
     memory::MemoryBudget,
     state_directory::{self, StateDirectory},
@@ -75,11 +75,11 @@ pub struct OfflineSnapshot {
 /// Saves the data of a stopped member as a snapshot at `path`. Does not modify the member's directories.
 pub fn save_offline(
     data_dir: &Path,
-    wal_dir: Option<&Path>,
+    log: LogUse<'_>,
     path: &Path,
     progress: Progress<'_>,
 ) -> Result<OfflineSnapshot, StartError> {
-    let source = StoppedDir::open(data_dir, wal_dir)?;
+    let source = StoppedDir::open(data_dir, log)?;
     let scratch = Scratch::create(path)?;
     let (log, mut store) = open_copy(&source, &scratch.0, progress)?;
     if store.is_empty() {
@@ -93,7 +93,7 @@ pub fn save_offline(
     let mut committed = flushed;
     // Skip the replay if a snapshot installation was interrupted. The snapshot was about to replace this log, and a
     // normal startup would discard the log too.
-    if log.recovered().install_intent.is_none() {
+    if source.raft.is_some() && log.recovered().install_intent.is_none() {
         committed = committed.max(log.recovered().hard_state.commit);
         replay_all(&log, &mut store, progress)?;
     }
@@ -119,8 +119,12 @@ fn open_copy(
     progress: Progress<'_>,
 ) -> Result<(RocksLog, Store<RocksEngine>), StartError> {
     let (raft, kv) = (scratch.join("raft"), scratch.join("kv"));
-    copy_files(&source.raft, &raft, OfflineStep::CopyLog, progress)?;
-    let log = RocksLog::open(&raft).map_err(|error| StartError::of_log(name_original(error, &raft, &source.raft)))?;
+    if let Some(original) = &source.raft {
+        copy_files(original, &raft, OfflineStep::CopyLog, progress)?;
+    }
+    // Without a copy, this creates an empty log.
+    let original = source.raft.as_ref().unwrap_or(&raft);
+    let log = RocksLog::open(&raft).map_err(|error| StartError::of_log(name_original(error, &raft, original)))?;
     let state = match &log.recovered().install_intent {
         Some(intent) => source.kv.join(&intent.directory),
         None => StateDirectory::active_path(&source.kv).map_err(StartError::of_state)?,

@@ -61,7 +61,7 @@ pub use self::{
     peers::{Amnesia, KnownPeers},
     recovery::{ChoiceFile, read_force_record, write_force_record},
     restoring::{Restoring, abandon_restore},
-    stopped::StoppedDir,
+    stopped::{LogUse, StoppedDir},
     unused::UnusedDir,
     watermarks::WatermarksFile,
 };

@@ -14,12 +14,21 @@ use rustix::{
 use super::{Format, MemberPaths, in_use};
 use crate::{Cause, MemberId, StartError};
 
+/// The use that an offline tool makes of a member's Raft log.
+#[derive(Clone, Copy, Debug)]
+pub enum LogUse<'a> {
+    /// Replays it. The field is the member's `--wal-dir`.
+    Replay(Option<&'a Path>),
+    /// Reads only the flushed state, because the log is lost or damaged.
+    Ignore,
+}
+
 /// The data directory of a stopped member. The member cannot start while this value exists.
 #[derive(Debug)]
 pub struct StoppedDir {
     pub member: MemberId,
-    /// Directory of the Raft log.
-    pub raft: PathBuf,
+    /// Directory of the Raft log, unless that is ignored.
+    pub raft: Option<PathBuf>,
     /// Directory of the state machine.
     pub kv: PathBuf,
     _locks: Vec<File>,
@@ -27,7 +36,11 @@ pub struct StoppedDir {
 
 impl StoppedDir {
     /// Locks and validates the directories without creating or changing a file.
-    pub fn open(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, StartError> {
+    pub fn open(data_dir: &Path, log: LogUse<'_>) -> Result<Self, StartError> {
+        let (needs_log, wal_dir) = match log {
+            LogUse::Replay(wal_dir) => (true, wal_dir),
+            LogUse::Ignore => (false, None),
+        };
         let mut locks = Vec::new();
         for directory in [Some(data_dir), wal_dir].into_iter().flatten() {
             locks.extend(lock_shared(directory)?);
@@ -40,10 +53,12 @@ impl StoppedDir {
             return Err(StartError::new(Cause::Foreign, text));
         };
         let paths = MemberPaths::of(data_dir, wal_dir);
-        paths.check_log_present(&format)?;
+        if needs_log {
+            paths.check_log_present(&format)?;
+        }
         Ok(Self {
             member: format.member,
-            raft: paths.raft,
+            raft: needs_log.then_some(paths.raft),
             kv: paths.kv,
             _locks: locks,
         })
