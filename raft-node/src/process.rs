@@ -51,9 +51,7 @@ pub fn main() -> ExitCode {
             std::process::abort();
         }
     }));
-    let variables =
-        std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    match Config::parse(std::env::args_os().skip(1), variables).map(as_etcd::adapt) {
+    match node::check::read_config().map(as_etcd::adapt) {
         Ok(Parsed::Help(text) | Parsed::Version(text)) => {
             print!("{text}");
             ExitCode::SUCCESS

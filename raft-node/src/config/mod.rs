@@ -306,6 +306,7 @@ impl Config {
         Ok(Self {
             flags: values.effective(),
             zone: values.read("zone", |text| zone::read(text, &name))?,
+            initial_root_password: root_password::read(values, &data_dir)?,
             data_dir,
             wal_dir,
             listen_peer_urls: checks::not_empty(values.get("listen-peer-urls"), values.listen("listen-peer-urls")?)?,
@@ -352,7 +353,6 @@ impl Config {
             auth_token: values.read("auth-token", signing::signing)?,
             auth_token_ttl: Duration::from_secs(values.bounded("auth-token-ttl", 1, u64::from(u32::MAX))?),
             bcrypt_cost: values.bounded("bcrypt-cost", 4, 31)? as u32,
-            initial_root_password: root_password::read(values)?,
             extensive_metrics: values.choose("metrics", &[("basic", false), ("extensive", true)])?,
             slow: telemetry::slow(values)?,
             tracing: telemetry::tracing(values)?,

@@ -1,8 +1,8 @@
 //! Reads the password in `--initial-root-password-file`.
 
-use std::{fmt, fs::File, io::Read};
+use std::{fmt, fs::File, io::Read, path::Path};
 
-use host::StartError;
+use host::{StartError, data_dir::holds_member};
 
 use super::flag_values::Values;
 
@@ -11,12 +11,12 @@ const BYTES_MAX: usize = 72;
 
 /// The initial password of the user `root`. Its `Debug` output omits the password.
 #[derive(Clone)]
-pub struct RootPassword(String);
+pub struct RootPassword(Option<String>);
 
 impl RootPassword {
-    /// Returns the password in plain text.
-    pub fn expose(&self) -> &str {
-        &self.0
+    /// Returns the password in plain text, or `None` if its file is gone.
+    pub fn expose(&self) -> Option<&str> {
+        self.0.as_deref()
     }
 }
 
@@ -27,10 +27,14 @@ impl fmt::Debug for RootPassword {
 }
 
 /// Returns the password in `--initial-root-password-file`, or `None` if the flag is not set.
-pub fn read(values: &Values) -> Result<Option<RootPassword>, StartError> {
+pub fn read(values: &Values, data_dir: &Path) -> Result<Option<RootPassword>, StartError> {
     values.read("initial-root-password-file", |path| {
         if path.is_empty() {
             return Ok(None);
+        }
+        // A member with data rarely needs the password. If it does, it rejects clients until a peer has set it.
+        if holds_member(data_dir) && !Path::new(path).exists() {
+            return Ok(Some(RootPassword(None)));
         }
         // The limit leaves room for CRLF and one more byte, which shows that the file is too long.
         let mut content = Vec::new();
@@ -57,7 +61,7 @@ fn parse(content: &[u8]) -> Result<RootPassword, String> {
         ));
     }
     match std::str::from_utf8(line) {
-        Ok(text) if !text.contains(char::is_control) => Ok(RootPassword(text.to_owned())),
+        Ok(text) if !text.contains(char::is_control) => Ok(RootPassword(Some(text.to_owned()))),
         _ => Err("the password must be UTF-8 text without control characters".to_owned()),
     }
 }
@@ -72,7 +76,7 @@ mod tests {
         for password in ["secret", " spaces stay ", "pässword", &longest] {
             for ending in ["", "\n", "\r\n"] {
                 let parsed = parse(format!("{password}{ending}").as_bytes()).unwrap();
-                assert_eq!(parsed.expose(), password);
+                assert_eq!(parsed.expose(), Some(password));
                 assert!(!format!("{parsed:?}").contains(password));
             }
         }

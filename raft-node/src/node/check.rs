@@ -4,11 +4,11 @@
 //! accept this member.
 
 use api::auth::Tokens;
-use host::{StartError, data_dir, dns::NameServers, open_files::raise_open_files};
+use host::{Cause, StartError, data_dir, dns::NameServers, open_files::raise_open_files};
 use slog::Logger;
 
 use super::{Certificates, listen};
-use crate::config::{Config, resolve};
+use crate::config::{Config, Parsed, resolve};
 
 /// The name of a check, and its summary or error.
 pub type Finding = (&'static str, Result<String, StartError>);
@@ -70,6 +70,35 @@ fn initial_cluster(config: &Config) -> Result<String, StartError> {
         .map(|member| member.name.trim_end_matches(','))
         .collect();
     Ok(names.join(", "))
+}
+
+/// Parses the arguments and the environment of this process.
+pub fn read_config() -> Result<Parsed, StartError> {
+    let variables =
+        std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    Config::parse(std::env::args_os().skip(1), variables)
+}
+
+/// Fails if a file that the running member has read at its start is no longer usable, or if a restart would find other
+/// directories.
+pub(super) fn check_restart(logger: &Logger) -> Result<(), StartError> {
+    let Parsed::Run { config, .. } = read_config()? else {
+        return Ok(());
+    };
+    let mut opened = config
+        .directories()
+        .filter(|path| host::pinned::resolve(path) != **path);
+    if let Some(path) = opened.find(|path| host::pinned::is_displaced(path)) {
+        let text = format!(
+            "cannot use {}: the directory that the member opened was moved or mounted over",
+            path.display()
+        );
+        return Err(StartError::new(Cause::Unusable, text));
+    }
+    if let Some(auto) = &config.auto {
+        auto.secret()?;
+    }
+    certificates(&config, logger).map(drop)
 }
 
 fn certificates(config: &Config, logger: &Logger) -> Result<String, StartError> {

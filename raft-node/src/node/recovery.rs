@@ -146,6 +146,12 @@ impl Node {
 
     async fn continue_alone(&self, step: ContinueAlone) -> Result<Result<(), String>, Error> {
         let own = MemberId(self.identity.member_id);
+        let logger = self.logger.clone();
+        if let Err(error) = self.blocking(move || super::check::check_restart(&logger)).await? {
+            return Ok(Err(format!(
+                "member {own} would not start again: {error}. Fix that, and run the command again"
+            )));
+        }
         let survey = self.survey(Vec::new()).await?;
         let named = if step.is_named { own.to_string() } else { String::new() };
         let last = (step.last_term, step.last_index);

@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep};
 use super::{Node, audit};
 use crate::config::RootPassword;
 
+const NO_FILE: Error = Error::Unavailable("the password file is missing. Put it back, and restart this member");
 const POLL_EVERY: Duration = Duration::from_millis(50);
 /// Interval between warnings while the steps fail. Failures are normal for a moment, until the first election.
 const WARN_EVERY: Duration = Duration::from_secs(10);
@@ -72,11 +73,12 @@ async fn propose_next_step(node: &Node, password: &RootPassword) -> Result<(), E
     if version < AUTH_FROM {
         return Err(Error::NotCapable);
     }
+    let password = password.expose().ok_or(NO_FILE);
     let change = match step {
         Step::AddRole => Change::AddRole(AuthRoleAddRequest { name: ROOT.to_owned() }),
         Step::AddUser => Change::AddUser(AuthUserAddRequest {
             name: ROOT.to_owned(),
-            hashed_password: kv::auth::encoded(&node.passwords.hash(password.expose().to_owned()).await?),
+            hashed_password: kv::auth::encoded(&node.passwords.hash(password?.to_owned()).await?),
             ..AuthUserAddRequest::default()
         }),
         Step::GrantRole => Change::GrantRole(AuthUserGrantRoleRequest {

@@ -111,7 +111,7 @@ impl Survey {
         for report in relayed {
             add_if_new(&mut survivors, report);
         }
-        let members = known_members(&survivors, declared).into_iter();
+        let members = known_members(&survivors, declared, &found).into_iter();
         let mut members: Vec<_> = members.map(|member| surveyed(member, &survivors, &found)).collect();
         members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
         Self {
@@ -160,10 +160,14 @@ impl Survey {
             (_, None, _) => return Err(format!("no member has the name or ID {named:?}. Check --member")),
         };
         let chosen = quorum_loss::choose_survivor(&self.survivors, named).map_err(|refusal| self.explain(refusal))?;
-        let mut known = known_members(&self.survivors, &self.declared).into_iter();
-        let member = known
-            .find(|member| member.id == chosen)
-            .expect("every survivor is known");
+        let known = self.members.iter().find(|member| member.id == chosen);
+        let known = known.expect("every survivor is known");
+        let member = Member {
+            id: chosen,
+            name: known.name.clone(),
+            peer_urls: known.peer_urls.clone(),
+            ..Member::default()
+        };
         quorum_loss::check_is_declared(&member, &self.declared).map_err(|refusal| self.explain(refusal))?;
         let report = self.survivors.iter().find(|survivor| survivor.id == chosen);
         Ok(report.expect("the chosen member is a survivor"))
@@ -269,7 +273,11 @@ fn add_if_new(survivors: &mut Vec<RunningMember>, report: RunningMember) {
 }
 
 /// Returns the members that run, those that a survivor lists and none has removed, and the other declared ones.
-fn known_members(survivors: &[RunningMember], declared: &[DeclaredMember]) -> Vec<Member> {
+fn known_members(
+    survivors: &[RunningMember],
+    declared: &[DeclaredMember],
+    found: &BTreeMap<String, Found>,
+) -> Vec<Member> {
     let mut by_age: Vec<&RunningMember> = survivors.iter().collect();
     by_age.sort_by_key(|survivor| survivor.applied);
     let listed = by_age.iter().filter_map(|survivor| survivor.table.as_ref());
@@ -283,6 +291,16 @@ fn known_members(survivors: &[RunningMember], declared: &[DeclaredMember]) -> Ve
     });
     for &RunningMember { id, .. } in survivors {
         known.entry(id).or_default().id = id;
+    }
+    // A disk may run on a new host, whose name and address no leader has recorded yet.
+    for DeclaredMember { name, peer_urls } in declared {
+        for response in peer_urls.iter().filter_map(|url| found.get(url)) {
+            if let Found::Running(report) = response
+                && let Some(member) = known.get_mut(&report.id)
+            {
+                (member.name, member.peer_urls) = (name.clone(), peer_urls.clone());
+            }
+        }
     }
     let mut known: Vec<Member> = known.into_values().collect();
     for DeclaredMember { name, peer_urls } in declared {

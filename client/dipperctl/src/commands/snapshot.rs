@@ -234,7 +234,9 @@ async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
 /// Returns a client of the first endpoint that completes a linearizable read, which proves that it has applied every
 /// acknowledged write. If none does, returns a client of all endpoints and the reason.
 async fn choose_member(global: &Global) -> Result<(Client, Option<String>), Failure> {
-    let any = global.client()?;
+    // This asks for a password, if at all, before `global` is cloned.
+    global.client()?;
+    let any = global.clone().without_quorum().client()?;
     // Half of --command-timeout is left for the snapshot itself.
     let limit = global
         .command_timeout

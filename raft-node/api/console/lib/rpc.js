@@ -7,6 +7,7 @@ import { explainError } from "./errors.js";
  * @typedef {object} CallOptions
  * @property {AbortSignal} [signal] Cancels the call.
  * @property {boolean} [isBackground] If a login is required, fail instead of prompting and retrying.
+ * @property {boolean} [isForStatus] For a login: without a quorum, accept a token that only shows the Overview.
  * @property {number} [timeoutMs] Maximum time without any bytes from the member.
  * @property {number} [bytesMax] Size of the response beyond which the call fails with RESOURCE_EXHAUSTED.
  */
@@ -37,7 +38,7 @@ const LINEARIZABLE = new Set([AUTH_STATUS, "etcdserverpb.KV/Range", "etcdserverp
 const SLOW_FOR_MS = 30_000;
 
 /** The token is kept only here, never in storage or a cookie, so closing or reloading the page logs out. */
-let credentials = { user: "", token: "" };
+let credentials = { user: "", token: "", isForStatus: false };
 let promptLogin = async () => false;
 let clockOffsetMs = 0;
 /** The ID of the cluster that the page shows, once it is known. */
@@ -161,11 +162,12 @@ export async function* stream(method, request, options) {
  * Yields the body of a successful response as it arrives.
  * @type {(method: string, request: object, options: CallOptions) => AsyncGenerator<string>}
  */
-async function* post(method, request, { signal, timeoutMs = READ_TIMEOUT_MS }) {
+async function* post(method, request, { signal, isForStatus, timeoutMs = READ_TIMEOUT_MS }) {
   signal?.throwIfAborted();
   throwIfSwitched();
   const headers = { "content-type": "application/json", "x-dipper-console": "1" };
   if (credentials.token) headers.authorization = credentials.token;
+  if (isForStatus) headers["grpc-metadata-dipper-status-login"] = "true";
   if (clusterId) headers["x-dipper-cluster"] = clusterId;
   const connection = new AbortController();
   const abort = () => connection.abort();
@@ -249,9 +251,15 @@ function parseError(status, body) {
 /** @type {(user: string, password: string) => Promise<void>} */
 export async function logIn(user, password) {
   const request = { name: user, password };
+  const attempt = async (isForStatus) => {
+    const { token } = await call("etcdserverpb.Auth/Authenticate", request, { isBackground: true, isForStatus });
+    credentials = { user, token, isForStatus };
+  };
   try {
-    const { token } = await call("etcdserverpb.Auth/Authenticate", request, { isBackground: true });
-    credentials = { user, token };
+    await attempt(false).catch((error) => {
+      if (!/lack a quorum/.test(error.message)) throw error;
+      return attempt(true);
+    });
   } catch (error) {
     if (!/authentication is not enabled/.test(error.message)) throw error;
     logOut();
@@ -259,8 +267,12 @@ export async function logIn(user, password) {
 }
 
 export function logOut() {
-  credentials = { user: "", token: "" };
+  credentials = { user: "", token: "", isForStatus: false };
 }
+
+/** Explains why the member has rejected the logged-in user's token. */
+export const whyRejected = () =>
+  credentials.isForStatus ? "A login without a quorum is valid only for the Overview." : "Your session has expired.";
 
 /** Returns the name of the logged-in user, or "". */
 export const currentUser = () => credentials.user;
@@ -283,7 +295,7 @@ export const memberTimeMs = () => Date.now() + clockOffsetMs;
 export function describeError(error) {
   const text = error.message.replace(/^(etcdserver|dipper): /, "").replace(/\.?$/, ".");
   const sentence = text[0].toUpperCase() + text.slice(1);
-  if (error.needsLogin) return currentUser() ? "Your session has expired." : "You are not logged in.";
+  if (error.needsLogin) return currentUser() ? whyRejected() : "You are not logged in.";
   if (error.isOutcomeUnknown) return `${sentence} The change may or may not have been applied.`;
   if (error.isTooLarge) return `${sentence} The member's limit is set by --max-request-bytes.`;
   if (/not supported for learner/.test(text)) return "This member is a learner. Open the console of a voting member.";

@@ -1,6 +1,6 @@
 // The login dialog, and the user's name in the header. The dialog opens over the view, so a draft survives it.
 
-import { currentUser, logIn, logOut, setLoginPrompt } from "../lib/rpc.js";
+import { currentUser, logIn, logOut, setLoginPrompt, whyRejected } from "../lib/rpc.js";
 import { formDialog } from "./dialog.js";
 import { button, element, field, replace } from "./dom.js";
 import { confirmDiscard, hasUnsavedWork } from "./unsaved.js";
@@ -38,7 +38,7 @@ function loginDialog() {
   const name = element("input", { autocomplete: "username", autocapitalize: "none", required: true, value: previous });
   const password = element("input", { type: "password", autocomplete: "current-password", autofocus: previous !== "" });
   const reason = previous
-    ? `Your session has expired. Log in again to continue${hasUnsavedWork() ? "; your changes are kept" : ""}.`
+    ? `${whyRejected()} Log in again to continue${hasUnsavedWork() ? "; your changes are kept" : ""}.`
     : "This cluster requires authentication.";
   return formDialog({
     title: "Log in",

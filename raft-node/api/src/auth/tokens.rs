@@ -79,6 +79,8 @@ pub fn new_token_key() -> Bytes {
 pub struct Tokens {
     /// The keys from `--auth-token`. With `None`, the cluster's key is used.
     configured_keys: Option<Keys>,
+    /// This process's key for status tokens while the cluster has none.
+    own_key: Bytes,
     ttl: Duration,
     clocks: Arc<TokenClocks>,
     /// Cache of verified tokens, so that most requests need no cryptography.
@@ -147,6 +149,7 @@ impl Tokens {
         };
         Ok(Self {
             configured_keys,
+            own_key: new_token_key(),
             ttl,
             clocks: Arc::new(TokenClocks::start()),
             cache: RwLock::default(),
@@ -172,13 +175,20 @@ impl Tokens {
             Issued::CLAIM: issued.to_json(),
         });
         let token = match &self.configured_keys {
-            // A restored cluster has no signing key until its first leader generates it.
-            None if auth.token_key().is_empty() => return Err(Error::NoLeader),
-            None => Keys::of_secret(auth.token_key()).sign(&claims),
+            None => self.simple_keys(auth, scope).ok_or(Error::NoLeader)?.sign(&claims),
             Some(keys) if !keys.can_sign() => return Err(VERIFY_ONLY),
             Some(keys) => keys.sign(&claims),
         };
         token.ok_or(CANNOT_SIGN)
+    }
+
+    /// Returns the keys of `--auth-token simple`. A restored cluster has none until its first leader generates them, and
+    /// anyone could sign with the empty key.
+    fn simple_keys(&self, auth: &Auth, scope: Scope) -> Option<Keys> {
+        if auth.token_key().is_empty() {
+            return (scope == Scope::Status).then(|| Keys::of_secret(&self.own_key));
+        }
+        Some(Keys::of_secret(auth.token_key()))
     }
 
     /// Verifies a token and returns its user.
@@ -216,9 +226,7 @@ impl Tokens {
     /// Returns the user and the expiry of a valid token of `scope`.
     fn verify(&self, auth: &Auth, token: &[u8], scope: Scope) -> Option<(Principal, (Clock, u64))> {
         let claims = match &self.configured_keys {
-            // Reject all tokens while the cluster has no key, because anyone could sign with the empty key.
-            None if auth.token_key().is_empty() => return None,
-            None => Keys::of_secret(auth.token_key()).claims(token)?,
+            None => self.simple_keys(auth, scope)?.claims(token)?,
             Some(keys) => keys.claims(token)?,
         };
         let principal = Principal {

@@ -256,11 +256,11 @@ impl Rpc {
         self.service().starts_with("dipper.") || (self.service() == "etcdserverpb.Maintenance" && self != Self::Alarm)
     }
 
-    /// Returns whether this RPC accepts the token of a login without a quorum. None of them reads or writes keys.
+    /// Returns whether this RPC accepts the token of a login without a quorum. Only root's snapshot reads keys.
     pub fn accepts_status_token(self) -> bool {
         matches!(
             self,
-            Self::Status | Self::MemberList | Self::ZoneList | Self::Look | Self::Recover
+            Self::Status | Self::MemberList | Self::ZoneList | Self::Look | Self::Recover | Self::Snapshot
         )
     }
 
