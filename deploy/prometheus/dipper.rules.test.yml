@@ -90,6 +90,19 @@ tests:
           - {labels: 'ALERTS{alertname="dipperDivergedCopyKept", alertstate="firing", severity="warning", job="etcd", instance="m2:2379"}', value: 1}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 25m, exp_samples: []}
 
+  - name: a member loses its files, and the archive holds lost writes
+    interval: 1m
+    input_series:
+      - {series: 'dipper_files_lost{job="etcd", instance="m1:2379"}', values: '1x20 0x20'}
+      - {series: 'dipper_archive_lost_writes{job="etcd", instance="m2:2379", timeline="a"}', values: '1x20 stale'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="dipperFilesLost", alertstate="firing", severity="critical", job="etcd", instance="m1:2379"}', value: 1}
+          - {labels: 'ALERTS{alertname="dipperArchiveHoldsLostWrites", alertstate="firing", severity="critical", job="etcd", timeline="a"}', value: 1}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 25m, exp_samples: []}
+
   - name: one audit log fails for 20 minutes, and another between two scrapes
     interval: 1m
     input_series:

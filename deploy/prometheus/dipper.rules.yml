@@ -114,6 +114,25 @@ groups:
             A join, a repair or a change of the declared members has not finished for 10 minutes, so the cluster may tolerate
             fewer failures. `dipperctl doctor` and the member's log give the reason (docs/membership.md#monitoring).
 
+      - alert: dipperFilesLost
+        expr: dipper_files_lost > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }}: member {{ $labels.instance }} has lost its files. Do not restart it"
+          description: >-
+            Its process may hold the only copy of the data. Run `dipperctl snapshot save` against it (docs/failures.md).
+
+      - alert: dipperArchiveHoldsLostWrites
+        expr: max without (instance) (dipper_archive_lost_writes) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }}: timeline {{ $labels.timeline }} of the archive holds writes that the cluster lacks"
+          description: >-
+            The cluster has continued from older data. `dipperctl snapshot restore --from LOCATION --cluster TIMELINE` gets
+            the writes (docs/archive.md#timelines).
+
       - alert: dipperDivergedCopyKept
         expr: dipper_diverged_copies > 0
         labels:

@@ -19,7 +19,9 @@ pub struct Restorable {
 pub struct Health {
     /// `None` if the newest archived state cannot be restored, or has not been read yet.
     pub restorable: Option<Restorable>,
-    /// Whether that point included every change that the member had applied.
+    /// The newest timeline that is marked as holding writes which the cluster lacks.
+    pub lost_writes_in: Option<u64>,
+    /// Whether the restorable point included every change that the member had applied.
     is_current: bool,
     /// Monotonic time at which the archive was last current or had advanced.
     progressed_ms: u64,
@@ -30,6 +32,7 @@ impl Health {
     pub fn new(clock: Clock) -> Self {
         Self {
             restorable: None,
+            lost_writes_in: None,
             is_current: false,
             progressed_ms: clock.monotonic_ms,
         }

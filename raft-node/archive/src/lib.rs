@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   <timeline>/claim, <timeline>/owners/...             the data directories whose history this is
+//!   <timeline>/lost-writes                              the cluster lacks its last writes; an operator deletes this
 //!   <timeline>/changes/00000000000000000017             the changes of some entries, in log order, or a heartbeat
 //!   <timeline>/snapshots/00000000000000000015-...db     a snapshot in etcd's format, continued by 15, 16, ...
 //! ```

@@ -27,6 +27,11 @@ pub fn claim(timeline: u64) -> Path {
     Path::from(format!("{timeline:016x}/claim"))
 }
 
+/// Returns the object which says that the cluster has continued without the timeline's last writes.
+pub fn lost_writes(timeline: u64) -> Path {
+    Path::from(format!("{timeline:016x}/lost-writes"))
+}
+
 pub fn owners(timeline: u64) -> Path {
     Path::from(format!("{timeline:016x}/owners"))
 }

@@ -46,6 +46,11 @@ pub enum Event {
         /// The timeline's ID.
         id: u64,
     },
+    /// Another timeline of this cluster holds writes that the cluster lacks.
+    WritesLost {
+        /// That timeline's ID.
+        id: u64,
+    },
     /// Changes were compacted before they were archived. A snapshot starts a new span.
     HistoryCompacted {
         /// The last archived revision.

@@ -130,6 +130,8 @@ pub struct ArchiveMetrics {
     pub restorable_revision: i64,
     /// The newest restorable moment as Unix time, or 0 if there is none.
     pub restorable_seconds: u64,
+    /// A timeline with writes that the cluster lacks.
+    pub lost_writes_in: Option<u64>,
     /// Number of failed attempts to write, read or clean up.
     pub failures: u64,
 }

@@ -151,6 +151,7 @@ fn busy_member() -> MetricsSnapshot {
         archive: Some(ArchiveMetrics {
             restorable_revision: 3,
             restorable_seconds: 4,
+            lost_writes_in: None,
             age_seconds: 2,
             failures: 1,
         }),

@@ -21,6 +21,7 @@ use self::jobs::Jobs;
 use crate::{
     Archive, Error, Event, Health, Recipients, Source,
     head::Head,
+    names,
     ownership::{Claim, Relation, relation},
 };
 
@@ -326,7 +327,11 @@ impl<S: Source> Archiver<S> {
                 (true, false) => 0,
                 _ => AUDIT_INTERVAL_MS,
             };
-            if is_valid && now_ms - open.audited_ms < interval_ms {
+            let is_dismissed = match self.health.lost_writes_in {
+                Some(id) => !self.archive.exists(&names::lost_writes(id)).await?,
+                None => false,
+            };
+            if is_valid && !is_dismissed && now_ms - open.audited_ms < interval_ms {
                 return Ok(());
             }
             if !is_valid {
@@ -336,7 +341,14 @@ impl<S: Source> Archiver<S> {
             }
         }
         let current = self.open.as_ref().filter(|_| is_leader && self.was_leader);
-        let found = self.find(is_leader, current.map(|open| open.claim.timeline.id)).await?;
+        let preferred = current.map(|open| open.claim.timeline.id);
+        let mut claims = Claim::list(&self.archive, self.settings.cluster_id).await?;
+        claims.sort_by_key(|claim| Some(claim.timeline.id) != preferred);
+        let found = self.find(is_leader, &claims).await?;
+        if let Some((own, _)) = &found {
+            claims.retain(|claim| claim.timeline.id != own.timeline.id);
+            self.report_lost_writes(&claims).await?;
+        }
         let (previous, now_ms) = (self.open.take(), self.now_ms());
         self.open = found.map(|(claim, head)| {
             let unmoved = previous.filter(|open| open.claim.timeline.id == claim.timeline.id);
@@ -357,13 +369,42 @@ impl<S: Source> Archiver<S> {
         Ok(())
     }
 
-    /// Finds the timeline of this member's history, trying `preferred` first. If there is none, a leader creates one.
-    async fn find(&self, is_leader: bool, preferred: Option<u64>) -> Result<Option<(Claim, Head)>, Error> {
+    /// Reports the first of the cluster's `other` timelines that is marked as holding lost writes.
+    async fn report_lost_writes(&mut self, other: &[Claim]) -> Result<(), Error> {
+        for id in other.iter().map(|claim| claim.timeline.id) {
+            if self.archive.exists(&names::lost_writes(id)).await? {
+                if self.health.lost_writes_in.replace(id) != Some(id) {
+                    self.source.report(Event::WritesLost { id });
+                }
+                return Ok(());
+            }
+        }
+        self.health.lost_writes_in = None;
+        Ok(())
+    }
+
+    /// Marks the first of `claims` that has data, if the leader lacks its end. After a compaction, no member could tell.
+    async fn mark_lost_writes(&self, claims: &[Claim]) -> Result<(), Error> {
+        for Claim { timeline, .. } in claims {
+            let head = Head::read(timeline).await?;
+            if head.to().revision <= 1 && head.state.journal_digest.is_empty() {
+                continue;
+            }
+            if let Relation::Ahead | Relation::Different = relation(&head, &*self.source).await {
+                self.archive
+                    .create(&names::lost_writes(timeline.id), "\n".into())
+                    .await?;
+            }
+            break;
+        }
+        Ok(())
+    }
+
+    /// Finds the timeline of this member's history among `claims`, in order. If there is none, a leader creates one.
+    async fn find(&self, is_leader: bool, claims: &[Claim]) -> Result<Option<(Claim, Head)>, Error> {
         let cluster_id = self.settings.cluster_id;
-        let mut claims = Claim::list(&self.archive, cluster_id).await?;
-        claims.sort_by_key(|claim| Some(claim.timeline.id) != preferred);
         let incarnations = self.source.incarnations().await;
-        for claim in &claims {
+        for claim in claims {
             let is_owned = claim.is_owned_by(&incarnations);
             if !is_owned && claim.generation.is_some() {
                 continue;
@@ -391,7 +432,8 @@ impl<S: Source> Archiver<S> {
         if self.settings.recipients.is_none() && self.archive.has_encrypted_timeline().await? {
             return Err(plaintext_refusal());
         }
-        let claim = Claim::create(&self.archive, cluster_id, &claims, &incarnations).await?;
+        self.mark_lost_writes(claims).await?;
+        let claim = Claim::create(&self.archive, cluster_id, claims, &incarnations).await?;
         self.source.report(Event::TimelineCreated { id: claim.timeline.id });
         let mut head = Head::read(&claim.timeline).await?;
         // An unclaimed directory without snapshots may hold changes of another history.

@@ -16,7 +16,7 @@ pub fn findings(cluster: &Cluster) -> Vec<Finding> {
     if !is_configured(cluster) {
         return Vec::new();
     }
-    let mut findings = Vec::new();
+    let mut findings = Vec::from_iter(cluster.reports().find_map(|(_, report)| lost_writes(report)));
     for (member, report) in cluster.reports() {
         if !report.now.is_empty() && !has_archive(report) {
             let name = &member.name;
@@ -36,6 +36,20 @@ pub fn findings(cluster: &Cluster) -> Vec<Finding> {
         findings.push(advice(CHECK, text).step("Until then, check the backups of the cluster that it follows."));
     }
     findings
+}
+
+fn lost_writes(report: &MemberReport) -> Option<Finding> {
+    let mut series = report.now.with_prefix("dipper_archive_lost_writes{timeline=\"");
+    let (labels, _) = series.find(|(_, value)| *value > 0.0)?;
+    let id = u64::from_str_radix(labels.split('"').next()?, 16).ok()?;
+    let text = format!("The archive holds writes that the cluster lacks, in the timeline {id:016x}");
+    let restore = format!("dipperctl snapshot restore --from LOCATION --cluster {id:016x} --data-dir lost");
+    let finding = bad(CHECK, text)
+        .shell_step("To read them, restore a separate member:", restore)
+        .step("Copy the keys that you need, or restore the cluster from that timeline. See docs/backup.md.");
+    Some(finding.step(format!(
+        "Then delete {id:016x}/lost-writes from the archive, which ends this finding."
+    )))
 }
 
 /// Returns whether any member has `--backup-to`.

@@ -62,6 +62,7 @@ impl Progress {
             age_seconds: health.age_seconds(self.clock()),
             restorable_revision: health.restorable.map_or(0, |point| point.revision),
             restorable_seconds: health.restorable.map_or(0, |point| point.time_ms / 1000),
+            lost_writes_in: health.lost_writes_in,
             failures: self.failures.load(Ordering::Relaxed),
         })
     }
@@ -246,6 +247,10 @@ impl Source for NodeSource {
         let (message, error) = match event {
             Event::TimelineCreated { id } => {
                 return info!(logger, "started a timeline in the archive"; "timeline" => format!("{id:016x}"));
+            }
+            Event::WritesLost { id } => {
+                return slog::error!(logger, "the archive holds writes that the cluster lacks. To read them, run \
+                    `dipperctl snapshot restore --from LOCATION --cluster TIMELINE`"; "timeline" => format!("{id:016x}"));
             }
             Event::SnapshotWritten { revision, bytes } => {
                 return info!(logger, "wrote a snapshot to the archive and verified it";
