@@ -173,9 +173,6 @@ pub const DAMAGED_RETRY_AFTER: Duration = Duration::from_secs(30);
 pub const REPAIRS_FORGOTTEN_AFTER: Duration = Duration::from_hours(12);
 /// How long a joining member keeps trying to reach the cluster.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Amount by which `dipperctl recover` raises the revision. It must exceed the number of writes that a recovery can lose,
-/// so that no client sees a revision twice.
-pub const RECOVERY_REVISION_RAISE: i64 = 1_000_000_000;
 /// Maximum revision that a recovery accepts from its client, so that later revisions cannot overflow.
 pub const RECOVERY_REVISION_MAX: i64 = i64::MAX / 2;
 /// Minimum time that a recovery waits for a peer before it takes the peer for unreachable.

@@ -103,7 +103,16 @@ pub fn save(client: &Client, to: &Path) {
 
 /// Restores a snapshot as `dipperctl snapshot restore` does, using the member's flags.
 fn restore_into(cluster: &Cluster, member: usize, snapshot: &Path, bump_revision: i64) -> Result<i64, String> {
-    restore_with(cluster, member, snapshot, Import { bump_revision }, false)
+    restore_with(
+        cluster,
+        member,
+        snapshot,
+        Import {
+            bump_revision,
+            bump_to: 0,
+        },
+        false,
+    )
 }
 
 /// Like `restore_into`, but takes import options. `follows` corresponds to the `--follow` flag of the restore command.

@@ -155,7 +155,9 @@ class LifeCycle:
         wait_until("the loss of the leader", lambda: not survivor.call("maintenance/status").get("leader"), 120)
         self.cluster.ctl("recover", "--yes")
         self.cluster.start_ready(*lost)
-        self.model.revision += BUMP
+        raised = self.cluster.client.revision()
+        check(raised >= self.model.revision + BUMP, f"revision {self.model.revision} became {raised}")
+        self.model.revision = raised
 
     def restore_snapshot(self) -> None:
         cluster, snapshot = self.cluster, self.cluster.directory / "snapshot.db"

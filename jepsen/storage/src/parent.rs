@@ -253,7 +253,19 @@ impl Parent {
         };
         let replay: &mut dyn FnMut(&mut Store<RocksEngine>) -> _ = &mut replay;
         let replay = changes.is_some().then_some(replay);
-        host::restore(&new, &snapshot, (Import { bump_revision }, replay), |_| {}).unwrap();
+        host::restore(
+            &new,
+            &snapshot,
+            (
+                Import {
+                    bump_revision,
+                    bump_to: 0,
+                },
+                replay,
+            ),
+            |_| {},
+        )
+        .unwrap();
 
         let model = &mut self.model;
         (model.index, model.version) = (0, RESTORED_VERSION);

@@ -4,7 +4,10 @@ use super::{
     Auth, ROOT, initial_state,
     memory::{role_bytes, user_bytes},
 };
-use crate::format::layout;
+use crate::{
+    engine::{Batch, Family},
+    format::{layout, record::row_hash, state::State},
+};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use prost::Message;
@@ -25,6 +28,17 @@ pub(crate) type Difference = (Bytes, Option<Bytes>, Option<Bytes>);
 pub(crate) fn state_row(state: &AuthState) -> Option<(Bytes, Bytes)> {
     let row = || (Bytes::from_static(layout::AUTH), state.encode_to_vec().into());
     (*state != initial_state()).then(row)
+}
+
+/// Returns `state` for a store whose revision has been raised to `revision`. Tokens of the lost history carry higher auth
+/// revisions than `state`, and would otherwise survive a new password. A cluster without authentication keeps its auth
+/// revision, by which members recognize an unfinished first setup.
+pub(crate) fn raised(state: &AuthState, revision: i64) -> AuthState {
+    let mut raised = state.clone();
+    if state.is_enabled {
+        raised.revision = state.revision.max(revision as u64);
+    }
+    raised
 }
 
 /// Returns the records that `change` modified.
@@ -68,6 +82,17 @@ fn difference<M: Message>(key: Bytes, old: Option<&M>, new: Option<&M>) -> Optio
 }
 
 impl Auth {
+    /// Writes the result of [`raised`] for the store's new `state`, and updates its hash.
+    pub(crate) fn raise(&self, state: &mut State, batch: &mut Batch) {
+        if let Some(((key, old), (_, new))) =
+            state_row(&self.state).zip(state_row(&raised(&self.state, state.revision)))
+        {
+            let rest = state.other_hash.wrapping_sub(row_hash(&key, &old));
+            state.other_hash = rest.wrapping_add(row_hash(&key, &new));
+            batch.put(Family::Meta, key, new);
+        }
+    }
+
     /// Returns the version that results from `change`, and the records in which it differs.
     pub(crate) fn changed(&self, change: &Change) -> Result<(Self, Vec<Difference>), Error> {
         let mut after = self.clone();

@@ -152,6 +152,7 @@ impl<E: Engine> Store<E> {
         state.revision += bump_revision;
         if bump_revision > 0 {
             state.compact_revision = state.revision;
+            self.view().auth().raise(&mut state, &mut batch);
             // The bump changes no key, so the count index that the flush saves stays valid.
             let revision = Bytes::copy_from_slice(&state.revision.to_be_bytes());
             batch.put(Family::Meta, Bytes::from_static(layout::COUNT_INDEX_REVISION), revision);

@@ -41,6 +41,8 @@ pub struct Import {
     /// Amount added to the store's revision, so that clients that saw revisions newer than the backup do not see the
     /// revision decrease.
     pub bump_revision: i64,
+    /// The revision to continue at instead, if it is above the store's.
+    pub bump_to: i64,
 }
 
 /// The result of an import.
@@ -53,6 +55,25 @@ pub struct Imported {
 }
 
 impl Import {
+    /// Returns the options that continue at the Unix time `time_ms`, in microseconds. No cluster creates a revision per
+    /// microsecond, so that exceeds the revisions of all earlier histories, even those of which no copy is left. If the
+    /// store is ahead of the clock, they add more revisions than a disaster can lose.
+    pub fn at_time(time_ms: u64) -> Self {
+        Self {
+            bump_revision: 1_000_000_000,
+            bump_to: time_ms.saturating_mul(1000).min(REVISION_MAX as u64) as i64,
+        }
+    }
+
+    /// Returns the revision at which a store that has `revision` continues.
+    pub fn bumped(self, revision: i64) -> i64 {
+        if self.bump_to > revision {
+            self.bump_to
+        } else {
+            revision.saturating_add(self.bump_revision)
+        }
+    }
+
     /// Imports `file` into an empty engine. The `members` callback receives the hash of the imported state and returns
     /// the new cluster's membership.
     pub fn run<E: Engine>(
@@ -89,13 +110,13 @@ impl Import {
             progress(key.len() + value.len());
             loader.change(&key, value)?;
         }
-        loader.end_changes(self.bump_revision);
+        loader.end_changes(self);
         let mut state = State {
             revision: loader.revision,
             compact_revision: if loader.revision > 1 { loader.revision } else { -1 },
             ..State::EMPTY
         };
-        for (key, row) in other_rows(file)? {
+        for (key, row) in other_rows(file, (self.bump_revision > 0).then_some(state.revision))? {
             state.other_hash = state.other_hash.wrapping_add(row_hash(&key, &row));
             loader.put(Family::Meta, key, row);
         }
@@ -179,9 +200,9 @@ impl<E: Engine> Loader<'_, E> {
     }
 
     /// Stores the changes of the last revision as events, because a watch may start at that revision.
-    fn end_changes(&mut self, bump_revision: i64) {
+    fn end_changes(&mut self, import: Import) {
         let last = std::mem::take(&mut self.last);
-        self.revision = self.revision.max(1) + bump_revision;
+        self.revision = import.bumped(self.revision.max(1));
         let (revision, mut arena) = (self.revision, Arena::default());
         for (at, key, record) in last.into_iter().filter(|(at, ..)| at.main == revision) {
             let (event, _) = event::encode_event(&key, record.as_ref(), Before::Nothing, at.main, &mut arena);
@@ -215,7 +236,7 @@ pub(super) fn compacted(file: &Reader) -> Result<i64, FileError> {
 }
 
 /// Returns the records of leases, alarms, users and roles.
-fn other_rows(file: &Reader) -> Result<Vec<(Bytes, Bytes)>, FileError> {
+fn other_rows(file: &Reader, bumped_to: Option<i64>) -> Result<Vec<(Bytes, Bytes)>, FileError> {
     let rows = |bucket: &str| file.rows(bucket.as_bytes());
     let mut found = Vec::new();
     for row in rows(LEASE) {
@@ -258,6 +279,9 @@ fn other_rows(file: &Reader) -> Result<Vec<(Bytes, Bytes)>, FileError> {
             changed_at: state.revision,
         };
         found.push((layout::user(&name), user.encode_to_vec().into()));
+    }
+    if let Some(revision) = bumped_to {
+        state = auth::raised(&state, revision);
     }
     found.extend(auth::state_row(&state));
     Ok(found)

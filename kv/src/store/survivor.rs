@@ -39,6 +39,7 @@ impl<E: Engine> Store<E> {
         if let Some(revision) = raise_to {
             assert!(revision > self.state.revision, "a revision is never used twice");
             (self.state.revision, self.state.compact_revision) = (revision, revision);
+            self.view().auth().raise(&mut self.state, &mut batch);
         }
         if !cleared.is_empty() {
             // The archive learns of it through the next entry, which starts a term and has no journal row of its own.
@@ -88,7 +89,7 @@ mod tests {
     use super::*;
     use crate::{HistoryHold, LogEntry, MemoryEngine, PrevKv, StoreOptions, backup::Gap};
 
-    const RAISED: i64 = 5_000_000_000;
+    const RAISED: i64 = 1_800_000_000_000_000;
 
     fn member(id: u64) -> Member {
         Member {

@@ -48,6 +48,15 @@ impl Timeline {
         Ok(spans)
     }
 
+    /// Returns the highest revision of this timeline and all others in its archive.
+    pub async fn highest_revision_in_archive(&self) -> Result<i64, Error> {
+        let mut highest = 0;
+        for timeline in self.archive.timelines().await? {
+            highest = (timeline.spans().await?.iter()).fold(highest, |highest, span| highest.max(span.to_revision));
+        }
+        Ok(highest)
+    }
+
     /// Describes damage that keeps the timeline's newest changes out of [`Self::spans`].
     pub async fn end_damage(&self) -> Result<Option<String>, Error> {
         let snapshots = self.snapshots().await?;

@@ -104,7 +104,8 @@ pub(crate) fn fill(
         drop(engine);
         let mut store = open_store()?;
         let place = replay(&mut store)?;
-        store.finish_restore(import.bump_revision, place, |state| members(state, place))
+        let revision = store.view().revision();
+        store.finish_restore(import.bumped(revision) - revision, place, |state| members(state, place))
     } else {
         let imported = import.run(&engine, &file, |state| members(state, Place::default()), progress);
         drop(engine);

@@ -14,7 +14,7 @@ use host::{
     data_dir::{DataDir, Phase, holds_member, read_force_record, write_force_record},
     limits::STARTUP_REQUEST_TIMEOUT,
 };
-use kv::{RocksEngine, Store};
+use kv::{RocksEngine, Store, backup::Import};
 use proto::node::{Lineage, Member, RunningMember};
 use replica::{
     extend_with_log,
@@ -24,7 +24,7 @@ use replica::{
 use slog::{Logger, warn};
 
 use super::{audit, survey::Survey};
-use crate::{config::Config, limits};
+use crate::config::Config;
 
 /// The reason why a start may force a new cluster.
 #[derive(Clone, Debug)]
@@ -211,7 +211,7 @@ pub fn give_up(config: &mut Config, logger: &Logger) -> Result<(), StartError> {
 /// Returns the revision at which a recovery continues after `highest`. A cluster that `follows` another one keeps its
 /// revision, or it would take the source's next changes for ones that it already has.
 pub(super) fn raised_revision(highest: i64, follows: bool) -> Option<i64> {
-    (!follows).then(|| highest.saturating_add(limits::RECOVERY_REVISION_RAISE))
+    (!follows).then(|| Import::at_time(now_ms()).bumped(highest))
 }
 
 /// Returns the recovered log state with every entry marked as committed.

@@ -6,7 +6,8 @@ from lib.common import Json, check, check_refused, wait_for
 
 from .gateway import Gateway, encode
 
-REVISION_BUMP = 1_000_000_000
+# A recovery continues at the Unix time in microseconds, and the previous one is at least 1 s ago.
+REVISION_BUMP = 1_000_000
 ALL_KEYS = {"key": "AA==", "range_end": "AA=="}
 
 

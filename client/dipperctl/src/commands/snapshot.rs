@@ -41,6 +41,8 @@ use crate::{
 
 /// Time that `snapshot save` waits for a member to confirm a quorum. It covers a leader election.
 const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum age of the time in `--bump-to`. An older one may have been used for an earlier restore.
+const BUMP_TO_AGE_MAX_MS: u64 = 24 * 3_600_000;
 
 #[derive(Debug, Subcommand)]
 pub enum Snapshot {
@@ -120,6 +122,9 @@ pub struct Restore {
     /// Ignore snapshot integrity hash value (required if copied from data directory)
     #[arg(long)]
     skip_hash_check: bool,
+    /// Continue above the revisions of every earlier restore and recovery: the current time, the same on all hosts
+    #[arg(long, value_name = "TIME", conflicts_with_all = ["bump_revision", "mark_compacted", "follow"])]
+    bump_to: Option<String>,
     /// How much to increase the latest revision after restore
     #[arg(long, default_value_t = 0)]
     bump_revision: u32,
@@ -310,6 +315,7 @@ impl Restore {
         }
         let until = self.until()?;
         let members = self.members()?;
+        let import = self.import(members.len())?;
         let given = |path: &Option<PathBuf>| path.clone().filter(|path| !path.as_os_str().is_empty());
         let (data_dir, wal_dir) = (given(&self.data_dir), given(&self.wal_dir));
         // The server has the same default when it is called `etcd`.
@@ -325,8 +331,8 @@ impl Restore {
             follows: self.follow,
         };
         let (restored, last_change) = match &self.location.from {
-            Some(_) => self.restore_archive(until, &member)?,
-            None => (self.restore_file(&member)?, String::new()),
+            Some(_) => self.restore_archive(until, &member, import)?,
+            None => (self.restore_file(&member, import)?, String::new()),
         };
         for member in &members {
             let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();
@@ -358,13 +364,27 @@ impl Restore {
         })
     }
 
-    fn import(&self) -> Import {
-        Import {
-            bump_revision: i64::from(self.bump_revision),
+    fn import(&self, members: usize) -> Result<Import, Failure> {
+        let Some(time) = &self.bump_to else {
+            return Ok(Import {
+                bump_revision: i64::from(self.bump_revision),
+                bump_to: 0,
+            });
+        };
+        let (time_ms, now_ms) = (
+            timestamp::parse(time).map_err(Failure::arguments)?,
+            doctor::unix_ms() as u64,
+        );
+        if (members > 1 && timestamp::is_relative(time)) || time_ms + BUMP_TO_AGE_MAX_MS < now_ms {
+            let now = timestamp::format(now_ms);
+            return Err(Failure::arguments(format!(
+                "--bump-to needs the same, current time on every host. Use --bump-to {now}"
+            )));
         }
+        Ok(Import::at_time(time_ms))
     }
 
-    fn restore_file(&self, member: &NewMember<'_>) -> Result<Imported, Failure> {
+    fn restore_file(&self, member: &NewMember<'_>, import: Import) -> Result<Imported, Failure> {
         let path = one_file(&self.args, "snapshot restore")?;
         let plaintext = Plaintext::open(&path, &self.location.identity, member.data_dir)?;
         let file = &plaintext.snapshot;
@@ -375,13 +395,18 @@ impl Restore {
             checked?;
         }
         let bar = bar(file.bytes(), "restoring");
-        let restored = restore(member, file, (self.import(), None), |bytes| bar.inc(bytes as u64));
+        let restored = restore(member, file, (import, None), |bytes| bar.inc(bytes as u64));
         bar.finish_and_clear();
         Ok(restored?)
     }
 
     /// Restores a snapshot from an archive and replays the changes after it. Also returns the time of the last change.
-    fn restore_archive(&self, mut until: Until, member: &NewMember<'_>) -> Result<(Imported, String), Failure> {
+    fn restore_archive(
+        &self,
+        mut until: Until,
+        member: &NewMember<'_>,
+        import: Import,
+    ) -> Result<(Imported, String), Failure> {
         let reader = Reader::open(&self.location)?;
         reader.warn_if_succeeded()?;
         let is_relative = until == Until::End || self.at.as_deref().is_some_and(timestamp::is_relative);
@@ -411,7 +436,10 @@ impl Restore {
         if is_relative {
             print_commands_for_other_hosts(member, reader.id(), until);
         }
-        let restored = reader.restore(&target, member, self.import())?;
+        if import.bump_revision > 0 {
+            reader.warn_if_used(import.bumped(target.revision));
+        }
+        let restored = reader.restore(&target, member, import)?;
         Ok((restored, format!(" of {}", timestamp::format(target.time_ms))))
     }
 

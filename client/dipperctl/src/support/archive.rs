@@ -137,6 +137,19 @@ impl Reader {
         Ok(())
     }
 
+    /// Warns if a timeline has reached `revision`. Unreadable timelines must not prevent a restore.
+    pub fn warn_if_used(&self, revision: i64) {
+        if let Ok(highest) = self.runtime.block_on(self.timeline.highest_revision_in_archive())
+            && highest >= revision
+        {
+            print_note(&format!(
+                "Warning: this restore continues at revision {revision}, but clients may have seen revision {highest}, \
+                 and their watches would miss changes. Unless the other members already run on this restore, restore \
+                 all members again with --bump-to and the current time"
+            ));
+        }
+    }
+
     /// Returns the exact position for `until`. Waits if that is so recent that a live cluster may yet archive it.
     pub fn resolve(&self, until: Until) -> Result<Target, Failure> {
         let polls = 2 * HEARTBEAT_INTERVAL.as_millis() / POLL_INTERVAL.as_millis();

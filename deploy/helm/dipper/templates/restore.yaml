@@ -66,8 +66,7 @@ spec:
             - --initial-advertise-peer-urls={{ last $member }}
             # Gives each restore of the same file another cluster ID.
             - --initial-cluster-token={{ uuidv4 }}
-            - --bump-revision=1000000000
-            - --mark-compacted
+            - --bump-to=now
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
             {{- toYaml .Values.resources | nindent 12 }}

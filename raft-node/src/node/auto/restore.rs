@@ -102,6 +102,7 @@ pub fn restore(
     };
     let import = Import {
         bump_revision: REVISION_BUMP,
+        bump_to: 0,
     };
     let restored = timeline.restore(&target, (&member, import), (download, runtime), &log_progress(logger));
     let restored = restored.map_err(|error| match error {

@@ -119,7 +119,7 @@ fn effects(plan: &Plan, chosen: &SurveyedMember, kept: &RunningMember) -> Vec<St
     effects.push(match plan.raised_revision {
         0 => "The revision stays, because this cluster follows another one.".to_owned(),
         raised => {
-            format!("The revision is raised to at least {raised} and all history is compacted, so watchers reload.")
+            format!("The revision is raised to about {raised} and all history is compacted, so watchers reload.")
         }
     });
     effects.push(if plan.is_automatic {

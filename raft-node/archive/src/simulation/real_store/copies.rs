@@ -99,10 +99,15 @@ async fn check_auto_restore(timeline: &Timeline, last: &Dump) {
     let latest = timeline.archive.latest_timeline().await.unwrap().unwrap();
     let latest = latest.with_identities(timeline.identities.clone());
     let restored = restore(&latest, Until::End).await.unwrap();
-    let expected = Dump {
-        revision: last.revision + REVISION_BUMP,
-        ..last.clone()
-    };
+    let mut expected = last.clone();
+    expected.revision += REVISION_BUMP;
+    if let Some((_, users)) = last
+        .auth
+        .split_once(';')
+        .filter(|_| last.auth.starts_with("enabled true"))
+    {
+        expected.auth = format!("enabled true, revision {};{users}", expected.revision);
+    }
     let founded = finish(restored, REVISION_BUMP, Membership::default());
     assert_eq!(Dump::of(&founded.view()), expected, "--auto-restore");
 }
