@@ -39,6 +39,16 @@ pub fn replace_tree(from: &Path, to: &Path) {
     copy_tree(from, to);
 }
 
+/// Deletes everything in `directory`, in which a running member may still create files.
+pub fn empty(directory: &Path) {
+    crate::wait::Wait::up_to(std::time::Duration::from_mins(1)).until("an empty directory", || {
+        for path in entry_names(directory).iter().map(|name| directory.join(name)) {
+            drop(fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)));
+        }
+        entry_names(directory).is_empty()
+    });
+}
+
 /// Returns the relative paths of all files below `root`, sorted.
 pub fn files_below(root: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();

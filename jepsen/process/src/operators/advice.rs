@@ -273,6 +273,7 @@ impl Site {
     }
 
     fn run_recover(&mut self, more: &[&str]) -> Result<String> {
+        let seen = self.ledger.revision_max;
         let output = self.dipperctl(&[&["recover", "--yes"], more].concat())?;
         (0..HOSTS).try_for_each(|host| self.read_log(host).map(drop))?;
         let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
@@ -280,6 +281,9 @@ impl Site {
             "recover {more:?}: {}",
             said.trim().replace('\n', "\n          ")
         ));
+        if output.status.success() {
+            self.check_raised(&said, "serves at revision ", seen)?;
+        }
         Ok(said)
     }
 

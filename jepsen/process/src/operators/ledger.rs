@@ -104,6 +104,8 @@ pub struct Incident {
 pub struct Ledger {
     writes: BTreeMap<u32, Write>,
     pub incident: Incident,
+    /// The highest revision that any cluster has acknowledged.
+    pub revision_max: u64,
 }
 
 impl Ledger {
@@ -114,6 +116,7 @@ impl Ledger {
             revision,
             excuse,
         };
+        self.revision_max = self.revision_max.max(revision);
         self.writes.insert(number, write);
     }
 

@@ -5,14 +5,17 @@
 //!   steps     performs a step                         host      one member's process, volumes and configuration
 //!   settle    waits for a whole cluster, and audits   gateway   reads and writes, through the JSON gateway
 //!   advice    follows `dipperctl doctor`              ledger    the acknowledged writes, and when one may be lost
+//!   backup    restores the cluster from a file        intrusion changes the volumes of a running member
 //! ```
 //! A sequence consists of a few incidents. After each one, doctor's advice alone must lead to a whole cluster. A seed
 //! fixes the steps but not their timing, so a failure may need several runs to recur. Root is not required.
 
 mod advice;
+mod backup;
 mod finding;
 mod gateway;
 mod host;
+mod intrusion;
 mod ledger;
 mod plan;
 mod settle;

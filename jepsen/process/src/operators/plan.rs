@@ -1,8 +1,12 @@
 //! The sequence that a seed draws. Every step is valid in every state, so accidents can be combined freely.
 
+mod step;
+
 use std::fmt;
 
 use checkers::rng::Rng;
+
+pub use self::step::{Event, File, Intrusion, Step, Typo, Volumes};
 
 /// Number of hosts, including those that are not declared at first.
 pub const HOSTS: usize = 5;
@@ -23,85 +27,10 @@ pub struct Accident {
     pub steps: Vec<Step>,
 }
 
-/// An action of an operator. The first field is the index of a host, unless stated otherwise. A step that changes
-/// a volume kills the member first, and leaves it stopped.
-#[derive(Clone, Debug)]
-pub enum Step {
-    Start(usize),
-    Kill(usize),
-    /// Sends SIGTERM.
-    Stop(usize),
-    /// Lets this many milliseconds pass.
-    Wait(u64),
-    Wipe(usize, Volumes),
-    /// Hides volumes behind empty directories.
-    Unmount(usize, Volumes),
-    /// Brings the hidden volumes back, which hides what was written in their place.
-    Remount(usize),
-    Snapshot(usize),
-    /// Restores the snapshot that has this many newer ones, or the oldest.
-    Restore(usize, Volumes, usize),
-    Damage(usize, File),
-    /// Replaces the member's volumes with empty ones, except that the last holds the files of another owner.
-    MountForeign(usize),
-    /// Adds `--force-new-cluster`, and never removes it.
-    Force(usize),
-    /// Kills the member. Its host returns only after the cluster has a leader again.
-    GiveUp(usize),
-    /// Writes a wrong list.
-    Mistype(usize, Typo),
-    /// Writes the correct list.
-    Declare(usize),
-    /// Decides that the cluster should consist of this many hosts. It changes no list.
-    Resize(usize),
-    /// Gives the member a new peer URL. It changes no list.
-    Move(usize),
-    /// Kills the member this many milliseconds after it has logged the event, or after a few seconds.
-    KillAt(usize, Event, u64),
-    /// Runs copies of all members at other addresses for a few seconds.
-    Rehearse {
-        has_own_secret: bool,
-    },
-}
-
-/// A selection of a member's volumes. Without `--wal-dir`, each selects the only volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Volumes {
-    All,
-    Data,
-    Wal,
-}
-
-/// A file to overwrite.
-#[derive(Clone, Copy, Debug)]
-pub enum File {
-    StateManifest,
-    LogManifest,
-    Format,
-}
-
-/// A mistake in the list of members. The field is the host whose item is wrong.
-#[derive(Clone, Copy, Debug)]
-pub enum Typo {
-    /// An item lacks its `=`, so the list is invalid.
-    Syntax(usize),
-    Port(usize),
-    Omit(usize),
-    /// All other items are missing.
-    Only(usize),
-}
-
-/// A moment in a repair or a shrink.
-#[derive(Clone, Copy, Debug)]
-pub enum Event {
-    FoundDamage,
-    SetAside,
-    Joining,
-    Dismissed,
-}
-
 /// The name, weight and generator of each kind of accident.
-const ACCIDENTS: [(&str, u64, fn(&mut Author)); 15] = [
+const ACCIDENTS: [(&str, u64, fn(&mut Author)); 17] = [
+    ("change the volumes of running members", 9, Author::intrude),
+    ("chain recoveries and restores", 2, Author::chain),
     ("wipe", 3, Author::wipe),
     ("unmount", 4, Author::unmount),
     ("restore snapshots", 5, Author::restore),
@@ -187,6 +116,30 @@ impl Author {
             accidents.extend((!steps.is_empty()).then_some(Accident { name, steps }));
         }
         accidents
+    }
+
+    fn intrude(&mut self) {
+        // A member that is being repaired restarts, and may then use whatever is at its paths.
+        if self.is_whole {
+            let hosts = self.some();
+            let intrusion = self
+                .rng
+                .pick(&[Intrusion::MountOver, Intrusion::Move, Intrusion::Restore]);
+            self.each(&hosts, |host| Step::Intrude(host, intrusion));
+            self.start(&hosts);
+        }
+    }
+
+    fn chain(&mut self) {
+        for _ in 0..3 {
+            self.steps.push(Step::Settle);
+            if self.rng.permille(400) {
+                self.give_up();
+            } else {
+                self.steps.push(Step::RestoreBackup);
+            }
+        }
+        self.steps.push(Step::Settle);
     }
 
     fn wipe(&mut self) {

@@ -39,6 +39,7 @@ impl Site {
         let state = self.await_whole()?;
         self.begin_incident(&state)?;
         self.wait(Duration::from_millis(500))?;
+        self.save_backup()?;
         (0..self.size).try_for_each(|host| self.snapshot(host))
     }
 

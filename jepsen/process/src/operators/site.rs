@@ -13,7 +13,7 @@ use std::{
 
 use super::{
     finding::Finding,
-    gateway::{PASSWORD, State},
+    gateway::{PASSWORD, State, Writes},
     host::Host,
     ledger::Ledger,
     plan::{HOSTS, Plan},
@@ -51,6 +51,8 @@ pub struct Site {
     pub foreign: BTreeMap<usize, BTreeMap<PathBuf, Vec<u8>>>,
     /// Ports that members may still dial. They stay reserved, so that no other program gets that traffic.
     pub retired_ports: Vec<Port>,
+    /// The snapshot file of the new cluster, and the writes that it has at least.
+    pub backup: (PathBuf, Writes),
     pub journal: Vec<String>,
     /// The findings of doctor's last run.
     pub findings: Vec<Finding>,
@@ -77,6 +79,7 @@ impl Site {
             memberships: BTreeSet::new(),
             foreign: BTreeMap::new(),
             retired_ports: Vec::new(),
+            backup: Default::default(),
             journal: Vec::new(),
             findings: Vec::new(),
             totals: Totals::default(),

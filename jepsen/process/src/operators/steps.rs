@@ -26,7 +26,7 @@ const REHEARSAL: Duration = Duration::from_secs(4);
 /// Number of broken peer connections that a busy machine can explain during a rehearsal.
 const DISCONNECTS_MAX: usize = 4;
 /// The name and contents of a file that the operator keeps on every volume.
-const NOTES: (&str, &str) = ("notes.txt", "not a file of the member");
+pub const NOTES: (&str, &str) = ("notes.txt", "not a file of the member");
 
 impl Site {
     pub fn perform(&mut self, step: &Step) -> Result<()> {
@@ -44,6 +44,9 @@ impl Site {
             Step::Snapshot(host) => self.snapshot(host),
             Step::Restore(host, volumes, age) => self.restore(host, volumes, age),
             Step::Damage(host, file) => self.damage(host, file),
+            Step::Intrude(host, intrusion) => self.intrude(host, intrusion),
+            Step::RestoreBackup => self.restore_backup(),
+            Step::Settle => self.settle(),
             Step::MountForeign(host) => self.mount_foreign(host),
             Step::Force(host) => self.force(host),
             Step::GiveUp(host) => self.give_up(host),
@@ -182,7 +185,7 @@ impl Site {
         Ok(())
     }
 
-    fn restore(&mut self, index: usize, volumes: Volumes, age: usize) -> Result<()> {
+    pub fn restore(&mut self, index: usize, volumes: Volumes, age: usize) -> Result<()> {
         let snapshots = &self.hosts[index].snapshots;
         let Some(snapshot) = snapshots.get(snapshots.len().saturating_sub(age + 1)).cloned() else {
             return Ok(());
