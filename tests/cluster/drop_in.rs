@@ -4,7 +4,6 @@
 mod import;
 
 use std::{
-    fs,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::Command,
@@ -88,35 +87,20 @@ fn log_has_etcds_lines_for_a_peer_connection_and_a_removed_member() {
 
 /// `kubeadm reset` empties the directory before it stops the member, and the next `kubeadm join` needs it empty.
 #[test]
-fn member_whose_directory_is_emptied_aborts_and_leaves_it_empty() {
+fn member_whose_directory_is_emptied_exits_and_leaves_it_empty() {
     let mut cluster = Cluster::prepare_dipper(2, &["--audit-log=stdout"]);
-    // Keep the log, or RocksDB could abort the member first, at the WAL switch that follows a start.
-    let wal_dir = format!("--wal-dir={}", cluster.directory().join("wal").display());
-    cluster.member_mut(0).arguments.push(wal_dir);
     cluster.start_all();
     let (rpc, directory) = (cluster.rpc(0), cluster.member(0).data_dir.clone());
-    let entries = || -> Vec<_> {
-        fs::read_dir(&directory)
-            .unwrap()
-            .map(|entry| entry.unwrap().path())
-            .collect()
-    };
-    // RocksDB also needs new files until the member has applied the newest cluster version.
     await_format(&cluster, FORMAT_VERSION);
     WAIT.until("a put", || rpc.put(b"k", b"v").is_ok());
     WAIT.until("both files", || {
         ["WATERMARKS", "AUDIT"].iter().all(|name| directory.join(name).exists())
     });
-    WAIT.until("an empty directory", || {
-        for path in entries() {
-            drop(fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)));
-        }
-        entries().is_empty()
-    });
-    // The put changes both files. On a slow machine, the member may have aborted already.
+    files::empty(&directory);
+    // The put changes both files, unless the member has noticed the loss already.
     drop(rpc.put(b"k", b"v"));
     assert!(!cluster.member_mut(0).await_exit(WITHIN).success());
-    assert_eq!(entries(), [] as [PathBuf; 0]);
+    assert_eq!(files::entry_names(&directory), [] as [PathBuf; 0]);
     let log = cluster.member(0).log_text();
-    assert!(log.contains("the data directory was emptied"), "{log}");
+    assert!(log.contains("this member has lost its files"), "{log}");
 }

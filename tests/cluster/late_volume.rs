@@ -10,7 +10,7 @@ use std::{
 use testkit::{
     Cluster, Kind,
     copies::{State, add_lease_and_user},
-    files::files_below,
+    files::{self, files_below},
     wait::Wait,
 };
 
@@ -66,6 +66,47 @@ fn scheduled_backups_inside_the_data_directory_stay_off_the_volume() {
     wait.until("another backup", || written() > before);
     assert_eq!(listing(&directory), BTreeMap::new());
     assert!(!cluster.member(0).log_text().contains("/proc/self/fd"));
+}
+
+#[test]
+fn audit_log_inside_the_data_directory_stays_off_the_volume() {
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
+    let directory = cluster.member(0).data_dir.clone();
+    fs::create_dir_all(&directory).unwrap();
+    let flag = format!("--audit-log={}", directory.join("audit.log").display());
+    cluster.member_mut(0).arguments.push(flag);
+    cluster.start_all();
+    fs::rename(&directory, directory.with_extension("hidden")).unwrap();
+    fs::create_dir(&directory).unwrap();
+    add_lease_and_user(cluster.client_url(0), "hidden");
+    stop_all(&mut cluster);
+    assert_eq!(listing(&directory), BTreeMap::new());
+}
+
+#[test]
+fn member_never_changes_a_copy_that_is_restored_into_its_directory() {
+    let mut cluster = Cluster::start(Kind::Dipper, 1, &["--audit-log=stdout"]);
+    let (directory, copy) = (cluster.member(0).data_dir.clone(), cluster.directory().join("copy"));
+    add_lease_and_user(cluster.client_url(0), "copied");
+    let expected = State::of(cluster.client_url(0));
+    stop_all(&mut cluster);
+    files::copy_tree(&directory, &copy);
+    cluster.start_all();
+    add_lease_and_user(cluster.client_url(0), "later");
+
+    // The member never sees its directory empty.
+    cluster.pause(0);
+    files::empty(&directory);
+    for name in files::entry_names(&copy) {
+        fs::rename(copy.join(&name), directory.join(&name)).unwrap();
+    }
+    let before = listing(&directory);
+    cluster.resume(0);
+    assert_eq!(cluster.stop(0, Duration::from_mins(1)).code(), Some(1));
+    assert!(!cluster.member(0).log_text().contains("panicked"));
+    assert_eq!(listing(&directory), before);
+    cluster.start_all();
+    State::of(cluster.client_url(0)).assert_copies(&expected);
 }
 
 fn stop_all(cluster: &mut Cluster) {

@@ -193,4 +193,4 @@ async function freeUrls(count) {
   return urls;
 }
 
-module.exports = { base64, PASSWORD, prefixRange, sharedCluster, startMember, TIMEOUT_MS, until };
+module.exports = { base64, freeUrls, PASSWORD, prefixRange, sharedCluster, startMember, TIMEOUT_MS, until };

@@ -377,12 +377,10 @@ fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
     }
 }
 
-/// A member whose directory is emptied acknowledges writes until it aborts, and the archive may be their only copy.
 #[test]
 fn archiving_continues_after_the_peers_file_is_deleted() {
     let mut archived = Archived::start(1, |_| {});
     let revision = archived.put_archived("before");
-    // Emptying the whole directory would let RocksDB abort the member at any time.
     fs::remove_file(archived.cluster.member(0).data_dir.join("PEERS")).unwrap();
     // The archiver may be in the middle of a step, which could include the first write.
     archived.put_archived("during");

@@ -1,6 +1,7 @@
 //! `dipperctl recover` on clusters that have lost their quorum.
 
 mod access;
+mod disasters;
 mod flag;
 mod harness;
 
@@ -14,7 +15,7 @@ use proto::recovery::{ContinueAlone, RecordChoice, recover_request::Step};
 use serde_json::Value;
 use testkit::{programs, request, rpc::block_on};
 
-use self::harness::{RAISE, Site, WITHIN, state_at};
+use self::harness::{Site, WITHIN, state_at};
 use super::{
     follow::follower_of,
     members::{DIPPERCTL, dipperctl, run, start_member, wait_for},
@@ -52,14 +53,14 @@ fn survivor_keeps_the_whole_state_and_automatic_members_rejoin() {
         .collect();
     assert_eq!(lines[0]["chosen"]["name"], "m0", "{text}");
     assert_eq!(lines[0]["kept_revision"], revision, "{text}");
-    assert_eq!(lines[1]["recovered"]["revision"], revision + RAISE, "{text}");
+    assert_eq!(lines[1]["recovered"]["revision"], site.state(0).0, "{text}");
     assert_eq!(site.cluster.member_mut(0).exited(), None, "the process is the same");
     site.assert_fails(0, "recover --yes", "the cluster has a leader");
 
     site.cluster.restart(1);
     site.await_whole();
     for i in 0..3 {
-        assert_eq!(site.state(i), (revision + RAISE, state.clone()));
+        site.assert_raised(i, revision, &state);
         assert_eq!(site.report(i).cluster_id, cluster_id);
         let client = site.client(i);
         let watched = block_on(async {
@@ -96,7 +97,7 @@ fn newest_member_is_chosen_through_a_lagging_one_which_then_exits() {
     let text = site.run(3, "recover --yes");
     assert!(text.contains("Recovered: m1 serves"), "{text}");
     assert!(text.contains("dipperctl member add"), "{text}");
-    assert_eq!(site.state(1), (revision + RAISE, state));
+    site.assert_raised(1, revision, &state);
     site.cluster.member_mut(3).await_exit(WITHIN);
     assert!(site.cluster.member(3).data_dir.join("FORMAT").exists());
     // It remembers its removal, so it cannot form its old quorum again while the recovered member is down.
@@ -172,7 +173,7 @@ fn interrupted_recovery_is_repeated_and_never_chooses_two_members() {
         );
         site.report(1).is_healthy
     });
-    assert_eq!(site.state(1), (revision + RAISE, state));
+    site.assert_raised(1, revision, &state);
     assert_eq!(site.times_forced(0), 0);
 }
 
@@ -209,7 +210,7 @@ fn member_of_the_fourth_release_is_never_overruled_silently() {
 
     site.cluster.stop(0, WITHIN);
     site.cluster.restart_ready(0);
-    assert_eq!(site.state(0), (revision + RAISE, state));
+    site.assert_raised(0, revision, &state);
 }
 
 /// Restores `revision` from `archive`, and returns the state.

@@ -6,7 +6,20 @@ const { randomBytes } = require("node:crypto");
 const fs = require("node:fs");
 const os = require("node:os");
 const path = require("node:path");
-const { base64, PASSWORD, prefixRange, until } = require("../member.js");
+const { base64, freeUrls, PASSWORD, prefixRange, until } = require("../member.js");
+
+exports.overviewAcceptsALoginWithoutAQuorum = async ({ tab, start }) => {
+  const member = await start("--strict-reconfig-check=false");
+  await member.enableAuth();
+  // The second voter never starts.
+  await member.call("cluster/member/add", { peerURLs: await freeUrls(1) });
+  await until("the loss of the leader", async () => !(await member.call("maintenance/status")).leader);
+  await tab.open(member, "#overview");
+  await tab.logIn("root");
+  await tab.see("No quorum");
+  await tab.link("Keys").click();
+  await tab.see("This page cannot be loaded");
+};
 
 exports.restrictedUserBrowsesOnlyTheirKeys = async ({ tab, page, start }) => {
   const member = await start();

@@ -6,7 +6,7 @@ use dipper_client::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
 use proto::recovery::RecoverRequest;
 use testkit::{ca::Authority, files, ports::Port, proxy::Proxy, rpc::block_on, text::assert_contains};
 
-use super::harness::{PASSWORD, RAISE, Site};
+use super::harness::{PASSWORD, Site};
 use crate::members::{DIPPERCTL, dipperctl, refusal, run, wait_for};
 
 #[test]
@@ -129,7 +129,7 @@ fn learner_accepts_a_login_only_without_a_leader_and_can_be_recovered() {
     assert_eq!(read.unwrap_err().row(), Some(&proto::Error::InvalidAuthToken));
     let text = site.run(learner, "recover --yes");
     assert!(text.contains("Recovered: m2"), "{text}");
-    assert_eq!(site.state(learner), (revision + RAISE, state));
+    site.assert_raised(learner, revision, &state);
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn root_certificate_recovers_over_tls_and_never_falls_back_to_plaintext() {
     assert_eq!(site.report(0).chosen, 0);
     let output = run(DIPPERCTL, &urls[..2].join(","), &line, "");
     assert!(output.status.success(), "{output:?}");
-    assert_eq!(site.state(1), (revision + RAISE, state));
+    site.assert_raised(1, revision, &state);
 }
 
 #[test]
@@ -185,6 +185,6 @@ fn chosen_member_is_found_behind_a_load_balancer() {
     let address = balancer.address();
     let text = dipperctl(&["--endpoints", &address, "recover", "--yes", "--member=m1"]);
     assert!(text.contains("Recovered: m1"), "{text}");
-    assert_eq!(site.state(1), (revision + RAISE, state));
+    site.assert_raised(1, revision, &state);
     assert_eq!(site.times_forced(0), 0);
 }

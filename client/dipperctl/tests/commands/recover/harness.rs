@@ -13,9 +13,8 @@ use testkit::{
     state,
 };
 
-use crate::members::{dipperctl, refusal, wait_for};
+use crate::members::{DIPPERCTL, dipperctl, refusal, wait_for};
 
-pub const RAISE: i64 = 1_000_000_000;
 pub const PASSWORD: &str = "a-long-password";
 pub const WITHIN: Duration = Duration::from_mins(1);
 
@@ -116,6 +115,30 @@ impl Site {
 
     pub fn state(&self, i: usize) -> (i64, String) {
         state_at(self.cluster.client_url(i), &self.client(i))
+    }
+
+    /// Asserts that member `i` has `state`, apart from revisions that are raised above `revision`.
+    pub fn assert_raised(&self, i: usize, revision: i64, state: &str) {
+        const AUTH: &str = "authentication: enabled true, revision ";
+        let (raised, found) = self.state(i);
+        assert!(raised > revision.max(1_000_000_000), "{revision} became {raised}");
+        let auth = format!("{AUTH}{raised}");
+        let lines = state
+            .lines()
+            .map(|line| if line.starts_with(AUTH) { &auth } else { line });
+        assert_eq!(found, lines.collect::<Vec<_>>().join("\n"));
+    }
+
+    /// Returns the path of the file `name` in the test's directory.
+    pub fn path(&self, name: &str) -> String {
+        self.cluster.directory().join(name).display().to_string()
+    }
+
+    /// Replaces the data of all members with `snapshot restore`, and leaves them stopped.
+    pub fn restore(&mut self, arguments: &[&str]) {
+        (0..self.cluster.len()).for_each(|i| self.wipe(i));
+        self.cluster
+            .restore_all(DIPPERCTL.as_ref(), &[&["snapshot", "restore"], arguments].concat());
     }
 
     pub fn report(&self, i: usize) -> RunningMember {
