@@ -51,16 +51,21 @@ def test_upgrade(cluster: Cluster) -> None:
     settings["imageTag"] = f"{settings['imageTag'].partition('-')[0]}-{NEXT_RELEASE}"
     cluster.image = manual.image_of(settings)
     cluster.push_drop_in(cluster.image)
-    cluster.edit_settings(manual.blocks("Upgrade and renew certificates", 1)[0], settings)
+    renew, edit, change_image = manual.blocks("Upgrade and renew certificates", 3)
+    cluster.edit_settings(edit, settings)
     apply = ["apply", images.KUBERNETES_VERSION, "--yes", IGNORED_CHECKS]
     with Workload(cluster.hosts) as workload:
         for host in cluster.hosts:
             step = apply if host is cluster.hosts[0] else ["node"]
             log(f"kubeadm upgrade {step[0]} on {host.name}")
             pid = host.pid_of("etcd")
-            output = host.kubeadm("upgrade", *step)
-            # kubeadm also succeeds if it skips etcd.
-            check(host.pid_of("etcd") != pid, f"kubeadm did not upgrade the member on {host.name}:\n{output}")
+            host.kubeadm("upgrade", *step, "--etcd-upgrade=false")
+            copies = list(host.path("/etc/kubernetes/tmp").glob("**/FORMAT"))
+            check(not copies, f"kubeadm has copied the live data directory: {copies}")
+            host.shell(renew)
+            check(host.pid_of("etcd") == pid, f"kubeadm restarted the member on {host.name}")
+            host.shell(f"IMAGE={cluster.image}\n{change_image}")
+            check(host.pid_of("etcd") != pid, f"the member on {host.name} still runs the old image")
             workload.await_writes()
     finish(cluster, workload)
 
