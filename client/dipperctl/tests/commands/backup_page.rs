@@ -129,7 +129,7 @@ fn on_all(lines: &[String]) -> String {
     };
     assert!(first.contains("systemctl stop") && last.contains("systemctl start"));
     format!(
-        "all {}\nfor HOST in 1 2 3; do\n{}\ndone\nall {}\nserves\n",
+        "NOW=$(date +%s)\nall {}\nfor HOST in 1 2 3; do\n{}\ndone\nall {}\nserves\n",
         first,
         middle.join("\n"),
         last
