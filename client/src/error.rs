@@ -133,7 +133,7 @@ impl fmt::Display for Error {
 impl error::Error for Error {}
 
 /// An error proving that a request was never sent, because there was no connection or the stream had already closed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct NotSent(String);
 
 impl NotSent {

@@ -145,16 +145,17 @@ impl Reader {
     pub async fn open(&mut self) -> Result<(ResponseHeader, i64), Error> {
         let deadline = self.client.transport.deadline();
         let mut last = LastError::default();
-        loop {
+        while Instant::now() < deadline {
             let endpoint = self.client.transport.route.first();
             match timeout_at(deadline, self.connect(&endpoint)).await {
                 Ok(Ok(())) => return Ok((self.header, self.request.start_revision)),
                 Ok(Err(Stop::Final(error))) => return Err(error),
                 Ok(Err(Stop::Resume(error))) => last.record(&endpoint, error),
-                Err(_) => return Err(self.client.transport.deadline_error(last.error)),
+                Err(_) => break,
             }
             sleep(ROUND_PAUSE).await;
         }
+        Err(self.client.transport.deadline_error(last.error))
     }
 
     /// Spawns the background task.

@@ -2,11 +2,12 @@
 
 use std::{
     io,
+    net::SocketAddr,
     os::fd::OwnedFd,
     path::{Path, PathBuf},
 };
 
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tonic::codegen::http::{Uri, uri::Authority};
 
 #[derive(Clone, Debug)]
@@ -80,16 +81,37 @@ impl Address {
         }
     }
 
-    pub async fn connect(&self) -> io::Result<TcpStream> {
+    /// Looks up the host. Only the resolver's own timeouts apply, because a lookup cannot be cancelled.
+    pub async fn resolve(&self) -> io::Result<Vec<Target>> {
         if let Some(path) = &self.socket {
-            // Both socket types use the same system calls for I/O, so a `TcpStream` can wrap this descriptor.
-            let stream = UnixStream::connect(path).await?.into_std()?;
-            return TcpStream::from_std(OwnedFd::from(stream).into());
+            return Ok(vec![Target::Unix(path.clone())]);
         }
         let port = self.authority.port_u16().unwrap_or_default();
-        let stream = TcpStream::connect((&*self.host(), port)).await?;
-        stream.set_nodelay(true)?;
-        Ok(stream)
+        Ok(lookup_host((self.host(), port)).await?.map(Target::Tcp).collect())
+    }
+}
+
+/// One of the sockets that an [`Address`] resolves to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Target {
+    Tcp(SocketAddr),
+    Unix(PathBuf),
+}
+
+impl Target {
+    pub async fn connect(&self) -> io::Result<TcpStream> {
+        match self {
+            Self::Tcp(address) => {
+                let stream = TcpStream::connect(address).await?;
+                stream.set_nodelay(true)?;
+                Ok(stream)
+            }
+            Self::Unix(path) => {
+                // Both socket types use the same system calls for I/O, so a `TcpStream` can wrap this descriptor.
+                let stream = UnixStream::connect(path).await?.into_std()?;
+                TcpStream::from_std(OwnedFd::from(stream).into())
+            }
+        }
     }
 }
 

@@ -21,6 +21,8 @@ use tokio::{
 };
 use tonic::codegen::http::{HeaderMap, HeaderName};
 
+use crate::transport::keepalive::State;
+
 /// The header that a member adds to every response while it is drained, stopping, catching up or cut off.
 const DRAINED: HeaderName = HeaderName::from_static("dipper-drained");
 
@@ -132,6 +134,7 @@ impl Health {
 pub(crate) struct Observed<S> {
     pub socket: S,
     pub health: Arc<Health>,
+    pub state: Arc<State>,
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Observed<S> {
@@ -141,6 +144,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Observed<S> {
         if buf.filled().len() > filled {
             let now_us = self.health.began.elapsed().as_micros() as u64;
             self.health.heard_us.store(now_us, Relaxed);
+            self.state.record_activity();
         }
         result
     }

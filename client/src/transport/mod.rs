@@ -18,6 +18,7 @@
 mod address;
 pub(crate) mod attempt;
 mod auto_sync;
+pub(crate) mod backoff;
 mod health;
 mod keepalive;
 pub(crate) mod leader;

@@ -128,6 +128,10 @@ where
                         failures = 0;
                         pause(ROUND_PAUSE, deadline).await;
                     }
+                    // An endpoint that is backing off fails immediately, so the timer below may never be polled.
+                    if Instant::now() >= deadline {
+                        break;
+                    }
                 }
             },
             () = sleep_until(deadline) => break,

@@ -5,45 +5,40 @@
 //! streaming request gets a task, which forwards its messages.
 //!
 //! A request fails with [`NotSent`] only when it provably was not executed. There are three such cases: connecting
-//! failed, `h2` rejected the request before writing it, or the member's GOAWAY frame excludes the request's stream.
+//! failed, `h2` rejected the request before writing it, or the member refused the request's stream, with a GOAWAY frame
+//! or `REFUSED_STREAM`.
 
+mod dial;
+mod pool;
 mod token;
 
 use std::{
     future::{Future, poll_fn},
     io,
     pin::Pin,
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
     task::{Context, Poll, ready},
-    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use h2::{
-    Ping, Reason, RecvStream, SendStream,
-    client::{Builder, SendRequest},
-};
+use h2::{Reason, RecvStream, SendStream};
 use http_body::{Body as _, Frame};
 use prost::Message;
-use proto::{socket::Socket, stream::Stream};
-use tokio::{task::AbortHandle, time::timeout};
 use tonic::{
     Status,
     body::Body,
     codegen::{Service, StdError, http},
 };
 
+use self::{dial::Dialer, pool::Pool};
 use crate::{
     ConnectOptions,
     error::NotSent,
     transport::{
         address::Address,
         attempt::Attempt,
-        health::{Health, Observed},
-        keepalive::{CallGuard, CloseGuard, State, keep_alive},
+        health::Health,
+        keepalive::{CallGuard, CallKind},
         login::Login,
         tls::Tls,
         unary,
@@ -53,18 +48,6 @@ use crate::{
 const USER_AGENT: http::HeaderValue =
     http::HeaderValue::from_static(concat!("dipper-client/", env!("CARGO_PKG_VERSION")));
 
-/// Maximum size of a received frame. With the default of 16 KiB, a 10 MB response takes 600 reads and 600 writes.
-const FRAME_BYTES_MAX: u32 = 1 << 20;
-/// HTTP/2 receive windows, per stream and per connection.
-const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-
-/// Shortest timeout of a connection attempt. It allows for the TCP and TLS handshakes at a round-trip time of 1 s.
-const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(3);
-
-/// Minimum age of a connection that is retired, which limits the rate of handshakes during an outage.
-const RETIRED_AGE_MIN: Duration = Duration::from_secs(1);
-
 type Response = http::Response<Incoming>;
 
 /// A connection to one member that reconnects on demand. Clones share it.
@@ -73,51 +56,18 @@ pub(crate) struct Wire(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    address: Address,
-    tls: Option<Tls>,
-    connect_timeout: Duration,
-    keepalive_interval: Duration,
-    keepalive_timeout: Duration,
-    open: Mutex<Option<Connection>>,
-    health: Arc<Health>,
-    /// Lock held while connecting. Holds the error of the last connection attempt, if that attempt failed.
-    dial: tokio::sync::Mutex<Option<String>>,
-    /// Number of finished connection attempts, including failed attempts.
-    dials: AtomicU64,
+    pool: Pool,
     /// The client's credentials, if any.
     login: Option<Arc<Login>>,
     /// Lock held while logging in. Each member has its own, so that a slow member does not block logins elsewhere.
     logging_in: tokio::sync::Mutex<()>,
 }
 
-/// An established connection.
-#[derive(Clone, Debug)]
-struct Connection {
-    sender: SendRequest<Bytes>,
-    state: Arc<State>,
-    task: Arc<AbortHandle>,
-    opened_at: Instant,
-}
-
-impl Connection {
-    fn is_open(&self) -> bool {
-        !self.state.is_closed.load(Ordering::Acquire)
-    }
-}
-
 impl Wire {
     /// Creates a handle for `address`, which must have a port or be a Unix socket. Does not connect yet.
     pub fn new(address: Address, tls: Option<Tls>, options: &ConnectOptions, login: Option<Arc<Login>>) -> Self {
         Self(Arc::new(Shared {
-            address,
-            tls,
-            connect_timeout: options.connect_timeout.max(CONNECT_TIMEOUT_MIN),
-            keepalive_interval: options.keepalive_interval,
-            keepalive_timeout: options.keepalive_timeout,
-            open: Mutex::default(),
-            health: Arc::new(Health::new()),
-            dial: tokio::sync::Mutex::default(),
-            dials: AtomicU64::new(0),
+            pool: Pool::new(Dialer::new(address, tls, options)),
             login,
             logging_in: tokio::sync::Mutex::default(),
         }))
@@ -138,86 +88,90 @@ impl Wire {
     /// Sends a request with a single message. The request's URI must have a path and no host.
     pub async fn call(&self, mut request: http::Request<()>, message: Bytes) -> Result<Response, Status> {
         self.add_token(&mut request).await?;
-        let (response, mut messages, call) = self.begin(request).await.map_err(not_sent)?;
+        let (response, mut messages, call) = self.begin(request, CallKind::Unary).await.map_err(not_sent)?;
         // Queue the body right after the headers, so that both go out in one write. An error can be ignored here,
         // because awaiting the response returns it too.
         let _ = messages.send_data(message, true);
         drop(messages);
         let response = response.await.map_err(no_response)?;
-        self.0.health.record_headers(response.headers());
-        Ok(response.map(|stream| Incoming { stream, call }))
+        self.health().record_headers(response.headers());
+        Ok(response.map(|stream| Incoming { stream, _call: call }))
     }
 
     async fn stream(&self, request: http::Request<Body>) -> Result<Response, Status> {
         let (head, body) = request.into_parts();
         let mut request = http::Request::from_parts(head, ());
         self.add_token(&mut request).await?;
-        let (response, messages, call) = self.begin(request).await.map_err(not_sent)?;
+        let (response, messages, call) = self.begin(request, CallKind::Streaming).await.map_err(not_sent)?;
         // The task exits when either side closes the stream.
         tokio::spawn(forward_body(body, messages));
         let response = response.await.map_err(no_response)?;
-        self.0.health.record_headers(response.headers());
-        Ok(response.map(|stream| Incoming { stream, call }))
+        self.health().record_headers(response.headers());
+        Ok(response.map(|stream| Incoming { stream, _call: call }))
     }
 
     async fn begin(
         &self,
         mut request: http::Request<()>,
+        kind: CallKind,
     ) -> Result<(h2::client::ResponseFuture, SendStream<Bytes>, CallGuard), NotSent> {
-        self.0.set_origin(&mut request);
-        let Connection { sender, state, .. } = match self.0.open() {
-            Some(open) => open,
-            None => self.0.connect().await?,
-        };
+        self.set_origin(&mut request);
+        let (sender, call) = self.0.pool.begin_call(kind).await?;
         let sent = sender.ready().await;
         let sent = sent.and_then(|mut sender| sender.send_request(request, false));
         let (response, messages) = sent.map_err(|error| {
-            // After a GOAWAY, open streams can keep the connection alive for long. The next request needs a new one.
-            if error.is_go_away() {
-                drop(self.0.slot().take_if(|open| Arc::ptr_eq(&open.state, &state)));
-            }
+            // A connection can stay open after a GOAWAY or its last stream ID. The next request needs a new one.
+            self.0.pool.retire(&call.state);
             NotSent::new(error)
         })?;
-        Ok((response, messages, CallGuard::begin(&state)))
+        Ok((response, messages, call))
     }
 
     /// Connects, unless the connection is open.
     pub async fn connect(&self) -> Result<(), Status> {
-        if !self.is_open() {
-            Box::pin(self.0.connect()).await.map_err(not_sent)?;
-        }
-        Ok(())
+        self.0.pool.connect().await.map_err(not_sent)
     }
 
     /// Returns whether the member's host accepts or refuses an additional connection, which carries no requests.
     pub async fn is_host_alive(&self) -> bool {
-        let error = Box::pin(self.0.dial()).await.err();
+        let Some(target) = self.0.pool.target() else {
+            return false;
+        };
+        let error = Box::pin(self.0.pool.dialer.dial(target)).await.err();
         error.is_none_or(|error| error.kind() == io::ErrorKind::ConnectionRefused)
     }
 
     /// Closes the connection. Its calls fail as they do when a connection is lost.
     pub fn close(&self) {
-        if let Some(open) = self.0.slot().take() {
-            open.task.abort();
-        }
+        self.0.pool.close();
     }
 
     /// Makes the next call use a new connection, unless this one is recent. Calls in flight continue on it.
     pub fn retire(&self) {
-        let is_old = |open: &mut Connection| open.opened_at.elapsed() >= RETIRED_AGE_MIN;
-        drop(self.0.slot().take_if(is_old));
+        self.0.pool.retire_old();
     }
 
     pub fn is_open(&self) -> bool {
-        self.0.slot().as_ref().is_some_and(Connection::is_open)
+        self.0.pool.is_open()
     }
 
     pub fn is_tls(&self) -> bool {
-        self.0.tls.is_some()
+        self.0.pool.dialer.tls.is_some()
     }
 
     pub fn health(&self) -> &Health {
-        &self.0.health
+        &self.0.pool.dialer.health
+    }
+
+    fn set_origin(&self, request: &mut http::Request<()>) {
+        let mut to = std::mem::take(request.uri_mut()).into_parts();
+        to.scheme = Some(match self.0.pool.dialer.tls {
+            Some(_) => http::uri::Scheme::HTTPS,
+            None => http::uri::Scheme::HTTP,
+        });
+        to.authority = Some(self.0.pool.dialer.address.authority().clone());
+        *request.uri_mut() = http::Uri::from_parts(to).expect("the URI has a scheme, an authority and a path");
+        request.headers_mut().insert(http::header::USER_AGENT, USER_AGENT);
     }
 }
 
@@ -228,7 +182,12 @@ fn not_sent(error: NotSent) -> Status {
 /// Converts the `h2` error of a request that got no response. A graceful GOAWAY counts as not sent, because `h2`
 /// reports it only for streams after the last stream that the server processed.
 fn no_response(error: h2::Error) -> Status {
-    if error.is_go_away() && error.is_remote() && error.reason() == Some(Reason::NO_ERROR) {
+    let refusal = if error.is_go_away() {
+        Reason::NO_ERROR
+    } else {
+        Reason::REFUSED_STREAM
+    };
+    if error.is_remote() && error.reason() == Some(refusal) {
         not_sent(NotSent::new(error))
     } else {
         lost(error)
@@ -279,7 +238,7 @@ async fn forward_body(body: Body, mut to: SendStream<Bytes>) {
 #[derive(Debug)]
 pub(crate) struct Incoming {
     stream: RecvStream,
-    call: CallGuard,
+    _call: CallGuard,
 }
 
 impl http_body::Body for Incoming {
@@ -287,10 +246,9 @@ impl http_body::Body for Incoming {
     type Error = Status;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Self { stream, call } = self.get_mut();
+        let stream = &mut self.get_mut().stream;
         match ready!(stream.poll_data(cx)) {
             Some(Ok(data)) => {
-                call.0.record_activity();
                 // Reopen the flow-control window. This can fail if the stream has ended, which is harmless.
                 let _ = stream.flow_control().release_capacity(data.len());
                 return Poll::Ready(Some(Ok(Frame::data(data))));
@@ -307,124 +265,6 @@ impl http_body::Body for Incoming {
     fn is_end_stream(&self) -> bool {
         self.stream.is_end_stream()
     }
-}
-
-impl Shared {
-    fn slot(&self) -> MutexGuard<'_, Option<Connection>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn open(&self) -> Option<Connection> {
-        self.slot().as_ref().filter(|open| open.is_open()).cloned()
-    }
-
-    /// Returns the open connection, or connects if needed. Concurrent callers share one connection attempt.
-    async fn connect(&self) -> Result<Connection, NotSent> {
-        let known = self.dials.load(Ordering::Acquire);
-        let mut failure = self.dial.lock().await;
-        if let Some(open) = self.open() {
-            return Ok(open);
-        }
-        // Another caller dialed while this one waited for the lock. If that dial failed, return its error instead of
-        // dialing again.
-        if self.dials.load(Ordering::Acquire) != known
-            && let Some(failure) = &*failure
-        {
-            return Err(NotSent::new(failure));
-        }
-        let dialled = self.dial().await;
-        *failure = dialled.as_ref().err().map(ToString::to_string);
-        self.dials.fetch_add(1, Ordering::Release);
-        let (open, round_trip) = dialled.map_err(NotSent::new)?;
-        self.health.record_connection(round_trip);
-        *self.slot() = Some(open.clone());
-        Ok(open)
-    }
-
-    /// Returns a new connection and its round-trip time.
-    async fn dial(&self) -> io::Result<(Connection, Duration)> {
-        let connecting = timeout(self.connect_timeout, async {
-            let stream = self.address.connect().await?;
-            let stream = match &self.tls {
-                Some(tls) => tls.connect(stream, &self.address.host()).await?,
-                None => Stream::from(stream),
-            };
-            let socket = Socket::new(stream);
-            let connection = Builder::new()
-                .enable_push(false)
-                .max_frame_size(FRAME_BYTES_MAX)
-                .initial_window_size(STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-                // Frames may still arrive for streams that this client cancelled. Do not treat them as abuse.
-                .max_local_error_reset_streams(None)
-                // By default, h2 closes a connection that has about 50,000 small unread frames. Watch events can reach
-                // that number while the application is busy. Lift the limit, because the flow-control windows already
-                // bound unread data.
-                .data_frame_budget(usize::MAX)
-                .handshake(Observed {
-                    socket: socket.clone(),
-                    health: Arc::clone(&self.health),
-                });
-            let (sender, connection) = connection.await.map_err(io::Error::other)?;
-            io::Result::Ok((sender, connection, socket))
-        });
-        let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "connect timed out");
-        let (sender, mut connection, socket) = connecting.await.map_err(timed_out)??;
-        let mut pings = connection.ping_pong().expect("ping_pong is called only once");
-        let mut connection = socket.drive(connection);
-        // Wait for a ping round trip, because a completed handshake does not prove that the member will serve requests.
-        // The kernel accepts connections for a paused or exiting member, and TLS 1.3 completes before the server has
-        // verified the client's certificate. A write sent on such a connection would have an unknown outcome.
-        let first_ping = async {
-            tokio::select! {
-                ended = &mut connection => Err(ended.err().map_or_else(closed, io::Error::other)),
-                pong = pings.ping(Ping::opaque()) => pong.map(drop).map_err(io::Error::other),
-            }
-        };
-        let pinged_at = Instant::now();
-        timeout(self.connect_timeout, first_ping).await.map_err(timed_out)??;
-        let round_trip = pinged_at.elapsed();
-        let state = Arc::new(State::new());
-        let guard = CloseGuard(Arc::clone(&state));
-        // The task exits when the last stream and sender are dropped. Pending calls receive any connection error.
-        let task = tokio::spawn(async move {
-            let _guard = guard;
-            drop(connection.await);
-        });
-        let (watched, abort) = (Arc::clone(&state), Arc::new(task.abort_handle()));
-        let (interval, ping_timeout) = (self.keepalive_interval, self.keepalive_timeout);
-        if !interval.is_zero() {
-            tokio::spawn(async move {
-                keep_alive(pings, &watched, interval, ping_timeout).await;
-                task.abort();
-            });
-        }
-        let (task, opened_at) = (abort, pinged_at);
-        Ok((
-            Connection {
-                sender,
-                state,
-                task,
-                opened_at,
-            },
-            round_trip,
-        ))
-    }
-
-    fn set_origin(&self, request: &mut http::Request<()>) {
-        let mut to = std::mem::take(request.uri_mut()).into_parts();
-        to.scheme = Some(match self.tls {
-            Some(_) => http::uri::Scheme::HTTPS,
-            None => http::uri::Scheme::HTTP,
-        });
-        to.authority = Some(self.address.authority().clone());
-        *request.uri_mut() = http::Uri::from_parts(to).expect("the URI has a scheme, an authority and a path");
-        request.headers_mut().insert(http::header::USER_AGENT, USER_AGENT);
-    }
-}
-
-fn closed() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionReset, "the member closed the connection")
 }
 
 /// Lets tonic's generated clients use this connection as their transport.
@@ -445,6 +285,8 @@ impl Service<http::Request<Body>> for Wire {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},
         net::TcpListener,
