@@ -52,7 +52,7 @@ impl ClientBuilder {
 
     /// Sets the timeouts and routing options.
     pub fn options(mut self, options: ConnectOptions) -> Self {
-        self.options = options;
+        self.options = options.clamped();
         self
     }
 

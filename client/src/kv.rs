@@ -13,7 +13,7 @@ use crate::{
     Client, Error,
     keys::{first_key, prefix_pair},
     transport::{
-        attempt::request_under,
+        attempt::{download, request_under},
         operation, retry,
         route::{Endpoint, Read},
         wire::Wire,
@@ -252,12 +252,14 @@ impl<'a> Get<'a> {
             async move {
                 let mut stream = kv(&endpoint).range_stream(request_under(request, attempt)).await?;
                 let mut merged = RangeResponse::default();
-                while let Some(chunk) = stream.get_mut().message().await? {
+                let mut next = stream.get_mut().message().await?;
+                while let Some(chunk) = next {
                     let chunk = chunk.range_response.unwrap_or_default();
                     merged.kvs.extend(chunk.kvs);
                     merged.header = chunk.header.or(merged.header);
                     merged.more |= chunk.more;
                     merged.count = merged.count.max(chunk.count);
+                    next = download(stream.get_mut().message()).await?;
                 }
                 Ok(stream.map(|_| merged))
             }

@@ -1,6 +1,6 @@
-//! The deadline and metadata of one attempt of a call.
+//! The deadline, metadata and progress of one attempt of a call.
 
-use std::time::Duration;
+use std::{cell::Cell, future::poll_fn, pin::pin, time::Duration};
 
 use tokio::time::Instant;
 use tonic::{Request, metadata::MetadataValue};
@@ -36,4 +36,21 @@ pub(crate) fn request_under<M>(message: M, attempt: Attempt) -> Request<M> {
         request.metadata_mut().insert("hasleader", yes);
     }
     request
+}
+
+tokio::task_local! {
+    /// Whether the attempt that is being polled waits in [`download`].
+    pub(super) static DOWNLOADING: Cell<bool>;
+}
+
+/// Awaits the rest of a response that has begun to arrive, and tells the `hedge` module so.
+pub(crate) async fn download<F: Future>(rest: F) -> F::Output {
+    let mut rest = pin!(rest);
+    poll_fn(|cx| {
+        let poll = rest.as_mut().poll(cx);
+        // Only reads are hedged, so other calls have no flag.
+        let _ = DOWNLOADING.try_with(|flag| flag.set(poll.is_pending()));
+        poll
+    })
+    .await
 }

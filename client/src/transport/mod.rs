@@ -7,7 +7,7 @@
 //! Each layer uses only those below it:
 //!
 //! ```text
-//! retry, operation            calls and their attempts
+//! retry, hedge, operation     calls and their attempts
 //! leader, nearest, silence    background checks
 //! Transport                   the state that the functions above take
 //! auto_sync, probe
@@ -20,6 +20,7 @@ pub(crate) mod attempt;
 mod auto_sync;
 pub(crate) mod backoff;
 mod health;
+mod hedge;
 mod keepalive;
 pub(crate) mod leader;
 pub(crate) mod login;
@@ -77,7 +78,7 @@ impl Transport {
             ..(*self.options).clone()
         };
         Self {
-            options: Arc::new(options),
+            options: Arc::new(options.clamped()),
             ..self.clone()
         }
     }

@@ -4,7 +4,7 @@
 
 use std::{future::Future, sync::atomic::Ordering};
 
-use prost::Message as _;
+use prost::Message;
 use proto::{
     etcdserverpb::{
         DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest,
@@ -16,10 +16,14 @@ use tonic::{Response, Status};
 
 use crate::transport::{Transport, attempt::Attempt, operation_stream::OperationError, route::Endpoint, wire::Wire};
 
+/// Maximum size of a request on the shared stream. A message above the member's limit would end the stream for all
+/// callers. That limit is unknown here, but always above 512 KiB.
+const STREAMED_BYTES_MAX: usize = 500 << 10;
+
 type CallResult<R> = Result<Response<R>, Status>;
 
 /// A request that can be sent either as a unary call or over an operation stream.
-pub(crate) trait Operation: Clone + Send {
+pub(crate) trait Operation: Message + Clone {
     type Reply;
 
     fn call(&self, wire: &Wire, attempt: Attempt) -> impl Future<Output = CallResult<Self::Reply>> + Send;
@@ -71,6 +75,7 @@ pub(crate) async fn send<O: Operation>(
     if transport.options.streams
         && !endpoint.streams_unsupported.load(Ordering::Relaxed)
         && !endpoint.health().is_drained()
+        && operation.encoded_len() <= STREAMED_BYTES_MAX
     {
         let op = operation.clone().into_op();
         match endpoint.operations.operate(&endpoint.wire, op, attempt).await {

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+/// Longest timeout. Adding a much longer one, such as `Duration::MAX`, to the current time would overflow.
+const TIMEOUT_MAX: Duration = Duration::from_hours(10 * 365 * 24);
+
 /// The routing policy for writes, and whether reads go to the nearest member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Writes {
@@ -17,7 +20,7 @@ pub enum Writes {
     ToEndpoints,
 }
 
-/// Timeouts and routing options for a [`Client`](crate::Client).
+/// Timeouts and routing options for a [`Client`](crate::Client). Durations above 10 years count as 10 years.
 #[derive(Clone, Debug)]
 pub struct ConnectOptions {
     /// Total time limit for one call, including retries and backoff. Default 5 s.
@@ -60,6 +63,17 @@ impl Default for ConnectOptions {
 }
 
 impl ConnectOptions {
+    pub(crate) fn clamped(self) -> Self {
+        Self {
+            call_deadline: self.call_deadline.min(TIMEOUT_MAX),
+            connect_timeout: self.connect_timeout.min(TIMEOUT_MAX),
+            hedge_after: self.hedge_after.min(TIMEOUT_MAX),
+            keepalive_interval: self.keepalive_interval.min(TIMEOUT_MAX),
+            keepalive_timeout: self.keepalive_timeout.min(TIMEOUT_MAX),
+            ..self
+        }
+    }
+
     /// Shortens the keepalive settings to detect an unresponsive member within 400 ms.
     ///
     /// Do not use this with etcd, which rejects such frequent pings with `too_many_pings` and closes the connection.

@@ -29,6 +29,7 @@ use crate::{
     transport::{
         Transport,
         attempt::Attempt,
+        hedge::Hedges,
         leader::{self, knows_new_leader},
         login::is_unknown_password,
         nearest,
@@ -80,23 +81,22 @@ where
     let mut idle = VecDeque::from(transport.route.order(read));
     let (endpoints, first) = (idle.len(), Arc::clone(&idle[0]));
     let checks_leader = read == Read::Serializable && endpoints > 1 && transport.options.writes == Writes::ToLeader;
-    let mut in_flight = FuturesUnordered::new();
+    let mut in_flight = Hedges::new();
     let (mut attempts, mut failures, mut is_last_round) = (0, 0, false);
-    while !(idle.is_empty() && in_flight.is_empty()) {
-        let mut hedge_after = transport.options.hedge_after;
-        if let Some(endpoint) = idle.pop_front() {
+    while Instant::now() < deadline && !(idle.is_empty() && in_flight.is_empty()) {
+        let mut hedge_after = ROUND_PAUSE;
+        if !in_flight.commit(&mut idle)
+            && let Some(endpoint) = idle.pop_front()
+        {
             hedge_after = hedge_delay(transport, &endpoint, read);
-            let attempt = Attempt {
-                deadline,
-                requires_leader: checks_leader && !endpoint.health().is_leaderless.load(Relaxed),
-            };
+            let attempt = read_attempt(&endpoint, deadline, checks_leader);
             let outcome = call(Arc::clone(&endpoint), attempt);
-            in_flight.push(async move { (endpoint, attempt, outcome.await) });
+            in_flight.push(endpoint, async move { (attempt, outcome.await) });
             attempts += 1;
         }
         tokio::select! {
             biased;
-            Some((endpoint, attempt, outcome)) = in_flight.next() => match outcome {
+            (endpoint, (attempt, outcome)) = in_flight.next() => match outcome {
                 Ok(response) => {
                     on_read(transport, read, &first, &endpoint, attempts, began);
                     return Ok(response.into_inner());
@@ -128,19 +128,22 @@ where
                         failures = 0;
                         pause(ROUND_PAUSE, deadline).await;
                     }
-                    // An endpoint that is backing off fails immediately, so the timer below may never be polled.
-                    if Instant::now() >= deadline {
-                        break;
-                    }
                 }
             },
             () = sleep_until(deadline) => break,
-            () = sleep(hedge_after), if !idle.is_empty() => {
+            () = sleep(hedge_after), if endpoints > 1 => {
                 silence::check_if_silent(transport, &first, transport.route.term());
             }
         }
     }
     Err(transport.deadline_error(last_error.error))
+}
+
+fn read_attempt(endpoint: &Endpoint, deadline: Instant, checks_leader: bool) -> Attempt {
+    Attempt {
+        deadline,
+        requires_leader: checks_leader && !endpoint.health().is_leaderless.load(Relaxed),
+    }
 }
 
 /// Returns how long an attempt on `endpoint` may take before the next endpoint is tried too.
@@ -279,6 +282,11 @@ where
 /// Records a failed write attempt. Returns `Ok(error)` if the write may be retried, and `Err(error)` if the call
 /// must fail.
 fn on_write_error(transport: &Transport, endpoint: &Arc<Endpoint>, status: &Status) -> Result<Error, Error> {
+    tracing::debug!(
+        endpoint = endpoint.name,
+        error = status.message(),
+        "write attempt failed"
+    );
     match classify_write(status) {
         Disposition::Final => Err(from_status(status)),
         disposition => {
@@ -305,6 +313,49 @@ async fn pause(length: Duration, deadline: Instant) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::transport::attempt::download;
+
+    /// Returns a transport with three endpoints that hedges immediately. No test connects to them.
+    fn eager_transport() -> Transport {
+        let options = crate::ConnectOptions {
+            call_deadline: Duration::from_secs(30),
+            hedge_after: Duration::ZERO,
+            writes: Writes::ToEndpoints,
+            ..Default::default()
+        };
+        let client = crate::Client::lazy(["unix:a", "unix:b", "unix:c"], options).unwrap();
+        client.transport
+    }
+
+    #[tokio::test]
+    async fn read_commits_to_the_response_that_is_arriving() {
+        let transport = eager_transport();
+        let hedges = tokio::sync::watch::Sender::new(());
+        let call = async |endpoint: Arc<Endpoint>, _| {
+            if endpoint.name != "unix:a" {
+                let _running = hedges.subscribe();
+                return std::future::pending().await;
+            }
+            while hedges.receiver_count() < 2 {
+                tokio::task::yield_now().await;
+            }
+            // With this round trip, the download never counts as stalled.
+            endpoint.health().record_connection(Duration::from_hours(1));
+            download(hedges.closed()).await;
+            download(sleep(ROUND_PAUSE * 3)).await;
+            Ok(Response::new(hedges.receiver_count()))
+        };
+        assert_eq!(read(&transport, Read::Other, call).await, Ok(0));
+    }
+
+    #[tokio::test]
+    async fn stalled_download_is_hedged() {
+        let call = async |endpoint: Arc<Endpoint>, _| match &*endpoint.name {
+            "unix:a" => download(std::future::pending()).await,
+            _ => Ok(Response::new(())),
+        };
+        read(&eager_transport(), Read::Other, call).await.unwrap();
+    }
 
     #[tokio::test]
     async fn rejected_login_replaces_an_earlier_outage_and_outlasts_a_refused_connection() {

@@ -36,7 +36,7 @@ use crate::{
     error::NotSent,
     transport::{
         address::Address,
-        attempt::Attempt,
+        attempt::{Attempt, download},
         health::Health,
         keepalive::{CallGuard, CallKind},
         login::Login,
@@ -82,7 +82,7 @@ impl Wire {
     ) -> Result<tonic::Response<R>, Status> {
         let (request, message) = unary::request(method, message, attempt)?;
         let (head, body) = self.call(request, message).await?.into_parts();
-        unary::response(head, body).await
+        download(unary::response(head, body)).await
     }
 
     /// Sends a request with a single message. The request's URI must have a path and no host.
@@ -285,7 +285,7 @@ impl Service<http::Request<Body>> for Wire {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::{net::SocketAddr, time::Duration};
 
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -293,7 +293,10 @@ mod tests {
     };
 
     use super::*;
-    use crate::error::{Disposition, classify_write};
+    use crate::{
+        error::{Disposition, classify_write},
+        transport::address::Target,
+    };
 
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 
@@ -341,6 +344,67 @@ mod tests {
         );
         let response = wire.call(http::Request::new(()), Bytes::from_static(b"!")).await;
         classify_write(&response.map(drop).expect_err("the server sends no response"))
+    }
+
+    /// Starts an HTTP/2 server that refuses every stream.
+    async fn refusing_server() -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                tokio::spawn(async move {
+                    let Ok(mut connection) = h2::server::handshake(stream).await else {
+                        return;
+                    };
+                    while let Some(Ok((_request, mut respond))) = connection.accept().await {
+                        respond.send_reset(Reason::REFUSED_STREAM);
+                    }
+                });
+            }
+        });
+        address
+    }
+
+    fn wire_to(address: SocketAddr) -> Wire {
+        let options = ConnectOptions {
+            connect_timeout: Duration::from_hours(1),
+            ..ConnectOptions::default()
+        };
+        Wire::new(
+            Address::parse(&address.to_string(), false).unwrap().0,
+            None,
+            &options,
+            None,
+        )
+    }
+
+    #[tokio::test]
+    async fn refused_stream_counts_as_not_executed() {
+        let wire = wire_to(refusing_server().await);
+        let status = wire.call(http::Request::new(()), Bytes::new()).await.unwrap_err();
+        assert_eq!(classify_write(&status), Disposition::NotExecuted);
+    }
+
+    /// Using up the stream IDs takes 2^30 requests. `h2` rejects a forbidden header with the same kind of error.
+    #[tokio::test]
+    async fn connection_that_cannot_open_a_stream_is_given_up() {
+        let wire = wire_to(refusing_server().await);
+        wire.connect().await.unwrap();
+        let request = http::Request::builder().header("connection", "close").body(());
+        let status = wire.call(request.unwrap(), Bytes::new()).await.unwrap_err();
+        assert_eq!(classify_write(&status), Disposition::NotExecuted);
+        assert!(!wire.is_open());
+    }
+
+    #[tokio::test]
+    async fn silent_address_does_not_hide_the_next_one() {
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let serving = refusing_server().await;
+        let targets = [silent.local_addr().unwrap(), serving].map(Target::Tcp);
+        let wire = wire_to(serving);
+        let dial = wire.0.pool.dialer.dial_any(targets.to_vec(), None);
+        let connection = tokio::time::timeout(Duration::from_secs(30), dial).await.unwrap();
+        assert_eq!(connection.unwrap().target, targets[1]);
     }
 
     #[tokio::test]
