@@ -32,6 +32,9 @@ pub enum Error {
     },
     /// A watch needs revisions that were compacted. The remaining history starts at `compact_revision`.
     ///
+    /// A watch also fails with this error if the cluster was restored from a backup. `compact_revision` is then a
+    /// revision of the restored cluster, and can be lower than those already delivered.
+    ///
     /// A read at a compacted revision fails with [`Error::Server`] instead. [`Error::row`] returns
     /// `ServerError::Compacted` in both cases.
     Compacted { compact_revision: i64 },

@@ -76,7 +76,6 @@ mod keys;
 mod kv;
 mod lease;
 mod namespace;
-mod read_ahead;
 mod test_server;
 mod transport;
 mod txn;

@@ -34,7 +34,9 @@ pub struct ConnectOptions {
     pub hedge_after: Duration,
     /// Interval between HTTP/2 pings on a connection with open calls or streams. Default 6 s, because etcd disconnects
     /// clients that ping more often than every 5 s (`--grpc-keepalive-min-time`). Dipper has no such limit. Zero
-    /// disables the pings.
+    /// disables the pings. The client doubles the interval whenever a server disconnects it for that reason.
+    ///
+    /// A watch that has been quiet for 10 intervals also requests its progress, to stay ahead of compactions.
     pub keepalive_interval: Duration,
     /// Time to wait for a ping response before closing the connection. Default 2 s.
     pub keepalive_timeout: Duration,

@@ -5,6 +5,7 @@
 //! created  (start 0)      next = header.revision + 1      fixes the start of a watch with start_revision 0
 //! events ... 7, 8, 9      next = 10                       a revision split across fragments is held until complete
 //! progress at 12          next = 13                       all events up to 12 have been received
+//! quiet for a minute      request progress, so that `next` stays ahead of compactions
 //! stream lost             reopen on another member with start_revision = next
 //! member evicted          the same, when the member is drained or silent and another is not
 //! buffer full             close the stream, wait until half the buffer is free, reopen with start_revision = next
@@ -16,27 +17,30 @@
 //! Each watcher has its own stream. The stream carries the `hasleader` metadata, so a member that is partitioned from
 //! the cluster closes the stream instead of stalling silently. See the `watch` module for the public API.
 
-use std::sync::Arc;
+use std::{
+    sync::Arc,
+    task::{Context, Poll},
+};
 
 use prost::Message;
 use proto::{
-    etcdserverpb::{
-        ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        watch_client::WatchClient, watch_request::RequestUnion,
-    },
+    etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse},
     mvccpb::Event,
 };
 use tokio::{
-    sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, watch},
+    sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc},
     task::AbortHandle,
     time::{Instant, sleep, timeout, timeout_at},
 };
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Status, Streaming, metadata::MetadataValue};
+use tonic::Code;
+use tracing::{debug, info, warn};
 
+use super::{
+    stream::{Stop, WatchStream, check_canceled, receive, stop_of},
+    timeline::Timeline,
+};
 use crate::{
     Client, Error,
-    error::{Disposition, classify_read, from_status},
     transport::{
         nearest,
         retry::{self, LastError, ROUND_PAUSE},
@@ -45,8 +49,9 @@ use crate::{
     },
 };
 
-/// Capacity of the request channel, which holds the create request and a few progress requests.
-const REQUEST_CHANNEL_CAPACITY: usize = 8;
+/// Number of keepalive intervals after which a quiet watch requests progress. By default a server reports it only
+/// every 10 minutes, and Kubernetes keeps 5 minutes of history.
+const QUIET_INTERVALS: u32 = 10;
 
 /// Maximum size of a watch's buffer. It is twice the stream's flow-control window, so that scheduling delays alone do
 /// not fill the buffer of an application that keeps up.
@@ -72,6 +77,7 @@ pub(crate) struct BufferedBatch {
     pub header: ResponseHeader,
     /// The first revision after this batch.
     pub next: i64,
+    pub timeline: Timeline,
     /// The events of one or more complete revisions. An empty list is a progress notification: all events before
     /// revision `next` have been received. No batch follows an error.
     pub events: Result<Vec<Event>, Error>,
@@ -81,8 +87,8 @@ pub(crate) struct BufferedBatch {
 
 impl ReadAhead {
     /// Returns the next batch, or `None` after an error or once the task's runtime has shut down.
-    pub async fn next(&mut self) -> Option<Box<BufferedBatch>> {
-        self.batches.recv().await
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Box<BufferedBatch>>> {
+        self.batches.poll_recv(cx)
     }
 
     /// Requests a progress notification from the server.
@@ -104,6 +110,7 @@ pub(crate) struct Reader {
     /// The watch request. Its `start_revision` is the next revision to receive.
     request: WatchCreateRequest,
     header: ResponseHeader,
+    timeline: Timeline,
     open: Option<WatchStream>,
     /// Whether a progress request is outstanding and must be repeated on a new stream.
     awaits_progress: bool,
@@ -111,29 +118,13 @@ pub(crate) struct Reader {
     has_renewed_token: bool,
 }
 
-/// An open watch stream, and any events received so far for a revision that is not yet complete.
-#[derive(Debug)]
-struct WatchStream {
-    endpoint: Arc<Endpoint>,
-    requests: mpsc::Sender<WatchRequest>,
-    responses: Streaming<WatchResponse>,
-    unfinished: Vec<Event>,
-    evictions: watch::Receiver<()>,
-}
-
-/// The reason a stream ended, and whether to resume the watch.
-#[derive(Debug)]
-enum Stop {
-    Resume(Error),
-    Final(Error),
-}
-
 impl Reader {
-    pub fn new(client: Client, request: WatchCreateRequest) -> Self {
+    pub fn new(client: Client, request: WatchCreateRequest, timeline: Timeline) -> Self {
         Self {
             client,
             request,
             header: ResponseHeader::default(),
+            timeline,
             open: None,
             awaits_progress: false,
             has_renewed_token: false,
@@ -188,6 +179,7 @@ impl Reader {
             let read = BufferedBatch {
                 header: self.header,
                 next: self.request.start_revision,
+                timeline: self.timeline,
                 _permit: self.reserve(&events, &buffer).await,
                 events,
             };
@@ -202,9 +194,11 @@ impl Reader {
             // Box the reconnect future, because it would otherwise more than double the memory of an idle task.
             return Box::pin(self.reconnect()).await.map(|()| None);
         };
+        let quiet_limit = self.client.transport.options.keepalive_interval * QUIET_INTERVALS;
         tokio::select! {
             biased;
             () = progress.notified() => {
+                open.hides_progress = false;
                 self.awaits_progress = true;
                 open.request_progress();
                 Ok(None)
@@ -214,6 +208,11 @@ impl Reader {
                 Ok(None)
             }
             response = receive(&mut open.responses) => self.on_response(response?),
+            () = sleep(quiet_limit), if !quiet_limit.is_zero() => {
+                open.hides_progress = !self.awaits_progress;
+                open.request_progress();
+                Ok(None)
+            }
         }
     }
 
@@ -225,6 +224,7 @@ impl Reader {
         if let Ok(permit) = Arc::clone(buffer).try_acquire_many_owned(bytes as u32) {
             return permit;
         }
+        debug!("pausing a watch until the application reads its events");
         self.open = None;
         let wanted = bytes.max(READ_AHEAD_BYTES / 2);
         let permit = Arc::clone(buffer).acquire_many_owned(wanted as u32).await;
@@ -252,16 +252,16 @@ impl Reader {
             Ok(connected) => {
                 endpoint = connected;
                 let mut evictions = endpoint.health().evictions();
-                let opening = WatchStream::open(&endpoint, self.request.clone());
-                let opened = tokio::select! {
+                let transport = self.client.transport.clone();
+                let opening = Box::pin(self.open_stream(&endpoint));
+                tokio::select! {
                     biased;
-                    opened = silence::supervised(&self.client.transport, &endpoint, opening) => opened,
-                    () = silence::evicted(&self.client.transport, &endpoint, &mut evictions) => {
+                    opened = silence::supervised(&transport, &endpoint, opening) => opened,
+                    () = silence::evicted(&transport, &endpoint, &mut evictions) => {
                         let cause = "the member is drained or does not respond".to_owned();
                         return Err(Stop::Resume(Error::Unavailable { cause }));
                     }
-                };
-                opened.and_then(|(open, response)| self.confirm(&response).map(|()| open))
+                }
             }
             Err(status) => Err(stop_of(&status)),
         };
@@ -290,6 +290,32 @@ impl Reader {
         }
     }
 
+    async fn open_stream(&mut self, endpoint: &Arc<Endpoint>) -> Result<WatchStream, Stop> {
+        let (stream, response) = WatchStream::open(endpoint, self.request.clone()).await?;
+        self.confirm(&response)?;
+        let deadline = self.client.transport.deadline();
+        let continues = self
+            .timeline
+            .continues(&endpoint.wire, &self.request, &self.header, deadline);
+        if !continues.await.map_err(|status| stop_of(&status))? {
+            warn!(
+                endpoint = endpoint.name,
+                "cannot resume a watch: the cluster was restored or replaced"
+            );
+            self.timeline.replaced_at = Some(self.header.revision);
+        }
+        if let Some(compact_revision) = self.timeline.replaced_at {
+            return Err(Stop::Final(Error::Compacted { compact_revision }));
+        }
+        self.timeline.record(&self.header);
+        debug!(
+            endpoint = endpoint.name,
+            revision = self.request.start_revision,
+            "watching"
+        );
+        Ok(stream)
+    }
+
     fn confirm(&mut self, response: &WatchResponse) -> Result<(), Stop> {
         self.header = response.header.unwrap_or_default();
         check_canceled(response)?;
@@ -310,6 +336,7 @@ impl Reader {
     fn on_response(&mut self, response: WatchResponse) -> Result<Option<Vec<Event>>, Stop> {
         self.header = response.header.unwrap_or_default();
         check_canceled(&response)?;
+        self.timeline.record(&self.header);
         let open = self.open.as_mut().expect("a response comes from an open stream");
         let mut events = std::mem::take(&mut open.unfinished);
         let is_progress = events.is_empty() && response.events.is_empty() && !response.fragment && !response.created;
@@ -320,75 +347,35 @@ impl Reader {
             open.unfinished = events.split_off(whole);
         }
         let next = &mut self.request.start_revision;
-        // Guard against duplicates. A correct server never sends events before `next`.
-        events.retain(|event| revision_of(event) >= *next);
-        let read = match events.last() {
-            Some(event) => revision_of(event),
-            None if is_progress => self.header.revision,
+        // Guard against duplicates. `next` is no bound for that: before 3.4.31 and 3.5.13, etcd's response to a
+        // progress request can overtake events.
+        events.retain(|event| revision_of(event) >= open.event_revision_min);
+        match events.last() {
+            Some(event) => {
+                *next = revision_of(event) + 1;
+                open.event_revision_min = *next;
+            }
+            None if is_progress => *next = (*next).max(self.header.revision + 1),
             None => return Ok(None),
-        };
-        *next = (*next).max(read + 1);
-        // Only the response to a progress request has a negative ID. A member also sends the watch's progress before
-        // it ends the stream, even if the application expects only events.
-        if is_progress && response.watch_id < 0 {
-            self.awaits_progress = false;
-        } else if is_progress && !self.request.progress_notify {
-            return Ok(None);
         }
-        Ok(Some(events))
+        if !is_progress {
+            return Ok(Some(events));
+        }
+        // Only the response to a progress request has a negative ID.
+        let is_expected = if response.watch_id < 0 {
+            self.awaits_progress = false;
+            !open.hides_progress
+        } else {
+            self.request.progress_notify
+        };
+        Ok(is_expected.then_some(events))
     }
 
     fn abandon_stream(&mut self, error: &Error) {
         if let Some(open) = self.open.take() {
+            info!(endpoint = open.endpoint.name, %error, "watch interrupted: resuming");
             self.client.transport.route.failed(&open.endpoint, failure_of(error));
         }
-    }
-}
-
-impl WatchStream {
-    /// Opens a stream, and returns it with its first response.
-    async fn open(endpoint: &Arc<Endpoint>, create: WatchCreateRequest) -> Result<(Self, WatchResponse), Stop> {
-        let evictions = endpoint.health().evictions();
-        let (requests, receiver) = mpsc::channel(REQUEST_CHANNEL_CAPACITY);
-        let create = WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
-        requests.try_send(create).expect("a new channel has capacity");
-        let mut request = Request::new(ReceiverStream::new(receiver));
-        request
-            .metadata_mut()
-            .insert("hasleader", MetadataValue::from_static("true"));
-        let mut client = WatchClient::new(endpoint.wire.clone()).max_decoding_message_size(usize::MAX);
-        let responses = client.watch(request).await;
-        let mut responses = responses.map_err(|status| stop_of(&status))?.into_inner();
-        let first = receive(&mut responses).await?;
-        let stream = Self {
-            endpoint: Arc::clone(endpoint),
-            requests,
-            responses,
-            unfinished: Vec::new(),
-            evictions,
-        };
-        Ok((stream, first))
-    }
-
-    fn request_progress(&self) {
-        let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
-        // If the channel is full, drop this request. The channel already holds other progress requests, and one
-        // response satisfies them all.
-        let _ = self.requests.try_send(WatchRequest {
-            request_union: Some(progress),
-        });
-    }
-}
-
-async fn receive(responses: &mut Streaming<WatchResponse>) -> Result<WatchResponse, Stop> {
-    match responses.message().await {
-        Ok(Some(response)) => Ok(response),
-        Ok(None) => Err(Stop::Resume(Error::Unavailable {
-            cause: "the stream ended".to_owned(),
-        })),
-        Err(status) => Err(stop_of(&status)),
     }
 }
 
@@ -410,38 +397,5 @@ fn failure_of(error: &Error) -> Failure {
             ..
         } => Failure::Leaderless,
         _ => Failure::Refused,
-    }
-}
-
-/// Returns an error if this response cancels the watch.
-fn check_canceled(response: &WatchResponse) -> Result<(), Stop> {
-    if response.compact_revision != 0 {
-        return Err(Stop::Final(Error::Compacted {
-            compact_revision: response.compact_revision,
-        }));
-    }
-    if !response.canceled {
-        return Ok(());
-    }
-    let reason = if response.cancel_reason.is_empty() {
-        proto::Error::WatchCanceled.text()
-    } else {
-        response.cancel_reason.as_str()
-    };
-    let error = Error::from_text(Code::Cancelled, reason);
-    match error.row() {
-        Some(proto::Error::NoLeader | proto::Error::Stopped) => Err(Stop::Resume(error)),
-        _ => Err(Stop::Final(error)),
-    }
-}
-
-fn stop_of(status: &Status) -> Stop {
-    let error = from_status(status);
-    // Reopening a watch is always safe, so treat an unexplained stream reset like a lost connection.
-    let lost = matches!(status.code(), Code::Unavailable | Code::Internal | Code::Cancelled);
-    if lost || classify_read(status) != Disposition::Final {
-        Stop::Resume(error)
-    } else {
-        Stop::Final(error)
     }
 }

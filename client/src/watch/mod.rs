@@ -2,16 +2,29 @@
 //!
 //! See `read_ahead` for the background task that buffers events and reconnects.
 
+mod read_ahead;
+mod stream;
+mod timeline;
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt};
 use proto::{
     etcdserverpb::{ResponseHeader, WatchCreateRequest, watch_create_request::FilterType},
     mvccpb::Event,
 };
 
+use self::{
+    read_ahead::{ReadAhead, Reader},
+    timeline::Timeline,
+};
 use crate::{
     Client, Error,
     keys::{first_key, prefix_pair},
-    read_ahead::{ReadAhead, Reader},
 };
 
 /// A watch request, created by [`Client::watch`]. Await it or call [`Watch::open`] to start watching.
@@ -20,6 +33,7 @@ use crate::{
 pub struct Watch<'a> {
     client: &'a Client,
     request: WatchCreateRequest,
+    timeline: Timeline,
 }
 
 impl Client {
@@ -31,7 +45,11 @@ impl Client {
             fragment: true,
             ..Default::default()
         };
-        Watch { client: self, request }
+        Watch {
+            client: self,
+            request,
+            timeline: Timeline::default(),
+        }
     }
 }
 
@@ -61,6 +79,13 @@ impl Watch<'_> {
         self
     }
 
+    /// Starts right after the response that had `header`. Unlike [`Watch::start_revision`], this also notices if the
+    /// cluster has been restored from a backup since that response.
+    pub fn after(mut self, header: &ResponseHeader) -> Self {
+        self.timeline.record(header);
+        self.start_revision(header.revision.saturating_add(1))
+    }
+
     /// Includes the previous key-value pair in each event, unless it has been compacted.
     pub fn prev_kv(mut self) -> Self {
         self.request.prev_kv = true;
@@ -84,15 +109,21 @@ impl Watch<'_> {
     ///
     /// Every matching change made after this returns will be delivered.
     pub async fn open(self) -> Result<Watcher, Error> {
-        let Self { client, mut request } = self;
+        let Self {
+            client,
+            mut request,
+            mut timeline,
+        } = self;
         client.add_prefix(&mut request)?;
-        let mut reader = Reader::new(client.clone(), request.clone());
+        let mut reader = Reader::new(client.clone(), request.clone(), timeline);
         let header;
         (header, request.start_revision) = reader.open().await?;
+        timeline.record(&header);
         Ok(Watcher {
             client: client.clone(),
             request,
             header,
+            timeline,
             ahead: reader.start(),
         })
     }
@@ -115,6 +146,8 @@ pub struct Batch {
 /// A background task buffers up to 8 MiB or 16,384 events, so a slow consumer does not block other watches or calls.
 /// When the buffer is full, the watch pauses and later catches up from the server's history. It fails with
 /// [`Error::Compacted`] if that history has been compacted in the meantime.
+///
+/// A watcher is also a [`Stream`] of the results of [`Watcher::next`]. That stream never ends, so stop at an error.
 #[derive(Debug)]
 pub struct Watcher {
     client: Client,
@@ -122,6 +155,7 @@ pub struct Watcher {
     /// deliver.
     request: WatchCreateRequest,
     header: ResponseHeader,
+    timeline: Timeline,
     ahead: ReadAhead,
 }
 
@@ -145,21 +179,34 @@ impl Watcher {
     /// Returns [`Error::Compacted`] if the next revision has been compacted, and [`Error::Server`] if the server
     /// rejects the watch. The client does not retry these errors automatically. Calling `next` again reopens the watch
     /// at the same revision.
+    ///
+    /// A restore from a backup also causes [`Error::Compacted`], because the history that the watch followed is gone.
+    /// Read the keys again, and start a new watch.
     pub async fn next(&mut self) -> Option<Result<Batch, Error>> {
-        loop {
-            if let Some(read) = self.ahead.next().await {
-                (self.header, self.request.start_revision) = (read.header, read.next);
-                let header = read.header;
-                let events = read.events.map(|events| self.client.strip_prefix(events));
-                return Some(events.map(|events| Batch { header, events }));
-            }
-            // The task has exited after an error or because its runtime shut down. Start a new one.
-            self.ahead = Reader::new(self.client.clone(), self.request.clone()).start();
-        }
+        StreamExt::next(self).await
     }
 
     /// Requests a progress notification: an empty [`Batch`] that arrives after all earlier events.
     pub fn request_progress(&mut self) {
         self.ahead.request_progress();
+    }
+}
+
+impl Stream for Watcher {
+    type Item = Result<Batch, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Some(read) = ready!(self.ahead.poll_next(cx)) {
+                let header = read.header;
+                self.header = header;
+                self.request.start_revision = read.next;
+                self.timeline = read.timeline;
+                let events = read.events.map(|events| self.client.strip_prefix(events));
+                return Poll::Ready(Some(events.map(|events| Batch { header, events })));
+            }
+            // The task has exited after an error or because its runtime shut down. Start a new one.
+            self.ahead = Reader::new(self.client.clone(), self.request.clone(), self.timeline).start();
+        }
     }
 }
