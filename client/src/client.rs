@@ -4,11 +4,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use tonic::{Response, Status};
 
 use crate::{
-    ConnectOptions, Error, Tls,
+    ConnectOptions, Error, IntoBytes, Tls,
     namespace::{AddPrefix, Namespace, StripPrefix},
     transport::{
         Transport,
@@ -232,9 +231,9 @@ impl Client {
     /// * All other user, role, membership and maintenance calls ignore the namespace.
     #[must_use]
     #[doc(alias = "prefix")]
-    pub fn namespace(&self, prefix: impl Into<Bytes>) -> Self {
+    pub fn namespace<K>(&self, prefix: impl IntoBytes<K>) -> Self {
         Self {
-            namespace: Namespace::nested(self.namespace.as_ref(), &prefix.into()),
+            namespace: Namespace::nested(self.namespace.as_ref(), &prefix.into_shared()),
             ..self.clone()
         }
     }

@@ -1,6 +1,7 @@
 //! Builders for put, get and delete requests, plus compaction and pagination. See `txn` for transactions.
 
 use bytes::Bytes;
+use futures_util::{Stream, stream};
 use proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, ResponseHeader,
@@ -10,7 +11,7 @@ use proto::etcdserverpb::{
 use tonic::Code;
 
 use crate::{
-    Client, Error,
+    Client, Error, IntoBytes,
     keys::{first_key, prefix_pair},
     transport::{
         attempt::{download, request_under},
@@ -22,10 +23,10 @@ use crate::{
 
 impl Client {
     /// Builds a request that sets `key` to `value`. Await it to send it.
-    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put<'_> {
+    pub fn put<K, V>(&self, key: impl IntoBytes<K>, value: impl IntoBytes<V>) -> Put<'_> {
         let request = PutRequest {
-            key: key.into(),
-            value: value.into(),
+            key: key.into_shared(),
+            value: value.into_shared(),
             ..Default::default()
         };
         Put { client: self, request }
@@ -34,22 +35,22 @@ impl Client {
     /// Builds a request that reads `key`, or a range starting at `key`. Await it to send it.
     ///
     /// Reads are linearizable by default. A missing key is not an error: the response's `kvs` is empty.
-    pub fn get(&self, key: impl Into<Bytes>) -> Get<'_> {
+    pub fn get<K>(&self, key: impl IntoBytes<K>) -> Get<'_> {
         Get {
             client: self,
             request: RangeRequest {
-                key: key.into(),
+                key: key.into_shared(),
                 ..Default::default()
             },
         }
     }
 
     /// Builds a request that deletes `key`, or a range starting at `key`. Await it to send it.
-    pub fn delete(&self, key: impl Into<Bytes>) -> Delete<'_> {
+    pub fn delete<K>(&self, key: impl IntoBytes<K>) -> Delete<'_> {
         Delete {
             client: self,
             request: DeleteRangeRequest {
-                key: key.into(),
+                key: key.into_shared(),
                 ..Default::default()
             },
         }
@@ -98,8 +99,8 @@ pub(crate) fn kv(endpoint: &Endpoint) -> KvClient<Wire> {
 #[derive(Clone, Debug)]
 #[must_use = "nothing is sent before .await or send()"]
 pub struct Put<'a> {
-    client: &'a Client,
-    request: PutRequest,
+    pub(crate) client: &'a Client,
+    pub(crate) request: PutRequest,
 }
 
 impl Put<'_> {
@@ -170,8 +171,8 @@ impl<'a> Get<'a> {
     }
 
     /// Selects all keys from the given key up to, but not including, `end`.
-    pub fn range_end(mut self, end: impl Into<Bytes>) -> Self {
-        self.request.range_end = end.into();
+    pub fn range_end<K>(mut self, end: impl IntoBytes<K>) -> Self {
+        self.request.range_end = end.into_shared();
         self
     }
 
@@ -296,6 +297,14 @@ pub struct Pages<'a> {
 }
 
 impl Pages<'_> {
+    /// Returns the pages as a [`Stream`], which ends after the last page or the first error.
+    pub fn into_stream(self) -> impl Stream<Item = Result<RangeResponse, Error>> + Send + Unpin {
+        Box::pin(stream::try_unfold(self, |mut pages| async move {
+            let page = pages.next().await.transpose()?;
+            Ok(page.map(|page| (page, pages)))
+        }))
+    }
+
     /// Returns the next page, or `None` after the last page. After a failed request, the next call retries the same
     /// page. An unsupported sort target is reported once, and ends the iteration.
     pub async fn next(&mut self) -> Option<Result<RangeResponse, Error>> {
@@ -360,8 +369,8 @@ impl Delete<'_> {
     }
 
     /// Selects all keys from the given key up to, but not including, `end`.
-    pub fn range_end(mut self, end: impl Into<Bytes>) -> Self {
-        self.request.range_end = end.into();
+    pub fn range_end<K>(mut self, end: impl IntoBytes<K>) -> Self {
+        self.request.range_end = end.into_shared();
         self
     }
 

@@ -68,8 +68,10 @@
 mod admin;
 mod client;
 mod concurrency;
+mod conditional;
 mod error;
 pub mod follow;
+mod into_bytes;
 mod into_future;
 mod key_history;
 mod keys;
@@ -88,7 +90,9 @@ pub use concurrency::{
     lock::{Lock, LockGuard},
     queue::{Leaders, Place},
 };
+pub use conditional::Swap;
 pub use error::Error;
+pub use into_bytes::IntoBytes;
 pub use keys::prefix_end;
 pub use kv::{Delete, Get, Pages, Put};
 pub use lease::{KeepAlive, KeepAliveState};

@@ -13,7 +13,7 @@ use proto::etcdserverpb::{
 };
 
 use crate::{
-    Client, Error,
+    Client, Delete, Error, Get, IntoBytes, Put,
     keys::{first_key, prefix_pair},
     transport::{
         attempt::Attempt,
@@ -39,45 +39,45 @@ pub struct Comparison<V> {
 
 impl Compare {
     /// Compares the key's version: the number of writes since its creation, or 0 if it does not exist.
-    pub fn version(key: impl Into<Bytes>) -> Comparison<i64> {
+    pub fn version<K>(key: impl IntoBytes<K>) -> Comparison<i64> {
         Comparison {
-            key: key.into(),
+            key: key.into_shared(),
             target: CompareTarget::Version,
             union: TargetUnion::Version,
         }
     }
 
     /// Compares the revision that created the key, or 0 if it does not exist.
-    pub fn create_revision(key: impl Into<Bytes>) -> Comparison<i64> {
+    pub fn create_revision<K>(key: impl IntoBytes<K>) -> Comparison<i64> {
         Comparison {
-            key: key.into(),
+            key: key.into_shared(),
             target: CompareTarget::Create,
             union: TargetUnion::CreateRevision,
         }
     }
 
     /// Compares the revision that last modified the key, or 0 if it does not exist.
-    pub fn mod_revision(key: impl Into<Bytes>) -> Comparison<i64> {
+    pub fn mod_revision<K>(key: impl IntoBytes<K>) -> Comparison<i64> {
         Comparison {
-            key: key.into(),
+            key: key.into_shared(),
             target: CompareTarget::Mod,
             union: TargetUnion::ModRevision,
         }
     }
 
     /// Compares the key's lease ID, or 0 if it has no lease.
-    pub fn lease(key: impl Into<Bytes>) -> Comparison<i64> {
+    pub fn lease<K>(key: impl IntoBytes<K>) -> Comparison<i64> {
         Comparison {
-            key: key.into(),
+            key: key.into_shared(),
             target: CompareTarget::Lease,
             union: TargetUnion::Lease,
         }
     }
 
     /// Compares the key's value. The comparison is always false if the key does not exist.
-    pub fn value(key: impl Into<Bytes>) -> Comparison<Bytes> {
+    pub fn value<K>(key: impl IntoBytes<K>) -> Comparison<Bytes> {
         Comparison {
-            key: key.into(),
+            key: key.into_shared(),
             target: CompareTarget::Value,
             union: TargetUnion::Value,
         }
@@ -92,9 +92,9 @@ impl Compare {
 
     /// Requires the condition to hold for all keys from the given key up to, but not including, `end`.
     #[must_use]
-    pub fn range_end(mut self, end: impl Into<Bytes>) -> Self {
+    pub fn range_end<K>(mut self, end: impl IntoBytes<K>) -> Self {
         self.0.key = first_key(self.0.key);
-        self.0.range_end = end.into();
+        self.0.range_end = end.into_shared();
         self
     }
 }
@@ -170,7 +170,8 @@ impl Txn<'_> {
         self
     }
 
-    /// Adds an operation that runs if all conditions hold.
+    /// Adds an operation that runs if all conditions hold, such as `client.put("k", "v").lease(id)`. Its keys are in
+    /// the namespace of the transaction's client.
     pub fn then(mut self, op: impl Into<Op>) -> Self {
         self.request.success.push(RequestOp {
             request: Some(op.into()),
@@ -187,39 +188,39 @@ impl Txn<'_> {
     }
 
     /// Puts `key` if the conditions hold.
-    pub fn then_put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+    pub fn then_put<K, V>(self, key: impl IntoBytes<K>, value: impl IntoBytes<V>) -> Self {
         self.then(Op::RequestPut(PutRequest {
-            key: key.into(),
-            value: value.into(),
+            key: key.into_shared(),
+            value: value.into_shared(),
             ..Default::default()
         }))
     }
 
     /// Reads `key` if the conditions hold.
-    pub fn then_get(self, key: impl Into<Bytes>) -> Self {
+    pub fn then_get<K>(self, key: impl IntoBytes<K>) -> Self {
         self.then(Op::RequestRange(RangeRequest {
-            key: key.into(),
+            key: key.into_shared(),
             ..Default::default()
         }))
     }
 
     /// Deletes `key` if the conditions hold.
-    pub fn then_delete(self, key: impl Into<Bytes>) -> Self {
+    pub fn then_delete<K>(self, key: impl IntoBytes<K>) -> Self {
         self.then(Op::RequestDeleteRange(DeleteRangeRequest {
-            key: key.into(),
+            key: key.into_shared(),
             ..Default::default()
         }))
     }
 
     /// Reads `key` if the conditions do not hold.
-    pub fn or_else_get(self, key: impl Into<Bytes>) -> Self {
+    pub fn or_else_get<K>(self, key: impl IntoBytes<K>) -> Self {
         self.or_else(Op::RequestRange(RangeRequest {
-            key: key.into(),
+            key: key.into_shared(),
             ..Default::default()
         }))
     }
 
-    /// Returns the protobuf request without sending it. Wrap it in `RequestTxn` to nest it in another transaction.
+    /// Returns the protobuf request without sending it.
     pub fn into_request(self) -> TxnRequest {
         self.request
     }
@@ -250,6 +251,18 @@ impl Client {
         Ok(self.strip_prefix(response))
     }
 }
+
+macro_rules! impl_into_op {
+    ($($builder:ident => $variant:ident),*) => {
+        $(impl From<$builder<'_>> for Op {
+            fn from(builder: $builder<'_>) -> Self {
+                Self::$variant(builder.into_request())
+            }
+        })*
+    };
+}
+
+impl_into_op!(Put => RequestPut, Get => RequestRange, Delete => RequestDeleteRange, Txn => RequestTxn);
 
 /// Returns the kind of a read-only transaction, which is serializable if all its ranges are.
 fn read_kind(txn: &TxnRequest) -> Read {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proto::mvccpb::KeyValue;
 
 use super::holder::{DEFAULT_TTL_SECONDS, Holder};
-use crate::{Client, Compare, Error, Leaders};
+use crate::{Client, Compare, Error, IntoBytes, Leaders};
 
 impl Client {
     /// Returns a handle for campaigning in or observing the election `name`. Creating the handle sends no request.
@@ -24,10 +24,10 @@ impl Client {
     /// leadership.resign().await
     /// # }
     /// ```
-    pub fn election(&self, name: impl Into<Bytes>) -> Election {
+    pub fn election<K>(&self, name: impl IntoBytes<K>) -> Election {
         Election {
             client: self.clone(),
-            name: name.into(),
+            name: name.into_shared(),
             ttl_seconds: DEFAULT_TTL_SECONDS,
         }
     }
@@ -59,8 +59,8 @@ impl Election {
     ///
     /// Fails if a request to the cluster fails, or if the lease is lost during the wait. The candidate is then
     /// withdrawn.
-    pub async fn campaign(&self, value: impl Into<Bytes>) -> Result<Leadership, Error> {
-        let holder = Holder::acquire(&self.client, self.name.clone(), value.into(), self.ttl_seconds).await?;
+    pub async fn campaign<V>(&self, value: impl IntoBytes<V>) -> Result<Leadership, Error> {
+        let holder = Holder::acquire(&self.client, self.name.clone(), value.into_shared(), self.ttl_seconds).await?;
         Ok(Leadership(holder))
     }
 
@@ -101,8 +101,8 @@ impl Leadership {
     /// Changes the value that observers see, without a new election.
     ///
     /// Fails with [`ServerError::LeaseNotFound`](crate::ServerError::LeaseNotFound) if the leadership was lost.
-    pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), Error> {
-        self.0.place.set_value(value.into()).await
+    pub async fn proclaim<V>(&self, value: impl IntoBytes<V>) -> Result<(), Error> {
+        self.0.place.set_value(value.into_shared()).await
     }
 
     /// Gives up the leadership by revoking its lease. The next candidate, if any, takes over. Succeeds if the

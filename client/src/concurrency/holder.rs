@@ -22,6 +22,24 @@ pub(super) struct Holder {
 impl Holder {
     /// Joins the queue `name` and waits to reach its front. Leaves the queue on an error or if the future is dropped.
     pub async fn acquire(client: &Client, name: Bytes, value: Bytes, ttl_seconds: i64) -> Result<Self, Error> {
+        let mut holder = Self::join(client, name, value, ttl_seconds).await?;
+        holder.place.wait().await?;
+        Ok(holder)
+    }
+
+    /// Like [`Holder::acquire`], but leaves the queue instead of waiting.
+    pub async fn try_acquire(client: &Client, name: Bytes, ttl_seconds: i64) -> Result<Option<Self>, Error> {
+        let mut holder = Self::join(client, name, Bytes::new(), ttl_seconds).await?;
+        if holder.place.predecessor().await?.is_some() {
+            holder.release().await?;
+            return Ok(None);
+        }
+        // This confirms that the key still exists, and sets the fencing token.
+        holder.place.wait().await?;
+        Ok(Some(holder))
+    }
+
+    async fn join(client: &Client, name: Bytes, value: Bytes, ttl_seconds: i64) -> Result<Self, Error> {
         let granted = grant(client, ttl_seconds).await?;
         // Create the guard before the key, so that cancellation leaves no key behind. If the put is still in flight
         // when the guard revokes the lease, the server rejects the put.
@@ -31,8 +49,7 @@ impl Holder {
             ttl: Duration::from_secs(granted.ttl.unsigned_abs()),
             runtime: Handle::current(),
         };
-        let mut place = client.join_queue(name, value, &granted).await?;
-        place.wait().await?;
+        let place = client.join_queue(name, value, &granted).await?;
         Ok(Self { place, lease })
     }
 

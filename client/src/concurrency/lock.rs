@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::holder::{DEFAULT_TTL_SECONDS, Holder};
-use crate::{Client, Compare, Error};
+use crate::{Client, Compare, Error, IntoBytes};
 
 impl Client {
     /// Builds a request for the distributed lock `name`. Awaiting the request waits for the lock and returns a
@@ -26,12 +26,17 @@ impl Client {
     /// # }
     /// ```
     #[doc(alias = "mutex")]
-    pub fn lock(&self, name: impl Into<Bytes>) -> Lock<'_> {
+    pub fn lock<K>(&self, name: impl IntoBytes<K>) -> Lock<'_> {
         Lock {
             client: self,
-            name: name.into(),
+            name: name.into_shared(),
             ttl_seconds: DEFAULT_TTL_SECONDS,
         }
+    }
+
+    /// Acquires the lock `name` if it is free. Shorthand for [`Lock::try_acquire`].
+    pub async fn try_lock<K>(&self, name: impl IntoBytes<K>) -> Result<Option<LockGuard>, Error> {
+        self.lock(name).try_acquire().await
     }
 }
 
@@ -62,6 +67,12 @@ impl Lock<'_> {
     pub async fn acquire(self) -> Result<LockGuard, Error> {
         let holder = Holder::acquire(self.client, self.name, Bytes::new(), self.ttl_seconds).await?;
         Ok(LockGuard(holder))
+    }
+
+    /// Acquires the lock, or returns `None` if another client holds it or has requested it first. This is cancel safe.
+    pub async fn try_acquire(self) -> Result<Option<LockGuard>, Error> {
+        let holder = Holder::try_acquire(self.client, self.name, self.ttl_seconds).await?;
+        Ok(holder.map(LockGuard))
     }
 }
 

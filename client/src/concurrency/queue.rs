@@ -10,11 +10,11 @@
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
+use futures_util::{Stream, stream};
 use proto::{
     etcdserverpb::{
         LeaseGrantResponse, RangeResponse, ResponseHeader,
         range_request::{SortOrder, SortTarget},
-        request_op::Request as Op,
         response_op::Response,
         watch_create_request::FilterType,
     },
@@ -22,7 +22,9 @@ use proto::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::{Client, Compare, Error, Get, KeepAlive, KeepAliveState, ServerError, Watcher, lease::lease_not_found};
+use crate::{
+    Client, Compare, Error, Get, IntoBytes, KeepAlive, KeepAliveState, ServerError, Watcher, lease::lease_not_found,
+};
 
 /// Delay before a holder reopens the watch on its own key after that watch fails.
 const WATCH_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -56,13 +58,13 @@ impl Client {
     /// place.leave().await
     /// # }
     /// ```
-    pub async fn queue(
+    pub async fn queue<K, V>(
         &self,
-        name: impl Into<Bytes>,
-        value: impl Into<Bytes>,
+        name: impl IntoBytes<K>,
+        value: impl IntoBytes<V>,
         ttl_seconds: i64,
     ) -> Result<Place, Error> {
-        let (name, value) = (name.into(), value.into());
+        let (name, value) = (name.into_shared(), value.into_shared());
         let granted = self.lease_grant(ttl_seconds).await?;
         self.join_queue(name, value, &granted).await
     }
@@ -76,10 +78,10 @@ impl Client {
     ) -> Result<Place, Error> {
         let alive = self.lease_keep_alive(granted.id);
         let key = Bytes::from([&name[..], format!("/{:x}", granted.id).as_bytes()].concat());
-        let put = self.put(key.clone(), value).lease(granted.id).into_request();
+        let put = self.put(key.clone(), value).lease(granted.id);
         let reply = loop {
             let create = self.txn().when(Compare::create_revision(key.clone()).equal(0));
-            let create = create.then(Op::RequestPut(put.clone())).or_else_get(key.clone());
+            let create = create.then(put.clone()).or_else_get(key.clone());
             match create.await {
                 // No other client creates this key, so the transaction is safe to retry.
                 Err(Error::UnknownOutcome { .. }) => {}
@@ -104,10 +106,10 @@ impl Client {
     }
 
     /// Observes the current and future leaders of the election `name`.
-    pub fn leaders(&self, name: impl Into<Bytes>) -> Leaders {
+    pub fn leaders<K>(&self, name: impl IntoBytes<K>) -> Leaders {
         Leaders {
             client: self.clone(),
-            name: name.into(),
+            name: name.into_shared(),
             leader: None,
             pending: VecDeque::new(),
         }
@@ -115,7 +117,7 @@ impl Client {
 
     /// Revokes `lease`, and treats a lease that no longer exists as success. Retries after [`Error::UnknownOutcome`]
     /// for up to `ttl`.
-    pub(super) async fn revoke_with_retries(&self, lease: i64, ttl: Duration) -> Result<(), Error> {
+    pub(crate) async fn revoke_with_retries(&self, lease: i64, ttl: Duration) -> Result<(), Error> {
         let expires_at = Instant::now() + ttl;
         loop {
             match self.lease_revoke(lease).await {
@@ -165,7 +167,7 @@ impl Place {
 
     /// Returns the key just ahead of this position in the queue and the revision of the read, or `None` if this
     /// position is first.
-    async fn predecessor(&self) -> Result<Option<(Bytes, i64)>, Error> {
+    pub(super) async fn predecessor(&self) -> Result<Option<(Bytes, i64)>, Error> {
         let before = self
             .client
             .first_in_queue(&self.name)
@@ -224,22 +226,13 @@ impl Place {
     }
 
     /// Changes the value that observers see. Fails if the key was deleted.
-    pub async fn proclaim(&mut self, value: impl Into<Bytes>) -> Result<(), Error> {
-        self.set_value(value.into()).await
+    pub async fn proclaim<V>(&mut self, value: impl IntoBytes<V>) -> Result<(), Error> {
+        self.set_value(value.into_shared()).await
     }
 
     pub(super) async fn set_value(&self, value: Bytes) -> Result<(), Error> {
-        let put = self
-            .client
-            .put(self.key.clone(), value)
-            .lease(self.lease)
-            .into_request();
-        let reply = self
-            .client
-            .txn()
-            .when(self.key_exists())
-            .then(Op::RequestPut(put))
-            .await?;
+        let put = self.client.put(&self.key, value).lease(self.lease);
+        let reply = self.client.txn().when(self.key_exists()).then(put).await?;
         if reply.succeeded {
             Ok(())
         } else {
@@ -306,6 +299,13 @@ impl Leaders {
                 },
             }
         }
+    }
+
+    /// Returns the updates as a [`Stream`], which ends after the first error.
+    pub fn into_stream(self) -> impl Stream<Item = Result<RangeResponse, Error>> + Send + Unpin {
+        Box::pin(stream::try_unfold(self, |mut leaders| async move {
+            Ok(Some((leaders.next().await?, leaders)))
+        }))
     }
 
     async fn find(&mut self) -> Result<(), Error> {

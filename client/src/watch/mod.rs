@@ -23,7 +23,7 @@ use self::{
     timeline::Timeline,
 };
 use crate::{
-    Client, Error,
+    Client, Error, IntoBytes,
     keys::{first_key, prefix_pair},
 };
 
@@ -38,10 +38,10 @@ pub struct Watch<'a> {
 
 impl Client {
     /// Builds a watch on `key`, or on a range starting at `key`. Await it to get a [`Watcher`].
-    pub fn watch(&self, key: impl Into<Bytes>) -> Watch<'_> {
+    pub fn watch<K>(&self, key: impl IntoBytes<K>) -> Watch<'_> {
         // Fragmentation keeps each message below the gRPC size limit. The client reassembles the fragments.
         let request = WatchCreateRequest {
-            key: key.into(),
+            key: key.into_shared(),
             fragment: true,
             ..Default::default()
         };
@@ -68,8 +68,8 @@ impl Watch<'_> {
     }
 
     /// Watches all keys from the given key up to, but not including, `end`.
-    pub fn range_end(mut self, end: impl Into<Bytes>) -> Self {
-        self.request.range_end = end.into();
+    pub fn range_end<K>(mut self, end: impl IntoBytes<K>) -> Self {
+        self.request.range_end = end.into_shared();
         self
     }
 

@@ -1,0 +1,109 @@
+//! Conditional writes of one key: create-if-absent, compare-and-swap and read-modify-write.
+
+use proto::{etcdserverpb::response_op::Response, mvccpb::KeyValue};
+use tokio::time::Instant;
+
+use crate::{Client, Compare, Error, IntoBytes, Put};
+
+/// The result of a conditional put, such as [`Put::if_absent`].
+#[derive(Clone, Debug, PartialEq)]
+#[must_use = "the key may not have been written"]
+pub enum Swap {
+    /// The condition held. Contains the key as it was written.
+    Written(KeyValue),
+    /// Nothing was written. Contains the current key, if it exists.
+    Conflict(Option<KeyValue>),
+}
+
+impl Swap {
+    /// Returns whether the condition held.
+    pub fn is_written(&self) -> bool {
+        matches!(self, Self::Written(_))
+    }
+}
+
+impl Put<'_> {
+    /// Creates the key, unless it exists. Errors are as for [`Put::send`].
+    #[doc(alias = "create")]
+    pub async fn if_absent(self) -> Result<Swap, Error> {
+        self.if_revision(0).await
+    }
+
+    /// Writes the key if it was last modified at `mod_revision`. Errors are as for [`Put::send`].
+    pub async fn if_revision(self, mod_revision: i64) -> Result<Swap, Error> {
+        let condition = Compare::mod_revision(self.request.key.clone()).equal(mod_revision);
+        self.send_if(condition).await
+    }
+
+    /// Writes the key if it has the value `expected`. Errors are as for [`Put::send`].
+    #[doc(alias = "compare_and_swap", alias = "cas")]
+    pub async fn if_value<V>(self, expected: impl IntoBytes<V>) -> Result<Swap, Error> {
+        let condition = Compare::value(self.request.key.clone()).equal(expected.into_shared());
+        self.send_if(condition).await
+    }
+
+    async fn send_if(self, condition: Compare) -> Result<Swap, Error> {
+        let get = self.client.get(self.request.key.clone());
+        let txn = self.client.txn().when(condition).then(self);
+        let mut response = txn.then(get.clone()).or_else(get).await?;
+        let current = match response.responses.pop().and_then(|op| op.response) {
+            Some(Response::ResponseRange(mut range)) => range.kvs.pop(),
+            _ => None,
+        };
+        Ok(if response.succeeded {
+            Swap::Written(current.unwrap_or_default())
+        } else {
+            Swap::Conflict(current)
+        })
+    }
+
+    /// Like [`Put::if_revision`], but tries once to settle an unknown outcome.
+    async fn if_revision_settled(self, mod_revision: i64) -> Result<Swap, Error> {
+        match self.clone().if_revision(mod_revision).await {
+            // A key never returns to a revision, so at most one copy applies. It can become absent again, though.
+            Err(unknown @ Error::UnknownOutcome { .. }) if mod_revision != 0 => {
+                // A conflict may be with the first copy. Even an equal value does not tell which client wrote it.
+                let repeated = self.if_revision(mod_revision).await;
+                repeated.ok().filter(Swap::is_written).ok_or(unknown)
+            }
+            result => result,
+        }
+    }
+}
+
+impl Client {
+    /// Atomically replaces the value of `key` with one computed from it, and returns the key as it is afterwards.
+    ///
+    /// `change` gets the current value, if any, and returns the new one, or `None` to write nothing. It runs again
+    /// whenever another client changes the key first. The key keeps its lease.
+    ///
+    /// # Errors
+    ///
+    /// A change is never applied twice. If a response is lost and the client cannot prove what happened, this fails
+    /// with [`Error::UnknownOutcome`]. After any other error, nothing was written. Conflicts that last beyond the call
+    /// deadline cause [`Error::Timeout`].
+    pub async fn update<K, V, T: IntoBytes<V>>(
+        &self,
+        key: impl IntoBytes<K>,
+        mut change: impl FnMut(Option<&[u8]>) -> Option<T>,
+    ) -> Result<Option<KeyValue>, Error> {
+        let key = key.into_shared();
+        let deadline = self.transport.deadline();
+        let mut current = self.get(key.clone()).await?.kvs.pop();
+        while let Some(value) = change(current.as_ref().map(|kv| &kv.value[..])) {
+            let KeyValue {
+                lease, mod_revision, ..
+            } = current.unwrap_or_default();
+            let put = self.put(key.clone(), value).lease(lease);
+            match put.if_revision_settled(mod_revision).await? {
+                Swap::Written(written) => return Ok(Some(written)),
+                Swap::Conflict(newer) => current = newer,
+            }
+            if Instant::now() >= deadline {
+                let cause = "other clients kept changing the key".to_owned();
+                return Err(Error::Timeout { cause }.at(&self.active_endpoints()));
+            }
+        }
+        Ok(current)
+    }
+}
