@@ -9,7 +9,9 @@ use std::{
 
 use proto::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse, TxnResponse};
 
-use crate::{Delete, Error, Get, Lock, LockGuard, Put, Txn, Watch, Watcher};
+use crate::{
+    Cache, CacheBuilder, Delete, Error, Get, Lock, LockGuard, Put, Register, Registration, Txn, Watch, Watcher,
+};
 
 macro_rules! impl_into_future {
     ($($builder:ident::$send:ident => $reply:ty;)*) => {
@@ -31,4 +33,6 @@ impl_into_future! {
     Txn::send => TxnResponse;
     Watch::open => Watcher;
     Lock::acquire => LockGuard;
+    CacheBuilder::load => Cache;
+    Register::start => Registration;
 }

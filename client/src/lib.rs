@@ -66,6 +66,7 @@
 //! The `dipperctl` command-line tool is a separate crate built on this one.
 
 mod admin;
+mod cache;
 mod client;
 mod concurrency;
 mod conditional;
@@ -78,12 +79,14 @@ mod keys;
 mod kv;
 mod lease;
 mod namespace;
+mod registration;
 mod test_server;
 mod transport;
 mod txn;
 mod watch;
 
 pub use admin::{snapshot::Snapshot, top::Top};
+pub use cache::{Cache, CacheBuilder, CacheEvent, CacheView};
 pub use client::{Client, ClientBuilder};
 pub use concurrency::{
     election::{Election, Leadership},
@@ -96,6 +99,7 @@ pub use into_bytes::IntoBytes;
 pub use keys::prefix_end;
 pub use kv::{Delete, Get, Pages, Put};
 pub use lease::{KeepAlive, KeepAliveState};
+pub use registration::{Register, Registration, RegistrationState};
 pub use test_server::TestServer;
 pub use transport::{
     options::{ConnectOptions, Writes},
