@@ -290,6 +290,7 @@ impl Renewal {
             sleep(ROUND_PAUSE).await;
         }
         let error = self.client.transport.deadline_error(last_error.error);
+        tracing::warn!(lease_id = self.id, %error, "lease lost");
         self.state.send_replace(KeepAliveState::Lost(error));
     }
 

@@ -70,6 +70,7 @@ mod cache;
 mod client;
 mod concurrency;
 mod conditional;
+mod connection_state;
 mod error;
 pub mod follow;
 mod into_bytes;
@@ -94,6 +95,7 @@ pub use concurrency::{
     queue::{Leaders, Place},
 };
 pub use conditional::Swap;
+pub use connection_state::ConnectionState;
 pub use error::Error;
 pub use into_bytes::IntoBytes;
 pub use keys::prefix_end;
@@ -110,6 +112,8 @@ pub use watch::{Batch, Watch, Watcher};
 
 /// The protobuf request and response types, and [`ServerError`], the enum of known server errors.
 pub use proto::{Error as ServerError, authpb, cluster, etcdserverpb, history, mvccpb, usage};
+/// The version of rustls that [`Tls::from_rustls`] takes.
+pub use rustls;
 /// The gRPC status code of an [`Error::Server`].
 pub use tonic::Code;
 

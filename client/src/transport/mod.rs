@@ -28,7 +28,7 @@ pub(crate) mod nearest;
 pub(crate) mod operation;
 mod operation_stream;
 pub(crate) mod options;
-mod probe;
+pub(crate) mod probe;
 pub(crate) mod retry;
 pub(crate) mod route;
 pub(crate) mod silence;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use rustls::{
     ClientConfig, InconsistentKeys, SupportedProtocolVersion,
-    crypto::{CryptoProvider, aws_lc_rs},
+    crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
     sign::{CertifiedKey, SingleCertAndKey},
 };
@@ -109,9 +109,10 @@ pub fn client_config(
     })
 }
 
-/// Returns the crypto provider for all TLS connections.
+/// Returns the crypto provider for all TLS connections of a member.
+#[cfg(feature = "server")]
 pub fn provider() -> CryptoProvider {
-    aws_lc_rs::default_provider()
+    rustls::crypto::aws_lc_rs::default_provider()
 }
 
 /// Loads the system's root CAs. Invalid certificates are skipped without an error, because the operator did not supply
