@@ -102,7 +102,7 @@ pub use keys::prefix_end;
 pub use kv::{Delete, Get, Pages, Put};
 pub use lease::{KeepAlive, KeepAliveState};
 pub use registration::{Register, Registration, RegistrationState};
-pub use test_server::TestServer;
+pub use test_server::{TestCluster, TestClusterBuilder, TestServer};
 pub use transport::{
     options::{ConnectOptions, Writes},
     tls::{BadCertificate, Tls},
