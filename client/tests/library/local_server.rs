@@ -1,12 +1,14 @@
-//! Helpers for the lock, election and namespace tests: start this build's `dipper` server and wait for conditions.
+//! Helpers for tests: start this build's `dipper` server and wait for conditions.
 
 use std::time::Duration;
 
 use dipper_client::{Client, ConnectOptions, TestServer};
+use testkit::wait::Wait;
 use tokio::time::{sleep, timeout};
 
 /// Timeout for operations that should finish promptly. It is long because its only purpose is to detect hangs.
 const HANG_TIMEOUT: Duration = Duration::from_mins(1);
+pub const WAIT: Wait = Wait::up_to(HANG_TIMEOUT);
 
 /// A lease TTL long enough that no lease expires during a test, so any release must have been explicit.
 pub const LONG_TTL_SECONDS: i64 = 3600;

@@ -3,6 +3,10 @@
 
 mod auto_sync;
 mod calls;
+mod conditional_writes;
+mod connections;
+mod discovery;
+mod discovery_faults;
 mod drained_members;
 mod elections;
 mod local_server;
@@ -12,8 +16,10 @@ mod namespaces;
 mod package;
 mod public_api;
 mod quiet_watch;
+mod restores;
 mod routing;
 mod silent_members;
 mod sites;
 mod slow_renewals;
+mod test_cluster;
 mod unread_watch;

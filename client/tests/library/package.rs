@@ -93,3 +93,12 @@ fn packaged_crate_builds_and_runs() {
     let printed = stdout(Command::new(target.join("debug/program")).arg(cluster.address(0)));
     assert_eq!(printed, "b\"v\"\n");
 }
+
+#[test]
+#[ignore = "make test-compat: runs cargo tree"]
+fn aws_lc_is_only_a_default() {
+    let mut tree = Command::new(env!("CARGO"));
+    tree.args(["tree", "--offline", "--package=dipper-client", "--edges=no-dev"]);
+    assert!(stdout(&mut tree).contains("aws-lc"));
+    assert!(!stdout(tree.arg("--no-default-features")).contains("aws-lc"));
+}

@@ -281,3 +281,44 @@ async fn zones(client: &Client) -> Result<(), Error> {
     let _: ZoneListResponse = client.zone_undrain("a").await?;
     Ok(())
 }
+
+/// Passes keys as programs could while the parameters were `impl Into<Bytes>`.
+#[expect(dead_code, reason = "this only has to compile")]
+fn keys_of_version_0_4_0<K: Into<bytes::Bytes> + Clone + Send + 'static>(client: Client, generic: K) {
+    struct Name;
+    impl From<&Name> for bytes::Bytes {
+        fn from(_: &Name) -> Self {
+            Self::new()
+        }
+    }
+    impl AsRef<[u8]> for Name {
+        fn as_ref(&self) -> &[u8] {
+            &[]
+        }
+    }
+    drop(client.put(generic.clone(), &Name));
+    drop(client.put(&b"k"[..], bytes::BytesMut::new()));
+    drop(["a", "b"].map(Compare::version));
+    tokio::spawn(async move { client.election("name").campaign(generic).await });
+}
+
+/// Checks that the calls that were added after version 0.4.0 can be spawned.
+#[expect(dead_code, reason = "this only has to compile")]
+fn new_calls_are_send(client: Client, key: String) {
+    use dipper_client::{Cache, CacheView, Registration, TestCluster, TestServer};
+
+    assert_thread_safe::<(Cache, CacheView, Registration, TestCluster, TestServer)>();
+    tokio::spawn(TestServer::start());
+    tokio::spawn(async move {
+        client.cache(&key).await?.wait_for(1).await;
+        client.register(&key, b"v").await?.deregister().await?;
+        client.update(&key, |old| old.map(<[u8]>::to_vec)).await?;
+        client.update("k", |_| Some("v")).await?;
+        client.txn().then(client.put(&key, "v")).await?;
+        client.election("name").campaign("v").await?.proclaim("v").await?;
+        client.queue("name", "v", 1).await?.proclaim("v").await?;
+        client.connection_state().await;
+        client.try_lock(&key).await?;
+        client.put(&key, "v").if_value("old").await
+    });
+}

@@ -35,6 +35,9 @@ use tonic::{Request, Response, Status, Streaming, transport::Server};
 /// Timeout for operations that normally take milliseconds.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// A watch of this key gets a progress notification before its older events, as it can from an old etcd.
+const OVERTAKEN_KEY: &str = "overtaken";
+
 /// Parameters of the mock server's history: event sizes, and how events are grouped into responses.
 #[derive(Clone, Copy)]
 struct Shape {
@@ -189,6 +192,9 @@ impl Service {
             ..empty_response(published)
         };
         let mut parts = vec![created];
+        if create.key == OVERTAKEN_KEY {
+            parts.push(empty_response(published));
+        }
         loop {
             for part in parts.drain(..) {
                 let bytes = part.events.len() * self.shape.value_bytes;
@@ -426,4 +432,18 @@ fn watch_resumes_on_new_runtime_after_first_runtime_shuts_down() {
     drop(first);
     history.published.send_replace(50_000);
     runtime().block_on(read_through(&mut watcher, shape, 50_000));
+}
+
+#[tokio::test]
+async fn events_are_delivered_although_a_progress_notification_overtook_them() {
+    let shape = Shape {
+        value_bytes: 8,
+        events: 1,
+        revisions: 1,
+        fragment: 1,
+    };
+    let history = MockServer::start(shape).await;
+    history.published.send_replace(5);
+    let mut watcher = history.client().watch(OVERTAKEN_KEY).start_revision(2).await.unwrap();
+    assert_eq!(read_through(&mut watcher, shape, 5).await, 4);
 }

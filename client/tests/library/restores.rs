@@ -1,0 +1,86 @@
+//! Watches across a restore from a backup, and on a member that merely lags.
+
+use std::{fs, time::Duration};
+
+use dipper_client::{Client, ConnectOptions, Error, Writes};
+use testkit::{Cluster, Kind, programs};
+
+use crate::local_server::{connect, finish};
+
+/// Saves a backup in the cluster's directory.
+pub async fn save(cluster: &Cluster, client: &Client) {
+    let mut snapshot = client.snapshot().await.unwrap();
+    let mut file = Vec::new();
+    while let Some(chunk) = snapshot.next().await {
+        file.extend(chunk.unwrap());
+    }
+    fs::write(cluster.directory().join("backup"), file).unwrap();
+}
+
+/// Restarts all members from the saved backup, at its revision. etcd keeps its cluster ID, and Dipper gets a new one.
+pub fn restore(cluster: &mut Cluster, kind: &Kind) {
+    for i in 0..cluster.len() {
+        cluster.kill(i);
+        fs::remove_dir_all(&cluster.member(i).data_dir).unwrap();
+    }
+    let program = match kind {
+        Kind::Etcd { binary } => binary.with_file_name("etcdutl"),
+        _ => programs::built("dipperctl"),
+    };
+    let file = cluster.directory().join("backup");
+    cluster.restore_all(&program, &["snapshot", "restore", file.to_str().unwrap()]);
+    cluster.start_all();
+}
+
+#[tokio::test]
+async fn watch_fails_after_a_restore() {
+    check_restore(Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
+async fn watch_fails_after_a_restore_on_etcd() {
+    check_restore(Kind::etcd_37()).await;
+}
+
+async fn check_restore(kind: Kind) {
+    let mut cluster = Cluster::start(kind.clone(), 1, &[]);
+    let client = connect(&cluster.endpoints()).await;
+    save(&cluster, &client).await;
+    let mut watcher = client.watch("k").await.unwrap();
+    let undone = client.put("k", "undone").await.unwrap().header.unwrap();
+    finish(watcher.next()).await.unwrap().unwrap();
+    restore(&mut cluster, &kind);
+    // The error stays, also once the restored cluster has passed the watch's revision.
+    for _ in 0..3 {
+        let next = finish(watcher.next()).await.unwrap();
+        assert!(matches!(next, Err(Error::Compacted { .. })), "{next:?}");
+        client.put("k", "new").await.unwrap();
+    }
+    if matches!(kind, Kind::Dipper) {
+        let late = client.watch("k").after(&undone).await;
+        assert!(matches!(late, Err(Error::Compacted { .. })), "{late:?}");
+    }
+}
+
+#[tokio::test]
+async fn lagging_member_is_not_mistaken_for_a_restored_one() {
+    let mut cluster = Cluster::prepare_dipper(3, &[]);
+    let delay = Duration::from_millis(30);
+    let _links = [0, 1, 2].map(|i| testkit::proxy::Proxy::for_member(&mut cluster, i, delay));
+    cluster.start_all();
+    let leader = cluster.await_leader(Duration::from_mins(1));
+    let writer = connect(cluster.client_url(leader)).await;
+    let options = ConnectOptions {
+        call_deadline: Duration::from_secs(30),
+        writes: Writes::ToEndpoints,
+        ..ConnectOptions::default()
+    };
+    let follower = Client::connect([cluster.client_url((leader + 1) % 3)], options)
+        .await
+        .unwrap();
+    for _ in 0..3 {
+        let header = writer.put("k", "v").await.unwrap().header.unwrap();
+        follower.watch("k").after(&header).await.unwrap();
+    }
+}
