@@ -36,7 +36,9 @@
 //! | Follow the member list as members are replaced | [`ClientBuilder::auto_sync`] |
 //! | Read and write keys | [`Client::get`], [`Client::put`], [`Client::delete`], [`Client::txn`] |
 //! | Paginate a large range | [`Get::pages`] |
-//! | Watch for changes | [`Client::watch`] |
+//! | Create, swap or modify a key atomically | [`Put::if_absent`], [`Put::if_value`], [`Client::update`] |
+//! | Watch for changes, or keep a local copy | [`Client::watch`], [`Client::cache`] |
+//! | Announce a service while it runs | [`Client::register`] |
 //! | Create and renew a lease | [`Client::lease_grant`], [`Client::lease_keep_alive`] |
 //! | Acquire a distributed lock | [`Client::lock`] |
 //! | Campaign in an election, or observe its leader | [`Client::election`] |
@@ -44,7 +46,7 @@
 //! | Match on a specific server error | [`Error::row`] |
 //! | Download a backup | [`Client::snapshot`] |
 //! | Send an HTTP GET, such as for `/metrics` | [`Client::page`] |
-//! | Run a server in a test | [`TestServer`] |
+//! | Run servers in a test | [`TestServer`], [`TestCluster`] |
 //!
 //! # Retries and failover
 //!
@@ -121,3 +123,8 @@ pub use tonic::Code;
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
+
+/// Compiles the manual's examples as doctests.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/client.md")]
+struct Guide;
