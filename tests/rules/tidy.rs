@@ -151,8 +151,12 @@ fn checkers_and_process_backend_link_no_server_crate() {
         own_dependencies(&tree["jepsen/messages/Cargo.toml"]),
         ["checkers", "proto"]
     );
+    assert_eq!(
+        own_dependencies(&tree["jepsen/requests/Cargo.toml"]),
+        ["checkers", "client", "messages"]
+    );
     for name in own_dependencies(&tree["jepsen/process/Cargo.toml"]) {
-        let allowed = ["checkers", "client", "messages", "proto", "testkit"];
+        let allowed = ["checkers", "client", "messages", "proto", "requests", "testkit"];
         assert!(allowed.contains(&name), "the process backend depends on dipper-{name}");
     }
 }
@@ -166,7 +170,7 @@ fn simulator_does_not_link_the_api() {
 
 #[test]
 fn jepsen_libraries_without_a_test_target_have_no_inline_tests() {
-    let directories = ["checkers", "messages", "model", "sim"].map(|name| format!("jepsen/{name}/src/"));
+    let directories = ["checkers", "messages", "model", "requests", "sim"].map(|name| format!("jepsen/{name}/src/"));
     let mut files = tree();
     files.retain(|path, text| {
         directories.iter().any(|directory| path.starts_with(directory)) && text.contains("#[test]")

@@ -20,10 +20,11 @@ use std::{
 };
 
 use dipper_client::{Client, Writes};
+use requests::{Service, perform};
 use tokio::{sync::watch, task::JoinHandle, time::sleep};
 
 use super::{
-    client::{Access, Service, Transport, connect, perform},
+    client::{Access, Transport, connect},
     clock::Clock,
     command::{Result, failed},
     finale::Finale,
