@@ -25,19 +25,19 @@ const CHECKER: &str = "canonical";
 /// The canonical log: the events of every revision, and the key-value state after each revision.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
-    /// Events per revision, starting at revision 2.
-    revisions: Vec<Vec<Event>>,
+    /// Events per revision, starting at revision 2. The log of a shared cluster omits other clients' revisions.
+    revisions: BTreeMap<i64, Vec<Event>>,
     timeline: Timeline,
 }
 
 impl Log {
     /// Creates a log from the events of each revision, starting at revision 2.
     pub fn new(revisions: Vec<Vec<Event>>) -> Log {
-        let mut timeline = Timeline::default();
-        for events in &revisions {
-            timeline.append(events);
+        let mut log = Log::default();
+        for (revision, events) in (2..).zip(revisions) {
+            log.push(revision, &events);
         }
-        Log { revisions, timeline }
+        log
     }
 
     /// Returns the latest revision, which is 1 if nothing was written.
@@ -47,15 +47,13 @@ impl Log {
 
     /// Returns the events of `revision` in order, or an empty slice if it is outside the log.
     pub fn events(&self, revision: i64) -> &[Event] {
-        usize::try_from(revision - 2)
-            .ok()
-            .and_then(|at| self.revisions.get(at))
-            .map_or(&[], Vec::as_slice)
+        self.revisions.get(&revision).map_or(&[], Vec::as_slice)
     }
 
     /// Iterates over the revisions and their events, starting at `revision`.
     pub fn from(&self, revision: i64) -> impl Iterator<Item = (i64, &[Event])> {
-        (revision.max(2)..=self.last()).map(|revision| (revision, self.events(revision)))
+        let later = self.revisions.range(revision..);
+        later.map(|(revision, events)| (*revision, events.as_slice()))
     }
 
     pub fn at(&self, revision: i64) -> Snapshot<'_> {
@@ -72,7 +70,10 @@ pub fn is_full(request: &WatchRequest) -> bool {
 /// Builds the log from the full watches, and reports disagreements, gaps and impossible changes.
 pub fn read(history: &[Record], expectations: &Expectations) -> (Log, Vec<Anomaly>) {
     let mut anomalies = Vec::new();
-    let mut watches = FullWatches::default();
+    let mut watches = FullWatches {
+        shared: expectations.shared,
+        ..FullWatches::default()
+    };
     for (index, record) in history.iter().enumerate() {
         if let Record::Watch(watch) = record {
             watches.observe(index, watch);
@@ -87,13 +88,14 @@ pub fn read(history: &[Record], expectations: &Expectations) -> (Log, Vec<Anomal
     }
     let mut log = Log::default();
     let last = watches.by_revision.keys().next_back().copied().unwrap_or(1);
-    for revision in 2..=last {
-        let Some(versions) = watches.by_revision.get(&revision) else {
-            let text = format!("no watch reported revision {revision}, although the log reaches {last}");
-            anomalies.push(Anomaly::new(CHECKER, "gap in the log", text, &[]));
-            log.push(&[]);
-            continue;
-        };
+    for (&revision, versions) in watches.by_revision.range(2..) {
+        if !expectations.shared {
+            for missing in log.last() + 1..revision {
+                let text = format!("no watch reported revision {missing}, although the log reaches {last}");
+                anomalies.push(Anomaly::new(CHECKER, "gap in the log", text, &[]));
+                log.push(missing, &[]);
+            }
+        }
         let reported = versions.iter().rev().max_by_key(|reported| reported.indexes.len());
         let reported = reported.map_or(&[][..], |reported| &reported.events);
         if versions.len() > 1 {
@@ -103,15 +105,15 @@ pub fn read(history: &[Record], expectations: &Expectations) -> (Log, Vec<Anomal
             let indexes: Vec<_> = versions.iter().flat_map(|reported| reported.indexes.clone()).collect();
             anomalies.push(Anomaly::new(CHECKER, "impossible change", wrong, &indexes));
         }
-        log.push(reported);
+        log.push(revision, reported);
     }
     (log, anomalies)
 }
 
 impl Log {
-    fn push(&mut self, events: &[Event]) {
-        self.timeline.append(events);
-        self.revisions.push(events.to_vec());
+    fn push(&mut self, revision: i64, events: &[Event]) {
+        self.timeline.append_at(revision, events);
+        self.revisions.insert(revision, events.to_vec());
     }
 }
 
@@ -123,6 +125,8 @@ struct Reported {
 
 #[derive(Default)]
 struct FullWatches {
+    /// Whether a full watch may start at any revision. `shared` then looks for gaps.
+    shared: bool,
     /// Watch state by watcher number.
     sessions: BTreeMap<u32, Session>,
     members: BTreeSet<u32>,
@@ -142,7 +146,7 @@ impl FullWatches {
         match &watch.step {
             WatchStep::Asked(request) => {
                 let is_resumed = self.sessions.contains_key(&watch.watcher);
-                let from_the_beginning = (1..=2).contains(&request.start_revision);
+                let from_the_beginning = self.shared || (1..=2).contains(&request.start_revision);
                 let session = self.sessions.entry(watch.watcher).or_default();
                 session.pending.clear();
                 session.is_full = is_full(request) && (from_the_beginning || (is_resumed && session.is_full));

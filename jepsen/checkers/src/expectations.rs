@@ -19,6 +19,8 @@ pub struct Expectations {
     pub drained: bool,
     /// Whether the history contains every write that was sent to the cluster.
     pub closed: bool,
+    /// Whether the history covers only one prefix of a cluster that has other clients. See [`crate::shared`].
+    pub shared: bool,
     /// Maximum time by which a lease may expire early, to allow for clock and recording error.
     pub lease_early_ms: u64,
     /// Maximum time by which a lease may expire late, to allow for failovers and the expiry loop. `None` means no
@@ -36,6 +38,7 @@ impl Default for Expectations {
             members: 1,
             drained: false,
             closed: true,
+            shared: false,
             lease_early_ms: 50,
             lease_late_ms: None,
             search: SearchLimits::default(),

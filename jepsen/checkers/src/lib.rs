@@ -8,6 +8,7 @@
 //!   linearizable   searches for a linearization without trusting revisions, as a cross-check
 //!   cycles         finds dependency cycles between transactions, with Adya's anomaly names
 //!   promises       checks workload invariants: bank, set, payments, lock
+//!   shared         adapts the findings to one prefix of a cluster that has other clients
 //! ```
 //!
 //! Both the simulator and the process backend finish a run with one call:
@@ -33,12 +34,16 @@ pub mod model;
 pub mod promises;
 pub mod revision;
 pub mod rng;
+pub mod shared;
 pub mod tally;
 pub mod watch;
 pub mod workload;
 
 use crate::{expectations::Expectations, history::Record};
 use serde::{Deserialize, Serialize};
+
+/// Name of the anomaly that reports a lack of evidence, and not a violation.
+pub const NOT_JUDGED: &str = "not judged";
 
 /// Behaviour that a correct etcd never shows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +78,13 @@ pub fn check_all(history: &[Record], expectations: &Expectations) -> Vec<Anomaly
     anomalies.extend(lease::check(history, &log, &claims, expectations));
     anomalies.extend(promises::check(history, &log, &claims, expectations));
     anomalies.extend(cycles::check(history, expectations));
+    if expectations.shared {
+        anomalies = shared::review(history, anomalies);
+        // The search needs a complete log, and can take minutes to confirm a known violation.
+        if !anomalies.is_empty() {
+            return anomalies;
+        }
+    }
     if expectations.search.steps_max > 0 {
         anomalies.extend(linearizable::check(history, &log, &claims, expectations));
     }

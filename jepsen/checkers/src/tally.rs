@@ -93,7 +93,8 @@ fn key_of(request: &Request) -> Option<&str> {
     }
 }
 
-fn kind_of(key: &str) -> Option<Kind> {
+/// Returns the workload that uses `key`.
+pub fn kind_of(key: &str) -> Option<Kind> {
     let mut parts = key.split('/');
     Some(match (parts.next()?, parts.next()?) {
         ("register", _) => Kind::Register,

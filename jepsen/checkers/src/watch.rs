@@ -31,6 +31,7 @@ pub fn check(history: &[Record], log: &Log, expectations: &Expectations) -> Vec<
         log,
         compactions: Compactions::of(history),
         closed: expectations.closed,
+        shared: expectations.shared,
     };
     let mut anomalies = Vec::new();
     let mut sessions: BTreeMap<u32, Session<'_>> = BTreeMap::new();
@@ -62,6 +63,8 @@ struct Context<'a> {
     log: &'a Log,
     compactions: Compactions<'a>,
     closed: bool,
+    /// Whether other clients may compact at any time.
+    shared: bool,
 }
 
 type Violations = Vec<(&'static str, String)>;
@@ -136,7 +139,7 @@ impl<'a> Session<'a> {
             WatchStep::Progress { revision } => self.progress(*revision, context.log, &mut violations),
             WatchStep::Canceled { compact_revision, .. } => {
                 self.ended = true;
-                if *compact_revision != 0 {
+                if *compact_revision != 0 && !context.shared {
                     self.compacted(*compact_revision, watch.at, context, &mut violations);
                 }
             }
@@ -253,8 +256,8 @@ impl<'a> Session<'a> {
 
     /// Checks that no matching event up to `revision` was skipped.
     fn no_gap(&self, revision: i64, name: &'static str, log: &Log, violations: &mut Violations) {
-        let missed = (self.next..=revision.min(log.last())).find(|between| !self.wanted(log, *between).is_empty());
-        if let Some(missed) = missed {
+        let mut passed = log.from(self.next).take_while(|(between, _)| *between <= revision);
+        if let Some((missed, _)) = passed.find(|(_, events)| events.iter().any(|event| self.matches(event))) {
             let events: Vec<_> = self.wanted(log, missed).into_iter().cloned().collect();
             violations.push((name, format!("revision {missed}: {}", describe_events(&events))));
         }
@@ -270,7 +273,7 @@ impl<'a> Session<'a> {
             }
         } else if reported != before {
             // The server may omit `prev_kv` if the previous version of the key may have been compacted.
-            let is_excused = reported.is_none() && context.compactions.begun_by(at) >= revision;
+            let is_excused = reported.is_none() && (context.shared || context.compactions.begun_by(at) >= revision);
             if !is_excused {
                 violations.push(("wrong prev_kv", format!("got {reported:?}, expected {before:?}")));
             }

@@ -246,6 +246,7 @@ fn expectations(swarm: &Swarm, faulty: Duration) -> Expectations {
         members: 1,
         drained: true,
         closed: true,
+        shared: false,
         // Allows for two clocks that each drift by 0.05%.
         lease_early_ms: 10,
         lease_late_ms: None,

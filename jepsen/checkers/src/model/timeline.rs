@@ -55,7 +55,12 @@ impl Timeline {
 
     /// Appends `events` as the next revision. An empty slice represents a gap in an observed log.
     pub fn append(&mut self, events: &[Event]) {
-        self.revision += 1;
+        self.append_at(self.revision + 1, events);
+    }
+
+    /// Appends `events` as a later revision. The revisions in between changed no key of this timeline.
+    pub fn append_at(&mut self, revision: i64, events: &[Event]) {
+        self.revision = revision;
         for event in events {
             let versions = self.keys.entry(event.kv.key.clone()).or_default();
             // If a key changes twice in one revision, the later change wins.

@@ -126,15 +126,15 @@ fn puts_requiring_key<'a>(request: &'a Request, kept: &mut Vec<&'a Put>) {
 /// Returns whether the key is absent at any revision in `floor..=ceiling`.
 fn was_missing(log: &Log, key: &str, floor: i64, ceiling: i64) -> bool {
     let is_its_end = |events: &[Event]| events.iter().any(|event| event.is_delete && event.kv.key == key);
-    log.at(floor).get(key).is_none() || (floor + 1..=ceiling).any(|revision| is_its_end(log.events(revision)))
+    let mut between = log.from(floor + 1).take_while(|(revision, _)| *revision <= ceiling);
+    log.at(floor).get(key).is_none() || between.any(|(_, events)| is_its_end(events))
 }
 
 /// An upper bound on the store's revision as a function of time. A revision can exist only after the writes that
 /// created it and all earlier revisions have been called.
 struct Ceilings {
-    /// For each revision starting at 2, the latest call time among the writes that created that revision or an earlier
-    /// revision.
-    begun: Vec<u64>,
+    /// Each revision of the log, with the latest call time among the writes that created it or an earlier revision.
+    begun: Vec<(i64, u64)>,
 }
 
 impl Ceilings {
@@ -144,12 +144,13 @@ impl Ceilings {
             if let Some(Record::Operation(operation)) = claims.index_of(revision).map(|index| &history[index]) {
                 latest = latest.max(operation.invoked);
             }
-            latest
+            (revision, latest)
         });
         Ceilings { begun: begun.collect() }
     }
 
     fn by(&self, time: u64) -> i64 {
-        1 + self.begun.partition_point(|begun| *begun <= time) as i64
+        let count = self.begun.partition_point(|(_, begun)| *begun <= time);
+        self.begun[..count].last().map_or(1, |(revision, _)| *revision)
     }
 }

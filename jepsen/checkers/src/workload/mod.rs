@@ -247,7 +247,7 @@ pub fn txn(success: Vec<Request>) -> Request {
 }
 
 /// Returns a range over all keys under `prefix`, which must end in '/'.
-fn list(prefix: &str) -> Range {
+pub fn list(prefix: &str) -> Range {
     Range {
         key: prefix.to_owned(),
         range_end: end_of(prefix),

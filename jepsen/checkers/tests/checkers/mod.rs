@@ -13,4 +13,5 @@ mod mutex;
 mod outcomes;
 mod random;
 mod revision;
+mod shared;
 mod workloads;

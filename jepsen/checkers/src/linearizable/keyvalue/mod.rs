@@ -32,7 +32,7 @@ mod machine;
 
 use super::{Interval, Verdict, check_partitions};
 use crate::{
-    Anomaly,
+    Anomaly, NOT_JUDGED,
     canonical::Log,
     describe,
     expectations::Expectations,
@@ -61,7 +61,7 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, expectations: &Expe
             indexes.push(dead.blocked);
             vec![Anomaly::new(CHECKER, "not linearizable", text, &indexes)]
         }
-        Verdict::Unknown(why) => vec![Anomaly::new(CHECKER, "not judged", why, &[])],
+        Verdict::Unknown(why) => vec![Anomaly::new(CHECKER, NOT_JUDGED, why, &[])],
     }
 }
 
