@@ -2,8 +2,12 @@
 # Kills the leader of a cluster, Dipper's or etcd's, and only that process; prints how long the others had no leader.
 #
 #   kill-leader.sh --endpoints A,B,C --pids P,Q,R [--signal KILL] [--times 1] [--every 10]
+#   kill-leader.sh --endpoints A,B,C --command 'ssh "$LEADER_HOST" sudo systemctl kill -s KILL dipper'
 #
-# Endpoint and pid at the same place belong together; whoever restarts members is up to you, and gives the new pids.
+# --pids lists a process ID or a PID file for each endpoint, in the same order. Files are read before each kill, so use
+# them if members are restarted, which this script does not do. --command gets LEADER_ENDPOINT and LEADER_HOST.
+# A bare number is always a process ID, even if a file has that name.
+# The script runs $ETCDCTL, dipperctl or etcdctl, which take TLS settings and credentials from ETCDCTL_* variables.
 #
 # Example: three members on loopback, the second one leads
 #   kill-leader.sh --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 --pids 4001,4002,4003
@@ -11,57 +15,64 @@ set -euo pipefail
 usage() { sed -n '2,/^set /{/^set /d;s/^# \{0,1\}//;p}' "$0"; }
 fail() { echo "kill-leader.sh: $*" >&2; exit 1; }
 
-endpoints="" pids="" signal=KILL times=1 every=10
+endpoints="" pids="" command="" signal=KILL times=1 every=10
 while [ $# -gt 0 ]; do
     case $1 in
         --help) usage; exit 0 ;;
         --endpoints) endpoints=$2; shift 2 ;;
         --pids) pids=$2; shift 2 ;;
+        --command) command=$2; shift 2 ;;
         --signal) signal=$2; shift 2 ;;
         --times) times=$2; shift 2 ;;
         --every) every=$2; shift 2 ;;
         *) fail "unknown: $1 (try --help)" ;;
     esac
 done
-[ -n "$endpoints" ] && [ -n "$pids" ] || { usage >&2; exit 1; }
+[ -n "$endpoints" ] && [ -n "$pids$command" ] || { usage >&2; exit 1; }
 IFS=, read -r -a endpoint <<<"$endpoints"
 IFS=, read -r -a pid <<<"$pids"
-[ ${#endpoint[@]} = ${#pid[@]} ] || fail "as many pids as endpoints, please"
+[ -n "$command" ] || [ ${#endpoint[@]} = ${#pid[@]} ] || fail "as many pids as endpoints, please"
 [ "$times" -le 1000 ] || fail "1000 times are enough"
-command -v etcdctl >/dev/null || fail "etcdctl is not installed"
-export ETCDCTL_API=3
+ctl=${ETCDCTL:-$(command -v dipperctl || command -v etcdctl)} || fail "neither dipperctl nor etcdctl is installed"
+# etcdctl rejects a flag whose variable is set too.
+unset ETCDCTL_ENDPOINTS ETCDCTL_WRITE_OUT
+export ETCDCTL_API=3 ETCDCTL_DIAL_TIMEOUT=${ETCDCTL_DIAL_TIMEOUT:-1s} ETCDCTL_COMMAND_TIMEOUT=${ETCDCTL_COMMAND_TIMEOUT:-1s}
 
-# The place of the leader, or nothing.
-leader() {
-    local i status
-    for i in "${!endpoint[@]}"; do
-        status=$(etcdctl --endpoints "${endpoint[i]}" --dial-timeout 300ms --command-timeout 500ms endpoint status 2>/dev/null) || continue
-        [ "$(cut -d, -f5 <<<"$status" | tr -d ' ')" = true ] && { echo "$i"; return; }
-    done
-    return 0
-}
-await_leader() { # prints its place
-    local found
-    for _ in $(seq 300); do
-        found=$(leader)
-        [ -z "$found" ] || { echo "$found"; return; }
+# Waits for a leader in a term after $term, and sets `who` to its index and `term` to its term.
+await_leader() {
+    local status deadline=$((SECONDS + 30))
+    field() { sed -n "s/.*\"$1\":\([0-9]*\).*/\1/p" <<<"$status"; }
+    while [ $SECONDS -lt $deadline ]; do
+        who=$(((who + 1) % ${#endpoint[@]}))
+        if status=$("$ctl" --endpoints "${endpoint[who]}" -w json endpoint status 2>&1) &&
+            [ "$(field leader)" = "$(field member_id)" ] && [ "$(field raftTerm)" -gt "$term" ]; then
+            term=$(field raftTerm)
+            return
+        fi
         sleep 0.02
     done
-    fail "no leader"
+    fail "$1 after 30 s. The last response, from ${endpoint[who]}: $status"
 }
 
 for round in $(seq "$times"); do
-    who=$(await_leader)
-    kill -0 "${pid[who]}" 2>/dev/null || fail "${endpoint[who]} leads, but its process ${pid[who]} is not there"
+    who=-1 term=0
+    await_leader "no leader"
     began=$(date +%s%N)
-    kill -s "$signal" "${pid[who]}"
-    echo "SIG$signal to the leader ${endpoint[who]}, process ${pid[who]}"
-    for _ in $(seq 500); do
-        next=$(leader)
-        [ -n "$next" ] && [ "$next" != "$who" ] && break
-        sleep 0.01
-    done
-    [ -n "${next:-}" ] && [ "$next" != "$who" ] || fail "nobody else leads after 5 s"
-    echo "${endpoint[next]} leads $((($(date +%s%N) - began) / 1000000)) ms later (asking takes some of it)"
+    if [ -n "$command" ]; then
+        host=${endpoint[who]#*://}
+        host=${host%:*}
+        LEADER_ENDPOINT=${endpoint[who]} LEADER_HOST=${host//[][]/} sh -c "$command" || fail "--command failed"
+        echo "ran the command for the leader ${endpoint[who]}"
+    else
+        process=${pid[who]}
+        [[ $process =~ ^[0-9]+$ ]] || process=$(cat -- "$process")
+        # `kill` takes 0 and negative numbers for whole groups of processes.
+        [[ $process =~ ^[1-9][0-9]*$ ]] || fail "${pid[who]} names no process ID"
+        kill -0 "$process" 2>/dev/null || fail "${endpoint[who]} leads, but its process $process is not there"
+        kill -s "$signal" "$process"
+        echo "SIG$signal to the leader ${endpoint[who]}, process $process"
+    fi
+    await_leader "no new leader"
+    echo "${endpoint[who]} leads $((($(date +%s%N) - began) / 1000000)) ms later (asking takes some of it)"
     [ "$round" = "$times" ] || sleep "$every"
 done

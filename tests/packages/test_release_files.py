@@ -22,6 +22,7 @@ C_LIBRARIES = {"rocksdb": b"rocksdb.block.cache.miss", "aws-lc": b"aws-lc/crypto
 def main(directory):
     directory = pathlib.Path(directory)
     check_checksums(directory)
+    check_chaos_scripts(directory)
     text = only(directory, "*.cdx.json").read_text()
     sbom = json.loads(text)
     assert JsonStrictValidator(SchemaVersion.from_version(sbom["specVersion"])).validate_str(text) is None
@@ -42,6 +43,13 @@ def check_checksums(directory):
     subprocess.run(["sha256sum", "--check", "--strict", "--quiet", sums.name], cwd=directory, check=True)
     listed = {line.split()[1] for line in sums.read_text().splitlines()}
     assert listed == {path.name for path in directory.iterdir()} - {sums.name}, listed
+
+
+def check_chaos_scripts(directory: pathlib.Path) -> None:
+    scripts = {path.name for path in (ROOT / "jepsen/scripts").iterdir()}
+    for command, pattern in (["tar", "-tvf"], "*.tar.gz"), (["dpkg-deb", "--contents"], "dipper_*.deb"):
+        listing = subprocess.check_output([*command, *directory.glob(pattern)], text=True)
+        assert set(re.findall(r"^-rwxr-xr-x .*/chaos/(.+)$", listing, re.MULTILINE)) == scripts, pattern
 
 
 def check_no_local_names(text):

@@ -1,6 +1,7 @@
 //! Tests the fault injection scripts as their help describes them: each fault must be observable and then undone.
 //!
-//! These tests start no cluster. The scenarios test how a cluster reacts to faults.
+//! These tests start no cluster. The scenarios test how a cluster reacts to faults, and dipperctl's `consistency`
+//! tests run `kill-leader.sh`.
 
 use std::{
     fs,
@@ -131,14 +132,20 @@ fn partition_script_drops_packets_until_healed() {
         command
     };
     assert!(inside("ip link set lo up").status().unwrap().success());
-    let cut = script("partition")
-        .args(["--namespace", &name, "--from", "127.0.0.1", "--seconds", "2"])
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let was_cut = (0..20).any(|_| !inside("ping -c 1 -W 0.1 127.0.0.1").status().unwrap().success());
-    let result = cut.wait_with_output().unwrap();
-    let is_healed = inside("ping -c 1 -W 1 127.0.0.1").status().unwrap().success();
+    let (mut from_outside, mut from_inside) = (script("partition"), inside("env"));
+    from_outside.args(["--namespace", &name]);
+    from_inside.arg(from_outside.get_program()).arg("--this-host");
+    let outcomes = [from_outside, from_inside].map(|mut command| {
+        command.args(["--from", "127.0.0.1", "--seconds", "2"]);
+        let mut cut = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut was_cut = false;
+        while !was_cut && cut.try_wait().unwrap().is_none() {
+            was_cut = !inside("ping -c 1 -W 0.1 127.0.0.1").status().unwrap().success();
+        }
+        let result = cut.wait_with_output().unwrap();
+        let is_healed = inside("ping -c 1 -W 1 127.0.0.1").status().unwrap().success();
+        (result, was_cut, is_healed)
+    });
     assert!(
         Command::new("ip")
             .args(["netns", "delete", &name])
@@ -146,12 +153,14 @@ fn partition_script_drops_packets_until_healed() {
             .unwrap()
             .success()
     );
-    assert!(
-        result.status.success() && text(&result).contains("packets were dropped"),
-        "{}",
-        text(&result)
-    );
-    assert!(was_cut && is_healed, "cut: {was_cut}, healed: {is_healed}");
+    for (result, was_cut, is_healed) in outcomes {
+        assert!(
+            result.status.success() && text(&result).contains("packets were dropped"),
+            "{}",
+            text(&result)
+        );
+        assert!(was_cut && is_healed, "cut: {was_cut}, healed: {is_healed}");
+    }
 }
 
 #[test]
