@@ -19,7 +19,7 @@ SIMULATIONS := binary(=sim) | test(/^simulation::/)
 # Narrows the slow tests of test-compat and test-faults to one shard of tests/shards.
 export SHARD ?= all
 
-.PHONY: help setup build build-tested build-arm64 dist run kubernetes clean unit lint msrv
+.PHONY: help setup build build-tested build-arm64 dist run chaos kubernetes clean unit lint msrv
 .PHONY: test test-cluster test-compat test-builds test-faults test-simulated test-full suite judge-full fuzz bench
 .DEFAULT_GOAL := help
 
@@ -36,6 +36,11 @@ run: ## start three members on loopback; Ctrl-C stops them
 	@scripts/setup run
 	$(BUILD_SERVER)
 	@scripts/cluster $(DEV)/dipper
+
+chaos: ## check the consistency of three local members for 1 minute while their leader is killed; writes an HTML report
+	@scripts/setup run
+	$(BUILD_SERVER)
+	@scripts/chaos $(DEV)/dipper --output-dir $(CARGO_TARGET_DIR)/chaos $(ARGS)
 
 build: setup ## build dipper and dipperctl as they are shipped and benchmarked
 	$(CARGO) build --profile dist -p dipper-raft-node -p dipperctl --bins

@@ -18,6 +18,9 @@ pub enum Exit {
     BadFeature = 4,
     Interrupted = 5,
     Io = 6,
+    /// `check consistency` found a violation. etcdctl has neither this code nor the next.
+    Inconsistent = 7,
+    Inconclusive = 8,
     BadArguments = 128,
 }
 

@@ -80,6 +80,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("move", "10.0.1.1:2379"),
     ("check perf", "--load m"),
     ("check datascale", "--load m"),
+    ("check consistency", "--cluster --fault-command ./kill-a-member"),
     ("doctor", "--watch 1m"),
     ("recover", "--user root"),
     ("top", "--prefix /registry/pods/ --sort bytes"),

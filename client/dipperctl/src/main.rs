@@ -133,7 +133,7 @@ enum Command {
     Follow(follow::Follow),
     /// Switch over to another cluster: catch it up, stop writes here, and enable writes there
     Move(follow::Move),
-    /// Run a load test against the cluster
+    /// Run a load test or a consistency check against the cluster
     #[command(subcommand)]
     Check(check::Check),
     /// Diagnose the cluster and suggest fixes

@@ -1,7 +1,9 @@
 //! `check perf` tests whether the cluster sustains a load for 1 minute, and `check datascale` measures a member's
-//! memory use for a data set. Both use etcdctl's workloads and thresholds.
+//! memory use for a data set. Both use etcdctl's workloads and thresholds. `check consistency` has its own module.
 //!
 //! The `bench` module generates the load. To compare the performance of two systems, use `dipperctl bench` instead.
+
+mod consistency;
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -34,6 +36,8 @@ pub enum Check {
     Perf(Perf),
     /// Check the memory usage of the first endpoint for a large number of keys
     Datascale(Datascale),
+    /// Check for lost writes, stale reads and skipped watch events, optionally under faults
+    Consistency(consistency::Consistency),
 }
 
 #[derive(Debug, Args)]
@@ -76,6 +80,7 @@ impl Check {
         match self {
             Self::Perf(perf) => perf.run(global).await,
             Self::Datascale(datascale) => datascale.run(global).await,
+            Self::Consistency(consistency) => consistency.run(global).await,
         }
     }
 }

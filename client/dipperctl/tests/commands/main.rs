@@ -8,6 +8,7 @@ mod backup_page;
 mod bench;
 mod bucket;
 mod completion;
+mod consistency;
 mod contract;
 mod credentials;
 mod doctor;

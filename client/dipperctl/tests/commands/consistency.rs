@@ -1,0 +1,331 @@
+//! Tests the verdicts of `check consistency` on healthy and faulty clusters, and the scripts that kill their leader.
+
+mod faulty_proxy;
+
+use std::{
+    fs::{self, File},
+    path::Path,
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use dipper_client::Client;
+use futures_util::future::join_all;
+use rustix::process::{Pid, Signal};
+use tempfile::TempDir;
+use testkit::{
+    Cluster, Kind,
+    member::signal_child,
+    ports::Port,
+    process::{KillOnDrop, all_text, stdout},
+    programs,
+    proxy::Proxy,
+};
+
+use self::faulty_proxy::{Bug, MARKUP};
+use crate::members::{DIPPERCTL, dipperctl, wait_for_async};
+
+const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+const PASS: i32 = 0;
+const FAIL: i32 = 7;
+const INCONCLUSIVE: i32 = 8;
+const TIMEOUT: Duration = Duration::from_mins(1);
+/// Versions of one key after which every workload has done several times the minimum for a pass.
+const ENOUGH: i64 = 100;
+
+/// A running check in a directory of its own.
+struct Check {
+    process: KillOnDrop,
+    directory: TempDir,
+    prefix: String,
+}
+
+impl Check {
+    fn start(endpoints: &str, prefix: &str, flags: &[&str]) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("hold"), "").unwrap();
+        let output = File::create(directory.path().join("output")).unwrap();
+        let mut command = Command::new(DIPPERCTL);
+        command.args(["check", "consistency", "--endpoints", endpoints, "--prefix", prefix]);
+        command.args([
+            "--output-dir=.",
+            "--duration=2ms",
+            "--recovery-timeout=3m",
+            "--command-timeout=20s",
+        ]);
+        command
+            .args(flags)
+            .current_dir(&directory)
+            .stdout(output.try_clone().unwrap())
+            .stderr(output);
+        Self {
+            process: KillOnDrop(command.spawn().unwrap()),
+            directory,
+            prefix: prefix.to_owned(),
+        }
+    }
+
+    /// Starts a check whose fault command keeps the workloads running until [`Self::expect`], however slow they are.
+    fn held(endpoints: &str, prefix: &str, flags: &[&str]) -> Self {
+        let hold =
+            format!("--fault-command=trap 'touch undone; exit' TERM; while [ -e hold ]; do sleep 0.1; done # {MARKUP}");
+        Self::start(endpoints, prefix, &[&[&hold, "--fault-interval=1ms"], flags].concat())
+    }
+
+    /// Waits until one of the check's keys has reached `version`. Meanwhile writes another key, and compacts all but
+    /// `retained` revisions.
+    async fn await_version(&self, client: &Client, version: i64, retained: Option<i64>) {
+        wait_for_async("the workloads make progress", async || {
+            if let (Ok(put), Some(retained)) = (client.put("foreign", "kept").await, retained) {
+                drop(client.compact((put.header.unwrap().revision - retained).max(1)).await);
+            }
+            let kvs = client.get(self.prefix.clone()).prefix().await.unwrap().kvs;
+            kvs.iter().any(|kv| kv.key.ends_with(b"/rw/0") && kv.version >= version)
+        })
+        .await;
+    }
+
+    /// Lets the check finish, and asserts its exit code and parts of its output.
+    async fn expect(&mut self, code: i32, texts: &[&str]) {
+        fs::remove_file(self.directory.path().join("hold")).unwrap();
+        wait_for_async("the check exits", async || self.process.0.try_wait().unwrap().is_some()).await;
+        let output = self.read("output");
+        assert_eq!(self.process.0.wait().unwrap().code(), Some(code), "{output}");
+        for text in texts {
+            assert!(output.contains(text), "{text:?} is not in {output}");
+        }
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.directory.path().join(name)).unwrap()
+    }
+}
+
+fn client_of(cluster: &Cluster) -> Client {
+    let builder = Client::builder()
+        .endpoints(cluster.client_urls())
+        .user("root", "secret");
+    builder.lazy().unwrap().with_deadline(TIMEOUT)
+}
+
+async fn assert_only_foreign_key_remains(client: &Client) {
+    let kvs = client.get("").prefix().await.unwrap().kvs;
+    assert_eq!(kvs.iter().map(|kv| &kv.key).collect::<Vec<_>>(), ["foreign"]);
+}
+
+/// Kills the leader through a PID file, and then its successor through `--command`.
+async fn passes_under_leader_kills(kind: Kind, etcdctl: &Path) {
+    let mut cluster = Cluster::start(kind, 3, &[]);
+    let (client, endpoints) = (client_of(&cluster), cluster.endpoints());
+    let mut check = Check::held(&endpoints, "check/", &["--command-timeout=5s"]);
+    let pids = format!("--pids={}", cluster.addresses().join(","));
+    let command = "--command=kill -KILL $(cat $LEADER_HOST:${LEADER_ENDPOINT##*:})";
+    for (version, flag) in [(20, pids.as_str()), (60, command)] {
+        check.await_version(&client, version, None).await;
+        for i in 0..3 {
+            fs::write(cluster.directory().join(cluster.address(i)), cluster.pid(i).to_string()).unwrap();
+        }
+        let mut script = Command::new(format!("{REPOSITORY}/jepsen/scripts/kill-leader.sh"));
+        script.env("ETCDCTL", etcdctl).current_dir(cluster.directory());
+        stdout(script.args(["--endpoints", &endpoints]).args(flag.splitn(2, '=')));
+        let mut killed = None;
+        wait_for_async("the leader has exited", async || {
+            killed = (0..3).find(|i| cluster.member_mut(*i).exited().is_some());
+            killed.is_some()
+        })
+        .await;
+        cluster.kill(killed.unwrap());
+        cluster.restart_ready(killed.unwrap());
+    }
+    check.await_version(&client, ENOUGH + 20, None).await;
+    check.expect(PASS, &["Lost writes: 0", "PASS: "]).await;
+    assert_only_foreign_key_remains(&client).await;
+    client.get("foreign").revision(1).await.expect("nothing was compacted");
+}
+
+#[tokio::test]
+async fn dipper_passes_under_leader_kills_and_foreign_writes() {
+    passes_under_leader_kills(Kind::Dipper, Path::new(DIPPERCTL)).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd 3.7"]
+async fn etcd_passes_under_leader_kills_and_foreign_writes() {
+    passes_under_leader_kills(Kind::etcd_37(), &programs::etcd_37().with_file_name("etcdctl")).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd 3.7"]
+async fn check_passes_through_etcds_caching_proxy() {
+    let (cluster, port) = (Cluster::start(Kind::etcd_37(), 1, &[]), Port::reserve());
+    let mut proxy = Command::new(programs::etcd_37());
+    proxy.args([
+        "grpc-proxy",
+        "start",
+        "--endpoints",
+        cluster.address(0),
+        "--listen-addr",
+        &port.address(),
+    ]);
+    proxy.args(["--advertise-client-url", &port.address()]);
+    let _proxy = KillOnDrop(
+        proxy
+            .current_dir(cluster.directory())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap(),
+    );
+    let mut check = Check::held(&port.address(), "check/", &[]);
+    // The proxy delays keep-alives, which slows the lease workload.
+    check.await_version(&client_of(&cluster), 3 * ENOUGH, None).await;
+    check.expect(PASS, &[]).await;
+}
+
+#[tokio::test]
+async fn limited_role_passes_over_tls_through_a_load_balancer_despite_compactions() {
+    let mut cluster = Cluster::prepare_dipper(3, &["--auto-tls", "--bcrypt-cost=4"]);
+    for (i, address) in cluster.addresses().iter().enumerate() {
+        cluster
+            .member_mut(i)
+            .arguments
+            .push(format!("--listen-client-urls=http://{address},https://{address}"));
+    }
+    cluster.start_all();
+    for line in [
+        "user add root:secret",
+        "user grant-role root root",
+        "user add ann:canary",
+        "role add check",
+        "role grant-permission check --prefix readwrite check/",
+        "user grant-role ann check",
+        "auth enable",
+    ] {
+        let line = format!("--command-timeout=60s --endpoints={} {line}", cluster.endpoints());
+        dipperctl(&line.split(' ').collect::<Vec<_>>());
+    }
+    let balancer = Proxy::listen(Port::reserve(), &[0, 1, 2].map(|i| cluster.address(i)));
+    let (client, endpoint) = (client_of(&cluster), format!("https://{}", balancer.address()));
+    let flags = ["--insecure-skip-tls-verify", "--user=ann:canary"];
+    Check::start(&endpoint, "other/", &flags)
+        .expect(1, &["cannot read and write", "permission denied"])
+        .await;
+
+    let mut check = Check::held(&endpoint, "check/", &flags);
+    check.await_version(&client, ENOUGH, Some(300)).await;
+    check.expect(PASS, &[]).await;
+    assert_only_foreign_key_remains(&client).await;
+    assert!(
+        client.get("foreign").revision(2).await.is_err(),
+        "nothing was compacted"
+    );
+    for file in ["output", "report.html", "history.jsonl"] {
+        assert!(!check.read(file).contains("canary"), "{file} has the password");
+    }
+}
+
+#[tokio::test]
+async fn each_injected_bug_gets_its_verdict_and_text_stays_text() {
+    let cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    let client = client_of(&cluster);
+    // The flag adds an endpoint without the bug.
+    let cases = [
+        (Bug::StaleRead, false, FAIL, "stale read (1)", "none proven"),
+        (Bug::LostWrite, false, FAIL, "lost write (1)", "at least 1\n"),
+        (Bug::WrongValue, false, FAIL, "wrong read (1)", "none proven"),
+        (
+            Bug::SkippedEvent,
+            false,
+            FAIL,
+            "write and watches disagree",
+            "none proven",
+        ),
+        (Bug::SkippedEvent, true, FAIL, "missed event", "none proven"),
+        (
+            Bug::Compaction,
+            false,
+            INCONCLUSIVE,
+            "no watch passed revision",
+            "none proven",
+        ),
+        (Bug::Compaction, true, PASS, "PASS", "0"),
+    ];
+    let runs = cases.map(async |(bug, has_correct_endpoint, code, finding, lost)| {
+        let mut endpoints = vec![faulty_proxy::start(cluster.address(0), bug).await];
+        endpoints.extend(has_correct_endpoint.then(|| cluster.endpoints()));
+        let prefix = format!("{MARKUP}{bug:?}-{has_correct_endpoint}/");
+        let mut check = Check::held(&endpoints.join(","), &prefix, &[]);
+        check
+            .await_version(&client, if code == PASS { ENOUGH } else { ENOUGH / 2 }, None)
+            .await;
+        check.expect(code, &[finding, &format!("Lost writes: {lost}")]).await;
+        let page = check.read("report.html");
+        assert!(page.contains(finding) && page.contains("&lt;script&gt;"), "{page}");
+        assert!(
+            !page.contains("<script") && !check.read("output").contains('\x1b'),
+            "{bug:?}"
+        );
+        assert_eq!(page.contains("counterexample"), code == FAIL, "{page}");
+    });
+    join_all(runs).await;
+}
+
+#[tokio::test]
+async fn short_interrupted_or_faultless_runs_are_inconclusive_and_clean_up() {
+    let cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    let (client, endpoints) = (client_of(&cluster), cluster.endpoints());
+    Check::start(&endpoints, "short/", &[])
+        .expect(INCONCLUSIVE, &["a pass needs 25"])
+        .await;
+    let failing = ["--fault-command=exit 3", "--fault-interval=1ms"];
+    Check::start(&endpoints, "failing/", &failing)
+        .expect(INCONCLUSIVE, &["fault command failed: exit status: 3"])
+        .await;
+
+    let mut check = Check::held(&endpoints, "interrupted/", &[]);
+    check.await_version(&client, 10, None).await;
+    signal_child(Pid::from_child(&check.process.0), Signal::INT);
+    wait_for_async("the fault is undone", async || {
+        check.directory.path().join("undone").exists()
+    })
+    .await;
+    check.expect(INCONCLUSIVE, &["the run was interrupted"]).await;
+    assert_only_foreign_key_remains(&client).await;
+}
+
+#[tokio::test]
+async fn mistakes_are_rejected_before_the_run() {
+    let clusters = [(); 2].map(|()| Cluster::start(Kind::Dipper, 1, &[]));
+    let other = format!("--endpoints={}", clusters[1].endpoints());
+    for (flag, code, text) in [
+        (other.as_str(), 128, "different clusters"),
+        ("--duration=24h", 128, "limited to 200000 requests"),
+        ("--fault-command=true", 128, "shorter than --duration"),
+        ("--output-dir=output/below", 6, "Choose another --output-dir"),
+    ] {
+        Check::start(&clusters[0].endpoints(), "check/", &[flag])
+            .expect(code, &[text])
+            .await;
+    }
+}
+
+#[test]
+fn chaos_demonstration_kills_a_leader_and_leaves_only_its_report() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut command = Command::new(format!("{REPOSITORY}/scripts/chaos"));
+    command
+        .arg(programs::dipper())
+        .args(["--duration=2ms", "--fault-interval=1ms"]);
+    let text = all_text(
+        &command
+            .current_dir(&directory)
+            .env("TMPDIR", directory.path())
+            .output()
+            .unwrap(),
+    );
+    assert!(
+        text.contains("SIGKILL to the leader") && text.contains("Report: "),
+        "{text}"
+    );
+    assert!(!text.contains("command failed") && !text.contains("FAIL"), "{text}");
+    assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
+}
