@@ -113,7 +113,7 @@ impl Requester<'_> {
             Request::LeaseGrant { id, .. } => *id = 1 + self.rng.below(1 << 53) as i64,
             // Each lease gets its own keys, which would otherwise be overwritten before it expires.
             Request::Put(put) if put.lease != 0 => put.key = format!("{LEASED}{}/{}", put.lease, self.rng.below(2)),
-            // This flag fails on a missing key, and a healthy cluster's report should have no errors.
+            // This flag fails on a missing key, which would only clutter the report's errors.
             Request::Put(put) => put.ignore_lease = false,
             // A remaining TTL is only an estimate, so test that the lease exists with a put.
             Request::LeaseTimeToLive { id } => {

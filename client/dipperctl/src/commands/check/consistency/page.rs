@@ -2,7 +2,11 @@
 //!
 //! All text from the user or the cluster goes through [`element`], and none of it into an attribute.
 
-use std::{cmp::Reverse, collections::BTreeMap, time::UNIX_EPOCH};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::UNIX_EPOCH,
+};
 
 use checkers::{
     Anomaly, describe,
@@ -65,22 +69,24 @@ fn violations(recording: &Recording, summary: &Summary) -> String {
 }
 
 fn counterexample(recording: &Recording, anomaly: &Anomaly) -> String {
-    let rows = anomaly.operations.iter().filter_map(|index| {
-        let record = &recording.history[*index];
-        let (member, start, end) = match record {
-            Record::Operation(operation) => (operation.member, operation.invoked, operation.returned),
-            Record::Watch(watch) => (watch.member, watch.at, watch.at),
-            _ => return None,
-        };
-        let (line, endpoint) = ((index + 1).to_string(), recording.endpoints[member as usize].clone());
-        Some([
-            line,
-            describe::time(start),
-            describe::time(end),
-            endpoint,
-            describe::record(record),
-        ])
-    });
+    let rows = BTreeSet::from_iter(&anomaly.operations)
+        .into_iter()
+        .filter_map(|index| {
+            let record = &recording.history[*index];
+            let (member, start, end) = match record {
+                Record::Operation(operation) => (operation.member, operation.invoked, operation.returned),
+                Record::Watch(watch) => (watch.member, watch.at, watch.at),
+                _ => return None,
+            };
+            let (line, endpoint) = ((index + 1).to_string(), recording.endpoints[member as usize].clone());
+            Some([
+                line,
+                describe::time(start),
+                describe::time(end),
+                endpoint,
+                describe::record(record),
+            ])
+        });
     table(["History line", "Start", "End", "Endpoint", "Observation"], rows)
 }
 
