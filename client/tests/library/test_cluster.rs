@@ -41,6 +41,9 @@ async fn test_cluster_takes_flags_and_survives_kills_and_restarts() {
 
     cluster.restart(3).unwrap_err();
     let directory = cluster.log(0).parent().unwrap().to_owned();
+    let usage = testkit::process::stdout(Command::new("du").arg("-sk").arg(&directory));
+    let kib: u64 = usage.split_whitespace().next().unwrap().parse().unwrap();
+    assert!(kib < 16 << 10, "three members take {kib} KiB");
     drop(cluster);
     assert!(!directory.exists());
 }

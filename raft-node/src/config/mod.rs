@@ -151,6 +151,7 @@ pub struct Config {
     pub drain_delay: DrainDelay,
     pub ports: Ports,
     pub memory: MemoryBudget,
+    pub preallocate: bool,
     /// The storage quota. `None` disables it.
     pub quota_backend_bytes: Option<u64>,
     /// How much history automatic compaction keeps. `None` disables automatic compaction.
@@ -337,6 +338,7 @@ impl Config {
             drain_delay: drain_delay(values)?,
             ports: ports(values)?,
             memory: values.read("memory-budget", values::memory_budget)?,
+            preallocate: values.read("preallocate", values::switch)?,
             quota_backend_bytes: quota(values.read("quota-backend-bytes", values::signed)?),
             auto_compaction: auto_compaction(values)?,
             watch_progress_notify_interval: values

@@ -37,6 +37,7 @@ const OWN: &[&str] = &[
     "auto-restore",
     "drain-delay",
     "memory-budget",
+    "preallocate",
     "auto-compaction-interval",
     "client-cert-allowed-cn",
     "initial-root-password-file",
@@ -190,6 +191,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "drain-delay" "10s" "Time that a member fails readiness before it disconnects its clients: on a zone drain, on its removal behind a load balancer, and on SIGTERM if this flag is set";
     Read "socket-reuse-port" "false" "Let other processes listen on the same ports";
     Read "memory-budget" "0" "Memory for caches, memtables and queues, such as 512MiB (0: about half of the usable memory)";
+    Read "preallocate" "true" "Preallocate the reserve file and large WAL files, about 300 MiB. Turn this off only in tests";
     Read "quota-backend-bytes" "0" "Bytes of live data before writes are refused (0: 2 GiB, negative: no quota)";
     Read "auto-compaction-mode" "periodic" "Unit of the retention: time (periodic) or revisions (revision)";
     Read "auto-compaction-retention" "1h" "History to keep (a bare number means hours, or revisions; 0: keep all)";

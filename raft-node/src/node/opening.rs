@@ -334,7 +334,10 @@ fn free_space(config: &Config, data_dir: &mut DataDir) -> Result<Disks, StartErr
     StateDirectory::remove_leftovers(&data_dir.kv).map_err(refused)?;
     // That has created the state's directory if it was missing.
     data_dir.pin();
-    let disks = Disks::find(&data_dir.kv, &data_dir.raft).map_err(refused)?;
+    let mut disks = Disks::find(&data_dir.kv, &data_dir.raft).map_err(refused)?;
+    if !config.preallocate {
+        disks.stop_preallocating();
+    }
     if disks.is_short() {
         config.auto_dir().delete_set_aside()?;
         StateDirectory::remove_partial_snapshots(&data_dir.kv).map_err(refused)?;

@@ -71,6 +71,14 @@ impl Disks {
         free_bytes(&self.state.directory).map_or(u64::MAX, |free| free.saturating_sub(kept))
     }
 
+    /// Does without reserve files, and takes the file sizes of the smallest disk, which has no spare WAL file either.
+    pub fn stop_preallocating(&mut self) {
+        for disk in self.all() {
+            disk.shares = Shares::of(0, 1, DiskContents::State);
+            (disk.shares.reserve_bytes, disk.has_reserve) = (0, true);
+        }
+    }
+
     /// Returns whether a reserve file should be created or deleted.
     pub fn want_change(&mut self) -> bool {
         self.all().any(|disk| disk.wants_change())
