@@ -16,6 +16,8 @@ mod db;
 mod garbage;
 mod row_bytes;
 mod snapshot;
+#[cfg(test)]
+mod tests;
 
 pub use self::snapshot::RocksSnapshot;
 
@@ -381,7 +383,7 @@ fn family_options(family: Family, chosen: &RocksOptions, cache: &Cache, event_bl
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_format_version(6);
-    let mut options = string_options(family, chosen.file_bytes);
+    let mut options = Options::default();
     options.set_write_buffer_size(chosen.memtable_bytes);
     // Allows writes to continue while memtables are flushed.
     options.set_max_write_buffer_number(MEMTABLES_MAX);
@@ -418,10 +420,10 @@ fn family_options(family: Family, chosen: &RocksOptions, cache: &Cache, event_bl
         _ => options.add_compact_on_deletion_collector_factory(4096, 2048, 0.0),
     }
     options.set_block_based_table_factory(&table);
-    options
+    with_string_options(options, family, chosen.file_bytes)
 }
 
-/// Returns the options for which the `rocksdb` crate has no setters.
+/// Adds the options for which the `rocksdb` crate has no setters.
 ///
 /// RocksDB rewrites a bottommost file as soon as no snapshot needs its old versions. Every `View` is a snapshot, so
 /// this would affect every file. The rewrite is disabled for `ev`, which rarely holds two versions of a key. Other
@@ -435,7 +437,11 @@ fn family_options(family: Family, chosen: &RocksOptions, cache: &Cache, event_bl
 /// memory), and each newly used page costs a page fault. A file's blocks are therefore evicted when the file is
 /// deleted. An aggressiveness of 10000 makes RocksDB search the cache for every block of the file, even if few are
 /// cached. Otherwise, rarely read files leave hundreds of MB of stale blocks in the cache per hour.
-fn string_options(family: Family, file_bytes: u64) -> Options {
+///
+/// A compaction ends a file after the row that began a new block. Files that share a key can only be compacted together,
+/// so that row must rarely be a tombstone whose older version a `View` still needs. With the default deviation of 10%,
+/// it always is for some row sizes, and one compaction then copies all the rows that a large delete has passed.
+fn with_string_options(mut options: Options, family: Family, file_bytes: u64) -> Options {
     let seconds = if family == Family::Ev {
         u64::from(u32::MAX)
     } else {
@@ -446,8 +452,9 @@ fn string_options(family: Family, file_bytes: u64) -> Options {
         "memtable_batch_lookup_optimization=true",
         "memtable_insert_with_hint_prefix_extractor=capped:0",
         "uncache_aggressiveness=10000",
+        "block_based_table_factory={block_size_deviation=60}",
     ];
-    Options::default()
+    options
         .get_options_from_string(named.join(";"))
         .expect("the options are RocksDB's")
 }
@@ -463,38 +470,4 @@ fn enable_filters(table: &mut BlockBasedOptions, options: &mut Options) {
     table.set_block_size(16 << 10);
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(0.01);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn deleting_a_rarely_read_sst_file_evicts_its_blocks_from_the_block_cache() {
-        const BLOCK_BYTES: u64 = 16 << 10;
-        let directory = tempfile::tempdir().unwrap();
-        let engine = RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap();
-        let cur = column(&engine.db, Family::Cur);
-        let cached = || engine.db.property_int_value_cf(&cur, "rocksdb.block-cache-usage");
-        let blocks = || cached().unwrap().unwrap() / BLOCK_BYTES;
-        // Write a file in which each key has its own block.
-        let write_file = || {
-            for key in 0..1_500_u32 {
-                let row = [0; BLOCK_BYTES as usize];
-                engine.db.put_cf(&cur, key.to_be_bytes(), row).unwrap();
-            }
-            engine.flush();
-        };
-        write_file();
-        // RocksDB's search for blocks to evict begins at the start of the file. Cache only the file's last blocks, so
-        // that a search that gives up early misses them.
-        for key in 1_400..1_500_u32 {
-            assert!(engine.db.get_cf(&cur, key.to_be_bytes()).unwrap().is_some());
-        }
-        assert!(blocks() >= 100, "{} blocks", blocks());
-        write_file();
-        engine.db.compact_range_cf(&cur, None::<&[u8]>, None::<&[u8]>);
-        engine.db.cancel_all_background_work(true);
-        assert!(blocks() < 10, "{} blocks", blocks());
-    }
 }

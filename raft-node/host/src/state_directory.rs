@@ -299,6 +299,8 @@ pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares, memory:
         store.rollback_bytes_max = disk.file_bytes as usize;
         store.growth_max = 1;
     }
+    // Each write of a large batch becomes one table file.
+    store.write_bytes_max = store.write_bytes_max.min(disk.file_bytes as usize);
     StateOptions {
         engine: RocksOptions {
             block_cache_bytes: memory.block_cache_bytes(),

@@ -1,0 +1,62 @@
+//! Tests of the effects of RocksDB's options.
+
+use super::*;
+
+#[test]
+fn deleting_a_rarely_read_sst_file_evicts_its_blocks_from_the_block_cache() {
+    const BLOCK_BYTES: u64 = 16 << 10;
+    let directory = tempfile::tempdir().unwrap();
+    let engine = RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap();
+    let cur = column(&engine.db, Family::Cur);
+    let cached = || engine.db.property_int_value_cf(&cur, "rocksdb.block-cache-usage");
+    let blocks = || cached().unwrap().unwrap() / BLOCK_BYTES;
+    // Write a file in which each key has its own block.
+    let write_file = || {
+        for key in 0..1_500_u32 {
+            let row = [0; BLOCK_BYTES as usize];
+            engine.db.put_cf(&cur, key.to_be_bytes(), row).unwrap();
+        }
+        engine.flush();
+    };
+    write_file();
+    // RocksDB's search for blocks to evict begins at the start of the file. Cache only the file's last blocks, so
+    // that a search that gives up early misses them.
+    for key in 1_400..1_500_u32 {
+        assert!(engine.db.get_cf(&cur, key.to_be_bytes()).unwrap().is_some());
+    }
+    assert!(blocks() >= 100, "{} blocks", blocks());
+    write_file();
+    engine.db.compact_range_cf(&cur, None::<&[u8]>, None::<&[u8]>);
+    engine.db.cancel_all_background_work(true);
+    assert!(blocks() < 10, "{} blocks", blocks());
+}
+
+#[test]
+fn few_files_share_a_key_after_a_delete_under_a_snapshot() {
+    const FILE_BYTES: u64 = 128 << 10;
+    for row_bytes in [500, 2_000, 3_500, 4_500, 6_000, 7_000, 8_000] {
+        let directory = tempfile::tempdir().unwrap();
+        let options = RocksOptions {
+            file_bytes: FILE_BYTES,
+            ..RocksOptions::default()
+        };
+        let engine = RocksEngine::open(directory.path(), &options).unwrap();
+        let cur = column(&engine.db, Family::Cur);
+        let keys = (0..40 * FILE_BYTES / row_bytes).map(u64::to_be_bytes);
+        for key in keys.clone() {
+            engine.db.put_cf(&cur, key, vec![0; row_bytes as usize]).unwrap();
+        }
+        let _view = engine.snapshot();
+        keys.for_each(|key| engine.db.delete_cf(&cur, key).unwrap());
+        engine.purge(Family::Cur, &[]);
+
+        let files = engine.live_files();
+        let is_continued = |file: &&LiveFile| files.iter().any(|next| next.start_key == file.end_key);
+        let shared = files.iter().filter(is_continued).count();
+        assert!(
+            files.len() > 20 && shared < 5,
+            "rows of {row_bytes} bytes: {shared} of {} files",
+            files.len()
+        );
+    }
+}
