@@ -181,7 +181,7 @@ impl World {
         };
         let encoded = open.cursor.event_options().encode(&page, view.revision(), &encodings);
         let header = ResponseHeader {
-            revision: open.cursor.header_revision(&encoded),
+            revision: encoded.header_revision(),
             ..ResponseHeader::default()
         };
         let mut outbox = Outbox::default();

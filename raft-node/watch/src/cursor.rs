@@ -22,7 +22,8 @@ pub struct Cursor {
     watch_id: i64,
     /// The requested start revision. If the request had `start_revision` 0, the revision at which the watch was opened.
     start: i64,
-    phase: Phase,
+    /// Whether the watch was created with `start_revision` 0 and has had no event yet.
+    awaits_first_event: bool,
     /// The first revision that the watch has not read. A mark from the index can move this forward, past revisions
     /// without a matching event.
     next: i64,
@@ -34,15 +35,6 @@ pub struct Cursor {
     options: Options,
     /// Whether the watch has had events since the last progress tick.
     active: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    /// The watch was created with `start_revision` 0 and has had no event yet.
-    NoEventYet,
-    /// The watch began at a past revision and has not yet reached the store's revision.
-    CatchingUp,
-    Live,
 }
 
 /// The options from the create request.
@@ -74,6 +66,12 @@ impl EncodedPage {
     /// Returns the size of the encoded events.
     pub fn bytes(&self) -> usize {
         self.events.iter().map(|event| event.bytes().len()).sum()
+    }
+
+    /// Returns the header revision of the response that carries this page. It is below that of every unsent event,
+    /// because `etcd grpc-proxy` resumes from it.
+    pub fn header_revision(&self) -> i64 {
+        self.next_revision - 1
     }
 
     /// Returns whether the page has no events for the watch.
@@ -181,10 +179,9 @@ impl Cursor {
             fragment: request.fragment,
             progress: request.progress_notify,
         };
-        let (phase, start, next) = match request.start_revision {
-            0 => (Phase::NoEventYet, revision, revision + 1),
-            start if start <= revision => (Phase::CatchingUp, start, start),
-            start => (Phase::Live, start, start),
+        let (start, next) = match request.start_revision {
+            0 => (revision, revision + 1),
+            start => (start, start),
         };
         let lagging = next <= unmarked_to;
         (
@@ -192,7 +189,7 @@ impl Cursor {
                 registration,
                 watch_id,
                 start,
-                phase,
+                awaits_first_event: request.start_revision == 0,
                 next,
                 sent: next - 1,
                 lagging,
@@ -245,7 +242,7 @@ impl Cursor {
     /// Returns the revision at which the watch was opened, if it was created with `start_revision` 0 and has had no
     /// event yet.
     pub fn without_events_since(&self) -> Option<i64> {
-        (self.phase == Phase::NoEventYet).then_some(self.start)
+        self.awaits_first_event.then_some(self.start)
     }
 
     /// Returns whether the client requested periodic progress notifications.
@@ -274,22 +271,6 @@ impl Cursor {
         !std::mem::take(&mut self.active)
     }
 
-    /// Returns the header revision for the response that carries `page`.
-    ///
-    /// While the watch is catching up, the header carries the store's revision, as in etcd, even though older events
-    /// may still follow. This is safe because clients resume after the last event that they received. Clients resume
-    /// from the header's revision only if a response has no events, and a page never produces an empty response.
-    ///
-    /// Once the watch has caught up, the header's revision is always below that of any unsent event, even when a burst
-    /// of events takes several pages.
-    pub fn header_revision(&self, page: &EncodedPage) -> i64 {
-        if self.phase == Phase::CatchingUp {
-            page.revision
-        } else {
-            page.next_revision - 1
-        }
-    }
-
     /// Advances past `page` and queues its responses. Returns whether there is more to pull.
     pub fn take_page(
         &mut self,
@@ -300,14 +281,10 @@ impl Cursor {
     ) -> bool {
         self.next = page.next_revision;
         self.lagging = page.next_revision <= page.revision;
-        self.phase = match self.phase {
-            Phase::NoEventYet if page.events.is_empty() => Phase::NoEventYet,
-            Phase::CatchingUp if self.lagging => Phase::CatchingUp,
-            _ => Phase::Live,
-        };
         if let Some(revision) = page.last_event_revision {
             self.sent = revision;
             self.active = true;
+            self.awaits_first_event = false;
             let own = WatchResponse {
                 header: Some(header),
                 watch_id: self.watch_id,

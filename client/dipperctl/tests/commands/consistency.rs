@@ -157,7 +157,7 @@ async fn etcd_passes_under_leader_kills_and_foreign_writes() {
 #[tokio::test]
 #[ignore = "make test-compat: needs etcd 3.7"]
 async fn check_passes_through_etcds_caching_proxy() {
-    let (cluster, port) = (Cluster::start(Kind::etcd_37(), 1, &[]), Port::reserve());
+    let (cluster, port) = (Cluster::start(Kind::Dipper, 1, &[]), Port::reserve());
     let mut proxy = Command::new(programs::etcd_37());
     proxy.args([
         "grpc-proxy",

@@ -546,7 +546,7 @@ async fn watch_retries_history_read_when_blocking_pool_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watch_replaying_history_reports_the_current_store_revision_in_response_headers() {
+async fn headers_of_a_watch_that_replays_history_are_never_ahead_of_its_events() {
     // Run once with the history in the event cache, and once with the history on disk.
     for served in [Served::start(), Served::with(limits(), 4096)] {
         let value = "v".repeat(20_000);
@@ -558,7 +558,8 @@ async fn watch_replaying_history_reports_the_current_store_revision_in_response_
         let (mut revisions, mut responses) = (Vec::new(), 0);
         loop {
             let response = stream.next().await;
-            assert_eq!(header_revision(&response), last);
+            let sent = response.events.last().map_or(last, |event| summary(event).2);
+            assert_eq!(header_revision(&response), sent);
             // Clients resume after the header revision of an empty response, so an empty response must follow all
             // events.
             if response.events.is_empty() {

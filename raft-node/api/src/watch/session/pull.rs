@@ -99,7 +99,7 @@ impl<M: Member> Session<M> {
             return;
         };
         let bytes_max = member.limits().max_request_bytes + GRPC_OVERHEAD_BYTES;
-        let header = header(member, cursor.header_revision(page));
+        let header = header(member, page.header_revision());
         if cursor.take_page(page, header, bytes_max, &mut self.outbox) {
             self.lagging.push_back(watch_id);
         }
