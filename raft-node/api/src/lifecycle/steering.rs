@@ -197,8 +197,12 @@ impl Steering {
     /// Holds a request, unexecuted, while it is unclear whether another member would serve it sooner.
     async fn await_verdict(&self, refusal: Refusal, time_left: Option<Duration>) {
         let lifecycle = &self.lifecycle;
+        let began = Instant::now();
         let leaves = async |link: Link, within: Duration| {
-            let within = time_left.map_or(within, |left| within.min(left * 2 / 3));
+            // Both waits together leave the client 1/3 of its time for a retry.
+            let within = time_left.map_or(within, |left| {
+                within.min((left * 2 / 3).saturating_sub(began.elapsed()))
+            });
             let _ = timeout(within, lifecycle.until(|state| state.link != link)).await;
         };
         leaves(Link::Electing, ELECTION_WAIT_MAX).await;

@@ -15,7 +15,7 @@ pub struct Caller {
     pub deadline: Instant,
     /// Whether the request must fail if this member has no leader.
     pub requires_leader: bool,
-    /// Whether the client prefers "no leader" to waiting for one, because it repeats its requests by itself.
+    /// Whether the client prefers "no leader" to waiting for one, because it repeats its requests automatically.
     pub fails_over: bool,
     /// Whether a login accepts a token for status requests only, if this member has no quorum.
     pub accepts_status_token: bool,
