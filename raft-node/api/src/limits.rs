@@ -27,9 +27,9 @@ pub const PROMPT_READ_WAIT: Duration = Duration::from_millis(250);
 /// How long a renewal waits before a member that cannot serve ends its stream. It outlasts a blip of 3 s, and leaves
 /// time to renew a lease of 10 s elsewhere.
 pub const RENEWALS_MOVE_AFTER: Duration = Duration::from_secs(4);
-/// How long a member sends clients away before it ends the watches that require a leader. It outlasts a blip of 3 s.
-pub const URGENT_WATCHES_MOVE_AFTER: Duration = Duration::from_millis(3_500);
-/// The same for other watches. Moving one fails if the cluster has meanwhile compacted this member's last revision.
+/// How long a member sends clients away before it ends the streams that cannot wait long. It outlasts a blip of 3 s.
+pub const URGENT_STREAMS_MOVE_AFTER: Duration = Duration::from_millis(3_500);
+/// The same for the other watches. Moving one fails if the cluster has meanwhile compacted this member's last revision.
 pub const WATCHES_MOVE_AFTER: Duration = Duration::from_secs(10);
 /// Time after which gRPC's `pick_first` tries the next address, while a handshake is incomplete.
 pub const HANDSHAKE_DELAY_PER_ADDRESS: Duration = Duration::from_millis(250);

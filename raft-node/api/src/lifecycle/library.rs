@@ -7,6 +7,8 @@
 //! | grpc-java (jetcd), grpc-go | A stream that is reset with `REFUSED_STREAM` | 1 |
 //! | gRPC's C core (Python, C++, Ruby, PHP) | Neither of these, so only a GOAWAY moves it | 0 |
 
+use std::time::Duration;
+
 use proto::Error;
 use tonic::{
     Status,
@@ -14,7 +16,10 @@ use tonic::{
     metadata::MetadataValue,
 };
 
-use crate::rpc::{metadata_keys, table::Rpc};
+use crate::{
+    limits::{URGENT_STREAMS_MOVE_AFTER, WATCHES_MOVE_AFTER},
+    rpc::{metadata_keys, table::Rpc},
+};
 
 /// The header that marks a response which must be replaced with a `REFUSED_STREAM` reset.
 pub(crate) static RESET: HeaderName = HeaderName::from_static("dipper-reset");
@@ -66,6 +71,17 @@ impl Library {
     /// Returns whether the library reopens a stream of `rpc` that has ended with [`Self::stream_error`].
     pub fn resumes(self, rpc: Rpc) -> bool {
         matches!(self, Self::EtcdGo | Self::Node | Self::Java) && matches!(rpc, Rpc::Watch | Rpc::LeaseKeepAlive)
+    }
+
+    /// Returns how long a fault must last to end a stream of `rpc`, or `None` if the stream stays open.
+    pub fn stream_moves_after(self, rpc: Rpc, requires_leader: bool) -> Option<Duration> {
+        match rpc {
+            Rpc::Watch if self.resumes(rpc) && requires_leader => Some(URGENT_STREAMS_MOVE_AFTER),
+            Rpc::Watch if self.resumes(rpc) || requires_leader => Some(WATCHES_MOVE_AFTER),
+            // Once its requests in flight have timed out, it opens no stream to a load balancer for 5 s.
+            Rpc::LeaseKeepAlive if self == Self::Node => Some(URGENT_STREAMS_MOVE_AFTER),
+            _ => None,
+        }
     }
 
     /// Returns the error that ends a stream which the client should reopen elsewhere.

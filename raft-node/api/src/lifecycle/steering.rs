@@ -42,7 +42,7 @@ use crate::{
     limits::{
         BALANCER_NOTICES_AFTER, DRAINED_CONNECTION_IDLE_MAX, ELECTION_WAIT_MAX, EVICTION_INTERVAL_MIN, HANDSHAKE_DELAY,
         HANDSHAKE_DELAY_PER_ADDRESS, PARKED_FOR, PROBE_RETURN_WITHIN, REFUSAL_PAUSE, RENEWALS_MOVE_AFTER,
-        RESET_REQUEST_BYTES_MAX, URGENT_WATCHES_MOVE_AFTER, WATCHES_MOVE_AFTER,
+        RESET_REQUEST_BYTES_MAX,
     },
     member::Member,
     rpc::table::Rpc,
@@ -308,17 +308,12 @@ impl Steering {
     ) -> impl Future<Output = ()> + Send + Sync + use<> {
         let this = Arc::clone(self);
         async move {
-            let (lifecycle, resumes) = (&this.lifecycle, this.library().resumes(rpc));
-            let is_movable = rpc == Rpc::Watch && (resumes || requires_leader);
-            let after = if resumes && requires_leader {
-                URGENT_WATCHES_MOVE_AFTER
-            } else {
-                WATCHES_MOVE_AFTER
-            };
+            let lifecycle = &this.lifecycle;
+            let after = this.library().stream_moves_after(rpc, requires_leader);
             tokio::select! {
                 () = lifecycle.until(|state| state.drain_eviction > this.evictions) => {}
                 &() = this.is_parked.wait() => {}
-                () = lifecycle.stays_faulty(after), if is_movable => {}
+                () = lifecycle.stays_faulty(after.unwrap_or_default()), if after.is_some() => {}
             }
         }
     }

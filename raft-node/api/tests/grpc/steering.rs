@@ -85,7 +85,10 @@ impl Client {
         let mut bytes = vec![0];
         bytes.put_u32(message.encoded_len() as u32);
         message.encode(&mut bytes).unwrap();
-        body.send_data(bytes.into(), true)?;
+        // An idle keep-alive stream has no message, and stays open.
+        if !(path.ends_with("LeaseKeepAlive") && message.encoded_len() == 0) {
+            body.send_data(bytes.into(), true)?;
+        }
         response.await
     }
 
@@ -212,6 +215,19 @@ async fn keep_alive_ends_when_its_renewal_stalls_on_a_member_that_is_catching_up
     let client = Client::connect(&served, GO).await;
     let reopened = client.call("/etcdserverpb.Lease/LeaseKeepAlive", &LeaseKeepAliveRequest { id: 1 });
     assert_eq!(reopened.await, Outcome::Reset);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keep_alive_of_node_moves_before_its_next_renewal() {
+    let served = catching_up().await;
+    let client = Client::connect(&served, NODE).await;
+    let response = client.open("/etcdserverpb.Lease/LeaseKeepAlive", &());
+    let mut responses = response.await.unwrap().into_body();
+    let trailers = timeout(SOON, responses.trailers()).await.unwrap().unwrap().unwrap();
+    assert_eq!(
+        Status::from_header_map(&trailers).unwrap().code(),
+        Code::FailedPrecondition
+    );
 }
 
 /// nginx forwards its client's user agent, and takes a reset as a reason to avoid the member for 10 s.
