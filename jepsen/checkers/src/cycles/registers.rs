@@ -37,7 +37,8 @@ pub fn check(transactions: &[Registers]) -> Vec<Anomaly> {
                 .filter(|access| access.value == x || access.value == y)
                 .map(|access| transactions[access.transaction].index)
                 .collect();
-            let text = format!("{key}: {x:?} comes before {y:?}, and {y:?} before {x:?}");
+            let [x, y] = [x, y].map(|value| value.unwrap_or("no value"));
+            let text = format!("{key}: {x} comes before {y}, and {y} before {x}");
             anomalies.push(anomaly("cyclic versions", text, &indexes));
             continue;
         }
