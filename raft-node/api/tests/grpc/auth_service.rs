@@ -412,31 +412,42 @@ async fn auth_change_is_retried_until_the_leader_knows_the_cluster_version() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn login_without_a_quorum_is_opt_in_and_its_token_never_reaches_data() {
+async fn login_without_a_quorum_is_opt_in_and_gives_only_status_and_roots_snapshot() {
     let served = with_users().await;
-    let log_in = async |password: &str| {
-        let (name, password) = ("root".to_owned(), password.to_owned());
+    let log_in = async |name: &str, password: &str| {
+        let (name, password) = (name.to_owned(), password.to_owned());
         let mut request = tonic::Request::new(AuthenticateRequest { name, password });
         let value = "true".parse().unwrap();
         request.metadata_mut().insert(proto::STATUS_LOGIN_KEY, value);
         let response = client(&served).authenticate(request).await;
         response.map(|response| response.into_inner().token)
     };
-    let full = log_in("root").await.unwrap();
+    let full = log_in("root", "root").await.unwrap();
     assert_eq!(refused(&served, Rpc::Put, Some(&full)).await, None);
 
     served.fake.read_index_times_out.store(true, Ordering::SeqCst);
-    for failed in [token(&served, "root", "root").await, log_in("newer").await] {
+    for failed in [token(&served, "root", "root").await, log_in("root", "newer").await] {
         assert_eq!(failed.unwrap_err().code(), tonic::Code::Unavailable);
     }
-    let limited = log_in("root").await.unwrap();
+    let limited = log_in("root", "root").await.unwrap();
+    let of_app = log_in("app", "app").await.unwrap();
     served.fake.read_index_times_out.store(false, Ordering::SeqCst);
     let invalid = Some(Error::InvalidAuthToken.text().to_owned());
     for &rpc in Rpc::ALL.iter().filter(|rpc| matrix_row(**rpc).0 != Allowed::Anyone) {
-        let is_valid = [Rpc::Status, Rpc::MemberList, Rpc::ZoneList, Rpc::Look, Rpc::Recover].contains(&rpc);
+        let is_valid = [
+            Rpc::Status,
+            Rpc::MemberList,
+            Rpc::ZoneList,
+            Rpc::Look,
+            Rpc::Recover,
+            Rpc::Snapshot,
+        ]
+        .contains(&rpc);
         let expected = invalid.clone().filter(|_| !is_valid);
         assert_eq!(refused(&served, rpc, Some(&limited)).await, expected, "{rpc:?}");
     }
+    let denied = Some(Error::PermissionDenied.text().to_owned());
+    assert_eq!(refused(&served, Rpc::Snapshot, Some(&of_app)).await, denied);
     let change = request::change_password("root", "newer");
     let changed = client(&served)
         .user_change_password(with_token(change, Some(&full)))
