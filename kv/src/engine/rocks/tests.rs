@@ -1,5 +1,7 @@
 //! Tests of the effects of RocksDB's options.
 
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 use super::*;
 
 #[test]
@@ -44,7 +46,8 @@ fn few_files_share_a_key_after_a_delete_under_a_snapshot() {
         let cur = column(&engine.db, Family::Cur);
         let keys = (0..40 * FILE_BYTES / row_bytes).map(u64::to_be_bytes);
         for key in keys.clone() {
-            engine.db.put_cf(&cur, key, vec![0; row_bytes as usize]).unwrap();
+            let noise = (0..row_bytes).map(|seed| xxh3_64_with_seed(&key, seed) as u8);
+            engine.db.put_cf(&cur, key, noise.collect::<Vec<_>>()).unwrap();
         }
         let _view = engine.snapshot();
         keys.for_each(|key| engine.db.delete_cf(&cur, key).unwrap());
