@@ -9,12 +9,17 @@ use crate::{consensus::Raft, time::ticks};
 pub struct LeaderTimers {
     heartbeat: usize,
     election: usize,
+    /// Whether the target of a transfer lacked entries at the last tick.
+    is_transferee_behind: bool,
 }
 
 impl LeaderTimers {
     /// Advances the timers by one tick. Returns whether the leader has stepped down because it had no quorum.
     pub fn tick(&mut self, raft: &mut Raft, timing: Timing) -> bool {
-        if raft.take_timer_restart() {
+        let is_behind = raft.transferee().map(|id| raft.matched(id) < raft.last_index());
+        let was_behind = std::mem::replace(&mut self.is_transferee_behind, is_behind == Some(true));
+        // A target that has caught up was just told to campaign. New entries would make it lose, and leave no leader.
+        if raft.take_timer_restart() || (was_behind && is_behind == Some(false)) {
             self.election = 0;
         }
         self.election += 1;

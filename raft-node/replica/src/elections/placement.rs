@@ -294,15 +294,7 @@ impl Placement {
             // If all links lose packets, a voter's median ping is often good by chance, but its slowest is not.
             let is_faster = is_much_slower(own_ms, theirs.worst_ms);
             voter.faster_since = is_faster.then(|| voter.faster_since.unwrap_or(now));
-            // For the same reason, a zone that has lost leadership is judged by its slowest ping.
-            let failures = self.failures.get(&facts.table.leader_rank(id.0));
-            let has_failed = failures.is_some_and(|failures| failures.count(now) > 0);
-            let jitter_ms = if has_failed {
-                theirs.worst_ms.saturating_sub(theirs.typical_ms)
-            } else {
-                0
-            };
-            if is_much_slower(theirs.excess_ms + jitter_ms, own.typical_ms) {
+            if is_much_slower(theirs.excess_ms, own.typical_ms) {
                 voter.slower_at = now.saturating_sub(limits::LATENCY_WINDOW);
             }
         }
