@@ -90,7 +90,12 @@ fn streamed_operations_behave_like_unary_calls() {
         }
         assert_eq!(client.get("a").send().await.unwrap().kvs[0].value, "3");
     });
-    assert_eq!(started(&cluster, "Put"), puts_before, "a put was sent as a unary call");
+    // A put that may exceed the member's limit would end the stream for all callers.
+    assert_eq!(
+        started(&cluster, "Put") - puts_before,
+        5,
+        "only the puts of 1 MiB are unary"
+    );
     let streams = started(&cluster, "Stream") - streams_before;
     assert!((1..=3).contains(&streams), "{streams} streams for one client");
 }

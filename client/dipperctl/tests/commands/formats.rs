@@ -111,6 +111,7 @@ const INCOMPARABLE: &[&str] = &["completion", "options", "migrate", "snapshot re
 
 /// Commands that neither etcdctl nor etcdutl has.
 const DIPPER_ONLY: &[&str] = &[
+    "check consistency",
     "history",
     "undo",
     "recover",
