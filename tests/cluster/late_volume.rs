@@ -79,20 +79,37 @@ fn audit_log_inside_the_data_directory_stays_off_the_volume() {
     fs::rename(&directory, directory.with_extension("hidden")).unwrap();
     fs::create_dir(&directory).unwrap();
     add_lease_and_user(cluster.client_url(0), "hidden");
+    testkit::wait::Wait::up_to(Duration::from_secs(30)).until("the warning", || {
+        cluster.member(0).log_text().contains("moved or mounted over")
+    });
     stop_all(&mut cluster);
     assert_eq!(listing(&directory), BTreeMap::new());
 }
 
 #[test]
 fn member_never_changes_a_copy_that_is_restored_into_its_directory() {
+    assert_restored_copy_stays_untouched("");
+}
+
+#[test]
+fn member_never_changes_a_copy_that_replaces_only_its_state() {
+    assert_restored_copy_stays_untouched("kv");
+}
+
+/// Replaces everything in `part` of a running member's data directory.
+fn assert_restored_copy_stays_untouched(part: &str) {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &["--audit-log=stdout"]);
-    let (directory, copy) = (cluster.member(0).data_dir.clone(), cluster.directory().join("copy"));
+    let (directory, copy) = (cluster.member(0).data_dir.join(part), cluster.directory().join("copy"));
     add_lease_and_user(cluster.client_url(0), "copied");
-    let expected = State::of(cluster.client_url(0));
+    let mut expected = State::of(cluster.client_url(0));
     stop_all(&mut cluster);
     files::copy_tree(&directory, &copy);
     cluster.start_all();
     add_lease_and_user(cluster.client_url(0), "later");
+    if !part.is_empty() {
+        // The log survives, and has the later writes.
+        expected = State::of(cluster.client_url(0));
+    }
 
     // The member never sees its directory empty.
     cluster.pause(0);

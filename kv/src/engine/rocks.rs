@@ -14,6 +14,7 @@ mod blob_gc;
 mod collector;
 mod db;
 mod garbage;
+mod missing_files;
 mod row_bytes;
 mod snapshot;
 #[cfg(test)]
@@ -132,11 +133,15 @@ impl RocksEngine {
         let db = db.map_err(|error| {
             FileError::of_rocksdb(error.as_ref()).map(|message| format!("{}: {message}", path.display()))
         })?;
-        Ok(Self {
+        let engine = Self {
             db: Arc::new(db),
             val_options: Arc::new(options_of(Family::Val)),
             collector,
-        })
+        };
+        match engine.missing_file() {
+            Some(file) => Err(FileError::Damaged(format!("{} is missing", file.display()))),
+            None => Ok(engine),
+        }
     }
 
     /// Removes the obsolete files of the instance in `path`, which must not be open.

@@ -43,6 +43,20 @@ pub fn resolve(path: &Path) -> PathBuf {
     path.to_owned()
 }
 
+/// Returns whether `path` leads through a pinned directory.
+pub fn is_resolved(path: &Path) -> bool {
+    path.starts_with("/proc/self/fd")
+}
+
+/// Returns a configured directory that has been moved or mounted over since it was pinned.
+pub fn displaced_directory() -> Option<PathBuf> {
+    let all = PINNED.read().unwrap_or_else(PoisonError::into_inner);
+    let configured = all.iter().map(|(path, _)| path).filter(|path| !is_resolved(path));
+    let configured: Vec<_> = configured.cloned().collect();
+    drop(all);
+    configured.into_iter().find(|path| is_displaced(path))
+}
+
 /// Returns whether `path` is missing, or no longer leads to what was pinned there. Other I/O errors prove neither.
 pub fn is_displaced(path: &Path) -> bool {
     match (fs::metadata(path), fs::metadata(resolve(path))) {

@@ -30,7 +30,10 @@ use kv::{
 };
 use replica::log::EntryId;
 
-use crate::{MemberId, data_dir::small_file::sync_dir, disks, limits, memory::MemoryBudget, open_files::Shares};
+use crate::{
+    MemberId, data_dir::small_file::sync_dir, disks, limits, lost_files, memory::MemoryBudget, open_files::Shares,
+    pinned,
+};
 
 const ACTIVE: &str = "ACTIVE";
 pub(crate) const FIRST: &str = "state-0";
@@ -131,7 +134,14 @@ impl StateDirectory {
 
     /// Opens the store in the active state directory.
     pub fn open_store(&self) -> Result<Store<RocksEngine>, FileError> {
-        let engine = RocksEngine::open(&Self::active_path(&self.root)?, &self.options.engine)?;
+        let mut path = Self::active_path(&self.root)?;
+        if pinned::is_resolved(&path) {
+            // A copy that takes the place of the directory must stay untouched.
+            let opened = pinned::pin(&path).map_err(|error| FileError::refused(&path, "opening it", &error))?;
+            lost_files::set_state(path);
+            path = opened;
+        }
+        let engine = RocksEngine::open(&path, &self.options.engine)?;
         let mut store = Store::open(engine, self.options.store);
         store.hold_history(&self.history_hold);
         Ok(store)

@@ -85,10 +85,7 @@ pub(super) fn check_restart(logger: &Logger) -> Result<(), StartError> {
     let Parsed::Run { config, .. } = read_config()? else {
         return Ok(());
     };
-    let mut opened = config
-        .directories()
-        .filter(|path| host::pinned::resolve(path) != **path);
-    if let Some(path) = opened.find(|path| host::pinned::is_displaced(path)) {
+    if let Some(path) = host::pinned::displaced_directory() {
         let text = format!(
             "cannot use {}: the directory that the member opened was moved or mounted over",
             path.display()

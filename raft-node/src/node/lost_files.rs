@@ -4,10 +4,10 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use api::status::Status;
-use host::lost_files;
+use host::{lost_files, pinned};
 use proto::{Error, node::RunningMember};
 use replica::Role;
-use slog::error;
+use slog::{error, warn};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -48,17 +48,33 @@ impl Running {
 impl Node {
     /// Resolves with a description of the loss.
     pub(super) async fn until_files_are_lost(&self) -> String {
-        let mut flushed = None;
+        let (mut inspected, mut has_warned) = (None, false);
         loop {
             sleep(FILES_CHECKED_EVERY).await;
-            if let Some(loss) = blocking(lost_files::check).await {
+            let (engine, flushed) = (
+                self.published.engine.load_full(),
+                self.published.flushed.load(Ordering::Relaxed),
+            );
+            let check = move || {
+                let version = Some((flushed, lost_files::state_changed_at()));
+                if lost_files::check().is_none() && version != inspected {
+                    engine.open_value_files();
+                    if let Some(path) = engine.missing_file() {
+                        lost_files::report(&path);
+                    }
+                }
+                (version, pinned::displaced_directory())
+            };
+            let (version, displaced) = blocking(check).await;
+            inspected = version;
+            if let Some(loss) = lost_files::found() {
                 return loss.to_owned();
             }
-            let now = self.published.flushed.load(Ordering::Relaxed);
-            if flushed.replace(now) != Some(now) {
-                let engine = self.published.engine.load_full();
-                blocking(move || engine.open_value_files()).await;
+            if let Some(directory) = displaced.as_ref().filter(|_| !has_warned) {
+                warn!(self.logger, "a directory was moved or mounted over: the member keeps using it, but a restart would not";
+                    "directory" => %directory.display());
             }
+            has_warned = displaced.is_some();
         }
     }
 

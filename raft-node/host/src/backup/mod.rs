@@ -156,7 +156,11 @@ impl Backups {
 
 /// Converts a local I/O error to the error that the client receives.
 pub fn refused(error: &io::Error) -> Error {
-    Error::ResourceExhausted(format!("etcdserver: cannot write a snapshot: {error}"))
+    let cause = crate::lost_files::found().map(|loss| format!("; {loss}. If it cannot read them, restore a backup"));
+    Error::ResourceExhausted(format!(
+        "etcdserver: cannot write a snapshot: {error}{}",
+        cause.unwrap_or_default()
+    ))
 }
 
 fn head<E: Engine>(export: &Export<E>) -> Head {

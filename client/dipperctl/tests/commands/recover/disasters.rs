@@ -49,6 +49,19 @@ fn members_that_all_lose_their_state_stay_up_and_serve_a_snapshot() {
     }
 }
 
+#[test]
+fn loss_of_a_single_file_is_noticed() {
+    for name in ["kv/state-0/MANIFEST", "FORMAT"] {
+        let site = Site::new(1, &[]).start();
+        let data_dir = &site.cluster.member(0).data_dir;
+        let mut lost = files::files_below(data_dir);
+        lost.retain(|file| file.to_string_lossy().starts_with(name));
+        fs::remove_file(data_dir.join(&lost[0])).unwrap();
+        assert_has_lost_files(&site, 0);
+        site.await_log(0, &data_dir.join(name).to_string_lossy());
+    }
+}
+
 fn assert_has_lost_files(site: &Site, i: usize) {
     site.await_log(i, "Do not restart it");
     let (status, page) = site.cluster.http(i, "/readyz").unwrap();

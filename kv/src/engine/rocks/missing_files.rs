@@ -1,0 +1,70 @@
+//! Finds files that the instance needs but its directory lacks.
+//!
+//! RocksDB keeps reading and writing a deleted file that it has open, and looks for a blob file only at its first read.
+
+use std::{collections::BTreeSet, fs, path::PathBuf};
+
+use super::{Family, RocksEngine};
+
+impl RocksEngine {
+    /// Returns the path of a missing file, if there is one. An I/O error does not count as missing.
+    pub fn missing_file(&self) -> Option<PathBuf> {
+        let mut missing = self.needed_files();
+        missing.retain(|path| !path.try_exists().unwrap_or(true));
+        if missing.is_empty() {
+            return None;
+        }
+        // A compaction may have replaced a file since the first list. Names are never reused.
+        missing.intersection(&self.needed_files()).next().cloned()
+    }
+
+    fn needed_files(&self) -> BTreeSet<PathBuf> {
+        let directory = self.db.path();
+        let tables = self.live_files().into_iter().map(|file| file.name);
+        let manifest = fs::read_to_string(directory.join("CURRENT")).ok();
+        let names = tables.chain(self.blob_files()).chain(manifest);
+        names
+            .map(|name| directory.join(name.trim_matches(['/', '\n'])))
+            .collect()
+    }
+
+    /// Returns the names of the blob files. RocksDB's C API lists them only in this description.
+    fn blob_files(&self) -> Vec<String> {
+        let values = self.db.cf_handle(Family::Val.name());
+        let text = values.and_then(|values| self.db.property_value_cf(&values, "rocksdb.sstables").ok()?);
+        let lines = text.iter().flat_map(|text| text.lines());
+        let numbers = lines.filter_map(|line| line.strip_prefix("blob_file_number: ")?.split(' ').next());
+        numbers.map(|number| format!("{number:0>6}.blob")).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        RocksOptions,
+        engine::{Batch, Engine},
+    };
+
+    #[test]
+    fn each_kind_of_deleted_file_is_found_and_prevents_the_next_open() {
+        for kind in [".sst", ".blob", "MANIFEST"] {
+            let directory = tempfile::tempdir().unwrap();
+            let open = || RocksEngine::open(directory.path(), &RocksOptions::default());
+            let (engine, mut batch) = (open().unwrap(), Batch::default());
+            engine.enable_out_of_line_values();
+            batch.put(Family::Val, vec![0xff].into(), vec![0; 10_000].into());
+            engine.write(&batch);
+            engine.flush();
+            assert_eq!(engine.missing_file(), None);
+
+            let mut files = fs::read_dir(directory.path()).unwrap().flatten();
+            let file = files.find(|file| file.file_name().to_string_lossy().contains(kind));
+            let path = file.unwrap().path();
+            fs::remove_file(&path).unwrap();
+            assert_eq!(engine.missing_file(), Some(path));
+            drop(engine);
+            assert!(open().is_err_and(|error| error.to_string().contains(kind)), "{kind}");
+        }
+    }
+}
