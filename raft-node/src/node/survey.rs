@@ -151,8 +151,9 @@ impl Survey {
             ("", _, None) => None,
             ("", _, Some(silent)) => {
                 return Err(format!(
-                    "{} may have the newest data, but does not say what it holds: it runs an earlier release, or is \
-                     still starting. Upgrade it and try again, or give up its data by naming a member with --member",
+                    "{} may have the newest data, but does not say what it holds: it runs an earlier release, is \
+                     still starting, or has lost its files. Upgrade it or follow 'dipperctl doctor', and try again, or \
+                     give up its data by naming a member with --member",
                     self.name(silent.id)
                 ));
             }

@@ -13,7 +13,7 @@ use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use dipper_client::Client;
-use futures_util::future::select_ok;
+use futures_util::future::{join_all, select_ok};
 use host::{
     InitialMember, NewMember, StartError, Url,
     backup::{Import, Imported, NewFile, Status},
@@ -228,21 +228,21 @@ async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
     if let Some(why) = no_quorum {
         print_note(&format!(
             "Warning: no endpoint could confirm a quorum ({why}), so this snapshot may lack acknowledged writes.\n\
-             If the quorum can be restored, save the snapshot again afterwards. Otherwise stop each surviving\n\
-             member, run `dipperctl snapshot save --data-dir DIR FILE` on its host, which includes its whole Raft\n\
-             log, and restore the snapshot with the highest log term and index."
+             If the quorum can be restored, save the snapshot again afterwards. Otherwise stop each member that\n\
+             still has its files, run `dipperctl snapshot save --data-dir DIR FILE` on its host, which includes its\n\
+             whole Raft log, and restore the snapshot with the highest log term and index.\n\
+             Do not stop a member that has lost its files before you have restored a snapshot of it."
         ));
     }
     Ok(snapshot.version().to_owned())
 }
 
 /// Returns a client of the first endpoint that completes a linearizable read, which proves that it has applied every
-/// acknowledged write. If none does, returns a client of all endpoints and the reason.
+/// acknowledged write. If none does, returns a client of the newest member and the reason.
 async fn choose_member(global: &Global) -> Result<(Client, Option<String>), Failure> {
     // This asks for a password, if at all, before `global` is cloned.
     global.client()?;
-    let any = global.clone().without_quorum().client()?;
-    // Half of --command-timeout is left for the snapshot itself.
+    // At least 1/4 of --command-timeout is left for the snapshot itself.
     let limit = global
         .command_timeout
         .map_or(QUORUM_CHECK_TIMEOUT, |limit| QUORUM_CHECK_TIMEOUT.min(limit / 2));
@@ -257,8 +257,32 @@ async fn choose_member(global: &Global) -> Result<(Client, Option<String>), Fail
     }
     Ok(match select_ok(reads).await {
         Ok((client, _)) => (client, None),
-        Err(why) => (any, Some(why)),
+        Err(why) => (
+            newest_member(&global.clone().without_quorum(), limit / 2).await?,
+            Some(why),
+        ),
     })
+}
+
+/// Returns a client of the endpoint that has applied the most, or of all endpoints if none says so within `limit`.
+async fn newest_member(global: &Global, limit: Duration) -> Result<Client, Failure> {
+    let statuses = global.endpoints.iter().map(async |endpoint| {
+        let status = global
+            .client_of(&[endpoint])
+            .ok()?
+            .with_deadline(limit)
+            .status()
+            .await
+            .ok()?;
+        Some((status.header?.revision, status.raft_applied_index, endpoint))
+    });
+    let Some((revision, _, endpoint)) = join_all(statuses).await.into_iter().flatten().max() else {
+        return global.client();
+    };
+    print_note(&format!(
+        "Saving revision {revision} of {endpoint}, the newest among the endpoints"
+    ));
+    global.client_of(&[endpoint])
 }
 
 impl FileArgument {

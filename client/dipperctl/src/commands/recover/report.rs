@@ -70,7 +70,9 @@ fn state(member: &SurveyedMember) -> String {
     let text = match (member.state(), &member.report) {
         (_, Some(report)) => running(report),
         (State::Unreachable | State::Running, _) => format!("unreachable: {detail}"),
-        (State::NoReport, _) => "responds, but runs an earlier release or is still starting".to_owned(),
+        (State::NoReport, _) => {
+            "responds, but runs an earlier release, is still starting or has lost its files".to_owned()
+        }
         (State::OtherCluster, _) => format!("a member of another cluster, {detail}, responds at its URL"),
         (State::Empty, _) => "waiting: it has no data".to_owned(),
         (State::Damaged, _) => "waiting: its data is damaged, or has another history".to_owned(),

@@ -50,6 +50,22 @@ fn members_that_all_lose_their_state_stay_up_and_serve_a_snapshot() {
 }
 
 #[test]
+fn snapshot_without_a_quorum_comes_from_the_newest_endpoint() {
+    let mut site = Site::new(3, &[]).start();
+    site.cluster.stop(0, WITHIN);
+    site.run(1, "put newest v");
+    let (expected, snapshot) = (site.state(1), site.path("rescued.db"));
+    site.lose(&[2], &[1]);
+    files::empty(&site.cluster.member(1).data_dir);
+    assert_has_lost_files(&site, 1);
+    site.cluster.restart(0);
+    site.lose(&[], &[0]);
+    let endpoints = [0, 1, 2].map(|i| site.cluster.client_url(i)).join(",");
+    dipperctl(&["--endpoints", &endpoints, "snapshot", "save", &snapshot]);
+    assert_holds(&snapshot, &expected);
+}
+
+#[test]
 fn loss_of_a_single_file_is_noticed() {
     for name in ["kv/state-0/MANIFEST", "FORMAT"] {
         let site = Site::new(1, &[]).start();
