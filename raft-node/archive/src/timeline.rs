@@ -102,6 +102,12 @@ impl Archive {
         Ok(found)
     }
 
+    /// Returns the number of timelines that were claimed, but hold nothing yet.
+    pub async fn empty_timelines(&self) -> Result<usize, Error> {
+        let claimed = self.timeline_ids().await?.len();
+        Ok(claimed.saturating_sub(self.timelines().await?.len()))
+    }
+
     /// Returns the timelines of one cluster ID that have a snapshot, newest first. A cluster that was wiped or restored
     /// twice has several, and only their content tells which one is a running cluster's.
     pub async fn timelines_of(&self, cluster_id: u64) -> Result<Vec<Timeline>, Error> {

@@ -182,11 +182,11 @@ fn wiped_cluster_restores_its_archive_only_if_configured_to() {
     let archive = tempfile::tempdir().unwrap();
     let backup_to = format!("--backup-to={}", archive.path().display());
     let mut fleet = Fleet::start(3, 3, &[&backup_to, "--audit-log=stdout"]);
-    for round in ["first", "second"] {
+    for (round, bump) in [("first", 1_000_000_000), ("second", 2_000_000_000)] {
         fleet.until("a put", |fleet| fleet.rpc(0).put(round.as_bytes(), b"v").is_ok());
         testkit::copies::add_lease_and_user(fleet.cluster.client_url(0), round);
         let revision = fleet.rpc(0).put(b"last", b"v").unwrap().header.unwrap().revision;
-        let expected = testkit::copies::State::of(fleet.cluster.client_url(0)).bumped(1_000_000_000);
+        let expected = testkit::copies::State::of(fleet.cluster.client_url(0)).bumped(bump);
         fleet.until("the put is archived", |fleet| {
             let pages = (0..3).filter_map(|i| fleet.cluster.http(i, "/metrics").ok());
             let mut archived = pages.filter_map(|(_, page)| files::metric(&page, "dipper_archive_restorable_revision"));
@@ -194,6 +194,12 @@ fn wiped_cluster_restores_its_archive_only_if_configured_to() {
         });
         (0..3).for_each(|i| fleet.cluster.kill(i));
         (0..3).for_each(|i| fleet.wipe(i));
+        if round == "second" {
+            // A restored cluster was lost before its first snapshot.
+            let claimed = archive.path().join("00000000000000ab");
+            std::fs::create_dir(&claimed).unwrap();
+            std::fs::write(claimed.join("claim"), "\n").unwrap();
+        }
         (0..3).for_each(|i| fleet.cluster.restart(i));
         if round == "first" {
             let founder = fleet.cluster.member_mut(0);

@@ -358,6 +358,13 @@ impl Restore {
             Some(_) => self.restore_archive(until, &member, import)?,
             None => (self.restore_file(&member, import)?, String::new()),
         };
+        if self.bump_to.is_some() && restored.revision > import.bump_to {
+            print_note(&format!(
+                "Warning: the data is ahead of the clock, so an earlier restore of it has used the same revisions. If \
+                 there was one, restore again with a --bump-to after {}",
+                timestamp::format(restored.revision as u64 / 1000)
+            ));
+        }
         for member in &members {
             let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();
             print_line(&format!(

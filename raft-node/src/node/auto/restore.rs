@@ -83,10 +83,13 @@ pub fn restore(
         };
         refusal(archive, &format!("Restoring it failed: {why}"))
     };
+    // Each empty timeline may be an earlier restore of this one, which was lost before its first snapshot.
+    let lost_restores = runtime.block_on(archive.empty_timelines()).map_err(failed)?;
+    let bump_revision = REVISION_BUMP * (1 + lost_restores as i64);
     let timeline = archive.timeline(timeline);
     let target = runtime.block_on(timeline.resolve(Until::End)).map_err(failed)?;
-    if target.revision + REVISION_BUMP < peer_revision {
-        let (own, theirs) = (target.revision, peer_revision - REVISION_BUMP);
+    if target.revision + bump_revision < peer_revision {
+        let (own, theirs) = (target.revision, peer_revision - bump_revision);
         let advice = format!("It ends at revision {own}, and that of another member at {theirs}. {SAME_ARCHIVE}");
         return Err(refusal(archive, &advice));
     }
@@ -101,7 +104,7 @@ pub fn restore(
         follows: false,
     };
     let import = Import {
-        bump_revision: REVISION_BUMP,
+        bump_revision,
         bump_to: 0,
     };
     let restored = timeline.restore(&target, (&member, import), (download, runtime), &log_progress(logger));

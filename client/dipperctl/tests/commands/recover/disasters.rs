@@ -149,6 +149,12 @@ fn chain_of_recoveries_and_restores_uses_no_revision_twice() {
         seen = site.state(0).0;
     }
     let restore = format!("snapshot restore {snapshot} --data-dir={}", site.path("unused"));
+    site.run(0, &format!("snapshot save {snapshot}"));
+    let past = jiff::Timestamp::now().as_second() - 3_600;
+    assert_contains(
+        &site.run(0, &format!("{restore}-ahead --bump-to={past}")),
+        "ahead of the clock",
+    );
     let members = "--initial-cluster=default=http://localhost:2380,other=http://localhost:2381";
     for flags in ["--bump-to=2020-01-01", &format!("--bump-to=now {members}")] {
         site.assert_fails(0, &format!("{restore} {flags}"), "the same, current time");
