@@ -19,7 +19,7 @@ pub struct Restorable {
 pub struct Health {
     /// `None` if the newest archived state cannot be restored, or has not been read yet.
     pub restorable: Option<Restorable>,
-    /// The newest timeline that is marked as holding writes which the cluster lacks.
+    /// A timeline that is marked as holding writes which the cluster lacks.
     pub lost_writes_in: Option<u64>,
     /// Whether the restorable point included every change that the member had applied.
     is_current: bool,

@@ -346,8 +346,7 @@ impl<S: Source> Archiver<S> {
         claims.sort_by_key(|claim| Some(claim.timeline.id) != preferred);
         let found = self.find(is_leader, &claims).await?;
         if let Some((own, _)) = &found {
-            claims.retain(|claim| claim.timeline.id != own.timeline.id);
-            self.report_lost_writes(&claims).await?;
+            self.report_lost_writes(own.timeline.id).await?;
         }
         let (previous, now_ms) = (self.open.take(), self.now_ms());
         self.open = found.map(|(claim, head)| {
@@ -369,9 +368,9 @@ impl<S: Source> Archiver<S> {
         Ok(())
     }
 
-    /// Reports the first of the cluster's `other` timelines that is marked as holding lost writes.
-    async fn report_lost_writes(&mut self, other: &[Claim]) -> Result<(), Error> {
-        for id in other.iter().map(|claim| claim.timeline.id) {
+    /// Reports a timeline that is marked as holding lost writes. It may have another cluster ID, from before a restore.
+    async fn report_lost_writes(&mut self, own: u64) -> Result<(), Error> {
+        for id in self.archive.timeline_ids().await?.into_iter().filter(|id| *id != own) {
             if self.archive.exists(&names::lost_writes(id)).await? {
                 if self.health.lost_writes_in.replace(id) != Some(id) {
                     self.source.report(Event::WritesLost { id });

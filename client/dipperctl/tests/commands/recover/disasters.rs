@@ -235,14 +235,17 @@ fn writes_that_only_the_archive_holds_are_reported_until_dismissed() {
     }
     site.await_log(0, "the archive holds writes that the cluster lacks");
     site.assert_fails(0, "doctor", &format!("--cluster {timeline}"));
-    fs::remove_file(format!("{archive}/{timeline}/lost-writes")).unwrap();
-    wait_for("the end of the report", || !site.cluster.metrics(0).contains(&series));
 
     let source = ["--from", &archive, "--cluster", &timeline];
     site.restore(&[&source[..], &["--bump-to=now"]].concat());
     site = site.start();
     site.assert_raised(0, revision, &state);
     await_archived(&archive, site.state(0).0);
+    wait_for("the restored cluster's report", || {
+        site.cluster.metrics(0).contains(&series)
+    });
+    fs::remove_file(format!("{archive}/{timeline}/lost-writes")).unwrap();
+    wait_for("the end of the report", || !site.cluster.metrics(0).contains(&series));
     let (to, restore) = (
         site.path("again"),
         ["snapshot", "restore", "--bump-revision=1000000000", "--mark-compacted"],
