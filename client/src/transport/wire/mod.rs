@@ -5,8 +5,8 @@
 //! streaming request gets a task, which forwards its messages.
 //!
 //! A request fails with [`NotSent`] only when it provably was not executed. There are three such cases: connecting
-//! failed, `h2` rejected the request before writing it, or the member refused the request's stream, with a GOAWAY frame
-//! or `REFUSED_STREAM`.
+//! failed, `h2` rejected the request before writing it, or the member's GOAWAY frame excludes the request's stream.
+//! `REFUSED_STREAM` is no such proof: HAProxy also sends it for requests that it has forwarded.
 
 mod dial;
 mod pool;
@@ -182,12 +182,7 @@ fn not_sent(error: NotSent) -> Status {
 /// Converts the `h2` error of a request that got no response. A graceful GOAWAY counts as not sent, because `h2`
 /// reports it only for streams after the last stream that the server processed.
 fn no_response(error: h2::Error) -> Status {
-    let refusal = if error.is_go_away() {
-        Reason::NO_ERROR
-    } else {
-        Reason::REFUSED_STREAM
-    };
-    if error.is_remote() && error.reason() == Some(refusal) {
+    if error.is_go_away() && error.is_remote() && error.reason() == Some(Reason::NO_ERROR) {
         not_sent(NotSent::new(error))
     } else {
         lost(error)
@@ -379,10 +374,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn refused_stream_counts_as_not_executed() {
+    async fn refused_stream_has_an_unknown_outcome() {
         let wire = wire_to(refusing_server().await);
         let status = wire.call(http::Request::new(()), Bytes::new()).await.unwrap_err();
-        assert_eq!(classify_write(&status), Disposition::NotExecuted);
+        assert_eq!(classify_write(&status), Disposition::Indeterminate);
     }
 
     /// Using up the stream IDs takes 2^30 requests. `h2` rejects a forbidden header with the same kind of error.
