@@ -119,11 +119,13 @@ impl Cache {
 
     /// Waits until the cache has reached `revision`, even if that revision changed no key under the prefix.
     ///
-    /// Pass the revision of a write to read that write. This has no time limit, and is cancel safe.
+    /// Pass the revision of a write to read that write. This also waits while there is a [`Cache::error`]. It has no
+    /// time limit, and is cancel safe.
     pub async fn wait_for(&self, revision: i64) {
         let mut state = self.shared.state.subscribe();
         let mut backoff = Backoff::default();
-        let is_reached = |state: &State| state.view.revision >= revision;
+        // After a restore, the revision of the old keys says nothing about new writes.
+        let is_reached = |state: &State| state.view.revision >= revision && state.error.is_none();
         // One request is not enough: the member may be lagging, and etcd ignores it while a watch catches up.
         while timeout(backoff.next_delay(), state.wait_for(is_reached)).await.is_err() {
             self.shared.progress_wanted.notify_one();
@@ -287,20 +289,29 @@ impl Updater {
     async fn follow(&self, mut watcher: Watcher, backoff: &mut Backoff) -> Result<(), Error> {
         let status = self.client.status().await;
         let can_request_progress = status.is_ok_and(|status| has_ordered_progress(&status.version));
+        let mut progress_due = None;
         loop {
             tokio::select! {
-                Some(batch) = watcher.next() => {
-                    self.apply(batch?.events, watcher.next_revision() - 1);
-                    *backoff = Backoff::default();
-                }
-                () = self.shared.progress_wanted.notified() => {
-                    if !can_request_progress {
-                        return Ok(());
-                    }
-                    watcher.request_progress();
-                }
-            }
+                            Some(batch) = watcher.next() => {
+                                self.apply(batch?.events, watcher.next_revision() - 1);
+                                *backoff = Backoff::default();
+            progress_due = None;
+                            }
+                            () = self.shared.progress_wanted.notified() => {
+                                // `etcd grpc-proxy` ignores progress requests.
+                                let is_overdue = Instant::now() > *progress_due.get_or_insert(self.client.transport.deadline());
+                                if !can_request_progress || (is_overdue && self.store_has_reached(watcher.next_revision()).await) {
+                                    return Ok(());
+                                }
+                                watcher.request_progress();
+                            }
+                        }
         }
+    }
+
+    async fn store_has_reached(&self, revision: i64) -> bool {
+        let status = self.client.status().await;
+        status.is_ok_and(|status| status.header.unwrap_or_default().revision >= revision)
     }
 
     fn apply(&self, events: Vec<Event>, revision: i64) {
@@ -327,7 +338,27 @@ fn has_ordered_progress(version: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
+
+    #[tokio::test]
+    async fn wait_does_not_end_on_keys_that_are_out_of_date() {
+        let shared = Arc::new(Shared {
+            state: watch::Sender::default(),
+            changes: broadcast::Sender::new(1),
+            progress_wanted: Notify::new(),
+        });
+        let task = AbortOnDrop(tokio::spawn(async {}).abort_handle());
+        let cache = Cache {
+            shared,
+            _task: Arc::new(task),
+        };
+        assert!(cache.wait_for(0).now_or_never().is_some());
+        let restored = Error::Compacted { compact_revision: 0 };
+        cache.shared.state.send_modify(|state| state.error = Some(restored));
+        assert!(cache.wait_for(0).now_or_never().is_none());
+    }
 
     #[test]
     fn progress_is_requested_only_from_versions_that_order_it() {

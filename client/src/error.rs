@@ -198,6 +198,8 @@ pub(crate) fn classify_read(status: &Status) -> Disposition {
         Some(row) => classify_server_error(&row),
         None => match status.code() {
             Code::Unavailable | Code::DeadlineExceeded => Disposition::Indeterminate,
+            // A proxy has ended the response early, because it has lost the member or found the stream idle.
+            Code::Unknown if status.message().contains("missing grpc-status") => Disposition::Indeterminate,
             // A status that has an error source did not come from the server. The local transport generated it after
             // losing the connection.
             Code::Cancelled | Code::Internal | Code::Unknown if error::Error::source(status).is_some() => {

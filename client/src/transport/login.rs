@@ -68,6 +68,16 @@ impl Login {
         self.token.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Returns whether the token is a renewable `simple` one of etcd from before `time`. It ends with a Raft index.
+    pub fn has_simple_token_before(&self, time: Instant) -> bool {
+        let token = self
+            .cached_token()
+            .filter(|token| self.user.is_some() && token.obtained_at < time);
+        let text = token.as_ref().and_then(|token| token.text.as_ref()?.to_str().ok());
+        text.and_then(|text| text.split_once('.'))
+            .is_some_and(|(_, index)| index.parse::<u64>().is_ok())
+    }
+
     /// Returns the request that logs in.
     pub fn request(&self) -> AuthenticateRequest {
         let (name, password) = self.user.clone().unwrap_or_default();

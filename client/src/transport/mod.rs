@@ -96,6 +96,7 @@ impl Transport {
 
     /// Returns the error for a call that reached its deadline. `last` is the error of its last failed attempt.
     pub fn deadline_error(&self, last: Option<Error>) -> Error {
+        self.route.first().wire.refresh_token();
         let error = last.unwrap_or_else(|| {
             // A connection attempt can outlast `connect_timeout`, so it may not have failed yet.
             let endpoints = self.route.order(Read::Linearizable);

@@ -332,6 +332,8 @@ async fn exchange(
                 }
                 Ok(None) if shared.is_idle() => return StreamEnd::Done,
                 Ok(None) => return StreamEnd::Broken("the member closed the stream".to_owned()),
+                // With TLS, etcd sends the headers of its refusal first.
+                Err(status) if status.code() == Code::Unimplemented => return StreamEnd::Unsupported,
                 Err(status) => return StreamEnd::Broken(with_sources(&status)),
             },
             permit = permit => match permit {

@@ -338,6 +338,7 @@ impl Route {
     /// Records that `endpoint` failed, so that the next call starts at another one.
     pub fn failed(&self, endpoint: &Arc<Endpoint>, failure: Failure) {
         tracing::debug!(endpoint = endpoint.name, ?failure, "endpoint failed");
+        endpoint.wire.refresh_token();
         let mut state = self.state();
         if let Some(at) = state.position(endpoint)
             && (at == state.current || at == state.first())

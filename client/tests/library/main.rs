@@ -14,6 +14,7 @@ mod locks;
 mod member_replacement;
 mod namespaces;
 mod package;
+mod proxies;
 mod public_api;
 mod quiet_watch;
 mod restores;

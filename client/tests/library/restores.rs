@@ -1,9 +1,9 @@
 //! Watches across a restore from a backup, and on a member that merely lags.
 
-use std::{fs, time::Duration};
+use std::{fs, process::Command, time::Duration};
 
 use dipper_client::{Client, ConnectOptions, Error, Writes};
-use testkit::{Cluster, Kind, programs};
+use testkit::{Cluster, Kind, programs, wait::Wait};
 
 use crate::local_server::{connect, finish};
 
@@ -41,6 +41,39 @@ async fn watch_fails_after_a_restore() {
 #[ignore = "make test-compat: needs etcd"]
 async fn watch_fails_after_a_restore_on_etcd() {
     check_restore(Kind::etcd_37()).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
+async fn client_logs_in_again_after_a_restore_of_etcd() {
+    let mut cluster = Cluster::start(Kind::etcd_37(), 1, &["--bcrypt-cost=4"]);
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        let mut etcdctl = Command::new(programs::etcd_37().with_file_name("etcdctl"));
+        testkit::process::stdout(
+            etcdctl
+                .args(["--endpoints", cluster.client_url(0)])
+                .args(line.split(' ')),
+        );
+    }
+    let log_in = || {
+        Client::builder()
+            .endpoints([cluster.client_url(0)])
+            .user("root", "secret")
+            .lazy()
+            .unwrap()
+    };
+    let (writer, client) = (log_in(), log_in());
+    for _ in 0..30 {
+        writer.put("k", "v").await.unwrap();
+    }
+    // This token names a Raft index that the restored cluster will not reach.
+    save(&cluster, &client).await;
+    restore(&mut cluster, &Kind::etcd_37());
+    let (client, wait) = (
+        client.with_deadline(Duration::from_secs(1)),
+        Wait::up_to(Duration::from_secs(30)),
+    );
+    wait.until_async("a read", async || client.get("k").await.is_ok()).await;
 }
 
 async fn check_restore(kind: Kind) {

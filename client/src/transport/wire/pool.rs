@@ -89,6 +89,11 @@ impl Pool {
         !self.connections().open.is_empty()
     }
 
+    /// Returns when the oldest open connection was opened.
+    pub fn opened_at(&self) -> Option<Instant> {
+        self.connections().open.first().map(|open| open.opened_at)
+    }
+
     /// Returns the address that unary calls go to, or last went to.
     pub fn target(&self) -> Option<Target> {
         let connections = self.connections();

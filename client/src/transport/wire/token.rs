@@ -27,8 +27,8 @@ impl Wire {
             request.headers_mut().insert(proto::STATUS_LOGIN_KEY, value);
         }
         let token = match login.cached_token() {
+            _ if request.uri().path() == AUTHENTICATE => None,
             Some(token) => token.text,
-            None if request.uri().path() == AUTHENTICATE => None,
             None => self.log_in(login).await?,
         };
         if let Some(token) = token {
@@ -49,6 +49,27 @@ impl Wire {
             Some(token) => Ok(token.text),
             None => login.accept(self.authenticate(login.request()).await),
         }
+    }
+
+    /// Logs in again in the background after a failed call, if the token may be the cause. A restored etcd does not
+    /// reject an earlier token, but waits for the Raft index in it.
+    pub fn refresh_token(&self) {
+        let is_suspect = |login: &Login| {
+            self.0
+                .pool
+                .opened_at()
+                .is_some_and(|at| login.has_simple_token_before(at))
+        };
+        let Some(login) = self.0.login.clone().filter(|login| is_suspect(login)) else {
+            return;
+        };
+        let wire = self.clone();
+        tokio::spawn(async move {
+            if let Ok(_guard) = wire.0.logging_in.try_lock() {
+                // After a failure, the old token stays.
+                drop(login.accept(wire.authenticate(login.request()).await));
+            }
+        });
     }
 
     /// Sends the `Authenticate` RPC. The future is boxed to break a type cycle: logging in makes a call, and any call
