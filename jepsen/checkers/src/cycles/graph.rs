@@ -184,7 +184,7 @@ impl Graph {
         for (node, edge) in cycle {
             if let Some(index) = self.indexes.get(*node) {
                 indexes.push(*index);
-                text += &["operation ", &index.to_string(), " --", edge.text(), "--> "].concat();
+                text += &["line ", &(index + 1).to_string(), " --", edge.text(), "--> "].concat();
             }
         }
         text += indexes.first().map_or("", |_| "the first");

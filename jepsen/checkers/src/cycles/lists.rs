@@ -188,7 +188,7 @@ fn versions(transactions: &[Lists], key: &str, longest: Longest<'_>, writers: &W
             anomalies.push(anomaly("G1a", text, &indexes));
             aborted = Some(writer.index);
         } else if let Some(aborted) = aborted.take() {
-            let text = format!("{element} was appended to {key} on top of an aborted transaction's");
+            let text = format!("{element} was appended to {key} on top of an aborted transaction's write");
             anomalies.push(anomaly("dirty update", text, &[aborted, writer.index]));
         }
     }

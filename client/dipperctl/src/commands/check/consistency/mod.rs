@@ -88,7 +88,7 @@ impl Consistency {
             fs::write(file, "").map_err(cannot_write(file))?;
         }
 
-        let mut interrupts = Interrupts::new()?;
+        let mut interrupts = Interrupts::new()?.with_hangups()?;
         print_note(&format!("Running workloads under {prefix:?} for {:?}", self.duration));
         let recorder = Recorder::new(endpoints, prefix.clone(), first_revision);
         let is_aborted = tokio::select! {

@@ -37,7 +37,7 @@ impl Verdict {
     pub fn meaning(self) -> &'static str {
         match self {
             Self::Pass => "all responses and watch events of this run were consistent",
-            Self::Fail => "the cluster violated its consistency guarantees",
+            Self::Fail => "the cluster, or a proxy in front of it, violated the consistency guarantees",
             Self::Inconclusive => "no violation was found, but the evidence is not enough for a pass",
         }
     }
