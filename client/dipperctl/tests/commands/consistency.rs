@@ -45,7 +45,8 @@ impl Check {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("hold"), "").unwrap();
         let output = File::create(directory.path().join("output")).unwrap();
-        let mut command = Command::new(DIPPERCTL);
+        let mut command = Command::new("env");
+        command.args(["--default-signal", DIPPERCTL]);
         command.args(["check", "consistency", "--endpoints", endpoints, "--prefix", prefix]);
         command.args([
             "--output-dir=.",
@@ -281,14 +282,16 @@ async fn short_interrupted_or_faultless_runs_are_inconclusive_and_clean_up() {
         .expect(INCONCLUSIVE, &["fault command failed: exit status: 3"])
         .await;
 
-    let mut check = Check::held(&endpoints, "interrupted/", &[]);
-    check.await_version(&client, 10, None).await;
-    signal_child(Pid::from_child(&check.process.0), Signal::INT);
-    wait_for_async("the fault is undone", async || {
-        check.directory.path().join("undone").exists()
-    })
-    .await;
-    check.expect(INCONCLUSIVE, &["the run was interrupted"]).await;
+    for signal in [Signal::INT, Signal::HUP] {
+        let mut check = Check::held(&endpoints, "interrupted/", &[]);
+        check.await_version(&client, 10, None).await;
+        signal_child(Pid::from_child(&check.process.0), signal);
+        wait_for_async("the fault is undone", async || {
+            check.directory.path().join("undone").exists()
+        })
+        .await;
+        check.expect(INCONCLUSIVE, &["the run was interrupted"]).await;
+    }
     assert_only_foreign_key_remains(&client).await;
 }
 
