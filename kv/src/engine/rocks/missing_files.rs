@@ -47,7 +47,7 @@ mod tests {
     };
 
     #[test]
-    fn each_kind_of_deleted_file_is_found_and_prevents_the_next_open() {
+    fn each_kind_of_deleted_file_is_found_and_lost_data_prevents_an_open() {
         for kind in [".sst", ".blob", "MANIFEST"] {
             let directory = tempfile::tempdir().unwrap();
             let open = || RocksEngine::open(directory.path(), &RocksOptions::default());
@@ -64,7 +64,11 @@ mod tests {
             fs::remove_file(&path).unwrap();
             assert_eq!(engine.missing_file(), Some(path));
             drop(engine);
-            assert!(open().is_err_and(|error| error.to_string().contains(kind)), "{kind}");
+            match open() {
+                // RocksDB writes a new one when it closes.
+                Ok(_) => assert_eq!(kind, "MANIFEST"),
+                Err(error) => assert!(error.to_string().contains(kind), "{error}"),
+            }
         }
     }
 }
