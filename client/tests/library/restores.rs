@@ -19,6 +19,11 @@ pub async fn save(cluster: &Cluster, client: &Client) {
 
 /// Restarts all members from the saved backup, at its revision. etcd keeps its cluster ID, and Dipper gets a new one.
 pub fn restore(cluster: &mut Cluster, kind: &Kind) {
+    restore_stopped(cluster, kind);
+    cluster.start_all();
+}
+
+fn restore_stopped(cluster: &mut Cluster, kind: &Kind) {
     for i in 0..cluster.len() {
         cluster.kill(i);
         fs::remove_dir_all(&cluster.member(i).data_dir).unwrap();
@@ -29,7 +34,6 @@ pub fn restore(cluster: &mut Cluster, kind: &Kind) {
     };
     let file = cluster.directory().join("backup");
     cluster.restore_all(&program, &["snapshot", "restore", file.to_str().unwrap()]);
-    cluster.start_all();
 }
 
 #[tokio::test]
@@ -68,7 +72,8 @@ async fn client_logs_in_again_after_a_restore_of_etcd() {
     }
     // This token names a Raft index that the restored cluster will not reach.
     save(&cluster, &client).await;
-    restore(&mut cluster, &Kind::etcd_37());
+    restore_stopped(&mut cluster, &Kind::etcd_37());
+    cluster.restart(0);
     let (client, wait) = (
         client.with_deadline(Duration::from_secs(1)),
         Wait::up_to(Duration::from_secs(30)),
