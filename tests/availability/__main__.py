@@ -35,6 +35,8 @@ def main() -> int:
     baseline = [Cell(**fields) for fields in json.loads(options.baseline.read_text())] if options.baseline else []
     prepare(options)
     cells, problems = run_trials(list(plan(options)), options.jobs)
+    if not cells and options.shard is None:
+        problems.append("no cell was measured. Clients other than Go need --no-auth in the grid")
     measured = {(cell.label(), cell.has_auth) for cell in cells}
     cells += [
         cell for cell in baseline if cell.store not in options.stores and (cell.label(), cell.has_auth) in measured
