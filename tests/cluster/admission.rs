@@ -69,6 +69,7 @@ fn response_above_half_of_the_budget_is_sent_only_if_it_can_be_streamed() {
     let mut rpc = cluster.rpc(0);
     let revision = rpc.put(b"other", b"").unwrap().header.unwrap().revision - 1;
     assert_eq!(rpc.range(all()).unwrap().kvs.len(), keys);
+    assert_eq!(rpc.range(all().revision(revision)).unwrap().kvs.len(), keys);
     let json = post(&cluster, "range", r#"{"key":"ay8=","range_end":"azA="}"#);
     assert_eq!(json["kvs"].as_array().unwrap().len(), keys);
 
@@ -80,7 +81,6 @@ fn response_above_half_of_the_budget_is_sent_only_if_it_can_be_streamed() {
     for status in [
         rpc.range(sorted()).map(drop),
         rpc.range(ascending.clone()).map(drop),
-        rpc.range(all().revision(revision)).map(drop),
         block_on(rpc.kv.range_stream(ascending)).map(drop),
         block_on(rpc.kv.txn(request::txn(vec![all().into_op()]))).map(drop),
     ] {

@@ -10,17 +10,18 @@
 //! only measures the remaining rows (the *tail*). The second scan encodes the tail as it is sent. A large response
 //! therefore needs no more memory than a small response.
 //!
-//! A historical response has no tail, because a compaction could drop its rows between the two scans. A range that
-//! needs sorting is read in full by the `range` module, and returned in `rest` for the caller to encode.
+//! A compaction drops events even from an open snapshot, so a historical tail makes the store postpone that. A stalled
+//! client must not fill the disk, so the next compaction ends the delay, and the tail may then fail.
+//!
+//! A range that needs sorting is read in full by the `range` module, and returned in `rest` for the caller to encode.
 
 use crate::{
-    engine::{Engine, Family, Rows},
+    engine::{Engine, Rows},
     format::{record::RecordRef, state::header},
-    history::{self, Live, values},
+    history::{Live, values},
     read::{
         key_value_ref::KeyValueRef,
-        range::{self, At, Cost, REPLY_BYTES_MAX, RESPONSE_ROW_BYTES, Reserve, UNMEASURED_BYTES_MAX},
-        range_size,
+        range::{self, At, REPLY_BYTES_MAX, RESPONSE_ROW_BYTES, Reserve},
         view::View,
     },
 };
@@ -48,11 +49,13 @@ pub struct EncodedRange<E: Engine> {
 pub struct RangeTail<E: Engine> {
     view: View<E>,
     request: RangeRequest,
+    at: At,
     from: Bytes,
     bytes: usize,
     /// The encoded size of the largest row.
     row_bytes_max: usize,
     _in_flight: Arc<()>,
+    _history_pin: Option<Arc<()>>,
 }
 
 impl<E: Engine> View<E> {
@@ -87,13 +90,7 @@ impl<E: Engine> View<E> {
         reserve: Reserve<'_>,
     ) -> Result<EncodedRange<E>, Error> {
         let (mut walk, mut pieces) = (Walk::new(request), RowBuffers::new(&self.snapshot));
-        let tail = match at {
-            At::Latest => self.walk_latest(range, &mut walk, &mut pieces, reserve)?,
-            At::Revision(revision) => {
-                self.walk_historical(range, revision, &mut walk, &mut pieces, reserve)?;
-                None
-            }
-        };
+        let tail = self.walk(range, at, &mut walk, &mut pieces, reserve)?;
         if walk.bytes > REPLY_BYTES_MAX {
             return Err(range::too_large(REPLY_BYTES_MAX));
         }
@@ -117,9 +114,10 @@ impl<E: Engine> View<E> {
     }
 
     /// Encodes the first rows of `range` into `pieces`. Measures any remaining rows and returns them as a tail.
-    fn walk_latest(
+    fn walk(
         &self,
         range: &KeyRange,
+        at: At,
         walk: &mut Walk<'_>,
         pieces: &mut RowBuffers<'_, E::Snapshot>,
         reserve: Reserve<'_>,
@@ -127,61 +125,45 @@ impl<E: Engine> View<E> {
         let (request, end) = (walk.request, range.to());
         let (mut from, mut bytes, mut row_bytes_max) = (None, 0, 0);
         let bytes_max = self.share(2);
-        self.snapshot
-            .visit(Family::Cur, range.from(), end.as_deref(), |key, row| {
-                if pieces.bytes >= bytes_max {
-                    from = Some(Bytes::copy_from_slice(key));
-                    return ControlFlow::Break(());
-                }
-                walk.take(key, RecordRef::read(row), |row| pieces.add(row))
-            });
+        let encoded = range::visit(&self.rows(), range.from(), end.as_deref(), at, |key, record| {
+            if pieces.bytes >= bytes_max {
+                from = Some(Bytes::copy_from_slice(key));
+                return ControlFlow::Break(());
+            }
+            walk.take(key, record, |row| pieces.add(row))
+        });
+        self.check_compacted(at, encoded)?;
         reserve(pieces.bytes)?;
         let Some(from) = from else { return Ok(None) };
-        self.snapshot.visit(Family::Cur, &from, end.as_deref(), |key, row| {
-            walk.take(key, RecordRef::read(row), |row| {
+        let history_pin = self.pin_history(at)?;
+        let measured = range::visit(&self.rows(), &from, end.as_deref(), at, |key, record| {
+            walk.take(key, record, |row| {
                 let row_bytes = row.bytes();
                 bytes += row_bytes;
                 row_bytes_max = row_bytes_max.max(row_bytes);
             })
         });
+        self.check_compacted(at, measured)?;
         Ok((bytes > 0).then(|| RangeTail {
             view: self.clone(),
             request: request.clone(),
+            at,
             from,
             bytes,
             row_bytes_max,
             _in_flight: Arc::clone(&self.shared.large_responses),
+            _history_pin: history_pin,
         }))
     }
 
-    /// Encodes the rows that `range` had at `revision` into `pieces`.
-    fn walk_historical(
-        &self,
-        range: &KeyRange,
-        revision: i64,
-        walk: &mut Walk<'_>,
-        pieces: &mut RowBuffers<'_, E::Snapshot>,
-        reserve: Reserve<'_>,
-    ) -> Result<(), Error> {
-        let (rows, end, request) = (self.rows(), range.to(), walk.request);
-        let (at, mut is_measured) = (At::Revision(revision), false);
-        for live in history::scan_at(&rows, range.from(), end.as_deref(), revision) {
-            let (key, record) = self.check_compacted(at, live)?;
-            if walk.take(&key, record.borrowed(), |row| pieces.add(row)).is_break() {
-                break;
-            }
-            reserve(pieces.bytes)?;
-            if !is_measured && pieces.bytes > UNMEASURED_BYTES_MAX {
-                is_measured = true;
-                let bytes = range_size::measure(&rows, request, at, Cost::encoded(request), REPLY_BYTES_MAX);
-                let bytes = self.check_compacted(at, bytes)?;
-                if bytes > REPLY_BYTES_MAX {
-                    walk.bytes = bytes;
-                    break;
-                }
-            }
+    /// Returns a guard that keeps the events for reading at `at`, if that needs any.
+    fn pin_history(&self, at: At) -> Result<Option<Arc<()>>, Error> {
+        let At::Revision(revision) = at else { return Ok(None) };
+        let recent = self.shared.read();
+        if revision < recent.compact_revision {
+            return Err(Error::Compacted);
         }
-        Ok(())
+        Ok(Some(Arc::clone(&recent.history_pin)))
     }
 }
 
@@ -247,15 +229,15 @@ impl<E: Engine> RangeTail<E> {
 
     /// Encodes and returns up to about 1 MiB of the remaining rows. Returns an empty list if no rows remain. May read
     /// the disk.
-    pub fn next_pieces(&mut self) -> Vec<Bytes> {
+    pub fn next_pieces(&mut self) -> Result<Vec<Bytes>, Error> {
         let mut pieces = RowBuffers::new(&self.view.snapshot);
         let mut next = None;
         let range = KeyRange::new(self.request.key.clone(), self.request.range_end.clone());
         let end = range.to();
         let (request, left) = (&self.request, self.bytes);
         let bytes_max = self.view.share(1);
-        let see = |key: &[u8], row: &[u8]| {
-            let Some(row) = KeyValueRef::of(request, key, RecordRef::read(row)) else {
+        let see = |key: &[u8], record: RecordRef<'_>| {
+            let Some(row) = KeyValueRef::of(request, key, record) else {
                 return ControlFlow::Continue(());
             };
             // Stop at the length that the first scan measured. Later rows are beyond the request's limit.
@@ -270,7 +252,8 @@ impl<E: Engine> RangeTail<E> {
             ControlFlow::Continue(())
         };
         if left > 0 {
-            self.view.snapshot.visit(Family::Cur, &self.from, end.as_deref(), see);
+            let encoded = range::visit(&self.view.rows(), &self.from, end.as_deref(), self.at, see);
+            self.view.check_compacted(self.at, encoded)?;
         }
         let read = pieces.bytes;
         assert!(
@@ -281,7 +264,7 @@ impl<E: Engine> RangeTail<E> {
         if let Some(next) = next {
             self.from = next;
         }
-        pieces.finish()
+        Ok(pieces.finish())
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{
     arena::Arena,
     engine::{Family, Rows},
     format::{
-        record::{StoredRecord, Value},
+        record::{RecordRef, StoredRecord, Value},
         state::header,
     },
     history::{self, HistoricalRows, Live, MissingEvent, values},
@@ -32,7 +32,7 @@ use proto::{
     },
     mvccpb::KeyValue,
 };
-use std::cmp::Ordering;
+use std::{cmp::Ordering, ops::ControlFlow};
 
 /// Maximum size of the response to one request. It is below gRPC's limit of 2 GiB per message, and small enough for a
 /// small machine to hold one copy in memory. Apply rejects a transaction in which a single range exceeds this size, so
@@ -83,6 +83,27 @@ pub fn scan<'a, R: HistoricalRows>(
         At::Latest => Box::new(history::scan_latest(rows, from, to)),
         At::Revision(revision) => Box::new(history::scan_at(rows, from, to, revision)),
     }
+}
+
+/// Calls `see` for the live keys of a range, in order. Unlike [`scan`], it does not copy the latest records.
+pub fn visit<R: HistoricalRows>(
+    rows: &R,
+    from: &[u8],
+    to: Option<&[u8]>,
+    at: At,
+    mut see: impl FnMut(&[u8], RecordRef<'_>) -> ControlFlow<()>,
+) -> Result<(), MissingEvent> {
+    let At::Revision(revision) = at else {
+        rows.visit(Family::Cur, from, to, |key, row| see(key, RecordRef::read(row)));
+        return Ok(());
+    };
+    for live in history::scan_at(rows, from, to, revision) {
+        let (key, record) = live?;
+        if see(&key, record.borrowed()).is_break() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the record of one key.

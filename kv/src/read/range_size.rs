@@ -1,9 +1,8 @@
 //! Computes the size of a range's response without building it.
 
 use crate::{
-    engine::Family,
     format::{record::RecordRef, state::State},
-    history::{self, HistoricalRows, MissingEvent, values},
+    history::{HistoricalRows, MissingEvent, values},
     read::range::{self, At, Cost, Order},
 };
 use bytes::Bytes;
@@ -228,27 +227,13 @@ fn visit<R: HistoricalRows>(
     if range.is_empty() {
         return Ok(());
     }
-    let mut see = |key: &[u8], record: RecordRef<'_>| {
+    range::visit(rows, range.from(), range.to().as_deref(), at, |key, record| {
         if range::passes(request, record.create_revision, record.modified.main) {
             see(key, record)
         } else {
             ControlFlow::Continue(())
         }
-    };
-    let (from, end) = (range.from(), range.to());
-    if let At::Revision(revision) = at {
-        for live in history::scan_at(rows, from, end.as_deref(), revision) {
-            let (key, record) = live?;
-            if see(&key, record.borrowed()).is_break() {
-                break;
-            }
-        }
-        return Ok(());
-    }
-    rows.visit(Family::Cur, from, end.as_deref(), |key, row| {
-        see(key, RecordRef::read(row))
-    });
-    Ok(())
+    })
 }
 
 fn stop_if(is_done: bool) -> ControlFlow<()> {
@@ -264,7 +249,7 @@ mod tests {
     use super::*;
     use crate::{
         MemoryEngine, Record, Revision,
-        engine::{Batch, Engine},
+        engine::{Batch, Engine, Family},
     };
     use proptest::{collection::vec, prelude::*, sample::select};
 

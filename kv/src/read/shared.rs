@@ -30,6 +30,8 @@ pub struct Recent {
     pub compact_revision: i64,
     /// The floor of the store's history hold, if it has one.
     pub hold_floor: Option<i64>,
+    /// Shared with the historical ranges that began after the last compaction and are still being sent.
+    pub history_pin: Arc<()>,
     /// State hashes, for comparison with other members.
     pub hashes: Hashes,
 }

@@ -40,7 +40,7 @@ pub use self::{
     flush::Flush,
 };
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use prost::Message;
@@ -98,6 +98,8 @@ pub struct Store<E: Engine> {
     sweeper: Sweeper,
     /// The last compacted revision whose files were reclaimed. Reset when the hold or a sweep releases more.
     reclaimed: i64,
+    /// The historical ranges that were being sent at the last compaction. No files are reclaimed until they end.
+    readers: Weak<()>,
     held: Option<HeldHistory>,
 }
 
@@ -131,6 +133,7 @@ impl<E: Engine> Store<E> {
             allows_blobs: false,
             sweeper: Sweeper::new(options.step),
             reclaimed: -1,
+            readers: Weak::new(),
             held: None,
         }
     }
@@ -196,7 +199,7 @@ impl<E: Engine> Store<E> {
 
     /// Returns whether a compaction has made files obsolete since the last flush. The next flush reclaims them.
     pub fn has_obsolete_files(&self) -> bool {
-        self.state.compact_revision > self.reclaimed.max(1)
+        self.state.compact_revision > self.reclaimed.max(1) && self.readers.strong_count() == 0
     }
 
     /// Makes everything applied so far durable.
@@ -220,7 +223,9 @@ impl<E: Engine> Store<E> {
         self.write_cleanup(&batch);
         let compacted = self.state.compact_revision;
         let has_obsolete_files = self.has_obsolete_files();
-        self.reclaimed = self.reclaimed.max(compacted);
+        if has_obsolete_files {
+            self.reclaimed = compacted;
+        }
         let last = || Revision {
             main: self.first_needed(compacted) - i64::from(!mutants::is("compaction-takes-one-more")),
             sub: i64::MAX,
@@ -450,6 +455,12 @@ impl<E: Engine> Store<E> {
                 .push(changes, POINTER_BYTES_MAX.min(self.options.event_cache_bytes / 8));
         }
         let mut recent = self.shared.write();
+        if recent.compact_revision != self.state.compact_revision {
+            // Readers never delay two compactions in a row.
+            let readers = Arc::downgrade(&std::mem::take(&mut recent.history_pin));
+            let is_overdue = self.readers.strong_count() > 0;
+            self.readers = if is_overdue { Weak::new() } else { readers };
+        }
         recent.hashes.extend(hashes);
         written.counted.add_to(&mut recent.count_index);
         let Recent {

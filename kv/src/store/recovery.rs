@@ -35,6 +35,7 @@ pub(crate) fn shared<R: Rows>(rows: &R, state: State, options: &StoreOptions) ->
             revision: state.revision,
             compact_revision: state.compact_revision,
             hold_floor: None,
+            history_pin: Arc::default(),
             hashes: Hashes::default(),
         },
     );

@@ -78,6 +78,43 @@ fn ranges_read_only_the_values_that_they_return() {
 }
 
 #[test]
+fn historical_range_is_streamed_and_outlasts_one_compaction() {
+    for compactions in [1, 2] {
+        let Pods { mut store, keys, old } = stores().next().unwrap();
+        let request = RangeRequest { revision: old, ..all() };
+        let (view, mut reserved) = (store.view(), 0);
+        let expected = view.range(&request).unwrap();
+        let encoded = view.range_encoded(&request, &mut |bytes| {
+            reserved = bytes;
+            Ok(())
+        });
+        assert!(reserved < 3 << 20, "{reserved} bytes");
+        let kv::EncodedRange { mut pieces, tail, .. } = encoded.unwrap();
+        let mut tail = tail.unwrap();
+        for _ in 0..compactions {
+            apply(&mut store, (0..keys).map(put));
+            let (revision, physical) = (store.view().revision(), true);
+            apply(&mut store, [Op::Compact(CompactionRequest { revision, physical })]);
+            while store.sweep() {}
+            store.flush();
+        }
+        let late = view.range_encoded(&request, &mut |_| Ok(()));
+        assert_eq!(late.map(drop), Err(proto::Error::Compacted));
+        if compactions == 2 {
+            assert_eq!(tail.next_pieces(), Err(proto::Error::Compacted));
+            continue;
+        }
+        while tail.bytes() > 0 {
+            pieces.extend(tail.next_pieces().unwrap());
+        }
+        let received: proto::etcdserverpb::RangeResponse = prost::Message::decode(&*pieces.concat()).unwrap();
+        assert!(received.kvs == expected.kvs);
+        drop(tail);
+        assert!(store.has_obsolete_files(), "the next flush reclaims the events");
+    }
+}
+
+#[test]
 fn a_resumed_watch_does_not_pay_for_the_events_of_other_keys() {
     for Pods { mut store, keys, old } in stores() {
         apply(&mut store, (0..keys).map(put));

@@ -1030,10 +1030,10 @@ fn decoded<E: Engine>(encoded: kv::EncodedRange<E>) -> proto::etcdserverpb::Rang
     if let Some(mut tail) = encoded.tail {
         let promised = message.len() + tail.bytes();
         while tail.bytes() > 0 {
-            message.extend(tail.next_pieces().into_iter().flatten());
+            message.extend(tail.next_pieces().unwrap().into_iter().flatten());
         }
         assert_eq!(message.len(), promised);
-        assert!(tail.next_pieces().is_empty(), "there is no more");
+        assert!(tail.next_pieces().unwrap().is_empty(), "there is no more");
     }
     proto::etcdserverpb::RangeResponse::decode(&*message).unwrap()
 }

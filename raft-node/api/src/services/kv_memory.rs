@@ -148,12 +148,13 @@ impl<M: Member> Tail<M> {
     }
 
     fn read_batch(&self, mut rows: RangeTail<M::Engine>, claim: Claim) -> Batch<M::Engine> {
-        Box::pin(self.member.blocking(move || {
+        let batch = self.member.blocking(move || {
             let before = rows.bytes();
-            let pieces = rows.next_pieces();
+            let pieces = rows.next_pieces()?;
             let claim = claim.finish(before - rows.bytes());
-            (rows, attach_to_last(claim, pieces))
-        }))
+            Ok((rows, attach_to_last(claim, pieces)))
+        });
+        Box::pin(async { batch.await? })
     }
 
     async fn pieces(&mut self, next: Next<M::Engine>) -> Result<Vec<Bytes>, Error> {
