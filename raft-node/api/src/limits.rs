@@ -173,6 +173,9 @@ pub const SMALL_RANGE_LIMIT_MAX: i64 = 1_000;
 /// Largest `RangeRequest.limit` for which a range in a write is not measured before the write is proposed. The locks of
 /// etcd's clients read 1 key.
 pub const UNMEASURED_RANGE_LIMIT_MAX: i64 = 8;
+/// Largest response that does not wait for the readers of larger ones. It fits one step of a streamed range, or the largest
+/// event with its previous value.
+pub const SHORT_RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// Maximum time that a partly sent response waits for the memory of its next part. It runs out only if the client leaves
 /// its other responses unread.
 pub const RESPONSE_STEP_TIMEOUT: Duration = Duration::from_mins(1);

@@ -6,9 +6,10 @@
 use super::{
     encoded_events::{Encodings, SharedEvents},
     events_response::{EventsResponse, Outbox},
+    held_event::{self, HeldEvent, Release},
     index::{Registration, Stream, Watchers},
 };
-use crate::limits::{ENCODED_EVENT_OVERHEAD_BYTES, WATCH_BYTES, WATCH_CATCH_UP_BYTES};
+use crate::limits::{WATCH_BYTES, WATCH_CATCH_UP_BYTES};
 use kv::{Compacted, Event, EventsPage, PrevKv, Reserve, View, engine::Engine};
 use proto::{
     Error, KeyRange,
@@ -68,6 +69,21 @@ impl EncodedPage {
         self.events.iter().map(|event| event.bytes().len()).sum()
     }
 
+    /// Returns the memory of the page, without the events that a stream has already been charged for.
+    pub fn uncharged_bytes(&self) -> usize {
+        self.events.iter().map(HeldEvent::uncharged_bytes).sum()
+    }
+
+    /// Returns the memory of the page's references to its events.
+    pub fn reference_bytes(&self) -> usize {
+        size_of_val(&*self.events)
+    }
+
+    /// Marks all events as charged. Returns the memory of those that were not, and calls `release` as they are freed.
+    pub fn charge(&mut self, release: impl Fn(usize) + Send + Sync + 'static) -> usize {
+        held_event::charge(Arc::make_mut(&mut self.events), &(Arc::new(release) as Release))
+    }
+
     /// Returns the header revision of the response that carries this page. It is below that of every unsent event,
     /// because `etcd grpc-proxy` resumes from it.
     pub fn header_revision(&self) -> i64 {
@@ -110,7 +126,7 @@ impl EventOptions {
         let next = view.visit_events(range, from, (WATCH_CATCH_UP_BYTES, self.prev_kv), &mut |event| {
             if self.wants(&event) {
                 let encoded = encodings.of_one(&event, self.prev_kv);
-                bytes += ENCODED_EVENT_OVERHEAD_BYTES + encoded.bytes().len();
+                bytes += encoded.uncharged_bytes();
                 events.push(encoded);
                 last_event_revision = Some(event.revision);
             }

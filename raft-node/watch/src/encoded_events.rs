@@ -11,6 +11,7 @@
 //!
 //! The API's `session` decides which events a watch receives, and `body` sends the bytes.
 
+use crate::held_event::{Encoded, HeldEvent};
 use crate::limits::{
     WATCH_CHUNK_BYTES, WATCH_CHUNK_BYTES_MIN, WATCH_COPIED_BYTES, WATCH_RECENT_BYTES, WATCH_RECENT_EVENTS,
 };
@@ -34,14 +35,8 @@ const EVENTS_TAG: u32 = 11;
 /// Minimum size of the `alive` map before it is swept for dead references.
 const SWEEP_FROM: usize = 1024;
 
-/// One event encoded as a `WatchResponse` field: tag, length and message.
-pub struct Encoded(Vec<u8>, Arc<AtomicUsize>);
-
 /// A sequence of encoded events, either with or without previous values.
-pub type SharedEvents = Arc<[Arc<Encoded>]>;
-
-/// A reservation of memory, which is released on drop.
-pub(crate) type Claim = dyn Send + Sync;
+pub type SharedEvents = Arc<[HeldEvent]>;
 
 /// A member's cache of encoded events.
 #[derive(Default)]
@@ -65,45 +60,19 @@ struct EncodingCache {
     recent_bytes: usize,
 }
 
-impl Encoded {
-    fn of(event: &Event, prev_kv: PrevKv, alive_bytes: &Arc<AtomicUsize>) -> Self {
-        let message = event.to_proto(prev_kv);
-        let bytes = message.encoded_len();
-        let mut field = Vec::with_capacity(1 + prost::length_delimiter_len(bytes) + bytes);
-        encode_key(EVENTS_TAG, WireType::LengthDelimited, &mut field);
-        message
-            .encode_length_delimited(&mut field)
-            .expect("a Vec grows as needed");
-        alive_bytes.fetch_add(field.len(), Ordering::Relaxed);
-        Self(field, Arc::clone(alive_bytes))
-    }
-
-    /// Returns the encoded bytes.
-    pub fn bytes(&self) -> &[u8] {
-        &self.0
-    }
-
-    /// Returns the encoded bytes without copying. The result keeps the encoding and `claim` until HTTP/2 has sent it.
-    pub(crate) fn shared(self: &Arc<Self>, claim: Option<Arc<Claim>>) -> Bytes {
-        struct Owner {
-            encoded: Arc<Encoded>,
-            _claim: Option<Arc<Claim>>,
-        }
-        impl AsRef<[u8]> for Owner {
-            fn as_ref(&self) -> &[u8] {
-                &self.encoded.0
-            }
-        }
-        Bytes::from_owner(Owner {
-            encoded: Arc::clone(self),
-            _claim: claim,
-        })
-    }
-}
-
-impl Drop for Encoded {
-    fn drop(&mut self) {
-        self.1.fetch_sub(self.0.len(), Ordering::Relaxed);
+fn encode(event: &Event, prev_kv: PrevKv, alive_bytes: &Arc<AtomicUsize>) -> Encoded {
+    let message = event.to_proto(prev_kv);
+    let bytes = message.encoded_len();
+    let mut field = Vec::with_capacity(1 + prost::length_delimiter_len(bytes) + bytes);
+    encode_key(EVENTS_TAG, WireType::LengthDelimited, &mut field);
+    message
+        .encode_length_delimited(&mut field)
+        .expect("a Vec grows as needed");
+    alive_bytes.fetch_add(field.len(), Ordering::Relaxed);
+    Encoded {
+        field,
+        alive_bytes: Arc::clone(alive_bytes),
+        charge: Mutex::default(),
     }
 }
 
@@ -115,15 +84,15 @@ impl Encodings {
             .lock()
             .expect("a panic aborts, so the lock is never poisoned");
         events
-            .map(|event| cache.encoding(event, prev_kv, &self.alive_bytes))
+            .map(|event| HeldEvent::new(cache.encoding(event, prev_kv, &self.alive_bytes)))
             .collect()
     }
 
     /// Returns the encoding of one event, like [`Self::of`].
-    pub fn of_one(&self, event: &Event, prev_kv: PrevKv) -> Arc<Encoded> {
+    pub fn of_one(&self, event: &Event, prev_kv: PrevKv) -> HeldEvent {
         let cache = self.cache.lock();
         let mut cache = cache.expect("a panic aborts, so the lock is never poisoned");
-        cache.encoding(event, prev_kv, &self.alive_bytes)
+        HeldEvent::new(cache.encoding(event, prev_kv, &self.alive_bytes))
     }
 
     /// Returns whether the events that streams have not sent yet exceed their share of `memory`.
@@ -165,7 +134,7 @@ impl EncodingCache {
         if let Some(cached) = self.alive.get(&key).and_then(Weak::upgrade) {
             return cached;
         }
-        let encoded = Arc::new(Encoded::of(event, prev_kv, alive_bytes));
+        let encoded = Arc::new(encode(event, prev_kv, alive_bytes));
         if self.alive.len() >= self.sweep_at {
             self.alive.retain(|_, weak| weak.strong_count() > 0);
             self.sweep_at = SWEEP_FROM.max(2 * self.alive.len());
@@ -176,11 +145,11 @@ impl EncodingCache {
     }
 
     fn keep(&mut self, key: Key, encoded: Arc<Encoded>) {
-        self.recent_bytes += encoded.0.len();
+        self.recent_bytes += encoded.field.len();
         self.recent.push_back((key, encoded));
         while self.recent_bytes > WATCH_RECENT_BYTES || self.recent.len() > WATCH_RECENT_EVENTS {
             let (key, oldest) = self.recent.pop_front().expect("a queue over its limit is not empty");
-            self.recent_bytes -= oldest.0.len();
+            self.recent_bytes -= oldest.field.len();
             // Usually no stream references the evicted encoding any more. In that case remove it from `alive` now
             // instead of waiting for a sweep.
             if Arc::into_inner(oldest).is_some() {
@@ -195,6 +164,10 @@ mod tests {
     use super::*;
     use kv::{Record, Revision};
     use proto::etcdserverpb::WatchResponse;
+
+    fn is_same(a: &HeldEvent, b: &HeldEvent) -> bool {
+        std::ptr::eq(a.bytes(), b.bytes())
+    }
 
     fn event(revision: i64, value_bytes: usize, prev: bool) -> Event {
         let record = |main| Record {
@@ -216,14 +189,14 @@ mod tests {
     #[test]
     fn event_encodings_with_and_without_prev_kv_are_cached_separately_and_reused() {
         let encodings = Encodings::default();
-        let one = |event: &Event, prev_kv| Arc::clone(&encodings.of([event].into_iter(), prev_kv)[0]);
+        let one = |event: &Event, prev_kv| encodings.of([event].into_iter(), prev_kv)[0].clone();
         let (first, again) = (event(5, 10, true), event(5, 10, true));
         let without = one(&first, PrevKv::Without);
-        assert!(Arc::ptr_eq(&without, &one(&again, PrevKv::Without)));
+        assert!(is_same(&without, &one(&again, PrevKv::Without)));
         let with = one(&first, PrevKv::With);
-        assert!(!Arc::ptr_eq(&without, &with));
+        assert!(!is_same(&without, &with));
         // The previous value has been compacted in the meantime.
-        assert!(Arc::ptr_eq(&without, &one(&event(5, 10, false), PrevKv::With)));
+        assert!(is_same(&without, &one(&event(5, 10, false), PrevKv::With)));
         for (encoded, prev_kv) in [(without, PrevKv::Without), (with, PrevKv::With)] {
             let response = WatchResponse::decode(encoded.bytes()).expect("the bytes are a WatchResponse field");
             assert_eq!(response.events, [first.to_proto(prev_kv)]);
@@ -239,10 +212,10 @@ mod tests {
             encodings.of([&event(revision, size, false)].into_iter(), PrevKv::Without);
         }
         let again = encodings.of([&event(1, 100_000, false)].into_iter(), PrevKv::Without);
-        assert!(Arc::ptr_eq(&held[0], &again[0]));
+        assert!(is_same(&held[0], &again[0]));
         let cache = encodings.cache.lock().expect("the lock is not poisoned");
         let alive = cache.alive.values().filter_map(Weak::upgrade);
-        let bytes: usize = alive.map(|encoded| encoded.0.len()).sum();
+        let bytes: usize = alive.map(|encoded| encoded.field.len()).sum();
         assert!(bytes <= WATCH_RECENT_BYTES + 2 * 100_100, "{bytes} bytes");
         assert!(
             cache.alive.len() <= 2 * SWEEP_FROM.max(cache.recent.len() + 2),

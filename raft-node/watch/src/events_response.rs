@@ -7,24 +7,37 @@
 //! ```
 //! A protobuf message is the concatenation of its fields, so the events can be appended without a copy.
 
-use super::encoded_events::{Claim, Encoded, SharedEvents};
-use crate::limits::WATCH_ITERATION_BYTES;
+use super::{encoded_events::SharedEvents, held_event::HeldEvent};
+use crate::limits::{WATCH_CHARGE_BYTES, WATCH_ITERATION_BYTES};
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use proto::etcdserverpb::WatchResponse;
-use std::{collections::VecDeque, mem, ops::Range, sync::Arc};
+use std::{collections::VecDeque, mem, sync::Arc};
 use tonic::Status;
 
 /// Size of gRPC's message prefix: compression flag and length.
 const PREFIX_BYTES: usize = 5;
+
+/// A reservation of memory, which is released on drop.
+type Claim = dyn Send + Sync;
+
+/// Keeps an event and its response's claim until HTTP/2 has sent the event.
+struct Unsent {
+    event: HeldEvent,
+    _claim: Option<Arc<Claim>>,
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        self.event.bytes()
+    }
+}
 
 /// A watch response with shared events.
 pub struct EventsResponse {
     /// All fields except the events.
     own: WatchResponse,
     events: SharedEvents,
-    /// The part of `events` that belongs to this response.
-    range: Range<usize>,
     bytes: usize,
     claim: Option<Arc<Claim>>,
 }
@@ -38,18 +51,12 @@ impl From<WatchResponse> for EventsResponse {
 impl EventsResponse {
     /// Creates a response with all of `events`.
     pub fn new(own: WatchResponse, events: SharedEvents) -> Self {
-        let range = 0..events.len();
-        Self::with_range(own, events, range)
-    }
-
-    fn with_range(own: WatchResponse, events: SharedEvents, range: Range<usize>) -> Self {
         assert!(own.events.is_empty(), "events are shared, not a response's own");
-        let shared: usize = events[range.clone()].iter().map(|event| event.bytes().len()).sum();
+        let shared: usize = events.iter().map(|event| event.bytes().len()).sum();
         let bytes = own.encoded_len() + shared;
         Self {
             own,
             events,
-            range,
             bytes,
             claim: None,
         }
@@ -57,13 +64,13 @@ impl EventsResponse {
 
     /// Returns the number of events.
     pub fn events(&self) -> usize {
-        self.range.len()
+        self.events.len()
     }
 
     /// Returns the encoded message, as a client receives it.
     pub fn message(&self) -> Vec<u8> {
         let mut message = self.own.encode_to_vec();
-        for event in &self.events[self.range.clone()] {
+        for event in &*self.events {
             message.extend_from_slice(event.bytes());
         }
         message
@@ -72,7 +79,7 @@ impl EventsResponse {
     /// Splits the response at event boundaries into fragments smaller than `bytes_max`, and pushes them to `out`. An
     /// event that exceeds `bytes_max` gets its own fragment. All fragments but the last have `fragment` set.
     pub fn fragments(self, bytes_max: usize, out: &mut Outbox) {
-        if self.bytes < bytes_max || self.range.len() < 2 {
+        if self.bytes < bytes_max || self.events.len() < 2 {
             out.push(self);
             return;
         }
@@ -81,16 +88,15 @@ impl EventsResponse {
             ..self.own.clone()
         };
         let own_bytes = piece.encoded_len();
-        let (mut from, mut bytes) = (self.range.start, own_bytes);
-        for (i, event) in self.events.iter().enumerate().take(self.range.end).skip(from) {
+        let (mut from, mut bytes) = (0, own_bytes);
+        for (i, event) in self.events.iter().enumerate() {
             if i > from && bytes + event.bytes().len() >= bytes_max {
-                out.push(Self::with_range(piece.clone(), Arc::clone(&self.events), from..i));
+                out.push(Self::new(piece.clone(), self.events[from..i].into()));
                 (from, bytes) = (i, own_bytes);
             }
             bytes += event.bytes().len();
         }
-        let rest = from..self.range.end;
-        out.push(Self::with_range(self.own, self.events, rest));
+        out.push(Self::new(self.own, self.events[from..].into()));
     }
 }
 
@@ -178,20 +184,32 @@ impl Chunks {
                 continue;
             }
             let sent = self.sent.unwrap_or_default();
-            let Some(event) = reply.events[reply.range.clone()].get(sent) else {
+            let Some(event) = reply.events.get(sent) else {
                 self.replies.pop_front();
                 self.sent = None;
                 continue;
             };
+            let mut shared = None;
             if event.bytes().len() < chunk_bytes {
                 self.copied.extend_from_slice(event.bytes());
             } else if self.copied.is_empty() {
-                self.sent = Some(sent + 1);
-                return Ok(Some(Chunk::Shared(Encoded::shared(event, reply.claim.clone()))));
+                shared = Some(Bytes::from_owner(Unsent {
+                    event: event.clone(),
+                    _claim: reply.claim.clone(),
+                }));
             } else {
                 return Ok(self.rest());
             }
             self.sent = Some(sent + 1);
+            // Free a large response as it is sent. Only small pages are shared between responses.
+            if reply.bytes > WATCH_CHARGE_BYTES
+                && let Some(events) = Arc::get_mut(&mut self.replies[0].events)
+            {
+                events[sent] = HeldEvent::default();
+            }
+            if let Some(shared) = shared {
+                return Ok(Some(Chunk::Shared(shared)));
+            }
         }
         Ok(if self.copied.len() >= chunk_bytes {
             self.rest()
@@ -211,7 +229,7 @@ fn capacity(replies: &VecDeque<EventsResponse>, chunk_bytes: usize) -> usize {
     let mut capacity = 0;
     for reply in replies {
         capacity += PREFIX_BYTES + reply.own.encoded_len();
-        for event in &reply.events[reply.range.clone()] {
+        for event in &*reply.events {
             if capacity >= chunk_bytes || event.bytes().len() >= chunk_bytes {
                 return capacity;
             }

@@ -5,6 +5,7 @@
 //!   index             maps changed keys to watches, marks them and wakes their streams
 //!   cursor            one watch's range, position and options
 //!   encoded_events    cache of encoded events, shared by all streams
+//!   held_event        a stream's reference to an encoded event, and the charge for its memory
 //!   events_response   builds and fragments responses from shared events
 //!   wake              batched wake-ups between threads
 //! ```
@@ -12,11 +13,12 @@
 mod cursor;
 mod encoded_events;
 mod events_response;
+mod held_event;
 mod index;
 pub mod limits;
 pub mod wake;
 
 pub use cursor::{Cursor, EncodedPage, EventOptions, requested_range, watch_bytes};
-pub use encoded_events::{Encoded, Encodings, SharedEvents};
+pub use encoded_events::{Encodings, SharedEvents};
 pub use events_response::{Chunk, Chunks, EventsResponse, Outbox};
 pub use index::{Registration, Stream, Watchers};

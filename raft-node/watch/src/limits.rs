@@ -7,6 +7,8 @@ pub const WATCH_BYTES: usize = 600;
 pub const WATCH_CATCH_UP_BYTES: usize = 128 << 10;
 /// Memory of an encoded event without its bytes: its allocations, and its entries in a page and in the cache.
 pub const ENCODED_EVENT_OVERHEAD_BYTES: usize = 128;
+/// Size of the steps in which the memory of sent events is released. Each takes a lock that all streams share.
+pub const WATCH_CHARGE_BYTES: usize = 64 << 10;
 /// Response bytes at which a watch stream ends an event-loop iteration. A stream with a stalled client buffers at most
 /// this many bytes plus one response.
 pub const WATCH_ITERATION_BYTES: usize = 16 << 10;

@@ -16,7 +16,7 @@ use proto::{
     operations::{OperationsResponse, outcome},
 };
 
-use super::admission::{Claim, attach};
+use super::admission::{Claim, Kind, attach};
 
 /// Target size of one encoded piece of a response. A piece may exceed this size by one key-value pair. A response up to
 /// this size is encoded all at once.
@@ -27,7 +27,7 @@ pub(crate) trait Large: Message + Sized {
     /// Appends the message's fields to `parts`.
     fn split(self, parts: &mut Parts);
 
-    /// Converts the message into an iterator over its encoded pieces. No piece is empty, and the last one keeps `claim`.
+    /// Converts the message into an iterator over its encoded pieces. No piece is empty, and each keeps a part of `claim`.
     fn into_pieces(self, claim: Option<Claim>) -> Parts {
         let mut parts = Parts(VecDeque::new(), claim);
         self.split(&mut parts);
@@ -71,7 +71,7 @@ impl Iterator for Parts {
     type Item = Bytes;
 
     fn next(&mut self) -> Option<Bytes> {
-        let mut piece = BytesMut::new();
+        let (mut piece, mut freed_bytes) = (BytesMut::new(), 0);
         while piece.len() < PIECE_BYTES
             && let Some(part) = self.0.front_mut()
         {
@@ -80,6 +80,8 @@ impl Iterator for Parts {
                 Part::Pairs(field, kvs) => {
                     if let Some(kv) = kvs.next() {
                         message::encode(*field, &kv, &mut piece);
+                        // A value that shares its buffer with other pairs stays in memory.
+                        freed_bytes += if kv.value.is_unique() { kv.value.len() } else { 0 };
                         continue;
                     }
                 }
@@ -91,7 +93,11 @@ impl Iterator for Parts {
             Part::Encoded(bytes) => bytes.is_empty(),
             Part::Pairs(_, kvs) => kvs.len() == 0,
         };
-        let claim = self.1.take_if(|_| self.0.iter().all(is_empty));
+        let mut claim = self.1.take_if(|_| self.0.iter().all(is_empty));
+        if let Some(rest) = &mut self.1 {
+            claim = rest.account().claim(Kind::Responses).finish(freed_bytes);
+            rest.shrink(freed_bytes);
+        }
         (!piece.is_empty()).then(|| attach(claim, piece.freeze()))
     }
 }

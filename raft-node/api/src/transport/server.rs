@@ -221,7 +221,8 @@ fn http2(limits: &Limits, rank: usize) -> auto::Builder<ConnectionExecutor> {
         .timer(TokioTimer::new())
         // gRPC does not use the `date` header, which would be encoded into every response.
         .auto_date_header(false)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES.min(window))
+        // A stream under backpressure must leave part of the window to the connection's other requests.
+        .initial_stream_window_size(STREAM_WINDOW_BYTES.min(window / 2))
         .initial_connection_window_size(window)
         .max_frame_size(FRAME_BYTES_MAX.min(window / 4))
         .max_header_list_size(HEADER_BLOCK_BYTES_MAX as u32)

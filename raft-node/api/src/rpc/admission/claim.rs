@@ -103,7 +103,19 @@ impl Claim {
 
     /// Takes over the memory of another claim of the same account and kind.
     pub fn merge(&mut self, mut other: Self) {
-        self.bytes += mem::take(&mut other.bytes);
+        let (own, added) = (self.bytes, mem::take(&mut other.bytes));
+        self.bytes += added;
+        if own > 0 {
+            // The sum may no longer be a short claim.
+            let mut pool = self.pool();
+            pool.resize(&self.account.tenant, added, 0);
+            pool.resize(&self.account.tenant, own, self.bytes);
+        }
+    }
+
+    /// Releases up to `bytes`.
+    pub fn shrink(&mut self, bytes: usize) {
+        self.set(self.bytes.saturating_sub(bytes));
     }
 
     /// Moves the memory into a new claim, which does not await the client.

@@ -40,7 +40,7 @@ pub(crate) use self::{
 use crate::{
     limits::{
         DECODED_BYTES_MIN, DECODED_BYTES_PER_TXN_OP, GRPC_OVERHEAD_BYTES, LONG_SCANS_MAX, PROGRESS_BYTES_MIN,
-        STALL_CHECKS, STALL_TIMEOUT, USER_LOOKUPS_MAX,
+        SHORT_RESPONSE_BYTES_MAX, STALL_CHECKS, STALL_TIMEOUT, USER_LOOKUPS_MAX,
     },
     member::Limits,
 };
@@ -83,7 +83,7 @@ impl Admission {
         let pools = [
             Pool::new(requests, requests),
             Pool::new(2 * requests, requests),
-            Pool::new(response + response / 4, response),
+            Pool::new(response + response / 4, response).with_short_max(SHORT_RESPONSE_BYTES_MAX),
             Pool::new(LONG_SCANS_MAX, 1),
             Pool::per_tenant(USER_LOOKUPS_MAX),
         ];

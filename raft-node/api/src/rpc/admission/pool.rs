@@ -3,6 +3,9 @@
 //! One rule provides fairness: memory is granted if, afterwards, at least as much stays free as the tenant's other
 //! claims hold. A tenant that floods thus stops at half of the pool, a second one at half of the rest, and so on. A
 //! tenant's only claim may take more than half.
+//!
+//! A slow reader can hold a large response for minutes. For a *short* claim, the rule therefore ignores the tenant's
+//! large claims, and those of all tenants together count as at most one of the maximum size.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -35,8 +38,26 @@ pub(super) struct Growth {
     pub priority: Priority,
 }
 
-/// A waiter's position in its tenant's queue.
-pub(super) type Ticket = (Priority, u64);
+/// A waiter's position in its tenant's queue: its priority, whether it is large, and its number.
+pub(super) type Ticket = (Priority, bool, u64);
+
+/// The total size of some claims.
+#[derive(Clone, Copy, Default)]
+struct Held {
+    all: usize,
+    short: usize,
+}
+
+impl Held {
+    /// Returns the total after one claim has changed from `own` to `bytes`.
+    fn resized(self, own: usize, bytes: usize, short_max: usize) -> Self {
+        let if_short = |bytes| if bytes <= short_max { bytes } else { 0 };
+        Self {
+            all: self.all - own + bytes,
+            short: self.short - if_short(own) + if_short(bytes),
+        }
+    }
+}
 
 /// A pool of memory, whose waiters are of type `W`.
 pub(super) struct Pool<W> {
@@ -45,8 +66,10 @@ pub(super) struct Pool<W> {
     /// succeed.
     counted_max: usize,
     tenant_max: usize,
-    used: usize,
-    held: HashMap<Tenant, usize>,
+    /// Maximum size of a short claim.
+    short_max: usize,
+    used: Held,
+    held: HashMap<Tenant, Held>,
     queues: HashMap<Tenant, BTreeMap<Ticket, (Growth, W)>>,
     tickets: u64,
 }
@@ -57,7 +80,8 @@ impl<W> Pool<W> {
             capacity,
             counted_max,
             tenant_max: usize::MAX,
-            used: 0,
+            short_max: 0,
+            used: Held::default(),
             held: HashMap::new(),
             queues: HashMap::new(),
             tickets: 0,
@@ -72,6 +96,10 @@ impl<W> Pool<W> {
         }
     }
 
+    pub fn with_short_max(self, short_max: usize) -> Self {
+        Self { short_max, ..self }
+    }
+
     /// Grants `growth` and returns `true` if it fits.
     pub fn try_grow(&mut self, tenant: &Tenant, growth: Growth) -> bool {
         let fits = self.fits(tenant, growth);
@@ -83,17 +111,17 @@ impl<W> Pool<W> {
 
     /// Changes a claim from `own` to `bytes`, whether or not that fits.
     pub fn resize(&mut self, tenant: &Tenant, own: usize, bytes: usize) {
-        self.used = self.used - own + bytes;
+        self.used = self.used.resized(own, bytes, self.short_max);
         let held = self.held.entry(tenant.clone()).or_default();
-        *held = *held - own + bytes;
-        if *held == 0 {
+        *held = held.resized(own, bytes, self.short_max);
+        if held.all == 0 {
             self.held.remove(tenant);
         }
     }
 
     pub fn enqueue(&mut self, tenant: &Tenant, growth: Growth, waiter: W) -> Ticket {
         self.tickets += 1;
-        let ticket = (growth.priority, self.tickets);
+        let ticket = (growth.priority, growth.wanted > self.short_max, self.tickets);
         let queue = self.queues.entry(tenant.clone()).or_default();
         queue.insert(ticket, (growth, waiter));
         ticket
@@ -115,10 +143,10 @@ impl<W> Pool<W> {
             let (ticket, (growth, _)) = queue.first_key_value()?;
             self.fits(tenant, *growth).then_some((tenant, *ticket))
         });
-        let (tenant, ticket) = fitting.min_by_key(|(tenant, ticket)| (self.held_by(tenant), *ticket))?;
+        let (tenant, ticket) = fitting.min_by_key(|(tenant, ticket)| (self.held_by(tenant).all, *ticket))?;
         let tenant = tenant.clone();
         let (growth, waiter) = self.dequeue(&tenant, ticket)?;
-        self.resize(&tenant, growth.own, growth.wanted);
+        self.resize(&tenant, 0, growth.wanted - growth.own);
         Some((waiter, growth.wanted - growth.own))
     }
 
@@ -127,13 +155,18 @@ impl<W> Pool<W> {
             Priority::High => (self.capacity + self.capacity / 8, 2),
             Priority::Normal => (self.capacity, 1),
         };
-        let free = capacity.checked_sub(self.used - growth.own + growth.wanted.min(self.counted_max));
-        let others = self.held_by(tenant) - growth.own;
+        let [used, held] = [self.used, self.held_by(tenant)].map(|held| held.resized(growth.own, 0, self.short_max));
+        let (used, others) = if growth.wanted <= self.short_max {
+            (used.all.min(used.short + self.counted_max), held.short)
+        } else {
+            (used.all, held.all)
+        };
+        let free = capacity.checked_sub(used + growth.wanted.min(self.counted_max));
         free.is_some_and(|free| others <= ratio * free) && others + growth.wanted <= self.tenant_max
     }
 
-    fn held_by(&self, tenant: &Tenant) -> usize {
-        self.held.get(tenant).copied().unwrap_or(0)
+    fn held_by(&self, tenant: &Tenant) -> Held {
+        self.held.get(tenant).copied().unwrap_or_default()
     }
 }
 
@@ -189,6 +222,18 @@ mod tests {
     }
 
     #[test]
+    fn short_claims_pass_large_ones_and_share_the_rest_fairly() {
+        let mut pool = Pool::new(800, 640).with_short_max(10);
+        pool.resize(&TENANTS[0], 0, 900);
+        let shares = TENANTS.map(|tenant| flood(&mut pool, &tenant, Priority::Normal));
+        assert_eq!(shares, [80, 40, 20]);
+        pool.enqueue(&TENANTS[2], new(11, Priority::Normal), "large");
+        pool.enqueue(&TENANTS[2], new(10, Priority::Normal), "short");
+        pool.resize(&TENANTS[2], 10, 0);
+        assert_eq!((pool.grant_next(), pool.grant_next()), (Some(("short", 10)), None));
+    }
+
+    #[test]
     fn freed_memory_goes_first_to_the_tenant_that_holds_the_least() {
         let mut pool = Pool::new(800, 800);
         pool.resize(&TENANTS[0], 0, 100);
@@ -202,6 +247,6 @@ mod tests {
         assert_eq!(granted, [("first", 50), ("second", 50), ("third", 50)]);
         pool.resize(&TENANTS[0], 200, 0);
         pool.resize(&TENANTS[1], 50, 0);
-        assert!(pool.used == 0 && pool.held.is_empty() && pool.queues.is_empty());
+        assert!(pool.used.all == 0 && pool.held.is_empty() && pool.queues.is_empty());
     }
 }

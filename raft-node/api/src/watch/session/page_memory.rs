@@ -1,10 +1,10 @@
 //! Bounds the memory of the events that stalled streams hold.
 //!
-//! Streams usually share their events, so charging each stream would count an event many times. Pages therefore need no
-//! claim until all encodings together exceed their share. From then on a page is charged like any other response: its
-//! stream waits for the memory, and the connection is closed if it stalls while others wait.
+//! Pages need no claim until all encodings together exceed their share. From then on the first stream that holds an event
+//! is charged for it, as for any other response, and waits for the memory. Further streams are charged only for their
+//! references. The connection of any of them is closed if it stalls while others wait.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use host::memory::MemoryBudget;
 use tokio::time::Instant;
@@ -48,20 +48,28 @@ impl PageMemory {
         self.reserved.account().clone()
     }
 
-    /// Returns the claim under which a page was read, if it must be kept until the page is sent.
-    pub fn keep(&self, claim: Option<Claim>) -> Option<Claim> {
-        claim.filter(|_| self.encodings.is_full(self.budget))
+    /// Reserves the memory under which a page was read for that page.
+    pub fn keep(&mut self, claim: Claim) {
+        self.reserved.merge(claim);
     }
 
     /// Returns the claim to keep until `page` is sent, if it needs one.
-    pub fn claim(&mut self, page: &EncodedPage) -> Result<Option<Claim>, Lacking> {
+    pub fn claim(&mut self, page: &mut EncodedPage) -> Result<Option<Claim>, Lacking> {
         if !self.encodings.is_full(self.budget) || page.bytes() <= WATCH_UNCLAIMED_BYTES_MAX {
             self.release();
             return Ok(None);
         }
-        let (mut claim, bytes) = (self.reserved.take(), page.bytes());
+        let (mut claim, bytes) = (self.reserved.take(), page.uncharged_bytes());
         claim.try_grow(bytes, Priority::Normal).map_err(|_| Lacking(bytes))?;
-        Ok(claim.finish(bytes))
+        // The events' claim can outlive this stream, so only the references' claim makes the connection evictable.
+        let mut references = claim.account().claim(Kind::Responses);
+        references.set(page.reference_bytes());
+        references.await_client();
+        let events = Arc::new(Mutex::new(claim));
+        let shared = Arc::clone(&events);
+        let bytes = page.charge(move |bytes| shared.lock().expect("a panic aborts").shrink(bytes));
+        events.lock().expect("a panic aborts").set(bytes);
+        Ok(Some(references))
     }
 
     /// Waits a limited time for the memory that a page lacked, and returns whether it is reserved.

@@ -6,12 +6,11 @@ use kv::{Reserve, View};
 use proto::{Error, KeyRange};
 use tokio::time::{Instant, sleep};
 
-use super::{Session, page_memory::Lacking};
+use super::Session;
 use crate::{
     limits::{BLOCKING_RETRY, GRPC_OVERHEAD_BYTES, STALL_TIMEOUT, WATCH_PAGE_BYTES, WATCH_PAGES_PER_ITERATION},
     member::Member,
     rpc::{
-        admission::Claim,
         metered_read::{self, Effort, explain_size},
         response_header::header,
     },
@@ -31,7 +30,7 @@ impl<M: Member> Session<M> {
                 continue;
             };
             let key = PageKey::of(cursor);
-            let page = if let Some((_, page)) = last.take().filter(|(previous, _)| *previous == key) {
+            let mut page = if let Some((_, page)) = last.take().filter(|(previous, _)| *previous == key) {
                 page
             } else {
                 let prev_kv = key.event_options.prev_kv();
@@ -41,12 +40,9 @@ impl<M: Member> Session<M> {
                     None => return self.catch_up(watch_id, view).await,
                 }
             };
-            match self.page_memory.claim(&page) {
-                Ok(claim) => self.take_page(watch_id, &page, claim),
-                Err(lacking) => return self.postpone(watch_id, lacking),
-            }
+            self.take_page(watch_id, &mut page);
             // An empty page may have scanned many events, so end the iteration.
-            if page.is_empty() || self.outbox.is_full() {
+            if page.is_empty() || self.outbox.is_full() || self.lacking.is_some() {
                 return;
             }
             last = Some((key, page));
@@ -68,7 +64,12 @@ impl<M: Member> Session<M> {
         // The wait is short, because the stream handles no request meanwhile.
         let payer = (self.page_memory.account(), Instant::now() + STALL_TIMEOUT / 2);
         match metered_read::read(&*self.context.member, payer, Effort::Scan, read).await {
-            Ok((Ok(page), claim)) => self.take_page(watch_id, &page, self.page_memory.keep(claim)),
+            Ok((Ok(mut page), claim)) => {
+                if let Some(claim) = claim {
+                    self.page_memory.keep(claim);
+                }
+                self.take_page(watch_id, &mut page);
+            }
             Ok((Err(compacted), _)) => self.cancel_compacted(watch_id, compacted),
             Err(error @ Error::ResourceExhausted(_)) => {
                 let subject = format!("the events of one revision, at or after {from},");
@@ -87,13 +88,15 @@ impl<M: Member> Session<M> {
         }
     }
 
-    /// Makes the watch read its page again once there is memory for it.
-    fn postpone(&mut self, watch_id: i64, lacking: Lacking) {
-        self.lagging.push_front(watch_id);
-        self.lacking = Some(lacking);
-    }
-
-    fn take_page(&mut self, watch_id: i64, page: &EncodedPage, claim: Option<Claim>) {
+    /// Queues the responses for `page`. If there is no memory for it, the watch reads it again later.
+    fn take_page(&mut self, watch_id: i64, page: &mut EncodedPage) {
+        let claim = match self.page_memory.claim(page) {
+            Ok(claim) => claim,
+            Err(lacking) => {
+                self.lacking = Some(lacking);
+                return self.lagging.push_front(watch_id);
+            }
+        };
         let member = &*self.context.member;
         let Some(cursor) = self.cursors.get_mut(&watch_id) else {
             return;
