@@ -15,7 +15,7 @@
 //!   auth, tls    passwords and tokens; TLS handshakes and certificate checks
 //!   mailbox, wake   queues and batched wake-ups between threads
 //!   limits       limits and timeouts, with their reasons
-//!   metrics, histogram, status, work, tracing, usage   observability
+//!   metrics, histogram, status, work, tracing, usage, client_limits   observability
 //! ```
 //!
 //! # Reading order
@@ -38,6 +38,7 @@
 //! 4. `watch/body.rs` passes the bytes to HTTP/2 as flow control allows.
 
 pub mod auth;
+pub mod client_limits;
 mod connections;
 mod dispatch;
 pub mod histogram;

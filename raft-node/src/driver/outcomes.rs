@@ -8,6 +8,7 @@
 use std::{sync::Arc, time::Instant};
 
 use api::{
+    client_limits::Limit,
     mailbox::{Mailbox, Written},
     wake::{WakeBatch, WakeQueue},
 };
@@ -90,6 +91,11 @@ pub struct Outcomes {
 impl Outcomes {
     /// Queues an outcome for delivery by [`Self::send`].
     pub fn add(&mut self, waiter: Waiter, outcome: Outcome) {
+        match outcome {
+            Outcome::Answered(Answer::Failed(Error::RequestTooManyRequests)) => Limit::RAFT.record(),
+            Outcome::Written(Err(Error::ResourceExhausted(_))) => Limit::RESPONSE_SIZE.record(),
+            _ => {}
+        }
         match waiter.to {
             Address::Request(request, queue) => self.runtimes.put(queue, (request, outcome)),
             Address::Stream(mailbox, id) => self.streams.put(mailbox, (id, outcome.written())),

@@ -8,6 +8,7 @@ use std::{
 
 use api::{
     auth::{Passwords, Tokens},
+    client_limits::Limit,
     lifecycle::Lifecycle,
     mailbox::Mailbox,
     member::{ClusterStatus, Identity, Limits, Member},
@@ -107,7 +108,7 @@ impl Member for Node {
             })
         });
         async move {
-            let run = run.map_err(|_| Error::RequestTooManyRequests)?;
+            let run = run.map_err(|_| Limit::DISK_READS.refuse())?;
             run.await.map_err(|_| Error::Stopped)
         }
     }
@@ -119,7 +120,7 @@ impl Member for Node {
         let permit = Arc::clone(&self.blocking_permits).try_acquire_owned();
         let lookups = self.lookups.clone();
         async move {
-            let permit = permit.map_err(|_| Error::RequestTooManyRequests)?;
+            let permit = permit.map_err(|_| Limit::DISK_READS.refuse())?;
             let (sender, receiver) = oneshot::channel();
             lookups.add(move || {
                 // The receiver is gone if the request was canceled.

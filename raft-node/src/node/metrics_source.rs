@@ -6,6 +6,7 @@ use std::{
 };
 
 use api::{
+    client_limits::Limit,
     lifecycle::{Lifecycle, Link},
     member::Member as _,
     metrics::{ClientBytes, MetricsSnapshot, PeerMetrics, RoundTrips, StoreMetrics, WatchMetrics, ZoneMetrics},
@@ -134,7 +135,17 @@ impl Node {
             snapshot_syncs: counts.snapshot_syncs,
         });
         let status = self.status();
+        let mut limits = vec![
+            (Limit::LEASES, view.leases_total(), self.limits.memory.leases_max()),
+            (
+                Limit::USERS,
+                view.auth().memory_bytes(),
+                self.limits.memory.auth_bytes(),
+            ),
+        ];
+        limits.extend(self.traffic.load().iter().flat_map(|traffic| traffic.limit_uses()));
         MetricsSnapshot {
+            limits,
             zone: ZoneMetrics::of(view.membership(), &status),
             status,
             store: self.store(&view),

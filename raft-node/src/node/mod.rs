@@ -45,6 +45,7 @@ use std::{
 
 use api::{
     auth::{Passwords, Tokens},
+    client_limits::Limit,
     lifecycle::{DrainDelay, Lifecycle},
     member::{Identity, Limits},
     rpc::RpcCounters,
@@ -171,7 +172,7 @@ impl Node {
             _ => Wake::Inline(Urgent),
         };
         let pushed = self.inbox.push(input, Bounded, wake);
-        pushed.map_err(|_| Error::RequestTooManyRequests)?;
+        pushed.map_err(|_| Limit::RAFT.refuse())?;
         // No timer is needed: the replica fails the request at its deadline.
         outcome.await.map_err(|_| Error::Stopped)
     }

@@ -109,6 +109,7 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Startu
     runtime.spawn(rejections::check(Arc::clone(node)));
     runtime.spawn(replacement::finish(Arc::clone(node)));
     runtime.spawn(super::status_samples::record_load(Arc::clone(node)));
+    runtime.spawn(api::client_limits::log_refusals(node.logger.clone()));
     runtime.spawn(measure(Arc::clone(node)));
     runtime.spawn(collect_garbage(Arc::clone(node)));
     runtime.spawn(make_spare_wal(Arc::clone(node), log.clone()));

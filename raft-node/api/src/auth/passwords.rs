@@ -23,6 +23,7 @@ use proto::Error;
 use tokio::sync::oneshot;
 
 use super::fair_queues::FairQueues;
+use crate::client_limits::Limit;
 use crate::limits::PASSWORD_CACHE_ENTRIES_MAX;
 
 /// Maximum password length. bcrypt ignores further bytes, so longer new passwords are rejected.
@@ -125,6 +126,7 @@ impl Passwords {
             }
         };
         if !self.queues.push(queue, Box::new(job)) {
+            Limit::LOGINS.record();
             return Err(TOO_MANY);
         }
         receiver.await.map_err(|_| Error::Stopped)

@@ -13,6 +13,7 @@ use std::sync::{
 
 use host::memory::MemoryBudget;
 
+use crate::client_limits::{Limit, LimitUse};
 use crate::limits::{CONNECTION_ALLOWANCE_BYTES, OWNER_SHARE_RATIO};
 
 /// The purpose of some memory. Watches have their own pool, so a client with too many can still send requests.
@@ -32,6 +33,13 @@ const WATCHES: usize = 1;
 const FRAMES: usize = 2;
 
 impl Use {
+    pub(super) fn limit(self) -> Limit {
+        match self {
+            Self::Watches => Limit::WATCHES,
+            _ => Limit::OPEN_REQUESTS,
+        }
+    }
+
     fn pool(self) -> usize {
         match self {
             Self::Requests | Self::Streams => REQUESTS,
@@ -65,6 +73,11 @@ impl Pools {
             sizes: [memory.open_request_bytes(), memory.watch_bytes(), 0],
             drawn: Default::default(),
         }
+    }
+
+    pub fn use_of(&self, used_for: Use) -> LimitUse {
+        let pool = used_for.pool();
+        (used_for.limit(), self.drawn[pool].load(Relaxed), self.sizes[pool])
     }
 
     /// Returns whether requests and unsent frames together take twice the size of the request pool.

@@ -7,7 +7,7 @@
 //!          \-> guest      otherwise; the host with the most guests loses its oldest
 //!                 |-- probes and logins are served
 //!                 \-- any other RPC --> admitted, in place of an idle connection or one of a larger owner
-//!                                   \-> refused
+//!                                   \-> refused, unless it is for status or administration
 //! ```
 //! A new connection is never turned away, so no number of open connections makes a probe fail. `memory` charges open
 //! requests, unsent responses and watches to a connection and its owner.
@@ -32,6 +32,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 pub(crate) use self::memory::Use;
 use self::memory::{Account, Owner, Pools};
+use crate::client_limits::{Limit, LimitUse};
 use crate::limits::{ADMISSION_RETRY, GUEST_CONNECTIONS_MAX, IDLE_CONNECTION_AGE_MIN, UNSENT_FRAME_OVERHEAD_BYTES};
 
 const TOO_MANY_CONNECTIONS: Error = Error::Unavailable(
@@ -138,6 +139,15 @@ impl Connections {
         }
     }
 
+    pub fn uses(&self) -> [LimitUse; 3] {
+        let own = (
+            Limit::CONNECTIONS,
+            locked(&self.table).admitted.len(),
+            self.admitted_max,
+        );
+        [own, self.pools.use_of(Use::Streams), self.pools.use_of(Use::Watches)]
+    }
+
     /// Returns a slot that belongs to no connection.
     pub fn placeholder(self: &Arc<Self>) -> Arc<Slot> {
         Arc::new(self.slot(0, None, true))
@@ -171,6 +181,10 @@ impl Connections {
         let oldest = table.guests.values().min_by_key(|guest| Reverse(counts[&guest.host]));
         if let Some(oldest) = oldest.cloned() {
             table.evict(&oldest);
+            // No setting would help a listener for probes.
+            if self.admitted_max > 0 {
+                Limit::CONNECTIONS.record();
+            }
         }
     }
 
@@ -182,6 +196,7 @@ impl Connections {
         // Another thread may have freed the memory meanwhile.
         if let Some(largest) = largest.filter(|_| self.pools.is_overdrawn()).cloned() {
             table.evict(&largest);
+            Limit::OPEN_REQUESTS.record();
         }
     }
 }
@@ -272,6 +287,7 @@ impl Slot {
             drop(state);
             let replaced = table.replaceable(self, now).ok_or(TOO_MANY_CONNECTIONS)?;
             table.evict(&replaced);
+            Limit::CONNECTIONS.record();
         }
         let guest = table.guests.remove_entry(&self.number);
         table.admitted.extend(guest);
@@ -338,7 +354,7 @@ impl Charge {
     pub fn grow(&mut self, bytes: usize) -> Result<(), Error> {
         let (account, pools) = (&mut locked(&self.slot.state).account, &self.slot.connections.pools);
         if !account.may_add(pools, self.used_for, bytes) {
-            return Err(Error::RequestTooManyRequests);
+            return Err(self.used_for.limit().refuse());
         }
         account.add(pools, self.used_for, bytes);
         self.bytes += bytes;

@@ -11,11 +11,13 @@
 //!   network      peer traffic and snapshot transfers
 //!   work         applies, flushes and log writes
 //!   dipper       metrics that etcd does not have
+//!   client_limits   use and refusals of the limits on clients
 //!   process      CPU, memory and file descriptors
 //!   recent       the last 15 minutes of load, for the console
 //!   exposition   the Prometheus text format
 //! ```
 
+mod client_limits;
 mod dipper;
 pub mod exposition;
 mod network;
@@ -31,7 +33,7 @@ use host::data_dir::DivergedCopy;
 use process::Process;
 use proto::node::Membership;
 
-use crate::{status::Status, work::Work};
+use crate::{client_limits::LimitUse, status::Status, work::Work};
 
 pub use network::{ClientBytes, PeerMetrics, RoundTrips};
 pub use requests::{Handling, RequestMetrics, RpcMetrics};
@@ -55,6 +57,8 @@ pub struct MetricsSnapshot {
     pub client_bytes: Option<ClientBytes>,
     /// Watch counts, if they are measured.
     pub watches: Option<WatchMetrics>,
+    /// Empty until the member serves clients.
+    pub limits: Vec<LimitUse>,
     /// The storage quota, if any. Writes that would exceed it are rejected.
     pub quota_bytes: Option<u64>,
     pub memory_budget_bytes: u64,
@@ -185,6 +189,9 @@ pub fn render(page: &mut Page, snapshot: &MetricsSnapshot, process: &Process) {
         "Memory that the member divides among its caches, memtables and queues.",
         snapshot.memory_budget_bytes,
     );
+    if !snapshot.limits.is_empty() {
+        client_limits::render(page, &snapshot.limits);
+    }
     outcomes(page, &snapshot.status);
     disk(page, &snapshot.status);
     store(page, &snapshot.store, snapshot.status.member_id);

@@ -99,6 +99,7 @@ fn busy_member() -> MetricsSnapshot {
             alarms: vec![(0, "NOSPACE")],
             ..StoreMetrics::default()
         },
+        limits: vec![(crate::client_limits::Limit::WATCHES, 1, 2)],
         peers: vec![peer(1), peer(2)],
         rpcs: vec![RpcMetrics {
             kind: "unary",

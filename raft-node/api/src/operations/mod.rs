@@ -16,6 +16,7 @@ mod charging;
 
 use self::body::Frames;
 use crate::{
+    client_limits::Limit,
     limits::{OPERATIONS_BYTES_MAX, OPERATIONS_IN_FLIGHT_MAX, OUTCOMES_CHUNK_BYTES, SMALL_OUTCOME_BYTES_MAX},
     mailbox::Mailbox,
     member::Member,
@@ -280,7 +281,7 @@ impl<M: Member> Session<M> {
             &self.mailbox
         };
         for id in self.context.member.submit(writes, mailbox) {
-            self.end(id, Err(Error::RequestTooManyRequests));
+            self.end(id, Err(Limit::RAFT.refuse()));
         }
         Ok(())
     }
@@ -342,7 +343,10 @@ impl<M: Member> Session<M> {
         let op = match operation.op {
             Some(operation::Op::Put(request)) => Op::Put(request),
             Some(operation::Op::DeleteRange(request)) => Op::DeleteRange(request),
-            Some(operation::Op::Txn(request)) if self.is_too_large(&request) => return Err(Error::TooManyOps),
+            Some(operation::Op::Txn(request)) if self.is_too_large(&request) => {
+                Limit::REQUEST_SIZE.record();
+                return Err(Error::TooManyOps);
+            }
             Some(operation::Op::Txn(request)) => {
                 let request = proto::decode_txn(request).map_err(|_| UNREADABLE)??;
                 if validate::txn_read(&request) != TxnRead::No {

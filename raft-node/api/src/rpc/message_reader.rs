@@ -33,6 +33,7 @@ use super::{
     table::Rpc,
 };
 use crate::{
+    client_limits::Limit,
     limits::{
         DISCARD_TIMEOUT, GATEWAY_INLINE_BYTES, PARTIAL_REQUEST_BYTES_MAX, PROGRESS_BYTES_MIN, SMALL_REQUEST_BYTES_MAX,
         STALL_CHECKS, STALL_TIMEOUT,
@@ -222,7 +223,7 @@ impl<M: Member> MessageReader<M> {
         }
         let priority = if is_small { Priority::High } else { Priority::Normal };
         let Some(announced) = announced.filter(|_| is_stream) else {
-            self.claim.try_grow(received, priority)?;
+            self.claim.grow_or_refuse(received, priority)?;
             if is_stream {
                 self.claim.await_client();
             }
@@ -243,7 +244,7 @@ impl<M: Member> MessageReader<M> {
             && *bytes > SMALL_REQUEST_BYTES_MAX
         {
             let claim = kept.insert(self.claim.account().claim(Kind::Frames));
-            claim.try_grow(*bytes, Priority::Normal)?;
+            claim.grow_or_refuse(*bytes, Priority::Normal)?;
             claim.await_client();
         }
         Ok(())
@@ -268,6 +269,7 @@ impl<M: Member> MessageReader<M> {
     /// Sets the claim to the memory of a message and of its decoded form, unless both are small.
     async fn charge_decoding(&mut self, message_bytes: usize, decoded_bytes: usize) -> Result<(), Error> {
         if decoded_bytes > self.decoded_bytes_max {
+            Limit::REQUEST_SIZE.record();
             let has_operations = matches!(self.rpc, Rpc::Txn | Rpc::Stream);
             return Err(if has_operations {
                 Error::TooManyOps
@@ -293,7 +295,7 @@ impl<M: Member> MessageReader<M> {
             }
             match self.claim.try_grow(bytes, Priority::Normal) {
                 Ok(()) => return Ok(message.into()),
-                Err(error) if !self.rpc.has_request_stream() => return Err(error.into()),
+                Err(_) if !self.rpc.has_request_stream() => return Err(Limit::REQUESTS.refuse().into()),
                 Err(_) => drop(message),
             }
             self.claim.grow(bytes, Priority::High, self.deadline()).await?;
@@ -334,7 +336,7 @@ impl<M: Member> MessageReader<M> {
                 return Poll::Pending;
             }
             ready!(progress.poll_stalled(self.claim.account(), cx));
-            Poll::Ready(Err(Error::RequestTooManyRequests.into()))
+            Poll::Ready(Err(Limit::REQUESTS.refuse().into()))
         })
         .await
     }

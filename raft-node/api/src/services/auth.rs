@@ -23,6 +23,7 @@ use proto::{
 use super::membership::write_since;
 use crate::{
     auth::{FAILED_WITHOUT_QUORUM, Scope, TOO_MANY, new_token_key},
+    client_limits::Limit,
     member::Member,
     rpc::{
         call::catch_up,
@@ -85,6 +86,7 @@ fn check_memory<M: Member>(member: &M, change: &Change) -> Result<(), Error> {
     {
         return Ok(());
     }
+    Limit::USERS.record();
     Err(Error::ResourceExhausted(format!(
         "dipper: too many users, roles and permissions: this member's memory budget allows {} MiB for them. Delete \
          some, or raise the budget of all members",

@@ -36,10 +36,9 @@ pub(super) fn cached<E: Engine>(
     if bytes <= SMALL_RESPONSE_BYTES {
         return Ok(Some((reply, None)));
     }
-    Ok(account()
-        .try_hold(bytes, Priority::Normal)
-        .ok()
-        .map(|claim| (reply, claim)))
+    let mut claim = account().claim(Kind::Responses);
+    let fits = claim.try_grow(bytes, Priority::Normal).is_ok();
+    Ok(fits.then(|| (reply, claim.finish(bytes))))
 }
 
 /// Returns the reads whose results a write may return or copy. They can be far larger than the write itself.

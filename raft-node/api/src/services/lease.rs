@@ -24,6 +24,7 @@ use tonic::{Code, Status};
 
 use super::kv::write;
 use crate::{
+    client_limits::Limit,
     lifecycle::steering::Steering,
     limits::{LEASE_TTL_MAX, LEASE_TTL_MIN, LEASES_PER_RENEWAL_MAX, LEASES_UNDECIDED_MAX, LISTED_LEASE_BYTES},
     member::Member,
@@ -105,6 +106,7 @@ pub async fn grant<M: Member>(
     // The limit is not checked when the grant is applied, because members may differ in budget and version.
     let leases_max = member.limits().memory.leases_max();
     if member.view().leases_total() >= leases_max {
+        Limit::LEASES.record();
         return Err(Error::ResourceExhausted(format!(
             "dipper: too many leases: this member's memory budget allows {leases_max}. Revoke leases, let them expire, \
              or raise the budget of all members"

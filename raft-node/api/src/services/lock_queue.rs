@@ -160,7 +160,7 @@ impl<M: Member> LockQueue<M> {
             return Ok(name.clone());
         }
         let mut claim = self.account.claim(Kind::Requests);
-        claim.try_grow(bytes, Priority::Normal)?;
+        claim.grow_or_refuse(bytes, Priority::Normal)?;
         Ok(attach(Some(claim), name.clone()))
     }
 

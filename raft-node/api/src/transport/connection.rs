@@ -9,8 +9,10 @@
 
 use super::authority::{AuthorityFilter, Protocol};
 use crate::{
-    connections::{OpenSlot, Slot},
+    client_limits::LimitUse,
+    connections::{Connections, OpenSlot, Slot},
     limits::{FIRST_BYTES_TIMEOUT, LINGER_TIMEOUT, TCP_KEEPALIVE_IDLE, TCP_KEEPALIVE_INTERVAL, TCP_KEEPALIVE_PROBES},
+    rpc::admission::Admission,
 };
 use hyper_util::server::graceful::Watcher;
 use proto::{socket::Socket, stream::Moving};
@@ -53,9 +55,23 @@ pub struct Traffic {
     connections: AtomicUsize,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
+    limits: Option<(Arc<Connections>, Arc<Admission>)>,
 }
 
 impl Traffic {
+    pub(super) fn new(connections: &Arc<Connections>, admission: &Arc<Admission>) -> Self {
+        Self {
+            limits: Some((Arc::clone(connections), Arc::clone(admission))),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the use of the server's limits.
+    pub fn limit_uses(&self) -> impl Iterator<Item = LimitUse> {
+        let limits = self.limits.iter();
+        limits.flat_map(|(connections, admission)| connections.uses().into_iter().chain(admission.uses()))
+    }
+
     /// Returns the number of open connections.
     pub fn connections(&self) -> usize {
         self.connections.load(Ordering::Relaxed)
@@ -283,7 +299,6 @@ impl AsyncWrite for Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connections::Connections;
     use futures_util::FutureExt as _;
     use hyper_util::server::graceful::GracefulShutdown;
     use std::{net::TcpListener, time::Instant};

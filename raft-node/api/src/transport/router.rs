@@ -5,6 +5,7 @@ use super::{
     connection::Connection,
 };
 use crate::{
+    client_limits::Limit,
     connections::{Charge, Use},
     dispatch::{ResponseFuture, dispatch},
     lifecycle::steering::Steering,
@@ -197,8 +198,13 @@ impl<M: Member> RequestRouter<M> {
         }
         let rpc = rpc.or_else(|| gateway::rpc_of(path)).or_else(|| console::rpc_of(path));
         // A client needs a login to claim its user's share of the connections.
-        if !slot.is_admitted() && rpc.is_some_and(|rpc| rpc != Rpc::Authenticate) {
-            slot.admit(Instant::now())?;
+        // An operator's RPCs are served even if the connection stays a guest.
+        if let Some(rpc) = rpc.filter(|rpc| !slot.is_admitted() && *rpc != Rpc::Authenticate)
+            && let Err(error) = slot.admit(Instant::now())
+            && rpc.is_client_traffic()
+        {
+            Limit::CONNECTIONS.record();
+            return Err(error);
         }
         let headers = request.headers().iter();
         let headers = headers.map(|(name, value)| HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len());

@@ -106,7 +106,6 @@ pub fn serve<M: Member>(
     threads: usize,
 ) -> io::Result<ServerHandle> {
     let (stop, stopping) = watch::channel(None);
-    let traffic = Arc::new(Traffic::default());
     let health = HealthReporter::new();
     let connections = Connections::for_clients(member.limits().connections_max, member.limits().memory);
     let context = Context {
@@ -121,6 +120,7 @@ pub fn serve<M: Member>(
         memory: Admission::new(member.limits()).connect(),
         connection: connections.placeholder(),
     };
+    let traffic = Arc::new(Traffic::new(&connections, &context.memory.admission));
     let mut handles = Vec::new();
     let mut workers = Vec::new();
     for number in 0..threads.max(1) {

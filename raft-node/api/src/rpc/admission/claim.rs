@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::{
-    Account, Kind,
+    Account, Kind, LIMITS,
     pool::{Growth, Pool, Priority, Ticket},
 };
 use crate::limits::{STALL_CHECKS, STALL_TIMEOUT};
@@ -60,6 +60,12 @@ impl Claim {
         }
         self.bytes = bytes;
         Ok(())
+    }
+
+    /// Raises the claim like [`Self::try_grow`], for a request that is refused if that fails.
+    pub fn grow_or_refuse(&mut self, bytes: usize, priority: Priority) -> Result<(), Error> {
+        let grown = self.try_grow(bytes, priority);
+        grown.map_err(|_| LIMITS[self.kind as usize].refuse())
     }
 
     /// Raises the claim to at least `bytes`, and waits for them until `deadline` if necessary.
@@ -136,7 +142,7 @@ impl Claim {
                 Err(_) => self.account.count_demand(self.kind),
             }
         }
-        Err(Error::RequestTooManyRequests)
+        Err(LIMITS[self.kind as usize].refuse())
     }
 
     fn enqueue(&self, growth: Growth, waiter: Waiter) -> Queued<'_> {

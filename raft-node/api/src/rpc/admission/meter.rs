@@ -8,6 +8,7 @@ use proto::Error;
 use tokio::time::Instant;
 
 use super::{Account, Claim, Kind, Priority};
+use crate::client_limits::Limit;
 
 /// The memory of a read across its attempts.
 pub(crate) struct Meter {
@@ -49,6 +50,9 @@ impl Meter {
             let grown = self.claim.try_grow(bytes_max.min(bytes + bytes / 8), priority(bytes));
             grown.inspect_err(|_| self.refused_bytes = bytes)
         });
+        if matches!(result, Err(Error::ResourceExhausted(_))) {
+            Limit::RESPONSE_SIZE.record();
+        }
         let claim = (self.claim.bytes() > 0).then(|| self.claim.take());
         result.map(|response| (response, claim.and_then(|claim| claim.finish(last_bytes))))
     }

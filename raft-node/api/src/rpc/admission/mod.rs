@@ -38,6 +38,7 @@ pub(crate) use self::{
     pool::Priority,
 };
 use crate::{
+    client_limits::{Limit, LimitUse},
     limits::{
         DECODED_BYTES_MIN, DECODED_BYTES_PER_TXN_OP, GRPC_OVERHEAD_BYTES, LONG_SCANS_MAX, PROGRESS_BYTES_MIN,
         SHORT_RESPONSE_BYTES_MAX, STALL_CHECKS, STALL_TIMEOUT, USER_LOOKUPS_MAX,
@@ -61,6 +62,14 @@ pub(crate) enum Kind {
 }
 
 const KINDS: usize = 5;
+/// The limit of each [`Kind`].
+const LIMITS: [Limit; KINDS] = [
+    Limit::FRAMES,
+    Limit::REQUESTS,
+    Limit::RESPONSES,
+    Limit::SCANS,
+    Limit::DISK_READS,
+];
 
 /// The memory for the requests and responses of a member's clients.
 pub(crate) struct Admission {
@@ -105,6 +114,11 @@ impl Admission {
             demands: Default::default(),
             began_awaiting: Notify::new(),
         })
+    }
+
+    pub fn uses(&self) -> [LimitUse; 4] {
+        let kinds = [Kind::Frames, Kind::Requests, Kind::Responses, Kind::Scans];
+        kinds.map(|kind| self.pool(kind).use_of(LIMITS[kind as usize]))
     }
 
     fn pool(&self, kind: Kind) -> MutexGuard<'_, Pool<Waiter>> {
@@ -171,8 +185,10 @@ impl ConnectionMemory {
                 if transferred_bytes() - mark >= PROGRESS_BYTES_MIN {
                     (mark, checks) = (transferred_bytes(), 0);
                 }
-                if checks >= STALL_CHECKS && (0..KINDS).any(|kind| is_awaiting(kind) && demands(kind) > before[kind]) {
-                    return;
+                if checks >= STALL_CHECKS
+                    && let Some(kind) = (0..KINDS).find(|&kind| is_awaiting(kind) && demands(kind) > before[kind])
+                {
+                    return LIMITS[kind].record();
                 }
             }
         }
@@ -202,7 +218,7 @@ impl Account {
             return Ok(None);
         }
         let mut claim = self.claim(Kind::Responses);
-        claim.try_grow(bytes, priority)?;
+        claim.grow_or_refuse(bytes, priority)?;
         Ok(claim.finish(bytes))
     }
 
@@ -222,7 +238,7 @@ impl Account {
             return Ok(None);
         }
         let mut claim = reserved.unwrap_or_else(|| self.claim(Kind::Responses));
-        match claim.try_grow(bytes, Priority::High) {
+        match claim.grow_or_refuse(bytes, Priority::High) {
             Ok(()) => Ok(claim.finish(bytes)),
             Err(_) => Err(response.withheld(claim.bytes().max(self.uncharged_bytes))),
         }

@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 
+use crate::client_limits::{Limit, LimitUse};
+
 /// The party that a share of memory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Tenant {
@@ -98,6 +100,10 @@ impl<W> Pool<W> {
 
     pub fn with_short_max(self, short_max: usize) -> Self {
         Self { short_max, ..self }
+    }
+
+    pub fn use_of(&self, limit: Limit) -> LimitUse {
+        (limit, self.used.all, self.capacity)
     }
 
     /// Grants `growth` and returns `true` if it fits.

@@ -18,6 +18,7 @@ mod translator;
 mod websocket;
 
 use crate::{
+    client_limits::Limit,
     dispatch::dispatch,
     limits::GATEWAY_RESPONSE_BYTES_MAX,
     member::Member,
@@ -146,6 +147,7 @@ async fn to_json_response(rpc: Rpc, account: Account, reply: HttpResponse) -> Re
         return Err(status);
     }
     if body.bytes() > GATEWAY_RESPONSE_BYTES_MAX as u64 {
+        Limit::RESPONSE_SIZE.record();
         return Err(too_large(rpc));
     }
     let mut text = Text {

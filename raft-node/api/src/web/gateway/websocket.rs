@@ -227,7 +227,7 @@ impl AsyncRead for Buffered {
         ready!(Pin::new(&mut this.connection).poll_read(cx, buf))?;
         this.message_bytes += buf.filled().len() - before;
         if this.message_bytes > SMALL_REQUEST_BYTES_MAX {
-            let grown = this.claim.try_grow(this.message_bytes, Priority::Normal);
+            let grown = this.claim.grow_or_refuse(this.message_bytes, Priority::Normal);
             grown.map_err(|error| io::Error::new(io::ErrorKind::OutOfMemory, error.text()))?;
             this.claim.await_client();
         }
