@@ -238,6 +238,10 @@ impl Account {
             return Ok(None);
         }
         let mut claim = reserved.unwrap_or_else(|| self.claim(Kind::Responses));
+        // The reservation was an estimate, and short claims may have filled the pool since.
+        if bytes <= claim.bytes() + claim.bytes() / 8 {
+            return Ok(claim.finish(bytes));
+        }
         match claim.grow_or_refuse(bytes, Priority::High) {
             Ok(()) => Ok(claim.finish(bytes)),
             Err(_) => Err(response.withheld(claim.bytes().max(self.uncharged_bytes))),

@@ -163,7 +163,9 @@ impl<W> Pool<W> {
         };
         let [used, held] = [self.used, self.held_by(tenant)].map(|held| held.resized(growth.own, 0, self.short_max));
         let (used, others) = if growth.wanted <= self.short_max {
-            (used.all.min(used.short + self.counted_max), held.short)
+            // Merging makes large claims out of short ones, so the excess that is ignored needs a bound.
+            let excess = (used.all - used.short).saturating_sub(self.counted_max);
+            (used.all - excess.min(self.capacity / 2), held.short)
         } else {
             (used.all, held.all)
         };
@@ -237,6 +239,8 @@ mod tests {
         pool.enqueue(&TENANTS[2], new(10, Priority::Normal), "short");
         pool.resize(&TENANTS[2], 10, 0);
         assert_eq!((pool.grant_next(), pool.grant_next()), (Some(("short", 10)), None));
+        pool.resize(&TENANTS[0], 900, 1060);
+        assert_eq!(flood(&mut pool, &Tenant::Connection(3), Priority::Normal), 0);
     }
 
     #[test]
