@@ -4,13 +4,17 @@ use std::{thread, time::Duration};
 
 use bytes::Bytes;
 use dipper_client::{Client, ConnectOptions};
-use h2::client::{ResponseFuture, SendRequest};
+use h2::{
+    RecvStream,
+    client::{ResponseFuture, SendRequest},
+};
 use prost::Message;
 use proto::{
     Error,
     etcdserverpb::{
-        RangeRequest,
+        RangeRequest, WatchCreateRequest, WatchRequest,
         range_request::{SortOrder, SortTarget},
+        watch_request::RequestUnion,
     },
 };
 use serde_json::Value;
@@ -20,6 +24,7 @@ use testkit::{
     raw,
     request::{self, DeleteExt, IntoOp, RangeExt},
     rpc::{block_on, runtime},
+    wait::Wait,
 };
 use tonic::{Code, Status, codegen::http};
 
@@ -41,7 +46,7 @@ fn request_without_credentials_is_rejected_before_it_is_parsed() {
     // Parsing any of these would fail with another error.
     let mut client = block_on(connect(&cluster));
     for (is_compressed, bytes) in [(false, 10), (false, 1 << 20), (true, 10)] {
-        let response = block_on(send(&mut client, "Txn", is_compressed, &vec![0xff; bytes]));
+        let response = block_on(send(&mut client, "KV/Txn", is_compressed, &vec![0xff; bytes]));
         let status = Status::from_header_map(block_on(response).unwrap().headers()).unwrap();
         assert_eq!(status.message(), Error::UserEmpty.text(), "{is_compressed} {bytes}");
     }
@@ -60,6 +65,7 @@ fn txn_with_too_many_operations_is_rejected_before_it_is_decoded() {
     assert_eq!(status.message(), Error::TooManyOps.text());
     let text = format!(r#"{{"success":[{}1]}}"#, "{},".repeat(100_000));
     assert_eq!(post(&cluster, "txn", &text)["message"], Error::TooManyOps.text());
+    assert_eq!(limit(&cluster, "refusals_total", "request_size"), 2);
 }
 
 #[test]
@@ -129,7 +135,7 @@ fn paused_reader_is_evicted_only_when_another_client_needs_its_memory() {
     let mut rpc = cluster.rpc(0);
     for has_rival in [false, true] {
         let mut paused = block_on(connect(&cluster));
-        let response = block_on(send(&mut paused, "Range", false, &sorted().encode_to_vec()));
+        let response = block_on(send(&mut paused, "KV/Range", false, &sorted().encode_to_vec()));
         let mut body = block_on(response).unwrap().into_body();
         if has_rival {
             assert_eq!(
@@ -151,6 +157,115 @@ fn paused_reader_is_evicted_only_when_another_client_needs_its_memory() {
             drop(body.flow_control().release_capacity(chunk.len()));
         }
         assert_eq!(bytes > keys << 20, !has_rival, "{bytes} bytes");
+        assert_eq!(
+            limit(&cluster, "refusals_total", "response_memory"),
+            usize::from(has_rival)
+        );
+    }
+}
+
+#[test]
+fn slow_reader_delays_no_small_response_of_its_user_and_releases_what_it_has_read() {
+    let keys = RESPONSE_MIB_MAX - 1;
+    let cluster = loaded(keys);
+    let mut client = block_on(connect(&cluster));
+    let mut slow = open(&mut client, "KV/Range", &sorted());
+    for (request, mebibytes) in [(all().limit(1), 1), (all(), keys)] {
+        read(&mut open(&mut client, "KV/Range", &request), mebibytes);
+    }
+    assert!(response_mebibytes(&cluster) >= keys);
+    read(&mut slow, 10);
+    Wait::up_to(PATIENCE).until("memory is released", || response_mebibytes(&cluster) <= keys - 9);
+}
+
+#[test]
+fn shared_events_are_charged_once_until_the_slowest_watcher_has_read_them() {
+    let keys = RESPONSE_MIB_MAX - 1;
+    let cluster = loaded(keys);
+    let delete = request::delete_range(all().key, all().range_end);
+    let deleted = block_on(cluster.rpc(0).kv.delete_range(delete)).unwrap();
+    let request_union = Some(RequestUnion::CreateRequest(WatchCreateRequest {
+        start_revision: deleted.get_ref().header.unwrap().revision,
+        prev_kv: true,
+        ..request::watch_range(all().key, all().range_end)
+    }));
+    let watch = WatchRequest { request_union };
+    let mut watchers = [(); 4].map(|()| {
+        let mut body = open(&mut block_on(connect(&cluster)), "Watch/Watch", &watch);
+        read(&mut body, 1);
+        body
+    });
+    for body in &mut watchers {
+        assert!((keys - 1..=keys).contains(&response_mebibytes(&cluster)));
+        read(body, 9);
+    }
+    Wait::up_to(PATIENCE).until("memory is released", || response_mebibytes(&cluster) <= keys - 9);
+    drop(watchers);
+    Wait::up_to(PATIENCE).until("all is released", || limit(&cluster, "used", "response_memory") == 0);
+}
+
+#[test]
+fn one_stream_cannot_take_the_window_of_its_connection() {
+    let cluster = loaded(1);
+    let mut client = block_on(connect(&cluster));
+    // The response follows the member's settings.
+    read(&mut open(&mut client, "KV/Range", &all()), 1);
+    let request = http::Request::post("http://localhost/etcdserverpb.Watch/Watch");
+    let request = request.header("content-type", "application/grpc").body(());
+    let (_response, mut upload) = client.send_request(request.unwrap(), false).unwrap();
+    upload.reserve_capacity(16 << 20);
+    block_on(std::future::poll_fn(|cx| upload.poll_capacity(cx)))
+        .unwrap()
+        .unwrap();
+    read(&mut open(&mut client, "KV/Range", &all()), 1);
+}
+
+#[test]
+fn refusals_appear_in_the_metrics_and_the_log() {
+    let mut cluster = loaded(RESPONSE_MIB_MAX + 1);
+    assert_eq!(limit(&cluster, "refusals_total", "watches"), 0);
+    let request_union = Some(RequestUnion::CreateRequest(request::watch(vec![1; 1 << 20])));
+    let (watch, mut client) = (WatchRequest { request_union }, block_on(connect(&cluster)));
+    // Each watch takes 2 of the 8 MiB, and one user gets 7.
+    let _watches = [(); 5].map(|()| {
+        let mut body = open(&mut client, "Watch/Watch", &watch);
+        block_on(body.data()).unwrap().unwrap();
+        body
+    });
+    let watches = ["refusals_total", "used", "capacity"].map(|metric| limit(&cluster, metric, "watches"));
+    assert_eq!(watches, [2, 6 << 20, 8 << 20]);
+    for text in ["a limit on clients was reached", "raise --memory-budget"] {
+        cluster.member_mut(0).await_log(text, PATIENCE);
+    }
+
+    cluster.rpc(0).range(sorted()).map(drop).unwrap_err();
+    let delete = request::delete_range(all().key, all().range_end).prev_kv();
+    block_on(cluster.rpc(0).kv.delete_range(delete)).map(drop).unwrap_err();
+    assert_eq!(limit(&cluster, "refusals_total", "response_size"), 2);
+}
+
+fn limit(cluster: &Cluster, metric: &str, name: &str) -> usize {
+    cluster.metric(0, &format!("dipper_limit_{metric}{{limit=\"{name}\"}}")) as usize
+}
+
+fn response_mebibytes(cluster: &Cluster) -> usize {
+    limit(cluster, "used", "response_memory") >> 20
+}
+
+/// Sends a request, and returns its unread response.
+fn open(client: &mut SendRequest<Bytes>, method: &str, request: &impl Message) -> RecvStream {
+    let response = block_on(send(client, method, false, &request.encode_to_vec()));
+    let response = block_on(async { tokio::time::timeout(PATIENCE, response).await });
+    response.unwrap().unwrap().into_body()
+}
+
+/// Reads at least `mebibytes` of a response.
+fn read(body: &mut RecvStream, mebibytes: usize) {
+    let mut bytes = 0;
+    while bytes < mebibytes << 20 {
+        let chunk = block_on(body.data()).unwrap().unwrap();
+        bytes += chunk.len();
+        body.flow_control().release_capacity(chunk.len()).unwrap();
     }
 }
 
@@ -200,14 +315,16 @@ fn streaming_client(cluster: &Cluster) -> Client {
 /// Opens a connection that receives only 64 KiB of a response until the test reads it.
 async fn connect(cluster: &Cluster) -> SendRequest<Bytes> {
     let stream = tokio::net::TcpStream::connect(cluster.address(0)).await.unwrap();
-    let (client, connection) = h2::client::handshake(stream).await.unwrap();
+    stream.set_nodelay(true).unwrap();
+    let (client, mut connection) = h2::client::handshake(stream).await.unwrap();
+    connection.set_target_window_size(1 << 20);
     tokio::spawn(connection);
     client
 }
 
 async fn send(client: &mut SendRequest<Bytes>, method: &str, is_compressed: bool, message: &[u8]) -> ResponseFuture {
     std::future::poll_fn(|cx| client.poll_ready(cx)).await.unwrap();
-    let request = http::Request::post(format!("http://localhost/etcdserverpb.KV/{method}"))
+    let request = http::Request::post(format!("http://localhost/etcdserverpb.{method}"))
         .header("content-type", "application/grpc")
         .header("grpc-encoding", "gzip");
     let (response, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();

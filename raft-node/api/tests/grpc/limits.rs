@@ -3,7 +3,10 @@
 
 use std::{io::Write as _, net::TcpStream};
 
-use api::member::{Limits, Member as _};
+use api::{
+    client_limits::{Limit, refusals},
+    member::{Limits, Member as _},
+};
 use host::memory::MemoryBudget;
 use proto::{
     Error,
@@ -68,6 +71,7 @@ async fn full_member_refuses_rpcs_on_new_connections_but_serves_probes() {
     };
     assert_eq!((refused.code(), streams.len()), (Code::Unavailable, 14));
     assert!(refused.message().contains("too many connections"), "{refused}");
+    assert!(refusals().contains_key(&Limit::CONNECTIONS));
 
     let connect = |_| TcpStream::connect(served.address).unwrap();
     let mut idle: Vec<_> = (0..50).map(connect).collect();
@@ -75,6 +79,13 @@ async fn full_member_refuses_rpcs_on_new_connections_but_serves_probes() {
     let address = served.address.to_string();
     assert_eq!(ask(&address, "GET", "/health", "", "", 1).status, 200);
     assert_eq!(ask(&address, "POST", "/v3/kv/range", "", "{}", 1).status, 503);
+    for path in [
+        "/v3/maintenance/status",
+        "/v3/cluster/member/list",
+        "/v3/auth/user/list",
+    ] {
+        assert_eq!(ask(&address, "POST", path, "", "{}", 1).status, 200, "{path}");
+    }
     for stream in &mut streams {
         let create = RequestUnion::CreateRequest(WatchCreateRequest::default());
         assert!(send(stream, create).await.created);
@@ -100,6 +111,7 @@ async fn streams_are_limited_by_their_memory_and_other_connections_are_still_ser
         assert!(streams.len() * HEADER_BYTES < MEMORY.open_request_bytes());
     };
     assert_eq!(refused, row(&Error::RequestTooManyRequests));
+    assert!(refusals().contains_key(&Limit::OPEN_REQUESTS));
     assert!(streams.len() * HEADER_BYTES > MEMORY.open_request_bytes() / 2);
     // The same connection can still send a request that ends soon, such as the `Unlock` that its waiters need.
     let mut request = Request::new(get("k"));
@@ -222,6 +234,7 @@ async fn leases_beyond_the_limit_are_applied_but_not_proposed() {
         let (code, text) = refusal(leases.lease_grant(grant).await);
         assert_eq!(code, Code::ResourceExhausted);
         assert!(text.contains("too many leases"), "{text}");
+        assert!(refusals().contains_key(&Limit::LEASES));
         leases.lease_revoke(LeaseRevokeRequest { id }).await.unwrap();
     }
     leases.lease_grant(grant).await.unwrap();
@@ -246,6 +259,7 @@ async fn users_and_roles_are_limited_by_their_memory_and_can_still_be_secured() 
     let (code, text) = refusal(auth.role_add(AuthRoleAddRequest { name: name(0) }).await);
     assert_eq!(code, Code::ResourceExhausted);
     assert!(text.contains("too many users, roles and permissions"), "{text}");
+    assert!(refusals().contains_key(&Limit::USERS));
     let change = request::change_password(&name(0), "new");
     auth.user_change_password(change).await.unwrap();
     auth.user_delete(AuthUserDeleteRequest { name: name(0) }).await.unwrap();
