@@ -5,6 +5,7 @@
 //	kubernetes move  takes it from etcd to Dipper and back while it is used
 //	kubernetes undo  deletes a namespace, compacts, and restores it with `dipperctl undo`
 //	kubernetes decode  compares `dipperctl get --decode` with kubectl
+//	kubernetes fill  starts an API server on many large pods, over members with a memory limit
 package main
 
 import (
@@ -51,7 +52,7 @@ func main() {
 
 func run(ctx context.Context, arguments []string) error {
 	if len(arguments) == 0 {
-		return errors.New("wanted a command: up, test, move, undo or decode")
+		return errors.New("wanted a command: up, test, move, undo, decode or fill")
 	}
 	var over stores
 	flags := flag.NewFlagSet(arguments[0], flag.ContinueOnError)
@@ -59,6 +60,8 @@ func run(ctx context.Context, arguments []string) error {
 	binaries := flags.String("binaries", "", "directory of kube-apiserver and the others")
 	nodes := flags.Int("nodes", 10, "how many nodes KWOK plays")
 	pods := flags.Int("pods", 50, "how many pods the test runs")
+	podBytes := flags.Int("pod-bytes", 12_000, "size of each pod, for fill")
+	memory := flags.Int("memory-mib", 512, "memory limit of each member, for fill")
 	if err := flags.Parse(arguments[1:]); err != nil {
 		return err
 	}
@@ -76,6 +79,8 @@ func run(ctx context.Context, arguments []string) error {
 		return undo(ctx, over[0], *binaries, *nodes)
 	case "decode":
 		return decode(ctx, over[0], *binaries)
+	case "fill":
+		return fill(ctx, over[0], *binaries, *pods, *podBytes, *memory)
 	default:
 		return fmt.Errorf("there is no command %q", arguments[0])
 	}
