@@ -73,14 +73,11 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Startu
         incarnation,
         watermarks,
     } = found;
+    let client_urls = config.advertise_client_urls.iter();
     let publish = PublishMember {
         id: node.identity.member_id,
         name: config.name.clone(),
-        client_urls: config
-            .advertise_client_urls
-            .iter()
-            .map(|url| url.as_str().to_owned())
-            .collect(),
+        client_urls: client_urls.map(|url| url.as_str().to_owned()).collect(),
     };
     runtime.spawn(publish_member(Arc::clone(node), publish, client_addresses));
     if let Some(retention) = config.auto_compaction {
