@@ -55,6 +55,10 @@ impl Metrics {
         self.get("etcd_server_has_leader").map(|value| value > 0.0)
     }
 
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.get("dipper_catching_up") > Some(0.0)
+    }
+
     /// Returns the IDs of the peers to which the member has a Raft connection.
     pub(crate) fn connected_peers(&self) -> impl Iterator<Item = u64> {
         self.peers().filter_map(|(id, is_connected)| is_connected.then_some(id))

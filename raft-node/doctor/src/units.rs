@@ -26,6 +26,7 @@ pub fn bytes(count: u64) -> String {
 
 pub fn seconds(seconds: f64) -> String {
     match seconds {
+        hours if hours >= 7200.0 => format!("{:.0} h", hours / 3600.0),
         long if long >= 1.0 => format!("{long:.0} s"),
         short if short >= 0.01 => format!("{:.0} ms", short * 1000.0),
         shorter => format!("{:.1} ms", shorter * 1000.0),

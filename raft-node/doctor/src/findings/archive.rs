@@ -4,7 +4,7 @@
 use jiff::Timestamp;
 
 use super::{Finding, ROLLING_RESTART, advice, bad, ok, quoted_name, series_values};
-use crate::{Cluster, MemberReport};
+use crate::{Cluster, MemberReport, Metrics};
 
 const CHECK: &str = "backups";
 const AGE: &str = "dipper_archive_age_seconds";
@@ -87,7 +87,8 @@ pub fn encryption(cluster: &Cluster) -> Vec<Finding> {
     let finding = match (is_any_encrypted, &plaintext[..]) {
         (false, []) => return Vec::new(),
         (true, []) => ok(check, "New backups are encrypted"),
-        (false, _) => ok(check, "Backups are not encrypted: --backup-recipients is not set"),
+        (false, _) => advice(check, "Backups are not encrypted: --backup-recipients is not set")
+            .step("They hold all values and password hashes. Restrict access to them, or see docs/encryption.md."),
         (true, names) => bad(check, format!("Backups are not encrypted on {}", names.join(", ")))
             .step("Set the same --backup-recipients on every member.")
             .step(ROLLING_RESTART),
@@ -96,20 +97,26 @@ pub fn encryption(cluster: &Cluster) -> Vec<Finding> {
 }
 
 fn freshness(cluster: &Cluster) -> Option<Finding> {
-    let ages = series_values(cluster, AGE);
+    let newest = |series| series_values(cluster, series).map(|(_, value)| value).reduce(f64::max);
+    let revision = newest("dipper_archive_restorable_revision");
+    // A member that lags behind the archive cannot compare itself with it, so its age only grows.
+    let is_behind = |metrics: &Metrics| metrics.is_catching_up() || metrics.get("dipper_ready") == Some(0.0);
+    let current = cluster.reports().filter(|(_, report)| {
+        let own = report.now.get("etcd_debugging_mvcc_current_revision");
+        !is_behind(&report.before) && !is_behind(&report.now) && (own.is_none() || own >= revision)
+    });
+    let ages = current.filter_map(|(member, report)| Some((member, report.now.get(AGE)?)));
     let (member, age) = ages.max_by(|(_, a), (_, b)| a.total_cmp(b))?;
     let step = format!(
         "Search the logs of {} and of the leader for \"archive\" to find the storage error.",
         quoted_name(member)
     );
-    let newest = |series| series_values(cluster, series).map(|(_, value)| value).reduce(f64::max);
-    let revision = newest("dipper_archive_restorable_revision");
     let seconds = newest("dipper_archive_restorable_timestamp_seconds");
     let time = seconds.and_then(|seconds| Timestamp::from_second(seconds as i64).ok());
     let state = match revision.zip(time) {
         // A member reads the archive only while the cluster has a leader.
         Some((0.0, _)) if !cluster.has_leader() => return None,
-        Some((0.0, _)) => return Some(not_restorable(cluster, &step)),
+        Some((0.0, _)) => return Some(not_restorable(cluster, age, &step)),
         Some((revision, time)) => format!("can restore up to {time} (revision {revision})"),
         // Earlier releases report only the age.
         None => "is enabled".to_owned(),
@@ -127,7 +134,9 @@ fn freshness(cluster: &Cluster) -> Option<Finding> {
 }
 
 /// Explains why no member knows a restorable point. The archive may still hold snapshots of earlier states.
-fn not_restorable(cluster: &Cluster, search_logs: &str) -> Finding {
+fn not_restorable(cluster: &Cluster, age: f64, search_logs: &str) -> Finding {
+    let failures = series_values(cluster, "dipper_archive_failures_total").map(|(_, count)| count);
+    let is_starting = age <= AGE_MAX_SECONDS && failures.reduce(f64::max) == Some(0.0);
     let leader = cluster
         .reports()
         .find(|(member, report)| report.status.leader == member.id);
@@ -145,6 +154,11 @@ fn not_restorable(cluster: &Cluster, search_logs: &str) -> Finding {
                 format!("the leader, {}, has no --backup-recipients", leader.name),
                 "Set the flag there. A member adds no plaintext to an encrypted archive.".to_owned(),
             )
+        }
+        _ if is_starting => {
+            let text =
+                "The continuous backup is starting, and can restore this data once its first snapshot is written";
+            return advice(CHECK, text).step("Check again in a minute.");
         }
         _ => (
             "no member has found a snapshot there that the current data continues".to_owned(),

@@ -60,10 +60,14 @@ fn lag(cluster: &Cluster, member: &Member, report: &MemberReport) -> Option<Find
     let comparable = others.filter(|other| other.received_ms <= report.received_ms + REPORT_SKEW_MS_MAX);
     let highest = comparable.map(|other| other.status.applied_index).max()?;
     let lag = highest.saturating_sub(report.status.applied_index);
-    (lag > LAG_ENTRIES_MAX).then(|| {
-        bad(CHECK, format!("{} lags by {lag} Raft entries", member.name))
-            .step("This is normal after a restart. If the lag does not shrink, check its disk, CPU and network.")
-    })
+    let catching_up = format!("{} is catching up, and sends its clients to other members", member.name);
+    let finding = match (report.before.is_catching_up(), report.now.is_catching_up()) {
+        _ if lag > LAG_ENTRIES_MAX => bad(CHECK, format!("{} lags by {lag} Raft entries", member.name)),
+        (true, true) => bad(CHECK, catching_up),
+        (false, true) => advice(CHECK, catching_up),
+        (_, false) => return None,
+    };
+    Some(finding.step("This is normal after a restart. If the lag does not shrink, check its disk, CPU and network."))
 }
 
 /// Reports frequent leader changes other than transfers, as seen by the voter that has seen the most.

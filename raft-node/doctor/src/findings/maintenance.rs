@@ -1,11 +1,20 @@
-//! Maintenance checks: storage quota, certificate expiry and backups.
+//! Maintenance checks: storage quota, disk space, certificate expiry and backups.
 
 use super::{Finding, ROLLING_RESTART, advice, bad, ok, quoted_name, series_values};
-use crate::{Cluster, units::bytes, unix_ms};
+use crate::{
+    Cluster, Member, MemberReport,
+    units::{bytes, seconds},
+    unix_ms,
+};
 
 const QUOTA_RATIO_MAX: f64 = 0.9;
 const CERTIFICATE_LEFT_MIN_DAYS: f64 = 14.0;
-const BACKUP_AGE_MAX_HOURS: f64 = 26.0;
+/// A disk with less headroom than this share of its size gets a note. It is a problem below the number of bytes too.
+const HEADROOM_RATIO_MIN: f64 = 0.1;
+const HEADROOM_BYTES_MIN: f64 = 1e9;
+const BACKUP_AGE: &str = "dipper_backup_age_seconds";
+/// Time that a scheduled backup may take beyond its interval.
+const BACKUP_DELAY_MAX_SECONDS: f64 = 2.0 * 3600.0;
 
 pub fn space(cluster: &Cluster) -> Vec<Finding> {
     let check = "space";
@@ -28,6 +37,25 @@ pub fn space(cluster: &Cluster) -> Vec<Finding> {
     }
     let text = format!("{text}. At the quota, writes that add data are rejected");
     vec![free_space(cluster, bad(check, text))]
+}
+
+pub fn disk_space(cluster: &Cluster) -> Vec<Finding> {
+    let (check, step) = ("space", "Free space on the disk or enlarge it. See docs/failures.md.");
+    let low = cluster.reports().filter_map(|(member, report)| {
+        let headroom = report.now.get("dipper_disk_headroom_bytes")?;
+        let is_low = headroom < report.now.get("dipper_disk_size_bytes")? * HEADROOM_RATIO_MIN;
+        let (name, left) = (&member.name, bytes(headroom as u64));
+        let text = format!("A disk of {name} is nearly full: {left} remain until writes that add data are rejected");
+        let finding = if headroom < HEADROOM_BYTES_MIN { bad } else { advice };
+        is_low.then(|| finding(check, text).step(step))
+    });
+    let postponed = series_values(cluster, "dipper_leases_postponed").find(|(_, count)| *count > 0.0);
+    let postponed = postponed.map(|(_, count)| {
+        let text =
+            format!("Leases cannot expire ({count}), because a member lacks the disk space to delete their keys");
+        bad(check, text).step(step)
+    });
+    low.chain(postponed).collect()
 }
 
 /// Appends the steps that bring a cluster below its quota.
@@ -87,17 +115,42 @@ pub fn backups(cluster: &Cluster) -> Vec<Finding> {
     findings
 }
 
-fn scheduled_backups(cluster: &Cluster) -> Option<Finding> {
-    let check = "backups";
-    let ages = series_values(cluster, "dipper_backup_age_seconds");
-    let (member, age) = ages.min_by(|(_, a), (_, b)| a.total_cmp(b))?;
-    let hours = age / 3600.0;
-    if hours <= BACKUP_AGE_MAX_HOURS {
-        return Some(ok(check, format!("Scheduled backups are enabled on {}", member.name)));
+fn scheduled_backups(cluster: &Cluster) -> Vec<Finding> {
+    let problems: Vec<_> = cluster.reports().filter_map(backup_problem).collect();
+    let names: Vec<_> = series_values(cluster, BACKUP_AGE)
+        .map(|(member, _)| member.name.as_str())
+        .collect();
+    if !problems.is_empty() || names.is_empty() {
+        return problems;
     }
-    let step = format!(
-        "Search the log of {} for \"backup\" to find the error.",
-        quoted_name(member)
-    );
-    Some(bad(check, format!("No scheduled backup has succeeded for {hours:.0} h")).step(step))
+    let text = format!("Scheduled backups are enabled on {}", names.join(", "));
+    // Without a backup, the age counts from the member's start. Earlier releases do not tell the two cases apart.
+    let exists = "dipper_backup_exists";
+    let written = cluster
+        .reports()
+        .filter(|(_, report)| report.now.get(exists) > Some(0.0));
+    let ages = written.filter_map(|(_, report)| report.now.get(BACKUP_AGE));
+    vec![match ages.reduce(f64::min) {
+        Some(age) => ok(
+            "backups",
+            format!("{text}. The newest is {} old", seconds(age.max(1.0))),
+        ),
+        None if cluster.exposes(exists) => advice("backups", format!("{text}, but the first has not finished")),
+        None => ok("backups", text),
+    }]
+}
+
+fn backup_problem((member, report): (&Member, &MemberReport)) -> Option<Finding> {
+    let (name, age) = (&member.name, report.now.get(BACKUP_AGE)?);
+    // Earlier releases do not report their interval.
+    let interval = report.now.get("dipper_backup_interval_seconds").unwrap_or(86400.0);
+    let text = if age > interval + BACKUP_DELAY_MAX_SECONDS {
+        format!("No scheduled backup has succeeded for {} on {name}", seconds(age))
+    } else if report.now.get("dipper_backup_failing") > Some(0.0) {
+        format!("The last scheduled backup of {name} has failed")
+    } else {
+        return None;
+    };
+    let name = quoted_name(member);
+    Some(bad("backups", text).step(format!("Search the log of {name} for \"backup\" to find the error.")))
 }

@@ -1,6 +1,6 @@
 //! Checks the quorum, each member's availability, and how many failures the cluster tolerates.
 
-use super::{Finding, advice, alarms::is_corrupt, bad, membership::is_automatic, ok, quoted_name};
+use super::{Finding, advice, alarms::is_corrupt, bad, membership::is_automatic, ok, quoted_name, series_values};
 use crate::{Cluster, Command, Endpoint, Fix, Member, NoReport, cluster::Liveness};
 
 const CHECK: &str = "members";
@@ -61,6 +61,13 @@ pub fn availability(cluster: &Cluster) -> Vec<Finding> {
         findings.push(advice(CHECK, text).step(step));
     }
     findings
+}
+
+pub fn standby(cluster: &Cluster) -> Vec<Finding> {
+    let is_standby = series_values(cluster, "dipper_standby").any(|(_, value)| value > 0.0);
+    let text = "This cluster is a standby that follows another, so it rejects writes from clients";
+    let step = "It is current only while dipperctl follow runs. To open it for writes, see docs/move.md.";
+    Vec::from_iter(is_standby.then(|| advice(CHECK, text).step(step)))
 }
 
 fn outdated(member: &Member) -> Finding {

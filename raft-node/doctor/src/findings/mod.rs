@@ -115,10 +115,11 @@ fn bad(check: &'static str, text: impl AsRef<str>) -> Finding {
 /// Runs all checks and returns their findings, including those that passed. Such a finding names the members that its
 /// check had to skip.
 pub fn all(cluster: &Cluster) -> Vec<Finding> {
-    let checks: [fn(&Cluster) -> Vec<Finding>; 21] = [
+    let checks: [fn(&Cluster) -> Vec<Finding>; 23] = [
         identity::identity,
         members::availability,
         members::fault_tolerance,
+        members::standby,
         membership::membership,
         recovery::recovery,
         leader::leader,
@@ -133,6 +134,7 @@ pub fn all(cluster: &Cluster) -> Vec<Finding> {
         hosts::clocks,
         hosts::open_files,
         maintenance::space,
+        maintenance::disk_space,
         maintenance::certificates,
         maintenance::backups,
         archive::encryption,

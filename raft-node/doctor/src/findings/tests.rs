@@ -355,7 +355,7 @@ fn rolled_back_member_is_a_problem_until_it_has_recovered() {
 #[test]
 fn encryption_is_reported_and_must_be_the_same_on_all_members() {
     for (keys, verdict, text) in [
-        (["", ""], Verdict::Ok, "Backups are not encrypted: "),
+        (["", ""], Verdict::Advice, "Backups are not encrypted: "),
         (["age1", "age1"], Verdict::Ok, "New backups are encrypted"),
         (["age1", ""], Verdict::Bad, "Backups are not encrypted on m2"),
     ] {
@@ -419,5 +419,31 @@ fn member_of_an_older_release_is_named_instead_of_the_network() {
             cause: NoReport::EARLIER_RELEASE.to_owned(),
         });
         assert_eq!(names_cause(&cluster), cluster_version >= 7);
+    }
+}
+
+#[test]
+fn catching_up_is_a_problem_only_in_both_samples() {
+    let mut cluster = cluster(&[Some(DIPPER), Some("dipper_catching_up 1")]);
+    assert_eq!(find(&cluster, "m2 is catching up").0, Verdict::Advice);
+    report_of(&mut cluster, 1).before = report_of(&mut cluster, 1).now.clone();
+    assert_eq!(find(&cluster, "m2 is catching up").0, Verdict::Bad);
+}
+
+#[test]
+fn disk_space_is_judged_by_its_share_and_its_size() {
+    for (headroom, size, postponed, verdict) in [
+        (2e8, 1e9, 0, None),
+        (5e10, 1e12, 0, Some(Verdict::Advice)),
+        (9e8, 1e10, 0, Some(Verdict::Bad)),
+        (2e8, 1e9, 1, Some(Verdict::Bad)),
+    ] {
+        let metrics = format!(
+            "dipper_disk_headroom_bytes {headroom}\ndipper_disk_size_bytes {size}\ndipper_leases_postponed {postponed}"
+        );
+        let found = all(&cluster(&[Some(&metrics)]))
+            .into_iter()
+            .find(|found| found.check == "space");
+        assert_eq!(found.map(|found| found.verdict), verdict, "{metrics}");
     }
 }

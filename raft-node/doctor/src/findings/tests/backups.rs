@@ -52,7 +52,7 @@ fn stopped_continuous_backup_is_explained_by_the_flags_of_the_leader() {
 #[test]
 fn scheduled_backups_are_checked_beside_a_continuous_one() {
     let cluster = cluster(&[Some("dipper_archive_age_seconds 0\ndipper_backup_age_seconds 108000")]);
-    assert_eq!(problems(&cluster), ["No scheduled backup has succeeded for 30 h"]);
+    assert_eq!(problems(&cluster), ["No scheduled backup has succeeded for 30 h on m1"]);
 }
 
 #[test]
@@ -62,4 +62,43 @@ fn continuous_backup_is_not_called_missing_while_there_is_no_leader() {
     let findings = all(&cluster);
     let missing = findings.iter().find(|finding| finding.text.contains("No automatic"));
     assert!(missing.is_none(), "{missing:?}");
+}
+
+#[test]
+fn weekly_backup_is_overdue_only_after_a_week() {
+    for (days, exists, text, verdict) in [
+        (0, 0, "the first has not finished", Verdict::Advice),
+        (6, 1, "The newest is 144 h old", Verdict::Ok),
+        (8, 1, "for 192 h on m1", Verdict::Bad),
+    ] {
+        let age = days * 86_400;
+        let metrics = format!(
+            "dipper_backup_interval_seconds 604800\ndipper_backup_age_seconds {age}\ndipper_backup_exists {exists}"
+        );
+        assert_eq!(find(&cluster(&[Some(&metrics)]), text).0, verdict);
+    }
+}
+
+#[test]
+fn archive_does_not_lag_behind_a_member_that_lags_itself() {
+    let leader = "dipper_archive_age_seconds 0\ndipper_archive_restorable_revision 9";
+    for (state, verdict) in [
+        ("dipper_ready 0", Verdict::Ok),
+        ("dipper_catching_up 1", Verdict::Ok),
+        ("etcd_debugging_mvcc_current_revision 8", Verdict::Ok),
+        ("etcd_debugging_mvcc_current_revision 9", Verdict::Bad),
+    ] {
+        let slow = format!("dipper_archive_age_seconds 90\n{state}");
+        let cluster = cluster(&[Some(leader), Some(&slow)]);
+        assert_eq!(find(&cluster, "The continuous backup").0, verdict, "{state}");
+    }
+}
+
+#[test]
+fn first_snapshot_may_take_a_minute_unless_it_fails() {
+    for (age, failures, verdict) in [(20, 0, Verdict::Advice), (61, 0, Verdict::Bad), (20, 1, Verdict::Bad)] {
+        let metrics =
+            format!("{NOT_RESTORABLE}dipper_archive_age_seconds {age}\ndipper_archive_failures_total {failures}");
+        assert_eq!(find(&cluster(&[Some(&metrics)]), "The continuous backup").0, verdict);
+    }
 }
