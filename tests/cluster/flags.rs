@@ -111,7 +111,15 @@ fn check(cluster: &Cluster, flags: &[&str]) -> Output {
     let member = cluster.member(0);
     let mut command = Command::new(&member.binary);
     command.args(&member.arguments).args(flags).arg("--check");
-    command.output().unwrap()
+    command.current_dir(cluster.directory()).output().unwrap()
+}
+
+fn assert_check_fails(cluster: &Cluster, flags: &[&str], refusal: &str) {
+    let found = check(cluster, flags);
+    assert!(
+        found.status.code() == Some(1) && text(&found.stderr).contains(refusal),
+        "{flags:?}: {found:?}"
+    );
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -138,17 +146,21 @@ fn check_flag_reports_startup_errors_without_side_effects() {
     assert_eq!(lines.lines().count(), parts.len());
     assert!(!cluster.member(0).data_dir.exists());
 
-    // `--check` reports a running member's ports and directory as in use, without disturbing it.
+    // The running member's own lock and ports are no error, but they are for another member.
     cluster.restart_ready(0);
-    let found = check(
-        &cluster,
-        &["--auto-tls", "--auth-token=jwt,sign-method=RS256,pub-key=/nowhere"],
+    let found = check(&cluster, &[]);
+    assert!(
+        found.status.success() && text(&found.stdout).contains("the member is running"),
+        "{found:?}"
     );
-    let refusals = text(&found.stderr);
-    assert_eq!(found.status.code(), Some(1));
-    for refusal in ["is in use by another process", "cannot listen on", "/nowhere"] {
-        assert!(refusals.contains(refusal), "{refusals}");
-    }
+    let other_ports = [
+        "--listen-client-urls=http://127.0.0.1:0",
+        "--listen-peer-urls=http://127.0.0.1:0",
+    ];
+    assert_check_fails(&cluster, &other_ports, "is in use by another process");
+    assert_check_fails(&cluster, &["--data-dir=other"], "cannot listen on");
+    let no_key = ["--auto-tls", "--auth-token=jwt,sign-method=RS256,pub-key=/nowhere"];
+    assert_check_fails(&cluster, &no_key, "/nowhere");
     assert!(cluster.member_mut(0).exited().is_none());
     cluster.rpc(0).put(b"a", b"b").unwrap();
 
@@ -211,4 +223,59 @@ fn etcdctl_connects_over_a_unix_socket() {
         .output()
         .unwrap();
     assert_eq!(String::from_utf8_lossy(&got.stdout).trim(), "a", "{got:?}");
+}
+
+#[test]
+fn check_flag_tells_broken_from_unusual_settings_and_creates_nothing() {
+    let cluster = Cluster::prepare_dipper(1, &["--backup-interval=7d", "--backup-dir=."]);
+    std::fs::write(cluster.directory().join("file"), "0123456789abcdef").unwrap();
+    let files = || cluster.directory().read_dir().unwrap().count();
+    let (before, peer_url) = (files(), cluster.member(0).peer_url.as_str());
+    let (own, elsewhere) = (format!("m0={peer_url},m1=http://127.0.0.1:1"), "m0=http://127.0.0.1:1");
+    for (flag, healthy, broken, refusal) in [
+        ("--data-dir", "new/a b", "file/data", "file/data"),
+        ("--backup-dir", "new/backups", "file/backups", "--backup-dir"),
+        ("--backup-to", "new/archive", "file/archive", "file/archive"),
+        ("--backup-to", "file://new", "file://file", "not a directory"),
+        ("--log-outputs", "stderr,new.log", "new/member.log", "logging"),
+        ("--log-outputs", "/dev/null", "file/member.log", "logging"),
+        ("--audit-log", "new.log", "new/audit.log", "--audit-log"),
+        (
+            "--listen-client-urls",
+            "unix://new:1",
+            "unix:///dev/null/socket",
+            "listening",
+        ),
+        ("--initial-cluster", &own, elsewhere, "127.0.0.1:1"),
+    ] {
+        let found = check(&cluster, &[flag, healthy]);
+        assert!(found.status.success(), "{flag}: {found:?}");
+        assert_check_fails(&cluster, &[flag, broken], refusal);
+    }
+    // The harness's reservation lets sockets share the port at 127.0.0.1.
+    let url = peer_url.replace("127.0.0.1", "127.0.0.2");
+    assert_check_fails(
+        &cluster,
+        &["--listen-client-urls", &url, "--listen-metrics-urls", &url],
+        "cannot listen",
+    );
+    let auto = "--initial-cluster-state=auto";
+    assert!(check(&cluster, &[auto, "--join-secret-file=file"]).status.success());
+    assert_check_fails(&cluster, &[auto, "--join-secret-file=missing"], "missing");
+    assert_eq!(files(), before);
+}
+
+#[test]
+fn check_flag_applies_the_limit_on_open_files() {
+    let cluster = Cluster::prepare_dipper(1, &[]);
+    for (limit, passes) in [("1024", true), ("100", false)] {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", r#"ulimit -n "$0" && exec "$@" --check"#, limit]);
+        let found = shell
+            .arg(&cluster.member(0).binary)
+            .args(&cluster.member(0).arguments)
+            .output()
+            .unwrap();
+        assert_eq!(found.status.success(), passes, "{found:?}");
+    }
 }

@@ -27,6 +27,12 @@ pub fn probe_at_startup(archive: &Archive, logger: &Logger) -> Result<(), StartE
 
 /// Returns the summary for `--check`, which fails unless the storage works now.
 pub fn check(archive: &Archive) -> Result<String, StartError> {
+    // A probe would create the directory, and as another user than the member's it would lock the member out.
+    let (name, url_path) = (archive.name(), archive.name().strip_prefix("file://"));
+    if url_path.is_some() || !name.contains("://") {
+        host::data_dir::check_access(url_path.unwrap_or(name).as_ref())?;
+        return Ok(format!("{name} is writable"));
+    }
     probe(archive, CHECK_TIMEOUT).map_err(|error| unusable(&error))?;
     Ok(format!("{} is writable and prevents overwrites", archive.name()))
 }

@@ -1,21 +1,33 @@
 //! `dipper --check`: reports the errors that a start would hit, without starting.
 //!
 //! Each startup step gets one line, in startup order. Peers are not contacted, so only a real start shows whether they
-//! accept this member.
+//! accept this member. No file or directory is created, and the member may be running.
+
+use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
 use api::auth::Tokens;
-use host::{Cause, StartError, data_dir, dns::NameServers, open_files::raise_open_files};
-use slog::Logger;
+use host::{Cause, ListenUrl, StartError, data_dir, dns::NameServers, open_files::raise_open_files};
+use rustix::{
+    fs::{Access, access},
+    process::geteuid,
+};
+use slog::{Logger, warn};
 
 use super::{Certificates, listen};
-use crate::config::{Config, Parsed, resolve};
+use crate::config::{Config, LogOutput, Parsed, resolve};
 
 /// The name of a check, and its summary or error.
 pub type Finding = (&'static str, Result<String, StartError>);
 
 /// Runs all checks, even if some fail.
 pub fn check(config: &Config, logger: &Logger) -> Vec<Finding> {
-    let directories = data_dir::check(&config.data_dir, config.wal_dir.as_deref());
+    warn_of_other_context(config, logger);
+    // A process that holds the lock but none of the ports is another member.
+    let taken = taken_ports(config);
+    let mut locked = config.directories().filter(|_| taken.is_empty());
+    let directories = locked
+        .try_for_each(|directory| data_dir::check_lock(directory))
+        .and_then(|()| data_dir::check(&config.data_dir, config.wal_dir.as_deref()));
     let is_first_start = matches!(directories, Ok(None));
     let directories = directories.map(|found| match found {
         Some((member, cluster)) => format!(
@@ -36,6 +48,11 @@ pub fn check(config: &Config, logger: &Logger) -> Vec<Finding> {
         ("open files", raise_open_files().map(|limit| format!("up to {limit}"))),
         ("data directory", directories),
     ];
+    for output in &config.log.outputs {
+        if let LogOutput::File(path) = output {
+            findings.push(("log file", creatable(path, "opening it for logging")));
+        }
+    }
     if let Some(auto) = &config.auto {
         let names = auto.secret().and_then(|_| auto.declared()).map(|declared| {
             let names: Vec<String> = declared.into_iter().map(|member| member.name).collect();
@@ -44,6 +61,11 @@ pub fn check(config: &Config, logger: &Logger) -> Vec<Finding> {
         findings.push(("declared members", names));
     } else if is_first_start {
         findings.push(("initial cluster", initial_cluster(config)));
+    }
+    if let Some(directory) = config.backups.as_ref().map(|schedule| &schedule.directory) {
+        let found = data_dir::check_access(directory).map(|()| format!("{} is writable", directory.display()));
+        let named = |error: StartError| StartError::new(error.cause(), format!("--backup-dir: {error}"));
+        findings.push(("backup directory", found.map_err(named)));
     }
     if let Some((archive, _)) = &config.archive {
         findings.push(("backup storage", super::archive_storage::check(archive)));
@@ -56,8 +78,33 @@ pub fn check(config: &Config, logger: &Logger) -> Vec<Finding> {
         findings.push(("audit log", found));
     }
     findings.push(("certificates", certificates(config, logger)));
-    findings.push(("ports", ports(config)));
+    findings.push(("ports", ports(config, &taken)));
     findings
+}
+
+/// Warns if the check probably lacks the member's settings or user.
+fn warn_of_other_context(config: &Config, logger: &Logger) {
+    let has_variables = std::env::vars_os().any(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCD_"));
+    if std::env::args_os().len() == 2 && !has_variables {
+        warn!(
+            logger,
+            "checking only the defaults: add the member's flags or ETCD_ variables"
+        );
+    }
+    if fs::metadata(config.data_dir.join("FORMAT")).is_ok_and(|file| file.uid() != geteuid().as_raw()) {
+        warn!(logger, "the data belongs to another user: run --check as that user");
+    }
+}
+
+/// Fails unless the file `path` can be written, or created in an existing directory.
+fn creatable(path: &Path, action: &str) -> Result<String, StartError> {
+    let found = match fs::metadata(path) {
+        Ok(found) if found.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
+        Ok(_) => access(path, Access::WRITE_OK).map_err(io::Error::from),
+        Err(_) => access(path.with_file_name("."), Access::WRITE_OK).map_err(io::Error::from),
+    };
+    found.map_err(|error| StartError::unusable(path, action, &error))?;
+    Ok(path.display().to_string())
 }
 
 fn initial_cluster(config: &Config) -> Result<String, StartError> {
@@ -109,15 +156,36 @@ fn certificates(config: &Config, logger: &Logger) -> Result<String, StartError> 
     })
 }
 
-fn ports(config: &Config) -> Result<String, StartError> {
-    let flags = [
+fn listen_flags(config: &Config) -> [(&'static str, &Vec<ListenUrl>); 4] {
+    [
         ("listen-peer-urls", &config.listen_peer_urls),
         ("listen-client-urls", &config.listen_client_urls),
         ("listen-metrics-urls", &config.listen_metrics_urls),
         ("listen-client-http-urls", &config.listen_client_http_urls),
-    ];
-    for (flag, urls) in flags {
-        listen::check(flag, urls, config.ports)?;
+    ]
+}
+
+/// Returns the URLs whose ports are in use, if a member runs on the data directory.
+fn taken_ports(config: &Config) -> Vec<&str> {
+    let is_locked = data_dir::check_lock(&config.data_dir).is_err();
+    let urls = listen_flags(config).into_iter().flat_map(|(_, urls)| urls);
+    let taken = urls.filter(|url| is_locked && listen::is_taken(url));
+    taken.map(|listen| listen.url.as_str()).collect()
+}
+
+fn ports(config: &Config, taken: &[&str]) -> Result<String, StartError> {
+    // All ports stay bound until the end, so that two flags with the same port conflict.
+    let mut reserved = Vec::new();
+    for (flag, urls) in listen_flags(config) {
+        let mut urls = urls.clone();
+        urls.retain(|listen| !taken.contains(&listen.url.as_str()));
+        reserved.push(listen::reserve(flag, &urls, None, config.ports)?);
     }
-    Ok("free".to_owned())
+    for socket in &config.listen_client_sockets {
+        creatable(&socket.path, "listening on it")?;
+    }
+    Ok(match taken {
+        [] => "free".to_owned(),
+        urls => format!("the member is running, and is assumed to hold {}", urls.join(", ")),
+    })
 }

@@ -128,17 +128,9 @@ fn is_stale_socket(path: &Path) -> bool {
         && UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// Returns the error that [`bind`] would return, without accepting connections.
-pub fn check(flag: &'static str, urls: &[ListenUrl], ports: Ports) -> Result<(), StartError> {
-    let mut bound: Vec<(&ListenUrl, OwnedFd)> = Vec::new();
-    for listen in urls {
-        if !bound.iter().any(|(known, _)| is_same_port(known, listen)) {
-            let socket = socket(listen.addr, ports);
-            let socket = socket.map_err(|error| StartError::cannot_listen(flag, listen.url.as_str(), &error))?;
-            bound.push((listen, socket));
-        }
-    }
-    Ok(())
+/// Returns whether another process uses the port of `listen`.
+pub fn is_taken(listen: &ListenUrl) -> bool {
+    socket(listen.addr, Ports::Own).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
 fn is_same_port(known: &ListenUrl, listen: &ListenUrl) -> bool {

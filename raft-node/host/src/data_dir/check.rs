@@ -15,11 +15,10 @@ use super::{Format, KnownPeers, MemberPaths, check_free, check_separate, in_use,
 use crate::{ClusterId, MemberId, StartError};
 
 /// Runs the startup checks on the directories. Returns the member ID and cluster ID stored there, or `None` if no
-/// member has been initialized yet. An error is the same error that startup would report.
+/// member has been initialized yet. An error is the same error that startup would report, except that of [`check_lock`].
 pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId, ClusterId)>, StartError> {
     for directory in [Some(data_dir), wal_dir].into_iter().flatten() {
         check_access(directory)?;
-        check_lock(directory)?;
     }
     if let Some(wal_dir) = wal_dir.filter(|wal_dir| wal_dir.exists() && data_dir.exists()) {
         check_separate(data_dir, wal_dir)?;
@@ -44,7 +43,7 @@ pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId
 }
 
 /// Checks that this user can write to the directory, or to its nearest existing ancestor.
-fn check_access(directory: &Path) -> Result<(), StartError> {
+pub fn check_access(directory: &Path) -> Result<(), StartError> {
     let refused = |at: &Path, error: io::Error| Err(StartError::unusable(at, "writing to it", &error));
     for level in directory.ancestors() {
         let level = if level.as_os_str().is_empty() {
@@ -69,7 +68,7 @@ fn check_access(directory: &Path) -> Result<(), StartError> {
 
 /// Checks that no other process is using the directory. The check briefly takes a shared lock, which does not affect a
 /// running member.
-fn check_lock(directory: &Path) -> Result<(), StartError> {
+pub fn check_lock(directory: &Path) -> Result<(), StartError> {
     let Ok(lock) = File::open(directory.join("LOCK")) else {
         return Ok(());
     };

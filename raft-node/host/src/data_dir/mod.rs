@@ -53,7 +53,7 @@ use rustix::fs::{FlockOperation, flock};
 
 pub use self::{
     auto::{AutoDir, AutoRecord, Contents, DivergedCopy, Held, Phase, Volumes},
-    check::check,
+    check::{check, check_access, check_lock},
     directory::{AUDIT_HEAD, directory_warnings, make_directory},
     etcd_wal::read_restored,
     format::{FORMAT_VERSION, FormatFile, Incarnation},
