@@ -43,14 +43,13 @@ impl Audit {
     pub fn run(self) -> Result<(), Failure> {
         let Self::Verify(Verify { files, heads }) = self;
         let heads = heads.as_deref().map(read_heads).transpose()?.unwrap_or_default();
-        let collected = heads.len();
         let bytes = files
             .iter()
             .filter_map(|path| path.metadata().ok())
             .map(|file| file.len());
         let progress = bar(bytes.sum(), "verifying");
         let mut check = Check {
-            verifier: Verifier::new(heads),
+            verifier: Verifier::new(heads.clone()),
             faults: 0,
             remarks: 0,
         };
@@ -58,7 +57,7 @@ impl Audit {
             sorted(&files, &progress).and_then(|mut inputs| inputs.try_for_each(|input| check.read(input?, &progress)));
         progress.finish_and_clear();
         read?;
-        check.conclude(collected)
+        check.conclude(&heads)
     }
 }
 
@@ -159,8 +158,9 @@ impl Check {
         Ok(())
     }
 
-    /// Prints the result. `heads` is the number of collected heads.
-    fn conclude(mut self, heads: usize) -> Result<(), Failure> {
+    /// Prints the result.
+    fn conclude(mut self, collected: &BTreeSet<Head>) -> Result<(), Failure> {
+        let heads = collected.len();
         let Some((first, last)) = self.verifier.range() else {
             return Err(Failure::new(Exit::Error, "found no line of an audit log"));
         };
@@ -187,6 +187,9 @@ impl Check {
             return Err(Failure::new(Exit::Error, text));
         }
         print_line(&format!("Seq {first} to {} are intact. Head: {last}", last.seq))?;
+        if let Some(Head { seq, .. }) = collected.last().filter(|_| !collected.contains(&last)) {
+            print_line(&format!("No collected head covers the lines after seq {seq} yet."))?;
+        }
         print_line(&match (heads, older.len()) {
             (0, _) => "Without --heads, a log that was shortened or rewritten to its end passes too.".to_owned(),
             (_, 0) => format!("Collected heads that match: all {heads}."),

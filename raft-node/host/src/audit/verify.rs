@@ -23,6 +23,8 @@ pub enum Fault {
     Unlinked(u64),
     /// The first number follows the second.
     OutOfOrder(u64, u64),
+    /// Neither a later line nor a collected head has the hash of the lines from this number to this head.
+    Uncovered(u64, Head),
 }
 
 /// An irregularity that a member itself can cause.
@@ -48,6 +50,12 @@ impl fmt::Display for Fault {
                 f,
                 "seq {seq} does not follow from seq {}: a line was replaced, or they are of different members",
                 seq - 1
+            ),
+            Self::Uncovered(first, last) => write!(
+                f,
+                "no hash covers seq {first} to {} before this line: they were inserted, or the member lost its last \
+                 hash. If they are genuine, add {last} to --heads",
+                last.seq
             ),
             Self::OutOfOrder(seq, last) => write!(
                 f,
@@ -79,6 +87,7 @@ pub struct Verifier {
     /// The latest lines, with consecutive numbers.
     recent: VecDeque<Head>,
     first_seq: Option<u64>,
+    collected: BTreeSet<Head>,
     /// The collected heads that no line has matched yet.
     unmatched: BTreeSet<Head>,
 }
@@ -87,7 +96,8 @@ impl Verifier {
     /// Starts a check of lines that must include `heads`.
     pub fn new(heads: BTreeSet<Head>) -> Self {
         Self {
-            unmatched: heads,
+            unmatched: heads.clone(),
+            collected: heads,
             ..Self::default()
         }
     }
@@ -121,11 +131,13 @@ impl Verifier {
             seq: head.seq - 1,
             hash: line.prev,
         };
+        let is_uncovered = |last| !self.collected.is_empty() && !self.collected.contains(&last);
         let result = match last {
             None => Ok(None),
             Some(last) if before == last => Ok(None),
             Some(last) if before.seq == last.seq => Err(Fault::Unlinked(head.seq)),
             Some(last) if before.seq > last.seq => Err(Fault::Gap(last.seq + 1, before.seq)),
+            Some(last) if line.is_start() && is_uncovered(last) => Err(Fault::Uncovered(head.seq, last)),
             Some(last) if self.is_recent(before) && line.is_start() => Ok(Some(Remark::Renumbered(head.seq, last.seq))),
             Some(_) if before == Head::EMPTY && line.is_start() => Ok(Some(Remark::NewChain)),
             Some(last) => Err(Fault::OutOfOrder(head.seq, last.seq)),
@@ -240,6 +252,25 @@ mod tests {
         ];
         for (case, (parts, expected)) in cases.into_iter().enumerate() {
             assert_eq!(findings(&parts.concat()), expected, "case {case}");
+        }
+    }
+
+    #[test]
+    fn lines_that_a_restart_skips_need_a_collected_head() {
+        let first = chain(Head::EMPTY, &[START, "Stop", "DeleteRange"]);
+        let skipped = head_of(&first[2]);
+        for (kept, resumed) in [(0, head_of(&first[1])), (1, Head::EMPTY)] {
+            let restart = chain(resumed, &[START]).remove(0);
+            let check = |heads: &[Head]| {
+                let mut verifier = Verifier::new(heads.iter().copied().collect());
+                assert!(first[kept..].iter().all(|line| verifier.push(line) == Ok(None)));
+                verifier.push(&restart).map(drop)
+            };
+            assert_eq!(
+                check(&[head_of(&restart)]),
+                Err(Fault::Uncovered(resumed.seq + 1, skipped))
+            );
+            assert_eq!(check(&[head_of(&restart), skipped]), Ok(()));
         }
     }
 

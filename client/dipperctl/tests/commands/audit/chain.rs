@@ -254,6 +254,10 @@ fn verify_names_each_edit_and_gap() {
     fs::write(&copy, lines[seq - 1]).unwrap();
     assert!(dipperctl(&arguments).ends_with("match: 1. Older than these files: 1.\n"));
 
+    fs::write(&copy, lines.concat()).unwrap();
+    fs::write(&heads, &early).unwrap();
+    assert_contains(&dipperctl(&arguments), "No collected head covers the lines after seq");
+
     // Another chain stands for a rewritten one, from which the latest head was collected.
     let other = start(1, &[]);
     (0..12).for_each(|_| await_put(&other));
