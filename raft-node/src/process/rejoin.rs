@@ -13,14 +13,13 @@ use std::{
 
 use host::{
     Cause,
-    audit::Fields,
     data_dir::{Held, Phase},
 };
 use slog::{Logger, error, warn};
 
 use crate::{
     config::Config,
-    node::{ExitReason, Order, audit},
+    node::{ExitReason, Order},
 };
 
 /// The member's configuration, if it uses automatic membership. The panic hook needs it.
@@ -71,7 +70,6 @@ pub fn prepare((phase, reason): (Phase, &str), held: Option<Held>, logger: &Logg
     match config.auto_dir().mark_holding(phase, held) {
         Ok(()) => {
             warn!(logger, "restarting, to rejoin the cluster if this member is declared"; "reason" => reason);
-            audit::record("Repair", Fields::default().text("cause", reason));
             restart();
             true
         }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use host::{
     StartError,
+    audit::Fields,
     data_dir::{DataDirLock, Held, Phase},
 };
 use proto::node::{DamagedMember, RemovedMember, RunningMember, membership_report::State};
@@ -14,7 +15,7 @@ use super::{
     Counted,
     waiting::{Interrupt, Waiting},
 };
-use crate::{limits, log_output::rfc3339};
+use crate::{limits, log_output::rfc3339, node::audit};
 
 /// How a member whose data cannot be used came to be removed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -60,13 +61,17 @@ impl Waiting {
             (repair_delay(repairs), repairs.saturating_add(1))
         };
         self.back_off(delay)?;
-        self.dispose(lock, (held, removal), repairs)
+        self.dispose(lock, (held, removal), repairs)?;
+        audit::record("Repair", Fields::default().text("cause", problem));
+        Ok(())
     }
 
     /// Disposes of the data of a member that has recorded its removal.
     pub(super) fn rejoin(&mut self, lock: &DataDirLock) -> Result<(), Interrupt> {
         let (held, repairs) = (self.auto.dir.held(), self.auto.dir.record().repairs);
-        self.dispose(lock, (held, Removal::Imposed), repairs)
+        self.dispose(lock, (held, Removal::Imposed), repairs)?;
+        audit::record("Repair", Fields::default().text("cause", "it was removed"));
+        Ok(())
     }
 
     /// Reports damage until the leader has removed `own`. Gives up if there is no leader for too long.
