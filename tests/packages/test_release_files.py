@@ -10,6 +10,7 @@ import re
 import subprocess
 import sys
 import tarfile
+from typing import Any
 
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
@@ -28,6 +29,7 @@ def main(directory):
     assert JsonStrictValidator(SchemaVersion.from_version(sbom["specVersion"])).validate_str(text) is None
     check_no_local_names(text)
     check_graph(sbom)
+    check_scanner_fields(sbom)
     with tarfile.open(only(directory, "*.tar.gz")) as tar:
         wanted = {"dipper", "dipperctl", "LICENSES-OF-CRATES"}
         files = {name: tar.extractfile(entry).read() for entry in tar if (name := entry.name.partition("/")[2]) in wanted}
@@ -67,6 +69,16 @@ def check_graph(sbom):
         reached.add(ref := pending.pop())
         pending += set(edges[ref]) - reached
     assert reached - {release} == {component["bom-ref"] for component in sbom["components"]}
+
+
+def check_scanner_fields(sbom: dict[str, Any]) -> None:
+    assert sbom["metadata"]["supplier"]["name"] and sbom["metadata"]["authors"]
+    (system,) = (one for one in sbom["components"] if one["type"] == "operating-system")
+    (owned,) = (entry["dependsOn"] for entry in sbom["dependencies"] if entry["ref"] == system["bom-ref"])
+    packages = [one for one in sbom["components"] if one.get("purl", "").startswith("pkg:deb/")]
+    assert set(owned) == {one["bom-ref"] for one in packages}
+    assert all(one["properties"][0]["name"] == "aquasecurity:trivy:SrcName" for one in packages)
+    assert {one["name"] for one in sbom["components"] if "cpe" in one} == {"aws-lc", "lz4"}
 
 
 def check_binaries(sbom, programs):
