@@ -107,10 +107,12 @@ impl ObjectStore for Directory {
 
     async fn put_multipart_opts(&self, path: &Path, options: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
         let opened = self.open().await?;
-        // If the directory was deleted, the library would recreate it readable by everyone.
-        let root = opened.root.clone();
-        blocking(move || new_file::create_root(&root)).await?;
-        opened.files.put_multipart_opts(path, options).await
+        // The library creates directories, and the upload's temporary file, readable by everyone.
+        let (root, target) = (opened.root.clone(), opened.files.path_to_filesystem(path)?);
+        let parent = blocking(move || new_file::create_parent(&root, &target).map(PathBuf::from)).await?;
+        let upload = opened.files.put_multipart_opts(path, options).await?;
+        blocking(move || new_file::restrict_temporary_files(&parent)).await?;
+        Ok(upload)
     }
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {

@@ -10,9 +10,9 @@
 //! | [`rename_after_fencing`] | FUSE mounts that have neither |
 
 use std::{
-    fs::{self, DirBuilder, File},
+    fs::{self, DirBuilder, File, Permissions},
     io::{self, ErrorKind, Write as _},
-    os::unix::fs::DirBuilderExt as _,
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _},
     path::Path,
 };
 
@@ -23,6 +23,9 @@ use rustix::{
 
 /// The directory below the root in which [`rename_after_fencing`] announces files.
 pub const PENDING: &str = ".pending";
+
+/// The mode of every object. The archive is as sensitive as the data directory.
+const FILE_MODE: u32 = 0o600;
 
 /// A system call that gives a file a name, and fails with `EEXIST` if the name is taken.
 pub type Primitive = fn(&Path, &Path) -> io::Result<()>;
@@ -38,23 +41,44 @@ pub fn create_root(root: &Path) -> io::Result<()> {
     if root.is_dir() {
         return Ok(());
     }
-    // The archive is as sensitive as the data directory.
-    DirBuilder::new().recursive(true).mode(0o700).create(root)?;
+    create_directories(root)?;
     // The parent may be writable without being readable.
     File::open(root.join("..")).map_or(Ok(()), |parent| parent.sync_all())
+}
+
+/// Durably creates the directory of `target`, a file below `root`, and returns it.
+pub fn create_parent<'a>(root: &'a Path, target: &'a Path) -> io::Result<&'a Path> {
+    let parent = target.parent().unwrap_or(root);
+    if !parent.is_dir() {
+        create_root(root)?;
+        create_directories(parent)?;
+        for directory in parent.ancestors().take_while(|path| path.starts_with(root)) {
+            File::open(directory)?.sync_all()?;
+        }
+    }
+    Ok(parent)
+}
+
+fn create_directories(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// Makes the temporary files in `directory` private.
+pub fn restrict_temporary_files(directory: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().contains('#') {
+            // A share whose modes are mount options refuses this.
+            drop(fs::set_permissions(entry.path(), Permissions::from_mode(FILE_MODE)));
+        }
+    }
+    Ok(())
 }
 
 /// Durably creates the file `name` below `root`. Returns false if it already exists.
 pub fn create(root: &Path, name: &str, content: &[u8], primitives: &[Primitive]) -> io::Result<bool> {
     let target = root.join(name);
-    let parent = target.parent().unwrap_or(root);
-    if !parent.is_dir() {
-        create_root(root)?;
-        fs::create_dir_all(parent)?;
-        for directory in parent.ancestors().take_while(|path| path.starts_with(root)) {
-            File::open(directory)?.sync_all()?;
-        }
-    }
+    let parent = create_parent(root, &target)?;
     let mut random = [0; 8];
     aws_lc_rs::rand::fill(&mut random).map_err(|_| io::Error::other("the system has no source of randomness"))?;
     let id = u64::from_le_bytes(random);
@@ -74,7 +98,8 @@ pub fn create(root: &Path, name: &str, content: &[u8], primitives: &[Primitive])
 }
 
 fn write(path: &Path, content: &[u8]) -> io::Result<()> {
-    let mut file = File::create(path)?;
+    let mut options = File::options();
+    let mut file = options.write(true).create_new(true).mode(FILE_MODE).open(path)?;
     file.write_all(content)?;
     file.sync_all()
 }
@@ -95,7 +120,7 @@ fn rename_after_fencing(root: &Path, name: &str, id: u64, staged: &Path) -> io::
     let prefix = format!("{}#", name.replace('/', "_"));
     let own = pending.join(format!("{prefix}{id}"));
     let publish = || {
-        fs::create_dir_all(&pending)?;
+        create_directories(&pending)?;
         fs::rename(staged, &own)?;
         for entry in fs::read_dir(&pending)? {
             let entry = entry?;
