@@ -4,7 +4,7 @@ use std::{fmt, fs::File, io::Read, path::Path};
 
 use host::{StartError, data_dir::holds_member};
 
-use super::flag_values::Values;
+use super::{flag_values::Values, text::UTF8_MARK};
 
 /// Maximum length of a password, which is bcrypt's limit.
 const BYTES_MAX: usize = 72;
@@ -36,17 +36,18 @@ pub fn read(values: &Values, data_dir: &Path) -> Result<Option<RootPassword>, St
         if holds_member(data_dir) && !Path::new(path).exists() {
             return Ok(Some(RootPassword(None)));
         }
-        // The limit leaves room for CRLF and one more byte, which shows that the file is too long.
+        // The limit leaves room for a byte-order mark, CRLF and one more byte, which shows that the file is too long.
         let mut content = Vec::new();
         File::open(path)
-            .and_then(|file| file.take(BYTES_MAX as u64 + 3).read_to_end(&mut content))
+            .and_then(|file| file.take(BYTES_MAX as u64 + 6).read_to_end(&mut content))
             .map_err(|error| format!("cannot read the file: {error}"))?;
         parse(&content).map(Some)
     })
 }
 
-/// Returns the only line of `content`, without its line ending.
+/// Returns the only line of `content`, without a byte-order mark and a line ending.
 fn parse(content: &[u8]) -> Result<RootPassword, String> {
+    let content = content.strip_prefix(UTF8_MARK).unwrap_or(content);
     let line = content.strip_suffix(b"\r\n").or_else(|| content.strip_suffix(b"\n"));
     let line = line.unwrap_or(content);
     if line.is_empty() {

@@ -10,7 +10,7 @@ use std::{
 
 use crate::limits::CONFIG_FILE_BYTES_MAX;
 
-const UTF8_MARK: &[u8] = &[0xef, 0xbb, 0xbf];
+pub const UTF8_MARK: &[u8] = &[0xef, 0xbb, 0xbf];
 
 /// Reads and decodes a configuration file.
 pub fn read(path: &Path) -> Result<String, String> {

@@ -43,6 +43,10 @@ enum Step {
 /// Proposes the remaining steps. Followers do so too, because during a rolling restart the leader may not have the
 /// flag yet.
 pub async fn create(node: Arc<Node>, password: RootPassword) {
+    if node.awaits_root_user() && password.expose().is_some_and(|text| text != text.trim()) {
+        warn!(node.logger, "root's password starts or ends with a space, which a login must include";
+            "flag" => "initial-root-password-file");
+    }
     let mut warned_at = Instant::now();
     while next_step(node.latest().auth()).is_some() {
         if !node.awaits_root_user() || !*node.published.serving.borrow() {
