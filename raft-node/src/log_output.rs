@@ -10,6 +10,7 @@
 //! before the next line that is written.
 
 mod file;
+mod raft_text;
 
 use std::{
     io::{self, Write},
@@ -182,13 +183,13 @@ fn dropped_line(format: LogFormat, dropped: u64) -> String {
 fn format_line(format: LogFormat, now: SystemTime, record: &Record, values: &OwnedKVList) -> String {
     let file = record.file().rsplit(['/', '\\']).next().unwrap_or_default();
     let caller = format!("{file}:{}", record.line());
-    let mut line = Line::start(
-        format,
-        level_name(record.level()),
-        now,
-        &caller,
-        &record.msg().to_string(),
-    );
+    let is_from_raft = record.module().starts_with("raft::");
+    let mut message = record.msg().to_string();
+    if is_from_raft {
+        message = raft_text::readable(&message);
+    }
+    let mut line = Line::start(format, level_name(record.level()), now, &caller, &message);
+    line.is_from_raft = is_from_raft;
     // Values that fail to format are omitted, so that the line is still logged.
     let _ = values.serialize(record, &mut line);
     let _ = record.kv().serialize(record, &mut line);
@@ -210,6 +211,7 @@ struct Line {
     /// Text before the first field.
     opening: &'static str,
     has_fields: bool,
+    is_from_raft: bool,
 }
 
 impl Line {
@@ -218,6 +220,7 @@ impl Line {
             text: String::with_capacity(160),
             opening: "{",
             has_fields: false,
+            is_from_raft: false,
         };
         let time = rfc3339(now);
         match format {
@@ -271,8 +274,17 @@ macro_rules! emit_plain {
 impl Serializer for Line {
     emit_plain!(
         emit_bool bool, emit_u8 u8, emit_i8 i8, emit_u16 u16, emit_i16 i16, emit_u32 u32, emit_i32 i32,
-        emit_u64 u64, emit_i64 i64, emit_usize usize, emit_isize isize
+        emit_i64 i64, emit_usize usize, emit_isize isize
     );
+
+    fn emit_u64(&mut self, key: Key, value: u64) -> slog::Result {
+        if self.is_from_raft && raft_text::MEMBER_FIELDS.contains(&key.as_ref()) {
+            self.text(key.as_ref(), &format!("{value:x}"));
+        } else {
+            self.raw(key.as_ref(), &value.to_string());
+        }
+        Ok(())
+    }
 
     fn emit_str(&mut self, key: Key, value: &str) -> slog::Result {
         self.text(key.as_ref(), value);
@@ -289,7 +301,11 @@ impl Serializer for Line {
     }
 
     fn emit_arguments(&mut self, key: Key, value: &std::fmt::Arguments) -> slog::Result {
-        self.text(key.as_ref(), &value.to_string());
+        let mut text = value.to_string();
+        if self.is_from_raft {
+            text = raft_text::readable(&text);
+        }
+        self.text(key.as_ref(), &text);
         Ok(())
     }
 }
