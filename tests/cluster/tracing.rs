@@ -16,7 +16,7 @@ use opentelemetry_proto::tonic::{
     common::v1::{KeyValue, any_value::Value},
     trace::v1::{Span, span::SpanKind},
 };
-use proto::etcdserverpb::{kv_client::KvClient, watch_client::WatchClient};
+use proto::etcdserverpb::{DeleteRangeRequest, kv_client::KvClient, watch_client::WatchClient};
 use testkit::{
     Cluster, Kind,
     ports::Port,
@@ -35,7 +35,7 @@ const WITHIN: Duration = Duration::from_secs(20);
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const PARENT: &str = "b7ad6b7169203331";
 
-/// Collects spans with their service names.
+/// Collects spans with their services, as `NAMESPACE/NAME`.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<(String, Span)>>>);
 
@@ -47,7 +47,10 @@ impl TraceService for Collector {
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
         let mut spans = self.0.lock().unwrap();
         for resource in request.into_inner().resource_spans {
-            let service = text(&resource.resource.unwrap().attributes, "service.name");
+            let attributes = resource.resource.unwrap().attributes;
+            let service = ["service.namespace", "service.name"]
+                .map(|name| text(&attributes, name))
+                .join("/");
             let scopes = resource.scope_spans.into_iter().flat_map(|scope| scope.spans);
             spans.extend(scopes.map(|span| (service.clone(), span)));
         }
@@ -105,6 +108,18 @@ fn traced<T>(message: T) -> Request<T> {
     request::with_metadata(message, "traceparent", &format!("00-{TRACE}-{PARENT}-01"))
 }
 
+/// Starts three members whose environment sets a namespace, and a service name that the flag's default overrides.
+fn start_in_namespace(flags: &[&str]) -> Cluster {
+    let mut cluster = Cluster::prepare_dipper(3, flags);
+    for member in 0..3 {
+        let attributes = "service.namespace=shop,service.name=other".to_owned();
+        let variables = &mut cluster.member_mut(member).variables;
+        variables.push(("OTEL_RESOURCE_ATTRIBUTES".to_owned(), attributes));
+    }
+    cluster.start_all();
+    cluster
+}
+
 #[test]
 fn put_is_traced_from_the_client_to_apply_on_every_member() {
     let (collector, address) = Collector::start();
@@ -112,7 +127,7 @@ fn put_is_traced_from_the_client_to_apply_on_every_member() {
         "--enable-distributed-tracing",
         &format!("--distributed-tracing-address={address}"),
     ];
-    let cluster = Cluster::start(Kind::Dipper, 3, &flags);
+    let cluster = start_in_namespace(&flags);
     let leader = cluster.await_leader(Duration::from_secs(10));
     // Use a follower, so that the request is forwarded.
     let url = cluster.client_url((leader + 1) % 3).to_owned();
@@ -124,6 +139,9 @@ fn put_is_traced_from_the_client_to_apply_on_every_member() {
         kv.put(traced(put("asked"))).await.unwrap();
         let range = request::get("asked");
         kv.range(traced(range)).await.unwrap();
+        kv.delete_range(traced(DeleteRangeRequest::default()))
+            .await
+            .unwrap_err();
         let watch = request::create_watch(request::watch("asked"));
         let mut watches = WatchClient::new(channel);
         let requests = tokio_stream::once(watch);
@@ -143,7 +161,7 @@ fn put_is_traced_from_the_client_to_apply_on_every_member() {
         .iter()
         .map(|(service, span)| (service.as_str(), hex(&span.trace_id)))
         .unzip();
-    assert_eq!((services, traces), (["etcd"].into(), [TRACE.to_owned()].into()));
+    assert_eq!((services, traces), (["shop/etcd"].into(), [TRACE.to_owned()].into()));
     let one = |name: &str| {
         &spans
             .iter()
@@ -159,6 +177,16 @@ fn put_is_traced_from_the_client_to_apply_on_every_member() {
         assert_eq!(hex(&one(call).parent_span_id), PARENT, "{call}");
         assert_eq!(one(call).kind(), SpanKind::Server);
         assert_eq!(one(step).parent_span_id, one(call).span_id, "{step}");
+    }
+    for (call, status) in [
+        ("etcdserverpb.KV/Put", "OK"),
+        ("etcdserverpb.KV/DeleteRange", "INVALID_ARGUMENT"),
+    ] {
+        let names = ["rpc.system.name", "rpc.method", "rpc.response.status_code"];
+        assert_eq!(
+            names.map(|name| text(&one(call).attributes, name)),
+            ["grpc", call, status]
+        );
     }
     let put = one("put");
     assert_eq!(text(&put.attributes, "key"), "asked");

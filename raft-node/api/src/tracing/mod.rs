@@ -41,6 +41,7 @@ use opentelemetry_sdk::{
     Resource,
     error::OTelSdkResult,
     propagation::TraceContextPropagator,
+    resource::EnvResourceDetector,
     trace::{Sampler, SdkTracer, SdkTracerProvider, Span, SpanData, SpanExporter as Exporter},
 };
 use slog::{Logger, info, warn};
@@ -97,7 +98,10 @@ impl Tracer {
             is_failing: AtomicBool::new(false),
             logger: logger.clone(),
         };
-        let mut resource = Resource::builder_empty().with_service_name(settings.service_name.clone());
+        // As in etcd, the flags override `OTEL_RESOURCE_ATTRIBUTES`.
+        let mut resource = Resource::builder_empty()
+            .with_detector(Box::new(EnvResourceDetector::new()))
+            .with_service_name(settings.service_name.clone());
         if !settings.instance_id.is_empty() {
             resource = resource.with_attribute(KeyValue::new("service.instance.id", settings.instance_id.clone()));
         }
@@ -136,9 +140,11 @@ impl Tracer {
         let builder = SpanBuilder::from_name(format!("{service}/{method}"))
             .with_kind(SpanKind::Server)
             .with_attributes([
+                KeyValue::new("rpc.system.name", "grpc"),
+                KeyValue::new("rpc.method", format!("{service}/{method}")),
+                // These two, and `rpc.grpc.status_code`, are from OpenTelemetry's older conventions.
                 KeyValue::new("rpc.system", "grpc"),
                 KeyValue::new("rpc.service", service),
-                KeyValue::new("rpc.method", method),
             ]);
         let span = enabled.tracer.build_with_context(builder, &parent);
         if !span.span_context().is_sampled() {
@@ -214,16 +220,30 @@ impl PhaseTimes {
 pub struct CallSpan(Option<Box<Span>>);
 
 impl CallSpan {
-    /// Ends the span with a gRPC status code. `failure` describes the error, if there was one.
+    /// Ends the span with a gRPC status code. `failure` is Go's name for the code, unless that is OK.
     pub fn end(&mut self, code: i32, failure: Option<&'static str>) {
         if let Some(mut span) = self.0.take() {
             span.set_attribute(KeyValue::new("rpc.grpc.status_code", i64::from(code)));
+            let name = failure.map_or_else(|| "OK".to_owned(), canonical_code_name);
+            span.set_attribute(KeyValue::new("rpc.response.status_code", name));
             if let Some(failure) = failure {
                 span.set_status(Status::error(failure));
             }
             span.end();
         }
     }
+}
+
+/// Converts Go's name of an error code, such as `OutOfRange`, to that of gRPC's specification, `OUT_OF_RANGE`.
+fn canonical_code_name(go_name: &str) -> String {
+    let mut name = String::new();
+    for letter in go_name.replace("Canceled", "Cancelled").chars() {
+        if letter.is_ascii_uppercase() && !name.is_empty() {
+            name.push('_');
+        }
+        name.push(letter.to_ascii_uppercase());
+    }
+    name
 }
 
 /// The trace context of a request. Empty if the request is not traced.
