@@ -194,6 +194,8 @@ impl Tutorial {
         self.await_archived("1 to 8");
         self.check("snapshot list");
         self.cluster.interrupt();
+        let logs = self.shell.run("cat run/m[123].log");
+        assert!(!logs.contains("second stop signal"), "{logs}");
         self.check("rm");
         let restore = self.next("snapshot restore");
         let output = self.shell.run(&restore.command);
@@ -315,7 +317,9 @@ impl Terminal {
     fn open(home: &Path, name: &str) -> Self {
         let screen = home.join(format!("terminal-{name}"));
         let file = File::create(&screen).unwrap();
-        let bash = Command::new("bash")
+        // A test run that starts in the background ignores SIGINT.
+        let bash = Command::new("env")
+            .args(["--default-signal=INT", "bash"])
             .current_dir(home)
             .env_clear()
             .env("PATH", std::env::var_os("PATH").unwrap())
@@ -329,7 +333,7 @@ impl Terminal {
             .spawn()
             .unwrap();
         let mut terminal = Self { bash, screen, start: 0 };
-        terminal.run("set -o pipefail; trap : TERM");
+        terminal.run("set -o pipefail; trap : INT");
         terminal
     }
 
@@ -356,9 +360,9 @@ impl Terminal {
         (output.to_owned(), code.trim().to_owned())
     }
 
-    /// Stands in for Ctrl-C. It sends SIGTERM, because a test run that starts in the background ignores SIGINT.
+    /// Stands in for Ctrl-C.
     fn interrupt(&self) {
-        kill_process_group(self.group(), Signal::TERM).unwrap();
+        kill_process_group(self.group(), Signal::INT).unwrap();
         self.finish();
     }
 
