@@ -13,6 +13,7 @@ pub use self::yaml::Line;
 
 const MAGIC: &[u8] = b"k8s\0";
 const ENCRYPTED_MAGIC: &[u8] = b"k8s:enc:";
+const COMPRESSED_MAGIC: &[u8] = b"\0k8s";
 const CBOR_MAGIC: &[u8] = b"\xd9\xd9\xf7";
 /// Maximum size of a value, which bounds time and memory. etcd's default limit for a request is 1.5 MiB.
 const VALUE_BYTES_MAX: usize = 4 << 20;
@@ -21,6 +22,7 @@ const VALUE_BYTES_MAX: usize = 4 << 20;
 #[derive(Debug, PartialEq, Eq)]
 pub enum Undecodable {
     Encrypted { provider: String },
+    Compressed,
     Cbor,
     Malformed,
     TooLarge,
@@ -33,6 +35,7 @@ impl fmt::Display for Undecodable {
                 f,
                 "the API server encrypted this Kubernetes object with {provider}; read it with kubectl"
             ),
+            Self::Compressed => f.write_str("the API server compressed this Kubernetes object; read it with kubectl"),
             Self::Cbor => f.write_str("the value is CBOR; if it is a Kubernetes object, read it with kubectl"),
             Self::Malformed => f.write_str("the value starts like a Kubernetes object, but is truncated or malformed"),
             Self::TooLarge => f.write_str("this Kubernetes object is too large or too deeply nested"),
@@ -50,6 +53,9 @@ pub fn decode(value: &[u8]) -> Option<Result<Vec<Line>, Undecodable>> {
             "an unknown provider".clone_into(&mut provider);
         }
         return Some(Err(Undecodable::Encrypted { provider }));
+    }
+    if value.starts_with(COMPRESSED_MAGIC) {
+        return Some(Err(Undecodable::Compressed));
     }
     if value.starts_with(CBOR_MAGIC) {
         return Some(Err(Undecodable::Cbor));

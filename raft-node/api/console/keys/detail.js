@@ -1,6 +1,6 @@
 // One key: its value, its metadata and its history.
 
-import { escapeKey, toArray } from "../lib/bytes.js";
+import { escapeKey, toArray, toFileName } from "../lib/bytes.js";
 import { formatBytes, formatId } from "../lib/format.js";
 import { readEntry } from "../lib/kv.js";
 import { folderOf, leaseLink } from "../lib/paths.js";
@@ -109,8 +109,4 @@ function metadata({ key, value, version, createRevision, modRevision, lease }, c
 }
 
 /** @type {(key: import("../lib/bytes.js").Bytes) => string} */
-const fileName = (key) =>
-  key
-    .slice(folderOf(key).length)
-    .replace(/[^\w.-]+/g, "_")
-    .slice(0, 100) || "value";
+const fileName = (key) => toFileName(key.slice(folderOf(key).length), "_") || "value";

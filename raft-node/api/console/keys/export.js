@@ -1,5 +1,6 @@
 // Saves the keys of a folder to a file, as they were at one revision.
 
+import { toFileName } from "../lib/bytes.js";
 import { formatBytes, formatCount, plural } from "../lib/format.js";
 import { countKeys, readPage } from "../lib/kv.js";
 import { END } from "../lib/ranges.js";
@@ -36,7 +37,7 @@ export async function exportFolder(folder, ranges, isPartial) {
     const pairs = await readPairs(ranges, revision, options, (done) =>
       replace(status, element("p", {}, `Read ${formatCount(done)} of ${plural(count, "key")}…`)),
     );
-    const name = folder.replace(/\W+/g, "-").replace(/^-|-$/g, "").slice(0, 100) || "keys";
+    const name = toFileName(folder, "-").replace(/[.-]+/g, "-").replace(/^-|-$/g, "") || "keys";
     download(`${name}-${revision}.json`, [formatFile(pairs, revision)]);
     const omission = isPartial ? " Keys that you cannot read are not included." : "";
     toast(`Exported ${plural(pairs.length, "key")} at revision ${revision}.${omission}`);

@@ -94,3 +94,10 @@ export function parseEscaped(text) {
     throw new Error(`Invalid escape sequence${where}. Write \\\\ for a backslash and \\xNN for a byte.`);
   });
 }
+
+/**
+ * Returns a file name of at most 100 bytes. `filler` replaces everything but letters, digits and `_.-`.
+ * @type {(bytes: Bytes, filler: string) => string}
+ */
+export const toFileName = (bytes, filler) =>
+  new TextDecoder().decode(toArray(bytes.slice(0, 100))).replace(/[^\p{L}\p{M}\p{N}_.-]+/gu, filler);

@@ -20,19 +20,23 @@ import { decodeKubernetes, isKubernetesBinary } from "./kubernetes.js";
 
 /** Characters that a diff of plain text would not show. */
 const INVISIBLE = /[^\P{C}\t\n]|[^\P{Z} ]/u;
+/** `metadata.managedFields` in an object's YAML. The group is the metadata before it. */
+const MANAGED_FIELDS = /^(metadata:(?:\n(?: .*)?)*?)\n {2}managedFields:(?:\n {3}.*)+/m;
 
 /**
- * Returns the formats that apply to a value, the most readable first.
- * @type {(value: Bytes) => Format[]}
+ * Returns the formats that apply to a value, the most readable first. Like kubectl, that omits `managedFields`.
+ * @type {(value: Bytes, options?: {hasAllFields?: boolean}) => Format[]}
  */
-export function formatsOf(value) {
+export function formatsOf(value, { hasAllFields } = {}) {
   const { yaml, reason } = decodeKubernetes(value);
   const note = reason && `Not decoded: ${reason}.`;
   const text = isKubernetesBinary(value) ? undefined : decodeUtf8(value);
   const escaped = { name: "Escaped", note, render: () => escapeBytes(value, "\n") };
   const hex = { name: "Hex", note, render: () => hexDump(value) };
+  const brief = hasAllFields ? yaml : yaml?.replace(MANAGED_FIELDS, "$1");
   return [
-    yaml !== undefined && { name: "Kubernetes", language: "yaml", render: () => yaml },
+    yaml !== undefined && { name: "Kubernetes", language: "yaml", render: () => brief },
+    yaml !== brief && { name: "All fields", language: "yaml", render: () => yaml },
     text !== undefined && isJson(text) && { name: "JSON", language: "json", render: () => indentJson(text) },
     text !== undefined && { name: "Text", language: languageOf(text), render: () => text },
     ...(text === undefined && value.includes("\0") ? [hex, escaped] : [escaped, hex]),
@@ -45,8 +49,9 @@ export function formatsOf(value) {
  *   => {name: string, language?: Language, note?: string, before: string, after: string}}
  */
 export function renderForDiff(before, after) {
-  const afterFormats = formatsOf(after);
-  for (const { name, language, note, render } of formatsOf(before)) {
+  // `managedFields` tells which client made the change.
+  const [beforeFormats, afterFormats] = [before, after].map((value) => formatsOf(value, { hasAllFields: true }));
+  for (const { name, language, note, render } of beforeFormats) {
     const other = afterFormats.find((format) => format.name === name);
     if (!other || name === "Hex") continue;
     const texts = { before: render(), after: other.render() };

@@ -14,6 +14,7 @@ import { jsonLiteral, scalar, toYaml } from "./yaml.js";
 
 const MAGIC = "k8s\0";
 const ENCRYPTED_MAGIC = "k8s:enc:";
+const COMPRESSED_MAGIC = "\0k8s";
 const CBOR_MAGIC = "\xd9\xd9\xf7";
 
 // These limits bound time and memory. etcd's default limit for a request is 1.5 MiB.
@@ -41,10 +42,11 @@ function fail(reason) {
 let schema;
 
 /**
- * Returns whether a value is a protobuf or encrypted object of Kubernetes. Editing one as text would corrupt it.
+ * Returns whether a value is a protobuf, encrypted or compressed object of Kubernetes. Editing would corrupt it.
  * @type {(value: Bytes) => boolean}
  */
-export const isKubernetesBinary = (value) => value.startsWith(MAGIC) || value.startsWith(ENCRYPTED_MAGIC);
+export const isKubernetesBinary = (value) =>
+  [MAGIC, ENCRYPTED_MAGIC, COMPRESSED_MAGIC].some((magic) => value.startsWith(magic));
 
 /**
  * Returns an object as YAML, or the reason why it cannot be decoded. Returns neither for any other value, including JSON.
@@ -54,6 +56,9 @@ export function decodeKubernetes(value) {
   if (value.startsWith(ENCRYPTED_MAGIC)) {
     const provider = /^k8s:enc:([a-z]{1,20}):/.exec(value)?.[1] ?? "an unknown provider";
     return { reason: `the API server encrypted this Kubernetes object with ${provider}; read it with kubectl` };
+  }
+  if (value.startsWith(COMPRESSED_MAGIC)) {
+    return { reason: "the API server compressed this Kubernetes object; read it with kubectl" };
   }
   if (value.startsWith(CBOR_MAGIC)) {
     return { reason: "the value is CBOR; if it is a Kubernetes object, read it with kubectl" };

@@ -17,14 +17,14 @@ const CASES = [...fixture("objects.jsonl"), ...fixture("edge-cases.jsonl")];
 const stored = (key) => Buffer.from(CASES.find((one) => one.key === key).stored, "base64");
 
 /**
- * Returns the format in which the console first shows each value, which is in base64.
+ * Returns the format in which the console first shows each value, which is in base64, with all fields.
  * @type {(page: object, values: string[]) => Promise<{name: string, note?: string, text: string}[]>}
  */
 const show = (page, values) =>
   page.evaluate(async (values) => {
     const { formatsOf } = await import(new URL("values/formats.js", location.href));
     return values.map((value) => {
-      const [{ name, note, render }] = formatsOf(atob(value));
+      const [{ name, note, render }] = formatsOf(atob(value), { hasAllFields: true });
       return { name, note, text: note ? "" : render() };
     });
   }, values);
@@ -65,6 +65,7 @@ exports.kubernetesObjectsAreDecodedAndNotEditable = async ({ tab, start }) => {
     "/registry/configmaps/shop/settings": ["namespace: shop", 'on": "true"'],
     "no envelope": ["truncated or malformed", "6b 38 73 00"],
     encrypted: ["encrypted this Kubernetes object with aescbc"],
+    compressed: ["compressed this Kubernetes object"],
   };
   for (const [at, [key, texts]] of Object.entries(expected).entries()) {
     await member.put(`k${at}`, stored(key));
@@ -73,6 +74,16 @@ exports.kubernetesObjectsAreDecodedAndNotEditable = async ({ tab, start }) => {
     await tab.button("Delete").waitFor();
     assert.equal(await tab.button("Edit").count(), 0);
   }
+};
+
+exports.kubernetesManagedFieldsAreShownOnRequest = async ({ tab, page, start }) => {
+  const member = await start();
+  await member.put("web", stored("/registry/deployments/shop/web"));
+  await tab.open(member, "#keys/web");
+  await tab.see("replicas: 0");
+  assert.match(await tab.value.innerText(), /creationTimestamp: .*\nspec:/);
+  await page.getByText("All fields").click();
+  await tab.see("manager: kubectl-create");
 };
 
 exports.kubernetesDiffNamesTheChangedField = async ({ tab, page, start }) => {

@@ -37,6 +37,14 @@ exports.editingKeepsEveryOtherByte = async ({ tab, page, start }) => {
   assert.deepEqual((await tab.download("Download")).subarray(1, -1), values.everyByte);
 };
 
+exports.downloadIsNamedAfterTheKey = async ({ tab, page, start }) => {
+  const member = await start();
+  await member.put("app/配置 1.json", "{}");
+  await tab.open(member, `#keys/app/${encodeURIComponent("配置 1.json")}`);
+  const [download] = await Promise.all([page.waitForEvent("download"), tab.press("Download")]);
+  assert.equal(download.suggestedFilename(), "配置_1.json");
+};
+
 exports.newLinesMatchTheValuesLineEndings = async ({ tab, page, start }) => {
   const member = await start();
   await member.put("k", "a\r\nb");
