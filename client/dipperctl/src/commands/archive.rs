@@ -76,6 +76,9 @@ impl List {
 
 #[derive(Debug, Args)]
 pub struct Verify {
+    /// Accepted only to suggest the right command.
+    #[arg(hide = true)]
+    file: Option<String>,
     #[command(flatten)]
     location: Location,
     /// Check only the newest snapshot and the changes after it
@@ -91,7 +94,14 @@ pub struct Verify {
 
 impl Verify {
     pub fn run(self, global: &Global) -> Result<(), Failure> {
-        let (format, reader) = (global.output()?.format, Reader::open(&self.location)?);
+        if let Some(file) = &self.file {
+            let text = format!(
+                "snapshot verify takes an archive, with --from. For a file, run `dipperctl snapshot status {file}`"
+            );
+            return Err(Failure::new(Exit::Error, text));
+        }
+        let format = global.output()?.format;
+        let reader = Reader::open(&runtime()?.block_on(self.location.or_latest())?)?;
         reader.warn_if_succeeded()?;
         // The archive is read up to where it ends now, however long that takes.
         let now_ms = doctor::unix_ms() as u64;

@@ -58,6 +58,26 @@ impl Location {
         Ok(self.identities.get_or_init(|| loaded).clone())
     }
 
+    /// Selects the latest of several timelines, unless `--cluster` is given or their order is in doubt.
+    pub async fn or_latest(mut self) -> Result<Self, Failure> {
+        let (Some(location), None) = (&self.from, &self.cluster) else {
+            return Ok(self);
+        };
+        let archive = open(location)?;
+        let count = archive.timelines().await?.len();
+        if count > 1 {
+            match archive.latest_timeline().await {
+                Ok(Some(latest)) => {
+                    let id = self.cluster.insert(format!("{:016x}", latest.id()));
+                    print_note(&format!("Using --cluster {id}, the latest of {count} timelines"));
+                }
+                Ok(None) | Err(Error::Missing(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(self)
+    }
+
     /// Opens the selected timeline. `--cluster` is optional if the archive contains only one.
     pub async fn timeline(&self) -> Result<Timeline, Failure> {
         let Some(location) = &self.from else {

@@ -3,6 +3,7 @@
 
 use std::{
     fs,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::Command,
     thread::sleep,
@@ -156,6 +157,9 @@ fn old_and_new_cluster_can_both_be_restored_from_one_archive_after_a_data_wipe()
     archived.put_archived("fresh");
 
     assert!(archived.restore(refusal, &[]).contains("contains 2 clusters"));
+    // The newer timeline has the lower revision, so neither is the latest.
+    let verify = ["snapshot", "verify", "--from", &archived.archive];
+    assert_contains(&refusal(&verify), "contains 2 clusters");
     let restored = archived.restore(dipperctl, &["--cluster", &old]);
     assert_contains(&restored, &format!("restored 2 keys at revision {last} "));
     assert!(restored.contains("has a newer timeline"), "{restored}");
@@ -169,6 +173,34 @@ fn old_and_new_cluster_can_both_be_restored_from_one_archive_after_a_data_wipe()
         &archived.restore(dipperctl, &["--cluster", new.unwrap()]),
         "restored 1 keys",
     );
+}
+
+#[test]
+fn archived_files_are_private() {
+    let archived = Archived::start(1, |_| {});
+    archived.put_archived("in the snapshot");
+    archived.put_archived("in a change object");
+    for kind in ["snapshots", "changes"] {
+        let file = &archived.files(kind)[0];
+        let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+        let modes: Vec<_> = file.ancestors().take(3).map(mode).collect();
+        assert_eq!(modes, [0o600, 0o700, 0o700], "{kind}");
+    }
+}
+
+#[test]
+fn verify_checks_the_new_timeline_after_a_restore() {
+    let mut archived = Archived::start(1, |_| {});
+    archived.put_archived("old");
+    archived.cluster.kill(0);
+    fs::remove_dir_all(&archived.cluster.member(0).data_dir).unwrap();
+    let restore = ["snapshot", "restore", "--from", &archived.archive, "--bump-to=now"];
+    archived.cluster.restore_all(Path::new(DIPPERCTL), &restore);
+    archived.cluster.restart_ready(0);
+    let revision = archived.put_archived("new");
+    let report = dipperctl(&["snapshot", "verify", "--from", &archived.archive]);
+    assert_contains(&report, "the latest of 2 timelines");
+    assert_contains(&report, &format!("restored up to revision {revision};"));
 }
 
 #[test]
