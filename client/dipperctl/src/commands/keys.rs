@@ -28,7 +28,14 @@ use crate::{
         program,
     },
     failure::{Exit, Failure},
-    output::{Format, go_format::quoted, print, print_line, print_note, terminal::escape, timestamp, value::readable},
+    output::{
+        Format,
+        go_format::quoted,
+        print, print_line, print_note,
+        terminal::{escape, escape_json},
+        timestamp,
+        value::{Form, readable},
+    },
     support::{
         archive::Location,
         past::{
@@ -303,6 +310,7 @@ fn decoded(kv: &KeyValue, value_only: bool) -> String {
     let size = kv.value.len();
     let mut lines = match readable(&kv.value) {
         Ok(_) if size == 0 => vec![String::new()],
+        Ok(json) if json.form == Form::Json => json.lines.iter().map(|line| escape_json(&line.text)).collect(),
         Ok(readable) => readable.lines.into_iter().map(|line| line.text).collect(),
         Err(Some(reason)) => vec![format!("# {size} bytes, not decoded: {reason}")],
         Err(None) => vec![format!(

@@ -3,6 +3,23 @@
 use console::measure_text_width;
 pub use doctor::{escape, is_printable};
 
+/// Like [`escape`], but keeps a line of indented JSON valid. Only its strings can hold unprintable characters.
+pub fn escape_json(line: &str) -> String {
+    let mut escaped = String::with_capacity(line.len());
+    for char in line.chars() {
+        if is_printable(char) {
+            escaped.push(char);
+        } else {
+            escaped.extend(
+                char.encode_utf16(&mut [0; 2])
+                    .iter()
+                    .map(|unit| format!("\\u{unit:04x}")),
+            );
+        }
+    }
+    escaped
+}
+
 /// Returns the longest prefix of `text` that fits in `width` columns.
 pub fn truncate(text: &str, width: usize) -> &str {
     if measure_text_width(text) <= width {

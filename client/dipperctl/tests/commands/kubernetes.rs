@@ -42,6 +42,10 @@ async fn get_decodes_objects_only_on_request() {
             "# 16 bytes, not decoded: the API server encrypted",
         ),
         (b"\xff", "# 1 bytes, not decoded: the value is binary"),
+        (
+            "[\"é\u{a0}\u{e0001}\"]".as_bytes(),
+            "[\n  \"é\\u00a0\\udb40\\udc01\"\n]\n",
+        ),
         (b"\x1b[2J", "\\u{1b}[2J\n"),
     ] {
         client.put("other", value).await.unwrap();
