@@ -103,7 +103,9 @@ impl Follow {
         }
         let source = global.client()?;
         recovery::check_source_is_open(&source, &destination).await?;
-        let mut link = Link::open(source, destination).await?;
+        let mut link = Link::open(source.clone(), destination.clone()).await?;
+        let mut tasks = tokio::task::JoinSet::new();
+        tasks.spawn(users::warn_about_drift(source, destination));
         loop {
             link.step().await?;
             link.maintain().await?;

@@ -25,6 +25,8 @@ use crate::{
 
 /// A snapshot is downloaded again during the write pause only if it took at most this fraction of `--max-pause`.
 const PAUSE_FRACTION: u32 = 8;
+/// Interval at which `follow` compares the auth revisions.
+const DRIFT_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Each user with its roles, and each role with its permissions.
 type Definitions = BTreeSet<(String, String)>;
@@ -82,6 +84,23 @@ pub async fn compare(source: &Client, destination: &Client, pause_max: Duration)
          is changed from now on is not detected; change it at the destination too.",
     );
     Ok(Baseline::Definitions(definitions))
+}
+
+/// Warns periodically while one cluster has had more auth changes than the other. Never returns.
+pub async fn warn_about_drift(source: Client, destination: Client) {
+    loop {
+        // The replication reports outages.
+        if let Ok((Some(ours), Some(theirs))) = tokio::try_join!(auth_status(&source), auth_status(&destination))
+            && (ours.is_enabled || theirs.is_enabled)
+            && ours != theirs
+        {
+            print_note(
+                "Warning: users, roles, passwords or the authentication switch have changed in only one cluster. Make \
+                 the same changes in the other, or follow the source's archive with --from",
+            );
+        }
+        tokio::time::sleep(DRIFT_CHECK_INTERVAL).await;
+    }
 }
 
 /// Checks that users and roles match, without their passwords.
