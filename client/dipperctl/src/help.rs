@@ -9,8 +9,9 @@ use clap::{
 
 use crate::{args::syntax, output::terminal::escape, suggest};
 
-/// The layout of a command's help. The example comes before the flags, which fill more than a screen.
-const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}{after-help}\n\n{all-args}";
+/// The layout of a command's help. The example comes before the flags, which can fill more than a screen.
+const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}{after-help}\n\n{all-args}\n\n\
+                        Run 'dipperctl options' for the global flags, such as --endpoints.";
 
 /// Each command, and the arguments of its example.
 const EXAMPLES: &[(&str, &str)] = &[
@@ -100,11 +101,15 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("version", ""),
 ];
 
-/// Adds the examples to `program`, and moves the global flags below each command's own.
-pub fn add_to(program: Command) -> Command {
+/// Adds the examples to `program`, and hides the global flags unless `args` request the program's own help.
+pub fn add_to(program: Command, args: impl Iterator<Item = OsString>) -> Command {
+    let is_top_level = args
+        .skip(1)
+        .all(|word| word == "help" || word == "--help" || word == "-h");
     let under_heading = |flag: Arg| {
         if flag.is_global_set() {
-            flag.help_heading("Global options")
+            let is_hidden = flag.is_hide_set() || !is_top_level;
+            flag.help_heading("Global options").hide(is_hidden)
         } else {
             flag
         }

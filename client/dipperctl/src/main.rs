@@ -152,6 +152,7 @@ enum Command {
     /// Show the global flags
     Options,
     /// Print the version
+    #[command(long_flag = "version")]
     Version,
 }
 
@@ -241,7 +242,8 @@ fn warn_about_unknown_variables() {
 
 /// Parses the command line. A usage error exits with code 1, as in etcdctl, instead of clap's default of 2.
 fn parse() -> Result<Arguments, Failure> {
-    let matches = syntax::parse(help::add_to(Arguments::command()), std::env::args_os());
+    let program = help::add_to(Arguments::command(), std::env::args_os());
+    let matches = syntax::parse(program, std::env::args_os());
     let arguments = matches.and_then(|matches| Arguments::from_arg_matches(&matches));
     arguments.map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => error.exit(),

@@ -100,6 +100,14 @@ impl Plaintext {
     /// Opens the snapshot at `path`. An encrypted one is decrypted on the file system of `scratch`, a directory that
     /// need not exist yet.
     pub fn open(path: &Path, identity: &[PathBuf], scratch: &Path) -> Result<Self, Failure> {
+        if path.is_dir() {
+            let path = path.display();
+            let text = format!(
+                "{path} is a directory, not a snapshot file. If it is an archive, use --from {path} with `snapshot \
+                 restore` or `snapshot verify`"
+            );
+            return Err(Failure::new(Exit::Error, text));
+        }
         // `SnapshotFile` reports a file that cannot be read.
         let Ok(Some(encrypted)) = Encrypted::open(path) else {
             let snapshot = SnapshotFile::find(path)?;

@@ -10,10 +10,10 @@ use dipper_client::{
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 
 use crate::{
-    args::{global::Global, parse::parse_u64},
+    args::global::Global,
     failure::{Exit, Failure, explain},
     output::{Fields, Format, Output, go_format, json, print_line, print_note},
-    support::endpoints::EndpointSelection,
+    support::{endpoints::EndpointSelection, member_id::member_id},
 };
 
 #[derive(Debug, Args)]
@@ -287,7 +287,7 @@ async fn hash_kv(clients: &[(Client, String)], revision: i64, output: Output) ->
 
 #[derive(Debug, Args)]
 pub struct MoveLeader {
-    /// ID of the new leader, in hexadecimal
+    /// Name or hexadecimal ID of the new leader
     args: Vec<String>,
 }
 
@@ -298,7 +298,7 @@ impl MoveLeader {
         let [target] = self.args.as_slice() else {
             return Err(Failure::arguments("move-leader command needs 1 argument"));
         };
-        let target = parse_u64(target, 16).map_err(Failure::arguments)?;
+        let target = member_id(global, target, |why| why).await?;
         let output = global.output()?.require(Format::EXCEPT_FIELDS_AND_TABLE)?;
         let (client, leader) = find_leader_endpoint(global).await?;
         let moved = client.move_leader(target).await;

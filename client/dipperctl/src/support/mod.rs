@@ -6,5 +6,6 @@ pub mod clock_check;
 pub mod endpoints;
 pub mod interrupts;
 pub mod member_clients;
+pub mod member_id;
 pub mod past;
 pub mod retry;

@@ -199,6 +199,8 @@ fn commands(path: &[&str]) -> BTreeSet<String> {
         return BTreeSet::from([path.join(" ")]);
     };
     let names = list.lines().map_while(|line| line.split_whitespace().next());
+    // A comma separates a command from the flag that also runs it.
+    let names = names.map(|name| name.trim_end_matches(','));
     let names = names.filter(|name| *name != "help");
     names.flat_map(|name| commands(&[path, &[name]].concat())).collect()
 }

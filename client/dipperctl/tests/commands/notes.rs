@@ -8,7 +8,10 @@ use std::{
 
 use testkit::{Kind, ports::Port, process::KillOnDrop};
 
-use super::members::{DIPPERCTL, one, run, start, wait_for};
+use super::{
+    members::{DIPPERCTL, one, run, start, wait_for},
+    move_limits::Single,
+};
 
 /// Runs a command line, and returns its exit code and standard error.
 fn ctl(endpoint: &str, line: &str, input: &str) -> (i32, String) {
@@ -101,6 +104,14 @@ async fn partial_and_empty_results_are_explained() {
         ("endpoint status --cluster", 0, ""),
         ("member add m1 --learner --peer-urls PEER,", 0, ""),
         ("endpoint status --cluster", 0, "Warning: skipping member"),
+        // The empty argument is also the name of that unstarted member.
+        ("member remove ", 128, "bad member ID"),
+        (
+            "snapshot restore DIR --data-dir DIR/new",
+            1,
+            "If it is an archive, use --from",
+        ),
+        ("snapshot verify backup.db", 1, "snapshot status backup.db"),
     ] {
         let (found, stderr) = ctl(cluster.address(0), &expand(line), "");
         assert_eq!((found, stderr.is_empty()), (code, note.is_empty()), "{line}: {stderr}");
@@ -129,6 +140,17 @@ fn commands_that_wait_explain_why_nothing_happens() {
         "\"none/\" copied at revision 2: 0.",
     ];
     await_output(endpoint, &mirror, &notes, |_| ());
+}
+
+#[tokio::test]
+async fn follow_warns_about_users_that_the_standby_lacks() {
+    let source = Single::start(Kind::Dipper);
+    let standby = source.destination(&Kind::Dipper, &[]);
+    for line in ["user add root:secret", "auth enable"] {
+        assert_eq!(ctl(&source.url, line, "").0, 0);
+    }
+    let follow = format!("follow --user root:secret {}", standby.url);
+    await_output(&source.url, &follow, &["changed in only one cluster"], |_| ());
 }
 
 #[test]

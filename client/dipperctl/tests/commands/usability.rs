@@ -8,20 +8,103 @@ use std::{
     time::Duration,
 };
 
-use testkit::{Kind, ports::Port, proxy::Proxy};
+use testkit::{Cluster, Kind, ports::Port, proxy::Proxy, text::assert_contains};
 
-use super::members::{DIPPERCTL, dipperctl, refusal, start};
+use super::members::{DIPPERCTL, dipperctl, refusal, start, wait_for};
 
 #[test]
-fn help_shows_an_example_and_the_commands_flags_before_the_global_ones() {
+fn help_shows_an_example_and_the_commands_flags_without_the_global_ones() {
     for (command, last_flag) in [("get", "--stream"), ("member add", "--learner")] {
         let args: Vec<_> = command.split(' ').chain(["--help"]).collect();
         let help = dipperctl(&args);
         let example = format!("Example: dipperctl {command} ");
-        let parts = [&example, "\nOptions:", last_flag, "\nGlobal options:", "--endpoints"];
+        let parts = [&example, "\nOptions:", last_flag, "dipperctl options"];
         let positions = parts.map(|part| help.rfind(part));
         assert!(positions[0].is_some() && positions.is_sorted(), "{help}");
+        assert!(!help.contains("--cacert"), "{help}");
     }
+    for word in ["--help", "help", "options"] {
+        assert_contains(&dipperctl(&[word]), "--cacert");
+    }
+}
+
+#[test]
+fn version_is_also_a_flag() {
+    assert_eq!(dipperctl(&["--version"]), dipperctl(&["version"]));
+}
+
+#[test]
+fn plaintext_to_a_tls_port_suggests_https() {
+    let mut cluster = Cluster::prepare_dipper(1, &["--auto-tls"]);
+    let plain = cluster.client_url(0).to_owned();
+    let member = cluster.member_mut(0);
+    member.set_flag("listen-client-urls", &plain.replace("http:", "https:"));
+    member.spawn();
+    member.await_log("ready to serve", Duration::from_mins(1));
+    assert_contains(
+        &refusal(&["--endpoints", &plain, "get", "k"]),
+        "expects TLS, use https://",
+    );
+}
+
+#[test]
+fn members_are_selected_by_name() {
+    let cluster = start(&Kind::Dipper, 3);
+    let endpoints = format!("--endpoints={}", cluster.endpoints());
+    let ctl = |run: fn(&[&str]) -> String, args: &[&str]| run(&[&[&endpoints, "--command-timeout=1m"], args].concat());
+    let follower = (cluster.await_leader(Duration::from_mins(1)) + 1) % 3;
+    let (id, list) = (
+        format!("{:x}", cluster.member_id(follower)),
+        ctl(dipperctl, &["member", "list"]),
+    );
+    let row = list.lines().find(|row| row.starts_with(&id)).unwrap();
+    let name = row.split(", ").nth(2).unwrap();
+    let update = [
+        "member",
+        "update",
+        name,
+        "--peer-urls",
+        &cluster.member(follower).peer_url,
+    ];
+    assert_contains(&ctl(dipperctl, &update), &format!("{id} updated"));
+    assert_contains(&ctl(dipperctl, &["move-leader", name]), &format!(" to {id}"));
+    assert_contains(&ctl(refusal, &["member", "remove", "m9"]), "No member is named \"m9\"");
+}
+
+#[test]
+fn log_names_members_in_hexadecimal() {
+    let cluster = start(&Kind::Dipper, 3);
+    let leader = cluster.member_id(cluster.await_leader(Duration::from_mins(1)));
+    let logs = || (0..3).map(|at| cluster.member(at).log_text()).collect::<String>();
+    wait_for("a vote in the log", || logs().contains("cast vote for "));
+    let logs = logs();
+    assert_contains(&logs, &format!(r#""raft_id":"{leader:x}""#));
+    assert_contains(&logs, r#""config":"voters=("#);
+    for at in 0..3 {
+        assert!(!logs.contains(&cluster.member_id(at).to_string()), "{logs}");
+    }
+}
+
+#[test]
+fn root_password_drops_a_byte_order_mark_and_warns_about_a_space() {
+    // The password has the maximum length.
+    let (file, password) = (tempfile::NamedTempFile::new().unwrap(), "x".repeat(71) + " ");
+    std::fs::write(&file, format!("\u{feff}{password}\r\n")).unwrap();
+    let flag = format!("--initial-root-password-file={}", file.path().display());
+    let mut cluster = Cluster::prepare_dipper(1, &[&flag, "--bcrypt-cost=4"]);
+    cluster.start_all_and_probe("/readyz");
+    let user = format!("--user=root:{password}");
+    dipperctl(&[
+        "--endpoints",
+        cluster.client_url(0),
+        "--command-timeout=1m",
+        &user,
+        "get",
+        "k",
+    ]);
+    cluster
+        .member_mut(0)
+        .await_log("ends with a space", Duration::from_mins(1));
 }
 
 #[test]

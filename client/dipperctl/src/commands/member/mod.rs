@@ -16,12 +16,10 @@ use prost::Message;
 
 use self::{initial_cluster::initial_cluster, replace::replace};
 use crate::{
-    args::{
-        global::Global,
-        parse::{items, parse_u64},
-    },
+    args::{global::Global, parse::items},
     failure::{Exit, Failure},
     output::{Fields, Format, Output, json},
+    support::member_id::member_id,
 };
 
 /// Default timeout of `member remove`. It leaves a member behind a load balancer its default `--drain-delay`.
@@ -47,19 +45,19 @@ pub enum Member {
     },
     /// Remove a member from the cluster
     Remove {
-        /// Member ID, in hexadecimal
+        /// Name or hexadecimal ID of the member
         args: Vec<String>,
     },
     /// Change a member's peer URLs
     Update {
-        /// Member ID, in hexadecimal
+        /// Name or hexadecimal ID of the member
         args: Vec<String>,
         #[command(flatten)]
         peers: PeerUrls,
     },
     /// Promote a learner to a voting member
     Promote {
-        /// Member ID, in hexadecimal
+        /// Name or hexadecimal ID of the member
         args: Vec<String>,
     },
     /// Replace a running or failed member with a new one
@@ -112,7 +110,7 @@ impl Member {
                 output.reply(&added, |output| output.line(&text, &json))
             }
             Self::Remove { args } => {
-                let id = id_of(&args)?;
+                let id = id_of(global, &args).await?;
                 let client = client.with_deadline(global.command_timeout.unwrap_or(REMOVE_TIMEOUT));
                 let remaining = client.member_remove(id).await?;
                 print_change(
@@ -124,12 +122,12 @@ impl Member {
                 )
             }
             Self::Update { args, peers } => {
-                let id = id_of(&args)?;
+                let id = id_of(global, &args).await?;
                 let all = client.member_update(id, &peers.required()?).await?;
                 print_change(output, id, "updated in", &all, (all.header.as_ref(), &all.members))
             }
             Self::Promote { args } => {
-                let id = id_of(&args)?;
+                let id = id_of(global, &args).await?;
                 let all = client.member_promote(id).await?;
                 print_change(output, id, "promoted in", &all, (all.header.as_ref(), &all.members))
             }
@@ -168,12 +166,12 @@ fn row(member: &Listed) -> Vec<String> {
     ]
 }
 
-fn id_of(args: &[String]) -> Result<u64, Failure> {
+async fn id_of(global: &Global, args: &[String]) -> Result<u64, Failure> {
     let [id] = args else {
         return Err(Failure::arguments("member ID is not provided"));
     };
-    let bad = |why| Failure::arguments(format!("bad member ID arg ({why}), expecting ID in Hex"));
-    parse_u64(id, 16).map_err(bad)
+    let describe = |why| format!("bad member ID arg ({why}), expecting ID in Hex");
+    member_id(global, id, describe).await
 }
 
 fn cluster(header: Option<&ResponseHeader>) -> u64 {
