@@ -12,6 +12,8 @@ const PHONE = { width: 360, height: 740 };
 function launch() {
   return chromium.launch({
     executablePath: execFileSync("sh", ["-c", "command -v chromium || command -v google-chrome"]).toString().trim(),
+    // Chromium needs a UTF-8 locale for non-ASCII file names.
+    env: { ...process.env, LC_ALL: "C.UTF-8" },
     args: [
       "--disable-background-networking",
       "--disable-component-update",
