@@ -278,7 +278,7 @@ impl Serializer for Line {
     );
 
     fn emit_u64(&mut self, key: Key, value: u64) -> slog::Result {
-        if self.is_from_raft && raft_text::MEMBER_FIELDS.contains(&key.as_ref()) {
+        if self.is_from_raft && raft_text::MEMBER_FIELDS.contains(&key) {
             self.text(key.as_ref(), &format!("{value:x}"));
         } else {
             self.raw(key.as_ref(), &value.to_string());
