@@ -284,6 +284,18 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="dipperCertificateEndsSoon", alertstate="firing", severity="warning", job="etcd", instance="m1:2379", side="peer"}', value: 1}
 
+  - name: a member refuses watches for a while
+    interval: 1m
+    input_series:
+      - {series: 'dipper_limit_refusals_total{job="etcd", instance="m1:2379", limit="watches"}', values: '0x10 2386x30'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 10m, exp_samples: []}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="dipperLimitReached", alertstate="firing", severity="warning", job="etcd", instance="m1:2379", limit="watches"}', value: 1}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 30m, exp_samples: []}
+
   - name: the storage of the archive is away for a while
     interval: 1m
     input_series:

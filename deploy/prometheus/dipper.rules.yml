@@ -308,6 +308,16 @@ groups:
             After that no new connection to this member succeeds. Replace the files; the member reads them again by itself
             (docs/tls.md#renew-and-revoke).
 
+      - alert: dipperLimitReached
+        expr: increase(dipper_limit_refusals_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} refuses clients at its limit on {{ $labels.limit }}"
+          description: >-
+            The log line `a limit on clients was reached` names the setting to raise, usually --memory-budget
+            (docs/memory.md#when-a-limit-is-reached).
+
       - alert: dipperAuditLogFailing
         # The counter also shows a failure that was shorter than the scrape interval.
         expr: dipper_audit_failing == 1 or increase(dipper_audit_refused_requests_total[5m]) > 0

@@ -9,6 +9,7 @@ mod audit;
 mod hosts;
 mod identity;
 mod leader;
+mod limits;
 mod maintenance;
 mod members;
 mod membership;
@@ -115,7 +116,7 @@ fn bad(check: &'static str, text: impl AsRef<str>) -> Finding {
 /// Runs all checks and returns their findings, including those that passed. Such a finding names the members that its
 /// check had to skip.
 pub fn all(cluster: &Cluster) -> Vec<Finding> {
-    let checks: [fn(&Cluster) -> Vec<Finding>; 23] = [
+    let checks: [fn(&Cluster) -> Vec<Finding>; 24] = [
         identity::identity,
         members::availability,
         members::fault_tolerance,
@@ -131,6 +132,7 @@ pub fn all(cluster: &Cluster) -> Vec<Finding> {
         network::network,
         hosts::cpu,
         hosts::load,
+        limits::limits,
         hosts::clocks,
         hosts::open_files,
         maintenance::space,

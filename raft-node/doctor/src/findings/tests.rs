@@ -1,6 +1,7 @@
 //! Tests of the checks on constructed reports. `dipperctl`'s tests run the suggested commands on real clusters.
 
 mod backups;
+mod limits;
 mod recovery;
 mod zones;
 
