@@ -72,8 +72,9 @@ async fn partial_and_empty_results_are_explained() {
         (
             "top --reports 1 --interval 100ms --method put -w json",
             0,
-            "No request matched: --method is case-sensitive",
+            "No request matched: --method is an RPC's name",
         ),
+        ("top --reports 1 --method Putt", 1, "unknown method"),
         ("top --reports 1 --rows 0", 1, "invalid value '0'"),
         ("defrag -w json", 0, "has no json output"),
         ("snapshot list --from DIR -w fields", 0, "has no fields output"),

@@ -66,7 +66,7 @@ async fn top_reports_flooding_client_and_lagging_watch() {
     assert!(report["all"]["operations"].as_u64().unwrap() > 20, "{report:#}");
     assert_eq!(report["behind"][0]["key"], "large/", "{report:#}");
 
-    let gets = tokio::task::block_in_place(|| top(server.client_url(0), &["--method", "Range"]));
+    let gets = tokio::task::block_in_place(|| top(server.client_url(0), &["--method", "range"]));
     assert_eq!(gets["method"].as_array().unwrap().len(), 1, "{gets:#}");
     assert!(gets["all"]["micros"].as_u64().unwrap() > 0 && gets["all"]["sent_bytes"].as_u64().unwrap() > 0);
     flood.abort();

@@ -23,6 +23,7 @@ use crate::{
         request::{Request, decoded},
         response_body::ResponseBody,
         stream_shutdown::StreamShutdown,
+        table::Rpc,
     },
     usage::{self, Subscription},
 };
@@ -30,7 +31,13 @@ use crate::{
 /// Handles Usage.Top.
 pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
-    let request: TopRequest = decoded(message)?;
+    let mut request: TopRequest = decoded(message)?;
+    if !request.method.is_empty() {
+        let mut methods = Rpc::ALL.iter().map(|rpc| rpc.method());
+        let known = methods.find(|method| method.eq_ignore_ascii_case(&request.method));
+        let unknown = || Status::invalid_argument("dipper: unknown method: name an RPC, such as Range, Put or Txn");
+        known.ok_or_else(unknown)?.clone_into(&mut request.method);
+    }
     let call = head.begin().await?;
     let principal = call.caller.principal.clone().for_open_stream();
     let tracker = call.into_stream().await?;

@@ -149,7 +149,7 @@ impl Top {
         let filters = [
             (&self.client, "--client is a name from the CLIENT list"),
             (&self.of_user, "--of-user needs authentication"),
-            (&self.method, "--method is case-sensitive, as in Range, Put or Txn"),
+            (&self.method, "--method is an RPC's name, such as Range, Put or Txn"),
             (&self.prefix, "--prefix is compared with a request's first key"),
         ];
         let given = filters.iter().filter(|(value, _)| !value.is_empty());
