@@ -44,14 +44,25 @@ impl fmt::Display for Candidates {
     }
 }
 
-/// Returns the candidates for `time_ms` if the revision that the cluster has `found` for it is in doubt. Reads the
-/// history of all keys, or that of `keys` (a key and a range end) if the user may not.
+/// Returns the candidates for `time_ms` if the revision that the cluster has `found` for it is in doubt. A member
+/// before 0.5.0 cannot list times alone, and sends the history of all keys, or that of `keys` if the user may not.
 pub async fn candidates(
     client: &Client,
     keys: (&Bytes, &Bytes),
     time_ms: u64,
     found: &RevisionAtResponse,
 ) -> Result<Option<Candidates>, Error> {
+    let times = RangeHistoryRequest {
+        from_revision: found.revision,
+        ..RangeHistoryRequest::default()
+    };
+    if client
+        .range_history(&times)
+        .await
+        .is_ok_and(|page| !page.changes.is_empty())
+    {
+        return scan(client, (&times.key, &times.range_end), time_ms, found).await;
+    }
     let all = Bytes::from_static(b"\0");
     match scan(client, (&all, &all), time_ms, found).await {
         Err(error) if error.row() == Some(&ServerError::PermissionDenied) => scan(client, keys, time_ms, found).await,

@@ -70,6 +70,11 @@ pub(crate) async fn range_history<M: Member>(
     call: &Call<'_, M>,
 ) -> Result<RangeHistoryResponse, Error> {
     let view = call.caller.read_index(member).await?;
+    if request.key.is_empty() && request.range_end.is_empty() {
+        return call
+            .read(Effort::Scan, move |_| Ok(times(&view, request.from_revision)))
+            .await;
+    }
     let range = KeyRange::new(request.key, request.range_end);
     view.auth().may_read(&call.caller.principal, &range)?;
     let read = move |reserve: Reserve<'_>| match request.from_revision {
@@ -78,6 +83,27 @@ pub(crate) async fn range_history<M: Member>(
     };
     let page = call.read(Effort::Scan, read).await;
     page.map_err(|error| explain_size(error, "the changes of one revision", "use a narrower range"))
+}
+
+/// Reads a page of revisions with only their times, which `RevisionAt` gives to every user too.
+fn times<E: Engine>(view: &View<E>, from: i64) -> RangeHistoryResponse {
+    const PAGE_REVISIONS: usize = 4096;
+    let mut revisions = from.max(view.compact_revision()).max(1)..=view.revision();
+    let changes = revisions.by_ref().take(PAGE_REVISIONS).map(|revision| {
+        let mut change = Change::default();
+        change
+            .event
+            .get_or_insert_default()
+            .kv
+            .get_or_insert_default()
+            .mod_revision = revision;
+        change.time_ms = view.origin(revision).time_ms;
+        change
+    });
+    RangeHistoryResponse {
+        changes: changes.collect(),
+        next_revision: revisions.next().unwrap_or(0),
+    }
 }
 
 /// Reads a page of changes. It ends before a revision that is too large, so that only the request for that one fails.
