@@ -23,7 +23,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use host::{StartError, pinned::with_configured_paths};
+use host::{StartError, audit::SharedOutput, pinned::with_configured_paths};
 use jiff::Timestamp;
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
@@ -52,8 +52,8 @@ pub fn start_log(to: &LogConfig) -> Result<(Logger, LogLines), StartError> {
     let mut outputs: Vec<Box<dyn Write + Send>> = Vec::new();
     for output in &to.outputs {
         outputs.push(match output {
-            LogOutput::Stderr => Box::new(io::stderr()),
-            LogOutput::Stdout => Box::new(io::stdout()),
+            LogOutput::Stderr => Box::new(SharedOutput(io::stderr())),
+            LogOutput::Stdout => Box::new(SharedOutput(io::stdout())),
             LogOutput::File(path) => {
                 let file = LogFile::open(path, to.rotation.clone());
                 Box::new(file.map_err(|error| StartError::unusable(path, "opening it for logging", &error))?)

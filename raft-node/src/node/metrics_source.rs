@@ -14,7 +14,7 @@ use api::{
     status::Status,
     web::http::HealthSource,
 };
-use host::MemberId;
+use host::{MemberId, audit::AuditLog};
 use proto::{
     Error,
     etcdserverpb::{AlarmType, RangeRequest},
@@ -59,6 +59,10 @@ impl HealthSource for Source {
 
     fn lifecycle(&self) -> Option<&Lifecycle> {
         Some(&self.0.lifecycle)
+    }
+
+    fn audit_log(&self) -> Option<&AuditLog> {
+        self.0.audit_log().map(|log| &**log)
     }
 
     async fn read_local(&self) -> Result<(), Error> {

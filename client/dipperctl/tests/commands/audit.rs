@@ -4,6 +4,7 @@
 mod chain;
 mod failures;
 mod harness;
+mod neighbours;
 
 use std::{fs, io::Write as _, net::TcpStream, process::Command, time::Duration};
 
@@ -218,7 +219,7 @@ fn lease_lines_share_the_id_and_a_denied_stream_is_never_shown_as_granted() {
     let (ann, root) = (token(&cluster, "ann"), token(&cluster, "root"));
     let mut id = Value::Null;
     let lines = lines_of(&cluster, || {
-        id = post(&cluster, &ann, "lease/grant", &json!({"TTL": 600})).1["ID"].take();
+        id = post(&cluster, &ann, "lease/grant", &json!({"TTL": 600, "ID": 0xabc})).1["ID"].take();
         post(&cluster, &ann, "lease/keepalive", &json!({"ID": id}));
         post(&cluster, &root, "kv/put", &json!({"key": "aw==", "lease": id}));
         post(&cluster, &ann, "lease/keepalive", &json!({"ID": id}));
@@ -230,7 +231,7 @@ fn lease_lines_share_the_id_and_a_denied_stream_is_never_shown_as_granted() {
             &json!({"name": format!("ann:{SECRET}")}),
         );
     });
-    let id = format!("{:x}", id.as_str().unwrap().parse::<i64>().unwrap());
+    let id = format!("{:016x}", id.as_str().unwrap().parse::<i64>().unwrap());
     let found = lines
         .iter()
         .map(|line| json!([line["operation"], line["lease"], line["result"]]));

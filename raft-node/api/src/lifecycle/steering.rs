@@ -246,6 +246,24 @@ impl Steering {
         count.is_some()
     }
 
+    /// Returns the refusal with which etcd's Go client tries an unexecuted request elsewhere, unless it has returned.
+    pub fn redirect(&self, rpc: Rpc, message: &[u8], timeout: Option<Duration>) -> Option<Status> {
+        let refusal = self
+            .library()
+            .refusal(rpc, false)
+            .filter(|refusal| *refusal == Refusal::GoError)?;
+        let mut hasher = DefaultHasher::new();
+        (self.connected_at, rpc as usize, message).hash(&mut hasher);
+        let attempt = Attempt {
+            fingerprint: hasher.finish(),
+            timeout,
+            refusal,
+            connected_at: self.connected_at,
+        };
+        let count = locked(&self.lifecycle.refusals).refuse(attempt, Instant::now());
+        count.map(|_| refusal.status())
+    }
+
     /// Holds a request of Node's `etcd3` for most of its time, and returns whether it is refused then. That library
     /// stops using even its only host after 3 errors, so it is refused only if the request would fail anyway.
     async fn refuses_node<M: Member>(&self, member: &M, began: Instant, time_left: Option<Duration>) -> bool {

@@ -118,7 +118,13 @@ impl<M: Member> Context<M> {
         });
         match admitted {
             Ok(()) => Ok(call),
-            Err(error) => Err(call.refuse(&error).await),
+            Err(error) => {
+                let steering = self.steering.as_ref().filter(|_| error == proto::AUDIT_LOG_FAILS);
+                let timeout = client_timeout(request.metadata);
+                let status = call.refuse(&error).await;
+                let redirect = steering.and_then(|steering| steering.redirect(request.rpc, request.message, timeout));
+                Err(redirect.unwrap_or(status))
+            }
         }
     }
 

@@ -40,7 +40,7 @@ pub use self::{
     fields::Fields,
     head_file::HeadFile,
     line::Head,
-    output::Destination,
+    output::{Destination, SharedOutput},
     verify::{Fault, Remark, Verifier},
 };
 use crate::{
@@ -164,6 +164,10 @@ impl AuditLog {
     /// Returns whether `user` is in `--audit-exempt-users`.
     pub fn is_exempt(&self, user: &[u8]) -> bool {
         self.settings.exempt_users.iter().any(|name| name.as_bytes() == user)
+    }
+
+    pub fn has_exempt_users(&self) -> bool {
+        !self.settings.exempt_users.is_empty()
     }
 
     /// Returns whether an audited request may run now. If not, counts it as refused.

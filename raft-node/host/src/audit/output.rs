@@ -2,25 +2,26 @@
 //!
 //! ```text
 //!   a file                 each batch is appended and fsynced; a failed batch is cut off again and repeated
-//!   stdout, a named pipe   each line is one write, so a line of up to 4 KiB never mixes with other output
+//!   stdout, a named pipe   each line is one write, so a line of up to 4 KiB never mixes with another process's
 //! ```
 //! The path is checked around every write, so a file can be renamed or deleted at any time without a signal.
 
 use std::{
     fmt,
     fs::{self, File, Metadata, OpenOptions, TryLockError},
-    io::{self, ErrorKind, Read as _, Write as _},
+    io::{self, ErrorKind, Read as _, Write},
     os::{
-        fd::AsFd as _,
+        fd::AsFd,
         unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _},
     },
     path::{Path, PathBuf},
+    sync::Mutex,
     thread,
 };
 
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
-    fs::{Access, StatVfs, access, fstatvfs, statvfs},
+    fs::{Access, StatVfs, access, fstat, fstatvfs, statvfs},
 };
 
 use super::line::{Head, LINE_START, Line, could_start_line};
@@ -107,6 +108,25 @@ impl Destination {
     }
 }
 
+/// Held while lines are written to stdout. A pipe mixes concurrent writes above 4 KiB.
+static STDOUT_WRITE: Mutex<()> = Mutex::new(());
+
+/// An output of the member's own log. If it leads where stdout does, its writes never land inside an audit line.
+pub struct SharedOutput<W>(pub W);
+
+impl<W: Write + AsFd> Write for SharedOutput<W> {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let target = |fd| fstat(fd).map(|found| (found.st_dev, found.st_ino));
+        let stdout = io::stdout();
+        let _guard = (target(self.0.as_fd()) == target(stdout.as_fd())).then(|| STDOUT_WRITE.lock());
+        self.0.write_all(line).map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 /// The open file or pipe.
 pub struct Output {
     destination: Destination,
@@ -146,6 +166,7 @@ impl Output {
         if let Destination::Path(path) = &mut self.destination {
             *path = crate::pinned::resolve(path);
         }
+        let _guard = (self.destination == Destination::Stdout).then(|| STDOUT_WRITE.lock());
         loop {
             let opened = if let Some(opened) = self.opened.take().filter(|opened| opened.is_at(&self.destination)) {
                 opened

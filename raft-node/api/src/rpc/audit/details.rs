@@ -146,8 +146,12 @@ pub fn lists_alarms(message: &Bytes) -> bool {
     etcd::AlarmRequest::decode(message.clone()).is_ok_and(|request| request.action == AlarmAction::Get as i32)
 }
 
+/// Names a lease as etcdctl prints it, with leading zeros.
 pub fn lease(id: i64) -> Fields {
-    Fields::default().id("lease", id as u64)
+    match id {
+        0 => Fields::default(),
+        id => Fields::default().text("lease", format!("{id:016x}")),
+    }
 }
 
 fn keys(key: &[u8], range_end: &[u8]) -> Fields {

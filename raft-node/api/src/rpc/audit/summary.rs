@@ -44,7 +44,7 @@ impl Summary {
         match rpc {
             Rpc::LeaseGrant => {
                 let granted = LeaseGrantResponse::decode(response).unwrap_or_default();
-                Self::with(granted.header, Fields::default().id("lease", granted.id as u64))
+                Self::with(granted.header, super::details::lease(granted.id))
             }
             _ if rpc.service().starts_with("dipper.") => Self::default(),
             _ => Self::of(WithHeader::decode(response).unwrap_or_default().header),

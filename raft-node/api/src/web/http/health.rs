@@ -18,6 +18,7 @@ use axum::{
     http::{HeaderMap, StatusCode, header::USER_AGENT},
     response::Response,
 };
+use host::audit::AuditLog;
 use std::{
     collections::BTreeMap,
     fmt::Write,
@@ -46,6 +47,7 @@ pub(super) enum Check {
     NonLearner,
     NotDrained,
     NotStopping,
+    AuditLog,
 }
 
 /// The checks of each endpoint, in output order.
@@ -60,6 +62,7 @@ pub(super) const CHECKS_BY_KIND: [(Kind, &[Check]); 2] = [
             Check::NonLearner,
             Check::NotDrained,
             Check::NotStopping,
+            Check::AuditLog,
         ],
     ),
 ];
@@ -153,9 +156,13 @@ async fn all_checks<S: HealthSource>(
     let is_kubelet = agent.is_some_and(|agent| agent.as_bytes().starts_with(b"kube-probe/"));
     // Unknown check names are ignored.
     let mut excluded: Vec<&str> = values(&parameters, "exclude").collect();
-    // kubeadm's startup probe uses `/readyz`, and would keep restarting a drained member.
+    // kubeadm's startup probe uses `/readyz`, and would keep restarting a member that fails one of these.
     if is_kubelet && !shared.checks.has_started.load(Ordering::Relaxed) {
-        excluded.push(Check::NotDrained.name());
+        excluded.extend([Check::NotDrained.name(), Check::AuditLog.name()]);
+    }
+    // Exempt users are still served, and must not lose every member when all logs fill up together.
+    if shared.source.audit_log().is_some_and(AuditLog::has_exempt_users) {
+        excluded.push(Check::AuditLog.name());
     }
     let checks = kind.checks().iter().copied();
     let checks: Vec<_> = checks.filter(|check| !excluded.contains(&check.name())).collect();
@@ -197,7 +204,7 @@ async fn run<S: HealthSource>(
         // Writing into a String cannot fail.
         let _ = match outcome {
             // etcd has no such checks, so they are listed only if they fail.
-            Ok(()) if matches!(check, Check::NotDrained | Check::NotStopping) => Ok(()),
+            Ok(()) if matches!(check, Check::NotDrained | Check::NotStopping | Check::AuditLog) => Ok(()),
             Ok(()) => writeln!(details, "[+]{} ok", check.name()),
             Err(reason) => writeln!(details, "[-]{} failed: {reason}", check.name()),
         };
@@ -258,6 +265,7 @@ impl Check {
             Check::NonLearner => "non_learner",
             Check::NotDrained => "not_drained",
             Check::NotStopping => "not_stopping",
+            Check::AuditLog => "audit_log",
         }
     }
 
@@ -271,7 +279,12 @@ impl Check {
             Check::NotStopping if source.lifecycle().is_some_and(Lifecycle::is_stopping) => {
                 Err("the member is about to stop or to leave the cluster".to_owned())
             }
-            Check::DataCorruption | Check::NonLearner | Check::NotDrained | Check::NotStopping => Ok(()),
+            Check::AuditLog if source.audit_log().is_some_and(AuditLog::is_failing) => {
+                Err("the member cannot write its audit log; `dipperctl doctor` shows the cause".to_owned())
+            }
+            Check::DataCorruption | Check::NonLearner | Check::NotDrained | Check::NotStopping | Check::AuditLog => {
+                Ok(())
+            }
             Check::SerializableRead => read_local(source).await.map_err(|error| error.to_string()),
             Check::LinearizableRead => read_linearizable(source).await.map_err(|error| error.to_string()),
         }

@@ -47,6 +47,11 @@ pub trait HealthSource: Send + Sync + 'static {
         None
     }
 
+    /// Returns the audit log, if it is enabled.
+    fn audit_log(&self) -> Option<&host::audit::AuditLog> {
+        None
+    }
+
     /// Reads one key from local state, with the same errors as a serializable range.
     fn read_local(&self) -> impl Future<Output = Result<(), proto::Error>> + Send;
 
