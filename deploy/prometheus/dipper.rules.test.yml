@@ -40,13 +40,17 @@ tests:
       - {series: 'etcd_disk_backend_commit_duration_seconds_bucket{job="etcd", instance="m1:2379", le="+Inf"}', values: '0+100x60'}
       - {series: 'etcd_mvcc_db_total_size_in_bytes{job="etcd", instance="m1:2379"}', values: '89x60'}
       - {series: 'etcd_server_quota_backend_bytes{job="etcd", instance="m1:2379"}', values: '100x60'}
-      - {series: 'node_filesystem_avail_bytes{job="node", instance="m1:9100", mountpoint="/", fstype="ext4"}', values: '16x60'}
-      - {series: 'node_filesystem_size_bytes{job="node", instance="m1:9100", mountpoint="/", fstype="ext4"}', values: '100x60'}
-      - {series: 'node_filesystem_avail_bytes{job="node", instance="m1:9100", mountpoint="/run", fstype="tmpfs"}', values: '1x60'}
-      - {series: 'node_filesystem_size_bytes{job="node", instance="m1:9100", mountpoint="/run", fstype="tmpfs"}', values: '100x60'}
-      # The host of another program.
-      - {series: 'node_filesystem_avail_bytes{job="node", instance="m4:9100", mountpoint="/", fstype="ext4"}', values: '1x60'}
-      - {series: 'node_filesystem_size_bytes{job="node", instance="m4:9100", mountpoint="/", fstype="ext4"}', values: '100x60'}
+      - {series: 'dipper_disk_headroom_bytes{job="etcd", instance="m1:2379"}', values: '11x60'}
+      - {series: 'dipper_disk_size_bytes{job="etcd", instance="m1:2379"}', values: '100x60'}
+      - {series: 'dipper_leases_postponed{job="etcd", instance="m1:2379"}', values: '0x20 1 0x38'}
+      # Two slow restarts, during which the members cannot judge the archive.
+      - {series: 'dipper_catching_up{job="etcd", instance="m1:2379"}', values: '0x20 1x8 0x30'}
+      - {series: 'dipper_archive_age_seconds{job="etcd", instance="m1:2379"}', values: '0x20 60+60x8 0x30'}
+      - {series: 'dipper_ready{job="etcd", instance="m2:2379"}', values: '1x20 0x8 1x30'}
+      - {series: 'dipper_archive_age_seconds{job="etcd", instance="m2:2379"}', values: '0x20 60+60x8 0x30'}
+      # A weekly backup.
+      - {series: 'dipper_backup_interval_seconds{job="etcd", instance="m2:2379"}', values: '604800x60'}
+      - {series: 'dipper_backup_age_seconds{job="etcd", instance="m2:2379"}', values: '604000+60x60'}
       # Fifteen days.
       - {series: 'dipper_certificate_ends_seconds{job="etcd", instance="m1:2379", side="client"}', values: '1296000x60'}
       - {series: 'dipper_backup_age_seconds{job="etcd", instance="m1:2379"}', values: '90000+60x60'}
@@ -248,8 +252,8 @@ tests:
       - {series: 'up{job="etcd", instance="m1:2379"}', values: '1x60'}
       - {series: 'etcd_mvcc_db_total_size_in_bytes{job="etcd", instance="m1:2379"}', values: '91x60'}
       - {series: 'etcd_server_quota_backend_bytes{job="etcd", instance="m1:2379"}', values: '100x60'}
-      - {series: 'node_filesystem_avail_bytes{job="node", instance="m1:9100", mountpoint="/", fstype="ext4"}', values: '14x60'}
-      - {series: 'node_filesystem_size_bytes{job="node", instance="m1:9100", mountpoint="/", fstype="ext4"}', values: '100x60'}
+      - {series: 'dipper_disk_headroom_bytes{job="etcd", instance="dipper-0"}', values: '9x60'}
+      - {series: 'dipper_disk_size_bytes{job="etcd", instance="dipper-0"}', values: '100x60'}
       # Two members tell the alarm of one.
       - {series: 'etcd_debugging_server_alarms{job="etcd", instance="m1:2379", server_id="a1", alarm_type="NOSPACE"}', values: '_x20 1x40'}
       - {series: 'etcd_debugging_server_alarms{job="etcd", instance="m2:2379", server_id="a1", alarm_type="NOSPACE"}', values: '_x20 1x40'}
@@ -258,7 +262,7 @@ tests:
         eval_time: 10m
         exp_samples:
           - {labels: 'ALERTS{alertname="etcdDatabaseQuotaLowSpace", alertstate="firing", severity="warning", job="etcd", instance="m1:2379"}', value: 1}
-          - {labels: 'ALERTS{alertname="dipperDiskNearlyFull", alertstate="firing", severity="warning", job="node", instance="m1:9100", host="m1", mountpoint="/", fstype="ext4"}', value: 1}
+          - {labels: 'ALERTS{alertname="dipperDiskNearlyFull", alertstate="firing", severity="warning", job="etcd", instance="dipper-0"}', value: 1}
       - expr: ALERTS{alertstate="firing", severity="critical"}
         eval_time: 30m
         exp_samples:
@@ -321,4 +325,19 @@ tests:
       - expr: ALERTS{alertstate="firing", alertname="dipperBackupOld"}
         eval_time: 40m
         exp_samples:
+          - {labels: 'ALERTS{alertname="dipperBackupOld", alertstate="firing", severity="warning", job="etcd", instance="m1:2379"}', value: 1}
+
+  - name: a member stays behind, leases cannot expire, and an hourly backup hangs
+    interval: 1m
+    input_series:
+      - {series: 'dipper_catching_up{job="etcd", instance="m1:2379"}', values: '1x20'}
+      - {series: 'dipper_leases_postponed{job="etcd", instance="m1:2379"}', values: '2x20'}
+      - {series: 'dipper_backup_interval_seconds{job="etcd", instance="m1:2379"}', values: '3600x20'}
+      - {series: 'dipper_backup_age_seconds{job="etcd", instance="m1:2379"}', values: '10800+60x20'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="dipperMemberBehind", alertstate="firing", severity="warning", job="etcd", instance="m1:2379"}', value: 1}
+          - {labels: 'ALERTS{alertname="dipperLeasesCannotExpire", alertstate="firing", severity="critical", job="etcd"}', value: 1}
           - {labels: 'ALERTS{alertname="dipperBackupOld", alertstate="firing", severity="warning", job="etcd", instance="m1:2379"}', value: 1}

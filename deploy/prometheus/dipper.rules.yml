@@ -45,6 +45,18 @@ groups:
             leader, start those that are down. If the others have one, look at the network between this member's peer
             port and theirs.
 
+      - alert: dipperMemberBehind
+        expr: dipper_catching_up == 1
+        # Long enough for a snapshot transfer.
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }}: member {{ $labels.instance }} has been catching up for 10 minutes"
+          description: >-
+            It sends its clients to other members, and would slow down all writes if another member failed. Check its disk,
+            CPU and network with `dipperctl doctor` (docs/availability.md#states-of-a-member).
+
       - alert: etcdHighNumberOfLeaderChanges
         # A member that was down has missed some changes, so the one that has seen most of them counts. Transfers to a
         # preferred zone or out of a drained one are left out. The `or` covers members that lack their counter.
@@ -257,20 +269,26 @@ groups:
             with a larger --quota-backend-bytes. There is nothing to defragment (docs/failures.md#disk-space).
 
       - alert: dipperDiskNearlyFull
-        # Free space is a fact of the machine: this needs a node exporter on the host of each member. A member refuses
-        # writes when less than a sixteenth of a small disk is free.
-        expr: >-
-          label_replace(node_filesystem_avail_bytes{fstype!="tmpfs"} / node_filesystem_size_bytes < 0.15,
-          "host", "$1", "instance", "(.*):[0-9]+")
-          and on (host) label_replace(up{job=~".*etcd.*"}, "host", "$1", "instance", "(.*):[0-9]+")
+        expr: dipper_disk_headroom_bytes / dipper_disk_size_bytes < 0.1
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.host }}: {{ $value | humanizePercentage }} of {{ $labels.mountpoint }} is free"
+          summary: "{{ $labels.job }}: {{ $labels.instance }} can use only {{ $value | humanizePercentage }} more of its disk"
           description: >-
-            A member runs on this host. If its data or log is on this disk, it will soon refuse writes that add data.
-            Free space or enlarge the disk (docs/failures.md#disk-space).
+            After that, the cluster rejects writes that add data. Free space or enlarge the disk of --data-dir or --wal-dir
+            (docs/failures.md#disk-space).
+
+      - alert: dipperLeasesCannotExpire
+        expr: max without (instance) (dipper_leases_postponed) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }}: {{ $value }} leases cannot expire"
+          description: >-
+            A member lacks the disk space to delete their keys, so those keys outlive their TTL. Free space or enlarge the
+            disk (docs/failures.md#disk-space).
 
   - name: dipper-alarms
     rules:
@@ -330,8 +348,10 @@ groups:
             (docs/audit.md#when-the-log-cannot-be-written).
 
       - alert: dipperBackupOld
-        # Suits a backup a day. For shorter intervals, twice the interval is a good limit.
-        expr: dipper_backup_age_seconds > 26 * 3600
+        # Members before 0.5.0 do not report their interval.
+        expr: >-
+          dipper_backup_age_seconds > dipper_backup_interval_seconds + 2 * 3600
+          or (dipper_backup_age_seconds > 26 * 3600 unless dipper_backup_interval_seconds)
         labels:
           severity: warning
         annotations:
@@ -341,7 +361,8 @@ groups:
             (docs/errors.md#while-a-member-is-running). `dipperctl snapshot save` writes one at once (docs/backup.md).
 
       - alert: dipperArchiveBehind
-        expr: dipper_archive_age_seconds > 60
+        # A member that lags behind the archive cannot compare itself with it.
+        expr: dipper_archive_age_seconds > 60 unless dipper_catching_up == 1 unless dipper_ready == 0
         for: 1m
         labels:
           severity: warning

@@ -14,8 +14,3 @@ scrape_configs:
     # Members with TLS (docs/tls.md) need this, and a certificate where they ask clients for one:
     # scheme: https
     # tls_config: {ca_file: ca.crt, cert_file: prometheus.crt, key_file: prometheus.key}
-
-  # The node exporters of the same hosts know how full the disks are.
-  - job_name: node
-    static_configs:
-      - targets: [10.0.0.1:9100, 10.0.0.2:9100, 10.0.0.3:9100]

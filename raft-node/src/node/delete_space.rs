@@ -40,6 +40,8 @@ pub struct DeleteSpace {
     /// The least room of a peer, minus the deletes since it was polled.
     peer_room: AtomicU64,
     in_flight: AtomicU64,
+    /// Number of leases that cannot expire for lack of room.
+    pub postponed_leases: AtomicU64,
 }
 
 impl DeleteSpace {
@@ -49,6 +51,7 @@ impl DeleteSpace {
             own_room: u64::MAX.into(),
             peer_room: u64::MAX.into(),
             in_flight: 0.into(),
+            postponed_leases: 0.into(),
         }
     }
 

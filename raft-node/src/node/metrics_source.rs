@@ -173,6 +173,10 @@ impl Node {
             audit: self.audit_log().map(|log| log.report()),
             diverged_copies: self.diverged_copies.borrow().clone(),
             has_lost_files: host::lost_files::found().is_some(),
+            is_catching_up: self.lifecycle.link() == Link::CatchingUp,
+            is_standby: view.membership().follows,
+            postponed_leases: self.delete_space.postponed_leases.load(Ordering::Relaxed),
+            disk_headroom: *self.disk_headroom.borrow(),
             certificates: self
                 .certificates
                 .iter()

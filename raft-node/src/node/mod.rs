@@ -106,6 +106,7 @@ pub struct Node {
     introduced: SetOnce<()>,
     /// Whether free space is so low that writes that add data must be rejected.
     disk_full: watch::Sender<bool>,
+    disk_headroom: watch::Sender<Option<host::disks::Headroom>>,
     delete_space: delete_space::DeleteSpace,
     /// Whether the quota has rejected a write since the alarm was last evaluated.
     quota_is_reached: AtomicBool,

@@ -216,8 +216,12 @@ fn lease_whose_deletes_do_not_fit_expires_only_when_they_do() {
         small.cluster.member(0).log_text().contains("leases cannot expire")
     });
     assert_eq!(count(&rpc), POSTPONED_KEYS);
+    let postponed = || small.cluster.metric(0, "dipper_leases_postponed");
+    assert!(postponed() > 0.0);
     small.disk.empty();
-    WAIT.until("the other leases have expired", || count(&rpc) == 0);
+    WAIT.until("the other leases have expired", || {
+        count(&rpc) == 0 && postponed() == 0.0
+    });
 }
 
 fn assert_refused(status: &Status) {

@@ -1,6 +1,7 @@
 //! Tests that `dipperctl doctor` reports real problems, names the affected member, and raises no false alarms.
 
 mod accidents;
+mod conditions;
 mod fixes;
 mod harness;
 

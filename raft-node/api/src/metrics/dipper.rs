@@ -3,7 +3,7 @@
 //!
 //! Values for which etcd has a metric are exported elsewhere, under etcd's name.
 
-use super::{ArchiveMetrics, BackupMetrics, MembershipMetrics, ZoneMetrics, exposition::Page};
+use super::{ArchiveMetrics, BackupMetrics, MembershipMetrics, MetricsSnapshot, ZoneMetrics, exposition::Page};
 use crate::status::{Queue, Status};
 
 /// Writes the metrics that are derived from `Status`.
@@ -150,6 +150,30 @@ pub(super) fn backups(page: &mut Page, backups: Option<BackupMetrics>, archive: 
         "Number of backups that could not be written or verified.",
         backups.failures,
     );
+    let help = "Whether the last scheduled backup has failed.";
+    page.gauge("dipper_backup_failing", help, u8::from(backups.is_failing));
+    let help = "Whether the member has written a scheduled backup, or has found one at its start.";
+    page.gauge("dipper_backup_exists", help, u8::from(backups.exists));
+    let help = "Value of --backup-interval.";
+    page.gauge("dipper_backup_interval_seconds", help, backups.interval_seconds);
+}
+
+/// Writes the conditions that keep a member from serving normally.
+pub(super) fn conditions(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let help = "Whether this member's files were deleted or replaced while it runs.";
+    page.gauge("dipper_files_lost", help, u8::from(snapshot.has_lost_files));
+    let help = "Whether the member lags so far that it sends its clients to other members.";
+    page.gauge("dipper_catching_up", help, u8::from(snapshot.is_catching_up));
+    let help = "Whether the cluster follows another, and rejects writes from clients.";
+    page.gauge("dipper_standby", help, u8::from(snapshot.is_standby));
+    let help = "Number of leases that this leader cannot expire, because a member lacks disk space.";
+    page.gauge("dipper_leases_postponed", help, snapshot.postponed_leases);
+    if let Some(headroom) = snapshot.disk_headroom {
+        let help = "Space on the member's fullest disk that remains until writes that add data are rejected.";
+        page.gauge("dipper_disk_headroom_bytes", help, headroom.bytes);
+        let help = "Size of the member's fullest disk.";
+        page.gauge("dipper_disk_size_bytes", help, headroom.disk_bytes);
+    }
 }
 
 /// Writes the state of the audit log.

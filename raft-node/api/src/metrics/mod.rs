@@ -73,6 +73,10 @@ pub struct MetricsSnapshot {
     /// The member's former data directories that may hold acknowledged writes which the cluster lacks.
     pub diverged_copies: Vec<DivergedCopy>,
     pub has_lost_files: bool,
+    pub is_catching_up: bool,
+    pub is_standby: bool,
+    pub postponed_leases: u64,
+    pub disk_headroom: Option<host::disks::Headroom>,
     /// The audit log, if it is enabled.
     pub audit: Option<host::audit::Report>,
     /// The member's zone and the leader's placement.
@@ -143,6 +147,10 @@ pub struct ArchiveMetrics {
 /// Statistics of scheduled backups.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BackupMetrics {
+    pub interval_seconds: u64,
+    pub exists: bool,
+    /// Whether the last attempt has failed.
+    pub is_failing: bool,
     /// The time since the last successful backup, or since startup if there is none.
     pub age_seconds: u64,
     /// Number of attempts that failed to write or to verify.
@@ -209,11 +217,7 @@ pub fn render(page: &mut Page, snapshot: &MetricsSnapshot, process: &Process) {
     dipper::render(page, &snapshot.status);
     dipper::certificates(page, &snapshot.certificates);
     dipper::backups(page, snapshot.backups, snapshot.archive);
-    page.gauge(
-        "dipper_files_lost",
-        "Whether this member's files were deleted or replaced while it runs.",
-        u8::from(snapshot.has_lost_files),
-    );
+    dipper::conditions(page, snapshot);
     dipper::membership(page, snapshot.membership.as_ref(), snapshot.diverged_copies.len());
     dipper::audit(page, snapshot.audit.as_ref());
     dipper::zone(page, &snapshot.zone);

@@ -147,8 +147,6 @@ fn busy_member() -> MetricsSnapshot {
             steps: vec![("add", 1)],
             problems: vec![("stuck", "m2 is stuck".to_owned())],
         }),
-        diverged_copies: Vec::new(),
-        has_lost_files: false,
         archive: Some(ArchiveMetrics {
             restorable_revision: 3,
             restorable_seconds: 4,
@@ -159,7 +157,9 @@ fn busy_member() -> MetricsSnapshot {
         backups: Some(BackupMetrics {
             age_seconds: 5,
             failures: 1,
+            ..BackupMetrics::default()
         }),
+        ..MetricsSnapshot::default()
     }
 }
 

@@ -28,6 +28,13 @@ pub struct Disks {
     log: Option<Disk>,
 }
 
+/// The size of a disk, and the bytes that remain on it until writes that add data are rejected.
+#[derive(Clone, Copy, Debug)]
+pub struct Headroom {
+    pub bytes: u64,
+    pub disk_bytes: u64,
+}
+
 impl Disks {
     /// Finds and measures the disks that hold the `state` and `log` directories. Call this before opening either
     /// directory.
@@ -64,6 +71,12 @@ impl Disks {
         }
     }
 
+    /// Returns the headroom of the fullest disk, as [`Self::left`] has last measured it.
+    pub fn headroom(&mut self) -> Option<Headroom> {
+        let measured = self.all().filter_map(|disk| disk.headroom);
+        measured.min_by_key(|headroom| headroom.bytes / (headroom.disk_bytes / 1000).max(1))
+    }
+
     /// Returns how many bytes deletes may write. They leave 3/4 of the minimum free space, which together with the
     /// reserve file holds a compaction, the memtables and the log.
     pub fn delete_room(&self) -> u64 {
@@ -98,7 +111,7 @@ impl Disks {
 struct Disk {
     directory: PathBuf,
     shares: Shares,
-    is_short: bool,
+    headroom: Option<Headroom>,
     /// Whether the reserve file has been created. Also `true` if preallocation failed, so that it is not retried.
     has_reserve: bool,
 }
@@ -117,20 +130,24 @@ impl Disk {
         Ok(Self {
             directory: directory.to_owned(),
             shares: Shares::of(room, cores(), holds),
-            is_short: false,
+            headroom: None,
             has_reserve: false,
         })
     }
 
     fn left(&mut self, expected_bytes: u64) -> u64 {
-        let Some(free) = free_bytes(&self.directory) else {
+        let Ok(stat) = statvfs(&self.directory) else {
             return u64::MAX;
         };
+        let free = stat.f_bavail * stat.f_frsize;
+        // As in the percentage of df, the blocks that are reserved for root do not count.
+        let disk_bytes = free + stat.f_blocks.saturating_sub(stat.f_bfree) * stat.f_frsize;
+        let is_short = self.headroom.is_some_and(|headroom| headroom.bytes == 0);
         // Hysteresis: otherwise a cluster near the threshold would toggle the alarm with every write.
-        let min = self.shares.free_bytes_min / 4 * if self.is_short { 5 } else { 4 };
-        let left = free.saturating_sub(min + self.missing_reserve_bytes() + expected_bytes);
-        self.is_short = left == 0;
-        left
+        let min = self.shares.free_bytes_min / 4 * if is_short { 5 } else { 4 };
+        let bytes = free.saturating_sub(min + self.missing_reserve_bytes() + expected_bytes);
+        self.headroom = Some(Headroom { bytes, disk_bytes });
+        bytes
     }
 
     fn missing_reserve_bytes(&self) -> u64 {

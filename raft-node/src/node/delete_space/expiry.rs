@@ -41,6 +41,8 @@ pub async fn run(node: Arc<Node>) {
             continue;
         }
         if retried_at.elapsed() >= RETRY_EVERY {
+            let count = expiry.postponed.len() as u64;
+            node.delete_space.postponed_leases.store(count, Relaxed);
             if let Some(id) = expiry.postponed.iter().min() {
                 warn!(node.logger, "leases cannot expire, because a member lacks the disk space to delete their keys: \
                     compact and delete the keys in steps, or enlarge the disk";

@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant, SystemTime},
 };
@@ -36,25 +36,30 @@ use crate::{
 /// The age of the last good backup, and the failure count.
 #[derive(Debug)]
 pub struct History {
-    is_kept: bool,
+    /// `None` unless scheduled backups are configured.
+    interval: Option<Duration>,
     /// An instant, and the age of the last good backup at that instant. Without a backup the age counts from the start.
     last_good: Mutex<(Instant, Option<Duration>)>,
     failures: AtomicU64,
+    is_failing: AtomicBool,
 }
 
 impl History {
-    /// Creates the initial history. `is_kept` is whether scheduled backups are configured.
-    pub fn new(is_kept: bool) -> Self {
+    pub fn new(schedule: Option<&Schedule>) -> Self {
         Self {
-            is_kept,
+            interval: schedule.map(|schedule| schedule.interval),
             last_good: Mutex::new((Instant::now(), None)),
             failures: AtomicU64::new(0),
+            is_failing: AtomicBool::new(false),
         }
     }
 
     /// Returns the metrics, if scheduled backups are configured.
     pub fn facts(&self) -> Option<BackupMetrics> {
-        self.is_kept.then(|| BackupMetrics {
+        self.interval.map(|interval| BackupMetrics {
+            interval_seconds: interval.as_secs(),
+            exists: self.has_backup(),
+            is_failing: self.is_failing.load(Ordering::Relaxed),
             age_seconds: self.age_seconds(),
             failures: self.failures.load(Ordering::Relaxed),
         })
@@ -99,7 +104,9 @@ pub async fn write(node: Arc<Node>, schedule: Schedule, recipients: Option<Recip
     }
     loop {
         let path = on_disk(&files, |files| files.unused_path(SystemTime::now())).await;
-        match back_up(&node, path.clone(), recipients.as_ref()).await {
+        let result = back_up(&node, path.clone(), recipients.as_ref()).await;
+        node.backup_history.is_failing.store(result.is_err(), Ordering::Relaxed);
+        match result {
             Ok(Head { revision, bytes, .. }) => {
                 node.backup_history.note_good(Duration::ZERO);
                 info!(node.logger, "wrote a backup and verified it"; "path" => %path.display(), "revision" => revision,

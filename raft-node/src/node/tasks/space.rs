@@ -50,6 +50,7 @@ pub async fn watch(node: Arc<Node>, mut disks: Disks, dir: AutoDir) {
             set_aside_bytes = 0;
             continue;
         }
+        node.disk_headroom.send_replace(disks.headroom());
         // Held history gives way as the disk fills, so that it is released before writes are rejected.
         node.history_hold
             .set_bytes_max(left.min(limits::HELD_HISTORY_BYTES_MAX));
