@@ -278,11 +278,12 @@ impl Placement {
             let matched = raft.matched(id);
             let voter = self.voters.entry(id).or_default();
             let lag = voter.replicating.measure(matched, raft.last_index(), now);
+            let is_reachable = facts.contacts.reachable_for(id, now).is_some();
             let is_healthy = is_staying
                 && !voter.fitness.is_unfit
                 && matched > 0
                 && lag < timing.flags().scaled(limits::PLACEMENT_LAG_MAX) + timing.round_trip_to(id)
-                && facts.contacts.reachable_for(id, now).is_some();
+                && is_reachable;
             voter.healthy_since = is_healthy.then(|| voter.healthy_since.unwrap_or(now));
             let reaches_more = voter.fitness.voters_reached > self.own.voters_reached;
             voter.reaches_more_since = reaches_more.then(|| voter.reaches_more_since.unwrap_or(now));
@@ -292,7 +293,8 @@ impl Placement {
             let is_preferred = facts.table.leader_rank(raft.id().0) < facts.table.leader_rank(id.0);
             let own_ms = if is_preferred { own.excess_ms } else { own.typical_ms };
             // If all links lose packets, a voter's median ping is often good by chance, but its slowest is not.
-            let is_faster = is_much_slower(own_ms, theirs.worst_ms);
+            // An unreachable voter's latency is stale, and its absence may be what slows the leader.
+            let is_faster = is_reachable && is_much_slower(own_ms, theirs.worst_ms);
             voter.faster_since = is_faster.then(|| voter.faster_since.unwrap_or(now));
             if is_much_slower(theirs.excess_ms, own.typical_ms) {
                 voter.slower_at = now.saturating_sub(limits::LATENCY_WINDOW);
