@@ -5,7 +5,7 @@ mod rejoin;
 mod signals;
 mod supervisor;
 
-use std::{process::ExitCode, time::Duration};
+use std::{io::Write as _, process::ExitCode, time::Duration};
 
 use host::{
     Cause, StartError,
@@ -53,7 +53,7 @@ pub fn main() -> ExitCode {
     }));
     match node::check::read_config().map(as_etcd::adapt) {
         Ok(Parsed::Help(text) | Parsed::Version(text)) => {
-            print!("{text}");
+            write_stdout(&text);
             ExitCode::SUCCESS
         }
         Ok(Parsed::Check { config, notes }) => check(&config, &notes),
@@ -77,6 +77,11 @@ pub fn main() -> ExitCode {
     }
 }
 
+/// Writes to stdout, whose reader may have exited, as `head` does.
+fn write_stdout(text: &str) {
+    drop(std::io::stdout().write_all(text.as_bytes()));
+}
+
 fn refuse(refusal: &StartError) -> ExitCode {
     eprintln!("dipper: {refusal}");
     ExitCode::from(refusal.exit_code() as u8)
@@ -95,7 +100,7 @@ fn check(config: &Config, notes: &[LogNote]) -> ExitCode {
     for (part, found) in node::check::check(config, &logger) {
         lines.flush(Duration::from_secs(1));
         match found {
-            Ok(words) => println!("ok: {part}: {words}"),
+            Ok(words) => write_stdout(&format!("ok: {part}: {words}\n")),
             Err(refusal) if code == ExitCode::SUCCESS => code = refuse(&refusal),
             Err(refusal) => drop(refuse(&refusal)),
         }

@@ -279,3 +279,14 @@ fn check_flag_applies_the_limit_on_open_files() {
         assert_eq!(found.status.success(), passes, "{found:?}");
     }
 }
+
+#[test]
+fn check_and_help_succeed_if_their_reader_has_exited() {
+    let cluster = Cluster::prepare_dipper(1, &[]);
+    for flag in ["--check", "--help"] {
+        let (_, writer) = std::io::pipe().unwrap();
+        let mut dipper = Command::new(&cluster.member(0).binary);
+        dipper.args(&cluster.member(0).arguments).arg(flag).stdout(writer);
+        assert!(dipper.status().unwrap().success(), "{flag}");
+    }
+}
