@@ -80,8 +80,8 @@ impl Client {
     /// # Errors
     ///
     /// A change is never applied twice. If a response is lost and the client cannot prove what happened, this fails
-    /// with [`Error::UnknownOutcome`]. After any other error, nothing was written. Conflicts that last beyond the call
-    /// deadline cause [`Error::Timeout`].
+    /// with [`Error::UnknownOutcome`]. After any other error, nothing was written, except that etcd can apply the write
+    /// that exceeds its quota. Conflicts that last beyond the call deadline cause [`Error::Timeout`].
     pub async fn update<K, V, T: IntoBytes<V>>(
         &self,
         key: impl IntoBytes<K>,
