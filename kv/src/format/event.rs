@@ -223,11 +223,6 @@ impl Event {
         EVENT_BYTES + self.key.len() + value(&self.record) + value(&self.prev)
     }
 
-    /// Returns the change in the number of live keys: 1 for a create, -1 for a delete and 0 for an update.
-    pub fn keys_delta(&self) -> i64 {
-        i64::from(self.record.is_some()) - i64::from(self.prev.is_some())
-    }
-
     /// Converts the event for a watch response. A delete's `kv` has only the key and the revision.
     pub fn to_proto(&self, prev_kv: PrevKv) -> mvccpb::Event {
         let kv = match &self.record {
