@@ -99,7 +99,6 @@ func (r *results) report(s *settings) map[string]any {
 		"operations":     r.operations,
 		"seconds":        round(r.elapsed.Seconds()),
 		"ops_per_second": round(float64(r.operations) / r.elapsed.Seconds()),
-		"errors":         r.errors,
 		"p50_us":         r.quantileMicros(0.5),
 		"p90_us":         r.quantileMicros(0.9),
 		"p99_us":         r.quantileMicros(0.99),

@@ -39,7 +39,7 @@ type settings struct {
 	clients, conns, watchers             uint
 	rate, keySize, valSize, keySpaceSize uint
 	duration, compactInterval            time.Duration
-	timeline, compactOnce                bool
+	timeline, compactOnce, prevKV        bool
 }
 
 func main() {
@@ -69,7 +69,8 @@ func parseSettings(args []string) (*settings, error) {
 	seconds := flags.Uint("seconds", 5, "duration of the load")
 	flags.UintVar(&s.clients, "clients", 100, "maximum number of concurrent requests")
 	flags.UintVar(&s.conns, "conns", 10, "number of connections, spread over the endpoints")
-	flags.UintVar(&s.watchers, "watchers", 0, "number of watches of --key-prefix with prev_kv, each on its own connection")
+	flags.UintVar(&s.watchers, "watchers", 0, "number of watches of --key-prefix, each on its own connection")
+	flags.BoolVar(&s.prevKV, "prev-kv", true, "request previous values in watches")
 	flags.UintVar(&s.rate, "rate", 0, "requests/s of an open loop (0: closed loop)")
 	flags.StringVar(&s.keyPrefix, "key-prefix", "", "prefix of all keys")
 	flags.UintVar(&s.keySize, "key-size", 32, "key size in bytes, excluding --key-prefix")
@@ -139,8 +140,7 @@ func run(s *settings) error {
 			return err
 		}
 	}
-	watches, err := openWatches(s)
-	if err != nil {
+	if data.watches, err = openWatches(s); err != nil {
 		return err
 	}
 	monitor, err := startMonitor(s.serverPIDs)
@@ -157,17 +157,16 @@ func run(s *settings) error {
 	}
 	fmt.Fprintf(os.Stderr, "measured phase begins: %.0f s, pids %s\n", s.duration.Seconds(), strings.Join(s.serverPIDs, ","))
 	results := generate(s, conns, op)
+	report := results.report(s)
 	// Delivering the events is part of the cost of the writes.
-	if missing := watches.await(results.operations); missing > 0 {
-		results.errors["watch events not delivered"] = missing
-	}
+	data.watches.finish(report, results)
 	if finishCompactions != nil {
 		if err := finishCompactions(); err != nil {
 			results.errors[err.Error()]++
 		}
 		monitor.awaitIdle()
 	}
-	report := results.report(s)
+	report["errors"] = results.errors
 	if finishPhysical != nil {
 		elapsed, err := finishPhysical()
 		if err != nil {

@@ -39,6 +39,7 @@ type operation func(ctx context.Context, kv clientv3.KV, number uint) error
 type dataset struct {
 	*settings
 	valuePool string
+	watches   *watches
 	// The source of keys and values, unless --values is random.
 	pods *pods
 	// The mod revision of each key, or 0 if the key does not exist. Only renew uses it.
@@ -56,7 +57,10 @@ func newDataset(s *settings) *dataset {
 
 func (d *dataset) put(ctx context.Context, kv clientv3.KV, number uint) error {
 	index := rand.N(d.keySpaceSize)
-	_, err := kv.Put(ctx, d.key(index), d.value(index, number))
+	response, err := kv.Put(ctx, d.key(index), d.value(index, number))
+	if err == nil {
+		d.watches.expect(response.Header.Revision)
+	}
 	return err
 }
 
@@ -83,6 +87,7 @@ func (d *dataset) renew(ctx context.Context, kv clientv3.KV, number uint) error 
 		}
 		if response.Succeeded {
 			d.revisions[index].Store(response.Header.Revision)
+			d.watches.expect(response.Header.Revision)
 			return nil
 		}
 		revision = 0
