@@ -8,7 +8,7 @@ members; none of a row that had an error, or a round that did not begin on an id
 import argparse, json, pathlib, shutil, signal, subprocess, sys, time
 
 from cluster import Cluster, Null, disk_syncs_per_second, wait_idle
-from report import markdown, side_by_side, svg, threads, with_clients, without_undersampled
+from report import markdown, side_by_side, svg, threads, with_clients, with_lag_verdict, without_undersampled
 from load import PUT, Bench
 from rows import ROWS, Row
 import kubernetes, large, latency
@@ -99,14 +99,15 @@ def measure(options, row, name, binary):
         cluster.stop()
     if result["errors"]:
         problems.append(f"{name}: errors {result['errors']}")
-    return {"busy_before": round(share, 3), **without_undersampled(result)}, problems
+    return {"busy_before": round(share, 3), **with_lag_verdict(without_undersampled(result))}, problems
 
 
 def arguments():
     parser = argparse.ArgumentParser(prog="make bench BENCH=..", description=__doc__,
                                      formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False)
-    for name in ("dipper", "load", "clientv3", "null", "results"):
+    for name in ("dipper", "load", "clientv3", "results"):
         parser.add_argument(f"--{name}", required=True, help=argparse.SUPPRESS)
+    parser.add_argument("--null", help=argparse.SUPPRESS)
     parser.add_argument("--peer", help=argparse.SUPPRESS)
     parser.add_argument("--rounds", type=int, default=3, help="of each system")
     parser.add_argument("--seconds", type=int, default=5, help="of load in each round")
@@ -146,7 +147,7 @@ def arguments():
     if options.large:
         options.rounds, options.members, options.flags = 1, 1, large.FLAGS
     if options.latency:
-        rows = [Row("latency", "renewals at rising rates", kubernetes.renew_sweep(options.rates), {}, rounds=1)]
+        rows = [Row("latency", "renewals at rising rates", kubernetes.renew_sweep(options.rates), {})]
     return options, rows
 
 
@@ -158,15 +159,14 @@ def publish(options: argparse.Namespace, results: dict, rows: list[Row], titles:
     if withheld := sorted({name for (name, _), rounds in results.items() for one in rounds if "p50_us" in one and "p99_us" not in one}):
         print(f"Rounds with fewer than 1,000 samples give no p99. Pass more --seconds for: {', '.join(withheld)}.\n")
     if options.latency:
-        curves = {titles[name]: rounds[0]["steps"] for (_, name), rounds in results.items()}
+        curves = {titles[name]: latency.medians([one["steps"] for one in rounds]) for (_, name), rounds in results.items()}
         print(latency.markdown(curves))
         plot = latency.svg(curves)
     elif options.no_etcd:
         print(side_by_side(results, rows, titles, unsound), "", *threads(results, rows), sep="\n")
     else:
         print(markdown(results, rows, titles["etcd"], unsound))
-        if options.baseline:
-            print("", side_by_side(results, rows, titles, unsound), sep="\n")
+        print("", side_by_side(results, rows, titles, unsound), sep="\n")
         plot = svg(results, rows, titles["etcd"], unsound)
     if options.svg and plot:
         pathlib.Path(options.svg).write_text(plot)
@@ -188,7 +188,7 @@ def main():
         for number, row in enumerate(rows, 1):
             rounds = min(options.rounds, row.rounds)
             order = ([*systems, *reversed(systems)] * rounds)[: len(systems) * rounds]
-            if row.limit and not options.no_etcd:
+            if row.limit and options.null and not options.no_etcd:
                 order.append("limit")
             for name in order:
                 result, found = measure(options, row, name, systems.get(name, options.null))
@@ -199,7 +199,7 @@ def main():
                 results.setdefault((row.name, name), []).append(result)
                 record.write(json.dumps({"row": row.name, "system": name, **result}) + "\n")
                 record.flush()
-                figures = ", ".join(f"{key} {result[key]:,.1f}" for key in row.targets if key in result)
+                figures = ", ".join(f"{key} {result[key]:,.1f}" for key in (*row.targets, "watch_lag_max_us") if key in result)
                 figures += ", overloaded" if result.get("overloaded") else ""
                 minutes = (time.monotonic() - began) / 60
                 print(f"{number}/{len(rows)} {minutes:4.1f} min  {row.name} | {name}: {figures}", file=sys.stderr)

@@ -17,6 +17,7 @@ import random
 import secrets
 import statistics
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 
@@ -38,14 +39,21 @@ def main() -> None:
     parser.add_argument("--apiserver", required=True, help="path of kube-apiserver")
     parser.add_argument("--load", required=True, help="path of dipperctl")
     parser.add_argument("--seconds", type=int, default=60)
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("stores", nargs="+", help="paths of dipper and etcd binaries")
     options = parser.parse_args()
-    print("| Store | Verb | Requests | p50, ms | p99, ms |\n|---|---|---:|---:|---:|")
-    for binary in options.stores:
-        for verb, latencies in measure(options, binary).items():
-            percentiles = statistics.quantiles(latencies, n=100)
-            p99 = f"{percentiles[98]:.1f}" if len(latencies) >= SAMPLES_MIN["p99_us"] else "withheld"
-            print(f"| {binary} | {verb} | {len(latencies)} | {percentiles[49]:.1f} | {p99} |", flush=True)
+    results = collections.defaultdict(list)
+    for number in range(options.rounds):
+        for binary in reversed(options.stores) if number % 2 else options.stores:
+            print(f"round {number + 1} of {options.rounds}: {binary}", file=sys.stderr)
+            for verb, latencies in measure(options, binary).items():
+                results[binary, verb].append(latencies)
+    print("| Store | Verb | Fewest requests in a round | p50, ms | p99, ms |\n|---|---|---:|---:|---:|")
+    for (binary, verb), rounds in results.items():
+        p50, p99 = (statistics.median(statistics.quantiles(one, n=100)[index] for one in rounds) for index in (49, 98))
+        requests = min(map(len, rounds))
+        tail = f"{p99:.1f}" if requests >= SAMPLES_MIN["p99_us"] else "withheld"
+        print(f"| {binary} | {verb} | {requests} | {p50:.1f} | {tail} |")
 
 
 def measure(options: argparse.Namespace, binary: str) -> dict[str, list[float]]:

@@ -1,6 +1,6 @@
 """What Kubernetes asks of its store: the objects, and the rows of `make bench` that use them."""
 
-import collections, time
+import collections, concurrent.futures, time
 from collections.abc import Callable
 
 from load import Bench, sized
@@ -63,8 +63,7 @@ def offer_renewals(bench: Bench, rate: int) -> dict:
 
 
 def pods(bench):
-    with bench.watched(POD.prefix):
-        return bench.load("pods", "--clients", "100", "--conns", "10", *objects(POD, 100_000))
+    return bench.load("lifecycle", "--clients", "100", "--conns", "10", *objects(POD, 100_000), "--watchers", "3", client="clientv3")
 
 
 def first_list(bench):
@@ -90,8 +89,9 @@ def pages(bench):
 def first_minute(bench):
     """The memory of a member in each second, under a load that both systems can bear."""
     members, course = len(bench.cluster.pids()), []
-    with bench.watched(LEASE.prefix), bench.meanwhile(*renewals(NODES, 3000, 3), "--seconds", "600"):
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        load = pool.submit(bench.load, *renewals(NODES, 3000, 3), "--watchers", "3", seconds=60, client="clientv3")
         for _ in range(60):
             time.sleep(1)
             course.append(bench.cluster.rss_mb("VmRSS") / members)
-    return {"rss_by_second_mb": course, "errors": {}}
+    return {**load.result(), "rss_by_second_mb": course}

@@ -2,23 +2,40 @@
 
 import html
 import math
+import statistics
 from typing import Any
 
 from drawing import BOTTOM, COLORS, HEIGHT, LEFT, RIGHT, TOP, WIDTH
+from report import WATCH_LAG_LIMIT_US
 
 # The load generator's result at each rate, by system.
 Curves = dict[str, list[dict[str, Any]]]
 
 
+def medians(rounds: list[list[dict[str, Any]]]) -> list[dict[str, Any]]:
+    """Returns the medians at each rate that all rounds reached. One overloaded or lagging round marks the rate as overloaded."""
+    keys = ("ops_per_second", "p50_us", "p99_us", "server_cpu_cores", "client_cpu_cores")
+    curve = []
+    for steps in zip(*rounds, strict=False):
+        lag_us = max(step.get("watch_lag_max_us", math.inf) for step in steps)
+        curve.append({
+            **{key: statistics.median(step[key] for step in steps) for key in keys},
+            "offered_per_second": steps[0]["offered_per_second"],
+            "watch_lag_max_us": lag_us,
+            "overloaded": lag_us >= WATCH_LAG_LIMIT_US or any(step["overloaded"] for step in steps),
+        })
+    return curve
+
+
 def markdown(curves: Curves) -> str:
     """Returns a table with one line per system and rate."""
-    text = ["| system | offered, op/s | achieved, op/s | p50, ms | p99, ms | server CPU, cores | client CPU, cores |",
-            "|---|---|---|---|---|---|---|"]
+    text = ["| system | offered, op/s | achieved, op/s | p50, ms | p99, ms | maximum watch lag, ms | server CPU, cores | client CPU, cores |",
+            "|---|---|---|---|---|---|---|---|"]
     for name, steps in curves.items():
         for step in steps:
             note = " (overloaded)" if step["overloaded"] else ""
             text.append(f"| {name} | {step['offered_per_second']:,} | {step['ops_per_second']:,.0f}{note} | "
-                        f"{step['p50_us'] / 1000:,.1f} | {step['p99_us'] / 1000:,.1f} | "
+                        f"{step['p50_us'] / 1000:,.1f} | {step['p99_us'] / 1000:,.1f} | {step['watch_lag_max_us'] / 1000:,.0f} | "
                         f"{step['server_cpu_cores']:.2f} | {step['client_cpu_cores']:.2f} |")
     return "\n".join(text)
 

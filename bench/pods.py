@@ -31,14 +31,19 @@ COMPACTED_REVISIONS = 180_000
 FREE_BYTES_MIN = 2 << 30
 
 
-def update(rate: int, values: str = "pods") -> Callable[[Bench], Result]:
+def update(rate: int, values: str = "pods", *, prev_kv: bool = True, aged: bool = False) -> Callable[[Bench], Result]:
     """Returns a workload that updates pods as an API server does. A rate of 0 is a closed loop of 100 clients."""
     def run(bench: Bench) -> Result:
         bench.clientv3("fill", *dataset(PODS, values))
+        if aged:
+            bench.clientv3("fill", *dataset(PODS, values))
+            revision = bench.ctl("get", "!")["header"]["revision"]  # type: ignore[no-untyped-call]
+            bench.run("compaction", "--physical", str(revision))  # type: ignore[no-untyped-call]
+            bench.cluster.restart_cold()
         await_idle(bench.cluster)
         result: Result = bench.load(  # type: ignore[no-untyped-call]
             "renew", *dataset(PODS, values), "--rate", str(rate), "--clients", "1000" if rate else "100", "--conns", "3",
-            "--watchers", "1", "--compact-seconds", str(COMPACTION_INTERVAL_SECONDS), client="clientv3")
+            "--watchers", "1", f"--prev-kv={prev_kv}", "--compact-seconds", str(COMPACTION_INTERVAL_SECONDS), client="clientv3")
         return result
     return run
 

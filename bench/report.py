@@ -28,14 +28,23 @@ MEASURES = {
     "deleted_s": ("deletion, s", False, 1),
     "first_ms": ("the first, ms", False, 1),
     "max_ms": ("maximum latency, ms", False, 1),
+    "lagged": ("rounds with a watch lag of 1 s or more", None, 1),
+    "watch_lag_max_us": ("maximum watch lag in any round, ms", False, 1000),
+    "watch_lag_p99_us": ("watch lag p99, ms", False, 1000),
+    "events_per_second": ("events/s per watch in the worst round", True, 1),
+    "acknowledged_per_second": ("op/s regardless of watch lag", None, 1),
 }
+WATCH = ("lagged", "watch_lag_max_us", "watch_lag_p99_us", "events_per_second", "acknowledged_per_second")
+WATCH_LAG_LIMIT_US = 1_000_000
+# Measures for which the median would hide a bad round.
+SUMMARIES = {"lagged": sum, "watch_lag_max_us": max, "events_per_second": min}
 # What every row has that loads the members, beside its own measures.
 COSTS = ("client_cpu_us_per_op", "disk_bytes_per_op", "syncs_per_op", "rss_mb")
 # No write takes less of the apply thread.
 WRITE_APPLY_US_MIN = 1
 
 # Minimum number of samples for a percentile, so that at least 10 of them are slower.
-SAMPLES_MIN = {"p99_us": 1_000, "p999_us": 10_000}
+SAMPLES_MIN = {"p99_us": 1_000, "watch_lag_p99_us": 1_000, "p999_us": 10_000}
 
 Line = collections.namedtuple("Line", "row measure limit ours low high theirs ratio target holds")
 
@@ -43,6 +52,14 @@ Line = collections.namedtuple("Line", "row measure limit ours low high theirs ra
 def without_undersampled(result: dict) -> dict:
     """Returns a round's result without the percentiles for which it has too few samples."""
     return {key: value for key, value in result.items() if result.get("operations", 0) >= SAMPLES_MIN.get(key, 0)}
+
+
+def with_lag_verdict(result: dict) -> dict:
+    """Returns a round's result, with a throughput of 0 if a watch did not keep up."""
+    if "watch_lag_max_us" not in result:
+        return result
+    lagged, rate = result["watch_lag_max_us"] >= WATCH_LAG_LIMIT_US, result["ops_per_second"]
+    return {**result, "lagged": lagged, "acknowledged_per_second": rate, "ops_per_second": 0 if lagged else rate}
 
 
 def p99_ms(result: dict) -> str:
@@ -54,7 +71,7 @@ def p99_ms(result: dict) -> str:
 
 def median(results, key, divisor):
     values = [result[key] / divisor for result in results or () if key in result]
-    return (statistics.median(values), min(values), max(values)) if values else (None, None, None)
+    return (SUMMARIES.get(key, statistics.median)(values), min(values), max(values)) if values else (None, None, None)
 
 
 def overload_note(results: dict, row_name: str, system: str) -> str:
@@ -73,7 +90,7 @@ def with_clients(results: dict, rows: list) -> list:
 def lines(results, rows):
     """One for each row and measure: medians, and the spread of ours."""
     for row in rows:
-        for key in dict.fromkeys([*row.targets, *(key for key in COSTS if "ops_per_second" in row.targets)]):
+        for key in dict.fromkeys([*row.targets, *WATCH, *(key for key in COSTS if "ops_per_second" in row.targets)]):
             title, more_is_better, divisor = MEASURES[key]
             ours, low, high = median(results.get((row.name, "dipper")), key, divisor)
             theirs, _, _ = median(results.get((row.name, "etcd")), key, divisor)
@@ -83,13 +100,13 @@ def lines(results, rows):
             # What is below a figure's resolution has no ratio, nor has what is neither good nor bad.
             has_ratio = ours and theirs and more_is_better is not None
             ratio = (ours / theirs if more_is_better else theirs / ours) if has_ratio else None
-            target, holds = row.targets.get(key), None
+            target, holds = ("at most", 0, 0) if key == "lagged" else row.targets.get(key), None
             if target and target[0] == "at most":
                 holds = ours <= target[1]
                 target = f"at most {target[1]} ({target[2]})"
             elif target:
                 # None of it at all beats any factor.
-                holds = ratio >= target[0] if ratio else (ours == 0 if not more_is_better else False)
+                holds = ratio >= target[0] if ratio else (ours == 0 if not more_is_better else ours > theirs)
                 target = f"{target[0]}x ({target[1]}x)"
             # An overloaded system did less work than the other, so no ratio is meaningful.
             if overload_note(results, row.name, "dipper"):
@@ -114,7 +131,7 @@ COST = named("server_cpu_us_per_op", "client_cpu_us_per_op", "disk_bytes_per_op"
 
 def number(value):
     """Three digits that count, or all of a large one."""
-    return f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
+    return f"{value:,.{0 if value >= 100 or value == int(value) else 1 if value >= 10 else 2}f}"
 
 
 def tell(what, result):
@@ -202,13 +219,15 @@ def side_by_side(results: dict, rows: list, titles: dict[str, str], unsound: set
     text = [f"| {' | '.join(columns)} |", "|" + "---|" * len(columns)]
     for row in rows:
         notes = {name: overload_note(results, row.name, name) for name in titles}
-        for key in dict.fromkeys([*row.targets, *COSTS]):
+        for key in dict.fromkeys([*row.targets, *WATCH, *COSTS]):
             measure, _, divisor = MEASURES[key]
             medians, cells = {}, []
             for name in titles:
                 medians[name], low, high = median(results.get((row.name, name)), key, divisor)
                 spread = f" ({number(low)} to {number(high)})" if low != high else ""
                 cells.append("" if low is None else number(medians[name]) + spread + notes[name])
+                if key == "lagged" and low is not None:
+                    cells[-1] = f"{medians[name]:.0f} of {len(results[row.name, name])}"
             if "baseline" in titles:
                 before, after = medians["baseline"], medians["dipper"]
                 is_comparable = row.name not in unsound and not notes["baseline"] and not notes["dipper"]

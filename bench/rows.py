@@ -41,6 +41,18 @@ def clientv3_put_all(bench: Bench) -> dict:
     return bench.load("put", *CLIENTS_100, client="clientv3")
 
 
+def clientv3_put_64(bench: Bench) -> dict:
+    return bench.load("put", "--clients", "64", "--conns", "3", *PUT, client="clientv3")
+
+
+def fan_out(*arguments):
+    """The latency of an event counts from its put's scheduled time, so it is an upper bound of the lag."""
+    def run(bench: Bench) -> dict:
+        result = bench.load("watch", *arguments)
+        return {**result, "watch_lag_max_us": result["max_us"]}
+    return run
+
+
 def clientv3_range(bench: Bench) -> dict:
     bench.clientv3("fill", *PUT)
     time.sleep(kubernetes.PRELOAD_PAUSE_SECONDS)
@@ -170,21 +182,27 @@ PUT_100 = {"ops_per_second": (2.5, 5), "server_cpu_us_per_op": (3, 5)}
 PUT_1000 = {"ops_per_second": (2.5, 5), "p99_us": (3, 10)}
 PUT_LARGE = {"ops_per_second": (1.3, 2)}
 POD_COSTS = ("p99_us", "p50_us", "server_cpu_us_per_op", "disk_bytes_per_op", "member_rss_mb")
-POD_ROW = {"quick": True, "rounds": 2, "steady": pods.SECONDS, "flags": pods.FLAGS}
+POD_RATES = ("ops_per_second", "events_per_second", *POD_COSTS)
+POD_MAX = {"ops_per_second": (4, 4), "events_per_second": (3, 3), "member_rss_mb": (1, 1)}
+POD_ROW = {"steady": pods.SECONDS, "flags": pods.FLAGS}
 
 ROWS = [
     row("pod-600", "600 updates/s of 10,000 pods of 10 to 20 KB", pods.update(pods.RATE), POD_COSTS,
         {"p99_us": ("at most", 10, 10), "server_cpu_us_per_op": (2, 2), "disk_bytes_per_op": (3, 3), "member_rss_mb": (2, 2)},
-        **POD_ROW),
-    row("pod-max", "update of 10,000 pods of 10 to 20 KB, 100 clients", pods.update(0), ("ops_per_second", *POD_COSTS),
-        {"ops_per_second": (4, 4)}, **POD_ROW),
+        quick=True, **POD_ROW),
+    row("pod-max", "update of 10,000 pods of 10 to 20 KB, 100 clients", pods.update(0), POD_RATES, POD_MAX, quick=True, **POD_ROW),
+    row("pod-600-noprev", "600 pod updates/s, no previous values", pods.update(pods.RATE, prev_kv=False), POD_COSTS, **POD_ROW),
+    row("pod-max-noprev", "pod update, 100 clients, no previous values", pods.update(0, prev_kv=False), POD_RATES, POD_MAX, **POD_ROW),
+    row("pod-600-aged", "600 pod updates/s, aged store", pods.update(pods.RATE, aged=True), POD_COSTS, **POD_ROW),
+    row("pod-max-aged", "pod update, 100 clients, aged store", pods.update(0, aged=True), POD_RATES, POD_MAX, **POD_ROW),
     row("pod-encrypted", "600 updates/s of 10,000 incompressible values of 10 to 20 KB",
-        pods.update(pods.RATE, "encrypted-pods"), POD_COSTS, **POD_ROW),
+        pods.update(pods.RATE, "encrypted-pods"), POD_COSTS, quick=True, **POD_ROW),
     row("put-memory", "5 s of puts of 256 B, 100 clients", put_memory, ("member_rss_mb",), {"member_rss_mb": (1, 1)}, quick=True),
     row("delete-prefix", "the longest of 200 puts/s while 400,000 other keys are deleted", pods.delete_prefix,
-        ("max_ms", "deleted_s"), {"max_ms": ("at most", 1000, 1000)}, rounds=2),
+        ("max_ms", "deleted_s"), {"max_ms": ("at most", 1000, 1000)}),
     row("put-1", "put, 1 client", put_leader(1, 1), RATES, {"p50_us": (1.6, 2.5)}, quick=True, limit=True),
     row("put-64", "put, 64 clients on 16 connections, all members", put(64, 16), RATES, quick=True, limit=True),
+    row("put-64-all", "put, 64 clients on one connection per member", clientv3_put_64, RATES, {"ops_per_second": (3, 3)}),
     row("put-100", "put, 100 clients on 10 connections", clientv3_put_leader, RATES, PUT_100, limit=True),
     row("put-100-ctl", "put, 100 clients on 10 connections", put_leader(100, 10), RATES, PUT_100),
     row("put-tls", "put, 100 clients, over TLS", put_leader(100, 10), RATES, scheme="https"),
@@ -209,13 +227,13 @@ ROWS = [
     row("renew", "renewal of a node's lease, 400 B, 1,000 clients and three watches", kubernetes.renew, RATES,
         {"ops_per_second": (4, 8), "server_cpu_us_per_op": (6, 8)}),
     row("renew-2k", "2,000 renewals/s over 100,000 keys, three watches", kubernetes.renew_at(2_000), STEADY,
-        {"p99_us": ("at most", 19, 19), "server_cpu_cores": (3, 3), "member_rss_mb": (1, 1)}, rounds=2, steady=30),
+        {"p99_us": ("at most", 19, 19), "server_cpu_cores": (3, 3), "member_rss_mb": (1, 1)}, steady=30),
     row("renew-10k", "10,000 renewals/s over 100,000 keys, three watches", kubernetes.renew_at(10_000), STEADY,
-        {"p99_us": ("at most", 30, 30)}, rounds=2, steady=30),
+        {"p99_us": ("at most", 30, 30)}, steady=30),
     row("pods", "pod of 4 KiB created, bound or deleted, 100 clients and three watches", kubernetes.pods, RATES),
     row("first-list", "object of a RangeStream over 1 M of 512 B, beside 2,000 renewals/s", kubernetes.first_list,
-        ("ops_per_second", "server_cpu_us_per_op"), rounds=2),
-    row("first-minute", "the first minute of 3,000 renewals/s", kubernetes.first_minute, (), rounds=1),
+        ("ops_per_second", "server_cpu_us_per_op")),
+    row("first-minute", "the first minute of 3,000 renewals/s", kubernetes.first_minute, ()),
     row("node-status", "status of a node, 10 KiB, 100 clients",
         load("txn", "--clients", "100", "--conns", "10", *sized("--val-size", "10240", "--key-space-size", "10000")), RATES),
     row("mix-50", "half reads, half writes, 100 clients",
@@ -251,21 +269,21 @@ ROWS = [
     row("list-old", "list of 10,000 of 256 B, 100,000 revisions ago", list_old(100_000), RATES + ("first_ms",)),
     row("pages", "100,000 of 1 KiB in pages of 500, while 2,000/s change", kubernetes.pages, RATES),
     row("watch-fanout", "an event for 10,000 watches, 10/s",
-        load("watch", "--watchers", "10000", "--streams", "100", "--conns", "10", "--rate", "10"),
+        fan_out("--watchers", "10000", "--streams", "100", "--conns", "10", "--rate", "10"),
         ("p50_us", "p99_us", "server_cpu_us_per_op"), {"server_cpu_us_per_op": (3, 10)}, quick=True),
     row("watch-latency", "an event for 1,000 watches, 20/s",
-        load("watch", "--watchers", "1000", "--streams", "100", "--conns", "10", "--rate", "20"),
+        fan_out("--watchers", "1000", "--streams", "100", "--conns", "10", "--rate", "20"),
         ("p50_us", "p99_us", "server_cpu_us_per_op"), {"p99_us": (1.5, 3)}),
     row("watch-catch-up", "1,000 watches, 1,000 events behind", catch_up,
         ("ops_per_second", "p99_us", "server_cpu_us_per_op")),
     row("keep-alive", "lease keep-alive, 100 streams",
         load("keep-alive", "--clients", "100", "--conns", "10"), RATES),
     row("lease-expire", "50,000 leases that end together: the last key is gone late by", leases,
-        ("late_s", "server_cpu_us_per_op"), {"late_s": (10, 50)}, rounds=2),
-    row("memory", "1 M keys of 256 B", memory, ("rss_now_mb",), {"rss_now_mb": (3, 6)}, rounds=2),
-    row("restart", "300,000 keys of 1 KiB, all members killed, cold: until all serve", restart, ("serving_s",), rounds=2),
+        ("late_s", "server_cpu_us_per_op"), {"late_s": (10, 50)}),
+    row("memory", "1 M keys of 256 B", memory, ("rss_now_mb",), {"rss_now_mb": (3, 6)}),
+    row("restart", "300,000 keys of 1 KiB, all members killed, cold: until all serve", restart, ("serving_s",)),
     row("idle", "no request", idle, ("cpu_percent", "syncs_per_minute"),
-        {"cpu_percent": (2, 10), "syncs_per_minute": (2, 10)}, rounds=2),
+        {"cpu_percent": (2, 10), "syncs_per_minute": (2, 10)}),
     row("move-leader", "leadership moves under 2,000 put/s: the longest put", move_leader, ("max_ms",),
         {"max_ms": ("at most", 100, 20)}),
 ]

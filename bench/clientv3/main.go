@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	usage = "usage: bench-clientv3 fill|list|put|range|renew --endpoints URLS [flags], or bench-clientv3 dump --dir DIR [flags]"
+	usage = "usage: bench-clientv3 fill|lifecycle|list|put|range|renew --endpoints URLS [flags], or bench-clientv3 dump --dir DIR [flags]"
 	// Time limit of connecting, and of the requests and events outstanding after the run.
 	timeout = 10 * time.Second
 	// Time limit of a fill transaction, a page or a compaction.
@@ -97,7 +97,7 @@ func parseSettings(args []string) (*settings, error) {
 		s.keyPrefix, s.valSize = podPrefix, podBytesMax
 	}
 	isDump := s.workload == "dump" && s.directory != ""
-	isLoad := slices.Contains([]string{"fill", "list", "put", "range", "renew"}, s.workload) && len(s.endpoints) > 0
+	isLoad := slices.Contains([]string{"fill", "lifecycle", "list", "put", "range", "renew"}, s.workload) && len(s.endpoints) > 0
 	switch {
 	case !isDump && !isLoad, flags.NArg() > 0:
 		return nil, errors.New(usage)
@@ -109,8 +109,8 @@ func parseSettings(args []string) (*settings, error) {
 		return nil, errors.New("--clients, --conns, --key-space-size and --seconds must be at least 1")
 	case s.compactOnce && s.compactInterval > 0:
 		return nil, errors.New("pass only one of --compact-once and --compact-seconds")
-	case s.watchers > 0 && s.workload != "put" && s.workload != "renew":
-		return nil, errors.New("--watchers needs the workload put or renew")
+	case s.watchers > 0 && !slices.Contains([]string{"lifecycle", "put", "renew"}, s.workload):
+		return nil, errors.New("--watchers needs the workload lifecycle, put or renew")
 	}
 	return s, nil
 }
@@ -130,6 +130,8 @@ func run(s *settings) error {
 		return data.fill(conns[0])
 	case "list":
 		return data.list(conns[0])
+	case "lifecycle":
+		op = data.lifecycle()
 	case "put":
 		op = data.put
 	case "range":

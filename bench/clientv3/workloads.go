@@ -97,6 +97,43 @@ func (d *dataset) renew(ctx context.Context, kv clientv3.KV, number uint) error 
 	}
 }
 
+// lifecycle returns an operation that creates, binds or deletes a pod. One pod per client is in progress.
+func (d *dataset) lifecycle() operation {
+	const create, remove = 0, 2
+	type pod struct {
+		index, step uint
+		revision    int64
+	}
+	idle := make(chan pod, d.clients)
+	for range d.clients {
+		idle <- pod{}
+	}
+	return func(ctx context.Context, kv clientv3.KV, number uint) error {
+		current, next := <-idle, pod{}
+		defer func() { idle <- next }()
+		if current.step == create {
+			current.index = number
+		}
+		key := d.key(current.index)
+		op := clientv3.OpDelete(key)
+		if current.step != remove {
+			op = clientv3.OpPut(key, d.value(current.index, current.step))
+		}
+		response, err := kv.Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(key), "=", current.revision)).Then(op).Commit()
+		if err != nil {
+			return err
+		}
+		if !response.Succeeded {
+			return errors.New("a pod has an unexpected revision: pass an unused --key-prefix")
+		}
+		d.watches.expect(response.Header.Revision)
+		if current.step != remove {
+			next = pod{current.index, current.step + 1, response.Header.Revision}
+		}
+		return nil
+	}
+}
+
 // loadRevisions reads the mod revisions of existing keys, so that the first renewal of a key does not conflict.
 func (d *dataset) loadRevisions(kv clientv3.KV) error {
 	d.revisions = make([]atomic.Int64, d.keySpaceSize)
