@@ -186,6 +186,8 @@ def behind(lines):
         for line in (first, *(line for line in others if line.measure in named("first_ms"))):
             if line.ratio and line.ratio < 1 and not line.low <= line.theirs <= line.high:
                 yield f"{line.row.name} ({line.measure}: {written(line.ratio)})"
+            elif line.measure in named("ops_per_second") and line.high == 0 < line.theirs:
+                yield f"{line.row.name} (no throughput)"
 
 
 def markdown(results, rows, version, unsound):
