@@ -7,6 +7,7 @@ import shutil
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from cluster import Cluster
@@ -80,7 +81,7 @@ def large_store(gigabytes: float) -> Callable[[Bench], Result]:
         fill_within_disk(bench, count)
         record("loaded_s", time.monotonic() - began)
         await_idle(cluster)
-        record("disk_gb", allocated_bytes(cluster) / 1e9)
+        record("disk_gb", allocated_bytes(cluster.directory) / 1e9)
         record("loading_rss_mb", cluster.rss_mb())
         record("serving_s", cluster.restart_cold())
         listed = json.loads(bench.clientv3("list", *dataset(count)))
@@ -112,9 +113,9 @@ def fill_within_disk(bench: Bench, count: int) -> None:
         fill.result()
 
 
-def allocated_bytes(cluster: Cluster) -> int:
+def allocated_bytes(directory: Path) -> int:
     total = 0
-    for path in cluster.directory.rglob("*"):
+    for path in directory.rglob("*"):
         # The member may delete a file meanwhile.
         with contextlib.suppress(FileNotFoundError):
             total += path.stat().st_blocks * 512

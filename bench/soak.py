@@ -1,27 +1,29 @@
-"""Half load for an hour: whether memory stays flat; see `make bench NAME=soak`. Dipper alone.
+"""A fixed load for an hour; see `make bench NAME=soak`. Dipper alone.
 
 The load writes and reads over calls and over streams, watches, lets leases expire, and compacts every minute, as
-Kubernetes does. Prints each minute's resident memory of each member, and draws it; says why operations were slow. The members' logs,
-the slow operations and what a bystander saw stay beside the picture.
+Kubernetes does. soak_verdict.py describes the logs and computes the verdict from them.
 """
 
-import argparse, json, os, pathlib, shutil, statistics, subprocess, sys, time
+import argparse, json, os, pathlib, shutil, signal, subprocess, sys, time
 from concurrent.futures import ThreadPoolExecutor
 
 from cluster import Cluster
 from drawing import chart
 from load import PUT, Bench, sound
-from stalls import SLOW_MS, Bystander, explain
+from pods import allocated_bytes
+from soak_verdict import GROWTH_MAX, MEMBERS, report
+from stalls import Bystander
 
-# What the last quarter may be above the second one: caches are full by then, a leak goes on.
-FLAT = 1.05
-# The loads that share the rate equally.
-LOADS = (
-    ["mix", "--clients", "100", "--conns", "10", "--reads", "50", *PUT],
-    ["put", "--clients", "300", "--conns", "3", "--stream", *PUT],
-    ["txn", "--clients", "300", "--conns", "5", "--val-size", "1024", "--key-space-size", "20000"],
-)
-CALIBRATION_SECONDS = 15
+WATCHERS = 200
+# Every request is logged, so that the verdict can detect an incomplete log.
+CLIENTS = ["--clients", "50", "--slow", "0s"]
+# The requests/s and the flags of each load. The transactions have created all their keys within the first quarter of an hour.
+LOADS = {
+    "mix": (100, [*CLIENTS, "--conns", "10", "--reads", "50", *PUT]),
+    "put": (50, [*CLIENTS, "--conns", "3", "--stream", *PUT]),
+    "txn": (50, [*CLIENTS, "--conns", "5", "--key-prefix", "txn/", "--val-size", "1024", "--key-space-size", "2000"]),
+    "watch": (10, ["--watchers", str(WATCHERS), "--streams", "20"]),
+}
 
 
 def resident_mb(pid):
@@ -29,100 +31,108 @@ def resident_mb(pid):
     return int(fields[fields.index("VmRSS:") + 1]) / 1024
 
 
-def half_load(dipper: str, load: str) -> int:
-    """Returns the total rate at which each load runs half as fast as the slowest one does when none is throttled."""
-    cluster = Cluster(dipper, [])
+class Load:
+    """A running load generator. It logs to memory, because waiting for the members' disk would delay its requests."""
+
+    def __init__(self, bench: Bench, name: str, logs: pathlib.Path) -> None:
+        rate, flags = LOADS[name]
+        command = bench.command("bench", name, *flags, "--rate", str(rate), "--total", str(rate * bench.seconds))
+        self.name, self.log, self.buffer = name, logs / f"{name}.log", os.memfd_create(name)
+        with open(logs / f"{name}.json", "w") as summary:
+            self.process = subprocess.Popen(command, stdout=summary, stderr=self.buffer)
+
+    def save_log(self) -> None:
+        with self.log.open("ab") as log:
+            log.write(os.pread(self.buffer, os.fstat(self.buffer).st_size - log.tell(), log.tell()))
+
+
+def soak(bench: Bench, logs: pathlib.Path) -> None:
+    """Runs the loads, and saves the logs every second. A failed operation is recorded and does not end the run."""
+    cluster, errors, loads, revisions = bench.cluster, [], [], [bench.ctl("get", "!")["header"]["revision"]]
+
+    def compact_and_expire() -> None:
+        try:
+            bench.run("compaction", str(revisions[-1]))
+            revisions.append(bench.ctl("get", "!")["header"]["revision"])
+            sound(bench.ctl("bench", "lease", "--leases", "500", "--ttl", "10"))
+        except Exception as error:
+            errors.append(repr(error))
+
+    def record() -> dict:
+        cluster.check_running()
+        sample = {"time": time.time(), "memory_mb": [resident_mb(pid) for pid in cluster.pids()],
+                  "disk_mb": [allocated_bytes(cluster.directory / member.name) / 2**20 for member in cluster.members],
+                  "probe": drain(bystander.seen), "errors": drain(errors)}
+        with open(logs / "samples.jsonl", "a") as samples:
+            print(json.dumps(sample), file=samples)
+        for load in loads:
+            load.save_log()
+        for error in sample["errors"]:
+            print(error, flush=True)
+        return sample
+
+    bystander, pool = Bystander(cluster.directory), ThreadPoolExecutor(1)
     try:
-        bench = Bench(load, "dipper", cluster, 0)
-        with ThreadPoolExecutor(len(LOADS)) as pool:
-            results = pool.map(lambda one: bench.ctl("bench", *one, "--seconds", str(CALIBRATION_SECONDS)), LOADS)
-            peaks = [sound(result)["ops_per_second"] for result in results]
+        loads.extend(Load(bench, name, logs) for name in LOADS)
+        began, cpu = time.monotonic(), cluster.cpu_seconds()
+        for second in range(1, bench.seconds + 1):
+            if second % 60 == 1:
+                pool.submit(compact_and_expire)
+            time.sleep(max(0, began + second - time.monotonic()))
+            sample = record()
+            if second % 60 == 0 or second in (10, bench.seconds):
+                sizes = "; ".join(f"{key} {[round(mb) for mb in sample[key]]}" for key in GROWTH_MAX)
+                failed = "".join(f"; {load.name} FAILED" for load in loads if load.process.poll())
+                print(f"{second} of {bench.seconds} s: {sizes}; {(cluster.cpu_seconds() - cpu) / second:.2f} cores{failed}", flush=True)
+        pool.shutdown()
+        errors.extend(f"{load.name} exited with {status}" for load in loads if (status := load.process.wait(120)))
+        record()
     finally:
-        cluster.stop()
-    print("unthrottled: " + ", ".join(f"{one[0]} {peak:,.0f}/s" for one, peak in zip(LOADS, peaks)), flush=True)
-    return int(min(peaks) / 2) * len(LOADS)
+        pool.shutdown(wait=False, cancel_futures=True)
+        bystander.stop()
+        for load in loads:
+            load.process.kill()
+            load.process.wait()
+            load.save_log()
 
 
-def mean_resident_mb(pids: list[int], until: float) -> list[float]:
-    """Samples each process once per second, because a member's memory varies by about 10% between flushes."""
-    samples = [[resident_mb(pid) for pid in pids]]
-    while (left := until - time.monotonic()) > 0:
-        time.sleep(min(left, 1))
-        samples.append([resident_mb(pid) for pid in pids])
-    return [statistics.fmean(of_one) for of_one in zip(*samples)]
+def drain(items: list) -> list:
+    """Removes and returns the items of a list to which other threads append."""
+    return [items.pop(0) for _ in range(len(items))]
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    for name in ("dipper", "load", "svg"):
+    for name in ("dipper", "load"):
         parser.add_argument(f"--{name}", required=True)
-    parser.add_argument("--minutes", type=int, default=60)
-    parser.add_argument("--rate", type=int, help="requests per second; by default, half of what this machine sustains")
+    parser.add_argument("--logs", type=pathlib.Path, required=True, help="a new directory for the logs and plots")
+    parser.add_argument("--seconds", type=int, default=3600)
     options = parser.parse_args()
-    rate = options.rate or half_load(options.dipper, options.load)
-    print(f"{rate:,} requests/s", flush=True)
-    cluster = Cluster(options.dipper, ["--warning-unary-request-duration", f"{SLOW_MS // 2}ms"])
-    running, bystander, kept = [], Bystander(cluster.directory), pathlib.Path(options.svg).parent
+    logs = options.logs
+    if logs.exists() or options.seconds < 4:
+        parser.error("--logs must not exist yet, and --seconds must be at least 4")
+    logs.mkdir(parents=True)
+    rates = {name: rate * (WATCHERS if name == "watch" else 1) for name, (rate, _) in LOADS.items()}
+    (logs / "run.json").write_text(json.dumps({"seconds": options.seconds, "rates": rates}))
+    print(f"logs in {logs}; operations/s: {rates}", flush=True)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    cluster = Cluster(options.dipper, ["--warning-unary-request-duration", "50ms"])
     try:
-        bench = Bench(options.load, "dipper", cluster, 60)
-        length = ["--seconds", str(60 * options.minutes)]
-
-        def begin(*arguments):
-            # In memory: a load that waits for the members' disk to tell of a slow operation makes its next ones slow.
-            told = open(os.memfd_create("slow"), "w+")
-            command = bench.command("bench", *arguments, *length)
-            running.append((arguments[0], subprocess.Popen(command, text=True, stdout=subprocess.PIPE, stderr=told), told))
-        for load in LOADS:
-            begin(*load, "--rate", str(rate // len(LOADS)), "--slow", f"{SLOW_MS}ms")
-        begin("watch", "--watchers", "200", "--streams", "20", "--rate", "10")
-        # They have their threads by then.
-        time.sleep(1)
-        bystander.look_at([process.pid for _, process, _ in running], cluster.pids())
-        curves = {f"member {i}": [] for i in range(3)}
-        began = time.monotonic()
-        revision = 0
-        for minute in range(options.minutes + 1):
-            for points, mb in zip(curves.values(), mean_resident_mb(cluster.pids(), began + 60 * minute)):
-                points.append((minute, mb))
-            print(f"minute {minute}: " + ", ".join(f"{points[-1][1]:,.0f}" for points in curves.values()) + " MB",
-                  flush=True)
-            if minute < options.minutes:
-                bench.ctl("bench", "lease", "--leases", "500", "--ttl", "10")
-                if revision:
-                    bench.run("compaction", str(revision))
-                revision = bench.ctl("get", "!")["header"]["revision"]
-        failed = False
-        for name, process, _ in running:
-            text, _ = process.communicate(timeout=120)
-            line = text.strip().splitlines()[-1] if text.strip() else "no result"
-            print(f"{name}: {line}")
-            failed |= process.returncode != 0 or '"errors":{}' not in line.replace(" ", "")
+        bench = Bench(options.load, "dipper", cluster, options.seconds)
+        bench.fill(100_000)
+        soak(bench, logs)
     finally:
-        for name, process, told in running:
-            process.kill()
-            process.wait()
-            with told:
-                told.seek(0)
-                (kept / f"soak-slow-{name}.log").write_text(told.read())
-        bystander.stop()
+        cluster.kill()
         # Whoever wonders about a figure wants to read what the members said.
         for log in cluster.directory.glob("*.log"):
-            shutil.copy(log, kept / f"soak-{log.name}")
-        (kept / "soak-bystander.json").write_text(json.dumps(bystander.seen))
+            shutil.copy(log, logs)
         cluster.stop()
-    read = lambda names: "".join(path.read_text() for path in kept.glob(names))
-    causes, is_explained = explain(read("soak-slow-*.log"), bystander, read("soak-m?.log"))
-    print(causes)
-    failed |= not is_explained
-    pathlib.Path(options.svg).write_text(chart("Resident memory at half load, MB", curves, "minutes"))
-    for name, points in curves.items():
-        quarter = max(1, len(points) // 4)
-        second = sum(mb for _, mb in points[quarter:2 * quarter]) / quarter
-        last = sum(mb for _, mb in points[-quarter:]) / quarter
-        verdict = "flat" if last <= FLAT * second else "NOT flat"
-        failed |= last > FLAT * second
-        print(f"{name}: {second:,.0f} MB in the second quarter, {last:,.0f} MB in the last: {verdict}")
-    sys.exit(failed)
+    status = report(logs)
+    samples = [json.loads(line) for line in (logs / "samples.jsonl").read_text().splitlines()]
+    for key in GROWTH_MAX:
+        curves = {f"m{i}": [(second / 60, sample[key][i]) for second, sample in enumerate(samples)] for i in range(MEMBERS)}
+        (logs / f"{key}.svg").write_text(chart(key, curves, "minutes"))
+    sys.exit(status)
 
 
 main()
