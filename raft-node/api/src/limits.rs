@@ -105,6 +105,9 @@ pub const UNSENT_FRAME_OVERHEAD_BYTES: usize = 300;
 pub const UNSENT_FRAME_BYTES_MAX: usize = 64 << 10;
 /// Maximum accepted connections that wait for one worker thread. Further connections wait in the listen backlog.
 pub const CONNECTIONS_WAITING_MAX: usize = 256;
+/// Minimum delay of gRPC-Go's bandwidth ping. The client's window then covers stalls of about twice this time, which is
+/// more than a thread waits for a CPU on a saturated machine. A new connection keeps its window of 64 KiB this long.
+pub const BDP_PING_DELAY: Duration = Duration::from_millis(20);
 /// Maximum requests that one connection starts or finishes before it yields to other connections. This is enough to
 /// batch the responses.
 pub const REQUESTS_PER_POLL: usize = 64;

@@ -30,7 +30,7 @@ use std::{
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     task::{Context, Poll, ready},
-    time::Duration,
+    time::{Duration, Instant},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -240,6 +240,7 @@ impl AsyncRead for Connection {
             }
             let read = buf.filled().len() - before;
             self.filter.inspect(buf, before);
+            self.filter.resume_ping(Instant::now);
             self.count_received(read);
             if read == 0 {
                 // Deliver buffered bytes before reporting end of stream.
@@ -301,7 +302,7 @@ mod tests {
     use super::*;
     use futures_util::FutureExt as _;
     use hyper_util::server::graceful::GracefulShutdown;
-    use std::{net::TcpListener, time::Instant};
+    use std::net::TcpListener;
     use tokio::{io::AsyncReadExt as _, runtime::Builder};
 
     fn pair(timeout: Duration) -> (std::net::TcpStream, Connection, Arc<Traffic>) {

@@ -6,12 +6,14 @@
 //!   serving          admits a connection, and closes it gracefully on shutdown or to steer its client away
 //!   connection       one connection: timeouts, byte counters and lingering close
 //!   authority        repairs the invalid `:authority` headers that some etcd clients send
+//!   bdp_ping         makes gRPC-Go choose a flow-control window that suits a busy machine
 //!   fair_scheduler   keeps one connection's requests from delaying other connections
 //!   router           passes a request to `dispatch` or `web`, by its path
 //!   charged          charges open requests and unsent frames to their connection
 //! ```
 
 mod authority;
+mod bdp_ping;
 mod charged;
 pub(crate) mod connection;
 mod fair_scheduler;

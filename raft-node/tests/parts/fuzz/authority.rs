@@ -15,6 +15,7 @@ const LIMIT: Limit = Limit {
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const HEADERS: u8 = 1;
+const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
 const END_STREAM: u8 = 0x1;
 const END_HEADERS: u8 = 0x4;
@@ -69,6 +70,10 @@ fn compare(mut sent: &[u8], mut passed: &[u8]) {
     let (mut client, mut server) = (Decoder::default(), Decoder::default());
     let (mut has_huffman, mut has_grown) = (false, false);
     while let Some((head, payload)) = next_message(&mut sent) {
+        // gRPC-Go's bandwidth ping stays in the filter until its delay has passed.
+        if head == (PING, 0, [0; 4]) && payload == [2, 4, 16, 16, 9, 14, 7, 7] {
+            return;
+        }
         let (passed_head, passed_payload) = next_message(&mut passed).expect("a frame is lost");
         assert_eq!(head, passed_head);
         if head.0 != HEADERS {

@@ -17,12 +17,15 @@
 //!                                    \--> repaired and emitted as one frame
 //! ```
 //! No other protocol violation is tolerated. Rejected alternatives: patching `h2`, and re-encoding all headers.
+//!
+//! `h2` also answers pings by itself, so the filter holds back the one that `bdp_ping` describes.
 
 mod hpack;
 
 use self::hpack::Table;
+use super::bdp_ping::{self, BdpPing};
 use crate::limits::HEADER_BLOCK_BYTES_MAX;
-use std::borrow::Cow;
+use std::{borrow::Cow, time::Instant};
 use tokio::io::ReadBuf;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -50,6 +53,7 @@ pub struct AuthorityFilter {
     protocol: Option<Protocol>,
     has_request: bool,
     table: Table,
+    bdp_ping: BdpPing,
 }
 
 /// The protocol of a connection. HTTP/2 is treated as gRPC; probes and scrapers use HTTP/1.1.
@@ -80,6 +84,7 @@ enum Step {
     /// Replace the given number of input bytes, which hold a header block that `h2` would reject, with the given
     /// repaired frame, and continue with the given table.
     Replace(usize, Vec<u8>, Table),
+    PostponePing,
 }
 
 impl AuthorityFilter {
@@ -127,6 +132,11 @@ impl AuthorityFilter {
                     at += bytes;
                     (copied, self.table) = (at, table);
                 }
+                Step::PostponePing => {
+                    repaired.extend_from_slice(&buffered[copied..at]);
+                    at += bdp_ping::FRAME.len();
+                    (copied, self.bdp_ping) = (at, BdpPing::Arrived);
+                }
             }
         }
         self.ready = repaired.len() + at - copied;
@@ -134,6 +144,15 @@ impl AuthorityFilter {
             buffered.splice(..copied, repaired);
         }
         self.buffered = buffered;
+    }
+
+    /// Makes a postponed ping ready if it is due and the input is between two frames.
+    pub(super) fn resume_ping(&mut self, now: impl Fn() -> Instant) {
+        if self.next == Next::Frame && self.bdp_ping.take_due(now) {
+            let at = self.ready;
+            self.buffered.splice(at..at, bdp_ping::FRAME.iter().copied());
+            self.ready += bdp_ping::FRAME.len();
+        }
     }
 
     /// Moves buffered bytes that are ready into `buffer`. Returns `false` if none were moved.
@@ -188,6 +207,12 @@ impl AuthorityFilter {
             return Step::Wait;
         };
         self.has_request |= matches!(header.kind, HEADERS | PING);
+        if bytes.starts_with(bdp_ping::FRAME) {
+            return Step::PostponePing;
+        }
+        if bdp_ping::FRAME.starts_with(bytes) {
+            return Step::Wait;
+        }
         if header.kind != HEADERS {
             self.next = Next::Payload(header.length);
             return Step::Pass(FRAME_HEADER_BYTES);

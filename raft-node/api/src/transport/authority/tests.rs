@@ -282,3 +282,33 @@ fn unparseable_input_passes_through_unchanged() {
         assert!(passed(&whole[..length], &[7]).len() <= length);
     }
 }
+
+#[test]
+fn only_the_bandwidth_ping_is_postponed_until_a_later_frame_boundary() {
+    let (keep_alive, data) = (frame(PING, 0, 0, &[0; 8]), frame(0, 0, 1, bdp_ping::FRAME));
+    let (start, delay) = (Instant::now(), crate::limits::BDP_PING_DELAY);
+    for read_bytes in [1, 10, 100] {
+        let mut filter = AuthorityFilter::default();
+        let mut receive = |bytes: &[u8], now| {
+            let mut space = [0; 200];
+            let mut buffer = ReadBuf::new(&mut space);
+            for read in bytes.chunks(read_bytes) {
+                let before = buffer.filled().len();
+                buffer.put_slice(read);
+                filter.inspect(&mut buffer, before);
+                filter.resume_ping(|| now);
+                filter.release(&mut buffer);
+            }
+            buffer.filled().to_vec()
+        };
+        let first = [PREFACE, bdp_ping::FRAME, &keep_alive].concat();
+        assert_eq!(receive(&first, start), [PREFACE, &keep_alive].concat());
+        assert_eq!(receive(&data, start + delay / 2), data);
+        assert_eq!(receive(&data[..12], start + delay / 2), data[..12]);
+        assert_eq!(
+            receive(&data[12..], start + delay),
+            [&data[12..], bdp_ping::FRAME].concat()
+        );
+        assert_eq!(receive(&data, start + 3 * delay), data);
+    }
+}

@@ -1,0 +1,41 @@
+//! Postpones the ping with which gRPC-Go estimates the bandwidth-delay product (BDP) of its connection.
+//!
+//! The client sets its flow-control window to twice the bytes that arrive during a ping, but only when that ping shows
+//! the highest bandwidth so far. On a fast network, one early burst therefore fixes a window that suits a round trip
+//! below 1 ms. Once either side waits for a CPU, a watch can no longer keep up through it. A ping that takes
+//! [`BDP_PING_DELAY`] measures the sustained rate instead. It also saves a ping and its wake-ups after almost every
+//! response, because the client sends one at a time.
+//!
+//! No timer is needed: the client has no deadline for this ping, and sends window updates whenever its window matters.
+//! Keep-alive pings have another payload, and are never postponed.
+
+use std::time::Instant;
+
+use crate::limits::BDP_PING_DELAY;
+
+/// The whole frame. Its payload is a constant of gRPC-Go.
+pub(super) const FRAME: &[u8] = &[0, 0, 8, 6, 0, 0, 0, 0, 0, 2, 4, 16, 16, 9, 14, 7, 7];
+
+/// A connection's postponed ping.
+#[derive(Default)]
+pub(super) enum BdpPing {
+    #[default]
+    None,
+    Arrived,
+    DueAt(Instant),
+}
+
+impl BdpPing {
+    /// Starts the delay of a new ping. Returns `true` once, when the delay has passed.
+    pub fn take_due(&mut self, now: impl Fn() -> Instant) -> bool {
+        match *self {
+            Self::Arrived => *self = Self::DueAt(now() + BDP_PING_DELAY),
+            Self::DueAt(due) if now() >= due => {
+                *self = Self::None;
+                return true;
+            }
+            _ => {}
+        }
+        false
+    }
+}
