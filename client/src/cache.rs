@@ -292,20 +292,20 @@ impl Updater {
         let mut progress_due = None;
         loop {
             tokio::select! {
-                            Some(batch) = watcher.next() => {
-                                self.apply(batch?.events, watcher.next_revision() - 1);
-                                *backoff = Backoff::default();
-            progress_due = None;
-                            }
-                            () = self.shared.progress_wanted.notified() => {
-                                // `etcd grpc-proxy` ignores progress requests.
-                                let is_overdue = Instant::now() > *progress_due.get_or_insert(self.client.transport.deadline());
-                                if !can_request_progress || (is_overdue && self.store_has_reached(watcher.next_revision()).await) {
-                                    return Ok(());
-                                }
-                                watcher.request_progress();
-                            }
-                        }
+                Some(batch) = watcher.next() => {
+                    self.apply(batch?.events, watcher.next_revision() - 1);
+                    *backoff = Backoff::default();
+                    progress_due = None;
+                }
+                () = self.shared.progress_wanted.notified() => {
+                    // `etcd grpc-proxy` ignores progress requests.
+                    let is_overdue = Instant::now() > *progress_due.get_or_insert(self.client.transport.deadline());
+                    if !can_request_progress || (is_overdue && self.store_has_reached(watcher.next_revision()).await) {
+                        return Ok(());
+                    }
+                    watcher.request_progress();
+                }
+            }
         }
     }
 
