@@ -6,8 +6,8 @@
 //!
 //! The Kubernetes API server watches with `prev_kv`, and each node updates its lease every 10 s, so the previous value
 //! is in an event that is 10 s old. Reading that event from the engine costs more than writing it did. The cache
-//! therefore grows to cover the oldest events that readers request, and shrinks again when those requests stop. It grows
-//! for large values only while a reader lags. At a moderate rate they are cheap to read, and 10,000 pods take 150 MB.
+//! therefore grows to cover the oldest events that readers request, and shrinks again when those requests stop. It does
+//! not grow for large values, which are cheap to read for their size. 10,000 pods would take 150 MB.
 
 use crate::format::{large_values::OUT_OF_LINE_BYTES_MIN, record::Revision};
 use bytes::Bytes;
@@ -23,27 +23,6 @@ use std::{
 pub const RECENT_BYTES_MAX: usize = 16 << 20;
 /// Decay rate of `EventCache::stretch`: the number of new revisions after which it decreases by 1.
 const SHRINKS_EVERY: i64 = 8;
-/// Size of the unread events from which a reader lags. The cache then starts to grow before it would evict them.
-const LAGGING_BYTES: usize = RECENT_BYTES_MAX / 4;
-
-/// Whether a reader keeps up with the writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pace {
-    KeepsUp,
-    Lags,
-}
-
-impl Pace {
-    /// Returns the pace of a reader that has not read the segments `unread`.
-    pub fn of(unread: &[Arc<Segment>]) -> Self {
-        let bytes: usize = unread.iter().map(|segment| segment.bytes).sum();
-        if bytes >= LAGGING_BYTES {
-            Self::Lags
-        } else {
-            Self::KeepsUp
-        }
-    }
-}
 
 /// One encoded event and its revision.
 #[derive(Clone, Debug)]
@@ -140,16 +119,16 @@ impl EventCache {
     }
 
     /// Returns the encoded event at `at` if it is cached, and records the read.
-    pub fn look_back(&self, at: Revision, pace: Pace) -> Option<Bytes> {
+    pub fn look_back(&self, at: Revision) -> Option<Bytes> {
         let changes = &self.since(at.main)?.next()?.changes;
         let row = &changes[changes.binary_search_by_key(&at, |change| change.at).ok()?].row;
-        self.record_read(at, row, pace);
+        self.record_read(at, row);
         Some(row.clone())
     }
 
     /// Records that a reader needed the event `row` at `at`, so that the cache grows to keep events of that age.
-    pub fn record_read(&self, at: Revision, row: &[u8], pace: Pace) {
-        if row.len() < OUT_OF_LINE_BYTES_MIN || pace == Pace::Lags {
+    pub fn record_read(&self, at: Revision, row: &[u8]) {
+        if row.len() < OUT_OF_LINE_BYTES_MIN {
             self.looked_back.fetch_max(self.last() - at.main, Ordering::Relaxed);
         }
     }
@@ -211,8 +190,8 @@ mod tests {
             let mut cache = EventCache::new(100, capacity * any(0).bytes());
             for revision in 100..400 {
                 cache.push(vec![any(revision)], 4);
-                let found = cache.look_back(any(revision - 80).at, Pace::KeepsUp);
-                cache.record_read(any(revision - 80).at, &any(0).row, Pace::KeepsUp);
+                let found = cache.look_back(any(revision - 80).at);
+                cache.record_read(any(revision - 80).at, &any(0).row);
                 assert_eq!(found.is_some(), is_found && revision >= 180, "{revision}");
                 assert!(cache.segments.len() <= 90.min(capacity));
             }
@@ -224,16 +203,13 @@ mod tests {
     }
 
     #[test]
-    fn cache_grows_for_large_values_only_while_a_reader_lags() {
-        let large = Bytes::from(vec![0; LAGGING_BYTES / 32]);
-        for (unread, is_kept) in [(1, false), (40, true)] {
+    fn cache_grows_only_for_inline_values() {
+        for (bytes, is_kept) in [(OUT_OF_LINE_BYTES_MIN - 1, true), (OUT_OF_LINE_BYTES_MIN, false)] {
             let mut cache = EventCache::new(100, usize::MAX);
             for revision in 100..400 {
-                let row = large.clone();
+                let row = Bytes::from(vec![0; bytes]);
+                cache.record_read(any(revision - 80).at, &row);
                 cache.push(vec![Change { row, ..any(revision) }], 50);
-                let unread = cache.since((revision + 1 - unread).max(100)).expect("they are recent");
-                let pace = Pace::of(&unread.cloned().collect::<Vec<_>>());
-                cache.record_read(any(revision - 80).at, &large, pace);
             }
             assert_eq!(cache.since(320).is_some(), is_kept);
         }

@@ -14,7 +14,7 @@ use crate::{
     },
     history::{
         self,
-        event_cache::{Change, Pace, Segment},
+        event_cache::{Change, Segment},
         values,
     },
     mutants,
@@ -61,6 +61,8 @@ struct PageBuilder<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     Memory,
+    /// The event cache, which grows for the values that it lacks, and otherwise the disk.
+    CacheOrDisk,
     Disk,
 }
 
@@ -101,7 +103,7 @@ impl<E: Engine> View<E> {
         visit: Visit<'_>,
     ) -> Result<Result<i64, Compacted>, Error> {
         let builder = PageBuilder::new(range, from_revision, bytes_max, &mut *visit);
-        let page = match self.recent_events(builder, prev_kv, Source::Disk) {
+        let page = match self.recent_events(builder, prev_kv, Source::CacheOrDisk) {
             // The disk never misses, so no event has been visited yet.
             Err(Unfilled::CacheMiss) => {
                 self.stored_events(PageBuilder::new(range, from_revision, bytes_max, visit), prev_kv)
@@ -135,7 +137,7 @@ impl<E: Engine> View<E> {
             changes,
             self.shared.options.page_events_max,
             self.revision(),
-            |change| self.event(change, prev_kv, (Source::Disk, None), &mut incomplete),
+            |change| self.event(change, prev_kv, Source::Disk, &mut incomplete),
         )?;
         Ok(self.check_not_compacted(from_revision, incomplete).map(|()| page))
     }
@@ -163,7 +165,7 @@ impl<E: Engine> View<E> {
                 return (events, true);
             }
             let mut incomplete = None;
-            let event = self.event(&Change { at, row }, PrevKv::With, (Source::Disk, None), &mut incomplete);
+            let event = self.event(&Change { at, row }, PrevKv::With, Source::Disk, &mut incomplete);
             let (Ok(event), None) = (event, incomplete) else { break };
             bytes += event.bytes();
             events.push(event);
@@ -250,8 +252,7 @@ impl<E: Engine> View<E> {
         let last = cut.map_or(i64::MAX, |segment| segment.last).min(self.revision());
         let changes = segments.iter().flat_map(|segment| segment.between(from_revision, last));
         let mut incomplete = None;
-        let pace = Pace::of(&segments);
-        let event = |change: &Change| self.event(change, prev_kv, (source, Some(pace)), &mut incomplete);
+        let event = |change: &Change| self.event(change, prev_kv, source, &mut incomplete);
         let page = builder.fill(changes, self.shared.options.page_events_max, last, event)?;
         if incomplete.is_some()
             && let Err(compacted) = self.check_not_compacted(from_revision, incomplete)
@@ -278,19 +279,19 @@ impl<E: Engine> View<E> {
         Ok(())
     }
 
-    /// Decodes `change` into an event, and loads its values. `pace` is that of a reader of the event cache. If the
-    /// earlier event with the previous value is missing, sets `incomplete` to the revision of `change`.
+    /// Decodes `change` into an event, and loads its values. If the earlier event with the previous value is missing,
+    /// sets `incomplete` to the revision of `change`.
     fn event(
         &self,
         Change { at, row }: &Change,
         prev_kv: PrevKv,
-        (source, pace): (Source, Option<Pace>),
+        source: Source,
         incomplete: &mut Option<i64>,
     ) -> Result<Event, Unfilled> {
         let (event, mut prev) = (EventRef::read(row), None);
         // An event at the compacted revision has no readable previous value.
         if prev_kv == PrevKv::With && at.main > self.compact_revision() && event.keys_delta() < 1 {
-            prev = self.previous(row, event.before(), source, pace)?;
+            prev = self.previous(row, event.before(), source)?;
             if prev.is_none() {
                 *incomplete = Some(at.main);
             }
@@ -307,13 +308,7 @@ impl<E: Engine> View<E> {
     }
 
     /// Returns the record that the event `row` replaced, preferably from the event cache.
-    fn previous(
-        &self,
-        row: &Bytes,
-        before: Before<'_>,
-        source: Source,
-        pace: Option<Pace>,
-    ) -> Result<Option<Record>, Unfilled> {
+    fn previous(&self, row: &Bytes, before: Before<'_>, source: Source) -> Result<Option<Record>, Unfilled> {
         let (then, mut stored) = match before {
             Before::Nothing | Before::Deleted(_) => return Ok(None),
             Before::Referenced(then) => (then, None),
@@ -322,7 +317,9 @@ impl<E: Engine> View<E> {
                 record => return Ok(Some(record.loaded())),
             },
         };
-        if let Some(cached) = pace.and_then(|pace| self.shared.read().event_cache.look_back(then, pace)) {
+        if source != Source::Disk
+            && let Some(cached) = self.shared.read().event_cache.look_back(then)
+        {
             return Ok(Some(history::record_of(then, &cached).loaded()));
         }
         if stored.is_none() {
@@ -334,8 +331,8 @@ impl<E: Engine> View<E> {
         }
         let record = values::load(&self.snapshot, stored);
         // A replaced value can be of any age, but the cache grows only for those in the back-reference window.
-        if let Some(pace) = pace.filter(|_| EventRef::read(row).floor() <= Some(then.main)) {
-            self.shared.read().event_cache.record_read(then, &record.value, pace);
+        if source != Source::Disk && EventRef::read(row).floor() <= Some(then.main) {
+            self.shared.read().event_cache.record_read(then, &record.value);
         }
         Ok(Some(record))
     }
@@ -343,7 +340,7 @@ impl<E: Engine> View<E> {
     fn stored_record(&self, then: Revision, source: Source) -> Result<Option<StoredRecord>, Unfilled> {
         let key = layout::event_key(then);
         let row = match source {
-            Source::Disk => self.snapshot.get(Family::Ev, &key),
+            Source::CacheOrDisk | Source::Disk => self.snapshot.get(Family::Ev, &key),
             Source::Memory => match self.snapshot.get_cached(Family::Ev, &key) {
                 Cached::Hit(row) => row,
                 Cached::Miss => return Err(Unfilled::CacheMiss),
