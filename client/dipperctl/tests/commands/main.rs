@@ -4,7 +4,6 @@
 mod archive;
 mod archive_faults;
 mod audit;
-mod backup_page;
 mod bench;
 mod bucket;
 mod completion;

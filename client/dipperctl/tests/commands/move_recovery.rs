@@ -22,7 +22,7 @@ use testkit::{
 };
 
 use super::{
-    members::{DIPPERCTL, refusal, wait_for_async},
+    members::{DIPPERCTL, dipperctl, refusal, wait_for_async},
     move_limits::Single,
 };
 
@@ -183,7 +183,8 @@ fn sections() -> impl Iterator<Item = (&'static str, String)> {
 
 #[test]
 fn every_section_of_the_move_guide_that_has_commands_is_tested() {
-    let in_backup_page = [
+    // tests/manual runs these.
+    let elsewhere = [
         "Make a following cluster",
         "Follow",
         "Switch",
@@ -191,7 +192,7 @@ fn every_section_of_the_move_guide_that_has_commands_is_tested() {
         "When the source is lost",
     ];
     let others = sections().map(|(heading, _)| heading);
-    let others: Vec<_> = others.filter(|heading| !in_backup_page.contains(heading)).collect();
+    let others: Vec<_> = others.filter(|heading| !elsewhere.contains(heading)).collect();
     assert_eq!(
         others,
         ["Verify", "If the move stops", "Finish the move", "Reopen the source"]
@@ -209,7 +210,9 @@ async fn move_fails_but_can_be_resumed_if_the_destination_is_unreachable_during_
 
     assert_contains(&pair.run("Finish the move", true), "moved at revision 3");
     assert_eq!(pair.open().await, ["destination"]);
-    assert_contains(&pair.run("Verify", true), "memberID:0 alarm:CORRUPT");
+    pair.run("Verify", true);
+    let alarms = dipperctl(&["--endpoints", &pair.source.url, "alarm", "list"]);
+    assert_contains(&alarms, "memberID:0 alarm:CORRUPT");
     assert_contains(&pair.run("Finish the move", true), "already open");
     assert_contains(&pair.run("If the move stops", false), "the move finished at revision 3");
     assert_eq!(pair.open().await, ["destination"]);

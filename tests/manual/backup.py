@@ -1,0 +1,127 @@
+"""Follows docs/backup.md. A shared directory takes the place of the bucket."""
+
+import re
+import time
+
+from lib.common import check, check_refused, wait_for, wait_until
+
+from . import deploy
+from .cluster import SETTINGS, Cluster
+from .hosts import SHARE
+from .page import BACKUP
+
+BUCKET = "s3://bucket/prefix"
+ARCHIVE = f"{SHARE}/archive"
+
+
+def restore(cluster: Cluster, expected: str, step_4: str | None = None) -> None:
+    move_aside, from_file, start = BACKUP.blocks("Restore a cluster", 3)
+    # A reader does not restore twice within a second.
+    previous = cluster.hosts[0].run("echo $NOW")
+    wait_until("the next second", lambda: str(int(time.time())) != previous)
+    now = cluster.workstation.run(BACKUP.inline("date "))
+    for commands in (f"NOW={now}", move_aside, step_4 or from_file):
+        cluster.on_all(commands)
+    # In turn, because a start must not wait for the other hosts.
+    for host in cluster.hosts:
+        host.run(start)
+    cluster.check_value(expected)
+
+
+def save(cluster: Cluster, value: str) -> None:
+    cluster.put(value)
+    cluster.workstation.run(BACKUP.block("Back up"))
+    cluster.workstation.send("backup.db", cluster.hosts)
+
+
+def restore_twice(cluster: Cluster) -> None:
+    save(cluster, "saved")
+    revision = cluster.put("lost")
+    for _ in range(2):
+        restore(cluster, "saved")
+        previous, revision = revision, cluster.put("lost")
+        check(revision > previous, f"a restore repeats revisions: {revision} follows {previous}")
+
+
+def restore_stopped_member(cluster: Cluster) -> None:
+    survivor = cluster.hosts[0]
+    Cluster(cluster.workstation, [survivor]).put("offline")
+    cluster.on_all("rm backup.db")
+    survivor.run(BACKUP.block("Without a quorum"))
+    survivor.send("backup.db", cluster.hosts)
+    restore(cluster, "offline")
+
+
+def configure(cluster: Cluster) -> None:
+    """Turns on scheduled backups and the archive, and checks the settings beside the running members."""
+    create_directory, schedule = BACKUP.blocks("Scheduled backups", 2)
+    first = cluster.hosts[0]
+    first.run(create_directory)
+    first.append(SETTINGS, schedule.replace("6h", "10s"))
+    for host in cluster.hosts:
+        host.append(SETTINGS, BACKUP.block("Archive every change").replace(BUCKET, ARCHIVE))
+    # Only root can write to the share yet, so a check that runs as root would pass.
+    check_refused(lambda: deploy.check_settings(first), "Permission denied")
+    first.run(f"sudo chown dipper: {SHARE}")
+    deploy.check_settings(first)
+    check(not first.path(ARCHIVE).exists(), "--check has created the archive")
+    cluster.restart()
+    wait_until("a scheduled backup", lambda: list(first.path("/var/backups/dipper").glob("*.db")))
+
+
+def as_archive_reader(commands: str, archive: str) -> str:
+    """Replaces the bucket. Root's access to the directory takes the place of the bucket's credentials."""
+    return commands.replace(BUCKET, archive).replace("dipperctl ", "sudo -E dipperctl ")
+
+
+def archived_time(cluster: Cluster, archive: str, value: str) -> str:
+    """Writes `value` and overwrites it. Returns a time in between, once the archive covers it."""
+
+    def listing() -> str:
+        return cluster.workstation.run(f"sudo dipperctl snapshot list --from {archive} -w table")
+
+    wait_until("the archive's first snapshot", lambda: re.search(r"\d to \d", listing()))
+    cluster.put(value)
+    between = cluster.workstation.run("date -u '+%F %T.%3NZ'")
+    revision = cluster.put("overwritten")
+    wait_until("the archive's last change", lambda: f" to {revision} " in listing())
+    return f'"{between}"'
+
+
+def restore_to_time(cluster: Cluster) -> None:
+    workstation = cluster.workstation
+    between = archived_time(cluster, ARCHIVE, "archived")
+    verify = as_archive_reader(BACKUP.block("Check the archive"), ARCHIVE)
+    workstation.run(verify)
+    step_4, separate = (
+        block.replace('"2026-12-20 10:00:00Z"', between) for block in BACKUP.blocks("Restore to a point in time", 2)
+    )
+    workstation.run(as_archive_reader(separate, ARCHIVE))
+    workstation.run(f"sudo chown -R ann restored; {BACKUP.inline('dipper --data-dir')} >restored.log 2>&1 &")
+    read = f"env -i dipperctl --user root:{deploy.PASSWORD} get key --print-value-only"
+    value = wait_for("the separate member", lambda: workstation.run(read), timeout=60, interval=0.1)
+    check(value == "archived", f"the separate member has {value!r}")
+    workstation.run("kill -9 $!; wait $! || true")
+    restore(cluster, "archived", step_4)
+    workstation.run(verify)
+
+
+def move_back_to_etcd(cluster: Cluster) -> None:
+    save(cluster, "for-etcd")
+    for host in cluster.hosts:
+        deploy.wipe(host)
+        host.run("id etcd || sudo useradd --system etcd; sudo cp -rT /etc/dipper /etc/etcd; sudo chown -R etcd: /etc/etcd")
+        unit = host.path("/etc/systemd/system/dipper.service").read_text().replace("/usr/bin", "/test/bin")
+        host.path("/etc/systemd/system/etcd.service").write_text(unit.replace("dipper", "etcd"))
+        settings = deploy.settings(cluster, host).replace("dipper", "etcd") + BACKUP.inline("ETCD_INITIAL_CLUSTER_STATE")
+        host.path("/etc/default/etcd").write_text(re.sub(r"ETCD_JOIN_SECRET.*", "", settings))
+    cluster.on_all(BACKUP.block("Move back to etcd"))
+    cluster.on_all("sudo systemctl start --no-block etcd")
+    cluster.check_value("for-etcd")
+
+
+def save_etcd(cluster: Cluster) -> None:
+    # etcd's snapshot has only the writes that this member has applied.
+    Cluster(cluster.workstation, cluster.hosts[:1]).put("of-etcd")
+    cluster.workstation.run(BACKUP.block("Move from etcd"))
+    cluster.workstation.send("backup.db", cluster.hosts)
