@@ -76,16 +76,21 @@ def as_archive_reader(commands: str, archive: str) -> str:
 
 def archived_time(cluster: Cluster, archive: str, value: str) -> str:
     """Writes `value` and overwrites it. Returns a time in between, once the archive covers it."""
-
-    def listing() -> str:
-        return cluster.workstation.run(f"sudo dipperctl snapshot list --from {archive} -w table")
-
-    wait_until("the archive's first snapshot", lambda: re.search(r"\d to \d", listing()))
+    wait_until("the archive's first snapshot", lambda: archived_revisions(cluster, archive))
     cluster.put(value)
     between = cluster.workstation.run("date -u '+%F %T.%3NZ'")
-    revision = cluster.put("overwritten")
-    wait_until("the archive's last change", lambda: f" to {revision} " in listing())
+    await_archived(cluster, archive, cluster.put("overwritten"))
     return f'"{between}"'
+
+
+def await_archived(cluster: Cluster, archive: str, revision: int) -> None:
+    wait_until(f"revision {revision} in the archive", lambda: revision in archived_revisions(cluster, archive))
+
+
+def archived_revisions(cluster: Cluster, archive: str) -> list[int]:
+    """Returns the last revision of each restorable range."""
+    table = cluster.workstation.run(f"sudo dipperctl snapshot list --from {archive} -w table")
+    return [int(revision) for revision in re.findall(r"\d to (\d+)", table)]
 
 
 def restore_to_time(cluster: Cluster) -> None:
@@ -103,6 +108,7 @@ def restore_to_time(cluster: Cluster) -> None:
     check(value == "archived", f"the separate member has {value!r}")
     workstation.run("kill -9 $!; wait $! || true")
     restore(cluster, "archived", step_4)
+    await_archived(cluster, ARCHIVE, cluster.put("restored"))
     workstation.run(verify)
 
 
