@@ -107,6 +107,7 @@ test-faults: ## disk and network faults, latency and memory bounds, injected bug
 	scripts/tool cargo-nextest && scripts/release last
 	scripts/beside $(MAKE) test-simulated ::: scripts/test faults 'not ($(SIMULATIONS))'
 	tests/availability/run $(DEV)/dipper --stores dipper --clients go --events ci --shard $$(scripts/shard fraction)
+	$(if $(filter all 2,$(SHARD)),tests/manual/run $(DEV)/dipper)
 
 test-simulated:
 	scripts/test faults '$(SIMULATIONS)'
