@@ -79,6 +79,11 @@ impl Socket {
         self.buffered().transferred_bytes
     }
 
+    /// Calls `inspect` with the connection, for access to its socket options.
+    pub fn with_stream<T>(&self, inspect: impl FnOnce(&Stream) -> T) -> T {
+        inspect(&self.buffered().stream)
+    }
+
     /// Wraps the future that uses this socket, so that the buffer is flushed after every poll.
     pub fn drive<F: Future>(&self, connection: F) -> Driven<F> {
         Driven {

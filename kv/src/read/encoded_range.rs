@@ -58,6 +58,17 @@ pub struct RangeTail<E: Engine> {
     _history_pin: Option<Arc<()>>,
 }
 
+struct LastPiece {
+    bytes: Bytes,
+    _in_flight: Arc<()>,
+}
+
+impl AsRef<[u8]> for LastPiece {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 impl<E: Engine> View<E> {
     /// Returns how many bytes one large response may encode now. The read buffer is divided equally among the responses
     /// in flight, and the result is capped at the size of `steps` steps.
@@ -65,6 +76,19 @@ impl<E: Engine> View<E> {
         let responses = Arc::strong_count(&self.shared.large_responses);
         let share = STEP_BYTES_MIN.max(self.shared.options.read_buffer_bytes / responses);
         share.min(steps * self.shared.options.encoded_bytes_max)
+    }
+
+    /// Returns the pieces of a step. After its last step, a large response counts as in flight until they are dropped.
+    fn finish_step(&self, pieces: RowBuffers<'_, E::Snapshot>, is_last: bool) -> Vec<Bytes> {
+        let is_counted = is_last && pieces.bytes > STEP_BYTES_MIN;
+        let mut pieces = pieces.finish();
+        if let Some(bytes) = pieces.pop_if(|_| is_counted) {
+            pieces.push(Bytes::from_owner(LastPiece {
+                bytes,
+                _in_flight: Arc::clone(&self.shared.large_responses),
+            }));
+        }
+        pieces
     }
 
     /// Reads a range like [`View::range_metered`], and encodes its rows. May read the disk.
@@ -109,7 +133,7 @@ impl<E: Engine> View<E> {
             count,
             ..RangeResponse::default()
         };
-        let pieces = pieces.finish();
+        let pieces = self.finish_step(pieces, tail.is_none());
         Ok(EncodedRange { rest, pieces, tail })
     }
 
@@ -264,7 +288,7 @@ impl<E: Engine> RangeTail<E> {
         if let Some(next) = next {
             self.from = next;
         }
-        Ok(pieces.finish())
+        Ok(self.view.finish_step(pieces, self.bytes == 0))
     }
 }
 

@@ -115,6 +115,18 @@ fn historical_range_is_streamed_and_outlasts_one_compaction() {
 }
 
 #[test]
+fn unsent_responses_reduce_the_steps_of_later_ones() {
+    let pods = stores().next().unwrap();
+    let (view, request) = (pods.store.view(), RangeRequest { limit: 60, ..all() });
+    let read = || view.range_encoded(&request, &mut |_| Ok(())).unwrap();
+    let whole = (0..400).map(|_| read()).take_while(|range| range.tail.is_none());
+    let unsent: Vec<_> = whole.map(|mut range| range.pieces.pop()).collect();
+    assert!((1..400).contains(&unsent.len()), "{} whole responses", unsent.len());
+    drop(unsent);
+    assert!(read().tail.is_none());
+}
+
+#[test]
 fn a_resumed_watch_does_not_pay_for_the_events_of_other_keys() {
     for Pods { mut store, keys, old } in stores() {
         apply(&mut store, (0..keys).map(put));

@@ -10,6 +10,7 @@
 //! Small requests and responses make no claim, so they take no lock and are never refused here.
 
 mod claim;
+mod delivery;
 mod meter;
 mod pool;
 
@@ -158,7 +159,7 @@ impl ConnectionMemory {
     /// Resetting a stream would not be enough, because its last bytes are in the connection's buffers.
     pub async fn evict_if_stalled(&self, socket: &Socket, serve: impl Future<Output = ()>) {
         // `FuturesUnordered` polls the check only after it was woken, so that requests do not pay for its locks.
-        let mut stalled = FuturesUnordered::from_iter([self.stalled(|| socket.transferred_bytes())]);
+        let mut stalled = FuturesUnordered::from_iter([self.stalled(|| delivery::delivered_bytes(socket))]);
         tokio::select! {
             biased;
             () = pin!(serve) => {}
@@ -182,7 +183,7 @@ impl ConnectionMemory {
                 let before: [u64; KINDS] = std::array::from_fn(demands);
                 sleep(STALL_TIMEOUT / STALL_CHECKS).await;
                 checks += 1;
-                if transferred_bytes() - mark >= PROGRESS_BYTES_MIN {
+                if transferred_bytes() >= mark + PROGRESS_BYTES_MIN {
                     (mark, checks) = (transferred_bytes(), 0);
                 }
                 if checks >= STALL_CHECKS
