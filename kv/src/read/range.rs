@@ -290,7 +290,10 @@ pub fn limit(request: &RangeRequest) -> Option<usize> {
 
 /// Returns the error for a request that was rejected for the size of its response.
 pub fn too_large(bytes_max: usize) -> Error {
-    let text = format!("etcdserver: the answer is larger than {bytes_max} bytes: use a limit or RangeStream");
+    let text = format!(
+        "etcdserver: the answer is larger than {bytes_max} bytes in memory: use a limit, or read in key order \
+         outside a transaction. --memory-budget sets this size, up to a fixed maximum"
+    );
     Error::ResourceExhausted(text)
 }
 

@@ -76,7 +76,7 @@ impl<M: Member> Session<M> {
                 let error = explain_size(
                     error,
                     &subject,
-                    "watch fewer keys, omit prev_kv, start at a later revision",
+                    "watch fewer keys, omit prev_kv if it is set, start at a later revision",
                 );
                 self.cancel_with(watch_id, &error);
             }
