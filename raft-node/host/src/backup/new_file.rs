@@ -33,10 +33,11 @@ impl NewFile {
         let mut part = path.to_owned().into_os_string();
         part.push(".part");
         let part = PathBuf::from(part);
+        // A leftover file would keep its mode.
+        drop(fs::remove_file(&part));
         let file = OpenOptions::new()
             .write(true)
-            .create(true)
-            .truncate(true)
+            .create_new(true)
             .mode(0o600)
             .open(&part)?;
         Ok(Self {
@@ -95,5 +96,21 @@ impl Drop for NewFile {
         if !self.is_kept {
             drop(fs::remove_file(&self.part));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    #[test]
+    fn leftover_part_does_not_pass_on_its_mode() {
+        let directory = tempfile::tempdir().unwrap();
+        let part = directory.path().join("a.db.part");
+        fs::write(&part, "old").unwrap();
+        fs::set_permissions(&part, fs::Permissions::from_mode(0o644)).unwrap();
+        let _file = NewFile::create(&directory.path().join("a.db")).unwrap();
+        assert_eq!(part.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     }
 }
