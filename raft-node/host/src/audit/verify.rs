@@ -25,6 +25,8 @@ pub enum Fault {
     OutOfOrder(u64, u64),
     /// Neither a later line nor a collected head has the hash of the lines from this number to this head.
     Uncovered(u64, Head),
+    /// An incomplete line precedes this one, without a restart or a complete copy to explain it.
+    Fragment,
 }
 
 /// An irregularity that a member itself can cause.
@@ -57,6 +59,7 @@ impl fmt::Display for Fault {
                  hash. If they are genuine, add {last} to --heads",
                 last.seq
             ),
+            Self::Fragment => f.write_str("an incomplete line was inserted before this one: no line completes it"),
             Self::OutOfOrder(seq, last) => write!(
                 f,
                 "seq {seq} follows seq {last}: lines were reordered, or they are of different members"
@@ -87,6 +90,8 @@ pub struct Verifier {
     /// The latest lines, with consecutive numbers.
     recent: VecDeque<Head>,
     first_seq: Option<u64>,
+    /// The incomplete lines since the last new line.
+    torn: BTreeSet<Vec<u8>>,
     collected: BTreeSet<Head>,
     /// The collected heads that no line has matched yet.
     unmatched: BTreeSet<Head>,
@@ -113,7 +118,10 @@ impl Verifier {
         let Some(line) = Line::parse(text) else {
             return match text {
                 [] => Ok(None),
-                _ if is_cut_line(text) => Ok(Some(Remark::Torn)),
+                _ if is_cut_line(text) => {
+                    self.torn.insert(text.to_vec());
+                    Ok(Some(Remark::Torn))
+                }
                 _ => Err(Fault::NotAnAuditLine),
             };
         };
@@ -123,6 +131,7 @@ impl Verifier {
             self.continue_at(Head { seq, ..head });
             return Err(Fault::Edited);
         }
+        self.torn.retain(|torn| !text.starts_with(torn));
         // A member repeats lines after a failed write, and so do log collectors.
         if self.is_recent(head) {
             return Ok(None);
@@ -131,9 +140,11 @@ impl Verifier {
             seq: head.seq - 1,
             hash: line.prev,
         };
+        let follows_fragment = !std::mem::take(&mut self.torn).is_empty() && !line.is_start();
         let is_uncovered = |last| !self.collected.is_empty() && !self.collected.contains(&last);
         let result = match last {
             None => Ok(None),
+            Some(last) if before == last && follows_fragment => Err(Fault::Fragment),
             Some(last) if before == last => Ok(None),
             Some(last) if before.seq == last.seq => Err(Fault::Unlinked(head.seq)),
             Some(last) if before.seq > last.seq => Err(Fault::Gap(last.seq + 1, before.seq)),
@@ -234,7 +245,9 @@ mod tests {
         let (restart, other_c) = (after_b(START), after_b("Range"));
         let other_a = chain(Head::EMPTY, &["Range"]).remove(0);
         let torn = [&c[..40], b"\n"].concat();
-        let cases: [(&[&[u8]], &[_]); 11] = [
+        let cases: [(&[&[u8]], &[_]); 13] = [
+            (&[a, &torn, b, c], &[Ok(Remark::Torn), Err(Fault::Fragment)]),
+            (&[a, b, &c[..c.len() - 9], b"\n", &restart], &[Ok(Remark::Torn)]),
             (&[c, d], &[]),
             (&[a, b, c, b, c, d], &[]),
             (&["\u{feff}".as_bytes(), a.trim_ascii(), b"\r\n\r\n", b], &[]),
