@@ -229,11 +229,14 @@ fn etcdctl_connects_over_a_unix_socket() {
 fn check_flag_tells_broken_from_unusual_settings_and_creates_nothing() {
     let cluster = Cluster::prepare_dipper(1, &["--backup-interval=7d", "--backup-dir=."]);
     std::fs::write(cluster.directory().join("file"), "0123456789abcdef").unwrap();
+    std::os::unix::fs::symlink("missing/target", cluster.directory().join("link")).unwrap();
     let files = || cluster.directory().read_dir().unwrap().count();
     let (before, peer_url) = (files(), cluster.member(0).peer_url.as_str());
     let (own, elsewhere) = (format!("m0={peer_url},m1=http://127.0.0.1:1"), "m0=http://127.0.0.1:1");
     for (flag, healthy, broken, refusal) in [
         ("--data-dir", "new/a b", "file/data", "file/data"),
+        ("--data-dir", "new", "link", "link"),
+        ("--audit-log", "new.log", "./link", "--audit-log"),
         ("--backup-dir", "new/backups", "file/backups", "--backup-dir"),
         ("--backup-to", "new/archive", "file/archive", "file/archive"),
         ("--backup-to", "file://new", "file://file", "not a directory"),

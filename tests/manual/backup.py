@@ -65,6 +65,9 @@ def configure(cluster: Cluster) -> None:
     first.run(f"sudo chown dipper: {SHARE}")
     deploy.check_settings(first)
     check(not first.path(ARCHIVE).exists(), "--check has created the archive")
+    first.run("sudo chown root /var/lib/dipper/raft/LOCK")
+    check_refused(lambda: deploy.check_settings(first), "raft/LOCK")
+    first.run("sudo chown dipper /var/lib/dipper/raft/LOCK")
     cluster.restart()
     wait_until("a scheduled backup", lambda: list(first.path("/var/backups/dipper").glob("*.db")))
 

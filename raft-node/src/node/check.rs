@@ -82,7 +82,7 @@ pub fn check(config: &Config, logger: &Logger) -> Vec<Finding> {
     findings
 }
 
-/// Warns if the check probably lacks the member's settings or user.
+/// Warns if the check probably lacks the member's settings, user or password file.
 fn warn_of_other_context(config: &Config, logger: &Logger) {
     let has_variables = std::env::vars_os().any(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCD_"));
     if std::env::args_os().len() == 2 && !has_variables {
@@ -93,6 +93,16 @@ fn warn_of_other_context(config: &Config, logger: &Logger) {
     }
     if fs::metadata(config.data_dir.join("FORMAT")).is_ok_and(|file| file.uid() != geteuid().as_raw()) {
         warn!(logger, "the data belongs to another user: run --check as that user");
+    }
+    if config
+        .initial_root_password
+        .as_ref()
+        .is_some_and(|password| password.expose().is_none())
+    {
+        warn!(
+            logger,
+            "--initial-root-password-file is missing: unless root exists, the member will reject clients"
+        );
     }
 }
 

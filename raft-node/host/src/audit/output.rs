@@ -71,7 +71,8 @@ impl Destination {
         };
         let metadata = match fs::metadata(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                let is_writable = access(directory_of(path), Access::WRITE_OK).map_err(io::Error::from);
+                let target = fs::read_link(path).map_or_else(|_| path.clone(), |link| directory_of(path).join(link));
+                let is_writable = access(directory_of(&target), Access::WRITE_OK).map_err(io::Error::from);
                 return is_writable.map_err(|error| io::Error::new(error.kind(), format!("its directory: {error}")));
             }
             metadata => metadata?,

@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     io,
-    path::Path,
+    path::{self, Path},
 };
 
 use rustix::{
@@ -11,7 +11,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{Format, KnownPeers, MemberPaths, check_free, check_separate, in_use, pending_import};
+use super::{Format, KnownPeers, MemberPaths, check_free, check_names, check_separate, in_use, pending_import};
 use crate::{ClusterId, MemberId, StartError};
 
 /// Runs the startup checks on the directories. Returns the member ID and cluster ID stored there, or `None` if no
@@ -20,6 +20,8 @@ pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId
     for directory in [Some(data_dir), wal_dir].into_iter().flatten() {
         check_access(directory)?;
     }
+    let absolute = |path: &Path| path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    check_names(&absolute(data_dir), wal_dir.map(absolute).as_deref())?;
     if let Some(wal_dir) = wal_dir.filter(|wal_dir| wal_dir.exists() && data_dir.exists()) {
         check_separate(data_dir, wal_dir)?;
     }
@@ -30,6 +32,8 @@ pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId
     let found = Format::read(&data_dir.join("FORMAT"))?;
     if let Some(member) = found.filter(|found| found.begun) {
         paths.check_log_present(&member)?;
+        check_database(&paths.raft)?;
+        check_database(&paths.kv)?;
         KnownPeers::open(&data_dir.join("PEERS"))?;
         return Ok(Some((member.member, member.cluster)));
     }
@@ -42,6 +46,20 @@ pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId
     Ok(None)
 }
 
+/// Checks that this user can use all files below `path`. A running member may delete some meanwhile.
+fn check_database(path: &Path) -> Result<(), StartError> {
+    let is_immutable = path.extension().is_some_and(|kind| kind == "sst" || kind == "blob");
+    let mut needed = Access::READ_OK;
+    needed.set(Access::WRITE_OK, !is_immutable);
+    match access(path, needed) {
+        Ok(()) | Err(Errno::NOENT) => {}
+        Err(error) => return Err(StartError::unusable(path, "opening it", &error.into())),
+    }
+    let entries = fs::read_dir(path).into_iter().flatten().flatten();
+    let mut own = entries.filter(|entry| entry.file_name() != "lost+found");
+    own.try_for_each(|entry| check_database(&entry.path()))
+}
+
 /// Checks that this user can write to the directory, or to its nearest existing ancestor.
 pub fn check_access(directory: &Path) -> Result<(), StartError> {
     let refused = |at: &Path, error: io::Error| Err(StartError::unusable(at, "writing to it", &error));
@@ -52,7 +70,7 @@ pub fn check_access(directory: &Path) -> Result<(), StartError> {
             level
         };
         match fs::metadata(level) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !level.is_symlink() => {}
             Err(error) => return refused(level, error),
             Ok(found) if !found.is_dir() => return refused(level, io::ErrorKind::NotADirectory.into()),
             Ok(_) => {
