@@ -142,6 +142,19 @@ tests:
           - {labels: 'ALERTS{alertname="etcdInsufficientMembers", alertstate="firing", severity="critical", job="etcd"}', value: 1}
           - {labels: 'ALERTS{alertname="etcdNoLeader", alertstate="firing", severity="critical", job="etcd", instance="m3:2379"}', value: 1}
 
+  - name: the quorum survives the loss of a learner, but not of the only voter
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="learner:2379"}', values: '0x40'}
+      - {series: 'up{job="etcd", instance="m1:2379"}', values: '1x20 0x20'}
+      - {series: 'etcd_server_has_leader{job="etcd", instance="m1:2379"}', values: '1x20 stale'}
+    promql_expr_test:
+      - {expr: 'ALERTS{severity="critical"}', eval_time: 15m, exp_samples: []}
+      - expr: ALERTS{severity="critical"}
+        eval_time: 23m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="etcdInsufficientMembers", alertstate="firing", severity="critical", job="etcd"}', value: 1}
+
   - name: leadership does not settle
     interval: 1m
     input_series:

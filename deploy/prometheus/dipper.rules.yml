@@ -23,7 +23,10 @@ groups:
 
       - alert: etcdInsufficientMembers
         # A sum, because a count of the members that are up has no value when there are none.
-        expr: sum without (instance) (up{job=~".*etcd.*"}) <= count without (instance) (up{job=~".*etcd.*"}) / 2
+        # `up` also counts learners, so a quorum may remain. A leader proves that it does.
+        expr: >-
+          sum without (instance) (up{job=~".*etcd.*"}) <= count without (instance) (up{job=~".*etcd.*"}) / 2
+          unless max without (instance) (etcd_server_has_leader) == 1
         for: 1m
         labels:
           severity: critical
