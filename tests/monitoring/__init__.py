@@ -1,0 +1,1 @@
+"""Tests the alerts and doctor against real faults, and against unusual but healthy clusters."""
