@@ -92,7 +92,7 @@ def overload(stage: Stage) -> None:
         # A container's CPU limit also stops all threads for the rest of each period.
         faults.enter_context(repeating(lambda: pause(stage, member, 0.3), 0.05))
     refused = "etcdHighNumberOfFailedProposals", "etcdHighNumberOfFailedGRPCRequests", "dipperLimitReached"
-    with stage.expect(*refused, doctor=["limits: .* raft_queues"]) as faults:
+    with stage.expect(*refused, doctor=["limits: .* raft_queues", "load: .* is overloaded"]) as faults:
         faults.enter_context(stage.disks.slowed(stage.pids(), 1))
         load = "bench", "put", "--clients=500", "--rate=400", "--val-size=15000", "--key-space-size=9", "--seconds=150"
         faults.enter_context(running(stage.files / "load", stage.dipperctl, f"--endpoints={member.client_url}", *load))
