@@ -77,9 +77,8 @@ class Stage(Cluster):
         log(f"  {', '.join(alerts)}")
 
     def require_no_problem(self) -> None:
-        # With few new pings, doctor uses all since the member's start, so one stall of the test machine would persist.
-        found = [line for line in self.problems().splitlines() if not line.startswith("network: Peer round-trip")]
-        require(not found, "\n".join(found))
+        found = self.problems()
+        require(not found, found)
 
     def problems(self) -> str:
         """Returns a line `CHECK: TEXT` for each of doctor's BAD findings."""

@@ -18,6 +18,15 @@ pub struct P99Bounds {
     pub upper: f64,
 }
 
+impl P99Bounds {
+    fn of(buckets: &[(f64, f64, f64)], index: usize) -> Self {
+        Self {
+            lower: index.checked_sub(1).map_or(0.0, |before| buckets[before].0),
+            upper: buckets[index].0,
+        }
+    }
+}
+
 impl Metrics {
     pub fn parse(text: &[u8]) -> Self {
         let text = String::from_utf8_lossy(text);
@@ -85,10 +94,20 @@ impl Metrics {
         let rank = if is_recent { recent } else { total } * 0.99;
         let reaches_rank = |(_, count, since): &(f64, f64, f64)| if is_recent { *since } else { *count } >= rank;
         let index = buckets.iter().position(reaches_rank).filter(|_| total > 0.0)?;
-        Some(P99Bounds {
-            lower: index.checked_sub(1).map_or(0.0, |before| buckets[before].0),
-            upper: buckets[index].0,
-        })
+        Some(P99Bounds::of(&buckets, index))
+    }
+
+    /// Returns [`Self::p99`] for a histogram with few observations, limited to the range of the new ones if there are
+    /// several. The past then neither hides a fault nor outlasts it, and one outlier changes nothing.
+    pub(crate) fn sparse_p99(&self, before: &Self, histogram: &str, labels: &str) -> Option<P99Bounds> {
+        let p99 = self.p99(before, histogram, labels)?;
+        let buckets = self.buckets(before, histogram, labels);
+        let (.., recent) = *buckets.last()?;
+        if recent < 2.0 {
+            return Some(p99);
+        }
+        let is_enough = |&(bound, _, since): &(f64, f64, f64)| since >= recent || (since > 0.0 && bound >= p99.upper);
+        Some(P99Bounds::of(&buckets, buckets.iter().position(is_enough)?))
     }
 
     /// Returns the lower and upper bound of the bucket that holds the smallest of all observations.
@@ -130,6 +149,20 @@ mod tests {
              sync_bucket{{to=\"b\",le=\"+Inf\"}} {total}\nsync_count{{to=\"b\"}} {total}\n"
         );
         Metrics::parse(text.as_bytes())
+    }
+
+    #[test]
+    fn few_new_samples_override_the_past_only_if_they_agree() {
+        for (before, now, upper) in [
+            ([1000; 3], [1000, 1002, 1002], 16.0),
+            ([1000; 3], [1001, 1002, 1002], 0.5),
+            ([1000; 3], [1000, 1001, 1001], 0.5),
+            ([10, 20, 20], [12, 22, 22], 0.5),
+            ([10, 20, 20], [11, 22, 22], 16.0),
+        ] {
+            let p99 = histogram(now).sparse_p99(&histogram(before), "sync", "to=\"b\",");
+            assert_eq!(p99.map(|p99| p99.upper), Some(upper), "{now:?}");
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Finding, ROLLING_RESTART, bad, leader::is_frequent, ok, quoted_name};
-use crate::{Cluster, Member, units::seconds};
+use crate::{Cluster, Member, MemberReport, units::seconds};
 
 /// Threshold for the WAL fsync p99. A healthy disk takes less than 10% of this.
 const FSYNC_SECONDS_MAX: f64 = 0.064;
@@ -104,8 +104,14 @@ pub fn load(cluster: &Cluster) -> Vec<Finding> {
     } else {
         format!("{total:.0} requests/s, of which {rate:.0} are {method}")
     };
-    let dropped = "dipper_queue_dropped_total{queue=\"raft\"}";
-    let Some((member, _)) = cluster.reports().find(|(_, report)| report.rate(dropped) > 0.0) else {
+    // Releases before 0.5.0 have only the second counter, which covers one queue.
+    let refusals = [
+        "dipper_limit_refusals_total{limit=\"raft_queues\"}",
+        "dipper_queue_dropped_total{queue=\"raft\"}",
+    ];
+    let refuses =
+        |report: &MemberReport| !report.before.is_empty() && refusals.iter().any(|name| report.rate(name) > 0.0);
+    let Some((member, _)) = cluster.reports().find(|(_, report)| refuses(report)) else {
         return vec![ok(check, format!("The cluster receives {text}"))];
     };
     let text = format!(

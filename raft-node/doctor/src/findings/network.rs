@@ -53,7 +53,7 @@ fn links(cluster: &Cluster) -> Vec<Link<'_>> {
             let labels = format!("To=\"{:x}\",", to.id);
             Some(Link {
                 ends: [&from.name, &to.name],
-                p99: report.now.p99(&report.before, HISTOGRAM, &labels)?,
+                p99: report.now.sparse_p99(&report.before, HISTOGRAM, &labels)?,
                 fastest: report.now.minimum(HISTOGRAM, &labels)?,
                 election_timeout: report.now.get("dipper_election_timeout_seconds"),
                 is_leader_to_voter: report.status.leader == from.id && !to.is_learner,
