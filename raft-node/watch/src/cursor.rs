@@ -9,7 +9,7 @@ use super::{
     held_event::{self, HeldEvent, Release},
     index::{Registration, Stream, Watchers},
 };
-use crate::limits::{WATCH_BYTES, WATCH_CATCH_UP_BYTES};
+use crate::limits::WATCH_BYTES;
 use kv::{Compacted, Event, EventsPage, PrevKv, Reserve, View, engine::Engine};
 use proto::{
     Error, KeyRange,
@@ -118,12 +118,13 @@ impl EventOptions {
         self,
         view: &View<E>,
         (range, from): (&KeyRange, i64),
+        page_bytes: usize,
         encodings: &Encodings,
         reserve: Reserve<'_>,
     ) -> Result<Result<EncodedPage, Compacted>, Error> {
         let (mut events, mut bytes) = (Vec::new(), 0);
         let mut last_event_revision = None;
-        let next = view.visit_events(range, from, (WATCH_CATCH_UP_BYTES, self.prev_kv), &mut |event| {
+        let next = view.visit_events(range, from, (page_bytes, self.prev_kv), &mut |event| {
             if self.wants(&event) {
                 let encoded = encodings.of_one(&event, self.prev_kv);
                 bytes += encoded.uncharged_bytes();

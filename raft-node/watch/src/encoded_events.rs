@@ -13,7 +13,8 @@
 
 use crate::held_event::{Encoded, HeldEvent};
 use crate::limits::{
-    WATCH_CHUNK_BYTES, WATCH_CHUNK_BYTES_MIN, WATCH_COPIED_BYTES, WATCH_RECENT_BYTES, WATCH_RECENT_EVENTS,
+    WATCH_CATCH_UP_BYTES, WATCH_CATCH_UP_BYTES_MIN, WATCH_CHUNK_BYTES, WATCH_CHUNK_BYTES_MIN, WATCH_COPIED_BYTES,
+    WATCH_RECENT_BYTES, WATCH_RECENT_EVENTS,
 };
 use bytes::{Bytes, BytesMut};
 use host::memory::MemoryBudget;
@@ -98,6 +99,15 @@ impl Encodings {
     /// Returns whether the events that streams have not sent yet exceed their share of `memory`.
     pub fn is_full(&self, memory: MemoryBudget) -> bool {
         self.alive_bytes.load(Ordering::Relaxed) > WATCH_RECENT_BYTES + memory.watch_bytes() / 2
+    }
+
+    /// Returns the size of a page that a watch reads from disk.
+    pub fn catch_up_bytes(&self, memory: MemoryBudget) -> usize {
+        if self.is_full(memory) {
+            WATCH_CATCH_UP_BYTES_MIN
+        } else {
+            WATCH_CATCH_UP_BYTES
+        }
     }
 
     /// Returns the maximum size that a stream may copy into one chunk. Larger events are sent by reference.

@@ -2,9 +2,11 @@
 
 /// Memory of one watch without its keys: its cursor, and its entries in the index.
 pub const WATCH_BYTES: usize = 600;
-/// Size of a page of events that one watch reads from disk. Larger than `WATCH_PAGE_BYTES`, because each disk read
-/// costs a handoff to the blocking pool. The pool's size limits how many such pages are read concurrently.
-pub const WATCH_CATCH_UP_BYTES: usize = 128 << 10;
+/// Size of a page of events that one watch reads from disk. Each page costs two thread handoffs, which take milliseconds
+/// on a saturated machine. With the largest event added, a page still fits gRPC's default limit of 4 MiB per message.
+pub const WATCH_CATCH_UP_BYTES: usize = 768 << 10;
+/// Smaller page size that applies while unsent events exceed their share of the memory budget.
+pub const WATCH_CATCH_UP_BYTES_MIN: usize = 128 << 10;
 /// Memory of an encoded event without its bytes: its allocations, and its entries in a page and in the cache.
 pub const ENCODED_EVENT_OVERHEAD_BYTES: usize = 128;
 /// Size of the steps in which the memory of sent events is released. Each takes a lock that all streams share.

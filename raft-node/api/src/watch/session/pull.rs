@@ -59,7 +59,11 @@ impl<M: Member> Session<M> {
         // Encode on the blocking pool too. If the stream is slow to collect the result, the result then holds shared
         // encodings instead of a private copy of the events.
         let from = key.from;
-        let read = move |reserve: Reserve<'_>| key.event_options.read(&view, (&key.range, from), &encodings, reserve);
+        let memory = self.context.member.limits().memory;
+        let read = move |reserve: Reserve<'_>| {
+            let (options, page_bytes) = (key.event_options, encodings.catch_up_bytes(memory));
+            options.read(&view, (&key.range, from), page_bytes, &encodings, reserve)
+        };
         self.page_memory.release();
         // The wait is short, because the stream handles no request meanwhile.
         let payer = (self.page_memory.account(), Instant::now() + STALL_TIMEOUT / 2);
