@@ -396,6 +396,22 @@ async fn idle_watch_gets_periodic_progress_notifications_only_if_it_requested_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn pages_from_disk_are_large_but_fit_the_default_message_limit() {
+    for (pods, first_page) in [(20, 21..=21), (25, 26..=26), (40, 26..=27)] {
+        let served = Served::with(limits(), 1 << 10);
+        put_many(&served, &["largest"], 3 << 19);
+        put_many(&served, &["pod"], 15_000);
+        (0..pods).for_each(|_| put_many(&served, &["pod"], 15_000));
+        put_many(&served, &["largest"], 3 << 19);
+        let mut stream = Stream::open(&served).await;
+        stream.create(request::watch_all().start_revision(4).prev_kv()).await;
+        let page = stream.next().await;
+        assert!(first_page.contains(&page.events.len()), "{} events", page.events.len());
+        assert!(prost::Message::encoded_len(&page) < 4 << 20);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn large_revisions_are_fragmented_only_on_request() {
     let served = Served::with(
         Limits {
