@@ -48,12 +48,13 @@ class Load:
 
 def soak(bench: Bench, logs: pathlib.Path) -> None:
     """Runs the loads, and saves the logs every second. A failed operation is recorded and does not end the run."""
-    cluster, errors, loads, revisions = bench.cluster, [], [], [bench.ctl("get", "!")["header"]["revision"]]
+    cluster, errors, loads, revisions = bench.cluster, [], [], []
 
     def compact_and_expire() -> None:
         try:
-            bench.run("compaction", str(revisions[-1]))
             revisions.append(bench.ctl("get", "!")["header"]["revision"])
+            if len(revisions) > 1:
+                bench.run("compaction", str(revisions[-2]))
             sound(bench.ctl("bench", "lease", "--leases", "500", "--ttl", "10"))
         except Exception as error:
             errors.append(repr(error))
