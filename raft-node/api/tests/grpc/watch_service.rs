@@ -541,7 +541,7 @@ async fn watch_continues_after_the_client_half_closes() {
 async fn watch_retries_history_read_when_blocking_pool_is_full() {
     let served = Served::with(limits(), 4096);
     for i in 0..3000 {
-        put(&served, if i % 3 == 0 { "a" } else { "b" }, &"v".repeat(300));
+        put(&served, if i % 3 == 0 { "a" } else { "b" }, &"v".repeat(2400));
     }
     served.fake.refused_reads.store(3, Ordering::SeqCst);
     let mut stream = Stream::open(&served).await;
@@ -566,7 +566,7 @@ async fn headers_of_a_watch_that_replays_history_are_never_ahead_of_its_events()
     // Run once with the history in the event cache, and once with the history on disk.
     for served in [Served::start(), Served::with(limits(), 4096)] {
         let value = "v".repeat(20_000);
-        let last = (0..30).map(|_| put(&served, "k", &value)).max().unwrap();
+        let last = (0..180).map(|_| put(&served, "k", &value)).max().unwrap();
         let mut stream = Stream::open(&served).await;
         let from_the_start = request::watch("k").start_revision(1);
         stream.create(from_the_start).await;
