@@ -10,7 +10,7 @@ from .cluster import SETTINGS, Cluster
 from .hosts import SHARE
 from .page import BACKUP
 
-BUCKET = "s3://bucket/prefix"
+BUCKET = BACKUP.block("Archive every change").split("ETCD_BACKUP_TO=")[1].split()[0]
 ARCHIVE = f"{SHARE}/archive"
 
 
@@ -105,7 +105,7 @@ def restore_to_time(cluster: Cluster) -> None:
         block.replace('"2026-12-20 10:00:00Z"', between) for block in BACKUP.blocks("Restore to a point in time", 2)
     )
     workstation.run(as_archive_reader(separate, ARCHIVE))
-    workstation.run(f"sudo chown -R ann restored; {BACKUP.inline('dipper --data-dir')} >restored.log 2>&1 &")
+    workstation.run(f"sudo chown -R ops restored; {BACKUP.inline('dipper --data-dir')} >restored.log 2>&1 &")
     read = f"env -i dipperctl --user root:{deploy.PASSWORD} get key --print-value-only"
     value = wait_for("the separate member", lambda: workstation.run(read), timeout=60, interval=0.1)
     check(value == "archived", f"the separate member has {value!r}")

@@ -18,7 +18,7 @@ COMMAND_SECONDS_MAX = 120
 SHARE = "/mnt/share"
 # These also hide a Dipper or etcd that is installed on this machine.
 EMPTY_DIRECTORIES = (
-    *("/dev", "/etc/default", "/etc/systemd/system", "/home", "/mnt", "/run", "/tmp"),
+    *("/dev", "/etc/default", "/etc/systemd/system", "/mnt", "/run", "/srv", "/tmp"),
     *("/var/backups", "/var/lib", "/var/log"),
 )
 
@@ -46,14 +46,14 @@ class Host:
     def __init__(self, work: Path, name: str, number: int) -> None:
         self.name, self.address = name, f"10.0.0.{number}"
         self.root = work / name / "root"
-        self.home = self.root / "home/ann"
+        self.home = self.root / "srv/ops"
         self.mount_root(work)
         # The two capabilities serve the stub of sudo, and give no access to files.
         self.shell = subprocess.Popen(
-            ["unshare", "--net", f"--root={self.root}", "--wd=/home/ann"]
+            ["unshare", "--net", f"--root={self.root}", "--wd=/srv/ops"]
             + ["setpriv", f"--reuid={OPERATOR_ID}", f"--regid={OPERATOR_ID}", "--clear-groups"]
             + ["--inh-caps=+setuid,+setgid", "--ambient-caps=+setuid,+setgid", "bash"],
-            env={"PATH": "/test/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/home/ann", "USER": "ann"},
+            env={"PATH": "/test/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/srv/ops", "USER": "ops"},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -79,7 +79,7 @@ class Host:
         run("mount", "--mkdir", "--bind", work / "share", self.path(SHARE))
         self.append("/etc/ld.so.conf.d/00-test.conf", "/test/lib\n")
         run("chroot", self.root, "ldconfig", "-X")
-        self.append("/etc/passwd", f"ann:x:{OPERATOR_ID}:{OPERATOR_ID}::/home/ann:/bin/bash\n")
+        self.append("/etc/passwd", f"ops:x:{OPERATOR_ID}:{OPERATOR_ID}::/srv/ops:/bin/bash\n")
         self.home.mkdir(mode=0o700)
         os.chown(self.home, OPERATOR_ID, OPERATOR_ID)
 
