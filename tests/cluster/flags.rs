@@ -293,3 +293,14 @@ fn check_and_help_succeed_if_their_reader_has_exited() {
         assert!(dipper.status().unwrap().success(), "{flag}");
     }
 }
+
+#[test]
+fn check_flag_tells_a_nested_wal_directory_from_a_sibling() {
+    let cluster = Cluster::prepare_dipper(1, &[]);
+    let data = cluster.directory().join("data");
+    fs::create_dir(&data).unwrap();
+    let data_dir = format!("--data-dir={}", data.display());
+    assert_check_fails(&cluster, &[&data_dir, "--wal-dir=data/wal"], "must be separate");
+    let found = check(&cluster, &[&data_dir, "--wal-dir=data/../wal"]);
+    assert!(found.status.success(), "{found:?}");
+}

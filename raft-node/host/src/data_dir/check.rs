@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     io,
-    path::{self, Path},
+    path::{self, Component, Path, PathBuf},
 };
 
 use rustix::{
@@ -20,8 +20,9 @@ pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId
     for directory in [Some(data_dir), wal_dir].into_iter().flatten() {
         check_access(directory)?;
     }
-    let absolute = |path: &Path| path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    check_names(&absolute(data_dir), wal_dir.map(absolute).as_deref())?;
+    if let Some(data_dir) = comparable(data_dir) {
+        check_names(&data_dir, wal_dir.and_then(comparable).as_deref())?;
+    }
     if let Some(wal_dir) = wal_dir.filter(|wal_dir| wal_dir.exists() && data_dir.exists()) {
         check_separate(data_dir, wal_dir)?;
     }
@@ -44,6 +45,12 @@ pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId
         paths.check_wal_dir_is_free(found.as_ref())?;
     }
     Ok(None)
+}
+
+/// Returns `path` as an absolute path, unless it has a `..`, which only the file system can resolve.
+fn comparable(path: &Path) -> Option<PathBuf> {
+    let has_parent = path.components().any(|part| part == Component::ParentDir);
+    path::absolute(path).ok().filter(|_| !has_parent)
 }
 
 /// Checks that this user can use all files below `path`. A running member may delete some meanwhile.
