@@ -18,7 +18,7 @@
 //! ```
 //! No other protocol violation is tolerated. Rejected alternatives: patching `h2`, and re-encoding all headers.
 //!
-//! `h2` also answers pings by itself, so the filter holds back the one that `bdp_ping` describes.
+//! `h2` acknowledges pings automatically, so this filter also delays gRPC-Go's bandwidth ping (see `bdp_ping`).
 
 mod hpack;
 
