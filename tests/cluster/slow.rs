@@ -1,12 +1,12 @@
-//! Checks that a cluster keeps working with high-latency links, slow DNS, long heartbeat intervals or a stalled apply
-//! thread.
+//! Checks that a cluster keeps working with high-latency links, slow DNS, long heartbeat intervals, a hung flush or
+//! a stalled apply thread.
 
 use std::{
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
 
-use proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest};
+use proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, RangeRequest};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -14,6 +14,7 @@ use testkit::{
     Cluster, Kind, programs,
     proxy::Proxy,
     rpc::{Rpc, block_on, call},
+    wait::Wait,
 };
 
 const READY_WITHIN: Duration = Duration::from_mins(1);
@@ -68,15 +69,75 @@ fn members_connect_when_dns_lookups_take_3_s() {
     let mut cluster = Cluster::prepare_dipper(3, &[]);
     cluster.advertise("127.0.0.1", "localhost");
     cluster.start_all();
+    restart_with_library(&mut cluster, 3, SLOW_RESOLVER);
+}
+
+/// Once the file `$GATE` exists, deletes it and hangs in the next fsync of the state's directory that follows a new SST
+/// file. RocksDB holds its mutex during that one.
+const HANGING_DIRECTORY: &str = r#"
+#define _GNU_SOURCE
+#include <fnmatch.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+static __thread int follows_sst;
+static int matches(int fd, const char *pattern) {
+    char link[64], path[4096] = "";
+    sprintf(link, "/proc/self/fd/%d", fd);
+    return readlink(link, path, sizeof path - 1) > 0 && fnmatch(pattern, path, 0) == 0;
+}
+int fdatasync(int fd) {
+    follows_sst = matches(fd, "*.sst");
+    return syscall(SYS_fdatasync, fd);
+}
+int fsync(int fd) {
+    if (follows_sst && matches(fd, "*/kv/state-0") && unlink(getenv("GATE")) == 0)
+        for (;;) pause();
+    return syscall(SYS_fsync, fd);
+}
+"#;
+
+#[test]
+fn member_responds_while_a_flush_hangs_in_the_fsync_of_its_directory() {
+    let mut cluster = Cluster::prepare_dipper(1, &["--snapshot-count=20"]);
+    let gate = cluster.directory().join("gate");
+    let variable = ("GATE".to_owned(), gate.display().to_string());
+    cluster.member_mut(0).variables.push(variable);
+    cluster.start_all();
+    restart_with_library(&mut cluster, 1, HANGING_DIRECTORY);
+    let mut rpc = cluster.rpc(0);
+    rpc.get(b"key").unwrap();
+
+    std::fs::write(&gate, "").unwrap();
+    let writer = cluster.rpc(0);
+    let writer = std::thread::spawn(move || while writer.put(b"key", b"value").is_ok() {});
+    Wait::up_to(READY_WITHIN).until("a flush hangs", || !gate.exists());
+    let read = RangeRequest {
+        key: "key".into(),
+        serializable: true,
+        ..RangeRequest::default()
+    };
+    // The read may wait for the disk, but the thread that serves its connection must not.
+    drop(block_on(async {
+        tokio::time::timeout(Duration::from_millis(500), rpc.kv.range(read)).await
+    }));
+    rpc.local_member_list().unwrap();
+    cluster.kill(0);
+    writer.join().unwrap();
+}
+
+/// Compiles the C source `code`, and restarts the first `count` members with it in `LD_PRELOAD`.
+fn restart_with_library(cluster: &mut Cluster, count: usize, code: &str) {
     let (source, library) = (cluster.directory().join("slow.c"), cluster.directory().join("slow.so"));
-    std::fs::write(&source, SLOW_RESOLVER).unwrap();
+    std::fs::write(&source, code).unwrap();
     let mut compiler = Command::new("cc");
     compiler
         .args(["-shared", "-fPIC", "-o"])
         .args([&library, &source])
         .arg("-ldl");
     assert!(compiler.status().unwrap().success());
-    for i in 0..3 {
+    for i in 0..count {
         cluster.kill(i);
         let preload = ("LD_PRELOAD".to_owned(), library.display().to_string());
         cluster.member_mut(i).variables.push(preload);

@@ -158,13 +158,13 @@ pub trait Rows {
 pub enum Cached {
     /// The result was available in memory.
     Hit(Option<Bytes>),
-    /// The read needs the disk.
+    /// The read may have to wait for the disk.
     Miss,
 }
 
 /// A consistent point-in-time view of all column families.
 pub trait Snapshot: Rows + Clone + Send + Sync + 'static {
-    /// Looks up a record without reading the disk.
+    /// Looks up a record without waiting for the disk.
     fn get_cached(&self, family: Family, key: &[u8]) -> Cached;
 
     /// Looks up `keys` like [`Rows::get_all`], but does not fill the block cache, so a bulk read causes no evictions.

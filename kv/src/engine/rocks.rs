@@ -13,6 +13,7 @@
 mod blob_gc;
 mod collector;
 mod db;
+mod flush_gate;
 mod garbage;
 mod missing_files;
 mod row_bytes;
@@ -25,6 +26,7 @@ pub use self::snapshot::RocksSnapshot;
 use self::{
     collector::Collector,
     db::{DB, column, columns, copied},
+    snapshot::SnapshotGate,
 };
 use super::{Batch, Engine, Family, FileError, ObsoleteFiles, Op};
 use bytes::Bytes;
@@ -107,6 +109,7 @@ pub struct RocksEngine {
     /// Options for creating the `val` column family.
     val_options: Arc<Options>,
     collector: Arc<Collector>,
+    flush_gate: Arc<SnapshotGate>,
 }
 
 impl RocksEngine {
@@ -137,6 +140,7 @@ impl RocksEngine {
             db: Arc::new(db),
             val_options: Arc::new(options_of(Family::Val)),
             collector,
+            flush_gate: Arc::new(SnapshotGate::new()),
         };
         match engine.missing_file() {
             Some(file) => Err(FileError::Damaged(format!("{} is missing", file.display()))),
@@ -189,6 +193,12 @@ impl RocksEngine {
         files.unwrap_or_else(|error| panic!("listing the files of the state failed: {error}"))
     }
 
+    fn update_flush_gate(&self) {
+        // Every batch writes to `meta`, so every flush includes it.
+        let is_flushing = || self.property(Family::Meta, "rocksdb.num-immutable-mem-table") > 0;
+        self.flush_gate.update(is_flushing);
+    }
+
     /// Returns a numeric property, or 0 if the column family does not exist.
     fn property(&self, family: Family, name: &str) -> u64 {
         let column = self.db.cf_handle(family.name());
@@ -201,7 +211,8 @@ impl Engine for RocksEngine {
     type Snapshot = RocksSnapshot;
 
     fn snapshot(&self) -> RocksSnapshot {
-        RocksSnapshot::new(&self.db)
+        self.update_flush_gate();
+        RocksSnapshot::new(&self.db, &self.flush_gate)
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
@@ -243,18 +254,19 @@ impl Engine for RocksEngine {
         let families: Vec<_> = columns(&self.db).map(|(_, column)| column).collect();
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        self.db
-            .flush_cfs_opt(&families.iter().collect::<Vec<_>>(), &options)
+        self.flush_gate
+            .close_during(|| self.db.flush_cfs_opt(&families.iter().collect::<Vec<_>>(), &options))
             .unwrap_or_else(|error| panic!("flushing the state failed: {error}"));
+        self.update_flush_gate();
     }
 
     fn get_persisted(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
-        copied(
-            family,
-            self.db.get_pinned_cf_opt(&column(&self.db, family), key, &options),
-        )
+        let row = self.db.get_pinned_cf_opt(&column(&self.db, family), key, &options);
+        // The driver polls this until all writes are durable, so the gate also opens if the writes have ended.
+        self.update_flush_gate();
+        copied(family, row)
     }
 
     /// Hard-links the files that the reclaim will drop, so that their space can be freed gradually. Otherwise RocksDB
@@ -324,6 +336,7 @@ impl Engine for RocksEngine {
     }
 
     fn is_shared(&self) -> bool {
+        self.update_flush_gate();
         Arc::strong_count(&self.db) > 1
     }
 }

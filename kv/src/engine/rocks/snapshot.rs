@@ -5,7 +5,10 @@ use std::{iter, mem, ops::ControlFlow, sync::Arc};
 use bytes::Bytes;
 use rocksdb::{BoundColumnFamily, DBRawIteratorWithThreadMode, ReadOptions, ReadTier, SnapshotWithThreadMode};
 
-use super::db::{DB, columns, copied};
+use super::{
+    db::{DB, columns, copied},
+    flush_gate::FlushGate,
+};
 use crate::{
     arena::Arena,
     engine::{Cached, Family, Row, Rows, Snapshot},
@@ -35,11 +38,20 @@ impl Reuse {
 #[derive(Clone)]
 pub struct RocksSnapshot {
     owned: Arc<OwnedSnapshot>,
+    flush_gate: Arc<SnapshotGate>,
+}
+
+pub(super) type SnapshotGate = FlushGate<Arc<OwnedSnapshot>>;
+
+impl Drop for RocksSnapshot {
+    fn drop(&mut self) {
+        self.flush_gate.keep_if_closed(&self.owned);
+    }
 }
 
 /// A RocksDB snapshot together with the database that it borrows from. Field order matters: the snapshot and the column
 /// family handles must be dropped before the database.
-struct OwnedSnapshot {
+pub(super) struct OwnedSnapshot {
     snapshot: SnapshotWithThreadMode<'static, DB>,
     /// Column family handles. They are cached because looking up a few of them by name costs as much as a read.
     columns: Vec<Arc<BoundColumnFamily<'static>>>,
@@ -54,7 +66,7 @@ impl OwnedSnapshot {
 }
 
 impl RocksSnapshot {
-    pub(super) fn new(db: &Arc<DB>) -> Self {
+    pub(super) fn new(db: &Arc<DB>, flush_gate: &Arc<SnapshotGate>) -> Self {
         let snapshot = SnapshotWithThreadMode::new(&**db);
         let columns = columns(db).map(|(_, column)| column).collect();
         // SAFETY: only lifetimes change. The snapshot and the column family handles borrow the DB in `db`.
@@ -73,6 +85,7 @@ impl RocksSnapshot {
                 columns,
                 db: Arc::clone(db),
             }),
+            flush_gate: Arc::clone(flush_gate),
         }
     }
 }
@@ -208,6 +221,9 @@ impl RawCursor<'_> {
 
 impl Snapshot for RocksSnapshot {
     fn get_cached(&self, family: Family, key: &[u8]) -> Cached {
+        if self.flush_gate.is_closed() {
+            return Cached::Miss;
+        }
         let snapshot = &self.owned.snapshot;
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::BlockCache);

@@ -1,8 +1,9 @@
-//! Tests of the effects of RocksDB's options.
+//! Tests that depend on RocksDB's options or internals.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::*;
+use crate::engine::{Cached, Snapshot as _};
 
 #[test]
 fn deleting_a_rarely_read_sst_file_evicts_its_blocks_from_the_block_cache() {
@@ -62,4 +63,42 @@ fn few_files_share_a_key_after_a_delete_under_a_snapshot() {
             files.len()
         );
     }
+}
+
+#[test]
+fn readers_neither_read_nor_release_a_snapshot_during_a_flush() {
+    let directory = tempfile::tempdir().unwrap();
+    let engine = RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap();
+    let open_snapshots = || engine.property(Family::Cur, "rocksdb.num-snapshots");
+    let (kept, dropped) = (engine.snapshot(), engine.snapshot());
+    engine.flush_gate.close_during(|| {
+        assert_eq!(kept.get_cached(Family::Cur, b"key"), Cached::Miss);
+        drop(dropped);
+        assert_eq!(open_snapshots(), 2);
+    });
+    engine.flush();
+    assert_eq!(open_snapshots(), 1);
+    assert_eq!(kept.get_cached(Family::Cur, b"key"), Cached::Hit(None));
+    drop(kept);
+    assert_eq!(open_snapshots(), 0);
+}
+
+#[test]
+fn cached_reads_miss_during_an_automatic_flush() {
+    let directory = tempfile::tempdir().unwrap();
+    let options = RocksOptions {
+        memtable_bytes: 64 << 10,
+        ..RocksOptions::default()
+    };
+    let engine = RocksEngine::open(directory.path(), &options).unwrap();
+    let misses_after_write = |key: u32| {
+        let meta = column(&engine.db, Family::Meta);
+        engine.db.put_cf(&meta, key.to_be_bytes(), [0; 4096]).unwrap();
+        engine.snapshot().get_cached(Family::Cur, b"key") == Cached::Miss
+    };
+    assert!(!misses_after_write(0));
+    assert!((1..10_000).any(misses_after_write));
+    engine.flush();
+    assert!(!misses_after_write(0));
+    assert!(!engine.is_shared());
 }
