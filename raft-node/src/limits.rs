@@ -188,9 +188,11 @@ pub const BACKUPS_KEPT_MAX: u64 = 10_000;
 pub const LOG_LINES_QUEUED_MAX: usize = 4096;
 
 // Peers. The timeouts for dials, stalls and silence are minimums: see `peer/timeouts.rs`.
-/// Timeout of a TCP connect. It covers the kernel's first SYN retransmission, after 1 s. Later retransmissions are so
-/// far apart that dialling again is faster.
+/// Timeout of a TCP connect. It allows for a round trip of 1 s.
 pub const PEER_DIAL: Duration = Duration::from_millis(1_500);
+/// Number of overlapping connects within that timeout. The kernel repeats a lost SYN only after 1 s, which would add up
+/// to that time to each blip.
+pub const PEER_DIAL_ATTEMPTS: u32 = 8;
 /// Time that a new peer connection has to identify itself, so that idle connections cannot hold file descriptors. It
 /// covers 3 round trips of 1 s, for TLS and the Hello, and an fsync.
 pub const PEER_HELLO: Duration = Duration::from_secs(4);

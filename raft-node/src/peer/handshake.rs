@@ -22,6 +22,7 @@ use std::{
 
 use api::tls::Tls;
 use bytes::BytesMut;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use proto::{
     node::{Hello, Lane, Refusal, Welcome},
     stream::{Duplex, Stream},
@@ -356,7 +357,9 @@ async fn connect(local: &Local, url: &str) -> Result<Stream, DialError> {
     let mut is_closed = !addresses.is_empty();
     let mut failure = String::from("its name has no address");
     for address in addresses {
-        match timeout(local.timeouts.connect(), TcpStream::connect(address)).await {
+        let time = local.timeouts.connect();
+        let connected = hedged(time / limits::PEER_DIAL_ATTEMPTS, || TcpStream::connect(address));
+        match timeout(time, connected).await {
             Ok(Ok(stream)) => {
                 let Some((tls, host)) = tls else {
                     return Ok(stream.into());
@@ -383,4 +386,47 @@ async fn connect(local: &Local, url: &str) -> Result<Stream, DialError> {
     } else {
         DialError::Unreachable(failure)
     })
+}
+
+/// Starts an `attempt` at each `interval`, and returns the result of the first that ends. The others are cancelled.
+async fn hedged<F: Future>(interval: Duration, mut attempt: impl FnMut() -> F) -> F::Output {
+    let mut attempts = FuturesUnordered::new();
+    loop {
+        attempts.push(attempt());
+        if let Ok(Some(result)) = timeout(interval, attempts.next()).await {
+            return result;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use tokio::sync::Notify;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn dial_ends_with_the_only_attempt_that_gets_a_response() {
+        // Attempt 2 wins after a blip, and attempt 0 with a distant peer.
+        for winner in [2, 0] {
+            let (third_began, mut numbers) = (&Notify::new(), 0..);
+            let attempt = || {
+                let number = numbers.next().unwrap();
+                async move {
+                    if number == 2 {
+                        third_began.notify_one();
+                    }
+                    if number != winner {
+                        pending::<()>().await;
+                    }
+                    third_began.notified().await;
+                    number
+                }
+            };
+            let dial = hedged(Duration::from_millis(10), attempt);
+            assert_eq!(timeout(Duration::from_secs(10), dial).await, Ok(winner));
+        }
+    }
 }

@@ -98,7 +98,8 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
             warn!(local.logger, "peer is unreachable"; "peer" => peer, "lane" => name, "error" => &failure);
             last_failure = failure;
         }
-        if began.elapsed() > limits::PEER_REFUSED {
+        // A dial that timed out has waited enough.
+        if began.elapsed() >= limits::PEER_DIAL {
             (pause, retries) = (limits::PEER_REDIAL.min, 0);
         }
         if was_open && !link.is_finishing() && began.elapsed() > limits::PEER_REDIAL.min {
