@@ -13,10 +13,14 @@ use crate::limits::{REFUSALS_KEPT_FOR, REFUSALS_KEPT_MAX};
 /// How long a request must keep returning. A client that has another endpoint has tried it by then.
 const RETURNS_FOR: Duration = Duration::from_millis(200);
 
-/// The recent refusals of a member, and the hosts whose next connections are parked.
+/// The recent refusals of a member, and what they have shown about its clients.
 pub(super) struct Refusals {
     requests: Recent<u64, Refused>,
-    parked: Recent<IpAddr, u32>,
+    /// The next connections to park. A client that balances its requests reconnects right after a GOAWAY.
+    pub parked: HostCounts,
+    /// The logins that have returned. etcd's Go client logs in before each attempt to open a stream, so each of these
+    /// admits one stream. Refusing that stream would repeat the login, which waits for this member's lag.
+    pub logins: HostCounts,
 }
 
 /// A request that the member cannot serve.
@@ -41,7 +45,8 @@ impl Refusals {
     pub fn new(now: Instant) -> Self {
         Self {
             requests: Recent::new(now),
-            parked: Recent::new(now),
+            parked: HostCounts(Recent::new(now)),
+            logins: HostCounts(Recent::new(now)),
         }
     }
 
@@ -71,18 +76,22 @@ impl Refusals {
         let is_remembered = self.requests.put(attempt.fingerprint, seen);
         (is_remembered && !has_returned).then_some(seen.count)
     }
+}
 
-    /// Parks the next connection from `host`. A client that balances its requests reconnects right after a GOAWAY.
-    pub fn park(&mut self, host: IpAddr, now: Instant) {
-        let count = self.parked.take(&host, now).unwrap_or(0);
-        self.parked.put(host, count + 1);
+/// A recent count for each client host.
+pub(super) struct HostCounts(Recent<IpAddr, u32>);
+
+impl HostCounts {
+    pub fn add(&mut self, host: IpAddr, now: Instant) {
+        let count = self.0.take(&host, now).unwrap_or(0);
+        self.0.put(host, count + 1);
     }
 
-    /// Returns whether a new connection from `host` is one to park.
-    pub fn take_parked(&mut self, host: IpAddr, now: Instant) -> bool {
-        let count = self.parked.take(&host, now).unwrap_or(0);
+    /// Subtracts 1 from the count of `host`. Returns `false` if it was 0.
+    pub fn take(&mut self, host: IpAddr, now: Instant) -> bool {
+        let count = self.0.take(&host, now).unwrap_or(0);
         if count > 1 {
-            self.parked.put(host, count - 1);
+            self.0.put(host, count - 1);
         }
         count > 0
     }

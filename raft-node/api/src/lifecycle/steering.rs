@@ -93,7 +93,7 @@ impl Hold {
         let (lifecycle, now) = (member.lifecycle(), Instant::now());
         let state = Some(lifecycle.state()).filter(super::State::holds)?;
         let table = Arc::clone(&member.members().borrow());
-        let is_parked = state.drain == Drain::Evicted && locked(&lifecycle.refusals).take_parked(host, now);
+        let is_parked = state.drain == Drain::Evicted && locked(&lifecycle.refusals).parked.take(host, now);
         let time = if is_parked {
             let own = member.identity().member_id;
             PARKED_FOR.saturating_sub(since_turn(&table, own, SystemTime::now() + PARKED_FOR))
@@ -216,14 +216,17 @@ impl Steering {
 
     /// Returns whether a request that this member cannot serve now is refused.
     async fn turns_away(&self, request: &Opening<'_>, refusal: Refusal, has_served: bool) -> bool {
-        let lifecycle = &self.lifecycle;
+        let (lifecycle, now) = (&self.lifecycle, Instant::now());
+        if request.rpc.has_response_stream() && locked(&lifecycle.refusals).logins.take(self.host, now) {
+            return false;
+        }
         let attempt = Attempt {
             fingerprint: self.fingerprint(request),
             timeout: request.timeout,
             refusal,
             connected_at: self.connected_at,
         };
-        let count = locked(&lifecycle.refusals).refuse(attempt, Instant::now());
+        let count = locked(&lifecycle.refusals).refuse(attempt, now);
         match (refusal, count) {
             // This may be a new request with the same content, which a restart must not fail. The pauses make the
             // client's attempts last longer than etcd's request timeout.
@@ -240,6 +243,9 @@ impl Steering {
             }
             (Refusal::GoError, Some(4)) if lifecycle.state().link_since.elapsed() < lifecycle.delay.get() => {
                 self.ask_to_reconnect();
+            }
+            (Refusal::GoError, None) if request.rpc == Rpc::Authenticate => {
+                locked(&lifecycle.refusals).logins.add(self.host, now);
             }
             _ => {}
         }
@@ -307,7 +313,7 @@ impl Steering {
             () = is_evicted => {}
             &() = self.must_close.wait() => {}
             () = self.has_other_endpoint() => {
-                locked(&lifecycle.refusals).park(self.host, Instant::now());
+                locked(&lifecycle.refusals).parked.add(self.host, Instant::now());
                 let _ = self.is_parked.set(());
             }
             never = self.uncount_when_idle(slot) => match never {},

@@ -263,6 +263,26 @@ async fn request_that_returns_is_admitted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn login_that_has_returned_admits_one_stream() {
+    let served = Served::start();
+    set_link(&served, Link::Serving).await;
+    served.fake.is_behind.store(true, SeqCst);
+    served.fake.leader.send_replace(OTHER);
+    until(|| served.fake.lifecycle.link() == Link::CatchingUp).await;
+    let deadline = Instant::now() + SOON;
+    let is_refused = async |path: &str| {
+        let client = Client::connect(&served, GO).await;
+        let response = Client { deadline, ..client }.open(path, &()).await.unwrap();
+        Status::from_header_map(response.headers()).is_some_and(|status| status.code() == Code::Unavailable)
+    };
+    while is_refused("/etcdserverpb.Auth/Authenticate").await {
+        assert!(Instant::now() < deadline);
+    }
+    assert!(!is_refused("/etcdserverpb.Watch/Watch").await);
+    assert!(is_refused("/etcdserverpb.Watch/Watch").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn request_waits_for_an_election_and_is_refused_if_the_member_is_cut_off() {
     let served = Served::start();
     set_link(&served, Link::Serving).await;
