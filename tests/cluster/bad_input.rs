@@ -1081,8 +1081,7 @@ fn uncommitted_write_on_deposed_leader_is_retried_and_applied_once() {
 
 /// Pauses the leader, sends a write that a follower forwards to it, and then applies `then` to the leader.
 fn forward_to_paused_leader(then: impl Fn(&mut Cluster, usize)) {
-    // A member fails its pending writes after half an election timeout without a leader. The long timeout keeps a slow
-    // fsync during the election from causing that.
+    // The long timeout keeps the paused leader in office until the follower has forwarded the write.
     let mut cluster = Cluster::start(Kind::Dipper, 3, &["--election-timeout=5000"]);
     let leader = cluster.await_leader(LEADER_WITHIN);
     let rpc = cluster.rpc((leader + 1) % 3);

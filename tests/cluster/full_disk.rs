@@ -295,9 +295,7 @@ fn raft_log_does_not_fill_the_disks_while_a_member_is_down() {
     (0..3).for_each(|i| cluster.restart(i));
     cluster.await_ready(ROOM_WITHIN).unwrap();
     // Raising the cluster version needs all members. Until then, values are stored inline, and a delete copies them.
-    WAIT.until("the cluster version is raised", || {
-        cluster.metric(0, "dipper_cluster_version") >= f64::from(proto::CLUSTER_VERSION)
-    });
+    cluster.await_version();
     cluster.kill(2);
     let rpc = cluster.rpc(cluster.await_leader(ROOM_WITHIN));
     // Write twice the size of a disk, deleting in between. If the members kept their Raft logs for the killed member,

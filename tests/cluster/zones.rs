@@ -119,7 +119,6 @@ fn label_is_replicated_and_follows_the_flag_across_restarts() {
 #[test]
 fn first_label_enables_zones_even_while_a_member_is_down() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
-    await_metric(&cluster, 0, "dipper_cluster_version", CLUSTER_VERSION.into());
     let refused = refusal(&cluster, 0, async |client| client.zone_prefer(["a"]).await);
     assert!(refused.contains("zones are not enabled"), "{refused}");
     await_zones(&cluster, 0, |zones| {

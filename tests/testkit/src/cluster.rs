@@ -5,13 +5,14 @@
 #![allow(clippy::needless_pass_by_value)] // `Cluster::start(Kind::Dipper, 3, &[])` reads better than with a reference.
 
 use std::{
-    net::TcpStream,
     path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
 };
 
-use crate::{files, member::Member, ports::Port, programs, rpc::Rpc};
+use proto::CLUSTER_VERSION;
+
+use crate::{files, http::http_get, member::Member, ports::Port, programs, rpc::Rpc};
 
 /// Startup timeout. A loaded CI machine needs several seconds to start three members.
 const READY_WITHIN: Duration = Duration::from_mins(1);
@@ -90,11 +91,31 @@ impl Cluster {
         cluster
     }
 
-    /// Starts every member of a prepared cluster and waits until all of them serve.
+    /// Starts every member of a prepared cluster and waits until all of them serve. A new cluster of this build is also
+    /// at its final version on return.
     pub fn start_all(&mut self) {
+        let is_new = |member: &Member| member.binary == programs::dipper() && !member.data_dir.exists();
+        let is_new = self.members.iter().all(is_new);
         self.members.iter_mut().for_each(Member::spawn);
         if let Err(why) = self.await_ready(READY_WITHIN) {
             panic!("{} did not start: {why}", self.members[0].binary.display());
+        }
+        if is_new {
+            self.await_version();
+        }
+    }
+
+    /// Waits until every member has applied this build's cluster version.
+    ///
+    /// A new cluster serves for about 100 ms before it raises its version. Until then it behaves like the first release:
+    /// for example, a write that was forwarded to a failed leader times out.
+    pub fn await_version(&mut self) {
+        let deadline = Instant::now() + READY_WITHIN;
+        for i in 0..self.len() {
+            let is_raised = |cluster: &Self| cluster.metric(i, "dipper_cluster_version") >= CLUSTER_VERSION.into();
+            if let Err(why) = self.await_condition(i, deadline, is_raised) {
+                panic!("the cluster did not raise its version: {why}");
+            }
         }
     }
 
@@ -465,25 +486,4 @@ fn outside_runtime<T: Send>(call: impl FnOnce() -> T + Send) -> T {
 
 fn reserve(count: usize) -> Vec<Port> {
     (0..count).map(|_| Port::reserve()).collect()
-}
-
-/// Sends a GET on a new connection. Returns the status code and body.
-pub fn http_get(address: &str, path: &str) -> std::io::Result<(u16, String)> {
-    use std::io::{Read, Write};
-    let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-    write!(
-        stream,
-        "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
-    )?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let bad = || std::io::Error::other(format!("not HTTP: {answer:?}"));
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or_else(bad)?;
-    let code = head
-        .split_whitespace()
-        .nth(1)
-        .and_then(|code| code.parse().ok())
-        .ok_or_else(bad)?;
-    Ok((code, body.to_owned()))
 }

@@ -23,4 +23,5 @@ pub mod text;
 pub mod values;
 pub mod wait;
 
-pub use cluster::{Cluster, Kind, http_get};
+pub use cluster::{Cluster, Kind};
+pub use http::http_get;

@@ -148,10 +148,6 @@ fn doctor_names_a_member_of_the_last_release_in_an_upgraded_cluster() {
 
 fn check_outdated_member(release: &Path) {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[STEADY]);
-    wait_for("the cluster version", || {
-        let metrics = ::doctor::Metrics::parse(cluster.metrics(0).as_bytes());
-        metrics.get("dipper_cluster_version") >= Some(proto::CLUSTER_VERSION.into())
-    });
     let newcomer = cluster.add_newcomer(false);
     cluster.member_mut(newcomer).binary = release.into();
     cluster.restart(newcomer);

@@ -145,11 +145,6 @@ fn console_advice(cluster: &Cluster, text: &str) -> Finding {
 fn corrupt_member_is_replaced_and_its_alarm_disarmed() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[STEADY]);
     let doctor = Doctor::at(cluster.client_url(0));
-    // Alarms name a single member only from cluster version 4 on.
-    wait_for("the cluster version", || {
-        let metrics = ::doctor::Metrics::parse(cluster.metrics(0).as_bytes());
-        metrics.get("dipper_cluster_version") >= Some(4.0)
-    });
     let alarm = request::alarm(AlarmAction::Activate, cluster.member_id(2), AlarmType::Corrupt);
     block_on(async {
         let client = Client::builder().endpoints([cluster.client_url(0)]).lazy().unwrap();

@@ -21,9 +21,7 @@ fn assert_holds(snapshot: &str, expected: &(i64, String)) {
 #[test]
 fn members_that_all_lose_their_state_stay_up_and_serve_a_snapshot() {
     let mut site = Site::new(2, &["--snapshot-count=1"]).start();
-    wait_for("a cluster version with blob files", || {
-        site.cluster.metric(0, "dipper_cluster_version") >= f64::from(proto::CLUSTER_VERSION)
-    });
+    site.cluster.await_version();
     site.fill(0, "before");
     wait_for("the member to open its blob file without a read", || {
         let descriptors = fs::read_dir(format!("/proc/{}/fd", site.cluster.pid(0)))
