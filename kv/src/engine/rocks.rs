@@ -312,9 +312,11 @@ impl Engine for RocksEngine {
     }
 
     fn checkpoint(&self, directory: &Path) -> Result<(), String> {
-        Checkpoint::new(&self.db)
-            .and_then(|checkpoint| checkpoint.create_checkpoint(directory))
-            .map_err(|error| format!("cannot copy the state to {}: {error}", directory.display()))
+        let create = || Checkpoint::new(&self.db)?.create_checkpoint(directory);
+        // A checkpoint begins with a flush.
+        let created = self.flush_gate.close_during(create);
+        self.update_flush_gate();
+        created.map_err(|error| format!("cannot copy the state to {}: {error}", directory.display()))
     }
 
     fn get_in_checkpoint(&self, directory: &Path, family: Family, key: &[u8]) -> Result<Option<Bytes>, String> {

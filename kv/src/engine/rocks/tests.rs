@@ -84,6 +84,24 @@ fn readers_neither_read_nor_release_a_snapshot_during_a_flush() {
 }
 
 #[test]
+fn cached_reads_miss_during_a_checkpoint() {
+    let directory = tempfile::tempdir().unwrap();
+    let engine = RocksEngine::open(&directory.path().join("state"), &RocksOptions::default()).unwrap();
+    let snapshot = engine.snapshot();
+    let misses = || snapshot.get_cached(Family::Cur, b"key") == Cached::Miss;
+    // A checkpoint may end before this thread runs again.
+    let misses_during_checkpoint = |number: u32| {
+        let copy = directory.path().join(number.to_string());
+        std::thread::scope(|scope| {
+            let running = scope.spawn(|| engine.checkpoint(&copy).unwrap());
+            std::iter::from_fn(|| (!running.is_finished()).then(misses)).any(|missed| missed)
+        })
+    };
+    assert!((0..100).any(misses_during_checkpoint));
+    assert!(!misses());
+}
+
+#[test]
 fn cached_reads_miss_during_an_automatic_flush() {
     let directory = tempfile::tempdir().unwrap();
     let options = RocksOptions {
