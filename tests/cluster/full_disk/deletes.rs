@@ -236,6 +236,7 @@ fn delete_that_does_not_fit_on_one_member_is_refused_and_works_in_steps() {
     let (mut cluster, disks) = three_on([2 * DISK_MEBIBYTES; 3]);
     (0..3).for_each(|i| cluster.restart(i));
     cluster.await_ready(ROOM_WITHIN).unwrap();
+    cluster.await_version();
     let rpc = cluster.rpc(0);
     rpc.lease_grant(LeaseGrantRequest { ttl: 3_600, id: LEASE }).unwrap();
     (0..BATCHES).for_each(|batch| put_batch(&rpc, batch, INLINE_VALUES, LEASE).unwrap());

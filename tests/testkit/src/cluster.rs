@@ -94,13 +94,26 @@ impl Cluster {
     /// Starts every member of a prepared cluster and waits until all of them serve. A new cluster of this build is also
     /// at its final version on return.
     pub fn start_all(&mut self) {
+        self.start_all_until(|cluster, i| outside_runtime(|| cluster.rpc(i).serves()));
+    }
+
+    /// Like [`Cluster::start_all`], but waits until `path` returns HTTP 200 on every member. Unlike `start_all`, this
+    /// also works when authentication is enabled.
+    pub fn start_all_and_probe(&mut self, path: &str) {
+        self.start_all_until(|cluster, i| matches!(cluster.http(i, path), Ok((200, _))));
+    }
+
+    fn start_all_until(&mut self, is_ready: impl Fn(&Self, usize) -> bool) {
         let is_new = |member: &Member| member.binary == programs::dipper() && !member.data_dir.exists();
-        let is_new = self.members.iter().all(is_new);
+        let are_all_new = self.members.iter().all(is_new);
         self.members.iter_mut().for_each(Member::spawn);
-        if let Err(why) = self.await_ready(READY_WITHIN) {
-            panic!("{} did not start: {why}", self.members[0].binary.display());
+        let deadline = Instant::now() + READY_WITHIN;
+        for i in 0..self.len() {
+            if let Err(why) = self.await_condition(i, deadline, |cluster| is_ready(cluster, i)) {
+                panic!("{} did not start: {why}", self.members[i].binary.display());
+            }
         }
-        if is_new {
+        if are_all_new {
             self.await_version();
         }
     }
@@ -115,19 +128,6 @@ impl Cluster {
             let is_raised = |cluster: &Self| cluster.metric(i, "dipper_cluster_version") >= CLUSTER_VERSION.into();
             if let Err(why) = self.await_condition(i, deadline, is_raised) {
                 panic!("the cluster did not raise its version: {why}");
-            }
-        }
-    }
-
-    /// Like [`Cluster::start_all`], but waits until `path` returns HTTP 200 on every member. Unlike `start_all`, this
-    /// also works when authentication is enabled.
-    pub fn start_all_and_probe(&mut self, path: &str) {
-        self.members.iter_mut().for_each(Member::spawn);
-        let deadline = Instant::now() + READY_WITHIN;
-        for i in 0..self.len() {
-            let is_ready = |cluster: &Self| matches!(cluster.http(i, path), Ok((200, _)));
-            if let Err(why) = self.await_condition(i, deadline, is_ready) {
-                panic!("{} did not start: {why}", self.members[i].binary.display());
             }
         }
     }

@@ -21,7 +21,6 @@ fn assert_holds(snapshot: &str, expected: &(i64, String)) {
 #[test]
 fn members_that_all_lose_their_state_stay_up_and_serve_a_snapshot() {
     let mut site = Site::new(2, &["--snapshot-count=1"]).start();
-    site.cluster.await_version();
     site.fill(0, "before");
     wait_for("the member to open its blob file without a read", || {
         let descriptors = fs::read_dir(format!("/proc/{}/fd", site.cluster.pid(0)))
