@@ -202,6 +202,8 @@ pub const PEER_ROUND_TRIP_MAX: Duration = Duration::from_millis(2_500);
 /// (2 attempts of 5 s for each of 3 name servers). A shorter timeout would discard a slow response and then repeat the
 /// same lookup.
 pub const PEER_LOOKUP_MAX: Duration = Duration::from_mins(1);
+/// How long a dial waits for a DNS lookup before it uses the addresses from an earlier one.
+pub const PEER_LOOKUP_SLOW: Duration = Duration::from_millis(200);
 /// Number of redials without backoff after a stream ends. A refused dial shows that the peer's process has exited. Two
 /// dials are needed because the kernel closes a process's listener after its streams, so the first dial is often
 /// accepted and then reset.

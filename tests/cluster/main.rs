@@ -27,6 +27,7 @@ mod flags;
 mod full_disk;
 mod gateway;
 mod held_history;
+mod host_names;
 mod integrity;
 mod kill_leader;
 mod lagging;

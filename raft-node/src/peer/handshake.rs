@@ -13,12 +13,7 @@
 //!
 //! Authentication is left to TLS. Without TLS, any host that reaches the peer port can claim to be a member.
 
-use std::{
-    fmt, io,
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{fmt, io, net::IpAddr, sync::Arc, time::Duration};
 
 use api::tls::Tls;
 use bytes::BytesMut;
@@ -145,7 +140,7 @@ pub(super) async fn dial(local: &Local, link: &Link, lane: Lane, greeting: Greet
 /// Returns the stream, and the ID of the process that accepted it.
 async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result<(Stream, u64), DialError> {
     let peer = link.id;
-    let mut stream = connect(local, url).await?;
+    let mut stream = connect(local, link, url).await?;
     let stall = local.timeouts_of(link).stall(hello.lane());
     prepare(&stream, stall).map_err(|error| DialError::Unreachable(error.to_string()))?;
     let welcome = match timeout(local.timeouts.handshake(), greet(&mut stream, &hello)).await {
@@ -346,14 +341,9 @@ impl<'a> DialTarget<'a> {
     }
 }
 
-async fn connect(local: &Local, url: &str) -> Result<Stream, DialError> {
+async fn connect(local: &Local, link: &Link, url: &str) -> Result<Stream, DialError> {
     let DialTarget { authority, tls } = DialTarget::of(url, local.tls.as_ref()).map_err(DialError::Unreachable)?;
-    let looked_up = timeout(limits::PEER_LOOKUP_MAX, tokio::net::lookup_host(authority));
-    let addresses: Vec<SocketAddr> = match looked_up.await {
-        Ok(Ok(addresses)) => addresses.collect(),
-        Ok(Err(error)) => return Err(DialError::Unreachable(error.to_string())),
-        Err(_) => return Err(DialError::Unreachable("the DNS lookup timed out".into())),
-    };
+    let addresses = link.resolver.resolve(authority).await.map_err(DialError::Unreachable)?;
     let mut is_closed = !addresses.is_empty();
     let mut failure = String::from("its name has no address");
     for address in addresses {

@@ -37,6 +37,7 @@ use tokio::{
 use super::{
     PeerUrls,
     frame::{self, HEADER_BYTES},
+    resolver::Resolver,
     route::Route,
 };
 use crate::limits;
@@ -100,6 +101,7 @@ pub(super) struct Link {
     pub id: u64,
     /// The peer's URLs and processes. The lanes' tasks watch it.
     pub route: watch::Sender<Route>,
+    pub resolver: Resolver,
     frame_bytes_max: usize,
     urgent: Queue,
     bulk: Queue,
@@ -129,6 +131,7 @@ impl Link {
         Link {
             id,
             route: watch::Sender::new(Route::new(urls)),
+            resolver: Resolver::default(),
             frame_bytes_max,
             urgent: Queue::new(urgent_bytes_max),
             bulk: Queue::new(bulk_bytes_max),

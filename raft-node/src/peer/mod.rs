@@ -44,6 +44,7 @@ mod liveness;
 mod outbound;
 mod progress;
 mod provisional;
+mod resolver;
 mod route;
 mod snapshot;
 mod snapshot_receiver;

@@ -1,24 +1,14 @@
 //! Peer certificates that have only a wildcard DNS name, as is common on Kubernetes. A member matches a peer's IP
 //! address against the certificate by reverse DNS lookup.
 
-use std::{fs, path::Path, time::Duration};
+use std::time::Duration;
 
 use super::{flag, openssl::Openssl};
 use testkit::Cluster;
 
-/// Script that runs a member with a private `/etc/hosts` and `resolv.conf`, so that only the test's names resolve.
-const PRIVATE: &str =
-    r#"mount --bind "$0/hosts" /etc/hosts && mount --bind "$0/resolv.conf" /etc/resolv.conf && exec "$@""#;
-
 /// Starts three members whose host names exist only in a private `/etc/hosts`. `dialling` is the DNS name in the client
 /// certificate that they present to their peers.
 fn start(openssl: &Openssl, dialling: &str) -> Cluster {
-    fs::write(
-        openssl.file("hosts"),
-        "127.0.0.1 localhost m0.x.test m1.x.test m2.x.test\n",
-    )
-    .unwrap();
-    fs::write(openssl.file("resolv.conf"), "nameserver 127.0.0.1\n").unwrap();
     openssl.sign_itself("ca", "");
     openssl.sign("member", "ca", "subjectAltName=DNS:*.x.test");
     openssl.sign("dialling", "ca", &format!("subjectAltName=DNS:{dialling}"));
@@ -48,20 +38,9 @@ fn start(openssl: &Openssl, dialling: &str) -> Cluster {
         ] {
             member.arguments.push(flag(name, &openssl.file(file)));
         }
-        let binary = std::mem::replace(&mut member.binary, "unshare".into());
-        let files = openssl.file("");
-        let before = [
-            Path::new("--mount"),
-            "sh".as_ref(),
-            "-c".as_ref(),
-            PRIVATE.as_ref(),
-            &files,
-            &binary,
-        ];
-        let before = before.map(|part| part.to_str().unwrap().to_owned());
-        member.arguments.splice(0..0, before);
-        member.spawn();
+        member.use_private_hosts(&openssl.file(""), "m0.x.test m1.x.test m2.x.test");
     }
+    (0..3).for_each(|i| cluster.restart(i));
     cluster
 }
 

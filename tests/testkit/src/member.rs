@@ -2,9 +2,9 @@
 
 use std::{
     fmt::Display,
-    fs::File,
+    fs::{self, File},
     io::{Read, Seek, SeekFrom},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     time::{Duration, Instant},
 };
@@ -68,6 +68,19 @@ impl Member {
             ("NO_FAKE_STAT", "1".to_owned()),
         ];
         self.variables = variables.map(|(name, value)| (name.to_owned(), value)).into();
+    }
+
+    /// Gives later starts their own `/etc/hosts` and `resolv.conf`, which are kept in `directory`. Only `names` resolve,
+    /// all to 127.0.0.1. Needs root.
+    pub fn use_private_hosts(&mut self, directory: &Path, names: &str) {
+        const SCRIPT: &str =
+            r#"mount --bind "$0/hosts" /etc/hosts && mount --bind "$0/resolv.conf" /etc/resolv.conf && exec "$@""#;
+        fs::write(directory.join("hosts"), format!("127.0.0.1 localhost {names}\n")).expect("the hosts file");
+        fs::write(directory.join("resolv.conf"), "nameserver 127.0.0.1\n").expect("the resolver's file");
+        let binary = std::mem::replace(&mut self.binary, "unshare".into());
+        let [directory, binary] = [directory, &binary].map(|path| path.display().to_string());
+        let before = ["--mount", "sh", "-c", SCRIPT, &directory, &binary];
+        self.arguments.splice(0..0, before.map(str::to_owned));
     }
 
     /// Waits until the log contains `text`. Panics if the member exits first.
