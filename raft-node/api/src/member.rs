@@ -80,6 +80,8 @@ pub struct ClusterStatus {
     pub is_electing: bool,
     /// Whether this member applies entries much later than a quorum of the others.
     pub is_behind: bool,
+    /// Whether this member is behind, but has no lag at present.
+    pub is_recovering: bool,
     /// The Raft term.
     pub term: u64,
     /// The random ID of the last term in this member's log, or 0. No other cluster has the same.

@@ -41,6 +41,8 @@ pub struct RaftStatus {
     pub serving: bool,
     /// Whether this member applies entries much later than a quorum of the other members, which can serve its clients.
     pub is_behind: bool,
+    /// Whether this member is behind, but has no lag at present.
+    pub is_recovering: bool,
     /// Number of leader elections observed. Losing contact with a leader and regaining it does not count.
     pub leader_changes: u64,
     /// Number of elections observed that a leadership transfer started. A learner observes none.

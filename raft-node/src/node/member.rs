@@ -143,6 +143,7 @@ impl Member for Node {
             is_leaderless: status.raft.leader.is_none() && !status.raft.awaits_transfer,
             is_electing: status.raft.is_electing || status.raft.awaits_transfer,
             is_behind: status.raft.is_behind,
+            is_recovering: status.raft.is_recovering,
             term: status.raft.term,
             term_id: status.raft.terms.last_term().id,
             round_trip: status.raft.round_trip,

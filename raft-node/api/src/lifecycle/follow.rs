@@ -66,6 +66,10 @@ async fn follow_link<M: Member>(member: &M) {
             (_, false) if !has_served && lifecycle.link() == Link::Serving => lifecycle.set_link(Link::Starting),
             (_, false) => {}
         }
+        // This follows the link, so that a member which has recovered never looks like one that lags again.
+        if status.is_recovering != lifecycle.state().is_recovering {
+            lifecycle.update(|state| state.is_recovering = status.is_recovering);
+        }
         // The member holds the senders, so they outlive this task.
         tokio::select! {
             _ = leader.changed() => {}

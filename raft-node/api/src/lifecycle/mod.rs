@@ -118,6 +118,8 @@ enum Stop {
 struct State {
     link: Link,
     link_since: Instant,
+    /// Whether the member has no lag, and is catching up only until it has shown that this lasts.
+    is_recovering: bool,
     /// Since when the member has had no leader.
     leader_lost_at: Option<Instant>,
     drain: Drain,
@@ -153,6 +155,7 @@ impl Lifecycle {
             state: watch::Sender::new(State {
                 link: Link::Starting,
                 link_since: now,
+                is_recovering: false,
                 leader_lost_at: None,
                 drain: Drain::None,
                 drain_since: now,
@@ -230,10 +233,12 @@ impl Lifecycle {
         loop {
             self.until(|state| state.link.is_faulty()).await;
             let time = time + self.state().link_since.elapsed();
-            if timeout(time, self.until(|state| !state.link.is_faulty()))
-                .await
-                .is_err()
-            {
+            if timeout(time, self.until(|state| !state.link.is_faulty())).await.is_ok() {
+                continue;
+            }
+            // The fault may be over already.
+            self.until(|state| !state.is_recovering).await;
+            if self.link().is_faulty() {
                 return;
             }
         }

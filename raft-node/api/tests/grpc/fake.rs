@@ -59,6 +59,7 @@ pub struct Fake {
     /// The same for writes.
     pub writes_hang: AtomicBool,
     pub is_behind: AtomicBool,
+    pub is_recovering: AtomicBool,
     /// Whether the other member is reachable.
     pub is_reachable: AtomicBool,
     lease_ids: AtomicI64,
@@ -166,6 +167,7 @@ impl Fake {
             lifecycle: lifecycle(Duration::ZERO),
             is_cut_off: AtomicBool::new(false),
             is_behind: AtomicBool::new(false),
+            is_recovering: AtomicBool::new(false),
             writes_hang: AtomicBool::new(false),
             lags: AtomicBool::new(false),
             is_reachable: AtomicBool::new(false),
@@ -365,6 +367,7 @@ impl Member for Fake {
             leader,
             is_leaderless: leader == 0,
             is_electing: leader == 0 && !self.is_cut_off.load(Ordering::SeqCst),
+            is_recovering: self.is_recovering.load(Ordering::SeqCst),
             is_behind: self.is_behind.load(Ordering::SeqCst),
             term: TERM,
             term_id: 0,

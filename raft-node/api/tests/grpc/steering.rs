@@ -7,7 +7,7 @@ use std::{
 
 use api::{
     lifecycle::Link,
-    limits::{RENEWALS_MOVE_AFTER, WATCHES_MOVE_AFTER},
+    limits::{RENEWALS_MOVE_AFTER, URGENT_STREAMS_MOVE_AFTER, WATCHES_MOVE_AFTER},
     member::Member as _,
 };
 use bytes::{BufMut as _, Bytes};
@@ -228,6 +228,30 @@ async fn keep_alive_of_node_moves_before_its_next_renewal() {
         Status::from_header_map(&trailers).unwrap().code(),
         Code::FailedPrecondition
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_without_lag_ends_a_stream_only_if_it_lags_again() {
+    let stream_ends = async |lags_again: bool| {
+        let served = Served::start();
+        set_link(&served, Link::Serving).await;
+        let client = Client::connect(&served, NODE).await;
+        let response = client.open("/etcdserverpb.Lease/LeaseKeepAlive", &());
+        let mut responses = response.await.unwrap().into_body();
+        served.fake.is_behind.store(true, SeqCst);
+        served.fake.is_recovering.store(true, SeqCst);
+        served.fake.leader.send_replace(OTHER);
+        until(|| served.fake.lifecycle.link() == Link::CatchingUp).await;
+        let margin = Duration::from_millis(500);
+        let early_end = timeout(URGENT_STREAMS_MOVE_AFTER + margin, responses.trailers());
+        assert!(early_end.await.is_err());
+
+        served.fake.is_behind.store(lags_again, SeqCst);
+        served.fake.is_recovering.store(false, SeqCst);
+        let wait = if lags_again { SOON } else { margin };
+        timeout(wait, responses.trailers()).await.is_ok()
+    };
+    assert_eq!(tokio::join!(stream_ends(true), stream_ends(false)), (true, false));
 }
 
 /// nginx forwards its client's user agent, and takes a reset as a reason to avoid the member for 10 s.

@@ -66,11 +66,18 @@ pub struct Pace {
     /// The current term, and the smallest difference between this member's clock and the time in its heartbeats.
     clock_offset_ms: Option<(u64, i64)>,
     behind_until: Option<Time>,
+    /// Whether the last comparison found no lag.
+    keeps_up: bool,
 }
 
 impl Pace {
     pub fn is_behind(&self) -> bool {
         self.behind_until.is_some()
+    }
+
+    /// Returns whether this member has caught up, and is behind only because it may lag again.
+    pub fn is_recovering(&self) -> bool {
+        self.is_behind() && self.keeps_up
     }
 
     /// Returns the applied index with which this member counts toward the quorum's progress.
@@ -100,7 +107,8 @@ impl Pace {
         } else {
             lag_max.max(self.excused)
         };
-        if lag >= threshold + round_trip {
+        self.keeps_up = lag < threshold + round_trip;
+        if !self.keeps_up {
             self.fall_behind(timing, now);
         }
         self.behind_until
@@ -108,6 +116,7 @@ impl Pace {
     }
 
     pub fn fall_behind(&mut self, timing: &AdaptiveTiming, now: Time) {
+        self.keeps_up = false;
         self.behind_until = Some(now + timing.flags().scaled(limits::CAUGHT_UP_FOR));
     }
 

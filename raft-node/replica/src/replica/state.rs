@@ -173,6 +173,7 @@ impl<W> Replica<W> {
         status.is_electing = raft.leader().is_none()
             && (self.known_leader.was_just_lost(&self.timing, self.now) || self.unanimous.is_quorum_leaderless(raft));
         status.is_behind = self.pace.is_behind() && (raft.leader().is_some() || status.awaits_transfer);
+        status.is_recovering = status.is_behind && self.pace.is_recovering();
         status.unapplied_bytes = self.apply_queue.bytes();
         status.is_removed = self.members.is_self_removed();
         status.proposals_waiting = self.pending.waiting();

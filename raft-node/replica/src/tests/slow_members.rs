@@ -69,8 +69,10 @@ fn member_is_behind_while_its_disk_or_apply_thread_hangs() {
         for _ in 0..3 {
             *fault(trio.peer(id)) = false;
             assert_eq!(trio.behind_during(S, |_| true), [[id]]);
+            assert!(trio.status(id).is_recovering);
             *fault(trio.peer(id)) = true;
             assert_eq!(trio.behind_during(2 * S, |_| true), [[id]]);
+            assert!(!trio.status(id).is_recovering);
         }
         *fault(trio.peer(id)) = false;
         assert_eq!(trio.behind_during(4 * S, |_| true), [&[id], NONE]);
