@@ -19,7 +19,8 @@ use testkit::{
 
 use super::{CANARY, files_with};
 
-const FLAGS: &[&str] = &["--bcrypt-cost=4", "--election-timeout=5000"];
+/// Without preallocation, the search for the password need not read 3 reserve files of 256 MiB.
+const FLAGS: &[&str] = &["--bcrypt-cost=4", "--election-timeout=5000", "--preallocate=false"];
 const WAIT: Wait = Wait::up_to(Duration::from_mins(1)).every_ms(10);
 const RANGE: &str = r#"{"key":"YQ==","serializable":true}"#;
 const PUT: &str = r#"{"key":"YQ==","value":"YQ=="}"#;
