@@ -23,6 +23,9 @@ const PROBE_TTL_S: i64 = 600;
 /// Number of one-way network delays between an election and a follower starting to serve. Committing the leader's first
 /// entry takes 2, a read index round that is already in flight takes 2, and the follower's own read takes 4.
 const STARTUP_READ_HOPS: u32 = 8;
+/// Number of one-way network delays until all members follow the target of a transfer. The vote takes 2, the first
+/// append 1, and 1 more covers the fsyncs.
+const TRANSFER_HOPS: u32 = 4;
 
 /// Returns whether a request to a healed cluster had the expected outcome.
 pub fn is_completed(open: &PendingOp, outcome: &Outcome) -> bool {
@@ -47,7 +50,7 @@ impl World {
         // many unapplied entries the faults left behind.
         let healthy_apply = std::mem::replace(&mut self.swarm.healthy_apply, MS / 20);
         let leader_within = self.leader_within();
-        self.run_until(healed + leader_within);
+        self.run_until_settled(healed + leader_within);
         self.check_leader(leader_within);
         self.await_serving();
         let elected = self.now;
@@ -83,10 +86,19 @@ impl World {
 
     /// Returns the time that a healed cluster may take to elect a leader.
     fn leader_within(&self) -> Time {
-        // Only runs with zones simulate the pings. Without a measured round trip, campaigns start a tenth of the
-        // election timeout apart. A longer latency can split the vote 3 times, until that step has doubled twice.
-        let may_split = self.swarm.topology.is_none() && self.swarm.latency > self.swarm.election / 10;
-        self.swarm.stretched(if may_split { 3 * S } else { 2 * S }) + 20 * self.swarm.latency
+        self.swarm.stretched(2 * S) + 20 * self.swarm.latency
+    }
+
+    /// Runs the simulation until `end`. A distant leader may hand over just then, and that transfer may finish.
+    fn run_until_settled(&mut self, end: Time) {
+        let transfer_time = TRANSFER_HOPS * self.swarm.latency;
+        let transfers = |world: &Self| world.statuses().map(|status| status.leader_transfers).sum::<u64>();
+        self.run_until(end - transfer_time);
+        let before = transfers(self);
+        self.run_until(end);
+        if transfers(self) > before {
+            self.run_until(end + transfer_time);
+        }
     }
 
     /// Sends probe requests to every member that is not permanently down. The `requests` closure builds the requests

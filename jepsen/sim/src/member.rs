@@ -11,7 +11,7 @@ use super::{
     mutant::Mutant,
     swarm::{MS, US},
     world::{Event, Index, Node, OpId, World, id_of, index_of, trace_event},
-    zones::{Placements, ZoneEvent},
+    zones::Placements,
 };
 use dipper_watch::Watchers;
 use kv::{Flush, Store, StoreOptions};
@@ -186,9 +186,7 @@ impl World {
         }
         self.for_node(index, US, Event::Turn(index));
         self.for_node(index, 100 * MS, Event::Mark(index));
-        if self.swarm.topology.is_some() {
-            self.for_node(index, MS, Event::Zone(ZoneEvent::PingTimer(index)));
-        }
+        self.start_pings(index);
     }
 
     fn replica_config(&mut self, index: Index) -> ReplicaConfig {

@@ -99,6 +99,13 @@ impl Topology {
 }
 
 impl World {
+    /// Starts the pings of a new process, unless all links are instant. Members space their campaigns by the result.
+    pub fn start_pings(&mut self, index: Index) {
+        if self.swarm.topology.is_some() || !self.swarm.latency.is_zero() {
+            self.for_node(index, MS, Event::Zone(ZoneEvent::PingTimer(index)));
+        }
+    }
+
     pub(super) fn ping_peers(&mut self, index: Index) {
         self.for_node(index, PING_EVERY, Event::Zone(ZoneEvent::PingTimer(index)));
         let (from, sent) = ((index, self.nodes[index].life), self.now);
@@ -109,7 +116,7 @@ impl World {
 
     pub(super) fn ping_arrives(&mut self, ping: Ping) {
         let (from, node) = (ping.from.0, &self.nodes[ping.to]);
-        if self.is_cut(from, ping.to) || node.process.is_none() {
+        if self.is_cut(from, ping.to) || node.process.is_none() || !self.is_admitted(from, ping.to) {
             return;
         }
         if node.paused_until > self.now {

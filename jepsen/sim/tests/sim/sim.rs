@@ -62,7 +62,8 @@ fn number_from_env(name: &str, default: u32) -> u64 {
 
 #[test]
 fn automatic_membership_heals_in_a_small_seed_range() {
-    check_auto_seeds(QUICK_SEEDS);
+    // Few seeds keep a copy for an operator.
+    check_auto_seeds(QUICK_SEEDS + 12);
 }
 
 #[test]
