@@ -69,17 +69,23 @@ pub(crate) fn stops_cluster(alarms: impl Iterator<Item = (i32, u64)>, membership
 
 /// Scans all live keys and sums their hashes. Calls `pause` after every [`STEP_BYTES`].
 pub(crate) fn sum_of_latest_rows(snapshot: &impl Snapshot, mut pause: impl FnMut()) -> u64 {
-    let (mut sum, mut read) = (0_u64, 0);
-    snapshot.visit_once(Family::Cur, |key, row| {
-        sum = sum.wrapping_add(values::rehash(snapshot, key, row));
-        read += key.len() + row.len().max(RecordRef::read(row).value.len());
-        if read >= STEP_BYTES {
-            read = 0;
-            pause();
-        }
-        ControlFlow::Continue(())
-    });
-    sum
+    let (mut sum, mut from) = (0_u64, Vec::new());
+    loop {
+        let (mut read, mut next) = (0, None);
+        snapshot.visit_once(Family::Cur, &from, |key, row| {
+            if read >= STEP_BYTES {
+                next = Some(key.to_vec());
+                return ControlFlow::Break(());
+            }
+            sum = sum.wrapping_add(values::rehash(snapshot, key, row));
+            read += key.len() + row.len().max(RecordRef::read(row).value.len());
+            ControlFlow::Continue(())
+        });
+        let Some(next) = next else { return sum };
+        from = next;
+        // Pause between scans, because an open scan keeps the files that compactions replace.
+        pause();
+    }
 }
 
 #[cfg(test)]

@@ -165,7 +165,7 @@ fn deletes<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content) 
 /// Adds the latest put of every live key to `changes`, and its size to `keys`.
 fn puts<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content, pace: Pace<'_>) -> io::Result<()> {
     let (mut read, mut result) = (0, Ok(()));
-    view.snapshot.visit_once(Family::Cur, |key, row| {
+    view.snapshot.visit_once(Family::Cur, &[], |key, row| {
         let record = RecordRef::read(row);
         keys.add(CHANGE_KEY_BYTES, KeyValueRef::new(key, &record).body);
         read += key.len() + row.len();

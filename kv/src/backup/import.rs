@@ -292,7 +292,7 @@ fn compute_totals<E: Engine>(loader: &mut Loader<'_, E>, state: &mut State) {
     let snapshot = loader.engine.snapshot();
     let leases = crate::read::view::lease_rows(&snapshot);
     let leases: BTreeMap<i64, i64> = leases.into_iter().map(|lease| (lease.id, lease.ttl)).collect();
-    snapshot.visit_once(Family::Cur, |key, row| {
+    snapshot.visit_once(Family::Cur, &[], |key, row| {
         let record = RecordRef::read(row);
         let blob = record.value.is_blob().then(|| loader.blobs.remove(&record.modified));
         let hash = blob.flatten().map_or_else(|| row_hash(key, row), |(_, hash)| hash);

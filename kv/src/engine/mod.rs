@@ -172,9 +172,9 @@ pub trait Snapshot: Rows + Clone + Send + Sync + 'static {
         self.get_all(family, keys)
     }
 
-    /// Visits every record without filling the cache.
-    fn visit_once(&self, family: Family, see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
-        self.visit(family, &[], None, see);
+    /// Visits every record with `from <= key` without filling the cache.
+    fn visit_once(&self, family: Family, from: &[u8], see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
+        self.visit(family, from, None, see);
     }
 }
 

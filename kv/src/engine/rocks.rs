@@ -12,6 +12,7 @@
 
 mod blob_gc;
 mod collector;
+mod cursor;
 mod db;
 mod flush_gate;
 mod garbage;
@@ -47,6 +48,9 @@ const LEVEL_MEMTABLES_MAX: u64 = 16;
 /// Maximum number of SST files in the input of one compaction. A compaction temporarily needs that much free disk
 /// space.
 pub const COMPACTION_FILES_MAX: u64 = 12;
+/// How often a scan releases the files that compactions have replaced, per SST file that it reads. A low-priority scan
+/// can be several times slower than a compaction.
+const SCAN_STEPS_PER_FILE: u64 = 4;
 /// Maximum part of the block cache that is set aside for `ev` and for large values. They are rarely read twice, and
 /// their files live long, so in a shared cache they would accumulate until it is full.
 const EVENT_BLOCK_CACHE_BYTES_MAX: usize = 8 << 20;
@@ -110,6 +114,8 @@ pub struct RocksEngine {
     val_options: Arc<Options>,
     collector: Arc<Collector>,
     flush_gate: Arc<SnapshotGate>,
+    /// Number of bytes that a scan reads with one iterator.
+    scan_step_bytes: usize,
 }
 
 impl RocksEngine {
@@ -141,6 +147,7 @@ impl RocksEngine {
             val_options: Arc::new(options_of(Family::Val)),
             collector,
             flush_gate: Arc::new(SnapshotGate::new()),
+            scan_step_bytes: (options.file_bytes / SCAN_STEPS_PER_FILE) as usize,
         };
         match engine.missing_file() {
             Some(file) => Err(FileError::Damaged(format!("{} is missing", file.display()))),
@@ -212,7 +219,7 @@ impl Engine for RocksEngine {
 
     fn snapshot(&self) -> RocksSnapshot {
         self.update_flush_gate();
-        RocksSnapshot::new(&self.db, &self.flush_gate)
+        RocksSnapshot::new(&self.db, &self.flush_gate, self.scan_step_bytes)
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {

@@ -5,7 +5,10 @@
 use std::{fs, thread, time::Duration};
 
 use bytes::Bytes;
-use kv::{RocksEngine, RocksOptions, Store, StoreOptions, engine::Engine};
+use kv::{
+    RocksEngine, RocksOptions, Store, StoreOptions,
+    engine::{Engine, Family},
+};
 use proto::{
     etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest},
     node::{Membership, command::Op},
@@ -184,6 +187,20 @@ fn garbage_that_a_reader_pins_is_freed_when_the_reader_ends() {
         drop(reader);
         member.collect_until(Member::bytes, DATA_BYTES / 8);
     }
+}
+
+#[test]
+fn paused_key_check_keeps_no_replaced_files() {
+    let mut member = Member::filled(proto::CLUSTER_VERSION, DATA_BYTES / 2_000, 2_000);
+    member.collect_until(Member::bytes, DATA_BYTES / 4 * 5);
+    let (reader, mut pauses) = (member.store.view(), 0);
+    let is_sound = reader.verify_rows(|| {
+        pauses += 1;
+        member.put_all(1, 8);
+        member.store.engine().purge(Family::Cur, &[]);
+        assert!(member.bytes() <= DATA_BYTES / 4 * 5, "{:?}", member.files());
+    });
+    assert!(is_sound && pauses > 0);
 }
 
 #[test]

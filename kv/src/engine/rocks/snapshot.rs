@@ -3,9 +3,10 @@
 use std::{iter, mem, ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
-use rocksdb::{BoundColumnFamily, DBRawIteratorWithThreadMode, ReadOptions, ReadTier, SnapshotWithThreadMode};
+use rocksdb::{BoundColumnFamily, ReadOptions, ReadTier, SnapshotWithThreadMode};
 
 use super::{
+    cursor::{Cursor, RawIterator},
     db::{DB, columns, copied},
     flush_gate::FlushGate,
 };
@@ -56,6 +57,7 @@ pub(super) struct OwnedSnapshot {
     /// Column family handles. They are cached because looking up a few of them by name costs as much as a read.
     columns: Vec<Arc<BoundColumnFamily<'static>>>,
     db: Arc<DB>,
+    scan_step_bytes: usize,
 }
 
 impl OwnedSnapshot {
@@ -66,7 +68,7 @@ impl OwnedSnapshot {
 }
 
 impl RocksSnapshot {
-    pub(super) fn new(db: &Arc<DB>, flush_gate: &Arc<SnapshotGate>) -> Self {
+    pub(super) fn new(db: &Arc<DB>, flush_gate: &Arc<SnapshotGate>, scan_step_bytes: usize) -> Self {
         let snapshot = SnapshotWithThreadMode::new(&**db);
         let columns = columns(db).map(|(_, column)| column).collect();
         // SAFETY: only lifetimes change. The snapshot and the column family handles borrow the DB in `db`.
@@ -84,6 +86,7 @@ impl RocksSnapshot {
                 snapshot,
                 columns,
                 db: Arc::clone(db),
+                scan_step_bytes,
             }),
             flush_gate: Arc::clone(flush_gate),
         }
@@ -105,7 +108,7 @@ impl Rows for RocksSnapshot {
     }
 
     fn scan<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a {
-        let (mut stored, mut rows) = (self.stored(family, from, to, ReadOptions::default()), Arena::default());
+        let (mut stored, mut rows) = (self.stored(family, from, to, ReadOptions::default), Arena::default());
         iter::from_fn(move || {
             let (key, value) = stored.next()?;
             let buffer = rows.reserve(key.len() + value.len());
@@ -117,15 +120,18 @@ impl Rows for RocksSnapshot {
     }
 
     fn visit(&self, family: Family, from: &[u8], to: Option<&[u8]>, see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
-        let mut options = ReadOptions::default();
         // Do not cache blocks of events. They are scanned only once, and would use memory or evict the blocks of live
         // keys.
-        options.fill_cache(family != Family::Ev);
-        self.stored(family, from, to, options).visit(see);
+        let reuse = if family == Family::Ev {
+            Reuse::Never
+        } else {
+            Reuse::Likely
+        };
+        self.stored(family, from, to, || reuse.options()).visit(see);
     }
 
     fn keys<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Bytes> + 'a {
-        let mut stored = self.stored(family, from, to, ReadOptions::default());
+        let mut stored = self.stored(family, from, to, ReadOptions::default);
         iter::from_fn(move || stored.next().map(|(key, _)| Bytes::copy_from_slice(key)))
     }
 }
@@ -169,53 +175,24 @@ impl RocksSnapshot {
         family: Family,
         from: &'a [u8],
         to: Option<&'a [u8]>,
-        mut options: ReadOptions,
-    ) -> RawCursor<'a> {
-        let snapshot = &self.owned.snapshot;
-        if let Some(to) = to {
-            options.set_iterate_upper_bound(to);
-        }
+        options: impl Fn() -> ReadOptions,
+    ) -> Cursor<'a, impl Fn() -> RawIterator<'a>> {
         // RocksDB accepts an upper bound below the start, but leaves the result undefined.
         let is_empty = to.is_some_and(|to| to <= from);
-        RawCursor {
+        Cursor::new(
             family,
-            rows: snapshot.raw_iterator_cf_opt(self.owned.column(family), options),
-            from: Some(from).filter(|_| !is_empty),
-            is_done: is_empty,
-        }
-    }
-}
-
-/// A cursor over the records of a range.
-struct RawCursor<'a> {
-    family: Family,
-    rows: DBRawIteratorWithThreadMode<'a, DB>,
-    /// The key to seek to on the first call.
-    from: Option<&'a [u8]>,
-    is_done: bool,
-}
-
-impl RawCursor<'_> {
-    fn visit(mut self, mut see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
-        while self.next().is_some_and(|(key, row)| see(key, row).is_continue()) {}
-    }
-
-    fn next(&mut self) -> Option<(&[u8], &[u8])> {
-        if self.is_done {
-            return None;
-        }
-        match self.from.take() {
-            Some(from) => self.rows.seek(from),
-            None => self.rows.next(),
-        }
-        let row = self.rows.item();
-        if row.is_none() {
-            self.is_done = true;
-            self.rows
-                .status()
-                .unwrap_or_else(|error| panic!("reading {} failed: {error}", self.family.name()));
-        }
-        row
+            (!is_empty).then_some(from),
+            self.owned.scan_step_bytes,
+            move || {
+                let mut options = options();
+                if let Some(to) = to {
+                    options.set_iterate_upper_bound(to);
+                }
+                self.owned
+                    .snapshot
+                    .raw_iterator_cf_opt(self.owned.column(family), options)
+            },
+        )
     }
 }
 
@@ -237,10 +214,13 @@ impl Snapshot for RocksSnapshot {
         self.look_up(family, keys, Reuse::Never)
     }
 
-    fn visit_once(&self, family: Family, see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
-        let mut options = Reuse::Never.options();
-        options.set_readahead_size(READAHEAD_BYTES);
-        self.stored(family, &[], None, options).visit(see);
+    fn visit_once(&self, family: Family, from: &[u8], see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
+        let options = || {
+            let mut options = Reuse::Never.options();
+            options.set_readahead_size(READAHEAD_BYTES);
+            options
+        };
+        self.stored(family, from, None, options).visit(see);
     }
 }
 
@@ -271,7 +251,7 @@ mod tests {
         let bytes = |rows: Vec<Option<Bytes>>| rows.iter().flatten().map(Bytes::len).sum::<usize>();
         let (snapshot, all, mut seen) = (engine.snapshot(), keys.len() * VALUE_BYTES, 0);
 
-        snapshot.visit_once(Family::Val, |_, row| {
+        snapshot.visit_once(Family::Val, &[], |_, row| {
             seen += row.len();
             ControlFlow::Continue(())
         });
