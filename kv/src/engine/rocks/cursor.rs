@@ -2,6 +2,8 @@
 //!
 //! An open RocksDB iterator keeps every file that compactions replace, so a long scan could double a column family's
 //! size on disk. A cursor therefore replaces its iterator at intervals. The snapshot keeps the scan consistent.
+//!
+//! A reclaim drops events even from a snapshot, so a reader of events must check for a compaction after its scan.
 
 use std::ops::ControlFlow;
 
@@ -16,10 +18,10 @@ pub(super) type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
 pub(super) struct Cursor<'a, F> {
     family: Family,
     open: F,
-    rows: RawIterator<'a>,
+    /// The current iterator, or `None` after the last record.
+    rows: Option<RawIterator<'a>>,
     /// The key to seek to on the first call.
     from: Option<&'a [u8]>,
-    is_done: bool,
     /// Number of bytes that `rows` has returned.
     read_bytes: usize,
     step_bytes: usize,
@@ -30,13 +32,11 @@ impl<'a, F: Fn() -> RawIterator<'a>> Cursor<'a, F> {
     pub(super) fn new(family: Family, from: Option<&'a [u8]>, step_bytes: usize, open: F) -> Self {
         Self {
             family,
-            rows: open(),
+            rows: from.map(|_| open()),
             open,
             from,
-            is_done: from.is_none(),
             read_bytes: 0,
-            // A reclaim drops events even from a snapshot, so a new iterator could leave a gap.
-            step_bytes: if family == Family::Ev { usize::MAX } else { step_bytes },
+            step_bytes,
         }
     }
 
@@ -45,27 +45,24 @@ impl<'a, F: Fn() -> RawIterator<'a>> Cursor<'a, F> {
     }
 
     pub(super) fn next(&mut self) -> Option<(&[u8], &[u8])> {
-        if self.is_done {
-            return None;
-        }
+        let rows = self.rows.as_mut()?;
         match self.from.take() {
-            Some(from) => self.rows.seek(from),
-            None => self.rows.next(),
+            Some(from) => rows.seek(from),
+            None => rows.next(),
         }
         if self.read_bytes >= self.step_bytes
-            && let Some(key) = self.rows.key()
+            && let Some(key) = rows.key()
         {
             let mut renewed = (self.open)();
             renewed.seek(key);
-            (self.rows, self.read_bytes) = (renewed, 0);
+            (*rows, self.read_bytes) = (renewed, 0);
         }
-        let Some((key, row)) = self.rows.item() else {
-            self.is_done = true;
-            self.rows
-                .status()
+        if !rows.valid() {
+            rows.status()
                 .unwrap_or_else(|error| panic!("reading {} failed: {error}", self.family.name()));
-            return None;
-        };
+            self.rows = None;
+        }
+        let (key, row) = self.rows.as_ref()?.item()?;
         self.read_bytes += key.len() + row.len();
         Some((key, row))
     }
@@ -106,6 +103,10 @@ mod tests {
         engine
     }
 
+    fn has_pinned_files(engine: &RocksEngine, family: Family) -> bool {
+        engine.property(family, "rocksdb.total-sst-files-size") > engine.property(family, "rocksdb.live-sst-files-size")
+    }
+
     #[test]
     fn long_scan_releases_replaced_files_and_still_reads_its_snapshot() {
         type Scan = fn(&RocksSnapshot, &mut dyn FnMut(&[u8]) -> ControlFlow<()>);
@@ -126,7 +127,6 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             let engine = engine_to_scan(directory.path(), Family::Cur);
             let (cur, mut seen, mut pinned_during) = (column(&engine.db, Family::Cur), 0_u64, 0);
-            let bytes = |name| engine.property(Family::Cur, name);
             scan(&engine.snapshot(), &mut |key| {
                 assert_eq!(key, seen.to_be_bytes());
                 if seen == 0 {
@@ -137,8 +137,7 @@ mod tests {
                     engine.purge(Family::Cur, &[]);
                 }
                 seen += 1;
-                pinned_during +=
-                    u64::from(bytes("rocksdb.total-sst-files-size") > bytes("rocksdb.live-sst-files-size"));
+                pinned_during += u64::from(has_pinned_files(&engine, Family::Cur));
                 ControlFlow::Continue(())
             });
             assert_eq!(seen, KEYS - keys_after_end);
@@ -147,14 +146,17 @@ mod tests {
     }
 
     #[test]
-    fn scan_of_events_has_no_gap_after_a_concurrent_reclaim() {
-        let directory = tempfile::tempdir().unwrap();
-        let engine = engine_to_scan(directory.path(), Family::Ev);
-        let snapshot = engine.snapshot();
-        let mut events = snapshot.keys(Family::Ev, &[], None);
-        assert!(events.next().is_some());
-        engine.reclaim(Family::Ev, &(KEYS / 2).to_be_bytes()).remove();
-        assert!(snapshot.count(Family::Ev, &[], None) < KEYS as usize);
-        assert_eq!(1 + events.count() as u64, KEYS);
+    fn scan_releases_reclaimed_events_at_its_next_step_or_its_end() {
+        for first in [0, KEYS - 1] {
+            let directory = tempfile::tempdir().unwrap();
+            let engine = engine_to_scan(directory.path(), Family::Ev);
+            let (snapshot, from) = (engine.snapshot(), first.to_be_bytes());
+            let mut events = snapshot.keys(Family::Ev, &from, None);
+            assert!(events.next().is_some());
+            let _files = engine.reclaim(Family::Ev, &(KEYS / 2).to_be_bytes());
+            assert!(has_pinned_files(&engine, Family::Ev));
+            events.nth(50);
+            assert!(!has_pinned_files(&engine, Family::Ev));
+        }
     }
 }
