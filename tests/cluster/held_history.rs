@@ -28,6 +28,12 @@ fn fourth_release_opens_data_dir_that_retains_compacted_history_for_the_archive(
     roll_back_to(programs::fourth_release());
 }
 
+#[test]
+#[ignore = "make test-full: needs an earlier release"]
+fn fifth_release_opens_data_dir_that_retains_compacted_history_for_the_archive() {
+    roll_back_to(programs::fifth_release());
+}
+
 fn roll_back_to(release: PathBuf) {
     let archive = tempfile::tempdir().unwrap();
     let flag = format!("--backup-to={}", archive.path().display());

@@ -28,12 +28,14 @@ use testkit::{
 
 use crate::zones::{await_labels, await_log, await_zones, refusal};
 
-mod last_release;
+mod fifth_release;
 
 /// The data directory format of cluster version 4, at which the second to fourth releases stay.
 const OLD_FORMAT: u64 = 5;
+/// The data directory format of the fifth release.
+const FIFTH_FORMAT: u64 = 8;
 /// The data directory format of the last release.
-const LAST_FORMAT: u64 = 8;
+const LAST_FORMAT: u64 = 9;
 /// The data directory format once all members run this build.
 const FORMAT: u64 = 9;
 const WRITERS: usize = 16;
@@ -87,6 +89,18 @@ fn rolling_upgrade_from_third_release_and_rollback_lose_no_writes() {
 #[ignore = "make test-full: needs an earlier release"]
 fn rolling_upgrade_from_fourth_release_and_rollback_lose_no_writes() {
     upgrade_from(&programs::fourth_release(), OLD_FORMAT);
+}
+
+#[test]
+#[ignore = "make test-full: needs an earlier release"]
+fn rolling_upgrade_from_fifth_release_and_rollback_lose_no_writes() {
+    upgrade_from(&programs::fifth_release(), FIFTH_FORMAT);
+}
+
+#[test]
+#[ignore = "make test-compat: needs the last release"]
+fn new_mixed_cluster_reaches_the_version_of_the_last_release() {
+    found_with_older_member(programs::last_release(), LAST_FORMAT);
 }
 
 #[test]

@@ -72,6 +72,11 @@ pub fn fourth_release() -> PathBuf {
     made_by("release", &["fourth"])
 }
 
+/// Returns the path of the fifth release's `dipper` (0.4.0), the last one whose clusters stay at version 7.
+pub fn fifth_release() -> PathBuf {
+    made_by("release", &["fifth"])
+}
+
 /// Returns the path of the latest release's `dipper`.
 pub fn last_release() -> PathBuf {
     made_by("release", &["last"])

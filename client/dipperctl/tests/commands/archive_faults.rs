@@ -475,6 +475,12 @@ fn archive_written_by_the_fourth_release_can_be_restored_and_appended_to() {
     upgrade_and_roll_back(&programs::fourth_release());
 }
 
+#[test]
+#[ignore = "make test-full: needs an earlier release"]
+fn archive_written_by_the_fifth_release_can_be_restored_and_appended_to() {
+    upgrade_and_roll_back(&programs::fifth_release());
+}
+
 fn upgrade_and_roll_back(release: &Path) {
     let mut archived = Archived::start(1, |cluster| cluster.member_mut(0).binary = release.into());
     archived.cluster.pin_version();

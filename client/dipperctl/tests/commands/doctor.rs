@@ -141,9 +141,9 @@ fn doctor_names_a_member_whose_release_is_too_old_for_the_cluster() {
 }
 
 #[test]
-#[ignore = "make test-compat: needs the last release"]
-fn doctor_names_a_member_of_the_last_release_in_an_upgraded_cluster() {
-    check_outdated_member(&programs::last_release());
+#[ignore = "make test-full: needs an earlier release"]
+fn doctor_names_a_member_of_the_fifth_release_in_an_upgraded_cluster() {
+    check_outdated_member(&programs::fifth_release());
 }
 
 fn check_outdated_member(release: &Path) {

@@ -110,7 +110,7 @@ fn assert_restores(name: &str) {
 /// Run it manually, once per format, for example:
 ///
 /// ```text
-/// FIXTURE=archive-v2-alarms RELEASE=$(scripts/release last) \
+/// FIXTURE=archive-v2-alarms RELEASE=$(scripts/release fifth) \
 ///     scripts/cargo test --workspace --test commands -- --ignored generate_archive_fixture
 /// ```
 /// A restore to a time in the future is refused. The existing fixtures were therefore written with libfaketime's clock
