@@ -23,13 +23,12 @@ pub struct Cursor {
     watch_id: i64,
     /// The requested start revision. If the request had `start_revision` 0, the revision at which the watch was opened.
     start: i64,
-    /// Whether the watch was created with `start_revision` 0 and has had no event yet.
-    awaits_first_event: bool,
     /// The first revision that the watch has not read. A mark from the index can move this forward, past revisions
     /// without a matching event.
     next: i64,
-    /// The revision of the last event sent, or the one before the watch's first. A client resumes after it.
-    sent: i64,
+    /// The revision at which a client would resume the watch: the one after its last event, or else `start`. If the
+    /// request had `start_revision` 0, etcd's Go client does resume at `start`, one revision before the watch began.
+    resumes_at: i64,
     /// Whether the watch has events to pull. If `false`, the watch has seen all its events, except those reported by a
     /// mark that `follow_mark` has not consumed yet.
     lagging: bool,
@@ -206,9 +205,8 @@ impl Cursor {
                 registration,
                 watch_id,
                 start,
-                awaits_first_event: request.start_revision == 0,
                 next,
-                sent: next - 1,
+                resumes_at: start,
                 lagging,
                 options,
                 active: false,
@@ -256,12 +254,6 @@ impl Cursor {
         self.next
     }
 
-    /// Returns the revision at which the watch was opened, if it was created with `start_revision` 0 and has had no
-    /// event yet.
-    pub fn without_events_since(&self) -> Option<i64> {
-        self.awaits_first_event.then_some(self.start)
-    }
-
     /// Returns whether the client requested periodic progress notifications.
     pub fn wants_progress(&self) -> bool {
         self.options.progress
@@ -274,13 +266,18 @@ impl Cursor {
         caught_up.then(|| self.start.max(self.next - 1))
     }
 
-    /// Returns the revision up to which the watch has had all its events, if that is beyond its last event. Call it
-    /// only when the stream ends, because it consumes the mark. `notified` is the index's revision.
-    pub fn final_progress(&mut self, notified: i64) -> Option<i64> {
+    /// Returns the revision up to which the watch has had all its events, if its client should be told before the stream
+    /// ends. Call it only then, because it consumes the mark. `notified` is the index's revision.
+    ///
+    /// etcd sends a response without events only on request, and many programs read the first event unchecked. A watch
+    /// without `progress_notify` is therefore told only if that keeps it from resuming at a compacted revision.
+    pub fn final_progress(&mut self, notified: i64, compact_revision: i64) -> Option<i64> {
         self.follow_mark();
         let read = self.next - 1;
         let complete = if self.lagging { read } else { read.max(notified) };
-        (complete > self.sent).then_some(complete)
+        let avoids_compaction = self.resumes_at < compact_revision && compact_revision <= complete + 1;
+        let is_wanted = self.options.progress && complete >= self.resumes_at;
+        (is_wanted || avoids_compaction).then_some(complete)
     }
 
     /// Returns whether the watch has had no events since the last call.
@@ -299,9 +296,8 @@ impl Cursor {
         self.next = page.next_revision;
         self.lagging = page.next_revision <= page.revision;
         if let Some(revision) = page.last_event_revision {
-            self.sent = revision;
+            self.resumes_at = revision + 1;
             self.active = true;
-            self.awaits_first_event = false;
             let own = WatchResponse {
                 header: Some(header),
                 watch_id: self.watch_id,

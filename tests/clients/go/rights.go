@@ -69,6 +69,8 @@ func watchesOfUsers(ctx context.Context, client *clientv3.Client) {
 	root := must(login("root", "secret", urls...))
 	defer root.Close()
 	must(client.Put(ctx, "seen/before", "no watch sees it"))
+	// The client resumes a watch that has had no event at the revision of its creation, as it does when etcd restarts.
+	must(client.Put(ctx, "unseen", "the revision at which the watches are created"))
 	all := startReaders(ctx)
 
 	// Events before, during and after a change.

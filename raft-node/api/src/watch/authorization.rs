@@ -8,10 +8,10 @@
 //! ```
 //! A client that presented a certificate or token before authentication was enabled needs no new login.
 
-use std::{collections::HashMap, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use kv::{Auth, PrevKv, Principal, View, engine::Engine};
+use kv::{Auth, Principal, View};
 use proto::{Error, KeyRange};
 use tonic::metadata::MetadataMap;
 
@@ -19,7 +19,6 @@ use crate::{
     member::Member,
     rpc::{call::Context, metadata::token_of},
 };
-use dipper_watch::Cursor;
 
 /// The error that closes an anonymous stream when authentication is enabled.
 pub const LOG_IN: Error = Error::Unavailable("auth: authentication was enabled, log in and resume");
@@ -89,29 +88,4 @@ impl WatchAuth {
         let principal = self.principal.clone().map(Principal::for_open_stream);
         principal.is_ok_and(|principal| self.auth.may_read(&principal, range).is_ok())
     }
-}
-
-/// Finds the watches that would receive an event from before their creation if the client resumed them now. Returns
-/// each watch's ID and the revision after which the watch must resume.
-///
-/// This works around etcd's Go client. If a watch has received nothing yet, that client resumes the watch at the
-/// revision at which it was opened, instead of at the next revision.
-pub fn resumed_too_early<E: Engine>(view: &View<E>, cursors: &HashMap<i64, Cursor>) -> Vec<(i64, i64)> {
-    let everything = KeyRange::From(Bytes::new());
-    let mut pages = HashMap::new();
-    let mut is_early = |opened_at: i64, range: &KeyRange| {
-        let read = || view.events_in_memory(&everything, opened_at, 1, PrevKv::Without);
-        let page = pages.entry(opened_at).or_insert_with(read);
-        // If the revision is not cached, assume that it had a matching event. An extra progress notification is
-        // harmless.
-        let Some(Ok(page)) = page else { return true };
-        let mut events = page.events.iter().take_while(|event| event.revision == opened_at);
-        events.any(|event| range.contains(&event.key))
-    };
-    let without_events = cursors
-        .iter()
-        .filter_map(|(id, cursor)| Some((*id, cursor.without_events_since()?, cursor.range())));
-    // Revision 1 is the empty store.
-    let early = without_events.filter(|(_, opened_at, range)| *opened_at > 1 && is_early(*opened_at, range));
-    early.map(|(id, opened_at, _)| (id, opened_at)).collect()
 }

@@ -650,11 +650,7 @@ async fn watch_continues_while_its_user_has_permission() {
     apply_as_member(&served, Op::Put(put("k", "enabled")));
     assert_eq!(value_seen(&mut known).await, "enabled");
 
-    // The anonymous watch first gets a progress notification, so that it resumes after the earlier put.
-    let watch_response = unknown.1.message().await.unwrap().unwrap();
-    let revision = served.fake.view().revision();
-    assert_eq!((watch_response.events.len(), watch_response.canceled), (0, false));
-    assert_eq!(watch_response.header.unwrap().revision, revision - 1);
+    // The anonymous watch gets neither that event nor an empty response.
     let cut_off = refusal(unknown.1.message().await);
     assert_eq!(cut_off.0, Code::Unavailable, "{cut_off:?}");
     assert!(cut_off.1.contains("log in"), "{cut_off:?}");
@@ -697,13 +693,7 @@ async fn close_anonymous_streams() -> (Duration, Duration) {
     enable(&served);
     let ended = watches.into_iter().map(|mut watch| {
         tokio::spawn(async move {
-            // A progress notification with the resume revision may come first.
-            while let Ok(watch_response) = watch.1.message().await {
-                assert!(
-                    watch_response
-                        .is_some_and(|watch_response| watch_response.events.is_empty() && !watch_response.canceled)
-                );
-            }
+            assert_eq!(refusal(watch.1.message().await).0, Code::Unavailable);
             began.elapsed()
         })
     });

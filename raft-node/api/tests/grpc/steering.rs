@@ -13,7 +13,7 @@ use api::{
 use bytes::{BufMut as _, Bytes};
 use h2::{Reason, client::SendRequest};
 use prost::Message;
-use proto::etcdserverpb::{LeaseKeepAliveRequest, StatusRequest, WatchResponse};
+use proto::etcdserverpb::{LeaseKeepAliveRequest, StatusRequest};
 use proto::v3electionpb::{CampaignRequest, LeaderRequest, election_client::ElectionClient};
 use testkit::request::{self, RangeExt, get, put};
 use tokio::{
@@ -358,14 +358,9 @@ async fn member_that_stays_cut_off_ends_only_the_streams_that_resume() {
     set_link(&served, Link::CutOff).await;
     let (_python, open) = watches.pop().unwrap();
     for (client, mut events) in watches {
-        let progress = timeout(WATCHES_MOVE_AFTER + SOON, events.data())
-            .await
-            .unwrap()
-            .unwrap()
-            .unwrap();
+        let response = timeout(WATCHES_MOVE_AFTER + SOON, events.data()).await.unwrap();
+        assert!(response.is_none(), "{response:?}");
         assert!(cut_at.elapsed() >= WATCHES_MOVE_AFTER, "{}", client.agent);
-        let progress = WatchResponse::decode(&progress[5..]).unwrap();
-        assert_eq!((progress.header.unwrap().revision, progress.events.len()), (2, 0));
         let trailers = timeout(SOON, events.trailers()).await.unwrap().unwrap().unwrap();
         let code = if client.agent == NODE {
             Code::FailedPrecondition

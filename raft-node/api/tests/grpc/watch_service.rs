@@ -459,17 +459,21 @@ async fn leader_loss_fails_both_new_and_existing_watch_streams_that_require_a_le
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn quiet_watches_learn_where_to_resume_before_their_stream_ends() {
+async fn quiet_watches_with_progress_notify_learn_where_to_resume_before_their_stream_ends() {
+    let watch = |key| WatchCreateRequest {
+        progress_notify: true,
+        ..request::watch(key)
+    };
     for reason in [Error::Stopped, Error::NoLeader] {
         let served = Served::start();
         let mut stream = Stream::try_open(&served, true).await.unwrap();
-        let never_changed = stream.create(request::watch("never")).await.watch_id;
-        let changed_once = stream.create(request::watch("once")).await.watch_id;
+        let never_changed = stream.create(watch("never")).await.watch_id;
+        let changed_once = stream.create(watch("once")).await.watch_id;
         // These two get no notification. Some clients would repeat the last event, or start too early.
-        stream.create(request::watch("last")).await;
+        stream.create(watch("last")).await;
         let future = WatchCreateRequest {
             start_revision: 100,
-            ..request::watch("never")
+            ..watch("never")
         };
         stream.create(future).await;
         for key in ["once", "last", "last"] {
@@ -477,7 +481,7 @@ async fn quiet_watches_learn_where_to_resume_before_their_stream_ends() {
             assert_eq!(stream.next().await.events.len(), 1);
         }
         // etcd's Go client would resume this one at the put that preceded it.
-        let opened_last = stream.create(request::watch("last")).await.watch_id;
+        let opened_last = stream.create(watch("last")).await.watch_id;
         match reason {
             Error::Stopped => served.fake.lifecycle.close(),
             _ => drop(served.fake.leader.send_replace(0)),
@@ -491,12 +495,53 @@ async fn quiet_watches_learn_where_to_resume_before_their_stream_ends() {
     }
 }
 
+/// Go programs that read `Events[0]` panic on a response without events, and APISIX sleeps for 5 s.
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_watch_gets_no_empty_response_unless_it_would_resume_at_a_compacted_revision() {
+    // The watch of "never" resumes at revision 1, that of "once" at 3, and that of "last" at 5.
+    for (compact_revision, notified) in [
+        (None, &[][..]),
+        (Some(2), &["never"]),
+        (Some(3), &["never"]),
+        (Some(4), &["never", "once"]),
+    ] {
+        let served = Served::start();
+        let mut stream = Stream::open(&served).await;
+        let keys = ["never", "once", "last"];
+        for key in keys {
+            stream.create(request::watch(key)).await;
+        }
+        for key in ["once", "last", "last"] {
+            put(&served, key, "v");
+            assert_eq!(stream.next().await.events.len(), 1);
+        }
+        stream.create(request::watch("last")).await;
+        if let Some(revision) = compact_revision {
+            compact(&served, revision);
+        }
+        served.fake.lifecycle.close();
+        for key in notified {
+            let progress = stream.next().await;
+            assert!(progress.events.is_empty() && !progress.canceled, "{progress:?}");
+            assert_eq!(
+                (keys[progress.watch_id as usize], header_revision(&progress)),
+                (*key, 4)
+            );
+        }
+        assert_eq!(refusal(stream.responses.message().await), row(&Error::Stopped));
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn final_progress_never_passes_an_unsent_event() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     stream.create(request::watch("large")).await;
-    let behind = stream.create(request::watch("behind")).await.watch_id;
+    let behind = WatchCreateRequest {
+        progress_notify: true,
+        ..request::watch("behind")
+    };
+    let behind = stream.create(behind).await.watch_id;
     // The client reads nothing, so flow control stalls the stream.
     let value = "v".repeat(1 << 20);
     let mut unsent: Vec<i64> = (0..24).map(|_| put(&served, "large", &value)).collect();

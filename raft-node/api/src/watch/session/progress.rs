@@ -5,16 +5,17 @@
 //!   requested   once per request, for the whole stream
 //!   periodic    for each idle watch with `progress_notify`
 //!   follow-up   for each watch with `progress_notify`, when the revision advances shortly after a request
-//!   final       for each quiet watch, before the member ends the stream; below `notified` if an event is unsent
+//!   final       before the member ends the stream, for each quiet watch that has `progress_notify` or would resume
+//!               at a compacted revision; below `notified` if an event is unsent
 //! ```
 //! Follow-ups are for Kubernetes. Its API server serves a consistent read once a watch has reported the current
 //! revision, but requests progress at most every 100 ms. A read between two requests would wait for the second.
 
-use std::{collections::BTreeMap, pin::Pin, time::Duration};
+use std::{pin::Pin, time::Duration};
 
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::{Cursor, NO_WATCH, Session, authorization::resumed_too_early};
+use super::{Cursor, NO_WATCH, Session};
 use crate::{
     limits::{FOLLOW_UP_EVERY, FOLLOW_UP_PERIOD, FOLLOW_UP_WATCHES_MAX},
     member::Member,
@@ -94,9 +95,12 @@ impl<M: Member> Session<M> {
     pub(super) fn send_final_progress(&mut self) {
         let member = &self.context.member;
         let notified = member.watchers().notified();
-        let mut revisions = BTreeMap::from_iter(resumed_too_early(&member.view(), &self.cursors));
+        let compact_revision = member.view().compact_revision();
         let cursors = self.cursors.iter_mut();
-        revisions.extend(cursors.filter_map(|(&id, cursor)| Some((id, cursor.final_progress(notified)?))));
+        let mut revisions: Vec<_> = cursors
+            .filter_map(|(&id, cursor)| Some((id, cursor.final_progress(notified, compact_revision)?)))
+            .collect();
+        revisions.sort_unstable();
         for (watch_id, revision) in revisions {
             self.outbox.push(self.response(watch_id, revision));
         }
