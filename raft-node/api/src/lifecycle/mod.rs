@@ -7,7 +7,8 @@
 //!   stop, removal  unready, and after --drain-delay Closed: streams end and the ports close
 //!
 //!   follow     updates the lifecycle from the member's status
-//!   steering   one connection: when its handshake completes, which requests are refused, and when it closes
+//!   steering   one connection: when its handshake completes, when its streams end, and when it closes
+//!   decision   whether a request is admitted, held or refused
 //!   library    recognizes the client libraries, each of which retries different failures
 //!   refusals   recognizes a refused request that returns
 //!   probes     finds out whether a drained member's client has another endpoint
@@ -16,6 +17,7 @@
 //! member refuses a request, before executing it, in a way that the client retries. If the request returns, the client
 //! has nowhere else to go, and is treated as etcd would treat it.
 
+mod decision;
 mod follow;
 pub(crate) mod library;
 mod probes;

@@ -26,23 +26,23 @@ use std::{
 use proto::Error;
 use tokio::{
     sync::{Notify, SetOnce},
-    time::{Instant, sleep, sleep_until, timeout, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout_at},
 };
 use tonic::{Status, codegen::http::HeaderMap};
 
 use super::{
-    Drain, Lifecycle, Link,
+    Drain, Lifecycle,
+    decision::{Action, Connection, Decision, Facts, Request, Turn, decide},
     library::{Library, Refusal},
     locked,
-    probes::{Probe, Probes, since_turn},
+    probes::{Probes, since_turn},
     refusals::Attempt,
 };
 use crate::{
     connections::Slot,
     limits::{
-        BALANCER_NOTICES_AFTER, DRAINED_CONNECTION_IDLE_MAX, ELECTION_WAIT_MAX, EVICTION_INTERVAL_MIN, HANDSHAKE_DELAY,
-        HANDSHAKE_DELAY_PER_ADDRESS, PARKED_FOR, PROBE_RETURN_WITHIN, REFUSAL_PAUSE, RENEWALS_MOVE_AFTER,
-        RESET_REQUEST_BYTES_MAX,
+        DRAINED_CONNECTION_IDLE_MAX, HANDSHAKE_DELAY, HANDSHAKE_DELAY_PER_ADDRESS, PARKED_FOR, PROBE_RETURN_WITHIN,
+        RENEWALS_MOVE_AFTER, RESET_REQUEST_BYTES_MAX,
     },
     member::Member,
     rpc::table::Rpc,
@@ -76,7 +76,7 @@ pub(crate) struct Steering {
     /// The number of evictions before the connection was admitted.
     evictions: u64,
     library: OnceLock<Library>,
-    /// `None` unless the client has waited for its handshake. A proxy would pass a reset on as an error.
+    /// `None` unless the client has waited for its handshake.
     probes: Option<Mutex<Probes>>,
     probed: Notify,
     /// Whether the connection counts in [`Lifecycle::clients_remaining`], and whether it has had a request lately.
@@ -85,6 +85,14 @@ pub(crate) struct Steering {
     is_parked: SetOnce<()>,
     must_close: SetOnce<()>,
     is_closing: SetOnce<()>,
+}
+
+impl Opening<'_> {
+    /// Returns the length of the request's message, or 0 if that has not arrived.
+    fn message_bytes(&self) -> u32 {
+        let length = self.bytes.get(1..5).and_then(|length| length.try_into().ok());
+        length.map_or(0, u32::from_be_bytes)
+    }
 }
 
 impl Hold {
@@ -153,103 +161,48 @@ impl Steering {
     }
 
     /// Admits a request, or returns its refusal.
-    pub async fn screen<M: Member>(&self, member: &M, request: Opening<'_>) -> Result<(), Status> {
-        let (lifecycle, status, began) = (&self.lifecycle, member.cluster_status(), Instant::now());
-        let is_small = request.bytes.get(1..5).is_none_or(|length| {
-            u32::from_be_bytes([length[0], length[1], length[2], length[3]]) <= RESET_REQUEST_BYTES_MAX
-        });
-        let refusal = self.library().refusal(request.rpc, is_small && self.probes.is_some());
-        // A restarted member serves no keys until it has caught up. Renewals need only a leader.
-        let can_serve = match request.rpc {
-            Rpc::MemberList => request.is_local,
-            Rpc::LeaseKeepAlive => status.leader != 0 && lifecycle.link() == Link::CatchingUp && status.serving,
-            _ => request.is_local && status.serving,
+    pub async fn screen<M: Member>(&self, member: &M, opening: Opening<'_>) -> Result<(), Status> {
+        let mut request = Request {
+            library: self.library(),
+            rpc: opening.rpc,
+            timeout: opening.timeout,
+            fingerprint: self.fingerprint(&opening),
+            is_small: opening.message_bytes() <= RESET_REQUEST_BYTES_MAX,
+            is_local: opening.is_local,
+            arrived_at: Instant::now(),
+            refusal_due_at: None,
         };
-        if let Some(refusal) = refusal.filter(|_| !request.is_local) {
-            self.await_verdict(refusal, request.timeout).await;
-        }
-        let is_useful = lifecycle.link().is_useful();
-        let refuses = match refusal {
-            Some(refusal) if is_useful => self.probe(member, &request, refusal),
-            _ if is_useful || can_serve => false,
-            Some(Refusal::NodeError) => self.refuses_node(member, began, request.timeout).await,
-            Some(refusal) => self.turns_away(&request, refusal, status.serving).await,
-            None => {
-                self.ask_to_reconnect();
-                false
-            }
-        };
-        refusal
-            .filter(|_| refuses)
-            .map_or(Ok(()), |refusal| Err(refusal.status()))
-    }
-
-    /// Closes the connection of a client that has come back. Its endpoint may be a load balancer that has not noticed
-    /// the fault yet, and would choose another member. Later, it might have none left.
-    fn ask_to_reconnect(&self) {
-        let state = self.lifecycle.state();
-        let is_safe = state.link != Link::CutOff || state.link_since.elapsed() < BALANCER_NOTICES_AFTER;
-        if is_safe && self.probes.is_some() {
-            let _ = self.must_close.set(());
-        }
-    }
-
-    /// Holds a request, unexecuted, while it is unclear whether another member would serve it sooner.
-    async fn await_verdict(&self, refusal: Refusal, time_left: Option<Duration>) {
-        let lifecycle = &self.lifecycle;
-        let began = Instant::now();
-        let leaves = async |link: Link, within: Duration| {
-            // Both waits together leave the client 1/3 of its time for a retry.
-            let within = time_left.map_or(within, |left| {
-                within.min((left * 2 / 3).saturating_sub(began.elapsed()))
-            });
-            let _ = timeout(within, lifecycle.until(|state| state.link != link)).await;
-        };
-        leaves(Link::Electing, ELECTION_WAIT_MAX).await;
-        if refusal == Refusal::Reset && lifecycle.link() == Link::CutOff {
-            self.ask_to_reconnect();
-            // gRPC retries only once, and a blip may have cut off all members.
-            let blip_left = EVICTION_INTERVAL_MIN.saturating_sub(lifecycle.state().link_since.elapsed());
-            leaves(Link::CutOff, blip_left).await;
-        }
-    }
-
-    /// Returns whether a request that this member cannot serve now is refused.
-    async fn turns_away(&self, request: &Opening<'_>, refusal: Refusal, has_served: bool) -> bool {
-        let (lifecycle, now) = (&self.lifecycle, Instant::now());
-        if request.rpc.has_response_stream() && locked(&lifecycle.refusals).logins.take(self.host, now) {
-            return false;
-        }
-        let attempt = Attempt {
-            fingerprint: self.fingerprint(request),
-            timeout: request.timeout,
-            refusal,
-            connected_at: self.connected_at,
-        };
-        let count = locked(&lifecycle.refusals).refuse(attempt, now);
-        match (refusal, count) {
-            // This may be a new request with the same content, which a restart must not fail. The pauses make the
-            // client's attempts last longer than etcd's request timeout.
-            (Refusal::GoError | Refusal::GoStreamError, None | Some(2..))
-                if request.timeout.is_none() && !has_served =>
-            {
-                let is_back = lifecycle.until(|state| state.link.is_useful());
-                return timeout(REFUSAL_PAUSE, is_back).await.is_err();
-            }
-            // The retry must not pick this connection again, so the GOAWAY comes first.
-            (Refusal::Reset, Some(_)) => {
+        loop {
+            let facts = facts(member);
+            let decision = self.decide(&mut request, &facts);
+            if decision.closes {
                 let _ = self.must_close.set(());
-                self.is_closing.wait().await;
             }
-            (Refusal::GoError, Some(4)) if lifecycle.state().link_since.elapsed() < lifecycle.delay.get() => {
-                self.ask_to_reconnect();
+            match decision.action {
+                Action::Admit => return Ok(()),
+                Action::Refuse(refusal) => return Err(refusal.status()),
+                Action::RefuseAfterClose(refusal) => {
+                    self.is_closing.wait().await;
+                    return Err(refusal.status());
+                }
+                Action::Hold(until) => {
+                    let link = facts.link;
+                    let _ = timeout_at(until, self.lifecycle.until(|state| state.link != link)).await;
+                }
             }
-            (Refusal::GoError, None) if request.rpc == Rpc::Authenticate => {
-                locked(&lifecycle.refusals).logins.add(self.host, now);
-            }
-            _ => {}
         }
-        count.is_some()
+    }
+
+    fn decide(&self, request: &mut Request, facts: &Facts) -> Decision {
+        let mut probes = self.probes.as_ref().map(locked);
+        let connection = Connection {
+            host: self.host,
+            connected_at: self.connected_at,
+            probes: probes.as_deref_mut(),
+        };
+        let decision = decide(request, connection, &mut locked(&self.lifecycle.refusals), facts);
+        self.probed.notify_one();
+        decision
     }
 
     /// Returns the refusal with which etcd's Go client tries an unexecuted request elsewhere, unless it has returned.
@@ -268,39 +221,6 @@ impl Steering {
         };
         let count = locked(&self.lifecycle.refusals).refuse(attempt, Instant::now());
         count.map(|_| refusal.status())
-    }
-
-    /// Holds a request of Node's `etcd3` for most of its time, and returns whether it is refused then. That library
-    /// stops using even its only host after 3 errors, so it is refused only if the request would fail anyway.
-    async fn refuses_node<M: Member>(&self, member: &M, began: Instant, time_left: Option<Duration>) -> bool {
-        self.ask_to_reconnect();
-        let (has_served, time_max) = (member.cluster_status().serving, member.limits().request_timeout);
-        let may_succeed = |link: Link| link.is_useful() || (link == Link::CatchingUp && has_served);
-        let until = began + time_left.map_or(time_max, |left| left.min(time_max)) * 2 / 3;
-        let is_back = self.lifecycle.until(|state| may_succeed(state.link));
-        self.lifecycle.link() == Link::Learner || timeout_at(until, is_back).await.is_err()
-    }
-
-    /// Returns whether a request that this member can serve is refused as a probe.
-    fn probe<M: Member>(&self, member: &M, request: &Opening<'_>, refusal: Refusal) -> bool {
-        // Node's `etcd3` connects to each host on demand, so it cannot be parked.
-        let is_suitable = matches!(self.library(), Library::EtcdGo | Library::Java) && request.rpc.is_client_traffic();
-        let is_evicted = self.lifecycle.state().drain == Drain::Evicted;
-        let Some(probes) = self.probes.as_ref().filter(|_| is_suitable && is_evicted) else {
-            return false;
-        };
-        let table = Arc::clone(&member.members().borrow());
-        let since_turn = since_turn(&table, member.identity().member_id, SystemTime::now());
-        // A request with a short timeout might not survive a refusal.
-        let has_time = request.timeout.is_none_or(|timeout| timeout >= PROBE_RETURN_WITHIN / 2);
-        let probe = Probe {
-            fingerprint: self.fingerprint(request),
-            timeout: request.timeout.filter(|_| refusal == Refusal::GoError),
-        };
-        let may_begin = has_time && since_turn < PROBE_RETURN_WITHIN;
-        let refuses = locked(probes).refuses(probe, may_begin, Instant::now());
-        self.probed.notify_one();
-        refuses
     }
 
     /// Resolves when the connection must get a GOAWAY. The caller then calls [`Self::set_closing`].
@@ -411,5 +331,32 @@ impl Steering {
 impl Drop for Steering {
     fn drop(&mut self) {
         self.uncount();
+    }
+}
+
+fn facts<M: Member>(member: &M) -> Facts {
+    let lifecycle = member.lifecycle();
+    let state = lifecycle.state();
+    let status = member.cluster_status();
+    let turn = if state.drain == Drain::Evicted {
+        let table = Arc::clone(&member.members().borrow());
+        let since_turn = since_turn(&table, member.identity().member_id, SystemTime::now());
+        if since_turn < PROBE_RETURN_WITHIN {
+            Turn::Own
+        } else {
+            Turn::Other
+        }
+    } else {
+        Turn::NotDrained
+    };
+    Facts {
+        now: Instant::now(),
+        link: state.link,
+        link_since: state.link_since,
+        has_leader: status.leader != 0,
+        has_served: status.serving,
+        turn,
+        drain_delay: lifecycle.delay.get(),
+        request_timeout: member.limits().request_timeout,
     }
 }
