@@ -184,7 +184,8 @@ fn turn_away(
     facts: &Facts,
     may_reconnect: bool,
 ) -> Decision {
-    if request.rpc.has_response_stream() && refusals.logins.take(connection.host, facts.now) {
+    let follows_login = request.library == Library::EtcdGo && request.rpc.has_response_stream();
+    if follows_login && refusals.logins.take(connection.host, facts.now) {
         return Action::Admit.into();
     }
     let attempt = Attempt {

@@ -10,6 +10,8 @@
 //!
 //! A client that sends a request or a PING without waiting for the handshake is served immediately. Such are
 //! `dipper-client`, proxies, browsers and HTTP/1.1 clients.
+//!
+//! A proxy sends the requests of many clients over one connection, so the library belongs to each request.
 
 use std::{
     convert::Infallible,
@@ -17,7 +19,7 @@ use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
     net::IpAddr,
     sync::{
-        Arc, Mutex, OnceLock,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, SystemTime},
@@ -28,7 +30,7 @@ use tokio::{
     sync::{Notify, SetOnce},
     time::{Instant, sleep, sleep_until, timeout_at},
 };
-use tonic::{Status, codegen::http::HeaderMap};
+use tonic::Status;
 
 use super::{
     Drain, Lifecycle,
@@ -53,6 +55,7 @@ const FINGERPRINT_BYTES: usize = 1 << 10;
 
 /// The start of a request, before anything of it is executed.
 pub(crate) struct Opening<'a> {
+    pub library: Library,
     pub rpc: Rpc,
     pub timeout: Option<Duration>,
     /// The first bytes of the body, or nothing for a client stream.
@@ -75,7 +78,9 @@ pub(crate) struct Steering {
     connected_at: Instant,
     /// The number of evictions before the connection was admitted.
     evictions: u64,
-    library: OnceLock<Library>,
+    /// Whether a known library has sent a request. The peer is then that library or a proxy, and either survives a
+    /// GOAWAY.
+    survives_goaway: AtomicBool,
     /// `None` unless the client has waited for its handshake.
     probes: Option<Mutex<Probes>>,
     probed: Notify,
@@ -133,7 +138,7 @@ impl Steering {
             host,
             connected_at: now,
             evictions: lifecycle.state().evictions,
-            library: OnceLock::new(),
+            survives_goaway: AtomicBool::new(false),
             probes: waited.map(|hold| Mutex::new(Probes::new(hold.is_parked, now))),
             probed: Notify::new(),
             is_counted: AtomicBool::new(false),
@@ -154,16 +159,19 @@ impl Steering {
         }
     }
 
-    /// Notes the library that sent a gRPC request. Returns whether the request needs [`Self::screen`].
-    pub fn must_screen(&self, headers: &HeaderMap) -> bool {
-        let library = *self.library.get_or_init(|| Library::of(headers));
-        library != Library::Unknown && !self.lifecycle.is_plain.load(Relaxed)
+    /// Records a gRPC request of `library`. Returns whether the request needs [`Self::screen`].
+    pub fn must_screen(&self, library: Library) -> bool {
+        if library == Library::Unknown {
+            return false;
+        }
+        self.survives_goaway.store(true, Relaxed);
+        !self.lifecycle.is_plain.load(Relaxed)
     }
 
     /// Admits a request, or returns its refusal.
     pub async fn screen<M: Member>(&self, member: &M, opening: Opening<'_>) -> Result<(), Status> {
         let mut request = Request {
-            library: self.library(),
+            library: opening.library,
             rpc: opening.rpc,
             timeout: opening.timeout,
             fingerprint: self.fingerprint(&opening),
@@ -206,9 +214,8 @@ impl Steering {
     }
 
     /// Returns the refusal with which etcd's Go client tries an unexecuted request elsewhere, unless it has returned.
-    pub fn redirect(&self, rpc: Rpc, message: &[u8], timeout: Option<Duration>) -> Option<Status> {
-        let refusal = self
-            .library()
+    pub fn redirect(&self, library: Library, rpc: Rpc, message: &[u8], timeout: Option<Duration>) -> Option<Status> {
+        let refusal = library
             .refusal(rpc, false)
             .filter(|refusal| *refusal == Refusal::GoError)?;
         let mut hasher = DefaultHasher::new();
@@ -227,7 +234,7 @@ impl Steering {
     pub async fn closed(&self, slot: &Slot) {
         let (lifecycle, evictions) = (&self.lifecycle, self.evictions);
         let is_evicted = lifecycle.until(|state| {
-            state.drain_eviction > evictions || (state.evictions > evictions && self.library() != Library::Unknown)
+            state.drain_eviction > evictions || (state.evictions > evictions && self.survives_goaway.load(Relaxed))
         });
         tokio::select! {
             () = is_evicted => {}
@@ -247,13 +254,14 @@ impl Steering {
     /// Returns a future that resolves when a stream of `rpc` on this connection must end.
     pub fn stream_ends(
         self: &Arc<Self>,
+        library: Library,
         rpc: Rpc,
         requires_leader: bool,
     ) -> impl Future<Output = ()> + Send + Sync + use<> {
         let this = Arc::clone(self);
         async move {
             let lifecycle = &this.lifecycle;
-            let after = this.library().stream_moves_after(rpc, requires_leader);
+            let after = library.stream_moves_after(rpc, requires_leader);
             tokio::select! {
                 () = lifecycle.until(|state| state.drain_eviction > this.evictions) => {}
                 &() = this.is_parked.wait() => {}
@@ -263,13 +271,13 @@ impl Steering {
     }
 
     /// Returns the error that ends a keep-alive stream, once a renewal that begins now would do better elsewhere.
-    pub async fn renewal_stalls(steering: Option<&Self>) -> Error {
-        let Some(this) = steering.filter(|this| this.library().resumes(Rpc::LeaseKeepAlive)) else {
+    pub async fn renewal_stalls(steering: Option<&Self>, library: Library) -> Error {
+        let Some(this) = steering.filter(|_| library.resumes(Rpc::LeaseKeepAlive)) else {
             return pending().await;
         };
         sleep(RENEWALS_MOVE_AFTER).await;
         this.lifecycle.until(|state| state.link.is_faulty()).await;
-        this.library().stream_error()
+        library.stream_error()
     }
 
     /// Resolves once the probes show that the client has another endpoint.
@@ -316,14 +324,10 @@ impl Steering {
         is_on_trial && self.lifecycle.is_drained() && self.connected_at.elapsed() < PARKED_FOR / 2
     }
 
-    pub fn library(&self) -> Library {
-        self.library.get().copied().unwrap_or(Library::Unknown)
-    }
-
     fn fingerprint(&self, request: &Opening<'_>) -> u64 {
         let mut hasher = DefaultHasher::new();
         let bytes = &request.bytes[..request.bytes.len().min(FINGERPRINT_BYTES)];
-        (self.host, self.library() as u8, request.rpc as usize, bytes).hash(&mut hasher);
+        (self.host, request.library as u8, request.rpc as usize, bytes).hash(&mut hasher);
         hasher.finish()
     }
 }

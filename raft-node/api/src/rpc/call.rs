@@ -61,6 +61,8 @@ pub struct Context<M> {
     pub usage_record: Option<Arc<UsageRecord>>,
     /// Steers the client to other members. `None` if the client is meant to stay with this one.
     pub(crate) steering: Option<Arc<Steering>>,
+    /// The library that sent this request. It is unknown unless the request came by gRPC and may be steered.
+    pub(crate) library: Library,
     /// The connection's use of the memory for requests and responses.
     pub(crate) memory: Arc<ConnectionMemory>,
     /// The connection, to which the memory of its watches is charged.
@@ -78,6 +80,7 @@ impl<M> Clone for Context<M> {
             client_name: self.client_name.clone(),
             usage_record: self.usage_record.clone(),
             steering: self.steering.clone(),
+            library: self.library,
             memory: Arc::clone(&self.memory),
             connection: Arc::clone(&self.connection),
         }
@@ -122,7 +125,8 @@ impl<M: Member> Context<M> {
                 let steering = self.steering.as_ref().filter(|_| error == proto::AUDIT_LOG_FAILS);
                 let timeout = client_timeout(request.metadata);
                 let status = call.refuse(&error).await;
-                let redirect = steering.and_then(|steering| steering.redirect(request.rpc, request.message, timeout));
+                let redirect = steering
+                    .and_then(|steering| steering.redirect(self.library, request.rpc, request.message, timeout));
                 Err(redirect.unwrap_or(status))
             }
         }
@@ -179,11 +183,7 @@ impl<M: Member> Context<M> {
 
     fn caller(&self, rpc: Rpc, metadata: &MetadataMap, trace: Trace) -> Caller {
         // Node's `etcd3` would use the response margin to repeat a write that has timed out.
-        let is_node = self
-            .steering
-            .as_ref()
-            .is_some_and(|steering| steering.library() == Library::Node);
-        let repeats = is_node && matches!(rpc, Rpc::Put | Rpc::DeleteRange | Rpc::Txn);
+        let repeats = self.library == Library::Node && matches!(rpc, Rpc::Put | Rpc::DeleteRange | Rpc::Txn);
         let extension = if repeats { 2 * DEADLINE_MARGIN } else { Duration::ZERO };
         Caller {
             deadline: self.deadline(client_timeout(metadata).map(|timeout| timeout + extension)),

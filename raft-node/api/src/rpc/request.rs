@@ -29,7 +29,10 @@ use super::{
     table::Rpc,
 };
 use crate::{
-    lifecycle::steering::{Opening, Steering},
+    lifecycle::{
+        library::Library,
+        steering::{Opening, Steering},
+    },
     limits::{PARTIAL_REQUEST_BYTES_MAX, SMALL_REQUEST_BYTES_MAX},
     member::Member,
     services::validate::is_local,
@@ -70,13 +73,14 @@ impl<M: Member> Head<M> {
     /// Returns the connection's steering, if it has a say on this request.
     fn steering(&self) -> Option<&Steering> {
         let steering = self.context.steering.as_deref()?;
-        let must_screen = steering.must_screen(self.metadata.as_ref());
+        let must_screen = steering.must_screen(self.context.library);
         (must_screen && !self.rpc.is_about_one_member()).then_some(steering)
     }
 
     /// Lets `steering` refuse the request. Its body starts with `bytes`, which hold all of `message` if that is known.
     async fn screen(&self, steering: &Steering, bytes: &[u8], message: Option<&[u8]>) -> Result<(), Status> {
         let opening = Opening {
+            library: self.context.library,
             rpc: self.rpc,
             timeout: client_timeout(&self.metadata),
             bytes,
@@ -139,8 +143,11 @@ pub(crate) struct Request<M> {
 
 impl<M: Member> Request<M> {
     /// Wraps a request from a gRPC client.
-    pub fn new(rpc: Rpc, context: Context<M>, request: http::Request<Incoming>, bytes_max: usize) -> Self {
+    pub fn new(rpc: Rpc, mut context: Context<M>, request: http::Request<Incoming>, bytes_max: usize) -> Self {
         let (parts, body) = request.into_parts();
+        if context.steering.is_some() {
+            context.library = Library::of(&parts.headers);
+        }
         let metadata = MetadataMap::from_headers(parts.headers);
         Self {
             head: Head::new(rpc, context, metadata),

@@ -29,7 +29,7 @@ pub struct StreamShutdown {
 impl StreamShutdown {
     /// Creates the conditions for a newly opened stream of `rpc`.
     pub(crate) fn new<M: Member>(context: &Context<M>, rpc: Rpc, requires_leader: bool) -> Self {
-        let (member, steering) = (&context.member, context.steering.as_ref());
+        let member = &context.member;
         let (closed, evicted) = (member.lifecycle().closed(), evicted(context, rpc, requires_leader));
         let leave = async move {
             tokio::select! {
@@ -39,7 +39,7 @@ impl StreamShutdown {
         };
         Self {
             leave: Some(Box::pin(leave)),
-            left: steering.map_or(Error::Stopped, |steering| steering.library().stream_error()),
+            left: context.library.stream_error(),
             leader: requires_leader.then(|| member.leader()),
             leaderless_since: None,
             require_leader_after: member.limits().require_leader_after,
@@ -66,7 +66,7 @@ impl StreamShutdown {
 pub(crate) fn evicted<M>(context: &Context<M>, rpc: Rpc, requires_leader: bool) -> Signal {
     // An operator's view of this member's requests has no reason to move.
     let steering = context.steering.as_ref().filter(|_| rpc != Rpc::Top);
-    let evicted = steering.map(|steering| steering.stream_ends(rpc, requires_leader));
+    let evicted = steering.map(|steering| steering.stream_ends(context.library, rpc, requires_leader));
     Box::pin(async move {
         match evicted {
             Some(evicted) => evicted.await,

@@ -288,7 +288,7 @@ impl<M: Member> KeepAlives<M> {
                 biased;
                 result = renewed(context, &ids, principal) => result,
                 error = self.shutdown.wait() => Err(error),
-                error = Steering::renewal_stalls(context.steering.as_deref()) => Err(error),
+                error = Steering::renewal_stalls(context.steering.as_deref(), context.library) => Err(error),
                 result = promptly(&*context.member, pending()), if self.fails_over => result,
             }
         };

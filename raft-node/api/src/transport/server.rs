@@ -117,6 +117,7 @@ pub fn serve<M: Member>(
         client_name: Bytes::new(),
         usage_record: None,
         steering: None,
+        library: lifecycle::library::Library::Unknown,
         memory: Admission::new(member.limits()).connect(),
         connection: connections.placeholder(),
     };

@@ -70,6 +70,18 @@ impl Client {
         }
     }
 
+    /// Connects without waiting for the server's SETTINGS.
+    async fn connect_as_proxy(served: &Served, agent: &'static str) -> Self {
+        let stream = TcpStream::connect(served.address).await.unwrap();
+        let (sender, connection) = h2::client::handshake(stream).await.unwrap();
+        Self {
+            agent,
+            sender,
+            connection: tokio::spawn(async { drop(connection.await) }),
+            deadline: Instant::now() + SOON,
+        }
+    }
+
     async fn open(&self, path: &str, message: &impl Message) -> Result<http::Response<h2::RecvStream>, h2::Error> {
         let left = self.deadline.saturating_duration_since(Instant::now());
         let mut request = http::Request::post(format!("http://member{path}"))
@@ -258,16 +270,42 @@ async fn member_without_lag_ends_a_stream_only_if_it_lags_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_of_a_proxy_is_never_reset() {
     let served = catching_up().await;
-    let stream = TcpStream::connect(served.address).await.unwrap();
-    // A proxy sends its request without waiting for the server's SETTINGS.
-    let (sender, connection) = h2::client::handshake(stream).await.unwrap();
-    let proxy = Client {
-        agent: JAVA,
-        sender,
-        connection: tokio::spawn(async { drop(connection.await) }),
-        deadline: Instant::now() + SOON,
-    };
+    let proxy = Client::connect_as_proxy(&served, JAVA).await;
     assert_eq!(proxy.call(PUT, &put("k", "v")).await, Outcome::Served);
+}
+
+/// A proxy sends the requests of all its clients over one connection.
+#[tokio::test(flavor = "multi_thread")]
+async fn each_request_on_a_shared_connection_is_treated_as_its_own_library_needs() {
+    for first in [NODE, GO, PYTHON] {
+        let served = catching_up().await;
+        let mut proxy = Client::connect_as_proxy(&served, first).await;
+        assert_eq!(proxy.call(RANGE, &get("k").serializable()).await, Outcome::Served);
+        for (agent, outcome) in [(GO, Outcome::Refused), (PYTHON, Outcome::Served)] {
+            proxy.agent = agent;
+            assert_eq!(proxy.call(PUT, &put("k", "v")).await, outcome, "{agent} after {first}");
+        }
+
+        set_link(&served, Link::Serving).await;
+        let mut proxy = Client::connect_as_proxy(&served, first).await;
+        assert_eq!(proxy.call(PUT, &put("k", "v")).await, Outcome::Served);
+        let mut streams = Vec::new();
+        for (agent, code) in [
+            (GO, Code::Unavailable),
+            (NODE, Code::FailedPrecondition),
+            (PYTHON, Code::Unavailable),
+        ] {
+            proxy.agent = agent;
+            let response = proxy.open("/etcdserverpb.Lease/LeaseKeepAlive", &()).await;
+            streams.push((agent, code, response.unwrap().into_body()));
+        }
+        served.fake.lifecycle.close();
+        for (agent, code, mut responses) in streams {
+            let trailers = timeout(SOON, responses.trailers()).await.unwrap().unwrap().unwrap();
+            let status = Status::from_header_map(&trailers).unwrap();
+            assert_eq!(status.code(), code, "{agent} after {first}");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

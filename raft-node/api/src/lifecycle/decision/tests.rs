@@ -171,12 +171,17 @@ fn starting_member_slows_the_retries_of_a_go_request_without_a_timeout() {
 }
 
 #[test]
-fn login_that_has_returned_admits_one_stream() {
+fn login_that_has_returned_admits_one_stream_of_the_go_client() {
     let mut script = Script::new(CatchingUp, EtcdGo);
     script.request.rpc = Rpc::Authenticate;
     assert_eq!([0, 200].map(|ms| script.arrives(ms)), ["Refuse(GoError)", "Admit"]);
     script.request.rpc = Rpc::Watch;
     script.request.fingerprint = 2;
+    // Behind a proxy, clients of other libraries have the same host.
+    script.request.library = Node;
+    assert_eq!(script.arrives(205), "Refuse(NodeStreamError)");
+    script.request.library = EtcdGo;
+    script.request.fingerprint = 3;
     assert_eq!(
         [210, 220].map(|ms| script.arrives(ms)),
         ["Admit", "Refuse(GoStreamError)"]
