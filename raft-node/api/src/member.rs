@@ -29,6 +29,37 @@ pub struct Identity {
     pub member_id: u64,
 }
 
+/// A member's role, according to its own member table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    Voter,
+    /// A learner, or a joining member that is not in its table yet.
+    Learner,
+    /// A member that has applied its own removal, and is about to exit.
+    Removed,
+}
+
+impl Role {
+    /// Returns the role of member `id` in `table`.
+    pub fn of(table: &Membership, id: u64) -> Self {
+        match table.member(id) {
+            Some(member) if !member.is_learner => Self::Voter,
+            None if table.removed.contains(&id) => Self::Removed,
+            _ => Self::Learner,
+        }
+    }
+
+    /// Refuses a unary request that only a voter serves.
+    pub fn require_voter(self) -> Result<(), Error> {
+        match self {
+            Self::Voter => Ok(()),
+            Self::Learner => Err(Error::NotSupportedForLearner),
+            // Unlike `Stopped`, this tells a client that the request was not executed.
+            Self::Removed => Err(Error::NoLeader),
+        }
+    }
+}
+
 /// Limits and timeouts for client requests, derived from the command-line flags.
 #[derive(Clone, Debug)]
 pub struct Limits {
@@ -153,7 +184,7 @@ pub trait Member: Send + Sync + 'static {
     fn leader(&self) -> watch::Receiver<u64>;
     /// Subscribes to [`ClusterStatus::serving`].
     fn serving(&self) -> watch::Receiver<bool>;
-    /// Subscribes to membership changes. [`Self::is_learner`] is updated before subscribers are notified.
+    /// Subscribes to membership changes. [`Self::role`] is updated before subscribers are notified.
     fn members(&self) -> watch::Receiver<Arc<Membership>>;
     /// Returns the member's lifecycle. The server keeps it up to date.
     fn lifecycle(&self) -> &Arc<Lifecycle>;
@@ -180,9 +211,12 @@ pub trait Member: Send + Sync + 'static {
     fn lease_remaining(&self, id: i64, deadline: Instant) -> impl Future<Output = Result<i64, Error>> + Send;
     /// Transfers leadership to the voter `target` and waits until it leads. Works only on the leader.
     fn move_leader(&self, target: u64, deadline: Instant) -> impl Future<Output = Result<(), Error>> + Send;
-    /// Returns whether this member is a learner. Still returns `true` after a promotion, until this member learns of
-    /// the promotion.
-    fn is_learner(&self) -> bool;
+    /// Returns this member's role. A promotion or a removal shows only once this member has learned of it.
+    fn role(&self) -> Role;
+    /// Returns whether [`Self::role`] is that of a learner.
+    fn is_learner(&self) -> bool {
+        self.role() == Role::Learner
+    }
     /// Returns whether `member` is reachable.
     fn is_reachable(&self, member: u64) -> bool;
     /// Prepares the removal of the member with ID `gone`. If that member is unreachable and is the only one holding

@@ -103,7 +103,7 @@ pub struct Published {
     pub members: watch::Sender<Arc<Membership>>,
     /// The peers' watermarks, for the task that stores them.
     pub watermarks: watch::Sender<Watermarks>,
-    /// Whether this member is a learner or is not in its member table yet. Read on every request.
+    /// Whether this member is a learner or is missing from its member table. Read on every request.
     pub has_no_vote: AtomicBool,
     timings: Mutex<Timings>,
     work: Mutex<Work>,
@@ -172,7 +172,7 @@ impl Published {
 }
 
 /// Returns whether member `own` is a learner or is missing from `members`.
-pub fn has_no_vote(members: &Membership, own: u64) -> bool {
+fn has_no_vote(members: &Membership, own: u64) -> bool {
     let own = members.members.iter().find(|member| member.id == own);
     own.is_none_or(|own| own.is_learner)
 }

@@ -11,7 +11,7 @@ use api::{
     client_limits::Limit,
     lifecycle::Lifecycle,
     mailbox::Mailbox,
-    member::{ClusterStatus, Identity, Limits, Member},
+    member::{ClusterStatus, Identity, Limits, Member, Role},
     watch::Watchers,
 };
 use host::{audit::AuditLog, backup::Outgoing};
@@ -30,7 +30,7 @@ use tokio::{
 
 use super::{Node, tasks::version};
 use crate::{
-    driver::{View, Waiter, has_no_vote},
+    driver::{View, Waiter},
     inbox::{Bounded, Priority::Weight, Wake},
 };
 
@@ -210,10 +210,12 @@ impl Member for Node {
         Ok(())
     }
 
-    fn is_learner(&self) -> bool {
+    fn role(&self) -> Role {
+        if !self.published.has_no_vote.load(Ordering::Relaxed) {
+            return Role::Voter;
+        }
         // Confirm the flag against the state machine, because Raft learns of a promotion slightly later.
-        self.published.has_no_vote.load(Ordering::Relaxed)
-            && has_no_vote(self.latest().membership(), self.identity.member_id)
+        Role::of(self.latest().membership(), self.identity.member_id)
     }
 
     fn is_reachable(&self, member: u64) -> bool {

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{Drain, Link};
 use crate::{
     limits::{CAUGHT_UP_READ_MAX, EVICTION_INTERVAL_MAX, EVICTION_INTERVAL_MIN},
-    member::Member,
+    member::{Member, Role},
 };
 
 /// Polling interval while the member does not serve. The replica signals only changes of the leader.
@@ -26,6 +26,7 @@ pub(crate) fn follow<M: Member>(member: Arc<M>) -> impl Future<Output = ()> {
         tokio::join!(
             follow_link(&*member),
             follow_drain(&*member),
+            follow_removal(&*member),
             evict_while_faulty(&*member)
         );
     }
@@ -59,7 +60,7 @@ async fn follow_link<M: Member>(member: &M) {
             // A member on a lossy link keeps finding and losing its leader, which must not count as a recovery.
             (0, false) if status.is_electing && has_served => {}
             (0, false) if has_served => lifecycle.set_link(Link::CutOff),
-            (_, true) if member.is_learner() => lifecycle.set_link(Link::Learner),
+            (_, true) if member.role() != Role::Voter => lifecycle.set_link(Link::Learner),
             (_, true) if status.is_behind => lifecycle.set_link(Link::CatchingUp),
             (_, true) => lifecycle.set_link(Link::Serving),
             (0, false) => lifecycle.set_link(Link::Starting),
@@ -103,6 +104,15 @@ async fn evict_while_faulty<M: Member>(member: &M) {
             }
             interval = EVICTION_INTERVAL_MAX.min(2 * interval);
         }
+    }
+}
+
+/// Makes a member unready that was removed without being drained first.
+async fn follow_removal<M: Member>(member: &M) {
+    let (id, mut members) = (member.identity().member_id, member.members());
+    let is_removed = |table: &Arc<Membership>| Role::of(table, id) == Role::Removed;
+    if members.wait_for(is_removed).await.is_ok() {
+        member.lifecycle().begin_stop();
     }
 }
 

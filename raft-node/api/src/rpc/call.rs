@@ -29,7 +29,7 @@ use crate::{
     connections::Slot,
     lifecycle::{library::Library, steering::Steering},
     limits::{AUTH_CATCH_UP_TIMEOUT, DEADLINE_MARGIN},
-    member::Member,
+    member::{Member, Role},
     tracing::Trace,
     usage,
 };
@@ -122,7 +122,8 @@ impl<M: Member> Context<M> {
         match admitted {
             Ok(()) => Ok(call),
             Err(error) => {
-                let steering = self.steering.as_ref().filter(|_| error == proto::AUDIT_LOG_FAILS);
+                let is_own_fault = error == proto::AUDIT_LOG_FAILS || self.member.role() == Role::Removed;
+                let steering = self.steering.as_ref().filter(|_| is_own_fault);
                 let timeout = client_timeout(request.metadata);
                 let status = call.refuse(&error).await;
                 let redirect = steering
@@ -277,8 +278,12 @@ impl<M: Member> Context<M> {
                 && self.member.cluster_status().is_leaderless
                 && self.member.view().auth().is_enabled()
         };
-        if self.member.is_learner() && !rpc.is_for_learners() && !is_recovery_login() {
-            return Err(Error::NotSupportedForLearner);
+        match self.member.role() {
+            Role::Voter => {}
+            _ if rpc.is_for_learners() || is_recovery_login() => {}
+            // etcd's Go client gives up a watch after `NoLeader`.
+            Role::Removed if rpc.has_response_stream() => return Err(Error::Stopped),
+            role => role.require_voter()?,
         }
         if !client_api_version_is_valid(metadata) {
             return Err(Error::InvalidClientAPIVersion);

@@ -44,11 +44,13 @@ pub(crate) async fn handle_range<M: Member>(request: Request<M>) -> Result<Respo
     let mut call = head.begin().await?;
     let request = call.decode(|| RangeRequest::decode(message))?;
     let member = &*head.context.member;
-    if !request.serializable && member.is_learner() {
-        // This member may have just been promoted without knowing it yet, so catch up before rejecting the read.
-        catch_up(member, &call.caller).await;
+    if !request.serializable {
         if member.is_learner() {
-            return Err(call.refuse(&Error::NotSupportedForLearner).await);
+            // This member may have just been promoted without knowing it yet, so catch up before rejecting the read.
+            catch_up(member, &call.caller).await;
+        }
+        if let Err(error) = member.role().require_voter() {
+            return Err(call.refuse(&error).await);
         }
     }
     let _step = call.caller.trace.step(|| tracing::of_range(&request));

@@ -21,9 +21,7 @@ const NOT_ENABLED: Error = Error::FailedPrecondition(
 
 pub async fn list<M: Member>(member: &M, request: ZoneListRequest, caller: &Caller) -> Result<ZoneListResponse, Error> {
     if request.linearizable {
-        if member.is_learner() {
-            return Err(Error::NotSupportedForLearner);
-        }
+        member.role().require_voter()?;
         caller.read_index(member).await?;
     }
     Ok(response(member))

@@ -5,7 +5,7 @@ use api::{
     auth::{Passwords, Signing, Tokens},
     lifecycle::{DrainDelay, Lifecycle},
     mailbox::{Mailbox, Written},
-    member::{ClusterStatus, Identity, Limits, Member},
+    member::{ClusterStatus, Identity, Limits, Member, Role},
     rpc::RpcCounters,
     tls::{Acceptor, Listener},
     transport::{ServerHandle, serve},
@@ -262,8 +262,11 @@ impl Member for Fake {
         self.backups.begin(move || Arc::clone(&view), deadline).await
     }
 
-    fn is_learner(&self) -> bool {
-        self.is_learner.load(Ordering::SeqCst)
+    fn role(&self) -> Role {
+        if self.is_learner.load(Ordering::SeqCst) {
+            return Role::Learner;
+        }
+        Role::of(self.view().membership(), OWN)
     }
 
     fn is_reachable(&self, _: u64) -> bool {

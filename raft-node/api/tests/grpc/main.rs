@@ -13,6 +13,7 @@ mod lease_service;
 mod limits;
 mod operations_service;
 mod over_tls;
+mod removal;
 mod rpcs;
 mod serving;
 mod snapshot;
