@@ -100,6 +100,7 @@ const STEPS: &[(&str, &str, u16, usize)] = &[
         1,
     ),
     ("kv/range", r#"{"key":"_-8"}"#, 200, 1),
+    ("kv/range", r#"{"key":"Zm9v\n"}"#, 200, 1),
     ("kv/range", "", 400, 1),
     (
         "kv/txn",

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod auth_service;
+mod base64_lines;
 mod browsers;
 mod cluster_service;
 mod drain;
