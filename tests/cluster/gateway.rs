@@ -157,6 +157,7 @@ const STEPS: &[(&str, &str, u16, usize)] = &[
     ),
     ("cluster/member/promote", r#"{"ID":"5"}"#, 404, 1),
     ("maintenance/status", "{}", 200, 1),
+    ("maintenance/hash", "{}", 200, 1),
     ("maintenance/hashkv", "{}", 200, 1),
     ("maintenance/defragment", "{}", 200, 1),
     (
@@ -223,14 +224,11 @@ const STEPS: &[(&str, &str, u16, usize)] = &[
 #[test]
 fn every_gateway_route_responds_with_the_expected_status() {
     run_steps(Server::Dipper);
-    // Check that the steps cover every route in Dipper's table, except these three.
+    // Check that the steps cover every route in Dipper's table, except these two.
     let untried = |path: &&&str| !STEPS.iter().any(|(tried, ..)| tried == *path);
     let paths = Rpc::ALL.iter().flat_map(|rpc| rpc.paths());
     let untried: Vec<_> = paths.filter(untried).collect();
-    assert_eq!(
-        untried,
-        [&"maintenance/hash", &"maintenance/downgrade", &"auth/disable"]
-    );
+    assert_eq!(untried, [&"maintenance/downgrade", &"auth/disable"]);
 }
 
 #[test]

@@ -74,7 +74,6 @@ pub(crate) fn dispatch<M: Member>(
     })
 }
 
-const HASH: Error = Error::Unimplemented("dipper has no bbolt file to hash; use HashKV");
 const DOWNGRADE: Error = Error::Unimplemented("dipper does not use the downgrade API; see docs/deploy.md");
 
 /// Decodes the request and calls its handler, in one of the forms that `rpc/table.rs` describes.

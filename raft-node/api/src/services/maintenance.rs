@@ -1,5 +1,5 @@
 //! The Maintenance service: operator requests to a single member. Defragment succeeds immediately because the store
-//! needs no defragmentation. Hash is unsupported because there is no bbolt file. Snapshot is in `snapshot`.
+//! needs no defragmentation. Snapshot is in `snapshot`.
 
 use super::kv::write;
 use crate::{
@@ -16,8 +16,8 @@ use proto::{
     Error,
     etcdserverpb::{
         AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, DowngradeInfo,
-        HashKvRequest, HashKvResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
-        alarm_request::AlarmAction,
+        HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest,
+        StatusResponse, alarm_request::AlarmAction,
     },
     node::command::Op,
 };
@@ -109,6 +109,21 @@ fn alarm_text(alarm: &AlarmMember) -> String {
     }
 }
 
+/// Returns the same hash as `HashKV` at the current revision. etcd hashes its bbolt file.
+pub fn hash<M: Member>(member: &M, _: HashRequest) -> HashResponse {
+    let view = member.view();
+    HashResponse {
+        header: Some(header(member, view.revision())),
+        hash: reported(view.hash_kv_maintained().hash),
+    }
+}
+
+/// Returns at least 1. An empty store hashes to 0, and the JSON encoding would omit that value although clients expect
+/// the field.
+fn reported(hash: u32) -> u32 {
+    hash.max(1)
+}
+
 pub(crate) async fn hash_kv<M: Member>(
     member: &M,
     request: HashKvRequest,
@@ -121,9 +136,7 @@ pub(crate) async fn hash_kv<M: Member>(
         .await?;
     Ok(HashKvResponse {
         header: Some(header(member, current)),
-        // Report at least 1. An empty store hashes to 0, and the JSON encoding would omit that value although clients
-        // expect the field.
-        hash: found.hash.max(1),
+        hash: reported(found.hash),
         compact_revision: found.compact_revision,
         hash_revision: found.hash_revision,
     })

@@ -5,8 +5,8 @@ use api::{member::Limits, rpc::Rpc};
 use proto::{
     Error,
     etcdserverpb::{
-        AlarmRequest, DefragmentRequest, HashKvRequest, HashRequest, MemberListRequest, MoveLeaderRequest,
-        StatusRequest, auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient,
+        AlarmRequest, DefragmentRequest, DowngradeRequest, HashKvRequest, HashRequest, MemberListRequest,
+        MoveLeaderRequest, StatusRequest, auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient,
         maintenance_client::MaintenanceClient, watch_client::WatchClient,
     },
 };
@@ -160,8 +160,26 @@ async fn unsupported_rpc_returns_an_explanation() {
         assert_eq!(result.0, Code::Unimplemented);
         assert!(result.1.starts_with("dipper "), "{}", result.1);
     };
-    assert_explained(refusal(MaintenanceClient::new(channel()).hash(HashRequest {}).await));
-    assert_eq!(served.counters.handled(Rpc::Hash, Code::Unimplemented), 1);
+    let request = DowngradeRequest::default();
+    assert_explained(refusal(MaintenanceClient::new(channel()).downgrade(request).await));
+    assert_eq!(served.counters.handled(Rpc::Downgrade, Code::Unimplemented), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hash_changes_with_the_keys_and_equals_hash_kv() {
+    let served = Served::start();
+    let mut maintenance = MaintenanceClient::new(served.channel.clone());
+    let mut kv = KvClient::new(served.channel.clone());
+    let mut earlier = vec![0];
+    for value in ["1", "2", "3"] {
+        let found = maintenance.hash(HashRequest {}).await.unwrap().into_inner();
+        let scanned = maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap();
+        let scanned = scanned.into_inner();
+        assert_eq!((found.header, found.hash), (scanned.header, scanned.hash));
+        assert!(!earlier.contains(&found.hash), "{} in {earlier:?}", found.hash);
+        earlier.push(found.hash);
+        kv.put(request::put("a", value)).await.unwrap();
+    }
 }
 
 /// When etcd's Go client has a user name and password, it first requests a token. If it gets this error, it continues
