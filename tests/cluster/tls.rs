@@ -1,6 +1,7 @@
 //! TLS operations: migrating a running cluster, renewing and revoking certificates, and rejecting unauthorized
 //! connections on every port.
 
+mod auto;
 mod chains;
 mod names;
 mod openssl;

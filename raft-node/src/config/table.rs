@@ -217,7 +217,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "client-crl-file" "" "Revocation list for client certificates";
     Read "client-cert-allowed-cn" "" "Allowed common names in client certificates";
     Read "client-cert-allowed-hostname" "" "Allowed host names in client certificates";
-    Read "auto-tls" "false" "Generate a self-signed certificate for client TLS at each start";
+    Read "auto-tls" "false" "Generate a self-signed certificate for client TLS, and keep it in the data directory";
     Read "peer-cert-file" "" "TLS certificate presented to peers";
     Read "peer-key-file" "" "Private key for --peer-cert-file";
     Read "peer-client-cert-file" "" "Certificate for outgoing peer connections, instead of --peer-cert-file";

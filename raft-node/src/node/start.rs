@@ -136,6 +136,7 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
     if has_flag {
         force_new_cluster::spend(&opened.data_dir)?;
     }
+    clients.map_or(Ok(()), |tls| tls.keep_self_signed_in(&opened.data_dir.root))?;
     Ok(Prepared {
         clients: client_ports,
         listeners,

@@ -1,6 +1,9 @@
 //! Extracts the identity of a client or peer from its X.509 certificate.
 
-use std::net::IpAddr;
+use std::{
+    net::IpAddr,
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 use bytes::Bytes;
 use proto::tls::server_name;
@@ -48,6 +51,12 @@ impl Certificate {
     pub fn serial_hex(&self) -> String {
         self.serial.iter().map(|byte| format!("{byte:02x}")).collect()
     }
+}
+
+/// Returns the current time in Unix seconds.
+pub fn now() -> i64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.map_or(0, |since| since.as_secs() as i64)
 }
 
 /// Strips the leading zero bytes from a big-endian number.

@@ -1,27 +1,19 @@
 //! Loads the TLS files of one side (client or peer) into rustls configurations.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    os::unix::fs::MetadataExt as _,
-    path::Path,
-    sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _, path::Path, sync::Arc};
 
+use host::data_dir::CertificateFiles;
 use proto::tls::{Identity, Trust, certificates, client_config, key, provider, shown, verifier};
-use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair};
 use rustls::{
-    ClientConfig, ServerConfig,
-    crypto::CryptoProvider,
-    pki_types::{CertificateDer, PrivateKeyDer},
-    server::NoServerSessionStorage,
+    ClientConfig, ServerConfig, crypto::CryptoProvider, pki_types::CertificateDer, server::NoServerSessionStorage,
 };
+use slog::Logger;
 use x509_parser::{parse_x509_crl, pem::parse_x509_pem};
 
 use super::{
     OwnCertificate, Side, TlsSettings,
     certificate::{Certificate, strip_leading_zeros},
+    self_signed,
 };
 
 /// The loaded certificates, keys and CAs of one side.
@@ -56,17 +48,15 @@ pub fn stamps(settings: &TlsSettings) -> Vec<Stamp> {
     files.map(stamp).collect()
 }
 
-/// Returns the current time in Unix seconds.
-pub fn now() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs() as i64)
-}
-
 impl Files {
-    /// Loads all files in `settings`. The error names the file that could not be loaded.
-    pub fn read(settings: &TlsSettings) -> Result<Self, String> {
+    /// Loads all files in `settings`. The error names the file that could not be loaded. A self-signed
+    /// certificate is kept in `stored`, if that is given.
+    pub fn read(settings: &TlsSettings, stored: Option<&CertificateFiles>, logger: &Logger) -> Result<Self, String> {
         let provider = Arc::new(provider_with_suites(&settings.suites));
-        let own = identity(&settings.certificate)?;
+        let own = match &settings.certificate {
+            OwnCertificate::Files { certificate, key } => identity_of(certificate, key)?,
+            OwnCertificate::SelfSigned { hosts, years } => self_signed::identity(hosts, *years, stored, logger)?,
+        };
         let outgoing = match &settings.outgoing_certificate {
             Some((certificate, key)) => Some(identity_of(certificate, key)?),
             None => None,
@@ -145,35 +135,12 @@ fn provider_with_suites(names: &[String]) -> CryptoProvider {
     provider
 }
 
-fn identity(own: &OwnCertificate) -> Result<Identity, String> {
-    match own {
-        OwnCertificate::Files { certificate, key } => identity_of(certificate, key),
-        OwnCertificate::SelfSigned { hosts, years } => self_signed(hosts, *years).map_err(|error| error.to_string()),
-    }
-}
-
 fn identity_of(certificate: &Path, key_file: &Path) -> Result<Identity, String> {
     Ok((read(certificate, certificates)?, read(key_file, key)?))
 }
 
 fn clone((certificates, key): &Identity) -> Identity {
     (certificates.clone(), key.clone_key())
-}
-
-fn self_signed(hosts: &[String], years: u32) -> Result<Identity, rcgen::Error> {
-    let mut params = CertificateParams::new(hosts.to_vec())?;
-    params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::OrganizationName, "dipper");
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let now = SystemTime::now();
-    params.not_before = now.into();
-    params.not_after = (now + std::time::Duration::from_hours(24) * 365 * years).into();
-    let key = KeyPair::generate()?;
-    let certificate = params.self_signed(&key)?;
-    Ok((
-        vec![certificate.der().clone()],
-        PrivateKeyDer::Pkcs8(key.serialize_der().into()),
-    ))
 }
 
 fn read<T>(file: &Path, how: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, String> {

@@ -12,6 +12,7 @@
 //!
 //! ```text
 //!   files         loads certificates, keys, CAs and revocation lists
+//!   self_signed   generates and stores the certificate of --auto-tls
 //!   handshakes    the handshake thread
 //!   certificate   parses the identity in a certificate
 //!   address       checks a peer's source address against its certificate
@@ -21,17 +22,18 @@ mod address;
 mod certificate;
 mod files;
 mod handshakes;
+mod self_signed;
 
 use std::{
     io,
     net::{TcpListener, TcpStream as StdTcpStream},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex, OnceLock, PoisonError},
 };
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use host::{Cause, StartError, audit::AuditLog};
+use host::{Cause, StartError, audit::AuditLog, data_dir::CertificateFiles};
 use proto::{
     stream::{Duplex, Moving, Stream, Tcp},
     tls::server_name,
@@ -46,8 +48,8 @@ use self::{
     files::{Files, Stamp},
 };
 pub use self::{
-    certificate::Certificate,
-    files::{is_supported_suite, now as seconds_since_1970},
+    certificate::{Certificate, now as seconds_since_1970},
+    files::is_supported_suite,
     handshakes::Handshakes,
 };
 use crate::limits;
@@ -76,7 +78,7 @@ impl Side {
 pub enum OwnCertificate {
     /// Loaded from a certificate file and a key file.
     Files { certificate: PathBuf, key: PathBuf },
-    /// A certificate for `hosts`, generated and self-signed at each startup. Other members cannot know the certificate
+    /// A certificate for `hosts`, generated and self-signed by the member. Other members cannot know the certificate
     /// in advance, so they do not verify it.
     SelfSigned { hosts: Vec<String>, years: u32 },
 }
@@ -121,6 +123,8 @@ pub struct Tls {
     handshakes: Arc<Handshakes>,
     lookups: Lookups,
     audit_log: OnceLock<Arc<AuditLog>>,
+    /// The files of a self-signed certificate. They are unknown until the member has opened its data directory.
+    stored: OnceLock<CertificateFiles>,
     logger: Logger,
 }
 
@@ -202,12 +206,8 @@ impl Tls {
         handshakes: &Arc<Handshakes>,
         logger: &Logger,
     ) -> Result<Arc<Self>, StartError> {
-        let refused = |why: String| {
-            let side = settings.side.name();
-            StartError::new(Cause::Certificate, format!("cannot set up {side} TLS: {why}"))
-        };
         let stamps = files::stamps(&settings);
-        let files = Files::read(&settings).map_err(refused)?;
+        let files = Files::read(&settings, None, logger).map_err(|why| setup_error(settings.side, &why))?;
         for suite in settings.suites.iter().filter(|suite| !is_supported_suite(suite)) {
             warn!(logger, "ignoring unsupported cipher suite";
                 "side" => settings.side.name(), "suite" => suite);
@@ -219,6 +219,7 @@ impl Tls {
             handshakes: Arc::clone(handshakes),
             lookups: Lookups::default(),
             audit_log: OnceLock::new(),
+            stored: OnceLock::new(),
             logger: logger.clone(),
         }))
     }
@@ -226,6 +227,22 @@ impl Tls {
     /// Records each rejected client certificate in `log`.
     pub fn audit_to(&self, log: Arc<AuditLog>) {
         self.audit_log.get_or_init(|| log);
+    }
+
+    /// Keeps a self-signed certificate in `data_dir` from now on, and switches to the one that is stored there. Has no
+    /// effect on any other certificate.
+    pub fn keep_self_signed_in(&self, data_dir: &Path) -> Result<(), StartError> {
+        if self.is_self_signed() {
+            let stored = self.stored.get_or_init(|| CertificateFiles::of(data_dir));
+            let files = Files::read(&self.settings, Some(stored), &self.logger);
+            let files = files.map_err(|why| setup_error(self.side(), &why))?;
+            self.files.store(Arc::new(files));
+        }
+        Ok(())
+    }
+
+    fn is_self_signed(&self) -> bool {
+        matches!(self.settings.certificate, OwnCertificate::SelfSigned { .. })
     }
 
     /// Returns the side that this configuration applies to.
@@ -247,15 +264,13 @@ impl Tls {
     pub fn refresh(&self) {
         let stamps = files::stamps(&self.settings);
         let mut known = self.stamps.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_self_signed = matches!(self.settings.certificate, OwnCertificate::SelfSigned { .. });
-        if stamps == *known
-            && !(is_self_signed && self.expires_at() - files::now() < limits::CERTIFICATE_EXPIRY_MARGIN_SECONDS)
-        {
+        let expires_soon = self.expires_at() - seconds_since_1970() < limits::CERTIFICATE_EXPIRY_MARGIN_SECONDS;
+        if stamps == *known && !(self.is_self_signed() && expires_soon) {
             return;
         }
         *known = stamps;
         let side = self.settings.side.name();
-        match Files::read(&self.settings) {
+        match Files::read(&self.settings, self.stored.get(), &self.logger) {
             Ok(files) => {
                 self.files.store(Arc::new(files));
                 info!(self.logger, "TLS files have changed: new connections use them"; "side" => side);
@@ -367,6 +382,10 @@ impl Tls {
             Err(refused("client certificate authentication failed"))
         }
     }
+}
+
+fn setup_error(side: Side, why: &str) -> StartError {
+    StartError::new(Cause::Certificate, format!("cannot set up {} TLS: {why}", side.name()))
 }
 
 fn refused(why: impl Into<String>) -> io::Error {

@@ -16,9 +16,12 @@ use crate::{Cause, StartError};
 
 /// The file with the head of the audit log. It describes the log, not the data, so it stays when the data is replaced.
 pub const AUDIT_HEAD: &str = "AUDIT";
+/// The directory with the certificate of `--auto-tls`. It too stays when the data is replaced.
+pub const FIXTURES: &str = "fixtures";
 /// Entries that a member creates in its directories, plus `lost+found`.
 const OWN: &[&str] = &[
     AUDIT_HEAD,
+    FIXTURES,
     "LOCK",
     "FORMAT",
     "FORMAT.tmp",
@@ -119,12 +122,12 @@ pub fn directory_warnings(dir: &Path) -> Vec<String> {
     found
 }
 
-/// Returns whether a directory holds nothing but `lost+found`, LOCK, AUDIT and the files of automatic membership and
-/// recovery.
+/// Returns whether a directory holds nothing but `lost+found`, LOCK, AUDIT, `fixtures` and the files of automatic
+/// membership and recovery.
 pub fn is_empty_except_lock(dir: &Path) -> Result<bool, StartError> {
     let names = names(dir)?;
     let no_data = [
-        &["lost+found", "LOCK", AUDIT_HEAD][..],
+        &["lost+found", "LOCK", AUDIT_HEAD, FIXTURES][..],
         &super::auto::ENTRIES,
         &super::recovery::ENTRIES,
     ]

@@ -8,6 +8,7 @@
 //!             WATERMARKS  how far the peers' logs have come (`watermarks`); AUTO belongs to `auto`
 //!             FORCED, CHOSEN  the state of a recovery from a lost quorum (`recovery`)
 //!             AUDIT   the number and hash of the audit log's last line (`crate::audit`)
+//!             fixtures/  the certificate of --auto-tls (`certificate_files`)
 //!             kv/     the state
 //!             raft/   the log; with --wal-dir it is <wal-dir>/raft, and <wal-dir> has a LOCK and a FORMAT too
 //! ```
@@ -28,6 +29,7 @@
 //! the `unused` module undoes the first start. This module does not manage the contents of `raft/` and `kv/`.
 
 mod auto;
+mod certificate_files;
 mod check;
 mod directory;
 mod etcd_files;
@@ -53,6 +55,7 @@ use rustix::fs::{FlockOperation, flock};
 
 pub use self::{
     auto::{AutoDir, AutoRecord, Contents, DivergedCopy, Held, Phase, Volumes},
+    certificate_files::{CertificateFiles, CertificatePem},
     check::{check, check_access, check_lock},
     directory::{AUDIT_HEAD, directory_warnings, make_directory},
     etcd_wal::read_restored,

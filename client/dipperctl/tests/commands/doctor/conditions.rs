@@ -98,7 +98,8 @@ fn wrong_clock_old_certificate_and_few_descriptors_are_problems() {
     cluster.start_all();
     await_verdict(&cluster, "The next TLS certificate expires in", "ok");
     cluster.kill(1);
-    // The certificate that the member generates is valid for a year by its own clock.
+    // Without its stored certificate, the member generates one that is valid for a year by its own clock.
+    std::fs::remove_dir_all(cluster.member(1).data_dir.join("fixtures")).unwrap();
     cluster.member_mut(1).skew_clock(-360 * 86_400);
     cluster.restart_ready(1);
     await_verdict(&cluster, "ahead of the clock of m1", "BAD");
