@@ -163,7 +163,6 @@ fn requests_over_large_ranges_use_bounded_memory() {
         ..sorted.clone()
     };
     let keys = sorted.clone().keys_only();
-    let historical = all().revision(KEYS as i64);
     let compare = |number| Compare {
         key: key(number).into(),
         target: CompareTarget::Value as i32,
@@ -201,7 +200,8 @@ fn requests_over_large_ranges_use_bounded_memory() {
     check("sorted", "the answer is larger", &range(sorted));
     check("sorted with a limit", "ok", &range(best_key));
     check("sorted keys", "ok", &range(keys));
-    check("historical", "the answer is larger", &range(historical));
+    check("in key order", "ok", &read_all(all(), KEYS));
+    check("historical", "ok", &read_all(all().revision(KEYS as i64), KEYS - 1));
     check(
         "one oversized range and a put",
         "the answer is larger",
@@ -213,6 +213,16 @@ fn requests_over_large_ranges_use_bounded_memory() {
     });
     assert!(failures.is_empty(), "{failures:#?}");
     assert_eq!(cluster.rpc(0).get(b"x").unwrap().count, 0);
+}
+
+/// Returns a function that sends `request`, and checks that it returns the first `keys` keys with their values.
+fn read_all(request: RangeRequest, keys: usize) -> impl Fn(Rpc) -> Result<(), tonic::Status> {
+    move |mut rpc| {
+        let kvs = block_on(rpc.kv.range(request.clone()))?.into_inner().kvs;
+        let found = kvs.iter().map(|kv| (kv.key.to_vec(), kv.value.len()));
+        assert!(found.eq((0..keys).map(|number| (key(number).into_bytes(), VALUE_BYTES))));
+        Ok(())
+    }
 }
 
 /// Starts a cluster and writes `keys` values of 1 MiB, one per revision.

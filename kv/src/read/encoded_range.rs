@@ -21,7 +21,7 @@ use crate::{
     history::{Live, values},
     read::{
         key_value_ref::KeyValueRef,
-        range::{self, At, REPLY_BYTES_MAX, RESPONSE_ROW_BYTES, Reserve},
+        range::{self, At, RESPONSE_ROW_BYTES, Reserve},
         view::View,
     },
 };
@@ -34,6 +34,9 @@ use std::{ops::ControlFlow, sync::Arc};
 
 /// Minimum number of bytes encoded per step. The overhead of smaller steps would outweigh the memory saved.
 const STEP_BYTES_MIN: usize = 64 << 10;
+/// Maximum size of the rows of a range in key order. With the other fields, it fits etcd's limit of 2 GiB per message.
+/// The Kubernetes API server needs that much, because it lists 10,000 objects per request whatever their size.
+const STREAMED_BYTES_MAX: usize = (2 << 30) - (1 << 10);
 
 /// A range response whose rows may already be encoded. Its parts together form one protobuf message.
 pub struct EncodedRange<E: Engine> {
@@ -115,8 +118,8 @@ impl<E: Engine> View<E> {
     ) -> Result<EncodedRange<E>, Error> {
         let (mut walk, mut pieces) = (Walk::new(request), RowBuffers::new(&self.snapshot));
         let tail = self.walk(range, at, &mut walk, &mut pieces, reserve)?;
-        if walk.bytes > REPLY_BYTES_MAX {
-            return Err(range::too_large(REPLY_BYTES_MAX));
+        if walk.bytes > STREAMED_BYTES_MAX {
+            return Err(range::too_large(STREAMED_BYTES_MAX));
         }
         let more = walk.next.is_some();
         let count = match walk.next {
@@ -227,7 +230,7 @@ impl<'a> Walk<'a> {
         }
         self.rows += 1;
         self.bytes += key.len() + row.record.value.len() + RESPONSE_ROW_BYTES;
-        if self.bytes > REPLY_BYTES_MAX {
+        if self.bytes > STREAMED_BYTES_MAX {
             return ControlFlow::Break(());
         }
         add(&row);

@@ -34,8 +34,8 @@ use proto::{
 };
 use std::{cmp::Ordering, ops::ControlFlow};
 
-/// Maximum size of the response to one request. It is below gRPC's limit of 2 GiB per message, and small enough for a
-/// small machine to hold one copy in memory. Apply rejects a transaction in which a single range exceeds this size, so
+/// Maximum size of a response that is built in memory. It is below gRPC's limit of 2 GiB per message, and small enough
+/// for a small machine to hold one copy. Apply rejects a transaction in which a single range exceeds this size, so
 /// changing the value requires a new cluster version.
 pub const REPLY_BYTES_MAX: usize = 512 << 20;
 /// Maximum number of bytes that a range read collects before it measures the size of the whole response. A smaller
