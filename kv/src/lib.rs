@@ -59,7 +59,7 @@ pub use read::{
     view::{LeaseRow, View},
 };
 pub use store::{
-    EntryOutcome, Flush, LogEntry, Store,
+    EntryOutcome, Flush, LogEntry, StateSummary, Store,
     apply::{
         budget::{SMALL_RESPONSE_BYTES, applied_without_response},
         follow::NOT_FOLLOWING,

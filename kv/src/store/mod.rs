@@ -17,6 +17,7 @@
 //! | `registry` | the leases, alarms, members, users and roles that commands consult in memory |
 //! | `flush` | the disk work of a flush |
 //! | `rollback`, `recovery` | crash recovery when the store opens |
+//! | `summary` | reads the rows that the startup checks need |
 //! | `survivor` | lets one member continue alone after the loss of a quorum |
 //! | `sweep` | deletes obsolete rows after a compaction |
 //! | `hold` | keeps compacted history until the archive has it |
@@ -30,6 +31,7 @@ mod journal;
 mod recovery;
 mod registry;
 mod rollback;
+mod summary;
 mod survivor;
 mod sweep;
 pub(crate) mod writer;
@@ -38,6 +40,7 @@ pub use self::{
     compression::compress_values,
     entry::{EntryOutcome, LogEntry},
     flush::Flush,
+    summary::StateSummary,
 };
 
 use std::sync::{Arc, Weak};

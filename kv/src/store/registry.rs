@@ -51,10 +51,8 @@ impl Registry {
             .collect();
         let alarms = rows.scan(Family::Meta, &[layout::ALARM], Some(&[layout::ALARM + 1]));
         let alarms = alarms.map(|(key, _)| alarm_of(&key)).collect();
-        let membership = rows.get(Family::Meta, layout::MEMBERSHIP);
+        let membership = stored_membership(rows);
         let is_bootstrapped = membership.is_some();
-        let membership = membership
-            .map(|row| Membership::decode(row).unwrap_or_else(|error| panic!("corrupt membership row: {error}")));
         let followed = rows
             .get(Family::Meta, layout::FOLLOWED)
             .map(|row| Place::decode(row).unwrap_or_else(|error| panic!("corrupt follow position row: {error}")));
@@ -108,6 +106,12 @@ impl Registry {
     pub(crate) fn has_alarm(&self, alarm: AlarmType) -> bool {
         self.alarms.iter().any(|(active, _)| *active == alarm as i32)
     }
+}
+
+/// Returns the membership, or `None` if the store was never bootstrapped.
+pub(super) fn stored_membership(rows: &impl Rows) -> Option<Membership> {
+    let row = rows.get(Family::Meta, layout::MEMBERSHIP)?;
+    Some(Membership::decode(row).unwrap_or_else(|error| panic!("corrupt membership row: {error}")))
 }
 
 fn alarm_of(key: &[u8]) -> (i32, u64) {

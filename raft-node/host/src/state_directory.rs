@@ -132,6 +132,36 @@ impl StateDirectory {
         Ok(root.join(active))
     }
 
+    /// Opens the state with which a member would start, without changing a file. That is the snapshot `arriving` if its
+    /// installation was interrupted. Returns `None` if the state has yet to be created.
+    pub fn inspect(
+        root: &Path,
+        arriving: Option<&str>,
+        memory: MemoryBudget,
+    ) -> Result<Option<RocksEngine>, FileError> {
+        if arriving.is_none() && matches!(root.try_exists(), Ok(false)) {
+            return Ok(None);
+        }
+        let active = Self::active_path(root)?;
+        let path = arriving.map_or(Ok(active), |name| Self::arrived_path(root, name))?;
+        let options = RocksOptions {
+            block_cache_bytes: memory.block_cache_bytes(),
+            memtable_bytes: memory.memtable_bytes(),
+            open_files_max: Shares::of_this_process().state_files,
+            ..RocksOptions::default()
+        };
+        RocksEngine::open_read_only(&path, &options)
+    }
+
+    fn arrived_path(root: &Path, name: &str) -> Result<PathBuf, FileError> {
+        let path = root.join(name);
+        if !path.is_dir() {
+            let what = format!("{} is missing, though its installation had begun", path.display());
+            return Err(FileError::Damaged(what));
+        }
+        Ok(path)
+    }
+
     /// Opens the store in the active state directory.
     pub fn open_store(&self) -> Result<Store<RocksEngine>, FileError> {
         let mut path = Self::active_path(&self.root)?;
@@ -207,11 +237,7 @@ impl StateDirectory {
 
     /// Finishes a snapshot installation that a crash interrupted.
     pub fn finish(&self, name: &str) -> Result<(), FileError> {
-        let target = self.root.join(name);
-        if !target.is_dir() {
-            let what = format!("{} is missing, though its installation had begun", target.display());
-            return Err(FileError::Damaged(what));
-        }
+        Self::arrived_path(&self.root, name)?;
         let activated = self.activate(name);
         activated.map_err(|error| FileError::refused(&self.root.join(ACTIVE), "writing it", &error))
     }

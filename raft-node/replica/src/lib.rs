@@ -61,7 +61,7 @@ pub use membership::{
 };
 pub use mix::mix;
 pub use output::{Answer, Committed, Install, LEASE_UNDECIDED, Outgoing, Output, SnapshotToSend, Watermarks, Write};
-pub use recovery::{log_start_after_install, recover, replay};
+pub use recovery::{check_log_continues, log_start_after_install, recover, replay, replay_changes_members_or_alarms};
 pub use replica::Replica;
 pub use replication::{
     history::{Kinship, kinship},

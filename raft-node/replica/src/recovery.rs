@@ -6,6 +6,8 @@ use kv::{
     LogEntry, Store,
     engine::{Engine, FileError},
 };
+use prost::Message as _;
+use proto::node::{Command, CommandBatch, command::Op};
 use raft::eraftpb::HardState;
 
 use crate::{
@@ -49,14 +51,7 @@ pub fn replay<R: LogReader, E: Engine>(
     mut apply: impl FnMut(&mut Store<E>, &[LogEntry]),
 ) -> Result<(), FileError> {
     let applied = store.applied().index;
-    if !(found.truncated.index..=found.last.index).contains(&applied) {
-        return Err(FileError::Damaged(format!(
-            "the state has applied entry {applied}, the log holds {} to {}: their files are from different points in \
-             time. Restore a matching set, or replace the member",
-            found.truncated.index + 1,
-            found.last.index
-        )));
-    }
+    check_log_continues(found, applied)?;
     let commit = found.hard_state.commit;
     let mut next = applied + 1;
     while next <= commit {
@@ -68,4 +63,41 @@ pub fn replay<R: LogReader, E: Engine>(
         }
     }
     Ok(())
+}
+
+/// Fails unless the log continues a state whose last entry has the index `applied`.
+pub fn check_log_continues(found: &Recovered, applied: u64) -> Result<(), FileError> {
+    if (found.truncated.index..=found.last.index).contains(&applied) {
+        return Ok(());
+    }
+    Err(FileError::Damaged(format!(
+        "the state has applied entry {applied}, the log holds {} to {}: their files are from different points in time. \
+         Restore a matching set, or replace the member",
+        found.truncated.index + 1,
+        found.last.index
+    )))
+}
+
+/// Returns whether a [`replay`] after the index `applied` would change the members, their peer URLs or an alarm.
+pub fn replay_changes_members_or_alarms(found: &Recovered, reader: &impl LogReader, applied: u64) -> bool {
+    let is_change = |command: &Command| {
+        matches!(
+            command.op,
+            Some(Op::Reconfigure(_) | Op::UpdateMember(_) | Op::Alarm(_))
+        )
+    };
+    let commit = found.hard_state.commit;
+    let mut next = applied + 1;
+    while next <= commit {
+        let entries = reader.entries(next, commit + 1, limits::COMMITTED_BYTES_PER_READY_MAX);
+        next += entries.len() as u64;
+        // The replay reports an entry that it cannot decode.
+        let mut batches = entries
+            .into_iter()
+            .flat_map(|entry| CommandBatch::decode(to_apply(entry).data));
+        if batches.any(|batch| batch.commands.iter().any(is_change)) {
+            return true;
+        }
+    }
+    false
 }

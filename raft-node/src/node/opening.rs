@@ -1,12 +1,14 @@
 //! Opens the log and the state at startup, recovers them, and replays the log into the state.
 
+mod inspection;
+
 use std::{
     io,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use api::tls::Tls;
+use api::{auth::Tokens, tls::Tls};
 use host::{
     Cause, InitialMember, MemberId, StartError,
     data_dir::{DataDir, DataDirLock, NewIdentity, UnusedDir, make_directory},
@@ -21,16 +23,19 @@ use kv::{HistoryHold, RocksEngine, Store, engine::FileError};
 use proto::node::Membership;
 use replica::{
     QueueBytes, Replica, ReplicaConfig, initial_membership,
-    log::{Log, Recovered, rocks::RocksLog},
+    log::{
+        Log, Recovered,
+        rocks::{InspectedLog, LogOptions, RocksLog},
+    },
     log_start_after_install, replay,
 };
 use slog::{Logger, info, warn};
 
+use self::inspection::{Passed, check_alarm, check_flags, check_keys, inspect};
 use super::{
     auto::waiting::Start,
     force_new_cluster::{Force, all_committed},
     joining,
-    tasks::integrity,
 };
 use crate::{
     config::{ClusterState, Config, look_up},
@@ -70,6 +75,8 @@ pub(super) fn open_member(
     tls: Option<&Arc<Tls>>,
     logger: &Logger,
 ) -> Result<(Opened, DataDirLock, Option<UnusedDir>), StartError> {
+    // Refuse an unusable signing key before the storage is opened.
+    Tokens::new(&config.auth_token, config.auth_token_ttl)?;
     let mut joined = None;
     let newcomer = || match (start, config.initial_cluster_state) {
         (Some(Start::Found), _) | (None, ClusterState::New) => Ok(NewIdentity {
@@ -88,7 +95,8 @@ pub(super) fn open_member(
     };
     let paths = config.auto_dir();
     let (data_dir, lock) = DataDir::open(&paths.data_dir, paths.wal_dir.as_deref(), newcomer)?;
-    let mut storage = Storage::open(config, data_dir, logger)?;
+    let (inspected, passed) = inspect(config, &data_dir, force.as_ref(), tls, logger)?;
+    let mut storage = Storage::open(config, data_dir, inspected, logger)?;
     // With automatic membership, the running member finds its peers, and learns whether its ID is still valid.
     if !storage.data_dir.is_new && config.auto.is_none() {
         (storage, joined) = storage.rejoin(config, tls, logger)?;
@@ -100,7 +108,11 @@ pub(super) fn open_member(
         "restarting: the initial cluster flags are ignored"
     };
     info!(logger, "{}", message; "member" => %data_dir.member, "cluster" => %data_dir.cluster);
-    Ok((open(config, storage, (joined, force), tls, logger)?, lock, unused))
+    Ok((
+        open(config, storage, (joined, force), passed, tls, logger)?,
+        lock,
+        unused,
+    ))
 }
 
 /// Creates the directories, and makes [`Config::auto_dir`] lead to those that are at the configured paths now.
@@ -116,9 +128,14 @@ pub(super) fn pin_directories(config: &Config, logger: &Logger) -> Result<(), St
 }
 
 impl Storage {
-    fn open(config: &Config, mut data_dir: DataDir, logger: &Logger) -> Result<Self, StartError> {
+    fn open(
+        config: &Config,
+        mut data_dir: DataDir,
+        inspected: Option<InspectedLog>,
+        logger: &Logger,
+    ) -> Result<Self, StartError> {
         let disks = free_space(config, &mut data_dir)?;
-        let (log, state_directory) = open_files(config, &data_dir, disks.shares(), logger)?;
+        let (log, state_directory) = open_files(config, &data_dir, inspected, disks.shares(), logger)?;
         let hold = config
             .archive
             .as_ref()
@@ -166,7 +183,7 @@ impl Storage {
                     "old_member" => %self.data_dir.member, "member" => %cluster.own);
                 drop(self);
                 let data_dir = unused.reassign(cluster.newcomer())?;
-                Ok((Self::open(config, data_dir, logger)?, Some(cluster)))
+                Ok((Self::open(config, data_dir, None, logger)?, Some(cluster)))
             }
             (_, cluster) => Ok((self, cluster)),
         }
@@ -177,6 +194,7 @@ fn open(
     config: &Config,
     storage: Storage,
     (joined, force): (Option<joining::Cluster>, Option<Force>),
+    passed: Passed,
     tls: Option<&Arc<Tls>>,
     logger: &Logger,
 ) -> Result<Opened, StartError> {
@@ -197,8 +215,11 @@ fn open(
     }
     super::audit::note_if_off(config, logger);
     super::audit::record_if_restored(&store, log.recovered().hard_state.term);
-    let found = replay_log(config, (&data_dir, &log, &mut store), force, (tls, logger))?;
-    check_state(config, &data_dir, &store)?;
+    let found = replay_log(config, (&data_dir, &log, &mut store), force, passed, (tls, logger))?;
+    check_alarm(&data_dir, &store)?;
+    if !passed.keys {
+        check_keys(config, &data_dir, &store)?;
+    }
     let replica_config = replica_config(data_dir.member, config, logger);
     let mut replica = Replica::new(&replica_config, &found, log.reader(), &store);
     match data_dir.watermarks_file().read() {
@@ -208,7 +229,8 @@ fn open(
     if data_dir.is_new {
         data_dir.begin()?;
     } else {
-        check_flags(config, &data_dir, store.membership(), logger)?;
+        check_flags(config, &data_dir, store.membership())?;
+        info!(logger, "the initial cluster flags apply only to the first start"; "flags" => "--initial-*");
     }
     let others = match joined {
         Some(cluster) if store.is_empty() => cluster.others,
@@ -232,6 +254,7 @@ fn replay_log(
     config: &Config,
     (data_dir, log, store): (&DataDir, &RocksLog, &mut Store<RocksEngine>),
     force: Option<Force>,
+    passed: Passed,
     (tls, logger): (Option<&Arc<Tls>>, &Logger),
 ) -> Result<Recovered, StartError> {
     let (before, began) = (store.applied().index, Instant::now());
@@ -244,7 +267,7 @@ fn replay_log(
     info!(logger, "replayed the log"; "from" => before, "to" => store.applied().index,
         "took_ms" => began.elapsed().as_millis() as u64);
     match force {
-        Some(force) if force.is_due(data_dir, (log, store), (tls, logger))? => {
+        Some(force) if passed.quorum_loss || force.is_due(data_dir, (log, store), (tls, logger))? => {
             let found = all_committed(log.recovered());
             replay(&found, &log.reader(), store, apply).map_err(StartError::of_log)?;
             force.apply(config, data_dir, store, logger)?;
@@ -254,35 +277,20 @@ fn replay_log(
     }
 }
 
-/// Rejects a state that is marked as corrupt or fails the initial corruption check.
-fn check_state(config: &Config, data_dir: &DataDir, store: &Store<RocksEngine>) -> Result<(), StartError> {
-    let view = store.view();
-    if view.is_marked_corrupt(data_dir.member.0) {
-        return Err(StartError::new(Cause::DamagedFile, integrity::corrupt_exit_reason()));
-    }
-    if config.initial_corrupt_check && !view.verify_rows(|| {}) {
-        let text = format!(
-            "the state in {} is damaged: its keys differ from what was written. {}",
-            data_dir.kv.display(),
-            integrity::REMEDY
-        );
-        return Err(StartError::new(Cause::DamagedFile, text));
-    }
-    Ok(())
-}
-
 /// Opens the log and the state directory, and finishes a snapshot installation that a crash interrupted.
 fn open_files(
     config: &Config,
     data_dir: &DataDir,
+    inspected: Option<InspectedLog>,
     (state_disk, log_disk): (Shares, Shares),
     logger: &Logger,
 ) -> Result<(RocksLog, StateDirectory), StartError> {
-    let open_log = || {
-        RocksLog::open_sized(&data_dir.raft, log_disk.file_bytes, config.memory.memtable_bytes())
-            .map_err(StartError::of_log)
+    let options = LogOptions {
+        file_bytes: log_disk.file_bytes,
+        memtable_bytes_max: config.memory.memtable_bytes(),
     };
-    let mut log = open_log()?;
+    let open_log = |inspected| RocksLog::open_inspected(&data_dir.raft, inspected, options).map_err(StartError::of_log);
+    let mut log = open_log(inspected)?;
     let arriving = log
         .recovered()
         .install_intent
@@ -305,21 +313,9 @@ fn open_files(
         log.reset(at, &hard_state);
         // Reopen the log, because the reset invalidated its recovered state.
         drop(log);
-        log = open_log()?;
+        log = open_log(RocksLog::inspect(&data_dir.raft).map_err(StartError::of_log)?)?;
     }
     Ok((log, state_directory))
-}
-
-/// Fails if the flags describe a different member of the same cluster. In all other cases, the identity in the data
-/// directory takes precedence over the flags.
-fn check_flags(config: &Config, dir: &DataDir, known: &Membership, logger: &Logger) -> Result<(), StartError> {
-    let flags = config.member_id();
-    // With automatic membership, IDs are random and addresses may move, so the flags describe no member.
-    if config.auto.is_none() && flags != dir.member && known.members.iter().any(|member| member.id == flags.0) {
-        return Err(StartError::other_member(&dir.root, dir.member, flags));
-    }
-    info!(logger, "the initial cluster flags apply only to the first start"; "flags" => "--initial-*");
-    Ok(())
 }
 
 fn others(known: &Membership, own: MemberId) -> Vec<PeerUrls> {
@@ -327,7 +323,7 @@ fn others(known: &Membership, own: MemberId) -> Vec<PeerUrls> {
     others.map(|member| (member.id, member.peer_urls.clone())).collect()
 }
 
-/// Removes obsolete files before the databases are opened, because opening them may need free disk space.
+/// Removes obsolete files before the databases are opened for writing, which may need free disk space.
 fn free_space(config: &Config, data_dir: &mut DataDir) -> Result<Disks, StartError> {
     let kv = data_dir.kv.clone();
     let refused = |error: io::Error| StartError::refused(&FileError::refused(&kv, "freeing space in it", &error));

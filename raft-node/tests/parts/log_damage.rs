@@ -10,14 +10,17 @@ use raft::eraftpb::{Entry, HardState};
 use replica::log::{
     EntryId, Log, LogReader, LogWrite,
     mark::{MARK_FILE, MarkFile},
-    rocks::{RocksLog, wal},
+    rocks::{LogOptions, RocksLog, wal},
 };
 use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
 };
-use testkit::{files::entry_names, text::assert_contains};
+use testkit::{
+    files::{contents, entry_names},
+    text::assert_contains,
+};
 
 const TRUNCATED: u64 = 20;
 const MARKED: u64 = 300;
@@ -123,10 +126,12 @@ enum Outcome {
 
 /// Opens the log and checks its contents against what was written.
 fn open_and_check(directory: &Path, what: &str) -> Outcome {
+    let before = contents(directory);
     let log = match RocksLog::open(directory) {
         Ok(log) => log,
         Err(error) => {
             let text = damage(error);
+            assert!(contents(directory) == before, "{what}: the refusal changed a file");
             assert!(text.contains(directory.to_str().unwrap()), "{what}: {text}");
             assert!(text.contains("remove this member from the cluster"), "{what}: {text}");
             let again = RocksLog::open(directory).err();
@@ -427,6 +432,19 @@ fn completed_log_writes_survive_process_kill() {
         let log = RocksLog::open(killed.path()).unwrap();
         assert_eq!((log.recovered().last.index, log.recovered().torn_tail_cut), (index, 0));
     }
+}
+
+#[test]
+fn log_that_changes_after_its_inspection_is_not_opened() {
+    let directory = tempfile::tempdir().unwrap();
+    build(directory.path());
+    let inspected = RocksLog::inspect(directory.path()).unwrap();
+    tear(directory.path(), 1, true);
+    let error = RocksLog::open_inspected(directory.path(), inspected, LogOptions::default()).err();
+    assert!(
+        matches!(&error, Some(FileError::Refused(text)) if text.contains("changed while")),
+        "{error:?}"
+    );
 }
 
 #[test]

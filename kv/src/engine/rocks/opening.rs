@@ -40,7 +40,29 @@ const TEXT_LOG_FILES: usize = 4;
 impl RocksEngine {
     /// Opens the RocksDB instance in `path`. Creates a new instance if `path` holds none.
     pub fn open(path: &Path, options: &RocksOptions) -> Result<Self, FileError> {
-        let is_new = is_new(path)?;
+        let instance = instance_options(options, is_new(path)?);
+        Self::open_with(path, options, |families| {
+            DB::open_cf_descriptors(&instance, path, families)
+        })
+    }
+
+    /// Opens the instance in `path` without changing a file, or returns `None` if `path` holds none. A write panics.
+    ///
+    /// [`Self::open`] deletes the files that the MANIFEST does not list, and a truncated MANIFEST looks like an older one.
+    pub fn open_read_only(path: &Path, options: &RocksOptions) -> Result<Option<Self>, FileError> {
+        if is_new(path)? {
+            return Ok(None);
+        }
+        let instance = instance_options(options, false);
+        let open = |families| DB::open_cf_descriptors_read_only(&instance, path, families, false);
+        Self::open_with(path, options, open).map(Some)
+    }
+
+    fn open_with(
+        path: &Path,
+        options: &RocksOptions,
+        open: impl FnOnce(Vec<ColumnFamilyDescriptor>) -> Result<DB, rocksdb::Error>,
+    ) -> Result<Self, FileError> {
         let event_bytes = EVENT_BLOCK_CACHE_BYTES_MAX.min(options.block_cache_bytes / 4);
         let event_blocks = Cache::new_hyper_clock_cache(event_bytes, 0);
         let cache = Cache::new_hyper_clock_cache(options.block_cache_bytes - event_bytes, 0);
@@ -57,8 +79,7 @@ impl RocksEngine {
         let exists = |family: &Family| Family::ALL.contains(family) || found.iter().any(|name| name == family.name());
         let families = Family::KNOWN.into_iter().filter(exists);
         let families = families.map(|family| ColumnFamilyDescriptor::new(family.name(), options_of(family)));
-        let db = DB::open_cf_descriptors(&instance_options(options, is_new), path, families);
-        let db = db.map_err(|error| {
+        let db = open(families.collect()).map_err(|error| {
             FileError::of_rocksdb(error.as_ref()).map(|message| format!("{}: {message}", path.display()))
         })?;
         let engine = Self {

@@ -36,7 +36,7 @@ use std::{
 /// The file's name in the log's directory.
 pub const MARK_FILE: &str = "MARK";
 /// Temporary name during creation. An interrupted first start may leave it behind.
-const MARK_FILE_NEW: &str = "MARK.new";
+pub(super) const MARK_FILE_NEW: &str = "MARK.new";
 
 /// Size of a slot: one disk block.
 const SLOT_BYTES: usize = 4096;

@@ -2,7 +2,8 @@
 //!
 //! RocksDB replays its WAL in point-in-time mode: it stops at the first bad record and opens without an error. That is
 //! correct for a torn tail, but it hides corruption. So every open scans all records, verifies the checksums and the
-//! hash chain, and validates the result against MARK (see `mark` and `recover`).
+//! hash chain, and validates the result against MARK (see `mark` and `recover`). It does so in read-only mode, because
+//! a writable open deletes the WAL, including the intact records after a bad one.
 //!
 //! RocksDB flushes the replayed records before the open returns. If the process dies earlier, the next open replays the
 //! same WAL again. Everything in an opened log is therefore durable, and `mark()` may record it as synced.
@@ -26,3 +27,4 @@ mod opening;
 pub mod wal;
 
 pub use database::{RocksLog, RocksReader};
+pub use opening::{InspectedLog, LogOptions};

@@ -17,9 +17,9 @@ use super::{
 };
 use crate::log::{
     interface::Recovered,
-    mark::{Mark, MarkFile},
+    mark::{MARK_FILE_NEW, Mark, MarkFile},
     recover::{LogMetadata, ValidatedLog, damage_text, validate},
-    row::{ENTRIES_END, entry_key},
+    row::{ENTRIES_END, Link, decode_entry, entry_key},
 };
 
 /// Size of an SST file when disk space is ample.
@@ -52,84 +52,134 @@ const BACKGROUND_JOBS_MAX: i32 = 2;
 /// Maximum number of RocksDB warnings included in the error message of a failed open. Later warnings tend to repeat.
 const WARNINGS_MAX: usize = 16;
 
+/// Tuning options of the log.
+#[derive(Clone, Copy, Debug)]
+pub struct LogOptions {
+    /// Target size of an SST file.
+    pub file_bytes: u64,
+    pub memtable_bytes_max: usize,
+}
+
+impl Default for LogOptions {
+    fn default() -> Self {
+        Self {
+            file_bytes: FILE_BYTES,
+            memtable_bytes_max: usize::MAX,
+        }
+    }
+}
+
+impl LogOptions {
+    fn memtable_bytes(self) -> usize {
+        self.memtable_bytes_max
+            .min((self.file_bytes / MEMTABLES_PER_FILE) as usize)
+    }
+}
+
+/// A valid log that is open only for reading.
+pub struct InspectedLog {
+    log: RocksLog,
+    /// Number of records after the last valid entry.
+    torn_rows: u64,
+}
+
+impl InspectedLog {
+    pub fn log(&self) -> &RocksLog {
+        &self.log
+    }
+}
+
 impl RocksLog {
-    /// Opens the log in `directory`, or creates a log if the directory is empty or missing. If the log is corrupt, the
-    /// error message explains how to recover.
+    /// Opens the log in `directory`, or creates a log if the directory is empty or missing. If the log is corrupt, no
+    /// file is changed, and the error message explains how to recover.
     pub fn open(directory: &Path) -> Result<RocksLog, FileError> {
         Self::open_sized(directory, FILE_BYTES, usize::MAX)
     }
 
     /// Like [`Self::open`], with SST files of `file_bytes` and memtables of at most `memtable_bytes_max`.
     pub fn open_sized(directory: &Path, file_bytes: u64, memtable_bytes_max: usize) -> Result<RocksLog, FileError> {
-        let memtable_bytes = memtable_bytes_max.min((file_bytes / MEMTABLES_PER_FILE) as usize);
-        let complaints = Arc::new(Mutex::new(Vec::new()));
-        Self::open_validated(directory, file_bytes, memtable_bytes, &complaints).map_err(|error| {
-            let complaints = complaints.lock().unwrap_or_else(PoisonError::into_inner);
-            // If RocksDB lacks permission to read some records, it reports that only as a warning in its info log.
-            let refusals = complaints.iter().map(|complaint| FileError::of_rocksdb(complaint));
-            let refusal = refusals
-                .into_iter()
-                .find(|error| matches!(error, FileError::Refused(_)));
-            match refusal.unwrap_or(error) {
-                FileError::Damaged(what) => FileError::Damaged(damage_text(directory, &what, &complaints)),
-                // RocksDB has no error kind for a lock conflict, so match on the message.
-                FileError::Refused(what) if what.contains("lock file") || what.contains("lock hold by") => {
-                    FileError::Refused(format!("{} is in use by another process: {what}", directory.display()))
-                }
-                FileError::Refused(what) => FileError::Refused(format!("{}: {what}", directory.display())),
+        let options = LogOptions {
+            file_bytes,
+            memtable_bytes_max,
+        };
+        Self::open_inspected(directory, Self::inspect(directory)?, options)
+    }
+
+    /// Validates the log in `directory` without changing a file. Returns `None` if the log has yet to be created.
+    pub fn inspect(directory: &Path) -> Result<Option<InspectedLog>, FileError> {
+        with_explanation(directory, |complaints| {
+            let refused = |error: io::Error| FileError::refused(directory, "reading its files", &error);
+            let names = file_names(directory).map_err(refused)?;
+            if names.iter().all(|name| name == MARK_FILE_NEW) {
+                return Ok(None);
             }
+            let mark_file = MarkFile::open_or_create(directory)?;
+            if mark_file.written() == Mark::default() && !names.iter().any(|name| name == "CURRENT") {
+                return Ok(None);
+            }
+            // Check first that every WAL is readable, because RocksDB would skip an unreadable WAL.
+            wal::read_all(directory)?;
+            let wal_tail = wal::last_tail(directory).map_err(refused)?;
+            let tuning = LogOptions::default();
+            let db = DB::open_for_read_only(&options(false, tuning, complaints), directory, false);
+            let reader = reader_of(db, directory, tuning)?;
+            let metadata = reader.metadata()?;
+            let rows = reader.rows(metadata.truncated.id.index + 1, None);
+            let ValidatedLog { last, torn_rows } = validate(mark_file.written(), &metadata, rows)
+                .map_err(|error| error.map(|what| format!("{what}; the files were {}", database_files(&names))))?;
+            let log = Self::new(reader, mark_file, metadata, last, torn_rows + wal_tail.torn);
+            Ok(Some(InspectedLog { log, torn_rows }))
         })
     }
 
-    fn open_validated(
+    /// Opens the log for writing, given what [`Self::inspect`] has returned, and discards its torn tail. The entries are
+    /// not scanned again.
+    pub fn open_inspected(
         directory: &Path,
-        file_bytes: u64,
-        memtable_bytes: usize,
-        complaints: &RocksWarnings,
+        inspected: Option<InspectedLog>,
+        tuning: LogOptions,
     ) -> Result<RocksLog, FileError> {
-        let refused = |error: io::Error| FileError::refused(directory, "reading its files", &error);
-        let mark_file = MarkFile::open_or_create(directory)?;
-        let files_found = files_found(directory).map_err(refused)?;
-        // Check first that every WAL is readable, because RocksDB would skip an unreadable WAL and delete it.
-        wal::read_all(directory)?;
-        let wal_tail = wal::last_tail(directory).map_err(refused)?;
-        let is_mark_empty = mark_file.written() == Mark::default();
-        // Create a database only if MARK is empty. Otherwise the member would forget its earlier votes and entries.
-        let options = options(is_mark_empty, file_bytes, memtable_bytes, complaints);
-        let db = DB::open(&options, directory).map_err(|error| {
-            FileError::of_rocksdb(error.as_ref())
-                .map(|words| format!("RocksDB cannot open what CURRENT points to: {words}"))
-        })?;
-        let reader = RocksReader {
-            db: Arc::new(db),
-            directory: directory.into(),
-            memtable_bytes,
-            is_thrifty: file_bytes < THRIFTY_FILE_BYTES,
-        };
-        let metadata = reader.metadata()?;
-        let from = metadata.truncated.id.index + 1;
-        let validated = validate(mark_file.written(), &metadata, reader.rows(from, None));
-        // RocksDB has flushed the WAL and removed files by now, so list the files from before the open.
-        let ValidatedLog { last, torn_rows } =
-            validated.map_err(|error| error.map(|what| format!("{what}; the files were {files_found}")))?;
-        if torn_rows > 0 {
-            let mut batch = WriteBatch::default();
-            batch.delete_range(&entry_key(last.id.index + 1)[..], ENTRIES_END);
-            reader.write_synced(batch);
-        }
-        let recovered = Recovered {
-            hard_state: metadata.hard_state.clone(),
-            truncated: metadata.truncated.id,
-            last: last.id,
-            torn_tail_cut: torn_rows + wal_tail.torn,
-            install_intent: metadata.install_intent.clone(),
-        };
+        // This closes the read-only instance, so that the WAL is not held in memory twice.
+        let (mut expected, last, torn_rows) = inspected
+            .map(|InspectedLog { log, torn_rows }| (log.recovered.clone(), log.last, torn_rows))
+            .unwrap_or_default();
+        with_explanation(directory, |complaints| {
+            let mark_file = MarkFile::open_or_create(directory)?;
+            // Create a database only if MARK is empty. Otherwise the member would forget its earlier votes and entries.
+            let is_mark_empty = mark_file.written() == Mark::default();
+            let db = DB::open(&options(is_mark_empty, tuning, complaints), directory);
+            let reader = reader_of(db, directory, tuning)?;
+            let metadata = reader.metadata()?;
+            let mut log = Self::new(reader, mark_file, metadata, last, 0);
+            let torn_tail_cut = std::mem::take(&mut expected.torn_tail_cut);
+            if log.recovered != expected || !log.has_tail(torn_rows)? {
+                let what = "its files changed while it was being opened".to_owned();
+                return Err(FileError::Refused(what));
+            }
+            log.recovered.torn_tail_cut = torn_tail_cut;
+            if torn_rows > 0 {
+                let mut batch = WriteBatch::default();
+                batch.delete_range(&entry_key(last.id.index + 1)[..], ENTRIES_END);
+                log.reader.write_synced(batch);
+            }
+            Ok(log)
+        })
+    }
+
+    fn new(reader: RocksReader, mark_file: MarkFile, metadata: LogMetadata, last: Link, torn_tail_cut: u64) -> Self {
         let LogMetadata {
             hard_state,
             truncated,
             install_intent,
         } = metadata;
-        Ok(RocksLog {
+        let recovered = Recovered {
+            hard_state: hard_state.clone(),
+            truncated: truncated.id,
+            last: last.id,
+            torn_tail_cut,
+            install_intent: install_intent.clone(),
+        };
+        RocksLog {
             reader,
             mark_file,
             recovered,
@@ -139,15 +189,65 @@ impl RocksLog {
             install_intent,
             row: Vec::new(),
             changes: None,
-        })
+        }
     }
+
+    /// Returns whether the database ends with the entry `self.last` and `torn_rows` further records.
+    fn has_tail(&self, torn_rows: u64) -> Result<bool, FileError> {
+        let index = self.last.id.index;
+        let row = self.reader.rows(index, Some(index + 1)).next().transpose()?;
+        let link = row.and_then(|(_, row)| decode_entry(index, &row, None).ok());
+        let has_last = self.last == self.truncated || link.is_some_and(|(_, link)| link == self.last);
+        let mut later = self.reader.rows(index + 1, None);
+        let later = later.try_fold(0, |count, row| row.map(|_| count + 1))?;
+        Ok(has_last && later == torn_rows)
+    }
+}
+
+/// Runs `open`, and adds RocksDB's warnings and the remedy to its error.
+fn with_explanation<T>(
+    directory: &Path,
+    open: impl FnOnce(&RocksWarnings) -> Result<T, FileError>,
+) -> Result<T, FileError> {
+    let complaints = RocksWarnings::default();
+    open(&complaints).map_err(|error| {
+        let complaints = complaints.lock().unwrap_or_else(PoisonError::into_inner);
+        // If RocksDB lacks permission to read some records, it reports that only as a warning in its info log.
+        let refusals = complaints.iter().map(|complaint| FileError::of_rocksdb(complaint));
+        let refusal = refusals
+            .into_iter()
+            .find(|error| matches!(error, FileError::Refused(_)));
+        match refusal.unwrap_or(error) {
+            FileError::Damaged(what) => FileError::Damaged(damage_text(directory, &what, &complaints)),
+            // RocksDB has no error kind for a lock conflict, so match on the message.
+            FileError::Refused(what) if what.contains("lock file") || what.contains("lock hold by") => {
+                FileError::Refused(format!("{} is in use by another process: {what}", directory.display()))
+            }
+            FileError::Refused(what) => FileError::Refused(format!("{}: {what}", directory.display())),
+        }
+    })
+}
+
+fn reader_of(db: Result<DB, rocksdb::Error>, directory: &Path, tuning: LogOptions) -> Result<RocksReader, FileError> {
+    let db = db.map_err(|error| {
+        FileError::of_rocksdb(error.as_ref())
+            .map(|words| format!("RocksDB cannot open what CURRENT points to: {words}"))
+    })?;
+    Ok(RocksReader {
+        db: Arc::new(db),
+        directory: directory.into(),
+        memtable_bytes: tuning.memtable_bytes(),
+        is_thrifty: tuning.file_bytes < THRIFTY_FILE_BYTES,
+    })
 }
 
 /// The warnings that RocksDB logged while opening. RocksDB reports dropped records and their files only in these
 /// warnings.
 type RocksWarnings = Arc<Mutex<Vec<String>>>;
 
-fn options(create: bool, file_bytes: u64, memtable_bytes: usize, complaints: &RocksWarnings) -> Options {
+fn options(create: bool, tuning: LogOptions, complaints: &RocksWarnings) -> Options {
+    let file_bytes = tuning.file_bytes;
+    let memtable_bytes = tuning.memtable_bytes();
     // `max_bgerror_resume_count` has no setter. Setting it to 0 stops RocksDB from resuming after a failed write.
     let options = Options::default().get_options_from_string("max_bgerror_resume_count=0");
     let mut options = options.expect("RocksDB knows the option");
@@ -195,16 +295,23 @@ fn options(create: bool, file_bytes: u64, memtable_bytes: usize, complaints: &Ro
     options
 }
 
-/// Lists the MANIFEST, WAL and SST files in `directory`. The list goes into the error message if validation fails.
-fn files_found(directory: &Path) -> io::Result<String> {
-    let names = fs::read_dir(directory)?.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
+/// Returns the sorted names in `directory`, which may be missing.
+fn file_names(directory: &Path) -> io::Result<Vec<String>> {
+    let files = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        files => files?,
+    };
+    let names = files.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
     let mut names = names.collect::<io::Result<Vec<_>>>()?;
-    names.retain(|name| {
-        let extension = Path::new(name).extension().and_then(|extension| extension.to_str());
-        name.starts_with("MANIFEST") || matches!(extension, Some("log" | "sst"))
-    });
     names.sort();
-    Ok(names.join(", "))
+    Ok(names)
+}
+
+/// Lists the MANIFEST, WAL and SST files among `names`, for the error message of a failed validation.
+fn database_files(names: &[String]) -> String {
+    let is_listed = |name: &&str| name.starts_with("MANIFEST") || name.ends_with(".log") || name.ends_with(".sst");
+    let listed: Vec<&str> = names.iter().map(String::as_str).filter(is_listed).collect();
+    listed.join(", ")
 }
 
 #[cfg(test)]
