@@ -2,6 +2,7 @@
 //! working. The member can still restart, and deleting keys makes space for new values.
 
 mod deletes;
+mod file_systems;
 
 use std::{
     fs,

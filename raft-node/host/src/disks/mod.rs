@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::fs::{FallocateFlags, StatVfs, fallocate, statvfs};
 use slog::{Logger, info, warn};
 
 use self::shares::DiskContents;
@@ -136,7 +136,7 @@ impl Disk {
     }
 
     fn left(&mut self, expected_bytes: u64) -> u64 {
-        let Ok(stat) = statvfs(&self.directory) else {
+        let Some(stat) = measure(&self.directory) else {
             return u64::MAX;
         };
         let free = stat.f_bavail * stat.f_frsize;
@@ -201,7 +201,7 @@ pub fn available_bytes_beside(directory: &Path, state: &Path) -> Option<u64> {
     if device(directory) != device(state) {
         return Some(free);
     }
-    let size = statvfs(directory).ok()?;
+    let size = measure(directory)?;
     let shares = Shares::of(size.f_blocks * size.f_frsize, cores(), DiskContents::State);
     Some(free.saturating_sub(shares.free_bytes_min / 4 * 5 + shares.reserve_bytes))
 }
@@ -210,10 +210,15 @@ fn cores() -> u64 {
     std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
 }
 
-/// Returns the bytes available to this process on the file system of `path`.
+/// Returns the bytes available to this process on the file system of `path`, or `None` if that is unknown.
 pub fn free_bytes(path: &Path) -> Option<u64> {
-    let stat = statvfs(path).ok()?;
+    let stat = measure(path)?;
     Some(stat.f_bavail * stat.f_frsize)
+}
+
+/// Returns `None` for a file system that reports no size, such as ramfs. Its zeros do not mean that it is full.
+fn measure(path: &Path) -> Option<StatVfs> {
+    statvfs(path).ok().filter(|stat| stat.f_blocks > 0)
 }
 
 /// Returns the disk usage of a directory, recursively.
