@@ -1,5 +1,7 @@
 //! File systems that report or allocate space differently from ext4.
 
+use std::fs;
+
 use host::disks::Disks;
 use testkit::{Cluster, small_disk::SmallDisk};
 
@@ -16,4 +18,20 @@ fn file_system_without_a_size_accepts_writes() {
     disk.serve(cluster.member_mut(0));
     cluster.start_all();
     cluster.rpc(0).put(b"key", b"value").unwrap();
+}
+
+#[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
+fn space_of_a_reserve_file_that_cannot_be_allocated_stays_free() {
+    let directory = tempfile::tempdir().unwrap();
+    let disk = SmallDisk::mount(directory.path(), 200);
+    let mut disks = Disks::find(&disk.path(), &disk.path()).unwrap();
+    let before = (disks.left(0, 0), disks.delete_room());
+    assert!(disks.want_change());
+    // A device can be opened for writing, but fallocate fails on it.
+    std::os::unix::fs::symlink("/dev/null", disk.path().join("RESERVE")).unwrap();
+    disks.change(&slog::Logger::root(slog::Discard, slog::o!()));
+    assert!(fs::symlink_metadata(disk.path().join("RESERVE")).is_err());
+    assert_eq!((disks.left(0, 0), disks.delete_room()), before);
+    assert!(!disks.want_change());
 }

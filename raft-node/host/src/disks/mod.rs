@@ -13,7 +13,7 @@ use std::{
 };
 
 use rustix::fs::{FallocateFlags, StatVfs, fallocate, statvfs};
-use slog::{Logger, info, warn};
+use slog::{Logger, warn};
 
 use self::shares::DiskContents;
 pub use self::shares::{DELETES_BYTES_MAX, Shares, owed_bytes};
@@ -88,7 +88,8 @@ impl Disks {
     pub fn stop_preallocating(&mut self) {
         for disk in self.all() {
             disk.shares = Shares::of(0, 1, DiskContents::State);
-            (disk.shares.reserve_bytes, disk.has_reserve) = (0, true);
+            disk.shares.reserve_bytes = 0;
+            disk.reserve = Reserve::Unavailable;
         }
     }
 
@@ -112,8 +113,16 @@ struct Disk {
     directory: PathBuf,
     shares: Shares,
     headroom: Option<Headroom>,
-    /// Whether the reserve file has been created. Also `true` if preallocation failed, so that it is not retried.
-    has_reserve: bool,
+    reserve: Reserve,
+}
+
+/// The state of a reserve file. Unless it is allocated, its size is kept free instead.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reserve {
+    Missing,
+    Allocated,
+    /// The file is turned off, or its allocation has failed. It is not tried again until the next start.
+    Unavailable,
 }
 
 impl Disk {
@@ -131,7 +140,7 @@ impl Disk {
             directory: directory.to_owned(),
             shares: Shares::of(room, cores(), holds),
             headroom: None,
-            has_reserve: false,
+            reserve: Reserve::Missing,
         })
     }
 
@@ -151,7 +160,10 @@ impl Disk {
     }
 
     fn missing_reserve_bytes(&self) -> u64 {
-        if self.has_reserve { 0 } else { self.shares.reserve_bytes }
+        match self.reserve {
+            Reserve::Allocated => 0,
+            Reserve::Missing | Reserve::Unavailable => self.shares.reserve_bytes,
+        }
     }
 
     /// Returns whether the reserve file should be created or deleted.
@@ -160,34 +172,39 @@ impl Disk {
             return false;
         };
         let reserve = self.shares.reserve_bytes;
-        if self.has_reserve {
-            free < reserve
-        } else {
-            free >= self.shares.free_bytes_min / 4 * 5 + reserve
+        match self.reserve {
+            Reserve::Missing => free >= self.shares.free_bytes_min / 4 * 5 + reserve,
+            Reserve::Allocated => free < reserve,
+            Reserve::Unavailable => false,
         }
     }
 
     fn change(&mut self, logger: &Logger) {
         let path = self.directory.join(RESERVE);
-        self.has_reserve = !self.has_reserve;
-        if !self.has_reserve {
+        if self.reserve == Reserve::Allocated {
             warn!(logger, "the disk is full: releasing the reserve file"; "path" => %path.display());
             drop(fs::remove_file(path));
+            self.reserve = Reserve::Missing;
             return;
         }
         let file = File::create(&path);
         let kept = file.and_then(|file| Ok(fallocate(file, FallocateFlags::empty(), 0, self.shares.reserve_bytes)?));
-        if let Err(error) = kept {
-            info!(logger, "cannot allocate the reserve file"; "path" => %path.display(), "error" => %error);
-            drop(fs::remove_file(path));
-        }
+        self.reserve = match kept {
+            Ok(()) => Reserve::Allocated,
+            Err(error) => {
+                warn!(logger, "cannot allocate the reserve file: keeping its size free instead, which another program can use up";
+                    "path" => %path.display(), "error" => %error);
+                drop(fs::remove_file(path));
+                Reserve::Unavailable
+            }
+        };
     }
 }
 
 /// Deletes the reserve file, which a stopped member does not need.
 impl Drop for Disk {
     fn drop(&mut self) {
-        if self.has_reserve {
+        if self.reserve == Reserve::Allocated {
             drop(fs::remove_file(self.directory.join(RESERVE)));
         }
     }
