@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use host::disks::Disks;
+use host::disks::{Disks, available_bytes_beside};
 use testkit::{Cluster, small_disk::SmallDisk};
 
 #[test]
@@ -34,4 +34,17 @@ fn space_of_a_reserve_file_that_cannot_be_allocated_stays_free() {
     assert!(fs::symlink_metadata(disk.path().join("RESERVE")).is_err());
     assert_eq!((disks.left(0, 0), disks.delete_room()), before);
     assert!(!disks.want_change());
+}
+
+/// Two empty disks of one size report what two subvolumes of one disk do: other devices, and the same free space.
+#[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
+fn backups_leave_the_members_margin_on_a_device_that_may_share_its_space() {
+    let directory = tempfile::tempdir().unwrap();
+    let mount = |name: &str, mebibytes| SmallDisk::mount(&directory.path().join(name), mebibytes);
+    let state = mount("state", 200);
+    let available = |disk: &SmallDisk| available_bytes_beside(&disk.path(), &state.path()).unwrap() >> 20;
+    assert_eq!(available(&state), 152);
+    assert_eq!(available(&mount("sibling", 200)), 152);
+    assert_eq!(available(&mount("separate", 100)), 100);
 }

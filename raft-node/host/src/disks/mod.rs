@@ -62,13 +62,11 @@ impl Disks {
     /// result excludes `owed_bytes`, the space that earlier writes may still need. It also excludes `pending_bytes`
     /// three times, because a pending value is stored in the log, in the key's record and in the event.
     pub fn left(&mut self, owed_bytes: u64, pending_bytes: u64) -> u64 {
-        match &mut self.log {
-            None => self.state.left(owed_bytes + 3 * pending_bytes),
-            Some(log) => {
-                let state = self.state.left(owed_bytes + 2 * pending_bytes);
-                log.left(pending_bytes).min(state)
-            }
-        }
+        // The log's copy counts for the state's disk too: two subvolumes of one disk look like two disks.
+        let state = self.state.left(owed_bytes + 3 * pending_bytes);
+        self.log
+            .as_mut()
+            .map_or(state, |log| log.left(pending_bytes).min(state))
     }
 
     /// Returns the headroom of the fullest disk, as [`Self::left`] has last measured it.
@@ -210,16 +208,21 @@ impl Drop for Disk {
     }
 }
 
-/// Returns how many bytes can be written to `directory`. If `directory` is on the same disk as the state directory
+/// Returns how many bytes can be written to `directory`. If `directory` may share its space with the state directory
 /// `state`, the result excludes the space that the member must keep free.
 pub fn available_bytes_beside(directory: &Path, state: &Path) -> Option<u64> {
     let free = free_bytes(directory)?;
+    let Some(state_disk) = measure(state) else {
+        return Some(free);
+    };
+    let shares = Shares::of(state_disk.f_blocks * state_disk.f_frsize, cores(), DiskContents::State);
     let device = |path| fs::metadata(path).map(|found| found.dev()).ok();
-    if device(directory) != device(state) {
+    // Subvolumes, datasets and overlays have device numbers of their own, but report the free space of their pool. The
+    // tolerance covers the writes between the two measurements.
+    let has_same_free = free.abs_diff(state_disk.f_bavail * state_disk.f_frsize) <= shares.file_bytes;
+    if device(directory) != device(state) && !has_same_free {
         return Some(free);
     }
-    let size = measure(directory)?;
-    let shares = Shares::of(size.f_blocks * size.f_frsize, cores(), DiskContents::State);
     Some(free.saturating_sub(shares.free_bytes_min / 4 * 5 + shares.reserve_bytes))
 }
 
