@@ -61,6 +61,8 @@ pub struct RocksOptions {
     pub open_files_max: Option<i32>,
     /// Threads for flushes and compactions.
     pub background_jobs: i32,
+    /// Whether RocksDB may preallocate its files.
+    pub allows_fallocate: bool,
 }
 
 impl Default for RocksOptions {
@@ -71,6 +73,7 @@ impl Default for RocksOptions {
             file_bytes: 64 << 20,
             open_files_max: None,
             background_jobs: 2,
+            allows_fallocate: true,
         }
     }
 }

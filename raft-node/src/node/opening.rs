@@ -288,6 +288,7 @@ fn open_files(
     let options = LogOptions {
         file_bytes: log_disk.file_bytes,
         memtable_bytes_max: config.memory.memtable_bytes(),
+        allows_fallocate: log_disk.allows_fallocate,
     };
     let open_log = |inspected| RocksLog::open_inspected(&data_dir.raft, inspected, options).map_err(StartError::of_log);
     let mut log = open_log(inspected)?;

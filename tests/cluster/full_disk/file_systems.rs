@@ -3,7 +3,7 @@
 use std::fs;
 
 use host::disks::{Disks, available_bytes_beside};
-use testkit::{Cluster, small_disk::SmallDisk};
+use testkit::{Cluster, files, small_disk::SmallDisk, text::assert_contains};
 
 #[test]
 #[ignore = "make test-faults: needs root to mount a small disk"]
@@ -47,4 +47,27 @@ fn backups_leave_the_members_margin_on_a_device_that_may_share_its_space() {
     assert_eq!(available(&state), 152);
     assert_eq!(available(&mount("sibling", 200)), 152);
     assert_eq!(available(&mount("separate", 100)), 100);
+}
+
+#[test]
+#[ignore = "make test-faults: needs root and btrfs-progs"]
+fn neither_database_preallocates_on_btrfs() {
+    for is_btrfs in [false, true] {
+        let mut cluster = Cluster::prepare_dipper(1, &[]);
+        let mount = if is_btrfs {
+            SmallDisk::mount_btrfs
+        } else {
+            SmallDisk::mount
+        };
+        let disk = mount(&cluster.member(0).data_dir, 300);
+        disk.serve(cluster.member_mut(0));
+        cluster.start_all();
+        cluster.kill(0);
+        for database in ["raft", "kv/state-0"].map(|name| disk.path().join(name)) {
+            let mut names = files::entry_names(&database).into_iter();
+            let options = names.find(|name| name.to_string_lossy().starts_with("OPTIONS-"));
+            let options = fs::read_to_string(database.join(options.unwrap())).unwrap();
+            assert_contains(&options, &format!("allow_fallocate={}", !is_btrfs));
+        }
+    }
 }

@@ -1,5 +1,5 @@
-//! A small disk for a member: a tmpfs in a private mount namespace. A helper process keeps the namespace alive across
-//! member restarts. The disk disappears when that process exits.
+//! A small disk for a member: a tmpfs or btrfs in a private mount namespace. A helper process keeps the namespace alive
+//! across member restarts. The disk disappears when that process exits.
 //!
 //! Slow and failing disks are tested in `jepsen`.
 
@@ -29,14 +29,29 @@ pub struct SmallDisk {
 impl SmallDisk {
     /// Creates the directory `at` and mounts a disk of `mebibytes` on it. Requires root.
     pub fn mount(at: &Path, mebibytes: u64) -> SmallDisk {
+        Self::hold(
+            at,
+            &format!(r#"mount -t tmpfs -o size={mebibytes}m,mode=700 small-disk "$0""#),
+        )
+    }
+
+    /// Like [`Self::mount`], with btrfs. The mount hides its own image. Also requires a loop device and btrfs-progs.
+    pub fn mount_btrfs(at: &Path, mebibytes: u64) -> SmallDisk {
+        let create = format!(r#"truncate -s {mebibytes}M "$0/image" && mkfs.btrfs -q "$0/image" >&2"#);
+        Self::hold(
+            at,
+            &format!(r#"{create} && mount -o loop "$0/image" "$0" && chmod 700 "$0""#),
+        )
+    }
+
+    /// Runs the shell command `mount`, in which `$0` is the directory `at`.
+    fn hold(at: &Path, mount: &str) -> SmallDisk {
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(at)
             .expect("the mount point");
-        let script = format!(
-            "mount -t tmpfs -o size={mebibytes}m,mode=700 small-disk \"$0\" && echo mounted && exec sleep {HELD_SECONDS_MAX}"
-        );
+        let script = format!("{mount} && echo mounted && exec sleep {HELD_SECONDS_MAX}");
         let mut holder = Command::new("unshare")
             .args(["--mount", "sh", "-c", &script])
             .arg(at)
@@ -49,7 +64,7 @@ impl SmallDisk {
         BufReader::new(stdout)
             .read_line(&mut first_line)
             .expect("the helper's output");
-        assert_eq!(first_line, "mounted\n", "cannot mount a tmpfs: this test requires root");
+        assert_eq!(first_line, "mounted\n", "cannot mount a disk: this test requires root");
         let at = at.to_owned();
         SmallDisk { holder, at }
     }

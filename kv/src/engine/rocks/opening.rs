@@ -123,7 +123,8 @@ fn is_new(path: &Path) -> Result<bool, FileError> {
 }
 
 fn instance_options(options: &RocksOptions, is_new: bool) -> Options {
-    let mut instance = Options::default();
+    let instance = Options::default().get_options_from_string(format!("allow_fallocate={}", options.allows_fallocate));
+    let mut instance = instance.expect("RocksDB knows the option");
     instance.create_if_missing(is_new);
     instance.create_missing_column_families(is_new);
     instance.set_atomic_flush(true);

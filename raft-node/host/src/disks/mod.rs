@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rustix::fs::{FallocateFlags, StatVfs, fallocate, statvfs};
+use rustix::fs::{FallocateFlags, StatVfs, fallocate, statfs, statvfs};
 use slog::{Logger, warn};
 
 use self::shares::DiskContents;
@@ -85,8 +85,11 @@ impl Disks {
     /// Does without reserve files, and takes the file sizes of the smallest disk, which has no spare WAL file either.
     pub fn stop_preallocating(&mut self) {
         for disk in self.all() {
-            disk.shares = Shares::of(0, 1, DiskContents::State);
-            disk.shares.reserve_bytes = 0;
+            disk.shares = Shares {
+                reserve_bytes: 0,
+                allows_fallocate: disk.shares.allows_fallocate,
+                ..Shares::of(0, 1, DiskContents::State)
+            };
             disk.reserve = Reserve::Unavailable;
         }
     }
@@ -136,7 +139,10 @@ impl Disk {
         }
         Ok(Self {
             directory: directory.to_owned(),
-            shares: Shares::of(room, cores(), holds),
+            shares: Shares {
+                allows_fallocate: !is_btrfs(directory),
+                ..Shares::of(room, cores(), holds)
+            },
             headroom: None,
             reserve: Reserve::Missing,
         })
@@ -224,6 +230,12 @@ pub fn available_bytes_beside(directory: &Path, state: &Path) -> Option<u64> {
         return Some(free);
     }
     Some(free.saturating_sub(shares.free_bytes_min / 4 * 5 + shares.reserve_bytes))
+}
+
+/// Returns whether `path` is on btrfs, which keeps a whole preallocated extent for as long as a file uses part of it.
+fn is_btrfs(path: &Path) -> bool {
+    const BTRFS_SUPER_MAGIC: u32 = 0x9123_683e;
+    statfs(path).is_ok_and(|stat| stat.f_type as u32 == BTRFS_SUPER_MAGIC)
 }
 
 fn cores() -> u64 {

@@ -72,6 +72,8 @@ pub struct Shares {
     pub free_bytes_min: u64,
     /// The size of the reserve file.
     pub reserve_bytes: u64,
+    /// Whether RocksDB may preallocate its files.
+    pub allows_fallocate: bool,
 }
 
 impl Shares {
@@ -89,6 +91,7 @@ impl Shares {
             compactions,
             free_bytes_min: free_files_min * file_bytes,
             reserve_bytes: RESERVE_FILES * file_bytes,
+            allows_fallocate: true,
         }
     }
 }

@@ -58,6 +58,8 @@ pub struct LogOptions {
     /// Target size of an SST file.
     pub file_bytes: u64,
     pub memtable_bytes_max: usize,
+    /// Whether RocksDB may preallocate its files.
+    pub allows_fallocate: bool,
 }
 
 impl Default for LogOptions {
@@ -65,6 +67,7 @@ impl Default for LogOptions {
         Self {
             file_bytes: FILE_BYTES,
             memtable_bytes_max: usize::MAX,
+            allows_fallocate: true,
         }
     }
 }
@@ -101,6 +104,7 @@ impl RocksLog {
         let options = LogOptions {
             file_bytes,
             memtable_bytes_max,
+            ..LogOptions::default()
         };
         Self::open_inspected(directory, Self::inspect(directory)?, options)
     }
@@ -248,9 +252,10 @@ type RocksWarnings = Arc<Mutex<Vec<String>>>;
 fn options(create: bool, tuning: LogOptions, complaints: &RocksWarnings) -> Options {
     let file_bytes = tuning.file_bytes;
     let memtable_bytes = tuning.memtable_bytes();
-    // `max_bgerror_resume_count` has no setter. Setting it to 0 stops RocksDB from resuming after a failed write.
-    let options = Options::default().get_options_from_string("max_bgerror_resume_count=0");
-    let mut options = options.expect("RocksDB knows the option");
+    // These options have no setters. A resume count of 0 stops RocksDB from resuming after a failed write.
+    let named = format!("max_bgerror_resume_count=0;allow_fallocate={}", tuning.allows_fallocate);
+    let options = Options::default().get_options_from_string(named);
+    let mut options = options.expect("RocksDB knows the options");
     options.create_if_missing(create);
     options.set_paranoid_checks(true);
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
