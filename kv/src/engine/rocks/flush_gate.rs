@@ -48,6 +48,11 @@ impl<S: Clone> FlushGate<S> {
         result
     }
 
+    /// Closes the gate until an [`Self::update`] finds no flush. This is for a long call that only begins with a flush.
+    pub fn expect_automatic(&self) {
+        self.is_automatic.store(true, Relaxed);
+    }
+
     /// Keeps a reference to a snapshot that is being dropped, if the gate is closed.
     pub fn keep_if_closed(&self, snapshot: &S) {
         // The check is under the lock, so that the update after a flush cannot miss the snapshot.

@@ -134,8 +134,15 @@ impl RocksEngine {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        // RocksDB may begin with a flush. The gate opens once the driver sees that the writes are durable, so that cached
+        // reads do not miss for the whole compaction.
+        let is_unflushed = |family| self.property(family, "rocksdb.num-entries-active-mem-table") > 0;
+        if Family::KNOWN.into_iter().any(is_unflushed) {
+            self.flush_gate.expect_automatic();
+        }
         self.db
             .compact_range_cf_opt(&column(&self.db, family), first, last, &options);
+        self.update_flush_gate();
     }
 
     /// Returns the sequence number of the oldest snapshot, or of the one that would be taken now.

@@ -102,6 +102,25 @@ fn cached_reads_miss_during_a_checkpoint() {
 }
 
 #[test]
+fn cached_reads_miss_during_the_flush_of_a_rewrite() {
+    let directory = tempfile::tempdir().unwrap();
+    let engine = RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap();
+    let snapshot = engine.snapshot();
+    let is_closed = || engine.flush_gate.is_closed();
+    // A rewrite may end before this thread runs again.
+    let closes_during_rewrite = |key: u32| {
+        let cur = column(&engine.db, Family::Cur);
+        engine.db.put_cf(&cur, key.to_be_bytes(), "value").unwrap();
+        std::thread::scope(|scope| {
+            let running = scope.spawn(|| engine.rewrite(Family::Cur, None, None));
+            std::iter::from_fn(|| (!running.is_finished()).then(is_closed)).any(|closed| closed)
+        })
+    };
+    assert!((0..100).any(closes_during_rewrite));
+    assert_eq!(snapshot.get_cached(Family::Gone, b"key"), Cached::Hit(None));
+}
+
+#[test]
 fn cached_reads_miss_during_an_automatic_flush() {
     let directory = tempfile::tempdir().unwrap();
     let options = RocksOptions {
