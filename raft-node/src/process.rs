@@ -16,6 +16,7 @@ use host::{
     open_files::{check_open_files, raise_open_files},
     pinned::with_configured_paths,
 };
+use kv::engine::FileError;
 use slog::{Logger, error, info, warn};
 
 use self::{signals::StopSignals, supervisor::Supervisor};
@@ -36,6 +37,7 @@ pub fn main() -> ExitCode {
     // share no state with the member, and turn a panic into an error.
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
+        let is_damage = matches!(FileError::take_raised(), Some(FileError::Damaged(_)));
         let message = panic.payload_as_str().unwrap_or_default();
         let readable = with_configured_paths(message);
         // The member then acknowledges nothing more, and its process may hold the only copy of the data.
@@ -47,7 +49,9 @@ pub fn main() -> ExitCode {
             eprintln!("dipper: {readable}");
         }
         if !archive::is_storage_thread() {
-            rejoin::note_panic(&panic.to_string());
+            if is_damage {
+                rejoin::note_damage();
+            }
             std::process::abort();
         }
     }));

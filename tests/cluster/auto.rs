@@ -1,5 +1,6 @@
 //! `--initial-cluster-state auto`: members found, join, repair and resize their cluster without an operator.
 
+mod damage;
 mod founding;
 mod healing;
 mod histories;

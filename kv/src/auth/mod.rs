@@ -30,7 +30,7 @@ use self::{
     permissions::{Permissions, Roles},
 };
 use crate::{
-    engine::{Family, Rows},
+    engine::{Family, Rows, corrupt},
     format::layout,
 };
 use bytes::Bytes;
@@ -308,7 +308,7 @@ fn allowed(may: bool) -> Result<(), Error> {
 }
 
 fn decoded<M: Message + Default>(row: Bytes) -> M {
-    M::decode(row).unwrap_or_else(|error| panic!("corrupt row of a user, a role or their state: {error}"))
+    M::decode(row).unwrap_or_else(|error| corrupt(format_args!("row of a user, a role or their state: {error}")))
 }
 
 impl User {

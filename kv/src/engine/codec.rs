@@ -10,12 +10,10 @@ pub(crate) fn compress(value: &[u8]) -> Option<Bytes> {
     (data.len() < value.len() - value.len() / 8).then(|| data.into())
 }
 
-/// Decompresses `data` into `value`. Panics unless the result has exactly that length.
-pub(crate) fn decompress(data: &[u8], value: &mut [u8]) {
-    let bytes = lz4::block::decompress_to_buffer(data, Some(value.len() as i32), value);
-    assert!(
-        bytes.as_ref().is_ok_and(|bytes| *bytes == value.len()),
-        "corrupt compressed value: expected {} bytes, found {bytes:?}",
-        value.len()
-    );
+/// Decompresses `data` into `value`. Fails unless the result has exactly that length.
+pub(crate) fn decompress(data: &[u8], value: &mut [u8]) -> Result<(), String> {
+    match lz4::block::decompress_to_buffer(data, Some(value.len() as i32), value) {
+        Ok(bytes) if bytes == value.len() => Ok(()),
+        found => Err(format!("expected {} bytes, found {found:?}", value.len())),
+    }
 }

@@ -9,8 +9,16 @@
 //!   Corruption: ... IO error: ... Too many open files        refused
 //!   IO error: No space left on device: ...                   refused
 //! ```
+//!
+//! A running member cannot continue after either kind, so it panics through [`FileError::raise`]. Any other panic is a
+//! bug or a limit of this build. It may hit all members alike, and must not make one of them discard its data.
 
-use std::{fmt, io, path::Path};
+use std::{cell::Cell, fmt, io, path::Path};
+
+thread_local! {
+    /// The error of this thread's panic. As the panic's payload, it would hide the message from every other panic hook.
+    static RAISED: Cell<Option<FileError>> = const { Cell::new(None) };
+}
 
 /// The reason why a file cannot be used. The text names the file and the problem.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,6 +61,29 @@ impl FileError {
         }
     }
 
+    /// Classifies the error of a call to an open database. Unlike an open, such a call also fails for reasons that say
+    /// nothing about the files, such as a shutdown. A deleted file is not damage yet: the process may still hold its data.
+    pub fn of_open_rocksdb(message: &str) -> Self {
+        if message.contains("Corruption:") {
+            Self::of_rocksdb(message)
+        } else {
+            Self::Refused(message.to_owned())
+        }
+    }
+
+    /// Panics with this error's text. A panic hook gets the error from [`Self::take_raised`].
+    #[cold]
+    #[track_caller]
+    pub fn raise(self) -> ! {
+        RAISED.set(Some(self.clone()));
+        panic!("{self}");
+    }
+
+    /// Returns the error of this thread's panic once, if [`Self::raise`] has caused it.
+    pub fn take_raised() -> Option<Self> {
+        RAISED.take()
+    }
+
     /// Creates a [`Self::Refused`] error from an I/O error on `path`. `doing` describes the operation, such as "opening
     /// it".
     pub fn refused(path: &Path, doing: &str, error: &io::Error) -> Self {
@@ -84,9 +115,47 @@ impl fmt::Display for FileError {
     }
 }
 
+/// Panics because a stored row of the state is not one that this member has written. `what` names the row and its fault.
+#[cold]
+#[track_caller]
+pub(crate) fn corrupt(what: fmt::Arguments<'_>) -> ! {
+    FileError::Damaged(format!("corrupt {what}")).raise()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_corruption_of_an_open_database_is_damage() {
+        for (message, is_damage) in [
+            ("Corruption: block checksum mismatch in /d/000012.sst", true),
+            (
+                "Corruption: Can't access /000012.sst: IO error: Permission denied",
+                false,
+            ),
+            (
+                "IO error: While pread offset 0 len 53: /d/000012.sst: Input/output error",
+                false,
+            ),
+            ("IO error: No such file or directory: /d/000012.blob", false),
+            ("Shutdown in progress: Database shutdown", false),
+        ] {
+            let error = FileError::of_open_rocksdb(message);
+            assert_eq!(matches!(error, FileError::Damaged(_)), is_damage, "{message}");
+        }
+    }
+
+    #[test]
+    fn raised_error_is_reported_once_and_keeps_the_panics_message() {
+        let panic = std::panic::catch_unwind(|| corrupt(format_args!("row"))).unwrap_err();
+        assert_eq!(panic.downcast_ref::<String>().unwrap(), "corrupt row");
+        assert_eq!(
+            FileError::take_raised(),
+            Some(FileError::Damaged("corrupt row".to_owned()))
+        );
+        assert_eq!(FileError::take_raised(), None);
+    }
 
     #[test]
     fn rocksdb_errors_are_classified_as_damage_or_os_failure() {

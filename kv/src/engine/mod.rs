@@ -15,6 +15,7 @@ mod file_error;
 pub mod memory;
 pub mod rocks;
 
+pub(crate) use self::file_error::corrupt;
 pub use self::{
     checkpoint::{checkpoint, flushed, members},
     file_error::FileError,

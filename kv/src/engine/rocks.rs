@@ -23,7 +23,7 @@ pub use self::snapshot::RocksSnapshot;
 
 use self::{
     collector::Collector,
-    db::{DB, column, columns, copied},
+    db::{DB, column, columns, copied, failed},
     snapshot::SnapshotGate,
 };
 use super::{Batch, Engine, Family, FileError, ObsoleteFiles, Op};
@@ -141,7 +141,7 @@ impl RocksEngine {
 
     fn live_files(&self) -> Vec<LiveFile> {
         let files = self.db.live_files();
-        files.unwrap_or_else(|error| panic!("listing the files of the state failed: {error}"))
+        files.unwrap_or_else(|error| failed("listing the files of the state", &error))
     }
 
     fn update_flush_gate(&self) {
@@ -181,7 +181,7 @@ impl Engine for RocksEngine {
         if self.db.cf_handle(name).is_none() {
             self.db
                 .create_cf(name, &self.val_options)
-                .unwrap_or_else(|error| panic!("making the family {name} failed: {error}"));
+                .unwrap_or_else(|error| failed(format_args!("making the family {name}"), &error));
         }
     }
 
@@ -198,7 +198,7 @@ impl Engine for RocksEngine {
         options.disable_wal(true);
         self.db
             .write_opt(rows, &options)
-            .unwrap_or_else(|error| panic!("writing the state failed: {error}"));
+            .unwrap_or_else(|error| failed("writing the state", &error));
     }
 
     fn flush(&self) {
@@ -207,7 +207,7 @@ impl Engine for RocksEngine {
         options.set_wait(true);
         self.flush_gate
             .close_during(|| self.db.flush_cfs_opt(&families.iter().collect::<Vec<_>>(), &options))
-            .unwrap_or_else(|error| panic!("flushing the state failed: {error}"));
+            .unwrap_or_else(|error| failed("flushing the state", &error));
         self.update_flush_gate();
     }
 
@@ -244,7 +244,7 @@ impl Engine for RocksEngine {
         self.prepare_reclaim(family, last);
         self.db
             .delete_file_in_range_cf(&column(&self.db, family), &[][..], last)
-            .unwrap_or_else(|error| panic!("dropping files of {} failed: {error}", family.name()));
+            .unwrap_or_else(|error| failed(format_args!("dropping files of {}", family.name()), &error));
         if family == Family::Ev {
             self.collector.reclaim_events(last);
         }
@@ -259,7 +259,7 @@ impl Engine for RocksEngine {
         self.rewrite(family, Some(from), None);
         self.db
             .wait_for_compact(&WaitForCompactOptions::default())
-            .unwrap_or_else(|error| panic!("compacting the state failed: {error}"));
+            .unwrap_or_else(|error| failed("compacting the state", &error));
     }
 
     fn checkpoint(&self, directory: &Path) -> Result<(), String> {

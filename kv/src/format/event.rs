@@ -13,7 +13,7 @@ use super::{
     large_values,
     record::{Record, RecordRef, Revision, Value},
 };
-use crate::arena::Arena;
+use crate::{arena::Arena, engine::corrupt};
 use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{encode_varint, encoded_len_varint};
 use proto::mvccpb;
@@ -133,7 +133,9 @@ impl<'a> EventRef<'a> {
         let parts = large_values::parts(row);
         let mut row = parts.map_or(row, |(before, ..)| before);
         let flags = row.try_get_u8().unwrap_or(u8::MAX);
-        assert!(flags < 32, "corrupt event row: flags {flags:#x}");
+        if flags >= 32 {
+            corrupt(format_args!("event row: flags {flags:#x}"));
+        }
         let key = slice(&mut row);
         let (record, blob_bytes, rest) = match parts {
             Some((_, bytes, after)) => {
@@ -182,7 +184,9 @@ impl<'a> EventRef<'a> {
             Before::Nothing
         };
         let floor = has(HAS_FLOOR).then(|| number(&mut row));
-        assert!(row.is_empty(), "corrupt event row: {} trailing bytes", row.len());
+        if !row.is_empty() {
+            corrupt(format_args!("event row: {} trailing bytes", row.len()));
+        }
         (before, floor)
     }
 

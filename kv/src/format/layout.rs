@@ -24,7 +24,7 @@
 //! Numbers are big-endian. The `g`, `v` and `j` rows are ordered by revision, so the rows that a compaction makes
 //! obsolete can be found with one short scan, without reading any events.
 
-use crate::{arena::Arena, format::record::Revision};
+use crate::{arena::Arena, engine::corrupt, format::record::Revision};
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// Key in `meta` of the state row.
@@ -91,11 +91,12 @@ pub fn revision_key(main: i64) -> Bytes {
 
 /// Decodes the output of [`revision_bytes`]. Event keys, tombstone values and tombstone index keys use this encoding.
 pub fn revision_of(key: &[u8]) -> Revision {
-    assert!(
-        key.len() == REVISION_BYTES,
-        "corrupt revision: {} bytes instead of {REVISION_BYTES}",
-        key.len()
-    );
+    if key.len() != REVISION_BYTES {
+        corrupt(format_args!(
+            "revision: {} bytes instead of {REVISION_BYTES}",
+            key.len()
+        ));
+    }
     Revision {
         main: number_at(key, 0),
         sub: number_at(key, 8),
@@ -160,7 +161,7 @@ pub fn count_index(low: &[u8]) -> Bytes {
 pub fn number_at(row: &[u8], offset: usize) -> i64 {
     let bytes = row
         .get(offset..offset + 8)
-        .expect("corrupt row: it ends within a number");
+        .unwrap_or_else(|| corrupt(format_args!("row: it ends within a number")));
     i64::from_be_bytes(bytes.try_into().expect("eight bytes were taken"))
 }
 

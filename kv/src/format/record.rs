@@ -11,6 +11,7 @@
 //! See `layout` for where rows are stored, and `writer` for how they change.
 
 use super::{fields::number, large_values};
+use crate::engine::corrupt;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::{encode_varint, encoded_len_varint};
 use proto::mvccpb;
@@ -212,10 +213,9 @@ impl<'a> RecordRef<'a> {
             return Self::read(header).with(Value::Blob { bytes, hash: None });
         }
         let format = row.try_get_u8().ok();
-        assert!(
-            matches!(format, Some(WHOLE | OUT_OF_LINE)),
-            "corrupt record row: format byte is {format:?}"
-        );
+        if !matches!(format, Some(WHOLE | OUT_OF_LINE)) {
+            corrupt(format_args!("record row: format byte is {format:?}"));
+        }
         Self {
             create_revision: number(&mut row),
             modified: Revision::read(&mut row),
@@ -225,7 +225,10 @@ impl<'a> RecordRef<'a> {
                 Some(WHOLE) => Value::Inline(row),
                 _ => Value::Blob {
                     bytes: number(&mut row) as usize,
-                    hash: Some(row.try_get_u64().expect("corrupt record row: truncated hash")),
+                    hash: Some(
+                        row.try_get_u64()
+                            .unwrap_or_else(|_| corrupt(format_args!("record row: truncated hash"))),
+                    ),
                 },
             },
         }

@@ -7,7 +7,7 @@
 //!
 //! The membership, alarms and leases have their own rows.
 
-use crate::format::layout::number_at;
+use crate::{engine::corrupt, format::layout::number_at};
 use bytes::{BufMut, Bytes, BytesMut};
 use proto::etcdserverpb::ResponseHeader;
 
@@ -74,12 +74,13 @@ impl State {
 
     /// Decodes the state row.
     pub fn decode(row: &[u8]) -> Self {
-        assert!(
-            row.len() == ROW_BYTES && row[0] == FORMAT,
-            "corrupt state row: {} bytes of format {:?}, expected {ROW_BYTES} of format {FORMAT}",
-            row.len(),
-            row.first()
-        );
+        if row.len() != ROW_BYTES || row[0] != FORMAT {
+            corrupt(format_args!(
+                "state row: {} bytes of format {:?}, expected {ROW_BYTES} of format {FORMAT}",
+                row.len(),
+                row.first()
+            ));
+        }
         let number = |position: usize| number_at(row, 1 + position * 8);
         Self {
             applied: Applied {

@@ -16,7 +16,7 @@ use prost::Message;
 use proto::node::{Author, Journal};
 
 use crate::{
-    engine::{Family, Rows},
+    engine::{Family, Rows, corrupt},
     format::{layout, record::Revision, state::State},
 };
 
@@ -96,7 +96,7 @@ pub(crate) fn at_time(rows: &impl Rows, state: &State, time_ms: u64) -> AtTime {
 
 /// Decodes a journal row.
 pub(crate) fn read(row: &Bytes) -> Journal {
-    Journal::decode(row.clone()).unwrap_or_else(|error| panic!("corrupt journal: {error}"))
+    Journal::decode(row.clone()).unwrap_or_else(|error| corrupt(format_args!("journal: {error}")))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! Blobs are deleted by ordinary writes, so a snapshot has every blob that its uncompacted rows refer to.
 
 use crate::{
-    engine::{Family, Rows, Snapshot, codec},
+    engine::{Family, Rows, Snapshot, codec, corrupt},
     format::record::{Record, RecordRef, StoredRecord, Value, row_hash},
 };
 use bytes::Bytes;
@@ -62,11 +62,16 @@ pub(crate) fn rehash(snapshot: &impl Snapshot, key: &[u8], row: &[u8]) -> u64 {
 
 /// Returns the value of `record`, given its row in `val`.
 fn expanded(record: &StoredRecord, blob: Option<Bytes>) -> Bytes {
-    let blob = blob.unwrap_or_else(|| panic!("corrupt row: its out-of-line value is missing at {:?}", record.modified));
+    let blob = blob.unwrap_or_else(|| {
+        corrupt(format_args!(
+            "row: its out-of-line value is missing at {:?}",
+            record.modified
+        ))
+    });
     if blob.len() >= record.value.len() {
         return blob;
     }
     let mut value = vec![0; record.value.len()];
-    codec::decompress(&blob, &mut value);
+    codec::decompress(&blob, &mut value).unwrap_or_else(|why| corrupt(format_args!("compressed value: {why}")));
     value.into()
 }

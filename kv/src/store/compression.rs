@@ -53,7 +53,9 @@ impl CompressedValues {
             let mut values = batch.commands[of_command[0].command as usize].values_mut();
             for compressed in of_command {
                 let mut value = vec![0; compressed.bytes as usize];
-                codec::decompress(&compressed.data, &mut value);
+                // This is not damage: see `entry::decode`.
+                codec::decompress(&compressed.data, &mut value)
+                    .unwrap_or_else(|why| panic!("corrupt compressed value in an entry: {why}"));
                 let value = Bytes::from(value);
                 values[compressed.position as usize].clone_from(&value);
                 let address = value.as_ptr().addr();

@@ -66,6 +66,7 @@ pub struct EntryOutcome {
 }
 
 pub(super) fn decode(entry: &LogEntry, compressed: &mut CompressedValues) -> CommandBatch {
+    // The log has verified the entry's checksum, so every member has these bytes. A failure is not damage to this one.
     let mut batch = CommandBatch::decode(entry.data.clone())
         .unwrap_or_else(|error| panic!("corrupt entry {} of term {}: {error}", entry.index, entry.term));
     assert!(

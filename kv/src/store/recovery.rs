@@ -2,7 +2,7 @@
 //! engine also flushes automatically, so the saved index can be older than the other rows.
 
 use crate::{
-    engine::{Family, Rows},
+    engine::{Family, Rows, corrupt},
     format::{event::EventRef, layout, state::State},
     history::event_cache::EventCache,
     integrity::Hashes,
@@ -42,11 +42,12 @@ pub(crate) fn shared<R: Rows>(rows: &R, state: State, options: &StoreOptions) ->
     let update = CountUpdate::new(&shared, rows, deltas);
     update.add_to(&mut shared.write().count_index);
     let counted = shared.read().count_index.total();
-    assert!(
-        counted == state.keys_total,
-        "corrupt counts: {counted} keys in the count index, {} in the state row",
-        state.keys_total
-    );
+    if counted != state.keys_total {
+        corrupt(format_args!(
+            "counts: {counted} keys in the count index, {} in the state row",
+            state.keys_total
+        ));
+    }
     Arc::new(shared)
 }
 

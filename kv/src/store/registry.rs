@@ -6,7 +6,7 @@
 
 use crate::{
     auth::Auth,
-    engine::{Engine, Family, Rows},
+    engine::{Engine, Family, Rows, corrupt},
     format::{
         layout,
         state::{Applied, State},
@@ -53,12 +53,12 @@ impl Registry {
         let alarms = alarms.map(|(key, _)| alarm_of(&key)).collect();
         let membership = stored_membership(rows);
         let is_bootstrapped = membership.is_some();
-        let followed = rows
-            .get(Family::Meta, layout::FOLLOWED)
-            .map(|row| Place::decode(row).unwrap_or_else(|error| panic!("corrupt follow position row: {error}")));
+        let followed = rows.get(Family::Meta, layout::FOLLOWED).map(|row| {
+            Place::decode(row).unwrap_or_else(|error| corrupt(format_args!("follow position row: {error}")))
+        });
         let lineage = rows
             .get(Family::Meta, layout::LINEAGE)
-            .map(|row| Lineage::decode(row).unwrap_or_else(|error| panic!("corrupt lineage row: {error}")));
+            .map(|row| Lineage::decode(row).unwrap_or_else(|error| corrupt(format_args!("lineage row: {error}"))));
         Self {
             leases,
             alarms,
@@ -111,7 +111,7 @@ impl Registry {
 /// Returns the membership, or `None` if the store was never bootstrapped.
 pub(super) fn stored_membership(rows: &impl Rows) -> Option<Membership> {
     let row = rows.get(Family::Meta, layout::MEMBERSHIP)?;
-    Some(Membership::decode(row).unwrap_or_else(|error| panic!("corrupt membership row: {error}")))
+    Some(Membership::decode(row).unwrap_or_else(|error| corrupt(format_args!("membership row: {error}"))))
 }
 
 fn alarm_of(key: &[u8]) -> (i32, u64) {
@@ -120,7 +120,7 @@ fn alarm_of(key: &[u8]) -> (i32, u64) {
         .and_then(|bytes| bytes.try_into().ok())
         .map(i32::from_be_bytes);
     (
-        alarm.expect("corrupt alarm row: its key is too short"),
+        alarm.unwrap_or_else(|| corrupt(format_args!("alarm row: its key is too short"))),
         layout::number_at(key, 5) as u64,
     )
 }

@@ -229,9 +229,11 @@ impl StateDirectory {
     pub fn switch_to(&self, at: EntryId) -> (Store<RocksEngine>, String) {
         let switched = Self::active(&self.root).and_then(|before| self.activate(&Self::name_of(at)).map(|()| before));
         let before = switched.unwrap_or_else(|error| panic!("{}: {error}", self.root.join(ACTIVE).display()));
-        let store = self
-            .open_store()
-            .unwrap_or_else(|why| panic!("the installed snapshot cannot be opened: {why}"));
+        let store = self.open_store().unwrap_or_else(|error| {
+            error
+                .map(|why| format!("the installed snapshot cannot be opened: {why}"))
+                .raise()
+        });
         (store, before)
     }
 

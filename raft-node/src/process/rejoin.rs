@@ -29,9 +29,6 @@ static IS_DUE: OnceLock<()> = OnceLock::new();
 /// The order of `dipperctl recover`. Only the next process image gets it.
 static ORDER: OnceLock<Order> = OnceLock::new();
 
-/// Texts in the panics of a read that found damage: RocksDB's checksums, the state's records and the log's entries.
-const DAMAGE: [&str; 3] = ["Corruption:", "corrupt row", "cannot trust entry"];
-
 /// Enables this module if `config` selects automatic membership.
 pub fn enable(config: &Config) {
     if config.auto.is_some() {
@@ -39,10 +36,9 @@ pub fn enable(config: &Config) {
     }
 }
 
-/// Records the damage that a panic reports. The next start might not read the damaged block, and would crash again later.
-pub fn note_panic(message: &str) {
+/// Records the damage that a panic has found. The next start might not read the damaged block, and would crash again later.
+pub fn note_damage() {
     if let Some(config) = CONFIG.get()
-        && DAMAGE.iter().any(|text| message.contains(text))
         && let Err(error) = config.auto_dir().mark(Phase::Damaged)
     {
         eprintln!("dipper: {error}");

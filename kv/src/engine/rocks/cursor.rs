@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 
 use rocksdb::DBRawIteratorWithThreadMode;
 
-use super::db::DB;
+use super::db::{DB, failed};
 use crate::engine::Family;
 
 pub(super) type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
@@ -59,7 +59,7 @@ impl<'a, F: Fn() -> RawIterator<'a>> Cursor<'a, F> {
         }
         if !rows.valid() {
             rows.status()
-                .unwrap_or_else(|error| panic!("reading {} failed: {error}", self.family.name()));
+                .unwrap_or_else(|error| failed(format_args!("reading {}", self.family.name()), &error));
             self.rows = None;
         }
         let (key, row) = self.rows.as_ref()?.item()?;

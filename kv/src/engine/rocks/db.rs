@@ -1,17 +1,25 @@
 //! The RocksDB handle, and the lookups that the engine and its snapshots share.
 
-use std::sync::Arc;
+use std::{fmt::Display, sync::Arc};
 
 use bytes::Bytes;
 use rocksdb::{BoundColumnFamily, DBPinnableSlice, DBWithThreadMode, MultiThreaded};
 
-use crate::engine::Family;
+use crate::engine::{Family, FileError};
 
 /// The RocksDB handle type. Multi-threaded mode allows adding a column family while the instance is in use.
 pub(super) type DB = DBWithThreadMode<MultiThreaded>;
 
+/// Panics because the call that `doing` describes has failed.
+#[cold]
+#[track_caller]
+pub(super) fn failed(doing: impl Display, error: &rocksdb::Error) -> ! {
+    let error = FileError::of_open_rocksdb(error.as_ref());
+    error.map(|message| format!("{doing} failed: {message}")).raise()
+}
+
 pub(super) fn copied(family: Family, row: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>) -> Option<Bytes> {
-    let row = row.unwrap_or_else(|error| panic!("reading {} failed: {error}", family.name()));
+    let row = row.unwrap_or_else(|error| failed(format_args!("reading {}", family.name()), &error));
     row.map(|row| Bytes::copy_from_slice(&row))
 }
 

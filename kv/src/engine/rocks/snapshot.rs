@@ -7,7 +7,7 @@ use rocksdb::{BoundColumnFamily, ReadOptions, ReadTier, SnapshotWithThreadMode};
 
 use super::{
     cursor::{Cursor, RawIterator},
-    db::{DB, columns, copied},
+    db::{DB, columns, copied, failed},
     flush_gate::FlushGate,
 };
 use crate::{
@@ -163,7 +163,7 @@ impl RocksSnapshot {
                 rows.seek(key);
             }
             rows.status()
-                .unwrap_or_else(|error| panic!("reading {} failed: {error}", family.name()));
+                .unwrap_or_else(|error| failed(format_args!("reading {}", family.name()), &error));
             let (_, row) = rows.item().filter(|(at, _)| at == key)?;
             Some(Bytes::copy_from_slice(row))
         };

@@ -59,7 +59,9 @@ impl RocksLog {
             index if index == self.truncated.id.index => self.truncated,
             index => match self.reader.row(index) {
                 Some((_, link)) => link,
-                None => self.reader.panic_at(index, "it is missing"),
+                None => self
+                    .reader
+                    .panic_at(index, FileError::Damaged("it is missing".to_owned())),
             },
         }
     }
@@ -226,7 +228,7 @@ impl LogReader for RocksReader {
         let mut before: Option<Link> = None;
         let mut bytes = 0;
         for row in self.rows(low, Some(high)) {
-            let (index, row) = row.unwrap_or_else(|error| self.panic_at(low, &error.to_string()));
+            let (index, row) = row.unwrap_or_else(|error| self.panic_at(low, error));
             bytes += entry_bytes(&row);
             if !entries.is_empty() && bytes > bytes_max {
                 break;
@@ -235,7 +237,7 @@ impl LogReader for RocksReader {
                 break;
             }
             let decoded = decode_entry(index, &row, before);
-            let (entry, link) = decoded.unwrap_or_else(|error| self.panic_at(index, &error));
+            let (entry, link) = decoded.unwrap_or_else(|error| self.panic_at(index, FileError::Damaged(error)));
             before = Some(link);
             entries.push(entry);
         }
@@ -248,7 +250,7 @@ impl LogReader for RocksReader {
         }
         let truncated = self
             .metadata()
-            .unwrap_or_else(|error| self.panic_at(index, &error.to_string()))
+            .unwrap_or_else(|error| self.panic_at(index, error))
             .truncated;
         (truncated.id.index == index).then_some(truncated.id.term)
     }
@@ -293,7 +295,7 @@ impl RocksReader {
         options.set_wait(waits);
         self.db
             .flush_opt(&options)
-            .unwrap_or_else(|error| panic!("{}: cannot flush the Raft log: {error}", self.directory.display()));
+            .unwrap_or_else(|error| self.failed("flush", &error));
     }
 
     /// Verifies all records. The iterator reads a consistent snapshot, so a concurrent truncation or overwrite is not
@@ -336,8 +338,8 @@ impl RocksReader {
         let row = self
             .db
             .get(entry_key(index))
-            .unwrap_or_else(|error| self.panic_at(index, error.as_ref()))?;
-        Some(decode_entry(index, &row, None).unwrap_or_else(|error| self.panic_at(index, &error)))
+            .unwrap_or_else(|error| self.panic_at(index, FileError::of_rocksdb(error.as_ref())))?;
+        Some(decode_entry(index, &row, None).unwrap_or_else(|error| self.panic_at(index, FileError::Damaged(error))))
     }
 
     pub(super) fn metadata(&self) -> Result<LogMetadata, FileError> {
@@ -377,11 +379,10 @@ impl RocksReader {
 
     fn synced(&self, written: Result<(), rocksdb::Error>) {
         if let Err(error) = written {
-            let directory = self.directory.display();
-            panic!(
-                "{directory}: cannot write and fsync the Raft log: {error}; stopping, because a failed fsync is never \
-                 retried"
-            );
+            let error = FileError::of_open_rocksdb(error.as_ref());
+            self.raise(error.map(|why| {
+                format!("cannot write and fsync the Raft log: {why}; stopping, because a failed fsync is never retried")
+            }));
         }
     }
 
@@ -389,18 +390,23 @@ impl RocksReader {
     /// entries.
     fn delete_whole_files(&self, last: u64) {
         if let Err(error) = self.db.delete_file_in_range(entry_key(0), entry_key(last)) {
-            panic!(
-                "{}: cannot delete old files of the Raft log: {error}",
-                self.directory.display()
-            );
+            self.failed("delete old files of", &error);
         }
     }
 
-    fn panic_at(&self, index: u64, what: &str) -> ! {
-        panic!(
-            "{}: cannot trust entry {index} of the Raft log: {what}",
-            self.directory.display()
-        );
+    fn failed(&self, verb: &str, error: &rocksdb::Error) -> ! {
+        let error = FileError::of_open_rocksdb(error.as_ref());
+        self.raise(error.map(|why| format!("cannot {verb} the Raft log: {why}")))
+    }
+
+    fn panic_at(&self, index: u64, error: FileError) -> ! {
+        self.raise(error.map(|what| format!("cannot trust entry {index} of the Raft log: {what}")))
+    }
+
+    fn raise(&self, error: FileError) -> ! {
+        error
+            .map(|what| format!("{}: {what}", self.directory.display()))
+            .raise()
     }
 }
 
