@@ -26,6 +26,7 @@ pub mod mirror;
 pub mod offline;
 mod other_hosts;
 pub mod recover;
+mod restore;
 pub mod snapshot;
 pub mod top;
 pub mod txn;

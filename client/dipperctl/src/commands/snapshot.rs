@@ -8,18 +8,14 @@ use std::{
     time::Duration,
 };
 
-use ::archive::Until;
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use dipper_client::Client;
 use futures_util::future::{join_all, select_ok};
 use host::{
-    InitialMember, NewMember, StartError, Url,
-    backup::{Import, Imported, NewFile, Status},
-    data_dir::{self, LogUse},
-    initial_cluster, restore,
-    url::parse_peers,
+    backup::{NewFile, Status},
+    data_dir::LogUse,
 };
 use tokio::time::{Instant, timeout};
 
@@ -27,22 +23,17 @@ use super::{
     archive::{List, Verify},
     encryption::{Decrypt, Keygen, Plaintext},
     offline,
-    other_hosts::print_commands_for_other_hosts,
+    restore::Restore,
 };
 use crate::{
-    args::{global::Global, positional::one_file, program},
+    args::{global::Global, positional::one_file},
     failure::{Exit, Failure},
-    output::{Format, json, print_line, print_note, progress::bar, timestamp},
-    support::{
-        archive::{Location, Reader},
-        member_clients::cause,
-    },
+    output::{Format, json, print_line, print_note, progress::bar},
+    support::member_clients::cause,
 };
 
 /// Time that `snapshot save` waits for a member to confirm a quorum. It covers a leader election.
 const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum age of the time in `--bump-to`. An older one may have been used for an earlier restore.
-const BUMP_TO_AGE_MAX_MS: u64 = 24 * 3_600_000;
 
 #[derive(Debug, Subcommand)]
 pub enum Snapshot {
@@ -84,59 +75,6 @@ pub struct FileArgument {
     /// File with the private key of an encrypted backup; may be repeated
     #[arg(long, value_name = "FILE")]
     identity: Vec<PathBuf>,
-}
-
-#[derive(Debug, Args)]
-pub struct Restore {
-    /// The snapshot file
-    args: Vec<PathBuf>,
-    #[command(flatten)]
-    location: Location,
-    /// With --from: restore to this time, such as "10m ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is given)
-    #[arg(long, requires = "from", allow_hyphen_values = true)]
-    at: Option<String>,
-    /// With --from: restore to this revision
-    #[arg(long, requires = "from", conflicts_with = "at")]
-    revision: Option<i64>,
-    /// With --from: restore to this log index, as printed by another restore
-    #[arg(long, requires = "from", conflicts_with_all = ["at", "revision"])]
-    log_index: Option<u64>,
-    /// Path to the output data directory [default: NAME.dipper]
-    #[arg(long)]
-    data_dir: Option<PathBuf>,
-    /// Path to a separate WAL directory, if the member will use one
-    #[arg(long)]
-    wal_dir: Option<PathBuf>,
-    /// Human-readable name for this member
-    #[arg(long, default_value = "default")]
-    name: String,
-    /// Initial cluster configuration for restore bootstrap
-    #[arg(long)]
-    initial_cluster: Option<String>,
-    /// Initial cluster token for the cluster during restore bootstrap
-    #[arg(long, default_value = "etcd-cluster")]
-    initial_cluster_token: String,
-    /// List of this member's peer URLs to advertise to the rest of the cluster
-    #[arg(long, default_value = "http://localhost:2380")]
-    initial_advertise_peer_urls: String,
-    /// Ignore snapshot integrity hash value (required if copied from data directory)
-    #[arg(long)]
-    skip_hash_check: bool,
-    /// Continue above the revisions of every earlier restore and recovery: the current time, the same on all hosts
-    #[arg(long, value_name = "TIME", conflicts_with_all = ["bump_revision", "mark_compacted", "follow"])]
-    bump_to: Option<String>,
-    /// How much to increase the latest revision after restore
-    #[arg(long, default_value_t = 0)]
-    bump_revision: u32,
-    /// Mark the latest revision after restore as compacted (required if --bump-revision > 0, disallowed otherwise)
-    #[arg(long)]
-    mark_compacted: bool,
-    /// Create a standby that follows the snapshot's source and rejects writes until `dipperctl move` switches over
-    #[arg(long, conflicts_with_all = ["revision", "bump_revision"])]
-    follow: bool,
-    /// Ignored; accepted for compatibility with etcdutl
-    #[arg(long, hide = true)]
-    initial_memory_map_size: Option<u64>,
 }
 
 impl Snapshot {
@@ -329,163 +267,5 @@ impl FileArgument {
             &[row],
             &json,
         )
-    }
-}
-
-impl Restore {
-    fn run(self) -> Result<(), Failure> {
-        if (self.bump_revision > 0) != self.mark_compacted {
-            return Err(Failure::arguments("--mark-compacted required if --revision-bump > 0"));
-        }
-        let until = self.until()?;
-        let members = self.members()?;
-        let import = self.import(members.len())?;
-        let given = |path: &Option<PathBuf>| path.clone().filter(|path| !path.as_os_str().is_empty());
-        let (data_dir, wal_dir) = (given(&self.data_dir), given(&self.wal_dir));
-        // The server has the same default when it is called `etcd`.
-        let suffix = program::etcd_name().map_or("dipper", |_| "etcd");
-        let data_dir = data_dir.unwrap_or_else(|| format!("{}.{suffix}", self.name).into());
-        data_dir::check_names(&data_dir, wal_dir.as_deref())?;
-        crate::support::interrupts::clean_up_on_signal()?;
-        let member = NewMember {
-            data_dir: &data_dir,
-            wal_dir: wal_dir.as_deref(),
-            name: &self.name,
-            members: &members,
-            follows: self.follow,
-        };
-        let (restored, last_change) = match &self.location.from {
-            Some(_) => self.restore_archive(until, &member, import)?,
-            None => (self.restore_file(&member, import)?, String::new()),
-        };
-        if self.bump_to.is_some() && restored.revision > import.bump_to {
-            print_note(&format!(
-                "Warning: the data is ahead of the clock, so an earlier restore of it has used the same revisions. If \
-                 there was one, restore again with a --bump-to after {}",
-                timestamp::format(restored.revision as u64 / 1000)
-            ));
-        }
-        for member in &members {
-            let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();
-            print_line(&format!(
-                "added member {} {} {}",
-                member.id,
-                member.name,
-                urls.join(",")
-            ))?;
-        }
-        print_line(&format!(
-            "restored {} keys at revision {}{last_change} to {}",
-            restored.keys,
-            restored.revision,
-            data_dir.display()
-        ))
-    }
-
-    fn until(&self) -> Result<Until, Failure> {
-        if self.location.from.is_some() && !self.args.is_empty() {
-            return Err(Failure::arguments(
-                "snapshot restore takes either a file or --from, not both",
-            ));
-        }
-        Ok(match (&self.at, self.revision) {
-            (Some(at), _) => Until::Time(timestamp::parse(at).map_err(Failure::arguments)?),
-            (None, Some(revision)) => Until::Revision(revision),
-            (None, None) => self.log_index.map_or(Until::End, Until::Index),
-        })
-    }
-
-    fn import(&self, members: usize) -> Result<Import, Failure> {
-        let Some(time) = &self.bump_to else {
-            return Ok(Import {
-                bump_revision: i64::from(self.bump_revision),
-                bump_to: 0,
-            });
-        };
-        let (time_ms, now_ms) = (
-            timestamp::parse(time).map_err(Failure::arguments)?,
-            doctor::unix_ms() as u64,
-        );
-        if (members > 1 && timestamp::is_relative(time)) || time_ms + BUMP_TO_AGE_MAX_MS < now_ms {
-            let now = timestamp::format(now_ms);
-            return Err(Failure::arguments(format!(
-                "--bump-to needs the same, current time on every host. Use --bump-to {now}"
-            )));
-        }
-        Ok(Import::at_time(time_ms))
-    }
-
-    fn restore_file(&self, member: &NewMember<'_>, import: Import) -> Result<Imported, Failure> {
-        let path = one_file(&self.args, "snapshot restore")?;
-        let plaintext = Plaintext::open(&path, &self.location.identity, member.data_dir)?;
-        let file = &plaintext.snapshot;
-        if !self.skip_hash_check {
-            let bar = bar(file.bytes(), "checking");
-            let checked = file.verify(|bytes| bar.inc(bytes as u64));
-            bar.finish_and_clear();
-            checked?;
-        }
-        let bar = bar(file.bytes(), "restoring");
-        let restored = restore(member, file, (import, None), |bytes| bar.inc(bytes as u64));
-        bar.finish_and_clear();
-        Ok(restored?)
-    }
-
-    /// Restores a snapshot from an archive and replays the changes after it. Also returns the time of the last change.
-    fn restore_archive(
-        &self,
-        mut until: Until,
-        member: &NewMember<'_>,
-        import: Import,
-    ) -> Result<(Imported, String), Failure> {
-        let reader = Reader::open(&self.location)?;
-        reader.warn_if_succeeded()?;
-        let is_relative = until == Until::End || self.at.as_deref().is_some_and(timestamp::is_relative);
-        let mut target = reader.resolve(until)?;
-        if until == Until::End && member.members.len() > 1 {
-            // All hosts must also start from the same snapshot, so this one uses the flag that it prints for the others.
-            until = target.pinned();
-            target = reader.resolve(until)?;
-        }
-        match until {
-            Until::Time(time_ms) => print_note(&format!(
-                "Restoring revision {} as of {}",
-                target.revision,
-                timestamp::format(time_ms)
-            )),
-            Until::Revision(revision) => {
-                // Unreadable later objects must not prevent the restore.
-                if let Ok(Some(index)) = reader.last_index_of_revision(&target) {
-                    print_note(&format!(
-                        "Warning: users, roles, leases or alarms changed after revision {revision} was written, and \
-                         before the next one. To include those changes, use --log-index {index} instead of --revision"
-                    ));
-                }
-            }
-            Until::End | Until::Index(_) => {}
-        }
-        if is_relative {
-            print_commands_for_other_hosts(member, reader.id(), until);
-        }
-        if import.bump_revision > 0 {
-            reader.warn_if_used(import.bumped(target.revision));
-        }
-        let restored = reader.restore(&target, member, import)?;
-        Ok((restored, format!(" of {}", timestamp::format(target.time_ms))))
-    }
-
-    /// Returns the members of the new cluster, parsing the flags as the server does.
-    fn members(&self) -> Result<Vec<InitialMember>, StartError> {
-        let name = initial_cluster::check_name(&self.name)?;
-        let origin = "--initial-advertise-peer-urls";
-        let own = parse_peers(&self.initial_advertise_peer_urls, origin)?;
-        if own.is_empty() {
-            return Err(StartError::bad_value("", origin, "at least one URL is needed"));
-        }
-        let members = match &self.initial_cluster {
-            Some(cluster) => initial_cluster::parse(cluster, "--initial-cluster")?,
-            None => vec![(name, own)],
-        };
-        initial_cluster::with_ids(members, &self.name, &self.initial_cluster_token)
     }
 }
