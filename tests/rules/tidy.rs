@@ -1,4 +1,4 @@
-//! Source rules, run as ordinary tests: file and function lengths, import cycles, the independence of Jepsen's checkers
+//! Source rules, run as ordinary tests: module summaries, names, import cycles, the independence of Jepsen's checkers
 //! from the code under test, and test coverage of every client-visible error.
 //!
 //! This file reads the repository and prints violations. `rules` and `imports` define the rules, and `source` lexes

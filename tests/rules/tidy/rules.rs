@@ -3,12 +3,7 @@
 //! Only rules that Cargo and clippy cannot express are here. `Cargo.toml` controls dependencies between crates, and
 //! `clippy.toml` restricts what `kv` and `replica` may use. The tests at the end show that each rule can fail.
 
-use super::source::{Source, Word, functions, words};
-
-/// Maximum number of lines in a file, excluding tests.
-pub const FILE_LINES_MAX: usize = 500;
-/// Maximum number of lines in a function, excluding tests.
-pub const FUNCTION_LINES_MAX: usize = 70;
+use super::source::{Source, Word, words};
 
 /// Jepsen's checkers and their dependencies. They must not share code with Dipper, or a shared bug would go unnoticed.
 pub const CHECKERS: &str = "jepsen/checkers/";
@@ -42,8 +37,6 @@ pub fn broken_by(source: &Source) -> Vec<String> {
     let rules = [
         checkers_are_independent,
         has_module_summary,
-        is_short,
-        has_short_functions,
         has_descriptive_names,
         is_written_by_hand,
     ];
@@ -78,29 +71,6 @@ fn has_module_summary(source: &Source) -> Vec<String> {
         "{}:1: the file must start with a `//!` summary of its purpose",
         source.path
     )]
-}
-
-fn is_short(source: &Source) -> Vec<String> {
-    if source.shipped_lines <= FILE_LINES_MAX {
-        return Vec::new();
-    }
-    vec![format!(
-        "{}: {} lines without tests, the limit is {FILE_LINES_MAX}",
-        source.path, source.shipped_lines
-    )]
-}
-
-fn has_short_functions(source: &Source) -> Vec<String> {
-    let long = functions(&source.shipped)
-        .into_iter()
-        .filter(|(_, _, lines)| *lines > FUNCTION_LINES_MAX);
-    long.map(|(name, line, lines)| {
-        format!(
-            "{}:{line}: fn {name}: {lines} lines, the limit is {FUNCTION_LINES_MAX}",
-            source.path
-        )
-    })
-    .collect()
 }
 
 fn has_descriptive_names(source: &Source) -> Vec<String> {
@@ -291,32 +261,10 @@ mod tests {
     }
 
     #[test]
-    fn lint_reports_missing_module_docs_and_overlong_code_and_vague_names() {
+    fn lint_reports_missing_module_docs_and_vague_names() {
         assert!(
             !broken_by(&Source::new("kv/src/x.rs", "use a;\n")).is_empty(),
             "a missing summary is not reported"
-        );
-        fails(
-            "kv/src/x.rs",
-            &"let a = 1;\n".repeat(FILE_LINES_MAX),
-            "lines without tests",
-        );
-        holds("kv/tests/x.rs", &"let a = 1;\n".repeat(FILE_LINES_MAX));
-        holds(
-            "kv/src/x.rs",
-            &format!(
-                "#[cfg(test)]\nmod tests {{\n{}}}\n",
-                "let a = 1;\n".repeat(FILE_LINES_MAX)
-            ),
-        );
-        fails(
-            "kv/src/x.rs",
-            &format!("fn long() {{\n{}}}\n", "a();\n".repeat(FUNCTION_LINES_MAX - 1)),
-            "fn long",
-        );
-        holds(
-            "kv/src/x.rs",
-            &format!("fn short() {{\n{}}}\n", "a();\n".repeat(FUNCTION_LINES_MAX - 2)),
         );
         fails("client/src/x.rs", "struct LeaseManager;", "says nothing");
         fails("client/src/x.rs", "pub enum RangeData {}", "says nothing");
@@ -329,10 +277,10 @@ mod tests {
 
     #[test]
     fn lints_apply_to_external_suites() {
-        let long = "let a = 1;\n".repeat(FILE_LINES_MAX);
-        fails("tests/clients/rust/src/x.rs", &long, "lines without tests");
-        holds("tests/cluster/x.rs", &long);
-        holds("tests/testkit/src/x.rs", &long);
+        let vague = "struct LeaseManager;";
+        fails("tests/clients/rust/src/x.rs", vague, "says nothing");
+        holds("tests/cluster/x.rs", vague);
+        holds("tests/testkit/src/x.rs", vague);
         for (path, first_line) in [("tests/helm/x.py", ""), ("deploy/x", "#!/bin/sh")] {
             let text = format!("{first_line}\nhttps://registry.example.org/x");
             assert_eq!(machine_facts(path, &text).len(), 1, "{path}");

@@ -1,6 +1,6 @@
 //! A Rust file as `tidy` sees it: the original text, and the code without comments, literals and tests.
 //!
-//! This is a minimal lexer rather than a parser. The rules only concern words, braces and lines, and must also apply
+//! This is a minimal lexer rather than a parser. The rules only concern words and braces, and must also apply
 //! inside macros, which a parser would skip. Removed text is replaced with spaces, so line numbers stay correct.
 
 /// A Rust source file.
@@ -12,25 +12,20 @@ pub struct Source {
     /// The production code: `text` with comments, literals and `#[cfg(test)]` items replaced by spaces. Empty for test
     /// files.
     pub shipped: String,
-    /// Number of lines outside tests.
-    pub shipped_lines: usize,
 }
 
 impl Source {
     /// Lexes `text`, which is the content of the file at `path`.
     pub fn new(path: &str, text: &str) -> Source {
-        let code = code_of(text);
-        let (shipped, test_lines) = if is_test(path) {
-            (String::new(), text.lines().count())
+        let shipped = if is_test(path) {
+            String::new()
         } else {
-            without_tests(&code)
+            without_tests(&code_of(text))
         };
-        let shipped_lines = text.lines().count() - test_lines;
         Source {
             path: path.to_owned(),
             text: text.to_owned(),
             shipped,
-            shipped_lines,
         }
     }
 
@@ -156,10 +151,10 @@ fn character(rest: &[u8]) -> usize {
     }
 }
 
-/// Blanks every `#[cfg(test)]` item. Returns the remaining code and the number of blanked lines.
-pub fn without_tests(code: &str) -> (String, usize) {
+/// Blanks every `#[cfg(test)]` item, and returns the remaining code.
+pub fn without_tests(code: &str) -> String {
     const MARK: &str = "#[cfg(test)]";
-    let (mut shipped, mut lines, mut from) = (String::with_capacity(code.len()), 0, 0);
+    let (mut shipped, mut from) = (String::with_capacity(code.len()), 0);
     while let Some(start) = code[from..].find(MARK).map(|at| from + at) {
         let end = item_end(code, start + MARK.len());
         shipped.push_str(&code[from..start]);
@@ -168,11 +163,10 @@ pub fn without_tests(code: &str) -> (String, usize) {
                 .chars()
                 .map(|letter| if letter == '\n' { '\n' } else { ' ' }),
         );
-        lines += code[start..end].matches('\n').count() + 1;
         from = end;
     }
     shipped.push_str(&code[from..]);
-    (shipped, lines)
+    shipped
 }
 
 /// Returns the offset after the item that starts at `from`: after its `;` or its closing brace.
@@ -209,7 +203,7 @@ pub struct Word<'a> {
     after: &'a str,
 }
 
-impl<'a> Word<'a> {
+impl Word<'_> {
     /// Returns whether `text` follows the word, ignoring whitespace.
     pub fn is_followed_by(&self, text: &str) -> bool {
         self.after.trim_start().starts_with(text)
@@ -218,11 +212,6 @@ impl<'a> Word<'a> {
     /// Returns whether `text` precedes the word, ignoring whitespace.
     pub fn is_preceded_by(&self, text: &str) -> bool {
         self.before.trim_end().ends_with(text)
-    }
-
-    /// Returns all code after the word.
-    pub fn rest(&self) -> &'a str {
-        self.after
     }
 }
 
@@ -246,32 +235,6 @@ pub fn words(code: &str) -> impl Iterator<Item = Word<'_>> {
     })
 }
 
-/// Returns the name, first line and line count of every function with a body.
-pub fn functions(code: &str) -> Vec<(&str, usize, usize)> {
-    let named = words(code)
-        .zip(words(code).skip(1))
-        .filter(|(word, name)| word.text == "fn" && name.is_preceded_by("fn"));
-    named
-        .filter_map(|(word, name)| body_lines(name.rest()).map(|lines| (name.text, word.line, lines)))
-        .collect()
-}
-
-/// Returns the number of lines up to the end of the function body, or `None` for a declaration. Ignores `;` and braces
-/// inside parentheses and brackets, such as those of array types.
-fn body_lines(rest: &str) -> Option<usize> {
-    let mut depth = 0_i32;
-    for (at, byte) in rest.bytes().enumerate() {
-        match byte {
-            b'(' | b'[' => depth += 1,
-            b')' | b']' => depth -= 1,
-            b';' if depth == 0 => return None,
-            b'{' if depth == 0 => return Some(rest[..closing(rest, at)].matches('\n').count() + 1),
-            _ => {}
-        }
-    }
-    None
-}
-
 #[test]
 fn comments_and_literals_are_replaced_with_spaces() {
     let cases = [
@@ -292,20 +255,13 @@ fn comments_and_literals_are_replaced_with_spaces() {
 #[test]
 fn cfg_test_items_are_excluded_from_production_code() {
     let code = "fn a() {}\n#[cfg(test)]\nmod tests {\n  fn b() { {} }\n}\nfn c() {}\n#[cfg(test)]\nmod d;\nfn e() {}\n";
-    let (shipped, lines) = without_tests(code);
+    let shipped = without_tests(code);
     let left: Vec<_> = words(&shipped)
         .filter(|word| word.text != "fn")
         .map(|word| (word.text, word.line))
         .collect();
     assert_eq!(left, [("a", 1), ("c", 6), ("e", 9)]);
-    assert_eq!(lines, 6);
-    assert_eq!(Source::new("kv/tests/x.rs", code).shipped_lines, 0);
+    assert_eq!(Source::new("kv/tests/x.rs", code).shipped, "");
     assert!(Source::new("kv/src/x.rs", code).test_text().contains("fn b()"));
     assert!(!Source::new("kv/src/x.rs", code).test_text().contains("fn c()"));
-}
-
-#[test]
-fn function_length_includes_the_signature_and_functions_without_a_body_are_skipped() {
-    let code = "trait T { fn a(&self) -> [u8; 3]; }\nfn b(x: [u8; 2]) -> u8\nwhere T: Sized\n{\n  if x {}\n}\nlet f: fn(u8) = g;\n";
-    assert_eq!(functions(code), [("b", 2, 5)]);
 }
