@@ -53,7 +53,7 @@ build-arm64:
 	$(CARGO) build --profile $(PROFILE) --target $(ARM64) -p dipper-raft-node -p dipperctl --bins
 
 $(if $(filter-out arm64,$(CROSS)),$(error ARCH=$(ARCH) is not supported: leave it out, or use ARCH=arm64))
-dist: build$(CROSS:%=-%) ## build a tarball, Debian packages and OCI images; ARCH=arm64 cross-compiles. See docs/deploy.md
+dist: build$(CROSS:%=-%) ## build a tarball, Debian packages and OCI images; ARCH=arm64 cross-compiles. See docs/operate/deploy.md
 	@scripts/setup dist
 	deploy/packaging/package $(if $(CROSS),$(ARM64_BIN),$(BIN)) $(CARGO_TARGET_DIR)/packages$(CROSS:%=-%)
 

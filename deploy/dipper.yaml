@@ -1,6 +1,6 @@
 # A member of a cluster of three: dipper --config-file=dipper.yaml
 #
-# Each key is a flag without its dashes; docs/configuration.md has all of them with their defaults. No other flag and no
+# Each key is a flag without its dashes; docs/reference/configuration.md has all of them with their defaults. No other flag and no
 # ETCD_* variable counts beside this file. The other two members differ in name, data-dir and addresses.
 
 name: star-1

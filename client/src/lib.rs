@@ -126,5 +126,5 @@ struct Readme;
 
 /// Compiles the manual's examples as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/client.md")]
+#[doc = include_str!("../../docs/reference/client.md")]
 struct Guide;

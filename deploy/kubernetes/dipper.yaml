@@ -1,7 +1,7 @@
 # A member of Dipper as a static pod of a control plane, with the certificates and ports that kubeadm gives etcd.
 #
 # Copy it to /etc/kubernetes/manifests/ on each control plane host and change the name and the addresses: this one is for m1
-# on 10.0.0.1. docs/deploy.md says the rest.
+# on 10.0.0.1. docs/operate/deploy.md says the rest.
 apiVersion: v1
 kind: Pod
 metadata:

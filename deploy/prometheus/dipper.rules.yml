@@ -1,4 +1,4 @@
-# Alerts for a cluster of Dipper. docs/metrics.md says how to load them, and dipper.rules.test.yml shows when each fires.
+# Alerts for a cluster of Dipper. docs/operate/monitor.md says how to load them, and dipper.rules.test.yml shows when each fires.
 #
 # An alert that etcd's users know has etcd's name, so that their routes and silences go on working; the name of one on a
 # fact that only Dipper tells begins with "dipper". One scrape job is one cluster. Other programs have `up` and
@@ -19,7 +19,7 @@ groups:
           summary: "{{ $labels.job }}: member {{ $labels.instance }} is down"
           description: >-
             Prometheus has had no answer from this member for 5 minutes. Start it again; the end of its log says why it
-            stopped (docs/errors.md). If its machine or disk is lost, replace it (docs/deploy.md#replace-a-member).
+            stopped (docs/reference/errors.md). If its machine or disk is lost, replace it (docs/operate/membership.md#replace-a-member).
 
       - alert: etcdInsufficientMembers
         # A sum, because a count of the members that are up has no value when there are none.
@@ -34,7 +34,7 @@ groups:
           summary: "{{ $labels.job }}: no majority of the members is up, only {{ $value }}"
           description: >-
             Writes and linearizable reads fail. Start the members that are down: everything acknowledged is on their
-            disks. If most disks are lost, run `dipperctl recover` (docs/recover.md).
+            disks. If most disks are lost, run `dipperctl recover` (docs/operate/recover.md#recover-a-lost-quorum).
 
       - alert: etcdNoLeader
         expr: etcd_server_has_leader == 0
@@ -44,7 +44,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: member {{ $labels.instance }} has no leader"
           description: >-
-            Writes and linearizable reads of its clients fail (docs/failures.md#without-a-majority). If no member has a
+            Writes and linearizable reads of its clients fail (docs/reference/failures.md#without-a-majority). If no member has a
             leader, start those that are down. If the others have one, look at the network between this member's peer
             port and theirs.
 
@@ -58,7 +58,7 @@ groups:
           summary: "{{ $labels.job }}: member {{ $labels.instance }} has been catching up for 10 minutes"
           description: >-
             It sends its clients to other members, and would slow down all writes if another member failed. Check its disk,
-            CPU and network with `dipperctl doctor` (docs/availability.md#states-of-a-member).
+            CPU and network with `dipperctl doctor` (docs/reference/failures.md#states-of-a-member).
 
       - alert: etcdHighNumberOfLeaderChanges
         # A member that was down has missed some changes, so the one that has seen most of them counts. Transfers to a
@@ -74,7 +74,7 @@ groups:
           description: >-
             Writes wait during each change. A leader hands leadership over when its disk is slow, and loses it when the
             network is: compare the log syncs and the round trips of all members. If the members are far apart, remove
-            --election-timeout so that the timing follows the network (docs/configuration.md#timing).
+            --election-timeout so that the timing follows the network (docs/reference/limits.md#timing).
 
       - alert: etcdMemberCommunicationSlow
         # The fastest 1% of the round trips since the member started show the distance, which is no fault.
@@ -102,7 +102,7 @@ groups:
           summary: "{{ $labels.job }}: member {{ $labels.instance }} runs on an old copy of its disk, and does not vote"
           description: >-
             The member counts as failed until all other voters respond. Start those that are down. `dipperctl doctor` names
-            them, and says what to do if they are lost (docs/failures.md#a-rolled-back-disk).
+            them, and says what to do if they are lost (docs/reference/failures.md#a-rolled-back-disk).
 
       - alert: dipperRollbackDetected
         # A member finds a rollback as it starts, so Prometheus may never see the counter at 0.
@@ -115,7 +115,7 @@ groups:
           summary: "{{ $labels.job }}: the disk of member {{ $labels.instance }} was rolled back within the last hour"
           description: >-
             If it was not restored from a copy on purpose, its storage loses writes after an fsync. Check the disk's write
-            cache, and any tool that reverts volumes or virtual machines (docs/failures.md#a-rolled-back-disk).
+            cache, and any tool that reverts volumes or virtual machines (docs/reference/failures.md#a-rolled-back-disk).
 
       - alert: dipperMembershipProblem
         expr: dipper_membership_problem == 1
@@ -127,7 +127,7 @@ groups:
           summary: "{{ $labels.job }}: member {{ $labels.instance }} reports the membership problem {{ $labels.kind }}"
           description: >-
             A join, a repair or a change of the declared members has not finished for 10 minutes, so the cluster may tolerate
-            fewer failures. `dipperctl doctor` and the member's log give the reason (docs/membership.md#monitoring).
+            fewer failures. `dipperctl doctor` and the member's log give the reason (docs/reference/metrics.md#membership).
 
       - alert: dipperFilesLost
         expr: dipper_files_lost > 0
@@ -136,7 +136,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: member {{ $labels.instance }} has lost its files. Do not restart it"
           description: >-
-            Its process may hold the only copy of the data. Run `dipperctl snapshot save` against it (docs/failures.md).
+            Its process may hold the only copy of the data. Run `dipperctl snapshot save` against it (docs/reference/failures.md).
 
       - alert: dipperArchiveHoldsLostWrites
         expr: max without (instance) (dipper_archive_lost_writes) > 0
@@ -146,7 +146,7 @@ groups:
           summary: "{{ $labels.job }}: timeline {{ $labels.timeline }} of the archive holds writes that the cluster lacks"
           description: >-
             The cluster has continued from older data. `dipperctl snapshot restore --from LOCATION --cluster TIMELINE` gets
-            the writes (docs/archive.md#timelines).
+            the writes (docs/reference/formats.md#timelines).
 
       - alert: dipperDivergedCopyKept
         expr: dipper_diverged_copies > 0
@@ -156,7 +156,7 @@ groups:
           summary: "{{ $labels.job }}: member {{ $labels.instance }} keeps data that may hold writes that the cluster lacks"
           description: >-
             The member moved the data to diverged/ in its data directory, which Dipper never deletes. Copy out the writes that
-            you need, then delete the directory (docs/recover.md).
+            you need, then delete the directory (docs/operate/membership.md#diverged-data).
 
   - name: dipper-zones
     rules:
@@ -170,7 +170,7 @@ groups:
           summary: "{{ $labels.job }}: the leader has been outside the best zone for 30 minutes"
           description: >-
             Writes may take longer. `dipperctl doctor` shows whether the members of the preferred zone are down, lag or
-            have slow disks. If the preference is outdated, change it with `dipperctl zone prefer` (docs/multi-zone.md).
+            have slow disks. If the preference is outdated, change it with `dipperctl zone prefer` (docs/operate/membership.md#zones).
 
       - alert: dipperZoneDrained
         expr: dipper_zone_drained == 1
@@ -182,7 +182,7 @@ groups:
           summary: "{{ $labels.job }}: the zone of {{ $labels.instance }} has been drained for 4 hours"
           description: >-
             Clients and leadership avoid this member. If the maintenance is finished, run `dipperctl zone undrain ZONE`
-            (docs/multi-zone.md).
+            (docs/operate/membership.md#zones).
 
   - name: dipper-requests
     rules:
@@ -201,7 +201,7 @@ groups:
           summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of {{ $labels.grpc_method }} fail at {{ $labels.instance }}"
           description: >-
             The dashboard shows with which codes. ResourceExhausted means that a quota, a disk or a queue is full,
-            Unavailable that there is no leader, DeadlineExceeded that answers are slow. docs/errors.md explains what the
+            Unavailable that there is no leader, DeadlineExceeded that answers are slow. docs/reference/errors.md explains what the
             member's log says.
 
       - alert: etcdGRPCRequestsSlow
@@ -220,7 +220,7 @@ groups:
           summary: "{{ $labels.job }}: {{ $labels.type }} takes {{ $value | humanizeDuration }} at {{ $labels.instance }}"
           description: >-
             This is the 99th percentile. Look at the log syncs first, since every write waits for two disks. The member
-            logs each request above 300 ms with the time of its phases (docs/metrics.md#where-time-goes).
+            logs each request above 300 ms with the time of its phases (docs/operate/monitor.md#where-time-goes).
 
       - alert: etcdHighNumberOfFailedProposals
         # The end of a leader fails some writes once; this is about those that go on failing.
@@ -233,7 +233,7 @@ groups:
           description: >-
             This has gone on for 15 minutes: the member finds no leader, or has too many writes waiting. Look at
             changes of the leader and at etcd_server_proposals_pending. Some of these writes may have happened
-            (docs/failures.md#writes-of-unknown-outcome).
+            (docs/start/guarantees.md#writes-of-unknown-outcome).
 
   - name: dipper-disks
     rules:
@@ -247,7 +247,7 @@ groups:
           summary: "{{ $labels.job }}: syncs of the log take {{ $value | humanizeDuration }} at {{ $labels.instance }}"
           description: >-
             This is the 99th percentile. Find out what else writes to this disk, and whether the disk reports errors. Give
-            the log an SSD that no other busy program shares, with --wal-dir if need be (docs/deploy.md#requirements).
+            the log an SSD that no other busy program shares, with --wal-dir if need be (docs/operate/deploy.md#requirements).
 
       - alert: etcdHighCommitDurations
         expr: histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket[5m])) > 0.25
@@ -258,7 +258,7 @@ groups:
           summary: "{{ $labels.job }}: write batches of the state take {{ $value | humanizeDuration }} at {{ $labels.instance }}"
           description: >-
             This is the 99th percentile. Large transactions, a busy processor or a slow disk cause it; the log of the
-            member names the requests that took long (docs/metrics.md#where-time-goes).
+            member names the requests that took long (docs/operate/monitor.md#where-time-goes).
 
       - alert: etcdDatabaseQuotaLowSpace
         expr: etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.9
@@ -269,7 +269,7 @@ groups:
           summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of the quota of {{ $labels.instance }} is used"
           description: >-
             At 100 % writes that add data are refused. Delete keys that nobody needs, or restart the members one by one
-            with a larger --quota-backend-bytes. There is nothing to defragment (docs/failures.md#disk-space).
+            with a larger --quota-backend-bytes. There is nothing to defragment (docs/reference/failures.md#disk-space).
 
       - alert: dipperDiskNearlyFull
         expr: dipper_disk_headroom_bytes / dipper_disk_size_bytes < 0.1
@@ -280,7 +280,7 @@ groups:
           summary: "{{ $labels.job }}: {{ $labels.instance }} can use only {{ $value | humanizePercentage }} more of its disk"
           description: >-
             After that, the cluster rejects writes that add data. Free space or enlarge the disk of --data-dir or --wal-dir
-            (docs/failures.md#disk-space).
+            (docs/reference/failures.md#disk-space).
 
       - alert: dipperLeasesCannotExpire
         expr: max without (instance) (dipper_leases_postponed) > 0
@@ -291,7 +291,7 @@ groups:
           summary: "{{ $labels.job }}: {{ $value }} leases cannot expire"
           description: >-
             A member lacks the disk space to delete their keys, so those keys outlive their TTL. Free space or enlarge the
-            disk (docs/failures.md#disk-space).
+            disk (docs/reference/failures.md#disk-space).
 
   - name: dipper-alarms
     rules:
@@ -304,7 +304,7 @@ groups:
           summary: "{{ $labels.job }}: the quota or a disk of member {{ $labels.server_id }} is full"
           description: >-
             Writes that add data are refused; reads, deletes and compactions go on. Delete keys, free space on the disk, or
-            raise --quota-backend-bytes. The alarm ends by itself (docs/failures.md#disk-space).
+            raise --quota-backend-bytes. The alarm ends by itself (docs/reference/failures.md#disk-space).
 
       - alert: dipperCorrupt
         expr: max without (instance) (etcd_debugging_server_alarms{alarm_type="CORRUPT"}) == 1
@@ -314,7 +314,7 @@ groups:
           summary: "{{ $labels.job }}: the state of member {{ $labels.server_id }} is wrong"
           description: >-
             The member has ended, and the others go on without it. Keep a copy of its directory, check its disk and memory,
-            and replace it (docs/deploy.md#replace-a-member). Then run `etcdctl alarm disarm`.
+            and replace it (docs/operate/membership.md#replace-a-member). Then run `etcdctl alarm disarm`.
 
   - name: dipper-upkeep
     rules:
@@ -327,7 +327,7 @@ groups:
           summary: "{{ $labels.job }}: the {{ $labels.side }} certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
           description: >-
             After that no new connection to this member succeeds. Replace the files; the member reads them again by itself
-            (docs/tls.md#renew-and-revoke).
+            (docs/operate/secure.md#renew-and-revoke).
 
       - alert: dipperLimitReached
         expr: increase(dipper_limit_refusals_total[10m]) > 0
@@ -337,7 +337,7 @@ groups:
           summary: "{{ $labels.job }}: {{ $labels.instance }} refuses clients at its limit on {{ $labels.limit }}"
           description: >-
             The log line `a limit on clients was reached` names the setting to raise, usually --memory-budget
-            (docs/memory.md#when-a-limit-is-reached).
+            (docs/reference/limits.md#when-a-limit-is-reached).
 
       - alert: dipperAuditLogFailing
         # The counter also shows a failure that was shorter than the scrape interval.
@@ -348,7 +348,7 @@ groups:
           summary: "{{ $labels.job }}: {{ $labels.instance }} cannot write its audit log"
           description: >-
             The member refuses audited requests. `dipperctl doctor` names the cause, such as a full disk or a blocked pipe
-            (docs/audit.md#when-the-log-cannot-be-written).
+            (docs/operate/secure.md#when-the-log-cannot-be-written).
 
       - alert: dipperBackupOld
         # Members before 0.5.0 do not report their interval.
@@ -361,7 +361,7 @@ groups:
           summary: "{{ $labels.job }}: the last good backup of {{ $labels.instance }} is {{ $value | humanizeDuration }} old"
           description: >-
             What was written since is in no backup. The log of the member says `cannot write a backup`, with the reason
-            (docs/errors.md#while-a-member-is-running). `dipperctl snapshot save` writes one at once (docs/backup.md).
+            (docs/reference/errors.md#while-a-member-is-running). `dipperctl snapshot save` writes one at once (docs/operate/backup.md).
 
       - alert: dipperArchiveBehind
         # A member that lags behind the archive cannot compare itself with it.
@@ -374,7 +374,7 @@ groups:
           description: >-
             They could not be restored if all disks were lost. The log of {{ $labels.instance }} says `cannot write to the archive`,
             with the reason. A storage that is away for longer than history is kept leaves a gap
-            (docs/backup.md#archive-every-change).
+            (docs/operate/backup.md#archive-every-change).
 
       - alert: dipperBackupFailed
         expr: increase(dipper_backup_failures_total[1h]) > 0
@@ -384,4 +384,4 @@ groups:
           summary: '{{ $labels.job }}: backups of {{ $labels.instance }} fail, {{ $value | printf "%.0f" }} within an hour'
           description: >-
             The member tries again every minute. Its log says `cannot write a backup`, with the reason: most often the
-            directory is full or cannot be written (docs/backup.md#scheduled-backups).
+            directory is full or cannot be written (docs/operate/backup.md#scheduled-backups).

@@ -1,4 +1,4 @@
-# An example for the three hosts of docs/deploy.md: prometheus --config.file=prometheus.yml
+# An example for the three hosts of docs/operate/deploy.md: prometheus --config.file=prometheus.yml
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -11,6 +11,6 @@ scrape_configs:
   - job_name: etcd
     static_configs:
       - targets: [10.0.0.1:2379, 10.0.0.2:2379, 10.0.0.3:2379]
-    # Members with TLS (docs/tls.md) need this, and a certificate where they ask clients for one:
+    # Members with TLS (docs/operate/secure.md) need this, and a certificate where they ask clients for one:
     # scheme: https
     # tls_config: {ca_file: ca.crt, cert_file: prometheus.crt, key_file: prometheus.key}

@@ -181,7 +181,7 @@ def five_member_violations(cell: Cell) -> Iterator[str]:
 
 
 def refused_twice(cell: Cell) -> int:
-    """Counts the late writes that both members of a zone refused. gRPC retries only once: see docs/availability.md."""
+    """Counts the late writes that both members of a zone refused. gRPC retries only once: see docs/reference/failures.md."""
     if cell.event != "zone-link-cut":
         return 0
     refused = (times for text, times in cell.failures.items() if "REFUSED_STREAM" in text)

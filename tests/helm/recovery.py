@@ -1,4 +1,4 @@
-"""Follows docs/helm.md after disasters: all volumes go back to copies of different ages, and most volumes are lost."""
+"""Follows docs/operate/helm.md after disasters: all volumes go back to copies of different ages, and most volumes are lost."""
 
 import json
 import shutil

@@ -183,7 +183,7 @@ OPTIONAL = [
     "service.externalTrafficPolicy",
     "tls.client.extraDnsNames",
 ]
-# The values of docs/helm.md, and the start of their pods' checksum. A change restarts the pods of existing releases.
+# The values of docs/operate/helm.md, and the start of their pods' checksum. A change restarts the pods of existing releases.
 CHECKSUMS = [
     ("replicaCount=3", "1a4a93699240"),
     ("replicaCount=5,zoneFromNode=true,spread.zones=DoNotSchedule", "d2496ceae876"),

@@ -1,4 +1,4 @@
-"""Migrates a cluster from kubeadm's default etcd to Dipper and back, with the commands of docs/kubeadm.md."""
+"""Migrates a cluster from kubeadm's default etcd to Dipper and back, with the commands of docs/operate/kubernetes.md."""
 
 import json
 import shutil

@@ -68,7 +68,7 @@ func move(ctx context.Context, over stores, binaries string, nodes, pods int) er
 	return plane.check()
 }
 
-// prepareMove saves the snapshot, and waits until idle watches have passed its revision, as docs/move.md says.
+// prepareMove saves the snapshot, and waits until idle watches have passed its revision, as docs/operate/migrate.md says.
 func (s *store) prepareMove(ctx context.Context) error {
 	if err := s.save(ctx, filepath.Join(s.directory, moveSnapshot)); err != nil {
 		return err
@@ -76,7 +76,7 @@ func (s *store) prepareMove(ctx context.Context) error {
 	return sleep(ctx, progressWithin)
 }
 
-// moveTo does what docs/move.md says: new members follow on other ports, and then take the client ports of the old ones.
+// moveTo does what docs/operate/migrate.md says: new members follow on other ports, and then take the client ports of the old ones.
 func (s *store) moveTo(ctx context.Context, programs programs, dipperctl string, restoreFlags []string) error {
 	next := &store{programs: programs, directory: s.directory, ca: s.ca}
 	// In the end these are the old members.

@@ -1,4 +1,4 @@
-"""Takes one store through docs/deploy.md, backup.md and move.md, with TLS and authentication. See tests/manual/run."""
+"""Takes one store through the task pages in docs/operate, with TLS and authentication. See tests/manual/run."""
 
 import sys
 import time

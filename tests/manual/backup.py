@@ -1,4 +1,4 @@
-"""Follows docs/backup.md. A shared directory takes the place of the bucket."""
+"""Follows docs/operate/backup.md, and the snapshots of recover.md and migrate.md. A shared directory is the bucket."""
 
 import re
 import time
@@ -8,7 +8,7 @@ from lib.common import check, check_refused, wait_for, wait_until
 from . import deploy
 from .cluster import SETTINGS, Cluster
 from .hosts import SHARE
-from .page import BACKUP
+from .page import BACKUP, MOVE, RECOVER
 
 BUCKET = BACKUP.block("Archive every change").split("ETCD_BACKUP_TO=")[1].split()[0]
 ARCHIVE = f"{SHARE}/archive"
@@ -47,7 +47,7 @@ def restore_stopped_member(cluster: Cluster) -> None:
     survivor = cluster.hosts[0]
     Cluster(cluster.workstation, [survivor]).put("offline")
     cluster.on_all("rm backup.db")
-    survivor.run(BACKUP.block("Without a quorum"))
+    survivor.run(RECOVER.block("Save a snapshot without a quorum"))
     survivor.send("backup.db", cluster.hosts)
     restore(cluster, "offline")
 
@@ -122,9 +122,9 @@ def move_back_to_etcd(cluster: Cluster) -> None:
         host.run("id etcd || sudo useradd --system etcd; sudo cp -rT /etc/dipper /etc/etcd; sudo chown -R etcd: /etc/etcd")
         unit = host.path("/etc/systemd/system/dipper.service").read_text().replace("/usr/bin", "/test/bin")
         host.path("/etc/systemd/system/etcd.service").write_text(unit.replace("dipper", "etcd"))
-        settings = deploy.settings(cluster, host).replace("dipper", "etcd") + BACKUP.inline("ETCD_INITIAL_CLUSTER_STATE")
+        settings = deploy.settings(cluster, host).replace("dipper", "etcd") + MOVE.inline("ETCD_INITIAL_CLUSTER_STATE")
         host.path("/etc/default/etcd").write_text(re.sub(r"ETCD_JOIN_SECRET.*", "", settings))
-    cluster.on_all(BACKUP.block("Move back to etcd"))
+    cluster.on_all(MOVE.block("Move back to etcd"))
     cluster.on_all("sudo systemctl start --no-block etcd")
     cluster.check_value("for-etcd")
 
@@ -132,5 +132,5 @@ def move_back_to_etcd(cluster: Cluster) -> None:
 def save_etcd(cluster: Cluster) -> None:
     # etcd's snapshot has only the writes that this member has applied.
     Cluster(cluster.workstation, cluster.hosts[:1]).put("of-etcd")
-    cluster.workstation.run(BACKUP.block("Move from etcd"))
+    cluster.workstation.run(MOVE.block("Restore a snapshot of etcd"))
     cluster.workstation.send("backup.db", cluster.hosts)

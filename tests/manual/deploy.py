@@ -1,4 +1,4 @@
-"""Follows docs/deploy.md."""
+"""Follows docs/operate/deploy.md, and the replacements of membership.md."""
 
 import json
 import re
@@ -9,7 +9,7 @@ from lib.common import REPOSITORY, NotYet, check, wait_until
 
 from .cluster import SETTINGS, Cluster
 from .hosts import Host
-from .page import DEPLOY
+from .page import DEPLOY, MEMBERSHIP
 
 VERSION = tomllib.loads((REPOSITORY / "Cargo.toml").read_text())["workspace"]["package"]["version"]
 PASSWORD = "secret"
@@ -91,7 +91,7 @@ def replace_disk(cluster: Cluster) -> None:
     host = cluster.hosts[0]
     cluster.put("kept")
     old_id = cluster.member_id(host.name)
-    host.run(DEPLOY.blocks("Replace a member", 2)[0].replace("/dev/NEW", host.new_disk()))
+    host.run(MEMBERSHIP.blocks("Replace a member", 2)[0].replace("/dev/NEW", host.new_disk()))
     cluster.await_replaced(old_id)
     Cluster(cluster.workstation, [host]).check_value("kept")
 
@@ -100,7 +100,7 @@ def replace_manually(cluster: Cluster, spare: Host) -> None:
     """Replaces m2 of a cluster with manual membership."""
     cluster.put("replaced")
     old_id = cluster.member_id("m2")
-    cluster.workstation.run(f"{DEPLOY.blocks('Replace a member', 2)[1]} >replace.log 2>&1 &")
+    cluster.workstation.run(f"{MEMBERSHIP.blocks('Replace a member', 2)[1]} >replace.log 2>&1 &")
     log = cluster.workstation.home / "replace.log"
     wait_until("the new member's flags", lambda: log.exists() and "--initial-cluster-state" in log.read_text())
     wipe(spare)

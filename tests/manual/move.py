@@ -1,4 +1,4 @@
-"""Follows docs/move.md. The Rust tests in `move_recovery` also run its recovery commands after real failures."""
+"""Follows docs/operate/migrate.md. The Rust tests in `move_recovery` also run its recovery commands after real failures."""
 
 from lib.common import check, check_refused
 

@@ -2,17 +2,22 @@
 
 import re
 import textwrap
+from collections.abc import Collection
 
 from lib.common import REPOSITORY, check
 
 
 class Page:
-    def __init__(self, name: str) -> None:
-        self.name = f"docs/{name}.md"
+    def __init__(self, name: str, left_out: Collection[str] = ()) -> None:
+        """`left_out` has the headings of the sections whose code this test does not run."""
+        self.name = f"docs/operate/{name}.md"
         self.text = (REPOSITORY / self.name).read_text()
         parts = re.split(r"^##+ (.*)\n", self.text, flags=re.MULTILINE)
         self.sections = dict(zip(["the introduction", *parts[1::2]], parts[::2], strict=True))
-        self.unused = {heading for heading, text in self.sections.items() if "```" in text}
+        check(len(self.sections) == len(parts[::2]), f"{self.name} has two sections with the same heading")
+        with_code = {heading for heading, text in self.sections.items() if "```" in text}
+        check(with_code.issuperset(left_out), f"{self.name} has no code under one of {sorted(left_out)}")
+        self.unused = with_code.difference(left_out)
 
     def blocks(self, heading: str, count: int) -> list[str]:
         """Returns a section's code blocks. Fails unless there are `count`, so that a new one cannot go untested."""
@@ -39,4 +44,20 @@ def commands(transcript: str) -> str:
     return "\n".join(re.findall(r"^ *\$ (.*)", transcript.replace("\\\n", ""), re.MULTILINE))
 
 
-DEPLOY, BACKUP, MOVE = PAGES = Page("deploy"), Page("backup"), Page("move")
+DEPLOY = Page("deploy", left_out=["Configure the tool"])
+MEMBERSHIP = Page("membership", left_out=["Diverged data"])
+BACKUP = Page("backup", left_out=["Set up encryption", "Restore and decrypt"])
+RECOVER = Page(
+    "recover",
+    left_out=[
+        "Recover a lost quorum",
+        # The tests of `dipperctl undo` run the rest.
+        "Find the mistake",
+        "Undo it",
+        "After a compaction",
+        "Resume",
+        "A Kubernetes namespace",
+    ],
+)
+MOVE = Page("migrate")
+PAGES = DEPLOY, MEMBERSHIP, BACKUP, RECOVER, MOVE

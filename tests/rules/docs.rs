@@ -1,5 +1,5 @@
 //! Checks the documentation against the repository: links resolve, every page of the manual is reachable from the
-//! README, and every flag is documented with its default.
+//! README, and every flag is documented with its default. Paths of the manual in messages and comments resolve too.
 //!
 //! External links and the accuracy of the text are not checked.
 
@@ -11,7 +11,7 @@ use std::{
 
 use raft_node::config::{Effect, FLAGS, Flag};
 
-use crate::root;
+use crate::{root, tidy::tree};
 
 /// Markdown pages by relative path, with code blocks removed.
 type Pages = BTreeMap<PathBuf, String>;
@@ -104,15 +104,45 @@ fn broken_doc_link_is_reported() {
     let code = "\n```\n# not a heading\n```\n";
     let pages = Pages::from([
         page("README.md", &format!("# A `b` c, d\n{code}")),
-        page("docs/errors.md", "# X"),
+        page("docs/reference/errors.md", "# X"),
     ]);
-    let is_broken = |link| broken(&pages, Path::new("docs/errors.md"), link).is_some();
-    for sound in ["#x", "../README.md", "../README.md#a-b-c-d", "../kv/src"] {
+    let is_broken = |link| broken(&pages, Path::new("docs/reference/errors.md"), link).is_some();
+    for sound in ["#x", "../../README.md", "../../README.md#a-b-c-d", "../../kv/src"] {
         assert!(!is_broken(sound), "{sound}");
     }
-    for wrong in ["#y", "README.md", "../README.md#not-a-heading", "../kv/src#x"] {
+    for wrong in ["#y", "README.md", "../../README.md#not-a-heading", "../../kv/src#x"] {
         assert!(is_broken(wrong), "{wrong}");
     }
+}
+
+/// Returns the pages of the manual that `text` names by their path from the root, each with its anchor if it has one.
+fn manual_paths(text: &str) -> impl Iterator<Item = &str> {
+    let is_in_path = |letter: char| letter.is_ascii_alphanumeric() || "/#._-".contains(letter);
+    text.match_indices("docs/").filter_map(move |(at, _)| {
+        let path = text[at..].split(|letter| !is_in_path(letter)).next()?;
+        let path = path.trim_end_matches('.');
+        (path.contains(".md") && !path.contains("..")).then_some(path)
+    })
+}
+
+#[test]
+fn every_manual_path_in_a_message_or_comment_resolves() {
+    let pages = pages();
+    let (mut count, mut complaints) = (0, Vec::new());
+    for (file, text) in tree() {
+        for path in manual_paths(&text) {
+            count += 1;
+            // `broken` resolves a link relative to its page, so this uses a page in the root.
+            let complaint = broken(&pages, Path::new("README.md"), path);
+            complaints.extend(complaint.map(|_| format!("{file}: {path}")));
+        }
+    }
+    assert!(count > 100, "only {count} paths were found");
+    assert!(
+        complaints.is_empty(),
+        "no such page or heading:\n{}",
+        complaints.join("\n")
+    );
 }
 
 #[test]
@@ -134,7 +164,7 @@ fn every_docs_page_is_reachable_from_the_readme() {
 
 #[test]
 fn every_flag_is_documented_with_its_default() {
-    let page = fs::read_to_string(root().join("docs/configuration.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/configuration.md")).unwrap();
     let wanted = |flag: &Flag| match (flag.effect, flag.default) {
         (Effect::Read, "") => format!("| `--{}` | |", flag.name),
         (Effect::Read, default) => format!("| `--{}` | `{default}` |", flag.name),
@@ -147,7 +177,7 @@ fn every_flag_is_documented_with_its_default() {
         .collect();
     assert!(
         missing.is_empty(),
-        "docs/configuration.md has no\n{}",
+        "docs/reference/configuration.md has no\n{}",
         missing.join("\n")
     );
 }

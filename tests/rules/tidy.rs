@@ -48,7 +48,7 @@ const CYCLIC_MODULES: &[&str] = &[
 ];
 
 /// Returns the contents of all text files that Git tracks or does not ignore, keyed by relative path.
-fn tree() -> BTreeMap<String, String> {
+pub fn tree() -> BTreeMap<String, String> {
     let root = root();
     let git = Command::new("git")
         .args(["ls-files", "-co", "--exclude-standard", "-z"])

@@ -1,4 +1,4 @@
-# docs/helm.md explains these values. values.schema.json rejects unknown keys and values of the wrong type.
+# docs/operate/helm.md explains these values. values.schema.json rejects unknown keys and values of the wrong type.
 # "Fixed" marks the values that cannot change after the installation.
 
 # Number of members: 1, 3, 5 or 7. Change it with `helm upgrade`, not with `kubectl scale`.

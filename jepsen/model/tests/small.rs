@@ -76,7 +76,7 @@ fn manual_lists_exactly_the_losses_that_the_model_reaches() {
     });
     assert!(losses.is_subset(&reached.collect()));
 
-    let page = include_str!("../../../docs/failures.md");
+    let page = include_str!("../../../docs/internals/architecture.md");
     let (_, section) = page.split_once("# How an acknowledged write can be lost\n").unwrap();
     let lines = section.lines().take_while(|line| !line.starts_with('#'));
     let listed = lines.filter_map(|line| Some(line.strip_prefix("| `")?.split_once('`')?.0));

@@ -271,7 +271,7 @@ impl Disk {
     pub fn rot(&mut self, random: u64, is_misdirected: bool) -> bool {
         if self.mark.bytes != self.file.synced_bytes() {
             // Skip the corruption while MARK trails the synced log (by up to 100 ms), because the loss of data beyond
-            // MARK can go undetected. See docs/failures.md.
+            // MARK can go undetected. See docs/reference/failures.md.
             return false;
         }
         if is_misdirected {

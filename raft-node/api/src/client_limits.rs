@@ -20,7 +20,7 @@ pub type Refusals = BTreeMap<Limit, (u64, Instant)>;
 static REFUSALS: Mutex<Refusals> = Mutex::new(BTreeMap::new());
 static REFUSED: Notify = Notify::const_new();
 
-/// A limit on clients. docs/memory.md describes them.
+/// A limit on clients. docs/reference/limits.md describes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Limit {
     /// The label in metrics and log lines.

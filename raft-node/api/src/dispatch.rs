@@ -74,7 +74,8 @@ pub(crate) fn dispatch<M: Member>(
     })
 }
 
-const DOWNGRADE: Error = Error::Unimplemented("dipper does not use the downgrade API; see docs/deploy.md");
+const DOWNGRADE: Error =
+    Error::Unimplemented("dipper does not use the downgrade API; see docs/operate/deploy.md#upgrade");
 
 /// Decodes the request and calls its handler, in one of the forms that `rpc/table.rs` describes.
 macro_rules! invoke {

@@ -1,6 +1,6 @@
 //! Startup errors. Each message says what is wrong and names the flag, file or limit involved.
 //!
-//! Each [`Cause`] has a fixed phrase that operators can search for, and `docs/errors.md` explains each phrase. A test
+//! Each [`Cause`] has a fixed phrase that operators can search for, and `docs/reference/errors.md` explains each phrase. A test
 //! checks that the messages, the phrases and that page agree. Errors returned to clients are `proto::Error` instead,
 //! and broken invariants panic.
 
@@ -19,7 +19,7 @@ macro_rules! causes {
         }
 
         impl Cause {
-            /// Every cause, for the tests that compare them with `docs/errors.md`.
+            /// Every cause, for the tests that compare them with `docs/reference/errors.md`.
             pub const ALL: &'static [Cause] = &[$(Cause::$name),*];
 
             /// Returns the phrase that every message of this cause contains.

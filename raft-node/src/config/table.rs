@@ -1,6 +1,6 @@
 //! The flag table: every flag of etcd 3.4 to 3.7, with its default, description and effect.
 //!
-//! The parser, the help text, the `ETCD_*` variables and the configuration reference are generated from this table. The
+//! The parser, the help text and the `ETCD_*` variables come from this table, and a test checks the manual by it. The
 //! `flags` module reads the values, and `config` interprets them.
 
 use super::values::duration;
@@ -151,7 +151,7 @@ const PEER_TIMEOUTS: &str = "connections between members have fixed timeouts";
 pub const FLAGS: &[Flag] = flags! {
     Read "config-file" "" "YAML or JSON configuration file; all other flags and variables are then ignored";
     Read "name" "default" "Human-readable name of this member";
-    Read "zone" "" "Failure domain of this member, or of each member: name=zone,name=zone,...; see docs/multi-zone.md";
+    Read "zone" "" "Failure domain of this member, or of each member: name=zone,name=zone,...; see docs/operate/membership.md#zones";
     Read "data-dir" "${name}.dipper" "Path to the data directory";
     Read "wal-dir" "" "Path to a dedicated WAL directory, to put the log on another disk";
     Read "listen-peer-urls" "http://localhost:2380" "URLs to listen on for peer traffic";
@@ -159,7 +159,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "listen-client-http-urls" "" "Additional URLs to serve clients on, for a separate HTTP port";
     Read "listen-metrics-urls" "" "Additional URLs to serve /metrics and /health on";
     Read "enable-grpc-gateway" "true" "Also serve the API as JSON over HTTP, under /v3/";
-    Read "console" "true" "Serve the web console at /console/; see docs/console.md";
+    Read "console" "true" "Serve the web console at /console/; see docs/operate/monitor.md#web-console";
     Read "cors" "*" "Origins allowed to make cross-origin HTTP requests: http://host:port,... or '*'";
     Read "host-whitelist" "*" "Host names accepted in HTTP requests without TLS, or '*'";
     Read "initial-advertise-peer-urls" "http://localhost:2380" "Peer URLs to advertise to the other members";
@@ -168,7 +168,7 @@ pub const FLAGS: &[Flag] = flags! {
         "All members of a new cluster: name=url,name=url,...";
     Read "discovery-srv" "" "DNS domain whose SRV records list the initial members; replaces --initial-cluster";
     Read "discovery-srv-name" "" "Suffix of the SRV service name, appended after a dash";
-    Read "initial-cluster-state" "new" "Whether the cluster is 'new' or 'existing', or 'auto'; see docs/membership.md";
+    Read "initial-cluster-state" "new" "Whether the cluster is 'new' or 'existing', or 'auto'; see docs/operate/membership.md";
     Read "initial-cluster-file" "" "With 'auto': file that replaces --initial-cluster, and is read again every second";
     Read "join-secret-file" "" "With 'auto': file with a secret that all members share; optional with peer certificates";
     Read "auto-restore" "false" "With 'auto': restore the archive of --backup-to if all members are empty";
@@ -176,7 +176,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "strict-reconfig-check" "true" "Reject membership changes that would leave no reachable quorum";
     Read "max-learners" older "experimental-max-learners" "1" "Maximum number of learners in the cluster";
     Read "force-new-cluster" "false"
-        "Force a one-member cluster from this member's data after permanent quorum loss; see docs/recover.md";
+        "Force a one-member cluster from this member's data after permanent quorum loss; see docs/operate/recover.md";
     Read "heartbeat-interval" "30" "Milliseconds between leader heartbeats; if unset, raised on a slow network";
     Read "election-timeout" "500"
         "Milliseconds without a leader before an election; if unset, at least 5 heartbeats and 4 round trips";
@@ -238,7 +238,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "auth-token-ttl" "300" "Lifetime of a simple token after its last use, in seconds";
     Read "bcrypt-cost" "10" "Cost of password hashing (4 to 31); each step doubles the work";
     Read "initial-root-password-file" "" "File with a password: a new cluster creates root and enables authentication";
-    Read "audit-log" "" "File, or 'stdout', for a JSON line about each request; see docs/audit.md";
+    Read "audit-log" "" "File, or 'stdout', for a JSON line about each request; see docs/operate/secure.md#audit-log";
     Read "audit-exempt-users" "" "Users whose data access is not audited, such as Kubernetes' API server";
     Read "metrics" "basic" "'extensive' adds histograms of each gRPC method";
     Read "warning-apply-duration" older "experimental-warning-apply-duration" "100ms"
@@ -300,7 +300,7 @@ pub const FLAGS: &[Flag] = flags! {
     Nothing "pre-vote" "true" "pre-vote is always enabled";
     Nothing "initial-election-tick-advance" "true" "the first election takes no longer than any other";
     Nothing "downgrade-check-time" older "experimental-downgrade-check-time" "5s"
-        "the downgrade API is not needed; see docs/deploy.md";
+        "the downgrade API is not needed; see docs/operate/deploy.md#upgrade";
     Nothing "raft-read-timeout" "5s" PEER_TIMEOUTS;
     Nothing "raft-write-timeout" "5s" PEER_TIMEOUTS;
 

@@ -1,6 +1,6 @@
 "use strict";
-// Takes the screenshots in the manual: `SHOTS=docs tests/clients/run DIPPER browser`. The cluster holds example data and
-// is under light load. With SHOTS_ALL=1, it also takes every page in dark mode and on a phone, for review.
+// Takes the screenshots in the manual: `SHOTS=docs/images tests/clients/run DIPPER browser`. The cluster holds example
+// data and is under light load. With SHOTS_ALL=1, it also takes every page in dark mode and on a phone, for review.
 // Set ETCD_INITIAL_CLUSTER_TOKEN=payments-prod to name the cluster, and install the font Inter.
 
 const { execFile } = require("node:child_process");

@@ -1,4 +1,4 @@
-//! Generates docs/contract.md, which lists whether Dipper supports each RPC, flag, command and metric of etcd 3.7, by
+//! Generates docs/reference/contract.md, which lists whether Dipper supports each RPC, flag, command and metric of etcd 3.7, by
 //! probing a running cluster and the binaries.
 //!
 //! With `DIPPER_WRITE_DOCS=1` the test writes the page. Otherwise it checks that the page is up to date.
@@ -132,19 +132,19 @@ fn metrics(page: &mut String, members: &Members) {
 fn contract_page_is_up_to_date() {
     let members = Members::start();
     let mut page = "# etcd 3.7 feature support\n\nA test generates this page from a running cluster and the binaries. \
-        [Compatibility](compatibility.md) describes how\nthe supported features differ from etcd, and [Configuration](configuration.md) also lists Dipper's own flags.\n"
+        [Compatibility](../start/compatibility.md) describes how\nthe supported features differ from etcd, and [Configuration](configuration.md) also lists Dipper's own flags.\n`defrag` and `etcdutl migrate` count as supported, but change nothing.\n"
         .to_owned();
     let unsupported = calls(&mut page, &members);
     flags(&mut page);
     commands(&mut page, &unsupported);
     metrics(&mut page, &members);
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/contract.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/contract.md");
     if std::env::var_os("DIPPER_WRITE_DOCS").is_some() {
         fs::write(&file, &page).unwrap();
     }
     let written = fs::read_to_string(&file).unwrap_or_default();
     assert!(
         written == page,
-        "docs/contract.md is out of date: run this test with DIPPER_WRITE_DOCS=1"
+        "docs/reference/contract.md is out of date: run this test with DIPPER_WRITE_DOCS=1"
     );
 }

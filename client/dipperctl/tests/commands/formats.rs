@@ -497,7 +497,7 @@ fn decode<M: Message + Default + Debug>(bytes: &[u8]) -> String {
     format!("{:?}", M::decode(bytes).unwrap())
 }
 
-/// Removes the differences that docs/dipperctl.md lists, and the padding of table cells.
+/// Removes the differences that docs/reference/dipperctl.md lists, and the padding of table cells.
 fn without_known_differences(text: &str) -> String {
     let text = text.replace("etcdctl version", "dipperctl version");
     let text = text.replace(r#","CancelReason":"""#, "").replace('│', "|");

@@ -1,4 +1,4 @@
-//! A `move` that loses the source, the destination or its own process, and the recovery commands of docs/move.md.
+//! A `move` that loses the source, the destination or its own process, and the recovery commands of docs/operate/migrate.md.
 
 use std::{
     io::{Read, Write},
@@ -26,7 +26,7 @@ use super::{
     move_limits::Single,
 };
 
-const PAGE: &str = include_str!("../../../../docs/move.md");
+const PAGE: &str = include_str!("../../../../docs/operate/migrate.md");
 
 /// The gRPC messages that close the source and that open the destination, with their length prefixes.
 const CLOSE_SOURCE: &[u8] = b"\0\0\0\0\x04\x08\x01\x18\x02";
@@ -190,6 +190,8 @@ fn every_section_of_the_move_guide_that_has_commands_is_tested() {
         "Switch",
         "Follow an archive",
         "When the source is lost",
+        "Restore a snapshot of etcd",
+        "Move back to etcd",
     ];
     let others = sections().map(|(heading, _)| heading);
     let others: Vec<_> = others.filter(|heading| !elsewhere.contains(heading)).collect();

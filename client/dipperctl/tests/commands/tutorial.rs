@@ -1,4 +1,4 @@
-//! Runs every command of docs/tutorial.md as written, in three shells, and checks the output that the page shows.
+//! Runs every command of docs/start/tutorial.md as written, in three shells, and checks the output that the page shows.
 //!
 //! The ports, the leader and its process ID are substituted, as the page tells its reader to do. `make run` runs only
 //! its last step, with the binaries under test.
@@ -18,7 +18,7 @@ use testkit::{http_get, ports::Port, programs};
 
 use super::members::wait_for;
 
-const PAGE: &str = include_str!("../../../../docs/tutorial.md");
+const PAGE: &str = include_str!("../../../../docs/start/tutorial.md");
 const MAKEFILE: &str = include_str!("../../../../Makefile");
 const CLUSTER_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/cluster");
 

@@ -1,4 +1,4 @@
-//! `dipperctl undo`, reading the archive with `history` and `get --at`, and the commands of docs/undo.md.
+//! `dipperctl undo`, reading the archive with `history` and `get --at`, and the commands of docs/operate/recover.md.
 
 mod named_archive;
 mod wrong_clock;
@@ -18,7 +18,8 @@ use testkit::{Cluster, Kind, http::ask, proxy::Proxy, text::assert_contains};
 
 use super::{archive::await_revision, members::DIPPERCTL};
 
-const PAGE: &str = include_str!("../../../../docs/undo.md");
+const PAGE: &str = include_str!("../../../../docs/operate/recover.md");
+const REFERENCE: &str = include_str!("../../../../docs/reference/dipperctl.md");
 
 /// One member, with a directory for its archive and for the commands' temporary files.
 struct Fixture {
@@ -441,7 +442,7 @@ async fn documented_undo_commands_work() {
         } else if heading == "After a compaction" {
             member.archive_and_compact().await;
         }
-        for line in section(heading)
+        for line in section(PAGE, heading)
             .lines()
             .filter_map(|line| line.strip_prefix("$ dipperctl "))
         {
@@ -467,10 +468,11 @@ async fn documented_undo_commands_work() {
             assert_eq!(member.state().await.trim_end_matches(" z=compacted"), GOOD, "{heading}");
         }
     }
-    assert_eq!(commands_run, PAGE.matches("\n$ ").count());
+    let (_, undo) = PAGE.split_once("\n## Undo a mistake\n").unwrap();
+    assert_eq!(commands_run, undo.matches("\n$ ").count());
 
     // A time that parses fails later, at the unsupported consistency flag.
-    let (accepted, refused) = section("Times").split_once("| Refused").unwrap();
+    let (accepted, refused) = section(REFERENCE, "Times").split_once("| Refused").unwrap();
     for (table, code) in [(accepted, 4), (refused, 128)] {
         let rows = table.lines().filter(|line| line.starts_with("| "));
         for time in rows.flat_map(|row| row.split('`').skip(1).step_by(2)) {
@@ -479,7 +481,7 @@ async fn documented_undo_commands_work() {
     }
 }
 
-fn section(heading: &str) -> &'static str {
-    let (_, rest) = PAGE.split_once(&format!("## {heading}\n")).unwrap();
+fn section(page: &'static str, heading: &str) -> &'static str {
+    let (_, rest) = page.split_once(&format!("## {heading}\n")).unwrap();
     rest.split("\n#").next().unwrap()
 }

@@ -201,7 +201,7 @@
 {{- end -}}
 
 {{- $advice := dict
-  "--wal-dir" "Remove it to keep the log on the member's volume (docs/helm.md#further-flags)"
+  "--wal-dir" "Remove it to keep the log on the member's volume (docs/operate/helm.md#further-flags)"
   "--backup-dir" "Mount a claim there with extraVolumes and extraVolumeMounts"
   "--backup-to" "Set archive.url or archive.existingClaim instead"
 -}}

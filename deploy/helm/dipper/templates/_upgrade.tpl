@@ -77,7 +77,7 @@ another is down only if the ready pod has the higher ordinal.
 {{- $areReplacedFirst := eq (len .) (sub $old (first .) | int) -}}
 {{- $isRolling := ne (dig "spec" "updateStrategy" "type" "" $running) "OnDelete" -}}
 {{- if and $restarts $isRolling (not $areReplacedFirst) -}}
-{{- fail (printf "cannot restart the pods while pod %s is not ready: stopping another member could lose the quorum. Check `kubectl logs %s`, and try again once it is ready. If it needs this upgrade to become ready, set the StatefulSet's updateStrategy to OnDelete first (docs/helm.md#upgrade-while-a-pod-is-down)" $pod $pod) -}}
+{{- fail (printf "cannot restart the pods while pod %s is not ready: stopping another member could lose the quorum. Check `kubectl logs %s`, and try again once it is ready. If it needs this upgrade to become ready, set the StatefulSet's updateStrategy to OnDelete first (docs/operate/helm.md#upgrade-while-a-pod-is-down)" $pod $pod) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

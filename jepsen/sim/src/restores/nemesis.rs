@@ -1,7 +1,7 @@
 //! Replaces disks with old copies.
 //!
 //! A *rollback* must lose nothing. So it is skipped unless the watermarks reveal it under any partition, because
-//! docs/failures.md says that others may go unnoticed. A *restore* has no conditions, and begins a new epoch.
+//! docs/reference/failures.md says that others may go unnoticed. A *restore* has no conditions, and begins a new epoch.
 
 use proto::node::Watermark;
 use replica::{MemberId, Time, covers};

@@ -7,7 +7,7 @@
 //!   failover   after the loss of the leader's zone, an entry commits within a bounded time and number of terms
 //!   drain      a drained leader hands over without waiting for any backoff
 //! ```
-//! The bounds restate docs/multi-zone.md. They do not use the replica's constants, so that a change there is noticed.
+//! The bounds restate docs/reference/failures.md. They do not use the replica's constants, so that a change there is noticed.
 
 use proto::node::change_zones::Change;
 use replica::{MemberId, RaftStatus, Time};

@@ -6,7 +6,7 @@
 //!   behind      only a single slow member is ever behind; it is so in time, and without a break
 //!   healing     no member stays behind, and a preferred zone leads again
 //! ```
-//! The bounds restate docs/failures.md. They do not use the replica's constants, so that a change there is noticed.
+//! The bounds restate docs/reference/failures.md. They do not use the replica's constants, so that a change there is noticed.
 
 use proto::node::{PeerFrame, peer_frame::Body};
 use replica::{Time, decode_message};

@@ -253,7 +253,7 @@ fn every_point_reported_as_restorable_restores_the_expected_state_for_1000_seeds
     run_seeds(0..1_000, run_seed);
 }
 
-/// Rotates through the 1,000 seeds above. `docs/testing.md` describes an open finding beyond them.
+/// Rotates through the 1,000 seeds above. `docs/reference/known-issues.md` has the bug that seed 5184 finds.
 #[test]
 #[ignore = "make test-faults: runs a range of seeds that the commit selects"]
 fn rotating_archive_seeds_restore_the_expected_state() {

@@ -46,7 +46,7 @@ fn lost_writes(report: &MemberReport) -> Option<Finding> {
     let restore = format!("dipperctl snapshot restore --from LOCATION --cluster {id:016x} --data-dir lost");
     let finding = bad(CHECK, text)
         .shell_step("To read them, restore a separate member:", restore)
-        .step("Copy the keys that you need, or restore the cluster from that timeline. See docs/backup.md.");
+        .step("Copy the keys that you need, or restore the cluster from that timeline. See docs/operate/backup.md.");
     Some(finding.step(format!(
         "Then delete {id:016x}/lost-writes from the archive, which ends this finding."
     )))
@@ -88,7 +88,7 @@ pub fn encryption(cluster: &Cluster) -> Vec<Finding> {
         (false, []) => return Vec::new(),
         (true, []) => ok(check, "New backups are encrypted"),
         (false, _) => advice(check, "Backups are not encrypted: --backup-recipients is not set")
-            .step("They hold all values and password hashes. Restrict access to them, or see docs/encryption.md."),
+            .step("They hold all values and password hashes. Restrict access to them, or see docs/operate/backup.md."),
         (true, names) => bad(check, format!("Backups are not encrypted on {}", names.join(", ")))
             .step("Set the same --backup-recipients on every member.")
             .step(ROLLING_RESTART),

@@ -40,7 +40,10 @@ pub fn space(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub fn disk_space(cluster: &Cluster) -> Vec<Finding> {
-    let (check, step) = ("space", "Free space on the disk or enlarge it. See docs/failures.md.");
+    let (check, step) = (
+        "space",
+        "Free space on the disk or enlarge it. See docs/reference/failures.md.",
+    );
     let low = cluster.reports().filter_map(|(member, report)| {
         let headroom = report.now.get("dipper_disk_headroom_bytes")?;
         let is_low = headroom < report.now.get("dipper_disk_size_bytes")? * HEADROOM_RATIO_MIN;

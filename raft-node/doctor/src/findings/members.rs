@@ -66,7 +66,7 @@ pub fn availability(cluster: &Cluster) -> Vec<Finding> {
 pub fn standby(cluster: &Cluster) -> Vec<Finding> {
     let is_standby = series_values(cluster, "dipper_standby").any(|(_, value)| value > 0.0);
     let text = "This cluster is a standby that follows another, so it rejects writes from clients";
-    let step = "It is current only while dipperctl follow runs. To open it for writes, see docs/move.md.";
+    let step = "It is current only while dipperctl follow runs. To open it for writes, see docs/operate/migrate.md.";
     Vec::from_iter(is_standby.then(|| advice(CHECK, text).step(step)))
 }
 
@@ -152,11 +152,12 @@ fn restore_quorum(finding: Finding, can_recover: bool) -> Finding {
 /// Returns the steps that continue without a quorum, introduced by `condition`.
 pub(super) fn give_up(can_recover: bool, condition: &str) -> Vec<Fix> {
     if !can_recover {
-        let step = format!("{condition}, restart one survivor with --force-new-cluster. See docs/recover.md.");
+        let step = format!("{condition}, restart one survivor with --force-new-cluster. See docs/operate/recover.md.");
         return vec![Fix::Manual(step)];
     }
-    let step =
-        format!("{condition}, run dipperctl recover. It shows what may be lost, and asks first (docs/recover.md):");
+    let step = format!(
+        "{condition}, run dipperctl recover. It shows what may be lost, and asks first (docs/operate/recover.md):"
+    );
     vec![Fix::Manual(step), Fix::Recover]
 }
 

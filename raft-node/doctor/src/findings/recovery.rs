@@ -36,7 +36,7 @@ fn lost_files(member: &Member) -> Finding {
             "Otherwise save its data:",
             "dipperctl --endpoints ITS_CLIENT_URL snapshot save rescued.db",
         )
-        .step("Then restore the cluster from that snapshot. See docs/backup.md.")
+        .step("Then restore the cluster from that snapshot. See docs/operate/backup.md.")
 }
 
 fn rollback(cluster: &Cluster, member: &Member, report: &MemberReport) -> Option<Finding> {
@@ -99,7 +99,7 @@ fn diverged(member: &Member, copy: &KeptCopy) -> Finding {
             format!("On the host of {name}, save it:"),
             format!("dipperctl snapshot save --data-dir {path}{wal_flag} {file}"),
         )
-        .step("To read the missing writes, restore that file as a separate cluster. See docs/backup.md.")
+        .step("To read the missing writes, restore that file as a separate cluster. See docs/operate/backup.md.")
         .shell_step(
             "Then delete the copy, which ends this finding:",
             format!("rm -r {path}{wal_path}"),

@@ -7,7 +7,7 @@ use crate::{Cluster, Command, Fix, Member, quote};
 
 const CHECK: &str = "zones";
 const SPREAD: &str = "Spread the voting members so that every zone has fewer than half of them, such as 1+1+1 or \
-                      2+2+1. See docs/multi-zone.md.";
+                      2+2+1. See docs/operate/membership.md#zones.";
 
 pub fn zones(cluster: &Cluster) -> Vec<Finding> {
     if cluster.members.iter().all(|member| member.zone.is_empty()) {

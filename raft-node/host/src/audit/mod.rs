@@ -1,4 +1,4 @@
-//! The audit log: numbered, hash-chained JSON lines, which one thread writes to a file or to stdout. `docs/audit.md`
+//! The audit log: numbered, hash-chained JSON lines, which one thread writes to a file or to stdout. `docs/reference/formats.md`
 //! describes it for operators.
 //!
 //! ```text

@@ -2,7 +2,7 @@
 //!
 //! Each share is a limit, not a reservation: a cache fills only as far as the workload needs it. Memtables and buffers
 //! have a maximum useful size, and the event cache and the key metadata cache get what they leave.
-//! docs/memory.md lists the shares.
+//! docs/reference/limits.md lists the shares.
 
 mod usable;
 
