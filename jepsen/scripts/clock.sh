@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Makes the wall clock of a process jump, without touching the machine's: the process must have been started with
-# the variables that --env prints (libfaketime), and nothing else is affected. Monotonic time stays true.
+# Shifts the wall clock of a process with libfaketime. Start the process with the variables that --env prints.
+# The machine's clock and the process's monotonic clock do not change.
 #
 #   clock.sh --file FILE --env                         prints the variables; creates FILE
-#   clock.sh --file FILE --offset SECONDS [--seconds N]  from now on; with --seconds back to normal afterwards
+#   clock.sh --file FILE --offset SECONDS [--seconds N]  shifts the clock; with --seconds, resets it after that time
 #
-# Works for programs that ask libc (Dipper); Go programs (etcd) ask the kernel.
+# This works for programs that get the time from libc, such as Dipper. Go programs, such as etcd, bypass libc.
 #
 # Example: a member whose clock is an hour ahead for ten seconds
 #   env $(clock.sh --file /tmp/m0.clock --env) dipper --name m0 ... &
@@ -29,7 +29,7 @@ done
 library=$(ls /usr/lib/*/faketime/libfaketimeMT.so.1 /usr/lib64/faketime/libfaketimeMT.so.1 2>/dev/null | head -n 1) || true
 [ -n "$library" ] || fail "libfaketime is not installed"
 variables="LD_PRELOAD=$library FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_NO_CACHE=1 FAKETIME_TIMESTAMP_FILE=$file"
-put() { echo "$1" >"$file.new" && mv "$file.new" "$file"; } # in one piece: clocks are asked all the time
+put() { echo "$1" >"$file.new" && mv "$file.new" "$file"; } # Atomic, because the process reads the file constantly.
 
 if [ -n "$env" ]; then
     put +0
@@ -44,5 +44,5 @@ put "$offset"
 # shellcheck disable=SC2086
 seen=$(($(env $variables date +%s) - $(date +%s)))
 [ $((seen - offset)) -ge -2 ] && [ $((seen - offset)) -le 2 ] || fail "no effect: a clock is $seen s off"
-echo "clocks behind $file are $seen s off"
+echo "clocks that use $file are shifted by $seen s"
 [ -z "$seconds" ] || { sleep "$seconds" & wait $!; back; echo "back to normal"; }

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Takes the room on a disk away, for a while, and gives it back. The directory must be on a file system of its own: a
-# full root disk harms everybody.
+# Fills a disk for some seconds, and then frees the space. The directory must not be on the root file system, because
+# filling that would affect every program on the host.
 #
 #   disk.sh --directory DIR [--seconds 10] [--leave BYTES] [--at-most BYTES]
-#   disk.sh --make DIR [--size 768M]     a small ext4 in a file, mounted on DIR (root)
+#   disk.sh --make DIR [--size 768M]     creates a small ext4 file system in a file, and mounts it on DIR (needs root)
 #   disk.sh --remove DIR                 unmounts it and deletes the file
 #
-# --at-most (4 GiB) bounds what is written. For disks that are slow, fail syncs, or lose what was not synced, see
+# --at-most limits the bytes written (default 4 GiB). For slow disks, failed fsyncs and lost unsynced writes, see
 # `jepsen process disk --help`.
 #
 # Example: a member on a disk of its own that is full for ten seconds
@@ -48,7 +48,7 @@ if [ -n "$remove" ]; then
 fi
 [ -n "$directory" ] || { usage >&2; exit 1; }
 [ -d "$directory" ] || fail "$directory is no directory"
-[ "${seconds%.*}" -le 3600 ] || fail "an hour is enough"
+[ "${seconds%.*}" -le 3600 ] || fail "--seconds must be at most 3600"
 [ "$(stat -c %d "$directory")" != "$(stat -c %d /)" ] || fail "$directory is on the root disk"
 free() { df --output=avail -B1 "$directory" | tail -n 1 | tr -d ' '; }
 take=$(($(free) - leave))
@@ -59,7 +59,7 @@ give_back() { rm -f "$ballast"; }
 trap give_back EXIT
 trap 'exit 130' INT TERM
 fallocate -l "$take" "$ballast" 2>/dev/null || true
-# Block by block to the end, if nothing is to be left.
+# Without --leave, fill the remaining space block by block.
 [ "$leave" != 0 ] || dd if=/dev/zero of="$ballast" bs=4096 oflag=append conv=notrunc count=$((most / 4096)) 2>/dev/null || true
 [ "$(free)" -le $((leave + (16 << 20))) ] || fail "no effect: $(free) bytes are free"
 echo "$directory has $(free) bytes free"

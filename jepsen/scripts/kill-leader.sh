@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Kills the leader of a cluster, Dipper's or etcd's, and only that process; prints how long the others had no leader.
+# Kills the leader of a Dipper or etcd cluster, and prints how long the election of a new one took.
 #
 #   kill-leader.sh --endpoints A,B,C --pids P,Q,R [--signal KILL] [--times 1] [--every 10]
 #   kill-leader.sh --endpoints A,B,C --command 'ssh "$LEADER_HOST" sudo systemctl kill -s KILL dipper'
@@ -9,7 +9,7 @@
 # A bare number is always a process ID, even if a file has that name.
 # The script runs $ETCDCTL, dipperctl or etcdctl, which take TLS settings and credentials from ETCDCTL_* variables.
 #
-# Example: three members on loopback, the second one leads
+# Example: three members on loopback
 #   kill-leader.sh --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 --pids 4001,4002,4003
 set -euo pipefail
 usage() { sed -n '2,/^set /{/^set /d;s/^# \{0,1\}//;p}' "$0"; }
@@ -31,8 +31,8 @@ done
 [ -n "$endpoints" ] && [ -n "$pids$command" ] || { usage >&2; exit 1; }
 IFS=, read -r -a endpoint <<<"$endpoints"
 IFS=, read -r -a pid <<<"$pids"
-[ -n "$command" ] || [ ${#endpoint[@]} = ${#pid[@]} ] || fail "as many pids as endpoints, please"
-[ "$times" -le 1000 ] || fail "1000 times are enough"
+[ -n "$command" ] || [ ${#endpoint[@]} = ${#pid[@]} ] || fail "--pids needs one entry for each of --endpoints"
+[ "$times" -le 1000 ] || fail "--times must be at most 1000"
 ctl=${ETCDCTL:-$(command -v dipperctl || command -v etcdctl)} || fail "neither dipperctl nor etcdctl is installed"
 # etcdctl rejects a flag whose variable is set too.
 unset ETCDCTL_ENDPOINTS ETCDCTL_WRITE_OUT
@@ -68,11 +68,11 @@ for round in $(seq "$times"); do
         [[ $process =~ ^[0-9]+$ ]] || process=$(cat -- "$process")
         # `kill` takes 0 and negative numbers for whole groups of processes.
         [[ $process =~ ^[1-9][0-9]*$ ]] || fail "${pid[who]} names no process ID"
-        kill -0 "$process" 2>/dev/null || fail "${endpoint[who]} leads, but its process $process is not there"
+        kill -0 "$process" 2>/dev/null || fail "${endpoint[who]} is the leader, but its process $process does not exist"
         kill -s "$signal" "$process"
         echo "SIG$signal to the leader ${endpoint[who]}, process $process"
     fi
     await_leader "no new leader"
-    echo "${endpoint[who]} leads $((($(date +%s%N) - began) / 1000000)) ms later (asking takes some of it)"
+    echo "${endpoint[who]} is the leader after $((($(date +%s%N) - began) / 1000000)) ms, including the status requests"
     [ "$round" = "$times" ] || sleep "$every"
 done

@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
-# Drops packets that arrive in a network namespace from some addresses, for a while; counts them, and heals.
+# Drops the packets that a network namespace receives from some addresses. After some seconds, removes the rules and
+# prints the number of dropped packets.
 #
 #   partition.sh --namespace NAME --from IP[,IP...] [--seconds 5] [--loss PERCENT] [--both]
 #   partition.sh --this-host --from IP[,IP...] ...
 #
-#   one direction   NAME does not hear the addresses: a deaf member. For a mute one give the others' namespaces.
-#   --both          it cannot answer them either
-#   --loss 30       only that share is lost
+#   by default      drops only incoming packets. To drop only a member's outgoing ones, name its peers' namespaces
+#   --both          also drops outgoing packets to those addresses
+#   --loss 30       drops only that percentage of the packets
 #
-# Only in the named namespace (`ip netns`), or with --this-host in the script's own. All ports are affected, so do not
-# list the address from which you are logged in.
+# The rules apply to the named namespace (`ip netns`), or with --this-host to the script's own. All ports are affected,
+# so do not list the address from which you are logged in.
 #
 # Example: member m0 is cut off from m1 and m2 for ten seconds
 #   partition.sh --namespace m0 --from 10.99.0.2,10.99.0.3 --both --seconds 10
@@ -31,7 +32,7 @@ while [ $# -gt 0 ]; do
     esac
 done
 [ -n "$namespace" ] && [ -n "$from" ] || { usage >&2; exit 1; }
-[ "${seconds%.*}" -le 3600 ] || fail "an hour is enough"
+[ "${seconds%.*}" -le 3600 ] || fail "--seconds must be at most 3600"
 [ ${#inside[@]} = 0 ] || [ -e "/run/netns/$namespace" ] || fail "there is no network namespace $namespace"
 command -v nft >/dev/null || fail "nft is not installed"
 
@@ -46,7 +47,7 @@ rules="table inet $table {
     chain out { type filter hook output priority 0; ip daddr { $from } $share counter drop; }"
 "${inside[@]}" nft -f - <<<"$rules
 }"
-echo "$namespace does not hear $from${loss:+, $loss % of it}${both:+, nor do they hear it}"
+echo "$namespace drops ${loss:+$loss% of the }packets from $from${both:+, in both directions}"
 sleep "$seconds" &
 wait $!
 dropped=$("${inside[@]}" nft list table inet "$table" |

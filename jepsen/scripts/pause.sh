@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Stops processes (SIGSTOP) for a while and lets them go on, whatever happens to this script.
+# Pauses processes with SIGSTOP, and resumes them after some seconds or when this script is interrupted.
 #
 #   pause.sh --pids P[,Q...] [--seconds 2]
 #
-# Example: the leader sleeps for 5 seconds and wakes up deposed
+# Example: pause the leader for 5 seconds, so that the other members elect a new one
 #   pause.sh --pids 4002 --seconds 5
 set -euo pipefail
 usage() { sed -n '2,/^set /{/^set /d;s/^# \{0,1\}//;p}' "$0"; }
@@ -19,7 +19,7 @@ while [ $# -gt 0 ]; do
     esac
 done
 [ -n "$pids" ] || { usage >&2; exit 1; }
-[ "${seconds%.*}" -le 3600 ] || fail "an hour is enough"
+[ "${seconds%.*}" -le 3600 ] || fail "--seconds must be at most 3600"
 IFS=, read -r -a pid <<<"$pids"
 
 resume() { for p in "${pid[@]}"; do kill -CONT "$p" 2>/dev/null || true; done; }
@@ -40,4 +40,4 @@ echo "stopped: $pids"
 sleep "$seconds" &
 wait $!
 resume
-echo "going on: $pids"
+echo "resumed: $pids"

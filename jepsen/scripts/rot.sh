@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Flips bits in a file that nobody has open, and keeps a copy of it as it was.
+# Flips bits in a file that no process has open, and keeps a copy of the original.
 #
 #   rot.sh --file FILE [--bits 1] [--seed N]      FILE.sound is the copy
 #   rot.sh --restore FILE
 #
-# Damage a minority of members only: what is damaged on a majority is lost.
+# Damage only a minority of the members, because data that is damaged on a quorum can be lost.
 #
 # Example: one bit in the log of a stopped member
 #   rot.sh --file /var/lib/m0/raft/000008.log --bits 1
@@ -29,10 +29,10 @@ if [ -n "$restore" ]; then
     exit 0
 fi
 [ -n "$file" ] || { usage >&2; exit 1; }
-[ -s "$file" ] || fail "$file is no file, or an empty one"
-[ "$bits" -le 10000 ] || fail "10000 bits are enough"
+[ -s "$file" ] || fail "$file is missing or empty"
+[ "$bits" -le 10000 ] || fail "--bits must be at most 10000"
 real=$(readlink -f "$file")
-holders=$(find /proc/[0-9]*/fd -maxdepth 1 -lname "$real" 2>/dev/null || true) # processes end while it looks
+holders=$(find /proc/[0-9]*/fd -maxdepth 1 -lname "$real" 2>/dev/null || true) # Processes can exit during the search.
 [ -z "$holders" ] || fail "$file is open in a process; stop it first"
 [ ! -e "$file.sound" ] || fail "$file.sound exists: restore it first"
 cp -p "$file" "$file.sound"
@@ -46,4 +46,4 @@ for _ in $(seq "$bits"); do
     printf "\\x$(printf %02x "$flipped")" | dd of="$file" bs=1 seek="$at" conv=notrunc 2>/dev/null
     echo "byte $at of $size: $byte is now $flipped"
 done
-! cmp -s "$file" "$file.sound" || fail "no effect: every flip was taken back by another"
+! cmp -s "$file" "$file.sound" || fail "no effect: the flips cancelled each other out"
