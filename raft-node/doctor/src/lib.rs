@@ -26,6 +26,9 @@ pub use units::bytes;
 /// How long a member reuses its sample of all members, regardless of the number of clients.
 pub const SAMPLE_REUSED_FOR: Duration = Duration::from_secs(2);
 
+/// Highest revision that a Lua client, such as Apache APISIX, prints exactly. Its JSON encoder keeps 14 digits.
+pub const LUA_REVISION_MAX: i64 = 99_999_999_999_999;
+
 /// Returns the local Unix time in milliseconds.
 pub fn unix_ms() -> i64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

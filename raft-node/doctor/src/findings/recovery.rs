@@ -1,8 +1,8 @@
-//! Reports what an accident or a recovery has left behind: rolled-back members, data that the cluster lacks, and a
-//! leftover `--force-new-cluster`.
+//! Reports what an accident or a recovery has left behind: rolled-back members, data that the cluster lacks, a
+//! leftover `--force-new-cluster`, and revisions that are too long for some clients.
 
 use super::{Finding, advice, bad, members::give_up, quoted_name, series_values};
-use crate::{Cluster, KeptCopy, Member, MemberReport, quote};
+use crate::{Cluster, KeptCopy, LUA_REVISION_MAX, Member, MemberReport, quote};
 
 const CHECK: &str = "membership";
 const ROLLBACKS: &str = "dipper_rollbacks_total";
@@ -22,6 +22,7 @@ pub fn recovery(cluster: &Cluster) -> Vec<Finding> {
         findings.extend(force_flag(member, report));
     }
     findings.extend(quorum_rollback(cluster));
+    findings.extend(long_revisions(cluster));
     findings
 }
 
@@ -75,6 +76,18 @@ fn quorum_rollback(cluster: &Cluster) -> Option<Finding> {
     );
     let is_quorum = names.len() > 1 && 2 * names.len() >= cluster.voters().count();
     (is_quorum && cluster.has_leader()).then(|| advice(CHECK, text).step(RESTART_CACHES))
+}
+
+/// Notes the revisions that `--bump-to` gives, as did a recovery in 0.5.0. Most clients handle them.
+fn long_revisions(cluster: &Cluster) -> Option<Finding> {
+    let mut revisions = series_values(cluster, "etcd_debugging_mvcc_current_revision");
+    let text = "Revisions have more than 14 digits. Lua clients such as Apache APISIX round them and miss changes, and \
+                clients with 32-bit revisions such as Vineyard fail";
+    let step =
+        "If you run such a client, copy the keys to a new cluster. See \"Shorten long revisions\" in docs/backup.md.";
+    revisions
+        .any(|(_, revision)| revision > LUA_REVISION_MAX as f64)
+        .then(|| advice("revision", text).step(step))
 }
 
 fn diverged(member: &Member, copy: &KeptCopy) -> Finding {

@@ -207,3 +207,15 @@ fn leftover_force_flag_is_a_problem() {
         assert_eq!(problems(&cluster).len(), count);
     }
 }
+
+#[test]
+fn revision_of_more_than_14_digits_is_a_note() {
+    let at = |revision: i64| {
+        let metrics = format!("{CURRENT}etcd_debugging_mvcc_current_revision {revision}\n");
+        cluster(&[Some(metrics.as_str()); 3])
+    };
+    let findings = all(&at(crate::LUA_REVISION_MAX));
+    assert!(findings.iter().all(|finding| finding.check != "revision"));
+    let (verdict, _) = find(&at(crate::LUA_REVISION_MAX + 1), "more than 14 digits");
+    assert_eq!(verdict, Verdict::Advice);
+}
