@@ -173,8 +173,8 @@ pub const DAMAGED_RETRY_AFTER: Duration = Duration::from_secs(30);
 pub const REPAIRS_FORGOTTEN_AFTER: Duration = Duration::from_hours(12);
 /// How long a joining member keeps trying to reach the cluster.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum revision that a recovery accepts from its client, so that later revisions cannot overflow.
-pub const RECOVERY_REVISION_MAX: i64 = i64::MAX / 2;
+/// Maximum time that a recovery waits for the archive's highest revision. It must not depend on the backup storage.
+pub const RECOVERY_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum time that a recovery waits for a peer before it takes the peer for unreachable.
 pub const SURVEY_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 /// Interval between a joining member's attempts to reach the cluster.

@@ -109,7 +109,7 @@ fn restore_into(cluster: &Cluster, member: usize, snapshot: &Path, bump_revision
         snapshot,
         Import {
             bump_revision,
-            bump_to: 0,
+            ..Import::default()
         },
         false,
     )

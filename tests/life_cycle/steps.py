@@ -156,7 +156,7 @@ class LifeCycle:
         self.cluster.ctl("recover", "--yes")
         self.cluster.start_ready(*lost)
         raised = self.cluster.client.revision()
-        check(raised >= self.model.revision + BUMP, f"revision {self.model.revision} became {raised}")
+        check(raised == self.model.revision + BUMP, f"revision {self.model.revision} became {raised}")
         self.model.revision = raised
 
     def restore_snapshot(self) -> None:

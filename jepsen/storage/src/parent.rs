@@ -259,7 +259,7 @@ impl Parent {
             (
                 Import {
                     bump_revision,
-                    bump_to: 0,
+                    ..Import::default()
                 },
                 replay,
             ),

@@ -41,6 +41,8 @@ pub struct Import {
     /// Amount added to the store's revision, so that clients that saw revisions newer than the backup do not see the
     /// revision decrease.
     pub bump_revision: i64,
+    /// The revision that `bump_revision` is added to instead, if it is above the store's.
+    pub bump_above: i64,
     /// The revision to continue at instead, if it is above the store's.
     pub bump_to: i64,
 }
@@ -55,12 +57,28 @@ pub struct Imported {
 }
 
 impl Import {
+    /// Number of revisions that a restore or a recovery skips, as etcd's documentation recommends. Clients may have
+    /// seen revisions that no copy holds. Their watches then fail as compacted, so that they list again.
+    pub const STEP: i64 = 1_000_000_000;
+    /// Maximum revision that an operator can name, so that later revisions cannot overflow.
+    pub const ABOVE_MAX: i64 = i64::MAX / 2;
+
+    /// Returns the options that continue one [`Self::STEP`] above both `revision` and the store's revision.
+    pub fn above(revision: i64) -> Self {
+        Self {
+            bump_revision: Self::STEP,
+            bump_above: revision,
+            bump_to: 0,
+        }
+    }
+
     /// Returns the options that continue at the Unix time `time_ms`, in microseconds. No cluster creates a revision per
-    /// microsecond, so that exceeds the revisions of all earlier histories, even those of which no copy is left. If the
-    /// store is ahead of the clock, they add more revisions than a disaster can lose.
+    /// microsecond, so that exceeds the revisions of all earlier histories, but some clients cannot hold 16 digits. A
+    /// store that is ahead of the clock gains one [`Self::STEP`].
     pub fn at_time(time_ms: u64) -> Self {
         Self {
-            bump_revision: 1_000_000_000,
+            bump_revision: Self::STEP,
+            bump_above: 0,
             bump_to: time_ms.saturating_mul(1000).min(REVISION_MAX as u64) as i64,
         }
     }
@@ -70,7 +88,7 @@ impl Import {
         if self.bump_to > revision {
             self.bump_to
         } else {
-            revision.saturating_add(self.bump_revision)
+            revision.max(self.bump_above).saturating_add(self.bump_revision)
         }
     }
 

@@ -615,7 +615,7 @@ proptest! {
         let file = Reader::open(&backup, std::fs::metadata(&backup).unwrap().len()).unwrap();
         let status = Status::read(&file, |_| {}).unwrap();
         prop_assert_eq!(status.total_keys, model.latest().len());
-        let made = Import { bump_revision: bump as i64, bump_to: 0 }.run_with(&engine, &options(0, 0, 0, 2).shrunk(seed), &file, members, |_| {}).unwrap();
+        let made = Import { bump_revision: bump as i64, ..Import::default() }.run_with(&engine, &options(0, 0, 0, 2).shrunk(seed), &file, members, |_| {}).unwrap();
         model.restore_from_backup(bump);
         prop_assert_eq!((made.revision, made.keys), (model.revision(), model.latest().len() as i64));
         let mut restored = recover(engine.crash(), options(1000, 1000, 1000, 2).shrunk(seed));

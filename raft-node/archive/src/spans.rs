@@ -3,7 +3,10 @@
 //! This takes a few requests per snapshot. It finds the gaps that the archiver has marked, but not an object that was
 //! lost or damaged in the middle of an older span: `dipperctl snapshot verify` reads everything.
 
-use crate::{Error, Snapshot, Timeline, change_object, timeline::bisect};
+use crate::{
+    Archive, Error, Snapshot, Timeline, change_object,
+    timeline::{bisect, if_intact},
+};
 
 /// A time range without gaps. A cluster can be restored to any point in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +23,17 @@ pub struct Span {
     pub snapshots: usize,
     /// Number of those snapshots that are encrypted.
     pub encrypted_snapshots: usize,
+}
+
+impl Archive {
+    /// Returns the highest revision of all timelines, or 0 if there is none. This needs no private key.
+    pub async fn highest_revision(&self) -> Result<i64, Error> {
+        let mut highest = 0;
+        for id in self.timeline_ids().await? {
+            highest = highest.max(self.timeline(id).highest_revision().await?);
+        }
+        Ok(highest)
+    }
 }
 
 impl Timeline {
@@ -48,11 +62,20 @@ impl Timeline {
         Ok(spans)
     }
 
-    /// Returns the highest revision of this timeline and all others in its archive.
-    pub async fn highest_revision_in_archive(&self) -> Result<i64, Error> {
-        let mut highest = 0;
-        for timeline in self.archive.timelines().await? {
-            highest = (timeline.spans().await?.iter()).fold(highest, |highest, span| highest.max(span.to_revision));
+    /// Returns the archive that holds this timeline.
+    pub fn archive(&self) -> &Archive {
+        &self.archive
+    }
+
+    /// Returns the highest revision that a snapshot or an intact change object shows, even if it cannot be restored.
+    async fn highest_revision(&self) -> Result<i64, Error> {
+        let snapshots = self.snapshots().await?;
+        let revisions = snapshots.iter().map(|snapshot| snapshot.position().revision);
+        let highest = revisions.max().unwrap_or(0);
+        for listed in self.list_last(&snapshots).await?.iter().rev() {
+            if let Some(object) = if_intact(self.read(listed.number).await)? {
+                return Ok(highest.max(object.to().revision));
+            }
         }
         Ok(highest)
     }

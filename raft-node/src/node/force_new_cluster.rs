@@ -38,7 +38,7 @@ pub enum Force {
 pub struct Order {
     /// The process, data directory and last entry that the order applies to.
     target: String,
-    /// The highest revision of any surviving member.
+    /// The highest revision that a surviving member or the archive shows, or that the operator has named.
     highest_revision: i64,
 }
 
@@ -211,7 +211,7 @@ pub fn give_up(config: &mut Config, logger: &Logger) -> Result<(), StartError> {
 /// Returns the revision at which a recovery continues after `highest`. A cluster that `follows` another one keeps its
 /// revision, or it would take the source's next changes for ones that it already has.
 pub(super) fn raised_revision(highest: i64, follows: bool) -> Option<i64> {
-    (!follows).then(|| Import::at_time(now_ms()).bumped(highest))
+    (!follows).then(|| highest.saturating_add(Import::STEP))
 }
 
 /// Returns the recovered log state with every entry marked as committed.

@@ -10,8 +10,10 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api::member::Member as _;
+use archive::Archive;
 use host::{
     MemberId,
+    backup::Import,
     data_dir::{ChoiceFile, DataDir},
 };
 use proto::{
@@ -20,7 +22,7 @@ use proto::{
     recovery::{ContinueAlone, MakePlan, Plan, RecordChoice, RecoverRequest, RecoverResponse, recover_request::Step},
 };
 use slog::warn;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::timeout};
 
 use super::{
     Node, Running,
@@ -29,13 +31,14 @@ use super::{
     tasks::blocking,
     wait_for_reason,
 };
-use crate::limits;
+use crate::{config::Config, limits};
 
 const CHANGED: &str = "has changed since the plan was made. Run the command again";
 
 /// A member's state of an unfinished recovery.
 pub struct Recovery {
     incarnation: String,
+    archive: Option<Archive>,
     /// The file, and the ID that it holds or 0.
     choice: Mutex<(ChoiceFile, u64)>,
     /// Set once this member must restart to continue alone.
@@ -43,11 +46,12 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    pub fn open(data_dir: &DataDir) -> Arc<Self> {
+    pub fn open(data_dir: &DataDir, config: &Config) -> Arc<Self> {
         let file = data_dir.choice_file();
         let chosen = file.read();
         Arc::new(Self {
             incarnation: data_dir.incarnation.to_string(),
+            archive: config.archive.as_ref().map(|(archive, _)| archive.clone()),
             choice: Mutex::new((file, chosen)),
             order: watch::Sender::new(None),
         })
@@ -59,6 +63,18 @@ impl Recovery {
 
     fn is_restarting(&self) -> bool {
         self.order.borrow().is_some()
+    }
+
+    /// Returns the archive's highest revision, or 0 without an archive. It may be from a history that no survivor has.
+    async fn archived_revision(&self) -> Result<i64, String> {
+        let Some(archive) = &self.archive else {
+            return Ok(0);
+        };
+        let limit = limits::RECOVERY_ARCHIVE_TIMEOUT;
+        match timeout(limit, archive.highest_revision()).await {
+            Ok(read) => read.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("{} did not respond within {limit:?}", archive.name())),
+        }
     }
 }
 
@@ -110,10 +126,12 @@ impl Node {
 
     /// Returns the plan, and the refusal if no member may be chosen.
     async fn make_plan(&self, step: MakePlan) -> Result<(Plan, Option<String>), Error> {
-        let survey = self.survey(step.reports).await?;
+        let (survey, archived) = tokio::join!(self.survey(step.reports), self.recovery.archived_revision());
+        let survey = survey?;
         let mut plan = Plan {
             members: survey.members.clone(),
-            highest_revision: highest_revision(&survey),
+            highest_revision: highest_revision(&survey, archived.as_ref().ok().copied()),
+            archive_error: archived.err().unwrap_or_default(),
             is_automatic: self.auto.is_some(),
             ..Plan::default()
         };
@@ -152,6 +170,8 @@ impl Node {
                 "member {own} would not start again: {error}. Fix that, and run the command again"
             )));
         }
+        // The plan may come from a member that does not read the archive. The survey follows, so that it is current.
+        let archived = self.recovery.archived_revision().await.ok();
         let survey = self.survey(Vec::new()).await?;
         let named = if step.is_named { own.to_string() } else { String::new() };
         let last = (step.last_term, step.last_index);
@@ -160,7 +180,7 @@ impl Node {
             if (chosen.id, choice.1) != (own.0, own.0) || chosen.lineage.as_ref().map(Lineage::end) != Some(last) {
                 return Err(format!("the cluster {CHANGED}"));
             }
-            let revision = highest_revision(&survey).max(step.highest_revision.min(limits::RECOVERY_REVISION_MAX));
+            let revision = highest_revision(&survey, archived).max(step.highest_revision.min(Import::ABOVE_MAX));
             warn!(
                 self.logger,
                 "restarting to continue alone, by order of dipperctl recover"
@@ -172,9 +192,9 @@ impl Node {
     }
 }
 
-fn highest_revision(survey: &Survey) -> i64 {
+fn highest_revision(survey: &Survey, archived: Option<i64>) -> i64 {
     let revisions = survey.survivors.iter().map(|survivor| survivor.revision);
-    revisions.max().unwrap_or(0)
+    revisions.chain(archived).max().unwrap_or(0)
 }
 
 /// Forgets the choice of a recovery whenever this member has a leader.

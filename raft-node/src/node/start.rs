@@ -168,7 +168,7 @@ impl Prepared {
         let history_hold = opened.state_directory.history_hold().clone();
         let (incarnation, watermarks) = (opened.data_dir.incarnation.0, opened.data_dir.watermarks_file());
         opened.data_dir.watch_files();
-        let recovery = Recovery::open(&opened.data_dir);
+        let recovery = Recovery::open(&opened.data_dir, config);
         let core = Core::start(config, identity, opened, (listeners.peer, certificates), logger)?;
         if auto.is_none() && config.auto_dir().is_marked_removed() {
             let reason = "a peer said so before this start".to_owned();

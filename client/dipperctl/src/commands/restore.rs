@@ -14,13 +14,18 @@ use host::{
 use super::{encryption::Plaintext, other_hosts::print_commands_for_other_hosts};
 use crate::{
     args::{positional::one_file, program},
-    failure::Failure,
+    failure::{Exit, Failure},
     output::{print_line, print_note, progress::bar, timestamp},
-    support::archive::{Location, Reader},
+    support::{
+        archive::{Location, Reader, highest_revision},
+        revisions,
+    },
 };
 
 /// Maximum age of the time in `--bump-to`. An older one may have been used for an earlier restore.
 const BUMP_TO_AGE_MAX_MS: u64 = 24 * 3_600_000;
+/// The other flags that decide the revision after a restore.
+const NOT_WITH_BUMP_ABOVE: [&str; 4] = ["bump_to", "bump_revision", "mark_compacted", "follow"];
 
 #[derive(Debug, Args)]
 pub struct Restore {
@@ -58,7 +63,14 @@ pub struct Restore {
     /// Ignore snapshot integrity hash value (required if copied from data directory)
     #[arg(long)]
     skip_hash_check: bool,
-    /// Continue above the revisions of every earlier restore and recovery: the current time, the same on all hosts
+    /// Continue 1,000,000,000 above this revision or the restored one, whichever is higher. Give the highest revision
+    /// that a member or the archive shows, the same on all hosts
+    #[arg(long, value_name = "REVISION", value_parser = revisions::parser(), conflicts_with_all = NOT_WITH_BUMP_ABOVE)]
+    bump_above: Option<i64>,
+    /// Like --bump-above, with the highest revision in this archive. Only for a cluster of one member
+    #[arg(long, value_name = "LOCATION", conflicts_with_all = NOT_WITH_BUMP_ABOVE)]
+    bump_above_archive: Option<String>,
+    /// Continue at this time in microseconds, which is too long a revision for some clients. Prefer --bump-above
     #[arg(long, value_name = "TIME", conflicts_with_all = ["bump_revision", "mark_compacted", "follow"])]
     bump_to: Option<String>,
     /// How much to increase the latest revision after restore
@@ -101,13 +113,7 @@ impl Restore {
             Some(_) => self.restore_archive(until, &member, import)?,
             None => (self.restore_file(&member, import)?, String::new()),
         };
-        if self.bump_to.is_some() && restored.revision > import.bump_to {
-            print_note(&format!(
-                "Warning: the data is ahead of the clock, so an earlier restore of it has used the same revisions. If \
-                 there was one, restore again with a --bump-to after {}",
-                timestamp::format(restored.revision as u64 / 1000)
-            ));
-        }
+        self.warn_of_revision(restored.revision, import);
         for member in &members {
             let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();
             print_line(&format!(
@@ -125,6 +131,22 @@ impl Restore {
         ))
     }
 
+    fn warn_of_revision(&self, revision: i64, import: Import) {
+        if self.bump_to.is_none() {
+            revisions::warn_if_long(revision, revisions::SHORTEN);
+            return;
+        }
+        let advice = "If you run such a client, restore again with --bump-above instead of --bump-to";
+        revisions::warn_if_long(revision, advice);
+        if revision > import.bump_to {
+            print_note(&format!(
+                "Warning: the data is ahead of the clock, so an earlier restore of it has used the same revisions. If \
+                 there was one, restore again with a --bump-to after {}",
+                timestamp::format(revision as u64 / 1000)
+            ));
+        }
+    }
+
     fn until(&self) -> Result<Until, Failure> {
         if self.location.from.is_some() && !self.args.is_empty() {
             return Err(Failure::arguments(
@@ -139,10 +161,13 @@ impl Restore {
     }
 
     fn import(&self, members: usize) -> Result<Import, Failure> {
+        if let Some(revision) = self.bump_above.max(self.archived_revision(members)?) {
+            return Ok(Import::above(revision));
+        }
         let Some(time) = &self.bump_to else {
             return Ok(Import {
                 bump_revision: i64::from(self.bump_revision),
-                bump_to: 0,
+                ..Import::default()
             });
         };
         let (time_ms, now_ms) = (
@@ -156,6 +181,28 @@ impl Restore {
             )));
         }
         Ok(Import::at_time(time_ms))
+    }
+
+    /// Returns the highest revision in `--bump-above-archive`, if that is given.
+    fn archived_revision(&self, members: usize) -> Result<Option<i64>, Failure> {
+        let Some(location) = &self.bump_above_archive else {
+            return Ok(None);
+        };
+        let highest = highest_revision(location).map_err(|failure| {
+            let text = format!(
+                "cannot read --bump-above-archive: {}. Fix that, or name the revision with --bump-above instead",
+                failure.message
+            );
+            Failure::new(Exit::Error, text)
+        })?;
+        // The old cluster, or the members that were restored first, may write to it before the next host reads it.
+        if members > 1 {
+            return Err(Failure::arguments(format!(
+                "--bump-above-archive could give each host another revision. Use --bump-above {} on every host",
+                highest.max(self.bump_above.unwrap_or(0))
+            )));
+        }
+        Ok(Some(highest))
     }
 
     fn restore_file(&self, member: &NewMember<'_>, import: Import) -> Result<Imported, Failure> {

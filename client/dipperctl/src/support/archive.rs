@@ -109,10 +109,22 @@ pub fn runtime() -> Result<Runtime, Failure> {
 
 /// Opens the archive at the `--from` location.
 pub fn open(location: &str) -> Result<Archive, Failure> {
-    if !location.contains(":/") && !Path::new(location).is_dir() {
+    if is_missing_directory(location) {
         return Err(Failure::arguments(format!("--from {location}: no such directory")));
     }
     Ok(Archive::open(location)?)
+}
+
+/// Returns the highest revision in the archive at `location`. Must be called outside a Tokio runtime.
+pub fn highest_revision(location: &str) -> Result<i64, Failure> {
+    if is_missing_directory(location) {
+        return Err(Failure::arguments(format!("{location}: no such directory")));
+    }
+    Ok(runtime()?.block_on(Archive::open(location)?.highest_revision())?)
+}
+
+fn is_missing_directory(location: &str) -> bool {
+    !location.contains(":/") && !Path::new(location).is_dir()
 }
 
 /// A past state in a temporary directory, which is removed on drop.
@@ -159,13 +171,13 @@ impl Reader {
 
     /// Warns if a timeline has reached `revision`. Unreadable timelines must not prevent a restore.
     pub fn warn_if_used(&self, revision: i64) {
-        if let Ok(highest) = self.runtime.block_on(self.timeline.highest_revision_in_archive())
+        if let Ok(highest) = self.runtime.block_on(self.timeline.archive().highest_revision())
             && highest >= revision
         {
             print_note(&format!(
                 "Warning: this restore continues at revision {revision}, but clients may have seen revision {highest}, \
                  and their watches would miss changes. Unless the other members already run on this restore, restore \
-                 all members again with --bump-to and the current time"
+                 all members again with --bump-above {highest}"
             ));
         }
     }

@@ -9,3 +9,4 @@ pub mod member_clients;
 pub mod member_id;
 pub mod past;
 pub mod retry;
+pub mod revisions;

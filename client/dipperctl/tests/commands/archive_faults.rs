@@ -194,7 +194,7 @@ fn verify_checks_the_new_timeline_after_a_restore() {
     archived.put_archived("old");
     archived.cluster.kill(0);
     fs::remove_dir_all(&archived.cluster.member(0).data_dir).unwrap();
-    let restore = ["snapshot", "restore", "--from", &archived.archive, "--bump-to=now"];
+    let restore = ["snapshot", "restore", "--from", &archived.archive, "--bump-above=0"];
     archived.cluster.restore_all(Path::new(DIPPERCTL), &restore);
     archived.cluster.restart_ready(0);
     let revision = archived.put_archived("new");

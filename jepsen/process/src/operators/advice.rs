@@ -274,7 +274,9 @@ impl Site {
 
     fn run_recover(&mut self, more: &[&str]) -> Result<String> {
         let seen = self.ledger.revision_max;
-        let output = self.dipperctl(&[&["recover", "--yes"], more].concat())?;
+        let flag = self.flag_for_unseen_history(more)?;
+        let more: Vec<&str> = more.iter().copied().chain(flag.as_deref()).collect();
+        let output = self.dipperctl(&[&["recover", "--yes"], &more[..]].concat())?;
         (0..HOSTS).try_for_each(|host| self.read_log(host).map(drop))?;
         let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         self.note(format!(

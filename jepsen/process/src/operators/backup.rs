@@ -1,6 +1,8 @@
 //! Restores of the whole cluster from one snapshot file. Neither they nor recoveries may use a revision again.
 
-use std::{fs, time::UNIX_EPOCH};
+use std::fs;
+
+use serde_json::Value;
 
 use super::{
     host::Host,
@@ -9,6 +11,9 @@ use super::{
     steps::NOTES,
 };
 use crate::command::{Result, failed};
+
+/// Number of revisions that a restore or a recovery skips.
+const STEP: u64 = 1_000_000_000;
 
 impl Site {
     pub fn save_backup(&mut self) -> Result<()> {
@@ -20,13 +25,14 @@ impl Site {
     /// Follows the manual's steps on every declared host.
     pub fn restore_backup(&mut self) -> Result<()> {
         (0..HOSTS).try_for_each(|host| self.wipe(host, Volumes::All))?;
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        // No member is left to show the later history, so the operator names its last revision.
+        let seen = self.ledger.revision_max;
         for index in 0..self.size {
             self.hosts[index].has_force_flag = false;
-            let (host, seen) = (&self.hosts[index], self.ledger.revision_max);
+            let host = &self.hosts[index];
             let mut flags = vec![
                 self.backup.0.display().to_string(),
-                format!("--bump-to={now}"),
+                format!("--bump-above={seen}"),
                 format!("--name={}", host.name),
                 format!("--initial-cluster={}", self.correct_list().trim().replace('\n', ",")),
                 format!("--initial-advertise-peer-urls={}", host.peer.url()),
@@ -55,6 +61,21 @@ impl Site {
             Some((number, _)) => failed(format!("the restored cluster lacks the write {number}")),
             None => Ok(()),
         }
+    }
+
+    /// Reads the plan of a recovery. Returns the flag that the manual asks for if no listed member has reached the
+    /// latest restore or recovery.
+    pub fn flag_for_unseen_history(&mut self, more: &[&str]) -> Result<Option<String>> {
+        let seen = self.ledger.revision_max;
+        if seen < STEP {
+            return Ok(None);
+        }
+        let output = self.dipperctl(&[&["recover", "--write-out=json"], more].concat())?;
+        let plan: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let members = plan["members"].as_array().into_iter().flatten();
+        let shown = members.filter_map(|member| member["revision"].as_u64()).max();
+        let is_shown = plan["refusal"].is_null() && shown.is_some_and(|shown| shown / STEP >= seen / STEP);
+        Ok((!is_shown).then(|| format!("--bump-above={seen}")))
     }
 
     /// Checks that the revision after `label` in a command's output is above `seen`.

@@ -17,9 +17,6 @@ use tokio::runtime::Runtime;
 
 use crate::{config::Config, limits};
 
-/// The archive lags the cluster, so clients may have seen revisions that it lacks. Skipping this many revisions makes
-/// their watches fail as compacted, so that they list again. etcd's documentation recommends the same number.
-const REVISION_BUMP: i64 = 1_000_000_000;
 const SAME_ARCHIVE: &str = "Stop all members, give them the same --backup-to, and empty their data directories";
 
 /// Returns the timeline to restore, or `None` if the archive holds no cluster. The outer error is temporary, and the
@@ -85,7 +82,7 @@ pub fn restore(
     };
     // Each empty timeline may be an earlier restore of this one, which was lost before its first snapshot.
     let lost_restores = runtime.block_on(archive.empty_timelines()).map_err(failed)?;
-    let bump_revision = REVISION_BUMP * (1 + lost_restores as i64);
+    let bump_revision = Import::STEP * (1 + lost_restores as i64);
     let timeline = archive.timeline(timeline);
     let target = runtime.block_on(timeline.resolve(Until::End)).map_err(failed)?;
     if target.revision + bump_revision < peer_revision {
@@ -105,7 +102,7 @@ pub fn restore(
     };
     let import = Import {
         bump_revision,
-        bump_to: 0,
+        ..Import::default()
     };
     let restored = timeline.restore(&target, (&member, import), (download, runtime), &log_progress(logger));
     let restored = restored.map_err(|error| match error {

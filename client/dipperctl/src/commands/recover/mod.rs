@@ -16,6 +16,7 @@ use std::{
 
 use clap::Args;
 use futures_util::future::join_all;
+use host::backup::Import;
 use proto::{
     node::{Lineage, RunningMember},
     recovery::{ContinueAlone, MakePlan, Plan, RecordChoice, SurveyedMember, recover_request::Step},
@@ -27,6 +28,7 @@ use crate::{
     args::global::Global,
     failure::{Exit, Failure},
     output::{Format, print_note},
+    support::revisions,
 };
 
 /// Time for the chosen member to stop, replay its log and serve again.
@@ -38,6 +40,10 @@ pub struct Recover {
     /// Member that continues alone [default: the one with the newest history]
     #[arg(long, value_name = "NAME|ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     member: Option<String>,
+    /// Highest revision that clients may have seen, if no reachable member and no archive shows it. The cluster
+    /// continues 1,000,000,000 above the highest of these
+    #[arg(long, value_name = "REVISION", value_parser = revisions::parser())]
+    bump_above: Option<i64>,
     /// Recover without asking
     #[arg(short, long)]
     yes: bool,
@@ -51,21 +57,29 @@ impl Recover {
             member: self.member.clone().unwrap_or_default(),
             reports: routes.reports().cloned().collect(),
         });
-        let response = routes.send_to_any(step).await.map_err(failed)?;
-        let plan = response.plan.unwrap_or_default();
+        let response = routes.send_to_any(step.clone()).await.map_err(failed)?;
+        let mut plan = response.plan.unwrap_or_default();
+        let planner = response.report.unwrap_or_default().id;
+        let reached = consult_chosen(&routes, &mut plan, planner, step).await;
+        plan.highest_revision = plan.highest_revision.max(self.bump_above.unwrap_or(0));
+        if plan.raised_revision != 0 {
+            let lowest = plan.highest_revision.saturating_add(Import::STEP);
+            plan.raised_revision = plan.raised_revision.max(lowest);
+        }
         let mut survivors = survivors(&plan);
         let chosen = survivors.find(|(member, _)| member.id == plan.chosen);
         report::plan(output, (routes.cluster_id, &plan), chosen, &response.refusal)?;
         let Some((member, before)) = chosen else {
             return Err(failed(format!("nothing was changed: {}", response.refusal)));
         };
-        routes.send(member, None).await.map_err(|why| {
+        reached.map_err(|why| {
             failed(format!(
                 "nothing was changed: {0} is unreachable from here: {why}. Run this command on the host of {0}, or add \
                  its client URL to --endpoints",
                 name(member)
             ))
         })?;
+        warn_of_revision(&plan, member);
         if !self.yes {
             confirm(member, routes.cluster_id)?;
         }
@@ -85,6 +99,42 @@ impl Recover {
 /// Returns the running members and their reports.
 fn survivors(plan: &Plan) -> impl Iterator<Item = (&SurveyedMember, &RunningMember)> {
     (plan.members.iter()).filter_map(|member| Some((member, member.report.as_ref()?)))
+}
+
+/// Checks that the chosen member is reachable, and takes over the revisions of its own plan. It computes the new
+/// revision, and its release or its archive may differ from those of the `planner`.
+async fn consult_chosen(routes: &Routes<'_>, plan: &mut Plan, planner: u64, step: Step) -> Result<(), String> {
+    let Some((member, _)) = survivors(plan).find(|(member, _)| member.id == plan.chosen) else {
+        return Ok(());
+    };
+    let response = routes.send(member, (member.id != planner).then_some(step)).await?;
+    if let Some(own) = response.plan.filter(|own| own.chosen == plan.chosen) {
+        plan.highest_revision = plan.highest_revision.max(own.highest_revision);
+        plan.raised_revision = own.raised_revision;
+        if plan.archive_error.is_empty() {
+            plan.archive_error = own.archive_error;
+        }
+    }
+    Ok(())
+}
+
+/// Warns if the plan's new revision may have been used before, or is too long for some clients.
+fn warn_of_revision(plan: &Plan, chosen: &SurveyedMember) {
+    if plan.raised_revision != 0 && !plan.archive_error.is_empty() {
+        print_note(&format!(
+            "Warning: cannot read the archive: {}. If the cluster was restored or recovered after revision {}, name \
+             the highest revision since then with --bump-above",
+            plan.archive_error, plan.highest_revision
+        ));
+    }
+    let uses_clock = plan.raised_revision > plan.highest_revision.saturating_add(Import::STEP);
+    let advice = if uses_clock && plan.highest_revision <= doctor::LUA_REVISION_MAX {
+        let name = name(chosen);
+        format!("{name} runs Dipper 0.5, which continues at the time. If you run such a client, upgrade {name} first")
+    } else {
+        revisions::SHORTEN.to_owned()
+    };
+    revisions::warn_if_long(plan.raised_revision, &advice);
 }
 
 fn confirm(chosen: &SurveyedMember, cluster_id: u64) -> Result<(), Failure> {

@@ -42,6 +42,7 @@ pub fn plan(
         "chosen": chosen.map(|(member, _)| json!({"id": format!("{:x}", member.id), "name": member.name})),
         "kept_revision": chosen.map(|(_, report)| report.revision),
         "raised_revision": Some(plan.raised_revision).filter(|revision| *revision != 0),
+        "archive_error": Some(&plan.archive_error).filter(|error| !error.is_empty()),
         "automatic_membership": plan.is_automatic,
         "refusal": Some(refusal).filter(|refusal| !refusal.is_empty()),
     });

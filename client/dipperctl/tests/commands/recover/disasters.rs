@@ -131,30 +131,21 @@ fn chain_of_recoveries_and_restores_uses_no_revision_twice() {
     site.run(0, &format!("snapshot save {snapshot}"));
     fs::remove_file(site.path("password")).unwrap();
     for is_bumped in [false, true, false, true] {
+        // Each round destroys the only copies of the previous one, so the operator names its last revision.
+        let flag = format!("--bump-above={seen}");
         if is_bumped {
-            site.restore(&[&snapshot, &format!("--bump-to={:.3}", jiff::Timestamp::now())]);
+            site.restore(&[&snapshot, &flag]);
             site = site.start();
         } else {
             site.restore(&[&snapshot]);
             // The restored member has never had a leader, and therefore no token key.
             site.cluster.restart(0);
             site.lose(&[], &[0]);
-            site.run(0, "recover --yes");
+            site.run(0, &format!("recover --yes {flag}"));
         }
         site.assert_raised(0, seen, &state);
         site.fill(0, "after");
         seen = site.state(0).0;
-    }
-    let restore = format!("snapshot restore {snapshot} --data-dir={}", site.path("unused"));
-    site.run(0, &format!("snapshot save {snapshot}"));
-    let past = jiff::Timestamp::now().as_second() - 3_600;
-    assert_contains(
-        &site.run(0, &format!("{restore}-ahead --bump-to={past}")),
-        "ahead of the clock",
-    );
-    let members = "--initial-cluster=default=http://localhost:2380,other=http://localhost:2381";
-    for flags in ["--bump-to=2020-01-01", &format!("--bump-to=now {members}")] {
-        site.assert_fails(0, &format!("{restore} {flags}"), "the same, current time");
     }
 }
 
@@ -234,7 +225,7 @@ fn writes_that_only_the_archive_holds_are_reported_until_dismissed() {
     site.assert_fails(0, "doctor", &format!("--cluster {timeline}"));
 
     let source = ["--from", &archive, "--cluster", &timeline];
-    site.restore(&[&source[..], &["--bump-to=now"]].concat());
+    site.restore(&[&source[..], &["--bump-above-archive", &archive]].concat());
     site = site.start();
     site.assert_raised(0, revision, &state);
     await_archived(&archive, site.state(0).0);

@@ -16,6 +16,8 @@ use testkit::{
 use crate::members::{DIPPERCTL, dipperctl, refusal, wait_for};
 
 pub const PASSWORD: &str = "a-long-password";
+/// Number of revisions that a recovery or a restore skips.
+pub const STEP: i64 = 1_000_000_000;
 pub const WITHIN: Duration = Duration::from_mins(1);
 
 pub struct Site {
@@ -117,11 +119,11 @@ impl Site {
         state_at(self.cluster.client_url(i), &self.client(i))
     }
 
-    /// Asserts that member `i` has `state`, apart from revisions that are raised above `revision`.
+    /// Asserts that member `i` has `state`, apart from revisions that are raised one step above `revision`.
     pub fn assert_raised(&self, i: usize, revision: i64, state: &str) {
         const AUTH: &str = "authentication: enabled true, revision ";
         let (raised, found) = self.state(i);
-        assert!(raised > revision.max(1_000_000_000), "{revision} became {raised}");
+        assert_eq!(raised, revision + STEP);
         let auth = format!("{AUTH}{raised}");
         let lines = state
             .lines()

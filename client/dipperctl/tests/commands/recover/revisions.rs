@@ -1,0 +1,159 @@
+//! The revision at which a recovery or a restore continues.
+
+use std::fs;
+
+use testkit::{files, text::assert_contains};
+
+use super::{
+    await_archived,
+    harness::{STEP, Site, WITHIN},
+};
+use crate::members::{DIPPERCTL, run};
+
+const TOO_LONG: &str = "more than 14 digits";
+const TWO_MEMBERS: &str = "--initial-cluster=default=http://localhost:2380,other=http://localhost:2381";
+
+/// Starts 2 members that share an archive, and returns its location.
+fn archived_site() -> (Site, String) {
+    let mut site = Site::new(2, &[]);
+    let archive = site.path("archive");
+    site.add_to_all(&format!("--backup-to={archive}"));
+    let site = site.start();
+    await_archived(&archive, 1);
+    (site, archive)
+}
+
+/// Writes through member 0, and returns the revision once the archive has it.
+fn fill_archived(site: &Site, archive: &str, round: &'static str) -> i64 {
+    site.fill(0, round);
+    let revision = site.state(0).0;
+    await_archived(archive, revision);
+    revision
+}
+
+#[test]
+fn recovery_of_an_old_copy_continues_above_the_archive() {
+    let (mut site, archive) = archived_site();
+    let mut seen = fill_archived(&site, &archive, "before");
+    let state = site.state(0).1;
+    let data_dir = site.cluster.member(0).data_dir.clone();
+    let copy = site.cluster.directory().join("copy");
+    site.lose(&[1, 0], &[]);
+    files::copy_tree(&data_dir, &copy);
+    for flags in ["", "", " --bump-above=1"] {
+        site.cluster.kill(0);
+        files::replace_tree(&copy, &data_dir);
+        site.cluster.restart(0);
+        site.lose(&[], &[0]);
+        let text = site.run(0, &format!("recover --yes{flags}"));
+        assert_contains(&text, &format!("raised to about {} ", seen + STEP));
+        assert!(!text.contains("Warning"), "{text}");
+        site.assert_raised(0, seen, &state);
+        seen = fill_archived(&site, &archive, "lost");
+    }
+}
+
+#[test]
+fn unreadable_archive_is_reported_and_does_not_prevent_a_recovery() {
+    let (mut site, archive) = archived_site();
+    fill_archived(&site, &archive, "before");
+    let (revision, state) = site.state(0);
+    site.lose(&[1], &[0]);
+    fs::rename(&archive, site.path("away")).unwrap();
+    fs::write(&archive, "not a directory").unwrap();
+    assert_contains(&site.run(0, "recover --yes"), "Warning: cannot read the archive");
+    site.assert_raised(0, revision, &state);
+}
+
+#[test]
+fn member_that_is_restored_late_gets_the_revision_of_the_others() {
+    let (mut site, archive) = archived_site();
+    let restored = fill_archived(&site, &archive, "before");
+    let state = site.state(0).1;
+    let timeline = format!("{:016x}", site.report(0).cluster_id);
+    let seen = fill_archived(&site, &archive, "lost");
+    let flags = format!("--from={archive} --cluster={timeline} --revision={restored} --bump-above={seen}");
+    site.restore(&flags.split(' ').collect::<Vec<_>>());
+    site = site.start();
+    (0..2).for_each(|i| site.assert_raised(i, seen, &state));
+
+    let latest = fill_archived(&site, &archive, "after");
+    let late = format!(
+        "snapshot restore {flags} {TWO_MEMBERS} --data-dir={}",
+        site.path("late")
+    );
+    let text = site.run(0, &late);
+    assert_contains(&text, &format!("keys at revision {} ", seen + STEP));
+    assert_contains(&text, &format!("again with --bump-above {latest}"));
+}
+
+#[test]
+fn restore_of_a_file_continues_above_the_snapshot_the_archive_and_the_named_revision() {
+    let (site, archive) = archived_site();
+    let saved = fill_archived(&site, &archive, "before");
+    let (snapshot, to, empty) = (site.path("backup.db"), site.path("restored"), site.path("empty"));
+    site.run(0, &format!("snapshot save {snapshot}"));
+    let archived = fill_archived(&site, &archive, "lost");
+    fs::create_dir(&empty).unwrap();
+    let restore = |flags: &str| format!("snapshot restore {snapshot} --data-dir={to} {flags}");
+    let above_archive = format!("--bump-above-archive={archive}");
+    for (flags, highest) in [
+        ("--bump-above=0".to_owned(), saved),
+        (format!("--bump-above={}", saved + 1), saved + 1),
+        (format!("--bump-above-archive={empty}"), saved),
+        (format!("{above_archive} --bump-above=1"), archived),
+        (format!("{above_archive} --bump-above={}", 5 * STEP), 5 * STEP),
+    ] {
+        let text = site.run(0, &restore(&flags));
+        assert_contains(&text, &format!("keys at revision {} ", highest + STEP));
+        assert!(!text.contains("Warning"), "{flags}: {text}");
+        fs::remove_dir_all(&to).unwrap();
+    }
+    let same_on_all = format!("--bump-above {archived} on every host");
+    for (flags, reason) in [
+        (format!("{above_archive} {TWO_MEMBERS}"), same_on_all.as_str()),
+        (format!("{above_archive}-mistyped"), "no such directory"),
+        ("--bump-above=-1".to_owned(), "--bump-above"),
+        (format!("--bump-above={}", i64::MAX), "--bump-above"),
+        ("--bump-above=1 --bump-to=now".to_owned(), "--bump-to"),
+        ("--bump-above=1 --follow".to_owned(), "--follow"),
+    ] {
+        site.assert_fails(0, &restore(&flags), reason);
+    }
+}
+
+#[test]
+fn bump_to_continues_at_the_time_and_long_revisions_are_reported() {
+    let mut site = Site::new(2, &[]).start();
+    site.fill(0, "before");
+    let (state, snapshot) = (site.state(0).1, site.path("backup.db"));
+    site.run(0, &format!("snapshot save {snapshot}"));
+    assert!(!doctor_output(&site).contains(TOO_LONG));
+    let now = jiff::Timestamp::now().as_second();
+    let restore = format!("snapshot restore {snapshot} --data-dir={}", site.path("unused"));
+    let text = site.run(0, &format!("{restore} --bump-to={now}"));
+    assert_contains(&text, "--bump-above instead of --bump-to");
+    for flags in ["--bump-to=2020-01-01", &format!("--bump-to=now {TWO_MEMBERS}")] {
+        site.assert_fails(0, &format!("{restore} {flags}"), "the same, current time");
+    }
+
+    site.restore(&[&snapshot, &format!("--bump-to={now}")]);
+    site = site.start();
+    let revision = now * 1_000_000;
+    assert_eq!(site.state(0), (revision, state.clone()));
+    assert_contains(&doctor_output(&site), TOO_LONG);
+    site.run(0, &format!("snapshot save {snapshot}"));
+    let text = site.run(0, &format!("{restore}-ahead --bump-to={}", now - 3_600));
+    assert_contains(&text, "ahead of the clock");
+
+    site.cluster.stop(1, WITHIN);
+    site.lose(&[], &[0]);
+    assert_contains(&site.run(0, "recover --yes"), TOO_LONG);
+    site.assert_raised(0, revision, &state);
+}
+
+/// Returns doctor's findings, whatever its verdict on a busy machine.
+fn doctor_output(site: &Site) -> String {
+    let output = run(DIPPERCTL, site.cluster.client_url(0), &["doctor"], "");
+    String::from_utf8(output.stdout).unwrap()
+}
