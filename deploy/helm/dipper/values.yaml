@@ -86,6 +86,9 @@ restore:
   existingClaim: ""
   # The file's path in that volume.
   path: ""
+  # The highest revision that clients may have seen. The cluster continues 1,000,000,000 above it, or above the
+  # snapshot's if that is higher. 0 takes the highest revision in archive.url or archive.existingClaim, if set.
+  bumpAbove: 0
 
 # All fixed, because Kubernetes does not allow a StatefulSet's claims to change.
 persistence:

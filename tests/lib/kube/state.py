@@ -6,8 +6,8 @@ from lib.common import Json, check, check_refused, wait_for
 
 from .gateway import Gateway, encode
 
-# A recovery continues at the Unix time in microseconds, and the previous one is at least 1 s ago.
-REVISION_BUMP = 1_000_000
+# Number of revisions that a recovery or a restore skips.
+REVISION_BUMP = 1_000_000_000
 ALL_KEYS = {"key": "AA==", "range_end": "AA=="}
 
 
@@ -46,6 +46,7 @@ def check_continues(member: Gateway, before: State) -> State:
     after = read(member)
     for part, expected in before.contents.items():
         check(after.contents[part] == expected, f"{member.host} has other {part} than before")
-    check(after.revision >= before.revision + REVISION_BUMP, f"revision {before.revision} became {after.revision}")
+    steps = (after.revision - before.revision) // REVISION_BUMP
+    check(steps == 1, f"revision {before.revision} became {after.revision}")
     check_refused(lambda: member.call("kv/range", key="AA==", revision=before.revision), "has been compacted")
     return after

@@ -5,6 +5,18 @@ release, and `dipper.checkRestore` refuses another restore while either exists.
 */}}
 {{- if and .Release.IsInstall (include "dipper.restoreSource" .) }}
 {{- $member := include "dipper.members" . | splitList "\n" | first | splitList "=" }}
+{{- /* The archive may show later revisions than the snapshot. A Job without access to it needs a named one. */}}
+{{- $named := .Values.restore.bumpAbove | default 0 | int64 }}
+{{- $archive := ternary .Values.archive (dict) (eq $named 0) }}
+{{- /* Some storage drivers cannot mount one claim as two volumes of a pod. */}}
+{{- $mountsArchive := and $archive.existingClaim (ne $archive.existingClaim .Values.restore.existingClaim) }}
+{{- /* The extra volumes that may hold a bucket's credentials or CA. */}}
+{{- $credentials := dict }}
+{{- range .Values.extraVolumes }}
+{{- if and $archive.url (or .secret .configMap .projected) }}
+{{- $_ := set $credentials .name . }}
+{{- end }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -52,6 +64,10 @@ spec:
     {{- end }}
     spec:
       restartPolicy: Never
+      {{- /* An account that the chart creates does not exist yet. */}}
+      {{- if and $archive.url (eq (toString .Values.serviceAccount.create) "false") }}
+      serviceAccountName: {{ include "dipper.serviceAccount" . | quote }}
+      {{- end }}
       {{- include "dipper.podSettings" . | nindent 6 }}
       containers:
         - name: restore
@@ -66,7 +82,21 @@ spec:
             - --initial-advertise-peer-urls={{ last $member }}
             # Gives each restore of the same file another cluster ID.
             - --initial-cluster-token={{ uuidv4 }}
-            - --bump-to=now
+            - --bump-above={{ $named }}
+            {{- if $archive.url }}
+            - {{ print "--bump-above-archive=" $archive.url | quote }}
+            {{- else if $archive.existingClaim }}
+            - --bump-above-archive={{ if $mountsArchive }}/mnt/archive{{ else }}/mnt/snapshot{{ end }}
+            {{- end }}
+          {{- if and $archive.url .Values.extraEnv }}
+          env:
+            {{- toYaml .Values.extraEnv | nindent 12 }}
+          {{- end }}
+          {{- if and $archive.url $archive.existingSecret }}
+          envFrom:
+            - secretRef:
+                name: {{ quote $archive.existingSecret }}
+          {{- end }}
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
@@ -75,6 +105,14 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/dipper}
             - {name: snapshot, mountPath: /mnt/snapshot, readOnly: true}
+            {{- if $mountsArchive }}
+            - {name: archive, mountPath: /mnt/archive, readOnly: true}
+            {{- end }}
+            {{- range .Values.extraVolumeMounts }}
+            {{- if hasKey $credentials .name }}
+            - {{ toJson . }}
+            {{- end }}
+            {{- end }}
       volumes:
         - name: data
           persistentVolumeClaim:
@@ -83,4 +121,12 @@ spec:
           persistentVolumeClaim:
             claimName: {{ .Values.restore.existingClaim | quote }}
             readOnly: true
+        {{- if $mountsArchive }}
+        - name: archive
+          persistentVolumeClaim:
+            claimName: {{ quote $archive.existingClaim }}
+        {{- end }}
+        {{- range $credentials }}
+        - {{ toJson . }}
+        {{- end }}
 {{- end }}
