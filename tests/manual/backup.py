@@ -1,7 +1,6 @@
 """Follows docs/operate/backup.md, and the snapshots of recover.md and migrate.md. A shared directory is the bucket."""
 
 import re
-import time
 
 from lib.common import check, check_refused, wait_for, wait_until
 
@@ -12,15 +11,16 @@ from .page import BACKUP, MOVE, RECOVER
 
 BUCKET = BACKUP.block("Archive every change").split("ETCD_BACKUP_TO=")[1].split()[0]
 ARCHIVE = f"{SHARE}/archive"
+# Number of revisions that a restore skips.
+STEP = 1_000_000_000
 
 
-def restore(cluster: Cluster, expected: str, step_4: str | None = None) -> None:
-    move_aside, from_file, start = BACKUP.blocks("Restore a cluster", 3)
-    # A reader does not restore twice within a second.
-    previous = cluster.hosts[0].run("echo $NOW")
-    wait_until("the next second", lambda: str(int(time.time())) != previous)
-    now = cluster.workstation.run(BACKUP.inline("date "))
-    for commands in (f"NOW={now}", move_aside, step_4 or from_file):
+def restore(cluster: Cluster, expected: str, step_4: str | None = None, archive: str | None = None) -> None:
+    show_revision, move_aside, from_file, start = BACKUP.blocks("Restore a cluster", 4)
+    # The command fails if a member is down, but still shows the others.
+    shown = re.findall(r'"Revision" : (\d+)', cluster.workstation.run(f"{show_revision} || true"))
+    highest = max([0, *map(int, shown), *(archived_revisions(cluster, archive) if archive else [])])
+    for commands in (f"HIGHEST={highest}", move_aside, step_4 or from_file):
         cluster.on_all(commands)
     # In turn, because a start must not wait for the other hosts.
     for host in cluster.hosts:
@@ -40,7 +40,7 @@ def restore_twice(cluster: Cluster) -> None:
     for _ in range(2):
         restore(cluster, "saved")
         previous, revision = revision, cluster.put("lost")
-        check(revision > previous, f"a restore repeats revisions: {revision} follows {previous}")
+        check(revision == previous + STEP + 1, f"after a restore, revision {revision} follows {previous}")
 
 
 def restore_stopped_member(cluster: Cluster) -> None:
@@ -110,7 +110,7 @@ def restore_to_time(cluster: Cluster) -> None:
     value = wait_for("the separate member", lambda: workstation.run(read), timeout=60, interval=0.1)
     check(value == "archived", f"the separate member has {value!r}")
     workstation.run("kill -9 $!; wait $! || true")
-    restore(cluster, "archived", step_4)
+    restore(cluster, "archived", step_4, ARCHIVE)
     await_archived(cluster, ARCHIVE, cluster.put("restored"))
     workstation.run(verify)
 
