@@ -6,7 +6,7 @@ use host::backup::Import;
 use crate::output::print_note;
 
 /// The advice if the data or the archive already has long revisions.
-pub const SHORTEN: &str = "If you run such a client, see \"Shorten long revisions\" in docs/backup.md";
+pub const SHORTEN: &str = "If you run such a client, see \"Shorten long revisions\" in docs/operate/backup.md";
 
 /// Returns the parser of `--bump-above`.
 pub fn parser() -> RangedI64ValueParser {

@@ -83,8 +83,8 @@ fn long_revisions(cluster: &Cluster) -> Option<Finding> {
     let mut revisions = series_values(cluster, "etcd_debugging_mvcc_current_revision");
     let text = "Revisions have more than 14 digits. Lua clients such as Apache APISIX round them and miss changes, and \
                 clients with 32-bit revisions such as Vineyard fail";
-    let step =
-        "If you run such a client, copy the keys to a new cluster. See \"Shorten long revisions\" in docs/backup.md.";
+    let step = "If you run such a client, copy the keys to a new cluster. See \"Shorten long revisions\" in \
+                docs/operate/backup.md.";
     revisions
         .any(|(_, revision)| revision > LUA_REVISION_MAX as f64)
         .then(|| advice("revision", text).step(step))
