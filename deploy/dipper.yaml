@@ -22,7 +22,9 @@ initial-cluster-state: new
 
 # A time has a unit. Without one it counts nanoseconds, as in etcd's files.
 watch-progress-notify-interval: 5s
-auto-compaction-retention: 1h
+
+# Without a retention, history older than 1 hour is compacted only when the quota or a disk runs short.
+#auto-compaction-retention: 1h
 
 # With certificates, http:// above becomes https://.
 client-transport-security:

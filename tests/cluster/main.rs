@@ -20,6 +20,7 @@ mod compaction;
 mod config_file;
 mod console;
 mod damage;
+mod default_retention;
 mod differential;
 mod drop_in;
 mod first_start;

@@ -482,11 +482,11 @@ fn auto_compaction(values: &Values) -> Result<Option<Retention>, StartError> {
     let (mode, retention) = ("auto-compaction-mode", "auto-compaction-retention");
     let counts_revisions = values.choose(mode, &[("periodic", false), ("revision", true)])?;
     let interval = values.interval("auto-compaction-interval", COMPACTION_INTERVAL_MIN)?;
-    // The default retention is 1 hour in either mode.
-    if counts_revisions && values.get(retention).given {
-        return values.read(retention, |text| values::revisions(text, interval));
-    }
-    values.read(retention, values::retention)
+    values.read(retention, |text| match text {
+        "" => Ok(Some(Retention::WhileSpaceLasts)),
+        _ if counts_revisions => values::revisions(text, interval),
+        _ => values::retention(text),
+    })
 }
 
 fn version_text() -> String {

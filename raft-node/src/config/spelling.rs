@@ -7,13 +7,7 @@ use super::{
 };
 
 /// The flags for which an empty value counts as unset, even on the command line.
-const EMPTY_IS_UNSET: [&str; 5] = [
-    "log-level",
-    "log-format",
-    "metrics",
-    "auth-token",
-    "auto-compaction-retention",
-];
+const EMPTY_IS_UNSET: [&str; 4] = ["log-level", "log-format", "metrics", "auth-token"];
 
 /// Gives every value its usual spelling. An invalid value stays as written, for the error message.
 pub fn normalize(values: &mut FlagMap) {

@@ -84,13 +84,11 @@ pub enum Kind {
 impl Flag {
     /// Returns the type of the flag's value.
     pub fn kind(&self) -> Kind {
-        // The retention is not a plain duration: a number without a unit counts hours or revisions.
-        let is_retention = self.name == "auto-compaction-retention";
         if self.is_switch() {
             Kind::Switch
         } else if LISTS.contains(&self.name) {
             Kind::List
-        } else if !is_retention && self.default.len() > 1 && duration(self.default).is_ok() {
+        } else if self.default.len() > 1 && duration(self.default).is_ok() {
             Kind::Time
         } else {
             Kind::Text
@@ -194,7 +192,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "preallocate" "true" "Preallocate the reserve file and large WAL files, about 300 MiB. Turn this off only in tests";
     Read "quota-backend-bytes" "0" "Bytes of live data before writes are refused (0: 2 GiB, negative: no quota)";
     Read "auto-compaction-mode" "periodic" "Unit of the retention: time (periodic) or revisions (revision)";
-    Read "auto-compaction-retention" "1h" "History to keep (a bare number means hours, or revisions; 0: keep all)";
+    Read "auto-compaction-retention" "" "History to keep (bare number: hours or revisions; 0: all; unset: all until space runs short, then 1h)";
     Read "auto-compaction-interval" "5m" "Time between compactions when the retention counts revisions";
     Read "backup-interval" "0s" "Interval between scheduled backups (0: disabled)";
     Read "backup-dir" "" "Directory for scheduled backups";

@@ -91,6 +91,8 @@ pub fn delay(text: &str) -> Result<Duration, String> {
 /// The amount of history that automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
+    /// Keeps all history until the quota or a disk runs short. This is the default in either mode.
+    WhileSpaceLasts,
     Time(Duration),
     /// Keeps the latest `count` revisions, and compacts once per `interval`.
     Revisions {
@@ -102,6 +104,7 @@ pub enum Retention {
 impl fmt::Display for Retention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::WhileSpaceLasts => f.write_str("while space lasts"),
             Self::Time(time) => write!(f, "{time:?}"),
             Self::Revisions { count, .. } => write!(f, "{count} revisions"),
         }

@@ -49,7 +49,7 @@ fn default_flags_configure_single_member_cluster() {
         (10_000, 128, 1_572_864)
     );
     assert_eq!(config.quota_backend_bytes, Some(2 << 30));
-    assert_eq!(config.auto_compaction, Some(Retention::Time(Duration::from_hours(1))));
+    assert_eq!(config.auto_compaction, Some(Retention::WhileSpaceLasts));
     assert_eq!(config.watch_progress_notify_interval, Duration::from_mins(10));
     assert_eq!(
         (config.log.level, config.log.outputs),
@@ -184,6 +184,19 @@ fn experimental_flag_name_is_an_alias_for_the_stable_name() {
             parse(&args, &env).0.watch_progress_notify_interval,
             Duration::from_secs(5)
         );
+    }
+}
+
+#[test]
+fn only_an_unset_retention_depends_on_space() {
+    let hour = Some(Retention::Time(Duration::from_hours(1)));
+    for (flag, retention) in [
+        ("--auto-compaction-mode=revision", Some(Retention::WhileSpaceLasts)),
+        ("--auto-compaction-retention=", Some(Retention::WhileSpaceLasts)),
+        ("--auto-compaction-retention=1h", hour),
+        ("--auto-compaction-retention=0", None),
+    ] {
+        assert_eq!(parse(&[flag], &[]).0.auto_compaction, retention, "{flag}");
     }
 }
 

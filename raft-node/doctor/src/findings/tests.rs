@@ -375,6 +375,20 @@ fn encryption_is_reported_and_must_be_the_same_on_all_members() {
 }
 
 #[test]
+fn former_default_retention_differs_from_unset_only_within_one_release() {
+    for (version, retention, differs) in [("0.5.0", "1h", false), ("0.5.0", "2h", true), ("0.6.0", "1h", true)] {
+        let mut cluster = cluster(&[Some(DIPPER); 2]);
+        for (index, (version, retention)) in [("0.6.0", ""), (version, retention)].into_iter().enumerate() {
+            let config = config_of(&mut cluster, index);
+            config.version = version.to_owned();
+            config.flags = [("auto-compaction-retention".to_owned(), retention.to_owned())].into();
+        }
+        let is_reported = problems(&cluster).iter().any(|text| text.contains("retention differs"));
+        assert_eq!(is_reported, differs, "{retention} in {version}");
+    }
+}
+
+#[test]
 fn passed_check_names_the_members_that_it_skipped() {
     let files =
         format!("{DIPPER}process_open_fds 1\nprocess_max_fds 100\ngrpc_server_started_total{{grpc_method=\"Put\"}} 9");
