@@ -198,6 +198,13 @@ pub const CONNECTION_WINDOW_BYTES_MIN: usize = 64 << 10;
 pub const CONNECTIONS_PER_WINDOW_SIZE: usize = 4;
 /// Largest HTTP/2 frame that the server accepts. A high limit lets clients send large requests in fewer frames.
 pub const FRAME_BYTES_MAX: u32 = 1 << 20;
+/// Size below which the payload of a frame takes less memory than its entry in `h2`'s queue.
+pub const SMALL_FRAME_BYTES: usize = 256;
+/// Maximum small frames that `h2` reads in one poll of a connection. Their entries take 32 KiB.
+pub const SMALL_FRAMES_PER_POLL: usize = 128;
+/// Size up to which a stream's unread small frames are merged into one chunk. A larger one would need a claim on memory.
+pub const MERGED_FRAMES_BYTES_MAX: usize = 4 << 10;
+const _: () = assert!(MERGED_FRAMES_BYTES_MAX <= SMALL_REQUEST_BYTES_MAX);
 /// Maximum size of a request's headers, which are buffered until complete. Any auth token fits. `h2` accepts at most 6
 /// header frames, and Go clients, which put 16 KiB into each frame, stay within that limit.
 pub const HEADER_BLOCK_BYTES_MAX: usize = 64 << 10;

@@ -18,7 +18,6 @@ use std::{
 
 use bytes::Bytes;
 use http_body::Body;
-use hyper::body::Incoming;
 use proto::Error;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tonic::{Status, body::Body as AnyBody};
@@ -39,6 +38,7 @@ use crate::{
         STALL_CHECKS, STALL_TIMEOUT,
     },
     member::Member,
+    transport::incoming::Incoming,
 };
 
 /// The source of the request messages: a gRPC client or the JSON gateway.
@@ -53,7 +53,7 @@ impl RequestBody {
         let frame = match self {
             Self::Grpc(body) => {
                 let frame = ready!(Pin::new(body).poll_frame(cx)).transpose();
-                frame.map_err(|error| Status::from_error(error.into()))
+                frame.map_err(Status::from_error)
             }
             Self::Json(body) => ready!(Pin::new(body).poll_frame(cx)).transpose(),
         };

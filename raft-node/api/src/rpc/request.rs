@@ -10,7 +10,6 @@ use futures_util::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use hyper::body::Incoming;
 use prost::Message;
 use tonic::{
     Code, Status,
@@ -36,6 +35,7 @@ use crate::{
     limits::{PARTIAL_REQUEST_BYTES_MAX, SMALL_REQUEST_BYTES_MAX},
     member::Member,
     services::validate::is_local,
+    transport::incoming::Incoming,
 };
 
 /// A request without its body: the RPC, its metadata and its context.

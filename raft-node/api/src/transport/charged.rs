@@ -38,6 +38,7 @@ pub(super) enum LargeFrames {
 }
 
 /// The data of a frame that has not been written to the socket.
+#[derive(Default)]
 pub(super) struct Unsent {
     bytes: Bytes,
     _charge: Option<Charge>,
@@ -49,7 +50,7 @@ impl Future for Charged<ResponseFuture> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Ok(response) = ready!(self.inner.as_mut().poll(cx));
         if response.headers().contains_key(&RESET) {
-            // hyper resets the stream with the reason of an `h2` error.
+            // `http2` resets the stream with this reason.
             return Poll::Ready(Err(h2::Reason::REFUSED_STREAM.into()));
         }
         Poll::Ready(Ok(response.map(|inner| Charged {

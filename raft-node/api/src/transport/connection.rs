@@ -166,6 +166,15 @@ impl Connection {
         self.client
     }
 
+    /// Returns the number of connections that were open when this one arrived.
+    pub(super) fn rank(&self) -> usize {
+        self.permit.open.rank
+    }
+
+    pub(super) fn is_http2(&self) -> bool {
+        self.filter.protocol() == Some(Protocol::Grpc)
+    }
+
     pub(crate) fn slot(&self) -> Arc<Slot> {
         Arc::clone(&self.permit.open.slot)
     }

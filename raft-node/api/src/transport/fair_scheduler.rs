@@ -19,7 +19,6 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered, task::AtomicWaker};
-use hyper::rt::Executor;
 
 use crate::limits::{REQUESTS_PER_POLL, TIME_SLICE};
 
@@ -30,6 +29,8 @@ thread_local! {
     static NEW_REQUESTS: RefCell<Vec<Request>> = const { RefCell::new(Vec::new()) };
     /// The end of that connection's time slice.
     static SLICE_END: Cell<Option<Instant>> = const { Cell::new(None) };
+    /// Whether that connection has requests that have not been started.
+    static HAS_WAITING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// A request that interrupts `FuturesUnordered` if it uses up the time slice. Otherwise one poll would run all ready
@@ -69,14 +70,14 @@ impl Wake for PauseWaker {
     }
 }
 
-/// A hyper executor that hands each request to its connection's [`FairScheduler`] instead of spawning a task.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ConnectionExecutor;
+/// Hands `request` to the [`FairScheduler`] of the connection that is being polled, instead of spawning a task.
+pub(super) fn execute(request: impl Future<Output = ()> + Send + 'static) {
+    NEW_REQUESTS.with_borrow_mut(|read| read.push(Box::pin(request)));
+}
 
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor {
-    fn execute(&self, request: F) {
-        NEW_REQUESTS.with_borrow_mut(|read| read.push(Box::pin(request)));
-    }
+/// Returns whether the connection that is being polled has requests from earlier polls that have not been started.
+pub(super) fn has_waiting_requests() -> bool {
+    HAS_WAITING.get()
 }
 
 /// A waker that skips the wake-up if the connection is about to be polled anyway. This avoids an extra poll per
@@ -172,6 +173,7 @@ impl<C: Future> Future for FairScheduler<C> {
             this.connection_waker.is_next.store(false, Ordering::Relaxed);
             fence(Ordering::SeqCst);
         }
+        HAS_WAITING.set(!this.waiting.is_empty());
         let end = this.connection.as_mut().poll(&mut Context::from_waker(&this.waker));
         NEW_REQUESTS.with_borrow_mut(|read| this.waiting.extend(read.drain(..)));
         if end.is_pending() && !this.waiting.is_empty() {
@@ -203,7 +205,7 @@ mod tests {
         let connection = poll_fn(|_| {
             for number in 0..if has_read { 0 } else { requests } {
                 let done = Arc::clone(&done);
-                ConnectionExecutor.execute(async move {
+                execute(async move {
                     if number % 2 == 0 {
                         tokio::task::yield_now().await;
                     }
@@ -236,7 +238,7 @@ mod tests {
         let request = Arc::clone(&held);
         let mut scheduler = FairScheduler::new(poll_fn(move |_| {
             let request = Arc::clone(&request);
-            ConnectionExecutor.execute(async move {
+            execute(async move {
                 pending::<()>().await;
                 drop(request);
             });
@@ -255,7 +257,7 @@ mod tests {
         let connection = poll_fn(|_| {
             for number in 0..if has_read { 0 } else { 3 } {
                 let turns = Arc::clone(&turns);
-                ConnectionExecutor.execute(poll_fn(move |_| {
+                execute(poll_fn(move |_| {
                     std::thread::sleep(TIME_SLICE);
                     turns.lock().unwrap().push(number);
                     Poll::<()>::Pending

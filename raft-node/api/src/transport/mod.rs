@@ -1,5 +1,5 @@
 //! The server on the client port: it accepts connections, runs HTTP/2 and HTTP/1.1 on them, and routes each request.
-//! It uses hyper directly instead of tonic's server.
+//! It uses `h2` and hyper directly instead of tonic's server.
 //!
 //! ```text
 //!   server           the accept thread and the worker runtimes; startup and shutdown
@@ -7,6 +7,8 @@
 //!   connection       one connection: timeouts, byte counters and lingering close
 //!   authority        repairs the invalid `:authority` headers that some etcd clients send
 //!   bdp_ping         makes gRPC-Go choose a flow-control window that suits a busy machine
+//!   http2            HTTP/2's settings and keepalive, and the sending of responses
+//!   paced, incoming  bound the memory of the frames that no handler has read yet
 //!   fair_scheduler   keeps one connection's requests from delaying other connections
 //!   router           passes a request to `dispatch` or `web`, by its path
 //!   charged          charges open requests and unsent frames to their connection
@@ -17,6 +19,9 @@ mod bdp_ping;
 mod charged;
 pub(crate) mod connection;
 mod fair_scheduler;
+mod http2;
+pub(crate) mod incoming;
+mod paced;
 mod router;
 mod server;
 mod serving;

@@ -3,6 +3,7 @@
 use super::{
     charged::{Charged, LargeFrames},
     connection::Connection,
+    incoming::Incoming,
 };
 use crate::{
     client_limits::Limit,
@@ -29,7 +30,7 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use hyper::{body::Incoming, service::Service};
+use hyper::service::Service;
 use proto::Error;
 use std::{sync::Arc, time::Instant};
 use tonic::{
@@ -164,12 +165,13 @@ impl<M: Member> RequestRouter<M> {
     }
 }
 
-impl<M: Member> Service<http::Request<Incoming>> for RequestRouter<M> {
+impl<M: Member, B: Into<Incoming>> Service<http::Request<B>> for RequestRouter<M> {
     type Response = http::Response<Charged<ResponseBody>>;
     type Error = h2::Error;
     type Future = Charged<ResponseFuture>;
 
-    fn call(&self, request: http::Request<Incoming>) -> Self::Future {
+    fn call(&self, request: http::Request<B>) -> Self::Future {
+        let request: http::Request<Incoming> = request.map(Into::into);
         let path = request.uri().path();
         let rpc = Rpc::of(path);
         let large_frames = match rpc {

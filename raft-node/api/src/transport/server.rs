@@ -10,29 +10,21 @@
 
 use super::{
     connection::{Connection, ConnectionPermit, Traffic},
-    fair_scheduler::ConnectionExecutor,
     router::RequestRouter,
     serving,
 };
 use crate::{
     connections::Connections,
     lifecycle,
-    limits::{
-        ACCEPT_PAUSE, CONNECTION_WINDOW_BYTES, CONNECTION_WINDOW_BYTES_MIN, CONNECTIONS_PER_WINDOW_SIZE,
-        CONNECTIONS_WAITING_MAX, FRAME_BYTES_MAX, HEADER_BLOCK_BYTES_MAX, OPEN_REQUEST_BYTES, RESET_STREAMS_MAX,
-        STREAM_WINDOW_BYTES,
-    },
-    member::{Limits, Member},
+    limits::{ACCEPT_PAUSE, CONNECTIONS_WAITING_MAX},
+    member::Member,
     rpc::{admission::Admission, audit::Via, call::Context, counters::RpcCounters},
     tls::{Accepted, Acceptor, Listener},
     web::origin_checks::Web,
 };
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use hyper_util::{
-    rt::TokioTimer,
-    server::{conn::auto, graceful::GracefulShutdown},
-};
+use hyper_util::server::graceful::GracefulShutdown;
 use std::{
     future::Future,
     io,
@@ -193,10 +185,9 @@ async fn work<M: Member>(
         tokio::select! {
             deadline = &mut stop => break deadline,
             Some((accepted, permit)) = waiting.recv() => {
-                let http = http2(router.member().limits(), permit.open.rank);
                 let Ok(connection) = Connection::new(accepted.stream, permit, open.watcher()) else { continue };
                 let (tls, stop) = ((accepted.user, accepted.is_plain), shutdown_requested(stopping.clone()));
-                tokio::spawn(serving::serve(connection, tls, router.clone(), http, stop));
+                tokio::spawn(serving::serve(connection, tls, router.clone(), stop));
             }
         }
     };
@@ -206,38 +197,6 @@ async fn work<M: Member>(
         () = tokio::time::sleep_until(deadline.into()) => {}
     }
     Ok(())
-}
-
-/// Configures HTTP/2 with Dipper's limits, and HTTP/1.1 for the plain HTTP routes.
-///
-/// A client can fill its window and one frame with bytes that no handler reads. Both therefore shrink with `rank`, the
-/// number of connections that are already open, so that their sum over all connections stays bounded.
-fn http2(limits: &Limits, rank: usize) -> auto::Builder<ConnectionExecutor> {
-    let window = limits.memory.bytes() as usize / 64 / (1 + rank / CONNECTIONS_PER_WINDOW_SIZE);
-    let window = window.clamp(CONNECTION_WINDOW_BYTES_MIN, CONNECTION_WINDOW_BYTES) as u32;
-    // Requests are refused before they reach this number, which bounds the refusals that a client leaves unread.
-    let streams = u32::try_from(limits.memory.open_request_bytes() / OPEN_REQUEST_BYTES).unwrap_or(u32::MAX);
-    let mut http = auto::Builder::new(ConnectionExecutor);
-    http.http2()
-        .timer(TokioTimer::new())
-        // gRPC does not use the `date` header, which would be encoded into every response.
-        .auto_date_header(false)
-        // A stream under backpressure must leave part of the window to the connection's other requests.
-        .initial_stream_window_size(STREAM_WINDOW_BYTES.min(window / 2))
-        .initial_connection_window_size(window)
-        .max_frame_size(FRAME_BYTES_MAX.min(window / 4))
-        .max_header_list_size(HEADER_BLOCK_BYTES_MAX as u32)
-        .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
-        .max_concurrent_streams(limits.streams_per_connection_max.min(streams))
-        .keep_alive_interval(limits.keep_alive.map(|(interval, _)| interval));
-    if let Some((_, timeout)) = limits.keep_alive {
-        http.http2().keep_alive_timeout(timeout);
-    }
-    // The timer enables hyper's 30 s timeout for reading request headers.
-    http.http1()
-        .timer(TokioTimer::new())
-        .max_buf_size(HEADER_BLOCK_BYTES_MAX);
-    http
 }
 
 /// Waits for a shutdown request and returns its deadline.

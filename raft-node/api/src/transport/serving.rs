@@ -4,11 +4,13 @@ use std::{future::pending, pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use hyper_util::{rt::TokioIo, server::conn::auto};
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
 
 use super::{
     connection::{Connection, Received},
-    fair_scheduler::{ConnectionExecutor, FairScheduler},
+    fair_scheduler::FairScheduler,
+    http2,
     router::RequestRouter,
 };
 use crate::{
@@ -16,6 +18,7 @@ use crate::{
         Lifecycle,
         steering::{Hold, Steering},
     },
+    limits::HEADER_BLOCK_BYTES_MAX,
     member::Member,
 };
 
@@ -25,7 +28,6 @@ pub(super) async fn serve<M: Member>(
     connection: Connection,
     tls: (Option<Bytes>, bool),
     router: RequestRouter<M>,
-    http: auto::Builder<ConnectionExecutor>,
     stop: impl Future,
 ) {
     // `FuturesUnordered` polls a future only after it was woken, so that requests do not pay for its locks.
@@ -33,7 +35,7 @@ pub(super) async fn serve<M: Member>(
     tokio::select! {
         biased;
         _ = evicted.next() => {}
-        () = run(connection, tls, router, http, stop) => {}
+        () = run(connection, tls, router, stop) => {}
     }
 }
 
@@ -41,7 +43,6 @@ async fn run<M: Member>(
     mut connection: Connection,
     (user, is_plain): (Option<Bytes>, bool),
     router: RequestRouter<M>,
-    http: auto::Builder<ConnectionExecutor>,
     stop: impl Future,
 ) {
     let member = Arc::clone(router.member());
@@ -74,28 +75,56 @@ async fn run<M: Member>(
     };
     let mut close = FuturesUnordered::from_iter([close]);
     let (socket, memory) = (connection.socket(), router.memory());
-    let served = http.serve_connection_with_upgrades(TokioIo::new(connection), router);
-    let mut served = Box::pin(served.into_owned());
-    // Connection errors are ignored: each request and stream has recorded its own outcome.
-    let served = async {
-        tokio::select! {
-            biased;
-            _ = &mut served => return,
-            _ = close.next() => served.as_mut().graceful_shutdown(),
-        }
+    let closing = async {
+        close.next().await;
         if let Some(steering) = &steering {
             steering.set_closing();
         }
-        drop(served.await);
     };
+    let served = serve_http(connection, router, closing);
     memory
         .evict_if_stalled(&socket, socket.drive(FairScheduler::new(served)))
         .await;
 }
 
+/// Serves the client's version of HTTP, and closes the connection gracefully once `closing` resolves.
+async fn serve_http<M: Member>(mut connection: Connection, router: RequestRouter<M>, closing: impl Future) {
+    let mut closing = pin!(closing);
+    tokio::select! {
+        biased;
+        read = connection.read_ahead(Received::Protocol) => if read.is_err() { return },
+        _ = &mut closing => return,
+    }
+    // Connection errors are ignored: each request and stream has recorded its own outcome.
+    if connection.is_http2() {
+        drop(Box::pin(http2::serve(connection, router, closing)).await);
+    } else {
+        drop(Box::pin(serve_http1(connection, router, closing)).await);
+    }
+}
+
+async fn serve_http1<M: Member>(
+    connection: Connection,
+    router: RequestRouter<M>,
+    closing: impl Future,
+) -> hyper::Result<()> {
+    let served = http1::Builder::new()
+        // The timer enables hyper's 30 s timeout for reading request headers.
+        .timer(TokioTimer::new())
+        .max_buf_size(HEADER_BLOCK_BYTES_MAX)
+        .serve_connection(TokioIo::new(connection), router);
+    let mut served = pin!(served.with_upgrades());
+    tokio::select! {
+        biased;
+        ended = &mut served => return ended,
+        _ = closing => served.as_mut().graceful_shutdown(),
+    }
+    served.await
+}
+
 /// Withholds the handshake until `hold` ends. Returns `false` if the client sends a request without waiting for it.
 async fn wait(connection: &mut Connection, hold: &Hold, lifecycle: &Lifecycle) -> std::io::Result<bool> {
-    // hyper's graceful shutdown drops a connection whose protocol is unknown, and with it a request that is on its way.
+    // A graceful close drops a connection whose protocol is unknown, and with it a request that is on its way.
     connection.read_ahead(Received::Protocol).await?;
     tokio::select! {
         biased;

@@ -12,7 +12,6 @@
 //! A site that points its own DNS name at this member would count as same-origin (DNS rebinding). Plaintext requests
 //! must therefore name a known host in their `Host` header.
 
-use hyper::body::Incoming;
 use tonic::{
     Status,
     codegen::http::{self, HeaderName, HeaderValue, Method, StatusCode, header},
@@ -25,6 +24,7 @@ use super::{
 use crate::{
     member::Member,
     rpc::{call::Context, response_body::HttpResponse, table::Rpc},
+    transport::incoming::Incoming,
 };
 
 const PATH: &str = "/console";

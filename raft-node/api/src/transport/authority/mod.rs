@@ -28,8 +28,9 @@ use crate::limits::HEADER_BLOCK_BYTES_MAX;
 use std::{borrow::Cow, time::Instant};
 use tokio::io::ReadBuf;
 
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const FRAME_HEADER_BYTES: usize = 9;
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const FRAME_HEADER_BYTES: usize = 9;
+const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
@@ -246,15 +247,15 @@ impl AuthorityFilter {
 }
 
 /// An HTTP/2 frame header.
-struct Header<'a> {
-    length: usize,
+pub(super) struct Header<'a> {
+    pub length: usize,
     kind: u8,
     flags: u8,
     stream: &'a [u8],
 }
 
 impl<'a> Header<'a> {
-    fn of(frame: &'a [u8]) -> Option<Self> {
+    pub fn of(frame: &'a [u8]) -> Option<Self> {
         let [a, b, c, kind, flags, stream @ ..] = frame.first_chunk::<FRAME_HEADER_BYTES>()?;
         Some(Self {
             length: u32::from_be_bytes([0, *a, *b, *c]) as usize,
@@ -262,6 +263,17 @@ impl<'a> Header<'a> {
             flags: *flags,
             stream,
         })
+    }
+
+    /// Returns whether this is a DATA frame that does not end its stream.
+    pub fn is_partial_data(&self) -> bool {
+        self.kind == DATA && self.flags & END_STREAM == 0
+    }
+
+    /// Returns the length without the largest padding that the frame may have.
+    pub fn data_bytes_min(&self) -> usize {
+        let padding = if self.flags & PADDED == 0 { 0 } else { 256 };
+        self.length.saturating_sub(padding)
     }
 }
 

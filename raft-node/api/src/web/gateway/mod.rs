@@ -31,10 +31,10 @@ use crate::{
         response_body::{HttpResponse, ResponseBody},
         table::Rpc,
     },
+    transport::incoming::Incoming,
 };
 use bytes::Bytes;
 use http_body::Body as _;
-use hyper::body::Incoming;
 use std::{future::poll_fn, pin::Pin};
 use tonic::{
     Code, Status,

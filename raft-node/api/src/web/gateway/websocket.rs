@@ -16,13 +16,13 @@ use crate::{
         stream_shutdown::StreamShutdown,
         table::Rpc,
     },
-    transport::connection::Connection,
+    transport::{connection::Connection, incoming::Incoming},
 };
 use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
 use http_body::Body as _;
-use hyper::{body::Incoming, upgrade::OnUpgrade};
-use hyper_util::{rt::TokioIo, server::conn::auto::upgrade};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
 use std::{
     convert::Infallible,
     future::{Future, poll_fn},
@@ -134,7 +134,7 @@ impl Session {
     async fn serve(mut self, opening: OnUpgrade, memory: Arc<ConnectionMemory>, claim: Claim) {
         // The client disconnected before the upgrade completed.
         let Ok(upgraded) = opening.await else { return };
-        let Ok(parts) = upgrade::downcast::<TokioIo<Connection>>(upgraded) else {
+        let Ok(parts) = upgraded.downcast::<TokioIo<Connection>>() else {
             return;
         };
         let config = WebSocketConfig::default()
