@@ -116,6 +116,8 @@ pub const TIME_SLICE: Duration = Duration::from_millis(2);
 /// Maximum requests that a client may reset before the server has accepted them. Exceeding the limit indicates an
 /// HTTP/2 rapid reset attack. A lower limit would disconnect a legitimate client that cancels many watches.
 pub const RESET_STREAMS_MAX: usize = 1_000;
+/// Time for which frames are ignored on a stream that the member has ended. It covers several TCP retransmissions.
+pub const RESET_STREAM_KEPT_FOR: Duration = Duration::from_secs(5);
 /// Maximum operations in flight on one Operations stream. This is enough to keep a member busy for a few milliseconds,
 /// while 5 full streams still stay within `PROPOSALS_WAITING_MAX`.
 pub const OPERATIONS_IN_FLIGHT_MAX: usize = 4_096;

@@ -30,7 +30,7 @@ use crate::{
     dispatch::ResponseFuture,
     limits::{
         CONNECTION_WINDOW_BYTES, CONNECTION_WINDOW_BYTES_MIN, CONNECTIONS_PER_WINDOW_SIZE, FRAME_BYTES_MAX,
-        HEADER_BLOCK_BYTES_MAX, OPEN_REQUEST_BYTES, RESET_STREAMS_MAX, STREAM_WINDOW_BYTES,
+        HEADER_BLOCK_BYTES_MAX, OPEN_REQUEST_BYTES, RESET_STREAM_KEPT_FOR, RESET_STREAMS_MAX, STREAM_WINDOW_BYTES,
     },
     member::{Limits, Member},
     rpc::response_body::ResponseBody,
@@ -88,6 +88,7 @@ fn configure(limits: &Limits, rank: usize) -> Builder {
     let window = window.clamp(CONNECTION_WINDOW_BYTES_MIN, CONNECTION_WINDOW_BYTES) as u32;
     // Requests are refused before they reach this number, which bounds the refusals that a client leaves unread.
     let streams = u32::try_from(limits.memory.open_request_bytes() / OPEN_REQUEST_BYTES).unwrap_or(u32::MAX);
+    let streams = streams.min(limits.streams_per_connection_max);
     let mut builder = Builder::new();
     builder
         // A stream under backpressure must leave part of the window to the connection's other requests.
@@ -96,7 +97,13 @@ fn configure(limits: &Limits, rank: usize) -> Builder {
         .max_frame_size(FRAME_BYTES_MAX.min(window / 4))
         .max_header_list_size(HEADER_BLOCK_BYTES_MAX as u32)
         .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
-        .max_concurrent_streams(limits.streams_per_connection_max.min(streams));
+        // `paced` and `incoming` bound the memory of small frames without closing the connection.
+        .data_frame_budget(usize::MAX)
+        // Frames may be on their way when the member ends a stream. Once `h2` has forgotten the stream, they count as
+        // errors, of which it tolerates 1,024 per connection.
+        .max_concurrent_reset_streams(RESET_STREAMS_MAX.max(streams as usize))
+        .reset_stream_duration(RESET_STREAM_KEPT_FOR)
+        .max_concurrent_streams(streams);
     builder
 }
 

@@ -9,6 +9,7 @@ mod browsers;
 mod cluster_service;
 mod drain;
 mod fake;
+mod frames;
 mod kv_service;
 mod lease_service;
 mod limits;

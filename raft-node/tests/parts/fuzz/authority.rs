@@ -14,6 +14,7 @@ const LIMIT: Limit = Limit {
 };
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
@@ -65,7 +66,8 @@ fn filter(sent: &[u8], read_bytes: usize) -> Vec<u8> {
     passed
 }
 
-/// Decodes both sides with an independent decoder, up to the first invalid frame. Only invalid authorities may differ.
+/// Decodes both sides with an independent decoder, up to the first invalid frame. Only invalid authorities may differ,
+/// and only empty DATA frames may be missing.
 fn compare(mut sent: &[u8], mut passed: &[u8]) {
     let (mut client, mut server) = (Decoder::default(), Decoder::default());
     let (mut has_huffman, mut has_grown) = (false, false);
@@ -73,6 +75,9 @@ fn compare(mut sent: &[u8], mut passed: &[u8]) {
         // gRPC-Go's bandwidth ping stays in the filter until its delay has passed.
         if head == (PING, 0, [0; 4]) && payload == [2, 4, 16, 16, 9, 14, 7, 7] {
             return;
+        }
+        if head.0 == DATA && head.1 & END_STREAM == 0 && payload.is_empty() {
+            continue;
         }
         let (passed_head, passed_payload) = next_message(&mut passed).expect("a frame is lost");
         assert_eq!(head, passed_head);

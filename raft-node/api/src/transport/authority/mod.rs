@@ -18,7 +18,8 @@
 //! ```
 //! No other protocol violation is tolerated. Rejected alternatives: patching `h2`, and re-encoding all headers.
 //!
-//! `h2` acknowledges pings automatically, so this filter also delays gRPC-Go's bandwidth ping (see `bdp_ping`).
+//! `h2` acknowledges pings automatically, so this filter also delays gRPC-Go's bandwidth ping (see `bdp_ping`). It drops
+//! empty DATA frames too, which mean nothing, because `h2` closes a connection after 100 of them.
 
 mod hpack;
 
@@ -85,6 +86,7 @@ enum Step {
     /// Replace the given number of input bytes, which hold a header block that `h2` would reject, with the given
     /// repaired frame, and continue with the given table.
     Replace(usize, Vec<u8>, Table),
+    DropEmptyFrame,
     PostponePing,
 }
 
@@ -132,6 +134,11 @@ impl AuthorityFilter {
                     repaired.extend(frame);
                     at += bytes;
                     (copied, self.table) = (at, table);
+                }
+                Step::DropEmptyFrame => {
+                    repaired.extend_from_slice(&buffered[copied..at]);
+                    at += FRAME_HEADER_BYTES;
+                    copied = at;
                 }
                 Step::PostponePing => {
                     repaired.extend_from_slice(&buffered[copied..at]);
@@ -213,6 +220,9 @@ impl AuthorityFilter {
         }
         if bdp_ping::FRAME.starts_with(bytes) {
             return Step::Wait;
+        }
+        if header.is_partial_data() && header.length == 0 {
+            return Step::DropEmptyFrame;
         }
         if header.kind != HEADERS {
             self.next = Next::Payload(header.length);
