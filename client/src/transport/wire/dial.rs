@@ -175,7 +175,7 @@ impl Dialer {
                 biased;
                 ended = connection => match ended {
                     Ok(()) => debug!(endpoint, "connection closed"),
-                    Err(error) if error.reason() == Some(Reason::ENHANCE_YOUR_CALM) => {
+                    Err(error) if complains_about_pings(&error) => {
                         warn!(endpoint, %error, "the server limits pings: doubling the keepalive interval");
                         next_factor.fetch_max(factor.saturating_mul(2), Relaxed);
                     }
@@ -189,6 +189,12 @@ impl Dialer {
         });
         task.abort_handle()
     }
+}
+
+/// Returns whether the server closed the connection because of its pings. Other limits use the same code, and `h2` shows
+/// the debug data of a GOAWAY only in its message.
+fn complains_about_pings(error: &h2::Error) -> bool {
+    error.reason() == Some(Reason::ENHANCE_YOUR_CALM) && error.to_string().contains("too_many_pings")
 }
 
 /// Returns whether `error` says only that no server is at an address.
@@ -208,14 +214,39 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn complaint_about_pings_doubles_the_keepalive_interval() {
+    async fn only_a_complaint_about_pings_doubles_the_keepalive_interval() {
+        assert_eq!(keepalive_factor_after("too_many_pings").await, 2);
+        assert_eq!(keepalive_factor_after("too_many_data_frames").await, 1);
+    }
+
+    /// Connects to a server that responds to a call with `ENHANCE_YOUR_CALM` and the debug data `complaint`.
+    async fn keepalive_factor_after(complaint: &'static str) -> u32 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let target = listener.local_addr().unwrap();
-        tokio::spawn(async move {
-            let mut server = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
-            let _call = server.accept().await;
-            server.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM);
-            server.accept().await;
+        let _server = tokio::spawn(async move {
+            let mut stream = listener.accept().await.unwrap().0;
+            drop(h2::server::handshake(&mut stream).await.unwrap().accept().await);
+            let go_away = [
+                0,
+                0,
+                8 + complaint.len() as u8,
+                7,
+                0,
+                0,
+                0,
+                0,
+                0,
+                0,
+                0,
+                0,
+                0,
+                0,
+                0,
+                0,
+                11,
+            ];
+            stream.try_write(&[&go_away, complaint.as_bytes()].concat()).unwrap();
+            stream
         });
         let (address, _) = Address::parse(&target.to_string(), false).unwrap();
         let dialer = Dialer::new(address, None, &ConnectOptions::default());
@@ -225,6 +256,6 @@ mod tests {
         let wait = testkit::wait::Wait::up_to(Duration::from_secs(30));
         wait.until_async("the close", async || !connection.state.is_open())
             .await;
-        assert_eq!(dialer.keepalive_factor.load(Relaxed), 2);
+        dialer.keepalive_factor.load(Relaxed)
     }
 }
