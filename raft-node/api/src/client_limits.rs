@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    error::Error,
     sync::Mutex,
     time::{Duration, Instant},
 };
@@ -46,13 +47,33 @@ impl Limit {
     pub const DISK_READS: Self = Self::new("disk_reads", FIXED);
     pub const LOGINS: Self = Self::new("logins", FIXED);
     pub const RAFT: Self = Self::new("raft_queues", "reduce the request rate, or raise --memory-budget");
-    /// The limits that have no [`LimitUse`], because they apply to each request, user or queue.
-    pub const WITHOUT_USE: [Self; 5] = [
+    pub const REQUEST_HEADERS: Self = Self::new(
+        "request_headers",
+        "the limit is fixed: find the client that sends oversized or incomplete HTTP headers",
+    );
+    pub const HTTP2_FRAMES: Self = Self::new(
+        "http2_frames",
+        "the limit is fixed: find the client that floods the member with stream resets or header frames",
+    );
+    pub const METRICS_CONNECTIONS: Self = Self::new(
+        "metrics_connections",
+        "the limit is fixed: keep fewer connections open to --listen-metrics-urls",
+    );
+    pub const TLS_HANDSHAKES: Self = Self::new(
+        "tls_handshakes",
+        "the limit is fixed: spread out new connections, or find the host that stalls its handshakes",
+    );
+    /// The limits that have no [`LimitUse`], because they apply to each request, connection, listener, user or queue.
+    pub const WITHOUT_USE: [Self; 9] = [
         Self::REQUEST_SIZE,
         Self::RESPONSE_SIZE,
         Self::DISK_READS,
         Self::LOGINS,
         Self::RAFT,
+        Self::REQUEST_HEADERS,
+        Self::HTTP2_FRAMES,
+        Self::METRICS_CONNECTIONS,
+        Self::TLS_HANDSHAKES,
     ];
 
     const fn new(name: &'static str, fix: &'static str) -> Self {
@@ -71,6 +92,21 @@ impl Limit {
     pub fn refuse(self) -> proto::Error {
         self.record();
         proto::Error::RequestTooManyRequests
+    }
+}
+
+/// Records a connection's `error`, if it says that `h2` or hyper closed the connection at one of its limits.
+pub(crate) fn record_close(error: &(dyn Error + 'static)) {
+    let is_flood = |error: &h2::Error| error.is_library() && error.reason() == Some(h2::Reason::ENHANCE_YOUR_CALM);
+    if error.downcast_ref().is_some_and(is_flood) {
+        Limit::HTTP2_FRAMES.record();
+    } else if error
+        .downcast_ref()
+        .is_some_and(|error: &hyper::Error| error.is_parse_too_large() || error.is_timeout())
+    {
+        Limit::REQUEST_HEADERS.record();
+    } else if let Some(source) = error.source() {
+        record_close(source);
     }
 }
 

@@ -181,9 +181,10 @@ impl Connections {
         let oldest = table.guests.values().min_by_key(|guest| Reverse(counts[&guest.host]));
         if let Some(oldest) = oldest.cloned() {
             table.evict(&oldest);
-            // No setting would help a listener for probes.
             if self.admitted_max > 0 {
                 Limit::CONNECTIONS.record();
+            } else {
+                Limit::METRICS_CONNECTIONS.record();
             }
         }
     }

@@ -3,6 +3,7 @@
 use futures_util::FutureExt as _;
 
 use super::*;
+use crate::client_limits::refusals;
 use crate::limits::{CONNECTION_ALLOWANCE_BYTES, UNSENT_FRAME_BYTES_MAX};
 
 /// Returns a table for 7 admitted connections and 1 guest.
@@ -115,4 +116,5 @@ fn flood_of_connections_from_one_host_does_not_close_a_probe_from_another() {
     let connections = [1, 2, 2].map(|host| open(host).unwrap());
     assert!(open(2).is_none());
     assert_eq!(evicted(&connections), [1]);
+    assert!(refusals().contains_key(&Limit::METRICS_CONNECTIONS));
 }

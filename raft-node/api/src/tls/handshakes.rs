@@ -13,7 +13,10 @@ use tokio::{
     time::timeout,
 };
 
-use crate::limits::{HANDSHAKE_TIMEOUT, HANDSHAKES_MAX};
+use crate::{
+    client_limits::Limit,
+    limits::{HANDSHAKE_TIMEOUT, HANDSHAKES_MAX},
+};
 
 /// The thread that runs all TLS handshakes.
 pub struct Handshakes {
@@ -67,6 +70,7 @@ impl Handshakes {
             && let Some(oldest) = pending.pop_front()
         {
             oldest.abort();
+            Limit::TLS_HANDSHAKES.record();
         }
         pending.push_back(task);
     }

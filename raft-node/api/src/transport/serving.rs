@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use tonic::codegen::StdError;
 
 use super::{
     connection::{Connection, Received},
@@ -14,6 +15,7 @@ use super::{
     router::RequestRouter,
 };
 use crate::{
+    client_limits::record_close,
     lifecycle::{
         Lifecycle,
         steering::{Hold, Steering},
@@ -95,11 +97,18 @@ async fn serve_http<M: Member>(mut connection: Connection, router: RequestRouter
         read = connection.read_ahead(Received::Protocol) => if read.is_err() { return },
         _ = &mut closing => return,
     }
-    // Connection errors are ignored: each request and stream has recorded its own outcome.
-    if connection.is_http2() {
-        drop(Box::pin(http2::serve(connection, router, closing)).await);
+    let ended = if connection.is_http2() {
+        Box::pin(http2::serve(connection, router, closing))
+            .await
+            .map_err(StdError::from)
     } else {
-        drop(Box::pin(serve_http1(connection, router, closing)).await);
+        Box::pin(serve_http1(connection, router, closing))
+            .await
+            .map_err(StdError::from)
+    };
+    // Other errors are ignored: each request and stream has recorded its own outcome.
+    if let Err(error) = ended {
+        record_close(&*error);
     }
 }
 

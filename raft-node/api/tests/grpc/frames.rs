@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use api::member::Limits;
+use api::{
+    client_limits::{Limit, refusals},
+    member::Limits,
+};
 use host::memory::MemoryBudget;
 use prost::Message;
 use proto::etcdserverpb::LeaseKeepAliveRequest;
@@ -14,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    drain::{SOON, connect},
+    drain::{SOON, connect, until},
     fake::{Served, limits},
 };
 
@@ -191,4 +194,27 @@ async fn idle_client_is_pinged_until_it_stops_responding() {
         .await
         .unwrap()
         .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn close_at_a_limit_of_the_http_libraries_is_counted() {
+    const CONTINUATION: u8 = 9;
+    let served = Served::start();
+    let count = |limit| refusals().get(&limit).map_or(0, |(count, _)| *count);
+
+    let before = count(Limit::HTTP2_FRAMES);
+    let mut client = Client::connect(&served).await;
+    let endless = [
+        frame(HEADERS, 0, 1, &[0x83]),
+        frame(CONTINUATION, 0, 1, &[]).repeat(100),
+    ];
+    client.send(&endless.concat()).await;
+    assert!(client.receive(GOAWAY).await.ends_with(b"too_many_continuations"));
+    until(|| count(Limit::HTTP2_FRAMES) > before).await;
+
+    let before = count(Limit::REQUEST_HEADERS);
+    let mut client = TcpStream::connect(served.address).await.unwrap();
+    let request = format!("GET /health HTTP/1.1\r\n{}\r\n", "name: value\r\n".repeat(200));
+    client.write_all(request.as_bytes()).await.unwrap();
+    until(|| count(Limit::REQUEST_HEADERS) > before).await;
 }

@@ -20,6 +20,7 @@ use tokio::{
 use tonic::codegen::Service as _;
 
 use crate::{
+    client_limits::record_close,
     connections::Connections,
     limits::{ACCEPT_PAUSE, HEADER_BLOCK_BYTES_MAX, METRICS_CONNECTIONS_MAX, METRICS_STREAMS_MAX},
     tls::{Acceptor, Listener},
@@ -74,5 +75,7 @@ async fn serve(stream: TcpStream, acceptor: Acceptor, routes: Router, shutdown: 
         .max_concurrent_streams(METRICS_STREAMS_MAX);
     let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| routes.clone().call(request));
     let served = http.serve_connection(TokioIo::new(stream), service);
-    drop(shutdown.watch(served.into_owned()).await);
+    if let Err(error) = shutdown.watch(served.into_owned()).await {
+        record_close(&*error);
+    }
 }
