@@ -100,10 +100,7 @@ pub(crate) fn record_close(error: &(dyn Error + 'static)) {
     let is_flood = |error: &h2::Error| error.is_library() && error.reason() == Some(h2::Reason::ENHANCE_YOUR_CALM);
     if error.downcast_ref().is_some_and(is_flood) {
         Limit::HTTP2_FRAMES.record();
-    } else if error
-        .downcast_ref()
-        .is_some_and(|error: &hyper::Error| error.is_parse_too_large() || error.is_timeout())
-    {
+    } else if error.downcast_ref().is_some_and(hyper::Error::is_parse_too_large) {
         Limit::REQUEST_HEADERS.record();
     } else if let Some(source) = error.source() {
         record_close(source);

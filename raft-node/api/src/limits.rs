@@ -222,9 +222,8 @@ pub const ADDRESS_LOOKUPS_MAX: usize = 64;
 /// Remaining validity, in seconds, below which a self-signed certificate is regenerated and any other certificate
 /// causes a warning.
 pub const CERTIFICATE_EXPIRY_MARGIN_SECONDS: i64 = 30 * 24 * 3600;
-/// Time limit for a new connection to send its first bytes, so that silent clients do not hold connection permits and
-/// file descriptors. Equal to hyper's timeout for HTTP/1.1 headers.
-pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time limit for the rest of HTTP/1.1 headers, or of HTTP/2's preface, after their first byte.
+pub const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle time before the first TCP keepalive probe.
 pub const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 /// Interval between TCP keepalive probes.

@@ -1,7 +1,9 @@
 //! A wrapper around a client connection that counts open connections and gRPC traffic. The wrapper sits below HTTP/2,
 //! so the byte counts include framing.
 //!
-//! A connection whose protocol is still unknown after [`FIRST_BYTES_TIMEOUT`] is closed.
+//! An idle connection stays open, as in etcd, even before its first byte: pools connect ahead of use, and a close could
+//! cross a request. `connections` closes it when its slot is needed. Once a client has begun HTTP/1.1 headers or HTTP/2's
+//! preface, it must finish them within [`REQUEST_HEAD_TIMEOUT`].
 //!
 //! Shutdown uses a lingering close: the server closes its write half first, and closes the socket once the client has
 //! closed its own half. A closed socket responds to any incoming bytes, even a window update, with a TCP reset. A
@@ -9,9 +11,9 @@
 
 use super::authority::{AuthorityFilter, Protocol};
 use crate::{
-    client_limits::LimitUse,
+    client_limits::{Limit, LimitUse},
     connections::{Connections, OpenSlot, Slot},
-    limits::{FIRST_BYTES_TIMEOUT, LINGER_TIMEOUT, TCP_KEEPALIVE_IDLE, TCP_KEEPALIVE_INTERVAL, TCP_KEEPALIVE_PROBES},
+    limits::{LINGER_TIMEOUT, REQUEST_HEAD_TIMEOUT, TCP_KEEPALIVE_IDLE, TCP_KEEPALIVE_INTERVAL, TCP_KEEPALIVE_PROBES},
     rpc::admission::Admission,
 };
 use hyper_util::server::graceful::Watcher;
@@ -123,8 +125,9 @@ pub(crate) struct Connection {
     client: Option<SocketAddr>,
     permit: ConnectionPermit,
     filter: AuthorityFilter,
-    /// Fires if the client does not identify its protocol in time.
-    first_bytes_timer: Option<Pin<Box<Sleep>>>,
+    /// Runs from the first byte that the server has not responded to, unless the protocol is HTTP/2.
+    head_timer: Option<Pin<Box<Sleep>>>,
+    head_timeout: Duration,
     /// Bytes received before the protocol was known.
     uncounted: usize,
     /// Timer that limits the wait for the client to close its half. Set once the server has closed its write half.
@@ -136,10 +139,10 @@ pub(crate) struct Connection {
 impl Connection {
     /// Registers an accepted connection with the calling runtime.
     pub(super) fn new(stream: Moving, permit: ConnectionPermit, open: Watcher) -> io::Result<Self> {
-        Self::with_first_bytes_timeout(stream, permit, open, FIRST_BYTES_TIMEOUT)
+        Self::with_head_timeout(stream, permit, open, REQUEST_HEAD_TIMEOUT)
     }
 
-    fn with_first_bytes_timeout(
+    fn with_head_timeout(
         stream: Moving,
         permit: ConnectionPermit,
         open: Watcher,
@@ -154,7 +157,8 @@ impl Connection {
             stream: Socket::new(stream),
             permit,
             filter: AuthorityFilter::default(),
-            first_bytes_timer: Some(Box::pin(sleep(timeout))),
+            head_timer: None,
+            head_timeout: timeout,
             uncounted: 0,
             lingering: None,
             _open: open,
@@ -196,7 +200,7 @@ impl Connection {
                 let mut read = ReadBuf::new(&mut scratch);
                 match Pin::new(&mut self.stream).poll_read(cx, &mut read) {
                     Poll::Ready(result) => result?,
-                    Poll::Pending => return self.poll_first_bytes_timer(cx),
+                    Poll::Pending => return self.poll_head_timer(cx),
                 }
                 if read.filled().is_empty() {
                     break;
@@ -209,7 +213,8 @@ impl Connection {
         .await
     }
 
-    fn count_sent(&self, sent: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn count_sent(&mut self, sent: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.head_timer = None;
         if let (Poll::Ready(Ok(bytes)), Some(Protocol::Grpc)) = (&sent, self.filter.protocol()) {
             self.permit
                 .traffic
@@ -221,21 +226,27 @@ impl Connection {
 
     fn count_received(&mut self, bytes: usize) {
         self.uncounted += bytes;
-        let protocol = self.filter.protocol();
-        if protocol.is_some() {
-            self.first_bytes_timer = None;
-        }
-        if protocol == Some(Protocol::Grpc) {
+        if self.is_http2() {
+            self.head_timer = None;
             let bytes = std::mem::take(&mut self.uncounted) as u64;
             self.permit.traffic.received_bytes.fetch_add(bytes, Ordering::Relaxed);
+        } else if bytes > 0 && self.head_timer.is_none() {
+            self.head_timer = Some(Box::pin(sleep(self.head_timeout)));
         }
     }
 
-    fn poll_first_bytes_timer(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.first_bytes_timer {
-            Some(until) => until.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into())),
-            None => Poll::Pending,
+    /// Fails if the client's bytes have not become a request in time, and is otherwise pending.
+    fn poll_head_timer(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Some(timer) = &mut self.head_timer else {
+            return Poll::Pending;
+        };
+        ready!(timer.as_mut().poll(cx));
+        self.head_timer = None;
+        if self.permit.open.slot.is_busy() {
+            return Poll::Pending;
         }
+        Limit::REQUEST_HEADERS.record();
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
@@ -245,7 +256,7 @@ impl AsyncRead for Connection {
         while buf.remaining() > 0 && !self.filter.release(buf) {
             match Pin::new(&mut self.stream).poll_read(cx, buf) {
                 Poll::Ready(read) => read?,
-                Poll::Pending => return self.poll_first_bytes_timer(cx),
+                Poll::Pending => return self.poll_head_timer(cx),
             }
             let read = buf.filled().len() - before;
             self.filter.inspect(buf, before);
@@ -309,10 +320,14 @@ impl AsyncWrite for Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connections::Use;
     use futures_util::FutureExt as _;
     use hyper_util::server::graceful::GracefulShutdown;
     use std::net::TcpListener;
-    use tokio::{io::AsyncReadExt as _, runtime::Builder};
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        runtime::Builder,
+    };
 
     fn pair(timeout: Duration) -> (std::net::TcpStream, Connection, Arc<Traffic>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -323,37 +338,47 @@ mod tests {
         let permit = ConnectionPermit::new(&traffic, Connections::for_probes(1).open(None).now_or_never().unwrap());
         (
             client,
-            Connection::with_first_bytes_timeout(stream.into(), permit, GracefulShutdown::new().watcher(), timeout)
-                .unwrap(),
+            Connection::with_head_timeout(stream.into(), permit, GracefulShutdown::new().watcher(), timeout).unwrap(),
             traffic,
         )
     }
 
     #[test]
-    fn connection_times_out_only_if_the_client_has_never_sent_a_byte() {
+    fn connection_times_out_only_within_the_head_of_a_request() {
+        const PREFACE: &str = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+        const REQUEST: &str = "GET /metrics HTTP/1.1\r\n\r\n";
+        const LIMIT: Duration = Duration::from_millis(50);
+        // A request that gets its response, the bytes after it, whether a request is open, and whether a read times out.
+        let cases = [
+            ("", "", false, false),
+            ("", &PREFACE[..10], false, true),
+            ("", PREFACE, false, false),
+            ("", &REQUEST[..10], false, true),
+            ("", REQUEST, true, false),
+            (REQUEST, "", false, false),
+            (REQUEST, &REQUEST[..10], false, true),
+        ];
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let silence = Duration::from_millis(50);
-            let (_silent, mut connection, traffic) = pair(silence);
-            let began = Instant::now();
-            let error = connection.read_u8().await.unwrap_err();
-            assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-            assert!(began.elapsed() >= silence);
-            drop(connection);
-            assert_eq!(traffic.connections(), 0);
-
-            let (mut client, mut connection, traffic) = pair(silence);
-            io::Write::write_all(&mut client, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
-            assert_eq!(connection.read_u8().await.unwrap(), b'P');
-            let mut rest = [0; 24];
-            let more = tokio::time::timeout(4 * silence, connection.read_exact(&mut rest)).await;
-            assert!(more.is_err(), "an idle gRPC connection must stay open");
-            assert_eq!(traffic.received_bytes(), 24);
-
-            let (mut client, mut connection, traffic) = pair(silence);
-            io::Write::write_all(&mut client, b"GET /metrics HTTP/1.1\r\n\r\n").unwrap();
-            assert_eq!(connection.read_u8().await.unwrap(), b'G');
-            assert_eq!(traffic.received_bytes(), 0, "a scrape must not count as gRPC traffic");
+            for (served, sent, is_open, times_out) in cases {
+                let (mut client, mut connection, traffic) = pair(LIMIT);
+                io::Write::write_all(&mut client, served.as_bytes()).unwrap();
+                connection.read_exact(&mut vec![0; served.len()]).await.unwrap();
+                connection.write_all(served.as_bytes()).await.unwrap();
+                io::Write::write_all(&mut client, sent.as_bytes()).unwrap();
+                let _request = is_open.then(|| connection.slot().charge(Use::Requests, 1));
+                let wait = if times_out { 600 * LIMIT } else { 4 * LIMIT };
+                let read = tokio::time::timeout(wait, connection.read_exact(&mut [0; 100])).await;
+                let error = read.ok().map(|read| read.unwrap_err().kind());
+                assert_eq!(
+                    error,
+                    times_out.then_some(io::ErrorKind::TimedOut),
+                    "{served:?} {sent:?}"
+                );
+                assert_eq!(traffic.received_bytes(), if sent == PREFACE { 24 } else { 0 });
+                drop(connection);
+                assert_eq!(traffic.connections(), 0);
+            }
         });
     }
 

@@ -5,7 +5,7 @@ use std::{future::pending, pin::pin, sync::Arc};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use hyper::server::conn::http1;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tonic::codegen::StdError;
 
 use super::{
@@ -118,8 +118,8 @@ async fn serve_http1<M: Member>(
     closing: impl Future,
 ) -> hyper::Result<()> {
     let served = http1::Builder::new()
-        // The timer enables hyper's 30 s timeout for reading request headers.
-        .timer(TokioTimer::new())
+        // hyper's timeout would also run between requests, so `Connection` has its own.
+        .header_read_timeout(None)
         .max_buf_size(HEADER_BLOCK_BYTES_MAX)
         .serve_connection(TokioIo::new(connection), router);
     let mut served = pin!(served.with_upgrades());

@@ -1,10 +1,14 @@
 //! The limits that follow from the memory budget: connections, open requests, watches, responses, leases, users and
 //! roles.
 
-use std::{io::Write as _, net::TcpStream};
+use std::{
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::TcpStream,
+};
 
 use api::{
     client_limits::{Limit, refusals},
+    limits::REQUEST_HEAD_TIMEOUT,
     member::{Limits, Member as _},
 };
 use host::memory::MemoryBudget;
@@ -97,6 +101,28 @@ async fn unused_connections_do_not_keep_a_client_out() {
     let served = start();
     let _idle: Vec<_> = (0..50).map(|_| TcpStream::connect(served.address).unwrap()).collect();
     KvClient::new(served.another_channel()).range(get("k")).await.unwrap();
+}
+
+#[test]
+#[ignore = "make test-faults: waits for a timeout of 30 s"]
+fn idle_connections_outlast_the_timeout_of_incomplete_headers() {
+    const REQUEST: &[u8] = b"HEAD /health HTTP/1.1\r\nhost: 127.0.0.1\r\n\r\n";
+    let _inside = testkit::rpc::runtime().enter();
+    let served = start();
+    let [unused, used, mut incomplete] = [(); 3].map(|()| TcpStream::connect(served.address).unwrap());
+    let assert_served = |mut stream: &TcpStream| {
+        stream.write_all(REQUEST).unwrap();
+        let lines = BufReader::new(stream).lines().map(Result::unwrap);
+        let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+        assert_eq!(head.first().map(String::as_str), Some("HTTP/1.1 200 OK"));
+    };
+    assert_served(&used);
+    incomplete.write_all(&REQUEST[..30]).unwrap();
+    incomplete.set_read_timeout(Some(3 * REQUEST_HEAD_TIMEOUT)).unwrap();
+    assert_eq!(incomplete.read(&mut [0]).unwrap(), 0);
+    assert!(refusals().contains_key(&Limit::REQUEST_HEADERS));
+    assert_served(&unused);
+    assert_served(&used);
 }
 
 #[tokio::test(flavor = "multi_thread")]
