@@ -6,7 +6,7 @@
 //! [`BDP_PING_DELAY`] measures the sustained rate instead. It also saves a ping and its wake-ups after almost every
 //! response, because the client sends one at a time.
 //!
-//! No timer is needed: the client has no deadline for this ping, and sends window updates whenever its window matters.
+//! The ping resumes at the first frame boundary after that delay, even if the client sends nothing more.
 //! Keep-alive pings have another payload, and are never postponed.
 
 use std::time::Instant;
@@ -17,25 +17,23 @@ use crate::limits::BDP_PING_DELAY;
 pub(super) const FRAME: &[u8] = &[0, 0, 8, 6, 0, 0, 0, 0, 0, 2, 4, 16, 16, 9, 14, 7, 7];
 
 /// A connection's postponed ping.
-#[derive(Default)]
+#[derive(Default, PartialEq)]
 pub(super) enum BdpPing {
     #[default]
     None,
     Arrived,
     DueAt(Instant),
+    /// The delay has passed, and the ping waits for the end of the current frame.
+    Due,
 }
 
 impl BdpPing {
-    /// Starts the delay of a new ping. Returns `true` once, when the delay has passed.
-    pub fn take_due(&mut self, now: impl Fn() -> Instant) -> bool {
+    /// Starts the delay of a new ping, or ends it.
+    pub fn advance(&mut self, now: impl Fn() -> Instant) {
         match *self {
             Self::Arrived => *self = Self::DueAt(now() + BDP_PING_DELAY),
-            Self::DueAt(due) if now() >= due => {
-                *self = Self::None;
-                return true;
-            }
+            Self::DueAt(due) if now() >= due => *self = Self::Due,
             _ => {}
         }
-        false
     }
 }

@@ -36,7 +36,7 @@ use std::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    time::{Sleep, sleep},
+    time::{Sleep, sleep, sleep_until},
 };
 
 /// Enables TCP keepalive, so that a client that disappears without closing does not hold its connection permit forever.
@@ -128,6 +128,8 @@ pub(crate) struct Connection {
     /// Runs from the first byte that the server has not responded to, unless the protocol is HTTP/2.
     head_timer: Option<Pin<Box<Sleep>>>,
     head_timeout: Duration,
+    /// Fires when a postponed ping is due.
+    ping_timer: Option<Pin<Box<Sleep>>>,
     /// Bytes received before the protocol was known.
     uncounted: usize,
     /// Timer that limits the wait for the client to close its half. Set once the server has closed its write half.
@@ -159,6 +161,7 @@ impl Connection {
             filter: AuthorityFilter::default(),
             head_timer: None,
             head_timeout: timeout,
+            ping_timer: None,
             uncounted: 0,
             lingering: None,
             _open: open,
@@ -206,6 +209,7 @@ impl Connection {
                     break;
                 }
                 self.filter.hold(read.filled());
+                self.filter.resume_ping(Instant::now);
                 self.count_received(read.filled().len());
             }
             Poll::Ready(Ok(()))
@@ -235,6 +239,21 @@ impl Connection {
         }
     }
 
+    /// Resolves once for each postponed ping that becomes due while the client sends nothing.
+    fn poll_ping_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(due) = self.filter.ping_due_at() else {
+            self.ping_timer = None;
+            return Poll::Pending;
+        };
+        let timer = self.ping_timer.get_or_insert_with(|| Box::pin(sleep_until(due.into())));
+        if timer.deadline() != due.into() {
+            timer.as_mut().reset(due.into());
+        }
+        ready!(timer.as_mut().poll(cx));
+        self.filter.resume_ping(|| due);
+        Poll::Ready(())
+    }
+
     /// Fails if the client's bytes have not become a request in time, and is otherwise pending.
     fn poll_head_timer(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(timer) = &mut self.head_timer else {
@@ -256,6 +275,7 @@ impl AsyncRead for Connection {
         while buf.remaining() > 0 && !self.filter.release(buf) {
             match Pin::new(&mut self.stream).poll_read(cx, buf) {
                 Poll::Ready(read) => read?,
+                Poll::Pending if self.poll_ping_timer(cx).is_ready() => continue,
                 Poll::Pending => return self.poll_head_timer(cx),
             }
             let read = buf.filled().len() - before;

@@ -218,3 +218,21 @@ async fn close_at_a_limit_of_the_http_libraries_is_counted() {
     client.write_all(request.as_bytes()).await.unwrap();
     until(|| count(Limit::REQUEST_HEADERS) > before).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bandwidth_pings_of_a_silent_client_get_responses() {
+    const PAYLOAD: [u8; 8] = [2, 4, 16, 16, 9, 14, 7, 7];
+    let served = Served::start();
+    let mut client = Client::connect(&served).await;
+    let (ping, empty) = (frame(PING, 0, 0, &PAYLOAD), frame(SETTINGS, 0, 0, &[]));
+    for (frames, pings) in [
+        (ping.clone(), 1),
+        ([&ping[..], &empty].concat(), 1),
+        (ping.repeat(2), 2),
+    ] {
+        client.send(&frames).await;
+        for _ in 0..pings {
+            assert_eq!(client.receive(PING).await, PAYLOAD);
+        }
+    }
+}

@@ -88,6 +88,7 @@ enum Step {
     Replace(usize, Vec<u8>, Table),
     DropEmptyFrame,
     PostponePing,
+    ResumePing,
 }
 
 impl AuthorityFilter {
@@ -145,10 +146,15 @@ impl AuthorityFilter {
                     at += bdp_ping::FRAME.len();
                     (copied, self.bdp_ping) = (at, BdpPing::Arrived);
                 }
+                Step::ResumePing => {
+                    repaired.extend_from_slice(&buffered[copied..at]);
+                    repaired.extend(bdp_ping::FRAME);
+                    (copied, self.bdp_ping) = (at, BdpPing::None);
+                }
             }
         }
         self.ready = repaired.len() + at - copied;
-        if copied > 0 {
+        if copied > 0 || !repaired.is_empty() {
             buffered.splice(..copied, repaired);
         }
         self.buffered = buffered;
@@ -156,10 +162,20 @@ impl AuthorityFilter {
 
     /// Makes a postponed ping ready if it is due and the input is between two frames.
     pub(super) fn resume_ping(&mut self, now: impl Fn() -> Instant) {
-        if self.next == Next::Frame && self.bdp_ping.take_due(now) {
+        self.bdp_ping.advance(now);
+        if self.bdp_ping == BdpPing::Due && matches!(self.next, Next::Frame | Next::Payload(0)) {
             let at = self.ready;
             self.buffered.splice(at..at, bdp_ping::FRAME.iter().copied());
             self.ready += bdp_ping::FRAME.len();
+            self.bdp_ping = BdpPing::None;
+        }
+    }
+
+    /// Returns the end of a postponed ping's delay, while that lasts.
+    pub(super) fn ping_due_at(&self) -> Option<Instant> {
+        match self.bdp_ping {
+            BdpPing::DueAt(due) => Some(due),
+            _ => None,
         }
     }
 
@@ -183,6 +199,7 @@ impl AuthorityFilter {
     fn step(&mut self, bytes: &[u8]) -> Step {
         match self.next {
             Next::Preface => self.preface(bytes),
+            Next::Frame if self.bdp_ping == BdpPing::Due => Step::ResumePing,
             Next::Frame => self.frame(bytes),
             Next::Payload(length) if length > bytes.len() => {
                 self.next = Next::Payload(length - bytes.len());
@@ -215,11 +232,13 @@ impl AuthorityFilter {
             return Step::Wait;
         };
         self.has_request |= matches!(header.kind, HEADERS | PING);
-        if bytes.starts_with(bdp_ping::FRAME) {
-            return Step::PostponePing;
-        }
-        if bdp_ping::FRAME.starts_with(bytes) {
-            return Step::Wait;
+        if self.bdp_ping == BdpPing::None {
+            if bytes.starts_with(bdp_ping::FRAME) {
+                return Step::PostponePing;
+            }
+            if bdp_ping::FRAME.starts_with(bytes) {
+                return Step::Wait;
+            }
         }
         if header.is_partial_data() && header.length == 0 {
             return Step::DropEmptyFrame;

@@ -307,9 +307,10 @@ fn only_the_bandwidth_ping_is_postponed_until_a_later_frame_boundary() {
         assert_eq!(receive(&data[..12], start + delay / 2), data[..12]);
         assert_eq!(receive(&data[12..14], start + delay), data[12..14]);
         assert_eq!(
-            receive(&data[14..], start + delay),
-            [&data[14..], bdp_ping::FRAME].concat()
+            receive(&[&data[14..], &data[..12]].concat(), start + delay),
+            [&data[14..], bdp_ping::FRAME, &data[..12]].concat()
         );
+        assert_eq!(receive(&data[12..], start + delay), data[12..]);
         assert_eq!(receive(&data, start + 3 * delay), data);
     }
 }
