@@ -69,7 +69,7 @@ pub struct Limits {
     pub max_request_bytes: usize,
     /// The budget that limits requests in progress and unsent responses.
     pub memory: MemoryBudget,
-    /// Maximum concurrent client connections.
+    /// Maximum concurrent client connections that the open files allow. `memory` limits them too.
     pub connections_max: usize,
     /// Maximum concurrent requests per connection.
     pub streams_per_connection_max: u32,

@@ -453,9 +453,7 @@ fn request_limits(config: &Config) -> Limits {
         max_request_bytes: config.max_request_bytes,
         memory: config.memory,
         learners_max: config.max_learners,
-        connections_max: Shares::of_this_process()
-            .connections
-            .min(config.memory.connections_max()),
+        connections_max: Shares::of_this_process().connections,
         streams_per_connection_max: config.max_concurrent_streams,
         keep_alive: config.grpc_keepalive,
         quota_bytes: config.quota_backend_bytes,

@@ -95,10 +95,12 @@ pub(crate) struct Charge {
 }
 
 impl Connections {
-    /// Creates the table of the client ports, for `max` connections including the guests.
+    /// Creates the table of the client ports, for `max` connections including the guests. `memory` limits only the
+    /// admitted ones, so that clients get as many as it promises.
     pub fn for_clients(max: usize, memory: MemoryBudget) -> Arc<Self> {
-        let guests_max = (max / 8).clamp(1, GUEST_CONNECTIONS_MAX);
-        Self::new(max.saturating_sub(guests_max), guests_max, memory)
+        let guests_max = (max.min(memory.connections_max()) / 8).clamp(1, GUEST_CONNECTIONS_MAX);
+        let admitted_max = max.saturating_sub(guests_max).min(memory.connections_max());
+        Self::new(admitted_max, guests_max, memory)
     }
 
     /// Creates the table of a listener that serves only probes, and so has only guests.
