@@ -16,6 +16,7 @@ mod auto;
 mod backup;
 mod backup_storage;
 mod bad_input;
+mod capacity;
 mod compaction;
 mod config_file;
 mod console;
