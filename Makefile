@@ -94,6 +94,7 @@ test-compat: ## etcd's own tests, comparisons with etcd, clients, upgrades, the 
 test-builds:
 	scripts/lint
 	python3 -B -m unittest discover -s bench
+	PYTHONPATH=tests python3 -B -m unittest kinds.test_verdict
 	helm=$$(scripts/tool helm) && PATH="$$helm:$$PATH" PYTHONPATH=tests python3 -B -m helm.rendering
 	$(TEST) --no-run
 	scripts/age && scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release last
@@ -107,6 +108,7 @@ test-faults: ## disk and network faults, latency and memory bounds, injected bug
 	scripts/tool cargo-nextest && scripts/release last
 	scripts/beside $(MAKE) test-simulated ::: scripts/test faults 'not ($(SIMULATIONS))'
 	tests/availability/run $(DEV)/dipper --stores dipper --clients go --events ci --shard $$(scripts/shard fraction)
+	tests/kinds/run $(DEV)/dipper --events recovery
 	$(if $(filter all 2,$(SHARD)),tests/manual/run $(DEV)/dipper)
 
 test-simulated:
