@@ -80,7 +80,8 @@ impl Watch {
         Self {
             key,
             version: 0,
-            next_revision: 1,
+            // The revision of the first put. An earlier one is not in the event cache, and needs a read from disk.
+            next_revision: 2,
             is_finished: false,
         }
     }
