@@ -195,6 +195,13 @@ impl Restore {
             );
             Failure::new(Exit::Error, text)
         })?;
+        // A directory that is not mounted looks like the empty archive of a new installation.
+        if highest == 0 {
+            print_note(&format!(
+                "Warning: the archive {location} is empty or not mounted. If the cluster had later revisions than this \
+                 restore shows, restore again with --bump-above and the highest of them"
+            ));
+        }
         // The old cluster, or the members that were restored first, may write to it before the next host reads it.
         if members > 1 {
             return Err(Failure::arguments(format!(

@@ -106,7 +106,9 @@ fn restore_of_a_file_continues_above_the_snapshot_the_archive_and_the_named_revi
     ] {
         let text = site.run(0, &restore(&flags));
         assert_contains(&text, &format!("keys at revision {} ", highest + STEP));
-        assert!(!text.contains("Warning"), "{flags}: {text}");
+        let is_empty = flags.ends_with(&empty);
+        assert_eq!(text.contains("Warning"), is_empty, "{flags}: {text}");
+        assert_eq!(text.contains("is empty or not mounted"), is_empty, "{flags}: {text}");
         fs::remove_dir_all(&to).unwrap();
     }
     let same_on_all = format!("--bump-above {archived} on every host");
