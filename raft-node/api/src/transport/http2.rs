@@ -16,7 +16,7 @@ use h2::{
 use http_body::Body as _;
 use hyper::service::Service as _;
 use tokio::time::{sleep, timeout};
-use tonic::codegen::http::{Response, header::CONTENT_LENGTH};
+use tonic::codegen::http::{Method, Response, header::CONTENT_LENGTH};
 
 use super::{
     charged::{Charged, Unsent},
@@ -35,6 +35,13 @@ use crate::{
     member::{Limits, Member},
     rpc::response_body::ResponseBody,
 };
+
+/// Whether a response carries its body. One after HEAD is a protocol error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Content {
+    Sent,
+    Omitted,
+}
 
 /// Serves `connection` until it closes, which it does gracefully once `closing` resolves. Must run in a
 /// [`fair_scheduler::FairScheduler`].
@@ -58,7 +65,13 @@ pub(super) async fn serve<M: Member>(
             let Some((request, reply)) = accepted.transpose()? else {
                 return Poll::Ready(Ok::<_, h2::Error>(()));
             };
-            fair_scheduler::execute(respond(router.call(request.map(|body| arrivals.open(body))), reply));
+            let content = if request.method() == Method::HEAD {
+                Content::Omitted
+            } else {
+                Content::Sent
+            };
+            let response = router.call(request.map(|body| arrivals.open(body)));
+            fair_scheduler::execute(respond(response, reply, content));
         }
         arrivals.collect();
         Poll::Pending
@@ -125,8 +138,8 @@ async fn unresponsive(mut pings: PingPong, pace: &Pace, keep_alive: Option<(Dura
 }
 
 /// Sends a response. A request that the client resets is dropped.
-async fn respond(response: Charged<ResponseFuture>, mut reply: SendResponse<Unsent>) {
-    let sent = match send_head(response, &mut reply).await {
+async fn respond(response: Charged<ResponseFuture>, mut reply: SendResponse<Unsent>, content: Content) {
+    let sent = match send_head(response, &mut reply, content).await {
         Ok(Some((body, stream))) => send_body(body, stream).await,
         Ok(None) => Ok(()),
         Err(error) => Err(error),
@@ -140,6 +153,7 @@ async fn respond(response: Charged<ResponseFuture>, mut reply: SendResponse<Unse
 async fn send_head(
     mut response: Charged<ResponseFuture>,
     reply: &mut SendResponse<Unsent>,
+    content: Content,
 ) -> Result<Option<(Charged<ResponseBody>, SendStream<Unsent>)>, h2::Error> {
     let response = poll_fn(|cx| match Pin::new(&mut response).poll(cx) {
         Poll::Pending => Poll::Ready(Err(ready!(reply.poll_reset(cx))?.into())),
@@ -150,8 +164,9 @@ async fn send_head(
     if let Some(bytes) = body.size_hint().exact().filter(|_| !is_empty) {
         head.headers.entry(CONTENT_LENGTH).or_insert_with(|| bytes.into());
     }
-    let stream = reply.send_response(Response::from_parts(head, ()), is_empty)?;
-    Ok((!is_empty).then_some((body, stream)))
+    let ends = is_empty || content == Content::Omitted;
+    let stream = reply.send_response(Response::from_parts(head, ()), ends)?;
+    Ok((!ends).then_some((body, stream)))
 }
 
 /// Sends `body`, which is polled at most one frame ahead of the client's window.

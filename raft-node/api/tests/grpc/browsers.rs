@@ -69,3 +69,18 @@ async fn web_page_cannot_call_an_rpc() {
     assert_eq!(http2("POST", Some("application/grpc")).await.0, 200);
     assert!(is_written().await);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn response_to_head_over_http2_has_no_body() {
+    let served = Served::start();
+    let stream = tokio::net::TcpStream::connect(served.address).await.unwrap();
+    let (mut sender, connection) = h2::client::handshake(stream).await.unwrap();
+    tokio::spawn(connection);
+    for (method, has_body) in [("GET", true), ("HEAD", false)] {
+        let request = http::Request::builder().method(method).uri("http://member/v3/kv/range");
+        sender = sender.ready().await.unwrap();
+        let (response, _) = sender.send_request(request.body(()).unwrap(), true).unwrap();
+        let first = response.await.unwrap().into_body().data().await;
+        assert_eq!(first.map(Result::unwrap).is_some(), has_body, "{method}");
+    }
+}
