@@ -31,7 +31,10 @@ const HEADERS_BYTES: usize = 1 << 10;
 const WATCH_BYTES: usize = 660;
 /// Only one in this many clients has leases, so that each renews hundreds in a burst.
 const CLIENTS_PER_LEASE_HOLDER: usize = 8;
-const WAIT: Wait = Wait::up_to(Duration::from_mins(3));
+/// Events per second for all watches together, which an unoptimized client can decode beside its renewals.
+const EVENTS_PER_SECOND: usize = 2_400;
+/// It covers the 812,000 grants of the larger test on two cores.
+const WAIT: Wait = Wait::up_to(Duration::from_mins(10));
 
 /// A row of the manual's examples of limits.
 struct Documented {
@@ -86,6 +89,7 @@ fn hold_through_a_failover(limits: &Documented, ttl: Duration) {
         rpc: cluster.rpc(spare),
         tally: &tally,
         puts: 0,
+        interval_ms: (1_000 * 2 * held(limits.watches) / KEYS / EVENTS_PER_SECOND) as u64,
     };
     let (per_member, mut tasks) = (held(limits.connections), JoinSet::new());
     for number in 0..2 * per_member {
@@ -183,11 +187,12 @@ struct Writer<'a> {
     rpc: Rpc,
     tally: &'a Tally,
     puts: usize,
+    interval_ms: u64,
 }
 
 impl Writer<'_> {
     fn write_until(&mut self, what: &str, is_done: impl Fn() -> bool) {
-        WAIT.every_ms(100).until(what, || {
+        WAIT.every_ms(self.interval_ms).until(what, || {
             self.tally.assert_no_failure();
             // A put may fail during the election. The watches check versions, so its outcome does not matter.
             drop(self.rpc.put(&key(self.puts % KEYS), b"value"));
