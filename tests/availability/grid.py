@@ -17,7 +17,7 @@ from .loads import TOPOLOGIES
 from .network import Links, drop_packets, links_between, throttle, throttle_statistics
 
 TARGETS = {"leader": "Leader", "follower": "Follower", "all": "All"}
-# Leadership has 10 s to leave a slow member, and the latency is measured after that.
+# Leadership has 10 s to leave a member with a slow disk or process, and the latency is measured after that.
 SLOW_SECONDS = 13
 # gRPC's keepalive needs 12 s to give up on a connection, and a later request 5 s to time out.
 FROZEN_SECONDS = 20

@@ -89,7 +89,7 @@ impl World {
         self.swarm.stretched(2 * S) + 20 * self.swarm.latency
     }
 
-    /// Runs the simulation until `end`. A distant leader may hand over just then, and that transfer may finish.
+    /// Runs the simulation until `end`. A slow leader may hand over just then, and that transfer may finish.
     fn run_until_settled(&mut self, end: Time) {
         let transfer_time = TRANSFER_HOPS * self.swarm.latency;
         let transfers = |world: &Self| world.statuses().map(|status| status.leader_transfers).sum::<u64>();

@@ -166,13 +166,13 @@ pub const PLACEMENT_LOOKAHEAD: Duration = Duration::from_secs(1);
 /// A voter whose log or state machine lags by this much is not healthy. It equals [`SLOW_SYNC`], so that placement does
 /// not choose a member that would give up leadership again. Scales with `--election-timeout`.
 pub const PLACEMENT_LAG_MAX: Duration = SLOW_SYNC;
-/// Period over which a member averages the waits for its disk, its apply thread and its CPU.
+/// Period over which a member averages the waits for its disk, and the stalls of its apply thread and its process.
 pub const LATENCY_WINDOW: Duration = Duration::from_secs(1);
 /// A member is much slower than another if it takes this many times as long, and [`SLOWER_MARGIN_MS`] longer.
 pub const SLOWER_RATIO: u32 = 4;
 pub const SLOWER_MARGIN_MS: u32 = 50;
-/// How long a leader must have been much slower than a voter before it hands over. It doubles each time, because the
-/// cause may be the load of leading. It exceeds the 2 s by which the median ping shows a new distance before the minimum.
+/// How long a leader must have been much slower than a voter before it hands over. It doubles each time, in case the
+/// stalls follow leadership. It covers more than three [`LATENCY_WINDOW`]s, so that a single stall moves nothing.
 pub const SLOWER_FOR: Duration = Duration::from_millis(3_200);
 
 /// Capacity of the raft thread's input queue. It holds the inputs of a few `Replica::step` calls at full load.

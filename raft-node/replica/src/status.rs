@@ -125,7 +125,7 @@ impl Departure {
             Self::NoMajority => "it had no contact with a quorum for an election timeout",
             Self::SlowDisk => "a WAL fsync is hanging while the other members keep committing",
             Self::StalledApply => "its apply queue is full while the other members keep up",
-            Self::Slow => "its disk, network or CPU is much slower than another voter's",
+            Self::Slow => "its disk or CPU is much slower than another voter's",
             Self::Asked => "it was asked to transfer leadership, or is shutting down",
             Self::Placed => "a healthy voter is in a better zone, or reaches more voters",
             Self::Removed => "it was removed from the cluster",

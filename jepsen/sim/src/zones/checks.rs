@@ -1,8 +1,7 @@
 //! Checks of elections and leader placement, once the faults have stopped.
 //!
 //! ```text
-//!   placement  leadership reaches the best healthy zone within the backoff, and each new leader has a better rank,
-//!              or the same rank and a much nearer quorum
+//!   placement  leadership reaches the best healthy zone within the backoff, and each new leader has a better rank
 //!   quiet      afterwards no election takes place, whatever the delays
 //!   failover   after the loss of the leader's zone, an entry commits within a bounded time and number of terms
 //!   drain      a drained leader hands over without waiting for any backoff
@@ -25,8 +24,6 @@ pub const HEALTHY_FOR: Time = Time::from_secs(5);
 const HEALTHY_FOR_MAX: Time = Time::from_mins(5);
 /// Maximum number of placement transfers after the last fault: one out of a drained zone, and one per preferred zone.
 const TRANSFERS_MAX: u64 = 1 + PREFERRED_MAX;
-/// Time in which a far leader hands over to a near member of the same rank, even if it has done so 3 times before.
-const NEARER_WITHIN: Time = Time::from_secs(30);
 const FAILOVER_TERMS_MAX: u64 = 2;
 const QUIET: Time = Time::from_secs(6);
 /// Interval at which the checks look at the members.
@@ -76,17 +73,12 @@ impl World {
     pub(super) fn settle(&mut self) -> Index {
         let mut leader = self.await_leader();
         let best = self.healthy().into_iter().map(|index| self.rank(index)).min();
-        while Some(self.rank(leader)) > best || self.healthy().iter().any(|to| self.is_much_nearer(*to, leader)) {
+        while Some(self.rank(leader)) > best {
             let doublings = self.process(leader).placements.recent_failures.min(16);
             let backoff = (HEALTHY_FOR * (1 << doublings)).min(HEALTHY_FOR_MAX);
-            let backoff = if Some(self.rank(leader)) > best {
-                backoff
-            } else {
-                NEARER_WITHIN
-            };
             let next = self.await_transfer(leader, backoff + 3 * S + 16 * self.round_trip());
             assert!(
-                self.rank(next) < self.rank(leader) || self.is_much_nearer(next, leader),
+                self.rank(next) < self.rank(leader),
                 "leadership moved from member {leader} to member {next}, whose zone is no better"
             );
             self.zones.counts.moves += 1;
@@ -95,16 +87,6 @@ impl World {
         trace_event!(self, "leadership has settled at {leader}");
         self.zones.counts.settled_without_zone += u64::from(self.zones.lost.is_some());
         leader
-    }
-
-    /// Returns whether member `one` has the same rank as `other`, and a much shorter round trip to a quorum.
-    fn is_much_nearer(&self, one: Index, other: Index) -> bool {
-        let [near, far] = [one, other].map(|from| {
-            let mut delays: Vec<Time> = self.healthy().iter().map(|to| self.latency(from, *to)).collect();
-            delays.sort_unstable();
-            2 * delays[self.members() / 2]
-        });
-        self.rank(one) == self.rank(other) && far >= (4 * near).max(near + 50 * MS)
     }
 
     /// Waits until `leader` has handed over in a single term, and returns its successor.

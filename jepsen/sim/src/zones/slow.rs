@@ -2,7 +2,7 @@
 //! under a fixed rate of writes, and then heals them.
 //!
 //! ```text
-//!   leadership  leaves a much slower leader within 10 s, in one term, and moves for no other reason
+//!   leadership  leaves a leader with a much slower disk or process within 10 s, in one term, and moves for no other reason
 //!   behind      only a single slow member is ever behind; it is so in time, and without a break
 //!   healing     no member stays behind, and a preferred zone leads again
 //! ```
@@ -55,18 +55,18 @@ const VICTIMS: [Victim; 4] = [Victim::Leader, Victim::PreferredLeader, Victim::F
 const FAULTS: [(Slowness, Due, Due); 17] = [
     (Slowness::Disk(100), Due::By(6_000), Due::Never),
     (Slowness::Disk(2_000), Due::By(500), Due::By(1_300)),
-    (Slowness::Link(100), Due::By(10_000), Due::Never),
-    (Slowness::Narrow(150), Due::Maybe, Due::By(2_500)),
+    (Slowness::Link(100), Due::Never, Due::Never),
+    (Slowness::Narrow(150), Due::Never, Due::By(2_500)),
     (Slowness::Pause(200), Due::By(10_000), Due::Never),
     (Slowness::Apply(3_000), Due::By(10_000), Due::By(1_300)),
     (Slowness::Disk(15), Due::Never, Due::Never),
     (Slowness::Disk(40), Due::Maybe, Due::Never),
     (Slowness::Disk(400), Due::By(500), Due::Maybe),
     (Slowness::Link(20), Due::Never, Due::Never),
-    (Slowness::Link(30), Due::By(10_000), Due::Never),
+    (Slowness::Pause(80), Due::Never, Due::Never),
     (Slowness::Narrow(10), Due::Never, Due::Never),
     (Slowness::Loss(1), Due::Never, Due::Never),
-    (Slowness::Loss(40), Due::Maybe, Due::Never),
+    (Slowness::Loss(40), Due::Never, Due::Never),
     (Slowness::Pause(20), Due::Never, Due::Never),
     (Slowness::Apply(30), Due::Never, Due::Never),
     (Slowness::Apply(700), Due::By(6_000), Due::Never),
@@ -93,7 +93,7 @@ impl World {
         let victim = VICTIMS[case as usize % VICTIMS.len()];
         let (slowness, leaves, behind) = FAULTS[case as usize / VICTIMS.len() % FAULTS.len()];
         let (leaves, behind) = match (victim, slowness) {
-            (Victim::All, _) | (Victim::PreferredLeader, Slowness::Link(_)) => (Due::Never, Due::Never),
+            (Victim::All, _) => (Due::Never, Due::Never),
             (Victim::Follower, _) => (Due::Never, behind),
             (_, Slowness::Narrow(_)) => (leaves, leaves),
             _ => (leaves, behind),

@@ -1,47 +1,47 @@
-//! Estimates the time that a write would take if this member led: the round trip to a quorum, plus the mean wait for
-//! its disk, its apply thread and its CPU. Leaders and followers measure it alike, so placement can compare them.
+//! Measures the mean time that a write waits for this member's disk, and for stalls of its apply thread and its process.
+//! Leaders and followers measure it alike, so placement can compare them.
+//!
+//! A leader has more work than its followers, and its successor would inherit that work. The measurement therefore
+//! omits the waits that load causes: short waits for a CPU, a backlog that the apply thread is working through, and the
+//! network. A ping cannot tell a slow link from one that is full of the leader's own entries.
 
-use proto::node::Latency;
+use crate::{
+    consensus::Raft,
+    limits,
+    time::{Lag, Time},
+};
 
-use super::timing::AdaptiveTiming;
-use crate::{consensus::Raft, limits, time::Time};
-
-/// The estimate from the last window of time, and the waits in the current one.
+/// The mean wait in the last window of time, and the waits in the current one.
 #[derive(Default)]
 pub struct LatencyMeter {
-    latest: Latency,
+    latest_ms: u32,
     window_since: Time,
     /// The sum of each wait in ms, multiplied by the ms for which it applied.
     weighted_waits: u128,
+    next_entry: Lag,
 }
 
 impl LatencyMeter {
-    pub fn latest(&self) -> Latency {
-        self.latest
+    pub fn latest_ms(&self) -> u32 {
+        self.latest_ms
     }
 
-    /// Records that the event loop ran `late`.
-    pub fn record_cpu_wait(&mut self, late: Time) {
-        self.weighted_waits += late.as_millis().pow(2);
+    /// Records that the process did not run for `length`.
+    pub fn record_stall(&mut self, length: Time) {
+        self.weighted_waits += length.as_millis().pow(2);
     }
 
-    /// Records the `age` of the oldest work that the disk or the apply thread has not finished.
-    pub fn tick(&mut self, age: Time, raft: &Raft, timing: &AdaptiveTiming, now: Time) {
+    /// Records one tick. `disk_lag` is the age of the oldest log write that is not durable.
+    pub fn tick(&mut self, disk_lag: Time, raft: &Raft, now: Time) {
+        let next = raft.committed().min(raft.applied() + 1);
+        let without_progress = self.next_entry.measure(raft.applied(), next, now);
         // On average, a tick finds the work half done.
-        self.weighted_waits += 2 * age.as_millis() * limits::TICK.as_millis();
+        self.weighted_waits += 2 * disk_lag.max(without_progress).as_millis() * limits::TICK.as_millis();
         let window = now.saturating_sub(self.window_since);
-        if window < limits::LATENCY_WINDOW {
-            return;
+        if window >= limits::LATENCY_WINDOW {
+            self.window_since = now;
+            self.latest_ms = (std::mem::take(&mut self.weighted_waits) / window.as_millis()) as u32;
         }
-        self.window_since = now;
-        let wait_ms = std::mem::take(&mut self.weighted_waits) / window.as_millis();
-        let ping_ms = |percentile| timing.round_trip_to_quorum(raft, percentile, now).as_millis();
-        self.latest = Latency {
-            typical_ms: (wait_ms + ping_ms(50)) as u32,
-            worst_ms: (wait_ms + ping_ms(100)) as u32,
-            // Jitter grows with the distance.
-            excess_ms: (wait_ms + ping_ms(50).saturating_sub(ping_ms(0) * 3 / 2)) as u32,
-        };
     }
 }
 

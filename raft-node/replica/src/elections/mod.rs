@@ -10,7 +10,7 @@
 //! | `contacts` | the leader | which peers are reachable |
 //! | `pace` | every member | that it is behind the quorum |
 //! | `stalls` | the leader | that its disk hangs |
-//! | `latency` | every member | how fast it would be as leader |
+//! | `latency` | every member | how long writes wait for its disk and its stalls |
 //! | `placement` | the leader | that a better or a much faster voter should lead |
 //! | `transfer` | the leader | which follower takes over |
 //! | `step_down` | the leader | what to tell the voters and the operator when it stops leading |

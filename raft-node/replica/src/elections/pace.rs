@@ -43,7 +43,7 @@ impl Pacer {
         let applied = indexes[(indexes.len() - 1) / 2];
         let lag = self.lag.measure(applied, raft.last_index(), now);
         // One round trip commits an entry, and another reports it as applied.
-        let round_trips = 2 * timing.round_trip_to_quorum(raft, 0, now);
+        let round_trips = 2 * timing.round_trip_to_quorum(raft, now);
         *self.latest.insert(QuorumPace {
             applied,
             lag_ms: lag.saturating_sub(round_trips).as_millis() as u32,

@@ -13,15 +13,11 @@
 //! them may be the next leader.
 //!
 //! A leader that stays much slower than a healthy voter (see `latency.rs`) hands over too, even to a worse zone, and no
-//! voter gets leadership for its zone while it is much slower than the leader. Distance does not count against the
-//! member in the better zone, because the operator has chosen it.
+//! voter gets leadership for its zone while it is much slower than the leader.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use proto::{
-    Backoff,
-    node::{Latency, Membership},
-};
+use proto::{Backoff, node::Membership};
 
 use super::{
     contacts::Contacts,
@@ -111,7 +107,7 @@ struct Voter {
     healthy_since: Option<Time>,
     /// The time since which it has reached more voters than the leader.
     reaches_more_since: Option<Time>,
-    latency: Option<Latency>,
+    latency_ms: Option<u32>,
     responds_until: Time,
     /// The time since which it has been much faster than the leader, and the last time that it was much slower.
     faster_since: Option<Time>,
@@ -213,10 +209,11 @@ impl Placement {
         self.voters.entry(voter).or_default().fitness = fitness;
     }
 
-    /// Records the `latency` in a voter's response to a heartbeat.
-    pub fn record_latency(&mut self, voter: MemberId, latency: Option<Latency>, now: Time) {
+    /// Records the latency in a voter's response to a heartbeat.
+    pub fn record_latency(&mut self, voter: MemberId, latency_ms: Option<u32>, now: Time) {
         let voter = self.voters.entry(voter).or_default();
-        (voter.latency, voter.responds_until) = (latency, now + limits::PONG_WITHIN / 2);
+        voter.latency_ms = latency_ms;
+        voter.responds_until = now + limits::PONG_WITHIN / 2;
     }
 
     pub fn latency(&mut self) -> &mut LatencyMeter {
@@ -258,7 +255,7 @@ impl Placement {
         let PlacementFacts { raft, timing, now, .. } = *facts;
         let apply_lag = self.applying.measure(raft.applied(), raft.committed(), now);
         let disk_lag = now.saturating_sub(facts.unsynced_since.unwrap_or(now));
-        self.latency.tick(apply_lag.max(disk_lag), raft, timing, now);
+        self.latency.tick(disk_lag, raft, now);
         // On a narrow link, a leader's pings time out behind its entries, and those of any successor would too.
         let follows = |id| self.voters.get(&id).is_some_and(|voter| now < voter.responds_until);
         let is_reachable = |id: &&MemberId| **id == raft.id() || timing.responds_to_pings(**id, now) || follows(**id);
@@ -288,15 +285,12 @@ impl Placement {
             let reaches_more = voter.fitness.voters_reached > self.own.voters_reached;
             voter.reaches_more_since = reaches_more.then(|| voter.reaches_more_since.unwrap_or(now));
 
-            let Some(theirs) = voter.latency else { continue };
-            let own = self.latency.latest();
-            let is_preferred = facts.table.leader_rank(raft.id().0) < facts.table.leader_rank(id.0);
-            let own_ms = if is_preferred { own.excess_ms } else { own.typical_ms };
-            // If all links lose packets, a voter's median ping is often good by chance, but its slowest is not.
-            // An unreachable voter's latency is stale, and its absence may be what slows the leader.
-            let is_faster = is_reachable && is_much_slower(own_ms, theirs.worst_ms);
+            let Some(their_ms) = voter.latency_ms else { continue };
+            let own_ms = self.latency.latest_ms();
+            // An unreachable voter's latency is stale.
+            let is_faster = is_reachable && is_much_slower(own_ms, their_ms);
             voter.faster_since = is_faster.then(|| voter.faster_since.unwrap_or(now));
-            if is_much_slower(theirs.excess_ms, own.typical_ms) {
+            if is_much_slower(their_ms, own_ms) {
                 voter.slower_at = now.saturating_sub(limits::LATENCY_WINDOW);
             }
         }
@@ -331,7 +325,7 @@ impl Placement {
             let (since, standing) = (voter.faster_since?, self.standing(id, table)?);
             // Speed outweighs only the zone, and a better zone still waits for its own delay.
             let may_lead = Standing { rank: 0, ..standing } <= own && standing.rank >= own.rank;
-            may_lead.then_some((standing, voter.latency?.worst_ms, since, id))
+            may_lead.then_some((standing, voter.latency_ms?, since, id))
         });
         let since = faster.clone().map(|(_, _, since, _)| since).min()?;
         let (.., target) = faster.min()?;

@@ -37,12 +37,10 @@ impl RoundTrips {
         times.copied().unwrap_or_default()
     }
 
-    /// Returns a `percentile` of the recent round trips to `peer`, if it responds.
-    pub fn percentile(&self, peer: MemberId, percentile: usize, now: Time) -> Option<Time> {
+    /// Returns the round trip to `peer`, if it responds.
+    pub fn if_responding(&self, peer: MemberId, now: Time) -> Option<Time> {
         let samples = self.0.get(&peer).filter(|_| self.responds(peer, now))?;
-        let mut times = Vec::from(samples.times.clone());
-        times.sort_unstable();
-        Some(times[(times.len() - 1) * percentile / 100])
+        samples.times.iter().min().copied()
     }
 
     /// Returns whether `peer` has responded to a ping recently.

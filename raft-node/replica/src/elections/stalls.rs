@@ -48,7 +48,7 @@ impl Stalls {
         let hangs = |write: &UnsyncedWrite| now.saturating_sub(write.since) >= timing.flags().scaled(limits::SLOW_SYNC);
         let commit_lag = self.committing.measure(raft.committed(), raft.last_index(), now);
         if raft.leads() && !commit_lag.is_zero() && !self.is_transferring() {
-            let their_sync = commit_lag.saturating_sub(timing.round_trip_to_quorum(raft, 0, now));
+            let their_sync = commit_lag.saturating_sub(timing.round_trip_to_quorum(raft, now));
             let patience = (their_sync * limits::SLOWER_RATIO).min(limits::PLACEMENT_DELAY);
             self.stays_until = self.stays_until.max(now + patience);
         }

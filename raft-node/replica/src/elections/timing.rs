@@ -148,13 +148,10 @@ impl AdaptiveTiming {
         self.round_trips.to(peer)
     }
 
-    /// Returns the round trip to the nearest quorum, by a `percentile` of the recent pings. It is zero if no quorum
-    /// responds.
-    pub fn round_trip_to_quorum(&self, raft: &Raft, percentile: usize, now: Time) -> Duration {
+    /// Returns the round trip to the nearest quorum. It is zero if no quorum responds.
+    pub fn round_trip_to_quorum(&self, raft: &Raft, now: Time) -> Duration {
         let voters = raft.voters();
-        let to_peers = voters
-            .iter()
-            .filter_map(|id| self.round_trips.percentile(*id, percentile, now));
+        let to_peers = voters.iter().filter_map(|id| self.round_trips.if_responding(*id, now));
         let mut times: Vec<_> = to_peers.chain([Duration::ZERO]).collect();
         times.sort_unstable();
         times.get(voters.len() / 2).copied().unwrap_or_default()

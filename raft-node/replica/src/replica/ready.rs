@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use proto::node::{Lane, MemberPace, Membership, PeerFrame, peer_frame::Body};
+use proto::node::{Lane, Latency, MemberPace, Membership, PeerFrame, peer_frame::Body};
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::state::Replica;
@@ -80,6 +80,7 @@ impl<W> Replica<W> {
                 continue;
             };
             let fitness = self.placement.fitness();
+            let latency_ms = self.placement.latency().latest_ms();
             let frame = PeerFrame {
                 body: Some(Body::Raft(encode(&message))),
                 term_id,
@@ -92,7 +93,11 @@ impl<W> Replica<W> {
                 quorum_pace: self.pacer.latest().filter(|_| kind == MessageType::MsgHeartbeat),
                 member_pace: (kind == MessageType::MsgHeartbeatResponse).then(|| MemberPace {
                     applied: self.pace.applied(&self.raft),
-                    latency: Some(self.placement.latency().latest()),
+                    latency: Some(Latency {
+                        typical_ms: latency_ms,
+                        worst_ms: latency_ms,
+                        excess_ms: latency_ms,
+                    }),
                 }),
             };
             self.outbox.send(to, lane, frame);

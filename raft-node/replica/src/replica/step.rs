@@ -28,7 +28,6 @@ impl<W> Replica<W> {
     pub fn step(&mut self, now: Time, inputs: impl IntoIterator<Item = Input<W>>) -> Output<W> {
         self.now = self.now.max(now);
         let late = now.saturating_sub(self.ticks.next());
-        self.placement.latency().record_cpu_wait(late);
         if late >= limits::STALL_THRESHOLD {
             self.handle_stall(late);
         }
@@ -50,6 +49,7 @@ impl<W> Replica<W> {
         let stall = ProcessStall { length, now: self.now };
         self.raft.restart_election_timer();
         self.leases.pause_expiry();
+        self.placement.latency().record_stall(length);
         self.durability.discount(stall);
         self.known_leader.discount(stall);
         self.contacts.discount(stall);

@@ -411,17 +411,37 @@ fn member_without_a_leader_is_electing_only_with_a_quorum() {
 }
 
 #[test]
-fn far_leader_hands_over_unless_its_zone_is_preferred() {
-    for (preferred, departure) in [("", Some(Departure::Slow)), ("c", None)] {
-        let mut sites = Sites::new("cab", preferred, near_and_far::<1>);
-        assert_eq!(sites.leader_zone(), Some('c'));
-        sites.delay = near_and_far::<100>;
-        sites.run(8 * S);
-        assert_eq!(sites.peer(1).replica.status().departure, departure);
-        let before = sites.leader();
-        sites.run(60 * S);
-        assert_eq!(sites.leader(), before);
+fn leader_stays_if_its_pings_are_slow() {
+    // The queue of a busy uplink delays the pings of whichever member leads.
+    let mut sites = Sites::new("cab", "", near_and_far::<1>);
+    assert_eq!(sites.leader_zone(), Some('c'));
+    let before = sites.leader();
+    sites.delay = near_and_far::<100>;
+    sites.run(30 * S);
+    assert_eq!(sites.leader(), before);
+}
+
+#[test]
+fn leader_stays_while_its_apply_thread_works_through_a_backlog() {
+    const BACKLOG_ENTRIES: usize = 20;
+    let mut sites = Sites::new("abc", "", near_and_far::<1>);
+    let before @ (leader, _) = sites.leader();
+    sites.peer(leader).apply_stalls = true;
+    for _ in 0..1_000 {
+        sites.propose(put("load"));
+        sites.run(limits::TICK);
+        let peer = sites.peer(leader);
+        if peer.unapplied.len() > BACKLOG_ENTRIES {
+            let entry = peer.unapplied.pop_front().unwrap().entry;
+            let applied = Input::Applied {
+                index: peer.store.apply(&[entry])[0].index,
+                lease_changes: Vec::new(),
+                members: None,
+            };
+            sites.step(leader, Some(applied));
+        }
     }
+    assert_eq!(sites.leader(), before);
 }
 
 #[test]
