@@ -1,5 +1,5 @@
 //! Recovery at startup. The log and the state machine are persisted independently, so recovery first replays the
-//! committed entries that the state machine is missing. Real members (`node/start.rs`) and the simulator share this
+//! committed entries that the state machine is missing. Real members (`node/startup`) and the simulator share this
 //! code. The caller opens the log and the state machine.
 
 use kv::{

@@ -9,28 +9,15 @@
 //! its first election. Listeners are bound first, so that a port conflict is reported before anything on disk is
 //! changed.
 
-pub mod archive_storage;
 pub mod audit;
 mod auto;
-pub mod check;
-mod delete_space;
-mod force_new_cluster;
-pub mod joining;
-mod listen;
-mod lookups;
-mod lost_files;
-mod member;
-mod members;
-mod metrics_source;
-mod opening;
 mod others;
 mod recovery;
-mod root_user;
-mod start;
-mod status_samples;
-mod survey;
+mod removal;
+mod requests;
+mod space;
+mod startup;
 mod tasks;
-mod usage;
 
 use std::{
     collections::BTreeMap,
@@ -60,14 +47,14 @@ use host::{
     open_files::Shares,
 };
 use kv::Principal;
-use lookups::Lookups;
 use proto::{Error, node::Command};
+use recovery::lost_files;
 use replica::{Answer, Input, Role, Time};
+use requests::{lookups::Lookups, status_samples::StatusSamples, usage::UsageSubscribers};
 use slog::{Logger, info, warn};
-use status_samples::StatusSamples;
+use space::delete_space;
 use tasks::integrity;
 use tokio::sync::{Semaphore, SetOnce, watch};
-use usage::UsageSubscribers;
 
 use crate::{
     config::Config,
@@ -82,10 +69,10 @@ use crate::{
 };
 
 pub use self::{
-    force_new_cluster::Order,
-    members::{ExitReason, Left},
-    metrics_source::Progress,
-    start::{Prepared, prepare},
+    recovery::force_new_cluster::Order,
+    removal::{ExitReason, Left},
+    requests::metrics::Progress,
+    startup::{Prepared, archive_storage, check, joining, prepare},
 };
 
 /// The member state that request handlers and background tasks share.

@@ -25,7 +25,11 @@ use super::{Automatic, Counted, Problem, Repeated, reports::describe, restore};
 use crate::{
     config::Config,
     limits,
-    node::{joining, opening::pin_directories, start::Listeners, status_samples},
+    node::{
+        joining,
+        requests::status_samples,
+        startup::{Listeners, opening::pin_directories},
+    },
     peer,
 };
 

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::blocking;
 use crate::{
-    node::{Node, auto::Repeated, survey},
+    node::{Node, auto::Repeated, recovery::survey},
     peer::http_get,
 };
 

@@ -28,10 +28,10 @@ use tokio::{
     time::Instant,
 };
 
-use super::{Node, tasks::version};
 use crate::{
     driver::{View, Waiter},
     inbox::{Bounded, Priority::Weight, Wake},
+    node::{Node, audit, tasks::version},
 };
 
 impl Member for Node {
@@ -46,7 +46,7 @@ impl Member for Node {
     }
 
     fn audit_log(&self) -> Option<&Arc<AuditLog>> {
-        super::audit::log()
+        audit::log()
     }
 
     fn quota_is_reached(&self) {

@@ -7,6 +7,10 @@
 //! ```
 //! All steps arrive on the client port, which checks that the caller is root. The peer port only serves reports.
 
+pub mod force_new_cluster;
+pub mod lost_files;
+pub mod survey;
+
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api::member::Member as _;
@@ -24,13 +28,11 @@ use proto::{
 use slog::warn;
 use tokio::{sync::watch, time::timeout};
 
-use super::{
-    Node, Running,
+use self::{
     force_new_cluster::{Order, raised_revision},
     survey::Survey,
-    tasks::blocking,
-    wait_for_reason,
 };
+use super::{Node, Running, tasks::blocking, wait_for_reason};
 use crate::{config::Config, limits};
 
 const CHANGED: &str = "has changed since the plan was made. Run the command again";
@@ -89,16 +91,16 @@ impl Running {
 
 impl Node {
     /// Returns what this member holds, and which member it knows to be chosen.
-    pub(super) fn recovery_report(&self) -> RunningMember {
+    pub fn recovery_report(&self) -> RunningMember {
         RunningMember {
             chosen: self.recovery.choice().1,
             ..self.report()
         }
     }
 
-    pub(super) async fn take_recovery_step(&self, request: RecoverRequest) -> Result<RecoverResponse, Error> {
+    pub async fn take_recovery_step(&self, request: RecoverRequest) -> Result<RecoverResponse, Error> {
         // A recovery would restart this member without its data.
-        super::lost_files::refuse_if_lost()?;
+        lost_files::refuse_if_lost()?;
         let is_addressed =
             (request.cluster_id, request.member_id) == (self.identity.cluster_id, self.identity.member_id);
         let (plan, refusal) = match request.step.filter(|_| is_addressed) {
@@ -118,7 +120,7 @@ impl Node {
         })
     }
 
-    pub(super) async fn survey(&self, relayed: Vec<RunningMember>) -> Result<Survey, Error> {
+    pub async fn survey(&self, relayed: Vec<RunningMember>) -> Result<Survey, Error> {
         let (own, tls) = (self.recovery_report(), self.certificates.peers.clone());
         let declared = self.auto.as_ref().map(|auto| auto.declared()).unwrap_or_default();
         let timeout = self.limits.election_timeout.max(limits::SURVEY_TIMEOUT_MIN);

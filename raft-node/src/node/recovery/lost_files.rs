@@ -10,17 +10,19 @@ use replica::Role;
 use slog::{error, warn};
 use tokio::time::{Instant, sleep};
 
-use super::{
-    Node, Running,
-    tasks::{archive, blocking},
+use crate::{
+    limits::{FILES_CHECKED_EVERY, LOST_FILES_EXIT_AFTER, STOP_ARCHIVE},
+    node::{
+        Node, Running,
+        tasks::{archive, blocking},
+    },
 };
-use crate::limits::{FILES_CHECKED_EVERY, LOST_FILES_EXIT_AFTER, STOP_ARCHIVE};
 
 const ADVICE: &str = "dipper: this member has lost its files. Do not restart it: it exits once another member has all \
     its data. Otherwise run `dipperctl snapshot save` against it, and restore that snapshot";
 
 /// Fails if this member has lost its files.
-pub(super) fn refuse_if_lost() -> Result<(), Error> {
+pub fn refuse_if_lost() -> Result<(), Error> {
     lost_files::found().map_or(Ok(()), |_| Err(Error::Unavailable(ADVICE)))
 }
 
@@ -47,7 +49,7 @@ impl Running {
 
 impl Node {
     /// Resolves with a description of the loss.
-    pub(super) async fn until_files_are_lost(&self) -> String {
+    pub async fn until_files_are_lost(&self) -> String {
         let (mut inspected, mut has_warned) = (None, false);
         loop {
             sleep(FILES_CHECKED_EVERY).await;

@@ -24,8 +24,10 @@ use replica::Input;
 use slog::{info, warn};
 use tokio::time::{Instant, sleep};
 
-use super::{Node, audit};
-use crate::config::RootPassword;
+use crate::{
+    config::RootPassword,
+    node::{Node, audit},
+};
 
 const NO_FILE: Error = Error::Unavailable("the password file is missing. Put it back, and restart this member");
 const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -125,7 +127,7 @@ fn next_step(auth: &Auth) -> Option<Step> {
 impl Node {
     /// Returns whether clients must be rejected because authentication is still to be enabled. A cluster that follows
     /// another one takes its users from there, so the steps wait until it stops following.
-    pub(super) fn awaits_root_user(&self) -> bool {
+    pub fn awaits_root_user(&self) -> bool {
         self.has_root_password && {
             let view = self.published.view.load();
             next_step(view.auth()).is_some() && !view.membership().follows
@@ -133,7 +135,7 @@ impl Node {
     }
 
     /// Waits until [`Self::awaits_root_user`] is false.
-    pub(super) async fn root_user_created(&self) {
+    pub async fn root_user_created(&self) {
         while self.awaits_root_user() {
             sleep(POLL_EVERY).await;
         }

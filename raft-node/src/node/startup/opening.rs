@@ -32,30 +32,31 @@ use replica::{
 use slog::{Logger, info, warn};
 
 use self::inspection::{Passed, check_alarm, check_flags, check_keys, inspect};
-use super::{
-    auto::waiting::Start,
-    force_new_cluster::{Force, all_committed},
-    joining,
-};
+use super::joining;
 use crate::{
     config::{ClusterState, Config, look_up},
     driver::Waiter,
     limits,
+    node::{
+        audit,
+        auto::waiting::Start,
+        recovery::force_new_cluster::{Force, all_committed},
+    },
     peer::PeerUrls,
 };
 
 /// The recovered storage and the replica built from it.
-pub(super) struct Opened {
-    pub(super) data_dir: DataDir,
-    pub(super) log: RocksLog,
-    pub(super) store: Store<RocksEngine>,
-    pub(super) replica: Replica<Waiter>,
-    pub(super) state_directory: StateDirectory,
-    pub(super) disks: Disks,
+pub struct Opened {
+    pub data_dir: DataDir,
+    pub log: RocksLog,
+    pub store: Store<RocksEngine>,
+    pub replica: Replica<Waiter>,
+    pub state_directory: StateDirectory,
+    pub disks: Disks,
     /// The other members.
-    pub(super) others: Vec<PeerUrls>,
+    pub others: Vec<PeerUrls>,
     /// Whether this start bootstrapped the cluster.
-    pub(super) has_founded: bool,
+    pub has_founded: bool,
 }
 
 /// A data directory with its log and state opened, before replay.
@@ -69,7 +70,7 @@ struct Storage {
 
 /// Opens the member's data directory, or creates it, and recovers the member. `start` is the decision of automatic
 /// membership, and `force` the instruction to continue alone. Also returns the directory if it has never been used in a cluster.
-pub(super) fn open_member(
+pub fn open_member(
     config: &mut Config,
     (start, force): (Option<Start>, Option<Force>),
     tls: Option<&Arc<Tls>>,
@@ -116,7 +117,7 @@ pub(super) fn open_member(
 }
 
 /// Creates the directories, and makes [`Config::auto_dir`] lead to those that are at the configured paths now.
-pub(super) fn pin_directories(config: &Config, logger: &Logger) -> Result<(), StartError> {
+pub fn pin_directories(config: &Config, logger: &Logger) -> Result<(), StartError> {
     for directory in config.directories() {
         make_directory(directory)?;
         if let Err(error) = pinned::pin(directory) {
@@ -213,8 +214,8 @@ fn open(
     if cut > 0 {
         warn!(logger, "discarded a torn write at the end of the log: it was never acknowledged"; "bytes" => cut);
     }
-    super::audit::note_if_off(config, logger);
-    super::audit::record_if_restored(&store, log.recovered().hard_state.term);
+    audit::note_if_off(config, logger);
+    audit::record_if_restored(&store, log.recovered().hard_state.term);
     let found = replay_log(config, (&data_dir, &log, &mut store), force, passed, (tls, logger))?;
     check_alarm(&data_dir, &store)?;
     if !passed.keys {

@@ -21,12 +21,17 @@ use proto::{
 };
 use serde_json::json;
 
-use super::{
-    Node, Running, auto, delete_space, members, status_samples, survey,
-    tasks::{integrity, token_clocks},
-    usage,
+use super::{status_samples, usage};
+use crate::{
+    driver::{Published, View},
+    node::{
+        Node, Running, auto,
+        recovery::{lost_files, survey},
+        removal,
+        space::delete_space,
+        tasks::{integrity, token_clocks},
+    },
 };
-use crate::driver::{Published, View};
 
 /// etcd's name for the data corruption alarm.
 const CORRUPT: &str = "CORRUPT";
@@ -72,7 +77,7 @@ impl HealthSource for Source {
 
     async fn read_linearizable(&self) -> Result<(), Error> {
         const CATCHING_UP: Error = Error::Unavailable("dipper: this member is catching up with the leader");
-        super::lost_files::refuse_if_lost()?;
+        lost_files::refuse_if_lost()?;
         // Until the first leader is known, a read would wait for its whole timeout.
         if self.0.lifecycle.link() == Link::Starting && !self.status().has_leader() {
             return Err(Error::NoLeader);
@@ -234,7 +239,7 @@ pub fn peer_page(path: &str, view: &View, node: Option<Arc<Node>>) -> Option<Str
         page if page.starts_with(usage::PAGE) => usage::page(&*node?, view, page),
         page if page.starts_with(token_clocks::PAGE) => token_clocks::page(&*node?, page),
         page if page.starts_with(auto::PAGE) => auto::running::page(&*node?, page),
-        page if page.starts_with(members::DELAY_PAGE) => node?.delay_page(page),
+        page if page.starts_with(removal::DELAY_PAGE) => node?.delay_page(page),
         status_samples::PAGE => node.map(|node| node.status_page()),
         delete_space::PAGE => Some(node?.delete_space.own_room.load(Ordering::Relaxed).to_string()),
         // Peers must not count on a copy that is on no disk.

@@ -26,8 +26,10 @@ use proto::{
 use replica::quorum_loss::{self, Refusal};
 use serde_json::{Value, json};
 
-use super::{auto, others::fan_out};
-use crate::peer::{Page, http_get_within};
+use crate::{
+    node::{auto, others::fan_out},
+    peer::{Page, http_get_within},
+};
 
 /// Path of a running member's report on the peer port.
 pub const PAGE: &str = "/recovery";

@@ -23,8 +23,8 @@ use replica::{
 };
 use slog::{Logger, warn};
 
-use super::{audit, survey::Survey};
-use crate::config::Config;
+use super::survey::Survey;
+use crate::{config::Config, node::audit};
 
 /// The reason why a start may force a new cluster.
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ impl Order {
     pub const VARIABLE: &str = "DIPPER_RECOVERY_ORDER";
 
     /// Creates an order for this process. `last` is the term and index of the member's last entry.
-    pub(super) fn new(incarnation: &str, last: (u64, u64), highest_revision: i64) -> Self {
+    pub(in crate::node) fn new(incarnation: &str, last: (u64, u64), highest_revision: i64) -> Self {
         Self {
             target: format!("{}/{incarnation}/{}/{}", std::process::id(), last.0, last.1),
             highest_revision,
@@ -210,7 +210,7 @@ pub fn give_up(config: &mut Config, logger: &Logger) -> Result<(), StartError> {
 
 /// Returns the revision at which a recovery continues after `highest`. A cluster that `follows` another one keeps its
 /// revision, or it would take the source's next changes for ones that it already has.
-pub(super) fn raised_revision(highest: i64, follows: bool) -> Option<i64> {
+pub(in crate::node) fn raised_revision(highest: i64, follows: bool) -> Option<i64> {
     (!follows).then(|| highest.saturating_add(Import::STEP))
 }
 

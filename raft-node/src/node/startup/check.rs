@@ -13,8 +13,11 @@ use rustix::{
 };
 use slog::{Logger, warn};
 
-use super::{Certificates, listen};
-use crate::config::{Config, LogOutput, Parsed, resolve};
+use super::listen;
+use crate::{
+    config::{Config, LogOutput, Parsed, resolve},
+    node::Certificates,
+};
 
 /// The name of a check, and its summary or error.
 pub type Finding = (&'static str, Result<String, StartError>);
@@ -138,7 +141,7 @@ pub fn read_config() -> Result<Parsed, StartError> {
 
 /// Fails if a file that the running member has read at its start is no longer usable, or if a restart would find other
 /// directories.
-pub(super) fn check_restart(logger: &Logger) -> Result<(), StartError> {
+pub(in crate::node) fn check_restart(logger: &Logger) -> Result<(), StartError> {
     let Parsed::Run { config, .. } = read_config()? else {
         return Ok(());
     };

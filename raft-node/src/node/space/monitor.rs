@@ -16,8 +16,10 @@ use replica::limits::CATCH_UP_LOG_BYTES;
 use slog::{info, warn};
 use tokio::time::{Instant, sleep};
 
-use super::blocking;
-use crate::{limits, node::Node};
+use crate::{
+    limits,
+    node::{Node, tasks::blocking},
+};
 
 /// Pause after reading the engine's statistics, as a multiple of the time taken. It matters with many files.
 const ROW_BYTES_PAUSE_FACTOR: u32 = 100;

@@ -23,7 +23,7 @@ use slog::Logger;
 
 use crate::{
     config::Config,
-    node::{force_new_cluster::Force, tasks::integrity},
+    node::{recovery::force_new_cluster::Force, tasks::integrity},
 };
 
 /// The slow checks that have passed, and are not repeated after the replay.

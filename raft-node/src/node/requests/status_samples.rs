@@ -23,8 +23,11 @@ use replica::MemberId;
 use serde_json::json;
 use tokio::{sync::Mutex, time::sleep};
 
-use super::{Node, others::Peer};
-use crate::{limits, peer::NOT_A_MEMBER};
+use crate::{
+    limits,
+    node::{Node, others::Peer},
+    peer::NOT_A_MEMBER,
+};
 
 /// Path of the status page on the peer port.
 pub const PAGE: &str = doctor::STATUS_PAGE;

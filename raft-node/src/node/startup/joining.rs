@@ -21,10 +21,10 @@ use host::{
 use serde_json::Value;
 use slog::{Logger, info, warn};
 
-use super::{Node, others::fan_out};
 use crate::{
     config::{Config, are_same_addresses, resolve},
     limits,
+    node::{Node, others::fan_out},
     peer::{Page, PeerUrls, http_get_within},
 };
 
@@ -40,7 +40,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn newcomer(&self) -> NewIdentity {
+    pub(in crate::node) fn newcomer(&self) -> NewIdentity {
         NewIdentity {
             cluster: self.id,
             member: self.own,
@@ -50,7 +50,7 @@ impl Cluster {
     /// Returns whether the identity that the cluster reports should replace the identity stored in `unused`, a data
     /// directory that has never taken part in a cluster. If the cluster ID is the same, the reported member must have a
     /// different ID and must never have started. A lagging peer may still report the old member that is being replaced.
-    pub(super) fn supersedes(&self, unused: &DataDir) -> bool {
+    pub(in crate::node) fn supersedes(&self, unused: &DataDir) -> bool {
         self.id != unused.cluster || (self.own != unused.member && !self.is_started)
     }
 }
@@ -138,7 +138,7 @@ impl NotFound {
 
 /// Requests the member list from all `urls` concurrently and yields the results as they arrive. If the caller stops
 /// iterating, the remaining requests continue until they complete or time out.
-pub(super) fn request_members(
+pub(in crate::node) fn request_members(
     urls: &[String],
     tls: Option<&Arc<Tls>>,
 ) -> mpsc::IntoIter<(String, Result<Page, String>)> {
@@ -160,7 +160,7 @@ pub fn find(config: &Config, tls: Option<&Arc<Tls>>, logger: &Logger) -> Result<
 }
 
 /// Like [`find`], but returns `None` if no peer responds.
-pub(super) fn find_if_reachable(
+pub(in crate::node) fn find_if_reachable(
     config: &Config,
     tls: Option<&Arc<Tls>>,
     logger: &Logger,

@@ -18,8 +18,12 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use prost::Message as _;
 use proto::usage::{Missing, Order, TopRequest, TopResponse};
 
-use super::{Node, others::Peer};
-use crate::{driver::View, limits, peer::NOT_A_MEMBER};
+use crate::{
+    driver::View,
+    limits,
+    node::{Node, others::Peer},
+    peer::NOT_A_MEMBER,
+};
 
 /// Path prefix on the peer port. It is followed by the requesting member's id, the subscriber's number on that member,
 /// and the sort order: `/usage/1f/7/0`.

@@ -1,5 +1,11 @@
 //! Member startup, from the configuration to the first iteration of the Raft loop.
 
+pub mod archive_storage;
+pub mod check;
+pub mod joining;
+mod listen;
+pub mod opening;
+
 use std::{
     os::unix::net::UnixListener,
     path::PathBuf,
@@ -36,22 +42,24 @@ use tokio::{
     sync::{Semaphore, SetOnce, watch},
 };
 
+use self::{
+    listen::{Reserved, bind, reserve, sockets},
+    opening::{Opened, open_member, pin_directories},
+};
 use super::{
     Certificates, Node, Running,
     auto::{
         Automatic,
         waiting::{Start, is_damage},
     },
-    delete_space::{self, DeleteSpace},
-    force_new_cluster::{self, Force},
-    listen::{Reserved, bind, reserve, sockets},
-    lookups::Lookups,
-    opening::{Opened, open_member, pin_directories},
-    recovery::{self, Recovery},
+    recovery::{
+        self, Recovery,
+        force_new_cluster::{self, Force},
+    },
     request_limits,
-    status_samples::StatusSamples,
+    requests::{lookups::Lookups, metrics, status_samples::StatusSamples, usage::UsageSubscribers},
+    space::delete_space::{self, DeleteSpace},
     tasks,
-    usage::UsageSubscribers,
 };
 use crate::{
     config::Config,
@@ -61,7 +69,7 @@ use crate::{
     peer::{Incarnations, OtherIncarnation, PeerConfig, PeerNet, PeerUrls},
 };
 
-pub(super) struct Listeners {
+pub struct Listeners {
     pub peer: Vec<Listener>,
     pub pages: Vec<Listener>,
 }
@@ -405,7 +413,7 @@ fn serve_clients(
     (client, web): ((Vec<Listener>, Vec<Listener<UnixListener>>), Web),
     pages: Vec<Listener>,
 ) -> Result<ServerHandle, StartError> {
-    let router = http::router(super::metrics_source::Source(Arc::clone(node)));
+    let router = http::router(metrics::Source(Arc::clone(node)));
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let threads = (cores / 2).clamp(1, limits::GRPC_THREADS_MAX);
     let counters = Arc::clone(&node.counters);
@@ -478,7 +486,7 @@ fn peer_config(
         incoming: state_directory.incoming(),
         pages: Arc::new(move |path| {
             let node = node_slot.get().and_then(Weak::upgrade);
-            super::metrics_source::peer_page(path, &published.view.load(), node)
+            metrics::peer_page(path, &published.view.load(), node)
         }),
         is_declared: Box::new({
             let auto = config.auto.clone();

@@ -14,7 +14,7 @@ mod compaction;
 pub mod integrity;
 mod rejections;
 mod replacement;
-pub mod space;
+mod root_user;
 pub mod token_clocks;
 mod token_key;
 pub(super) mod version;
@@ -47,6 +47,8 @@ use tokio::{
 use super::{
     Node,
     joining::{self, JoinUrls},
+    requests::status_samples,
+    space::monitor,
 };
 use crate::{config::Config, limits};
 
@@ -83,8 +85,8 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Startu
     if let Some(retention) = config.auto_compaction {
         runtime.spawn(compaction::keep(Arc::clone(node), retention));
     }
-    runtime.spawn(space::watch(Arc::clone(node), disks, config.auto_dir()));
-    runtime.spawn(space::count_diverged_copies(Arc::clone(node), config.auto_dir()));
+    runtime.spawn(monitor::watch(Arc::clone(node), disks, config.auto_dir()));
+    runtime.spawn(monitor::count_diverged_copies(Arc::clone(node), config.auto_dir()));
     runtime.spawn(keep_alarm(Arc::clone(node)));
     runtime.spawn(watermarks::store(Arc::clone(node), watermarks));
     if let Some(auto) = node.auto.clone() {
@@ -100,12 +102,12 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Startu
     runtime.spawn(token_clocks::exchange(Arc::clone(node)));
     runtime.spawn(token_key::make(Arc::clone(node)));
     if let Some(password) = config.initial_root_password.clone() {
-        runtime.spawn(super::root_user::create(Arc::clone(node), password));
+        runtime.spawn(root_user::create(Arc::clone(node), password));
     }
     runtime.spawn(super::audit::record_membership(Arc::clone(node)));
     runtime.spawn(rejections::check(Arc::clone(node)));
     runtime.spawn(replacement::finish(Arc::clone(node)));
-    runtime.spawn(super::status_samples::record_load(Arc::clone(node)));
+    runtime.spawn(status_samples::record_load(Arc::clone(node)));
     runtime.spawn(api::client_limits::log_refusals(node.logger.clone()));
     runtime.spawn(measure(Arc::clone(node)));
     runtime.spawn(collect_garbage(Arc::clone(node)));

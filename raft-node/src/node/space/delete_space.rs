@@ -20,8 +20,7 @@ use proto::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::Node;
-use crate::limits::SPACE_POLL_EVERY;
+use crate::{limits::SPACE_POLL_EVERY, node::Node};
 
 /// Path on the peer port that returns [`DeleteSpace::own_room`].
 pub const PAGE: &str = "/delete-room";
@@ -101,7 +100,7 @@ impl Drop for Claim<'_> {
 
 impl Node {
     /// Measures the deletes of `op`, which `command` holds, and claims their space.
-    pub(super) async fn admit_deletes(&self, command: &Command, op: Op, deadline: Instant) -> Result<Claim<'_>, Error> {
+    pub async fn admit_deletes(&self, command: &Command, op: Op, deadline: Instant) -> Result<Claim<'_>, Error> {
         // This also waits for committed deletes that have no claim here: those of other members and of canceled calls.
         let view = self.read_index(deadline).await?;
         let user = Principal {

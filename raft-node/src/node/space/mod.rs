@@ -1,0 +1,4 @@
+//! Keeps the member's disks from filling up.
+
+pub mod delete_space;
+pub mod monitor;
