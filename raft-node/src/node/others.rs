@@ -1,7 +1,6 @@
 //! Sends HTTP requests to the peer ports of the other members.
 
 use std::{
-    collections::BTreeMap,
     sync::{Arc, mpsc},
     thread,
     time::Duration,
@@ -10,14 +9,13 @@ use std::{
 use api::tls::Tls;
 use proto::node::Member;
 
-use super::Node;
 use crate::peer::http_get;
 
 /// A peer to send requests to.
 pub struct Peer<'a> {
     pub member: &'a Member,
-    tls: Option<&'a Arc<Tls>>,
-    election_timeout: Duration,
+    pub tls: Option<&'a Arc<Tls>>,
+    pub election_timeout: Duration,
 }
 
 impl Peer<'_> {
@@ -31,50 +29,6 @@ impl Peer<'_> {
             }
         }
         Err(why)
-    }
-}
-
-impl Node {
-    /// Fetches `path` from the member `id`.
-    pub async fn request_from_peer(&self, id: u64, path: String) -> Option<String> {
-        let (member, tls) = (
-            self.latest().membership().member(id)?.clone(),
-            self.certificates.peers.clone(),
-        );
-        let election_timeout = self.limits.election_timeout;
-        let request = move || {
-            let peer = Peer {
-                member: &member,
-                tls: tls.as_ref(),
-                election_timeout,
-            };
-            peer.page(&path).ok()
-        };
-        self.blocking.spawn_blocking(request).await.ok()?
-    }
-
-    /// Runs `request` for all peers concurrently, so that a hung peer does not delay the requests to the other peers.
-    pub async fn request_from_peers<T: Send + 'static>(
-        &self,
-        request: impl Fn(&Peer<'_>) -> Result<T, String> + Send + Sync + 'static,
-    ) -> BTreeMap<u64, Result<T, String>> {
-        let (own, tls) = (self.identity.member_id, self.certificates.peers.clone());
-        let mut others = self.latest().membership().members.clone();
-        others.retain(|member| member.id != own);
-        let election_timeout = self.limits.election_timeout;
-        let to_member = move |member: &Member| {
-            let tls = tls.as_ref();
-            request(&Peer {
-                member,
-                tls,
-                election_timeout,
-            })
-        };
-        let collect = move || {
-            let responses = fan_out(others, to_member);
-            responses.map(|(member, response)| (member.id, response)).collect()
-        };
-        self.blocking.spawn_blocking(collect).await.unwrap_or_default()
     }
 }
 

@@ -2,17 +2,22 @@
 
 use std::{sync::Arc, time::Duration};
 
-use host::{Cause, FatalError, data_dir::Held};
+use api::{lifecycle::Lifecycle, transport::Traffic};
+use arc_swap::ArcSwapOption;
+use host::data_dir::Held;
 use proto::{
     Error,
-    node::{Command, Member, Membership, Reconfigure, RunningMember, command::Op, reconfigure::Change},
+    node::{Command, Member, Membership, Reconfigure, command::Op, reconfigure::Change},
 };
 use replica::auto::may_record_removal;
 use slog::{info, warn};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
 
-use super::{Node, auto::Repeated};
-use crate::limits;
+use super::{Node, auto::Repeated, stopping::fail_readiness};
+use crate::{config::Config, limits};
 
 /// Interval between a draining member's attempts to remove itself.
 const LEAVE_EVERY: Duration = Duration::from_millis(200);
@@ -26,21 +31,6 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The path on the peer port that lets a member delay its removal. The longest delay in milliseconds follows it.
 pub(super) const DELAY_PAGE: &str = "/removal-delay/";
 
-/// The reason why a member must exit, other than a stop signal.
-#[derive(Debug)]
-pub enum ExitReason {
-    /// A fatal error occurred.
-    Fatal(FatalError),
-    /// The member was removed from the cluster. The string describes how the member found out.
-    Removed(String),
-    /// The cluster has continued with another history. The string describes how the member found out.
-    Diverged(String),
-    /// The member must drain and leave the cluster.
-    Dismissed,
-    /// The member's state is corrupt. The other members continue without it.
-    Corrupt(String),
-}
-
 /// Whether a dismissed member has left its cluster.
 #[derive(Debug)]
 pub enum Left {
@@ -50,63 +40,35 @@ pub enum Left {
     No,
 }
 
-impl ExitReason {
-    /// Returns whether the member has found its own data damaged.
-    pub fn is_damage(&self) -> bool {
-        match self {
-            Self::Fatal(fatal) => fatal.cause == Some(Cause::DamagedFile),
-            Self::Corrupt(_) => true,
-            Self::Removed(_) | Self::Diverged(_) | Self::Dismissed => false,
-        }
-    }
+/// This member's side of its own removal.
+pub struct Removal {
+    node: Arc<Node>,
+    lifecycle: Arc<Lifecycle>,
+    /// Whether membership is automatic.
+    is_automatic: bool,
+    /// The time until which this member may delay its removal. The member that removes it says so.
+    leaves_by: watch::Sender<Option<Instant>>,
 }
 
-impl Node {
-    /// Returns what this member holds, for automatic membership and for the recovery from a lost quorum.
-    pub fn report(&self) -> RunningMember {
-        let (status, view) = (self.published.status.load(), self.latest());
-        RunningMember {
-            cluster_id: self.identity.cluster_id,
-            id: self.identity.member_id,
-            table: Some((**self.published.members.borrow()).clone()),
-            applied: view.applied().index,
-            is_healthy: status.raft.serving && status.has_leader(),
-            // The status has no lineage until the first iteration of the Raft loop.
-            lineage: Some(status.raft.lineage()).filter(|lineage| !lineage.terms.is_empty()),
-            is_fenced: status.raft.is_fenced,
-            revision: view.revision(),
-            ..RunningMember::default()
-        }
-    }
-
-    /// Returns the history that this member holds, or `None` before the first iteration of the Raft loop.
-    pub(super) fn held(&self) -> Option<Held> {
-        let report = self.report();
-        Some(Held {
-            cluster_id: report.cluster_id,
-            lineage: report.lineage?,
-            revision: report.revision,
-            is_diverged: self.published.diverged.borrow().is_some(),
-        })
-    }
-
-    /// Waits briefly for the first iteration of the Raft loop, which a peer's refusal can precede.
-    pub(super) async fn until_reported(&self) {
-        let deadline = Instant::now() + limits::STOP_DRAIN;
-        while self.held().is_none() && Instant::now() < deadline {
-            sleep(DRAIN_POLL_EVERY).await;
+impl Removal {
+    pub fn new(node: Arc<Node>, lifecycle: Arc<Lifecycle>, config: &Config) -> Self {
+        Self {
+            node,
+            lifecycle,
+            is_automatic: config.auto.is_some(),
+            leaves_by: watch::Sender::new(None),
         }
     }
 
     fn own<'a>(&self, members: &'a Membership) -> Option<&'a Member> {
-        members.member(self.identity.member_id)
+        members.member(self.node.identity.member_id)
     }
 
     /// Resolves `REMOVAL_CONFIRM_TIMEOUT` after this member has applied its own removal. The delay keeps the member
     /// voting: a peer that crashed may have forgotten that the removal is committed, and may need this member's vote.
     /// With automatic membership it never resolves, because a member that has recorded its removal cannot vote again.
-    pub async fn removal_grace_elapsed(&self) {
-        let mut members = self.published.members.subscribe();
+    pub async fn grace_elapsed(&self) {
+        let mut members = self.node.published.members.subscribe();
         if members.wait_for(|members| self.has_left(members, false)).await.is_err() {
             std::future::pending::<()>().await;
         }
@@ -114,16 +76,18 @@ impl Node {
     }
 
     fn has_left(&self, members: &Membership, is_confirmed: bool) -> bool {
-        let id = self.identity.member_id;
-        may_record_removal(id, members, is_confirmed) || (self.auto.is_none() && members.removed.contains(&id))
+        let id = self.node.identity.member_id;
+        may_record_removal(id, members, is_confirmed) || (!self.is_automatic && members.removed.contains(&id))
     }
 
     /// Lets member `id` delay its removal by up to `delay_max`, and returns the delay that it needs.
     pub(super) async fn offer_removal_delay(&self, id: u64, delay_max: Duration) -> Duration {
-        if id == self.identity.member_id {
+        if id == self.node.identity.member_id {
             return self.take_removal_delay(delay_max);
         }
-        let request = self.request_from_peer(id, format!("{DELAY_PAGE}{}", delay_max.as_millis()));
+        let request = self
+            .node
+            .request_from_peer(id, format!("{DELAY_PAGE}{}", delay_max.as_millis()));
         // A member of an earlier release has no such page, and leaves without a delay.
         let page = timeout(OFFER_TIMEOUT, request).await.ok().flatten();
         Duration::from_millis(page.and_then(|page| page.parse().ok()).unwrap_or(0)).min(delay_max)
@@ -147,7 +111,7 @@ impl Node {
     /// A member that starts with that mark has failed to leave before. It removes itself while it serves clients, so that
     /// repeated failures do not keep its client ports closed.
     pub async fn dismissed(&self) {
-        let mut members = self.published.members.subscribe();
+        let mut members = self.node.published.members.subscribe();
         let is_dismissed = |members: &Arc<Membership>| self.own(members).is_some_and(|own| own.is_dismissed);
         let has_failed = is_dismissed(&members.borrow());
         let mut logged = Repeated::default();
@@ -157,11 +121,11 @@ impl Node {
                 None if has_failed => self.propose_own_removal().await.err().map(|error| error.to_string()),
                 None => {
                     let leaves_by = self.leaves_by.borrow().unwrap_or_else(Instant::now);
-                    return self.fail_readiness("removal", leaves_by).await;
+                    return fail_readiness(&self.node, &self.lifecycle, "removal", leaves_by).await;
                 }
             };
             if let Some(obstacle) = obstacle.filter(|obstacle| logged.is_due(obstacle)) {
-                warn!(self.logger, "cannot leave the cluster yet"; "error" => obstacle);
+                warn!(self.node.logger, "cannot leave the cluster yet"; "error" => obstacle);
             }
             sleep(LEAVE_SERVING_EVERY).await;
         }
@@ -169,12 +133,16 @@ impl Node {
     }
 
     fn obstacle_to_leaving(&self) -> Option<&'static str> {
-        let members = Arc::clone(&self.published.members.borrow());
-        let others = || members.voters().filter(|voter| voter.id != self.identity.member_id);
-        let connected = others().filter(|voter| self.peers.connected_for(voter.id).is_some());
+        let members = Arc::clone(&self.node.published.members.borrow());
+        let others = || {
+            members
+                .voters()
+                .filter(|voter| voter.id != self.node.identity.member_id)
+        };
+        let connected = others().filter(|voter| self.node.peers.connected_for(voter.id).is_some());
         if others().count() == 0 {
             Some("it is the last voter")
-        } else if !self.published.status.load().has_leader() {
+        } else if !self.node.published.status.load().has_leader() {
             Some("it has no leader")
         } else {
             (connected.count() <= others().count() / 2).then_some("a quorum of the other voters is unreachable")
@@ -186,35 +154,30 @@ impl Node {
     pub async fn remove_itself(&self) -> Left {
         let propose = async {
             while let Err(error) = self.propose_own_removal().await {
-                warn!(self.logger, "cannot leave the cluster yet"; "error" => %error);
+                warn!(self.node.logger, "cannot leave the cluster yet"; "error" => %error);
                 sleep(LEAVE_EVERY).await;
             }
         };
-        let mut removed = self.published.removed.subscribe();
+        let mut removed = self.node.published.removed.subscribe();
         if timeout(limits::LEAVE_MAX, propose).await.is_ok() {
             drop(timeout(limits::REMOVAL_CONFIRM_TIMEOUT, removed.wait_for(Option::is_some)).await);
         }
-        if !self.has_left(self.latest().membership(), removed.borrow().is_some()) {
+        if !self.has_left(self.node.latest().membership(), removed.borrow().is_some()) {
             return Left::No;
         }
-        info!(self.logger, "left the cluster");
-        Left::Yes(self.held())
+        info!(self.node.logger, "left the cluster");
+        Left::Yes(self.node.held())
     }
 
     /// Removes this draining member on behalf of a client that is connected to it.
     ///
     /// The server cannot finish draining while the client's request is open, so [`Self::remove_itself`] would run too
     /// late.
-    pub(super) async fn leave_on_request(&self) -> Result<(), Error> {
+    pub(super) async fn leave_on_request(&self, traffic: &ArcSwapOption<Traffic>) -> Result<(), Error> {
         // Wait until shutdown begins. By then, this member has transferred leadership.
         self.lifecycle.closed().await;
         // Let the other clients disconnect first, because their requests would fail once this member is removed.
-        let has_other_clients = || {
-            self.traffic
-                .load()
-                .as_ref()
-                .is_some_and(|traffic| traffic.connections() > 1)
-        };
+        let has_other_clients = || traffic.load().as_ref().is_some_and(|traffic| traffic.connections() > 1);
         let drained_by = Instant::now() + limits::LEAVE_DRAIN_MAX;
         while has_other_clients() && Instant::now() < drained_by {
             sleep(DRAIN_POLL_EVERY).await;
@@ -224,17 +187,17 @@ impl Node {
 
     /// Makes one attempt to remove this member. `Ok` means that the removal is committed.
     async fn propose_own_removal(&self) -> Result<(), Error> {
-        let own = self.identity.member_id;
-        if self.latest().membership().removed.contains(&own) {
+        let own = self.node.identity.member_id;
+        if self.node.latest().membership().removed.contains(&own) {
             return Ok(());
         }
         let change = Some(Change::Remove(own));
         let command = Command::from(Op::Reconfigure(Reconfigure { change }));
-        let mut removed = self.published.removed.subscribe();
+        let mut removed = self.node.published.removed.subscribe();
         tokio::select! {
             // Peers stop replicating to a removed member, so it may never apply its own removal.
             _ = removed.wait_for(Option::is_some) => Ok(()),
-            result = self.propose_own(command) => match result {
+            result = self.node.propose_own(command) => match result {
                 Ok(_) | Err(Error::MemberNotFound) => Ok(()),
                 Err(error) => Err(error),
             },

@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use api::{
+    member::Member as Service,
     rpc::Caller,
     services::membership::{change, remove},
 };
@@ -20,15 +21,14 @@ use tokio::time::{Instant, sleep};
 use super::{Automatic, Counted, Problem, Repeated, reports::describe};
 use crate::{
     limits,
-    node::{Node, tasks::blocking},
+    node::{Node, blocking::blocking},
 };
 
 /// Interval at which the list of declared members is read while there is nothing to do.
 const IDLE_EVERY: Duration = Duration::from_secs(1);
 
 /// Returns the response to a `GET` of the membership report.
-pub fn page(node: &Node, path: &str) -> Option<String> {
-    let auto = node.auto.as_ref()?;
+pub fn page(node: &Node, auto: &Automatic, path: &str) -> Option<String> {
     let running = node.report();
     // Only other founders need the timeline, and only until the first entry is committed.
     let record = (running.applied == 0).then(|| auto.dir.record());
@@ -49,7 +49,7 @@ fn is_healthy(node: &Node) -> bool {
 }
 
 /// Runs until the runtime shuts down.
-pub async fn run(node: Arc<Node>, auto: Arc<Automatic>) {
+pub async fn run(node: Arc<Node>, service: Arc<impl Service>, auto: Arc<Automatic>) {
     let mut forget_repairs_at = Instant::now() + limits::REPAIRS_FORGOTTEN_AFTER;
     let (mut poller, mut poll_at, mut is_claimed) = (Poller::default(), Instant::now(), false);
     loop {
@@ -67,7 +67,7 @@ pub async fn run(node: Arc<Node>, auto: Arc<Automatic>) {
         let has_news = mismatch(&table(&node), &auto.declared()).is_some() || !auto.problems().is_empty();
         if is_busy || has_news || Instant::now() >= poll_at {
             poll_at = Instant::now() + limits::MEMBERSHIP_IDLE_POLL_EVERY;
-            poller.poll(&node, &auto).await;
+            poller.poll(&node, &*service, &auto).await;
         }
         if is_leader && let Err(error) = disarm_removed(&node, &auto).await {
             warn!(node.logger, "cannot clear the alarm of a removed member yet"; "error" => %error);
@@ -108,7 +108,7 @@ struct Poller {
 
 impl Poller {
     /// Polls the declared members, and acts on their reports.
-    async fn poll(&mut self, node: &Node, auto: &Arc<Automatic>) {
+    async fn poll(&mut self, node: &Node, service: &impl Service, auto: &Arc<Automatic>) {
         let (before, applied, shared) = (table(node), node.latest().applied().index, Arc::clone(auto));
         let (poll, failures) = blocking(move || shared.poll()).await;
         check_own_membership(node, auto, &poll);
@@ -118,7 +118,9 @@ impl Poller {
         if is_leader {
             let stuck = self.repairs.stuck(&before, &poll, node.time(Instant::now()));
             let steps = next_steps((&before, applied), &poll, &stuck, |id| is_connected(node, id));
-            refusal = take_first(node, auto, (&before, untangle(steps, &before))).await.err();
+            refusal = take_first(node, service, auto, (&before, untangle(steps, &before)))
+                .await
+                .err();
             stuck_reason = (!stuck.is_empty()).then(|| {
                 let (names, limit) = (Vec::from_iter(stuck).join(", "), replica::limits::REPAIR_TURN_MAX);
                 format!(
@@ -222,7 +224,12 @@ fn untangle(mut steps: Vec<Step>, table: &Membership) -> Vec<Step> {
 }
 
 /// Tries `steps`, which were chosen for the table `before`, until one succeeds. Returns why the first one failed.
-async fn take_first(node: &Node, auto: &Automatic, (before, steps): (&Membership, Vec<Step>)) -> Result<(), String> {
+async fn take_first(
+    node: &Node,
+    service: &impl Service,
+    auto: &Automatic,
+    (before, steps): (&Membership, Vec<Step>),
+) -> Result<(), String> {
     let mut result = Ok(());
     for (i, step) in steps.iter().enumerate() {
         // A step that has timed out may have been committed since.
@@ -235,7 +242,7 @@ async fn take_first(node: &Node, auto: &Automatic, (before, steps): (&Membership
         } else {
             node.limits.request_timeout
         };
-        match take(node, auto, step, &Caller::member(Instant::now() + timeout)).await {
+        match take(node, service, auto, step, &Caller::member(Instant::now() + timeout)).await {
             Ok(()) => return Ok(()),
             Err(error) => result = result.and(Err(error.to_string())),
         }
@@ -243,7 +250,13 @@ async fn take_first(node: &Node, auto: &Automatic, (before, steps): (&Membership
     result
 }
 
-async fn take(node: &Node, auto: &Automatic, step: &Step, caller: &Caller) -> Result<(), Error> {
+async fn take(
+    node: &Node,
+    service: &impl Service,
+    auto: &Automatic,
+    step: &Step,
+    caller: &Caller,
+) -> Result<(), Error> {
     let (id, counted, message) = match *step {
         Step::Add(ref member) => (member.id, Counted::Add, "added a declared member as a learner"),
         Step::Move(id, _) => (id, Counted::Move, "changed a member's peer URLs to the declared ones"),
@@ -259,8 +272,8 @@ async fn take(node: &Node, auto: &Automatic, step: &Step, caller: &Caller) -> Re
     };
     match step {
         // An undeclared member may still be running, and then drains its clients first.
-        Step::Remove(..) => remove(node, id, caller).await?,
-        _ => change(node, step.op(), caller).await?,
+        Step::Remove(..) => remove(service, id, caller).await?,
+        _ => change(service, step.op(), caller).await?,
     }
     auto.count(counted);
     info!(node.logger, "{message}"; "member" => %MemberId(id), "peer_urls" => urls.unwrap_or_default());

@@ -12,6 +12,7 @@ use api::{
     web::http::{self, HealthSource},
 };
 use arc_swap::ArcSwapOption;
+use doctor::Notices;
 use host::{
     Cause, ClusterId, InitialMember, MemberId, StartError, Url,
     data_dir::{AutoRecord, Contents, DataDirLock, Volumes},
@@ -27,23 +28,16 @@ use crate::{
     limits,
     node::{
         joining,
-        requests::status_samples,
-        startup::{Listeners, opening::pin_directories},
+        startup::{
+            listen::Listeners,
+            opening::{Start, pin_directories},
+        },
     },
     peer,
 };
 
 /// Time for an operator's command to finish changing a directory. The member refuses one that is half deleted.
 const VOLUME_SETTLES: Duration = Duration::from_secs(1);
-
-/// How a member starts.
-pub enum Start {
-    /// With the data that it has.
-    WithData,
-    /// As a founder of the cluster in `Config::initial_cluster`.
-    Found,
-    Join(joining::Cluster),
-}
 
 /// Returns whether a failure to open the data directory means that its data is unusable.
 pub fn is_damage(error: &StartError) -> bool {
@@ -136,9 +130,9 @@ impl Waiting {
         let pages: peer::Pages = Arc::new({
             let (auto, state) = (Arc::clone(auto), Arc::clone(&state));
             move |path| match path {
-                status_samples::PAGE => auto
+                doctor::STATUS_PAGE => auto
                     .problem(Problem::Waiting)
-                    .and_then(|_| status_samples::waiting_page(auto.problems())),
+                    .and_then(|_| waiting_page(auto.problems())),
                 _ => auto.page(path, (*state.load_full()?).clone()),
             }
         });
@@ -303,6 +297,16 @@ impl Waiting {
         auto.count(Counted::Restore);
         Ok(Start::WithData)
     }
+}
+
+/// Returns the status page of a member that waits to start, and has `problems`.
+fn waiting_page(problems: Vec<(&str, String)>) -> Option<String> {
+    let problems = problems.into_iter().map(|(kind, reason)| (kind.to_owned(), reason));
+    let notices = Notices {
+        problems: problems.collect(),
+        ..Notices::default()
+    };
+    notices.waiting_cause()
 }
 
 fn unreadable(error: &archive::Error) -> String {

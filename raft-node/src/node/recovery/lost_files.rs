@@ -10,12 +10,10 @@ use replica::Role;
 use slog::{error, warn};
 use tokio::time::{Instant, sleep};
 
+use super::Recovery;
 use crate::{
     limits::{FILES_CHECKED_EVERY, LOST_FILES_EXIT_AFTER, STOP_ARCHIVE},
-    node::{
-        Node, Running,
-        tasks::{archive, blocking},
-    },
+    node::{Node, blocking::blocking, tasks::archive},
 };
 
 const ADVICE: &str = "dipper: this member has lost its files. Do not restart it: it exits once another member has all \
@@ -26,83 +24,78 @@ pub fn refuse_if_lost() -> Result<(), Error> {
     lost_files::found().map_or(Ok(()), |_| Err(Error::Unavailable(ADVICE)))
 }
 
-impl Running {
-    /// Resolves once this member, which has lost its files, can exit without taking the only copy of a write along.
-    pub async fn until_dispensable(&self, loss: &str) {
-        let node = &self.node;
-        error!(node.logger, "{loss}"; "revision" => node.latest().revision(), "remedy" => ADVICE);
-        let until_copied = async {
-            loop {
-                sleep(LOST_FILES_EXIT_AFTER).await;
-                archive::finish(node, Instant::now() + STOP_ARCHIVE).await;
-                if node.has_complete_peer().await {
-                    return;
-                }
+/// Resolves once this member, which has lost its files, can exit without taking the only copy of a write along.
+pub async fn until_dispensable(node: &Node, recovery: &Recovery, archive: &archive::Progress, loss: &str) {
+    error!(node.logger, "{loss}"; "revision" => node.latest().revision(), "remedy" => ADVICE);
+    let until_copied = async {
+        loop {
+            sleep(LOST_FILES_EXIT_AFTER).await;
+            archive::finish(node, archive, Instant::now() + STOP_ARCHIVE).await;
+            if has_complete_peer(node, recovery).await {
+                return;
             }
-        };
-        tokio::select! {
-            () = until_copied => {}
-            () = node.stay_leaderless() => {}
         }
+    };
+    tokio::select! {
+        () = until_copied => {}
+        () = stay_leaderless(node) => {}
     }
 }
 
-impl Node {
-    /// Resolves with a description of the loss.
-    pub async fn until_files_are_lost(&self) -> String {
-        let (mut inspected, mut has_warned) = (None, false);
-        loop {
-            sleep(FILES_CHECKED_EVERY).await;
-            let (engine, flushed) = (
-                self.published.engine.load_full(),
-                self.published.flushed.load(Ordering::Relaxed),
-            );
-            let check = move || {
-                let version = Some((flushed, lost_files::state_changed_at()));
-                if lost_files::check().is_none() && version != inspected {
-                    engine.open_value_files();
-                    if let Some(path) = engine.missing_file() {
-                        lost_files::report(&path);
-                    }
+/// Resolves with a description of the loss.
+pub async fn until_files_are_lost(node: &Node) -> String {
+    let (mut inspected, mut has_warned) = (None, false);
+    loop {
+        sleep(FILES_CHECKED_EVERY).await;
+        let (engine, flushed) = (
+            node.published.engine.load_full(),
+            node.published.flushed.load(Ordering::Relaxed),
+        );
+        let check = move || {
+            let version = Some((flushed, lost_files::state_changed_at()));
+            if lost_files::check().is_none() && version != inspected {
+                engine.open_value_files();
+                if let Some(path) = engine.missing_file() {
+                    lost_files::report(&path);
                 }
-                (version, pinned::displaced_directory())
-            };
-            let (version, displaced) = blocking(check).await;
-            inspected = version;
-            if let Some(loss) = lost_files::found() {
-                return loss.to_owned();
             }
-            if let Some(directory) = displaced.as_ref().filter(|_| !has_warned) {
-                warn!(self.logger, "a directory was moved or mounted over: the member keeps using it, but a restart would not";
-                    "directory" => %directory.display());
-            }
-            has_warned = displaced.is_some();
-        }
-    }
-
-    /// Stands in for the Raft loop, which has ended: fails queued requests, and publishes that there is no leader.
-    async fn stay_leaderless(&self) {
-        loop {
-            self.inbox.take(&mut Vec::new());
-            let mut status = Status::clone(&self.published.status.load());
-            (status.raft.leader, status.raft.role) = (None, Role::Follower);
-            (status.raft.is_electing, status.raft.awaits_transfer) = (false, false);
-            self.published.status.store(Arc::new(status));
-            self.published
-                .leader
-                .send_if_modified(|leader| std::mem::take(leader) != 0);
-            sleep(FILES_CHECKED_EVERY).await;
-        }
-    }
-
-    async fn has_complete_peer(&self) -> bool {
-        let own = self.report();
-        let lineage = own.lineage.unwrap_or_default();
-        // The published lineage can lag the last applied entry.
-        let is_complete = |peer: &RunningMember| {
-            (peer.lineage.as_ref()).is_some_and(|log| log.supersedes(&lineage) && log.last_index >= own.applied)
+            (version, pinned::displaced_directory())
         };
-        let survey = self.survey(Vec::new()).await;
-        survey.is_ok_and(|survey| survey.survivors[1..].iter().any(is_complete))
+        let (version, displaced) = blocking(check).await;
+        inspected = version;
+        if let Some(loss) = lost_files::found() {
+            return loss.to_owned();
+        }
+        if let Some(directory) = displaced.as_ref().filter(|_| !has_warned) {
+            warn!(node.logger, "a directory was moved or mounted over: the member keeps using it, but a restart would not";
+                "directory" => %directory.display());
+        }
+        has_warned = displaced.is_some();
     }
+}
+
+/// Stands in for the Raft loop, which has ended: fails queued requests, and publishes that there is no leader.
+async fn stay_leaderless(node: &Node) {
+    loop {
+        node.inbox.take(&mut Vec::new());
+        let mut status = Status::clone(&node.published.status.load());
+        (status.raft.leader, status.raft.role) = (None, Role::Follower);
+        (status.raft.is_electing, status.raft.awaits_transfer) = (false, false);
+        node.published.status.store(Arc::new(status));
+        node.published
+            .leader
+            .send_if_modified(|leader| std::mem::take(leader) != 0);
+        sleep(FILES_CHECKED_EVERY).await;
+    }
+}
+
+async fn has_complete_peer(node: &Node, recovery: &Recovery) -> bool {
+    let own = node.report();
+    let lineage = own.lineage.unwrap_or_default();
+    // The published lineage can lag the last applied entry.
+    let is_complete = |peer: &RunningMember| {
+        (peer.lineage.as_ref()).is_some_and(|log| log.supersedes(&lineage) && log.last_index >= own.applied)
+    };
+    let survey = recovery.survey(node, Vec::new()).await;
+    survey.is_ok_and(|survey| survey.survivors[1..].iter().any(is_complete))
 }

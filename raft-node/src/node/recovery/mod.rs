@@ -13,7 +13,6 @@ pub mod survey;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use api::member::Member as _;
 use archive::Archive;
 use host::{
     MemberId,
@@ -32,7 +31,7 @@ use self::{
     force_new_cluster::{Order, raised_revision},
     survey::Survey,
 };
-use super::{Node, Running, tasks::blocking, wait_for_reason};
+use super::{Node, auto::Automatic, blocking::blocking};
 use crate::{config::Config, limits};
 
 const CHANGED: &str = "has changed since the plan was made. Run the command again";
@@ -41,19 +40,21 @@ const CHANGED: &str = "has changed since the plan was made. Run the command agai
 pub struct Recovery {
     incarnation: String,
     archive: Option<Archive>,
+    auto: Option<Arc<Automatic>>,
     /// The file, and the ID that it holds or 0.
     choice: Mutex<(ChoiceFile, u64)>,
     /// Set once this member must restart to continue alone.
-    order: watch::Sender<Option<Order>>,
+    pub order: watch::Sender<Option<Order>>,
 }
 
 impl Recovery {
-    pub fn open(data_dir: &DataDir, config: &Config) -> Arc<Self> {
+    pub fn open(data_dir: &DataDir, config: &Config, auto: Option<Arc<Automatic>>) -> Arc<Self> {
         let file = data_dir.choice_file();
         let chosen = file.read();
         Arc::new(Self {
             incarnation: data_dir.incarnation.to_string(),
             archive: config.archive.as_ref().map(|(archive, _)| archive.clone()),
+            auto,
             choice: Mutex::new((file, chosen)),
             order: watch::Sender::new(None),
         })
@@ -80,57 +81,46 @@ impl Recovery {
             Err(_) => Err(format!("{} did not respond within {limit:?}", archive.name())),
         }
     }
-}
 
-impl Running {
-    /// Resolves when this member must stop, and run its program again with the order.
-    pub async fn recovery_order(&self) -> Order {
-        wait_for_reason(&self.node.recovery.order).await
-    }
-}
-
-impl Node {
     /// Returns what this member holds, and which member it knows to be chosen.
-    pub fn recovery_report(&self) -> RunningMember {
+    pub fn report(&self, node: &Node) -> RunningMember {
         RunningMember {
-            chosen: self.recovery.choice().1,
-            ..self.report()
+            chosen: self.choice().1,
+            ..node.report()
         }
     }
 
-    pub async fn take_recovery_step(&self, request: RecoverRequest) -> Result<RecoverResponse, Error> {
-        // A recovery would restart this member without its data.
-        lost_files::refuse_if_lost()?;
+    pub async fn take_step(self: &Arc<Self>, node: &Node, request: RecoverRequest) -> Result<RecoverResponse, Error> {
         let is_addressed =
-            (request.cluster_id, request.member_id) == (self.identity.cluster_id, self.identity.member_id);
+            (request.cluster_id, request.member_id) == (node.identity.cluster_id, node.identity.member_id);
         let (plan, refusal) = match request.step.filter(|_| is_addressed) {
             None => (None, None),
             Some(Step::Plan(step)) => self
-                .make_plan(step)
+                .make_plan(node, step)
                 .await
                 .map(|(plan, refusal)| (Some(plan), refusal))?,
-            Some(Step::Choice(step)) => (None, self.record_choice(step).await?.err()),
-            Some(Step::ContinueAlone(step)) => (None, self.continue_alone(step).await?.err()),
+            Some(Step::Choice(step)) => (None, self.record_choice(node, step).await?.err()),
+            Some(Step::ContinueAlone(step)) => (None, self.continue_alone(node, step).await?.err()),
         };
         Ok(RecoverResponse {
-            report: Some(self.recovery_report()),
-            is_restarting: self.recovery.is_restarting(),
+            report: Some(self.report(node)),
+            is_restarting: self.is_restarting(),
             refusal: refusal.unwrap_or_default(),
             plan,
         })
     }
 
-    pub async fn survey(&self, relayed: Vec<RunningMember>) -> Result<Survey, Error> {
-        let (own, tls) = (self.recovery_report(), self.certificates.peers.clone());
+    pub async fn survey(&self, node: &Node, relayed: Vec<RunningMember>) -> Result<Survey, Error> {
+        let (own, tls) = (self.report(node), node.peer_tls.clone());
         let declared = self.auto.as_ref().map(|auto| auto.declared()).unwrap_or_default();
-        let timeout = self.limits.election_timeout.max(limits::SURVEY_TIMEOUT_MIN);
-        self.blocking(move || Survey::gather(own, relayed, &declared, (tls, (timeout, timeout))))
+        let timeout = node.limits.election_timeout.max(limits::SURVEY_TIMEOUT_MIN);
+        node.blocking(move || Survey::gather(own, relayed, &declared, (tls, (timeout, timeout))))
             .await
     }
 
     /// Returns the plan, and the refusal if no member may be chosen.
-    async fn make_plan(&self, step: MakePlan) -> Result<(Plan, Option<String>), Error> {
-        let (survey, archived) = tokio::join!(self.survey(step.reports), self.recovery.archived_revision());
+    async fn make_plan(&self, node: &Node, step: MakePlan) -> Result<(Plan, Option<String>), Error> {
+        let (survey, archived) = tokio::join!(self.survey(node, step.reports), self.archived_revision());
         let survey = survey?;
         let mut plan = Plan {
             members: survey.members.clone(),
@@ -147,10 +137,10 @@ impl Node {
         Ok((plan, refusal.err()))
     }
 
-    async fn record_choice(&self, step: RecordChoice) -> Result<Result<(), String>, Error> {
-        let (recovery, leader) = (Arc::clone(&self.recovery), self.published.leader.subscribe());
-        let own = MemberId(self.identity.member_id);
-        self.blocking(move || {
+    async fn record_choice(self: &Arc<Self>, node: &Node, step: RecordChoice) -> Result<Result<(), String>, Error> {
+        let (recovery, leader) = (Arc::clone(self), node.published.leader.subscribe());
+        let own = MemberId(node.identity.member_id);
+        node.blocking(move || {
             // The lock orders this with `forget_choice`, and with the acceptance of an order.
             let (file, chosen) = &mut *recovery.choice();
             let is_replaceable = *chosen == step.replaces && !recovery.is_restarting();
@@ -166,31 +156,31 @@ impl Node {
         .await
     }
 
-    async fn continue_alone(&self, step: ContinueAlone) -> Result<Result<(), String>, Error> {
-        let own = MemberId(self.identity.member_id);
-        let logger = self.logger.clone();
-        if let Err(error) = self.blocking(move || super::check::check_restart(&logger)).await? {
+    async fn continue_alone(&self, node: &Node, step: ContinueAlone) -> Result<Result<(), String>, Error> {
+        let own = MemberId(node.identity.member_id);
+        let logger = node.logger.clone();
+        if let Err(error) = node.blocking(move || super::check::check_restart(&logger)).await? {
             return Ok(Err(format!(
                 "member {own} would not start again: {error}. Fix that, and run the command again"
             )));
         }
         // The plan may come from a member that does not read the archive. The survey follows, so that it is current.
-        let archived = self.recovery.archived_revision().await.ok();
-        let survey = self.survey(Vec::new()).await?;
+        let archived = self.archived_revision().await.ok();
+        let survey = self.survey(node, Vec::new()).await?;
         let named = if step.is_named { own.to_string() } else { String::new() };
         let last = (step.last_term, step.last_index);
         Ok(survey.choose(&named).and_then(|chosen| {
-            let choice = self.recovery.choice();
+            let choice = self.choice();
             if (chosen.id, choice.1) != (own.0, own.0) || chosen.lineage.as_ref().map(Lineage::end) != Some(last) {
                 return Err(format!("the cluster {CHANGED}"));
             }
             let revision = highest_revision(&survey, archived).max(step.highest_revision.min(Import::ABOVE_MAX));
             warn!(
-                self.logger,
+                node.logger,
                 "restarting to continue alone, by order of dipperctl recover"
             );
-            let order = Order::new(&self.recovery.incarnation, last, revision);
-            self.recovery.order.send_replace(Some(order));
+            let order = Order::new(&self.incarnation, last, revision);
+            self.order.send_replace(Some(order));
             Ok(())
         }))
     }
@@ -202,10 +192,10 @@ fn highest_revision(survey: &Survey, archived: Option<i64>) -> i64 {
 }
 
 /// Forgets the choice of a recovery whenever this member has a leader.
-pub async fn forget_choice(node: Arc<Node>) {
+pub async fn forget_choice(node: Arc<Node>, recovery: Arc<Recovery>) {
     let mut leader = node.published.leader.subscribe();
     while leader.wait_for(|leader| *leader != 0).await.is_ok() {
-        let recovery = Arc::clone(&node.recovery);
+        let recovery = Arc::clone(&recovery);
         let forget = move || {
             let (file, chosen) = &mut *recovery.choice();
             *chosen = 0;

@@ -3,7 +3,7 @@
 //! A thread per read costs wakeups and contention: with 10 million keys, that was 50% of a read's cost. More threads
 //! start when the queue grows, for example on a slow disk.
 //!
-//! Potentially slow reads would hold up this queue, so they use `Member::blocking` instead.
+//! Potentially slow reads would hold up this queue, so they use `Node::blocking` instead.
 
 use std::{
     collections::VecDeque,

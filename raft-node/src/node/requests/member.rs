@@ -1,4 +1,4 @@
-//! Implements the gRPC services' `Member` trait for the running node.
+//! Implements the gRPC services' `Member` trait for the running member.
 
 use std::{
     future::Future,
@@ -28,21 +28,26 @@ use tokio::{
     time::Instant,
 };
 
+use super::{Service, usage};
 use crate::{
     driver::{View, Waiter},
     inbox::{Bounded, Priority::Weight, Wake},
-    node::{Node, audit, tasks::version},
+    node::{
+        audit,
+        recovery::lost_files,
+        tasks::{root_user, version},
+    },
 };
 
-impl Member for Node {
+impl Member for Service {
     type Engine = RocksEngine;
 
     fn identity(&self) -> Identity {
-        self.identity
+        self.node.identity
     }
 
     fn limits(&self) -> &Limits {
-        &self.limits
+        &self.node.limits
     }
 
     fn audit_log(&self) -> Option<&Arc<AuditLog>> {
@@ -50,19 +55,26 @@ impl Member for Node {
     }
 
     fn quota_is_reached(&self) {
-        self.quota_is_reached.store(true, Ordering::Relaxed);
+        self.space.quota_is_reached.store(true, Ordering::Relaxed);
     }
 
     fn may_lack_space_for(&self, op: &Op) -> bool {
-        self.delete_space.must_measure(op)
+        self.space.delete_space.must_measure(op)
     }
 
     async fn propose(&self, command: Command, deadline: Instant) -> Result<Response, Error> {
         let _claim = match command.op.as_ref().filter(|op| self.may_lack_space_for(op)) {
-            Some(op) => Some(Box::pin(self.admit_deletes(&command, op.clone(), deadline)).await?),
+            Some(op) => Some(
+                Box::pin(
+                    self.space
+                        .delete_space
+                        .admit(&self.node, &command, op.clone(), deadline),
+                )
+                .await?,
+            ),
             None => None,
         };
-        self.write(command, deadline).await
+        self.node.write(command, deadline).await
     }
 
     fn submit(&self, commands: Vec<(u64, Command, Instant)>, to: &Arc<Mailbox>) -> Vec<u64> {
@@ -70,13 +82,14 @@ impl Member for Node {
         let mut refused = Vec::new();
         for (id, command, deadline) in commands {
             let waiter = Waiter::to_stream(Arc::clone(to), id, since);
-            let deadline = self.time(deadline);
+            let deadline = self.node.time(deadline);
             let input = Input::Propose {
                 command,
                 waiter,
                 deadline,
             };
-            if host::lost_files::found().is_some() || self.inbox.push(input, Bounded, Wake::Batched(Weight(1))).is_err()
+            if host::lost_files::found().is_some()
+                || self.node.inbox.push(input, Bounded, Wake::Batched(Weight(1))).is_err()
             {
                 refused.push(id);
             }
@@ -85,42 +98,28 @@ impl Member for Node {
     }
 
     async fn read_index(&self, deadline: Instant) -> Result<Arc<View>, Error> {
-        self.query(deadline, |waiter, deadline| Input::Read { waiter, deadline })
-            .await?;
-        self.introduced(deadline).await?;
-        Ok(self.latest())
+        self.node.read_index(deadline).await
     }
 
     fn view(&self) -> Arc<View> {
-        self.latest()
+        self.node.latest()
     }
 
     fn blocking<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Error>> + Send + 'static {
-        let permit = Arc::clone(&self.blocking_permits).try_acquire_owned();
-        let run = permit.map(|permit| {
-            self.blocking.spawn_blocking(move || {
-                let result = read();
-                drop(permit);
-                result
-            })
-        });
-        async move {
-            let run = run.map_err(|_| Limit::DISK_READS.refuse())?;
-            run.await.map_err(|_| Error::Stopped)
-        }
+        self.node.blocking(read)
     }
 
     fn look_up<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Error>> + Send {
-        let permit = Arc::clone(&self.blocking_permits).try_acquire_owned();
+        let permit = self.node.pool.try_permit();
         let lookups = self.lookups.clone();
         async move {
-            let permit = permit.map_err(|_| Limit::DISK_READS.refuse())?;
+            let permit = permit.ok_or_else(|| Limit::DISK_READS.refuse())?;
             let (sender, receiver) = oneshot::channel();
             lookups.add(move || {
                 // The receiver is gone if the request was canceled.
@@ -132,12 +131,12 @@ impl Member for Node {
     }
 
     async fn back_up(&self, deadline: Instant) -> Result<Outgoing, Error> {
-        let published = Arc::clone(&self.published);
+        let published = Arc::clone(&self.node.published);
         self.backups.begin(move || published.view.load_full(), deadline).await
     }
 
     fn cluster_status(&self) -> ClusterStatus {
-        let status = self.published.status.load();
+        let status = self.node.published.status.load();
         ClusterStatus {
             leader: MemberId::to_raw(status.raft.leader),
             is_leaderless: status.raft.leader.is_none() && !status.raft.awaits_transfer,
@@ -148,21 +147,21 @@ impl Member for Node {
             term_id: status.raft.terms.last_term().id,
             round_trip: status.raft.round_trip,
             raft_index: status.raft.last_index,
-            disk_full: *self.disk_full.borrow(),
+            disk_full: *self.space.disk_full.borrow(),
             serving: status.raft.serving,
         }
     }
 
     fn leader(&self) -> watch::Receiver<u64> {
-        self.published.leader.subscribe()
+        self.node.published.leader.subscribe()
     }
 
     fn serving(&self) -> watch::Receiver<bool> {
-        self.published.serving.subscribe()
+        self.node.published.serving.subscribe()
     }
 
     fn members(&self) -> watch::Receiver<Arc<Membership>> {
-        self.published.members.subscribe()
+        self.node.published.members.subscribe()
     }
 
     fn lifecycle(&self) -> &Arc<Lifecycle> {
@@ -178,11 +177,11 @@ impl Member for Node {
     }
 
     fn awaits_root_user(&self) -> bool {
-        Node::awaits_root_user(self)
+        self.has_root_password && root_user::is_awaited(&self.node)
     }
 
     fn watchers(&self) -> &Watchers {
-        &self.published.watchers
+        &self.node.published.watchers
     }
 
     fn next_lease_id(&self) -> i64 {
@@ -191,64 +190,63 @@ impl Member for Node {
 
     async fn lease_renew(&self, ids: Vec<i64>, deadline: Instant) -> Result<Vec<i64>, Error> {
         let input = |waiter, deadline| Input::LeaseRenew { ids, waiter, deadline };
-        self.query(deadline, input).await.map(seconds)
+        self.node.query(deadline, input).await.map(seconds)
     }
 
     async fn lease_remaining(&self, id: i64, deadline: Instant) -> Result<i64, Error> {
         let input = |waiter, deadline| Input::LeaseRemaining { id, waiter, deadline };
-        self.query(deadline, input).await.map(|answer| seconds(answer)[0])
+        self.node.query(deadline, input).await.map(|answer| seconds(answer)[0])
     }
 
     async fn move_leader(&self, target: u64, deadline: Instant) -> Result<(), Error> {
         let target = Some(MemberId(target));
-        self.query(deadline, |waiter, deadline| Input::MoveLeader {
-            target,
-            waiter,
-            deadline,
-        })
-        .await?;
+        self.node
+            .query(deadline, |waiter, deadline| Input::MoveLeader {
+                target,
+                waiter,
+                deadline,
+            })
+            .await?;
         Ok(())
     }
 
     fn role(&self) -> Role {
-        if !self.published.has_no_vote.load(Ordering::Relaxed) {
-            return Role::Voter;
-        }
-        // Confirm the flag against the state machine, because Raft learns of a promotion slightly later.
-        Role::of(self.latest().membership(), self.identity.member_id)
+        self.node.role()
     }
 
     fn is_reachable(&self, member: u64) -> bool {
-        self.peers.connected_for(member).is_some()
+        self.node.peers.connected_for(member).is_some()
     }
 
     async fn raise_version_without(&self, gone: u64) -> Result<(), Error> {
-        version::raise_without(self, gone).await
+        version::raise_without(&self.node, gone).await
     }
 
     async fn allow_removal_delay(&self, leaving: u64, delay_max: Duration) -> Duration {
-        self.offer_removal_delay(leaving, delay_max).await
+        self.removal.offer_removal_delay(leaving, delay_max).await
     }
 
     async fn leave_cluster(&self, deadline: Instant) -> Result<(), Error> {
-        let left = tokio::time::timeout_at(deadline, self.leave_on_request()).await;
+        let left = tokio::time::timeout_at(deadline, self.removal.leave_on_request(&self.metrics.traffic)).await;
         left.unwrap_or(Err(Error::Timeout))
     }
 
     async fn cluster_overview(&self) -> Arc<doctor::Cluster> {
-        self.cluster_sample().await
+        self.samples.cluster_sample().await
     }
 
     async fn peer_usage(&self, subscriber: u64, order: Order) -> Vec<TopResponse> {
-        self.request_peer_usage(subscriber, order).await
+        usage::request_from_peers(&self.node, subscriber, order).await
     }
 
     async fn recover(&self, request: RecoverRequest) -> Result<RecoverResponse, Error> {
-        self.take_recovery_step(request).await
+        // A recovery would restart this member without its data.
+        lost_files::refuse_if_lost()?;
+        self.recovery.take_step(&self.node, request).await
     }
 
     fn flush_inbox(&self) {
-        self.inbox.announce();
+        self.node.inbox.announce();
     }
 }
 

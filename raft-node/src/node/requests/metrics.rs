@@ -1,4 +1,4 @@
-//! Provides a member's status to health checks, Prometheus, the `process` module and the peer port's HTTP endpoints.
+//! Collects a member's status and metrics from its parts.
 
 use std::{
     collections::BTreeMap,
@@ -8,109 +8,48 @@ use std::{
 use api::{
     client_limits::Limit,
     lifecycle::{Lifecycle, Link},
-    member::Member as _,
+    member::Role,
     metrics::{ClientBytes, MetricsSnapshot, PeerMetrics, RoundTrips, StoreMetrics, WatchMetrics, ZoneMetrics},
-    rpc::leaderless::promptly,
+    rpc::RpcCounters,
     status::Status,
-    web::http::HealthSource,
+    transport::Traffic,
 };
-use host::{MemberId, audit::AuditLog};
-use proto::{
-    Error,
-    etcdserverpb::{AlarmType, RangeRequest},
-};
-use serde_json::json;
+use arc_swap::ArcSwapOption;
+use proto::etcdserverpb::AlarmType;
 
-use super::{status_samples, usage};
 use crate::{
-    driver::{Published, View},
+    driver::View,
     node::{
-        Node, Running, auto,
-        recovery::{lost_files, survey},
-        removal,
-        space::delete_space,
-        tasks::{integrity, token_clocks},
+        Node, audit,
+        auto::Automatic,
+        certificates::Certificates,
+        space::Space,
+        tasks::{archive, backups},
     },
 };
 
 /// etcd's name for the data corruption alarm.
-const CORRUPT: &str = "CORRUPT";
+pub const CORRUPT: &str = "CORRUPT";
 
-/// Adapter through which the HTTP endpoints read the node's status.
-pub struct Source(pub Arc<Node>);
-
-/// Counters that show a starting member's progress while it catches up with the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Progress {
-    pub applied_index: u64,
-    /// Snapshot bytes received.
-    pub received_bytes: u64,
-    /// Failed snapshot transfers.
-    pub broken_off: u64,
+/// The parts of the member that have metrics.
+pub struct MetricsSource {
+    pub node: Arc<Node>,
+    pub flags: BTreeMap<&'static str, String>,
+    pub lifecycle: Arc<Lifecycle>,
+    pub space: Arc<Space>,
+    pub counters: Arc<RpcCounters>,
+    /// The gRPC server's traffic counters. `None` until the server is running.
+    pub traffic: ArcSwapOption<Traffic>,
+    pub backup_history: Arc<backups::History>,
+    pub archive_progress: Arc<archive::Progress>,
+    pub auto: Option<Arc<Automatic>>,
+    pub certificates: Certificates,
 }
 
-impl HealthSource for Source {
-    fn status(&self) -> Arc<Status> {
-        self.0.status()
-    }
-
-    fn alarms(&self) -> Vec<&'static str> {
-        let view = self.0.latest();
-        let alarms = view.alarms();
-        let names = alarms.iter().filter_map(|alarm| alarm_name(alarm.alarm));
-        // Report CORRUPT only if it stops this member. Another member's corruption must not fail this health check.
-        names.filter(|name| *name != CORRUPT || view.is_stopped()).collect()
-    }
-
-    fn lifecycle(&self) -> Option<&Lifecycle> {
-        Some(&self.0.lifecycle)
-    }
-
-    fn audit_log(&self) -> Option<&AuditLog> {
-        self.0.audit_log().map(|log| &**log)
-    }
-
-    async fn read_local(&self) -> Result<(), Error> {
-        let view = self.0.latest();
-        self.0.blocking(move || read_one(&view)).await?
-    }
-
-    async fn read_linearizable(&self) -> Result<(), Error> {
-        const CATCHING_UP: Error = Error::Unavailable("dipper: this member is catching up with the leader");
-        lost_files::refuse_if_lost()?;
-        // Until the first leader is known, a read would wait for its whole timeout.
-        if self.0.lifecycle.link() == Link::Starting && !self.status().has_leader() {
-            return Err(Error::NoLeader);
-        }
-        let read = self.0.read_index(tokio::time::Instant::now() + self.check_time_max());
-        let view = tokio::select! {
-            biased;
-            () = self.0.lifecycle.falls_behind() => return Err(CATCHING_UP),
-            view = promptly(&*self.0, read) => view?,
-        };
-        self.0.blocking(move || read_one(&view)).await??;
-        // A member that still sends its clients away is not ready, even if a slow read has succeeded.
-        self.0.lifecycle.caught_up().await;
-        Ok(())
-    }
-
-    fn check_time_max(&self) -> std::time::Duration {
-        self.0.limits.request_timeout
-    }
-
-    fn flags(&self) -> BTreeMap<&'static str, String> {
-        self.0.flags.clone()
-    }
-
-    fn metrics(&self) -> MetricsSnapshot {
-        self.0.metrics_snapshot()
-    }
-}
-
-impl Node {
-    fn status(&self) -> Arc<Status> {
-        let status = self.published.status.load_full();
-        let (stopping, is_learner) = (self.lifecycle.is_stopping(), self.is_learner());
+impl MetricsSource {
+    pub fn status(&self) -> Arc<Status> {
+        let status = self.node.published.status.load_full();
+        let (stopping, is_learner) = (self.lifecycle.is_stopping(), self.node.role() == Role::Learner);
         if (stopping, is_learner) == (status.stopping, status.is_learner) {
             return status;
         }
@@ -122,9 +61,9 @@ impl Node {
     }
 
     /// Collects the values of the member's metrics.
-    pub fn metrics_snapshot(&self) -> MetricsSnapshot {
-        let view = self.latest();
-        let stats = self.peers.stats();
+    pub fn snapshot(&self) -> MetricsSnapshot {
+        let view = self.node.latest();
+        let stats = self.node.peers.stats();
         let peers = stats.peers.into_iter().map(|(id, counts)| PeerMetrics {
             id,
             connected: counts.connected,
@@ -145,11 +84,11 @@ impl Node {
         });
         let status = self.status();
         let mut limits = vec![
-            (Limit::LEASES, view.leases_total(), self.limits.memory.leases_max()),
+            (Limit::LEASES, view.leases_total(), self.node.limits.memory.leases_max()),
             (
                 Limit::USERS,
                 view.auth().memory_bytes(),
-                self.limits.memory.auth_bytes(),
+                self.node.limits.memory.auth_bytes(),
             ),
         ];
         limits.extend(self.traffic.load().iter().flat_map(|traffic| traffic.limit_uses()));
@@ -161,27 +100,27 @@ impl Node {
             peers: peers.collect(),
             rpcs: self.counters.per_rpc(),
             requests: self.counters.requests(),
-            work: self.published.work(),
+            work: self.node.published.work(),
             client_bytes: self.traffic.load().as_ref().map(|traffic| ClientBytes {
                 received: traffic.received_bytes(),
                 sent: traffic.sent_bytes(),
             }),
             watches: Some(WatchMetrics {
-                streams: self.published.watchers.streams() as u64,
-                watchers: self.published.watchers.watches() as u64,
+                streams: self.node.published.watchers.streams() as u64,
+                watchers: self.node.published.watchers.watches() as u64,
             }),
-            quota_bytes: self.limits.quota_bytes,
-            memory_budget_bytes: self.limits.memory.bytes(),
+            quota_bytes: self.node.limits.quota_bytes,
+            memory_budget_bytes: self.node.limits.memory.bytes(),
             backups: self.backup_history.facts(),
             archive: self.archive_progress.metrics(),
             membership: self.auto.as_ref().map(|auto| auto.metrics()),
-            audit: self.audit_log().map(|log| log.report()),
-            diverged_copies: self.diverged_copies.borrow().clone(),
+            audit: audit::log().map(|log| log.report()),
+            diverged_copies: self.space.diverged_copies.borrow().clone(),
             has_lost_files: host::lost_files::found().is_some(),
             is_catching_up: self.lifecycle.link() == Link::CatchingUp,
             is_standby: view.membership().follows,
-            postponed_leases: self.delete_space.postponed_leases.load(Ordering::Relaxed),
-            disk_headroom: *self.disk_headroom.borrow(),
+            postponed_leases: self.space.delete_space.postponed_leases.load(Ordering::Relaxed),
+            disk_headroom: *self.space.disk_headroom.borrow(),
             certificates: self
                 .certificates
                 .iter()
@@ -189,31 +128,7 @@ impl Node {
                 .collect(),
         }
     }
-}
 
-impl Running {
-    /// Returns the member's id.
-    pub fn member(&self) -> MemberId {
-        MemberId(self.node.identity.member_id)
-    }
-
-    /// Returns the state that the member's threads publish.
-    pub fn published(&self) -> &Published {
-        &self.node.published
-    }
-
-    /// Returns the member's catch-up progress.
-    pub fn progress(&self) -> Progress {
-        let stats = self.node.peers.stats();
-        Progress {
-            applied_index: self.node.published.status.load().raft.applied,
-            received_bytes: stats.peers.values().map(|peer| peer.snapshot_received_bytes).sum(),
-            broken_off: stats.peers.values().map(|peer| peer.snapshot_receive_failures).sum(),
-        }
-    }
-}
-
-impl Node {
     fn store(&self, view: &View) -> StoreMetrics {
         let alarms = view.alarms();
         StoreMetrics {
@@ -221,7 +136,7 @@ impl Node {
             compact_revision: view.compact_revision(),
             keys: view.keys_total(),
             live_bytes: view.live_bytes(),
-            disk_bytes: self.disk_bytes.load(Ordering::Relaxed),
+            disk_bytes: self.space.disk_bytes.load(Ordering::Relaxed),
             leases: view.leases_total() as u64,
             cluster_version: view.membership().version.max(1),
             auth_revision: view.auth().revision(),
@@ -233,36 +148,6 @@ impl Node {
     }
 }
 
-/// Serves `GET` requests on the peer port. `node` is `None` until the member has started.
-pub fn peer_page(path: &str, view: &View, node: Option<Arc<Node>>) -> Option<String> {
-    match path {
-        page if page.starts_with(usage::PAGE) => usage::page(&*node?, view, page),
-        page if page.starts_with(token_clocks::PAGE) => token_clocks::page(&*node?, page),
-        page if page.starts_with(auto::PAGE) => auto::running::page(&*node?, page),
-        page if page.starts_with(removal::DELAY_PAGE) => node?.delay_page(page),
-        status_samples::PAGE => node.map(|node| node.status_page()),
-        delete_space::PAGE => Some(node?.delete_space.own_room.load(Ordering::Relaxed).to_string()),
-        // Peers must not count on a copy that is on no disk.
-        survey::PAGE if host::lost_files::check().is_some() => None,
-        survey::PAGE => node.map(|node| survey::page(&node.recovery_report())),
-        "/version" => Some(
-            json!({"etcdserver": proto::ETCD_VERSION, "etcdcluster": proto::ETCD_CLUSTER_VERSION,
-                "storage": proto::ETCD_CLUSTER_VERSION})
-            .to_string(),
-        ),
-        integrity::PAGE => Some(integrity::page(view)),
-        "/members" => {
-            let member = |member: &proto::node::Member| {
-                json!({"id": member.id, "peerURLs": member.peer_urls, "name": member.name,
-                    "clientURLs": member.client_urls, "isLearner": member.is_learner})
-            };
-            let members: Vec<_> = view.membership().members.iter().map(member).collect();
-            Some(serde_json::Value::from(members).to_string())
-        }
-        _ => None,
-    }
-}
-
 fn round_trips(counts: &crate::peer::RoundTrips) -> RoundTrips {
     let mut bounded = [0; 16];
     let (within, above) = counts.buckets.split_at(bounded.len());
@@ -270,17 +155,7 @@ fn round_trips(counts: &crate::peer::RoundTrips) -> RoundTrips {
     RoundTrips::from_counts(bounded, above.iter().sum(), counts.sum)
 }
 
-fn read_one(view: &View) -> Result<(), Error> {
-    let request = RangeRequest {
-        key: vec![0].into(),
-        limit: 1,
-        keys_only: true,
-        ..RangeRequest::default()
-    };
-    view.range(&request).map(drop)
-}
-
-fn alarm_name(alarm: i32) -> Option<&'static str> {
+pub fn alarm_name(alarm: i32) -> Option<&'static str> {
     match AlarmType::try_from(alarm) {
         Ok(AlarmType::Nospace) => Some("NOSPACE"),
         Ok(AlarmType::Corrupt) => Some(CORRUPT),

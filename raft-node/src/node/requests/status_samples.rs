@@ -17,12 +17,13 @@ use api::{
     },
     web::http::variables,
 };
-use doctor::{Cluster, MemberReport, Metrics, NoReport, Notices, Status, unix_ms};
+use doctor::{Cluster, MemberReport, Metrics, NoReport, Status, unix_ms};
 use proto::node::Member;
 use replica::MemberId;
 use serde_json::json;
 use tokio::{sync::Mutex, time::sleep};
 
+use super::metrics::MetricsSource;
 use crate::{
     limits,
     node::{Node, others::Peer},
@@ -34,8 +35,9 @@ pub const PAGE: &str = doctor::STATUS_PAGE;
 /// A path on the peer port that every release serves, including releases that lack the status page.
 const VERSION: &str = "/version";
 
-#[derive(Default)]
 pub struct StatusSamples {
+    node: Arc<Node>,
+    metrics: Arc<MetricsSource>,
     /// The latest samples of all members, oldest first.
     cluster: Mutex<VecDeque<Sample>>,
     own_load: std::sync::Mutex<RecentLoad>,
@@ -47,6 +49,15 @@ struct Sample {
 }
 
 impl StatusSamples {
+    pub fn new(node: Arc<Node>, metrics: Arc<MetricsSource>) -> Self {
+        Self {
+            node,
+            metrics,
+            cluster: Mutex::default(),
+            own_load: std::sync::Mutex::default(),
+        }
+    }
+
     fn own_load(&self) -> MutexGuard<'_, RecentLoad> {
         self.own_load.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -59,12 +70,10 @@ impl StatusSamples {
         });
         first.map(|member_report| member_report.now.clone()).unwrap_or_default()
     }
-}
 
-impl Node {
     /// Returns the status of all members, now and a few seconds ago. Concurrent callers share one sample.
     pub async fn cluster_sample(&self) -> Arc<Cluster> {
-        let mut samples = self.status_samples.cluster.lock().await;
+        let mut samples = self.cluster.lock().await;
         if let Some(last) = samples
             .back()
             .filter(|last| last.at.elapsed() < limits::STATUS_SAMPLE_EVERY)
@@ -92,19 +101,22 @@ impl Node {
     }
 
     async fn sample_all(&self, samples: &VecDeque<Sample>) -> Sample {
-        let (view, at) = (self.latest(), Instant::now());
-        let cluster_id = self.identity.cluster_id;
-        let mut reports = self.request_from_peers(move |peer| sample_peer(peer, cluster_id)).await;
+        let (view, at) = (self.node.latest(), Instant::now());
+        let cluster_id = self.node.identity.cluster_id;
+        let mut reports = self
+            .node
+            .request_from_peers(move |peer| sample_peer(peer, cluster_id))
+            .await;
         // Sample this member last, so that its peer connections reflect a peer that has just timed out.
         let sent_ms = unix_ms();
-        reports.insert(self.identity.member_id, read(&self.status_page(), sent_ms));
+        reports.insert(self.node.identity.member_id, read(&self.status_page(), sent_ms));
         let interval = samples.front().map_or(Duration::ZERO, |first| at - first.at);
         let described = |member: Member| {
             let peer_url = member.peer_urls.first().cloned().unwrap_or_default();
             let report = reports.remove(&member.id);
             let report = match report.unwrap_or_else(|| Err("it was not sampled".to_owned())) {
                 Ok(report) => Ok(MemberReport {
-                    before: StatusSamples::before(samples, member.id),
+                    before: Self::before(samples, member.id),
                     interval,
                     ..report
                 }),
@@ -146,7 +158,7 @@ impl Node {
 
     /// Returns this member's status page.
     pub fn status_page(&self) -> String {
-        let snapshot = self.metrics_snapshot();
+        let snapshot = self.metrics.snapshot();
         let status = Status {
             leader: MemberId::to_raw(snapshot.status.raft.leader),
             term: snapshot.status.raft.term,
@@ -156,34 +168,24 @@ impl Node {
         };
         let mut metrics = exposition::Page::default();
         render(&mut metrics, &snapshot, &Process::this());
-        let load = self.status_samples.own_load().to_json(Instant::now());
+        let load = self.own_load().to_json(Instant::now());
         doctor::StatusReport {
-            console: json!({"load": load, "has_backup": self.backup_history.has_backup()}),
+            console: json!({"load": load, "has_backup": self.metrics.backup_history.has_backup()}),
             status,
             metrics: &metrics.into_text(),
-            variables: variables(&self.flags, &snapshot),
+            variables: variables(&self.metrics.flags, &snapshot),
         }
         .into_json()
     }
 }
 
 /// Samples this member's load as long as it runs, so that the console's charts are filled when it opens.
-pub async fn record_load(node: Arc<Node>) {
+pub async fn record_load(samples: Arc<StatusSamples>) {
     loop {
-        let totals = Totals::read(&node.published.status.load(), &node.counters);
-        node.status_samples.own_load().record(Instant::now(), totals);
+        let totals = Totals::read(&samples.node.published.status.load(), &samples.metrics.counters);
+        samples.own_load().record(Instant::now(), totals);
         sleep(recent::SAMPLE_EVERY).await;
     }
-}
-
-/// Returns the status page of a member that waits to start, and has `problems`.
-pub fn waiting_page(problems: Vec<(&str, String)>) -> Option<String> {
-    let problems = problems.into_iter().map(|(kind, reason)| (kind.to_owned(), reason));
-    let notices = Notices {
-        problems: problems.collect(),
-        ..Notices::default()
-    };
-    notices.waiting_cause()
 }
 
 fn sample_peer(other: &Peer<'_>, cluster_id: u64) -> Result<MemberReport, String> {

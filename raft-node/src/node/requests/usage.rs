@@ -10,6 +10,7 @@ use std::{
 
 use api::{
     limits::USAGE_PEER_ROWS,
+    rpc::RpcCounters,
     usage::{
         Subscription, {self},
     },
@@ -49,7 +50,13 @@ impl UsageSubscribers {
 
 /// Returns the usage report for the subscriber that `path` names. Returns `None` if there are too many subscribers. The
 /// rejected subscriber's statistics then omit this member.
-pub fn page(node: &Node, view: &View, path: &str) -> Option<String> {
+pub fn page(
+    node: &Node,
+    subscribers: &UsageSubscribers,
+    counters: &RpcCounters,
+    view: &View,
+    path: &str,
+) -> Option<String> {
     let (member, rest) = path.strip_prefix(PAGE)?.split_once('/')?;
     let (subscriber, order) = rest.split_once('/')?;
     let subscriber_id = (u64::from_str_radix(member, 16).ok()?, subscriber.parse().ok()?);
@@ -58,14 +65,14 @@ pub fn page(node: &Node, view: &View, path: &str) -> Option<String> {
         .members
         .iter()
         .find(|member| member.id == subscriber_id.0)?;
-    let mut subscribers = node.subscribers.all();
+    let mut subscribers = subscribers.all();
     if subscribers.len() >= limits::USAGE_SUBSCRIBERS_MAX && !subscribers.contains_key(&subscriber_id) {
         return None;
     }
     let now = Instant::now();
     let (subscription, since) = subscribers.entry(subscriber_id).or_insert_with(|| {
         (
-            Subscription::new(Arc::clone(node.counters.usage()), TopRequest::default()),
+            Subscription::new(Arc::clone(counters.usage()), TopRequest::default()),
             now,
         )
     });
@@ -99,12 +106,10 @@ fn read(page: &str) -> Result<TopResponse, String> {
     TopResponse::decode(&message[..]).map_err(|error| error.to_string())
 }
 
-impl Node {
-    /// Returns the usage that the peers have counted for `subscriber` since the last request. A peer that sends
-    /// none is named in `missing`.
-    pub async fn request_peer_usage(&self, subscriber: u64, order: Order) -> Vec<TopResponse> {
-        let path = format!("{PAGE}{:x}/{subscriber}/{}", self.identity.member_id, order as i32);
-        let peer_reports = self.request_from_peers(move |other| Ok(request(other, &path))).await;
-        peer_reports.into_values().flatten().collect()
-    }
+/// Returns the usage that the peers have counted for `subscriber` since the last request. A peer that sends
+/// none is named in `missing`.
+pub async fn request_from_peers(node: &Node, subscriber: u64, order: Order) -> Vec<TopResponse> {
+    let path = format!("{PAGE}{:x}/{subscriber}/{}", node.identity.member_id, order as i32);
+    let peer_reports = node.request_from_peers(move |other| Ok(request(other, &path))).await;
+    peer_reports.into_values().flatten().collect()
 }

@@ -10,7 +10,6 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-use api::member::Member as _;
 use host::disks::DELETES_BYTES_MAX;
 use kv::{Deletion, Principal};
 use proto::{
@@ -54,7 +53,7 @@ impl DeleteSpace {
         }
     }
 
-    /// Returns whether `op` must pass [`Node::admit_deletes`]. Deletes of single keys fill a disk no faster than puts,
+    /// Returns whether `op` must pass [`Self::admit`]. Deletes of single keys fill a disk no faster than puts,
     /// so they are exempt until the reserve is in use.
     pub fn must_measure(&self, op: &Op) -> bool {
         let room = self.room();
@@ -98,16 +97,16 @@ impl Drop for Claim<'_> {
     }
 }
 
-impl Node {
+impl DeleteSpace {
     /// Measures the deletes of `op`, which `command` holds, and claims their space.
-    pub async fn admit_deletes(&self, command: &Command, op: Op, deadline: Instant) -> Result<Claim<'_>, Error> {
+    pub async fn admit(&self, node: &Node, command: &Command, op: Op, deadline: Instant) -> Result<Claim<'_>, Error> {
         // This also waits for committed deletes that have no claim here: those of other members and of canceled calls.
-        let view = self.read_index(deadline).await?;
+        let view = node.read_index(deadline).await?;
         let user = Principal {
             name: command.user.clone(),
             revision: command.auth_revision,
         };
-        let all_keys = self.delete_space.all_keys.load(Relaxed);
+        let all_keys = self.all_keys.load(Relaxed);
         let measure = move || {
             view.auth()
                 .may(&user, &op, &|lease, ranges| view.is_attached_within(lease, ranges))?;
@@ -126,14 +125,13 @@ impl Node {
             let revisions = view.revision().abs_diff(view.compact_revision()) + 1;
             Ok::<_, Error>((bytes, small_bytes / revisions))
         };
-        let (bytes, room_min) = self.blocking(measure).await??;
-        self.delete_space.claim(bytes, room_min)
+        let (bytes, room_min) = node.blocking(measure).await??;
+        self.claim(bytes, room_min)
     }
 }
 
 /// Keeps track of the peers' room. A peer that does not respond restricts nothing.
-pub async fn poll_peers(node: Arc<Node>) {
-    let space = &node.delete_space;
+pub async fn poll_peers(node: Arc<Node>, space: Arc<DeleteSpace>) {
     for tick in (0..QUIET_POLL_TICKS).cycle() {
         sleep(SPACE_POLL_EVERY).await;
         let alarms = node.latest().alarms();

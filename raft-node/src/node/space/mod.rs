@@ -1,4 +1,49 @@
 //! Keeps the member's disks from filling up.
+//!
+//! `monitor` measures the free space, `alarm` maintains the NOSPACE alarm, and `delete_space` admits deletes.
 
+pub mod alarm;
 pub mod delete_space;
 pub mod monitor;
+
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64},
+    },
+};
+
+use host::{data_dir::DivergedCopy, disks::Headroom};
+use tokio::sync::watch;
+
+use self::delete_space::DeleteSpace;
+
+/// The latest measurements of the member's disk space.
+pub struct Space {
+    /// The state directory.
+    pub state_root: PathBuf,
+    /// The state's size on disk.
+    pub disk_bytes: AtomicU64,
+    /// Whether free space is so low that writes that add data must be rejected.
+    pub disk_full: watch::Sender<bool>,
+    pub disk_headroom: watch::Sender<Option<Headroom>>,
+    pub delete_space: Arc<DeleteSpace>,
+    /// Whether the quota has rejected a write since the alarm was last evaluated.
+    pub quota_is_reached: AtomicBool,
+    pub diverged_copies: watch::Sender<Vec<DivergedCopy>>,
+}
+
+impl Space {
+    pub fn new(state_root: PathBuf) -> Self {
+        Self {
+            state_root,
+            disk_bytes: AtomicU64::new(0),
+            disk_full: watch::Sender::new(false),
+            disk_headroom: watch::Sender::new(None),
+            delete_space: Arc::new(DeleteSpace::new()),
+            quota_is_reached: AtomicBool::new(false),
+            diverged_copies: watch::Sender::default(),
+        }
+    }
+}

@@ -1,7 +1,7 @@
 //! Rejects writes that add data while one of this member's disks is nearly full, and manages the reserve files and
 //! the data that a repair has left.
 //!
-//! The thresholds are in `host::disks`. The parent module raises the NOSPACE alarm, which informs the other members.
+//! The thresholds are in `host::disks`. `alarm` raises the NOSPACE alarm, which informs the other members.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -16,30 +16,34 @@ use replica::limits::CATCH_UP_LOG_BYTES;
 use slog::{info, warn};
 use tokio::time::{Instant, sleep};
 
+use super::Space;
 use crate::{
     limits,
-    node::{Node, tasks::blocking},
+    node::{Node, blocking::blocking},
 };
 
 /// Pause after reading the engine's statistics, as a multiple of the time taken. It matters with many files.
 const ROW_BYTES_PAUSE_FACTOR: u32 = 100;
 
 /// Monitors free space, updates `disk_full`, and allocates or releases the reserve files.
-pub async fn watch(node: Arc<Node>, mut disks: Disks, dir: AutoDir) {
+pub async fn watch(node: Arc<Node>, space: Arc<Space>, history_hold: kv::HistoryHold, mut disks: Disks, dir: AutoDir) {
     let (mut full_since, measured) = (None, dir.clone());
     let mut set_aside_bytes = blocking(move || measured.set_aside_bytes()).await;
     let (mut row_bytes, mut row_bytes_due) = (None, Instant::now());
     loop {
         let now = Instant::now();
         // Below its limit, the room for deletes follows these statistics. Stale ones would raise the alarm too late.
-        let is_below_limit = node.delete_space.all_keys.load(Ordering::Relaxed) < DELETES_BYTES_MAX;
+        let is_below_limit = space.delete_space.all_keys.load(Ordering::Relaxed) < DELETES_BYTES_MAX;
         if is_below_limit || now >= row_bytes_due {
             row_bytes = node.published.engine.load().latest_row_bytes();
             row_bytes_due = now + (now.elapsed() * ROW_BYTES_PAUSE_FACTOR).min(limits::SPACE_POLL_EVERY);
         }
         let delete_bytes = node.latest().delete_all_bytes(row_bytes);
-        node.delete_space.all_keys.store(delete_bytes, Ordering::Relaxed);
-        node.delete_space.own_room.store(disks.delete_room(), Ordering::Relaxed);
+        space.delete_space.all_keys.store(delete_bytes, Ordering::Relaxed);
+        space
+            .delete_space
+            .own_room
+            .store(disks.delete_room(), Ordering::Relaxed);
         let unflushed_bytes = node.published.unflushed_bytes.load(Ordering::Relaxed);
         let left = disks.left(owed_bytes(unflushed_bytes, delete_bytes), pending_bytes(&node));
         // Keep the old data for as long as possible, but leave time to delete it.
@@ -52,13 +56,13 @@ pub async fn watch(node: Arc<Node>, mut disks: Disks, dir: AutoDir) {
             set_aside_bytes = 0;
             continue;
         }
-        node.disk_headroom.send_replace(disks.headroom());
+        space.disk_headroom.send_replace(disks.headroom());
         // Held history gives way as the disk fills, so that it is released before writes are rejected.
-        node.history_hold
-            .set_bytes_max(left.min(limits::HELD_HISTORY_BYTES_MAX));
-        let catch_up = catch_up_bytes_max(node.disk_bytes.load(Ordering::Relaxed), left);
+        history_hold.set_bytes_max(left.min(limits::HELD_HISTORY_BYTES_MAX));
+        let catch_up = catch_up_bytes_max(space.disk_bytes.load(Ordering::Relaxed), left);
         node.published.catch_up_bytes_max.store(catch_up, Ordering::Relaxed);
-        node.disk_full
+        space
+            .disk_full
             .send_if_modified(|is_full| std::mem::replace(is_full, left == 0) != (left == 0));
         if disks.want_change() {
             let logger = node.logger.clone();
@@ -80,12 +84,12 @@ pub async fn watch(node: Arc<Node>, mut disks: Disks, dir: AutoDir) {
 }
 
 /// Publishes the copies in `diverged/` until an operator has deleted them. A running member never adds one.
-pub async fn count_diverged_copies(node: Arc<Node>, dir: AutoDir) {
+pub async fn count_diverged_copies(space: Arc<Space>, dir: AutoDir) {
     loop {
         let dir = dir.clone();
         let copies = blocking(move || dir.diverged_copies()).await;
-        node.diverged_copies.send_replace(copies);
-        if node.diverged_copies.borrow().is_empty() {
+        space.diverged_copies.send_replace(copies);
+        if space.diverged_copies.borrow().is_empty() {
             return;
         }
         sleep(limits::SPACE_POLL_EVERY).await;

@@ -16,7 +16,7 @@ use slog::{Logger, warn};
 use super::listen;
 use crate::{
     config::{Config, LogOutput, Parsed, resolve},
-    node::Certificates,
+    node::certificates::Certificates,
 };
 
 /// The name of a check, and its summary or error.

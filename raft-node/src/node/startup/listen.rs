@@ -24,6 +24,12 @@ use crate::config::Ports;
 /// The listen backlog. The kernel has its own limit, usually 4096.
 const BACKLOG: i32 = 1024;
 
+/// The listeners that are open before the member starts.
+pub struct Listeners {
+    pub peer: Vec<Listener>,
+    pub pages: Vec<Listener>,
+}
+
 /// Binds every URL of a flag, and accepts connections.
 pub fn bind(
     flag: &'static str,

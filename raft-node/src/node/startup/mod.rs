@@ -3,23 +3,21 @@
 pub mod archive_storage;
 pub mod check;
 pub mod joining;
-mod listen;
+pub mod listen;
 pub mod opening;
+mod spawn;
 
 use std::{
     os::unix::net::UnixListener,
     path::PathBuf,
-    sync::{
-        Arc, OnceLock, Weak,
-        atomic::{AtomicBool, AtomicU64},
-    },
-    time::{Instant, SystemTime, UNIX_EPOCH},
+    sync::{Arc, OnceLock, Weak, atomic::AtomicU64},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use api::{
     auth::{Passwords, Tokens},
     lifecycle::Lifecycle,
-    member::Identity,
+    member::{Identity, Limits},
     rpc::{CallObservers, RpcCounters},
     status::Status,
     tls::{Listener, Tls},
@@ -33,32 +31,31 @@ use host::{
     backup::Backups,
     data_dir::{DataDir, DataDirLock, Incarnation, KnownPeers, UnusedDir},
     disks::Disks,
+    open_files::Shares,
     state_directory::StateDirectory,
 };
 use replica::log::Log;
-use slog::{Logger, info, warn};
-use tokio::{
-    runtime::Runtime,
-    sync::{Semaphore, SetOnce, watch},
-};
+use slog::Logger;
+use tokio::{runtime::Runtime, sync::SetOnce};
 
 use self::{
-    listen::{Reserved, bind, reserve, sockets},
-    opening::{Opened, open_member, pin_directories},
+    listen::{Listeners, Reserved, bind, reserve, sockets},
+    opening::{Opened, Start, open_member, pin_directories},
 };
 use super::{
-    Certificates, Node, Running,
-    auto::{
-        Automatic,
-        waiting::{Start, is_damage},
-    },
+    Node, Running,
+    auto::{Automatic, waiting::is_damage},
+    blocking::BlockingPool,
+    certificates::Certificates,
     recovery::{
-        self, Recovery,
+        Recovery,
         force_new_cluster::{self, Force},
     },
-    request_limits,
-    requests::{lookups::Lookups, metrics, status_samples::StatusSamples, usage::UsageSubscribers},
-    space::delete_space::{self, DeleteSpace},
+    removal::Removal,
+    requests::{
+        Service, health, lookups::Lookups, metrics::MetricsSource, peer_pages::peer_page, status_samples::StatusSamples,
+    },
+    space::Space,
     tasks,
 };
 use crate::{
@@ -68,11 +65,6 @@ use crate::{
     limits,
     peer::{Incarnations, OtherIncarnation, PeerConfig, PeerNet, PeerUrls},
 };
-
-pub struct Listeners {
-    pub peer: Vec<Listener>,
-    pub pages: Vec<Listener>,
-}
 
 /// The client ports of a member that is starting. They stay closed, because the start can take long, and a refused
 /// connection is the only failure after which every client uses another member.
@@ -176,7 +168,7 @@ impl Prepared {
         let history_hold = opened.state_directory.history_hold().clone();
         let (incarnation, watermarks) = (opened.data_dir.incarnation.0, opened.data_dir.watermarks_file());
         opened.data_dir.watch_files();
-        let recovery = Recovery::open(&opened.data_dir, config);
+        let recovery = Recovery::open(&opened.data_dir, config, auto.clone());
         let core = Core::start(config, identity, opened, (listeners.peer, certificates), logger)?;
         if auto.is_none() && config.auto_dir().is_marked_removed() {
             let reason = "a peer said so before this start".to_owned();
@@ -191,15 +183,18 @@ impl Prepared {
             .enable_all()
             .build()
             .map_err(|error| unusable("threads", &error))?;
-        let node = Arc::new(core.node(config, identity, (history_hold, auto, recovery), &background, logger)?);
-        drop(core.node_slot.set(Arc::downgrade(&node)));
+        let node = Arc::new(core.node(config, identity, &background, logger));
+        let service = Arc::new(core.service(config, node, auto, recovery)?);
+        drop(core.service_slot.set(Arc::downgrade(&service)));
         let grpc = clients.grpc.listen()?;
         let addresses = grpc.iter().filter_map(|listener| listener.socket.local_addr().ok());
         let client_addresses = addresses.collect();
         let sockets = sockets(&config.listen_client_sockets, core.certificates.clients.as_ref())?;
         let clients = (grpc.into_iter().chain(clients.http.listen()?).collect(), sockets);
-        let server = serve_clients(&node, &background, (clients, config.web.clone()), listeners.pages)?;
-        let found = tasks::StartupResults {
+        let server = serve_clients(&service, &background, (clients, config.web.clone()), listeners.pages)?;
+        let found = spawn::StartupResults {
+            history_hold,
+            certificates: core.certificates,
             disks: core.disks,
             log,
             has_founded,
@@ -207,69 +202,29 @@ impl Prepared {
             incarnation,
             watermarks,
         };
-        tasks::start(&background, &node, config, found);
-        background.spawn(delete_space::poll_peers(Arc::clone(&node)));
-        background.spawn(delete_space::expiry::run(Arc::clone(&node)));
-        background.spawn(recovery::forget_choice(Arc::clone(&node)));
+        spawn::tasks(&background, &service, config, found);
         let (driver, peers) = (core.driver, core.peers);
         Ok(Running {
-            node,
+            archive: Arc::clone(&service.metrics.archive_progress),
+            service,
             server,
             driver,
             peers,
             background,
-            _lock: lock,
+            lock,
         })
     }
 }
 
-impl Running {
-    /// Stops a member that the cluster has rejected, and removes its data directory's files if it never took part in
-    /// the cluster. Blocks the calling thread.
-    pub fn undo_first_start(self, unused: UnusedDir, logger: &Logger) {
-        let Self {
-            node,
-            server,
-            driver,
-            peers,
-            background,
-            _lock: lock,
-        } = self;
-        // Stop Raft first, without draining requests, because a rejected member must not vote any longer.
-        driver.stop();
-        node.lifecycle.close();
-        server.stop(Instant::now());
-        background.shutdown_timeout(limits::STOP_DRAIN);
-        drop(node);
-        // If the peer thread cannot be stopped, it may still write files, so leave the directory in place. The next
-        // start recognizes the directory as unused.
-        let Ok(peers) = Arc::try_unwrap(peers) else {
-            return warn!(
-                logger,
-                "keeping the files of this rejected start: they are still in use"
-            );
-        };
-        peers.stop();
-        match unused.remove_if_still_unused(lock) {
-            Ok(true) => info!(
-                logger,
-                "removed the files of this rejected start: they held no data and no vote"
-            ),
-            Ok(false) => {}
-            Err(error) => warn!(logger, "cannot remove the files of this rejected start"; "error" => %error),
-        }
-    }
-}
-
-/// A weak reference to the node for the peer listeners, which start before the node exists.
-type NodeSlot = OnceLock<Weak<Node>>;
+/// A weak reference to the service for the peer listeners, which start before the service exists.
+type ServiceSlot = OnceLock<Weak<Service>>;
 
 /// The member's threads and disks, before clients are served.
 struct Core {
     driver: Driver,
     peers: Arc<PeerNet>,
     published: Arc<Published>,
-    node_slot: Arc<NodeSlot>,
+    service_slot: Arc<ServiceSlot>,
     inbox: Arc<RaftInbox>,
     clock: Instant,
     disks: Disks,
@@ -315,8 +270,8 @@ impl Core {
             member: data_dir.member,
         };
         let (format, state_root) = (data_dir.format.clone(), data_dir.kv.clone());
-        let node_slot = Arc::new(NodeSlot::new());
-        let pages = (Arc::clone(&published), Arc::clone(&node_slot));
+        let service_slot = Arc::new(ServiceSlot::new());
+        let pages = (Arc::clone(&published), Arc::clone(&service_slot));
         let mut peer_config = peer_config(config, others, identity, data_dir, &state_directory, listeners, pages);
         peer_config.tls.clone_from(&certificates.peers);
         let peers = PeerNet::start(peer_config, logger.clone(), sink).map_err(|why| unusable("peer streams", &why))?;
@@ -341,7 +296,7 @@ impl Core {
             driver,
             peers,
             published,
-            node_slot,
+            service_slot,
             inbox,
             clock,
             disks,
@@ -351,77 +306,108 @@ impl Core {
         })
     }
 
-    fn node(
-        &self,
-        config: &Config,
-        identity: Identity,
-        (history_hold, auto, recovery): (kv::HistoryHold, Option<Arc<Automatic>>, Arc<Recovery>),
-        background: &Runtime,
-        logger: &Logger,
-    ) -> Result<Node, StartError> {
-        let passwords = Passwords::start(config.bcrypt_cost).map_err(|error| unusable("threads", &error))?;
-        Ok(Node {
+    fn node(&self, config: &Config, identity: Identity, background: &Runtime, logger: &Logger) -> Node {
+        Node {
             identity,
-            flags: config.flags.clone(),
             limits: request_limits(config),
             inbox: Arc::clone(&self.inbox),
             clock: self.clock,
             published: Arc::clone(&self.published),
-            history_hold,
-            lifecycle: Lifecycle::new(config.drain_delay, logger.clone()),
-            leaves_by: watch::Sender::new(None),
             introduced: SetOnce::new(),
-            disk_headroom: watch::Sender::new(None),
-            disk_full: watch::Sender::new(false),
-            delete_space: DeleteSpace::new(),
-            quota_is_reached: AtomicBool::new(false),
-            disk_bytes: AtomicU64::new(0),
-            // Lease IDs must be unique across restarts and members, so the first ID has the time in its high bits and
-            // part of the member ID in its middle bits.
-            lease_ids: AtomicU64::new((seconds_since_epoch() << 31) ^ ((identity.member_id & 0xffff) << 15)),
-            blocking: background.handle().clone(),
-            blocking_permits: Arc::new(Semaphore::new(limits::BLOCKING_WAITING_MAX)),
-            lookups: Lookups::new(background.handle().clone()),
             peers: Arc::clone(&self.peers),
-            auto,
-            diverged_copies: watch::Sender::default(),
-            recovery,
-            status_samples: StatusSamples::default(),
-            subscribers: UsageSubscribers::default(),
-            traffic: ArcSwapOption::empty(),
+            peer_tls: self.certificates.peers.clone(),
+            pool: BlockingPool::new(background.handle().clone()),
+            logger: logger.clone(),
+        }
+    }
+
+    fn service(
+        &self,
+        config: &Config,
+        node: Arc<Node>,
+        auto: Option<Arc<Automatic>>,
+        recovery: Arc<Recovery>,
+    ) -> Result<Service, StartError> {
+        let passwords = Passwords::start(config.bcrypt_cost).map_err(|error| unusable("threads", &error))?;
+        let lifecycle = Lifecycle::new(config.drain_delay, node.logger.clone());
+        let space = Arc::new(Space::new(self.state_root.clone()));
+        let metrics = Arc::new(MetricsSource {
+            node: Arc::clone(&node),
+            flags: config.flags.clone(),
+            lifecycle: Arc::clone(&lifecycle),
+            space: Arc::clone(&space),
             counters: Arc::new(RpcCounters::new(CallObservers {
                 is_extensive: config.extensive_metrics,
                 tracer: self.tracer.clone(),
-                slow: Some((config.slow.request, logger.clone())),
+                slow: Some((config.slow.request, node.logger.clone())),
             })),
-            tokens: Tokens::new(&config.auth_token, config.auth_token_ttl)?,
-            passwords,
-            has_root_password: config.initial_root_password.is_some(),
-            backups: Backups::new(self.state_root.clone()),
-            backup_history: tasks::backups::History::new(config.backups.as_ref()),
-            archive_progress: tasks::archive::Progress::new(config.archive.is_some()),
-            state_root: self.state_root.clone(),
+            traffic: ArcSwapOption::empty(),
+            backup_history: Arc::new(tasks::backups::History::new(config.backups.as_ref())),
+            archive_progress: Arc::new(tasks::archive::Progress::new(config.archive.is_some())),
+            auto: auto.clone(),
             certificates: self.certificates.clone(),
-            logger: logger.clone(),
+        });
+        Ok(Service {
+            removal: Removal::new(Arc::clone(&node), Arc::clone(&lifecycle), config),
+            samples: Arc::new(StatusSamples::new(Arc::clone(&node), Arc::clone(&metrics))),
+            subscribers: Arc::default(),
+            lookups: Lookups::new(node.pool.runtime.clone()),
+            // Lease IDs must be unique across restarts and members, so the first ID has the time in its high bits and
+            // part of the member ID in its middle bits.
+            lease_ids: AtomicU64::new((seconds_since_epoch() << 31) ^ ((node.identity.member_id & 0xffff) << 15)),
+            backups: Arc::new(Backups::new(self.state_root.clone())),
+            tokens: Tokens::new(&config.auth_token, config.auth_token_ttl)?,
+            passwords: Arc::new(passwords),
+            has_root_password: config.initial_root_password.is_some(),
+            node,
+            lifecycle,
+            space,
+            recovery,
+            auto,
+            metrics,
         })
     }
 }
 
+/// Derives the request limits from the configuration.
+fn request_limits(config: &Config) -> Limits {
+    let election = config.election_timeout;
+    Limits {
+        max_txn_ops: config.max_txn_ops,
+        max_request_bytes: config.max_request_bytes,
+        memory: config.memory,
+        learners_max: config.max_learners,
+        connections_max: Shares::of_this_process().connections,
+        streams_per_connection_max: config.max_concurrent_streams,
+        keep_alive: config.grpc_keepalive,
+        quota_bytes: config.quota_backend_bytes,
+        progress_interval: config.watch_progress_notify_interval,
+        election_timeout: election,
+        request_timeout: replica::request_timeout(election),
+        // etcd uses 3 election timeouts. With its default flags, it also takes up to 2 s to notice the loss.
+        require_leader_after: (3 * election).max(Duration::from_secs(5)),
+    }
+}
+
 fn serve_clients(
-    node: &Arc<Node>,
+    service: &Arc<Service>,
     background: &Runtime,
     (client, web): ((Vec<Listener>, Vec<Listener<UnixListener>>), Web),
     pages: Vec<Listener>,
 ) -> Result<ServerHandle, StartError> {
-    let router = http::router(metrics::Source(Arc::clone(node)));
+    let router = http::router(health::Source(Arc::clone(service)));
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let threads = (cores / 2).clamp(1, limits::GRPC_THREADS_MAX);
-    let counters = Arc::clone(&node.counters);
-    let server = serve(Arc::clone(node), counters, client, (router.clone(), web), threads)
+    let counters = Arc::clone(&service.metrics.counters);
+    let server = serve(Arc::clone(service), counters, client, (router.clone(), web), threads)
         .map_err(|error| unusable("the client listeners", &error))?;
-    node.traffic.store(Some(Arc::clone(server.traffic())));
+    service.metrics.traffic.store(Some(Arc::clone(server.traffic())));
     for listener in pages {
-        background.spawn(http::serve_metrics(listener, router.clone(), node.lifecycle.closed()));
+        background.spawn(http::serve_metrics(
+            listener,
+            router.clone(),
+            service.lifecycle.closed(),
+        ));
     }
     Ok(server)
 }
@@ -465,7 +451,7 @@ fn peer_config(
     data_dir: DataDir,
     state_directory: &StateDirectory,
     listeners: Vec<Listener>,
-    (published, node_slot): (Arc<Published>, Arc<NodeSlot>),
+    (published, service_slot): (Arc<Published>, Arc<ServiceSlot>),
 ) -> PeerConfig {
     let table = Arc::clone(&published.members.borrow());
     PeerConfig {
@@ -485,8 +471,8 @@ fn peer_config(
         bulk_bytes_max: limits::PEER_BULK_BYTES_MAX,
         incoming: state_directory.incoming(),
         pages: Arc::new(move |path| {
-            let node = node_slot.get().and_then(Weak::upgrade);
-            metrics::peer_page(path, &published.view.load(), node)
+            let service = service_slot.get().and_then(Weak::upgrade);
+            peer_page(path, &published.view.load(), service.as_deref())
         }),
         is_declared: Box::new({
             let auto = config.auto.clone();

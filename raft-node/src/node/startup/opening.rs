@@ -39,11 +39,19 @@ use crate::{
     limits,
     node::{
         audit,
-        auto::waiting::Start,
         recovery::force_new_cluster::{Force, all_committed},
     },
     peer::PeerUrls,
 };
+
+/// How a member starts.
+pub enum Start {
+    /// With the data that it has.
+    WithData,
+    /// As a founder of the cluster in `Config::initial_cluster`.
+    Found,
+    Join(joining::Cluster),
+}
 
 /// The recovered storage and the replica built from it.
 pub struct Opened {

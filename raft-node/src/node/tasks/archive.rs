@@ -9,10 +9,11 @@ use std::{
     time::Duration,
 };
 
-use api::{member::Member as _, metrics::ArchiveMetrics};
+use api::metrics::ArchiveMetrics;
 use archive::{Archive, Archiver, Clock, Compacted, Event, Export, Health, Incarnation, Recipients, Settings, Source};
 use doctor::unix_ms;
-use kv::backup::Gap;
+use host::backup::Backups;
+use kv::{HistoryHold, backup::Gap};
 use proto::node::{ArchivedEntry, Journal, Place};
 use slog::{info, warn};
 use tokio::{
@@ -20,8 +21,11 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{blocking, wait_until_serving};
-use crate::{config::Config, limits, node::Node};
+use crate::{
+    config::Config,
+    limits,
+    node::{Node, blocking::blocking},
+};
 
 const LAST_WRITES_UNARCHIVED: &str =
     "cannot archive the last writes: they are archived when a member with them is the leader again";
@@ -79,6 +83,13 @@ impl Progress {
     }
 }
 
+/// The parts of the member that the archiver uses, besides the node.
+pub struct Parts {
+    pub progress: Arc<Progress>,
+    pub backups: Arc<Backups>,
+    pub history_hold: HistoryHold,
+}
+
 /// The parts of the configuration that the archiver needs.
 pub struct Options {
     retention: Option<Duration>,
@@ -97,10 +108,10 @@ impl Options {
 }
 
 /// Runs the archiver until [`finish`] is called.
-pub async fn run(node: Arc<Node>, archive: Archive, options: Options) {
-    let (progress, mut archiver) = (&node.archive_progress, None);
+pub async fn run(node: Arc<Node>, parts: Parts, archive: Archive, options: Options) {
+    let (progress, mut archiver) = (Arc::clone(&parts.progress), None);
     tokio::select! {
-        () = archive_continuously(&node, archive, options, &mut archiver) => {}
+        () = archive_continuously(&node, parts, archive, options, &mut archiver) => {}
         () = progress.stopping.wait() => {}
     }
     // Only a standby has no health.
@@ -118,8 +129,7 @@ pub async fn run(node: Arc<Node>, archive: Archive, options: Options) {
 }
 
 /// Archives the writes that this member has applied, or gives up at `deadline`. Call it after the last response.
-pub async fn finish(node: &Node, deadline: Instant) {
-    let progress = &node.archive_progress;
+pub async fn finish(node: &Node, progress: &Progress, deadline: Instant) {
     drop(progress.stopping.set(()));
     if progress.is_configured && timeout_at(deadline, progress.stopped.wait()).await.is_err() {
         warn!(node.logger, "{}", LAST_WRITES_UNARCHIVED; "error" => "the storage timed out");
@@ -129,17 +139,19 @@ pub async fn finish(node: &Node, deadline: Instant) {
 /// Puts the archiver into `slot` once the member serves clients, and steps it.
 async fn archive_continuously(
     node: &Arc<Node>,
+    parts: Parts,
     archive: Archive,
     options: Options,
     slot: &mut Option<Archiver<NodeSource>>,
 ) {
-    if !wait_until_serving(node).await {
+    let progress = Arc::clone(&parts.progress);
+    if !node.wait_until_serving().await {
         return;
     }
     // A standby's changes are in the archive of the cluster that it follows. Its own starts when it accepts writes.
     while node.latest().membership().follows {
-        node.archive_progress.set(None);
-        node.history_hold.release_through(node.latest().revision());
+        progress.set(None);
+        parts.history_hold.release_through(node.latest().revision());
         sleep(limits::ARCHIVE_STANDBY_POLL).await;
     }
     let settings = Settings {
@@ -152,15 +164,16 @@ async fn archive_continuously(
     };
     let source = Arc::new(NodeSource {
         node: Arc::clone(node),
+        parts,
         incarnation: options.incarnation,
     });
     let archiver = slot.insert(Archiver::new(archive, source, settings));
     let mut leader = node.published.leader.subscribe();
-    node.archive_progress.set(Some(archiver.health()));
+    progress.set(Some(archiver.health()));
     loop {
         leader.mark_unchanged();
         let delay = archiver.step().await;
-        node.archive_progress.set(Some(archiver.health()));
+        progress.set(Some(archiver.health()));
         tokio::select! {
             () = sleep(delay) => {}
             // A new leader takes over immediately.
@@ -173,12 +186,13 @@ async fn archive_continuously(
 
 struct NodeSource {
     node: Arc<Node>,
+    parts: Parts,
     incarnation: Incarnation,
 }
 
 impl Source for NodeSource {
     fn clock(&self) -> Clock {
-        self.node.archive_progress.clock()
+        self.parts.progress.clock()
     }
 
     fn is_leader(&self) -> bool {
@@ -224,7 +238,7 @@ impl Source for NodeSource {
             taken.send_replace(unix_ms() as u64);
             view
         };
-        let begun = self.node.backups.begin(latest, deadline);
+        let begun = self.parts.backups.begin(latest, deadline);
         let outgoing = begun.await.map_err(|error| error.to_string())?;
         let time_ms = *taken_ms.borrow();
         Ok(Export {
@@ -239,7 +253,7 @@ impl Source for NodeSource {
     }
 
     fn release_through(&self, revision: i64) {
-        self.node.history_hold.release_through(revision);
+        self.parts.history_hold.release_through(revision);
     }
 
     fn report(&self, event: Event) {
@@ -273,7 +287,7 @@ impl Source for NodeSource {
             ),
             Event::CleanupFailed(error) => ("cannot delete expired objects from the archive", error.to_string()),
         };
-        self.node.archive_progress.failures.fetch_add(1, Ordering::Relaxed);
+        self.parts.progress.failures.fetch_add(1, Ordering::Relaxed);
         warn!(logger, "{}", message; "error" => error);
     }
 }

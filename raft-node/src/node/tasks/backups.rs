@@ -20,17 +20,16 @@ use archive::{Encryptor, Recipients};
 use bytes::Bytes;
 use host::{
     audit::Fields,
-    backup::{Cipher, Head, Schedule},
+    backup::{Backups, Cipher, Head, Schedule},
     disks::available_bytes_beside,
 };
 use slog::{error, info, warn};
 use tokio::time::sleep;
 
 use self::files::BackupFiles;
-use super::{blocking, wait_until_serving};
 use crate::{
     limits,
-    node::{Node, audit},
+    node::{Node, audit, blocking::blocking},
 };
 
 /// The age of the last good backup, and the failure count.
@@ -83,9 +82,17 @@ impl History {
     }
 }
 
+/// The parts of the member that the backups use, besides the node.
+pub struct Parts {
+    pub history: Arc<History>,
+    pub backups: Arc<Backups>,
+    /// The state directory.
+    pub state_root: PathBuf,
+}
+
 /// Writes backups as long as the member runs. A restart does not make them more frequent.
-pub async fn write(node: Arc<Node>, schedule: Schedule, recipients: Option<Recipients>) {
-    if !wait_until_serving(&node).await {
+pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients: Option<Recipients>) {
+    if !node.wait_until_serving().await {
         return;
     }
     let mut files = BackupFiles::new(host::pinned::resolve(&schedule.directory), node.identity.member_id);
@@ -99,16 +106,16 @@ pub async fn write(node: Arc<Node>, schedule: Schedule, recipients: Option<Recip
     });
     // The age of a backup that is dated in the future is unknown, so the next one is due immediately.
     if let Some(age) = newest.and_then(|newest| newest.elapsed().ok()) {
-        node.backup_history.note_good(age);
+        parts.history.note_good(age);
         sleep(schedule.interval.saturating_sub(age)).await;
     }
     loop {
         let path = on_disk(&files, |files| files.unused_path(SystemTime::now())).await;
-        let result = back_up(&node, path.clone(), recipients.as_ref()).await;
-        node.backup_history.is_failing.store(result.is_err(), Ordering::Relaxed);
+        let result = back_up(&node, &parts, path.clone(), recipients.as_ref()).await;
+        parts.history.is_failing.store(result.is_err(), Ordering::Relaxed);
         match result {
             Ok(Head { revision, bytes, .. }) => {
-                node.backup_history.note_good(Duration::ZERO);
+                parts.history.note_good(Duration::ZERO);
                 info!(node.logger, "wrote a backup and verified it"; "path" => %path.display(), "revision" => revision,
                     "bytes" => bytes);
                 let configured = schedule.directory.join(path.file_name().unwrap_or_default());
@@ -121,18 +128,18 @@ pub async fn write(node: Arc<Node>, schedule: Schedule, recipients: Option<Recip
                 sleep(schedule.interval).await;
             }
             Err(why) => {
-                node.backup_history.failures.fetch_add(1, Ordering::Relaxed);
+                parts.history.failures.fetch_add(1, Ordering::Relaxed);
                 error!(node.logger, "cannot write a backup"; "error" => why, "last_good_seconds_ago" =>
-                    node.backup_history.age_seconds());
+                    parts.history.age_seconds());
                 sleep(limits::BACKUP_RETRY.min(schedule.interval)).await;
             }
         }
     }
 }
 
-async fn back_up(node: &Node, path: PathBuf, recipients: Option<&Recipients>) -> Result<Head, String> {
+async fn back_up(node: &Node, parts: &Parts, path: PathBuf, recipients: Option<&Recipients>) -> Result<Head, String> {
     let published = Arc::clone(&node.published);
-    let (directory, state) = (path.parent().map(Path::to_owned), node.state_root.clone());
+    let (directory, state) = (path.parent().map(Path::to_owned), parts.state_root.clone());
     let admit = move |head: Head| {
         // A backup on the member's own disk must not fill that disk.
         let room = directory
@@ -149,8 +156,8 @@ async fn back_up(node: &Node, path: PathBuf, recipients: Option<&Recipients>) ->
     };
     let latest = move || published.view.load_full();
     match recipients.map(Recipients::encryptor) {
-        Some(encryptor) => node.backups.save_encrypted(latest, path, admit, Age(encryptor)).await,
-        None => node.backups.save(latest, path, admit).await,
+        Some(encryptor) => parts.backups.save_encrypted(latest, path, admit, Age(encryptor)).await,
+        None => parts.backups.save(latest, path, admit).await,
     }
 }
 

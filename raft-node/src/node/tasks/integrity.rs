@@ -6,7 +6,7 @@
 //! culprit known      the CORRUPT alarm names it; it transfers leadership and exits, and the others continue
 //! culprit unknown    the alarm names member 0, and all members stop serving
 //! ```
-//! Damaged file blocks are detected separately, by their checksums (`tasks`).
+//! Damaged file blocks are detected separately, by their checksums (`files`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +27,6 @@ use serde_json::{Value, json};
 use slog::{error, warn};
 use tokio::{sync::oneshot, time::sleep};
 
-use super::wait_until_serving;
 use crate::{driver::View, limits, node::Node};
 
 /// Path of the state hashes on the peer port.
@@ -161,7 +160,7 @@ async fn raise_alarm(node: &Node, member: u64) {
 /// Repeatedly verifies the checksums of all keys, at the interval `every`. If `every` is `None`, the interval is
 /// `KEY_CHECK_SLEEP_RATIO` times the duration of a check, which keeps CPU usage low.
 pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
-    if !wait_until_serving(&node).await {
+    if !node.wait_until_serving().await {
         return;
     }
     let reader = loop {

@@ -9,9 +9,8 @@ use replica::auto::is_removal_void;
 use slog::warn;
 use tokio::time::{sleep, timeout};
 
-use super::blocking;
 use crate::{
-    node::{Node, auto::Repeated, recovery::survey},
+    node::{Node, auto::Repeated, blocking::blocking, recovery::survey},
     peer::http_get,
 };
 
@@ -55,7 +54,7 @@ async fn await_report(node: &Node, peer: u64) -> RunningMember {
 
 async fn fetch_report(node: &Node, peer: u64) -> Option<RunningMember> {
     let urls = node.published.members.borrow().member(peer)?.peer_urls.clone();
-    let (tls, timeout) = (node.certificates.peers.clone(), node.limits.election_timeout);
+    let (tls, timeout) = (node.peer_tls.clone(), node.limits.election_timeout);
     let get = move |url: &String| http_get(url, survey::PAGE, tls.as_ref(), timeout).ok();
     let report: RunningMember = blocking(move || survey::decode(&urls.iter().find_map(get)?)).await?;
     (report.id == peer).then_some(report)

@@ -11,6 +11,7 @@
 use std::{sync::Arc, time::Duration};
 
 use api::{
+    member::Member as Service,
     rpc::Caller,
     services::membership::{reconfigure, remove},
 };
@@ -31,7 +32,7 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
 /// Finishes pending replacements until the runtime shuts down.
-pub async fn finish(node: Arc<Node>) {
+pub async fn finish(node: Arc<Node>, service: Arc<impl Service>) {
     let mut table = node.published.members.subscribe();
     let is_wanted = |members: &Arc<Membership>| members.members.iter().any(|member| member.replaces != 0);
     // Usually no replacement is pending, so wait for a membership change instead of polling.
@@ -46,7 +47,7 @@ pub async fn finish(node: Arc<Node>) {
                 continue;
             }
             let replaced = members.member(learner.replaces);
-            if let Err(error) = step(&node, learner, replaced).await {
+            if let Err(error) = step(&node, &*service, learner, replaced).await {
                 warn!(node.logger, "cannot finish a replacement yet"; "member" => %MemberId(learner.id), "error" => %error);
                 sleep(REFUSED_PAUSE).await;
             }
@@ -54,15 +55,15 @@ pub async fn finish(node: Arc<Node>) {
     }
 }
 
-async fn step(node: &Node, learner: &Member, replaced: Option<&Member>) -> Result<(), Error> {
+async fn step(node: &Node, service: &impl Service, learner: &Member, replaced: Option<&Member>) -> Result<(), Error> {
     let caller = Caller::member(Instant::now() + node.limits.request_timeout);
     let (new, old) = (MemberId(learner.id), MemberId(learner.replaces));
     if replaced.is_some() {
         info!(node.logger, "replacement has caught up: removing the old member"; "member" => %new,
             "replaces" => %old);
-        remove(node, learner.replaces, &caller).await
+        remove(service, learner.replaces, &caller).await
     } else {
-        reconfigure(node, Change::Promote(learner.id), &caller).await?;
+        reconfigure(service, Change::Promote(learner.id), &caller).await?;
         info!(node.logger, "promoted the replacement member"; "member" => %new, "replaces" => %old);
         Ok(())
     }

@@ -12,7 +12,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use api::auth::new_token_key;
+use api::auth::{Passwords, new_token_key};
 use host::audit::Fields;
 use kv::auth::{Auth, ROOT};
 use proto::{
@@ -44,18 +44,18 @@ enum Step {
 
 /// Proposes the remaining steps. Followers do so too, because during a rolling restart the leader may not have the
 /// flag yet.
-pub async fn create(node: Arc<Node>, password: RootPassword) {
-    if node.awaits_root_user() && password.expose().is_some_and(|text| text != text.trim()) {
+pub async fn create(node: Arc<Node>, passwords: Arc<Passwords>, password: RootPassword) {
+    if is_awaited(&node) && password.expose().is_some_and(|text| text != text.trim()) {
         warn!(node.logger, "root's password starts or ends with a space, which a login must include";
             "flag" => "initial-root-password-file");
     }
     let mut warned_at = Instant::now();
     while next_step(node.latest().auth()).is_some() {
-        if !node.awaits_root_user() || !*node.published.serving.borrow() {
+        if !is_awaited(&node) || !*node.published.serving.borrow() {
             sleep(POLL_EVERY).await;
             continue;
         }
-        if let Err(error) = propose_next_step(&node, &password).await {
+        if let Err(error) = propose_next_step(&node, &passwords, &password).await {
             if warned_at.elapsed() >= WARN_EVERY {
                 warned_at = Instant::now();
                 warn!(node.logger, "cannot enable authentication yet: clients are rejected until then";
@@ -66,7 +66,7 @@ pub async fn create(node: Arc<Node>, password: RootPassword) {
     }
 }
 
-async fn propose_next_step(node: &Node, password: &RootPassword) -> Result<(), Error> {
+async fn propose_next_step(node: &Node, passwords: &Passwords, password: &RootPassword) -> Result<(), Error> {
     // A lagging member must not repeat a step that an operator has undone since.
     let deadline = Instant::now() + node.limits.request_timeout;
     node.query(deadline, |waiter, deadline| Input::Read { waiter, deadline })
@@ -84,7 +84,7 @@ async fn propose_next_step(node: &Node, password: &RootPassword) -> Result<(), E
         Step::AddRole => Change::AddRole(AuthRoleAddRequest { name: ROOT.to_owned() }),
         Step::AddUser => Change::AddUser(AuthUserAddRequest {
             name: ROOT.to_owned(),
-            hashed_password: kv::auth::encoded(&node.passwords.hash(password?.to_owned()).await?),
+            hashed_password: kv::auth::encoded(&passwords.hash(password?.to_owned()).await?),
             ..AuthUserAddRequest::default()
         }),
         Step::GrantRole => Change::GrantRole(AuthUserGrantRoleRequest {
@@ -124,20 +124,16 @@ fn next_step(auth: &Auth) -> Option<Step> {
     }
 }
 
-impl Node {
-    /// Returns whether clients must be rejected because authentication is still to be enabled. A cluster that follows
-    /// another one takes its users from there, so the steps wait until it stops following.
-    pub fn awaits_root_user(&self) -> bool {
-        self.has_root_password && {
-            let view = self.published.view.load();
-            next_step(view.auth()).is_some() && !view.membership().follows
-        }
-    }
+/// Returns whether a member with `--initial-root-password-file` must reject clients because authentication is still to
+/// be enabled. A cluster that follows another one takes its users from there, so the steps wait until it stops following.
+pub fn is_awaited(node: &Node) -> bool {
+    let view = node.published.view.load();
+    next_step(view.auth()).is_some() && !view.membership().follows
+}
 
-    /// Waits until [`Self::awaits_root_user`] is false.
-    pub async fn root_user_created(&self) {
-        while self.awaits_root_user() {
-            sleep(POLL_EVERY).await;
-        }
+/// Waits until [`is_awaited`] is false.
+pub async fn wait_until_created(node: &Node) {
+    while is_awaited(node) {
+        sleep(POLL_EVERY).await;
     }
 }

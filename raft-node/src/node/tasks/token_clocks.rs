@@ -1,10 +1,11 @@
-//! Exchanges the clocks that measure the age of tokens ([`api::auth::TokenClocks`]) with the other members.
+//! Exchanges the clocks that measure the age of tokens ([`TokenClocks`]) with the other members.
 //!
 //! A request carries the sender's clock, and the response carries all clocks that the receiver knows. One exchange at
 //! startup therefore lets a member and its peers validate each other's tokens. Earlier releases respond with 404.
 
 use std::{sync::Arc, time::Duration};
 
+use api::auth::TokenClocks;
 use tokio::time::timeout;
 
 use crate::node::Node;
@@ -21,10 +22,10 @@ const EXCHANGE_EVERY: Duration = Duration::from_secs(10);
 /// The exchanges at startup and after membership changes run even while authentication is disabled, because a token can
 /// be used as soon as authentication is enabled. A member that did not know the issuer's clock by then would check the
 /// token against its wall clock, which may be skewed.
-pub async fn exchange(node: Arc<Node>) {
+pub async fn exchange(node: Arc<Node>, clocks: Arc<TokenClocks>) {
     let mut members = node.published.members.subscribe();
     loop {
-        exchange_once(&node).await;
+        exchange_once(&node, Arc::clone(&clocks)).await;
         loop {
             match timeout(EXCHANGE_EVERY, members.changed()).await {
                 Ok(Ok(())) => break,
@@ -36,8 +37,7 @@ pub async fn exchange(node: Arc<Node>) {
     }
 }
 
-async fn exchange_once(node: &Node) {
-    let clocks = Arc::clone(node.tokens.clocks());
+async fn exchange_once(node: &Node, clocks: Arc<TokenClocks>) {
     // Each response is merged as it arrives, so that an unreachable member does not delay the others.
     node.request_from_peers(move |other| {
         clocks.merge(&other.page(&format!("{PAGE}{}", clocks.encode_own()))?);
@@ -47,8 +47,7 @@ async fn exchange_once(node: &Node) {
 }
 
 /// Responds to another member's request for `path`, which starts with [`PAGE`].
-pub fn page(node: &Node, path: &str) -> Option<String> {
-    let clocks = node.tokens.clocks();
+pub fn page(clocks: &TokenClocks, path: &str) -> Option<String> {
     clocks.merge(path.strip_prefix(PAGE)?);
     Some(clocks.encode_all())
 }

@@ -6,8 +6,10 @@ use host::data_dir::WatermarksFile;
 use slog::warn;
 use tokio::time::sleep;
 
-use super::blocking;
-use crate::{limits, node::Node};
+use crate::{
+    limits,
+    node::{Node, blocking::blocking},
+};
 
 pub async fn store(node: Arc<Node>, file: WatermarksFile) {
     let mut watermarks = node.published.watermarks.subscribe();

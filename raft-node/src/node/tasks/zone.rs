@@ -12,7 +12,7 @@ use proto::{
 use slog::{info, warn};
 use tokio::time::{Instant, sleep};
 
-use super::{version, wait_until_serving};
+use super::version;
 use crate::node::Node;
 
 /// Interval between checks whether all members support zones.
@@ -27,7 +27,7 @@ const WARN_AFTER: Duration = Duration::from_secs(3);
 ///
 /// The task never ends, because a label that the previous process proposed may still be committed after this start.
 pub async fn keep_label(node: Arc<Node>, zone: Option<String>, has_founded: bool) {
-    if !wait_until_serving(&node).await {
+    if !node.wait_until_serving().await {
         return;
     }
     let label = LabelMember {

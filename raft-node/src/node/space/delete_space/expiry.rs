@@ -6,13 +6,13 @@ use std::{
     time::Duration,
 };
 
-use api::member::Member as _;
 use kv::Deletion;
 use proto::Error;
 use replica::{Answer, Input, limits::LEASES_EXPIRED_PER_ENTRY_MAX};
 use slog::warn;
 use tokio::time::{Instant, sleep};
 
+use super::DeleteSpace;
 use crate::{limits::SPACE_POLL_EVERY, node::Node};
 
 /// Interval at which postponed leases are measured again.
@@ -31,18 +31,18 @@ struct Expiry {
 }
 
 /// Chooses the leases that expire, for as long as deleting all keys would not fit.
-pub async fn run(node: Arc<Node>) {
+pub async fn run(node: Arc<Node>, space: Arc<DeleteSpace>) {
     let (mut expiry, mut retried_at) = (Expiry::default(), Instant::now());
     loop {
-        let is_short = node.delete_space.room() < node.delete_space.all_keys.load(Relaxed);
+        let is_short = space.room() < space.all_keys.load(Relaxed);
         node.published.holds_expiry.store(is_short, Relaxed);
         // After an error, the leases are still due in the next round.
-        if is_short && expiry.run_round(&node).await.unwrap_or(false) {
+        if is_short && expiry.run_round(&node, &space).await.unwrap_or(false) {
             continue;
         }
         if retried_at.elapsed() >= RETRY_EVERY {
             let count = expiry.postponed.len() as u64;
-            node.delete_space.postponed_leases.store(count, Relaxed);
+            space.postponed_leases.store(count, Relaxed);
             if let Some(id) = expiry.postponed.iter().min() {
                 warn!(node.logger, "leases cannot expire, because a member lacks the disk space to delete their keys: \
                     compact and delete the keys in steps, or enlarge the disk";
@@ -56,7 +56,7 @@ pub async fn run(node: Arc<Node>) {
 
 impl Expiry {
     /// Measures one entry's worth of due leases, and expires those that fit. Returns whether more may be due.
-    async fn run_round(&mut self, node: &Node) -> Result<bool, Error> {
+    async fn run_round(&mut self, node: &Node, space: &DeleteSpace) -> Result<bool, Error> {
         let deadline = Instant::now() + node.limits.request_timeout;
         let expire = |ids| node.query(deadline, |waiter, _| Input::ExpireLeases { ids, waiter });
         let Answer::Leases(mut due) = expire(Vec::new()).await? else {
@@ -79,7 +79,7 @@ impl Expiry {
             .map(move |id| (id, view.delete_bytes(&Deletion::Lease(id))));
         let (mut fitting, mut claims) = (Vec::new(), Vec::new());
         for (id, bytes) in node.blocking(|| sizes.collect::<Vec<_>>()).await? {
-            if let Ok(claim) = node.delete_space.claim(bytes, 0) {
+            if let Ok(claim) = space.claim(bytes, 0) {
                 claims.push(claim);
             } else if bytes <= SMALL_LEASE_BYTES.min(SMALL_LEASES_BYTES_MAX - self.small_bytes) {
                 self.small_bytes += bytes;

@@ -11,8 +11,8 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 
-use super::{SAMPLE_INTERVAL_MAX, Samples, compact};
-use crate::node::{Node, tasks::blocking};
+use super::history::{SAMPLE_INTERVAL_MAX, Samples, compact};
+use crate::node::{Node, blocking::blocking, space::Space};
 
 /// Age below which history is kept even if space is short.
 const AGE_MIN: Duration = Duration::from_hours(1);
@@ -44,14 +44,14 @@ enum Shortage {
 }
 
 /// Compacts old history whenever space is short.
-pub(super) async fn keep(node: Arc<Node>) {
+pub(super) async fn keep(node: Arc<Node>, space: Arc<Space>) {
     // Every member takes samples all the time, so that they exist when it becomes the leader or its disk fills.
     let mut samples = Samples::new(AGE_MIN);
     loop {
         sleep(CHECK_EVERY).await;
         let sampled = samples.record(Instant::now(), node.latest().revision());
         let has_leader = node.published.status.load().has_leader();
-        let Some(shortage) = shortage(usage(&node)).filter(|_| has_leader) else {
+        let Some(shortage) = shortage(usage(&node, &space)).filter(|_| has_leader) else {
             continue;
         };
         let due = match sampled {
@@ -92,14 +92,14 @@ impl Shortage {
     }
 }
 
-fn usage(node: &Node) -> Usage {
+fn usage(node: &Node, space: &Space) -> Usage {
     Usage {
         is_leader: node.published.status.load().is_leader(),
-        state_bytes: node.disk_bytes.load(Ordering::Relaxed),
+        state_bytes: space.disk_bytes.load(Ordering::Relaxed),
         live_bytes: node.latest().live_bytes(),
         quota_bytes: node.limits.quota_bytes,
-        available_bytes: host::disks::available_bytes_beside(&node.state_root, &node.state_root),
-        is_disk_full: *node.disk_full.borrow(),
+        available_bytes: host::disks::available_bytes_beside(&space.state_root, &space.state_root),
+        is_disk_full: *space.disk_full.borrow(),
     }
 }
 
