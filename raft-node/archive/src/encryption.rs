@@ -4,6 +4,7 @@
 //! [`Identities`] (private keys). `keys` parses and generates both.
 
 mod keys;
+mod magic;
 #[cfg(test)]
 mod tests;
 
@@ -17,11 +18,11 @@ use std::{
 use age::{DecryptError, Decryptor, stream::StreamWriter};
 use bytes::Bytes;
 
-pub use self::keys::{Identities, KeyKind, KeyPair, Recipients};
+pub use self::{
+    keys::{Identities, KeyKind, KeyPair, Recipients},
+    magic::is_encrypted,
+};
 use crate::Error;
-
-/// The start of every binary age file.
-const MAGIC: &[u8] = b"age-encryption.org/";
 
 /// Maximum size of a header. It fits 40 post-quantum recipients. The library's parser has no limit, and takes quadratic
 /// time.
@@ -29,11 +30,6 @@ const HEADER_BYTES_MAX: u64 = 64 << 10;
 
 /// Size of the buffer for plaintext: one chunk of the format.
 const CHUNK_BYTES: usize = 64 << 10;
-
-/// Returns whether a file that begins with `start` is an age file. 19 bytes are enough.
-pub fn is_encrypted(start: &[u8]) -> bool {
-    start.starts_with(MAGIC)
-}
 
 impl Recipients {
     /// Returns `plaintext` as an age file that each recipient can decrypt.

@@ -16,11 +16,12 @@
 //! |---|---|
 //! | writing | `archiver` decides; `ownership` finds the timeline, `head` its end; `snapshots`, `retention`, `health` |
 //! | reading | `target` and `time_search` select a position, `replay` reads up to it, `restore` rebuilds it; `verify`, `spans`, `tail` |
-//! | both | `timeline`, `objects`, `change_object`, `names`, `encryption`, `storage` |
+//! | both | `catalog`, `timeline`, `objects`, `change_object`, `names`, `encryption`, `storage` |
 //!
 //! `kv::backup` defines the changes. The server provides them through [`Source`].
 
 mod archiver;
+mod catalog;
 mod change_object;
 mod encryption;
 mod error;

@@ -11,6 +11,7 @@ use proto::node::Place;
 use crate::{
     Error, Export, Recipients, Timeline,
     names::{self, SnapshotName},
+    timeline::Listed,
     timeline::stored_ms,
 };
 
@@ -71,6 +72,21 @@ impl Timeline {
         let mut snapshots: Vec<_> = known.collect();
         snapshots.sort_by_key(|snapshot| snapshot.name.order());
         Ok(snapshots)
+    }
+
+    /// Lists the last change objects: at least the last one, and all that continue the newest of `snapshots`.
+    pub(crate) async fn list_last(&self, snapshots: &[Snapshot]) -> Result<Vec<Listed>, Error> {
+        // The object before a snapshot has the preceding number, or the one before that if there is a gap.
+        let starts = snapshots.iter().map(|snapshot| snapshot.name.number.saturating_sub(2));
+        let mut starts: Vec<u64> = [0].into_iter().chain(starts).collect();
+        starts.dedup();
+        for from in starts.into_iter().rev() {
+            let listed = self.list_from(from).await?;
+            if !listed.is_empty() {
+                return Ok(listed);
+            }
+        }
+        Ok(Vec::new())
     }
 
     /// Returns whether an intact change object continues `snapshot`. A leader that was deposed during an upload may

@@ -10,10 +10,9 @@ use prost::Message;
 use proto::node::{ArchivedEntry, Piece};
 
 use crate::{
-    Archive, Error, Identities, Snapshot,
+    Archive, Error, Identities,
     change_object::{self, ChangeObject},
     names,
-    ownership::Claim,
 };
 
 const OUT_OF_RANGE: &str = "holds a position or a time that is out of range";
@@ -77,73 +76,6 @@ pub async fn bisect<F: Future<Output = Result<bool, Error>>>(
     Ok(low)
 }
 
-impl Archive {
-    /// Returns a handle to a timeline, which may be empty. The ID of a cluster's first timeline is its cluster ID.
-    pub fn timeline(&self, id: u64) -> Timeline {
-        Timeline {
-            archive: self.clone(),
-            id,
-            identities: Identities::default(),
-        }
-    }
-
-    /// Returns the timelines that hold data. One that has lost its snapshots counts, so that no caller mistakes an older
-    /// timeline for the newest.
-    pub async fn timelines(&self) -> Result<Vec<Timeline>, Error> {
-        let mut found = Vec::new();
-        for id in self.timeline_ids().await? {
-            let timeline = self.timeline(id);
-            if !timeline.snapshots().await?.is_empty()
-                || (!timeline.list_from(0).await?.is_empty() && !kv::mutants::is("timelines-need-a-snapshot"))
-            {
-                found.push(timeline);
-            }
-        }
-        Ok(found)
-    }
-
-    /// Returns the number of timelines that were claimed, but hold nothing yet.
-    pub async fn empty_timelines(&self) -> Result<usize, Error> {
-        let claimed = self.timeline_ids().await?.len();
-        Ok(claimed.saturating_sub(self.timelines().await?.len()))
-    }
-
-    /// Returns the timelines of one cluster ID that have a snapshot, newest first. A cluster that was wiped or restored
-    /// twice has several, and only their content tells which one is a running cluster's.
-    pub async fn timelines_of(&self, cluster_id: u64) -> Result<Vec<Timeline>, Error> {
-        let mut found = Vec::new();
-        for claim in Claim::list(self, cluster_id).await? {
-            if !claim.timeline.snapshots().await?.is_empty() {
-                found.push(claim.timeline);
-            }
-        }
-        Ok(found)
-    }
-
-    /// Returns whether the newest snapshot of any timeline is encrypted.
-    pub(crate) async fn has_encrypted_timeline(&self) -> Result<bool, Error> {
-        for id in self.timeline_ids().await? {
-            if self
-                .timeline(id)
-                .snapshots()
-                .await?
-                .last()
-                .is_some_and(Snapshot::is_encrypted)
-            {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    pub(crate) async fn timeline_ids(&self) -> Result<Vec<u64>, Error> {
-        let names = self.directories().await?;
-        let mut ids: Vec<u64> = names.iter().filter_map(|name| names::timeline(name)).collect();
-        ids.sort_unstable();
-        Ok(ids)
-    }
-}
-
 impl Timeline {
     /// Returns the ID, which is also the name of the timeline's directory.
     pub fn id(&self) -> u64 {
@@ -173,21 +105,6 @@ impl Timeline {
             })
         };
         Ok(listed.into_iter().filter_map(parse).collect())
-    }
-
-    /// Lists the last change objects: at least the last one, and all that continue the newest of `snapshots`.
-    pub(crate) async fn list_last(&self, snapshots: &[Snapshot]) -> Result<Vec<Listed>, Error> {
-        // The object before a snapshot has the preceding number, or the one before that if there is a gap.
-        let starts = snapshots.iter().map(|snapshot| snapshot.name.number.saturating_sub(2));
-        let mut starts: Vec<u64> = [0].into_iter().chain(starts).collect();
-        starts.dedup();
-        for from in starts.into_iter().rev() {
-            let listed = self.list_from(from).await?;
-            if !listed.is_empty() {
-                return Ok(listed);
-            }
-        }
-        Ok(Vec::new())
     }
 
     /// Returns the metadata of a change object, if it exists.

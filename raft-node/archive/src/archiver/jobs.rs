@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use proto::Backoff;
 use tokio::task::JoinSet;
 
-use super::{Open, Settings};
+use super::{Settings, open::Open};
 use crate::{Error, Event, Incarnation, Snapshot, Source, Timeline, names::SnapshotName};
 
 /// Delay before a snapshot is tried again.

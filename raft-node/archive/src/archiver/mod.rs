@@ -11,15 +11,18 @@
 //! decisions.
 
 mod jobs;
+mod open;
+mod settings;
 
 use std::{sync::Arc, time::Duration};
 
 use prost::Message;
 use proto::node::ArchiverState;
 
-use self::jobs::Jobs;
+pub use self::settings::Settings;
+use self::{jobs::Jobs, open::Open};
 use crate::{
-    Archive, Error, Event, Health, Recipients, Source,
+    Archive, Error, Event, Health, Source,
     head::Head,
     names,
     ownership::{Claim, Relation, relation},
@@ -40,55 +43,6 @@ const RETRY_DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs
 
 /// Number of conflicts with other members after which a stopping member gives up archiving its last changes.
 const FINISH_CONFLICTS_MAX: usize = 8;
-
-/// The configuration of an [`Archiver`].
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// The ID of the member's cluster.
-    pub cluster_id: u64,
-    /// How far back the archive must be able to restore. `None` keeps everything.
-    pub retention: Option<Duration>,
-    /// The public keys to encrypt to.
-    pub recipients: Option<Recipients>,
-    /// Target size of a change object. Remaining changes go into the next object immediately.
-    pub object_bytes: usize,
-    /// Minimum size of the changes that make a snapshot due, however small the last snapshot was.
-    pub snapshot_bytes_min: u64,
-    /// Maximum interval between snapshots.
-    pub snapshot_interval: Duration,
-}
-
-impl Settings {
-    fn fingerprint(&self) -> u64 {
-        self.recipients.as_ref().map_or(0, Recipients::fingerprint)
-    }
-}
-
-/// The timeline of this member's history.
-struct Open {
-    claim: Claim,
-    head: Head,
-    /// Monotonic time at which the head was last read in full.
-    audited_ms: u64,
-    /// Monotonic time at which the head last moved.
-    moved_ms: u64,
-    /// Monotonic time that corresponds to the head's `elapsed_ms`.
-    elapsed_since_ms: u64,
-    /// Whether the member's history no longer continues the head.
-    is_compacted: bool,
-    /// Whether an object must be written even if there are no changes.
-    is_heartbeat_due: bool,
-}
-
-impl Open {
-    fn elapsed_ms(&self, monotonic_ms: u64) -> u64 {
-        self.head.state.elapsed_ms + monotonic_ms.saturating_sub(self.elapsed_since_ms)
-    }
-
-    fn needs_new_span(&self) -> bool {
-        self.head.defect.is_some() || self.is_compacted
-    }
-}
 
 /// Keeps an archive up to date with a member's state.
 pub struct Archiver<S> {

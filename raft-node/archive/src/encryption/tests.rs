@@ -63,7 +63,10 @@ fn decryption_reports_truncated_or_modified_files_as_corrupt() {
     let file = recipients.encrypt(&pattern(2 * CHUNK_BYTES)).to_vec();
     let sealed_chunk = CHUNK_BYTES + 16;
     let header = file.len() - 2 * sealed_chunk;
-    let mut damaged = vec![[&file[..], b"x"].concat(), [MAGIC, &vec![b'\n'; 1 << 20]].concat()];
+    let mut damaged = vec![
+        [&file[..], b"x"].concat(),
+        [magic::MAGIC, &vec![b'\n'; 1 << 20]].concat(),
+    ];
     for length in (0..=header).chain([file.len() - sealed_chunk, file.len() - 1]) {
         damaged.push(file[..length].to_vec());
     }

@@ -1,0 +1,29 @@
+//! The archiver's cache of the timeline that it writes to.
+
+use crate::{head::Head, ownership::Claim};
+
+/// The timeline of this member's history.
+pub struct Open {
+    pub claim: Claim,
+    pub head: Head,
+    /// Monotonic time at which the head was last read in full.
+    pub audited_ms: u64,
+    /// Monotonic time at which the head last moved.
+    pub moved_ms: u64,
+    /// Monotonic time that corresponds to the head's `elapsed_ms`.
+    pub elapsed_since_ms: u64,
+    /// Whether the member's history no longer continues the head.
+    pub is_compacted: bool,
+    /// Whether an object must be written even if there are no changes.
+    pub is_heartbeat_due: bool,
+}
+
+impl Open {
+    pub fn elapsed_ms(&self, monotonic_ms: u64) -> u64 {
+        self.head.state.elapsed_ms + monotonic_ms.saturating_sub(self.elapsed_since_ms)
+    }
+
+    pub fn needs_new_span(&self) -> bool {
+        self.head.defect.is_some() || self.is_compacted
+    }
+}
