@@ -9,8 +9,14 @@
 use std::{fmt, str::FromStr};
 
 use aws_lc_rs::digest::{SHA256, digest};
+use jiff::Timestamp;
 
-use super::{Event, Fields, OMISSIONS, START};
+use super::Fields;
+
+/// The operation of a process's first line.
+pub const START: &str = "Start";
+/// The field of that line which describes events that the log lacks.
+pub const OMISSIONS: &str = "omissions";
 
 /// The first bytes of every line.
 pub const LINE_START: &[u8] = b"{\"seq\":";
@@ -19,6 +25,13 @@ const HASH_DIGITS: usize = 64;
 
 /// A SHA-256 in lower-case hexadecimal.
 pub type Hash = [u8; HASH_DIGITS];
+
+/// The content of a line that has no number yet.
+pub struct Event {
+    pub time: Timestamp,
+    pub operation: &'static str,
+    pub fields: Fields,
+}
 
 /// The number and hash of a line. They cover all lines before it. The text form is `SEQ:HASH`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,7 +11,7 @@
 //! ```text
 //!   fields      the members of a line, and the escaping of users' text
 //!   line        a line's number and hashes
-//!   writer      the thread
+//!   writer      chains and writes the lines
 //!   output      the file or pipe: rotation, torn lines, free space
 //!   head_file   the last hash, in the data directory
 //!   verify      checks a chain of lines
@@ -35,7 +35,6 @@ use jiff::Timestamp;
 use slog::{Logger, error, info, warn};
 use tokio::sync::watch;
 
-use self::writer::Writer;
 pub use self::{
     fields::Fields,
     head_file::HeadFile,
@@ -43,15 +42,14 @@ pub use self::{
     output::{Destination, SharedOutput},
     verify::{Fault, Remark, Verifier},
 };
+use self::{
+    line::{Event, OMISSIONS, START},
+    writer::Writer,
+};
 use crate::{
     StartError,
-    limits::{AUDIT_QUEUE_BYTES_MAX, AUDIT_WRITE_TIMEOUT},
+    limits::{AUDIT_CHECK_EVERY, AUDIT_QUEUE_BYTES_MAX, AUDIT_WRITE_TIMEOUT},
 };
-
-/// The operation of a process's first line.
-const START: &str = "Start";
-/// The field of that line which describes events that the log lacks.
-const OMISSIONS: &str = "omissions";
 
 /// The values of `--audit-log` and `--audit-exempt-users`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,12 +94,6 @@ pub enum WhenFull {
     Keep,
     /// For any other request, because those keep coming while the output fails.
     Drop,
-}
-
-struct Event {
-    time: Timestamp,
-    operation: &'static str,
-    fields: Fields,
 }
 
 struct State {
@@ -156,7 +148,7 @@ impl AuditLog {
         // The thread is never joined, because a blocked write must not keep the process from exiting.
         let spawned = thread::Builder::new()
             .name("audit-log".to_owned())
-            .spawn(move || writer.run(&shared));
+            .spawn(move || shared.run(writer));
         spawned.map_err(|error| StartError::unusable("the audit log".as_ref(), "starting its thread", &error))?;
         Ok(log)
     }
@@ -215,6 +207,15 @@ impl AuditLog {
             problem: self.check(&mut state),
             head: state.head,
             losses: state.losses,
+        }
+    }
+
+    /// Writes all events that were queued during one write with the next write. Checks the output while there are none.
+    fn run(&self, mut writer: Writer) -> ! {
+        loop {
+            let events = self.take_events(AUDIT_CHECK_EVERY);
+            let error = writer.write(events, &self.logger, |error| self.set_result(None, Some(error)));
+            self.set_result(Some(writer.head()), error);
         }
     }
 

@@ -1,14 +1,11 @@
-//! The thread that chains and writes the audit log's lines.
+//! Chains and writes the audit log's lines.
 
 use std::{io, thread};
 
 use slog::{Logger, warn};
 
-use super::{AuditLog, Destination, Fields, Head, HeadFile, output::Output};
-use crate::{
-    StartError,
-    limits::{AUDIT_CHECK_EVERY, AUDIT_RETRY_EVERY},
-};
+use super::{Destination, Fields, Head, HeadFile, line::Event, output::Output};
+use crate::{StartError, limits::AUDIT_RETRY_EVERY};
 
 pub struct Writer {
     output: Output,
@@ -40,21 +37,19 @@ impl Writer {
         self.head
     }
 
-    /// Writes all events that were queued during one write with the next write. Checks the output while there are none.
-    pub fn run(mut self, log: &AuditLog) -> ! {
-        loop {
-            let (mut text, mut done) = (Vec::new(), 0);
-            for event in log.take_events(AUDIT_CHECK_EVERY) {
-                self.head = self.head.append(&self.member, &event, &mut text);
-            }
-            while let Err(error) = self.output.write(&text, &mut done) {
-                log.set_result(None, Some(error.to_string()));
-                thread::sleep(AUDIT_RETRY_EVERY);
-            }
-            self.save_head(&log.logger);
-            let error = self.output.check().err();
-            log.set_result(Some(self.head), error.map(|error| error.to_string()));
+    /// Chains `events` and writes their lines. Reports each failure to `on_error`, and tries again. Then checks the
+    /// output, and returns its problem.
+    pub fn write(&mut self, events: Vec<Event>, logger: &Logger, on_error: impl Fn(String)) -> Option<String> {
+        let (mut text, mut done) = (Vec::new(), 0);
+        for event in events {
+            self.head = self.head.append(&self.member, &event, &mut text);
         }
+        while let Err(error) = self.output.write(&text, &mut done) {
+            on_error(error.to_string());
+            thread::sleep(AUDIT_RETRY_EVERY);
+        }
+        self.save_head(logger);
+        self.output.check().err().map(|error| error.to_string())
     }
 
     fn save_head(&mut self, logger: &Logger) {

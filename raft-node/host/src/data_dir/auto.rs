@@ -20,17 +20,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use self::{
+    record::Owner,
+    volumes::{format_in, ids_of},
+};
 pub use self::{
     record::{AutoRecord, Held, Phase},
     volumes::Volumes,
 };
-use self::{
-    record::{FILE, Owner},
-    volumes::{format_in, ids_of},
-};
 use super::{
     DataDirLock, MemberPaths, check_separate,
     directory::{check_free, make_directory, names},
+    entries::{DIVERGED, DOWNLOAD, SET_ASIDE},
     format::Format,
     lock_directory, small_file,
 };
@@ -40,12 +41,7 @@ use crate::{
     pinned,
 };
 
-const SET_ASIDE: &str = "set-aside";
-const DIVERGED: &str = "diverged";
 const REVISION: &str = "REVISION";
-const DOWNLOAD: &str = "download";
-/// Entries that do not make a directory a member's data directory.
-pub(super) const ENTRIES: [&str; 5] = [FILE, "AUTO.tmp", SET_ASIDE, DIVERGED, DOWNLOAD];
 /// The entries that hold a member's data and identity. FORMAT goes last, so that it identifies what a crash has left.
 const DATA: [&str; 5] = ["kv", "raft", "WATERMARKS", "PEERS", "FORMAT"];
 
@@ -75,6 +71,10 @@ pub struct DivergedCopy {
 }
 
 impl AutoDir {
+    pub fn volumes(&self) -> Volumes {
+        Volumes::read(&self.data_dir, self.wal_dir.as_deref())
+    }
+
     /// Creates and locks the directories.
     pub fn lock(&self) -> Result<DataDirLock, StartError> {
         let mut files = vec![lock_directory(&self.data_dir)?];

@@ -11,13 +11,15 @@ use std::{
     path::Path,
 };
 
-use super::{importing::IMPORTED_SUFFIX, small_file::sync_dir};
+use super::{entries::WITHOUT_DATA, small_file::sync_dir};
 use crate::{Cause, StartError};
 
 /// The file with the head of the audit log. It describes the log, not the data, so it stays when the data is replaced.
 pub const AUDIT_HEAD: &str = "AUDIT";
 /// The directory with the certificate of `--auto-tls`. It too stays when the data is replaced.
 pub const FIXTURES: &str = "fixtures";
+/// Suffix of etcd's files after the import.
+pub(super) const IMPORTED_SUFFIX: &str = ".imported";
 /// Entries that a member creates in its directories, plus `lost+found`.
 const OWN: &[&str] = &[
     AUDIT_HEAD,
@@ -113,7 +115,7 @@ pub fn directory_warnings(dir: &Path) -> Vec<String> {
     let strange: Vec<&str> = strange
         .iter()
         .map(String::as_str)
-        .filter(|name| !super::auto::ENTRIES.contains(name) && !super::recovery::ENTRIES.contains(name))
+        .filter(|name| !WITHOUT_DATA.contains(name))
         .filter(|name| !OWN.contains(name) && !name.ends_with(IMPORTED_SUFFIX))
         .collect();
     if !strange.is_empty() {
@@ -126,12 +128,7 @@ pub fn directory_warnings(dir: &Path) -> Vec<String> {
 /// membership and recovery.
 pub fn is_empty_except_lock(dir: &Path) -> Result<bool, StartError> {
     let names = names(dir)?;
-    let no_data = [
-        &["lost+found", "LOCK", AUDIT_HEAD, FIXTURES][..],
-        &super::auto::ENTRIES,
-        &super::recovery::ENTRIES,
-    ]
-    .concat();
+    let no_data = [&["lost+found", "LOCK", AUDIT_HEAD, FIXTURES][..], &WITHOUT_DATA].concat();
     Ok(names.iter().all(|name| no_data.contains(&name.as_str())))
 }
 

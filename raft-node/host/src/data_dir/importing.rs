@@ -18,15 +18,13 @@ use std::{
 
 use super::{
     DataDirLock, Format, MemberPaths, Restoring, check_separate,
-    directory::{is_empty, make_directory, sync_ancestors},
+    directory::{IMPORTED_SUFFIX, is_empty, make_directory, sync_ancestors},
     etcd_files::{EtcdRestore, FIRST_SEGMENT, MEMBER},
     lock_directory, small_file,
 };
 use crate::{Cause, StartError};
 
 const IMPORTING: &str = "IMPORTING";
-/// Suffix of etcd's files after the import.
-pub(super) const IMPORTED_SUFFIX: &str = ".imported";
 /// Maximum number of imports whose etcd files one directory keeps.
 const IMPORTS_KEPT_MAX: usize = 100;
 

@@ -32,6 +32,7 @@ mod auto;
 mod certificate_files;
 mod check;
 mod directory;
+mod entries;
 mod etcd_files;
 mod etcd_wal;
 mod format;

@@ -14,13 +14,13 @@ use std::{
 
 use replica::quorum_loss::ForceRecord;
 
-use super::{DataDir, directory::check_free, small_file};
+use super::{
+    DataDir,
+    directory::check_free,
+    entries::{CHOSEN, FORCED},
+    small_file,
+};
 use crate::StartError;
-
-const FORCED: &str = "FORCED";
-const CHOSEN: &str = "CHOSEN";
-/// Entries that do not make a directory a member's data directory.
-pub(super) const ENTRIES: [&str; 4] = [FORCED, "FORCED.tmp", CHOSEN, "CHOSEN.tmp"];
 
 const SPENT: &str = "dipper went on alone\n";
 const REFUSED_AT: &str = "dipper refused to go on alone at ";

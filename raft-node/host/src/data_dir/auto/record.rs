@@ -10,9 +10,11 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use prost::Message as _;
 use proto::node::{DamagedMember, Lineage};
 
-use crate::{MemberId, StartError, data_dir::small_file, random_member_id};
-
-pub(super) const FILE: &str = "AUTO";
+use crate::{
+    MemberId, StartError,
+    data_dir::{entries::AUTO, small_file},
+    random_member_id,
+};
 
 /// The step that a directory is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +95,7 @@ impl AutoRecord {
     /// Reads the file in `directory`. A missing or damaged file gives a new record, which is always safe: a new ID cannot
     /// be mistaken for an existing member.
     pub(super) fn read(directory: &Path) -> Self {
-        let path = directory.join(FILE);
+        let path = directory.join(AUTO);
         let text = small_file::read(&path).ok().flatten();
         let stored = text.and_then(|text| Self::parse(small_file::verified(&path, &text).ok()?));
         stored.unwrap_or_else(|| Self::new(0))
@@ -104,7 +106,7 @@ impl AutoRecord {
         // A background task and a member that is stopping may both write.
         static WRITER: Mutex<()> = Mutex::new(());
         let _writer = WRITER.lock().unwrap_or_else(PoisonError::into_inner);
-        let (path, mut record) = (directory.join(FILE), Self::read(directory));
+        let (path, mut record) = (directory.join(AUTO), Self::read(directory));
         change(&mut record);
         small_file::replace(&path, &record.body())
             .map_err(|error| StartError::unusable(&path, "writing it", &error))?;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use proto::node::DamagedMember;
 
-use super::{AutoDir, AutoRecord};
+use super::AutoRecord;
 use crate::{
     ClusterId, MemberId,
     data_dir::{directory::is_empty, format::Format},
@@ -36,19 +36,17 @@ struct Volume {
     name: Option<String>,
 }
 
-impl AutoDir {
-    pub fn volumes(&self) -> Volumes {
-        let mut data = Volume::read(&self.data_dir);
+impl Volumes {
+    pub(super) fn read(data_dir: &Path, wal_dir: Option<&Path>) -> Self {
+        let mut data = Volume::read(data_dir);
         // An incomplete first start has left nothing of value.
-        data.has_data &= format_in(&self.data_dir).is_none_or(|format| format.begun);
-        Volumes {
+        data.has_data &= format_in(data_dir).is_none_or(|format| format.begun);
+        Self {
             data,
-            log: self.wal_dir.as_deref().map(Volume::read),
+            log: wal_dir.map(Volume::read),
         }
     }
-}
 
-impl Volumes {
     /// Returns the members whose data the directories hold. Both IDs are 0 if none can be read.
     pub fn identities(&self) -> Vec<DamagedMember> {
         let mut found: Vec<DamagedMember> = self.with_data().filter_map(|volume| volume.ids).collect();
