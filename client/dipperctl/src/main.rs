@@ -34,7 +34,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind}
 use crate::{
     args::{
         global::{self, Global},
-        program, syntax,
+        program::{self, API_VERSION},
+        syntax,
     },
     commands::{
         alarm, audit,
@@ -45,9 +46,6 @@ use crate::{
     failure::{Exit, Failure},
     output::{Format, print_line, print_note},
 };
-
-/// The etcdctl version whose command line this program is compatible with.
-const API_VERSION: &str = "3.7";
 
 #[derive(Debug, Parser)]
 #[command(

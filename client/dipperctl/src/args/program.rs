@@ -4,6 +4,9 @@ use std::path::Path;
 
 use crate::output::print_note;
 
+/// The etcdctl version whose command line this program is compatible with.
+pub const API_VERSION: &str = "3.7";
+
 /// Returns `etcdctl` or `etcdutl` if the program was called by that name.
 pub fn etcd_name() -> Option<&'static str> {
     let program = std::env::args_os().next()?;

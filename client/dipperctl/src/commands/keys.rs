@@ -195,7 +195,7 @@ impl Get {
                 "--decode is only for `--write-out=simple`, without --hex",
             ));
         }
-        let mut notes = notes::ignored_arguments(&self);
+        let mut notes = ignored_arguments(&self);
         let at = self.at.take().map(|at| timestamp::parse(&at)).transpose();
         let at = at.map_err(Failure::arguments)?;
         let location = std::mem::take(&mut self.location);
@@ -455,4 +455,31 @@ impl Compaction {
         // etcdctl prints this line regardless of the output format.
         print_line(&format!("compacted revision {revision}"))
     }
+}
+
+/// Returns a warning for each argument that is accepted, as in etcdctl, but does not do what it seems to.
+fn ignored_arguments(get: &Get) -> Vec<String> {
+    let filters = [get.min_create_rev, get.max_create_rev, get.min_mod_rev, get.max_mod_rev];
+    let warnings = [
+        (
+            get.args.len() > 2,
+            "get takes a key and a range end, and ignores further arguments",
+        ),
+        (get.rev < 0, "a negative --rev reads the latest revision"),
+        (get.limit < 0, "a negative --limit has no effect"),
+        (
+            get.keys_only && get.print_value_only,
+            "--keys-only with --print-value-only prints only empty lines",
+        ),
+        (
+            get.count_only && (get.limit > 0 || filters != [0; 4]),
+            "the count ignores --limit and the revision filters",
+        ),
+        (
+            get.location.from.is_none() && !get.location.identity.is_empty(),
+            "--identity has no effect without --from",
+        ),
+    ];
+    let found = warnings.iter().filter(|(applies, _)| *applies);
+    found.map(|(_, text)| format!("Warning: {text}")).collect()
 }

@@ -12,8 +12,11 @@ use host::{
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::{
-    API_VERSION,
-    args::{global::Global, positional::one_file, program},
+    args::{
+        global::Global,
+        positional::one_file,
+        program::{self, API_VERSION},
+    },
     failure::{Exit, Failure},
     output::{Format, json, print_line, print_note, progress::bar},
 };

@@ -7,10 +7,10 @@ use dipper_client::{
         DeleteRangeResponse, Member, PutResponse, RangeResponse, ResponseHeader, StatusResponse, TxnResponse,
         response_op::Response,
     },
-    mvccpb::{Event, KeyValue},
+    mvccpb::{Event, KeyValue, event::EventType},
 };
 
-use super::{go_format::quoted, type_name};
+use super::go_format::quoted;
 
 /// A builder for output in the `fields` format.
 #[derive(Debug)]
@@ -167,5 +167,13 @@ impl Fields {
             .quoted("DowngradeTargetVersion", &downgrade.target_version)
             .raw("DowngradeEnabled", downgrade.enabled)
             .end_record()
+    }
+}
+
+/// Returns `PUT` or `DELETE`.
+pub fn type_name(event: &Event) -> &'static str {
+    match event.r#type() {
+        EventType::Put => "PUT",
+        EventType::Delete => "DELETE",
     }
 }

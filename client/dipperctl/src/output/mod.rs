@@ -23,11 +23,11 @@ use dipper_client::{
         DeleteRangeResponse, PutResponse, RangeResponse, ResponseHeader, TxnResponse, WatchResponse,
         response_op::Response,
     },
-    mvccpb::{Event, KeyValue, event::EventType},
+    mvccpb::{Event, KeyValue},
 };
 use prost::Message;
 
-pub use self::fields::Fields;
+pub use self::fields::{Fields, type_name};
 use self::go_format::hex;
 use crate::failure::{Exit, Failure, check_message_size};
 
@@ -264,14 +264,6 @@ impl Output {
             out.extend(self.simple_kvs(event.kv.as_slice()));
         }
         out
-    }
-}
-
-/// Returns `PUT` or `DELETE`.
-pub fn type_name(event: &Event) -> &'static str {
-    match event.r#type() {
-        EventType::Put => "PUT",
-        EventType::Delete => "DELETE",
     }
 }
 

@@ -4,17 +4,17 @@
 //! durations are handled here. The grammar of `date --date` is not used, because it finds a meaning for almost any text.
 
 mod calendar;
+mod tokens;
 mod zone;
-
-use std::{ops::RangeInclusive, str::FromStr};
 
 use jiff::{SignedDuration, Span, Timestamp, tz::TimeZone};
 
-use self::zone::Zone;
+use self::{
+    tokens::{INVALID, Unit, unit},
+    zone::Zone,
+};
 
 const TEXT_BYTES_MAX: usize = 200;
-const INVALID: &str =
-    "is not a valid time: try \"10m ago\", \"2026-12-20 10:00:00Z\" or \"2026-12-20 18:00 Asia/Shanghai\"";
 
 /// Parses a past time, such as `10m`, `1 hour ago`, `1766224800` or `2026-12-20 10:00 Asia/Shanghai`, into Unix
 /// milliseconds.
@@ -65,12 +65,6 @@ fn interpret(text: &str, now: Timestamp) -> Result<Timestamp, String> {
     }
     let relative = unix_seconds(&rest).or_else(|| duration_before(&rest, now));
     relative.unwrap_or_else(|| calendar::parse(&rest, zone, now))
-}
-
-/// Parses an unsigned number with a number of digits in `count`.
-fn digits<T: FromStr>(text: &str, count: RangeInclusive<usize>) -> Option<T> {
-    let is_number = count.contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
-    text.parse().ok().filter(|_| is_number)
 }
 
 /// Parses `1766224800` or `@1766224800.5`. Returns `None` if `text` is not a number, or is a date such as `20251220`.
@@ -134,26 +128,6 @@ fn duration_before(text: &str, now: Timestamp) -> Option<Result<Timestamp, Strin
 
 fn split_while(text: &str, is_wanted: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|char| !is_wanted(char)).unwrap_or(text.len()))
-}
-
-/// The length of a unit of time. Months vary in length, so they are counted on the calendar.
-enum Unit {
-    Seconds(f64),
-    Months(f64),
-}
-
-fn unit(name: &str) -> Option<Unit> {
-    Some(match name {
-        "ms" => Unit::Seconds(0.001),
-        "s" | "sec" | "secs" | "second" | "seconds" => Unit::Seconds(1.0),
-        "m" | "min" | "mins" | "minute" | "minutes" => Unit::Seconds(60.0),
-        "h" | "hr" | "hrs" | "hour" | "hours" => Unit::Seconds(3_600.0),
-        "d" | "day" | "days" => Unit::Seconds(86_400.0),
-        "w" | "week" | "weeks" => Unit::Seconds(604_800.0),
-        "month" | "months" => Unit::Months(1.0),
-        "y" | "year" | "years" => Unit::Months(12.0),
-        _ => return None,
-    })
 }
 
 /// Returns `None` for a fraction of a month and on overflow.

@@ -10,7 +10,7 @@ use tokio::{sync::mpsc, task::JoinSet};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, transport::Channel};
 
-use super::{Measured, connect, load::Outcome, processes::Usage, seconds};
+use super::{channel::connect, load::Outcome, processes::Usage, report::Measured, settings::seconds};
 use crate::{
     args::global::Global,
     failure::{Exit, Failure},

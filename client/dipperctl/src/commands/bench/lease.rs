@@ -15,7 +15,7 @@ use clap::Args;
 use dipper_client::Client;
 use tokio::task::JoinSet;
 
-use super::{Measured, load::Outcome, processes::Usage};
+use super::{load::Outcome, processes::Usage, report::Measured};
 use crate::{
     args::global::Global,
     failure::{Exit, Failure},

@@ -11,7 +11,7 @@ use indicatif::ProgressBar;
 use proto::etcdserverpb::{RangeRequest, kv_client::KvClient};
 use tonic::{Status, transport::Channel};
 
-use super::{Measured, connect, load::Outcome, processes::Usage};
+use super::{channel::connect, load::Outcome, processes::Usage, report::Measured};
 use crate::{
     args::global::Global,
     failure::{Exit, Failure},

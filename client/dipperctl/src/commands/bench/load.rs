@@ -28,7 +28,7 @@ use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::{
-    Settings,
+    Kind, Settings,
     kubernetes::{self, Nodes, Pod},
 };
 use crate::{
@@ -89,22 +89,6 @@ impl Outcome {
             .entry(if known { text.to_owned() } else { "others".to_owned() })
             .or_default() += count;
     }
-}
-
-/// The type of operation in a workload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    Put,
-    Range,
-    /// Reads and puts, in the ratio given by `--reads`.
-    Mix,
-    /// A Kubernetes-style compare-and-swap: put if the key is unchanged, otherwise read it. Each client has its own
-    /// keys.
-    Txn,
-    /// A compare-and-swap on each key in turn, retried until it succeeds.
-    Renew,
-    /// One step of a pod's lifecycle.
-    Pods,
 }
 
 /// The configuration and shared state of a run.

@@ -6,6 +6,9 @@ use crate::{
     output::{Format, json, print_line, print_note},
 };
 
+/// The outcome of a run, the client's resource usage, and the servers' resource usage.
+pub type Measured = (Outcome, Usage, Usage);
+
 /// The results and resource usage of a run.
 pub struct Report {
     pub outcome: Outcome,

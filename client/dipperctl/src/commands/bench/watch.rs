@@ -31,7 +31,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Streaming, transport::Channel};
 
-use super::{Measured, connect, load::Outcome, processes::Usage, seconds};
+use super::{channel::connect, load::Outcome, processes::Usage, report::Measured, settings::seconds};
 use crate::{
     args::global::Global,
     failure::{Exit, Failure},

@@ -8,7 +8,7 @@ use dipper_client::{
     etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, alarm_request::AlarmAction},
 };
 
-use super::endpoints;
+use super::advice::endpoints;
 use crate::{
     failure::{Exit, Failure},
     output::print_note,

@@ -6,7 +6,7 @@ use archive::{Error, Tail};
 use dipper_client::Client;
 use tokio::time::sleep;
 
-use super::{Progress, target::Target};
+use super::{progress::Progress, target::Target};
 use crate::{
     failure::{Exit, Failure},
     output::timestamp,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use dipper_client::{Client, Error, ServerError, etcdserverpb::RangeResponse, mvccpb::KeyValue};
 use prost::Message;
 
-use super::{diverged, target::Target};
+use super::{advice::diverged, target::Target};
 use crate::{failure::Failure, support::retry::retry};
 
 /// Target page size. Pages are large because `move` catches up before each one.

@@ -12,10 +12,10 @@ use dipper_client::{
 };
 
 use super::{
-    diverged,
+    advice::diverged,
     refusal::{self, is_too_large},
+    request_size::{REQUEST_BYTES, encoded_len},
     revision::revision_of,
-    target::{REQUEST_BYTES, encoded_len},
     transaction::Transaction,
 };
 use crate::{failure::Failure, support::retry::retry};

@@ -16,11 +16,13 @@ use prost::Message;
 use tokio::time::timeout;
 
 use super::{
+    advice::diverged,
     compaction::Compactor,
     compare::{self, KeyComparison},
-    diverged, leases,
+    leases,
+    request_size::REQUEST_BYTES,
     revision::revision_of,
-    target::{REQUEST_BYTES, Target},
+    target::Target,
 };
 use crate::{failure::Failure, support::retry::retry};
 

@@ -8,6 +8,7 @@
 //! The destination starts from a snapshot of the source. Revision numbers stay identical, so clients can resume where
 //! they left off. This tool is stateless: after an interruption it resumes from the destination's revision.
 
+mod advice;
 mod alarms;
 mod archived;
 mod compaction;
@@ -16,33 +17,31 @@ mod deletes;
 mod etcd;
 mod leases;
 mod link;
+mod progress;
 mod recovery;
 mod refusal;
+mod request_size;
 mod revision;
 mod switchover;
 mod target;
 mod transaction;
 mod users;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use dipper_client::{Client, follow::FollowRequest};
-use indicatif::ProgressBar;
 
-use self::link::Link;
+use self::{link::Link, progress::Progress};
 use crate::{
     args::{
         global::{Destination, Global},
         parse::duration,
     },
-    failure::{Exit, Failure},
-    output::{print_line, print_note},
+    failure::Failure,
+    output::print_line,
     support::archive::Location,
 };
-
-/// Interval between progress lines when standard error is not a terminal.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub struct Follow {
@@ -122,46 +121,4 @@ impl Move {
         }
         Box::pin(switchover::run(source, destination, self.max_pause)).await
     }
-}
-
-/// A progress display: a spinner on a terminal, otherwise periodic log lines.
-struct Progress {
-    bar: ProgressBar,
-    last_logged: Option<Instant>,
-}
-
-impl Progress {
-    fn new() -> Self {
-        Self {
-            bar: ProgressBar::new_spinner(),
-            last_logged: None,
-        }
-    }
-
-    fn report(&mut self, text: String) {
-        if self.bar.is_hidden() && self.last_logged.is_none_or(|time| time.elapsed() >= LOG_INTERVAL) {
-            print_note(&text);
-            self.last_logged = Some(Instant::now());
-        }
-        self.bar.set_message(text);
-        self.bar.tick();
-    }
-}
-
-/// Returns the failure for a destination that can no longer converge with the source.
-fn diverged(why: &str) -> Failure {
-    Failure::new(
-        Exit::Error,
-        format!("{why}. Restore the destination from a new snapshot of the source"),
-    )
-}
-
-/// Appends a sentence to a failure's message.
-fn with_advice(Failure { exit, message }: Failure, advice: &str) -> Failure {
-    Failure::new(exit, format!("{message}. {advice}"))
-}
-
-/// Returns a client's endpoints as they are written on the command line.
-fn endpoints(client: &Client) -> String {
-    client.endpoints().collect::<Vec<_>>().join(",")
 }

@@ -8,19 +8,19 @@
 //! | unreachable | it may be open | wait, or stop it for good and reopen the source |
 //! | etcd | it has no follow mode, so only the operator knows | reopen the source unless clients were redirected |
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use dipper_client::{Client, etcdserverpb::AlarmType, mvccpb::Event};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{
+    advice::{endpoints, with_advice},
     alarms::{self, CLOSED},
-    endpoints, leases,
+    leases,
     link::watch,
     revision::{linearizable_header, revision_of},
-    switchover::{check_still_closed, until},
     target::{Mode, Target},
-    users, with_advice,
+    users,
 };
 use crate::{
     failure::{Exit, Failure},
@@ -210,4 +210,32 @@ pub fn disarm_command(source: &Client) -> String {
 fn resume_command(source: &Client, destination: &Client) -> String {
     let (source, destination) = (endpoints(source), endpoints(destination));
     format!("`dipperctl --endpoints {source} move --resume {destination}`")
+}
+
+/// Fails if an operator or a second `move` has reopened the source since it was closed at revision `last`.
+pub async fn check_still_closed(source: &Client, last: i64) -> Result<(), Failure> {
+    if retry(source, linearizable_header).await?.revision == last && retry(source, alarms::is_closed).await? {
+        return Ok(());
+    }
+    let text = "another command reopened the source during the switchover. Run only one `move` at a time";
+    Err(Failure::new(Exit::Error, text))
+}
+
+/// Runs `work` until it completes or is interrupted. Returns `None` at the deadline.
+pub async fn until(
+    deadline: Instant,
+    interrupts: &mut Interrupts,
+    work: impl Future<Output = Result<(), Failure>>,
+) -> Option<Result<(), Failure>> {
+    let work = pin!(work);
+    tokio::select! {
+        biased;
+        () = sleep_until(deadline) => None,
+        result = work => Some(result),
+        () = interrupts.next() => Some(Err(interrupted())),
+    }
+}
+
+pub fn interrupted() -> Failure {
+    Failure::new(Exit::Interrupted, "interrupted")
 }

@@ -4,7 +4,7 @@ use dipper_client::{Client, Error, ServerError, follow::ArchivedEvent};
 
 use super::{
     alarms::full_destination,
-    target::{REVISION_EVENTS_MAX, encoded_len},
+    request_size::{REVISION_EVENTS_MAX, encoded_len},
 };
 use crate::failure::{Exit, Failure};
 

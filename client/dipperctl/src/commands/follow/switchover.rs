@@ -10,28 +10,24 @@
 //! ```
 //! Every step with a closed source has a timeout. See `recovery` for a source that an earlier run left closed.
 
-use std::{
-    pin::pin,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use dipper_client::{Client, etcdserverpb::alarm_request::AlarmAction};
 use tokio::{
     signal::unix::{SignalKind, signal},
-    time::{Instant, sleep_until, timeout},
+    time::{Instant, timeout},
 };
 
 use super::{
-    Progress,
+    advice::{diverged, with_advice},
     alarms::{self, CLOSED},
     compare::KeyComparison,
-    diverged,
     link::Link,
-    recovery::{self, disarm_command},
+    progress::Progress,
+    recovery::{self, check_still_closed, disarm_command, interrupted, until},
     revision::{linearizable_header, revision_of},
     target::Mode,
     users::{self, Baseline},
-    with_advice,
 };
 use crate::{
     failure::{Exit, Failure, explain},
@@ -108,25 +104,6 @@ pub async fn run(source: Client, destination: Client, pause_max: Duration) -> Re
     let detail = format!("writes paused for {} ms", closed.elapsed().as_millis());
     recovery::print_moved(link.target.revision(), &detail);
     Ok(())
-}
-
-/// Runs `work` until it completes or is interrupted. Returns `None` at the deadline.
-pub async fn until(
-    deadline: Instant,
-    interrupts: &mut Interrupts,
-    work: impl Future<Output = Result<(), Failure>>,
-) -> Option<Result<(), Failure>> {
-    let work = pin!(work);
-    tokio::select! {
-        biased;
-        () = sleep_until(deadline) => None,
-        result = work => Some(result),
-        () = interrupts.next() => Some(Err(interrupted())),
-    }
-}
-
-fn interrupted() -> Failure {
-    Failure::new(Exit::Interrupted, "interrupted")
 }
 
 /// Does all the work that is possible while the source accepts writes.
@@ -213,15 +190,6 @@ async fn finish(link: &mut Link, users: &Baseline) -> Result<(), Failure> {
         )));
     }
     Ok(())
-}
-
-/// Fails if an operator or a second `move` has reopened the source since it was closed at revision `last`.
-pub async fn check_still_closed(source: &Client, last: i64) -> Result<(), Failure> {
-    if retry(source, linearizable_header).await?.revision == last && retry(source, alarms::is_closed).await? {
-        return Ok(());
-    }
-    let text = "another command reopened the source during the switchover. Run only one `move` at a time";
-    Err(Failure::new(Exit::Error, text))
 }
 
 /// Tries to re-enable writes on the source after `failure`, and adds the result to its message.

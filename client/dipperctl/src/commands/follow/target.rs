@@ -8,17 +8,19 @@ use dipper_client::{
 };
 use prost::Message;
 
-use super::{alarms, deletes::coalesce_deletes, etcd::Etcd, refusal, revision::revision_of};
+use super::{
+    alarms,
+    deletes::coalesce_deletes,
+    etcd::Etcd,
+    refusal,
+    request_size::{REQUEST_BYTES, REVISION_EVENTS_MAX, encoded_len},
+    revision::revision_of,
+};
 use crate::{
     failure::{Exit, Failure},
     support::retry::retry,
 };
 
-/// Target request size. It fits in the allowance for gRPC overhead, so a member accepts it with any
-/// `--max-request-bytes`.
-pub const REQUEST_BYTES: usize = 400 << 10;
-/// Maximum number of events in a revision that is sent without merging deletes: etcd's default `--max-txn-ops`.
-pub const REVISION_EVENTS_MAX: usize = 128;
 /// Maximum number of leases per request.
 const REQUEST_LEASES: usize = 10_000;
 /// A request of more than twice [`REQUEST_BYTES`] gets this timeout, plus 1 s for every [`REQUEST_BYTES`].
@@ -211,10 +213,6 @@ impl Target {
         self.revision = self.revision.max(last.revision);
         Ok(())
     }
-}
-
-pub fn encoded_len(events: &[ArchivedEvent]) -> usize {
-    events.iter().map(Message::encoded_len).sum()
 }
 
 fn is_same_revision(one: &ArchivedEvent, next: &ArchivedEvent) -> bool {

@@ -19,7 +19,7 @@ use dipper_client::{
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::target::REVISION_EVENTS_MAX;
+use super::request_size::REVISION_EVENTS_MAX;
 use crate::support::retry::retry;
 
 /// Operations in an innermost transaction, and transactions in any other. etcd limits the sum over all levels to

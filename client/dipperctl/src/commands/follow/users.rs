@@ -16,7 +16,7 @@ use kv::bolt::Reader;
 use prost::Message;
 use tempfile::NamedTempFile;
 
-use super::{endpoints, revision::linearizable_header};
+use super::{advice::endpoints, revision::linearizable_header};
 use crate::{
     failure::{Exit, Failure},
     output::{print_note, progress::bar},

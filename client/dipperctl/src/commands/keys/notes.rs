@@ -1,36 +1,8 @@
-//! Explains why `get` printed no keys or only some, and which of its arguments had no effect.
+//! Explains why `get` printed no keys or only some.
 
 use dipper_client::etcdserverpb::{RangeRequest, RangeResponse};
 
-use super::Get;
 use crate::output::go_format::quoted;
-
-/// Returns a warning for each argument that is accepted, as in etcdctl, but does not do what it seems to.
-pub fn ignored_arguments(get: &Get) -> Vec<String> {
-    let filters = [get.min_create_rev, get.max_create_rev, get.min_mod_rev, get.max_mod_rev];
-    let warnings = [
-        (
-            get.args.len() > 2,
-            "get takes a key and a range end, and ignores further arguments",
-        ),
-        (get.rev < 0, "a negative --rev reads the latest revision"),
-        (get.limit < 0, "a negative --limit has no effect"),
-        (
-            get.keys_only && get.print_value_only,
-            "--keys-only with --print-value-only prints only empty lines",
-        ),
-        (
-            get.count_only && (get.limit > 0 || filters != [0; 4]),
-            "the count ignores --limit and the revision filters",
-        ),
-        (
-            get.location.from.is_none() && !get.location.identity.is_empty(),
-            "--identity has no effect without --from",
-        ),
-    ];
-    let found = warnings.iter().filter(|(applies, _)| *applies);
-    found.map(|(_, text)| format!("Warning: {text}")).collect()
-}
 
 /// Returns the reason why `response` is empty or partial, if it is.
 pub fn missing_keys(request: &RangeRequest, response: &RangeResponse) -> Option<String> {

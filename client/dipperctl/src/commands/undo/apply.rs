@@ -19,9 +19,9 @@ use futures_util::future::try_join_all;
 use prost::Message;
 
 use super::{
+    outage::with_retries,
     plan::{Plan, Scope, Step},
     report::{Refusal, Report},
-    with_retries,
 };
 use crate::{args::global::Global, failure::Failure, support::past};
 

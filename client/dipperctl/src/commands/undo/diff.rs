@@ -11,9 +11,9 @@ use dipper_client::{
 use kv::{RangeChunks, RocksEngine};
 
 use super::{
+    outage::with_retries,
     plan::{Draft, Scope, Step},
     report::{Action, Report},
-    with_retries,
 };
 use crate::{
     failure::{Exit, Failure},

@@ -10,6 +10,7 @@
 
 mod apply;
 mod diff;
+mod outage;
 mod plan;
 mod report;
 mod resume_command;
@@ -18,14 +19,14 @@ use std::{
     ffi::OsString,
     io::{self, IsTerminal, Write},
     path::PathBuf,
-    time::Duration,
 };
 
 use clap::{ArgGroup, Args};
-use dipper_client::{Client, Error};
+use dipper_client::Client;
 
 use self::{
     diff::Diff,
+    outage::with_retries,
     plan::{Draft, Plan, Progress, Scope},
     report::Report,
 };
@@ -37,12 +38,8 @@ use crate::{
         archive::Location,
         interrupts::Interrupts,
         past::{self, Moment},
-        retry::retry,
     },
 };
-
-/// Time for which a request is retried. It covers an election or the restart of a member.
-const OUTAGE_MAX: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Args)]
 #[allow(clippy::struct_excessive_bools)] // These are independent flags.
@@ -217,13 +214,4 @@ async fn execute(mut plan: Plan, client: &Client, global: &Global, report: &Repo
     result.map_err(|failure| stopped(failure, progress))?;
     plan.remove()?;
     report.finished(progress)
-}
-
-/// Retries an idempotent request through an outage of at most [`OUTAGE_MAX`].
-async fn with_retries<T>(client: &Client, call: impl AsyncFnMut(&Client) -> Result<T, Error>) -> Result<T, Error> {
-    let result = tokio::time::timeout(OUTAGE_MAX, retry(client, call)).await;
-    result.unwrap_or_else(|_| {
-        let cause = format!("no response within {OUTAGE_MAX:?}");
-        Err(Error::Timeout { cause })
-    })
 }

@@ -16,8 +16,8 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{
-    LOCAL, check_known, explain, list,
     report::{self, name},
+    request::{LOCAL, check_known, explain, list},
 };
 use crate::{
     args::global::Global,

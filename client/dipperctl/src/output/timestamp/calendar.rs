@@ -5,7 +5,10 @@ use jiff::{
     civil::{Date, Time, Weekday},
 };
 
-use super::{INVALID, digits, unit, zone::Zone};
+use super::{
+    tokens::{INVALID, digits, unit},
+    zone::Zone,
+};
 
 const MONTHS: [&str; 12] = [
     "january",

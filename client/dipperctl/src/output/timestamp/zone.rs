@@ -6,7 +6,7 @@ use jiff::{
     tz::{AmbiguousOffset, Offset, TimeZone, TimeZoneDatabase},
 };
 
-use super::INVALID;
+use super::tokens::{self, INVALID};
 
 /// The accepted abbreviations, each with its offset in hours and a zone that uses it. The zone exposes an abbreviation
 /// of the wrong season, such as CET in July.
@@ -145,8 +145,8 @@ fn offset(word: &str) -> Option<Offset> {
         None if digits.len() == 4 => digits.split_at_checked(2)?,
         None => (digits, "00"),
     };
-    let hours: i32 = super::digits(hours, 1..=2).filter(|hours| *hours <= 14)?;
-    let minutes: i32 = super::digits(minutes, 2..=2).filter(|minutes| [0, 30, 45].contains(minutes))?;
+    let hours: i32 = tokens::digits(hours, 1..=2).filter(|hours| *hours <= 14)?;
+    let minutes: i32 = tokens::digits(minutes, 2..=2).filter(|minutes| [0, 30, 45].contains(minutes))?;
     let sign = if signed.starts_with('-') { -1 } else { 1 };
     Offset::from_seconds(sign * (hours * 60 + minutes) * 60).ok()
 }

@@ -6,17 +6,23 @@ use checkers::history::{Fault, Record};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::{process::Command, time::timeout};
 
-use super::{Consistency, recorder::Recorder};
+use super::recorder::Recorder;
 use crate::output::print_note;
 
 /// Time for the command to undo its fault after SIGTERM.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Runs the command, if there is one, until the duration has passed. A failure ends the run.
-pub async fn inject(flags: &Consistency, recorder: &Recorder) {
-    let Some(command) = &flags.fault_command else { return };
-    let deadline = flags.duration.saturating_add(flags.recovery_timeout);
-    while recorder.pause(flags.fault_interval).await {
+/// Runs `command`, if there is one, with pauses of `interval` until `duration` has passed. A failure ends the run.
+pub async fn inject(
+    command: Option<&str>,
+    interval: Duration,
+    duration: Duration,
+    recovery_timeout: Duration,
+    recorder: &Recorder,
+) {
+    let Some(command) = command else { return };
+    let deadline = duration.saturating_add(recovery_timeout);
+    while recorder.pause(interval).await {
         print_note(&format!(
             "{:>4} s  running the fault command",
             recorder.elapsed().as_secs()
@@ -26,13 +32,13 @@ pub async fn inject(flags: &Consistency, recorder: &Recorder) {
         recorder.push(Record::Fault(Fault {
             from,
             until: recorder.now(),
-            what: command.clone(),
+            what: command.to_owned(),
         }));
         if let Err(error) = result {
             recorder.doubt(format!("the fault command failed: {error}"));
             recorder.stop();
         }
-        if recorder.elapsed() + flags.fault_interval >= flags.duration {
+        if recorder.elapsed() + interval >= duration {
             return;
         }
     }

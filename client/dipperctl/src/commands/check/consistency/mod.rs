@@ -122,7 +122,14 @@ impl Consistency {
 
     async fn record(&self, recorder: &Recorder, connections: &[Connection], rng: Rng) {
         let schedule = async {
-            tokio::join!(recorder.pause(self.duration), faults::inject(self, recorder));
+            let faults = faults::inject(
+                self.fault_command.as_deref(),
+                self.fault_interval,
+                self.duration,
+                self.recovery_timeout,
+                recorder,
+            );
+            tokio::join!(recorder.pause(self.duration), faults);
             recorder.stop();
         };
         let phases = async {

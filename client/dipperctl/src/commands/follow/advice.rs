@@ -1,0 +1,23 @@
+//! Builds the failures that tell the operator what to do next.
+
+use dipper_client::Client;
+
+use crate::failure::{Exit, Failure};
+
+/// Returns the failure for a destination that can no longer converge with the source.
+pub fn diverged(why: &str) -> Failure {
+    Failure::new(
+        Exit::Error,
+        format!("{why}. Restore the destination from a new snapshot of the source"),
+    )
+}
+
+/// Appends a sentence to a failure's message.
+pub fn with_advice(Failure { exit, message }: Failure, advice: &str) -> Failure {
+    Failure::new(exit, format!("{message}. {advice}"))
+}
+
+/// Returns a client's endpoints as they are written on the command line.
+pub fn endpoints(client: &Client) -> String {
+    client.endpoints().collect::<Vec<_>>().join(",")
+}
