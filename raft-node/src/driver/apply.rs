@@ -33,7 +33,7 @@ use replica::{Committed, Input, log::EntryId};
 use slog::{Logger, info, warn};
 
 use super::{
-    Outcome, Published, RaftInbox, Slow, Waiter,
+    Outcome, Published, RaftInbox, Waiter,
     flush_policy::{
         Backlog, Job, Thresholds, {self},
     },
@@ -50,6 +50,13 @@ use crate::{
     },
     limits,
 };
+
+/// The durations above which an apply or a request is logged as slow.
+#[derive(Clone, Copy, Debug)]
+pub struct Slow {
+    pub apply: Duration,
+    pub request: Duration,
+}
 
 /// The parts of a newly installed snapshot that the Raft thread needs.
 pub struct Installed {

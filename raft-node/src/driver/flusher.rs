@@ -30,7 +30,6 @@ use kv::{
 use proto::node::Membership;
 use slog::{Logger, warn};
 
-use super::ApplyTask;
 use crate::{
     allocator,
     inbox::{Bounded, Inbox, Priority::Urgent, Unbounded, Wake, WakePolicy},
@@ -89,7 +88,7 @@ pub struct Flusher<E> {
 impl<E: Engine> Flusher<E> {
     /// Starts the flush thread, which wakes `apply` whenever it finishes a job.
     pub fn start(
-        apply: Arc<Inbox<ApplyTask>>,
+        apply: Arc<Inbox<impl Send + 'static>>,
         is_short_of_space: impl Fn() -> bool + Send + 'static,
         logger: Logger,
     ) -> io::Result<Self> {
@@ -99,7 +98,7 @@ impl<E: Engine> Flusher<E> {
         let worker = Worker {
             tasks: Arc::clone(&tasks),
             finished,
-            apply,
+            wake_apply: Box::new(move || apply.wake()),
             is_short_of_space: Box::new(is_short_of_space),
             obsolete_files: Vec::new(),
             superseded: Vec::new(),
@@ -181,7 +180,7 @@ impl<E> Drop for Flusher<E> {
 struct Worker<E> {
     tasks: Arc<Inbox<Task<E>>>,
     finished: SyncSender<Done>,
-    apply: Arc<Inbox<ApplyTask>>,
+    wake_apply: Box<dyn Fn() + Send>,
     is_short_of_space: Box<dyn Fn() -> bool + Send>,
     obsolete_files: Vec<ObsoleteFiles>,
     /// The states that snapshots have replaced, with their directories. These handles outlive all readers, so no
@@ -256,7 +255,7 @@ impl<E: Engine> Worker<E> {
     fn report(&self, done: Done) {
         // The send fails only during shutdown.
         drop(self.finished.send(done));
-        self.apply.wake();
+        (self.wake_apply)();
     }
 
     fn remove(&mut self, directory: &Path) {
@@ -323,7 +322,7 @@ mod tests {
 
     fn flusher() -> Flusher<Gated> {
         let logger = Logger::root(slog::Discard, slog::o!());
-        Flusher::start(Arc::new(Inbox::new(1)), || false, logger).unwrap()
+        Flusher::start(Arc::new(Inbox::<()>::new(1)), || false, logger).unwrap()
     }
 
     impl Engine for Gated {

@@ -22,7 +22,7 @@ use replica::{
     log::{EntryId, InstallIntent, Log, LogWrite},
 };
 
-use super::{ApplyTask, Published, RaftInbox, apply::Installed, log_flush_policy::LogFlushPolicy, scheduler::Writer};
+use super::{ApplyTask, Published, RaftInbox, apply::Installed, log_flush_policy::LogFlushPolicy};
 use crate::{
     allocator,
     inbox::{Inbox, Priority::Urgent, Unbounded, Wake},
@@ -37,6 +37,15 @@ pub enum LogTask {
     Truncate(EntryId),
     Install(Install),
     Stop,
+}
+
+/// An executor of log tasks.
+pub trait Writer {
+    /// Executes all tasks. Returns false after [`LogTask::Stop`].
+    fn execute(&mut self, tasks: Vec<LogTask>) -> bool;
+
+    /// Updates the durable-index file (MARK) if an update is due. Returns whether the file is up to date.
+    fn mark_if_due(&mut self) -> bool;
 }
 
 /// Writes the log and reports completed writes.

@@ -18,6 +18,7 @@ mod fsync_times;
 mod log;
 mod log_flush_policy;
 mod outcomes;
+mod published;
 mod raft_loop;
 mod scheduler;
 mod unreported_flush;
@@ -25,42 +26,33 @@ mod unreported_flush;
 use std::{
     collections::BTreeMap,
     io,
-    sync::{
-        Arc, Mutex, PoisonError, Weak,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::{Arc, Weak},
     thread::{self, JoinHandle},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
-use api::{
-    status::{Status, Timings},
-    tracing::Tracer,
-    watch::Watchers,
-    work::Work,
-};
-use arc_swap::ArcSwap;
+use api::tracing::Tracer;
 use host::{MemberId, StartError, data_dir::FormatFile, state_directory::StateDirectory};
 use kv::{RocksEngine, Store, engine};
-use proto::node::{Membership, PeerFrame, peer_frame::Body};
+use proto::node::{PeerFrame, peer_frame::Body};
 use replica::{
-    Input, RaftStatus, Replica, Time, Watermarks, forwarded_writes, is_heartbeat_response_frame,
+    Input, RaftStatus, Replica, Time, forwarded_writes, is_heartbeat_response_frame,
     log::{EntryId, Log},
 };
 use slog::Logger;
 use tokio::sync::watch;
 
-pub use self::{
-    apply::ApplyTask,
-    outcomes::{Outcome, Waiter},
-};
 use self::{
     apply::ApplyThread,
-    fsync_times::FsyncTimes,
     log::LogWriter,
     outcomes::Outcomes,
     raft_loop::RaftLoop,
     scheduler::{LogQueue, Scheduler},
+};
+pub use self::{
+    apply::{ApplyTask, Slow},
+    outcomes::{Outcome, Waiter},
+    published::{Published, RaftInbox, View},
 };
 use crate::{
     inbox::{
@@ -70,115 +62,6 @@ use crate::{
     },
     peer::{PeerNet, PeerSink, ReceivedSnapshot},
 };
-
-/// A `View` of the state machine on RocksDB.
-pub type View = kv::View<RocksEngine>;
-
-/// State that the driver threads publish to the rest of the member.
-pub struct Published {
-    /// The engine of the active state. Installing a snapshot replaces it.
-    pub engine: ArcSwap<RocksEngine>,
-    pub view: ArcSwap<View>,
-    pub status: ArcSwap<Status>,
-    pub leader: watch::Sender<u64>,
-    pub serving: watch::Sender<bool>,
-    pub watchers: Watchers,
-    /// Whether a disk is low on space. While set, flushes and deletions that free space run without delay.
-    pub is_short_of_space: AtomicBool,
-    /// Size of the applied entries that are not flushed yet.
-    pub unflushed_bytes: AtomicU64,
-    /// Maximum size of the log that the leader keeps for followers that are catching up.
-    pub catch_up_bytes_max: AtomicU64,
-    /// Whether leases must be measured before they expire.
-    pub holds_expiry: AtomicBool,
-    /// The reason why this member must stop, if any.
-    pub fatal: watch::Sender<Option<host::FatalError>>,
-    /// The peers that have rejected this member as removed, with their reasons, until that has been checked.
-    pub rejections: watch::Sender<BTreeMap<u64, String>>,
-    /// Set when this member learns that it has been removed. The string describes how the member found out.
-    pub removed: watch::Sender<Option<String>>,
-    /// Set when this member learns that the cluster has continued with another history. The string describes how.
-    pub diverged: watch::Sender<Option<String>>,
-    /// The member table that Raft currently uses.
-    pub members: watch::Sender<Arc<Membership>>,
-    /// The peers' watermarks, for the task that stores them.
-    pub watermarks: watch::Sender<Watermarks>,
-    /// Whether this member is a learner or is missing from its member table. Read on every request.
-    pub has_no_vote: AtomicBool,
-    timings: Mutex<Timings>,
-    work: Mutex<Work>,
-    fsync_times: FsyncTimes,
-    /// The state's durable index.
-    pub flushed: AtomicU64,
-    log_bytes: AtomicU64,
-    installing: AtomicU64,
-    installed: AtomicU64,
-    slow_applies: AtomicU64,
-}
-
-impl Published {
-    pub fn new(engine: RocksEngine, view: Arc<View>, status: Status) -> Self {
-        let watchers = Watchers::new(view.revision());
-        let members = Arc::clone(view.membership());
-        let has_no_vote = has_no_vote(&members, status.member_id);
-        Self {
-            engine: ArcSwap::from_pointee(engine),
-            view: ArcSwap::new(view),
-            status: ArcSwap::from_pointee(status),
-            leader: watch::Sender::new(0),
-            serving: watch::Sender::new(false),
-            watchers,
-            is_short_of_space: AtomicBool::new(false),
-            unflushed_bytes: AtomicU64::new(0),
-            holds_expiry: AtomicBool::new(false),
-            catch_up_bytes_max: AtomicU64::new(replica::limits::CATCH_UP_LOG_BYTES),
-            fatal: watch::Sender::new(None),
-            rejections: watch::Sender::default(),
-            removed: watch::Sender::new(None),
-            diverged: watch::Sender::new(None),
-            members: watch::Sender::new(members),
-            watermarks: watch::Sender::default(),
-            has_no_vote: AtomicBool::new(has_no_vote),
-            timings: Mutex::default(),
-            work: Mutex::default(),
-            fsync_times: FsyncTimes::default(),
-            flushed: AtomicU64::new(0),
-            log_bytes: AtomicU64::new(0),
-            installing: AtomicU64::new(0),
-            installed: AtomicU64::new(0),
-            slow_applies: AtomicU64::new(0),
-        }
-    }
-
-    /// Publishes a changed member table.
-    fn set_members(&self, members: Arc<Membership>) {
-        let has_no_vote = has_no_vote(&members, self.status.load().member_id);
-        self.has_no_vote.store(has_no_vote, Ordering::Relaxed);
-        self.members.send_replace(members);
-    }
-
-    /// Returns the work counters since startup.
-    pub fn work(&self) -> Work {
-        self.work.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    pub(crate) fn note(&self, note: impl FnOnce(&mut Work)) {
-        note(&mut self.work.lock().unwrap_or_else(PoisonError::into_inner));
-    }
-
-    fn record_timings(&self, observe: impl FnOnce(&mut Timings)) {
-        observe(&mut self.timings.lock().unwrap_or_else(PoisonError::into_inner));
-    }
-}
-
-/// Returns whether member `own` is a learner or is missing from `members`.
-fn has_no_vote(members: &Membership, own: u64) -> bool {
-    let own = members.members.iter().find(|member| member.id == own);
-    own.is_none_or(|own| own.is_learner)
-}
-
-/// The Raft thread's input queue.
-pub type RaftInbox = Inbox<Input<Waiter>>;
 
 /// Arguments of [`Driver::start`].
 pub struct DriverParts<L: Log> {
@@ -197,13 +80,6 @@ pub struct DriverParts<L: Log> {
     pub slow: Slow,
     pub tracer: Tracer,
     pub logger: Logger,
-}
-
-/// The durations above which an apply or a request is logged as slow.
-#[derive(Clone, Copy, Debug)]
-pub struct Slow {
-    pub apply: Duration,
-    pub request: Duration,
 }
 
 /// The running threads.

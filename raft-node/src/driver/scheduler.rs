@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-use super::log::LogTask;
+use super::log::{LogTask, Writer};
 use crate::{
     inbox::{Inbox, InlineRunner},
     sync::{
@@ -67,15 +67,6 @@ impl<T: Send> Parker for Inbox<T> {
     fn wake(&self) {
         Self::wake(self);
     }
-}
-
-/// An executor of log tasks.
-pub trait Writer {
-    /// Executes all tasks. Returns false after [`LogTask::Stop`].
-    fn execute(&mut self, tasks: Vec<LogTask>) -> bool;
-
-    /// Updates the durable-index file (MARK) if an update is due. Returns whether the file is up to date.
-    fn mark_if_due(&mut self) -> bool;
 }
 
 /// FIFO queue of log tasks.
