@@ -30,7 +30,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Local, frame, link::Link, route::Destination, snapshot::ShutdownHandle};
+use super::{frame, link::Link, local::Local, route::Destination, shutdown::ShutdownHandle};
 use crate::limits;
 
 /// The first bytes of every peer stream.
@@ -38,23 +38,6 @@ pub(super) const MAGIC: [u8; 4] = *b"DIPP";
 
 /// The peer protocol version of this build. Connections with any other version are rejected.
 pub const PROTOCOL_VERSION: u32 = 1;
-
-/// Error for a member that is already recorded with a different incarnation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OtherIncarnation {
-    /// The recorded incarnation.
-    pub known: [u8; 16],
-}
-
-/// Durable record of each member's incarnation.
-pub trait Incarnations: Send + 'static {
-    /// Durably records `incarnation` for member `id`. Fails if a different incarnation is already recorded.
-    fn learn(&mut self, id: u64, incarnation: [u8; 16]) -> Result<(), OtherIncarnation>;
-    /// Forgets members that were removed.
-    fn forget(&mut self, removed: &[u64]);
-    /// Returns all recorded incarnations.
-    fn all(&self) -> Vec<[u8; 16]>;
-}
 
 /// Why a dial failed.
 #[derive(Debug)]
@@ -79,11 +62,6 @@ impl fmt::Display for DialError {
             DialError::WrongPeer(why) => write!(f, "not the member that was dialled: {why}"),
         }
     }
-}
-
-/// Formats an incarnation for messages.
-pub(super) fn hex(incarnation: &[u8; 16]) -> String {
-    format!("{:032x}", u128::from_be_bytes(*incarnation))
 }
 
 /// Whether a Hello carries the sender's member table.

@@ -21,9 +21,9 @@ use tokio::{
 };
 
 use super::{
-    Pages,
     frame::{self, FrameError},
     handshake::DialTarget,
+    local::Pages,
     timeouts::Timeouts,
 };
 use crate::limits;
@@ -122,7 +122,7 @@ fn read_page(response: &str) -> Option<Page> {
 /// Serves `pages` for a member that has not started, and closes all other connections. At the limit on open
 /// connections it closes the oldest, so that idle ones cannot lock members out.
 pub async fn serve_pages(listener: Listener, pages: Pages) -> Result<(), String> {
-    let (socket, mut requests) = (super::into_tokio(listener.socket)?, JoinSet::new());
+    let (socket, mut requests) = (into_tokio(listener.socket)?, JoinSet::new());
     let mut oldest_first = VecDeque::<AbortHandle>::new();
     loop {
         let Ok((stream, _)) = socket.accept().await else {
@@ -198,6 +198,13 @@ fn reply(cluster_id: u64, page: Option<String>) -> String {
         "HTTP/1.1 {status}\r\n{CLUSTER_ID}: {cluster_id:x}\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\n\
          Connection: close\r\n\r\n{body}"
     )
+}
+
+pub(super) fn into_tokio(listener: std::net::TcpListener) -> Result<tokio::net::TcpListener, String> {
+    listener
+        .set_nonblocking(true)
+        .and_then(|()| tokio::net::TcpListener::from_std(listener))
+        .map_err(|error| format!("cannot listen for peers: {error}"))
 }
 
 #[cfg(test)]

@@ -35,11 +35,11 @@ use tokio::{
 };
 
 use super::{
-    Local,
     frame::{self, FrameError},
     handshake, http,
     link::{Accepted, Link},
     liveness::{KEEPALIVE, KEEPALIVE_FROM},
+    local::Local,
     snapshot_receiver,
 };
 use crate::limits;

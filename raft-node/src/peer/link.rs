@@ -35,12 +35,14 @@ use tokio::{
 };
 
 use super::{
-    PeerUrls,
     frame::{self, HEADER_BYTES},
     resolver::Resolver,
     route::Route,
 };
 use crate::limits;
+
+/// A member's id and its peer URLs (`http://host:port`).
+pub type PeerUrls = (u64, Vec<String>);
 
 /// Number of buckets in [`RoundTrips`]: 0.1 ms doubling up to 3.3 s, as in etcd, plus an overflow bucket.
 pub const RTT_BUCKETS: usize = 17;

@@ -18,7 +18,7 @@ use proto::{node::Lane, stream::Stream};
 use slog::warn;
 use tokio::time::{Duration, Instant, timeout_at};
 
-use super::{Local, handshake, link::Link};
+use super::{handshake, link::Link, local::Local};
 
 /// The timestamp of a keepalive, which is a pong that answers no ping.
 pub(super) const KEEPALIVE: u64 = u64::MAX;

@@ -12,8 +12,7 @@
 //! The replica chooses each message's lane, handles responses and decides when to send a snapshot.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
-    net::TcpListener,
+    collections::BTreeMap,
     path::PathBuf,
     sync::{
         Arc, Mutex, PoisonError,
@@ -25,7 +24,7 @@ use std::{
 
 use api::tls::{Acceptor, Listener, Tls};
 use arc_swap::ArcSwap;
-use proto::node::{Membership, PeerFrame, Refusal};
+use proto::node::{Membership, PeerFrame};
 use slog::Logger;
 use tokio::{
     sync::{mpsc, watch},
@@ -39,36 +38,37 @@ pub mod frame;
 mod handshake;
 mod http;
 mod inbound;
+mod incarnations;
+mod incoming;
 mod link;
 mod liveness;
+mod local;
 mod outbound;
 mod progress;
 mod provisional;
 mod resolver;
 mod route;
+mod shutdown;
+mod sink;
 mod snapshot;
 mod snapshot_receiver;
 mod timeouts;
 
-pub use handshake::{Incarnations, OtherIncarnation, PROTOCOL_VERSION};
+pub use handshake::PROTOCOL_VERSION;
 pub use http::{NOT_A_MEMBER, Page, http_get, http_get_within, serve_pages};
-pub use link::{PeerCounts, RTT_BUCKETS, RoundTrips, Sent};
+pub use incarnations::{Incarnations, OtherIncarnation};
+pub use link::{PeerCounts, PeerUrls, RTT_BUCKETS, RoundTrips, Sent};
+pub use local::{IsDeclared, Pages};
 pub use proto::node::Lane;
-pub use snapshot::{ReceivedSnapshot, SnapshotSource};
+pub use sink::{PeerSink, ReceivedSnapshot};
+pub use snapshot::SnapshotSource;
 
+use http::into_tokio;
+use incoming::SnapshotReceiver;
 use link::Link;
+use local::Local;
 use provisional::ProvisionalPeers;
-use snapshot_receiver::SnapshotReceiver;
 use timeouts::Timeouts;
-
-/// A member's id and its peer URLs (`http://host:port`).
-pub type PeerUrls = (u64, Vec<String>);
-
-/// Returns the JSON body for a `GET` of a path, or `None` for 404.
-pub type Pages = Arc<dyn Fn(&str) -> Option<String> + Send + Sync>;
-
-/// Returns whether a peer URL can belong to this cluster. With automatic membership, only the declared URLs can.
-pub type IsDeclared = Box<dyn Fn(&str) -> bool + Send + Sync>;
 
 /// Configuration of a [`PeerNet`].
 pub struct PeerConfig {
@@ -103,31 +103,6 @@ pub struct PeerConfig {
     pub is_declared: IsDeclared,
 }
 
-/// Receives events from the peer thread. Calls must not block, because they would delay heartbeats.
-pub trait PeerSink: Send + Sync + 'static {
-    /// Delivers a frame from a known member. The frames of one lane arrive in order.
-    fn frame(&self, from: u64, frame: PeerFrame);
-    /// Signals that all frames received so far have been delivered.
-    fn flush_inbox(&self);
-    /// Reports that both lanes to `peer` are open.
-    fn connected(&self, peer: u64);
-    /// Reports that `peer` responded to a ping on `Lane::Urgent` after `time`.
-    fn round_trip(&self, peer: u64, time: Duration);
-    /// Reports that a dial failed, or that a stream in either direction ended. Queued and in-flight frames may be lost.
-    fn unreachable(&self, peer: u64);
-    /// Reports that the peer's process has exited: its streams are closed in both directions, and its port refuses
-    /// connections.
-    fn gone(&self, peer: u64);
-    /// Reports that the cluster knows this member with a different data directory. The process must exit with `reason`.
-    fn amnesia(&self, reason: String);
-    /// Reports that `peer` rejects this member as removed.
-    fn removed(&self, peer: u64, reason: String);
-    /// Delivers a snapshot that has been received, verified and fsynced. The sink now owns its directory.
-    fn snapshot_received(&self, from: u64, snapshot: ReceivedSnapshot);
-    /// Reports the outcome of `send_snapshot`. The source directory may now be removed.
-    fn snapshot_sent(&self, to: u64, ok: bool);
-}
-
 /// Transport counters since startup.
 #[derive(Clone, Debug, Default)]
 pub struct PeerStats {
@@ -140,69 +115,10 @@ pub struct PeerStats {
 
 /// The peer transport, which owns this member's connections to and from all other members.
 pub struct PeerNet {
-    pub(in crate::peer) local: Arc<Local>,
+    local: Arc<Local>,
     peers: watch::Sender<Vec<PeerUrls>>,
     transfers: mpsc::Sender<(u64, SnapshotSource)>,
     thread: thread::JoinHandle<()>,
-}
-
-/// State shared by all tasks of the peer thread.
-struct Local {
-    cluster_id: u64,
-    member_id: u64,
-    incarnation: [u8; 16],
-    /// Random ID of this process. See `route`.
-    process: u64,
-    is_declared: IsDeclared,
-    known: Mutex<Box<dyn Incarnations>>,
-    table: ArcSwap<Membership>,
-    provisional: ProvisionalPeers,
-    timeouts: Timeouts,
-    frame_bytes_max: usize,
-    urgent_bytes_max: usize,
-    bulk_bytes_max: usize,
-    pages: Pages,
-    tls: Option<Arc<Tls>>,
-    sink: Arc<dyn PeerSink>,
-    logger: Logger,
-    /// The link to each peer. Written by the peer thread, and read by the driver without a lock.
-    links: ArcSwap<BTreeMap<u64, Arc<Link>>>,
-    snapshot_receiver: SnapshotReceiver,
-    garbage: AtomicU64,
-    refused: AtomicU64,
-    /// The latest refusals that were logged, with the process that got each.
-    logged_refusals: Mutex<VecDeque<(u64, Refusal)>>,
-}
-
-impl Local {
-    fn link(&self, peer: u64) -> Option<Arc<Link>> {
-        self.links.load().get(&peer).cloned()
-    }
-
-    /// Returns the timeouts for an open connection to or from `link`'s peer.
-    fn timeouts_of(&self, link: &Link) -> Timeouts {
-        let round_trip = Duration::from_micros(link.round_trip_us.load(Ordering::Relaxed));
-        self.timeouts.for_round_trip(round_trip)
-    }
-
-    /// Durably records a peer's incarnation. If a different incarnation is already recorded, returns an error that
-    /// includes the recorded incarnation.
-    fn learn(&self, peer: u64, incarnation: &[u8]) -> Result<(), String> {
-        let incarnation: [u8; 16] = incarnation
-            .try_into()
-            .map_err(|_| format!("an incarnation of {} bytes, expected 16", incarnation.len()))?;
-        self.known
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .learn(peer, incarnation)
-            .map_err(|known| {
-                format!(
-                    "member {peer:x} is known with incarnation {}, not {}",
-                    handshake::hex(&known.known),
-                    handshake::hex(&incarnation)
-                )
-            })
-    }
 }
 
 impl PeerNet {
@@ -341,13 +257,21 @@ impl PeerNet {
         // A panic aborts the process, unless the files are lost.
         drop(thread.join());
     }
-}
 
-fn into_tokio(listener: TcpListener) -> Result<tokio::net::TcpListener, String> {
-    listener
-        .set_nonblocking(true)
-        .and_then(|()| tokio::net::TcpListener::from_std(listener))
-        .map_err(|error| format!("cannot listen for peers: {error}"))
+    /// Queues a frame on a peer's urgent or bulk lane, or drops it. Never blocks. [`Self::flush`] sends it.
+    pub fn send(&self, to: u64, lane: Lane, frame: PeerFrame) -> Sent {
+        match self.local.links.load().get(&to) {
+            Some(link) => link.push(lane, frame),
+            None => Sent::Dropped,
+        }
+    }
+
+    /// Sends the queued frames without blocking.
+    pub fn flush(&self) {
+        for link in self.local.links.load().values() {
+            link.flush();
+        }
+    }
 }
 
 /// Runs the peer thread, which owns every task, until the `PeerNet` is dropped.

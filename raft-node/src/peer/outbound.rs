@@ -21,30 +21,14 @@ use tokio::{
 };
 
 use super::{
-    Local, PeerNet, Sent, frame,
+    frame,
     handshake::{self, DialError, Dialled, Greeting},
     link::{Link, Queue},
     liveness::{KEEPALIVE, Liveness},
+    local::Local,
     route::Destination,
 };
 use crate::limits;
-
-impl PeerNet {
-    /// Queues a frame on a peer's urgent or bulk lane, or drops it. Never blocks. [`Self::flush`] sends it.
-    pub fn send(&self, to: u64, lane: Lane, frame: PeerFrame) -> Sent {
-        match self.local.links.load().get(&to) {
-            Some(link) => link.push(lane, frame),
-            None => Sent::Dropped,
-        }
-    }
-
-    /// Sends the queued frames without blocking.
-    pub fn flush(&self) {
-        for link in self.local.links.load().values() {
-            link.flush();
-        }
-    }
-}
 
 /// Keeps one lane to a peer connected for as long as the peer is a member.
 pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {

@@ -20,7 +20,6 @@
 use std::{
     fs::{self, File},
     io::{self, Read},
-    net::{Shutdown, TcpStream as StdTcpStream},
     path::{Path, PathBuf},
     sync::Arc,
     time::Instant,
@@ -39,11 +38,12 @@ use tokio::{task::spawn_blocking, time::sleep};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{
-    Local,
     frame::{self, FrameError},
     handshake::{self, DialError},
     link::Link,
+    local::Local,
     progress::Progress,
+    shutdown::ShutdownOnDrop,
 };
 use crate::limits;
 
@@ -60,15 +60,6 @@ pub struct SnapshotSource {
     pub install: Bytes,
 }
 
-/// A checkpoint that has been received completely. Every file has been verified and fsynced.
-#[derive(Clone, Debug)]
-pub struct ReceivedSnapshot {
-    pub index: u64,
-    pub term: u64,
-    pub directory: PathBuf,
-    pub install: Bytes,
-}
-
 /// The result of one attempt to send a snapshot.
 enum Outcome {
     Received,
@@ -79,31 +70,6 @@ enum Outcome {
         had: u64,
         why: String,
     },
-}
-
-/// A second handle to a transfer's socket, for ending the transfer from another thread.
-#[derive(Clone)]
-pub(super) struct ShutdownHandle(Arc<StdTcpStream>);
-
-impl ShutdownHandle {
-    pub fn new(handle: StdTcpStream) -> ShutdownHandle {
-        ShutdownHandle(Arc::new(handle))
-    }
-
-    /// Shuts down the socket, so that the transfer thread's reads and writes fail.
-    pub fn shut_down(&self) {
-        // Fails only if the peer has already closed the connection.
-        let _closed = self.0.shutdown(Shutdown::Both);
-    }
-}
-
-/// Shuts down the socket when the task that owns the transfer ends or is aborted.
-pub(super) struct ShutdownOnDrop(pub ShutdownHandle);
-
-impl Drop for ShutdownOnDrop {
-    fn drop(&mut self) {
-        self.0.shut_down();
-    }
 }
 
 /// Sends a snapshot, reconnecting as needed, and reports the result to the sink.
