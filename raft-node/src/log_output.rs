@@ -11,6 +11,7 @@
 
 mod file;
 mod raft_text;
+mod time;
 
 use std::{
     io::{self, Write},
@@ -24,10 +25,10 @@ use std::{
 };
 
 use host::{StartError, audit::SharedOutput, pinned::with_configured_paths};
-use jiff::Timestamp;
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
 use self::file::LogFile;
+pub use self::time::rfc3339;
 use crate::{
     config::{LogConfig, LogFormat, LogOutput},
     limits::LOG_LINES_QUEUED_MAX,
@@ -308,11 +309,6 @@ impl Serializer for Line {
         self.text(key.as_ref(), &text);
         Ok(())
     }
-}
-
-/// Formats a time as `2026-12-20T02:03:04.567Z`.
-pub fn rfc3339(now: SystemTime) -> String {
-    format!("{:.3}", Timestamp::try_from(now).unwrap_or_default())
 }
 
 #[cfg(test)]

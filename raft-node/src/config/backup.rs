@@ -8,7 +8,7 @@ use std::{path::Path, time::Duration};
 use archive::{Archive, Recipients};
 use host::{Cause, StartError, backup::Schedule};
 
-use super::{LogNote, checks, flag_values::Values, flags::variable, values};
+use super::{LogNote, checks, flag_values::Values, given::variable, values};
 use crate::limits::{BACKUP_INTERVAL_MIN, BACKUPS_KEPT_MAX};
 
 /// The flags whose default is unsafe for an operator who meant to set them: it writes plaintext, or keeps fewer backups.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use host::{Cause, StartError};
 use replica::limits::TICK;
 
-use super::flags::Value;
+use super::given::Value;
 use crate::limits::ELECTION_TIMEOUT_MAX;
 
 /// Minimum number of heartbeat intervals in an election timeout, as in etcd.

@@ -17,7 +17,7 @@ use host::{Cause, StartError};
 use super::{
     LogNote,
     document::{self, EXPANSION_MAX, Node, Part, TOO_MANY_ALIASES},
-    flags::{self, Value},
+    given::{FlagMap, Value},
     nearest::nearest,
     table::{FLAGS, Flag, Kind},
     text, values,
@@ -69,7 +69,7 @@ const SECTIONS: &[Section] = &[
 /// The flag values and log notes from a configuration file.
 #[derive(Debug, Default)]
 pub struct FromFile {
-    pub values: flags::FlagMap,
+    pub values: FlagMap,
     pub notes: Vec<LogNote>,
 }
 

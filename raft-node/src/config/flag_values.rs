@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use host::{ListenSocket, ListenUrl, StartError, Url, url};
 
-use super::{Effect, FLAGS, checks, flags::Value, nearest::suggestion, values};
+use super::{Effect, FLAGS, checks, given::Value, nearest::suggestion, values};
 
 /// Flags that also accept Unix sockets.
 const FOR_CLIENTS: [&str; 2] = ["listen-client-urls", "listen-client-http-urls"];

@@ -14,6 +14,7 @@ mod file;
 mod flag_values;
 mod flags;
 mod gates;
+mod given;
 mod logging;
 mod nearest;
 mod replaced;
@@ -218,7 +219,7 @@ impl Config {
     }
 
     fn with_notes(
-        mut values: flags::FlagMap,
+        mut values: given::FlagMap,
         mut notes: Vec<LogNote>,
     ) -> Result<(Box<Self>, Vec<LogNote>), StartError> {
         spelling::normalize(&mut values);

@@ -8,7 +8,7 @@ use replica::limits::TICK;
 use super::{
     LogNote,
     checks::ELECTION_HEARTBEATS_MIN,
-    flags::{FlagMap, Value},
+    given::{FlagMap, Value},
     table::FLAGS,
     values,
 };

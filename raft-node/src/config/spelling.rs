@@ -1,7 +1,7 @@
 //! Rewrites the other spellings that etcd accepts for a value to the one that the `config` module interprets.
 
 use super::{
-    flags::FlagMap,
+    given::FlagMap,
     table::{FLAGS, Flag},
     values,
 };
