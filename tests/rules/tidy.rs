@@ -117,10 +117,14 @@ fn every_rust_file_passes_the_source_lints() {
 fn files_of_a_crate_have_no_import_cycle() {
     let sources = rust_files();
     let crates = [
+        "client/dipperctl/src",
         "client/src",
         "kv/src",
         "raft-node/api/src",
+        "raft-node/archive/src",
+        "raft-node/host/src",
         "raft-node/replica/src",
+        "raft-node/src",
         "raft-node/watch/src",
     ];
     assert_none(

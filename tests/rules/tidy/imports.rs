@@ -31,16 +31,19 @@ struct Crate<'a> {
     modules: BTreeMap<Path<'a>, Module<'a>>,
 }
 
-/// Returns the cycles of the library whose `lib.rs` is in `directory`: for each file, the shortest cycle in which it
-/// sorts first. A cycle is allowed if all its files are in the same one of the `exempt` modules.
+/// Returns the cycles of the crate whose root is in `directory`: for each file, the shortest cycle in which it sorts
+/// first. A cycle is allowed if all its files are in the same one of the `exempt` modules.
+///
+/// The root is `lib.rs`, or `main.rs` without one. A binary beside a library is in no cycle, because the library cannot
+/// import it.
 pub fn cycles(directory: &str, sources: &[Source], exempt: &[&str]) -> Vec<String> {
-    let mut library = Crate {
+    let mut files = Crate {
         directory,
         sources,
         modules: BTreeMap::new(),
     };
-    library.add_file(&[]);
-    let graph = library.graph();
+    files.add_file(&[]);
+    let graph = files.graph();
     graph
         .keys()
         .filter_map(|file| shortest_cycle(&graph, file, exempt))
@@ -73,8 +76,15 @@ impl<'a> Crate<'a> {
     /// Adds the module `at` from its own file, and its submodules.
     fn add_file(&mut self, at: &[&'a str]) {
         let stem = [&[self.directory], at].concat().join("/");
-        let names = [".rs", "/mod.rs", "/lib.rs"].map(|suffix| format!("{stem}{suffix}"));
-        let source = self.sources.iter().find(|source| names.contains(&source.path));
+        let suffixes = if at.is_empty() {
+            ["/lib.rs", "/main.rs"]
+        } else {
+            [".rs", "/mod.rs"]
+        };
+        let source = suffixes.iter().find_map(|suffix| {
+            let path = format!("{stem}{suffix}");
+            self.sources.iter().find(|source| source.path == path)
+        });
         let source = source.unwrap_or_else(|| panic!("the module {stem} has no file"));
         self.add_module(at, &source.path, &mut &tokens(&source.shipped)[..]);
     }
@@ -225,6 +235,18 @@ fn cycle_is_allowed_only_within_an_exempt_module() {
         let sources = files.map(|(path, text)| Source::new(path, text));
         assert_eq!(cycles("src", &sources, &["src/a"]).len(), count, "{code}");
     }
+}
+
+#[test]
+fn root_is_the_library_or_else_the_binary() {
+    let files = [
+        ("src/a.rs", "use crate::Root;"),
+        ("src/main.rs", "mod a; use a::A;"),
+        ("src/lib.rs", "mod a;"),
+    ];
+    let sources = files.map(|(path, text)| Source::new(path, text));
+    assert_eq!(cycles("src", &sources[..2], &[]).len(), 1);
+    assert_eq!(cycles("src", &sources, &[]), [""; 0]);
 }
 
 #[test]
