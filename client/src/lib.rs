@@ -94,7 +94,8 @@ pub use client::{Client, ClientBuilder};
 pub use concurrency::{
     election::{Election, Leadership},
     lock::{Lock, LockGuard},
-    queue::{Leaders, Place},
+    observer::Leaders,
+    queue::Place,
 };
 pub use conditional::Swap;
 pub use connection_state::ConnectionState;

@@ -6,4 +6,5 @@
 pub(crate) mod election;
 mod holder;
 pub(crate) mod lock;
+pub(crate) mod observer;
 pub(crate) mod queue;

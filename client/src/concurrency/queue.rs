@@ -7,24 +7,18 @@
 //! Every [`Place`] has its own lease and therefore its own key, which is deleted only when that lease ends. A delayed
 //! request from one `Place` cannot affect another.
 
-use std::{collections::VecDeque, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, stream};
-use proto::{
-    etcdserverpb::{
-        LeaseGrantResponse, RangeResponse, ResponseHeader,
-        range_request::{SortOrder, SortTarget},
-        response_op::Response,
-        watch_create_request::FilterType,
-    },
-    mvccpb::event::EventType,
+use proto::etcdserverpb::{
+    LeaseGrantResponse, ResponseHeader,
+    range_request::{SortOrder, SortTarget},
+    response_op::Response,
+    watch_create_request::FilterType,
 };
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    Client, Compare, Error, Get, IntoBytes, KeepAlive, KeepAliveState, ServerError, Watcher, lease::lease_not_found,
-};
+use crate::{Client, Compare, Error, Get, IntoBytes, KeepAlive, KeepAliveState, ServerError, lease::lease_not_found};
 
 /// Delay before a holder reopens the watch on its own key after that watch fails.
 const WATCH_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -103,16 +97,6 @@ impl Client {
             ttl: Duration::from_secs(granted.ttl.unsigned_abs()),
             alive,
         })
-    }
-
-    /// Observes the current and future leaders of the election `name`.
-    pub fn leaders<K>(&self, name: impl IntoBytes<K>) -> Leaders {
-        Leaders {
-            client: self.clone(),
-            name: name.into_shared(),
-            leader: None,
-            pending: VecDeque::new(),
-        }
     }
 
     /// Revokes `lease`, and treats a lease that no longer exists as success. Retries after [`Error::UnknownOutcome`]
@@ -258,78 +242,6 @@ impl Place {
     }
 }
 
-/// An observer of an election, created by [`Election::observe`](crate::Election::observe) or [`Client::leaders`].
-#[derive(Debug)]
-pub struct Leaders {
-    client: Client,
-    name: Bytes,
-    /// A watch on the current leader's key.
-    leader: Option<Watcher>,
-    pending: VecDeque<RangeResponse>,
-}
-
-impl Leaders {
-    /// Waits for the next update and returns the leader's key and value. The first call returns the current leader.
-    /// Later calls return each newly proclaimed value and each new leader.
-    pub async fn next(&mut self) -> Result<RangeResponse, Error> {
-        loop {
-            if let Some(pending) = self.pending.pop_front() {
-                return Ok(pending);
-            }
-            match &mut self.leader {
-                None => self.find().await?,
-                Some(leader) => match leader.next().await {
-                    Some(Ok(batch)) => {
-                        for event in batch.events {
-                            if event.r#type() == EventType::Delete {
-                                self.leader = None;
-                                break;
-                            }
-                            self.pending.push_back(RangeResponse {
-                                header: Some(batch.header),
-                                count: 1,
-                                kvs: event.kv.into_iter().collect(),
-                                more: false,
-                            });
-                        }
-                    }
-                    // The events were compacted: start again from the current leader.
-                    Some(Err(Error::Compacted { .. })) | None => self.leader = None,
-                    Some(Err(error)) => return Err(error),
-                },
-            }
-        }
-    }
-
-    /// Returns the updates as a [`Stream`], which ends after the first error.
-    pub fn into_stream(self) -> impl Stream<Item = Result<RangeResponse, Error>> + Send + Unpin {
-        Box::pin(stream::try_unfold(self, |mut leaders| async move {
-            Ok(Some((leaders.next().await?, leaders)))
-        }))
-    }
-
-    async fn find(&mut self) -> Result<(), Error> {
-        let first = self.client.first_in_queue(&self.name).await?;
-        let next = revision(first.header.as_ref()) + 1;
-        if let Some(leader) = first.kvs.first() {
-            self.leader = Some(self.client.watch(leader.key.clone()).start_revision(next).await?);
-            self.pending.push_back(first);
-            return Ok(());
-        }
-        let prefix = [&self.name[..], b"/"].concat();
-        let candidates = self
-            .client
-            .watch(prefix)
-            .prefix()
-            .start_revision(next)
-            .filter(FilterType::Nodelete);
-        match candidates.await?.next().await {
-            Some(Err(Error::Compacted { .. }) | Ok(_)) | None => Ok(()),
-            Some(Err(error)) => Err(error),
-        }
-    }
-}
-
 async fn lost(state: &mut tokio::sync::watch::Receiver<KeepAliveState>) -> Error {
     let is_lost = |state: &KeepAliveState| matches!(state, KeepAliveState::Lost(_));
     match state.wait_for(is_lost).await.as_deref() {
@@ -338,6 +250,6 @@ async fn lost(state: &mut tokio::sync::watch::Receiver<KeepAliveState>) -> Error
     }
 }
 
-fn revision(header: Option<&ResponseHeader>) -> i64 {
+pub(super) fn revision(header: Option<&ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
