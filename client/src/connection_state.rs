@@ -1,6 +1,7 @@
 //! Reports whether the cluster can serve a client. A watch hides outages, so it looks the same as a quiet one.
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use tokio::time::timeout_at;
 
 use crate::{Client, Error, transport::probe::probe};
 
@@ -17,8 +18,10 @@ pub enum ConnectionState {
 }
 
 impl Client {
-    /// Checks the connection to the cluster, for example in a readiness probe. This normally takes one request.
+    /// Checks the connection to the cluster, for example in a readiness probe. This normally takes one request,
+    /// and never longer than the call deadline.
     pub async fn connection_state(&self) -> ConnectionState {
+        let deadline = self.transport.deadline();
         match self.status().await {
             Ok(status) if status.leader != 0 => return ConnectionState::Ready,
             Ok(_) => {}
@@ -26,7 +29,7 @@ impl Client {
         }
         let endpoints = self.transport.route.endpoints();
         let mut reports: FuturesUnordered<_> = endpoints.iter().map(|endpoint| probe(endpoint)).collect();
-        while let Some(report) = reports.next().await {
+        while let Ok(Some(report)) = timeout_at(deadline, reports.next()).await {
             if report.is_some_and(|report| report.leader != 0) {
                 return ConnectionState::Ready;
             }

@@ -18,6 +18,8 @@ use tonic::{Code, Status};
 /// Metadata key under which a Dipper member attaches the leader's client URL to an error.
 pub(crate) const LEADER_HINT: &str = "dipper-leader";
 
+const FAILED_CONDITION: &str = "a condition of the update is false, so nothing was written";
+
 /// An error returned by a [`Client`](crate::Client) call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
@@ -84,6 +86,35 @@ impl Error {
     /// Returns true for [`Error::UnknownOutcome`]: the write may or may not have been applied.
     pub fn is_unknown_outcome(&self) -> bool {
         matches!(self, Self::UnknownOutcome { .. })
+    }
+
+    /// Returns whether [`Stm::run`](crate::Stm::run) wrote nothing because a condition of
+    /// [`Stm::when`](crate::Stm::when) was false.
+    pub fn is_failed_condition(&self) -> bool {
+        matches!(self, Self::Server { text, .. } if text == FAILED_CONDITION)
+    }
+
+    /// Returns whether the cluster was unreachable, overloaded or without a leader, as opposed to rejecting the
+    /// request.
+    pub(crate) fn is_outage(&self) -> bool {
+        match self {
+            Self::Unavailable { .. } | Self::Timeout { .. } | Self::UnknownOutcome { .. } => true,
+            Self::Server { row: Some(row), .. } => {
+                classify_server_error(row) != Disposition::Final || *row == proto::Error::RequestTooManyRequests
+            }
+            Self::Server { code, .. } => matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled),
+            Self::Compacted { .. } | Self::BadEndpoint { .. } => false,
+        }
+    }
+
+    pub(crate) fn failed_condition() -> Self {
+        Self::from_text(Code::FailedPrecondition, FAILED_CONDITION)
+    }
+
+    /// Returns the error of a handle whose background task was dropped with its runtime.
+    pub(crate) fn runtime_gone() -> Self {
+        let cause = "the tokio runtime of the background task has shut down".to_owned();
+        Self::Unavailable { cause }
     }
 
     /// Parses an error message that etcd sends outside a gRPC status, such as a watch's `cancel_reason`.

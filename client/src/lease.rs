@@ -29,6 +29,7 @@ use crate::{
     error::from_status,
     transport::{
         attempt::request_under,
+        backoff::Backoff,
         leader,
         retry::{self, LastError, ROUND_PAUSE},
         route::{Endpoint, Failure, failure_of},
@@ -201,9 +202,15 @@ pub struct KeepAlive {
 }
 
 impl KeepAlive {
-    /// Returns the current state.
+    /// Returns the current state. The lease counts as lost once the task's runtime has shut down.
     pub fn state(&self) -> KeepAliveState {
-        self.state.borrow().clone()
+        let has_exited = self.state.has_changed().is_err();
+        match &*self.state.borrow() {
+            KeepAliveState::Starting | KeepAliveState::Alive(_) if has_exited => {
+                KeepAliveState::Lost(Error::runtime_gone())
+            }
+            state => state.clone(),
+        }
     }
 
     /// Returns a receiver of state changes that does not borrow the handle.
@@ -211,7 +218,8 @@ impl KeepAlive {
         self.state.clone()
     }
 
-    /// Waits for the next renewal or the loss of the lease. Returns `None` after the loss has been reported.
+    /// Waits for the next renewal or the loss of the lease. Returns `None` after the loss has been reported, or once
+    /// the task's runtime has shut down.
     pub async fn changed(&mut self) -> Option<KeepAliveState> {
         self.state.changed().await.ok()?;
         Some(self.state.borrow_and_update().clone())
@@ -243,6 +251,7 @@ impl Renewal {
         let mut lost_at = self.client.transport.deadline();
         let mut last_error = LastError::default();
         let mut response_timeout = RESPONSE_TIMEOUT;
+        let mut backoff = Backoff::for_streams();
         while Instant::now() < lost_at {
             let mut endpoint = leader::write_endpoint(&self.client.transport).await;
             let connected = timeout_at(lost_at, retry::connected(&self.client.transport, &endpoint)).await;
@@ -270,6 +279,7 @@ impl Renewal {
                     // failed member quickly. If the stream timed out without a renewal, wait longer next time.
                     if lost_at != was_lost_at {
                         (response_timeout, last_error) = (RESPONSE_TIMEOUT, LastError::default());
+                        backoff.reset();
                     } else if began.elapsed() >= response_timeout {
                         response_timeout += RESPONSE_TIMEOUT;
                     }
@@ -287,7 +297,9 @@ impl Renewal {
                 StreamEnd::TtlElapsed => {}
             }
             self.client.transport.route.failed(&endpoint, failure);
-            sleep(ROUND_PAUSE).await;
+            // Keep trying often near the end of the TTL, so that the backoff does not cost the lease.
+            let delay_max = lost_at.saturating_duration_since(Instant::now()) / 4;
+            sleep(backoff.next_delay().min(delay_max.max(ROUND_PAUSE))).await;
         }
         let error = self.client.transport.deadline_error(last_error.error);
         tracing::warn!(lease_id = self.id, %error, "lease lost");

@@ -9,6 +9,7 @@ mod timeline;
 use std::{
     pin::Pin,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -18,13 +19,15 @@ use proto::{
     mvccpb::Event,
 };
 
+pub(crate) use self::read_ahead::Delivery;
 use self::{
-    read_ahead::{ReadAhead, Reader},
+    read_ahead::{ReadAhead, Reader, Reconnects},
     timeline::Timeline,
 };
 use crate::{
     Client, Error, IntoBytes,
     keys::{first_key, prefix_pair},
+    transport::backoff::Backoff,
 };
 
 /// A watch request, created by [`Client::watch`]. Await it or call [`Watch::open`] to start watching.
@@ -34,6 +37,7 @@ pub struct Watch<'a> {
     client: &'a Client,
     request: WatchCreateRequest,
     timeline: Timeline,
+    reconnects: Reconnects,
 }
 
 impl Client {
@@ -49,6 +53,7 @@ impl Client {
             client: self,
             request,
             timeline: Timeline::default(),
+            reconnects: Reconnects::Hidden,
         }
     }
 }
@@ -105,6 +110,12 @@ impl Watch<'_> {
         self
     }
 
+    /// Makes [`Watcher::poll_delivery`] report each interruption and each new stream.
+    pub(crate) fn report_reconnects(mut self) -> Self {
+        self.reconnects = Reconnects::Reported;
+        self
+    }
+
     /// Starts the watch and waits up to the call deadline for a member to confirm it.
     ///
     /// Every matching change made after this returns will be delivered.
@@ -113,9 +124,10 @@ impl Watch<'_> {
             client,
             mut request,
             mut timeline,
+            reconnects,
         } = self;
         client.add_prefix(&mut request)?;
-        let mut reader = Reader::new(client.clone(), request.clone(), timeline);
+        let mut reader = Reader::new(client.clone(), request.clone(), timeline, reconnects);
         let header;
         (header, request.start_revision) = reader.open().await?;
         timeline.record(&header);
@@ -124,7 +136,9 @@ impl Watch<'_> {
             request,
             header,
             timeline,
-            ahead: reader.start(),
+            reconnects,
+            restarts: Backoff::default(),
+            ahead: reader.start(Duration::ZERO),
         })
     }
 }
@@ -156,6 +170,9 @@ pub struct Watcher {
     request: WatchCreateRequest,
     header: ResponseHeader,
     timeline: Timeline,
+    reconnects: Reconnects,
+    /// Delays the new task of an application that keeps reading after an error.
+    restarts: Backoff,
     ahead: ReadAhead,
 }
 
@@ -178,7 +195,7 @@ impl Watcher {
     ///
     /// Returns [`Error::Compacted`] if the next revision has been compacted, and [`Error::Server`] if the server
     /// rejects the watch. The client does not retry these errors automatically. Calling `next` again reopens the watch
-    /// at the same revision.
+    /// at the same revision, after a backoff. Returns [`Error::Unavailable`] if the caller's runtime has shut down.
     ///
     /// A restore from a backup also causes [`Error::Compacted`], because the history that the watch followed is gone.
     /// Read the keys again, and start a new watch.
@@ -190,6 +207,35 @@ impl Watcher {
     pub fn request_progress(&mut self) {
         self.ahead.request_progress();
     }
+
+    pub(crate) fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Poll<Delivery> {
+        let mut read = ready!(self.ahead.poll_next(cx));
+        if read.is_none() {
+            // The task has exited after an error or because its runtime shut down. Start a new one.
+            let reader = Reader::new(
+                self.client.clone(),
+                self.request.clone(),
+                self.timeline,
+                self.reconnects,
+            );
+            self.ahead = reader.start(self.restarts.next_delay());
+            read = ready!(self.ahead.poll_next(cx));
+        }
+        // A runtime that has shut down drops a new task immediately.
+        let Some(read) = read else {
+            return Poll::Ready(Delivery::Failed(Error::runtime_gone()));
+        };
+        self.header = read.header;
+        self.request.start_revision = read.next;
+        self.timeline = read.timeline;
+        Poll::Ready(match read.delivery {
+            Delivery::Events(events) => {
+                self.restarts.reset();
+                Delivery::Events(self.client.strip_prefix(events))
+            }
+            other => other,
+        })
+    }
 }
 
 impl Stream for Watcher {
@@ -197,16 +243,15 @@ impl Stream for Watcher {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(read) = ready!(self.ahead.poll_next(cx)) {
-                let header = read.header;
-                self.header = header;
-                self.request.start_revision = read.next;
-                self.timeline = read.timeline;
-                let events = read.events.map(|events| self.client.strip_prefix(events));
-                return Poll::Ready(Some(events.map(|events| Batch { header, events })));
-            }
-            // The task has exited after an error or because its runtime shut down. Start a new one.
-            self.ahead = Reader::new(self.client.clone(), self.request.clone(), self.timeline).start();
+            let batch = match ready!(self.poll_delivery(cx)) {
+                Delivery::Events(events) => Ok(Batch {
+                    header: self.header,
+                    events,
+                }),
+                Delivery::Failed(error) => Err(error),
+                Delivery::Interrupted(_) | Delivery::Resumed => continue,
+            };
+            return Poll::Ready(Some(batch));
         }
     }
 }

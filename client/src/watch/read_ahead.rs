@@ -6,7 +6,7 @@
 //! events ... 7, 8, 9      next = 10                       a revision split across fragments is held until complete
 //! progress at 12          next = 13                       all events up to 12 have been received
 //! quiet for a minute      request progress, so that `next` stays ahead of compactions
-//! stream lost             reopen on another member with start_revision = next
+//! stream lost             back off, and reopen on another member with start_revision = next
 //! member evicted          the same, when the member is drained or silent and another is not
 //! buffer full             close the stream, wait until half the buffer is free, reopen with start_revision = next
 //! ```
@@ -20,6 +20,7 @@
 use std::{
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use prost::Message;
@@ -42,8 +43,9 @@ use super::{
 use crate::{
     Client, Error,
     transport::{
+        backoff::Backoff,
         nearest,
-        retry::{self, LastError, ROUND_PAUSE},
+        retry::{self, LastError},
         route::{Endpoint, Failure},
         silence,
     },
@@ -52,6 +54,9 @@ use crate::{
 /// Number of keepalive intervals after which a quiet watch requests progress. By default a server reports it only
 /// every 10 minutes, and Kubernetes keeps 5 minutes of history.
 const QUIET_INTERVALS: u32 = 10;
+
+/// Time for which a stream must last to reset the backoff. A proxy may accept every stream, and then close it.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// Maximum size of a watch's buffer. It is twice the stream's flow-control window, so that scheduling delays alone do
 /// not fill the buffer of an application that keeps up.
@@ -78,11 +83,30 @@ pub(crate) struct BufferedBatch {
     /// The first revision after this batch.
     pub next: i64,
     pub timeline: Timeline,
-    /// The events of one or more complete revisions. An empty list is a progress notification: all events before
-    /// revision `next` have been received. No batch follows an error.
-    pub events: Result<Vec<Event>, Error>,
+    pub delivery: Delivery,
     /// This batch's share of the buffer, released on drop.
     _permit: OwnedSemaphorePermit,
+}
+
+/// The content of a [`BufferedBatch`].
+#[derive(Debug)]
+pub(crate) enum Delivery {
+    /// The events of one or more complete revisions. An empty list is a progress notification: all events before the
+    /// next revision have been received.
+    Events(Vec<Event>),
+    /// An error that is not retried. Nothing follows it.
+    Failed(Error),
+    /// The stream was lost, or could not be reopened.
+    Interrupted(Error),
+    /// All later events come from a new stream.
+    Resumed,
+}
+
+/// Whether a watch delivers [`Delivery::Interrupted`] and [`Delivery::Resumed`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reconnects {
+    Hidden,
+    Reported,
 }
 
 impl ReadAhead {
@@ -116,10 +140,12 @@ pub(crate) struct Reader {
     awaits_progress: bool,
     /// Whether the token was already renewed for this connection attempt. A second rejection is final.
     has_renewed_token: bool,
+    reconnects: Reconnects,
+    backoff: Backoff,
 }
 
 impl Reader {
-    pub fn new(client: Client, request: WatchCreateRequest, timeline: Timeline) -> Self {
+    pub fn new(client: Client, request: WatchCreateRequest, timeline: Timeline, reconnects: Reconnects) -> Self {
         Self {
             client,
             request,
@@ -128,6 +154,8 @@ impl Reader {
             open: None,
             awaits_progress: false,
             has_renewed_token: false,
+            reconnects,
+            backoff: Backoff::for_streams(),
         }
     }
 
@@ -144,17 +172,17 @@ impl Reader {
                 Ok(Err(Stop::Resume(error))) => last.record(&endpoint, error),
                 Err(_) => break,
             }
-            sleep(ROUND_PAUSE).await;
+            self.backoff.pause_before(deadline).await;
         }
         Err(self.client.transport.deadline_error(last.error))
     }
 
-    /// Spawns the background task.
-    pub fn start(self) -> ReadAhead {
+    /// Spawns the background task, which begins after `delay`.
+    pub fn start(self, delay: Duration) -> ReadAhead {
         // One slot for each event that fits in the buffer, and one for the final error.
         let (sender, batches) = mpsc::channel(READ_AHEAD_EVENTS + 1);
         let progress = Arc::new(Notify::new());
-        let task = tokio::spawn(self.run(sender, Arc::clone(&progress))).abort_handle();
+        let task = tokio::spawn(self.run(delay, sender, Arc::clone(&progress))).abort_handle();
         ReadAhead {
             batches,
             progress,
@@ -162,26 +190,33 @@ impl Reader {
         }
     }
 
-    async fn run(mut self, sender: mpsc::Sender<Box<BufferedBatch>>, progress: Arc<Notify>) {
+    async fn run(mut self, mut delay: Duration, sender: mpsc::Sender<Box<BufferedBatch>>, progress: Arc<Notify>) {
         let buffer = Arc::new(Semaphore::new(READ_AHEAD_BYTES));
         loop {
-            let events = match self.step(&progress).await {
+            if !delay.is_zero() {
+                sleep(std::mem::take(&mut delay)).await;
+            }
+            let delivery = match self.step(&progress).await {
                 Ok(None) => continue,
-                Ok(Some(events)) => Ok(events),
-                Err(Stop::Final(error)) => Err(error),
+                Ok(Some(delivery)) => delivery,
+                Err(Stop::Final(error)) => Delivery::Failed(error),
                 Err(Stop::Resume(error)) => {
                     self.abandon_stream(&error);
-                    sleep(ROUND_PAUSE).await;
-                    continue;
+                    delay = self.backoff.next_delay();
+                    Delivery::Interrupted(error)
                 }
             };
-            let is_last = events.is_err();
+            let is_reconnect = matches!(delivery, Delivery::Interrupted(_) | Delivery::Resumed);
+            if is_reconnect && self.reconnects == Reconnects::Hidden {
+                continue;
+            }
+            let is_last = matches!(delivery, Delivery::Failed(_));
             let read = BufferedBatch {
                 header: self.header,
                 next: self.request.start_revision,
                 timeline: self.timeline,
-                _permit: self.reserve(&events, &buffer).await,
-                events,
+                _permit: self.reserve(&delivery, &buffer).await,
+                delivery,
             };
             if sender.send(Box::new(read)).await.is_err() || is_last {
                 return;
@@ -189,10 +224,10 @@ impl Reader {
         }
     }
 
-    async fn step(&mut self, progress: &Notify) -> Result<Option<Vec<Event>>, Stop> {
+    async fn step(&mut self, progress: &Notify) -> Result<Option<Delivery>, Stop> {
         let Some(open) = &mut self.open else {
             // Box the reconnect future, because it would otherwise more than double the memory of an idle task.
-            return Box::pin(self.reconnect()).await.map(|()| None);
+            return Box::pin(self.reconnect()).await.map(|()| Some(Delivery::Resumed));
         };
         let quiet_limit = self.client.transport.options.keepalive_interval * QUIET_INTERVALS;
         tokio::select! {
@@ -207,7 +242,7 @@ impl Reader {
                 self.open = None;
                 Ok(None)
             }
-            response = receive(&mut open.responses) => self.on_response(response?),
+            response = receive(&mut open.responses) => Ok(self.on_response(response?)?.map(Delivery::Events)),
             () = sleep(quiet_limit), if !quiet_limit.is_zero() => {
                 open.hides_progress = !self.awaits_progress;
                 open.request_progress();
@@ -219,8 +254,12 @@ impl Reader {
     /// Reserves buffer space for a batch. If the buffer is full, closes the stream and waits until half of the buffer
     /// is free. Resuming sooner would reopen the stream for every batch, which costs the server more than sending the
     /// events.
-    async fn reserve(&mut self, read: &Result<Vec<Event>, Error>, buffer: &Arc<Semaphore>) -> OwnedSemaphorePermit {
-        let bytes = read.as_ref().map_or(0, |events| charged_bytes(events));
+    async fn reserve(&mut self, delivery: &Delivery, buffer: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+        let bytes = match delivery {
+            Delivery::Events(events) => charged_bytes(events),
+            Delivery::Interrupted(_) | Delivery::Resumed => EVENT_BYTES_MIN,
+            Delivery::Failed(_) => 0,
+        };
         if let Ok(permit) = Arc::clone(buffer).try_acquire_many_owned(bytes as u32) {
             return permit;
         }
@@ -375,6 +414,9 @@ impl Reader {
         if let Some(open) = self.open.take() {
             info!(endpoint = open.endpoint.name, %error, "watch interrupted: resuming");
             self.client.transport.route.failed(&open.endpoint, failure_of(error));
+            if open.opened_at.elapsed() >= STABLE_AFTER {
+                self.backoff.reset();
+            }
         }
     }
 }

@@ -9,7 +9,10 @@ use proto::{
     },
     mvccpb::Event,
 };
-use tokio::sync::{mpsc, watch};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming, metadata::MetadataValue};
 
@@ -26,6 +29,7 @@ const REQUEST_CHANNEL_CAPACITY: usize = 8;
 #[derive(Debug)]
 pub(super) struct WatchStream {
     pub endpoint: Arc<Endpoint>,
+    pub opened_at: Instant,
     requests: mpsc::Sender<WatchRequest>,
     pub responses: Streaming<WatchResponse>,
     pub unfinished: Vec<Event>,
@@ -65,6 +69,7 @@ impl WatchStream {
         let first = receive(&mut responses).await?;
         let stream = Self {
             endpoint: Arc::clone(endpoint),
+            opened_at: Instant::now(),
             requests,
             responses,
             unfinished: Vec::new(),
