@@ -2,7 +2,7 @@
 //!
 //! See `transport::route` for endpoint selection and `transport::retry` for the retry policy.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
 use tonic::{Response, Status};
 
@@ -61,6 +61,30 @@ impl ClientBuilder {
     /// ignored if authentication is disabled on the cluster.
     pub fn user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
         self.credentials.login = Some(Arc::new(Login::with_password(name.into(), password.into())));
+        self
+    }
+
+    /// Like [`ClientBuilder::user`], but calls `provider` for the user name and password before each login, so that
+    /// they can be rotated while the client runs.
+    ///
+    /// If `provider` fails, the call that needed the login fails with [`Code::Unauthenticated`](crate::Code).
+    ///
+    /// ```no_run
+    /// # async fn connect() -> Result<dipper_client::Client, dipper_client::Error> {
+    /// let builder = dipper_client::Client::builder().endpoints(["10.0.0.1:2379"]);
+    /// let builder = builder.credentials(|| async {
+    ///     let password = std::fs::read_to_string("/run/secrets/dipper")?;
+    ///     Ok::<_, std::io::Error>(("app".to_owned(), password.trim_end().to_owned()))
+    /// });
+    /// builder.connect().await
+    /// # }
+    /// ```
+    pub fn credentials<F, E>(mut self, provider: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<(String, String), E>> + Send + 'static,
+        E: Display,
+    {
+        self.credentials.login = Some(Arc::new(Login::with_provider(provider)));
         self
     }
 

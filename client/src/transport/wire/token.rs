@@ -2,7 +2,7 @@
 
 use std::{pin::Pin, time::Duration};
 
-use proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use proto::etcdserverpb::AuthenticateResponse;
 use tokio::time::timeout_at;
 use tonic::{Status, codegen::http};
 
@@ -47,7 +47,7 @@ impl Wire {
         let _guard = self.0.logging_in.lock().await;
         match login.cached_token() {
             Some(token) => Ok(token.text),
-            None => login.accept(self.authenticate(login.request()).await),
+            None => login.accept(self.authenticate(login).await),
         }
     }
 
@@ -67,24 +67,27 @@ impl Wire {
         tokio::spawn(async move {
             if let Ok(_guard) = wire.0.logging_in.try_lock() {
                 // After a failure, the old token stays.
-                drop(login.accept(wire.authenticate(login.request()).await));
+                drop(login.accept(wire.authenticate(&login).await));
             }
         });
     }
 
     /// Sends the `Authenticate` RPC. The future is boxed to break a type cycle: logging in makes a call, and any call
     /// may log in.
-    fn authenticate(
-        &self,
-        request: AuthenticateRequest,
-    ) -> Pin<Box<dyn Future<Output = Result<tonic::Response<AuthenticateResponse>, Status>> + Send + '_>> {
+    fn authenticate<'a>(
+        &'a self,
+        login: &'a Login,
+    ) -> Pin<Box<dyn Future<Output = Result<tonic::Response<AuthenticateResponse>, Status>> + Send + 'a>> {
         let attempt = Attempt {
             deadline: tokio::time::Instant::now() + LOGIN_TIMEOUT,
             requires_leader: false,
         };
         Box::pin(async move {
+            let request = timeout_at(attempt.deadline, login.request()).await;
+            let request = request.map_err(|_| Status::deadline_exceeded("the credentials provider timed out"))??;
             let response = timeout_at(attempt.deadline, self.unary(AUTHENTICATE, &request, attempt)).await;
-            response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
+            let response = response.map_err(|_| Status::deadline_exceeded("no response"))?;
+            response.inspect_err(|status| login.record_failure(request, status))
         })
     }
 }
