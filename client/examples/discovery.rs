@@ -19,8 +19,7 @@
 
 use std::{env, error::Error, net::SocketAddr, pin::pin};
 
-use dipper_client::Client;
-use futures_util::StreamExt;
+use dipper_client::{Client, prelude::*};
 
 /// The labels of `api.example.test`, in reverse.
 const SERVICE: &str = "/skydns/test/example/api/";

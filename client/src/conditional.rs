@@ -1,9 +1,11 @@
 //! Conditional writes of one key: create-if-absent, compare-and-swap and read-modify-write.
 
 use proto::{etcdserverpb::response_op::Response, mvccpb::KeyValue};
-use tokio::time::Instant;
 
-use crate::{Client, Compare, Error, IntoBytes, Put};
+use crate::{
+    Client, Compare, Error, IntoBytes, Put,
+    repeat::{Contention, settle},
+};
 
 /// The result of a conditional put, such as [`Put::if_absent`].
 #[derive(Clone, Debug, PartialEq)]
@@ -56,26 +58,15 @@ impl Put<'_> {
             Swap::Conflict(current)
         })
     }
-
-    /// Like [`Put::if_revision`], but tries once to settle an unknown outcome.
-    async fn if_revision_settled(self, mod_revision: i64) -> Result<Swap, Error> {
-        match self.clone().if_revision(mod_revision).await {
-            // A key never returns to a revision, so at most one copy applies. It can become absent again, though.
-            Err(unknown @ Error::UnknownOutcome { .. }) if mod_revision != 0 => {
-                // A conflict may be with the first copy. Even an equal value does not tell which client wrote it.
-                let repeated = self.if_revision(mod_revision).await;
-                repeated.ok().filter(Swap::is_written).ok_or(unknown)
-            }
-            result => result,
-        }
-    }
 }
 
 impl Client {
     /// Atomically replaces the value of `key` with one computed from it, and returns the key as it is afterwards.
     ///
-    /// `change` gets the current value, if any, and returns the new one, or `None` to write nothing. It runs again
-    /// whenever another client changes the key first. The key keeps its lease.
+    /// `change` gets the current value, if any, and returns the new one, or `None` to write nothing. It runs again,
+    /// after a backoff, whenever another client changes the key first. The key keeps its lease.
+    ///
+    /// Use [`Client::stm`] for a change that can fail, deletes the key, involves several keys or requires a lock.
     ///
     /// # Errors
     ///
@@ -88,22 +79,23 @@ impl Client {
         mut change: impl FnMut(Option<&[u8]>) -> Option<T>,
     ) -> Result<Option<KeyValue>, Error> {
         let key = key.into_shared();
-        let deadline = self.transport.deadline();
-        let mut current = self.get(key.clone()).await?.kvs.pop();
-        while let Some(value) = change(current.as_ref().map(|kv| &kv.value[..])) {
-            let KeyValue {
-                lease, mod_revision, ..
-            } = current.unwrap_or_default();
-            let put = self.put(key.clone(), value).lease(lease);
-            match put.if_revision_settled(mod_revision).await? {
+        let mut contention = Contention::new(self);
+        loop {
+            let current = self.get(&key).await?.kvs.pop();
+            let Some(value) = change(current.as_ref().map(|kv| &kv.value[..])) else {
+                return Ok(current);
+            };
+            let current = current.unwrap_or_default();
+            let put = self.put(&key, value).lease(current.lease);
+            let write = || put.clone().if_revision(current.mod_revision);
+            let swap = match current.mod_revision {
+                0 => write().await?,
+                _ => settle(write, Swap::is_written).await?,
+            };
+            match swap {
                 Swap::Written(written) => return Ok(Some(written)),
-                Swap::Conflict(newer) => current = newer,
-            }
-            if Instant::now() >= deadline {
-                let cause = "other clients kept changing the key".to_owned();
-                return Err(Error::Timeout { cause }.at(&self.active_endpoints()));
+                Swap::Conflict(_) => contention.back_off().await?,
             }
         }
-        Ok(current)
     }
 }

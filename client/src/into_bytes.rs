@@ -53,3 +53,22 @@ macro_rules! impl_borrowed {
 }
 
 impl_borrowed!(&str, String, Box<str>, Arc<str>, Cow<'_, str>, &[u8], Vec<u8>, Bytes);
+
+/// The right-hand side of a [`Comparison`](crate::Comparison) with a field of type `V`: anything that converts into
+/// `V`, or for a value any [`IntoBytes`]. The compiler infers `Kind`.
+pub trait Operand<V, Kind> {
+    /// Performs the conversion.
+    fn into_operand(self) -> V;
+}
+
+impl<V, T: Into<V>> Operand<V, Owned> for T {
+    fn into_operand(self) -> V {
+        self.into()
+    }
+}
+
+impl<T: IntoBytes<Borrowed>> Operand<Bytes, Borrowed> for T {
+    fn into_operand(self) -> Bytes {
+        self.into_shared()
+    }
+}

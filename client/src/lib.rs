@@ -1,28 +1,9 @@
 //! An async client for [etcd](https://etcd.io) 3.4 or later and for Dipper, a key-value store with etcd's API.
 //!
+//! This program is `examples/service.rs`. It also needs `tokio`, with the features `macros`, `rt`, `signal` and `time`.
+//!
 //! ```no_run
-//! use dipper_client::{Client, Compare, Error};
-//!
-//! #[tokio::main]
-//! async fn main() -> Result<(), Error> {
-//!     let client = Client::builder().endpoints(["127.0.0.1:2379"]).connect().await?;
-//!
-//!     client.put("ship/argo", "at sea").await?;
-//!     let ships = client.get("ship/").prefix().limit(10).await?;
-//!     assert_eq!(ships.kvs[0].value, "at sea");
-//!
-//!     // If several clients race, only one creates the key.
-//!     let claim = client.txn().when(Compare::version("owner").equal(0)).then_put("owner", "me").await?;
-//!     println!("created the key: {}", claim.succeeded);
-//!
-//!     // Stream every change made after `ships` was read.
-//!     let read_at = ships.header.map_or(0, |header| header.revision);
-//!     let mut watcher = client.watch("ship/").prefix().start_revision(read_at + 1).await?;
-//!     while let Some(batch) = watcher.next().await {
-//!         println!("{:?}", batch?.events);
-//!     }
-//!     Ok(())
-//! }
+#![doc = include_str!("../examples/service.rs")]
 //! ```
 //!
 //! Requests are configured with builders ([`Put`], [`Get`], [`Delete`], [`Txn`], [`Watch`]) and sent when awaited.
@@ -33,11 +14,14 @@
 //! | Task | Method |
 //! |---|---|
 //! | Connect, with optional TLS and authentication | [`Client::builder`] |
+//! | Rotate a password | [`ClientBuilder::credentials`] |
 //! | Follow the member list as members are replaced | [`ClientBuilder::auto_sync`] |
 //! | Read and write keys | [`Client::get`], [`Client::put`], [`Client::delete`], [`Client::txn`] |
 //! | Paginate a large range | [`Get::pages`] |
 //! | Create, swap or modify a key atomically | [`Put::if_absent`], [`Put::if_value`], [`Client::update`] |
+//! | Modify several keys atomically, or under a lock | [`Client::stm`] |
 //! | Watch for changes, or keep a local copy | [`Client::watch`], [`Client::cache`] |
+//! | Follow a local copy, and know when it is stale | [`Cache::changes`], [`Cache::state`] |
 //! | Announce a service while it runs | [`Client::register`] |
 //! | Create and renew a lease | [`Client::lease_grant`], [`Client::lease_keep_alive`] |
 //! | Acquire a distributed lock | [`Client::lock`] |
@@ -66,7 +50,17 @@
 //! ([`ConnectOptions::streams`]).
 //!
 //! The `dipperctl` command-line tool is a separate crate built on this one.
+//!
+//! # Cargo features
+//!
+//! | Feature | Effect |
+//! |---|---|
+//! | `aws-lc-rs` (default) | TLS uses aws-lc. |
+//! | `ring` | TLS uses ring. Turn off the default features to build without aws-lc. |
+//!
+//! With neither feature, TLS uses the provider that the program has installed in rustls. The crate builds only on Unix.
 
+mod accessors;
 mod admin;
 mod cache;
 mod client;
@@ -83,13 +77,16 @@ mod kv;
 mod lease;
 mod namespace;
 mod registration;
+mod repeat;
+mod stm;
 mod test_server;
 mod transport;
 mod txn;
 mod watch;
 
+pub use accessors::{KeyValueExt, ResponseExt};
 pub use admin::{snapshot::Snapshot, top::Top};
-pub use cache::{Cache, CacheBuilder, CacheEvent, CacheView};
+pub use cache::{Cache, CacheBuilder, CacheChange, CacheEvent, CacheState, CacheView};
 pub use client::{Client, ClientBuilder};
 pub use concurrency::{
     election::{Election, Leadership},
@@ -100,11 +97,12 @@ pub use concurrency::{
 pub use conditional::Swap;
 pub use connection_state::ConnectionState;
 pub use error::Error;
-pub use into_bytes::IntoBytes;
+pub use into_bytes::{IntoBytes, Operand};
 pub use keys::prefix_end;
 pub use kv::{Delete, Get, Pages, Put};
 pub use lease::{KeepAlive, KeepAliveState};
 pub use registration::{Register, Registration, RegistrationState};
+pub use stm::{Committed, Stm, StmKeys};
 pub use test_server::{TestCluster, TestClusterBuilder, TestServer};
 pub use transport::{
     options::{ConnectOptions, Writes},
@@ -113,6 +111,15 @@ pub use transport::{
 pub use txn::{Compare, Comparison, Txn};
 pub use watch::{Batch, Watch, Watcher};
 
+/// The traits whose methods most programs call. Import them with `use dipper_client::prelude::*`.
+pub mod prelude {
+    pub use futures_util::{Stream, StreamExt};
+
+    pub use crate::{KeyValueExt, ResponseExt};
+}
+
+/// The type of keys and values.
+pub use bytes::Bytes;
 /// The protobuf request and response types, and [`ServerError`], the enum of known server errors.
 pub use proto::{Error as ServerError, authpb, cluster, etcdserverpb, history, mvccpb, usage};
 /// The version of rustls that [`Tls::from_rustls`] takes.

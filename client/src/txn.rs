@@ -13,7 +13,7 @@ use proto::etcdserverpb::{
 };
 
 use crate::{
-    Client, Delete, Error, Get, IntoBytes, Put,
+    Client, Delete, Error, Get, IntoBytes, Operand, Put,
     keys::{first_key, prefix_pair},
     transport::{
         attempt::Attempt,
@@ -97,27 +97,31 @@ impl Compare {
         self.0.range_end = end.into_shared();
         self
     }
+
+    pub(crate) fn key(&self) -> &Bytes {
+        &self.0.key
+    }
 }
 
 impl<V> Comparison<V> {
     /// Requires the field to equal `value`.
-    pub fn equal(self, value: impl Into<V>) -> Compare {
-        self.relate(CompareResult::Equal, value.into())
+    pub fn equal<K>(self, value: impl Operand<V, K>) -> Compare {
+        self.relate(CompareResult::Equal, value.into_operand())
     }
 
     /// Requires the field to be greater than `value`.
-    pub fn greater(self, value: impl Into<V>) -> Compare {
-        self.relate(CompareResult::Greater, value.into())
+    pub fn greater<K>(self, value: impl Operand<V, K>) -> Compare {
+        self.relate(CompareResult::Greater, value.into_operand())
     }
 
     /// Requires the field to be less than `value`.
-    pub fn less(self, value: impl Into<V>) -> Compare {
-        self.relate(CompareResult::Less, value.into())
+    pub fn less<K>(self, value: impl Operand<V, K>) -> Compare {
+        self.relate(CompareResult::Less, value.into_operand())
     }
 
     /// Requires the field to differ from `value`.
-    pub fn not_equal(self, value: impl Into<V>) -> Compare {
-        self.relate(CompareResult::NotEqual, value.into())
+    pub fn not_equal<K>(self, value: impl Operand<V, K>) -> Compare {
+        self.relate(CompareResult::NotEqual, value.into_operand())
     }
 
     fn relate(self, result: CompareResult, value: V) -> Compare {

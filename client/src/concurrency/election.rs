@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proto::mvccpb::KeyValue;
 
 use super::holder::{DEFAULT_TTL_SECONDS, Holder};
-use crate::{Client, Compare, Error, IntoBytes, Leaders};
+use crate::{Client, Compare, Error, IntoBytes, Leaders, repeat::Patience};
 
 impl Client {
     /// Returns a handle for campaigning in or observing the election `name`. Creating the handle sends no request.
@@ -29,6 +29,7 @@ impl Client {
             client: self.clone(),
             name: name.into_shared(),
             ttl_seconds: DEFAULT_TTL_SECONDS,
+            patience: Patience::CallDeadline,
         }
     }
 }
@@ -40,6 +41,7 @@ pub struct Election {
     client: Client,
     name: Bytes,
     ttl_seconds: i64,
+    patience: Patience,
 }
 
 impl Election {
@@ -47,6 +49,13 @@ impl Election {
     /// over. Default 10 s.
     pub fn ttl(mut self, seconds: i64) -> Self {
         self.ttl_seconds = seconds;
+        self
+    }
+
+    /// Makes [`Election::campaign`] outlast any outage. If its lease is lost, it becomes a candidate again. Errors that
+    /// waiting cannot fix, such as a denied permission, are still returned.
+    pub fn wait_for_ready(mut self) -> Self {
+        self.patience = Patience::Unlimited;
         self
     }
 
@@ -60,8 +69,9 @@ impl Election {
     /// Fails if a request to the cluster fails, or if the lease is lost during the wait. The candidate is then
     /// withdrawn.
     pub async fn campaign<V>(&self, value: impl IntoBytes<V>) -> Result<Leadership, Error> {
-        let holder = Holder::acquire(&self.client, self.name.clone(), value.into_shared(), self.ttl_seconds).await?;
-        Ok(Leadership(holder))
+        let value = value.into_shared();
+        let acquire = || Holder::acquire(&self.client, self.name.clone(), value.clone(), self.ttl_seconds);
+        self.patience.retry(acquire).await.map(Leadership)
     }
 
     /// Returns the current leader's key and value, or `None` if there is no candidate.
@@ -71,6 +81,7 @@ impl Election {
     }
 
     /// Returns an observer that reports the current leader, each value that a leader proclaims, and each new leader.
+    /// [`Leaders::changed`] also reports that there is no leader.
     ///
     /// A leader that resigns before the observer has read its key is skipped.
     ///
@@ -78,8 +89,10 @@ impl Election {
     /// # async fn observe(client: dipper_client::Client) -> Result<(), dipper_client::Error> {
     /// let mut leaders = client.election("elections/scheduler").observe();
     /// loop {
-    ///     let leader = leaders.next().await?;
-    ///     println!("the leader is {:?}", leader.kvs[0].value);
+    ///     match leaders.changed().await? {
+    ///         Some(leader) => println!("the leader is {:?}", leader.value),
+    ///         None => println!("there is no leader"),
+    ///     }
     /// }
     /// # }
     /// ```

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proto::etcdserverpb::LeaseGrantResponse;
-use tokio::{runtime::Handle, time::Instant};
+use tokio::runtime::Handle;
 
 use crate::{Client, Error, Place};
 
@@ -22,59 +22,37 @@ pub(super) struct Holder {
 impl Holder {
     /// Joins the queue `name` and waits to reach its front. Leaves the queue on an error or if the future is dropped.
     pub async fn acquire(client: &Client, name: Bytes, value: Bytes, ttl_seconds: i64) -> Result<Self, Error> {
-        let mut holder = Self::join(client, name, value, ttl_seconds).await?;
-        holder.place.wait().await?;
-        Ok(holder)
+        let (granted, lease) = RevokeOnDrop::grant(client, ttl_seconds).await?;
+        let mut place = client.join_queue(name, value, &granted).await?;
+        place.wait().await?;
+        Ok(Self { place, lease })
     }
 
-    /// Like [`Holder::acquire`], but leaves the queue instead of waiting.
+    /// Like [`Holder::acquire`], but returns `None` unless the queue is empty.
     pub async fn try_acquire(client: &Client, name: Bytes, ttl_seconds: i64) -> Result<Option<Self>, Error> {
-        let mut holder = Self::join(client, name, Bytes::new(), ttl_seconds).await?;
-        if holder.place.predecessor().await?.is_some() {
-            holder.release().await?;
+        // Polling a held lock then costs one read, instead of three writes.
+        if !client.first_in_queue(&name).await?.kvs.is_empty() {
             return Ok(None);
         }
-        // This confirms that the key still exists, and sets the fencing token.
-        holder.place.wait().await?;
-        Ok(Some(holder))
-    }
-
-    async fn join(client: &Client, name: Bytes, value: Bytes, ttl_seconds: i64) -> Result<Self, Error> {
-        let granted = grant(client, ttl_seconds).await?;
-        // Create the guard before the key, so that cancellation leaves no key behind. If the put is still in flight
-        // when the guard revokes the lease, the server rejects the put.
-        let lease = RevokeOnDrop {
-            client: Some(client.clone()),
-            id: granted.id,
-            ttl: Duration::from_secs(granted.ttl.unsigned_abs()),
-            runtime: Handle::current(),
+        let (granted, lease) = RevokeOnDrop::grant(client, ttl_seconds).await?;
+        let Some(place) = client.join_empty_queue(name, &granted).await? else {
+            // A copy of the transaction whose outcome was unknown could still take the lock until the lease is gone.
+            client.revoke_with_retries(granted.id).await?;
+            lease.disarm();
+            return Ok(None);
         };
-        let place = client.join_queue(name, value, &granted).await?;
-        Ok(Self { place, lease })
+        Ok(Some(Self { place, lease }))
     }
 
     /// Revokes the lease. If this fails or is cancelled, a background task tries again.
     pub async fn release(self) -> Result<(), Error> {
-        let Self { place, mut lease } = self;
-        place.leave().await?;
-        lease.client = None;
+        self.place.leave().await?;
+        self.lease.disarm();
         Ok(())
     }
 
     pub fn lease_id(&self) -> i64 {
         self.lease.id
-    }
-}
-
-/// Grants a lease, retrying after an unknown outcome. That is safe because a duplicate lease has no keys, so it blocks
-/// no client and eventually expires.
-async fn grant(client: &Client, ttl_seconds: i64) -> Result<LeaseGrantResponse, Error> {
-    let deadline = client.transport.deadline();
-    loop {
-        match client.lease_grant(ttl_seconds).await {
-            Err(Error::UnknownOutcome { .. }) if Instant::now() < deadline => {}
-            granted => return granted,
-        }
     }
 }
 
@@ -90,6 +68,25 @@ struct RevokeOnDrop {
     runtime: Handle,
 }
 
+impl RevokeOnDrop {
+    /// Grants a lease and guards it. The guard exists before any key, so that cancellation leaves no key behind: if a
+    /// put is still in flight when the guard revokes the lease, the server rejects the put.
+    async fn grant(client: &Client, ttl_seconds: i64) -> Result<(LeaseGrantResponse, Self), Error> {
+        let granted = client.grant_with_retries(ttl_seconds).await?;
+        let guard = Self {
+            client: Some(client.clone()),
+            id: granted.id,
+            ttl: Duration::from_secs(granted.ttl.unsigned_abs()),
+            runtime: Handle::current(),
+        };
+        Ok((granted, guard))
+    }
+
+    fn disarm(mut self) {
+        self.client = None;
+    }
+}
+
 impl Drop for RevokeOnDrop {
     fn drop(&mut self) {
         let Some(client) = self.client.take() else { return };
@@ -97,6 +94,6 @@ impl Drop for RevokeOnDrop {
         // Detaching the task is safe, because it stops retrying after one TTL. If the revocation fails, the lease
         // expires instead.
         self.runtime
-            .spawn(async move { client.revoke_with_retries(id, ttl).await });
+            .spawn(async move { client.revoke_in_background(id, ttl).await });
     }
 }

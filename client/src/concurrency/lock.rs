@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::holder::{DEFAULT_TTL_SECONDS, Holder};
-use crate::{Client, Compare, Error, IntoBytes};
+use crate::{Client, Compare, Error, IntoBytes, repeat::Patience};
 
 impl Client {
     /// Builds a request for the distributed lock `name`. Awaiting the request waits for the lock and returns a
@@ -31,6 +31,7 @@ impl Client {
             client: self,
             name: name.into_shared(),
             ttl_seconds: DEFAULT_TTL_SECONDS,
+            patience: Patience::CallDeadline,
         }
     }
 
@@ -47,12 +48,20 @@ pub struct Lock<'a> {
     client: &'a Client,
     name: Bytes,
     ttl_seconds: i64,
+    patience: Patience,
 }
 
 impl Lock<'_> {
     /// Sets the TTL of the lock's lease. If the holder crashes, the lock is released within this time. Default 10 s.
     pub fn ttl(mut self, seconds: i64) -> Self {
         self.ttl_seconds = seconds;
+        self
+    }
+
+    /// Makes [`Lock::acquire`] outlast any outage. If its lease is lost, it queues again at the end. Errors that
+    /// waiting cannot fix, such as a denied permission, are still returned.
+    pub fn wait_for_ready(mut self) -> Self {
+        self.patience = Patience::Unlimited;
         self
     }
 
@@ -65,11 +74,12 @@ impl Lock<'_> {
     ///
     /// Fails if a request to the cluster fails, or if the lease is lost during the wait. The lock is then not held.
     pub async fn acquire(self) -> Result<LockGuard, Error> {
-        let holder = Holder::acquire(self.client, self.name, Bytes::new(), self.ttl_seconds).await?;
-        Ok(LockGuard(holder))
+        let acquire = || Holder::acquire(self.client, self.name.clone(), Bytes::new(), self.ttl_seconds);
+        self.patience.retry(acquire).await.map(LockGuard)
     }
 
-    /// Acquires the lock, or returns `None` if another client holds it or has requested it first. This is cancel safe.
+    /// Acquires the lock, or returns `None` if another client holds it or waits for it. Of several concurrent attempts
+    /// on a free lock, one succeeds. This is cancel safe.
     pub async fn try_acquire(self) -> Result<Option<LockGuard>, Error> {
         let holder = Holder::try_acquire(self.client, self.name, self.ttl_seconds).await?;
         Ok(holder.map(LockGuard))

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{Stream, stream};
 use proto::{
     etcdserverpb::{RangeResponse, watch_create_request::FilterType},
-    mvccpb::event::EventType,
+    mvccpb::{KeyValue, event::EventType},
 };
 
 use super::queue::revision;
@@ -18,7 +18,8 @@ impl Client {
         Leaders {
             client: self.clone(),
             name: name.into_shared(),
-            leader: None,
+            watcher: None,
+            is_vacant: false,
             pending: VecDeque::new(),
         }
     }
@@ -29,69 +30,83 @@ impl Client {
 pub struct Leaders {
     client: Client,
     name: Bytes,
-    /// A watch on the current leader's key.
-    leader: Option<Watcher>,
+    /// A watch on the current leader's key, or on new candidates while there is no leader.
+    watcher: Option<Watcher>,
+    is_vacant: bool,
+    /// Updates that have not been returned yet. One without a key is a vacancy.
     pending: VecDeque<RangeResponse>,
 }
 
 impl Leaders {
-    /// Waits for the next update and returns the leader's key and value. The first call returns the current leader.
-    /// Later calls return each newly proclaimed value and each new leader.
+    /// Waits for the next update and returns the leader's key and value, or `None` if there is no leader. The first
+    /// call returns the current state. This is cancel safe.
+    pub async fn changed(&mut self) -> Result<Option<KeyValue>, Error> {
+        Ok(self.next_update().await?.kvs.pop())
+    }
+
+    /// Like [`Leaders::changed`], but keeps waiting while there is no leader, as etcd's observers do. The response has
+    /// exactly one key.
     pub async fn next(&mut self) -> Result<RangeResponse, Error> {
         loop {
-            if let Some(pending) = self.pending.pop_front() {
-                return Ok(pending);
-            }
-            match &mut self.leader {
-                None => self.find().await?,
-                Some(leader) => match leader.next().await {
-                    Some(Ok(batch)) => {
-                        for event in batch.events {
-                            if event.r#type() == EventType::Delete {
-                                self.leader = None;
-                                break;
-                            }
-                            self.pending.push_back(RangeResponse {
-                                header: Some(batch.header),
-                                count: 1,
-                                kvs: event.kv.into_iter().collect(),
-                                more: false,
-                            });
-                        }
-                    }
-                    // The events were compacted: start again from the current leader.
-                    Some(Err(Error::Compacted { .. })) | None => self.leader = None,
-                    Some(Err(error)) => return Err(error),
-                },
+            let update = self.next_update().await?;
+            if !update.kvs.is_empty() {
+                return Ok(update);
             }
         }
     }
 
-    /// Returns the updates as a [`Stream`], which ends after the first error.
+    /// Returns the results of [`Leaders::next`] as a [`Stream`], which ends after the first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<RangeResponse, Error>> + Send + Unpin {
         Box::pin(stream::try_unfold(self, |mut leaders| async move {
             Ok(Some((leaders.next().await?, leaders)))
         }))
     }
 
+    async fn next_update(&mut self) -> Result<RangeResponse, Error> {
+        loop {
+            if let Some(pending) = self.pending.pop_front() {
+                return Ok(pending);
+            }
+            let Some(watcher) = &mut self.watcher else {
+                self.find().await?;
+                continue;
+            };
+            match watcher.next().await {
+                Some(Ok(batch)) => {
+                    for event in batch.events {
+                        if self.is_vacant || event.r#type() == EventType::Delete {
+                            self.watcher = None;
+                            break;
+                        }
+                        self.pending.push_back(RangeResponse {
+                            header: Some(batch.header),
+                            count: 1,
+                            kvs: event.kv.into_iter().collect(),
+                            more: false,
+                        });
+                    }
+                }
+                // The events were compacted: start again from the current leader.
+                Some(Err(Error::Compacted { .. })) | None => self.watcher = None,
+                Some(Err(error)) => return Err(error),
+            }
+        }
+    }
+
+    /// Reads the current leader, and watches for the next change.
     async fn find(&mut self) -> Result<(), Error> {
         let first = self.client.first_in_queue(&self.name).await?;
-        let next = revision(first.header.as_ref()) + 1;
-        if let Some(leader) = first.kvs.first() {
-            self.leader = Some(self.client.watch(leader.key.clone()).start_revision(next).await?);
+        let watch = if let Some(leader) = first.kvs.first() {
+            self.client.watch(&leader.key)
+        } else {
+            let candidates = self.client.watch([&self.name[..], b"/"].concat()).prefix();
+            candidates.filter(FilterType::Nodelete)
+        };
+        self.watcher = Some(watch.start_revision(revision(first.header.as_ref()) + 1).await?);
+        let was_vacant = std::mem::replace(&mut self.is_vacant, first.kvs.is_empty());
+        if !(was_vacant && self.is_vacant) {
             self.pending.push_back(first);
-            return Ok(());
         }
-        let prefix = [&self.name[..], b"/"].concat();
-        let candidates = self
-            .client
-            .watch(prefix)
-            .prefix()
-            .start_revision(next)
-            .filter(FilterType::Nodelete);
-        match candidates.await?.next().await {
-            Some(Err(Error::Compacted { .. }) | Ok(_)) | None => Ok(()),
-            Some(Err(error)) => Err(error),
-        }
+        Ok(())
     }
 }

@@ -16,9 +16,9 @@ use proto::etcdserverpb::{
     response_op::Response,
     watch_create_request::FilterType,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use crate::{Client, Compare, Error, Get, IntoBytes, KeepAlive, KeepAliveState, ServerError, lease::lease_not_found};
+use crate::{Client, Compare, Error, Get, IntoBytes, KeepAlive, KeepAliveState, lease::lease_not_found};
 
 /// Delay before a holder reopens the watch on its own key after that watch fails.
 const WATCH_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -34,7 +34,6 @@ pub struct Place {
     create_revision: i64,
     revision: i64,
     lease: i64,
-    ttl: Duration,
     alive: KeepAlive,
 }
 
@@ -59,7 +58,7 @@ impl Client {
         ttl_seconds: i64,
     ) -> Result<Place, Error> {
         let (name, value) = (name.into_shared(), value.into_shared());
-        let granted = self.lease_grant(ttl_seconds).await?;
+        let granted = self.grant_with_retries(ttl_seconds).await?;
         self.join_queue(name, value, &granted).await
     }
 
@@ -70,46 +69,54 @@ impl Client {
         value: Bytes,
         granted: &LeaseGrantResponse,
     ) -> Result<Place, Error> {
+        let is_new = Compare::create_revision(key_of(&name, granted)).equal(0);
+        let place = self.join_queue_if(is_new, name, value, granted).await?;
+        place.ok_or_else(lease_not_found)
+    }
+
+    /// Like [`Client::join_queue`], but writes nothing and returns `None` unless the queue is empty. Contenders that
+    /// joined in order to check would keep each other from ever being first.
+    pub(super) async fn join_empty_queue(
+        &self,
+        name: Bytes,
+        granted: &LeaseGrantResponse,
+    ) -> Result<Option<Place>, Error> {
+        let is_empty = Compare::create_revision([&name[..], b"/"].concat()).equal(0).prefix();
+        self.join_queue_if(is_empty, name, Bytes::new(), granted).await
+    }
+
+    /// Creates the position's key if `condition` holds, which must be false once that key exists.
+    async fn join_queue_if(
+        &self,
+        condition: Compare,
+        name: Bytes,
+        value: Bytes,
+        granted: &LeaseGrantResponse,
+    ) -> Result<Option<Place>, Error> {
         let alive = self.lease_keep_alive(granted.id);
-        let key = Bytes::from([&name[..], format!("/{:x}", granted.id).as_bytes()].concat());
-        let put = self.put(key.clone(), value).lease(granted.id);
-        let reply = loop {
-            let create = self.txn().when(Compare::create_revision(key.clone()).equal(0));
-            let create = create.then(put.clone()).or_else_get(key.clone());
-            match create.await {
-                // No other client creates this key, so the transaction is safe to retry.
-                Err(Error::UnknownOutcome { .. }) => {}
-                reply => break reply?,
-            }
-        };
+        let key = key_of(&name, granted);
+        let put = self.put(&key, value).lease(granted.id);
+        let create = &self.txn().when(condition).then(put).or_else_get(&key).into_request();
+        // No other client creates this key, so the transaction is safe to repeat.
+        let reply = self.repeat_write(|client| async move { client.txn_with(create.clone()).await });
+        let reply = reply.await?;
         let revision = revision(reply.header.as_ref());
         let found = reply.responses.into_iter().find_map(|one| match one.response {
             Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
             _ => None,
         });
-        Ok(Place {
+        if !reply.succeeded && found.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(Place {
             client: self.clone(),
             name,
             key,
             create_revision: found.map_or(revision, |found| found.create_revision),
             revision,
             lease: granted.id,
-            ttl: Duration::from_secs(granted.ttl.unsigned_abs()),
             alive,
-        })
-    }
-
-    /// Revokes `lease`, and treats a lease that no longer exists as success. Retries after [`Error::UnknownOutcome`]
-    /// for up to `ttl`.
-    pub(crate) async fn revoke_with_retries(&self, lease: i64, ttl: Duration) -> Result<(), Error> {
-        let expires_at = Instant::now() + ttl;
-        loop {
-            match self.lease_revoke(lease).await {
-                Err(Error::UnknownOutcome { .. }) if Instant::now() < expires_at => {}
-                Err(error) if error.row() == Some(&ServerError::LeaseNotFound) => return Ok(()),
-                revoked => return revoked.map(drop),
-            }
-        }
+        }))
     }
 
     /// Returns a request for the oldest key in the queue `name`, which belongs to the current holder.
@@ -151,7 +158,7 @@ impl Place {
 
     /// Returns the key just ahead of this position in the queue and the revision of the read, or `None` if this
     /// position is first.
-    pub(super) async fn predecessor(&self) -> Result<Option<(Bytes, i64)>, Error> {
+    async fn predecessor(&self) -> Result<Option<(Bytes, i64)>, Error> {
         let before = self
             .client
             .first_in_queue(&self.name)
@@ -227,7 +234,7 @@ impl Place {
     /// Releases the position by revoking its lease. The next waiter, if any, takes over.
     pub async fn leave(self) -> Result<(), Error> {
         self.alive.close().await;
-        self.client.revoke_with_retries(self.lease, self.ttl).await
+        self.client.revoke_with_retries(self.lease).await
     }
 
     /// Returns this position's key.
@@ -240,6 +247,10 @@ impl Place {
     pub fn revision(&self) -> i64 {
         self.revision
     }
+}
+
+fn key_of(name: &[u8], granted: &LeaseGrantResponse) -> Bytes {
+    [name, format!("/{:x}", granted.id).as_bytes()].concat().into()
 }
 
 async fn lost(state: &mut tokio::sync::watch::Receiver<KeepAliveState>) -> Error {
