@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use dipper_client::{Client, ConnectOptions, Swap, Writes};
+use dipper_client::Swap;
 use futures_util::{TryStreamExt, future::try_join_all};
 use testkit::{Cluster, Kind, proxy::Proxy};
 
-use crate::local_server::{LONG_TTL_SECONDS, WAIT, connect, finish};
+use crate::{
+    local_server::{LONG_TTL_SECONDS, WAIT, connect, finish},
+    stm::through_link_first,
+};
 
 #[tokio::test]
 async fn everyday_calls_are_atomic() {
@@ -63,14 +66,7 @@ async fn update_is_applied_once_if_its_request_or_response_is_lost() {
     for is_applied in [false, true] {
         other.put("k", "").await.unwrap();
         let link = Proxy::start(cluster.address(0), Duration::ZERO);
-        let options = ConnectOptions {
-            call_deadline: Duration::from_secs(30),
-            connect_timeout: Duration::from_secs(30),
-            hedge_after: Duration::from_secs(30),
-            writes: Writes::ToEndpoints,
-            ..ConnectOptions::default()
-        };
-        let client = Client::lazy([&link.address(), cluster.address(0)], options).unwrap();
+        let client = through_link_first(&link, &cluster);
         let link = std::sync::Mutex::new(Some(link));
         let is_sent = std::cell::Cell::new(false);
         let update = client.update("k", |old| {

@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
-use dipper_client::{CacheEvent, Client, ConnectOptions, Registration, RegistrationState, ServerError, Writes};
-use futures_util::StreamExt;
+use dipper_client::{
+    CacheChange, CacheEvent, Client, ConnectOptions, Registration, RegistrationState, ServerError, Writes, prelude::*,
+};
 use testkit::{Cluster, Kind, proxy::Proxy};
 
-use crate::local_server::{LONG_TTL_SECONDS, WAIT, await_key_count, connect, finish, start};
+use crate::{
+    local_server::{LONG_TTL_SECONDS, WAIT, await_key_count, calls, connect, finish, start},
+    restores::{restore, save},
+};
 
 async fn put(client: &Client, key: &str) -> i64 {
     client.put(&key, "v").await.unwrap().header.unwrap().revision
@@ -87,6 +91,52 @@ async fn slow_subscriber_gets_a_reset_and_the_last_handle_closes_the_connection(
         .await;
 }
 
+#[tokio::test]
+async fn stalled_subscriber_keeps_few_large_values_and_then_gets_the_difference() {
+    let (_server, client) = start().await;
+    for key in ["changed", "removed", "same"] {
+        put(&client, key).await;
+    }
+    let cache = client.cache("").await.unwrap();
+    let (before, mut changes) = (cache.view(), cache.changes());
+    assert_eq!(changes.by_ref().take(3).count().await, 3);
+    client.txn().then_put("added", "").then_delete("removed").await.unwrap();
+    for _ in 0..12 {
+        let put = client.put("changed", vec![0; 1 << 20]).await.unwrap();
+        finish(cache.wait_for(put.revision())).await;
+    }
+    let expected = [
+        CacheChange::Removed(before.get("removed").unwrap().clone()),
+        CacheChange::Added(cache.get("added").unwrap()),
+        CacheChange::Modified {
+            old: before.get("changed").unwrap().clone(),
+            new: cache.get("changed").unwrap(),
+        },
+    ];
+    let seen: Vec<_> = finish(changes.take(3).collect()).await;
+    assert!(seen == expected, "the subscriber replayed its backlog");
+
+    let after = cache.view();
+    let shared = std::ptr::eq(before.get("same").unwrap(), after.get("same").unwrap());
+    assert!(shared, "a change copied the other entries");
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
+async fn waiting_for_a_cached_key_lists_nothing_on_an_old_etcd() {
+    let cluster = Cluster::start(Kind::etcd(), 1, &[]);
+    let writer = connect(&cluster.endpoints()).await;
+    // Events arrive later than the first request for progress.
+    let link = Proxy::start(cluster.address(0), Duration::from_millis(15));
+    let cache = connect(&link.address()).await.cache("p/").await.unwrap();
+    let before = calls(&cluster, 0, "Range");
+    for _ in 0..20 {
+        finish(cache.wait_for(put(&writer, "p/a").await)).await;
+    }
+    let lists = calls(&cluster, 0, "Range") - before;
+    assert!(lists <= 5, "{lists} lists");
+}
+
 /// Waits until the next state that is `Registered`, and returns its lease.
 async fn restored(registration: &mut Registration) -> i64 {
     loop {
@@ -123,11 +173,51 @@ async fn check_registration(kind: Kind) {
     assert_eq!(client.get("s/").prefix().await.unwrap().count, 2);
 
     let successor = register("new").await.unwrap();
+    assert_eq!(
+        finish(registration.changed()).await,
+        Some(RegistrationState::Superseded)
+    );
     registration.deregister().await.unwrap();
     let left = client.get("s/").prefix().await.unwrap().kvs;
     assert_eq!((left.len(), left[0].version), (1, 2), "the value changes without a gap");
     drop(successor);
     await_key_count(&client, "s/", 0).await;
+}
+
+#[tokio::test]
+async fn overwritten_registration_does_not_become_permanent() {
+    let (_server, client) = start().await;
+    let registration = client.register("s/a", "serving").ttl(LONG_TTL_SECONDS).await.unwrap();
+    let stored = async || client.get("s/a").await.unwrap().kvs.remove(0);
+    let lease_id = stored().await.lease;
+    client.put("s/a", "draining").await.unwrap();
+    WAIT.until_async("the lease", async || stored().await.lease == lease_id)
+        .await;
+    assert_eq!(stored().await.value, "draining");
+    assert_eq!(registration.state(), RegistrationState::Registered { lease_id });
+
+    client.put("s/a", "stopping").await.unwrap();
+    registration.deregister().await.unwrap();
+    assert_eq!(client.get("s/a").await.unwrap().count, 0);
+}
+
+#[tokio::test]
+async fn new_value_of_a_registration_survives_a_restore_and_a_lost_lease() {
+    let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    let client = connect(&cluster.endpoints()).await;
+    let registration = client.register("s/a", "old").ttl(LONG_TTL_SECONDS).await.unwrap();
+    let unknown = registration.set_value("s/b", "").await.unwrap_err();
+    assert_eq!(unknown.row(), Some(&ServerError::KeyNotFound));
+    save(&cluster, &client).await;
+    registration.set_value("s/a", "new").await.unwrap();
+    let written = client.get("s/a").await.unwrap().kvs.remove(0);
+    assert_eq!((written.value_str(), written.version), (Ok("new"), 2));
+
+    let has_new_value = async || client.get("s/a").await.unwrap().kvs.iter().any(|kv| kv.value == "new");
+    restore(&mut cluster, &Kind::Dipper);
+    WAIT.until_async("the value after a restore", &has_new_value).await;
+    client.lease_revoke(written.lease).await.unwrap();
+    WAIT.until_async("the value under a new lease", &has_new_value).await;
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! A cache and registrations under seeded kills, partitions, compactions and a restore.
+//! A cache, registrations and 50 contending workers under seeded kills, partitions, compactions, a restore and wipes.
 //!
 //! The application reaches the members through proxies. The test's own client writes and checks without them. Set
 //! `DIPPER_SEED` for another order of faults, other victims and other writes.
@@ -11,15 +11,17 @@ use std::{
 
 use bytes::Bytes;
 use dipper_client::{
-    Cache, CacheEvent, Client, ConnectOptions, Registration, RegistrationState, ServerError, Writes,
+    Cache, CacheChange, CacheEvent, CacheState, Client, ConnectOptions, Registration, RegistrationState, ServerError,
+    Writes,
     mvccpb::{KeyValue, event::EventType},
 };
-use futures_util::{FutureExt, StreamExt, stream::BoxStream};
+use futures_util::{FutureExt, StreamExt, future::join_all, stream::BoxStream};
 use testkit::{Cluster, Kind, proxy::Proxy};
 
 use crate::{
+    contenders::Contenders,
     local_server::{WAIT, await_key_count, connect, finish},
-    restores::{restore, save},
+    restores::{restore, save, wipe},
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +36,8 @@ enum Fault {
     CutApplication,
     Compact,
     Restore,
+    /// Founds the cluster again, and takes it past the cache's revision before the application reconnects.
+    Wipe,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -48,7 +52,7 @@ async fn cache_and_registrations_survive_seeded_faults_on_etcd() {
 }
 
 async fn run(kind: Kind) {
-    use Fault::{Compact, CutApplication, CutPeerLink, FreezeMember, KillAll, KillLeader, Restore};
+    use Fault::{Compact, CutApplication, CutPeerLink, FreezeMember, KillAll, KillLeader, Restore, Wipe};
     let seed = std::env::var("DIPPER_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut scenario = Scenario::start(kind, seed).await;
     let mut faults = vec![
@@ -59,16 +63,30 @@ async fn run(kind: Kind) {
         CutApplication,
         Compact,
         Restore,
+        Wipe,
     ];
+    // Only before the restore does a wipe keep the ID of a Dipper cluster.
+    let mut order = vec![Wipe];
     while !faults.is_empty() {
-        let fault = faults.swap_remove(scenario.random(faults.len()));
+        order.push(faults.swap_remove(scenario.random(faults.len())));
+    }
+    for (round, fault) in order.into_iter().enumerate() {
         println!("seed {seed}: {fault:?}");
+        let application = scenario.application.clone();
+        let start_contenders = || Contenders::start(&application, format!("app/round-{round}/"));
+        // A fault that discards acknowledged writes would void the count, so the workers start after it.
+        let early = (!matches!(fault, Restore | Wipe)).then(start_contenders);
         scenario.inject(fault).await;
+        let contenders = early.unwrap_or_else(start_contenders);
         scenario.write_and_compare().await;
+        contenders.check(&scenario.store).await;
         scenario.await_recovery().await;
     }
     println!("{} views compared, {} resets", scenario.compared, scenario.resets);
-    assert!(scenario.resets >= 3, "the first list, the partition and the restore");
+    assert!(
+        scenario.resets >= 5,
+        "the first list, the partition, the restore and both wipes"
+    );
 }
 
 struct Scenario {
@@ -78,11 +96,16 @@ struct Scenario {
     client_links: [Proxy; 3],
     random: DefaultHasher,
     store: Client,
+    application: Client,
     cache: Cache,
     registrations: Vec<Registration>,
     events: BoxStream<'static, CacheEvent>,
     /// The keys according to `events`.
     mirror: BTreeMap<Bytes, KeyValue>,
+    changes: BoxStream<'static, CacheChange>,
+    /// The keys and the state according to `changes`.
+    changed: BTreeMap<Bytes, KeyValue>,
+    state: CacheState,
     resets: usize,
     compared: usize,
 }
@@ -115,6 +138,10 @@ impl Scenario {
             client_links,
             random,
             store,
+            application,
+            changes: cache.changes().boxed(),
+            changed: BTreeMap::new(),
+            state: CacheState::Live,
             events: cache.subscribe().boxed(),
             cache,
             registrations: vec![first, second],
@@ -170,6 +197,19 @@ impl Scenario {
                 restore(&mut self.cluster, &self.kind);
                 // Until then, the cache's revision names a state of the old cluster.
                 WAIT.until_async("the restored keys", async || self.cache.revision() < undone)
+                    .await;
+            }
+            Fault::Wipe => {
+                let written = self.store.put("app/wiped", "").await.unwrap().header.unwrap();
+                finish(self.cache.wait_for(written.revision)).await;
+                self.client_links.iter().for_each(|link| link.set_cut(true));
+                let passed = self.revision().await + 10;
+                wipe(&mut self.cluster);
+                while self.revision().await < passed {
+                    join_all((0..20).map(|_| self.store.put("other", "").send())).await;
+                }
+                self.client_links.iter().for_each(|link| link.set_cut(false));
+                WAIT.until_async("the new keys", async || self.cache.get("app/wiped").is_none())
                     .await;
             }
         }
@@ -243,9 +283,23 @@ impl Scenario {
             while let Some(event) = self.events.next().now_or_never().flatten() {
                 self.apply(event);
             }
-            self.mirror.values().eq(self.cache.view().entries())
+            while let Some(change) = self.changes.next().now_or_never().flatten() {
+                self.apply_change(change);
+            }
+            let is_live = self.state == CacheState::Live;
+            is_live && self.mirror == self.changed && self.mirror.values().eq(self.cache.view().entries())
         })
         .await;
+    }
+
+    fn apply_change(&mut self, change: CacheChange) {
+        match change {
+            CacheChange::Added(new) => assert_eq!(self.changed.insert(new.key.clone(), new), None),
+            CacheChange::Modified { old, new } => assert_eq!(self.changed.insert(new.key.clone(), new), Some(old)),
+            CacheChange::Removed(old) => assert_eq!(self.changed.remove(&old.key), Some(old)),
+            CacheChange::State(state) => self.state = state,
+            other => panic!("{other:?}"),
+        }
     }
 
     fn apply(&mut self, event: CacheEvent) {

@@ -78,3 +78,20 @@ async fn deposed_leader_cannot_proclaim_or_write() {
     old.resign().await.unwrap();
     assert_eq!(election.leader().await.unwrap().unwrap().value, "new");
 }
+
+#[tokio::test]
+async fn observer_learns_that_there_is_no_leader() {
+    let (_server, client) = start().await;
+    let election = client.election("scheduler").ttl(LONG_TTL_SECONDS);
+    let (mut observer, mut like_etcd) = (election.observe(), election.observe());
+    assert_eq!(finish(observer.changed()).await, Ok(None));
+    for value in ["a", "b"] {
+        let leadership = finish(election.campaign(value)).await.unwrap();
+        assert_eq!(finish(observer.changed()).await.unwrap().unwrap().value, value);
+        assert_eq!(next_value(&mut like_etcd).await, value);
+        leadership.resign().await.unwrap();
+        assert_eq!(finish(observer.changed()).await, Ok(None));
+        let skipped = tokio::time::timeout(std::time::Duration::from_millis(200), like_etcd.next()).await;
+        assert!(skipped.is_err(), "{skipped:?}");
+    }
+}

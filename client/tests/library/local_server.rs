@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dipper_client::{Client, ConnectOptions, TestServer};
-use testkit::wait::Wait;
+use testkit::{Cluster, wait::Wait};
 use tokio::time::{sleep, timeout};
 
 /// Timeout for operations that should finish promptly. It is long because its only purpose is to detect hangs.
@@ -29,6 +29,14 @@ pub async fn connect(endpoints: &str) -> Client {
         ..ConnectOptions::default()
     };
     Client::connect(endpoints.split(','), options).await.unwrap()
+}
+
+/// Returns the number of calls of the gRPC `method` that a member has started.
+pub fn calls(cluster: &Cluster, member: usize, method: &str) -> u64 {
+    let (metrics, label) = (cluster.metrics(member), format!("grpc_method=\"{method}\""));
+    let mut lines = metrics.lines();
+    let line = lines.find(|line| line.starts_with("grpc_server_started_total") && line.contains(&label));
+    line.expect(method).rsplit(' ').next().unwrap().parse().unwrap()
 }
 
 /// Awaits `future`, and panics if it hangs.

@@ -38,7 +38,7 @@ fn manifest(workspace: &str) -> String {
 
         [dependencies]
         dipper-client = {{ path = "../dipper-client-{version}" }}
-        tokio = {{ version = "1", features = ["macros", "rt"] }}
+        tokio = {{ version = "1", features = ["macros", "rt", "signal", "time"] }}
 
         [patch.crates-io]
         dipper-proto = {{ path = "../dipper-proto-{version}" }}
@@ -85,6 +85,10 @@ fn packaged_crate_builds_and_runs() {
     let workspace = fs::read_to_string(checkout.join("Cargo.toml")).unwrap();
     fs::write(program.join("Cargo.toml"), manifest(&workspace)).unwrap();
     fs::write(program.join("src/main.rs"), PROGRAM).unwrap();
+    // The front page's example must build with the dependencies that the page names.
+    let example = format!("dipper-client-{}/examples/service.rs", env!("CARGO_PKG_VERSION"));
+    fs::create_dir_all(program.join("src/bin")).unwrap();
+    fs::copy(outside.join(example), program.join("src/bin/front_page.rs")).unwrap();
     fs::copy(checkout.join("Cargo.lock"), program.join("Cargo.lock")).unwrap();
     cargo(&program, &["build"]);
     fs::remove_dir_all(outside).unwrap();

@@ -322,3 +322,37 @@ fn new_calls_are_send(client: Client, key: String) {
         client.put(&key, "v").if_value("old").await
     });
 }
+
+/// Passes operands as programs could while the parameter was `impl Into<V>`.
+#[expect(dead_code, reason = "this only has to compile")]
+fn operands_of_version_0_5_0<V>(comparison: Comparison<V>, generic: impl Into<V>, owned: String) -> [Compare; 5] {
+    [
+        comparison.equal(generic),
+        Compare::version("k").less(1_u8),
+        Compare::value("k").greater(vec![1]),
+        Compare::value("k").equal(&b"v"[..]),
+        Compare::value("k").not_equal(owned),
+    ]
+}
+
+/// Matches every variant of the exhaustive enums of version 0.5.0, so that adding one breaks this test's build.
+#[expect(dead_code, reason = "this only has to compile")]
+fn enums_of_version_0_5_0(event: &dipper_client::CacheEvent, swap: &dipper_client::Swap) {
+    use dipper_client::{CacheEvent, Swap};
+
+    let (CacheEvent::Reset(_) | CacheEvent::Changed(_)) = event;
+    let (Swap::Written(_) | Swap::Conflict(_)) = swap;
+}
+
+/// Checks that the calls that were added after version 0.5.0 can be spawned.
+#[expect(dead_code, reason = "this only has to compile")]
+fn calls_after_version_0_5_0_are_send(client: Client, key: String) {
+    tokio::spawn(async move {
+        let key = &key;
+        let registration = client.register(key, "v").wait_for_ready().await?;
+        registration.set_value(key, "w").await?;
+        client.election("name").observe().changed().await?;
+        let update = client.stm().when(Compare::value(key).equal(key));
+        update.run(|keys| async move { keys.get(key).await }).await
+    });
+}

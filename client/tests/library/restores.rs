@@ -23,11 +23,21 @@ pub fn restore(cluster: &mut Cluster, kind: &Kind) {
     cluster.start_all();
 }
 
-fn restore_stopped(cluster: &mut Cluster, kind: &Kind) {
+/// Founds the cluster again from the same flags, without data.
+pub fn wipe(cluster: &mut Cluster) {
+    destroy(cluster);
+    cluster.start_all();
+}
+
+fn destroy(cluster: &mut Cluster) {
     for i in 0..cluster.len() {
         cluster.kill(i);
         fs::remove_dir_all(&cluster.member(i).data_dir).unwrap();
     }
+}
+
+fn restore_stopped(cluster: &mut Cluster, kind: &Kind) {
+    destroy(cluster);
     let program = match kind {
         Kind::Etcd { binary } => binary.with_file_name("etcdutl"),
         _ => programs::built("dipperctl"),
