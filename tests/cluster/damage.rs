@@ -4,7 +4,7 @@
 //! Errors must name the file. The member never serves wrong data, and the other members keep serving. `log_damage.rs`
 //! tests the Raft log alone at many more offsets.
 
-mod refused_start;
+pub mod refused_start;
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,4 @@
-//! Panics that prove damage lead to a repair, and other panics do not.
+//! Each kind of damage leads to a repair, whether a start, a panic or an alarm reveals it. Other panics do not.
 //!
 //! The rows are garbled through RocksDB, so its checksums do not reveal them. Each case starts from a copy of all three
 //! data directories, because peers would notice that one member alone was rolled back.
@@ -8,6 +8,7 @@ use kv::{
     RocksEngine, RocksOptions,
     engine::{Batch, Engine as _, Family, Rows as _},
 };
+use proto::etcdserverpb::{AlarmType, alarm_request::AlarmAction};
 use raft::eraftpb::Entry;
 use replica::log::{Log as _, LogWrite, rocks::RocksLog};
 use testkit::{
@@ -17,6 +18,7 @@ use testkit::{
 };
 
 use super::*;
+use crate::damage::refused_start::{self, VICTIM, data_files};
 
 /// Not a valid row or protobuf message.
 const GARBAGE: &[u8] = &[0x7f];
@@ -75,6 +77,47 @@ fn each_kind_of_damage_that_a_panic_finds_leads_to_a_repair() {
     (0..3).for_each(|i| fleet.cluster.restart(i));
     fleet.await_replaced(2, old);
     assert_eq!(fleet.dump(2), fleet.dump(0));
+}
+
+#[test]
+fn each_kind_of_damage_that_a_start_finds_leads_to_a_repair_and_changes_no_file_before_it() {
+    let mut fleet = Fleet::start(3, 3, &["--preallocate=false"]);
+    let old = fleet.ids(VICTIM).unwrap().1;
+    refused_start::fill_and_kill(&mut fleet.cluster);
+    // Without a leader, no repair can begin.
+    (0..2).for_each(|i| fleet.cluster.kill(i));
+    let root = fleet.cluster.member(VICTIM).data_dir.clone();
+    let intact = root.with_extension("intact");
+    files::copy_tree(&root, &intact);
+    for (what, _, cause) in refused_start::DAMAGE {
+        files::replace_tree(&intact, &root);
+        cause(&root);
+        let before = data_files(&root);
+        let from = fleet.cluster.member(VICTIM).log_text().len();
+        fleet.cluster.restart(VICTIM);
+        fleet.until(what, |fleet| {
+            files::log_from(fleet.cluster.member(VICTIM), from).contains("asking the leader to replace it")
+        });
+        fleet.cluster.kill(VICTIM);
+        assert_eq!(data_files(&root), before, "{what}");
+    }
+    (0..3).for_each(|i| fleet.cluster.restart(i));
+    fleet.await_replaced(VICTIM, old);
+    assert_eq!(fleet.dump(VICTIM), fleet.dump(0));
+}
+
+#[test]
+fn corrupt_alarm_leads_to_a_repair_in_the_same_process() {
+    let mut fleet = Fleet::start(3, 3, &[]);
+    let (old, pid) = (fleet.ids(2).unwrap().1, fleet.cluster.pid(2));
+    let alarm = request::alarm(AlarmAction::Activate, old, AlarmType::Corrupt);
+    fleet.rpc(0).alarm(alarm).unwrap();
+    fleet.await_replaced(2, old);
+    assert_eq!(fleet.cluster.pid(2), pid);
+    assert_contains(
+        &fleet.cluster.member(2).log_text(),
+        "its previous run found damaged data",
+    );
 }
 
 #[test]

@@ -9,12 +9,17 @@ use std::{
     time::Duration,
 };
 
+use host::{data_dir::AutoDir, state_directory::StateDirectory};
 use kv::{
     RocksEngine, RocksOptions,
     engine::{Batch, Engine as _, Family, Rows as _},
 };
 use proto::etcdserverpb::{AlarmType, alarm_request::AlarmAction};
-use replica::log::{mark::MarkFile, rocks::wal};
+use replica::log::{
+    InstallIntent, Log as _,
+    mark::MarkFile,
+    rocks::{RocksLog, wal},
+};
 use testkit::{
     Cluster, Kind,
     files::{self, Fault, Started},
@@ -27,12 +32,12 @@ use testkit::{
 
 const WITHIN: Duration = Duration::from_mins(1);
 /// The member whose starts are refused.
-const VICTIM: usize = 2;
+pub const VICTIM: usize = 2;
 
 /// The damage, the text of the refusal, and the function that causes it in a data directory.
 type Damage = (&'static str, &'static str, fn(&Path));
 
-const DAMAGE: &[Damage] = &[
+pub const DAMAGE: &[Damage] = &[
     ("a bit in the WAL", "the log is damaged", |root| {
         files::flip_bit(&wal::last(&root.join("raft")).unwrap().unwrap(), 20);
     }),
@@ -47,6 +52,15 @@ const DAMAGE: &[Damage] = &[
     }),
     ("a lost MARK", "MARK is missing", |root| {
         fs::remove_file(root.join("raft/MARK")).unwrap();
+    }),
+    ("a short MARK", "the log is damaged", |root| {
+        halve(&root.join("raft/MARK"))
+    }),
+    ("a lost CURRENT of the log", "the log is damaged", |root| {
+        fs::remove_file(root.join("raft/CURRENT")).unwrap();
+    }),
+    ("a lost log", "has lost", |root| {
+        fs::remove_dir_all(root.join("raft")).unwrap()
     }),
     ("an emptied log", "different points in time", |root| {
         files::empty(&root.join("raft"));
@@ -65,6 +79,18 @@ const DAMAGE: &[Damage] = &[
     }),
     ("a garbled ACTIVE", "ACTIVE is damaged", |root| {
         fs::write(root.join("kv/ACTIVE"), "garbage").unwrap();
+    }),
+    ("a lost SST of the state", "the state is damaged", |root| {
+        fs::remove_file(largest(root, "kv", ".sst")).unwrap();
+    }),
+    ("a garbled FORMAT", "FORMAT is damaged", |root| {
+        files::flip_bit(&root.join("FORMAT"), 50);
+    }),
+    ("a lost FORMAT", "is not a dipper data directory", |root| {
+        fs::remove_file(root.join("FORMAT")).unwrap();
+    }),
+    ("a lost PEERS", "has lost PEERS", |root| {
+        fs::remove_file(root.join("PEERS")).unwrap();
     }),
     ("a garbled PEERS", "is damaged", |root| {
         files::flip_bit(&root.join("PEERS"), 3);
@@ -95,7 +121,16 @@ fn start_that_is_refused_for_its_flags_changes_no_data_file() {
     let taken = format!("http://{}", taken.local_addr().unwrap());
     let other_url = cluster.member(0).peer_url.clone();
     let no_key = format!("jwt,sign-method=HS256,priv-key={}/none", cluster.directory().display());
-    let cases: [(&[(&str, &str)], &str); 4] = [
+    let wal_dir = format!("{}/other-wal", cluster.directory().display());
+    let below_a_file = format!("{}/FORMAT/audit.log", cluster.member(VICTIM).data_dir.display());
+    let tracing = [
+        ("enable-distributed-tracing", "true"),
+        ("distributed-tracing-address", "not an address"),
+    ];
+    let cases: [(&[(&str, &str)], &str); 7] = [
+        (&[("wal-dir", &wal_dir)], "keeps its log elsewhere"),
+        (&[("audit-log", &below_a_file)], "audit.log"),
+        (&tracing, "--distributed-tracing-address"),
         (&[("listen-client-urls", &taken)], "cannot listen on"),
         (&[("auth-token", &no_key)], "--auth-token"),
         (
@@ -114,6 +149,49 @@ fn start_that_is_refused_for_its_flags_changes_no_data_file() {
         member.arguments = arguments;
     }
     assert_starts_with_everything(&mut cluster);
+}
+
+#[test]
+fn start_that_is_refused_for_a_directory_that_it_may_not_use_changes_no_data_file() {
+    let mut cluster = cluster_with_killed_member();
+    let member = cluster.member_mut(VICTIM);
+    let directory = AutoDir {
+        data_dir: member.data_dir.clone(),
+        wal_dir: None,
+    };
+    let lock = directory.lock().unwrap();
+    assert_refused(member, "is in use by another process");
+    drop(lock);
+
+    let path = member.data_dir.join("FORMAT");
+    let format = fs::read_to_string(&path).unwrap();
+    fs::write(&path, format.replace("format: ", "format: 10")).unwrap();
+    assert_refused(member, "written by a newer dipper");
+    fs::write(&path, format).unwrap();
+    assert_starts_with_everything(&mut cluster);
+}
+
+#[test]
+fn refused_start_leaves_an_interrupted_snapshot_installation_as_it_is() {
+    let mut cluster = Cluster::start(Kind::Dipper, 3, &["--preallocate=false"]);
+    write(&cluster, "flushed");
+    assert!(cluster.stop(VICTIM, WITHIN).success());
+    let other_url = cluster.member(0).peer_url.clone();
+    let member = cluster.member_mut(VICTIM);
+    let mut log = RocksLog::open(&member.data_dir.join("raft")).unwrap();
+    let last = log.recovered().last;
+    let directory = StateDirectory::name_of(last);
+    let kv = member.data_dir.join("kv");
+    files::copy_tree(&kv.join("state-0"), &kv.join(&directory));
+    log.set_install_intent(Some(InstallIntent {
+        index: last.index,
+        term: last.term,
+        directory,
+    }));
+    drop(log);
+    member.set_flag("name", "m0");
+    member.set_flag("initial-advertise-peer-urls", &other_url);
+    assert_refused(member, "belongs to another member");
 }
 
 #[test]
@@ -161,13 +239,18 @@ fn reading_a_state_with_a_short_manifest_keeps_the_files_that_it_no_longer_lists
     assert_eq!(data_files(path), before);
 }
 
-/// Returns a cluster whose killed member has SSTs in both databases, a blob file, and entries that only the WAL holds.
 fn cluster_with_killed_member() -> Cluster {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &["--preallocate=false"]);
-    write(&cluster, "flushed");
+    fill_and_kill(&mut cluster);
+    cluster
+}
+
+/// Kills the victim once it has SSTs in both databases, a blob file, and entries that only the WAL holds.
+pub fn fill_and_kill(cluster: &mut Cluster) {
+    write(cluster, "flushed");
     assert!(cluster.stop(VICTIM, WITHIN).success());
     cluster.restart_ready(VICTIM);
-    write(&cluster, "marked");
+    write(cluster, "marked");
     // A member raises MARK over all its entries only after a delay.
     let raft = cluster.member(VICTIM).data_dir.join("raft");
     let last = cluster.rpc(VICTIM).status().unwrap().raft_index;
@@ -177,7 +260,6 @@ fn cluster_with_killed_member() -> Cluster {
     });
     cluster.kill(VICTIM);
     cluster.await_ready(WITHIN).unwrap();
-    cluster
 }
 
 fn write(cluster: &Cluster, prefix: &str) {
@@ -205,7 +287,7 @@ fn assert_starts_with_everything(cluster: &mut Cluster) {
 }
 
 /// Returns the hash of each file in a data directory, except for the record of a refused `--force-new-cluster`.
-fn data_files(root: &Path) -> BTreeMap<PathBuf, u64> {
+pub fn data_files(root: &Path) -> BTreeMap<PathBuf, u64> {
     let files = files::contents(root).into_iter();
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
     let hashes = files.map(|(path, content)| (path, hasher.hash_one(content)));

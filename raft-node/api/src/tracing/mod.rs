@@ -66,6 +66,23 @@ pub struct Settings {
     pub per_million: u32,
 }
 
+impl Settings {
+    /// Fails if [`Tracer::start`] would reject the address or an `OTEL_` variable. Connects to nothing.
+    pub fn check(&self) -> Result<(), String> {
+        let runtime = Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| error.to_string())?;
+        let _inside = runtime.enter();
+        self.exporter().map(drop)
+    }
+
+    /// Must be called within a tokio runtime.
+    fn exporter(&self) -> Result<SpanExporter, String> {
+        let builder = SpanExporter::builder().with_tonic();
+        let exporter = builder.with_endpoint(format!("http://{}", self.address)).build();
+        exporter.map_err(|error| error.to_string())
+    }
+}
+
 /// Creates spans. The default value is disabled and does nothing.
 #[derive(Clone, Default)]
 pub struct Tracer(Option<Arc<Enabled>>);
@@ -87,13 +104,8 @@ impl Tracer {
         // Leak the runtime: the last span may be dropped on a thread that must not block on a runtime shutdown.
         let runtime = Box::leak(Box::new(runtime.map_err(|error| error.to_string())?));
         let _inside = runtime.enter();
-        let exporter = SpanExporter::builder()
-            .with_tonic()
-            .with_endpoint(format!("http://{}", settings.address))
-            .build()
-            .map_err(|error| error.to_string())?;
         let exporter = LoggingExporter {
-            exporter,
+            exporter: settings.exporter()?,
             address: settings.address.clone(),
             is_failing: AtomicBool::new(false),
             logger: logger.clone(),

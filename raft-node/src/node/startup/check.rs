@@ -5,7 +5,7 @@
 
 use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
-use api::auth::Tokens;
+use api::{auth::Tokens, tracing::Settings};
 use host::{Cause, ListenUrl, StartError, data_dir, dns::NameServers, open_files::raise_open_files};
 use rustix::{
     fs::{Access, access},
@@ -79,6 +79,9 @@ pub fn check(config: &Config, logger: &Logger) -> Vec<Finding> {
     if let Some(audit) = &config.audit {
         let found = audit.destination.check().map(|()| audit.destination.to_string());
         findings.push(("audit log", found));
+    }
+    if let Some(settings) = &config.tracing {
+        findings.push(("tracing", tracing(config).map(|()| settings.address.clone())));
     }
     findings.push(("certificates", certificates(config, logger)));
     findings.push(("ports", ports(config, &taken)));
@@ -156,6 +159,15 @@ pub(in crate::node) fn check_restart(logger: &Logger) -> Result<(), StartError> 
         auto.secret()?;
     }
     certificates(&config, logger).map(drop)
+}
+
+/// Fails if tracing is enabled with unusable settings.
+pub(super) fn tracing(config: &Config) -> Result<(), StartError> {
+    let checked = config.tracing.as_ref().map_or(Ok(()), Settings::check);
+    checked.map_err(|why| {
+        let text = format!("cannot use --distributed-tracing-address: {why}");
+        StartError::new(Cause::Unusable, text)
+    })
 }
 
 fn certificates(config: &Config, logger: &Logger) -> Result<String, StartError> {

@@ -101,6 +101,7 @@ pub struct Prepared {
 /// Binds the listeners and opens the storage of the member that `config` describes. This can take a long time, and it
 /// is safe to kill the process at any point.
 pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartError> {
+    check::tracing(config)?;
     let certificates = Certificates::read(config, logger)?;
     let (clients, peers) = (certificates.clients.as_ref(), certificates.peers.as_ref());
     let peer = bind("listen-peer-urls", &config.listen_peer_urls, peers, config.ports)?;

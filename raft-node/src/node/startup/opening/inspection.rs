@@ -49,18 +49,18 @@ pub(super) fn inspect(
     let arriving = found.install_intent.as_ref().map(|intent| intent.directory.as_str());
     let engine = StateDirectory::inspect(&data_dir.kv, arriving, config.memory).map_err(StartError::of_state)?;
     let mut passed = Passed::default();
-    // The installation of a snapshot discards the log.
-    if arriving.is_some() {
-        return Ok((inspected, passed));
-    }
     let summary = engine.as_ref().map(|engine| StateSummary::read(&engine.snapshot()));
     let applied = summary.as_ref().map_or(0, |summary| summary.applied.index);
-    check_log_continues(&found, applied).map_err(StartError::of_log)?;
+    // The installation of a snapshot discards the log.
+    let is_installing = arriving.is_some();
+    if !is_installing {
+        check_log_continues(&found, applied).map_err(StartError::of_log)?;
+    }
     let (Some(log), Some(engine), Some(summary)) = (log, engine, summary) else {
         return Ok((inspected, passed));
     };
 
-    let is_verdict_final = || !replay_changes_members_or_alarms(&found, &log.reader(), applied);
+    let is_verdict_final = || is_installing || !replay_changes_members_or_alarms(&found, &log.reader(), applied);
     // A forced start replaces the membership, on which the checks of the flags and of the alarm depend.
     if force.is_none()
         && let Err(refusal) = check_flags(config, data_dir, &summary.membership)
@@ -69,7 +69,8 @@ pub(super) fn inspect(
         return Err(refusal);
     }
     let checks_alarm = force.is_none() && summary.has_alarm && is_verdict_final();
-    let flag = force.filter(|force| matches!(force, Force::Flag) && is_verdict_final());
+    // The flag's check compares this member's log with those of its peers.
+    let flag = force.filter(|force| matches!(force, Force::Flag) && !is_installing && is_verdict_final());
     // Opening the store loads every lease, so a normal start skips it.
     if summary.needs_rollback || !(checks_alarm || flag.is_some() || config.initial_corrupt_check) {
         return Ok((inspected, passed));
