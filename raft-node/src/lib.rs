@@ -5,11 +5,12 @@
 //!   peer/     member to member     host     (crate) directories, disks       kv       (crate) the state machine
 //! ```
 //! `node/` assembles these parts according to `config/`. `process` runs the member, from parsing flags to the exit
-//! code.
+//! code, and `ending/` decides how it ends.
 
 pub mod allocator;
 pub mod config;
 pub mod driver;
+pub mod ending;
 pub mod inbox;
 pub mod limits;
 pub mod log_output;

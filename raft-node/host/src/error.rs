@@ -232,26 +232,3 @@ impl fmt::Display for StartError {
 }
 
 impl std::error::Error for StartError {}
-
-/// An error that stops a running member.
-#[derive(Clone, Debug)]
-pub struct FatalError {
-    /// The cause of a `StartError` that was detected after startup. `None` for other errors.
-    pub cause: Option<Cause>,
-    pub text: String,
-}
-
-impl From<StartError> for FatalError {
-    fn from(error: StartError) -> Self {
-        Self {
-            cause: Some(error.cause),
-            text: error.text,
-        }
-    }
-}
-
-impl From<String> for FatalError {
-    fn from(text: String) -> Self {
-        Self { cause: None, text }
-    }
-}

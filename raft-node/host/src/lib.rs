@@ -35,7 +35,7 @@ pub use replica::MemberId;
 
 pub use self::{
     discovery::Discovery,
-    error::{Cause, FatalError, StartError},
+    error::{Cause, StartError},
     etcd_import::import_etcd_restore,
     ids::{ClusterId, initial_member_id, random_member_id},
     initial_cluster::InitialMember,

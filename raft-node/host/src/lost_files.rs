@@ -1,11 +1,12 @@
 //! Notices that the log or the state of the running member has been deleted or replaced.
 //!
 //! Writes and fsyncs of deleted files still succeed, so nothing else would keep the member from acknowledging writes
-//! that are not durable. The result is global, because the panic hook needs it.
+//! that are not durable. This module only looks at the disk, and the member's `Ending` remembers a loss. The watched
+//! paths belong to the process, like the descriptors in `pinned`, so that every write of a small file can check them.
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Mutex, OnceLock, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError},
     time::SystemTime,
 };
 
@@ -13,21 +14,27 @@ use replica::log::{mark::MARK_FILE, rocks::wal};
 
 use crate::pinned;
 
-/// The directories of the state and of the log, below the pinned `--data-dir` and `--wal-dir`.
-static WATCHED: OnceLock<(PathBuf, PathBuf)> = OnceLock::new();
-/// The directory of the active state, if it is pinned.
-static STATE: Mutex<Option<PathBuf>> = Mutex::new(None);
-static LOSS: OnceLock<String> = OnceLock::new();
+static WATCHED: Mutex<Watched> = Mutex::new(Watched {
+    directories: None,
+    state: None,
+});
 
-/// Enables [`check`] for the opened state in `kv` and the opened log in `raft`.
+struct Watched {
+    /// The directories of the state and of the log, below the pinned `--data-dir` and `--wal-dir`.
+    directories: Option<(PathBuf, PathBuf)>,
+    /// The directory of the active state, if it is pinned.
+    state: Option<PathBuf>,
+}
+
+/// Enables [`find`] for the opened state in `kv` and the opened log in `raft`.
 pub fn watch(kv: PathBuf, raft: PathBuf) {
     // Without `/proc`, only a missing file is noticed.
     drop(pinned::pin(&raft.join(MARK_FILE)));
-    WATCHED.get_or_init(|| (kv, raft));
+    watched().directories = Some((kv, raft));
 }
 
 pub(crate) fn set_state(directory: PathBuf) {
-    *STATE.lock().unwrap_or_else(PoisonError::into_inner) = Some(directory);
+    watched().state = Some(directory);
 }
 
 /// Returns when a file of the state was last created or deleted.
@@ -35,32 +42,28 @@ pub fn state_changed_at() -> Option<SystemTime> {
     state()?.metadata().ok()?.modified().ok()
 }
 
-/// Records that the member has lost `path`.
-pub fn report(path: &Path) {
-    let text = format!(
+/// Looks for a loss on the disk, and describes it.
+pub fn find() -> Option<String> {
+    let (kv, raft) = watched().directories.clone()?;
+    // One listing can miss both the old and the new entry while the member switches between them.
+    let lost = find_lost(&kv, &raft).and_then(|_| find_lost(&kv, &raft))?;
+    Some(describe(&lost))
+}
+
+/// Describes the loss of `path`.
+pub fn describe(path: &Path) -> String {
+    pinned::with_configured_paths(&format!(
         "this member has lost its files: {} was deleted or replaced",
         path.display()
-    );
-    LOSS.get_or_init(|| pinned::with_configured_paths(&text));
+    ))
 }
 
-/// Describes the loss that [`check`] has found. A loss is final, whatever is put back later.
-pub fn found() -> Option<&'static str> {
-    LOSS.get().map(String::as_str)
-}
-
-/// Looks for a loss on the disk, and returns [`found`].
-pub fn check() -> Option<&'static str> {
-    let (kv, raft) = WATCHED.get()?;
-    // One listing can miss both the old and the new entry while the member switches between them.
-    if let Some(lost) = find_lost(kv, raft).and_then(|_| find_lost(kv, raft)) {
-        report(&lost);
-    }
-    found()
+fn watched() -> MutexGuard<'static, Watched> {
+    WATCHED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn state() -> Option<PathBuf> {
-    STATE.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    watched().state.clone()
 }
 
 fn find_lost(kv: &Path, raft: &Path) -> Option<PathBuf> {

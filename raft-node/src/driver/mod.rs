@@ -55,6 +55,7 @@ pub use self::{
     published::{Published, RaftInbox, View},
 };
 use crate::{
+    ending::End,
     inbox::{
         Bounded, Inbox, InlineRunner,
         Priority::{Quiet, Urgent, Weight},
@@ -224,7 +225,7 @@ impl PeerSink for Sink {
 
     fn amnesia(&self, reason: String) {
         let refusal = StartError::amnesia(self.member, &reason);
-        self.published.fatal.send_replace(Some(refusal.into()));
+        self.published.ending.raise(End::Amnesia(refusal.to_string()));
     }
 
     fn removed(&self, peer: u64, reason: String) {
@@ -242,7 +243,7 @@ impl PeerSink for Sink {
             self.state_directory.store_received(&snapshot.directory, at)
         });
         if let Err(why) = taken {
-            self.published.fatal.send_replace(Some(why.into()));
+            self.published.ending.raise(End::Fatal(why));
             return;
         }
         let message = snapshot.install;

@@ -20,6 +20,7 @@ use replica::{Input, Watermarks};
 use tokio::sync::watch;
 
 use super::{Waiter, fsync_times::FsyncTimes};
+use crate::ending::Ending;
 use crate::inbox::Inbox;
 
 /// A `View` of the state machine on RocksDB.
@@ -42,14 +43,10 @@ pub struct Published {
     pub catch_up_bytes_max: AtomicU64,
     /// Whether leases must be measured before they expire.
     pub holds_expiry: AtomicBool,
-    /// The reason why this member must stop, if any.
-    pub fatal: watch::Sender<Option<host::FatalError>>,
+    /// The reasons why this member must stop.
+    pub ending: Arc<Ending>,
     /// The peers that have rejected this member as removed, with their reasons, until that has been checked.
     pub rejections: watch::Sender<BTreeMap<u64, String>>,
-    /// Set when this member learns that it has been removed. The string describes how the member found out.
-    pub removed: watch::Sender<Option<String>>,
-    /// Set when this member learns that the cluster has continued with another history. The string describes how.
-    pub diverged: watch::Sender<Option<String>>,
     /// The member table that Raft currently uses.
     pub members: watch::Sender<Arc<Membership>>,
     /// The peers' watermarks, for the task that stores them.
@@ -68,7 +65,7 @@ pub struct Published {
 }
 
 impl Published {
-    pub fn new(engine: RocksEngine, view: Arc<View>, status: Status) -> Self {
+    pub fn new(engine: RocksEngine, view: Arc<View>, status: Status, ending: Arc<Ending>) -> Self {
         let watchers = Watchers::new(view.revision());
         let members = Arc::clone(view.membership());
         let has_no_vote = has_no_vote(&members, status.member_id);
@@ -83,10 +80,8 @@ impl Published {
             unflushed_bytes: AtomicU64::new(0),
             holds_expiry: AtomicBool::new(false),
             catch_up_bytes_max: AtomicU64::new(replica::limits::CATCH_UP_LOG_BYTES),
-            fatal: watch::Sender::new(None),
+            ending,
             rejections: watch::Sender::default(),
-            removed: watch::Sender::new(None),
-            diverged: watch::Sender::new(None),
             members: watch::Sender::new(members),
             watermarks: watch::Sender::default(),
             has_no_vote: AtomicBool::new(has_no_vote),

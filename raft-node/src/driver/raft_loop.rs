@@ -22,6 +22,7 @@ use super::{
     scheduler::{EventLoop, LogQueue},
 };
 use crate::{
+    ending::End,
     inbox::{Inbox, Priority::Urgent, Unbounded, Wake, WakePolicy},
     peer::{PeerNet, SnapshotSource},
 };
@@ -51,7 +52,7 @@ pub struct RaftLoop {
 impl EventLoop for RaftLoop {
     /// Runs one iteration. Returns false when the member is stopping, or has lost its files.
     fn run_once(&mut self) -> bool {
-        if *self.stopping.borrow() || host::lost_files::found().is_some() {
+        if *self.stopping.borrow() || self.published.ending.loss().is_some() {
             return false;
         }
         self.inbox.take(&mut self.inputs);
@@ -207,7 +208,7 @@ impl RaftLoop {
         }
         if self.last.is_diverged {
             let reason = "a leader has committed entries that conflict with its log";
-            self.published.diverged.send_replace(Some(reason.to_owned()));
+            self.published.ending.raise(End::Diverged(reason.to_owned()));
         }
     }
 

@@ -31,6 +31,7 @@ use super::{
 };
 use crate::{
     driver::{Outcome, Published, RaftInbox, View, Waiter},
+    ending::End,
     inbox::{
         Bounded,
         Priority::{Urgent, Weight},
@@ -71,7 +72,7 @@ impl Node {
         deadline: Instant,
         input: impl FnOnce(Waiter, Time) -> Input<Waiter>,
     ) -> Result<Outcome, Error> {
-        if host::lost_files::found().is_some() {
+        if self.published.ending.loss().is_some() {
             return Err(Error::NoLeader);
         }
         // Accept requests even while stopping. The client may have sent this request before it saw the connection
@@ -199,7 +200,7 @@ impl Node {
             cluster_id: report.cluster_id,
             lineage: report.lineage?,
             revision: report.revision,
-            is_diverged: self.published.diverged.borrow().is_some(),
+            is_diverged: self.published.ending.has(|end| matches!(end, End::Diverged(_))),
         })
     }
 

@@ -38,8 +38,7 @@ mod tasks;
 
 use self::handle::Node;
 pub use self::{
-    recovery::force_new_cluster::Order,
     removal::Left,
-    running::{ExitReason, Progress, Running},
+    running::{Progress, Running},
     startup::{Prepared, archive_storage, check, joining, prepare},
 };

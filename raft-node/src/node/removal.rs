@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::{Node, auto::Repeated, stopping::fail_readiness};
-use crate::{config::Config, limits};
+use crate::{config::Config, ending::End, limits};
 
 /// Interval between a draining member's attempts to remove itself.
 const LEAVE_EVERY: Duration = Duration::from_millis(200);
@@ -158,11 +158,11 @@ impl Removal {
                 sleep(LEAVE_EVERY).await;
             }
         };
-        let mut removed = self.node.published.removed.subscribe();
+        let ending = &self.node.published.ending;
         if timeout(limits::LEAVE_MAX, propose).await.is_ok() {
-            drop(timeout(limits::REMOVAL_CONFIRM_TIMEOUT, removed.wait_for(Option::is_some)).await);
+            drop(timeout(limits::REMOVAL_CONFIRM_TIMEOUT, ending.wait_for(is_removal)).await);
         }
-        if !self.has_left(self.node.latest().membership(), removed.borrow().is_some()) {
+        if !self.has_left(self.node.latest().membership(), ending.has(is_removal)) {
             return Left::No;
         }
         info!(self.node.logger, "left the cluster");
@@ -193,14 +193,18 @@ impl Removal {
         }
         let change = Some(Change::Remove(own));
         let command = Command::from(Op::Reconfigure(Reconfigure { change }));
-        let mut removed = self.node.published.removed.subscribe();
         tokio::select! {
             // Peers stop replicating to a removed member, so it may never apply its own removal.
-            _ = removed.wait_for(Option::is_some) => Ok(()),
+            _ = self.node.published.ending.wait_for(is_removal) => Ok(()),
             result = self.node.propose_own(command) => match result {
                 Ok(_) | Err(Error::MemberNotFound) => Ok(()),
                 Err(error) => Err(error),
             },
         }
     }
+}
+
+/// Returns whether `end` is a removal. Only one that a peer has confirmed is raised.
+fn is_removal(end: &End) -> bool {
+    matches!(end, End::Removed(_))
 }

@@ -8,15 +8,14 @@ use std::{
 
 use api::{lifecycle::DrainDelay, transport::ServerHandle};
 use host::{
-    Cause, FatalError, MemberId,
+    MemberId,
     data_dir::{DataDirLock, Held, UnusedDir},
 };
 use replica::Input;
 use slog::{Logger, info, warn};
-use tokio::sync::watch;
 
 use super::{
-    recovery::{force_new_cluster::Order, lost_files},
+    recovery::lost_files,
     removal::Left,
     requests::Service,
     stopping::{fail_readiness, transfer_leadership},
@@ -24,6 +23,7 @@ use super::{
 };
 use crate::{
     driver::{Driver, Published},
+    ending::End,
     inbox::{Priority::Urgent, Unbounded, Wake},
     limits,
     peer::PeerNet,
@@ -38,32 +38,6 @@ pub struct Running {
     pub(super) peers: Arc<PeerNet>,
     pub(super) background: tokio::runtime::Runtime,
     pub(super) lock: DataDirLock,
-}
-
-/// The reason why a member must exit, other than a stop signal.
-#[derive(Debug)]
-pub enum ExitReason {
-    /// A fatal error occurred.
-    Fatal(FatalError),
-    /// The member was removed from the cluster. The string describes how the member found out.
-    Removed(String),
-    /// The cluster has continued with another history. The string describes how the member found out.
-    Diverged(String),
-    /// The member must drain and leave the cluster.
-    Dismissed,
-    /// The member's state is corrupt. The other members continue without it.
-    Corrupt(String),
-}
-
-impl ExitReason {
-    /// Returns whether the member has found its own data damaged.
-    pub fn is_damage(&self) -> bool {
-        match self {
-            Self::Fatal(fatal) => fatal.cause == Some(Cause::DamagedFile),
-            Self::Corrupt(_) => true,
-            Self::Removed(_) | Self::Diverged(_) | Self::Dismissed => false,
-        }
-    }
 }
 
 /// Counters that show a starting member's progress while it catches up with the cluster.
@@ -83,17 +57,15 @@ impl Running {
         self.service.node.introduced.wait().await;
     }
 
-    /// Resolves with the reason when the process must exit.
-    pub async fn ending(&self) -> ExitReason {
-        let published = &self.service.node.published;
+    /// Resolves with the first reason to end, other than a stop signal.
+    pub async fn until_end(&self) -> End {
+        let Service { node, removal, .. } = &*self.service;
         tokio::select! {
-            reason = wait_for_reason(&published.fatal) => ExitReason::Fatal(reason),
-            loss = lost_files::until_files_are_lost(&self.service.node) => ExitReason::Fatal(loss.into()),
-            reason = wait_for_reason(&published.removed) => ExitReason::Removed(reason),
-            reason = wait_for_reason(&published.diverged) => ExitReason::Diverged(reason),
-            () = self.service.removal.grace_elapsed() => ExitReason::Removed("its own state says so".to_owned()),
-            () = self.service.removal.dismissed() => ExitReason::Dismissed,
-            () = integrity::wait_until_corrupt(&self.service.node) => ExitReason::Corrupt(integrity::corrupt_exit_reason()),
+            end = node.published.ending.wait() => end,
+            never = lost_files::watch_files(node) => match never {},
+            () = removal.grace_elapsed() => End::Removed("its own state says so".to_owned()),
+            () = removal.dismissed() => End::Dismissed,
+            () = integrity::wait_until_corrupt(node) => End::Corrupt(integrity::corrupt_exit_reason()),
         }
     }
 
@@ -247,23 +219,8 @@ impl Running {
         }
     }
 
-    /// Resolves when this member must stop, and run its program again with the order.
-    pub async fn recovery_order(&self) -> Order {
-        wait_for_reason(&self.service.recovery.order).await
-    }
-
     /// Resolves once this member, which has lost its files, can exit without taking the only copy of a write along.
     pub async fn until_dispensable(&self, loss: &str) {
         lost_files::until_dispensable(&self.service.node, &self.service.recovery, &self.archive, loss).await;
-    }
-}
-
-/// Resolves once `reason` is set.
-async fn wait_for_reason<T: Clone>(reason: &watch::Sender<Option<T>>) -> T {
-    let mut reason = reason.subscribe();
-    match reason.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
-        Ok(Some(reason)) => reason,
-        // The sender is dropped only during shutdown, when no reason is needed.
-        Ok(None) | Err(_) => std::future::pending().await,
     }
 }

@@ -152,7 +152,7 @@ impl Supervisor {
                 () = next(&mut pings) => match work.missing(member, stall_timeout) {
                     None => self.notify("WATCHDOG=1"),
                     // The threads of a member that has lost its files have ended, but a restart would lose its data.
-                    Some(_) if host::lost_files::found().is_some() => self.notify("WATCHDOG=1"),
+                    Some(_) if member.ending.loss().is_some() => self.notify("WATCHDOG=1"),
                     Some(thread) => error!(self.logger, "a thread is hung: not pinging the systemd watchdog"; "thread" => thread),
                 },
             }

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Automatic, Counted, Problem, Repeated, reports::describe};
 use crate::{
+    ending::End,
     limits,
     node::{Node, blocking::blocking},
 };
@@ -304,14 +305,14 @@ fn check_own_membership(node: &Node, auto: &Automatic, poll: &Poll) {
         let (record, status) = (auto.dir.record(), node.published.status.load());
         record.is_founder && record.id.0 == id && status.raft.term == 0 && status.raft.last_index == 0
     };
-    let ending = match fate(&node.report(), poll) {
-        Some(Fate::Removed) => Some((&node.published.removed, "a declared member has applied its removal")),
-        Some(Fate::Diverged) => Some((&node.published.diverged, "a declared member leads another history")),
+    let end = match fate(&node.report(), poll) {
+        Some(Fate::Removed) => Some(End::Removed("a declared member has applied its removal".to_owned())),
+        Some(Fate::Diverged) => Some(End::Diverged("a declared member leads another history".to_owned())),
         None => (is_abandoned(cluster_id, poll) && is_idle_founder())
-            .then_some((&node.published.removed, "the other founders started another cluster")),
+            .then(|| End::Removed("the other founders started another cluster".to_owned())),
     };
-    if let Some((ending, reason)) = ending {
-        ending.send_replace(Some(reason.to_owned()));
+    if let Some(end) = end {
+        node.published.ending.raise(end);
     }
     let peers = poll.running().filter(|peer| peer.cluster_id == cluster_id);
     if let Some(latest) = peers

@@ -5,7 +5,7 @@
 //!
 //! Each instruction is used once. The FORCED file spends the flag, and an [`Order`] is never on disk.
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use api::tls::Tls;
 use host::{
@@ -24,50 +24,13 @@ use replica::{
 use slog::{Logger, warn};
 
 use super::survey::Survey;
-use crate::{config::Config, node::audit};
+use crate::{config::Config, ending::Order, node::audit};
 
 /// The reason why a start may force a new cluster.
 #[derive(Clone, Debug)]
 pub enum Force {
     Flag,
     Recovery(Order),
-}
-
-/// The instruction of `dipperctl recover`, which a member passes to its own next process image.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Order {
-    /// The process, data directory and last entry that the order applies to.
-    target: String,
-    /// The highest revision that a surviving member or the archive shows, or that the operator has named.
-    highest_revision: i64,
-}
-
-impl Order {
-    /// The environment variable that carries the order.
-    pub const VARIABLE: &str = "DIPPER_RECOVERY_ORDER";
-
-    /// Creates an order for this process. `last` is the term and index of the member's last entry.
-    pub(in crate::node) fn new(incarnation: &str, last: (u64, u64), highest_revision: i64) -> Self {
-        Self {
-            target: format!("{}/{incarnation}/{}/{}", std::process::id(), last.0, last.1),
-            highest_revision,
-        }
-    }
-
-    fn from_environment() -> Option<Self> {
-        let text = std::env::var(Self::VARIABLE).ok()?;
-        let (target, revision) = text.split_once(' ')?;
-        Some(Self {
-            target: target.to_owned(),
-            highest_revision: revision.parse().ok()?,
-        })
-    }
-}
-
-impl fmt::Display for Order {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.target, self.highest_revision)
-    }
 }
 
 /// Decides, before the start changes anything else, whether it may force a new cluster. Clears the flag in `config`

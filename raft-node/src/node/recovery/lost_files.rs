@@ -1,7 +1,10 @@
 //! A member whose files were deleted or replaced while it runs. It leaves Raft, but its open files may be the only copy
 //! of the data, so it serves snapshots until a peer has all of it.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    convert::Infallible,
+    sync::{Arc, atomic::Ordering},
+};
 
 use api::status::Status;
 use host::{lost_files, pinned};
@@ -12,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Recovery;
 use crate::{
+    ending::End,
     limits::{FILES_CHECKED_EVERY, LOST_FILES_EXIT_AFTER, STOP_ARCHIVE},
     node::{Node, blocking::blocking, tasks::archive},
 };
@@ -20,8 +24,11 @@ const ADVICE: &str = "dipper: this member has lost its files. Do not restart it:
     its data. Otherwise run `dipperctl snapshot save` against it, and restore that snapshot";
 
 /// Fails if this member has lost its files.
-pub fn refuse_if_lost() -> Result<(), Error> {
-    lost_files::found().map_or(Ok(()), |_| Err(Error::Unavailable(ADVICE)))
+pub fn refuse_if_lost(node: &Node) -> Result<(), Error> {
+    node.published
+        .ending
+        .loss()
+        .map_or(Ok(()), |_| Err(Error::Unavailable(ADVICE)))
 }
 
 /// Resolves once this member, which has lost its files, can exit without taking the only copy of a write along.
@@ -42,8 +49,8 @@ pub async fn until_dispensable(node: &Node, recovery: &Recovery, archive: &archi
     }
 }
 
-/// Resolves with a description of the loss.
-pub async fn until_files_are_lost(node: &Node) -> String {
+/// Keeps looking for lost files, and raises [`End::FilesLost`] for them.
+pub async fn watch_files(node: &Node) -> Infallible {
     let (mut inspected, mut has_warned) = (None, false);
     loop {
         sleep(FILES_CHECKED_EVERY).await;
@@ -51,22 +58,23 @@ pub async fn until_files_are_lost(node: &Node) -> String {
             node.published.engine.load_full(),
             node.published.flushed.load(Ordering::Relaxed),
         );
+        let ending = Arc::clone(&node.published.ending);
         let check = move || {
             let version = Some((flushed, lost_files::state_changed_at()));
-            if lost_files::check().is_none() && version != inspected {
+            if ending.check_files().is_none() && version != inspected {
                 engine.open_value_files();
                 if let Some(path) = engine.missing_file() {
-                    lost_files::report(&path);
+                    ending.raise(End::FilesLost(lost_files::describe(&path)));
                 }
             }
             (version, pinned::displaced_directory())
         };
         let (version, displaced) = blocking(check).await;
         inspected = version;
-        if let Some(loss) = lost_files::found() {
-            return loss.to_owned();
-        }
-        if let Some(directory) = displaced.as_ref().filter(|_| !has_warned) {
+        if let Some(directory) = displaced
+            .as_ref()
+            .filter(|_| !has_warned && node.published.ending.loss().is_none())
+        {
             warn!(node.logger, "a directory was moved or mounted over: the member keeps using it, but a restart would not";
                 "directory" => %directory.display());
         }

@@ -25,14 +25,15 @@ use proto::{
     recovery::{ContinueAlone, MakePlan, Plan, RecordChoice, RecoverRequest, RecoverResponse, recover_request::Step},
 };
 use slog::warn;
-use tokio::{sync::watch, time::timeout};
+use tokio::time::timeout;
 
-use self::{
-    force_new_cluster::{Order, raised_revision},
-    survey::Survey,
-};
+use self::{force_new_cluster::raised_revision, survey::Survey};
 use super::{Node, auto::Automatic, blocking::blocking};
-use crate::{config::Config, limits};
+use crate::{
+    config::Config,
+    ending::{End, Ending, Order},
+    limits,
+};
 
 const CHANGED: &str = "has changed since the plan was made. Run the command again";
 
@@ -43,8 +44,6 @@ pub struct Recovery {
     auto: Option<Arc<Automatic>>,
     /// The file, and the ID that it holds or 0.
     choice: Mutex<(ChoiceFile, u64)>,
-    /// Set once this member must restart to continue alone.
-    pub order: watch::Sender<Option<Order>>,
 }
 
 impl Recovery {
@@ -56,16 +55,11 @@ impl Recovery {
             archive: config.archive.as_ref().map(|(archive, _)| archive.clone()),
             auto,
             choice: Mutex::new((file, chosen)),
-            order: watch::Sender::new(None),
         })
     }
 
     fn choice(&self) -> MutexGuard<'_, (ChoiceFile, u64)> {
         self.choice.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn is_restarting(&self) -> bool {
-        self.order.borrow().is_some()
     }
 
     /// Returns the archive's highest revision, or 0 without an archive. It may be from a history that no survivor has.
@@ -104,7 +98,7 @@ impl Recovery {
         };
         Ok(RecoverResponse {
             report: Some(self.report(node)),
-            is_restarting: self.is_restarting(),
+            is_restarting: is_restarting(&node.published.ending),
             refusal: refusal.unwrap_or_default(),
             plan,
         })
@@ -140,10 +134,11 @@ impl Recovery {
     async fn record_choice(self: &Arc<Self>, node: &Node, step: RecordChoice) -> Result<Result<(), String>, Error> {
         let (recovery, leader) = (Arc::clone(self), node.published.leader.subscribe());
         let own = MemberId(node.identity.member_id);
+        let ending = Arc::clone(&node.published.ending);
         node.blocking(move || {
             // The lock orders this with `forget_choice`, and with the acceptance of an order.
             let (file, chosen) = &mut *recovery.choice();
-            let is_replaceable = *chosen == step.replaces && !recovery.is_restarting();
+            let is_replaceable = *chosen == step.replaces && !is_restarting(&ending);
             if *leader.borrow() != 0 || !(*chosen == step.chosen || is_replaceable) {
                 return Err(format!("member {own} {CHANGED}"));
             }
@@ -180,10 +175,15 @@ impl Recovery {
                 "restarting to continue alone, by order of dipperctl recover"
             );
             let order = Order::new(&self.incarnation, last, revision);
-            self.order.send_replace(Some(order));
+            node.published.ending.raise(End::Recover(order));
             Ok(())
         }))
     }
+}
+
+/// Returns whether this member has accepted an order to continue alone.
+fn is_restarting(ending: &Ending) -> bool {
+    ending.has(|end| matches!(end, End::Recover(_)))
 }
 
 fn highest_revision(survey: &Survey, archived: Option<i64>) -> i64 {

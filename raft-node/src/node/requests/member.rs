@@ -88,7 +88,7 @@ impl Member for Service {
                 waiter,
                 deadline,
             };
-            if host::lost_files::found().is_some()
+            if self.node.published.ending.loss().is_some()
                 || self.node.inbox.push(input, Bounded, Wake::Batched(Weight(1))).is_err()
             {
                 refused.push(id);
@@ -241,7 +241,7 @@ impl Member for Service {
 
     async fn recover(&self, request: RecoverRequest) -> Result<RecoverResponse, Error> {
         // A recovery would restart this member without its data.
-        lost_files::refuse_if_lost()?;
+        lost_files::refuse_if_lost(&self.node)?;
         self.recovery.take_step(&self.node, request).await
     }
 

@@ -116,7 +116,7 @@ impl MetricsSource {
             membership: self.auto.as_ref().map(|auto| auto.metrics()),
             audit: audit::log().map(|log| log.report()),
             diverged_copies: self.space.diverged_copies.borrow().clone(),
-            has_lost_files: host::lost_files::found().is_some(),
+            has_lost_files: self.node.published.ending.loss().is_some(),
             is_catching_up: self.lifecycle.link() == Link::CatchingUp,
             is_standby: view.membership().follows,
             postponed_leases: self.space.delete_space.postponed_leases.load(Ordering::Relaxed),

@@ -35,8 +35,9 @@ pub fn peer_page(path: &str, view: &View, service: Option<&Service>) -> Option<S
         status_samples::PAGE => Some(service?.samples.status_page()),
         delete_space::PAGE => Some(service?.space.delete_space.own_room.load(Ordering::Relaxed).to_string()),
         // Peers must not count on a copy that is on no disk.
-        survey::PAGE if host::lost_files::check().is_some() => None,
-        survey::PAGE => service.map(|service| survey::page(&service.recovery.report(&service.node))),
+        survey::PAGE => service
+            .filter(|service| service.node.published.ending.check_files().is_none())
+            .map(|service| survey::page(&service.recovery.report(&service.node))),
         "/version" => Some(
             json!({"etcdserver": proto::ETCD_VERSION, "etcdcluster": proto::ETCD_CLUSTER_VERSION,
                 "storage": proto::ETCD_CLUSTER_VERSION})

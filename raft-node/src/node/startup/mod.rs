@@ -61,6 +61,7 @@ use super::{
 use crate::{
     config::Config,
     driver::{Driver, DriverParts, Published, RaftInbox, Sink},
+    ending::{End, Ending},
     inbox::Inbox,
     limits,
     peer::{Incarnations, OtherIncarnation, PeerConfig, PeerNet, PeerUrls},
@@ -151,7 +152,7 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
 
 impl Prepared {
     /// Starts the member. Once started, it takes part in elections and may become the leader.
-    pub fn start(self, config: &Config, logger: &Logger) -> Result<Running, StartError> {
+    pub fn start(self, config: &Config, ending: Arc<Ending>, logger: &Logger) -> Result<Running, StartError> {
         let Self {
             listeners,
             clients,
@@ -170,10 +171,10 @@ impl Prepared {
         let (incarnation, watermarks) = (opened.data_dir.incarnation.0, opened.data_dir.watermarks_file());
         opened.data_dir.watch_files();
         let recovery = Recovery::open(&opened.data_dir, config, auto.clone());
-        let core = Core::start(config, identity, opened, (listeners.peer, certificates), logger)?;
+        let core = Core::start(config, identity, opened, (listeners.peer, certificates), ending, logger)?;
         if auto.is_none() && config.auto_dir().is_marked_removed() {
             let reason = "a peer said so before this start".to_owned();
-            core.published.removed.send_replace(Some(reason));
+            core.published.ending.raise(End::Removed(reason));
         }
         let inbox = Arc::clone(&core.inbox);
         let background = tokio::runtime::Builder::new_multi_thread()
@@ -241,6 +242,7 @@ impl Core {
         identity: Identity,
         opened: Opened,
         (listeners, certificates): (Vec<Listener>, Certificates),
+        ending: Arc<Ending>,
         logger: &Logger,
     ) -> Result<Self, StartError> {
         let clock = Instant::now();
@@ -261,7 +263,12 @@ impl Core {
             torn_tail_cut_bytes: log.recovered().torn_tail_cut,
             ..Status::default()
         };
-        let published = Arc::new(Published::new(store.engine().clone(), store.view(), first_status));
+        let published = Arc::new(Published::new(
+            store.engine().clone(),
+            store.view(),
+            first_status,
+            ending,
+        ));
         let inbox = Arc::new(Inbox::new(replica::limits::RAFT_INBOX_MAX));
         let sink = Sink {
             inbox: Arc::clone(&inbox),

@@ -3,13 +3,14 @@
 
 use std::sync::Arc;
 
-use host::{Cause, StartError};
+use host::pinned::with_configured_paths;
 use kv::{VerifyProgress, engine::FileError};
 use replica::log::rocks::RocksReader;
 use slog::{error, warn};
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    ending::End,
     limits,
     node::{Node, blocking::blocking, space::Space},
 };
@@ -53,8 +54,9 @@ pub async fn scrub_files(node: Arc<Node>, log: RocksReader) {
                     "a file is damaged: {damage}. Keep a copy of the directory and replace the member; the others are not \
                      affected"
                 );
-                let error = StartError::new(Cause::DamagedFile, text);
-                node.published.fatal.send_replace(Some(error.into()));
+                node.published
+                    .ending
+                    .raise(End::DamagedFile(with_configured_paths(&text)));
                 return;
             }
             Err(refused) => {

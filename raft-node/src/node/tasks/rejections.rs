@@ -10,6 +10,7 @@ use slog::warn;
 use tokio::time::{sleep, timeout};
 
 use crate::{
+    ending::End,
     node::{Node, auto::Repeated, blocking::blocking, recovery::survey},
     peer::http_get,
 };
@@ -32,7 +33,7 @@ pub async fn check(node: Arc<Node>) {
                     .await
                     .is_ok_and(|report| is_removal_void(&node.report(), &report));
             if !is_void {
-                node.published.removed.send_replace(Some(reason));
+                node.published.ending.raise(End::Removed(reason));
                 return;
             }
             if logged.is_due(&reason) {
