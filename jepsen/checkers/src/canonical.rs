@@ -15,6 +15,7 @@
 use super::Anomaly;
 use crate::{
     expectations::Expectations,
+    explain,
     history::{Event, KeyValue, Record, Watch, WatchRequest, WatchStep},
     model::{Snapshot, Timeline},
 };
@@ -28,6 +29,8 @@ pub struct Log {
     /// Events per revision, starting at revision 2. The log of a shared cluster omits other clients' revisions.
     revisions: BTreeMap<i64, Vec<Event>>,
     timeline: Timeline,
+    /// For each revision, the history index of the first watch response that reported its events.
+    witnesses: BTreeMap<i64, usize>,
 }
 
 impl Log {
@@ -54,6 +57,11 @@ impl Log {
     pub fn from(&self, revision: i64) -> impl Iterator<Item = (i64, &[Event])> {
         let later = self.revisions.range(revision..);
         later.map(|(revision, events)| (*revision, events.as_slice()))
+    }
+
+    /// Returns the history index of a watch response that reported the events of `revision`.
+    pub fn witness(&self, revision: i64) -> Option<usize> {
+        self.witnesses.get(&revision).copied()
     }
 
     pub fn at(&self, revision: i64) -> Snapshot<'_> {
@@ -97,12 +105,14 @@ pub fn read(history: &[Record], expectations: &Expectations) -> (Log, Vec<Anomal
             }
         }
         let reported = versions.iter().rev().max_by_key(|reported| reported.indexes.len());
+        log.witnesses
+            .extend(reported.map(|reported| (revision, reported.indexes[0])));
         let reported = reported.map_or(&[][..], |reported| &reported.events);
         if versions.len() > 1 {
             anomalies.push(disagreement(revision, versions));
         }
         if let Some(wrong) = first_inconsistency(log.at(revision - 1), revision, reported) {
-            let indexes: Vec<_> = versions.iter().flat_map(|reported| reported.indexes.clone()).collect();
+            let indexes = Vec::from_iter(log.witness(revision));
             anomalies.push(Anomaly::new(CHECKER, "impossible change", wrong, &indexes));
         }
         log.push(revision, reported);
@@ -200,13 +210,13 @@ fn without_prev(event: &Event) -> Event {
 fn disagreement(revision: i64, versions: &[Reported]) -> Anomaly {
     let accounts: Vec<_> = versions
         .iter()
-        .map(|reported| format!("{} times {}", reported.indexes.len(), describe(&reported.events)))
+        .map(|reported| format!("{} (by {} of them)", describe(&reported.events), reported.indexes.len()))
         .collect();
     let indexes: Vec<_> = versions
         .iter()
         .filter_map(|reported| reported.indexes.first().copied())
         .collect();
-    let text = format!("revision {revision} is reported as {}", accounts.join(" and as "));
+    let text = format!("watches delivered revision {revision} as {}", accounts.join(" and as "));
     Anomaly::new(CHECKER, "members disagree", text, &indexes)
 }
 
@@ -214,13 +224,13 @@ fn disagreement(revision: i64, versions: &[Reported]) -> Anomaly {
 /// events.
 const DESCRIBED_MAX: usize = 20;
 
-/// Formats events as `put a=1, delete b`.
+/// Formats events as `put a = "1", delete b`.
 pub fn describe(events: &[Event]) -> String {
     let reported = events.iter().take(DESCRIBED_MAX).map(|Event { is_delete, kv, .. }| {
         if *is_delete {
             format!("delete {}", kv.key)
         } else {
-            format!("put {}={}", kv.key, kv.value)
+            format!("put {} = {}", kv.key, explain::value(&kv.value))
         }
     });
     let mut reported: Vec<_> = reported.collect();
@@ -262,9 +272,9 @@ fn first_inconsistency(before: Snapshot<'_>, revision: i64, events: &[Event]) ->
             }
         };
         if *kv != expected {
-            return Some(format!(
-                "revision {revision}: {kv:?} where {expected:?} must follow {old:?}"
-            ));
+            let old = old.map_or_else(|| "a missing key".to_owned(), explain::key_value);
+            let new = explain::key_value(kv);
+            return Some(format!("revision {revision} turns {old} into {new}"));
         }
     }
     None

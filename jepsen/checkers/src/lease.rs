@@ -57,8 +57,8 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, expectations: &Expe
     for (id, lease) in &mut leases {
         lease.renewals.sort_unstable_by_key(|(_, called, ..)| *called);
         if lease.grants.len() == 1 {
-            anomalies.extend(lease.ended_early(*id, early));
-            anomalies.extend(lease.renewed_after_its_end(*id, history));
+            anomalies.extend(lease.ended_early(*id, early, log));
+            anomalies.extend(lease.renewed_after_its_end(*id, history, log));
             let attached = attachments.get(id).map_or(&[][..], Vec::as_slice);
             anomalies.extend(late.and_then(|late| lease.outlived(*id, late, &observations, attached)));
         }
@@ -66,7 +66,8 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, expectations: &Expe
     for (index, operation) in operations(history) {
         let found = check_response(operation, &leases, early);
         let text = || format!("process {}: {}", operation.process, describe::operation(operation));
-        anomalies.extend(found.map(|name| anomaly(name, text(), &[index])));
+        let indexes = || Vec::from_iter(last_renewal(operation, &leases).into_iter().chain([index]));
+        anomalies.extend(found.map(|name| anomaly(name, text(), &indexes())));
     }
     anomalies.extend(attached(log, claims, &leases, expectations.closed));
     anomalies
@@ -74,6 +75,15 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, expectations: &Expe
 
 fn anomaly(name: &str, text: String, indexes: &[usize]) -> Anomaly {
     Anomaly::new(CHECKER, name, text, indexes)
+}
+
+/// Returns the history index of the last grant or keep-alive of the operation's lease that returned before its call.
+fn last_renewal(operation: &Operation, leases: &BTreeMap<i64, Lease<'_>>) -> Option<usize> {
+    let mut named = BTreeSet::new();
+    leases_named(&operation.request, &mut named);
+    let mut renewals = leases.get(named.first()?)?.renewals.iter();
+    let last = renewals.rfind(|(_, _, returned, _)| *returned < operation.invoked);
+    last.map(|(index, ..)| *index)
 }
 
 fn leases_of<'a>(history: &'a [Record], log: &Log, claims: &Claims) -> BTreeMap<i64, Lease<'a>> {
@@ -128,26 +138,28 @@ impl Lease<'_> {
         self.revokes.iter().any(|(_, revoke)| revoke.invoked <= time)
     }
 
-    fn ended_early(&self, id: i64, early: u64) -> Option<Anomaly> {
+    fn ended_early(&self, id: i64, early: u64, log: &Log) -> Option<Anomaly> {
         let (revision, seen, _) = self
             .ends
             .iter()
             .find(|(_, seen, claimed_by)| claimed_by.is_none() && !self.may_be_revoked_by(*seen))?;
-        let (index, called, ..) = self.renewals.iter().find(|(_, called, _, ttl)| {
+        let (index, called, _, ttl) = self.renewals.iter().find(|(_, called, _, ttl)| {
             let until = called.saturating_add(*ttl);
             *called < *seen && seen.saturating_add(early) < until
         })?;
         let text = format!(
-            "lease {id} had ended by {} (revision {revision}), but granted or renewed by a call at {}",
-            describe::time(*seen),
-            describe::time(*called)
+            "lease {id} had to last until {}, but revision {revision} had deleted its keys by {}",
+            describe::time(called.saturating_add(*ttl)),
+            describe::time(*seen)
         );
-        Some(anomaly("lease expired early", text, &[*index]))
+        let indexes = Vec::from_iter(log.witness(*revision).into_iter().chain([*index]));
+        Some(anomaly("lease expired early", text, &indexes))
     }
 
     /// Returns the earliest time at which the lease had certainly ended, and the index of the record that shows it.
-    fn ended_at(&self) -> Option<(u64, usize)> {
-        let by_log = self.ends.iter().map(|(_, seen, index)| (*seen, index.unwrap_or(0)));
+    fn ended_at(&self, log: &Log) -> Option<(u64, usize)> {
+        let ends = self.ends.iter();
+        let by_log = ends.map(|(revision, seen, index)| (*seen, index.or(log.witness(*revision)).unwrap_or(0)));
         let acknowledged = self
             .revokes
             .iter()
@@ -157,11 +169,11 @@ impl Lease<'_> {
             .min()
     }
 
-    fn renewed_after_its_end(&self, id: i64, history: &[Record]) -> Option<Anomaly> {
-        let (over, shown_by) = self.ended_at()?;
+    fn renewed_after_its_end(&self, id: i64, history: &[Record], log: &Log) -> Option<Anomaly> {
+        let (over, shown_by) = self.ended_at(log)?;
         let (index, ..) = self.renewals.iter().find(|(_, called, ..)| *called > over)?;
         let record = describe::record(&history[*index]);
-        let text = format!("lease {id} had ended by {}: {record}", describe::time(over));
+        let text = format!("{record}: lease {id} had ended by {}", describe::time(over));
         Some(anomaly("dead lease renewed", text, &[shown_by, *index]))
     }
 
@@ -327,7 +339,7 @@ fn leases_named(request: &Request, named: &mut BTreeSet<i64>) {
         Request::Put(put) if put.lease != 0 => {
             named.insert(put.lease);
         }
-        Request::LeaseRevoke { id } => {
+        Request::LeaseRevoke { id } | Request::LeaseKeepAlive { id } | Request::LeaseTimeToLive { id } => {
             named.insert(*id);
         }
         Request::Txn(txn) => {
@@ -344,10 +356,10 @@ fn attached(log: &Log, claims: &Claims, leases: &BTreeMap<i64, Lease<'_>>, close
     let mut anomalies = Vec::new();
     for (revision, events) in log.from(2) {
         for event in events.iter().filter(|event| !event.is_delete && event.kv.lease != 0) {
-            let indexes: Vec<_> = claims.index_of(revision).into_iter().collect();
+            let mut indexes = Vec::from_iter(claims.index_of(revision).or(log.witness(revision)));
             let Some(lease) = leases.get(&event.kv.lease).filter(|lease| !lease.grants.is_empty()) else {
                 if closed {
-                    let text = format!("revision {revision}: {} on {}", event.kv.key, event.kv.lease);
+                    let text = format!("revision {revision} puts {} on lease {}", event.kv.key, event.kv.lease);
                     anomalies.push(anomaly("lease never granted", text, &indexes));
                 }
                 continue;
@@ -358,6 +370,7 @@ fn attached(log: &Log, claims: &Claims, leases: &BTreeMap<i64, Lease<'_>>, close
                     "revision {revision} puts {} on lease {}, which revision {end} has ended",
                     event.kv.key, event.kv.lease
                 );
+                indexes.extend(log.witness(*end));
                 anomalies.push(anomaly("write on a dead lease", text, &indexes));
             }
         }

@@ -26,6 +26,7 @@ mod compactions;
 pub mod cycles;
 pub mod describe;
 pub mod expectations;
+pub mod explain;
 pub mod finals;
 pub mod history;
 pub mod lease;

@@ -25,9 +25,15 @@ const CHECKER: &str = "shared";
 /// Prefixes of the workloads that never delete, so that a key's version counts its puts.
 const NEVER_DELETED: [&str; 3] = ["append/", "register/", "rw/"];
 /// Anomalies that a gap in the log cannot cause, besides dependency cycles.
-const VALID_DESPITE_GAPS: [&str; 3] = ["stale read", "missed event", "members disagree"];
+const VALID_DESPITE_GAPS: [&str; 4] = ["stale read", "missed event", "event twice", "members disagree"];
 /// Anomalies that cause others, in the order in which they are reported.
-const ROOT_CAUSES: [&str; 4] = ["lost write", "stale read", "missed event", "write and watches disagree"];
+const ROOT_CAUSES: [&str; 5] = [
+    "lost write",
+    "stale read",
+    "missed event",
+    "event twice",
+    "write and watches disagree",
+];
 
 /// Returns the request that ends a run. Its put orders it after all acknowledged writes, and gives watches an event to
 /// reach.
@@ -105,8 +111,8 @@ fn first_unwatched(history: &[Record]) -> Option<i64> {
 /// without a final read. A count is a lower bound, because a put with an unknown outcome can make up for a lost one.
 pub fn lost_writes(history: &[Record]) -> Option<Vec<(i64, Anomaly)>> {
     let request = final_read();
-    let (line, replies) = operations(history).find_map(|(index, operation)| match &operation.outcome {
-        Outcome::Ok(Reply::Txn { replies, .. }) if operation.request == request => Some((index + 1, replies)),
+    let (read, replies) = operations(history).find_map(|(index, operation)| match &operation.outcome {
+        Outcome::Ok(Reply::Txn { replies, .. }) if operation.request == request => Some((index, replies)),
         _ => None,
     })?;
     let mut versions = BTreeMap::new();
@@ -115,16 +121,22 @@ pub fn lost_writes(history: &[Record]) -> Option<Vec<(i64, Anomaly)>> {
             versions.extend(range.kvs.iter().map(|kv| (&kv.key, kv.version)));
         }
     }
-    let mut counts: BTreeMap<&String, i64> = BTreeMap::new();
-    for put in operations(history).flat_map(|(_, operation)| acknowledged_puts(operation)) {
-        *counts.entry(&put.key).or_default() += 1;
+    // The history indexes of each key's acknowledged puts.
+    let mut writes: BTreeMap<&String, Vec<usize>> = BTreeMap::new();
+    for (index, operation) in operations(history) {
+        for put in acknowledged_puts(operation) {
+            writes.entry(&put.key).or_default().push(index);
+        }
     }
-    counts.retain(|key, _| NEVER_DELETED.iter().any(|prefix| key.starts_with(prefix)));
-    let losses = counts.into_iter().filter_map(|(key, puts)| {
+    writes.retain(|key, _| NEVER_DELETED.iter().any(|prefix| key.starts_with(prefix)));
+    let losses = writes.into_iter().filter_map(|(key, indexes)| {
+        let (puts, last) = (indexes.len() as i64, *indexes.last()?);
         let version = versions.get(key).copied().unwrap_or(0);
-        let text =
-            format!("{puts} puts of {key} were acknowledged, but the final read (line {line}) found version {version}");
-        (version < puts).then(|| (puts - version, Anomaly::new(CHECKER, "lost write", text, &[])))
+        let text = format!(
+            "{puts} puts of {key} were acknowledged up to line {}, but the final read found version {version}",
+            last + 1
+        );
+        (version < puts).then(|| (puts - version, Anomaly::new(CHECKER, "lost write", text, &[last, read])))
     });
     Some(losses.collect())
 }

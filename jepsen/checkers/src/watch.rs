@@ -19,10 +19,11 @@ use super::{
 };
 use crate::{
     expectations::Expectations,
+    explain,
     history::{Event, Record, Watch, WatchRequest, WatchStep},
     model::contains,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 const CHECKER: &str = "watch";
 
@@ -46,9 +47,19 @@ pub fn check(history: &[Record], log: &Log, expectations: &Expectations) -> Vec<
             anomalies.push(Anomaly::new(CHECKER, "response without a request", text, &[index]));
             continue;
         };
-        for (name, text) in session.step(watch, &context) {
-            let text = format!("watcher {}, {}: {text}", watch.watcher, describe::watch(watch));
-            anomalies.push(Anomaly::new(CHECKER, name, text, &[session.request_index, index]));
+        for (name, text, evidence) in session.step(index, watch, &context).0 {
+            let text = if text.is_empty() {
+                describe::record(record)
+            } else {
+                format!("{}: watch {} {text}", describe::record(record), watch.watcher)
+            };
+            let indexes = [Some(session.request_index), evidence, Some(index)];
+            anomalies.push(Anomaly::new(
+                CHECKER,
+                name,
+                text,
+                &Vec::from_iter(indexes.into_iter().flatten()),
+            ));
         }
     }
     if expectations.drained {
@@ -67,19 +78,34 @@ struct Context<'a> {
     shared: bool,
 }
 
-type Violations = Vec<(&'static str, String)>;
+/// The name and text of each violation in one response, and the history index of a response that it contradicts.
+#[derive(Default)]
+struct Violations(Vec<(&'static str, String, Option<usize>)>);
+
+impl Violations {
+    fn push(&mut self, name: &'static str, text: String) {
+        self.push_with(name, text, None);
+    }
+
+    fn push_with(&mut self, name: &'static str, text: String, evidence: Option<usize>) {
+        self.0.push((name, text, evidence));
+    }
+}
 
 /// The state of one watch, from its request until it is canceled or lost.
 struct Session<'a> {
     /// History index of the request.
     request_index: usize,
+    /// History index of the step that is being checked.
+    step_index: usize,
     request: &'a WatchRequest,
     created: bool,
     ended: bool,
     /// The lowest revision that has not been checked yet.
     next: i64,
     bookmark: i64,
-    delivered: BTreeSet<i64>,
+    /// The delivered revisions, each with the history index of its response.
+    delivered: BTreeMap<i64, usize>,
     /// Events of a fragmented response whose last fragment has not arrived.
     pending: Vec<&'a Event>,
     in_fragments: bool,
@@ -89,34 +115,36 @@ impl<'a> Session<'a> {
     fn new(request_index: usize, request: &'a WatchRequest) -> Session<'a> {
         Session {
             request_index,
+            step_index: request_index,
             request,
             created: false,
             ended: false,
             next: request.start_revision.max(1),
             bookmark: 0,
-            delivered: BTreeSet::new(),
+            delivered: BTreeMap::new(),
             pending: Vec::new(),
             in_fragments: false,
         }
     }
 
-    fn step(&mut self, watch: &'a Watch, context: &Context<'_>) -> Violations {
-        let mut violations = Violations::new();
+    fn step(&mut self, index: usize, watch: &'a Watch, context: &Context<'_>) -> Violations {
+        self.step_index = index;
+        let mut violations = Violations::default();
         let is_loss = matches!(watch.step, WatchStep::Lost);
         if self.ended && !is_loss {
-            violations.push(("response after the end", String::new()));
+            violations.push("response after the end", String::new());
             return violations;
         }
         let needs_created = matches!(watch.step, WatchStep::Events { .. } | WatchStep::Progress { .. });
         if needs_created && !self.created {
-            violations.push(("event before created", String::new()));
+            violations.push("event before created", String::new());
             // Report the missing `Created` response only once, then continue as if the watch had been created at its
             // start revision.
             self.created = true;
         }
         let continues = matches!(watch.step, WatchStep::Events { .. }) || is_loss;
         if self.in_fragments && !continues {
-            violations.push(("interrupted fragments", String::new()));
+            violations.push("interrupted fragments", String::new());
         }
         match &watch.step {
             WatchStep::Asked(_) => {}
@@ -127,7 +155,7 @@ impl<'a> Session<'a> {
                 fragment,
             } => {
                 if *fragment && !self.request.fragment {
-                    violations.push(("fragment not requested", String::new()));
+                    violations.push("fragment not requested", String::new());
                 }
                 self.pending.extend(events);
                 self.in_fragments = *fragment;
@@ -150,10 +178,13 @@ impl<'a> Session<'a> {
 
     fn create(&mut self, revision: i64, log: &Log, violations: &mut Violations) {
         if revision > log.last() {
-            violations.push(("created beyond the log", format!("the log ends at {}", log.last())));
+            violations.push(
+                "created beyond the log",
+                format!("is beyond the end of the log at {}", log.last()),
+            );
         }
         if std::mem::replace(&mut self.created, true) {
-            violations.push(("created twice", String::new()));
+            violations.push("created twice", String::new());
         } else if self.request.start_revision == 0 {
             self.next = revision + 1;
         }
@@ -196,7 +227,10 @@ impl<'a> Session<'a> {
         for events in events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
             let revision = events[0].kv.mod_revision;
             if revision > header {
-                violations.push(("header behind its events", format!("{header} < {revision}")));
+                violations.push(
+                    "header behind its events",
+                    format!("delivered revision {revision} under a header with revision {header}"),
+                );
             }
             self.revision(revision, events, context.log, violations);
             for event in events {
@@ -208,29 +242,44 @@ impl<'a> Session<'a> {
     /// Checks the `events` that one watch response delivered for `revision` against the canonical log.
     fn revision(&mut self, revision: i64, events: &[&Event], log: &Log, violations: &mut Violations) {
         if revision > log.last() {
-            violations.push(("event beyond the log", format!("the log ends at {}", log.last())));
+            violations.push(
+                "event beyond the log",
+                format!("is beyond the end of the log at {}", log.last()),
+            );
             return;
         }
         let wanted = self.wanted(log, revision);
         if revision < self.request.start_revision {
-            violations.push(("event before the start", format!("revision {revision}")));
+            violations.push(
+                "event before the start",
+                format!(
+                    "delivered revision {revision}, although it starts at {}",
+                    self.request.start_revision
+                ),
+            );
             return;
         }
         if revision <= self.bookmark {
-            violations.push(("event after its progress", format!("progress was {}", self.bookmark)));
+            violations.push(
+                "event after its progress",
+                format!("had reported progress up to {}", self.bookmark),
+            );
         }
         if revision < self.next {
-            let is_rest = self.delivered.contains(&revision) && events.len() < wanted.len();
-            let name = match (is_rest, self.delivered.contains(&revision)) {
-                (true, _) => "split revision",
-                (_, true) => "event twice",
-                _ => "events out of order",
+            let (name, earlier) = match self.delivered.get(&revision) {
+                Some(first) if events.len() < wanted.len() => ("split revision", Some(first)),
+                Some(first) => ("event twice", Some(first)),
+                None => ("events out of order", self.delivered.values().next_back()),
             };
-            violations.push((name, format!("revision {revision} when {} was next", self.next)));
+            let text = format!(
+                "delivered revision {revision} when it had already passed revision {}",
+                self.next - 1
+            );
+            violations.push_with(name, text, earlier.copied());
             return;
         }
         self.no_gap(revision - 1, "missed event", log, violations);
-        self.delivered.insert(revision);
+        self.delivered.insert(revision, self.step_index);
         self.next = revision + 1;
         let same = |a: &Event, b: &Event| a.is_delete == b.is_delete && a.kv == b.kv;
         let all_same = wanted.len() == events.len() && wanted.iter().zip(events).all(|(a, b)| same(a, b));
@@ -251,7 +300,8 @@ impl<'a> Session<'a> {
             "events out of order"
         };
         let reported = describe_events(log.events(revision));
-        violations.push((name, format!("revision {revision} of the log is {reported}")));
+        let text = format!("is wrong about revision {revision}, which consists of {reported}");
+        violations.push_with(name, text, log.witness(revision));
     }
 
     /// Checks that no matching event up to `revision` was skipped.
@@ -259,7 +309,8 @@ impl<'a> Session<'a> {
         let mut passed = log.from(self.next).take_while(|(between, _)| *between <= revision);
         if let Some((missed, _)) = passed.find(|(_, events)| events.iter().any(|event| self.matches(event))) {
             let events: Vec<_> = self.wanted(log, missed).into_iter().cloned().collect();
-            violations.push((name, format!("revision {missed}: {}", describe_events(&events))));
+            let text = format!("skipped revision {missed}: {}", describe_events(&events));
+            violations.push_with(name, text, log.witness(missed));
         }
     }
 
@@ -269,29 +320,39 @@ impl<'a> Session<'a> {
         let reported = event.prev_kv.as_ref();
         if !self.request.prev_kv {
             if reported.is_some() {
-                violations.push(("prev_kv not requested", event.kv.key.clone()));
+                violations.push(
+                    "prev_kv not requested",
+                    format!("delivered one for {} at revision {revision}", event.kv.key),
+                );
             }
         } else if reported != before {
             // The server may omit `prev_kv` if the previous version of the key may have been compacted.
             let is_excused = reported.is_none() && (context.shared || context.compactions.begun_by(at) >= revision);
             if !is_excused {
-                violations.push(("wrong prev_kv", format!("got {reported:?}, expected {before:?}")));
+                let evidence = before.and_then(|kv| context.log.witness(kv.mod_revision));
+                let [reported, before] =
+                    [reported, before].map(|kv| kv.map_or("nothing".to_owned(), explain::key_value));
+                let text = format!("says that revision {revision} replaced {reported}, but it replaced {before}");
+                violations.push_with("wrong prev_kv", text, evidence);
             }
         }
     }
 
     fn progress(&mut self, revision: i64, log: &Log, violations: &mut Violations) {
         if revision > log.last() {
-            violations.push(("progress beyond the log", format!("the log ends at {}", log.last())));
+            violations.push(
+                "progress beyond the log",
+                format!("is beyond the end of the log at {}", log.last()),
+            );
             return;
         }
-        let last_delivered = self.delivered.last().copied().unwrap_or(0);
+        let last_delivered = self.delivered.keys().next_back().copied().unwrap_or(0);
         if revision < self.bookmark.max(last_delivered) {
-            violations.push(("progress went back", format!("{last_delivered} had been delivered")));
+            violations.push("progress went back", format!("had delivered revision {last_delivered}"));
             return;
         }
         if revision < self.request.start_revision {
-            violations.push(("progress before the start", String::new()));
+            violations.push("progress before the start", String::new());
             return;
         }
         self.no_gap(revision, "progress ahead of its events", log, violations);
@@ -302,8 +363,11 @@ impl<'a> Session<'a> {
     fn compacted(&self, compact_revision: i64, at: u64, context: &Context<'_>, violations: &mut Violations) {
         let is_begun = !context.closed || context.compactions.begun_by(at) >= compact_revision;
         if self.next >= compact_revision || !is_begun {
-            let text = format!("next revision {}, compact revision {compact_revision}", self.next);
-            violations.push(("canceled without a reason", text));
+            let text = format!(
+                "needed revision {}, and the compact revision is {compact_revision}",
+                self.next
+            );
+            violations.push("canceled without a reason", text);
         }
     }
 
@@ -313,14 +377,14 @@ impl<'a> Session<'a> {
         if self.ended {
             return None;
         }
-        let mut violations = Violations::new();
+        let mut violations = Violations::default();
         if self.created {
             self.no_gap(log.last(), "missed event at the end", log, &mut violations);
         } else {
-            violations.push(("watch never created", String::new()));
+            violations.push("watch never created", String::new());
         }
-        let (name, text) = violations.pop()?;
-        let text = format!("watcher {watcher}: {text}");
+        let (name, text, _) = violations.0.pop()?;
+        let text = format!("watch {watcher} {text}");
         Some(Anomaly::new(CHECKER, name, text, &[self.request_index]))
     }
 }

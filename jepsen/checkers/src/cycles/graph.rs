@@ -21,12 +21,13 @@ pub enum Edge {
 }
 
 impl Edge {
-    fn text(self) -> &'static str {
+    /// Describes the edge between the transactions on two lines of the history.
+    fn describe(self, from: usize, to: usize) -> String {
         match self {
-            Edge::WriteWrite => "ww",
-            Edge::WriteRead => "wr",
-            Edge::ReadWrite => "rw",
-            Edge::RealTime => "rt",
+            Edge::WriteWrite => format!("line {to} overwrote a write of line {from}"),
+            Edge::WriteRead => format!("line {to} read a write of line {from}"),
+            Edge::ReadWrite => format!("line {from} did not see a write of line {to}"),
+            Edge::RealTime => format!("line {from} ended before line {to} started"),
         }
     }
 }
@@ -179,15 +180,16 @@ impl Graph {
 
     fn describe(&self, name: &str, cycle: &[(usize, Edge)]) -> Anomaly {
         // Skip the nodes that represent points in time, so that a path through such nodes is shown as a single edge.
-        let mut text = String::new();
-        let mut indexes = Vec::new();
-        for (node, edge) in cycle {
-            if let Some(index) = self.indexes.get(*node) {
-                indexes.push(*index);
-                text += &["line ", &(index + 1).to_string(), " --", edge.text(), "--> "].concat();
-            }
-        }
-        text += indexes.first().map_or("", |_| "the first");
+        let transactions = cycle
+            .iter()
+            .filter_map(|(node, edge)| Some((*self.indexes.get(*node)?, *edge)));
+        let (mut indexes, edges): (Vec<_>, Vec<_>) = transactions.unzip();
+        let line = |at: usize| indexes[at % indexes.len()] + 1;
+        let steps = edges
+            .iter()
+            .enumerate()
+            .map(|(at, edge)| edge.describe(line(at), line(at + 1)));
+        let text = steps.collect::<Vec<_>>().join(", and ");
         indexes.dedup();
         anomaly(name, text, &indexes)
     }

@@ -12,7 +12,7 @@ use super::{
     ListOperation, Status, Transaction, anomaly,
     graph::{Edge, Graph},
 };
-use crate::Anomaly;
+use crate::{Anomaly, explain};
 use std::collections::{BTreeMap, BTreeSet};
 
 type Lists = Transaction<ListOperation>;
@@ -109,10 +109,9 @@ fn internal(transaction: &Lists) -> Option<Anomaly> {
                     None => appended.get(key.as_str()).is_none_or(|own| list.ends_with(own)),
                 };
                 if !is_right {
-                    let text = format!(
-                        "a transaction reads {key} as {list:?} after {:?}",
-                        known.get(key.as_str())
-                    );
+                    let expected = known.get(key.as_str()).or(appended.get(key.as_str()))?;
+                    let (found, expected) = (explain::list(&list), explain::list(expected));
+                    let text = format!("a transaction reads {key} as {found} after it read or appended {expected}");
                     return Some(anomaly("internal", text, &[transaction.index]));
                 }
                 known.insert(key, list);
@@ -140,7 +139,9 @@ fn version_orders<'a>(transactions: &'a [Lists], anomalies: &mut Vec<Anomaly>) -
         for (key, list) in reads(transaction) {
             let (order, index) = longest[key];
             if !order.starts_with(list) {
-                let text = format!("{key} is read as {list:?} and as {order:?}");
+                let same = std::iter::zip(list, order).take_while(|(a, b)| a == b).count();
+                let (a, b) = (explain::value(&list[same]), explain::value(&order[same]));
+                let text = format!("element {} of {key} is read as {a} and as {b}", same + 1);
                 anomalies.push(anomaly("incompatible order", text, &[transaction.index, index]));
             }
         }
@@ -157,7 +158,10 @@ fn own_order(transactions: &[Lists], key: &str, order: &[String], writers: &Writ
         };
         let nth = appends(&transactions[writer]).position(|append| append == (key, element.as_str()))?;
         if last.insert(writer, nth).is_some_and(|before| before > nth) {
-            let text = format!("a transaction's appends to {key} are read in another order: {order:?}");
+            let text = format!(
+                "a transaction's appends to {key} are read in another order: {}",
+                explain::list(order)
+            );
             return Some(anomaly("incompatible order", text, &[transactions[writer].index]));
         }
     }
@@ -173,22 +177,24 @@ fn versions(transactions: &[Lists], key: &str, longest: Longest<'_>, writers: &W
     let mut aborted: Option<usize> = None;
     for element in order {
         if !seen.insert(element) {
-            let text = format!("{element} is in {key} twice: {order:?}");
+            let text = format!("the element \"{element}\" is in {key} twice");
             anomalies.push(anomaly("duplicate elements", text, &readers));
         }
         let Some(writer) = writers.get(key, element) else {
-            let text = format!("{key} holds {element}, which no transaction appended");
+            let text = format!("{key} holds \"{element}\", which no transaction appended");
             anomalies.push(anomaly("garbage read", text, &readers));
             continue;
         };
         let writer = &transactions[writer];
         if writer.status == Status::Aborted {
-            let text = format!("{element} was read from {key}, but its transaction was aborted");
+            let text = format!("the element \"{element}\" was read from {key}, but its transaction was not applied");
             let indexes = [writer.index, longest.1];
             anomalies.push(anomaly("G1a", text, &indexes));
             aborted = Some(writer.index);
         } else if let Some(aborted) = aborted.take() {
-            let text = format!("{element} was appended to {key} on top of an aborted transaction's write");
+            let text = format!(
+                "the element \"{element}\" was appended to {key} after an element whose transaction was not applied"
+            );
             anomalies.push(anomaly("dirty update", text, &[aborted, writer.index]));
         }
     }
@@ -207,7 +213,10 @@ fn intermediate_reads(transactions: &[Lists], writers: &Writers<'_>) -> Vec<Anom
             let writer = &transactions[writer];
             let own_last = appends(writer).filter(|(own, _)| *own == key).last();
             if own_last.is_some_and(|(_, element)| element != last) {
-                let text = format!("{key} was read in the middle of a transaction: {list:?}");
+                let text = format!(
+                    "{key} was read in the middle of a transaction, as {}",
+                    explain::list(list)
+                );
                 anomalies.push(anomaly("G1b", text, &[writer.index, transaction.index]));
             }
         }
@@ -228,7 +237,7 @@ fn lost_updates(transactions: &[Lists]) -> Vec<Anomaly> {
                 .insert((key, list), transaction.index)
                 .filter(|other| *other != transaction.index)
             {
-                let text = format!("both read {key} as {list:?}, and both appended to it");
+                let text = format!("both read {key} as {}, and both appended to it", explain::list(list));
                 anomalies.push(anomaly("lost update", text, &[other, transaction.index]));
             }
         }

@@ -13,7 +13,7 @@ use super::{
     RegisterOperation, Status, Transaction, anomaly,
     graph::{Edge, Graph},
 };
-use crate::{Anomaly, history::NEVER};
+use crate::{Anomaly, explain, history::NEVER};
 use std::collections::{BTreeMap, BTreeSet};
 
 type Registers = Transaction<RegisterOperation>;
@@ -37,8 +37,8 @@ pub fn check(transactions: &[Registers]) -> Vec<Anomaly> {
                 .filter(|access| access.value == x || access.value == y)
                 .map(|access| transactions[access.transaction].index)
                 .collect();
-            let [x, y] = [x, y].map(|value| value.unwrap_or("no value"));
-            let text = format!("{key}: {x} comes before {y}, and {y} before {x}");
+            let [x, y] = [x, y].map(explain::optional);
+            let text = format!("{key} was {x} before it was {y}, but also {y} before it was {x}");
             anomalies.push(anomaly("cyclic versions", text, &indexes));
             continue;
         }
@@ -186,7 +186,8 @@ fn internal(transaction: &Registers) -> Option<Anomaly> {
             RegisterOperation::Read { key, value } => {
                 let before = known.insert(key, value.as_deref());
                 if let Some(before) = before.filter(|before| *before != value.as_deref()) {
-                    let text = format!("a transaction reads {key} as {value:?} after {before:?}");
+                    let [value, before] = [value.as_deref(), before].map(explain::optional);
+                    let text = format!("a transaction reads {key} as {value} after it read or wrote it as {before}");
                     return Some(anomaly("internal", text, &[transaction.index]));
                 }
             }
@@ -201,17 +202,17 @@ fn invalid_reads(transactions: &[Registers], reader: &Registers, keys: &Keys<'_>
     for (key, value) in external_reads(reader) {
         let Some(value) = value else { continue };
         let Some((writer, is_last)) = keys.writers.get(&(key, value)) else {
-            let text = format!("{key} is read as {value}, which no transaction wrote");
+            let text = format!("{key} is read as \"{value}\", which no transaction wrote");
             anomalies.push(anomaly("garbage read", text, &[reader.index]));
             continue;
         };
         let writer = &transactions[*writer];
         let indexes = [writer.index, reader.index];
         if writer.status == Status::Aborted {
-            let text = format!("{key} is read as {value}, whose transaction was aborted");
+            let text = format!("{key} is read as \"{value}\", whose transaction was not applied");
             anomalies.push(anomaly("G1a", text, &indexes));
         } else if !is_last {
-            let text = format!("{key} is read as {value} in the middle of its transaction");
+            let text = format!("{key} is read as \"{value}\" in the middle of its transaction");
             anomalies.push(anomaly("G1b", text, &indexes));
         }
     }
@@ -227,7 +228,7 @@ fn lost_updates(transactions: &[Registers]) -> Vec<Anomaly> {
                 continue;
             }
             if let Some(other) = updates.insert((key, value), transaction.index) {
-                let text = format!("both read {key} as {value:?}, and both wrote it");
+                let text = format!("both read {key} as {}, and both wrote it", explain::optional(value));
                 anomalies.push(anomaly("lost update", text, &[other, transaction.index]));
             }
         }

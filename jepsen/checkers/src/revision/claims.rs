@@ -23,6 +23,7 @@ use crate::{
     Anomaly,
     canonical::{Log, describe},
     expectations::Expectations,
+    explain,
     history::{Event, Operation, Outcome, Record, Reply, Request, operations},
     model::{Snapshot, execute, revision_of},
 };
@@ -89,12 +90,17 @@ fn acknowledged((index, operation): Indexed<'_>, reply: &Reply, log: &Log, claim
         } else {
             "revision beyond the log"
         };
-        return wrong(name, format!("the log ends at {}", log.last()));
+        return wrong(name, format!("the watches end at revision {}", log.last()));
     }
     let base = log.at(revision - i64::from(changed));
     let effect = match execute(base, &operation.request) {
         Ok(effect) => effect,
-        Err(refusal) => return wrong("impossible success", format!("must be refused: {}", refusal.text())),
+        Err(refusal) => {
+            return wrong(
+                "impossible success",
+                format!("the correct response is the error \"{}\"", refusal.text()),
+            );
+        }
     };
     if changed {
         if let Some(other) = claims.index_of(revision) {
@@ -105,8 +111,16 @@ fn acknowledged((index, operation): Indexed<'_>, reply: &Reply, log: &Log, claim
             return Some(anomaly("one revision, two writes", text, &[other, index]));
         }
         if !same_changes(&effect.events, log.events(revision)) {
-            let text = format!("revision {revision} of the log is {}", describe(log.events(revision)));
-            return wrong("acknowledged write lost", text);
+            let delivered = describe(log.events(revision));
+            let text = format!(
+                "{}: for revision {revision}, the watches delivered {delivered}",
+                about(operation)
+            );
+            return Some(anomaly(
+                "acknowledged write lost",
+                text,
+                &witnessed(log, revision, &[index]),
+            ));
         }
         claims.insert(revision, index);
     }
@@ -114,7 +128,16 @@ fn acknowledged((index, operation): Indexed<'_>, reply: &Reply, log: &Log, claim
         return None;
     }
     let name = if changed { "wrong reply" } else { "wrong read" };
-    wrong(name, format!("at that revision the reply is {:?}", effect.reply))
+    let expected = explain::reply(&effect.reply);
+    wrong(
+        name,
+        format!("the correct response at revision {revision} is {expected}"),
+    )
+}
+
+/// Returns `indexes` after that of the watch response that reported `revision`.
+fn witnessed(log: &Log, revision: i64, indexes: &[usize]) -> Vec<usize> {
+    log.witness(revision).iter().chain(indexes).copied().collect()
 }
 
 fn revoked(
@@ -125,7 +148,7 @@ fn revoked(
     claims: &mut Claims,
 ) -> Option<Anomaly> {
     if revision > log.last() {
-        let text = format!("{}: the log ends at {}", about(operation), log.last());
+        let text = format!("{}: the watches end at revision {}", about(operation), log.last());
         return Some(anomaly("revision beyond the log", text, &[index]));
     }
     let is_free = claims.index_of(revision).is_none();
@@ -133,12 +156,9 @@ fn revoked(
         claims.insert(revision, index);
     }
     let kept = log.at(revision).range("", "\0").find(|kv| kv.lease == lease)?;
-    let text = format!("{}: {} is still there", about(operation), kv_key(&kept.key));
-    Some(anomaly("revoked lease keeps keys", text, &[index]))
-}
-
-fn kv_key(key: &str) -> String {
-    format!("the key {key}")
+    let text = format!("{}: {} still exists at revision {revision}", about(operation), kept.key);
+    let indexes = witnessed(log, kept.mod_revision, &[index]);
+    Some(anomaly("revoked lease keeps keys", text, &indexes))
 }
 
 /// Returns the ID of the lease whose attached keys are exactly the keys that `events` delete, if there is such a lease.
@@ -210,24 +230,31 @@ fn unclaimed(
         let failed = failed.for_revision(log, revision);
         let failed = failed.iter().find(|indexed| in_time(revision, indexed));
         if let Some((index, operation)) = failed {
-            let text = format!(
-                "{}, but it was applied as revision {revision}: {what}",
-                about(operation)
-            );
-            anomalies.push(anomaly("failed write took effect", text, &[*index]));
+            let text = format!("{}: it was applied as revision {revision}: {what}", about(operation));
+            anomalies.push(anomaly(
+                "failed write took effect",
+                text,
+                &witnessed(log, revision, &[*index]),
+            ));
         } else if let Some(index) = timely[at].first() {
-            let text = format!("revision {revision}: {what} was applied more often than it was requested");
-            anomalies.push(anomaly("write happened twice", text, &[*index]));
+            let text = format!("revision {revision} repeats {what}");
+            let mut indexes = witnessed(log, revision, &[*index]);
+            indexes.extend(claims.revision_of(*index).and_then(|first| log.witness(first)));
+            anomalies.push(anomaly("write happened twice", text, &indexes));
         } else if let Some((index, operation)) = edges[at].first() {
             let (floor, seen_at) = floors.before(operation.invoked);
             let text = format!(
-                "{}: called after revision {floor}, but applied as {revision}",
+                "{}: it was sent after a client had received revision {floor}, but applied as revision {revision}",
                 about(operation)
             );
-            anomalies.push(anomaly("write before its call", text, &[*index, seen_at]));
+            anomalies.push(anomaly(
+                "write before its call",
+                text,
+                &witnessed(log, revision, &[*index, seen_at]),
+            ));
         } else if expectations.closed {
-            let text = format!("revision {revision}: no request explains {what}");
-            anomalies.push(anomaly("unexplained write", text, &[]));
+            let text = format!("no request explains revision {revision}: {what}");
+            anomalies.push(anomaly("unexplained write", text, &witnessed(log, revision, &[])));
         }
     }
     for revision in ends {

@@ -147,7 +147,7 @@ fn connection(operation: &Operation) -> (u32, u32, u32) {
 fn early(name: &str, operation: &Operation, floor: i64, indexes: &[usize]) -> Anomaly {
     let at = describe::time(operation.invoked);
     let text = format!(
-        "{}: called at {at}, when revision {floor} had been seen",
+        "{}: the request was sent at {at}, after a client had received revision {floor}",
         about(operation)
     );
     anomaly(name, text, indexes)

@@ -6,7 +6,7 @@ use super::{
     mutate::OPERATORS,
     random::Random,
 };
-use checkers::check_all;
+use checkers::{NOT_JUDGED, check_all, expectations::Expectations, explain};
 use std::collections::BTreeMap;
 
 const HISTORIES: usize = 200;
@@ -67,4 +67,38 @@ fn checkers_agree_with_brute_force_on_mutated_histories() {
     );
     assert_eq!(opposed, 0);
     assert!(shared > 200, "{shared}");
+}
+
+#[test]
+fn anomalies_of_a_shared_cluster_are_explained_in_plain_words() {
+    let expectations = Expectations {
+        shared: true,
+        ..expectations()
+    };
+    // dipperctl records no progress notifications, and sends no serializable or historical reads.
+    let is_reported = |name: &str| {
+        let parts = [
+            NOT_JUDGED,
+            "progress",
+            "created",
+            "at the end",
+            "back in time",
+            "compacted",
+        ];
+        !parts.iter().any(|part| name.contains(part))
+    };
+    let mut kinds = BTreeMap::new();
+    for ((_, operator), seed) in OPERATORS.iter().cycle().zip(0..3000) {
+        let mut history = generate::history(Plan::small(seed));
+        operator(&mut history, &mut Random::new(seed));
+        for anomaly in check_all(&history, &expectations) {
+            if is_reported(&anomaly.name) {
+                let finding = explain::finding(&anomaly, &history);
+                let has_notation = ["->", "@", "{", "[", "Some("].iter().any(|mark| finding.contains(mark));
+                assert!(!has_notation && !anomaly.operations.is_empty(), "{anomaly:?}");
+                kinds.insert(anomaly.name.clone(), explain::meaning(&anomaly.name));
+            }
+        }
+    }
+    assert!(kinds.len() >= 20 && kinds.values().all(Option::is_some), "{kinds:#?}");
 }

@@ -54,8 +54,10 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, expectations: &Expe
         Verdict::Illegal(dead) => {
             let record = describe::record(&history[dead.blocked]);
             let count = dead.linearized.len();
-            let text =
-                format!("no order fits: {count} operations can be ordered, and then this cannot follow: {record}");
+            let text = format!(
+                "{record}: {count} requests can be put in order, but the one on line {} cannot follow them",
+                dead.blocked + 1
+            );
             // Also report the last operations that were linearized, as context for the operation that did not fit.
             let mut indexes: Vec<_> = dead.linearized[count.saturating_sub(6)..].to_vec();
             indexes.push(dead.blocked);
