@@ -31,8 +31,12 @@ while [ $# -gt 0 ]; do
     esac
 done
 if [ -n "$make" ]; then
+    make=$(realpath -m "$make")
+    [ ! -e "$make.img" ] && [ ! -L "$make.img" ] || fail "$make.img exists, and would be overwritten"
     mkdir -p "$make"
     ! mountpoint -q "$make" || fail "something is mounted on $make"
+    [ -z "$(ls -A "$make")" ] || fail "$make is not empty, and the disk would hide its files"
+    trap 'mountpoint -q "$make" || rm -f "$make.img"' EXIT
     truncate -s "$size" "$make.img"
     mkfs.ext4 -q -m 0 "$make.img"
     mount -o loop "$make.img" "$make"
@@ -40,7 +44,9 @@ if [ -n "$make" ]; then
     exit 0
 fi
 if [ -n "$remove" ]; then
-    [ -f "$remove.img" ] || fail "$remove was not made by this script"
+    remove=$(realpath -m "$remove")
+    device=$(findmnt -no SOURCE --mountpoint "$remove") &&
+        losetup -nO NAME -j "$remove.img" | grep -qxF "$device" || fail "$remove is no disk that this script has mounted"
     umount "$remove"
     rm "$remove.img"
     rmdir "$remove"
@@ -48,20 +54,26 @@ if [ -n "$remove" ]; then
 fi
 [ -n "$directory" ] || { usage >&2; exit 1; }
 [ -d "$directory" ] || fail "$directory is no directory"
-[ "${seconds%.*}" -le 3600 ] || fail "--seconds must be at most 3600"
-[ "$(stat -c %d "$directory")" != "$(stat -c %d /)" ] || fail "$directory is on the root disk"
+[[ $seconds =~ ^[0-9]{1,4}(\.[0-9]+)?$ && $seconds =~ [1-9] ]] && [ "${seconds%.*}" -le 3600 ] ||
+    fail "--seconds must be above 0 and at most 3600"
+[[ $leave =~ ^(0|[1-9][0-9]*)$ && $most =~ ^[1-9][0-9]*$ ]] || fail "--leave and --at-most must be numbers of bytes"
+# Subvolumes of btrfs have device numbers of their own, but share the space of one device.
+disk_of() { df --output=source "$1" | grep '^/dev/' || stat -c %d "$1"; }
+[ "$(disk_of "$directory")" != "$(disk_of /)" ] || fail "$directory is on the root disk"
 free() { df --output=avail -B1 "$directory" | tail -n 1 | tr -d ' '; }
 take=$(($(free) - leave))
 [ "$take" -gt 0 ] || fail "there are only $(free) bytes free"
 [ "$take" -le "$most" ] || fail "$take bytes are more than --at-most $most"
 ballast=$directory/.ballast-$$
 give_back() { rm -f "$ballast"; }
-trap give_back EXIT
-trap 'exit 130' INT TERM
+# A second signal must not interrupt the cleanup.
+signals=(HUP INT QUIT PIPE TERM)
+trap 'trap "" "${signals[@]}"; exit 130' "${signals[@]}"
+trap 'trap "" "${signals[@]}"; give_back; jobs -p | xargs -r kill 2>/dev/null || true' EXIT
 fallocate -l "$take" "$ballast" 2>/dev/null || true
 # Without --leave, fill the remaining space block by block.
 [ "$leave" != 0 ] || dd if=/dev/zero of="$ballast" bs=4096 oflag=append conv=notrunc count=$((most / 4096)) 2>/dev/null || true
-[ "$(free)" -le $((leave + (16 << 20))) ] || fail "no effect: $(free) bytes are free"
+[ -s "$ballast" ] && [ "$(free)" -le $((leave + (16 << 20))) ] || fail "no effect: $(free) bytes are free"
 echo "$directory has $(free) bytes free"
 sleep "$seconds" &
 wait $!

@@ -6,6 +6,7 @@
 #
 # --pids lists a process ID or a PID file for each endpoint, in the same order. Files are read before each kill, so use
 # them if members are restarted, which this script does not do. --command gets LEADER_ENDPOINT and LEADER_HOST.
+# After --signal STOP, the script resumes the member only if it is interrupted or sees no election.
 # A bare number is always a process ID, even if a file has that name.
 # The script runs $ETCDCTL, dipperctl or etcdctl, which take TLS settings and credentials from ETCDCTL_* variables.
 #
@@ -32,7 +33,7 @@ done
 IFS=, read -r -a endpoint <<<"$endpoints"
 IFS=, read -r -a pid <<<"$pids"
 [ -n "$command" ] || [ ${#endpoint[@]} = ${#pid[@]} ] || fail "--pids needs one entry for each of --endpoints"
-[ "$times" -le 1000 ] || fail "--times must be at most 1000"
+[ "$times" -ge 1 ] && [ "$times" -le 1000 ] || fail "--times must be between 1 and 1000"
 ctl=${ETCDCTL:-$(command -v dipperctl || command -v etcdctl)} || fail "neither dipperctl nor etcdctl is installed"
 # etcdctl rejects a flag whose variable is set too.
 unset ETCDCTL_ENDPOINTS ETCDCTL_WRITE_OUT
@@ -54,6 +55,26 @@ await_leader() {
     fail "$1 after 30 s. The last response, from ${endpoint[who]}: $status"
 }
 
+# Fails unless $1 is the ID of one process that is neither this script nor one of its callers.
+check_target() {
+    local target caller=$$
+    status_of() { awk -v field="$2:" '$1 == field { print $2 }' "/proc/$1/status" 2>/dev/null; }
+    # `kill` takes 0 and negative numbers for whole groups of processes.
+    [[ $1 =~ ^[1-9][0-9]*$ ]] || fail "'$1' is no process ID"
+    target=$(status_of "$1" Tgid) || fail "process $1 does not exist"
+    while [ "${caller:-0}" != 0 ]; do
+        [ "$caller" != "$target" ] || fail "process $1 is this script or one of its callers"
+        caller=$(status_of "$caller" PPid) || break
+    done
+}
+
+stopped=()
+resume() { for p in "${stopped[@]}"; do kill -CONT "$p" 2>/dev/null || true; done; }
+# A second signal must not interrupt the cleanup.
+signals=(HUP INT QUIT PIPE TERM)
+trap 'trap "" "${signals[@]}"; exit 130' "${signals[@]}"
+trap 'trap "" "${signals[@]}"; resume; jobs -p | xargs -r kill 2>/dev/null || true' EXIT
+
 for round in $(seq "$times"); do
     who=-1 term=0
     await_leader "no leader"
@@ -66,13 +87,13 @@ for round in $(seq "$times"); do
     else
         process=${pid[who]}
         [[ $process =~ ^[0-9]+$ ]] || process=$(cat -- "$process")
-        # `kill` takes 0 and negative numbers for whole groups of processes.
-        [[ $process =~ ^[1-9][0-9]*$ ]] || fail "${pid[who]} names no process ID"
-        kill -0 "$process" 2>/dev/null || fail "${endpoint[who]} is the leader, but its process $process does not exist"
+        check_target "$process"
+        [[ ${signal^^} != *STOP && $signal != "$(kill -l STOP)" ]] || stopped+=("$process")
         kill -s "$signal" "$process"
         echo "SIG$signal to the leader ${endpoint[who]}, process $process"
     fi
     await_leader "no new leader"
     echo "${endpoint[who]} is the leader after $((($(date +%s%N) - began) / 1000000)) ms, including the status requests"
-    [ "$round" = "$times" ] || sleep "$every"
+    [ "$round" = "$times" ] || { sleep "$every" & wait $!; }
 done
+stopped=()

@@ -10,7 +10,7 @@
 #   --loss 30       drops only that percentage of the packets
 #
 # The rules apply to the named namespace (`ip netns`), or with --this-host to the script's own. All ports are affected,
-# so do not list the address from which you are logged in.
+# except for the SSH connection through which the script was started.
 #
 # Example: member m0 is cut off from m1 and m2 for ten seconds
 #   partition.sh --namespace m0 --from 10.99.0.2,10.99.0.3 --both --seconds 10
@@ -32,19 +32,40 @@ while [ $# -gt 0 ]; do
     esac
 done
 [ -n "$namespace" ] && [ -n "$from" ] || { usage >&2; exit 1; }
-[ "${seconds%.*}" -le 3600 ] || fail "--seconds must be at most 3600"
+[[ $seconds =~ ^[0-9]{1,4}(\.[0-9]+)?$ && $seconds =~ [1-9] ]] && [ "${seconds%.*}" -le 3600 ] ||
+    fail "--seconds must be above 0 and at most 3600"
+[[ $loss =~ ^([1-9][0-9]?|100)?$ ]] || fail "--loss must be between 1 and 100"
+[[ $from =~ ^[[:alnum:].,/\ -]+$ ]] || fail "--from must be a list of IPv4 addresses"
 [ ${#inside[@]} = 0 ] || [ -e "/run/netns/$namespace" ] || fail "there is no network namespace $namespace"
 command -v nft >/dev/null || fail "nft is not installed"
 
+# Prints the addresses and ports of the caller's SSH connection, if any. sudo removes the variable, so it is looked up
+# in all callers.
+ssh_connection() {
+    local caller=$$
+    while [ "${caller:-0}" != 0 ]; do
+        ! grep -zsm 1 '^SSH_CONNECTION=' "/proc/$caller/environ" | tr -d '\0' | cut -d = -f 2 | grep . || return 0
+        caller=$(awk '$1 == "PPid:" { print $2 }' "/proc/$caller/status")
+    done
+}
+spare_in="" spare_out=""
+if [[ $(ssh_connection) =~ ^([0-9.]+)\ ([0-9]+)\ [0-9.]+\ ([0-9]+)$ ]]; then
+    client=${BASH_REMATCH[1]} client_port=${BASH_REMATCH[2]} server_port=${BASH_REMATCH[3]}
+    spare_in="ip saddr $client tcp sport $client_port tcp dport $server_port accept;"
+    spare_out="ip daddr $client tcp dport $client_port tcp sport $server_port accept;"
+fi
+
 table=cut_$$
-share=${loss:+numgen random mod 100 < $loss}
+share=${loss:+numgen random mod 100 <= $((loss - 1))}
 heal() { "${inside[@]}" nft delete table inet "$table" 2>/dev/null || true; }
-trap heal EXIT
-trap 'exit 130' INT TERM
+# A second signal must not interrupt the cleanup.
+signals=(HUP INT QUIT PIPE TERM)
+trap 'trap "" "${signals[@]}"; exit 130' "${signals[@]}"
+trap 'trap "" "${signals[@]}"; heal; jobs -p | xargs -r kill 2>/dev/null || true' EXIT
 rules="table inet $table {
-    chain in { type filter hook input priority 0; ip saddr { $from } $share counter drop; }"
+    chain in { type filter hook input priority 0; $spare_in ip saddr { $from } $share counter drop; }"
 [ -z "$both" ] || rules+="
-    chain out { type filter hook output priority 0; ip daddr { $from } $share counter drop; }"
+    chain out { type filter hook output priority 0; $spare_out ip daddr { $from } $share counter drop; }"
 "${inside[@]}" nft -f - <<<"$rules
 }"
 echo "$namespace drops ${loss:+$loss% of the }packets from $from${both:+, in both directions}"

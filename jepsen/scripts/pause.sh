@@ -19,18 +19,38 @@ while [ $# -gt 0 ]; do
     esac
 done
 [ -n "$pids" ] || { usage >&2; exit 1; }
-[ "${seconds%.*}" -le 3600 ] || fail "--seconds must be at most 3600"
+[[ $seconds =~ ^[0-9]{1,4}(\.[0-9]+)?$ && $seconds =~ [1-9] ]] && [ "${seconds%.*}" -le 3600 ] ||
+    fail "--seconds must be above 0 and at most 3600"
 IFS=, read -r -a pid <<<"$pids"
 
+# Fails unless $1 is the ID of one process that is neither this script nor one of its callers.
+check_target() {
+    local target caller=$$
+    status_of() { awk -v field="$2:" '$1 == field { print $2 }' "/proc/$1/status" 2>/dev/null; }
+    # `kill` takes 0 and negative numbers for whole groups of processes.
+    [[ $1 =~ ^[1-9][0-9]*$ ]] || fail "'$1' is no process ID"
+    target=$(status_of "$1" Tgid) || fail "process $1 does not exist"
+    while [ "${caller:-0}" != 0 ]; do
+        [ "$caller" != "$target" ] || fail "process $1 is this script or one of its callers"
+        caller=$(status_of "$caller" PPid) || break
+    done
+}
+for p in "${pid[@]}"; do
+    check_target "$p"
+    [ "$(status_of "$p" State)" != T ] || fail "no effect: process $p is already stopped"
+done
+
 resume() { for p in "${pid[@]}"; do kill -CONT "$p" 2>/dev/null || true; done; }
-trap resume EXIT
-trap 'exit 130' INT TERM
+# A second signal must not interrupt the cleanup.
+signals=(HUP INT QUIT PIPE TERM)
+trap 'trap "" "${signals[@]}"; exit 130' "${signals[@]}"
+trap 'trap "" "${signals[@]}"; resume; jobs -p | xargs -r kill 2>/dev/null || true' EXIT
 for p in "${pid[@]}"; do
     kill -STOP "$p" || fail "process $p cannot be stopped"
 done
 for p in "${pid[@]}"; do
     for _ in $(seq 100); do
-        state=$(sed 's/.*) //;s/ .*//' "/proc/$p/stat")
+        state=$(status_of "$p" State) || fail "process $p has exited"
         [ "$state" = T ] && break
         sleep 0.01
     done

@@ -29,13 +29,29 @@ if [ -n "$restore" ]; then
     exit 0
 fi
 [ -n "$file" ] || { usage >&2; exit 1; }
-[ -s "$file" ] || fail "$file is missing or empty"
-[ "$bits" -le 10000 ] || fail "--bits must be at most 10000"
+[ -f "$file" ] && [ -s "$file" ] || fail "$file is missing, empty or no regular file"
+[ "$bits" -ge 1 ] && [ "$bits" -le 10000 ] || fail "--bits must be between 1 and 10000"
+# The file may also be a running program or one of its libraries. Processes can exit during the search.
 real=$(readlink -f "$file")
-holders=$(find /proc/[0-9]*/fd -maxdepth 1 -lname "$real" 2>/dev/null || true) # Processes can exit during the search.
+holders=$(
+    find /proc/[0-9]*/fd -maxdepth 1 -type l -printf '%l\n' 2>/dev/null | grep -xF -- "$real" || true
+    cat /proc/[0-9]*/maps 2>/dev/null | sed 's|^[^/]*||' | grep -xF -- "$real" || true
+)
 [ -z "$holders" ] || fail "$file is open in a process; stop it first"
 [ ! -e "$file.sound" ] || fail "$file.sound exists: restore it first"
+
+# Unless the script succeeds, it leaves the file as it was.
+stage=copying
+undo() {
+    [ "$stage" != flipping ] || cp -p "$file.sound" "$file"
+    [ "$stage" = finished ] || rm -f "$file.sound"
+}
+# A second signal must not interrupt the cleanup.
+signals=(HUP INT QUIT PIPE TERM)
+trap 'trap "" "${signals[@]}"; exit 130' "${signals[@]}"
+trap 'trap "" "${signals[@]}"; undo' EXIT
 cp -p "$file" "$file.sound"
+stage=flipping
 RANDOM=$seed
 size=$(stat -c %s "$file")
 for _ in $(seq "$bits"); do
@@ -47,3 +63,4 @@ for _ in $(seq "$bits"); do
     echo "byte $at of $size: $byte is now $flipped"
 done
 ! cmp -s "$file" "$file.sound" || fail "no effect: the flips cancelled each other out"
+stage=finished

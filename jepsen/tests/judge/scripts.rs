@@ -5,6 +5,8 @@
 
 use std::{
     fs,
+    io::{BufRead, BufReader, Write},
+    os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
     thread,
@@ -50,6 +52,41 @@ impl Drop for Sleeper {
     }
 }
 
+fn assert_refused(command: &mut Command, reason: &str) {
+    let output = command.output().unwrap();
+    let text = text(&output);
+    assert!(!output.status.success() && text.contains(reason), "{command:?}: {text}");
+}
+
+/// Reads the child's output up to a line that starts with `start`, and leaves the pipe open.
+fn await_line(child: &mut Child, start: &str) {
+    let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines();
+    assert!(lines.any(|line| line.unwrap().starts_with(start)), "no {start:?}");
+}
+
+/// Returns a command that runs `line` in a shell of its own process group, with the script `name` as `$0`. A timeout
+/// kills the group, so that a script that stops its caller fails the test.
+fn shell(name: &str, line: &str) -> Command {
+    let mut command = Command::new("timeout");
+    command
+        .args(["-s", "KILL", "30", "sh", "-c", line])
+        .arg(script(name).get_program());
+    command.process_group(0);
+    command
+}
+
+/// Makes `kill-leader.sh` see a leader whose term never changes.
+fn fake_leader(command: &mut Command, directory: &Path) {
+    let program = directory.join("etcdctl");
+    let status = r#"{"member_id":1,"leader":1,"raftTerm":2}"#;
+    let mut create = Command::new("sh");
+    // A file that this process had open for writing could be busy in another test's child.
+    create.args(["-c", r#"printf '#!/bin/sh\ncat "$0.json"\n' >"$0" && chmod +x "$0""#]);
+    assert!(create.arg(&program).status().unwrap().success());
+    fs::write(directory.join("etcdctl.json"), status).unwrap();
+    command.env("ETCDCTL", program);
+}
+
 fn directory(name: &str) -> PathBuf {
     let path = std::env::temp_dir().join(format!("jepsen-scripts-{}-{name}", std::process::id()));
     fs::create_dir_all(&path).unwrap();
@@ -87,6 +124,136 @@ fn pause_script_stops_and_resumes_a_process() {
     assert!(pausing.wait().unwrap().success());
     assert!(was_stopped, "the process was never stopped");
     assert_ne!(sleeper.state(), 'T', "the process is still stopped");
+}
+
+#[test]
+fn scripts_signal_neither_themselves_nor_their_callers() {
+    let directory = tempfile::tempdir().unwrap();
+    for (name, flags) in [("pause", ""), ("kill-leader", "--endpoints unused")] {
+        for (line, reason) in [
+            (
+                format!("exec $0 {flags} --pids $$"),
+                "this script or one of its callers",
+            ),
+            (
+                format!("($0 {flags} --pids $$; exit); exit"),
+                "this script or one of its callers",
+            ),
+            (format!("$0 {flags} --pids 0"), "no process ID"),
+        ] {
+            let mut command = shell(name, &line);
+            fake_leader(&mut command, directory.path());
+            assert_refused(&mut command, reason);
+        }
+    }
+}
+
+#[test]
+fn interrupted_scripts_resume_the_process_that_they_stopped() {
+    let directory = tempfile::tempdir().unwrap();
+    for (name, flags, report) in [
+        ("pause", "--seconds 60", "stopped"),
+        ("kill-leader", "--endpoints unused --signal STOP", "SIGSTOP"),
+    ] {
+        for signal in ["HUP", "INT", "QUIT", "TERM"] {
+            let sleeper = Sleeper::start();
+            let mut command = Command::new("env");
+            command.arg("--default-signal").arg(script(name).get_program());
+            command
+                .args(flags.split(' '))
+                .args(["--pids", &sleeper.0.id().to_string()]);
+            fake_leader(&mut command, directory.path());
+            let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+            await_line(&mut child, report);
+            let kill = format!("kill -{signal} {0}; kill -{signal} {0}", child.id());
+            Command::new("sh").args(["-c", &kill]).status().unwrap();
+            assert!(!child.wait().unwrap().success());
+            assert_ne!(sleeper.state(), 'T', "{name} after SIG{signal}");
+        }
+    }
+}
+
+#[test]
+fn scripts_refuse_faults_without_an_effect_and_keep_unrelated_files() {
+    let (directory, sleeper) = (tempfile::tempdir().unwrap(), Sleeper::start());
+    let path = |name| directory.path().join(name);
+    fs::create_dir(path("full")).unwrap();
+    for name in ["file", "disk.img", "full/file"] {
+        fs::write(path(name), "precious").unwrap();
+    }
+    for (name, line, reason) in [
+        ("pause", "$0 --pids $SLEEPER --seconds 0", "above 0"),
+        (
+            "pause",
+            "kill -STOP $SLEEPER; until grep -q stopped /proc/$SLEEPER/status; do sleep 0.01; done; $0 --pids $SLEEPER",
+            "already stopped",
+        ),
+        (
+            "kill-leader",
+            "$0 --endpoints unused --command true --times 0",
+            "between 1 and",
+        ),
+        ("rot", "$0 --file file --bits 0", "between 1 and"),
+        ("clock", "$0 --file file --env", "would be overwritten"),
+        ("disk", "$0 --make disk --size 0", "would be overwritten"),
+        ("disk", "$0 --make full --size 0", "not empty"),
+        ("disk", "$0 --remove disk", "no disk that this script has mounted"),
+    ] {
+        let mut command = shell(name, line);
+        command
+            .current_dir(&directory)
+            .env("SLEEPER", sleeper.0.id().to_string());
+        assert_refused(&mut command, reason);
+    }
+    for name in ["file", "disk.img"] {
+        assert_eq!(fs::read_to_string(path(name)).unwrap(), "precious");
+    }
+}
+
+#[test]
+fn interrupted_rot_script_leaves_the_file_as_it_was() {
+    let directory = tempfile::tempdir().unwrap();
+    let (file, original) = (directory.path().join("log"), vec![0; 10_000]);
+    fs::write(&file, &original).unwrap();
+    let mut command = script("rot");
+    command.arg("--file").arg(&file).args(["--bits", "10000"]);
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    await_line(&mut child, "byte");
+    // The script's next line of output raises SIGPIPE.
+    drop(child.stdout.take());
+    assert!(!child.wait().unwrap().success());
+    assert!(fs::read(&file).unwrap() == original, "the file is still damaged");
+    assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
+}
+
+#[test]
+#[ignore = "make test-faults, alone: needs root"]
+fn partition_script_spares_the_ssh_connection_of_its_caller() {
+    // Runs in a new network namespace. `env -u` removes the variable as sudo does.
+    let exchange = r#"
+import socket, subprocess, sys
+server = socket.create_server(("127.0.0.1", 22))
+client = socket.create_connection(("127.0.0.1", 22), 5, ("127.0.0.2", 4000))
+session = server.accept()[0]
+flags = "--this-host --from 127.0.0.2/31 --both --loss 100 --seconds 20".split()
+script = subprocess.Popen(["env", "-u", "SSH_CONNECTION", sys.argv[1], *flags], stdout=subprocess.PIPE)
+try:
+    assert b"drops" in script.stdout.readline()
+    session.send(b"x")
+    assert client.recv(1) == b"x"
+    other = socket.socket()
+    other.bind(("127.0.0.2", 0))
+    other.settimeout(0.5)
+    assert other.connect_ex(("127.0.0.1", 22)) != 0
+finally:
+    script.terminate()
+    script.wait()
+"#;
+    let line = r#"unshare --net sh -c 'ip link set lo up && python3 -c "$EXCHANGE" "$0"' "$0""#;
+    let mut command = shell("partition", line);
+    command.env("SSH_CONNECTION", "127.0.0.2 4000 127.0.0.1 22");
+    let output = command.env("EXCHANGE", exchange).output().unwrap();
+    assert!(output.status.success(), "{}", text(&output));
 }
 
 #[test]
@@ -170,12 +337,21 @@ fn clock_script_shifts_only_processes_that_use_its_environment() {
     let file = directory.join("clock");
     let variables = script("clock").arg("--file").arg(&file).arg("--env").output().unwrap();
     assert!(variables.status.success(), "{}", text(&variables));
-    let jumped = script("clock")
-        .arg("--file")
-        .arg(&file)
-        .args(["--offset", "+3600"])
-        .output()
-        .unwrap();
+    let mut jump = script("clock");
+    jump.arg("--file").arg(&file).args(["--offset", "+3600"]);
+    assert_refused(&mut jump, "no effect");
+    let mut user = Command::new("env");
+    user.args(text(&variables).split_whitespace());
+    let mut user = Sleeper(
+        user.arg("cat")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap(),
+    );
+    writeln!(user.0.stdin.as_ref().unwrap(), "started").unwrap();
+    await_line(&mut user.0, "started");
+    let jumped = jump.output().unwrap();
     assert!(jumped.status.success(), "{}", text(&jumped));
     let seconds = |variables: &str| -> i64 {
         let output = Command::new("env")
