@@ -8,7 +8,12 @@ use messages::{revision, text};
 
 /// Sends a request and waits for its outcome. `ids` holds the member ids by index.
 pub async fn perform(client: &Client, request: &Request, ids: &[u64]) -> (Outcome, Service) {
-    match send(client, request, ids).await {
+    outcome_of(send(client, request, ids).await.map(|(reply, _)| reply))
+}
+
+/// Classifies the result of [`send`].
+pub fn outcome_of(result: Result<Reply, Error>) -> (Outcome, Service) {
+    match result {
         Ok(reply) => (Outcome::Ok(reply), Service::Served),
         Err(error) if error.is_unknown_outcome() => (Outcome::Unknown(error.to_string()), Service::Down),
         Err(error) => {
@@ -51,48 +56,71 @@ fn is_availability_error(row: &ServerError) -> bool {
     )
 }
 
-async fn send(client: &Client, request: &Request, ids: &[u64]) -> Result<Reply, Error> {
+/// Sends a request, and returns its reply with the header, which names the responding member and its Raft term.
+pub async fn send(
+    client: &Client,
+    request: &Request,
+    ids: &[u64],
+) -> Result<(Reply, Option<pb::ResponseHeader>), Error> {
     Ok(match request {
-        Request::Range(range) => Reply::Range(messages::range_reply(&get(client, range).send().await?)),
-        Request::Put(put) => messages::put_reply(&described_put(client, put).send().await?),
-        Request::DeleteRange(delete) => messages::delete_reply(&described_delete(client, delete).send().await?),
-        Request::Txn(txn) => messages::txn_reply(&client.txn_with(messages::txn(txn)).await?),
-        Request::Compact { revision: at } => Reply::Compact {
-            revision: revision(client.compact(*at).await?.header.as_ref()),
-        },
+        Request::Range(range) => {
+            let response = get(client, range).send().await?;
+            (Reply::Range(messages::range_reply(&response)), response.header)
+        }
+        Request::Put(put) => {
+            let response = described_put(client, put).send().await?;
+            (messages::put_reply(&response), response.header)
+        }
+        Request::DeleteRange(delete) => {
+            let response = described_delete(client, delete).send().await?;
+            (messages::delete_reply(&response), response.header)
+        }
+        Request::Txn(txn) => {
+            let response = client.txn_with(messages::txn(txn)).await?;
+            (messages::txn_reply(&response), response.header)
+        }
+        Request::Compact { revision: at } => {
+            let header = client.compact(*at).await?.header;
+            let revision = revision(header.as_ref());
+            (Reply::Compact { revision }, header)
+        }
         Request::LeaseGrant { id, ttl_s } => {
             let asked = pb::LeaseGrantRequest { ttl: *ttl_s, id: *id };
-            let answer = client.lease_grant_with(asked).await?;
-            Reply::LeaseGrant {
-                revision: revision(answer.header.as_ref()),
-                id: answer.id,
-                ttl_s: answer.ttl,
-            }
+            let response = client.lease_grant_with(asked).await?;
+            let reply = Reply::LeaseGrant {
+                revision: revision(response.header.as_ref()),
+                id: response.id,
+                ttl_s: response.ttl,
+            };
+            (reply, response.header)
         }
-        Request::LeaseRevoke { id } => Reply::LeaseRevoke {
-            revision: revision(client.lease_revoke(*id).await?.header.as_ref()),
-        },
+        Request::LeaseRevoke { id } => {
+            let header = client.lease_revoke(*id).await?.header;
+            let revision = revision(header.as_ref());
+            (Reply::LeaseRevoke { revision }, header)
+        }
         Request::LeaseKeepAlive { id } => {
-            let answer = client.lease_keep_alive_once(*id).await?;
-            Reply::LeaseKeepAlive {
-                revision: revision(answer.header.as_ref()),
-                ttl_s: answer.ttl,
-            }
+            let response = client.lease_keep_alive_once(*id).await?;
+            let reply = Reply::LeaseKeepAlive {
+                revision: revision(response.header.as_ref()),
+                ttl_s: response.ttl,
+            };
+            (reply, response.header)
         }
         Request::LeaseTimeToLive { id } => {
             let asked = pb::LeaseTimeToLiveRequest { id: *id, keys: true };
-            let answer = client.lease_time_to_live(asked).await?;
-            Reply::LeaseTimeToLive {
-                revision: revision(answer.header.as_ref()),
-                ttl_s: answer.ttl,
-                granted_ttl_s: answer.granted_ttl,
-                keys: answer.keys.iter().map(|key| text(key)).collect(),
-            }
+            let response = client.lease_time_to_live(asked).await?;
+            let reply = Reply::LeaseTimeToLive {
+                revision: revision(response.header.as_ref()),
+                ttl_s: response.ttl,
+                granted_ttl_s: response.granted_ttl,
+                keys: response.keys.iter().map(|key| text(key)).collect(),
+            };
+            (reply, response.header)
         }
         Request::MoveLeader { to } => {
             let id = ids.get(*to as usize).copied().unwrap_or_default();
-            client.move_leader(id).await?;
-            Reply::MoveLeader
+            (Reply::MoveLeader, client.move_leader(id).await?.header)
         }
     })
 }

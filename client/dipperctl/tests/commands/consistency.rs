@@ -5,13 +5,14 @@ mod faulty_proxy;
 use std::{
     fs::{self, File},
     path::Path,
-    process::{Command, Stdio},
+    process::{Child, Command, Stdio},
+    thread,
     time::Duration,
 };
 
 use dipper_client::Client;
 use futures_util::future::join_all;
-use rustix::process::{Pid, Signal};
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::{
     Cluster, Kind,
@@ -33,6 +34,8 @@ const TIMEOUT: Duration = Duration::from_mins(1);
 /// Versions of one key after which every workload has done several times the minimum for a pass.
 const ENOUGH: i64 = 100;
 
+const LIST_ENDPOINTS: &str = "echo $CLUSTER_ENDPOINTS $ETCDCTL_ENDPOINTS >endpoints";
+
 /// A running check in a directory of its own.
 struct Check {
     process: KillOnDrop,
@@ -46,6 +49,8 @@ impl Check {
         fs::write(directory.path().join("hold"), "").unwrap();
         let output = File::create(directory.path().join("output")).unwrap();
         let mut command = Command::new("env");
+        // The fault command must get the endpoints that the check uses.
+        command.env("ETCDCTL_ENDPOINTS", "outdated");
         command.args(["--default-signal", DIPPERCTL]);
         command.args(["check", "consistency", "--endpoints", endpoints, "--prefix", prefix]);
         command.args([
@@ -69,7 +74,7 @@ impl Check {
     /// Starts a check whose fault command keeps the workloads running until [`Self::expect`], however slow they are.
     fn held(endpoints: &str, prefix: &str, flags: &[&str]) -> Self {
         let hold =
-            format!("--fault-command=trap 'touch undone; exit' TERM; while [ -e hold ]; do sleep 0.1; done # {MARKUP}");
+            format!("--fault-command={LIST_ENDPOINTS}; while [ -e hold ]; do sleep 0.1; done; touch undone # {MARKUP}");
         Self::start(endpoints, prefix, &[&[&hold, "--fault-interval=1ms"], flags].concat())
     }
 
@@ -97,6 +102,18 @@ impl Check {
         }
     }
 
+    async fn await_file(&self, name: &str) {
+        wait_for_async(name, async || self.directory.path().join(name).exists()).await;
+    }
+
+    async fn interrupt(&self, signal: Signal) {
+        signal_child(Pid::from_child(&self.process.0), signal);
+        wait_for_async("the check notices the signal", async || {
+            self.read("output").contains("Finishing early")
+        })
+        .await;
+    }
+
     fn read(&self, name: &str) -> String {
         fs::read_to_string(self.directory.path().join(name)).unwrap()
     }
@@ -116,6 +133,12 @@ async fn assert_only_foreign_key_remains(client: &Client) {
 
 /// Kills the leader through a PID file, and then its successor through `--command`.
 async fn passes_under_leader_kills(kind: Kind, etcdctl: &Path) {
+    let is_dipper = matches!(kind, Kind::Dipper);
+    let version = if is_dipper {
+        concat!("Dipper ", env!("CARGO_PKG_VERSION"))
+    } else {
+        "etcd API 3.7"
+    };
     let mut cluster = Cluster::start(kind, 3, &[]);
     let (client, endpoints) = (client_of(&cluster), cluster.endpoints());
     let mut check = Check::held(&endpoints, "check/", &["--command-timeout=5s"]);
@@ -139,7 +162,18 @@ async fn passes_under_leader_kills(kind: Kind, etcdctl: &Path) {
         cluster.restart_ready(killed.unwrap());
     }
     check.await_version(&client, ENOUGH + 20, None).await;
-    check.expect(PASS, &["Lost writes: 0", "PASS: "]).await;
+    check
+        .expect(PASS, &["Lost writes: 0", " elections", "were consistent\n"])
+        .await;
+    for i in 0..3 {
+        let id = format!("{:x}", cluster.member_id(i));
+        assert!(
+            check
+                .read("output")
+                .contains(&format!("Member m{i} ({id}): voter, {version}"))
+        );
+        assert!(check.read("report.html").contains(&id));
+    }
     assert_only_foreign_key_remains(&client).await;
     client.get("foreign").revision(1).await.expect("nothing was compacted");
 }
@@ -179,7 +213,7 @@ async fn check_passes_through_etcds_caching_proxy() {
     let mut check = Check::held(&port.address(), "check/", &[]);
     // The proxy delays keep-alives, which slows the lease workload.
     check.await_version(&client_of(&cluster), 3 * ENOUGH, None).await;
-    check.expect(PASS, &[]).await;
+    check.expect(PASS, &["a proxy hides the member list"]).await;
 }
 
 #[tokio::test]
@@ -265,7 +299,9 @@ async fn each_injected_bug_gets_its_verdict_and_text_stays_text() {
             !page.contains("<script") && !check.read("output").contains('\x1b'),
             "{bug:?}"
         );
-        assert_eq!(page.contains("counterexample"), code == FAIL, "{page}");
+        assert_eq!(page.contains("In this example, "), code == FAIL, "{page}");
+        assert_eq!(page.contains("<th>Response</th>"), code == FAIL, "{page}");
+        assert!(!page.contains("-&gt;") && !page.contains("KeyValue"), "{page}");
     });
     join_all(runs).await;
 }
@@ -285,14 +321,85 @@ async fn short_interrupted_or_faultless_runs_are_inconclusive_and_clean_up() {
     for signal in [Signal::INT, Signal::HUP] {
         let mut check = Check::held(&endpoints, "interrupted/", &[]);
         check.await_version(&client, 10, None).await;
-        signal_child(Pid::from_child(&check.process.0), signal);
-        wait_for_async("the fault is undone", async || {
-            check.directory.path().join("undone").exists()
-        })
-        .await;
+        check.interrupt(signal).await;
         check.expect(INCONCLUSIVE, &["the run was interrupted"]).await;
+        assert_eq!(check.read("undone"), "", "a command without a trap finishes");
     }
     assert_only_foreign_key_remains(&client).await;
+}
+
+#[tokio::test]
+async fn fault_command_outlives_the_check_to_undo_its_fault() {
+    let cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    // The outer shell exits at SIGTERM. The inner one undoes its fault only after the check has exited.
+    let command = "--fault-command=sh -c \"trap 'while [ -e began ]; do sleep 0.1; done; touch undone; exit' TERM; \
+                   touch began; while [ -e began ]; do sleep 0.1; done\"; true";
+    for (timeout, code, text) in [("3s", INCONCLUSIVE, "is still running"), ("3m", 5, "sent SIGTERM")] {
+        let timeout = format!("--recovery-timeout={timeout}");
+        let mut check = Check::start(
+            &cluster.endpoints(),
+            "check/",
+            &[command, "--fault-interval=1ms", &timeout],
+        );
+        check.await_file("began").await;
+        if code != INCONCLUSIVE {
+            check.interrupt(Signal::INT).await;
+            check.interrupt(Signal::INT).await;
+        }
+        check.expect(code, &[text]).await;
+        fs::remove_file(check.directory.path().join("began")).unwrap();
+        check.await_file("undone").await;
+    }
+}
+
+#[tokio::test]
+async fn voter_that_is_never_reached_or_does_not_come_back_is_inconclusive() {
+    let mut cluster = Cluster::prepare_dipper(3, &[]);
+    let shared = cluster.client_url(0).to_owned();
+    for i in 0..3 {
+        cluster.member_mut(i).set_flag("advertise-client-urls", &shared);
+    }
+    cluster.start_all();
+    let client = client_of(&cluster);
+    let [m1, m2] = [1, 2].map(|i| format!("member m{i} ({:x})", cluster.member_id(i)));
+    let mut check = Check::held(cluster.address(0), "one/", &["--cluster"]);
+    check.await_version(&client, ENOUGH, None).await;
+    let [warning, doubt] = [
+        format!("no connection leads to {m1}"),
+        format!("Incomplete: {m2} was never reached"),
+    ];
+    check.expect(INCONCLUSIVE, &[&warning, &doubt]).await;
+
+    let flags = ["--cluster", "--recovery-timeout=15s", "--command-timeout=5s"];
+    let mut check = Check::held(&cluster.endpoints(), "all/", &flags);
+    check.await_version(&client, 10, None).await;
+    cluster.kill(2);
+    check
+        .expect(
+            INCONCLUSIVE,
+            &[&format!("Incomplete: {m2} did not serve the final read")],
+        )
+        .await;
+    assert!(!check.read("output").contains("never reached"));
+}
+
+#[tokio::test]
+async fn cluster_flag_skips_learners_and_gives_the_voters_to_the_fault_command() {
+    let mut cluster = Cluster::start(Kind::Dipper, 2, &[]);
+    let client = client_of(&cluster);
+    // The harness blocks on a runtime of its own.
+    let learner = thread::scope(|scope| scope.spawn(|| cluster.add_newcomer(true)).join().unwrap());
+    cluster.member_mut(learner).spawn();
+    wait_for_async("the learner has started", async || {
+        let members = client.member_list().await.unwrap().members;
+        members.iter().all(|member| !member.client_ur_ls.is_empty())
+    })
+    .await;
+    let mut check = Check::held(cluster.address(1), "check/", &["--cluster"]);
+    check.await_version(&client, ENOUGH, None).await;
+    check.expect(PASS, &["): learner, "]).await;
+    let voters = format!("{},{}", cluster.client_url(1), cluster.client_url(0));
+    assert_eq!(check.read("endpoints"), format!("{voters} {voters}\n"));
 }
 
 #[tokio::test]
@@ -331,4 +438,48 @@ fn chaos_demonstration_kills_a_leader_and_leaves_only_its_report() {
     );
     assert!(!text.contains("command failed") && !text.contains("FAIL"), "{text}");
     assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
+}
+
+#[tokio::test]
+async fn local_cluster_restarts_a_killed_member_every_time() {
+    let directory = tempfile::tempdir().unwrap();
+    let ports = [(); 6].map(|()| Port::reserve());
+    let mut command = Command::new(format!("{REPOSITORY}/scripts/cluster"));
+    command.arg(programs::dipper()).env("DATA", directory.path());
+    command.env(
+        "PORTS",
+        ports.each_ref().map(|port| port.number().to_string()).join(" "),
+    );
+    let output = directory.path().join("output");
+    command
+        .env("ETCD_PREALLOCATE", "false")
+        .stdout(File::create(&output).unwrap());
+    let supervisor = Supervisor(command.spawn().unwrap());
+    wait_for_async("the members run", async || {
+        fs::read_to_string(&output).unwrap().contains("are running")
+    })
+    .await;
+    let pid = || {
+        fs::read_to_string(directory.path().join("m1.pid"))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
+    };
+    for _ in 0..6 {
+        let old = pid().unwrap();
+        kill_process(Pid::from_raw(old).unwrap(), Signal::KILL).unwrap();
+        wait_for_async("the member is restarted", async || pid().is_some_and(|new| new != old)).await;
+    }
+    drop(supervisor);
+}
+
+/// `scripts/cluster`, which stops its members after SIGTERM.
+struct Supervisor(Child);
+
+impl Drop for Supervisor {
+    fn drop(&mut self) {
+        signal_child(Pid::from_child(&self.0), Signal::TERM);
+        drop(self.0.wait());
+    }
 }

@@ -2,9 +2,12 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-use checkers::history::{Outcome, operations};
+use checkers::history::operations;
 
-use super::{recorder::Recording, summary::Summary};
+use super::{
+    recorder::{Recording, is_completed},
+    summary::Summary,
+};
 
 const LEFT: f64 = 64.0;
 const WIDTH: f64 = 900.0;
@@ -26,9 +29,9 @@ pub fn draw(recording: &Recording, summary: &Summary) -> String {
     let mut parts = Vec::new();
     parts.extend(
         summary
-            .faults
+            .effects
             .iter()
-            .map(|fault| band("fault", &(fault.from..fault.until))),
+            .map(|effect| band("fault", &(effect.fault.from..effect.fault.until))),
     );
     parts.extend(summary.outages.iter().map(|outage| band("outage", outage)));
     for (decade, label) in LATENCIES.iter().enumerate() {
@@ -49,7 +52,7 @@ pub fn draw(recording: &Recording, summary: &Summary) -> String {
     let (mut completed, mut failed) = (BTreeSet::new(), BTreeSet::new());
     for (_, operation) in operations(&recording.history).filter(|(_, operation)| operation.invoked <= end) {
         let x = x(operation.invoked);
-        if matches!(operation.outcome, Outcome::Ok(_)) {
+        if is_completed(operation) {
             let latency_s = (operation.returned - operation.invoked) as f64 / 1e9;
             let y = (TOP + DECADE * (1.0 - latency_s.log10())).clamp(TOP, BOTTOM);
             completed.insert(format!("M{x} {y:.0}h0"));

@@ -1,16 +1,19 @@
 //! Runs the user's fault command, and records when it ran.
+//!
+//! Only the command can undo its fault, so it is never killed. At the end of a run, or after an interrupt, it gets
+//! `--recovery-timeout` to finish, then SIGTERM, and then as long again to exit.
 
-use std::{io, process::Stdio, time::Duration};
+use std::{env, io, process::Stdio, time::Duration};
 
 use checkers::history::{Fault, Record};
-use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::{process::Command, time::timeout};
+use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
+use tokio::{
+    process::Command,
+    time::{sleep, timeout},
+};
 
-use super::recorder::Recorder;
+use super::recorder::{RETRY_PAUSE, Recorder};
 use crate::output::print_note;
-
-/// Time for the command to undo its fault after SIGTERM.
-const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Runs `command`, if there is one, with pauses of `interval` until `duration` has passed. A failure ends the run.
 pub async fn inject(
@@ -21,14 +24,13 @@ pub async fn inject(
     recorder: &Recorder,
 ) {
     let Some(command) = command else { return };
-    let deadline = duration.saturating_add(recovery_timeout);
     while recorder.pause(interval).await {
         print_note(&format!(
             "{:>4} s  running the fault command",
             recorder.elapsed().as_secs()
         ));
         let from = recorder.now();
-        let result = run(command, recorder, deadline.saturating_sub(recorder.elapsed())).await;
+        let result = run(command, duration, recovery_timeout, recorder).await;
         recorder.push(Record::Fault(Fault {
             from,
             until: recorder.now(),
@@ -44,27 +46,64 @@ pub async fn inject(
     }
 }
 
-async fn run(command: &str, recorder: &Recorder, limit: Duration) -> io::Result<()> {
-    // In a group of its own, so that SIGTERM reaches the shell's children, and Ctrl-C spares a restarted member.
-    let mut child = Command::new("sh")
-        .args(["-c", command])
-        .stdin(Stdio::null())
-        .stdout(io::stderr())
-        .process_group(0)
-        .kill_on_drop(true)
-        .spawn()?;
-    let status = tokio::select! {
-        status = child.wait() => status?,
-        _ = recorder.pause(limit) => {
-            if let Some(group) = child.id().and_then(|id| Pid::from_raw(id as i32)) {
-                kill_process_group(group, Signal::TERM)?;
-            }
-            drop(timeout(GRACE_PERIOD, child.wait()).await);
-            return Err(io::Error::other("it was still running at the end, and was sent SIGTERM"));
+async fn run(command: &str, duration: Duration, limit: Duration, recorder: &Recorder) -> io::Result<()> {
+    let mut child = shell(command, &recorder.endpoints().join(",")).spawn()?;
+    let id = child.id().and_then(|id| Pid::from_raw(id as i32));
+    let group = id.expect("a child has an ID until it is awaited");
+    let mut guard = TerminateOnDrop(Some(group));
+    let overdue = async {
+        recorder.pause(duration.saturating_sub(recorder.elapsed())).await;
+        sleep(limit).await;
+    };
+    tokio::select! {
+        status = child.wait() => {
+            guard.0 = None;
+            let status = status?;
+            return if status.success() { Ok(()) } else { Err(io::Error::other(status.to_string())) };
+        }
+        () = overdue => drop(guard),
+    }
+    // The shell may exit immediately while a script that it started is still undoing the fault.
+    let exit = async {
+        drop(child.wait().await);
+        while test_kill_process_group(group).is_ok() {
+            sleep(RETRY_PAUSE).await;
         }
     };
-    if !status.success() {
-        return Err(io::Error::other(status.to_string()));
+    let ending = match timeout(limit, exit).await {
+        Ok(()) => "has exited".to_owned(),
+        Err(_) => format!("is still running as process group {}", group.as_raw_nonzero()),
+    };
+    Err(io::Error::other(format!(
+        "it did not finish within --recovery-timeout, was sent SIGTERM, and {ending}"
+    )))
+}
+
+fn shell(command: &str, endpoints: &str) -> Command {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", command]).stdin(Stdio::null()).stdout(io::stderr());
+    // In a group of its own, so that Ctrl-C reaches neither the command nor a member that it has restarted.
+    shell.process_group(0);
+    shell.env("CLUSTER_ENDPOINTS", endpoints);
+    // This variable is only replaced, because etcdctl rejects `--endpoints` if it is set.
+    if env::var_os("ETCDCTL_ENDPOINTS").is_some() {
+        shell.env("ETCDCTL_ENDPOINTS", endpoints);
     }
-    Ok(())
+    shell
+}
+
+/// The process group of a command that has not finished.
+struct TerminateOnDrop(Option<Pid>);
+
+impl Drop for TerminateOnDrop {
+    fn drop(&mut self) {
+        let Some(group) = self.0 else { return };
+        // A command that tried to prompt on the terminal is stopped, and handles SIGTERM only after SIGCONT.
+        let sent = kill_process_group(group, Signal::TERM).and_then(|()| kill_process_group(group, Signal::CONT));
+        let action = match sent {
+            Ok(()) => "sent SIGTERM to the fault command".to_owned(),
+            Err(error) => format!("cannot signal the fault command: {error}"),
+        };
+        print_note(&format!("Warning: {action}. Check that it undoes its fault"));
+    }
 }

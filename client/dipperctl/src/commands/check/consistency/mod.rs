@@ -8,10 +8,13 @@
 //! The workloads and checkers are those of the fault injection suite, and share no code with the server.
 
 mod chart;
+mod effects;
 mod faults;
 mod load;
+mod members;
 mod page;
 mod recorder;
+mod records;
 mod summary;
 
 use std::{
@@ -30,20 +33,22 @@ use futures_util::future::{FutureExt, join_all, select_ok};
 use tokio::time::sleep;
 
 use self::{
-    recorder::{Connection, OPERATIONS_MAX, Recorder, Recording},
+    effects::seconds,
+    recorder::{Connection, OPERATIONS_MAX, Recorder, Recording, Survey},
     summary::{Summary, Verdict},
 };
 use crate::{
     args::{global::Global, parse},
     failure::{Exit, Failure},
     output::{print_line, print_note, terminal::escape},
-    support::{endpoints::EndpointSelection, interrupts::Interrupts},
+    support::interrupts::Interrupts,
 };
 
 /// Minimum number of connections, so that requests are concurrent and reach several members behind a load balancer.
 const CONNECTIONS_MIN: usize = 3;
 /// One bug causes many kinds of violations. The page has all of them.
 const VIOLATIONS_PRINTED_MAX: usize = 3;
+const FAULTS_PRINTED_MAX: usize = 10;
 
 #[derive(Debug, Args)]
 pub struct Consistency {
@@ -68,8 +73,9 @@ pub struct Consistency {
     /// Directory for report.html and history.jsonl [default: consistency-ID]
     #[arg(long)]
     output_dir: Option<PathBuf>,
-    #[command(flatten)]
-    selection: EndpointSelection,
+    /// Use all voting members of the cluster instead of --endpoints
+    #[arg(long)]
+    cluster: bool,
 }
 
 impl Consistency {
@@ -77,8 +83,20 @@ impl Consistency {
         self.validate()?;
         let id = RandomState::new().hash_one(());
         let prefix = format!("{}{id:016x}/", self.prefix);
-        let endpoints = self.selection.endpoints(global).await?;
-        let (connections, first_revision) = connect(global, &endpoints, &prefix).await?;
+        let endpoints = if self.cluster {
+            members::voter_endpoints(global).await?
+        } else {
+            global.endpoints.clone()
+        };
+        let (mut connections, mut header) = connect(global, &endpoints, &prefix, CONNECTIONS_MIN).await?;
+        let mut before = survey(&connections).await;
+        let voters = before.voters().count();
+        if voters > connections.len() {
+            // A load balancer can reach every voter only with as many connections.
+            (connections, header) = connect(global, &endpoints, &prefix, voters).await?;
+            before = survey(&connections).await;
+        }
+        members::warn_of_unreached(&before);
         let default_directory = || format!("consistency-{id:016x}").into();
         let directory = self.output_dir.clone().unwrap_or_else(default_directory);
         let (history_file, page_file) = (directory.join("history.jsonl"), directory.join("report.html"));
@@ -90,10 +108,11 @@ impl Consistency {
 
         let mut interrupts = Interrupts::new()?.with_hangups()?;
         print_note(&format!("Running workloads under {prefix:?} for {:?}", self.duration));
-        let recorder = Recorder::new(endpoints, prefix.clone(), first_revision);
+        let recorder = Recorder::new(endpoints, prefix.clone(), header);
+        recorder.push_survey(before);
         let is_aborted = tokio::select! {
             () = self.record(&recorder, &connections, Rng::new(id)) => false,
-            () = second_interrupt(&mut interrupts, &recorder) => true,
+            () = self.second_interrupt(&mut interrupts, &recorder) => true,
         };
         let deletes = connections
             .iter()
@@ -139,6 +158,7 @@ impl Consistency {
             }
             print_note("Waiting for leases to expire and for every endpoint to catch up");
             load::settle(recorder, connections, self.recovery_timeout).await;
+            recorder.push_survey(survey(connections).await);
         };
         let watches = connections.iter().map(|connection| recorder.watch_prefix(connection));
         tokio::select! {
@@ -147,14 +167,34 @@ impl Consistency {
             () = phases => {}
         }
     }
+
+    /// Ends the workloads at the first signal, and returns at the second.
+    async fn second_interrupt(&self, interrupts: &mut Interrupts, recorder: &Recorder) {
+        interrupts.next().await;
+        print_note("Finishing early. Interrupt again to skip the report");
+        if self.fault_command.is_some() {
+            print_note(&format!(
+                "A running fault command has {:?} to finish. It gets SIGTERM after that, or at the next interrupt",
+                self.recovery_timeout
+            ));
+        }
+        recorder.doubt("the run was interrupted".to_owned());
+        recorder.stop();
+        interrupts.next().await;
+    }
 }
 
-/// Checks that all endpoints belong to one cluster and permit reads and writes. Returns connections that are confined
-/// to `prefix`, and the first revision that can change it.
-async fn connect(global: &Global, endpoints: &[String], prefix: &str) -> Result<(Vec<Connection>, i64), Failure> {
+/// Checks that all endpoints belong to one cluster and permit reads and writes. Returns at least `count_min`
+/// connections that are confined to `prefix`, and the header of the last response.
+async fn connect(
+    global: &Global,
+    endpoints: &[String],
+    prefix: &str,
+    count_min: usize,
+) -> Result<(Vec<Connection>, ResponseHeader), Failure> {
     let mut connections = Vec::new();
     let mut latest: Option<ResponseHeader> = None;
-    let count = endpoints.len().max(CONNECTIONS_MIN);
+    let count = endpoints.len().max(count_min);
     for (index, endpoint) in endpoints.iter().enumerate().cycle().take(count) {
         let client = global.client_of(&[endpoint])?.namespace(prefix.to_owned());
         // Deleting a missing key with `prev_kv` needs both permissions, and changes nothing.
@@ -171,7 +211,7 @@ async fn connect(global: &Global, endpoints: &[String], prefix: &str) -> Result<
             .is_some_and(|earlier| earlier.cluster_id != header.cluster_id)
         {
             let text = format!(
-                "{} and {endpoint} belong to different clusters. Correct --endpoints",
+                "{} and {endpoint} are members of different clusters. Correct --endpoints",
                 endpoints[0]
             );
             return Err(Failure::arguments(text));
@@ -179,16 +219,11 @@ async fn connect(global: &Global, endpoints: &[String], prefix: &str) -> Result<
         connections.push(Connection::new(index, client));
     }
     let latest = latest.ok_or_else(|| Failure::arguments("no member has a client URL. Omit --cluster"))?;
-    Ok((connections, latest.revision + 1))
+    Ok((connections, latest))
 }
 
-/// Ends the workloads at the first signal, and returns at the second.
-async fn second_interrupt(interrupts: &mut Interrupts, recorder: &Recorder) {
-    interrupts.next().await;
-    print_note("Finishing early. Interrupt again to skip the report");
-    recorder.doubt("the run was interrupted".to_owned());
-    recorder.stop();
-    interrupts.next().await;
+async fn survey(connections: &[Connection]) -> Survey {
+    members::survey(connections.iter().map(|connection| &connection.client)).await
 }
 
 /// Prints whole lines, because the fault command shares the terminal.
@@ -197,7 +232,7 @@ async fn show_progress(recorder: &Recorder) -> Infallible {
     loop {
         sleep(interval).await;
         let seconds = recorder.elapsed().as_secs();
-        print_note(&format!("{seconds:>4} s  {}", summary::outcomes(&recorder.tally())));
+        print_note(&format!("{seconds:>4} s  {}", recorder.outcomes()));
     }
 }
 
@@ -206,6 +241,20 @@ fn report(recording: &Recording, history_file: &Path, page_file: &Path) -> Resul
     history::write(history_file, &recording.history).map_err(cannot_write(history_file))?;
     let summary = Summary::of(recording);
     fs::write(page_file, page::render(recording, &summary)).map_err(cannot_write(page_file))?;
+    for member in &summary.members {
+        let (label, role, version) = (member.label(), member.role_name(), member.version());
+        let requests = member.requests;
+        print_line(&escape(&format!(
+            "Member {label}: {role}, {version}, {requests} requests"
+        )))?;
+    }
+    for effect in summary.effects.iter().take(FAULTS_PRINTED_MAX) {
+        print_line(&format!(
+            "Fault at {}: {}",
+            seconds(effect.fault.from),
+            effect.describe()
+        ))?;
+    }
     for (name, value) in &summary.figures {
         print_line(&format!("{name}: {value}"))?;
     }
@@ -213,11 +262,11 @@ fn report(recording: &Recording, history_file: &Path, page_file: &Path) -> Resul
         print_line(&escape(remark))?;
     }
     for (count, anomaly) in summary.violations.iter().take(VIOLATIONS_PRINTED_MAX) {
-        let text = summary::shorten(&anomaly.text);
+        let text = summary::meaning(anomaly);
         print_line(&format!("Violation: {} ({count}): {text}", anomaly.name))?;
     }
     print_line(&format!("Report: {}", page_file.display()))?;
-    print_line(&format!("{}: {}", summary.verdict.name(), summary.verdict.meaning()))?;
+    print_line(&format!("{}: {}", summary.verdict.name(), summary.conclusion()))?;
     match summary.verdict {
         Verdict::Pass => Ok(()),
         Verdict::Fail => Err(Failure::new(Exit::Inconsistent, "")),

@@ -9,14 +9,16 @@ use std::{
 };
 
 use checkers::{
-    Anomaly, describe,
-    history::{Operation, Outcome, Record, Watch, WatchStep},
+    Anomaly, describe, explain,
+    history::{NEVER, Outcome, Record, Watch, WatchStep},
 };
 
 use super::{
     chart,
-    recorder::Recording,
-    summary::{Summary, seconds, sent_to, shorten},
+    effects::seconds,
+    recorder::{Recording, is_completed},
+    records::{self, Mentions},
+    summary::{Summary, meaning, sent_to, shorten},
 };
 use crate::output::timestamp;
 
@@ -33,15 +35,16 @@ pub fn render(recording: &Recording, summary: &Summary) -> String {
     );
     let figure = |(name, value): &(&str, String)| format!("<div>{}{}</div>", element("dt", name), element("dd", value));
     let tables = [
+        section("Members", &members(summary)),
         section("Endpoints", &endpoints(recording)),
-        section("Faults and outages", &incidents(summary)),
+        section("Faults, elections and outages", &incidents(summary)),
         section("Errors", &errors(recording)),
     ];
     format!(
         include_str!("page.html"),
         style = include_str!("page.css"),
         verdict = summary.verdict.name(),
-        meaning = summary.verdict.meaning(),
+        meaning = summary.conclusion(),
         run = element("span", &run),
         remarks = summary
             .remarks
@@ -62,37 +65,86 @@ fn violations(recording: &Recording, summary: &Summary) -> String {
     let kinds = summary.violations.iter().enumerate().map(|(rank, (count, anomaly))| {
         let open = if rank < 2 { " open" } else { "" };
         let title = element("summary", &format!("{} ({count})", anomaly.name));
-        let (text, records) = (element("p", &anomaly.text), counterexample(recording, anomaly));
-        format!("<details{open}>{title}{text}{records}</details>\n")
+        let meaning = element("p", meaning(anomaly));
+        let example = counterexample(recording, summary, anomaly);
+        format!("<details{open}>{title}{meaning}{example}</details>\n")
     });
     kinds.collect()
 }
 
-fn counterexample(recording: &Recording, anomaly: &Anomaly) -> String {
+fn counterexample(recording: &Recording, summary: &Summary, anomaly: &Anomaly) -> String {
+    let finding = explain::finding(anomaly, &recording.history);
+    let mentions = Mentions::of(finding);
     let rows = BTreeSet::from_iter(&anomaly.operations)
         .into_iter()
         .filter_map(|index| {
-            let record = &recording.history[*index];
-            let (member, start, end) = match record {
-                Record::Operation(operation) => (operation.member, operation.invoked, operation.returned),
-                Record::Watch(watch) => (watch.member, watch.at, watch.at),
+            let (endpoint, start, end, [request, response]) = match &recording.history[*index] {
+                Record::Operation(operation) => {
+                    let lines = records::operation(operation, &mentions);
+                    (operation.member, operation.invoked, operation.returned, lines)
+                }
+                Record::Watch(watch) => (watch.member, watch.at, NEVER, records::watch(watch, &mentions)),
                 _ => return None,
             };
-            let (line, endpoint) = ((index + 1).to_string(), recording.endpoints[member as usize].clone());
+            let id = recording.headers.get(index).map(|header| header.member_id);
+            let member = summary.members.iter().find(|member| Some(member.id) == id);
+            let name = member.map(|member| &member.name).filter(|name| !name.is_empty());
+            let source = name.unwrap_or(&recording.endpoints[endpoint as usize]);
+            let end = if end == NEVER {
+                String::new()
+            } else {
+                describe::time(end)
+            };
+            let lines = |lines: Vec<String>| {
+                let lines: String = lines.iter().map(|line| element("div", line)).collect();
+                format!("<td>{lines}</td>")
+            };
             Some([
-                line,
-                describe::time(start),
-                describe::time(end),
-                endpoint,
-                describe::record(record),
+                element("td", &(index + 1).to_string()),
+                element("td", &describe::time(start)),
+                element("td", &end),
+                element("td", source),
+                lines(request),
+                lines(response),
             ])
         });
-    table(["History line", "Start", "End", "Endpoint", "Observation"], rows)
+    let table = table_of_cells(
+        "records",
+        ["Line", "Start", "End", "Member", "Request", "Response"],
+        rows,
+    );
+    if finding.is_empty() {
+        return table;
+    }
+    element("p", &format!("In this example, {finding}.")) + &table
+}
+
+fn members(summary: &Summary) -> String {
+    let rows = summary.members.iter().map(|member| {
+        [
+            member.name.clone(),
+            format!("{:x}", member.id),
+            member.role_name().to_owned(),
+            member.version(),
+            member.requests.to_string(),
+            member.puts.to_string(),
+            if member.has_served_final_read {
+                "served"
+            } else {
+                "not served"
+            }
+            .to_owned(),
+        ]
+    });
+    table(
+        ["Name", "ID", "Role", "Version", "Requests", "Puts", "Final read"],
+        rows,
+    )
 }
 
 fn endpoints(recording: &Recording) -> String {
     let rows = recording.endpoints.iter().enumerate().map(|(index, endpoint)| {
-        let completed = sent_to(recording, index).filter(|operation| matches!(operation.outcome, Outcome::Ok(_)));
+        let completed = sent_to(recording, index).filter(|operation| is_completed(operation));
         let mut latencies: Vec<_> = completed
             .map(|operation| operation.returned - operation.invoked)
             .collect();
@@ -118,18 +170,32 @@ fn endpoints(recording: &Recording) -> String {
 }
 
 fn incidents(summary: &Summary) -> String {
-    let faults = summary
-        .faults
+    let faults = summary.effects.iter().map(|effect| {
+        (
+            effect.fault.from,
+            effect.fault.until,
+            format!("Fault command: {}", effect.describe()),
+        )
+    });
+    let elections = summary
+        .elections
         .iter()
-        .map(|fault| (fault.from, fault.until, "Fault command".to_owned()));
+        .map(|time| (*time, *time, "Election: first response of a new Raft term".to_owned()));
     let outages = summary
         .outages
         .iter()
         .map(|outage| (outage.start, outage.end, "Write outage".to_owned()));
-    let mut incidents: Vec<_> = faults.chain(outages).collect();
+    let mut incidents: Vec<_> = faults.chain(elections).chain(outages).collect();
     incidents.sort();
-    let row = |(start, end, text)| [seconds(start), seconds(end - start), text];
-    let command = summary.faults.first().map(|fault| element("pre", &fault.what));
+    let row = |(start, end, text)| {
+        let duration = if end > start {
+            seconds(end - start)
+        } else {
+            String::new()
+        };
+        [seconds(start), duration, text]
+    };
+    let command = summary.effects.first().map(|effect| element("pre", &effect.fault.what));
     command.unwrap_or_default() + &table(["Start", "Duration", "Event"], incidents.into_iter().map(row))
 }
 
@@ -137,10 +203,10 @@ fn errors(recording: &Recording) -> String {
     let mut counts: BTreeMap<_, usize> = BTreeMap::new();
     for record in &recording.history {
         let error = match record {
-            Record::Operation(Operation {
-                outcome: Outcome::Failed(text) | Outcome::Unknown(text),
-                ..
-            }) => ("Request", text),
+            Record::Operation(operation) => match &operation.outcome {
+                Outcome::Failed(text) | Outcome::Unknown(text) if !is_completed(operation) => ("Request", text),
+                _ => continue,
+            },
             Record::Watch(Watch {
                 step: WatchStep::Canceled { reason, .. },
                 ..
@@ -166,8 +232,18 @@ fn section(title: &str, html: &str) -> String {
 }
 
 /// Returns a table, or nothing if there are no rows.
-fn table<const N: usize>(head: [&str; N], mut rows: impl Iterator<Item = [String; N]>) -> String {
-    let row = |cells: [String; N]| format!("<tr>{}</tr>\n", cells.map(|cell| element("td", &cell)).concat());
+fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let row = |cells: [String; N]| cells.map(|cell| element("td", &cell));
+    table_of_cells("", head, rows.map(row))
+}
+
+/// Like [`table`], for rows of `td` elements.
+fn table_of_cells<const N: usize>(
+    class: &'static str,
+    head: [&str; N],
+    mut rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    let row = |cells: [String; N]| format!("<tr>{}</tr>\n", cells.concat());
     let body: String = rows.by_ref().take(ROWS_MAX).map(row).collect();
     if body.is_empty() {
         return body;
@@ -177,7 +253,7 @@ fn table<const N: usize>(head: [&str; N], mut rows: impl Iterator<Item = [String
         0 => String::new(),
         count => element("p", &format!("{count} more rows are not shown.")),
     };
-    format!("<div class=\"wide\"><table><tr>{head}</tr>\n{body}</table>{omitted}</div>\n")
+    format!("<div class=\"wide {class}\"><table><tr>{head}</tr>\n{body}</table>{omitted}</div>\n")
 }
 
 /// Returns an element that displays `text` literally.

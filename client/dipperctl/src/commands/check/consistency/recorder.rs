@@ -2,17 +2,20 @@
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeMap,
     convert::Infallible,
     time::{Duration, Instant, SystemTime},
 };
 
 use checkers::{
     expectations::Expectations,
-    history::{NEVER, Operation, Outcome, Record, Request, Watch, WatchRequest, WatchStep},
-    tally::{self, Tally},
+    history::{NEVER, Operation, Outcome, Record, Request, Watch, WatchRequest, WatchStep, operations},
     workload::{Kind, promises_of},
 };
-use dipper_client::{Client, Error, ServerError, etcdserverpb::watch_create_request::FilterType};
+use dipper_client::{
+    Client, Error, ServerError,
+    etcdserverpb::{Member, ResponseHeader, watch_create_request::FilterType},
+};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -56,8 +59,58 @@ pub struct Recording {
     /// Time at which the workloads were stopped, in nanoseconds like all times of the history.
     pub load_end: u64,
     pub history: Vec<Record>,
+    /// The response headers of the records that have one, by history index.
+    pub headers: BTreeMap<usize, ResponseHeader>,
+    /// The Raft term before the run.
+    pub first_term: u64,
+    /// The members before and after the run.
+    pub surveys: Vec<Survey>,
     /// Reasons why the run cannot pass.
     pub doubts: Vec<String>,
+}
+
+impl Recording {
+    /// Returns the operations that have a response header, in the order in which they returned.
+    pub fn responses(&self) -> impl Iterator<Item = (&Operation, &ResponseHeader)> {
+        operations(&self.history).filter_map(|(index, operation)| Some((operation, self.headers.get(&index)?)))
+    }
+
+    /// Counts the requests by outcome.
+    pub fn outcomes(&self) -> String {
+        let (mut completed, mut failed, mut unknown) = (0, 0, 0);
+        for (_, operation) in operations(&self.history) {
+            match operation.outcome {
+                _ if is_completed(operation) => completed += 1,
+                Outcome::Unknown(_) => unknown += 1,
+                _ => failed += 1,
+            }
+        }
+        format!("{completed} completed, {failed} failed, {unknown} unknown")
+    }
+}
+
+/// Returns whether the request got a response that a healthy cluster gives. The workload lets leases expire, and the
+/// checkers report a lease that is missing too early.
+pub fn is_completed(operation: &Operation) -> bool {
+    match &operation.outcome {
+        Outcome::Ok(_) => true,
+        Outcome::Failed(text) => text == ServerError::LeaseNotFound.text(),
+        Outcome::Unknown(_) => false,
+    }
+}
+
+/// The membership at one time, as all connections together report it.
+#[derive(Default)]
+pub struct Survey {
+    pub members: BTreeMap<u64, Member>,
+    /// The IDs of the members that responded, each with its version if it is known.
+    pub responders: BTreeMap<u64, Option<String>>,
+}
+
+impl Survey {
+    pub fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.values().filter(|member| !member.is_learner)
+    }
 }
 
 pub struct Recorder {
@@ -70,7 +123,8 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    pub fn new(endpoints: Vec<String>, prefix: String, first_revision: i64) -> Self {
+    /// `before` is the header of a response from before the first write under `prefix`.
+    pub fn new(endpoints: Vec<String>, prefix: String, before: ResponseHeader) -> Self {
         let expectations = Expectations {
             members: endpoints.len() as u32,
             drained: true,
@@ -79,7 +133,7 @@ impl Recorder {
             ..Expectations::default()
         };
         Self {
-            first_revision,
+            first_revision: before.revision + 1,
             origin: Instant::now(),
             recording: RefCell::new(Recording {
                 endpoints,
@@ -87,6 +141,9 @@ impl Recorder {
                 started: SystemTime::now(),
                 load_end: 0,
                 history: vec![Record::Expectations(expectations)],
+                headers: BTreeMap::new(),
+                first_term: before.raft_term,
+                surveys: Vec::new(),
                 doubts: Vec::new(),
             }),
             is_stopped: watch::Sender::new(false),
@@ -114,13 +171,28 @@ impl Recorder {
         self.recording.borrow_mut().history.push(record);
     }
 
+    fn push_response(&self, record: Record, header: Option<ResponseHeader>) {
+        let mut recording = self.recording.borrow_mut();
+        let index = recording.history.len();
+        recording.headers.extend(header.map(|header| (index, header)));
+        recording.history.push(record);
+    }
+
+    pub fn push_survey(&self, survey: Survey) {
+        self.recording.borrow_mut().surveys.push(survey);
+    }
+
     /// Rules out a pass.
     pub fn doubt(&self, reason: String) {
         self.recording.borrow_mut().doubts.push(reason);
     }
 
-    pub fn tally(&self) -> Tally {
-        tally::total(&self.recording.borrow().history)
+    pub fn endpoints(&self) -> Vec<String> {
+        self.recording.borrow().endpoints.clone()
+    }
+
+    pub fn outcomes(&self) -> String {
+        self.recording.borrow().outcomes()
     }
 
     /// Ends the workloads and the faults.
@@ -140,13 +212,15 @@ impl Recorder {
     /// Sends and records a request. Dropping the future would leave a write out of the history.
     pub async fn send(&self, connection: &Connection, process: u32, request: &Request) -> Outcome {
         let invoked = self.now();
-        let outcome = match requests::perform(&connection.client, request, &[]).await.0 {
+        let result = requests::send(&connection.client, request, &[]).await;
+        let header = result.as_ref().ok().and_then(|(_, header)| *header);
+        let outcome = match requests::outcome_of(result.map(|(reply, _)| reply)).0 {
             // etcd applies the write that exceeds its quota, and then returns this error.
             Outcome::Failed(text) if text == ServerError::NoSpace.text() => Outcome::Unknown(text),
             other => other,
         };
         let is_unknown = matches!(outcome, Outcome::Unknown(_));
-        self.push(Record::Operation(Operation {
+        let record = Record::Operation(Operation {
             process,
             member: connection.endpoint as u32,
             incarnation: 0,
@@ -154,7 +228,8 @@ impl Recorder {
             returned: if is_unknown { NEVER } else { self.now() },
             request: request.clone(),
             outcome: outcome.clone(),
-        }));
+        });
+        self.push_response(record, header);
         outcome
     }
 
@@ -230,22 +305,27 @@ impl RecordedWatch<'_> {
             let Some(last) = events.last() else { continue };
             self.request.start_revision = last.kv.mod_revision + 1;
             self.delivered.send_replace(last.kv.mod_revision);
-            self.record(WatchStep::Events {
+            let step = WatchStep::Events {
                 revision: batch.header.revision,
                 events,
                 fragment: false,
-            });
+            };
+            self.recorder.push_response(self.record_of(step), Some(batch.header));
         }
     }
 
     fn record(&self, step: WatchStep) {
-        self.recorder.push(Record::Watch(Watch {
+        self.recorder.push(self.record_of(step));
+    }
+
+    fn record_of(&self, step: WatchStep) -> Record {
+        Record::Watch(Watch {
             watcher: self.number,
             member: self.connection.endpoint as u32,
             incarnation: 0,
             at: self.recorder.now(),
             step,
-        }));
+        })
     }
 }
 

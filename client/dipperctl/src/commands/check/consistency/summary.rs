@@ -3,22 +3,26 @@
 use std::{collections::BTreeSet, ops::Range};
 
 use checkers::{
-    Anomaly, NOT_JUDGED, check_all, expectations_of,
-    history::{Fault, Operation, Outcome, Record, Request, Watch, WatchStep, operations},
+    Anomaly, NOT_JUDGED, check_all, expectations_of, explain,
+    history::{Operation, Outcome, Record, Watch, WatchStep, operations},
     shared::{acknowledged_puts, final_read, lost_writes},
-    tally::{self, Tally, kind_of},
+    tally::{self, kind_of},
     workload::Kind,
 };
 
-use super::recorder::{Recording, WORKLOADS};
+use super::{
+    effects::{self, Effect, seconds},
+    members::{self, Coverage, Role},
+    recorder::{Recording, WORKLOADS},
+};
 use crate::output::terminal::escape;
 
-/// Minimum number of acknowledged puts of each workload and at each endpoint, and of reads, for a pass.
+/// Minimum number of reads for a pass, and of acknowledged puts: of each workload, at each endpoint and voter, and
+/// under faults.
 const COMPLETED_MIN: usize = 25;
-const OUTAGE_MIN_NS: u64 = 250_000_000;
-const TEXT_BYTES_MAX: usize = 400;
+const TEXT_BYTES_MAX: usize = 800;
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Pass,
     Fail,
@@ -34,7 +38,7 @@ impl Verdict {
         }
     }
 
-    pub fn meaning(self) -> &'static str {
+    fn meaning(self) -> &'static str {
         match self {
             Self::Pass => "all responses and watch events of this run were consistent",
             Self::Fail => "the cluster, or a proxy in front of it, violated the consistency guarantees",
@@ -49,7 +53,9 @@ pub struct Summary {
     pub violations: Vec<(usize, Anomaly)>,
     pub figures: Vec<(&'static str, String)>,
     pub remarks: Vec<String>,
-    pub faults: Vec<Fault>,
+    pub members: Vec<Coverage>,
+    pub effects: Vec<Effect>,
+    pub elections: Vec<u64>,
     pub outages: Vec<Range<u64>>,
 }
 
@@ -59,7 +65,14 @@ impl Summary {
         let anomalies = check_all(history, &expectations_of(history)).into_iter();
         let (undecided, violations): (Vec<_>, Vec<_>) = anomalies.partition(|found| found.name == NOT_JUDGED);
         let lost = lost_writes(history).map(|keys| keys.iter().map(|(count, _)| count).sum::<i64>());
-        let mut doubts = BTreeSet::from_iter(missing_load(recording));
+        let members = members::coverage(recording);
+        let (elections, outages) = (effects::elections(recording), effects::outages(recording));
+        let effects = effects::of_faults(recording, &elections, &outages);
+        let mut doubts = BTreeSet::from_iter(missing_load(recording, &effects));
+        doubts.extend(members.iter().filter_map(untested_voter));
+        if recording.surveys.iter().all(|survey| survey.responders.is_empty()) {
+            doubts.insert("no endpoint served the member list, so a voter may be untested".to_owned());
+        }
         doubts.extend(recording.doubts.iter().cloned());
         doubts.extend(undecided.into_iter().map(|found| found.text));
         doubts.extend(lost.is_none().then(|| "no endpoint served the final read".to_owned()));
@@ -69,18 +82,16 @@ impl Summary {
             (true, true) => Verdict::Pass,
         };
 
-        let (mut faults, mut events) = (Vec::new(), 0);
+        let mut events = 0;
         for record in history {
-            match record {
-                Record::Fault(fault) => faults.push(fault.clone()),
-                Record::Watch(Watch {
-                    step: WatchStep::Events { events: batch, .. },
-                    ..
-                }) => events += batch.len(),
-                _ => {}
+            if let Record::Watch(Watch {
+                step: WatchStep::Events { events: batch, .. },
+                ..
+            }) = record
+            {
+                events += batch.len();
             }
         }
-        let outages = outages(recording);
         let longest = outages.iter().map(|outage| outage.end - outage.start).max();
         let longest = longest.map_or_else(String::new, |length| format!(", longest {}", seconds(length)));
         let lost = match (lost, verdict) {
@@ -94,21 +105,35 @@ impl Summary {
             verdict,
             violations: smallest_of_each_kind(violations),
             figures: vec![
-                ("Requests", outcomes(&tally::total(history))),
+                ("Requests", recording.outcomes()),
                 ("Watch events", events.to_string()),
-                ("Fault commands", faults.len().to_string()),
+                ("Fault commands", effects.len().to_string()),
+                ("Elections", elections.len().to_string()),
                 ("Write outages of 250 ms or more", format!("{}{longest}", outages.len())),
                 ("Lost writes", lost),
             ],
-            remarks: doubts.chain(absent_endpoints(recording)).collect(),
-            faults,
+            remarks: doubts.chain(warnings(recording, &effects)).collect(),
+            members,
+            effects,
+            elections,
             outages,
         }
+    }
+
+    /// Returns the meaning of the verdict, with the limit of a pass that no fault put to the test.
+    pub fn conclusion(&self) -> String {
+        let is_untested = self.verdict == Verdict::Pass && are_all_invisible(&self.effects);
+        let limit = if is_untested {
+            ", but no fault had a visible effect"
+        } else {
+            ""
+        };
+        format!("{}{limit}", self.verdict.meaning())
     }
 }
 
 /// Describes each workload and endpoint that did too little to be judged.
-fn missing_load(recording: &Recording) -> Vec<String> {
+fn missing_load(recording: &Recording, effects: &[Effect]) -> Vec<String> {
     let puts = || operations(&recording.history).flat_map(|(_, operation)| acknowledged_puts(operation));
     let mut counts = vec![("reads".to_owned(), tally::total(&recording.history).reads as usize)];
     for (kind, name) in WORKLOADS {
@@ -123,12 +148,51 @@ fn missing_load(recording: &Recording) -> Vec<String> {
             sent_to(recording, index).flat_map(acknowledged_puts).count(),
         ));
     }
+    let under_faults = effects::puts_under_faults(recording, effects);
+    counts.extend(under_faults.map(|count| ("puts during or after the faults".to_owned(), count)));
     counts.retain(|(_, count)| *count < COMPLETED_MIN);
     let describe = |(subject, count)| format!("{count} {subject} completed, and a pass needs {COMPLETED_MIN}");
     counts.into_iter().map(describe).collect()
 }
 
-/// Describes the endpoints that were down at the end. That is no inconsistency, and a fault may have intended it.
+/// Describes a voter about which the run proves too little.
+fn untested_voter(member: &Coverage) -> Option<String> {
+    let problem = if member.role != Role::Voter {
+        return None;
+    } else if member.requests == 0 {
+        "was never reached. List its address in --endpoints".to_owned()
+    } else if !member.has_served_final_read {
+        "did not serve the final read: it did not come back, or no endpoint leads to it any more".to_owned()
+    } else if member.puts < COMPLETED_MIN {
+        format!("completed {} puts, and a pass needs {COMPLETED_MIN}", member.puts)
+    } else {
+        return None;
+    };
+    Some(format!("member {} {problem}", member.label()))
+}
+
+/// Describes the limits of a run that do not rule out a pass.
+fn warnings(recording: &Recording, effects: &[Effect]) -> Vec<String> {
+    let mut warnings = Vec::from_iter(absent_endpoints(recording));
+    let surveys = || recording.surveys.iter();
+    if surveys().all(|survey| survey.members.is_empty()) && surveys().any(|survey| !survey.responders.is_empty()) {
+        warnings.push(
+            "Warning: a proxy hides the member list, so the verdict covers only the members behind it".to_owned(),
+        );
+    }
+    // Some faults are invisible if the cluster tolerates them, such as a shifted clock.
+    if are_all_invisible(effects) {
+        let text = "Warning: the faults caused no election, failure or outage. Check that the fault command works";
+        warnings.push(text.to_owned());
+    }
+    warnings
+}
+
+fn are_all_invisible(effects: &[Effect]) -> bool {
+    !effects.is_empty() && effects.iter().all(|effect| effect.first_sign.is_none())
+}
+
+/// Describes the endpoints that were down at the end. A fault may have removed their members.
 fn absent_endpoints(recording: &Recording) -> impl Iterator<Item = String> {
     let request = final_read();
     let is_final =
@@ -144,27 +208,6 @@ fn absent_endpoints(recording: &Recording) -> impl Iterator<Item = String> {
 pub fn sent_to(recording: &Recording, endpoint: usize) -> impl Iterator<Item = &Operation> {
     let all = operations(&recording.history).map(|(_, operation)| operation);
     all.filter(move |operation| operation.member as usize == endpoint)
-}
-
-/// Returns the long periods from the call of a put, or of a request that stalled, until the next acknowledged put.
-fn outages(recording: &Recording) -> Vec<Range<u64>> {
-    let mut moments = vec![(recording.load_end, true)];
-    for (_, operation) in operations(&recording.history) {
-        if acknowledged_puts(operation).next().is_some() {
-            moments.extend([(operation.invoked, false), (operation.returned, true)]);
-        } else if matches!(operation.request, Request::Put(_))
-            || operation.returned - operation.invoked >= OUTAGE_MIN_NS
-        {
-            moments.push((operation.invoked, false));
-        }
-    }
-    moments.retain(|(time, _)| *time <= recording.load_end);
-    moments.sort_unstable();
-    let waits = moments.split_inclusive(|(_, is_acknowledgement)| *is_acknowledgement);
-    waits
-        .map(|wait| wait[0].0..wait[wait.len() - 1].0)
-        .filter(|wait| wait.end - wait.start >= OUTAGE_MIN_NS)
-        .collect()
 }
 
 /// Of equally small examples, keeps the first, because later ones may be its consequences.
@@ -183,16 +226,9 @@ fn smallest_of_each_kind(anomalies: Vec<Anomaly>) -> Vec<(usize, Anomaly)> {
     kinds
 }
 
-pub fn outcomes(tally: &Tally) -> String {
-    let completed = tally.reads + tally.writes;
-    format!(
-        "{completed} completed, {} failed, {} unknown",
-        tally.refused, tally.unknown
-    )
-}
-
-pub fn seconds(nanoseconds: u64) -> String {
-    format!("{:.3} s", nanoseconds as f64 / 1e9)
+/// Returns one sentence that explains the kind of a violation.
+pub fn meaning(anomaly: &Anomaly) -> &'static str {
+    explain::meaning(&anomaly.name).unwrap_or("A correct cluster cannot give these responses.")
 }
 
 /// Escapes control characters, and omits the middle of a long text.
@@ -205,48 +241,4 @@ pub fn shorten(text: &str) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use checkers::{
-        history::{NEVER, Reply},
-        workload::{get, put},
-    };
-
-    use super::*;
-
-    #[test]
-    fn stalled_requests_are_an_outage_and_idle_time_is_not() {
-        let operation = |request, invoked, returned, outcome| {
-            Record::Operation(Operation {
-                process: 0,
-                member: 0,
-                incarnation: 0,
-                invoked,
-                returned,
-                request,
-                outcome,
-            })
-        };
-        let write = |at| {
-            operation(
-                put("k", ""),
-                at,
-                at + 1,
-                Outcome::Ok(Reply::Put {
-                    revision: 2,
-                    prev_kv: None,
-                }),
-            )
-        };
-        let stall = |at| operation(get("k"), at, NEVER, Outcome::Unknown(String::new()));
-        let [a, b, c, d, load_end] = [1, 2, 3, 4, 5].map(|second| second * 1_000_000_000);
-        let recording = Recording {
-            endpoints: Vec::new(),
-            prefix: String::new(),
-            started: std::time::UNIX_EPOCH,
-            load_end,
-            history: vec![write(0), write(a), stall(b), write(c), stall(d)],
-            doubts: Vec::new(),
-        };
-        assert_eq!(outages(&recording), [b..c + 1, d..load_end]);
-    }
-}
+mod tests;
