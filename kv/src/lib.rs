@@ -54,6 +54,7 @@ pub use read::{
     delete_size::Deletion,
     encoded_range::{EncodedRange, RangeTail},
     events::{Compacted, EventsPage},
+    leases::LeaseChange,
     range::{REPLY_BYTES_MAX, Reserve, too_large},
     range_chunks::{RangeChunks, check_range_stream},
     view::{LeaseRow, View},
@@ -63,7 +64,7 @@ pub use store::{
     apply::{
         budget::{SMALL_RESPONSE_BYTES, applied_without_response},
         follow::NOT_FOLLOWING,
-        response::{LeaseChange, Response},
+        response::Response,
         tally::Tally,
     },
     compress_values,

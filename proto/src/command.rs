@@ -44,7 +44,7 @@ pub enum Askers {
 pub enum Subject {
     /// Keys and leases. These commands are rejected while the state may be corrupt.
     Keys,
-    /// Members, users and alarms. These commands are accepted even while the state may be corrupt.
+    /// Members, users, alarms and the lease clock. These commands are accepted even while the state may be corrupt.
     Cluster,
 }
 
@@ -141,24 +141,25 @@ macro_rules! commands {
 }
 
 commands! {
-    // operation   since  asked by    about    adds     counted      span
-    Put            1      KeyHolders  Keys     Puts     Put          "put";
-    DeleteRange    1      KeyHolders  Keys     Nothing  DeleteRange  "delete_range";
-    Txn            1      KeyHolders  Keys     Puts     Txn          "txn";
-    Compact        1      Root        Keys     Nothing  Compaction   "compact";
-    LeaseGrant     1      Users       Keys     Lease    LeaseGrant   "lease_grant";
-    LeaseRevoke    1      KeyHolders  Keys     Nothing  LeaseRevoke  "lease_revoke";
-    LeaseExpire    1      Members     Keys     Nothing  Other        "member";
-    Alarm          1      Root        Cluster  Nothing  Alarm        "alarm";
-    PublishMember  1      Members     Cluster  Nothing  Other        "member";
-    RaiseVersion   2      Members     Cluster  Nothing  Other        "member";
-    Reconfigure    3      Root        Cluster  Nothing  Other        "member";
-    UpdateMember   3      Root        Cluster  Nothing  Other        "member";
-    DismissMember  3      Root        Cluster  Nothing  Other        "member";
-    ChangeAuth     3      Root        Cluster  Nothing  Other        "auth";
-    Follow         5      Root        Keys     Puts     Other        "follow";
-    LabelMember    6      Members     Cluster  Nothing  Other        "member";
-    ChangeZones    6      Root        Cluster  Nothing  Other        "member";
+    // operation      since  asked by    about    adds     counted      span
+    Put               1      KeyHolders  Keys     Puts     Put          "put";
+    DeleteRange       1      KeyHolders  Keys     Nothing  DeleteRange  "delete_range";
+    Txn               1      KeyHolders  Keys     Puts     Txn          "txn";
+    Compact           1      Root        Keys     Nothing  Compaction   "compact";
+    LeaseGrant        1      Users       Keys     Lease    LeaseGrant   "lease_grant";
+    LeaseRevoke       1      KeyHolders  Keys     Nothing  LeaseRevoke  "lease_revoke";
+    LeaseExpire       1      Members     Keys     Nothing  Other        "member";
+    Alarm             1      Root        Cluster  Nothing  Alarm        "alarm";
+    PublishMember     1      Members     Cluster  Nothing  Other        "member";
+    RaiseVersion      2      Members     Cluster  Nothing  Other        "member";
+    Reconfigure       3      Root        Cluster  Nothing  Other        "member";
+    UpdateMember      3      Root        Cluster  Nothing  Other        "member";
+    DismissMember     3      Root        Cluster  Nothing  Other        "member";
+    ChangeAuth        3      Root        Cluster  Nothing  Other        "auth";
+    Follow            5      Root        Keys     Puts     Other        "follow";
+    LabelMember       6      Members     Cluster  Nothing  Other        "member";
+    ChangeZones       6      Root        Cluster  Nothing  Other        "member";
+    CheckpointLeases  9      Members     Cluster  Nothing  Other        "member";
 }
 
 impl Command {
@@ -195,7 +196,7 @@ pub fn is_known_to_all(command: &Command, cluster_version: u32) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{AUTH_FROM, COMMAND_VERSION, MEMBERS_CHANGE_FROM, ZONES_FROM};
+    use crate::{AUTH_FROM, COMMAND_VERSION, LEASE_CLOCK_FROM, MEMBERS_CHANGE_FROM, ZONES_FROM};
 
     #[test]
     fn batch_version_is_highest_version_of_its_commands() {
@@ -214,7 +215,8 @@ mod tests {
         assert_eq!(batch_version(&of(&["Put", "RaiseVersion"])), 2);
         assert_eq!(batch_version(&of(&["Put", "DismissMember"])), MEMBERS_CHANGE_FROM);
         assert_eq!(batch_version(&of(&["Put", "ChangeAuth"])), AUTH_FROM);
-        assert_eq!(batch_version(&all), ZONES_FROM);
+        assert_eq!(batch_version(&of(&["Put", "ChangeZones"])), ZONES_FROM);
+        assert_eq!(batch_version(&all), LEASE_CLOCK_FROM);
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub use range::KeyRange;
 pub use txn::{ReplicatedTxn, TXN_DEPTH_MAX, decode_txn};
 pub use version::{
     AUTH_FROM, BLOB_REFERENCES_FROM, CLUSTER_VERSION, COMMAND_VERSION, COMPRESSION_FROM, FOLLOWS_FROM, INTEGRITY_FROM,
-    MEMBERS_CHANGE_FROM, ORIGINS_FROM, RESTORED_VERSION, ZONES_FROM,
+    LEASE_CLOCK_FROM, MEMBERS_CHANGE_FROM, ORIGINS_FROM, RESTORED_VERSION, ZONES_FROM,
 };
 
 /// Code generated from `proto/etcd`, `proto/node` and `proto/dipper` into OUT_DIR.

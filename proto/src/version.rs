@@ -12,19 +12,20 @@
 //! | 6 | zones; `--zone` raises a cluster this far as soon as all members support it |
 //! | 7 | compressed values, in log entries and in the state |
 //! | 8 | events that refer to the out-of-line value that they replace; hashes in the records of such values |
+//! | 9 | `CheckpointLeases`: the lease clock and the starts of long leases |
 //!
 //! Keepalive pongs on peer connections store nothing, so they do not wait for the cluster version. A member sends them
 //! to any peer whose handshake reports support for version 6.
 
 /// The newest cluster version that this build supports. A cluster is raised to it once all members support it.
-pub const CLUSTER_VERSION: u32 = BLOB_REFERENCES_FROM;
+pub const CLUSTER_VERSION: u32 = LEASE_CLOCK_FROM;
 
 /// The version of a restored cluster. It never changes, because the members of one cluster may be restored by different
 /// releases and must have the same state.
 pub const RESTORED_VERSION: u32 = 4;
 
 /// The newest version of a [`CommandBatch`](crate::node::CommandBatch) that this build can apply.
-pub const COMMAND_VERSION: u32 = 7;
+pub const COMMAND_VERSION: u32 = 9;
 
 /// First cluster version with membership changes.
 pub const MEMBERS_CHANGE_FROM: u32 = 3;
@@ -49,3 +50,6 @@ pub const COMPRESSION_FROM: u32 = 7;
 
 /// First cluster version in which replacing an out-of-line value neither copies nor reads it.
 pub const BLOB_REFERENCES_FROM: u32 = 8;
+
+/// First cluster version in which long leases keep their age across leaders.
+pub const LEASE_CLOCK_FROM: u32 = 9;

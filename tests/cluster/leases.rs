@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, MoveLeaderRequest, PutRequest, StatusRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, MoveLeaderRequest,
+    PutRequest, StatusRequest,
 };
 use testkit::{
     Cluster, Kind, request,
@@ -110,4 +111,54 @@ fn new_leader_expires_only_the_lease_that_ran_out() {
         let leases = rpc.lease_leases().unwrap().leases;
         assert_eq!(leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [kept]);
     }
+}
+
+#[test]
+fn long_lease_keeps_its_age_and_its_renewal_through_a_failover_and_a_restart_of_all_members() {
+    const WAIT: Wait = Wait::up_to(Duration::from_mins(1));
+    const LONG_TTL_S: i64 = 3_600;
+    const ABANDONED: i64 = 1;
+    const RENEWED: i64 = 2;
+    let remaining = |rpc: &Rpc, id| {
+        let mut seconds = None;
+        WAIT.until("a leader", || {
+            let response = rpc.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false });
+            seconds = response.ok().map(|response| response.ttl);
+            seconds.is_some()
+        });
+        seconds.unwrap()
+    };
+    let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
+    let (rpc, granted_at) = (cluster.rpc(0), Instant::now());
+    for id in [ABANDONED, RENEWED] {
+        rpc.lease_grant(LeaseGrantRequest { ttl: LONG_TTL_S, id }).unwrap();
+    }
+    WAIT.until("the lease to age", || remaining(&rpc, ABANDONED) < LONG_TTL_S - 20);
+
+    let leader = cluster.await_leader(Duration::from_secs(20));
+    let (follower, renewed_at) = ((leader + 1) % 3, Instant::now());
+    let mut lease = cluster.rpc(follower).lease;
+    let renewal = block_on(async {
+        let requests = stream::iter([LeaseKeepAliveRequest { id: RENEWED }]).chain(stream::pending());
+        let responses = lease.lease_keep_alive(requests).await;
+        responses.unwrap().into_inner().message().await.unwrap().unwrap()
+    });
+    assert_eq!(renewal.ttl, LONG_TTL_S);
+    let check = |rpc: &Rpc| {
+        for (id, since) in [(ABANDONED, granted_at), (RENEWED, renewed_at)] {
+            let seconds = remaining(rpc, id);
+            let promised = LONG_TTL_S - since.elapsed().as_secs() as i64 - 1;
+            assert!(seconds >= promised, "lease {id} has {seconds} s of {promised} s");
+        }
+        let seconds = remaining(rpc, ABANDONED);
+        assert!(seconds <= LONG_TTL_S - 10, "the TTL has restarted: {seconds} s");
+    };
+    cluster.kill(leader);
+    check(&cluster.rpc(follower));
+
+    for member in [follower, (follower + 1) % 3] {
+        cluster.kill(member);
+    }
+    cluster.start_all();
+    check(&cluster.rpc(leader));
 }

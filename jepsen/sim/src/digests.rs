@@ -65,6 +65,8 @@ pub fn outcome_hash(outcome: &EntryOutcome) -> u64 {
         let (id, ttl) = match change {
             LeaseChange::Granted { id, ttl } => (*id, *ttl),
             LeaseChange::Revoked { id } => (*id, -1),
+            LeaseChange::Started { id, clock_ms } => (*id, *clock_ms as i64),
+            LeaseChange::Checkpoint { clock_ms } => (0, *clock_ms as i64),
         };
         sum = mix(sum ^ id as u64 ^ (ttl as u64).rotate_left(40));
     }

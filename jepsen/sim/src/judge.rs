@@ -193,6 +193,11 @@ impl Judge {
         }
     }
 
+    /// Returns the time at which the lease's revocation or expiry was first applied.
+    pub fn ended_at(&self, id: i64) -> Option<Time> {
+        self.ended.get(&id).copied()
+    }
+
     /// Returns the time until which acknowledged grants and renewals guarantee that the lease lives.
     pub fn promised_until(&self, id: i64) -> Option<Time> {
         self.leases.get(&id).copied()

@@ -15,6 +15,7 @@
 //!     repairs     its faults: wiped and damaged disks, and changes of size
 //!     restores    rolled-back disks and quorums, and the operator who recovers a lost quorum
 //!     zones       data centres and leader placement, for seeds from `ZONE_SEEDS`; slow members, from `SLOW_SEEDS`
+//!     long_leases leases that outlast elections and restarts, for seeds from `LEASE_SEEDS`
 //!     judge       the 21 invariants, after every event
 //!     renewals    a renewal that reaches the leader in time keeps its lease alive
 //!     liveness    a healed quorum must make progress; then the final states are compared
@@ -38,6 +39,7 @@ mod faults;
 mod judge;
 mod leaving;
 mod liveness;
+mod long_leases;
 mod member;
 mod members;
 pub mod mutant;
@@ -94,8 +96,10 @@ const UNSHRUNK_SEEDS: &[u64] = &[
 pub const AUTO_SEEDS: u64 = 1_000_000;
 /// The first seed that runs with zones instead.
 pub const ZONE_SEEDS: u64 = 2_000_000;
-/// The first seed that runs with slow members instead. All higher seeds do too.
+/// The first seed that runs with slow members instead.
 pub const SLOW_SEEDS: u64 = 3_000_000;
+/// The first seed that runs with long leases instead. All higher seeds do too.
+pub const LEASE_SEEDS: u64 = 5_000_000;
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
@@ -192,7 +196,10 @@ pub fn run(plan: &Plan) -> RunResult {
     let mut rng = Rng::new(plan.seed);
     let mut swarm = Swarm::of(&mut rng);
     let slow_case = plan.seed.checked_sub(SLOW_SEEDS).filter(|_| plan.world.is_none());
-    if slow_case.is_some() {
+    let has_long_leases = plan.seed >= LEASE_SEEDS && plan.world.is_none();
+    if has_long_leases {
+        swarm.prepare_for_long_leases(&mut rng);
+    } else if slow_case.is_some() {
         swarm.prepare_for_slow_members(&mut rng);
     } else if plan.seed >= ZONE_SEEDS && plan.world.is_none() {
         swarm.spread_over_zones(&mut rng);
@@ -207,7 +214,7 @@ pub fn run(plan: &Plan) -> RunResult {
     }
     match plan.world {
         Some(world) => world(&mut swarm),
-        None if swarm.topology.is_some() => {}
+        None if swarm.topology.is_some() || has_long_leases => {}
         None => swarm.draw_timing(&mut Rng::new(plan.seed ^ TIMING)),
     }
     // Thresholds move the engine's flushes and the pages of watches, on which a pinned seed may depend.
@@ -221,7 +228,9 @@ pub fn run(plan: &Plan) -> RunResult {
     let mut world = World::new(plan.seed, swarm, rng, plan.mutant, plan.prints_trace);
     world.begin_history(expectations);
     world.schedule_restores(plan.faulty);
-    if let Some(case) = slow_case {
+    if has_long_leases {
+        world.check_long_leases();
+    } else if let Some(case) = slow_case {
         world.check_slow_members(case);
     } else {
         world.run_until(plan.faulty);

@@ -251,6 +251,19 @@ impl Swarm {
         self.catch_up = 1_000;
     }
 
+    /// Makes the cluster free of faults and cheap to run while idle, for the checks of long leases.
+    pub fn prepare_for_long_leases(&mut self, rng: &mut Rng) {
+        self.members = rng.pick(&[1, 3, 3, 3, 5]);
+        self.harms.clear();
+        self.clients = 3;
+        self.think = 200 * MS;
+        self.heartbeat = 200 * MS;
+        self.election = S;
+        self.catch_up = rng.pick(&[2, 1_000]);
+        // Over minutes, a drift would exceed the checkers' tolerance.
+        self.skew_ppm = 0;
+    }
+
     /// Randomly chooses the timing flags, the network latency and the apply speed, and enables the related faults.
     pub fn draw_timing(&mut self, rng: &mut Rng) {
         if rng.permille(300) {

@@ -126,7 +126,7 @@ impl World {
     /// Resets the log after the key-value store was switched to a snapshot.
     pub fn installed(&mut self, index: Index) {
         let process = self.process(index);
-        let leases = process.store().view().lease_rows();
+        let leases = process.store().view().leases_as_changes();
         let members = Arc::clone(process.store().membership());
         let install = process.installing.take().expect("an installation is in progress");
         let (number, at) = (install.number, install.at);

@@ -244,6 +244,7 @@ fn for_leases<E: Engine>(
         let lease = leasepb::Lease {
             id,
             ttl,
+            // A restored lease gets its full TTL, because it may have been renewed after the snapshot.
             remaining_ttl: 0,
         };
         each(id, &lease)?;

@@ -8,6 +8,8 @@
 //!       t                                    the recent terms of the applied entries: see `proto::node::Lineage`
 //!       a alarm (4) member (8)               an active alarm
 //!       l lease (8)                          its TTL
+//!       b lease (8)                          the reading of the lease clock at which its TTL began, in ms
+//!       c                                    the lease clock, in ms
 //!       k lease (8) key                      the key is attached to the lease
 //!       g main (8) sub (8)                   the key whose tombstone in `gone` has this revision
 //!       g 0 (8) floor (8)                    the floor of the history that is held for the archive: see `hold`
@@ -41,6 +43,8 @@ pub const FAR_REFERENCES: &[u8] = b"n";
 pub const AUTH: &[u8] = b"e";
 /// Key in `meta` of the position up to which this cluster has replayed the changes of the cluster that it follows.
 pub const FOLLOWED: &[u8] = b"w";
+/// Key in `meta` of the lease clock.
+pub const LEASE_CLOCK: &[u8] = b"c";
 /// The first byte of users' rows.
 pub const USER: u8 = b'u';
 /// The first byte of roles' rows.
@@ -49,6 +53,8 @@ pub const ROLE: u8 = b'p';
 pub const ALARM: u8 = b'a';
 /// The first byte of lease rows.
 pub const LEASE: u8 = b'l';
+/// The first byte of the rows with the starts of long leases.
+pub const LEASE_START: u8 = b'b';
 /// The first byte of rows that attach a key to a lease.
 pub const LEASE_KEY: u8 = b'k';
 /// The first byte of rows that index tombstones by revision.
@@ -122,6 +128,11 @@ pub fn journal(at: Revision) -> Bytes {
 /// Returns the key of a lease's row.
 pub fn lease(id: i64) -> Bytes {
     prefixed(LEASE, &[&id.to_be_bytes()])
+}
+
+/// Returns the key of the row with a lease's start.
+pub fn lease_start(id: i64) -> Bytes {
+    prefixed(LEASE_START, &[&id.to_be_bytes()])
 }
 
 /// Returns the prefix of the rows that attach keys to a lease.

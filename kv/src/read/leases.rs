@@ -9,11 +9,52 @@ use crate::{
     format::layout,
     read::{
         range::Reserve,
-        view::{LeaseRow, View, lease_rows},
+        view::{LeaseRow, View, lease_clock_ms, lease_rows, lease_starts_ms},
     },
 };
 
+/// A lease change that the lease expiry timer must know about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseChange {
+    /// A lease was granted.
+    Granted {
+        /// The lease ID.
+        id: i64,
+        /// The TTL in seconds.
+        ttl: i64,
+    },
+    /// A lease was revoked or expired.
+    Revoked {
+        /// The lease ID.
+        id: i64,
+    },
+    /// A checkpoint recorded the grant or renewal of a long lease.
+    Started {
+        /// The lease ID.
+        id: i64,
+        /// The reading of the lease clock at which the TTL begins.
+        clock_ms: u64,
+    },
+    /// A checkpoint advanced the lease clock.
+    Checkpoint {
+        /// The new reading.
+        clock_ms: u64,
+    },
+}
+
 impl<E: Engine> View<E> {
+    /// Returns the changes that lead from an empty store to these leases and this lease clock. May read the disk.
+    pub fn leases_as_changes(&self) -> Vec<LeaseChange> {
+        let clock_ms = lease_clock_ms(&self.snapshot).unwrap_or(0);
+        let granted = self.lease_rows().into_iter();
+        let started = lease_starts_ms(&self.snapshot).into_iter();
+        granted
+            .map(|LeaseRow { id, ttl }| LeaseChange::Granted { id, ttl })
+            .chain(started.map(|(id, clock_ms)| LeaseChange::Started { id, clock_ms }))
+            .chain([LeaseChange::Checkpoint { clock_ms }])
+            .collect()
+    }
+
     /// Returns the IDs of all leases, in order. May read the disk.
     pub fn leases(&self) -> Vec<i64> {
         self.lease_rows().into_iter().map(|lease| lease.id).collect()

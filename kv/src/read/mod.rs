@@ -22,7 +22,7 @@ pub(crate) mod delete_size;
 pub(crate) mod encoded_range;
 pub(crate) mod events;
 pub(crate) mod key_value_ref;
-mod leases;
+pub(crate) mod leases;
 pub(crate) mod range;
 pub(crate) mod range_chunks;
 pub(crate) mod range_size;

@@ -365,6 +365,19 @@ fn sum_of_rows<R: HistoricalRows>(rows: &R, at: At) -> Result<u64, MissingEvent>
     })
 }
 
+/// Returns the lease clock in `rows`, or `None` before the first checkpoint.
+pub(crate) fn lease_clock_ms<R: Rows>(rows: &R) -> Option<u64> {
+    let row = rows.get(Family::Meta, layout::LEASE_CLOCK)?;
+    Some(layout::number_at(&row, 0) as u64)
+}
+
+/// Returns the ID and the start of each lease in `rows` that has a start.
+pub(crate) fn lease_starts_ms<R: Rows>(rows: &R) -> Vec<(i64, u64)> {
+    let rows = rows.scan(Family::Meta, &[layout::LEASE_START], Some(&[layout::LEASE_START + 1]));
+    rows.map(|(key, row)| (layout::number_at(&key, 1), layout::number_at(&row, 0) as u64))
+        .collect()
+}
+
 /// Returns all leases in `rows`, ordered by ID.
 pub(crate) fn lease_rows<R: Rows>(rows: &R) -> Vec<LeaseRow> {
     let rows = rows.scan(Family::Meta, &[layout::LEASE], Some(&[layout::LEASE + 1]));

@@ -4,13 +4,9 @@ use crate::{
     engine::Engine,
     format::{layout, state::Applied},
     mutants,
+    read::leases::LeaseChange,
     store::{
-        apply::{
-            self,
-            budget::Budget,
-            response::{LeaseChange, Response},
-            tally::Tally,
-        },
+        apply::{self, budget::Budget, response::Response, tally::Tally},
         compression::{self, CompressedValues},
         journal,
         writer::Writer,
@@ -57,7 +53,7 @@ pub struct EntryOutcome {
     pub results: Vec<Result<Response, Error>>,
     /// Number of bytes of memory that the key-value pairs in `results` use.
     pub response_bytes: usize,
-    /// Leases that were granted or revoked, in order.
+    /// The changes to leases and to the lease clock, in order.
     pub lease_changes: Vec<LeaseChange>,
     /// Counts of the commands and operations, for metrics.
     pub tally: Tally,

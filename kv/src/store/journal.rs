@@ -10,7 +10,8 @@ use proto::{
 use crate::{
     format::{layout, record::Revision},
     mutants,
-    store::apply::response::{LeaseChange, Response},
+    read::leases::LeaseChange,
+    store::apply::response::Response,
 };
 
 /// Builds the journal row of the entry being applied.
@@ -73,7 +74,7 @@ impl Entry {
     /// Finishes the journal row and returns its key and value, or `None` if the entry has nothing to record.
     pub(crate) fn end(mut self, index: u64, leases: &[LeaseChange]) -> Option<(Bytes, Bytes)> {
         if !self.is_replay {
-            self.row.leases = leases.iter().map(changed).collect();
+            self.row.leases = leases.iter().filter_map(changed).collect();
         }
         let Journal {
             authors, leases, users, ..
@@ -87,10 +88,13 @@ impl Entry {
     }
 }
 
-fn changed(change: &LeaseChange) -> ChangedLease {
+/// Returns the record of a grant or revocation. Checkpoints are not recorded: a copy of the cluster may lack the last
+/// renewals, so it must restart every TTL.
+fn changed(change: &LeaseChange) -> Option<ChangedLease> {
     match *change {
-        LeaseChange::Granted { id, ttl } => ChangedLease { id, ttl },
-        LeaseChange::Revoked { id } => ChangedLease { id, ttl: 0 },
+        LeaseChange::Granted { id, ttl } => Some(ChangedLease { id, ttl }),
+        LeaseChange::Revoked { id } => Some(ChangedLease { id, ttl: 0 }),
+        LeaseChange::Started { .. } | LeaseChange::Checkpoint { .. } => None,
     }
 }
 

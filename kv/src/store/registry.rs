@@ -31,6 +31,10 @@ use std::{
 pub(crate) struct Registry {
     /// The TTL of each lease, by lease ID.
     pub(crate) leases: BTreeMap<i64, i64>,
+    /// The lease clock, or `None` before the first checkpoint.
+    pub(crate) lease_clock_ms: Option<u64>,
+    /// The reading of the lease clock at which the TTL of a long lease began, by lease ID.
+    pub(crate) lease_starts_ms: BTreeMap<i64, u64>,
     /// The active alarms, as (alarm type, member ID).
     pub(crate) alarms: BTreeSet<(i32, u64)>,
     /// The member table. It is empty until the store is bootstrapped or replaced by a snapshot.
@@ -61,6 +65,8 @@ impl Registry {
             .map(|row| Lineage::decode(row).unwrap_or_else(|error| corrupt(format_args!("lineage row: {error}"))));
         Self {
             leases,
+            lease_clock_ms: view::lease_clock_ms(rows),
+            lease_starts_ms: view::lease_starts_ms(rows).into_iter().collect(),
             alarms,
             membership: Arc::new(membership.unwrap_or_default()),
             is_bootstrapped,

@@ -36,6 +36,15 @@ impl<E: Engine> Store<E> {
                 alarm: *alarm,
             });
         }
+        // This member may lack the last renewals, so every lease gets its full TTL.
+        for (id, start_ms) in &self.registry.lease_starts_ms {
+            let key = layout::lease_start(*id);
+            self.state.other_hash = self
+                .state
+                .other_hash
+                .wrapping_sub(row_hash(&key, &start_ms.to_be_bytes()));
+            batch.delete(Family::Meta, key);
+        }
         if let Some(revision) = raise_to {
             assert!(revision > self.state.revision, "a revision is never used twice");
             (self.state.revision, self.state.compact_revision) = (revision, revision);
@@ -82,8 +91,10 @@ impl<E: Engine> Store<E> {
 mod tests {
     use proto::{
         COMMAND_VERSION, KeyRange,
-        etcdserverpb::{AlarmRequest, AlarmType, DeleteRangeRequest, PutRequest, alarm_request::AlarmAction},
-        node::{Command, CommandBatch, Membership, Reconfigure, command::Op, reconfigure::Change},
+        etcdserverpb::{
+            AlarmRequest, AlarmType, DeleteRangeRequest, LeaseGrantRequest, PutRequest, alarm_request::AlarmAction,
+        },
+        node::{CheckpointLeases, Command, CommandBatch, Membership, Reconfigure, command::Op, reconfigure::Change},
     };
 
     use super::*;
@@ -168,6 +179,24 @@ mod tests {
         }
         assert_eq!(store.state_hash(), reopened.state_hash());
         assert!(store.view().journal_at(before).unwrap().is_some(), "the hold remains");
+    }
+
+    #[test]
+    fn survivor_forgets_the_age_of_its_leases() {
+        let (mut store, mut expected) = (store(), store());
+        for (store, ids) in [(&mut store, vec![7]), (&mut expected, Vec::new())] {
+            apply(store, Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 600 }));
+            let checkpoint = CheckpointLeases {
+                clock_ms: 9,
+                start_ms: 5,
+                ids,
+            };
+            apply(store, Op::CheckpointLeases(checkpoint));
+        }
+        assert_ne!(store.state().other_hash, expected.state().other_hash);
+        store.keep_only(&member(1), 1, None);
+        assert_eq!(store.view().leases_as_changes(), expected.view().leases_as_changes());
+        assert_eq!(store.state().other_hash, expected.state().other_hash);
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod counting;
 mod delete_size;
 mod engines;
 mod full;
+mod lease_clock;
 mod properties;
 mod scaling;
 mod space;

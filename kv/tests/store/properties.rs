@@ -42,6 +42,7 @@ enum Step {
     Grant(i64),
     Revoke(i64),
     Expire(Vec<i64>, bool),
+    Checkpoint(Vec<i64>, u64),
     Compact(i64),
 }
 
@@ -177,6 +178,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (1..4_i64).prop_map(Step::Grant),
         1 => (1..4_i64).prop_map(Step::Revoke),
         1 => (vec(1..4_i64, 1..3), any::<bool>()).prop_map(|(ids, current)| Step::Expire(ids, current)),
+        1 => (vec(1..4_i64, 0..3), 0..9_u64).prop_map(|(ids, clock_ms)| Step::Checkpoint(ids, clock_ms)),
         1 => (-2..8_i64).prop_map(Step::Compact),
     ]
 }
@@ -190,6 +192,11 @@ fn command(step: &Step, model: &Model) -> Command {
         Step::Revoke(id) => Op::LeaseRevoke(LeaseRevokeRequest { id: *id }),
         Step::Expire(ids, current) => Op::LeaseExpire(LeaseExpire {
             term: if *current { 7 } else { 6 },
+            ids: ids.clone(),
+        }),
+        Step::Checkpoint(ids, clock_ms) => Op::CheckpointLeases(proto::node::CheckpointLeases {
+            clock_ms: *clock_ms,
+            start_ms: clock_ms + 5,
             ids: ids.clone(),
         }),
         Step::Compact(ago) => Op::Compact(CompactionRequest {
@@ -224,6 +231,7 @@ fn expected(step: &Step, model: &mut Model) -> Result<Response, Error> {
             let ended = ids.iter().filter(|id| *current && model.revoke(**id).is_ok());
             Response::LeaseExpire(ended.copied().collect())
         }
+        Step::Checkpoint(..) => Response::CheckpointLeases,
         Step::Compact(ago) => {
             let header = header(model.compact(model.revision() - ago)?);
             Response::Compact(proto::etcdserverpb::CompactionResponse { header })

@@ -2,16 +2,19 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use proto::{COMPRESSION_FROM, FOLLOWS_FROM, INTEGRITY_FROM, ZONES_FROM, etcdserverpb::AlarmMember};
+use proto::{
+    BLOB_REFERENCES_FROM, COMPRESSION_FROM, FOLLOWS_FROM, INTEGRITY_FROM, ZONES_FROM, etcdserverpb::AlarmMember,
+};
 
 use crate::{Metrics, Notices};
 
 /// The start of each earlier release's version, and the newest cluster version that it supports.
-const EARLIER_RELEASES: [(&str, u32); 4] = [
+const EARLIER_RELEASES: [(&str, u32); 5] = [
     ("0.1.", INTEGRITY_FROM),
     ("0.2.", FOLLOWS_FROM),
     ("0.3.", ZONES_FROM),
     ("0.4.", COMPRESSION_FROM),
+    ("0.5.", BLOB_REFERENCES_FROM),
 ];
 
 /// Two status samples of every member.

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kv::{LeaseChange, LeaseRow};
+use kv::LeaseChange;
 use proto::node::{Command, Membership, PeerFrame, PeerRequest, peer_frame::Body, peer_request::Body as RequestBody};
 use raft::eraftpb::MessageType;
 
@@ -76,7 +76,7 @@ pub enum Input<W> {
     Installed {
         number: u64,
         index: u64,
-        leases: Vec<LeaseRow>,
+        leases: Vec<LeaseChange>,
         members: Arc<Membership>,
     },
 }

@@ -114,6 +114,16 @@ pub const CAMPAIGN_SPACING: Duration = Duration::from_millis(30);
 pub const STALL_THRESHOLD: Duration = Duration::from_millis(100);
 /// Maximum number of leases that one entry expires.
 pub const LEASES_EXPIRED_PER_ENTRY_MAX: usize = 1_000;
+/// A new leader gives every lease at least this time or its TTL, whichever is less, so that clients can reconnect.
+pub const LEASE_GRACE: Duration = Duration::from_mins(5);
+/// Interval of the lease clock's checkpoints while a long lease exists.
+pub const LEASE_CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
+/// Time by which a lease's stored start is ahead of its checkpoint. Renewals within this time need no further entry,
+/// including the retries of the renewal that is waiting for the checkpoint.
+pub const LEASE_START_AHEAD: Duration = Duration::from_secs(5);
+/// Maximum number of leases that one checkpoint starts. An ID takes up to 10 bytes.
+pub const LEASES_STARTED_PER_ENTRY_MAX: usize = 10_000;
+const _: () = assert!(10 * LEASES_STARTED_PER_ENTRY_MAX < ENTRY_BYTES_MAX);
 
 /// The leader considers a member reachable if that member sent a message within this time. The value covers several
 /// heartbeat intervals plus a short process pause. Scales with the timing flags.

@@ -5,6 +5,7 @@ mod backpressure;
 mod blips;
 mod catch_up;
 mod large_values;
+mod long_leases;
 mod members;
 mod quorum_loss;
 mod rollback;

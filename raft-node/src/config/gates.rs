@@ -25,7 +25,7 @@ macro_rules! gates {
     };
 }
 
-const LEASES: &str = "a new leader resets every lease to its full TTL";
+const LEASES: &str = "leases longer than 5 minutes always have checkpoints";
 
 const GATES: &[Gate] = gates! {
     "CompactHashCheck" Alpha "members compare state hashes continuously, independent of compaction";

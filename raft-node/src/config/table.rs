@@ -141,7 +141,7 @@ const NO_V2: &str = "etcd's v2 API is not served";
 const NO_BBOLT: &str = "there is no bbolt file";
 const NO_DEFRAGMENTATION: &str = "there is nothing to defragment";
 const COMPARED: &str = "members compare state hashes continuously, independent of compaction";
-const LEASES: &str = "a new leader resets every lease to its full TTL";
+const LEASES: &str = "leases longer than 5 minutes always have checkpoints";
 const COMPACTION: &str = "a compaction removes whole ranges of history in one step";
 const PEER_TIMEOUTS: &str = "connections between members have fixed timeouts";
 

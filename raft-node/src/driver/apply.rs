@@ -27,7 +27,7 @@ use api::{
     tracing::{PhaseTimes, Tracer},
 };
 use host::{data_dir::FormatFile, state_directory::StateDirectory};
-use kv::{Applied, LeaseRow, LogEntry, RocksEngine, Store};
+use kv::{Applied, LeaseChange, LogEntry, RocksEngine, Store};
 use proto::node::Membership;
 use replica::{Committed, Input, log::EntryId};
 use slog::{Logger, info, warn};
@@ -60,8 +60,8 @@ pub struct Slow {
 
 /// The parts of a newly installed snapshot that the Raft thread needs.
 pub struct Installed {
-    /// The id and TTL of each lease.
-    pub leases: Vec<LeaseRow>,
+    /// The leases and the lease clock.
+    pub leases: Vec<LeaseChange>,
     pub members: Arc<Membership>,
 }
 
@@ -472,7 +472,7 @@ impl ApplyThread {
         self.flushed_revision = self.store.view().revision();
         self.unflushed_bytes = 0;
         let view = self.store.view();
-        let leases = view.lease_rows();
+        let leases = view.leases_as_changes();
         self.published.engine.store(Arc::new(self.store.engine().clone()));
         self.published.view.store(Arc::clone(&view));
         self.published.watchers.published(&view);

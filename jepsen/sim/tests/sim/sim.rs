@@ -8,7 +8,7 @@
 //! ```
 
 use sim::{
-    AUTO_SEEDS, Counts, Plan, SLOW_SEEDS, ZONE_SEEDS,
+    AUTO_SEEDS, Counts, LEASE_SEEDS, Plan, SLOW_SEEDS, ZONE_SEEDS,
     campaign::{progress, regressions, run_all, run_and_check},
     scenarios::ALL,
 };
@@ -143,6 +143,29 @@ fn check_slow_seeds(seeds: u64) {
         check_plans(&plans).faults,
         seeds,
         "each seed has one period with slow members"
+    );
+}
+
+#[test]
+fn long_leases_end_on_time_in_a_small_seed_range() {
+    check_lease_seeds(8);
+}
+
+#[test]
+#[ignore = "make test-full: runs 1,000 seeds with long leases"]
+fn long_leases_end_on_time_in_every_seed() {
+    check_lease_seeds(number_from_env("JEPSEN_SEEDS", 1_000));
+}
+
+fn check_lease_seeds(seeds: u64) {
+    let plans: Vec<Plan> = (0..seeds).map(|seed| Plan::new(LEASE_SEEDS + seed, FAULTY)).collect();
+    let counts = check_plans(&plans);
+    assert!(
+        counts.expiries >= 8 * seeds
+            && counts.elections >= 4 * seeds
+            && counts.crashes >= seeds
+            && counts.snapshots > 0,
+        "too few events: {counts:?}"
     );
 }
 

@@ -23,12 +23,13 @@ use proto::{
 use crate::{
     engine::{Engine, Family, Rows},
     format::{layout, record::Revision},
+    read::leases::LeaseChange,
     store::{
         apply::{
             budget::Budget,
-            leases::delete_attached,
+            leases::{delete_attached, forget_start},
             members,
-            response::{LeaseChange, Response},
+            response::Response,
             txn, users,
         },
         writer::Writer,
@@ -204,6 +205,7 @@ fn set_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, ttl: i64, changes: 
     if let Some(before) = before {
         writer.registry.leases.remove(&id);
         writer.remove_hashed(layout::lease(id), &row(before));
+        forget_start(writer, id);
     }
     if ttl > 0 {
         writer.registry.leases.insert(id, ttl);

@@ -1,16 +1,17 @@
-//! Grants, revokes and expires leases.
+//! Grants, revokes and expires leases, and stores their checkpoints.
 
 use crate::{
     engine::{Engine, Family, Rows},
     format::{layout, state::header},
     mutants,
-    store::{apply::response::LeaseChange, writer::Writer},
+    read::leases::LeaseChange,
+    store::writer::Writer,
 };
 use bytes::Bytes;
 use proto::{
     Error,
     etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse},
-    node::LeaseExpire,
+    node::{CheckpointLeases, LeaseExpire},
 };
 
 pub(super) fn grant<E: Engine>(
@@ -71,6 +72,37 @@ pub(super) fn expire<E: Engine>(
     ended
 }
 
+/// Sets the lease clock, and the start of each listed lease that still exists.
+pub(super) fn checkpoint<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    request: &CheckpointLeases,
+    changes: &mut Vec<LeaseChange>,
+) {
+    let row = |ms: u64| Bytes::copy_from_slice(&ms.to_be_bytes());
+    let (key, clock_ms) = (Bytes::from_static(layout::LEASE_CLOCK), request.clock_ms);
+    if let Some(before) = writer.registry.lease_clock_ms.replace(clock_ms) {
+        writer.remove_hashed(key.clone(), &row(before));
+    }
+    writer.set_hashed(key, row(clock_ms));
+    changes.push(LeaseChange::Checkpoint { clock_ms });
+    for &id in &request.ids {
+        if writer.registry.leases.contains_key(&id) {
+            let clock_ms = request.start_ms;
+            forget_start(writer, id);
+            writer.registry.lease_starts_ms.insert(id, clock_ms);
+            writer.set_hashed(layout::lease_start(id), row(clock_ms));
+            changes.push(LeaseChange::Started { id, clock_ms });
+        }
+    }
+}
+
+/// Deletes the start of a lease, if it has one.
+pub(super) fn forget_start<E: Engine>(writer: &mut Writer<'_, E>, id: i64) {
+    if let Some(start_ms) = writer.registry.lease_starts_ms.remove(&id) {
+        writer.remove_hashed(layout::lease_start(id), &start_ms.to_be_bytes());
+    }
+}
+
 /// Deletes a lease and its keys. Returns whether the lease existed.
 fn end_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, changes: &mut Vec<LeaseChange>) -> bool {
     let Some(ttl) = writer.registry.leases.remove(&id) else {
@@ -78,6 +110,7 @@ fn end_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, changes: &mut Vec<L
     };
     delete_attached(writer, id);
     writer.remove_hashed(layout::lease(id), &ttl.to_be_bytes());
+    forget_start(writer, id);
     changes.push(LeaseChange::Revoked { id });
     true
 }

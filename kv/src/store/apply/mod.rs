@@ -11,7 +11,7 @@
 //! | `response` | the results of a command |
 //! | `txn` | puts, deletes and transactions |
 //! | `compare` | evaluates a transaction's compares |
-//! | `leases` | lease grants, revokes and expiry |
+//! | `leases` | lease grants, revokes, expiry and checkpoints |
 //! | `users` | changes to users and roles |
 //! | `members` | membership changes |
 //! | `follow` | replays the changes of another cluster |
@@ -28,16 +28,14 @@ pub(crate) mod tally;
 mod txn;
 mod users;
 
-use self::{
-    budget::Budget,
-    response::{LeaseChange, Response},
-};
+use self::{budget::Budget, response::Response};
 use crate::{
     auth::{self, KeyRanges, Principal},
     check,
     engine::Engine,
     format::{layout, state::header},
     history, integrity,
+    read::leases::LeaseChange,
     store::writer::{PrefetchKey, Writer},
 };
 use bytes::Bytes;
@@ -84,6 +82,10 @@ pub(crate) fn command<E: Engine>(
         Op::LeaseGrant(request) => leases::grant(writer, request, changes).map(Response::LeaseGrant),
         Op::LeaseRevoke(request) => leases::revoke(writer, *request, changes).map(Response::LeaseRevoke),
         Op::LeaseExpire(request) => Ok(Response::LeaseExpire(leases::expire(writer, term, request, changes))),
+        Op::CheckpointLeases(request) => {
+            leases::checkpoint(writer, request, changes);
+            Ok(Response::CheckpointLeases)
+        }
         Op::Alarm(request) => Ok(Response::Alarm(alarm(writer, request))),
         Op::PublishMember(request) => {
             members::publish(writer, request);

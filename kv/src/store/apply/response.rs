@@ -27,6 +27,8 @@ pub enum Response {
     LeaseRevoke(LeaseRevokeResponse),
     /// The IDs of the leases that an expiry command revoked.
     LeaseExpire(Vec<i64>),
+    /// The leader advanced the lease clock.
+    CheckpointLeases,
     /// The response to an alarm request.
     Alarm(AlarmResponse),
     /// A member published its name and client URLs.
@@ -75,21 +77,4 @@ fn txn_bytes(txn: &TxnResponse) -> usize {
         None => 0,
     };
     size_of_val(&txn.responses[..]) + txn.responses.iter().map(of_op).sum::<usize>()
-}
-
-/// A lease change that the lease expiry timer must know about.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseChange {
-    /// A lease was granted.
-    Granted {
-        /// The lease ID.
-        id: i64,
-        /// The TTL in seconds.
-        ttl: i64,
-    },
-    /// A lease was revoked or expired.
-    Revoked {
-        /// The lease ID.
-        id: i64,
-    },
 }

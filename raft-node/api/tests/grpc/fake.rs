@@ -212,6 +212,7 @@ impl Fake {
             match *change {
                 kv::LeaseChange::Granted { id, ttl } => state.leases.insert(id, ttl),
                 kv::LeaseChange::Revoked { id } => state.leases.remove(&id),
+                kv::LeaseChange::Started { .. } | kv::LeaseChange::Checkpoint { .. } => None,
             };
         }
         if !self.silent.load(Ordering::SeqCst) {

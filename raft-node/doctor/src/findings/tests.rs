@@ -409,6 +409,8 @@ fn member_of_an_older_release_is_named_instead_of_the_network() {
         ("0.3.0", 6, false),
         ("0.4.0", 8, true),
         ("0.4.0", 7, false),
+        ("0.5.0", 9, true),
+        ("0.5.0", 8, false),
         (env!("CARGO_PKG_VERSION"), proto::CLUSTER_VERSION, false),
     ] {
         let current = format!(

@@ -23,6 +23,7 @@
 //! | 7 | the member table has zones | version 6 of the cluster |
 //! | 8 | large values may be compressed | version 7 of the cluster |
 //! | 9 | events may refer to the large value that they replace | version 8 of the cluster |
+//! | 10 | the lease clock, and the starts of long leases | version 9 of the cluster |
 //!
 //! A directory in an older format is read without conversion. The version in FORMAT is raised just before the first
 //! record that needs the newer format is written. Until then, the previous release can still open the directory.
@@ -37,7 +38,7 @@ use super::small_file;
 use crate::{Cause, ClusterId, MemberId, StartError};
 
 /// The newest format version that this build reads.
-pub const FORMAT_VERSION: u64 = 9;
+pub const FORMAT_VERSION: u64 = 10;
 /// The oldest format version that this build writes.
 pub const FIRST_FORMAT: u64 = 2;
 
@@ -51,7 +52,8 @@ fn needed(cluster_version: u32) -> u64 {
         5 => 6,
         6 => 7,
         7 => 8,
-        _ => 9,
+        8 => 9,
+        _ => 10,
     }
 }
 

@@ -61,8 +61,7 @@ impl<W> Replica<W> {
                 self.placement.record_fitness(from, fitness);
                 if let Some(pace) = frame.member_pace {
                     self.pacer.record(from, pace.applied);
-                    let latency_ms = pace.latency.map(|latency| latency.excess_ms);
-                    self.placement.record_latency(from, latency_ms, self.now);
+                    self.placement.record_latency(from, pace.latency_ms, self.now);
                 }
                 self.raft_frame(from, &bytes, &stamp, frame.quorum_pace);
                 if self.raft.leader() == Some(from) {

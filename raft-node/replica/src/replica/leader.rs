@@ -36,13 +36,12 @@ impl<W> Replica<W> {
             self.departures
                 .record(self.raft.term(), last_elected, self.timing.current(), now);
         }
+        self.leases.leader_changed(&self.raft, now);
         if leader == own {
-            self.leases.promote(now);
             self.contacts.restart(now);
             self.leader_timers = LeaderTimers::default();
             self.pacer = Pacer::default();
         } else {
-            self.leases.demote();
             self.stalls.end_transfer();
             self.redirect_peers();
         }

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use proto::node::{Lane, Latency, MemberPace, Membership, PeerFrame, peer_frame::Body};
+use proto::node::{Lane, MemberPace, Membership, PeerFrame, peer_frame::Body};
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::state::Replica;
@@ -80,7 +80,6 @@ impl<W> Replica<W> {
                 continue;
             };
             let fitness = self.placement.fitness();
-            let latency_ms = self.placement.latency().latest_ms();
             let frame = PeerFrame {
                 body: Some(Body::Raft(encode(&message))),
                 term_id,
@@ -93,11 +92,7 @@ impl<W> Replica<W> {
                 quorum_pace: self.pacer.latest().filter(|_| kind == MessageType::MsgHeartbeat),
                 member_pace: (kind == MessageType::MsgHeartbeatResponse).then(|| MemberPace {
                     applied: self.pace.applied(&self.raft),
-                    latency: Some(Latency {
-                        typical_ms: latency_ms,
-                        worst_ms: latency_ms,
-                        excess_ms: latency_ms,
-                    }),
+                    latency_ms: Some(self.placement.latency().latest_ms()),
                 }),
             };
             self.outbox.send(to, lane, frame);
@@ -137,6 +132,7 @@ impl<W> Replica<W> {
         self.raft.on_applied(index);
         self.raft.evict();
         self.apply_queue.applied(index);
+        self.leases.resume_long_leases(&self.raft, self.now);
         let reads = self.reads.take_applied(index);
         self.answer_reads(reads);
         self.retry_undecided_renewals();

@@ -83,7 +83,7 @@ impl<W> Replica<W> {
         let raft = Raft::new(config, found, reader, &table.members, store.lineage());
         let timing = AdaptiveTiming::new(config);
         let mut leases = Leases::default();
-        leases.replace(&store.view().lease_rows(), Time::ZERO);
+        leases.replace(&store.view().leases_as_changes(), Time::ZERO);
         Self {
             now: Time::ZERO,
             ticks: Ticks::new(),

@@ -49,6 +49,9 @@ impl<W> Replica<W> {
         let stall = ProcessStall { length, now: self.now };
         self.raft.restart_election_timer();
         self.leases.pause_expiry();
+        if length >= self.timing.current().election {
+            self.leases.discount(stall);
+        }
         self.placement.latency().record_stall(length);
         self.durability.discount(stall);
         self.known_leader.discount(stall);
@@ -275,6 +278,7 @@ impl<W> Replica<W> {
         let (backlog, table, now) = (self.backlog(), self.members.table(), self.now);
         let (pending, raft, outbox) = (&mut self.pending, &mut self.raft, &mut self.outbox);
         self.leases.expire(raft, table, outbox, now);
+        self.leases.checkpoint(raft, table, now);
         let failed = self
             .proposer
             .propose(pending, raft, outbox, backlog, table.version, now);

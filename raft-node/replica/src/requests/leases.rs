@@ -11,28 +11,35 @@
 //! A lease is *undecided* while an unapplied entry or a proposed expiry affects it. Renewals are batched, so one
 //! undecided lease would delay all other leases in its batch. The leader therefore responds after at most
 //! [`limits::RENEWAL_DECIDED_WITHIN`] and reports that lease as [`LEASE_UNDECIDED`]. The keep-alive stream then retries
-//! the renewal.
+//! the renewal. A long lease is also undecided until a checkpoint has recorded its renewal (see `lease_clock.rs`).
 
 use std::collections::BTreeMap;
 
-use kv::{LeaseChange, LeaseRow};
+use kv::LeaseChange;
 use prost::Message as _;
 use proto::node::{
     Command, CommandBatch, Forward, Lane, LeaseExpire, Membership, command::Op, peer_request::Body as RequestBody,
 };
 
 use super::{
+    lease_clock::LeaseClock,
     lessor::{Lessor, Renewal},
     read::{Read, ReadKind, ReadOrigin},
 };
 use crate::{
-    consensus::Raft, limits, outbox::Outbox, output::LEASE_UNDECIDED, replication::apply_queue::ApplyQueue, time::Time,
+    consensus::Raft,
+    limits,
+    outbox::Outbox,
+    output::LEASE_UNDECIDED,
+    replication::apply_queue::ApplyQueue,
+    time::{ProcessStall, Time},
 };
 
 /// The leases, and the committed changes to them that are not applied yet.
 #[derive(Default)]
 pub struct Leases {
     lessor: Lessor,
+    clock: LeaseClock,
     unapplied: UnappliedLeases,
     /// Number of ticks for which expiry stays paused after a process stall.
     expiry_pause_ticks: u32,
@@ -42,14 +49,17 @@ pub struct Leases {
 /// Following the state machine and the role.
 impl Leases {
     /// Replaces all leases, at startup and after installing a snapshot.
-    pub fn replace(&mut self, leases: &[LeaseRow], now: Time) {
-        self.lessor.replace(leases, now);
+    pub fn replace(&mut self, leases: &[LeaseChange], now: Time) {
+        self.lessor = Lessor::default();
+        self.clock.forget_leases();
+        self.apply(leases, now);
     }
 
-    /// Records applied grants and revocations.
+    /// Records applied grants, revocations and checkpoints.
     pub fn apply(&mut self, changes: &[LeaseChange], now: Time) {
         for change in changes {
             self.lessor.change(change, now);
+            self.clock.change(change, now);
         }
     }
 
@@ -58,9 +68,36 @@ impl Leases {
         self.lessor.promote(now);
     }
 
-    /// Forgets the proposed expiries, because this member does not lead.
-    pub fn demote(&mut self) {
-        self.lessor.expiry_failed();
+    /// Restarts every TTL if this member now leads. Otherwise forgets the proposed expiries.
+    pub fn leader_changed(&mut self, raft: &Raft, now: Time) {
+        self.clock.leader_changed(raft, now);
+        if raft.leads() {
+            self.promote(now);
+        } else {
+            self.lessor.expiry_failed();
+        }
+    }
+
+    /// Gives the long leases their age back, as soon as a new leader has applied the entries of earlier terms.
+    pub fn resume_long_leases(&mut self, raft: &Raft, now: Time) {
+        for (id, remaining) in self.clock.take_over(raft, now) {
+            self.lessor.move_end(id, |_| now + remaining);
+        }
+    }
+
+    /// Keeps the long leases from ageing during a `stall` that may have left the cluster without a quorum.
+    pub fn discount(&mut self, stall: ProcessStall) {
+        self.clock.discount(stall);
+        for id in self.clock.long_leases() {
+            self.lessor.move_end(id, |ends| ends + stall.length);
+        }
+    }
+
+    /// Proposes a checkpoint if this member leads and one is due.
+    pub fn checkpoint(&mut self, raft: &mut Raft, table: &Membership, now: Time) {
+        if raft.leads() && table.version >= proto::LEASE_CLOCK_FROM && !table.follows {
+            self.clock.checkpoint(raft, now);
+        }
     }
 
     #[cfg(test)]
@@ -148,6 +185,7 @@ impl Leases {
         {
             for id in ids {
                 self.lessor.renew(*id, now);
+                self.clock.renew(*id, raft.applied(), now);
             }
         }
     }
@@ -166,9 +204,9 @@ impl Leases {
     fn renew(&mut self, ids: &[i64], index: u64, applied: u64, now: Time) -> Vec<i64> {
         let renew = |id: &i64| match self.lessor.renew(*id, now) {
             _ if self.unapplied.may_change(*id, applied, index) => LEASE_UNDECIDED,
-            Renewal::Renewed(ttl) => ttl,
+            Renewal::Renewed(ttl) if self.clock.renew(*id, applied, now) => ttl,
             Renewal::Unknown => 0,
-            Renewal::Expiring => LEASE_UNDECIDED,
+            Renewal::Renewed(_) | Renewal::Expiring => LEASE_UNDECIDED,
         };
         ids.iter().map(renew).collect()
     }

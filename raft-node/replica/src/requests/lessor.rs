@@ -1,5 +1,5 @@
 //! Lease expiry times. The set of leases is replicated, but only the leader knows when each one expires. A new leader
-//! restarts every TTL, so a failover can extend a lease but never shorten it.
+//! restarts every TTL, except as `lease_clock.rs` describes, so a failover can extend a lease but never shorten it.
 //!
 //! This module only selects the leases to expire. The leader proposes the expiry, and a lease ends when that proposal
 //! is applied. A proposal from an older term is rejected when it is applied. Between proposal and apply, the lease is
@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use kv::{LeaseChange, LeaseRow};
+use kv::LeaseChange;
 
 use crate::time::Time;
 
@@ -38,20 +38,12 @@ pub enum Renewal {
 }
 
 impl Lessor {
-    /// Replaces all leases. Used at startup and after installing a snapshot.
-    pub fn replace(&mut self, leases: &[LeaseRow], now: Time) {
-        self.leases.clear();
-        self.by_end.clear();
-        for lease in leases {
-            self.grant(lease.id, lease.ttl, now);
-        }
-    }
-
     /// Records an applied grant or revocation.
     pub fn change(&mut self, change: &LeaseChange, now: Time) {
         match change {
             LeaseChange::Granted { id, ttl } => self.grant(*id, *ttl, now),
             LeaseChange::Revoked { id } => self.revoke(*id),
+            LeaseChange::Started { .. } | LeaseChange::Checkpoint { .. } => {}
         }
     }
 
@@ -97,6 +89,15 @@ impl Lessor {
         lease.ends = end(now, lease.ttl);
         self.by_end.insert((lease.ends, id));
         Renewal::Renewed(lease.ttl)
+    }
+
+    /// Moves the end of a lease to the time that `to` returns for its current end, unless it is expiring.
+    pub fn move_end(&mut self, id: i64, to: impl FnOnce(Time) -> Time) {
+        if let Some(lease) = self.leases.get_mut(&id).filter(|lease| !lease.expiring) {
+            self.by_end.remove(&(lease.ends, id));
+            lease.ends = to(lease.ends);
+            self.by_end.insert((lease.ends, id));
+        }
     }
 
     /// Returns the remaining TTL of a lease in seconds, rounded down as in etcd. Returns -1 if the lease does not

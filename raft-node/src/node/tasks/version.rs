@@ -8,7 +8,7 @@
 use std::{sync::Arc, time::Duration};
 
 use proto::{
-    CLUSTER_VERSION, COMPRESSION_FROM, Error, INTEGRITY_FROM, MEMBERS_CHANGE_FROM,
+    BLOB_REFERENCES_FROM, CLUSTER_VERSION, COMPRESSION_FROM, Error, INTEGRITY_FROM, MEMBERS_CHANGE_FROM,
     node::{Command, Member, RaiseVersion, command::Op},
 };
 use slog::{info, warn};
@@ -25,7 +25,7 @@ const FOUNDERS_AWAITED: Duration = Duration::from_secs(2);
 /// an empty disk and its older release.
 const REPLACEMENT_AWAITED: Duration = Duration::from_mins(1);
 /// The versions to which this release and the earlier ones raise a cluster, newest first.
-const TARGETS: [u32; 3] = [CLUSTER_VERSION, COMPRESSION_FROM, INTEGRITY_FROM];
+const TARGETS: [u32; 4] = [CLUSTER_VERSION, BLOB_REFERENCES_FROM, COMPRESSION_FROM, INTEGRITY_FROM];
 
 /// Raises the cluster version to `CLUSTER_VERSION` once all members support it. `has_founded` is true if this process
 /// bootstrapped the cluster.
