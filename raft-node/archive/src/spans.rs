@@ -43,20 +43,25 @@ impl Timeline {
         let (mut spans, mut first) = (Vec::new(), 0);
         for (position, snapshot) in snapshots.iter().enumerate() {
             let next = snapshots.get(position + 1).map(|next| next.name.number);
-            if let Some(end) = self.first_gap(snapshot, next).await? {
-                let mut reached = &snapshots[first..=position];
-                // The changes may have broken off before they caught up with a snapshot. In the last span they still can.
-                if next.is_some() {
-                    let last = self.last_intact(reached[0].name.number..end).await?;
-                    let revision = last.map_or(0, |last| last.to().revision);
-                    let is_reached = |snapshot: &&Snapshot| snapshot.position().revision <= revision;
-                    reached = &reached[..reached.iter().take_while(is_reached).count().max(1)];
+            let mut from = snapshot.name.number;
+            while let Some(end) = self.first_missing(from, next).await? {
+                let last = self.last_intact(snapshots[first].name.number..end).await?;
+                let last = last.map(|last| last.to());
+                // As in a restore, a missing object is no gap if it held no change, or none that the snapshot lacks.
+                let reached = last.filter(|to| to.index > snapshot.position().index);
+                let reached = reached.unwrap_or(snapshot.position());
+                let later = self.first_intact(end + 1).await?;
+                let Some(later) = later.filter(|later| later.resumes(reached)) else {
+                    spans.extend(self.spans_of(&snapshots[first..=position], end).await?);
+                    first = position + 1;
+                    break;
+                };
+                // Earlier snapshots may still need the missing changes.
+                if !last.is_some_and(|to| later.resumes(to)) {
+                    spans.extend(self.spans_of(&snapshots[first..position], end).await?);
+                    first = position;
                 }
-                spans.push(self.span(reached, end).await?);
-                for alone in snapshots[first + reached.len()..=position].chunks(1) {
-                    spans.push(self.span(alone, 0).await?);
-                }
-                first = position + 1;
+                from = later.piece.number;
             }
         }
         Ok(spans)
@@ -98,28 +103,40 @@ impl Timeline {
         }
     }
 
-    /// Returns the number at which the objects after `snapshot` end, or `None` if they reach the number `next`.
-    async fn first_gap(&self, snapshot: &Snapshot, next: Option<u64>) -> Result<Option<u64>, Error> {
-        let mut from = snapshot.name.number;
-        loop {
-            let end = if let Some(next) = next {
-                if from >= next || self.exists(next - 1).await? {
-                    return Ok(None);
-                }
-                bisect(from, next - 1, |number| self.exists(number)).await?
-            } else {
-                let listed = self.list_from(from).await?;
-                let consecutive = listed.iter().zip(from..).take_while(|(listed, n)| listed.number == *n);
-                from + consecutive.count() as u64
-            };
-            // As in a restore, a missing object that held no change is not a gap.
-            let last = self.last_intact(snapshot.name.number..end).await?.map(|last| last.to());
-            let reached = last.filter(|to| to.index > snapshot.position().index);
-            match self.first_intact(end + 1).await? {
-                Some(object) if object.resumes(reached.unwrap_or(snapshot.position())) => from = object.piece.number,
-                _ => return Ok(Some(end)),
-            }
+    /// Returns the number at which the objects from `from` on end, or `None` if they reach the number `next`.
+    async fn first_missing(&self, from: u64, next: Option<u64>) -> Result<Option<u64>, Error> {
+        let Some(next) = next else {
+            let listed = self.list_from(from).await?;
+            let consecutive = listed.iter().zip(from..).take_while(|(listed, n)| listed.number == *n);
+            return Ok(Some(from + consecutive.count() as u64));
+        };
+        if from >= next || self.exists(next - 1).await? {
+            return Ok(None);
         }
+        Ok(Some(bisect(from, next - 1, |number| self.exists(number)).await?))
+    }
+
+    /// Returns the spans of `snapshots`, whose objects have no gap and end before number `end`. A snapshot that the
+    /// changes do not continue, or have not reached, is a span of its own.
+    async fn spans_of(&self, mut snapshots: &[Snapshot], end: u64) -> Result<Vec<Span>, Error> {
+        let mut spans = Vec::new();
+        while let Some(oldest) = snapshots.first() {
+            if oldest.name.number >= end || !self.is_continued(oldest).await? {
+                spans.push(self.span(&snapshots[..1], 0).await?);
+                snapshots = &snapshots[1..];
+                continue;
+            }
+            let last = self.last_intact(oldest.name.number..end).await?;
+            let revision = last.map_or(0, |last| last.to().revision);
+            let is_reached = |snapshot: &&Snapshot| snapshot.position().revision <= revision;
+            let (reached, ahead) = snapshots.split_at(snapshots.iter().take_while(is_reached).count().max(1));
+            spans.push(self.span(reached, end).await?);
+            for alone in ahead.chunks(1) {
+                spans.push(self.span(alone, 0).await?);
+            }
+            break;
+        }
+        Ok(spans)
     }
 
     /// Returns the span that has `snapshots`, and whose objects end before number `end`.

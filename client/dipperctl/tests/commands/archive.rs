@@ -27,19 +27,18 @@ pub fn await_revision(archive: &str, revision: i64) {
     loop {
         let listed = dipperctl(&["-w", "json", "snapshot", "list", "--from", archive]);
         let spans: Vec<Value> = serde_json::from_str(&listed).unwrap_or_default();
-        assert!(spans.len() <= 1, "the archive has a gap: {listed}");
         // The first snapshot alone does not count: the leader has yet to record it in a change object.
-        let has_started = |span: &&Value| revision > 1 || span["to"] != span["from"];
-        if spans
-            .iter()
-            .filter(has_started)
-            .any(|span| span["to_revision"].as_i64() >= Some(revision))
+        let has_started = |span: &Value| revision > 1 || span["to"] != span["from"];
+        // A new snapshot is a span of its own until the changes reach it.
+        if let [span] = &spans[..]
+            && has_started(span)
+            && span["to_revision"].as_i64() >= Some(revision)
         {
             return;
         }
         assert!(
             Instant::now() < deadline,
-            "revision {revision} was not archived: {listed}"
+            "revision {revision} was not archived without a gap: {listed}"
         );
         sleep(Duration::from_millis(200));
     }

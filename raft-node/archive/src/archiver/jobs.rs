@@ -90,8 +90,14 @@ impl Jobs {
         }
     }
 
-    /// Starts the jobs that are due.
-    pub fn start<S: Source>(&mut self, open: &Open, source: &Arc<S>, settings: &Settings, owners: &[Incarnation]) {
+    /// Starts a snapshot if one is due.
+    pub fn start_snapshot<S: Source>(
+        &mut self,
+        open: &Open,
+        source: &Arc<S>,
+        settings: &Settings,
+        owners: &[Incarnation],
+    ) {
         let now_ms = source.clock().monotonic_ms;
         if self.snapshot.is_empty() && now_ms >= self.snapshot_after_ms && is_snapshot_due(open, settings, now_ms) {
             let (head, is_new_span) = (&open.head, open.needs_new_span());
@@ -119,6 +125,11 @@ impl Jobs {
                 (start, result)
             });
         }
+    }
+
+    /// Starts a cleanup if one is due.
+    pub fn start_cleanup<S: Source>(&mut self, open: &Open, source: &Arc<S>, settings: &Settings) {
+        let now_ms = source.clock().monotonic_ms;
         if let (Some(retention), Some(base)) = (settings.retention, open.head.base())
             && self.cleanup.is_empty()
             && now_ms >= self.cleanup_after_ms

@@ -210,12 +210,14 @@ impl<S: Source> Archiver<S> {
         let Some(open) = &self.open else {
             return Ok(WRITE_INTERVAL);
         };
-        self.jobs.start(open, &self.source, &self.settings, &incarnations);
-        Ok(if is_current || open.needs_new_span() {
-            WRITE_INTERVAL
-        } else {
-            Duration::ZERO
-        })
+        self.jobs.start_cleanup(open, &self.source, &self.settings);
+        // A snapshot waits for a backlog of changes, without which the revisions before it could not be restored.
+        if !is_current && !open.needs_new_span() {
+            return Ok(Duration::ZERO);
+        }
+        self.jobs
+            .start_snapshot(open, &self.source, &self.settings, &incarnations);
+        Ok(WRITE_INTERVAL)
     }
 
     /// Archives the next changes, or a heartbeat if one is due. Returns whether no changes are left.

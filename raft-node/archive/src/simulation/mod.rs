@@ -8,6 +8,7 @@ mod seeds;
 mod storage;
 
 use std::{
+    collections::BTreeSet,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -190,6 +191,21 @@ impl World {
 
     async fn restore(&self, until: Until) -> Result<i64, Error> {
         self.restore_from(&self.timeline(), until).await
+    }
+
+    /// Restores the listed revisions next to which a gap can hide: the ends of each span, and both sides of a snapshot.
+    async fn assert_spans_restore(&self) {
+        let timeline = self.timeline();
+        let snapshots = timeline.snapshots().await.expect("the listing succeeds");
+        for span in timeline.spans().await.expect("the listing succeeds") {
+            let revisions = snapshots.iter().map(|snapshot| snapshot.position().revision);
+            let mut revisions: BTreeSet<_> = revisions.flat_map(|revision| [revision - 1, revision + 1]).collect();
+            revisions.extend([span.from_revision, span.to_revision]);
+            for &revision in revisions.range(span.from_revision..=span.to_revision) {
+                let restored = self.restore_from(&timeline, Until::Revision(revision)).await;
+                assert_eq!(restored, Ok(revision), "{span:?} was listed");
+            }
+        }
     }
 
     async fn replay(&self, timeline: &Timeline, target: &Target) -> Result<u64, Error> {

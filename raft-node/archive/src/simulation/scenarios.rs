@@ -80,6 +80,18 @@ fn next_snapshot(world: &World, export: &crate::Export) -> SnapshotName {
     }
 }
 
+/// Stores a snapshot of the current state behind the archivers' backs, as a deposed leader does.
+async fn upload_snapshot(world: &World, number: u64) {
+    let export = world.process(0).export().await.expect("the export starts");
+    let name = SnapshotName {
+        number,
+        ..next_snapshot(world, &export)
+    };
+    let timeline = world.timeline_in(&world.storage, CLUSTER_ID);
+    let uploaded = timeline.upload((name, 0), export, None).await;
+    uploaded.expect("the upload succeeds");
+}
+
 #[tokio::test]
 async fn archive_is_unhealthy_and_backs_off_while_snapshots_are_refused() {
     let mut world = World::new(1, |_| {});
@@ -480,4 +492,56 @@ async fn write_during_a_slow_export_does_not_look_like_a_wrong_clock() {
     let (time_ms, revision) = (world.now_ms(), world.revision());
     world.run(20, true).await;
     assert_eq!(world.restore(Until::Time(time_ms)).await, Ok(revision));
+}
+
+#[tokio::test]
+async fn snapshot_that_is_due_after_an_outage_waits_for_the_backlog_of_changes() {
+    let mut world = started(|_| {}).await;
+    world.refuse(&[Request::Put]);
+    world.run(150, true).await;
+    // The storage accepts one change object, and then only snapshots.
+    world.refuse(&[]);
+    let leader = world.running[0].as_mut().expect("the member runs");
+    assert_eq!(leader.archiver.step().await, Duration::ZERO);
+    world.refuse(&[Request::Put]);
+    world.run(10, false).await;
+    let end = world.restore(Until::End).await.expect("the end restores");
+    assert_eq!(world.restore(Until::Revision(end - 1)).await, Ok(end - 1));
+    world.refuse(&[]);
+    world.assert_recovers(20).await;
+    assert_eq!(world.paths("/snapshots/").len(), 2);
+}
+
+#[tokio::test]
+async fn listing_omits_the_revisions_between_the_changes_and_a_snapshot_that_is_ahead_of_them() {
+    for is_history_lost in [false, true] {
+        let mut world = started(|_| {}).await;
+        world.refuse(&[Request::Put]);
+        world.run(20, true).await;
+        upload_snapshot(&world, world.paths("/changes/").len() as u64 + 1).await;
+        world.assert_spans_restore().await;
+        if is_history_lost {
+            world.drop_history();
+        }
+        world.refuse(&[]);
+        world.assert_recovers(30).await;
+        world.assert_spans_restore().await;
+        let spans = world.timeline().spans().await.expect("the listing succeeds");
+        assert_eq!(spans.len(), 1 + usize::from(is_history_lost), "{spans:?}");
+    }
+}
+
+#[tokio::test]
+async fn listing_omits_the_revisions_after_a_snapshot_that_no_changes_continue() {
+    let mut world = World::new(1, |_| {});
+    world.refuse(&[Request::Upload]);
+    world.run(10, true).await;
+    world.running = Default::default();
+    world.refuse(&[]);
+    upload_snapshot(&world, 1).await;
+    world.run(10, true).await;
+    world.drop_history();
+    world.restart_all();
+    world.assert_recovers(30).await;
+    world.assert_spans_restore().await;
 }

@@ -1,7 +1,7 @@
 //! Random runs with elections, restarts, compactions, clock jumps, storage faults and damage.
 //!
-//! Every restore is exact or refused; [`World::restore`] checks that. Whatever a member reports as restorable restores.
-//! Once the faults stop, the archive becomes current. `DIPPER_SEED=7` runs one seed.
+//! Every restore is exact or refused; [`World::restore`] checks that. Whatever a member or a listing reports as
+//! restorable restores. Once the faults stop, the archive becomes current. `DIPPER_SEED=7` runs one seed.
 
 use std::time::Duration;
 
@@ -119,6 +119,10 @@ impl Run {
     async fn check(&mut self) {
         let (timeline, now_ms) = (self.world.timeline(), self.world.now_ms());
         let may_be_damaged = self.damaged_ms.is_some_and(|at| now_ms < at + DAMAGE_NOTICED_MS);
+        // A listing does not read every object, so it can miss damage.
+        if self.damaged_ms.is_none() {
+            self.world.assert_spans_restore().await;
+        }
         let mut newest_ms = 0;
         for member in 0..MEMBERS {
             let health = self.world.health(member).expect("all members run");
@@ -244,7 +248,7 @@ pub fn run_seeds(seeds: impl Iterator<Item = u64>, property: impl AsyncFn(u64)) 
 
 #[test]
 fn every_point_reported_as_restorable_restores_the_expected_state() {
-    run_seeds(REGRESSIONS.into_iter().chain(0..32), run_seed);
+    run_seeds(REGRESSIONS.into_iter().chain(0..32).chain([5_184]), run_seed);
 }
 
 #[test]
@@ -253,7 +257,6 @@ fn every_point_reported_as_restorable_restores_the_expected_state_for_1000_seeds
     run_seeds(0..1_000, run_seed);
 }
 
-/// Rotates through the 1,000 seeds above. `docs/reference/known-issues.md` has the bug that seed 5184 finds.
 #[test]
 #[ignore = "make test-faults: runs a range of seeds that the commit selects"]
 fn rotating_archive_seeds_restore_the_expected_state() {
@@ -261,9 +264,9 @@ fn rotating_archive_seeds_restore_the_expected_state() {
     let count = number_from_env("DIPPER_SEEDS", 200);
     assert!(count > 0, "DIPPER_SEEDS must be at least 1");
     let seeds = first..first + count;
-    println!("seeds {seeds:?} modulo 1,000; repeat with DIPPER_FIRST_SEED={first} DIPPER_SEEDS={count}");
+    println!("seeds {seeds:?}; repeat with DIPPER_FIRST_SEED={first} DIPPER_SEEDS={count}");
     println!("to repeat one failed seed, run this test with DIPPER_SEED set to it");
-    run_seeds(seeds.map(|seed| seed % 1_000), run_seed);
+    run_seeds(seeds, run_seed);
 }
 
 /// Returns the number in the environment variable `name`, or `default` if it is not set.
