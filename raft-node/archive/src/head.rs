@@ -8,7 +8,7 @@ use crate::{
     Error, Recipients, Restorable, Snapshot, Timeline,
     change_object::{self, ChangeObject},
     names::{self, SnapshotName},
-    timeline::{Listed, if_intact},
+    timeline::{Listed, if_intact, partition_point},
 };
 
 /// Number of objects at the end that are tried in order to recover the archiver's state from an intact one.
@@ -35,9 +35,25 @@ pub struct Head {
 
 impl Head {
     /// Reads the end of a timeline, and checks that its base snapshot and all later objects exist with the right sizes.
-    pub async fn read(timeline: &Timeline) -> Result<Self, Error> {
-        let snapshots = timeline.snapshots().await?;
-        let mut objects = timeline.list_last(&snapshots).await?;
+    ///
+    /// `known` is an earlier base snapshot of the timeline. Older snapshots are listed only if the end is damaged.
+    pub async fn read(timeline: &Timeline, known: Option<SnapshotName>) -> Result<Self, Error> {
+        let known = match known {
+            Some(known) => Some(known),
+            None => search_base(timeline).await?,
+        };
+        if let Some(known) = known {
+            let head = Self::read_after(timeline, &timeline.snapshots_from(known.number).await?).await?;
+            if head.defect.is_none() {
+                return Ok(head);
+            }
+        }
+        Self::read_after(timeline, &timeline.snapshots().await?).await
+    }
+
+    /// Reads the end of a timeline whose newest snapshots are `snapshots`.
+    async fn read_after(timeline: &Timeline, snapshots: &[Snapshot]) -> Result<Self, Error> {
+        let mut objects = timeline.probe_last(snapshots).await?;
         let mut head = Self {
             next: 1,
             last_snapshot: snapshots
@@ -80,7 +96,7 @@ impl Head {
         };
         let first = base.name.number;
         if first < objects[0].number {
-            objects = timeline.list_from(first).await?;
+            objects = timeline.probe_from(first).await?;
         }
         objects.retain(|object| (first..head.next).contains(&object.number));
         let bytes: u64 = objects.iter().map(|object| object.bytes).sum();
@@ -226,6 +242,16 @@ impl Head {
         self.move_to(&ChangeObject { piece, checksum, bytes });
         Ok(())
     }
+}
+
+/// Finds a recent base snapshot by a binary search for the last object. Finds none once the retention has deleted the
+/// first objects, but the retention then also limits the number of snapshots.
+async fn search_base(timeline: &Timeline) -> Result<Option<SnapshotName>, Error> {
+    // A gap skips a single number.
+    let is_before_end =
+        |number| async move { Ok(timeline.exists(number).await? || timeline.exists(number + 1).await?) };
+    let end = partition_point(1, is_before_end).await?;
+    Ok(if_intact(timeline.read(end - 1).await)?.and_then(|object| object.base()))
 }
 
 impl Snapshot {

@@ -12,7 +12,12 @@ pub fn changes(timeline: u64) -> Path {
 
 /// Returns the path of one change object.
 pub fn change_object(timeline: u64, number: u64) -> Path {
-    Path::from(format!("{timeline:016x}/changes/{number:020}"))
+    Path::from(format!("{timeline:016x}/changes/{}", padded(number)))
+}
+
+/// Returns the file name of a change object, which is also how the names of the snapshots with its number begin.
+pub fn padded(number: u64) -> String {
+    format!("{number:020}")
 }
 
 pub fn snapshots(timeline: u64) -> Path {

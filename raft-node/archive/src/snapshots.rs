@@ -60,7 +60,13 @@ impl Snapshot {
 impl Timeline {
     /// Lists the snapshots in the order of the history, which does not depend on their times.
     pub async fn snapshots(&self) -> Result<Vec<Snapshot>, Error> {
-        let listed = self.archive.list(&names::snapshots(self.id), None).await?;
+        self.snapshots_from(0).await
+    }
+
+    /// Like [`Self::snapshots`], but omits those whose first change object is before `number`.
+    pub(crate) async fn snapshots_from(&self, number: u64) -> Result<Vec<Snapshot>, Error> {
+        let offset = (number > 0).then(|| names::snapshot(self.id, &names::padded(number)));
+        let listed = self.archive.list(&names::snapshots(self.id), offset.as_ref()).await?;
         let known = listed.into_iter().filter_map(|object| {
             Some(Snapshot {
                 name: SnapshotName::parse(object.location.filename()?)?,
@@ -74,14 +80,14 @@ impl Timeline {
         Ok(snapshots)
     }
 
-    /// Lists the last change objects: at least the last one, and all that continue the newest of `snapshots`.
-    pub(crate) async fn list_last(&self, snapshots: &[Snapshot]) -> Result<Vec<Listed>, Error> {
+    /// Finds the last change objects: at least the last one, and all that continue the newest of `snapshots`.
+    pub(crate) async fn probe_last(&self, snapshots: &[Snapshot]) -> Result<Vec<Listed>, Error> {
         // The object before a snapshot has the preceding number, or the one before that if there is a gap.
         let starts = snapshots.iter().map(|snapshot| snapshot.name.number.saturating_sub(2));
         let mut starts: Vec<u64> = [0].into_iter().chain(starts).collect();
         starts.dedup();
         for from in starts.into_iter().rev() {
-            let listed = self.list_from(from).await?;
+            let listed = self.probe_from(from).await?;
             if !listed.is_empty() {
                 return Ok(listed);
             }

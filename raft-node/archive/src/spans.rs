@@ -50,7 +50,12 @@ impl Timeline {
                 // As in a restore, a missing object is no gap if it held no change, or none that the snapshot lacks.
                 let reached = last.filter(|to| to.index > snapshot.position().index);
                 let reached = reached.unwrap_or(snapshot.position());
-                let later = self.first_intact(end + 1).await?;
+                let is_end = next.is_none() && self.probe_from(end).await?.is_empty();
+                let later = if is_end {
+                    None
+                } else {
+                    self.first_intact(end + 1).await?
+                };
                 let Some(later) = later.filter(|later| later.resumes(reached)) else {
                     spans.extend(self.spans_of(&snapshots[first..=position], end).await?);
                     first = position + 1;
@@ -77,7 +82,7 @@ impl Timeline {
         let snapshots = self.snapshots().await?;
         let revisions = snapshots.iter().map(|snapshot| snapshot.position().revision);
         let highest = revisions.max().unwrap_or(0);
-        for listed in self.list_last(&snapshots).await?.iter().rev() {
+        for listed in self.probe_last(&snapshots).await?.iter().rev() {
             if let Some(object) = if_intact(self.read(listed.number).await)? {
                 return Ok(highest.max(object.to().revision));
             }
@@ -88,7 +93,7 @@ impl Timeline {
     /// Describes damage that keeps the timeline's newest changes out of [`Self::spans`].
     pub async fn end_damage(&self) -> Result<Option<String>, Error> {
         let snapshots = self.snapshots().await?;
-        let Some(last) = self.list_last(&snapshots).await?.pop() else {
+        let Some(last) = self.probe_last(&snapshots).await?.pop() else {
             return Ok(None);
         };
         if snapshots.is_empty() {
@@ -106,7 +111,7 @@ impl Timeline {
     /// Returns the number at which the objects from `from` on end, or `None` if they reach the number `next`.
     async fn first_missing(&self, from: u64, next: Option<u64>) -> Result<Option<u64>, Error> {
         let Some(next) = next else {
-            let listed = self.list_from(from).await?;
+            let listed = self.probe_from(from).await?;
             let consecutive = listed.iter().zip(from..).take_while(|(listed, n)| listed.number == *n);
             return Ok(Some(from + consecutive.count() as u64));
         };

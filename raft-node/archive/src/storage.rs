@@ -15,6 +15,7 @@ mod http;
 mod isolated;
 mod location;
 mod new_file;
+mod numbered;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -36,6 +37,8 @@ const PROBE: &str = "dipper-probe";
 #[derive(Clone, Debug)]
 pub struct Archive {
     pub(crate) store: Arc<dyn ObjectStore>,
+    /// The store again, if it is a directory.
+    directory: Option<Directory>,
     name: String,
     warnings: Vec<String>,
     pub(crate) thresholds: Thresholds,
@@ -71,8 +74,9 @@ impl Archive {
                 "{location} is relative to the working directory; an absolute path needs file:///"
             ));
         }
+        let mut directory = None;
         let store: Arc<dyn ObjectStore> = match Location::parse(location).map_err(Error::Storage)? {
-            Location::Directory(root) => Arc::new(Directory::new(root)),
+            Location::Directory(root) => Arc::new(directory.insert(Directory::new(root)).clone()),
             Location::Bucket(bucket) => {
                 let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
                 let variables = variables.collect();
@@ -81,6 +85,7 @@ impl Archive {
             }
         };
         Ok(Self {
+            directory,
             warnings,
             ..Self::with_store(Arc::new(Isolated::new(store)), location)
         })
@@ -91,6 +96,7 @@ impl Archive {
     pub fn with_store(store: Arc<dyn ObjectStore>, name: &str) -> Self {
         Self {
             store,
+            directory: None,
             name: name.to_owned(),
             warnings: Vec::new(),
             thresholds: Thresholds {
@@ -177,6 +183,21 @@ impl Archive {
             .map_err(|error| self.failed("list", prefix, &error))?;
         listed.sort_by(|a, b| a.location.cmp(&b.location));
         Ok(listed)
+    }
+
+    /// Returns the number and size of each object under `prefix` from `from` on, if that is possible without a listing
+    /// and cheaper than one. `name` gives the last part of a number's path.
+    pub(crate) async fn probe_numbered(
+        &self,
+        prefix: &Path,
+        from: u64,
+        name: fn(u64) -> String,
+    ) -> Result<Option<Vec<(u64, u64)>>, Error> {
+        let Some(directory) = self.directory.clone() else {
+            return Ok(None);
+        };
+        let probed = isolated::run(directory.probe_numbered(prefix.clone(), from, name)).await;
+        probed.map_err(|error| self.failed("list", prefix, &error))
     }
 
     /// Lists the top-level directory names.

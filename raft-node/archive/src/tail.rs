@@ -72,7 +72,7 @@ impl Tail {
         if self.empty_polls > 0 {
             return Ok(None);
         }
-        let later = self.timeline.list_from(number).await?;
+        let later = self.timeline.probe_from(number).await?;
         if let Some(last_read) = self.last_read.filter(|_| later.is_empty())
             && !self.timeline.exists(last_read).await?
         {

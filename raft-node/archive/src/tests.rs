@@ -2,8 +2,9 @@
 
 use std::{
     fs::{self, File},
+    os::unix::fs::symlink,
     path::PathBuf,
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -114,7 +115,7 @@ async fn stale_writer_cannot_fork_the_archive() {
     fixture.snapshot(1, 10, BEGIN);
     fixture.append(vec![entry(11, 1), entry(12, 2)], BEGIN);
     let timeline = &fixture.timeline;
-    let read = async || Head::read(timeline).await.expect("the read succeeds");
+    let read = async || Head::read(timeline, None).await.expect("the read succeeds");
     let (mut paused, mut second) = (read().await, read().await);
     assert_eq!(second.append(timeline, vec![entry(13, 3)], None, |_| {}).await, Ok(()));
     let late = paused.append(timeline, vec![entry(13, 3), entry(14, 4)], None, |_| {});
@@ -301,4 +302,76 @@ async fn archive_tailing_resumes_from_any_position_and_fails_at_a_gap() {
     fixture.skip_to(50);
     fixture.append(vec![entry(51, 1)], 1);
     assert!(matches!(read(&mut tail).await, Err(Error::Missing(_))));
+}
+
+/// Returns a timeline with the objects 1 to 300, written 2 s apart until now, and snapshots before objects 1 and 101.
+fn long_timeline() -> Fixture {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is set");
+    let time_ms = |number: u64| now.as_millis() as u64 - (300 - number) * 2_000;
+    let mut fixture = Fixture::new(1);
+    for number in 1..=300 {
+        fixture.append(vec![entry(number + 1, time_ms(number))], time_ms(number));
+    }
+    for number in [1, 101] {
+        fixture.snapshot(number, number, time_ms(number - 1));
+    }
+    fixture
+}
+
+impl Fixture {
+    fn remove(&self, numbers: std::ops::Range<u64>) {
+        for number in numbers {
+            fs::remove_file(self.path(&format!("changes/{number:020}"))).expect("the object exists");
+        }
+    }
+
+    /// Dates the directory of the changes `delay` after the object `number`.
+    fn date_changes(&self, number: u64, delay: Duration) {
+        let object = fs::metadata(self.path(&format!("changes/{number:020}"))).expect("the object exists");
+        let time = object.modified().expect("a modification time") + delay;
+        let directory = File::open(self.path("changes")).expect("the directory opens");
+        directory.set_modified(time).expect("the test owns the directory");
+    }
+}
+
+#[tokio::test]
+async fn routine_work_does_not_read_the_directory_of_the_changes() {
+    let fixture = long_timeline();
+    // A listing fails on a symlink loop.
+    symlink("loop", fixture.path("changes/loop")).expect("the directory is writable");
+    fixture.date_changes(300, Duration::from_secs(10));
+    let timeline = &fixture.timeline;
+    assert!(timeline.list_from(300).await.is_err());
+
+    let head = Head::read(timeline, None).await.expect("the read succeeds");
+    assert_eq!((head.to(), &head.defect), (position(301), &None));
+    assert_eq!(timeline.spans().await.map(|spans| spans[0].to_revision), Ok(301));
+    assert_eq!(timeline.end_damage().await, Ok(None));
+    assert_eq!(timeline.archive.highest_revision().await, Ok(301));
+    let mut tail = Tail::after(timeline.clone(), position(301));
+    for _ in 0..200 {
+        assert_eq!(tail.next().await, Ok(Vec::new()));
+    }
+    let base = head.base().expect("the head has a base");
+    assert_eq!(timeline.delete_expired(0, base).await, Ok(Some(101)));
+    fixture.date_changes(300, Duration::from_secs(10));
+    assert_eq!(Head::read(timeline, None).await.map(|head| head.next), Ok(301));
+}
+
+#[tokio::test]
+async fn end_of_a_directory_is_found_behind_any_run_of_lost_objects() {
+    for lost in [299..300, 290..300, 236..300, 235..300, 102..300, 1..300] {
+        let fixture = long_timeline();
+        fixture.remove(lost.clone());
+        let head = Head::read(&fixture.timeline, None).await.expect("the read succeeds");
+        assert_eq!((head.next, head.defect.is_some()), (301, true), "{lost:?}");
+    }
+}
+
+#[tokio::test]
+async fn restore_notices_lost_objects_whatever_the_modification_times_are() {
+    let fixture = long_timeline();
+    fixture.remove(150..300);
+    fixture.date_changes(149, Duration::ZERO);
+    assert!(matches!(fixture.replayed(Until::End).await, Err(Error::Missing(_))));
 }

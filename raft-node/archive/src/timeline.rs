@@ -1,7 +1,8 @@
 //! A handle to one timeline of an archive, and the reads of its change objects.
 //!
 //! A month of changes is over a million objects. Their numbers are consecutive, so they are found by number and by
-//! binary search. Only the objects after the newest snapshots are ever listed.
+//! binary search. Only the objects after the newest snapshots are ever listed. In a directory even that reads all
+//! names, so routine work uses [`Timeline::probe_from`].
 
 use std::future::Future;
 
@@ -105,6 +106,19 @@ impl Timeline {
             })
         };
         Ok(listed.into_iter().filter_map(parse).collect())
+    }
+
+    /// Like [`Self::list_from`], but its cost does not depend on the earlier objects. In a directory whose modification
+    /// times were altered, it can miss the objects after a long run of lost ones, so a restore does not rely on it.
+    pub(crate) async fn probe_from(&self, from: u64) -> Result<Vec<Listed>, Error> {
+        let prefix = names::changes(self.id);
+        let Some(probed) = self.archive.probe_numbered(&prefix, from, names::padded).await? else {
+            return self.list_from(from).await;
+        };
+        Ok(probed
+            .into_iter()
+            .map(|(number, bytes)| Listed { number, bytes })
+            .collect())
     }
 
     /// Returns the metadata of a change object, if it exists.

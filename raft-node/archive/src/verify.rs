@@ -96,8 +96,9 @@ impl Timeline {
         progress: OnProgress<'_>,
     ) -> Result<Verification, Error> {
         // A live archive keeps growing. Listing the snapshots afterwards finds all that the objects up to `last` need.
-        let last = self.list_last(&self.snapshots().await?).await?.pop();
-        let last = last.map_or(0, |last| last.number);
+        let probed = self.probe_last(&self.snapshots().await?).await?.pop();
+        let probed = probed.map_or(0, |last| last.number);
+        let last = self.list_from(probed).await?.pop().map_or(probed, |last| last.number);
         let mut snapshots = self.snapshots().await?;
         let (mut result, mut start) = (Verification::default(), (1, 0));
         let mut newest_base = snapshots.last().cloned();

@@ -24,7 +24,7 @@ use self::{jobs::Jobs, open::Open};
 use crate::{
     Archive, Error, Event, Health, Source,
     head::Head,
-    names,
+    names::{self, SnapshotName},
     ownership::{Claim, Relation, relation},
 };
 
@@ -265,6 +265,7 @@ impl<S: Source> Archiver<S> {
     /// Brings the cached head up to date with the storage.
     async fn synchronize(&mut self, is_leader: bool) -> Result<(), Error> {
         let now_ms = self.now_ms();
+        let known = self.open.as_ref().and_then(Open::base);
         if let Some(open) = &mut self.open {
             let next = open.head.next;
             let is_valid = open.head.refresh(&open.claim.timeline).await?;
@@ -300,7 +301,7 @@ impl<S: Source> Archiver<S> {
         let preferred = current.map(|open| open.claim.timeline.id);
         let mut claims = Claim::list(&self.archive, self.settings.cluster_id).await?;
         claims.sort_by_key(|claim| Some(claim.timeline.id) != preferred);
-        let found = self.find(is_leader, &claims).await?;
+        let found = self.find(is_leader, &claims, known).await?;
         if let Some((own, _)) = &found {
             self.report_lost_writes(own.timeline.id).await?;
         }
@@ -341,7 +342,7 @@ impl<S: Source> Archiver<S> {
     /// Marks the first of `claims` that has data, if the leader lacks its end. After a compaction, no member could tell.
     async fn mark_lost_writes(&self, claims: &[Claim]) -> Result<(), Error> {
         for Claim { timeline, .. } in claims {
-            let head = Head::read(timeline).await?;
+            let head = Head::read(timeline, None).await?;
             if head.to().revision <= 1 && head.state.journal_digest.is_empty() {
                 continue;
             }
@@ -356,7 +357,13 @@ impl<S: Source> Archiver<S> {
     }
 
     /// Finds the timeline of this member's history among `claims`, in order. If there is none, a leader creates one.
-    async fn find(&self, is_leader: bool, claims: &[Claim]) -> Result<Option<(Claim, Head)>, Error> {
+    /// `known` is the result of an earlier [`Open::base`].
+    async fn find(
+        &self,
+        is_leader: bool,
+        claims: &[Claim],
+        known: Option<(u64, SnapshotName)>,
+    ) -> Result<Option<(Claim, Head)>, Error> {
         let cluster_id = self.settings.cluster_id;
         let incarnations = self.source.incarnations().await;
         for claim in claims {
@@ -364,7 +371,8 @@ impl<S: Source> Archiver<S> {
             if !is_owned && claim.generation.is_some() {
                 continue;
             }
-            let head = Head::read(&claim.timeline).await?;
+            let base = known.filter(|(id, _)| *id == claim.timeline.id).map(|(_, base)| base);
+            let head = Head::read(&claim.timeline, base).await?;
             // After this, a head that is ahead of the member cannot be of the member's history.
             if is_leader && !self.source.catch_up().await {
                 return Ok(None);
@@ -390,7 +398,7 @@ impl<S: Source> Archiver<S> {
         self.mark_lost_writes(claims).await?;
         let claim = Claim::create(&self.archive, cluster_id, claims, &incarnations).await?;
         self.source.report(Event::TimelineCreated { id: claim.timeline.id });
-        let mut head = Head::read(&claim.timeline).await?;
+        let mut head = Head::read(&claim.timeline, None).await?;
         // An unclaimed directory without snapshots may hold changes of another history.
         (head.state, head.defect) = (ArchiverState::default(), Some("it is new".to_owned()));
         Ok(Some((claim, head)))

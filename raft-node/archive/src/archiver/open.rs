@@ -1,6 +1,6 @@
 //! The archiver's cache of the timeline that it writes to.
 
-use crate::{head::Head, ownership::Claim};
+use crate::{head::Head, names::SnapshotName, ownership::Claim};
 
 /// The timeline of this member's history.
 pub struct Open {
@@ -21,6 +21,11 @@ pub struct Open {
 impl Open {
     pub fn elapsed_ms(&self, monotonic_ms: u64) -> u64 {
         self.head.state.elapsed_ms + monotonic_ms.saturating_sub(self.elapsed_since_ms)
+    }
+
+    /// Returns the ID of the timeline and its base snapshot.
+    pub fn base(&self) -> Option<(u64, SnapshotName)> {
+        Some((self.claim.timeline.id, self.head.base()?))
     }
 
     pub fn needs_new_span(&self) -> bool {

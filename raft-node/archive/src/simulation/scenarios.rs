@@ -545,3 +545,35 @@ async fn listing_omits_the_revisions_after_a_snapshot_that_no_changes_continue()
     world.assert_recovers(30).await;
     world.assert_spans_restore().await;
 }
+
+#[tokio::test]
+async fn cost_of_routine_work_does_not_grow_with_the_age_of_the_archive() {
+    for retention in [None, Some(Duration::from_mins(2))] {
+        let mut world = started(|settings| {
+            settings.snapshot_interval = Duration::from_secs(10);
+            settings.retention = retention;
+        })
+        .await;
+        let mut costs = Vec::new();
+        for seconds in [600, 6_000] {
+            world.run(seconds, true).await;
+            world.storage.state().cost = 0;
+            world.cluster.state().leader = Some(1);
+            world.run(10, true).await;
+            let election = std::mem::take(&mut world.storage.state().cost);
+            world.cluster.state().leader = Some(0);
+            world.run(300, true).await;
+            let audits = std::mem::take(&mut world.storage.state().cost);
+            world.restart_all();
+            world.run(10, true).await;
+            costs.push([election, audits, world.storage.state().cost]);
+        }
+        // A restart takes a binary search. The archive has gained 10 times as many snapshots.
+        let is_level = costs[0]
+            .iter()
+            .zip(costs[1])
+            .all(|(young, old)| old < young + young / 4);
+        assert!(is_level, "{retention:?}: {costs:?}");
+        world.assert_recovers(10).await;
+    }
+}

@@ -26,7 +26,10 @@ use object_store::{
 };
 use tokio::sync::OnceCell;
 
-use super::new_file;
+use super::{
+    new_file,
+    numbered::{self, unless_missing},
+};
 
 /// Size of one read from a file.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -64,6 +67,17 @@ impl Directory {
             })
         };
         self.opened.get_or_try_init(open).await
+    }
+
+    /// Runs [`numbered::probe`] on the directory `prefix`.
+    pub async fn probe_numbered(
+        self,
+        prefix: Path,
+        from: u64,
+        name: fn(u64) -> String,
+    ) -> Result<Option<Vec<(u64, u64)>>> {
+        let directory = self.open().await?.root.join(prefix.as_ref());
+        blocking(move || numbered::probe(&directory, from, name)).await
     }
 
     fn list_after(&self, prefix: Option<&Path>, offset: String) -> BoxStream<'static, Result<ObjectMeta>> {
@@ -209,11 +223,4 @@ fn list_files(root: &std::path::Path, prefix: String, offset: &str) -> io::Resul
         }
     }
     Ok(objects)
-}
-
-fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }

@@ -59,7 +59,7 @@ pub fn run_blocking<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, Strin
 }
 
 /// Runs `work` on the storage runtime. Dropping the future cancels it.
-async fn run<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+pub async fn run<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
     let runtime = RUNTIME.as_ref();
     let runtime = runtime.map_err(|error| failure(format!("cannot start the storage threads: {error}")))?;
     let mut task = JoinSet::new();
