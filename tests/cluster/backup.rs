@@ -24,6 +24,7 @@ use testkit::{
     copies::{State, add_lease_and_user},
     programs, request,
     rpc::block_on,
+    wait::Wait,
 };
 
 const KEYS: usize = 20_000;
@@ -399,4 +400,32 @@ fn automatic_backup_replaces_the_previous_one_and_its_age_is_exported_as_a_metri
     assert_eq!(restore_into(&new, 0, &names()[0], 0), Ok(2));
     new.restart_ready(0);
     State::of(new.client_url(0)).assert_copies(&State::of(old.client_url(0)));
+}
+
+#[test]
+fn scheduled_backups_of_a_removed_member_are_pruned_and_those_of_another_cluster_are_reported() {
+    let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    cluster.add_newcomer(true);
+    let members = cluster.rpc(0).member_list().unwrap().members;
+    let removed = members.iter().find(|member| member.is_learner).unwrap().id;
+    let wait = Wait::up_to(Duration::from_mins(1));
+    wait.until_ok(|| cluster.rpc(0).member_remove(removed));
+
+    let directory = cluster.directory().join("backups");
+    fs::create_dir(&directory).unwrap();
+    let old = [(removed, 1), (removed, 2), (!removed, 1)];
+    let old = old.map(|(id, day)| directory.join(format!("dipper-{id:x}-2020010{day}T000000Z.db")));
+    for path in &old {
+        fs::write(path, "").unwrap();
+    }
+    cluster.stop(0, Duration::from_mins(1));
+    let member = cluster.member_mut(0);
+    member.set_flag("backup-interval", "1h");
+    member.set_flag("backup-keep", "2");
+    member.set_flag("backup-dir", directory.to_str().unwrap());
+    cluster.restart_ready(0);
+    wait.until("the other cluster's backup is reported", || {
+        cluster.metrics(0).contains("\ndipper_backup_unpruned_files 1\n")
+    });
+    assert_eq!(old.map(|path| path.exists()), [false, true, true]);
 }

@@ -154,6 +154,8 @@ pub(super) fn backups(page: &mut Page, backups: Option<BackupMetrics>, archive: 
     page.gauge("dipper_backup_failing", help, u8::from(backups.is_failing));
     let help = "Whether the member has written a scheduled backup, or has found one at its start.";
     page.gauge("dipper_backup_exists", help, u8::from(backups.exists));
+    let help = "Number of old backups in --backup-dir that --backup-keep has not deleted.";
+    page.gauge("dipper_backup_unpruned_files", help, backups.unpruned_files);
     let help = "Value of --backup-interval.";
     page.gauge("dipper_backup_interval_seconds", help, backups.interval_seconds);
 }

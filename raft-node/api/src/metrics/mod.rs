@@ -155,6 +155,8 @@ pub struct BackupMetrics {
     pub age_seconds: u64,
     /// Number of attempts that failed to write or to verify.
     pub failures: u64,
+    /// Number of old backups in the directory that `--backup-keep` has not deleted.
+    pub unpruned_files: u64,
 }
 
 /// Statistics of the state machine.

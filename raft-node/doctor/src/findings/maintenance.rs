@@ -108,6 +108,7 @@ pub fn certificates(cluster: &Cluster) -> Vec<Finding> {
 pub fn backups(cluster: &Cluster) -> Vec<Finding> {
     let mut findings = super::archive::findings(cluster);
     findings.extend(scheduled_backups(cluster));
+    findings.extend(unpruned_backups(cluster));
     // An archive can have no findings while the cluster has no leader.
     let has_none = findings.is_empty() && !super::archive::is_configured(cluster);
     // A member that was not checked may be the one that writes the backups.
@@ -141,6 +142,22 @@ fn scheduled_backups(cluster: &Cluster) -> Vec<Finding> {
         None if cluster.exposes(exists) => advice("backups", format!("{text}, but the first has not finished")),
         None => ok("backups", text),
     }]
+}
+
+fn unpruned_backups(cluster: &Cluster) -> impl Iterator<Item = Finding> {
+    let counts = series_values(cluster, "dipper_backup_unpruned_files").filter(|(_, count)| *count > 0.0);
+    counts.map(|(member, count)| {
+        let text = format!(
+            "The backup directory of {} holds old backups ({count}) that --backup-keep has not deleted",
+            member.name
+        );
+        let name = quoted_name(member);
+        advice("backups", text)
+            .step(format!(
+                "Search the log of {name} for \"old backups\" to find an example and any error."
+            ))
+            .step("Backups of another cluster, or from before a restore, are kept. Delete or move them yourself.")
+    })
 }
 
 fn backup_problem((member, report): (&Member, &MemberReport)) -> Option<Finding> {

@@ -2,9 +2,10 @@
 //! are removed. With `--backup-recipients` they are encrypted.
 //!
 //! The schedule and the age metric use the monotonic clock. Only a restart has to estimate the newest backup's age from
-//! wall time. `files` names, orders and prunes the backups.
+//! wall time. `files` names, orders and prunes the member's backups, and `stranded` those of removed members.
 
 mod files;
+mod stranded;
 
 use std::{
     path::{Path, PathBuf},
@@ -23,6 +24,7 @@ use host::{
     backup::{Backups, Cipher, Head, Schedule},
     disks::available_bytes_beside,
 };
+use proto::node::Membership;
 use slog::{error, info, warn};
 use tokio::time::sleep;
 
@@ -41,6 +43,8 @@ pub struct History {
     last_good: Mutex<(Instant, Option<Duration>)>,
     failures: AtomicU64,
     is_failing: AtomicBool,
+    /// Number of old backups that the last pruning has left.
+    unpruned: AtomicU64,
 }
 
 impl History {
@@ -50,6 +54,7 @@ impl History {
             last_good: Mutex::new((Instant::now(), None)),
             failures: AtomicU64::new(0),
             is_failing: AtomicBool::new(false),
+            unpruned: AtomicU64::new(0),
         }
     }
 
@@ -61,6 +66,7 @@ impl History {
             is_failing: self.is_failing.load(Ordering::Relaxed),
             age_seconds: self.age_seconds(),
             failures: self.failures.load(Ordering::Relaxed),
+            unpruned_files: self.unpruned.load(Ordering::Relaxed),
         })
     }
 
@@ -107,13 +113,14 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
     // The age of a backup that is dated in the future is unknown, so the next one is due immediately.
     if let Some(age) = newest.and_then(|newest| newest.elapsed().ok()) {
         parts.history.note_good(age);
+        prune_stranded(&node, &parts.history, &files, &schedule).await;
         sleep(schedule.interval.saturating_sub(age)).await;
     }
     loop {
         let path = on_disk(&files, |files| files.unused_path(SystemTime::now())).await;
         let result = back_up(&node, &parts, path.clone(), recipients.as_ref()).await;
         parts.history.is_failing.store(result.is_err(), Ordering::Relaxed);
-        match result {
+        let delay = match result {
             Ok(Head { revision, bytes, .. }) => {
                 parts.history.note_good(Duration::ZERO);
                 info!(node.logger, "wrote a backup and verified it"; "path" => %path.display(), "revision" => revision,
@@ -125,15 +132,38 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
                 if let Err(error) = on_disk(&files, move |files| files.add_and_prune(&path, keep)).await {
                     warn!(node.logger, "cannot remove old backups"; "error" => %error);
                 }
-                sleep(schedule.interval).await;
+                schedule.interval
             }
             Err(why) => {
                 parts.history.failures.fetch_add(1, Ordering::Relaxed);
                 error!(node.logger, "cannot write a backup"; "error" => why, "last_good_seconds_ago" =>
                     parts.history.age_seconds());
-                sleep(limits::BACKUP_RETRY.min(schedule.interval)).await;
+                limits::BACKUP_RETRY.min(schedule.interval)
             }
-        }
+        };
+        // This also follows a failure, which stranded backups may have caused by filling the disk.
+        prune_stranded(&node, &parts.history, &files, &schedule).await;
+        sleep(delay).await;
+    }
+}
+
+/// Prunes the backups of removed members, and reports the old backups that remain.
+async fn prune_stranded(node: &Node, history: &History, files: &BackupFiles, schedule: &Schedule) {
+    let (membership, schedule) = (Membership::clone(node.latest().membership()), schedule.clone());
+    let prune = move |files: &BackupFiles| stranded::prune(files, &membership, &schedule, SystemTime::now());
+    let unpruned = match on_disk(files, prune).await {
+        Ok(unpruned) => unpruned,
+        Err(error) => return warn!(node.logger, "cannot remove old backups"; "error" => %error),
+    };
+    if let Some(error) = unpruned.error {
+        warn!(node.logger, "cannot remove old backups"; "error" => %error);
+    }
+    let count = unpruned.names.len() as u64;
+    if history.unpruned.swap(count, Ordering::Relaxed) != count
+        && let Some(name) = unpruned.names.first()
+    {
+        warn!(node.logger, "found old backups that --backup-keep has not deleted"; "files" => count,
+            "example" => name);
     }
 }
 

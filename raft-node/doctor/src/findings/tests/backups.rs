@@ -102,3 +102,15 @@ fn first_snapshot_may_take_a_minute_unless_it_fails() {
         assert_eq!(find(&cluster(&[Some(&metrics)]), "The continuous backup").0, verdict);
     }
 }
+
+#[test]
+fn backups_that_no_retention_covers_get_a_note() {
+    let metrics = |count| format!("dipper_backup_age_seconds 5\ndipper_backup_unpruned_files {count}");
+    let cluster = cluster(&[Some(&metrics(0)), Some(&metrics(4))]);
+    assert_eq!(find(&cluster, "of m2 holds old backups (4)").0, Verdict::Advice);
+    assert!(
+        all(&cluster)
+            .iter()
+            .all(|finding| !finding.text.contains("of m1 holds"))
+    );
+}

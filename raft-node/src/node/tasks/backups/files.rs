@@ -29,9 +29,27 @@ const ENCRYPTED_SUFFIX: &str = ".db.age";
 #[derive(Clone)]
 pub struct BackupFiles {
     directory: PathBuf,
+    member_id: u64,
     prefix: String,
     /// The suffix of new backups.
     suffix: &'static str,
+}
+
+/// A file of any member in the directory.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Listed {
+    pub name: String,
+    pub member_id: u64,
+    pub time: SystemTime,
+    pub kind: Kind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Backup,
+    Unfinished,
+    /// An encrypted file, while this member does not encrypt. See [`BackupFiles::encrypted`].
+    Ignored,
 }
 
 impl BackupFiles {
@@ -39,6 +57,7 @@ impl BackupFiles {
         let prefix = format!("dipper-{member_id:x}-");
         Self {
             directory,
+            member_id,
             prefix,
             suffix: SUFFIX,
         }
@@ -49,6 +68,24 @@ impl BackupFiles {
     pub fn encrypted(mut self) -> Self {
         self.suffix = ENCRYPTED_SUFFIX;
         self
+    }
+
+    pub fn member_id(&self) -> u64 {
+        self.member_id
+    }
+
+    pub fn path_of(&self, name: &str) -> PathBuf {
+        self.directory.join(name)
+    }
+
+    /// Lists the files of all members, by the time in their names.
+    pub fn list_all(&self) -> io::Result<Vec<Listed>> {
+        let mut listed = Vec::new();
+        for entry in fs::read_dir(&self.directory)? {
+            listed.extend(entry?.file_name().to_str().and_then(|name| self.parse(name)));
+        }
+        listed.sort_by_key(|file| file.time);
+        Ok(listed)
     }
 
     /// Creates the directory, removes unfinished backups, and returns the time in the name of the newest backup. Unlike
@@ -93,10 +130,10 @@ impl BackupFiles {
 
     /// Lists the backups. Those that the order file lacks were written after it, and follow in the order of their
     /// names.
-    fn oldest_first(&self) -> io::Result<Vec<String>> {
+    pub fn oldest_first(&self) -> io::Result<Vec<String>> {
         let mut unlisted = self.file_names()?;
         unlisted.retain(|name| self.time_of(name).is_some());
-        let order = unless_missing(fs::read(self.order_path()))?;
+        let order = unless_missing(fs::read(self.order_path(self.member_id)))?;
         let order = String::from_utf8_lossy(&order);
         let mut names: Vec<_> = order.lines().filter_map(|name| unlisted.take(name)).collect();
         names.extend(unlisted);
@@ -105,15 +142,15 @@ impl BackupFiles {
 
     fn record_order(&self, names: &[String]) -> io::Result<()> {
         if names.is_sorted() {
-            return unless_missing(fs::remove_file(self.order_path()));
+            return unless_missing(fs::remove_file(self.order_path(self.member_id)));
         }
-        let mut file = NewFile::create(&self.order_path())?;
+        let mut file = NewFile::create(&self.order_path(self.member_id))?;
         file.write_all((names.join("\n") + "\n").as_bytes())?;
         file.keep()
     }
 
-    fn order_path(&self) -> PathBuf {
-        self.directory.join(format!(".{}order", self.prefix))
+    pub fn order_path(&self, member_id: u64) -> PathBuf {
+        self.directory.join(format!(".dipper-{member_id:x}-order"))
     }
 
     fn file_names(&self) -> io::Result<BTreeSet<String>> {
@@ -127,12 +164,30 @@ impl BackupFiles {
 
     /// Returns the time in a backup's name, or `None` for any other file, such as a backup that an operator renamed.
     fn time_of(&self, name: &str) -> Option<SystemTime> {
-        let rest = name.strip_prefix(&self.prefix)?;
-        parse_time(rest.strip_suffix(self.suffix).or_else(|| rest.strip_suffix(SUFFIX))?)
+        let file = self.parse(name)?;
+        (file.kind == Kind::Backup).then_some(file.time)
+    }
+
+    fn parse(&self, name: &str) -> Option<Listed> {
+        let (id, rest) = name.strip_prefix("dipper-")?.split_once('-')?;
+        let member_id = u64::from_str_radix(id, 16).ok();
+        let (time, suffix) = rest.split_at(rest.find('.')?);
+        let kind = match suffix {
+            _ if suffix == SUFFIX || suffix == self.suffix => Kind::Backup,
+            ENCRYPTED_SUFFIX => Kind::Ignored,
+            _ if matches!(suffix.strip_suffix(".part"), Some(SUFFIX | ENCRYPTED_SUFFIX)) => Kind::Unfinished,
+            _ => return None,
+        };
+        Some(Listed {
+            name: name.to_owned(),
+            member_id: member_id.filter(|parsed| format!("{parsed:x}") == id)?,
+            time: parse_time(time)?,
+            kind,
+        })
     }
 }
 
-fn unless_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
+pub fn unless_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
         result => result,
