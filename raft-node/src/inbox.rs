@@ -15,8 +15,7 @@ use std::{
 
 use crate::sync::{AtomicU64, Condvar, Instant, Mutex, MutexGuard};
 
-/// A bounded multi-producer queue with one consumer. Threads may take turns as the consumer, but only one may sleep at
-/// a time.
+/// A bounded multi-producer queue with one consumer. Other threads may do the consumer's work while it sleeps.
 pub struct Inbox<T> {
     capacity: usize,
     items: Mutex<Items<T>>,

@@ -4,10 +4,6 @@
 //! shuttle. They must not block or read the time by other means.
 
 pub use std::{
-    sync::{
-        Condvar, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicU64},
-    },
-    thread,
+    sync::{Condvar, Mutex, MutexGuard, atomic::AtomicU64},
     time::Instant,
 };

@@ -162,16 +162,11 @@ impl Condvar {
 
 /// Threads whose timeouts expire on the virtual clock.
 pub mod thread {
-    pub use shuttle::thread::{Builder, JoinHandle, Thread, current};
+    pub use shuttle::thread::{Builder, JoinHandle, current};
 
-    use super::{Condvar, Duration, Instant, Mutex, with_timeout};
+    use super::{Condvar, Duration, Instant, Mutex};
 
-    pub fn park_timeout(timeout: Duration) {
-        let thread = current();
-        with_timeout(timeout, move || thread.unpark(), shuttle::thread::park);
-    }
-
-    /// Blocks for `duration`. Does not park, because that would consume an `unpark`.
+    /// Blocks for `duration`.
     pub fn sleep(duration: Duration) {
         if !duration.is_zero() {
             let began = Instant::now();

@@ -3,8 +3,7 @@
 //! The event loop and the log writer are fakes that check when they are called. Only the disk takes virtual time, so a
 //! lost wake-up makes one of these checks fail even if a timeout later makes up for it:
 //!
-//! - An input is processed, and a deadline is met, without delay. The exception is a log write on the Raft thread,
-//!   which may delay the event loop by up to [`TAKEOVER_WITHIN`].
+//! - An input is processed, and a deadline is met, without delay, however long a log write takes.
 //! - Log tasks run in order, each as soon as it is queued and the previous one is complete.
 //! - MARK, the durable-index file, is updated when it is due.
 //! - A stop ends both threads and loses no log task.
@@ -26,8 +25,7 @@ use handoff::{
         Priority::{Urgent, Weight},
         Unbounded, Wake, WakePolicy,
     },
-    log::LogTask,
-    scheduler::{EventLoop, LogQueue, Scheduler, Writer},
+    scheduler::{EventLoop, Scheduler, Writer, run_log},
     sync::{
         AtomicBool, Instant, explore,
         thread::{self, JoinHandle},
@@ -37,19 +35,13 @@ use shuttle::rand::{Rng as _, thread_rng};
 
 /// Schedules per test.
 const SCHEDULES: usize = 10_000;
-/// Interval at which the log thread polls: the scheduler's `STUCK_AFTER`.
-const POLL: Duration = ms(10);
-/// Maximum time until the log thread takes over from a stalled write. Its first poll may come just too early.
-const TAKEOVER_WITHIN: Duration = POLL.saturating_mul(2);
 /// The event loop's deadline when it has nothing to do.
 const TICK: Duration = ms(500);
 /// The event loop's deadline after [`Input::Delay`].
 const BATCHING_DELAY: Duration = ms(5);
 
 const FAST: Duration = Duration::ZERO;
-/// Duration of a write after which the log thread does the next one.
 const SLOW: Duration = ms(5);
-/// Duration of a write during which the log thread takes over the event loop.
 const STALLED: Duration = ms(30);
 
 const fn ms(milliseconds: u64) -> Duration {
@@ -60,19 +52,19 @@ const fn ms(milliseconds: u64) -> Duration {
 fn no_wake_up_is_lost_on_a_fast_disk() {
     explore(SCHEDULES, || {
         let member = Member::start(&[FAST]);
-        member.serve(const { &[ms(0), ms(0), ms(1), POLL] });
+        member.serve(const { &[ms(0), ms(0), ms(1), ms(10)] });
         member.assert_drained();
         member.stop();
     });
-    assert_event_loop_ran_on(&["grpc", "peer", "raft"]);
+    assert_event_loop_ran_on(&["grpc", "log", "peer", "raft"]);
 }
 
 #[test]
 fn no_wake_up_is_lost_when_writes_are_slow_or_stall() {
     explore(SCHEDULES, || {
         let member = Member::start(&[FAST, SLOW, STALLED, STALLED]);
-        // With these pauses, inputs often arrive at the instant when a takeover begins or a write ends.
-        member.serve(const { &[ms(0), POLL, TAKEOVER_WITHIN, STALLED] });
+        // With these pauses, inputs often arrive at the instant when a write ends.
+        member.serve(const { &[ms(0), SLOW, STALLED] });
         member.assert_drained();
         member.stop();
     });
@@ -98,7 +90,7 @@ fn deferred_input_is_processed_when_an_inline_iteration_ends_the_batching_delay(
 
 #[test]
 fn stop_under_load_ends_both_threads_and_loses_no_log_task() {
-    const PAUSES: &[Duration] = &[ms(0), ms(0), TAKEOVER_WITHIN, STALLED];
+    const PAUSES: &[Duration] = &[ms(0), ms(0), SLOW, STALLED];
     explore(SCHEDULES, || {
         let member = Member::start(&[FAST, STALLED]);
         let producers = member.spawn_producers(PAUSES);
@@ -109,6 +101,12 @@ fn stop_under_load_ends_both_threads_and_loses_no_log_task() {
     assert_event_loop_ran_on(&["grpc", "log", "peer", "raft"]);
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LogTask {
+    Write(usize),
+    Stop,
+}
+
 /// An input of the event loop.
 #[derive(Clone, Copy, Debug)]
 enum Input {
@@ -116,8 +114,6 @@ enum Input {
     Read,
     /// Queues a log write.
     Write,
-    /// Queues a task that only the log thread executes.
-    Truncate,
     /// Like `Write`, but the event loop may choose to sleep through it.
     Forwarded,
     /// Starts a batching delay: the event loop sleeps for a short time only, and through `Forwarded` inputs.
@@ -133,8 +129,6 @@ struct Observed {
     inputs: usize,
     /// The log tasks that have not started, each with the time when it was queued.
     tasks: VecDeque<(LogTask, Instant)>,
-    /// Time until which the latest write on the Raft thread may delay the event loop.
-    loop_blocked_until: Instant,
     /// End of the latest log write.
     disk_busy_until: Instant,
     /// Whether the log was written after the last update of MARK.
@@ -179,7 +173,8 @@ impl Member {
     fn start(latencies: &'static [Duration]) -> Self {
         OBSERVED.take();
         let inbox = Arc::new(Inbox::new(usize::MAX));
-        let (queue, is_stopping) = (Arc::<LogQueue>::default(), Arc::<AtomicBool>::default());
+        let queue = Arc::new(Inbox::new(usize::MAX));
+        let is_stopping = Arc::<AtomicBool>::default();
         let writer = FakeWriter {
             inbox: inbox.clone(),
             latencies,
@@ -194,21 +189,24 @@ impl Member {
             deadline: Instant::now(),
             queued: 0,
         };
-        let scheduler = Arc::new(Scheduler::new(queue, inbox.clone(), writer, event_loop));
+        let scheduler = Arc::new(Scheduler::new(inbox.clone(), event_loop));
         inbox.set_inline_runner(Arc::downgrade(&scheduler) as Weak<dyn InlineRunner>);
-        let raft = scheduler.clone();
+        let tasks = queue.clone();
         Self {
             inbox,
             is_stopping,
-            raft: spawn("raft", move || raft.run_raft()),
-            log: spawn("log", move || scheduler.run_log()),
+            raft: spawn("raft", move || {
+                scheduler.run_raft();
+                queue.push(LogTask::Stop, Unbounded, Wake::Now(Urgent));
+            }),
+            log: spawn("log", move || run_log(&tasks, writer)),
         }
     }
 
     /// Starts a gRPC thread and a peer thread, which push inputs the way the member's do. Each push follows one of
     /// `pauses`.
     fn spawn_producers(&self, pauses: &'static [Duration]) -> [JoinHandle<()>; 2] {
-        const INPUTS: &[Input] = &[Input::Read, Input::Write, Input::Write, Input::Truncate, Input::Delay];
+        const INPUTS: &[Input] = &[Input::Read, Input::Write, Input::Write, Input::Delay];
         let inbox = self.inbox.clone();
         let grpc = spawn("grpc", move || {
             for _ in 0..3 {
@@ -262,7 +260,7 @@ impl Member {
 /// An event loop that uses the inbox and the log queue the way `RaftLoop` does.
 struct FakeLoop {
     inbox: Arc<RaftInbox>,
-    queue: Arc<LogQueue>,
+    queue: Arc<Inbox<LogTask>>,
     is_stopping: Arc<AtomicBool>,
     /// Whether the last iteration chose to sleep through [`Input::Forwarded`].
     defers_forwarded: bool,
@@ -278,21 +276,20 @@ impl EventLoop for FakeLoop {
         RUNNERS.with_borrow_mut(|runners| runners.insert(thread_name()));
         let mut inputs = Vec::new();
         self.inbox.take(&mut inputs);
-        let blocked_until = OBSERVED.with_borrow(|observed| observed.loop_blocked_until);
-        assert_not_after(self.deadline.max(blocked_until), format_args!("the planned iteration"));
+        assert_not_after(self.deadline, format_args!("the planned iteration"));
         let (mut sleep, mut policy) = (TICK, WakePolicy::NONE);
         for (input, pushed_at) in inputs {
             if !(self.defers_forwarded && matches!(input, Input::Forwarded)) {
-                assert_not_after(pushed_at.max(blocked_until), format_args!("input {input:?}"));
+                assert_not_after(pushed_at, format_args!("input {input:?}"));
             }
             OBSERVED.with_borrow_mut(|observed| observed.inputs -= 1);
             match input {
                 Input::Read | Input::Persisted => {}
-                Input::Write | Input::Forwarded => self.enqueue(LogTask::Write),
-                Input::Truncate => self.enqueue(LogTask::Truncate),
+                Input::Write | Input::Forwarded => self.enqueue(),
                 Input::Delay => (sleep, policy.weight_min) = (BATCHING_DELAY, usize::MAX),
             }
         }
+        self.queue.announce();
         (self.deadline, self.defers_forwarded) = (Instant::now() + sleep, policy != WakePolicy::NONE);
         self.inbox.plan_sleep(self.deadline, policy);
         true
@@ -300,11 +297,11 @@ impl EventLoop for FakeLoop {
 }
 
 impl FakeLoop {
-    fn enqueue(&mut self, kind: fn(usize) -> LogTask) {
+    fn enqueue(&mut self) {
         self.queued += 1;
-        let task = kind(self.queued);
+        let task = LogTask::Write(self.queued);
         OBSERVED.with_borrow_mut(|observed| observed.tasks.push_back((task, Instant::now())));
-        self.queue.push(task);
+        self.queue.push(task, Unbounded, Wake::Batched(Urgent));
     }
 }
 
@@ -317,17 +314,18 @@ struct FakeWriter {
 }
 
 impl Writer for FakeWriter {
+    type Task = LogTask;
+
     fn execute(&mut self, mut tasks: Vec<LogTask>) -> bool {
         let stops = tasks.pop_if(|task| *task == LogTask::Stop).is_some();
-        let (latency, is_raft) = (choose(self.latencies), thread_name() == "raft");
+        if tasks.is_empty() {
+            return !stops;
+        }
+        let latency = choose(self.latencies);
         OBSERVED.with_borrow_mut(|observed| {
             for task in &tasks {
                 let (next, queued_at) = observed.tasks.pop_front().unwrap();
                 assert_eq!(*task, next, "log tasks are out of order");
-                assert!(
-                    !is_raft || matches!(task, LogTask::Write(_)),
-                    "{task:?} on the Raft thread"
-                );
                 assert_not_after(
                     queued_at.max(observed.disk_busy_until),
                     format_args!("log task {task:?}"),
@@ -335,25 +333,26 @@ impl Writer for FakeWriter {
             }
             observed.disk_busy_until = Instant::now() + latency;
             observed.needs_mark = true;
-            if is_raft {
-                observed.loop_blocked_until = Instant::now() + latency.min(TAKEOVER_WITHIN);
-            }
         });
         thread::sleep(latency);
         for _ in tasks {
-            push(&self.inbox, Input::Persisted, Wake::Now(Urgent));
+            push(&self.inbox, Input::Persisted, Wake::Inline(Urgent));
         }
         !stops
     }
 
-    fn mark_if_due(&mut self) -> bool {
+    fn maintain(&mut self) -> Duration {
         OBSERVED.with_borrow_mut(|observed| {
             let due = self.marked_at + self.mark_every;
             if observed.needs_mark && Instant::now() >= due {
-                assert_not_after(due.max(observed.disk_busy_until) + POLL, format_args!("MARK"));
+                assert_not_after(due.max(observed.disk_busy_until), format_args!("MARK"));
                 (observed.needs_mark, self.marked_at) = (false, Instant::now());
             }
-            !observed.needs_mark
+            if observed.needs_mark {
+                due.saturating_duration_since(Instant::now())
+            } else {
+                TICK
+            }
         })
     }
 }

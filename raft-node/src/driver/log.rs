@@ -8,8 +8,6 @@
 //!   3 kv/ACTIVE switched             redo 4
 //!   4 log reset, intent cleared      none; the old state is removed
 //! ```
-//!
-//! `scheduler.rs` decides which thread writes.
 
 use std::{
     sync::{Arc, atomic::Ordering, mpsc},
@@ -22,7 +20,7 @@ use replica::{
     log::{EntryId, InstallIntent, Log, LogWrite},
 };
 
-use super::{ApplyTask, Published, RaftInbox, apply::Installed, log_flush_policy::LogFlushPolicy};
+use super::{ApplyTask, Published, RaftInbox, apply::Installed, log_flush_policy::LogFlushPolicy, scheduler::Writer};
 use crate::{
     allocator,
     inbox::{Inbox, Priority::Urgent, Unbounded, Wake},
@@ -30,6 +28,8 @@ use crate::{
 
 /// Maximum time by which the durable-index file (MARK) lags the fsynced log under load.
 const MARK_EVERY: Duration = Duration::from_millis(100);
+/// How long the log thread sleeps when MARK is up to date and no task arrives.
+const IDLE_SLEEP: Duration = Duration::from_secs(1);
 
 /// A task for the log writer. The queue stays short because the replica bounds unpersisted entries.
 pub enum LogTask {
@@ -37,15 +37,6 @@ pub enum LogTask {
     Truncate(EntryId),
     Install(Install),
     Stop,
-}
-
-/// An executor of log tasks.
-pub trait Writer {
-    /// Executes all tasks. Returns false after [`LogTask::Stop`].
-    fn execute(&mut self, tasks: Vec<LogTask>) -> bool;
-
-    /// Updates the durable-index file (MARK) if an update is due. Returns whether the file is up to date.
-    fn mark_if_due(&mut self) -> bool;
 }
 
 /// Writes the log and reports completed writes.
@@ -60,6 +51,8 @@ pub struct LogWriter<L: Log> {
 }
 
 impl<L: Log> Writer for LogWriter<L> {
+    type Task = LogTask;
+
     fn execute(&mut self, tasks: Vec<LogTask>) -> bool {
         let mut groups: Vec<LogWrite> = Vec::new();
         let mut number = 0;
@@ -87,7 +80,7 @@ impl<L: Log> Writer for LogWriter<L> {
         true
     }
 
-    fn mark_if_due(&mut self) -> bool {
+    fn maintain(&mut self) -> Duration {
         if !self.is_marked && self.marked_at.elapsed() >= MARK_EVERY {
             self.log.mark();
             self.published.log_bytes.store(self.log.bytes(), Ordering::Relaxed);
@@ -98,7 +91,11 @@ impl<L: Log> Writer for LogWriter<L> {
         if self.flush_policy.take_due(is_short_of_space, Instant::now()) {
             self.log.settle();
         }
-        self.is_marked
+        if self.is_marked {
+            IDLE_SLEEP
+        } else {
+            MARK_EVERY.saturating_sub(self.marked_at.elapsed())
+        }
     }
 }
 
@@ -129,7 +126,7 @@ impl<L: Log> LogWriter<L> {
         }
         groups.clear();
         self.raft
-            .push(Input::Persisted { number }, Unbounded, Wake::Now(Urgent));
+            .push(Input::Persisted { number }, Unbounded, Wake::Inline(Urgent));
     }
 
     fn install(&mut self, install: Install) {

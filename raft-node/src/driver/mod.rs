@@ -6,10 +6,9 @@
 //!                            |                      |
 //!                            +--frames--> peers     +--View, wake-ups, outcomes--> grpc
 //! ```
-//! Consensus never waits for a slow fsync or for apply. The Raft thread does fast log writes itself, and the log thread
-//! takes over the event loop if such a write stalls (`scheduler.rs`). Apply never waits for a flush (`flusher.rs`).
-//! Everything queued while a thread was busy forms its next batch. The replica makes all decisions, including batching
-//! delays, and the driver only executes them.
+//! Consensus never waits for an fsync or for apply, and apply never waits for a flush (`flusher.rs`). Other threads may
+//! run an iteration for the sleeping Raft thread (`scheduler.rs`). Everything queued while a thread was busy forms its
+//! next batch. The replica makes all decisions, including batching delays, and the driver only executes them.
 
 mod apply;
 mod flush_policy;
@@ -44,10 +43,10 @@ use tokio::sync::watch;
 
 use self::{
     apply::ApplyThread,
-    log::LogWriter,
+    log::{LogTask, LogWriter},
     outcomes::Outcomes,
     raft_loop::RaftLoop,
-    scheduler::{LogQueue, Scheduler},
+    scheduler::Scheduler,
 };
 pub use self::{
     apply::{ApplyTask, Slow},
@@ -114,15 +113,14 @@ impl Driver {
             is_marked: true,
             flush_policy: log_flush_policy::LogFlushPolicy::new(Instant::now()),
         };
-        let log_queue = Arc::new(LogQueue::default());
-        let parker = Arc::clone(&parts.inbox);
+        let log_inbox = Arc::new(Inbox::new(usize::MAX));
         let inbox = Arc::clone(&parts.inbox);
         let raft_loop = RaftLoop {
             replica: parts.replica,
             inbox: parts.inbox,
             inputs: Vec::new(),
             outcomes: Outcomes::default(),
-            log: Arc::clone(&log_queue),
+            log: Arc::clone(&log_inbox),
             apply: Arc::clone(&apply_inbox),
             peers: parts.peers,
             published: parts.published,
@@ -134,19 +132,20 @@ impl Driver {
             stopping,
             logger: parts.logger,
         };
-        let scheduler = Arc::new(Scheduler::new(log_queue, parker, writer, raft_loop));
+        let scheduler = Arc::new(Scheduler::new(Arc::clone(&inbox), raft_loop));
         let runner = Arc::downgrade(&scheduler);
         inbox.set_inline_runner(runner as Weak<dyn InlineRunner>);
-        let raft = Arc::clone(&scheduler);
+        let log_tasks = Arc::clone(&log_inbox);
         Ok(Self {
             raft: spawn("raft", move || {
                 host::priority::raise_priority();
-                raft.run_raft();
+                scheduler.run_raft();
+                log_inbox.push(LogTask::Stop, Unbounded, Wake::Now(Urgent));
                 apply_inbox.push(ApplyTask::Stop, Unbounded, Wake::Now(Urgent));
             })?,
             log: spawn("log", move || {
                 host::priority::raise_priority();
-                scheduler.run_log();
+                scheduler::run_log(&log_tasks, writer);
             })?,
             apply: spawn("apply", move || apply.run())?,
             stop,

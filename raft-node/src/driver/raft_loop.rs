@@ -15,12 +15,7 @@ use replica::{Committed, Input, MemberId, Output, RaftStatus, Replica, SnapshotT
 use slog::{Logger, info, warn};
 use tokio::sync::watch;
 
-use super::{
-    ApplyTask, Outcome, Published, RaftInbox, Waiter,
-    log::LogTask,
-    outcomes::Outcomes,
-    scheduler::{EventLoop, LogQueue},
-};
+use super::{ApplyTask, Outcome, Published, RaftInbox, Waiter, log::LogTask, outcomes::Outcomes, scheduler::EventLoop};
 use crate::{
     ending::End,
     inbox::{Inbox, Priority::Urgent, Unbounded, Wake, WakePolicy},
@@ -36,7 +31,7 @@ pub struct RaftLoop {
     pub inbox: Arc<RaftInbox>,
     pub inputs: Vec<Input<Waiter>>,
     pub outcomes: Outcomes,
-    pub log: Arc<LogQueue>,
+    pub log: Arc<Inbox<LogTask>>,
     pub apply: Arc<Inbox<ApplyTask>>,
     pub peers: Arc<PeerNet>,
     pub published: Arc<Published>,
@@ -109,13 +104,13 @@ impl RaftLoop {
             self.apply.push(task, Unbounded, Wake::Batched(Urgent));
         }
         for write in output.writes {
-            self.log.push(LogTask::Write(write));
+            self.log.push(LogTask::Write(write), Unbounded, Wake::Batched(Urgent));
         }
         for (waiter, answer) in output.answers {
             self.outcomes.add(waiter, Outcome::Answered(answer));
         }
         if let Some(to) = output.truncate {
-            self.log.push(LogTask::Truncate(to));
+            self.log.push(LogTask::Truncate(to), Unbounded, Wake::Batched(Urgent));
         }
         for snapshot in output.send_snapshots {
             self.send_snapshot(snapshot);
@@ -133,8 +128,10 @@ impl RaftLoop {
         if let Some(install) = output.install {
             self.published.installing.store(1, Ordering::Relaxed);
             info!(self.logger, "installing snapshot"; "index" => install.at.index);
-            self.log.push(LogTask::Install(install));
+            self.log
+                .push(LogTask::Install(install), Unbounded, Wake::Batched(Urgent));
         }
+        self.log.announce();
         if let Some(members) = output.members {
             let others = members.members.iter();
             let others = others.map(|member| (member.id, member.peer_urls.clone())).collect();
