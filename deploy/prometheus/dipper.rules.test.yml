@@ -281,6 +281,17 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="dipperNoSpace", alertstate="firing", severity="critical", job="etcd", server_id="a1", alarm_type="NOSPACE"}', value: 1}
 
+  - name: a member with a full disk is paused
+    interval: 1m
+    input_series:
+      - {series: 'dipper_paused{job="etcd", instance="m1:2379"}', values: '1x60'}
+      - {series: 'dipper_catching_up{job="etcd", instance="m1:2379"}', values: '1x60'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="dipperMemberPaused", alertstate="firing", severity="warning", job="etcd", instance="m1:2379"}', value: 1}
+
   - name: the state of a member is wrong
     interval: 1m
     input_series:

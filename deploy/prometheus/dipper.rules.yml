@@ -49,7 +49,7 @@ groups:
             port and theirs.
 
       - alert: dipperMemberBehind
-        expr: dipper_catching_up == 1
+        expr: dipper_catching_up == 1 unless dipper_paused == 1
         # Long enough for a snapshot transfer.
         for: 10m
         labels:
@@ -279,8 +279,19 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $labels.instance }} can use only {{ $value | humanizePercentage }} more of its disk"
           description: >-
-            After that, the cluster rejects writes that add data. Free space or enlarge the disk of --data-dir or --wal-dir
-            (docs/reference/failures.md#disk-space).
+            After that, the member pauses, or the cluster rejects writes that add data if most disks are full. Free space or
+            enlarge the disk of --data-dir or --wal-dir (docs/reference/failures.md#disk-space).
+
+      - alert: dipperMemberPaused
+        expr: dipper_paused == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }}: member {{ $labels.instance }} is paused, because its disk is full"
+          description: >-
+            It stores no new writes, so the cluster has lost its redundancy or a part of it. Free the space that
+            `dipperctl doctor` names, and the member resumes (docs/reference/failures.md#a-paused-member).
 
       - alert: dipperLeasesCannotExpire
         expr: max without (instance) (dipper_leases_postponed) > 0
@@ -290,7 +301,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $value }} leases cannot expire"
           description: >-
-            A member lacks the disk space to delete their keys, so those keys outlive their TTL. Free space or enlarge the
+            No quorum has the disk space to delete their keys, so those keys outlive their TTL. Free space or enlarge the
             disk (docs/reference/failures.md#disk-space).
 
   - name: dipper-alarms

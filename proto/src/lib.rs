@@ -92,6 +92,14 @@ impl From<node::peer_frame::Body> for node::PeerFrame {
     }
 }
 
+impl node::Room {
+    /// Room for any write.
+    pub const UNLIMITED: Self = Self {
+        accepts_puts: true,
+        delete_bytes: u64::MAX,
+    };
+}
+
 impl From<node::command::Op> for node::Command {
     /// Creates a command that is not attributed to any user or client.
     fn from(op: node::command::Op) -> Self {

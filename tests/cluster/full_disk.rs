@@ -3,6 +3,7 @@
 
 mod deletes;
 mod file_systems;
+mod quorum;
 
 use std::{
     fs,
@@ -127,8 +128,8 @@ fn await_idle(disk: &SmallDisk) {
     });
 }
 
-/// Waits until the disk is idle, then fills it until `left_bytes` remain free. The wait is needed because the member
-/// exits if the disk fills up during a flush.
+/// Waits until the disk is idle, then fills it until `left_bytes` remain free. Without the wait, the member's own
+/// flushes would change what is left.
 fn fill_when_idle(disk: &SmallDisk, left_bytes: u64) {
     await_idle(disk);
     disk.fill(left_bytes);
@@ -271,22 +272,23 @@ fn three_on(mebibytes: [u64; 3]) -> (Cluster, Vec<SmallDisk>) {
 
 #[test]
 #[ignore = "make test-faults: needs root to mount a small disk"]
-fn puts_are_rejected_before_a_followers_smaller_disk_runs_out() {
-    let (mut cluster, _disks) = three_on([4 * DISK_MEBIBYTES, 4 * DISK_MEBIBYTES, DISK_MEBIBYTES]);
-    // Elect a leader among the first two members, so that the member with the small disk is a follower.
-    (0..2).for_each(|i| cluster.restart(i));
-    let leader = cluster.await_leader(ROOM_WITHIN);
-    cluster.restart(2);
+fn members_with_equal_disks_reject_puts_and_can_all_delete() {
+    let (mut cluster, _disks) = three_on([DISK_MEBIBYTES; 3]);
+    (0..3).for_each(|i| cluster.restart(i));
     cluster.await_ready(ROOM_WITHIN).unwrap();
-    let rpc = cluster.rpc(leader);
-    for _ in 0..3 {
-        fill(&rpc, 0, 1_000_000);
+    cluster.await_version();
+    for i in 0..3 {
+        let rpc = cluster.rpc(i);
+        // The members free their space at different times, so the last of them may pause for a moment.
+        let is_refused = |number| put(&rpc, number, 1, 1_000_000).is_err_and(|status| status.message() == FULL);
+        assert!((0..100 * DISK_MEBIBYTES).any(is_refused), "the disks are never full");
+        WAIT.until("no member is paused", || {
+            (0..3).all(|i| cluster.metric(i, "dipper_paused") < 1.0)
+        });
         delete_all(&rpc);
         compact(&rpc);
         WAIT.until("a put works after the delete", || rpc.put(b"after", b"v").is_ok());
     }
-    let small = cluster.member_mut(2);
-    assert!(small.exited().is_none(), "{}", small.log_tail());
 }
 
 #[test]

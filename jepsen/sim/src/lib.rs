@@ -14,7 +14,8 @@
 //!     auto        automatic membership, for seeds from `AUTO_SEEDS`
 //!     repairs     its faults: wiped and damaged disks, and changes of size
 //!     restores    rolled-back disks and quorums, and the operator who recovers a lost quorum
-//!     zones       data centres and leader placement, for seeds from `ZONE_SEEDS`; slow members, from `SLOW_SEEDS`
+//!     zones       data centres and leader placement, for seeds from `ZONE_SEEDS`; slow members, from `SLOW_SEEDS`;
+//!                 disks that fill up, from `DISK_SEEDS`
 //!     long_leases leases that outlast elections and restarts, for seeds from `LEASE_SEEDS`
 //!     judge       the 21 invariants, after every event
 //!     renewals    a renewal that reaches the leader in time keeps its lease alive
@@ -98,6 +99,8 @@ pub const AUTO_SEEDS: u64 = 1_000_000;
 pub const ZONE_SEEDS: u64 = 2_000_000;
 /// The first seed that runs with slow members instead.
 pub const SLOW_SEEDS: u64 = 3_000_000;
+/// The first seed that runs with disks that fill up instead.
+pub const DISK_SEEDS: u64 = 4_000_000;
 /// The first seed that runs with long leases instead. All higher seeds do too.
 pub const LEASE_SEEDS: u64 = 5_000_000;
 
@@ -197,8 +200,13 @@ pub fn run(plan: &Plan) -> RunResult {
     let mut swarm = Swarm::of(&mut rng);
     let slow_case = plan.seed.checked_sub(SLOW_SEEDS).filter(|_| plan.world.is_none());
     let has_long_leases = plan.seed >= LEASE_SEEDS && plan.world.is_none();
+    let has_full_disks = (DISK_SEEDS..LEASE_SEEDS).contains(&plan.seed) && plan.world.is_none();
     if has_long_leases {
         swarm.prepare_for_long_leases(&mut rng);
+    } else if has_full_disks {
+        swarm.prepare_for_slow_members(&mut rng);
+        // With the shorter log, a paused member needs a snapshot.
+        swarm.catch_up = rng.pick(&[5, 1_000]);
     } else if slow_case.is_some() {
         swarm.prepare_for_slow_members(&mut rng);
     } else if plan.seed >= ZONE_SEEDS && plan.world.is_none() {
@@ -230,6 +238,8 @@ pub fn run(plan: &Plan) -> RunResult {
     world.schedule_restores(plan.faulty);
     if has_long_leases {
         world.check_long_leases();
+    } else if has_full_disks {
+        world.check_full_disks();
     } else if let Some(case) = slow_case {
         world.check_slow_members(case);
     } else {

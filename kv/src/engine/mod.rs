@@ -7,18 +7,21 @@
 //! `codec` compresses large values, `checkpoint` reads the applied index from written files, and `file_error` tells
 //! damaged files from operating system failures.
 //!
-//! Reads and writes panic on a disk error instead of returning it, so a caller cannot ignore one.
+//! Reads and writes panic on a disk error instead of returning it, so a caller cannot ignore one. On a full disk, the
+//! writes of a running member wait instead (`space_wait`).
 
 mod checkpoint;
 pub(crate) mod codec;
 mod file_error;
 pub mod memory;
 pub mod rocks;
+mod space_wait;
 
 pub(crate) use self::file_error::corrupt;
 pub use self::{
     checkpoint::{checkpoint, flushed, members},
     file_error::FileError,
+    space_wait::{SpaceWait, WhenFull, is_disk_full},
 };
 use bytes::Bytes;
 use std::{

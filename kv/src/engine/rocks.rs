@@ -3,8 +3,8 @@
 //! The Raft log is the only log. Writes skip RocksDB's WAL, and `atomic_flush` keeps the column families consistent on
 //! disk. After a crash the engine reopens at a batch boundary, and the Raft log is replayed from there.
 //!
-//! A failed read, write or flush panics with RocksDB's message, which names the file. A write is never retried. No
-//! other module in this crate uses RocksDB directly.
+//! A failed read, write or flush panics with RocksDB's message, which names the file. Only a full disk is waited out
+//! (`space_wait`). No other module in this crate uses RocksDB directly.
 
 mod blob_gc;
 mod collector;
@@ -26,7 +26,7 @@ use self::{
     db::{DB, column, columns, copied, failed},
     snapshot::SnapshotGate,
 };
-use super::{Batch, Engine, Family, FileError, ObsoleteFiles, Op};
+use super::{Batch, Engine, Family, FileError, ObsoleteFiles, Op, SpaceWait, WhenFull, is_disk_full};
 use bytes::Bytes;
 use rocksdb::{
     FlushOptions, LiveFile, Options, ReadOptions, ReadTier, WaitForCompactOptions, WriteBatch, WriteOptions,
@@ -41,9 +41,6 @@ pub const COMPACTION_FILES_MAX: u64 = 12;
 const OBSOLETE_DIRECTORY: &str = "void";
 /// Number of bytes that one step of checksum verification reads.
 const VERIFY_STEP_BYTES: usize = 8 << 20;
-/// Number of bytes by which RocksDB preallocates the MANIFEST. It is small because every startup creates a new
-/// MANIFEST, even on a full disk.
-pub const MANIFEST_STEP_BYTES: usize = 64 << 10;
 /// Open-file limit for a checkpoint, from which only one record is read.
 const CHECKPOINT_OPEN_FILES_MAX: i32 = 20;
 
@@ -61,8 +58,6 @@ pub struct RocksOptions {
     pub open_files_max: Option<i32>,
     /// Threads for flushes and compactions.
     pub background_jobs: i32,
-    /// Whether RocksDB may preallocate its files.
-    pub allows_fallocate: bool,
 }
 
 impl Default for RocksOptions {
@@ -73,7 +68,6 @@ impl Default for RocksOptions {
             file_bytes: 64 << 20,
             open_files_max: None,
             background_jobs: 2,
-            allows_fallocate: true,
         }
     }
 }
@@ -96,6 +90,7 @@ pub struct RocksEngine {
     flush_gate: Arc<SnapshotGate>,
     /// Number of bytes that a scan reads with one iterator.
     scan_step_bytes: usize,
+    when_full: WhenFull,
 }
 
 impl RocksEngine {
@@ -137,6 +132,35 @@ impl RocksEngine {
             families: from.families + 1,
             key: Vec::new(),
         }))
+    }
+
+    /// Makes this instance wait for space when its disk is full, instead of panicking.
+    pub fn wait_when_full(&self, wait: &SpaceWait) {
+        self.when_full.wait(wait);
+    }
+
+    /// Returns the size of the memtables, which their flush will write.
+    pub fn memtable_bytes(&self) -> u64 {
+        let bytes = |family| self.property(family, "rocksdb.cur-size-all-mem-tables");
+        Family::KNOWN.into_iter().map(bytes).sum()
+    }
+
+    /// Runs an `operation` that writes, and repeats it while the disk is full.
+    fn with_space<T>(&self, operation: impl FnMut() -> Result<T, rocksdb::Error>) -> Result<T, rocksdb::Error> {
+        self.when_full
+            .run(|error: &rocksdb::Error| is_disk_full(error.as_ref()), operation)
+    }
+
+    /// Fails while RocksDB refuses writes after an error. Call it before a flush or a compaction: RocksDB would queue
+    /// the flush without running it, and its recovery would wait for that queue for ever.
+    fn check_running(&self) -> Result<(), rocksdb::Error> {
+        self.write_rows(WriteBatch::default())
+    }
+
+    fn write_rows(&self, rows: WriteBatch) -> Result<(), rocksdb::Error> {
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        self.db.write_opt(rows, &options)
     }
 
     fn live_files(&self) -> Vec<LiveFile> {
@@ -187,17 +211,17 @@ impl Engine for RocksEngine {
 
     fn write(&self, batch: &Batch) {
         let columns: Vec<_> = columns(&self.db).map(|(_, column)| column).collect();
-        let mut rows = WriteBatch::with_capacity_bytes(batch.ops().iter().map(op_bytes).sum());
-        for op in batch.ops() {
-            match op {
-                Op::Put(family, key, value) => rows.put_cf(&columns[*family as usize], key, value),
-                Op::Delete(family, key) => rows.delete_cf(&columns[*family as usize], key),
+        let write = || {
+            let mut rows = WriteBatch::with_capacity_bytes(batch.ops().iter().map(op_bytes).sum());
+            for op in batch.ops() {
+                match op {
+                    Op::Put(family, key, value) => rows.put_cf(&columns[*family as usize], key, value),
+                    Op::Delete(family, key) => rows.delete_cf(&columns[*family as usize], key),
+                }
             }
-        }
-        let mut options = WriteOptions::default();
-        options.disable_wal(true);
-        self.db
-            .write_opt(rows, &options)
+            self.write_rows(rows)
+        };
+        self.with_space(write)
             .unwrap_or_else(|error| failed("writing the state", &error));
     }
 
@@ -205,8 +229,12 @@ impl Engine for RocksEngine {
         let families: Vec<_> = columns(&self.db).map(|(_, column)| column).collect();
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        self.flush_gate
-            .close_during(|| self.db.flush_cfs_opt(&families.iter().collect::<Vec<_>>(), &options))
+        let flush = || {
+            self.check_running()?;
+            self.flush_gate
+                .close_during(|| self.db.flush_cfs_opt(&families.iter().collect::<Vec<_>>(), &options))
+        };
+        self.with_space(flush)
             .unwrap_or_else(|error| failed("flushing the state", &error));
         self.update_flush_gate();
     }
@@ -225,7 +253,10 @@ impl Engine for RocksEngine {
     fn prepare_reclaim(&self, family: Family, last: &[u8]) {
         let obsolete = self.db.path().join(OBSOLETE_DIRECTORY);
         if !obsolete.is_dir() {
-            fs::create_dir(&obsolete).unwrap_or_else(|error| panic!("cannot make {}: {error}", obsolete.display()));
+            let is_full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
+            self.when_full
+                .run(is_full, || fs::create_dir(&obsolete))
+                .unwrap_or_else(|error| panic!("cannot make {}: {error}", obsolete.display()));
         }
         let files = self.live_files();
         // RocksDB does not drop level-0 files.
@@ -242,9 +273,11 @@ impl Engine for RocksEngine {
 
     fn reclaim(&self, family: Family, last: &[u8]) -> ObsoleteFiles {
         self.prepare_reclaim(family, last);
-        self.db
-            .delete_file_in_range_cf(&column(&self.db, family), &[][..], last)
-            .unwrap_or_else(|error| failed(format_args!("dropping files of {}", family.name()), &error));
+        self.with_space(|| {
+            self.db
+                .delete_file_in_range_cf(&column(&self.db, family), &[][..], last)
+        })
+        .unwrap_or_else(|error| failed(format_args!("dropping files of {}", family.name()), &error));
         if family == Family::Ev {
             self.collector.reclaim_events(last);
         }
@@ -263,7 +296,10 @@ impl Engine for RocksEngine {
     }
 
     fn checkpoint(&self, directory: &Path) -> Result<(), String> {
-        let create = || Checkpoint::new(&self.db)?.create_checkpoint(directory);
+        let create = || {
+            self.check_running()?;
+            Checkpoint::new(&self.db)?.create_checkpoint(directory)
+        };
         // A checkpoint begins with a flush.
         let created = self.flush_gate.close_during(create);
         self.update_flush_gate();

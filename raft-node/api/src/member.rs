@@ -113,6 +113,8 @@ pub struct ClusterStatus {
     pub is_behind: bool,
     /// Whether this member is behind, but has no lag at present.
     pub is_recovering: bool,
+    /// Whether this member takes no entries for lack of disk space.
+    pub is_paused: bool,
     /// The Raft term.
     pub term: u64,
     /// The random ID of the last term in this member's log, or 0. No other cluster has the same.
@@ -121,7 +123,7 @@ pub struct ClusterStatus {
     pub round_trip: Duration,
     /// Index of the last entry in this member's log.
     pub raft_index: u64,
-    /// Whether free space is so low that writes that add data must be rejected.
+    /// Whether no quorum has disk space for writes that add data, so that they must be rejected.
     pub disk_full: bool,
     /// Whether this member has caught up with a current leader's commit index since startup. While this is `false`, a
     /// local read could return older data than the member served before it restarted.

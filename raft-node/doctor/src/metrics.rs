@@ -68,6 +68,11 @@ impl Metrics {
         self.get("dipper_catching_up") > Some(0.0)
     }
 
+    /// Returns whether the member takes no entries, because its disk is full.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.get("dipper_paused") > Some(0.0)
+    }
+
     /// Returns the IDs of the peers to which the member has a Raft connection.
     pub(crate) fn connected_peers(&self) -> impl Iterator<Item = u64> {
         self.peers().filter_map(|(id, is_connected)| is_connected.then_some(id))

@@ -37,7 +37,8 @@ use crate::{
 
 const ACTIVE: &str = "ACTIVE";
 pub(crate) const FIRST: &str = "state-0";
-const INCOMING: &str = "incoming";
+/// The subdirectory in which snapshots arrive.
+pub const INCOMING: &str = "incoming";
 const OUTGOING: &str = "outgoing-";
 const OBSOLETE: &str = "void-";
 
@@ -347,7 +348,6 @@ pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares, memory:
             open_files_max: Shares::of_this_process().state_files,
             // With fewer than 8 background jobs, RocksDB reserves exactly one job for flushes.
             background_jobs: 1 + disk.compactions as i32,
-            allows_fallocate: disk.allows_fallocate,
         },
         store: memory.limit(store),
         flush_pause: limits::FLUSH_PAUSE / 8 * eighths as u32,

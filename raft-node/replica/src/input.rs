@@ -7,7 +7,7 @@ use kv::LeaseChange;
 use proto::node::{Command, Membership, PeerFrame, PeerRequest, peer_frame::Body, peer_request::Body as RequestBody};
 use raft::eraftpb::MessageType;
 
-use crate::{log::EntryId, member_id::MemberId, time::Time};
+use crate::{disk_space::DiskSpace, log::EntryId, member_id::MemberId, time::Time};
 
 /// An event for a replica. `W` is an opaque handle for a waiting request, which the replica returns with the response.
 pub enum Input<W> {
@@ -41,6 +41,8 @@ pub enum Input<W> {
         waiter: W,
         deadline: Time,
     },
+    /// A new measurement of this member's disks.
+    DiskSpace(DiskSpace),
     /// A frame from a peer.
     Frame { from: MemberId, frame: PeerFrame },
     /// A peer responded to a ping after `time`.
@@ -106,7 +108,11 @@ pub fn forwarded_writes(frame: &PeerFrame) -> usize {
 /// Returns whether `frame` is a heartbeat response. Handling such a frame can be deferred to the next tick, unless a
 /// read is waiting for the response.
 pub fn is_heartbeat_response_frame(frame: &PeerFrame) -> bool {
+    has_message(frame, MessageType::MsgHeartbeatResponse)
+}
+
+/// Returns whether `frame` holds a Raft message of type `kind`.
+pub(crate) fn has_message(frame: &PeerFrame, kind: MessageType) -> bool {
     // The message type is the first protobuf field (tag byte 8), so there is no need to decode the message.
-    let answer = [8, MessageType::MsgHeartbeatResponse as u8];
-    matches!(&frame.body, Some(Body::Raft(message)) if message.starts_with(&answer))
+    matches!(&frame.body, Some(Body::Raft(message)) if message.starts_with(&[8, kind as u8]))
 }

@@ -28,6 +28,7 @@
 pub mod auto;
 mod config;
 mod consensus;
+mod disk_space;
 mod elections;
 mod input;
 pub mod limits;
@@ -49,6 +50,7 @@ mod time;
 
 pub use config::{Derived, QueueBytes, ReplicaConfig};
 pub use consensus::{codec::decode_message, extend_with_log};
+pub use disk_space::{DiskSpace, FreeSpace, PAUSE_FREE_BYTES, Pause};
 pub use elections::{
     timing::{request_timeout, scale_timeout},
     unanimous::{Standing, unanimous_term},
@@ -62,7 +64,7 @@ pub use membership::{
 pub use mix::mix;
 pub use output::{Answer, Committed, Install, LEASE_UNDECIDED, Outgoing, Output, SnapshotToSend, Watermarks, Write};
 pub use recovery::{check_log_continues, log_start_after_install, recover, replay, replay_changes_members_or_alarms};
-pub use replica::Replica;
+pub use replica::{PAUSED, Replica};
 pub use replication::{
     history::{Kinship, kinship},
     rollback::{covers, has_lost},

@@ -2,9 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use proto::node::Lineage;
+use proto::node::{Lineage, Room};
 
-use crate::member_id::MemberId;
+use crate::{disk_space::Pause, member_id::MemberId};
 
 /// A copy of a replica's status, updated once per step. Metrics and health checks read it directly.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,6 +43,12 @@ pub struct RaftStatus {
     pub is_behind: bool,
     /// Whether this member is behind, but has no lag at present.
     pub is_recovering: bool,
+    /// The writes for which a quorum has disk space.
+    pub room: Room,
+    /// Set while this member takes no entries for lack of disk space. It is then also behind.
+    pub pause: Option<Pause>,
+    /// The followers that are paused or unreachable. Only set on the leader.
+    pub absent_followers: Vec<MemberId>,
     /// Number of leader elections observed. Losing contact with a leader and regaining it does not count.
     pub leader_changes: u64,
     /// Number of elections observed that a leadership transfer started. A learner observes none.
@@ -110,6 +116,7 @@ pub struct LearnerProgress {
 pub enum Departure {
     NoMajority,
     SlowDisk,
+    FullDisk,
     StalledApply,
     Slow,
     Asked,
@@ -124,6 +131,7 @@ impl Departure {
         match self {
             Self::NoMajority => "it had no contact with a quorum for an election timeout",
             Self::SlowDisk => "a WAL fsync is hanging while the other members keep committing",
+            Self::FullDisk => "its disk is full",
             Self::StalledApply => "its apply queue is full while the other members keep up",
             Self::Slow => "its disk or CPU is much slower than another voter's",
             Self::Asked => "it was asked to transfer leadership, or is shutting down",

@@ -10,11 +10,12 @@
 //! ```
 
 use std::{
+    path::PathBuf,
     sync::{Arc, atomic::Ordering, mpsc},
     time::{Duration, Instant},
 };
 
-use host::state_directory::StateDirectory;
+use host::{disks::free_bytes, state_directory::StateDirectory};
 use replica::{
     Input, Install, Write,
     log::{EntryId, InstallIntent, Log, LogWrite},
@@ -28,6 +29,12 @@ use crate::{
 
 /// Maximum time by which the durable-index file (MARK) lags the fsynced log under load.
 const MARK_EVERY: Duration = Duration::from_millis(100);
+/// Free space that a log write needs beyond its entries, for headers and the file system's own records.
+const WRITE_MARGIN_BYTES: u64 = 256 << 10;
+const _: () = assert!(
+    WRITE_MARGIN_BYTES < replica::PAUSE_FREE_BYTES,
+    "a paused member must be able to vote"
+);
 /// How long the log thread sleeps when MARK is up to date and no task arrives.
 const IDLE_SLEEP: Duration = Duration::from_secs(1);
 
@@ -42,6 +49,7 @@ pub enum LogTask {
 /// Writes the log and reports completed writes.
 pub struct LogWriter<L: Log> {
     pub log: L,
+    pub directory: PathBuf,
     pub raft: Arc<RaftInbox>,
     pub apply: Arc<Inbox<ApplyTask>>,
     pub published: Arc<Published>,
@@ -65,6 +73,7 @@ impl<L: Log> Writer for LogWriter<L> {
             self.write(&mut groups, number);
             match task {
                 LogTask::Truncate(to) => {
+                    self.await_space(0);
                     self.log.truncate(to);
                     self.flush_policy.record_truncation();
                 }
@@ -82,6 +91,7 @@ impl<L: Log> Writer for LogWriter<L> {
 
     fn maintain(&mut self) -> Duration {
         if !self.is_marked && self.marked_at.elapsed() >= MARK_EVERY {
+            self.await_space(0);
             self.log.mark();
             self.published.log_bytes.store(self.log.bytes(), Ordering::Relaxed);
             self.marked_at = Instant::now();
@@ -89,6 +99,7 @@ impl<L: Log> Writer for LogWriter<L> {
         }
         let is_short_of_space = self.published.is_short_of_space.load(Ordering::Relaxed);
         if self.flush_policy.take_due(is_short_of_space, Instant::now()) {
+            self.await_space(0);
             self.log.settle();
         }
         if self.is_marked {
@@ -109,6 +120,9 @@ impl<L: Log> LogWriter<L> {
             .iter()
             .all(|group| group.entries.is_empty() && group.hard_state.is_none());
         if !is_empty {
+            let bytes = |group: &LogWrite| group.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+            let bytes = groups.iter().map(bytes).sum::<usize>();
+            self.await_space(bytes);
             allocator::keep_for_writes();
             let began = Instant::now();
             self.log.write(groups);
@@ -119,8 +133,6 @@ impl<L: Log> LogWriter<L> {
                 self.published.fsync_times.add(last, began);
             }
             self.is_marked = false;
-            let bytes = |group: &LogWrite| group.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
-            let bytes = groups.iter().map(bytes).sum::<usize>();
             self.flush_policy.record_write(bytes, Instant::now());
             self.published.note(|work| work.log_bytes += bytes as u64);
         }
@@ -129,7 +141,16 @@ impl<L: Log> LogWriter<L> {
             .push(Input::Persisted { number }, Unbounded, Wake::Inline(Urgent));
     }
 
+    /// Waits until `bytes` fit on the log's disk. The member pauses meanwhile, whereas a failed write would end it.
+    fn await_space(&self, bytes: usize) {
+        let fits = |free| free >= bytes as u64 + WRITE_MARGIN_BYTES;
+        self.published
+            .space_wait
+            .until(|| free_bytes(&self.directory).is_none_or(fits));
+    }
+
     fn install(&mut self, install: Install) {
+        self.await_space(0);
         let intent = InstallIntent {
             index: install.at.index,
             term: install.at.term,

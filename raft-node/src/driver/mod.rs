@@ -25,14 +25,18 @@ mod unreported_flush;
 use std::{
     collections::BTreeMap,
     io,
+    path::PathBuf,
     sync::{Arc, Weak},
     thread::{self, JoinHandle},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use api::tracing::Tracer;
 use host::{MemberId, StartError, data_dir::FormatFile, state_directory::StateDirectory};
-use kv::{RocksEngine, Store, engine};
+use kv::{
+    RocksEngine, Store,
+    engine::{self, SpaceWait},
+};
 use proto::node::{PeerFrame, peer_frame::Body};
 use replica::{
     Input, RaftStatus, Replica, Time, forwarded_writes, is_heartbeat_response_frame,
@@ -67,6 +71,7 @@ use crate::{
 pub struct DriverParts<L: Log> {
     pub replica: Replica<Waiter>,
     pub log: L,
+    pub log_directory: PathBuf,
     pub store: Store<RocksEngine>,
     pub state_directory: StateDirectory,
     pub format: FormatFile,
@@ -88,10 +93,13 @@ pub struct Driver {
     log: JoinHandle<()>,
     apply: JoinHandle<()>,
     stop: watch::Sender<bool>,
+    space_wait: SpaceWait,
 }
 
 impl Driver {
-    pub fn start<L: Log>(parts: DriverParts<L>) -> io::Result<Self> {
+    pub fn start<L: Log>(mut parts: DriverParts<L>) -> io::Result<Self> {
+        let space_wait = parts.published.space_wait.clone();
+        parts.log.wait_when_full(&space_wait);
         let apply_inbox = Arc::new(Inbox::new(usize::MAX));
         let (stop, stopping) = watch::channel(false);
         let state_directory = parts.state_directory.clone();
@@ -106,6 +114,7 @@ impl Driver {
         )?;
         let writer = LogWriter {
             log: parts.log,
+            directory: parts.log_directory,
             raft: Arc::clone(&parts.inbox),
             apply: Arc::clone(&apply_inbox),
             published: Arc::clone(&parts.published),
@@ -149,19 +158,26 @@ impl Driver {
             })?,
             apply: spawn("apply", move || apply.run())?,
             stop,
+            space_wait,
         })
     }
 
     /// Stops the threads in an order that loses nothing: stop the event loop, fsync all log writes, then flush the
-    /// state.
+    /// state. A thread that waits for disk space is left behind, which the next start treats like a crash.
     pub fn stop(self) {
         self.stop.send_replace(true);
-        // A panic aborts the process, unless the files are lost. The later threads may then never be told to stop.
-        drop(
-            [self.raft, self.log, self.apply]
-                .into_iter()
-                .try_for_each(JoinHandle::join),
-        );
+        for thread in [self.raft, self.log, self.apply] {
+            while !thread.is_finished() {
+                if self.space_wait.is_waiting() {
+                    return;
+                }
+                thread::sleep(Duration::from_millis(1));
+            }
+            // A panic aborts the process, unless the files are lost. The later threads may then never be told to stop.
+            if thread.join().is_err() {
+                return;
+            }
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use api::{
     work::Work,
 };
 use arc_swap::ArcSwap;
-use kv::RocksEngine;
+use kv::{RocksEngine, engine::SpaceWait};
 use proto::node::Membership;
 use replica::{Input, Watermarks};
 use tokio::sync::watch;
@@ -37,6 +37,8 @@ pub struct Published {
     pub watchers: Watchers,
     /// Whether a disk is low on space. While set, flushes and deletions that free space run without delay.
     pub is_short_of_space: AtomicBool,
+    /// The threads that wait for disk space.
+    pub space_wait: SpaceWait,
     /// Size of the applied entries that are not flushed yet.
     pub unflushed_bytes: AtomicU64,
     /// Maximum size of the log that the leader keeps for followers that are catching up.
@@ -77,6 +79,7 @@ impl Published {
             serving: watch::Sender::new(false),
             watchers,
             is_short_of_space: AtomicBool::new(false),
+            space_wait: SpaceWait::default(),
             unflushed_bytes: AtomicU64::new(0),
             holds_expiry: AtomicBool::new(false),
             catch_up_bytes_max: AtomicU64::new(replica::limits::CATCH_UP_LOG_BYTES),

@@ -180,15 +180,21 @@ impl RaftLoop {
             self.last.serving,
             self.last.is_behind,
         );
-        // Publish role changes immediately. Otherwise, Raft's own fields may be up to one tick stale, and the other
+        let has_same_space =
+            (raft.room.accepts_puts, raft.pause.is_some()) == (self.last.room.accepts_puts, self.last.pause.is_some());
+        // Publish role changes and a full disk immediately. Otherwise, Raft's own fields may be up to one tick stale, and the other
         // threads' counters up to 1 s.
         let now = self.clock.elapsed();
         let age = now.saturating_sub(self.published_at);
-        if leadership == previous && (age < replica::limits::TICK || (*raft == self.last && age < PUBLISH_EVERY)) {
+        if leadership == previous
+            && has_same_space
+            && (age < replica::limits::TICK || (*raft == self.last && age < PUBLISH_EVERY))
+        {
             return;
         }
         self.published_at = now;
         self.log_rollback(raft);
+        self.log_pause(raft);
         if raft.leader != self.last.leader || raft.role != self.last.role {
             info!(self.logger, "raft status changed"; "role" => format!("{:?}", raft.role),
                 "term" => raft.term, "leader" => format!("{:x}", MemberId::to_raw(raft.leader)),
@@ -199,7 +205,7 @@ impl RaftLoop {
         self.published.status.store(Arc::new(self.status()));
         set_if_new(&self.published.leader, MemberId::to_raw(self.last.leader));
         set_if_new(&self.published.serving, self.last.serving);
-        if has_fallen_behind {
+        if has_fallen_behind || !has_same_space {
             // This wakes the lifecycle, which then polls the status.
             self.published.serving.send_modify(|_| {});
         }
@@ -216,6 +222,15 @@ impl RaftLoop {
         }
         if !raft.is_fenced && (self.last.is_fenced || raft.rollbacks != self.last.rollbacks) {
             info!(self.logger, "this member is safe again after the rollback of its data directory"; "term" => raft.term);
+        }
+    }
+
+    fn log_pause(&self, raft: &RaftStatus) {
+        match (self.last.pause, raft.pause) {
+            (None, Some(pause)) => warn!(self.logger, "the disk is full: this member is paused until space is freed";
+                "missing_mib" => pause.missing_bytes.div_ceil(1 << 20)),
+            (Some(_), None) => info!(self.logger, "the disk has space again: this member resumes"),
+            _ => {}
         }
     }
 

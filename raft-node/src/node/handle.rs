@@ -131,6 +131,16 @@ impl Node {
         self.write(command, deadline).await
     }
 
+    /// Returns whether this member is paused while another one leads, so that its state may be hours old.
+    pub fn is_left_behind(&self) -> bool {
+        let status = self.published.status.load();
+        status.raft.pause.is_some()
+            && status
+                .raft
+                .leader
+                .is_some_and(|leader| leader.0 != self.identity.member_id)
+    }
+
     /// Returns the latest published view of the state.
     pub fn latest(&self) -> Arc<View> {
         self.published.view.load_full()

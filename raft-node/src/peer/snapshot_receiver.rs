@@ -154,6 +154,7 @@ fn receive_files(
     snapshot_receiver.clear_others(offer.snapshot_id).map_err(failed)?;
     fs::create_dir_all(&partial).map_err(failed)?;
     let have = scan_partial(&partial, &offer.files).map_err(failed)?;
+    check_space(&partial, &offer.files, &have)?;
     write_frame(link, stream, Body::Have(SnapshotHave { files: have.clone() })).map_err(|error| error.to_string())?;
     let mut progress = Progress::new(&local.logger, "receiving a snapshot", link.id, &offer.files, &have);
     for (position, (file, have)) in offer.files.iter().zip(have).enumerate() {
@@ -168,6 +169,20 @@ fn receive_files(
         .and_then(|()| sync_directory(&snapshot_receiver.incoming))
         .map_err(failed)?;
     Ok(complete)
+}
+
+/// Fails if the rest of `files` would fill the disk, so that the member could not even vote.
+fn check_space(partial: &Path, files: &[SnapshotFile], have: &[FileHave]) -> Result<(), String> {
+    let rest = files.iter().zip(have).map(|(file, have)| file.bytes - have.bytes);
+    let needed = rest.fold(replica::PAUSE_FREE_BYTES, u64::saturating_add);
+    match host::disks::free_bytes(partial) {
+        Some(free) if free < needed => Err(format!(
+            "the snapshot does not fit into {}: free {} MiB on that disk, or enlarge it",
+            partial.display(),
+            (needed - free).div_ceil(1 << 20)
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Returns how much of each file is present, and removes files that are not in the offer.

@@ -189,7 +189,7 @@ fn lease_whose_deletes_do_not_fit_expires_only_when_they_do() {
     const BATCHES: u64 = 40;
     const ONE_KEY_LEASE: i64 = LEASE + 1;
     const LOCK_LEASE: i64 = LEASE + 2;
-    const POSTPONED_KEYS: u64 = BATCHES * INLINE_VALUES.keys + 1;
+    const POSTPONED_KEYS: u64 = BATCHES * INLINE_VALUES.keys;
     let mut small = Small::start(2 * DISK_MEBIBYTES);
     let rpc = small.rpc();
     for id in [LEASE, ONE_KEY_LEASE, LOCK_LEASE] {
@@ -211,7 +211,7 @@ fn lease_whose_deletes_do_not_fit_expires_only_when_they_do() {
     fill_when_idle(&small.disk, 8 << 20);
 
     let rpc = small.rpc();
-    WAIT.until("the lock's lease has expired", || count(&rpc) <= POSTPONED_KEYS);
+    WAIT.until("the small leases have expired", || count(&rpc) <= POSTPONED_KEYS);
     WAIT.until("the member warns", || {
         small.cluster.member(0).log_text().contains("leases cannot expire")
     });
@@ -231,7 +231,7 @@ fn assert_refused(status: &Status) {
 
 #[test]
 #[ignore = "make test-faults: needs root to mount a small disk"]
-fn delete_that_does_not_fit_on_one_member_is_refused_and_works_in_steps() {
+fn delete_that_does_not_fit_on_a_quorum_is_refused_and_works_in_steps() {
     const BATCHES: u64 = 40;
     let (mut cluster, disks) = three_on([2 * DISK_MEBIBYTES; 3]);
     (0..3).for_each(|i| cluster.restart(i));
@@ -242,9 +242,11 @@ fn delete_that_does_not_fit_on_one_member_is_refused_and_works_in_steps() {
     (0..BATCHES).for_each(|batch| put_batch(&rpc, batch, INLINE_VALUES, LEASE).unwrap());
     compact(&rpc);
     // A restart drops the compacted events, which would otherwise free space later.
-    assert!(cluster.stop(2, STOPS_WITHIN).success());
-    cluster.restart_ready(2);
-    fill_when_idle(&disks[2], 28 << 20);
+    for i in [1, 2] {
+        assert!(cluster.stop(i, STOPS_WITHIN).success());
+        cluster.restart_ready(i);
+    }
+    disks[1..].iter().for_each(|disk| fill_when_idle(disk, 28 << 20));
 
     let mut untaken_branch = request::txn(Vec::new());
     untaken_branch.failure.push(delete_batches(0..BATCHES).into_op());

@@ -63,11 +63,12 @@ fn neither_database_preallocates_on_btrfs() {
         disk.serve(cluster.member_mut(0));
         cluster.start_all();
         cluster.kill(0);
-        for database in ["raft", "kv/state-0"].map(|name| disk.path().join(name)) {
+        for (name, preallocates) in [("raft", !is_btrfs), ("kv/state-0", false)] {
+            let database = disk.path().join(name);
             let mut names = files::entry_names(&database).into_iter();
             let options = names.find(|name| name.to_string_lossy().starts_with("OPTIONS-"));
             let options = fs::read_to_string(database.join(options.unwrap())).unwrap();
-            assert_contains(&options, &format!("allow_fallocate={}", !is_btrfs));
+            assert_contains(&options, &format!("allow_fallocate={preallocates}"));
         }
     }
 }

@@ -92,18 +92,27 @@ impl SmallDisk {
         self.path().join("of-somebody-else")
     }
 
-    /// Fills the disk with a ballast file until `left_bytes` remain free. If a member is running, leave some space for
-    /// its own writes.
+    /// Extends a ballast file until `left_bytes` remain free. It does not take the space that a member frees meanwhile.
     pub fn fill(&self, left_bytes: u64) {
-        let file = File::create(self.ballast()).expect("creating the ballast file");
-        let mut taken = 0;
+        let file = File::options().create(true).append(true).open(self.ballast());
+        let file = file.expect("creating the ballast file");
+        let mut taken = file.metadata().expect("the ballast file exists").len();
+        let end = taken + self.free_bytes().saturating_sub(left_bytes);
         loop {
-            let step = self.free_bytes().saturating_sub(left_bytes).min(FILL_STEP_BYTES);
+            let step = self
+                .free_bytes()
+                .saturating_sub(left_bytes)
+                .min(FILL_STEP_BYTES)
+                .min(end - taken);
             if step == 0 {
                 return;
             }
-            fallocate(&file, FallocateFlags::empty(), taken, step).expect("the disk has this much free space");
-            taken += step;
+            match fallocate(&file, FallocateFlags::empty(), taken, step) {
+                Ok(()) => taken += step,
+                // A member has written meanwhile.
+                Err(rustix::io::Errno::NOSPC) if self.free_bytes() < step => {}
+                Err(error) => panic!("cannot extend the ballast file: {error}"),
+            }
         }
     }
 

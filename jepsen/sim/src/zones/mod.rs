@@ -11,6 +11,7 @@
 
 mod checks;
 mod faults;
+mod full_disks;
 mod links;
 mod operator;
 mod slow;
@@ -91,6 +92,9 @@ pub struct ZoneCounts {
     /// Periods in which the preferred zone kept failing, or had slow disks.
     pub flapping_periods: u64,
     pub slow_disk_periods: u64,
+    /// Number of times that a check found a member paused for lack of disk space.
+    #[serde(default)]
+    pub pauses: u64,
 }
 
 impl ZoneCounts {
@@ -107,6 +111,7 @@ impl ZoneCounts {
         self.drains += other.drains;
         self.flapping_periods += other.flapping_periods;
         self.slow_disk_periods += other.slow_disk_periods;
+        self.pauses += other.pauses;
     }
 }
 

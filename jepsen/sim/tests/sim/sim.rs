@@ -8,7 +8,7 @@
 //! ```
 
 use sim::{
-    AUTO_SEEDS, Counts, LEASE_SEEDS, Plan, SLOW_SEEDS, ZONE_SEEDS,
+    AUTO_SEEDS, Counts, DISK_SEEDS, LEASE_SEEDS, Plan, SLOW_SEEDS, ZONE_SEEDS,
     campaign::{progress, regressions, run_all, run_and_check},
     scenarios::ALL,
 };
@@ -135,6 +135,27 @@ fn slow_members_cause_bounded_transfers_in_a_small_seed_range() {
 #[ignore = "make test-full: runs 1,000 seeds with slow members"]
 fn slow_members_cause_bounded_transfers_in_every_seed() {
     check_slow_seeds(number_from_env("JEPSEN_SEEDS", 1_000));
+}
+
+#[test]
+fn full_disks_stop_only_their_members_in_a_small_seed_range() {
+    check_disk_seeds(20);
+}
+
+#[test]
+#[ignore = "make test-full: runs 1,000 seeds with disks that fill up"]
+fn full_disks_stop_only_their_members_in_every_seed() {
+    check_disk_seeds(number_from_env("JEPSEN_SEEDS", 1_000));
+}
+
+fn check_disk_seeds(seeds: u64) {
+    let plans: Vec<Plan> = (0..seeds).map(|seed| Plan::new(DISK_SEEDS + seed, FAULTY)).collect();
+    let counts = check_plans(&plans);
+    assert!(counts.zones.pauses >= seeds, "too few pauses: {counts:?}");
+    assert!(
+        counts.snapshots > 0 && counts.expiries >= seeds,
+        "too few snapshots or expiries: {counts:?}"
+    );
 }
 
 fn check_slow_seeds(seeds: u64) {

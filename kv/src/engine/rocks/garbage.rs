@@ -131,6 +131,10 @@ impl RocksEngine {
 
     /// Compacts the keys from `first` to `last` through all levels, including the last one.
     pub(super) fn rewrite(&self, family: Family, first: Option<&[u8]>, last: Option<&[u8]>) {
+        // The next write reports the error.
+        if self.check_running().is_err() {
+            return;
+        }
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);

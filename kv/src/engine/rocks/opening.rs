@@ -11,11 +11,8 @@ use rocksdb::{
     DataBlockIndexType, Options,
 };
 
-use super::{
-    COMPACTION_FILES_MAX, MANIFEST_STEP_BYTES, RocksEngine, RocksOptions, collector::Collector, db::DB,
-    snapshot::SnapshotGate,
-};
-use crate::engine::{Family, FileError};
+use super::{COMPACTION_FILES_MAX, RocksEngine, RocksOptions, collector::Collector, db::DB, snapshot::SnapshotGate};
+use crate::engine::{Family, FileError, WhenFull};
 
 /// Limit on the total size of all memtables, as a multiple of `memtable_bytes`. RocksDB flushes at this limit.
 const MEMTABLES_MAX: i32 = 4;
@@ -79,7 +76,11 @@ impl RocksEngine {
         let exists = |family: &Family| Family::ALL.contains(family) || found.iter().any(|name| name == family.name());
         let families = Family::KNOWN.into_iter().filter(exists);
         let families = families.map(|family| ColumnFamilyDescriptor::new(family.name(), options_of(family)));
-        let db = open(families.collect()).map_err(|error| {
+        // After a full disk, RocksDB resumes only with space for the largest memtable, even that of this unused family.
+        let mut unused = Options::default();
+        unused.set_write_buffer_size(options.memtable_bytes);
+        let unused = ColumnFamilyDescriptor::new(rocksdb::DEFAULT_COLUMN_FAMILY_NAME, unused);
+        let db = open(families.chain([unused]).collect()).map_err(|error| {
             FileError::of_rocksdb(error.as_ref()).map(|message| format!("{}: {message}", path.display()))
         })?;
         let engine = Self {
@@ -88,6 +89,7 @@ impl RocksEngine {
             collector,
             flush_gate: Arc::new(SnapshotGate::new()),
             scan_step_bytes: (options.file_bytes / SCAN_STEPS_PER_FILE) as usize,
+            when_full: WhenFull::default(),
         };
         match engine.missing_file() {
             Some(file) => Err(FileError::Damaged(format!("{} is missing", file.display()))),
@@ -123,7 +125,9 @@ fn is_new(path: &Path) -> Result<bool, FileError> {
 }
 
 fn instance_options(options: &RocksOptions, is_new: bool) -> Options {
-    let instance = Options::default().get_options_from_string(format!("allow_fallocate={}", options.allows_fallocate));
+    // A flush would preallocate a whole SST file for each column family, however little it writes, and so fill a disk that
+    // has room.
+    let instance = Options::default().get_options_from_string("allow_fallocate=false");
     let mut instance = instance.expect("RocksDB knows the option");
     instance.create_if_missing(is_new);
     instance.create_missing_column_families(is_new);
@@ -136,7 +140,6 @@ fn instance_options(options: &RocksOptions, is_new: bool) -> Options {
     instance.set_bytes_per_sync(1 << 20);
     instance.set_max_log_file_size((options.file_bytes as usize / 16).max(TEXT_LOG_BYTES_MIN));
     instance.set_keep_log_file_num(TEXT_LOG_FILES);
-    instance.set_manifest_preallocation_size(MANIFEST_STEP_BYTES);
     instance.set_stats_dump_period_sec(0);
     instance
 }

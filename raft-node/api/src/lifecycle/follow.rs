@@ -44,6 +44,10 @@ async fn follow_link<M: Member>(member: &M) {
         if (status.leader == 0) != lifecycle.state().leader_lost_at.is_some() {
             lifecycle.update(|state| state.leader_lost_at = (status.leader == 0).then(Instant::now));
         }
+        let is_paused = status.is_paused && status.leader != member.identity().member_id;
+        if is_paused != lifecycle.state().is_paused {
+            lifecycle.update(|state| state.is_paused = is_paused);
+        }
         is_caught_up &= has_served && (status.leader != 0 || status.is_electing);
         if status.leader != 0 && !is_caught_up {
             let began = Instant::now();

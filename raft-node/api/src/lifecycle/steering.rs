@@ -265,6 +265,7 @@ impl Steering {
             tokio::select! {
                 () = lifecycle.until(|state| state.drain_eviction > this.evictions) => {}
                 &() = this.is_parked.wait() => {}
+                () = lifecycle.stays_paused() => {}
                 () = lifecycle.stays_faulty(after.unwrap_or_default()), if after.is_some() => {}
             }
         }

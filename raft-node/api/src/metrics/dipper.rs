@@ -168,10 +168,19 @@ pub(super) fn conditions(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.gauge("dipper_catching_up", help, u8::from(snapshot.is_catching_up));
     let help = "Whether the cluster follows another, and rejects writes from clients.";
     page.gauge("dipper_standby", help, u8::from(snapshot.is_standby));
-    let help = "Number of leases that this leader cannot expire, because a member lacks disk space.";
+    let help = "Number of leases that this leader cannot expire, because no quorum has the disk space.";
     page.gauge("dipper_leases_postponed", help, snapshot.postponed_leases);
+    let pause = snapshot.status.raft.pause;
+    let help = "Whether the member takes no entries, because its disk is full.";
+    page.gauge("dipper_paused", help, u8::from(pause.is_some()));
+    let help = "Disk space that must be freed before the paused member resumes.";
+    page.gauge(
+        "dipper_disk_missing_bytes",
+        help,
+        pause.map_or(0, |pause| pause.missing_bytes),
+    );
     if let Some(headroom) = snapshot.disk_headroom {
-        let help = "Space on the member's fullest disk that remains until writes that add data are rejected.";
+        let help = "Space on the member's fullest disk that remains for writes that add data.";
         page.gauge("dipper_disk_headroom_bytes", help, headroom.bytes);
         let help = "Size of the member's fullest disk.";
         page.gauge("dipper_disk_size_bytes", help, headroom.disk_bytes);

@@ -368,6 +368,7 @@ impl Member for Fake {
         let state = self.state.lock().unwrap();
         let leader = *self.leader.borrow();
         ClusterStatus {
+            is_paused: false,
             leader,
             is_leaderless: leader == 0,
             is_electing: leader == 0 && !self.is_cut_off.load(Ordering::SeqCst),

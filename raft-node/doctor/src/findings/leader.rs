@@ -62,6 +62,8 @@ fn lag(cluster: &Cluster, member: &Member, report: &MemberReport) -> Option<Find
     let lag = highest.saturating_sub(report.status.applied_index);
     let catching_up = format!("{} is catching up, and sends its clients to other members", member.name);
     let finding = match (report.before.is_catching_up(), report.now.is_catching_up()) {
+        // The check of the disk space explains this.
+        _ if report.now.is_paused() => return None,
         _ if lag > LAG_ENTRIES_MAX => bad(CHECK, format!("{} lags by {lag} Raft entries", member.name)),
         (true, true) => bad(CHECK, catching_up),
         (false, true) => advice(CHECK, catching_up),

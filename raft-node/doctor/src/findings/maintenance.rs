@@ -45,20 +45,46 @@ pub fn disk_space(cluster: &Cluster) -> Vec<Finding> {
         "Free space on the disk or enlarge it. See docs/reference/failures.md.",
     );
     let low = cluster.reports().filter_map(|(member, report)| {
+        if report.now.is_paused() {
+            return Some(paused(cluster, member, report));
+        }
         let headroom = report.now.get("dipper_disk_headroom_bytes")?;
         let is_low = headroom < report.now.get("dipper_disk_size_bytes")? * HEADROOM_RATIO_MIN;
         let (name, left) = (&member.name, bytes(headroom as u64));
-        let text = format!("A disk of {name} is nearly full: {left} remain until writes that add data are rejected");
+        let text = format!("A disk of {name} is nearly full: {left} remain for writes that add data");
         let finding = if headroom < HEADROOM_BYTES_MIN { bad } else { advice };
         is_low.then(|| finding(check, text).step(step))
     });
     let postponed = series_values(cluster, "dipper_leases_postponed").find(|(_, count)| *count > 0.0);
     let postponed = postponed.map(|(_, count)| {
-        let text =
-            format!("Leases cannot expire ({count}), because a member lacks the disk space to delete their keys");
+        let text = format!("Leases cannot expire ({count}), because no quorum has the disk space to delete their keys");
         bad(check, text).step(step)
     });
     low.chain(postponed).collect()
+}
+
+fn paused(cluster: &Cluster, member: &Member, report: &MemberReport) -> Finding {
+    let is_active = |(member, report): &(&Member, &MemberReport)| !member.is_learner && !report.now.is_paused();
+    let consequence = match cluster
+        .reports()
+        .filter(is_active)
+        .count()
+        .checked_sub(cluster.quorum())
+    {
+        _ if member.is_learner => "",
+        None => ". No quorum can accept writes",
+        Some(0) => ". The cluster has lost its redundancy: another failure would stop the writes",
+        Some(_) => ". The cluster tolerates one failure fewer",
+    };
+    let text = format!("{} is paused, because its disk is full{consequence}", member.name);
+    let step = match report.now.get("dipper_disk_missing_bytes").unwrap_or(0.0) as u64 {
+        0 => "It has enough space now, and is about to resume.".to_owned(),
+        missing => format!(
+            "Free at least {} on the disk, enlarge it, or delete keys and compact. The member then resumes automatically.",
+            bytes(missing)
+        ),
+    };
+    bad("space", text).step(step)
 }
 
 /// Appends the steps that bring a cluster below its quota.

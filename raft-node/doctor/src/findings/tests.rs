@@ -448,6 +448,25 @@ fn catching_up_is_a_problem_only_in_both_samples() {
 }
 
 #[test]
+fn paused_member_is_reported_with_the_lost_redundancy() {
+    let paused = "dipper_paused 1\ndipper_disk_missing_bytes 5000000";
+    let one = cluster(&[Some(DIPPER), Some(DIPPER), Some(paused)]);
+    assert_eq!(
+        find(
+            &one,
+            "m3 is paused, because its disk is full. The cluster has lost its redundancy"
+        )
+        .0,
+        Verdict::Bad
+    );
+    let two = cluster(&[Some(DIPPER), Some(paused), Some(paused)]);
+    assert_eq!(
+        find(&two, "m2 is paused, because its disk is full. No quorum").0,
+        Verdict::Bad
+    );
+}
+
+#[test]
 fn disk_space_is_judged_by_its_share_and_its_size() {
     for (headroom, size, postponed, verdict) in [
         (2e8, 1e9, 0, None),

@@ -1,7 +1,7 @@
 //! Tracks the free space on a member's disks, and how much of that space new writes may use. Also keeps a preallocated
 //! reserve file, which is deleted to free space if another process fills the disk.
 //!
-//! The `shares` module computes the thresholds. The caller raises the NOSPACE alarm.
+//! The `shares` module computes the thresholds. The replica combines the members' measurements, and decides.
 
 mod shares;
 
@@ -12,6 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use replica::{FreeSpace, PAUSE_FREE_BYTES};
 use rustix::fs::{FallocateFlags, StatVfs, fallocate, statfs, statvfs};
 use slog::{Logger, warn};
 
@@ -75,11 +76,26 @@ impl Disks {
         measured.min_by_key(|headroom| headroom.bytes / (headroom.disk_bytes / 1000).max(1))
     }
 
-    /// Returns how many bytes deletes may write. They leave 3/4 of the minimum free space, which together with the
-    /// reserve file holds a compaction, the memtables and the log.
+    /// Returns how many bytes deletes may write, including those that are not flushed yet. They leave two table files
+    /// for the compaction that frees their space, or half of the free space if that is less.
     pub fn delete_room(&self) -> u64 {
-        let kept = self.state.shares.free_bytes_min / 4 * 3 + self.state.missing_reserve_bytes();
-        free_bytes(&self.state.directory).map_or(u64::MAX, |free| free.saturating_sub(kept))
+        let Some(free) = self.state.usable_bytes() else {
+            return u64::MAX;
+        };
+        let kept = (2 * self.state.shares.file_bytes)
+            .min(free / 2)
+            .max(PAUSE_FREE_BYTES / 2 * 3);
+        free.saturating_sub(kept)
+    }
+
+    /// Returns the free space of the state machine's disk, and that of the log's disk if it has its own.
+    pub fn free_space(&self, owed_bytes: u64) -> (FreeSpace, Option<FreeSpace>) {
+        let of = |disk: &Disk, owed_bytes| FreeSpace {
+            bytes: disk.usable_bytes().unwrap_or(u64::MAX),
+            low_bytes: disk.shares.free_bytes_min / 2,
+            owed_bytes,
+        };
+        (of(&self.state, owed_bytes), self.log.as_ref().map(|log| of(log, 0)))
     }
 
     /// Does without reserve files, and takes the file sizes of the smallest disk, which has no spare WAL file either.
@@ -161,6 +177,13 @@ impl Disk {
         let bytes = free.saturating_sub(min + self.missing_reserve_bytes() + expected_bytes);
         self.headroom = Some(Headroom { bytes, disk_bytes });
         bytes
+    }
+
+    /// Returns the free space, including a reserve file that is about to be released.
+    fn usable_bytes(&self) -> Option<u64> {
+        let (free, reserve) = (free_bytes(&self.directory)?, self.shares.reserve_bytes);
+        let is_due = self.reserve == Reserve::Allocated && free < reserve;
+        Some(if is_due { free + reserve } else { free })
     }
 
     fn missing_reserve_bytes(&self) -> u64 {
@@ -254,7 +277,7 @@ fn measure(path: &Path) -> Option<StatVfs> {
 }
 
 /// Returns the disk usage of a directory, recursively.
-pub(crate) fn bytes_below(directory: &Path) -> io::Result<u64> {
+pub fn bytes_below(directory: &Path) -> io::Result<u64> {
     const BLOCK_BYTES: u64 = 512;
     let mut bytes = 0;
     for entry in fs::read_dir(directory)? {

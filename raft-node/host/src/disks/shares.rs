@@ -1,5 +1,6 @@
 //! Computes the space budget of a disk: the size of table (SST) files, and the minimum free space. Below that minimum,
-//! growing writes (writes that add data) are rejected so that all other writes can continue.
+//! the member has no room for growing writes (writes that add data). They are rejected if a quorum has none, so that all
+//! other writes can continue. Otherwise the member pauses at half of the minimum.
 //!
 //! Space is measured in table files. A table file is 64 MiB or 1/256 of the available space ("room"), whichever is
 //! less. A small disk gets small files and therefore small compactions.
@@ -42,7 +43,7 @@ const FREE_FILES_MIN: u64 = 16;
 const LOG_FREE_FILES_MIN: u64 = 4;
 const RESERVE_FILES: u64 = 4;
 
-/// Maximum space kept free for deletes. A delete that needs more is refused unless the disks have that much room.
+/// Maximum space kept free for deletes. A delete that needs more is refused unless a quorum has that much room.
 pub const DELETES_BYTES_MAX: u64 = 1 << 30;
 
 /// Returns the disk space that the state machine may still need even if no new write is accepted. The result has two
@@ -72,7 +73,7 @@ pub struct Shares {
     pub free_bytes_min: u64,
     /// The size of the reserve file.
     pub reserve_bytes: u64,
-    /// Whether RocksDB may preallocate its files.
+    /// Whether RocksDB may preallocate the log's files.
     pub allows_fallocate: bool,
 }
 

@@ -172,6 +172,33 @@ impl Raft {
         }
     }
 
+    /// Like [`Self::step_heartbeat_response`], for a follower that takes no entries. Sends it nothing, unless it
+    /// wants a snapshot that ends after the index `snapshot_after`.
+    pub fn step_heartbeat_response_of_paused(&mut self, response: Message, snapshot_after: Option<u64>) {
+        let (from, applied) = (response.from, self.applied());
+        let Some(progress) = self.progress_mut(from) else {
+            return;
+        };
+        if progress.state == ProgressState::Snapshot {
+            return self.step(response);
+        }
+        if progress.state == ProgressState::Replicate {
+            progress.become_probe();
+        }
+        // The follower would ignore a snapshot whose last entry it has.
+        if let Some(index) = snapshot_after.filter(|index| *index < applied) {
+            progress.pending_request_snapshot = index + 1;
+            return self.step(response);
+        }
+        progress.pending_request_snapshot = 0;
+        progress.state = ProgressState::Snapshot;
+        self.step(response);
+        if let Some(progress) = self.progress_mut(from) {
+            progress.state = ProgressState::Probe;
+            progress.paused = true;
+        }
+    }
+
     /// Sends an append without entries, which the follower accepts only if it has the entry at `index`.
     fn send_empty_append(&mut self, to: u64, index: u64) {
         let Some(log_term) = self.term_at(index) else { return };

@@ -81,6 +81,9 @@ pub trait Log: Send + 'static {
     /// Durably writes the install intent, or removes it if `intent` is `None`.
     fn set_install_intent(&mut self, intent: Option<InstallIntent>);
 
+    /// Makes later writes wait for space when the disk is full, where that is safe.
+    fn wait_when_full(&mut self, _: &kv::engine::SpaceWait) {}
+
     /// Returns the approximate size of the log in bytes.
     fn bytes(&self) -> u64;
 }

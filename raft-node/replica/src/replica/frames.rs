@@ -13,6 +13,8 @@ use raft::eraftpb::{Message, MessageType};
 use super::state::Replica;
 use crate::{
     elections::{campaign_order::CampaignOrder, placement::Fitness, timing::request_timeout},
+    input::has_message,
+    limits,
     member_id::MemberId,
     outbox::Requester,
     replication::{
@@ -28,6 +30,8 @@ impl<W> Replica<W> {
         if self.members.is_removed(from) && !kv::mutants::is("removed-are-heard") {
             return;
         }
+        let is_heartbeat = has_message(&frame, MessageType::MsgHeartbeat);
+        let is_heartbeat_response = has_message(&frame, MessageType::MsgHeartbeatResponse);
         let stamp = Stamp {
             term_id: frame.term_id,
             lineage: frame.lineage,
@@ -63,8 +67,14 @@ impl<W> Replica<W> {
                     self.pacer.record(from, pace.applied);
                     self.placement.record_latency(from, pace.latency_ms, self.now);
                 }
+                if self.raft.leads() && (frame.member_space.is_some() || is_heartbeat_response) {
+                    self.space.record_follower(from, frame.member_space, self.now);
+                }
                 self.raft_frame(from, &bytes, &stamp, frame.quorum_pace);
                 if self.raft.leader() == Some(from) {
+                    if is_heartbeat {
+                        self.space.record_leader(frame.cluster_space);
+                    }
                     self.retention.record_replicated(frame.replicated);
                 }
             }
@@ -133,7 +143,7 @@ impl<W> Replica<W> {
                 return;
             }
             // The leader learns the reason from this member's next response, and chooses another successor.
-            MessageType::MsgTimeoutNow if self.placement.fitness().is_stopping => return,
+            MessageType::MsgTimeoutNow if self.refuses_leadership() => return,
             _ if !self.is_safe_after_restore(&mut message, stamp) => return,
             MessageType::MsgHeartbeat if message.term == self.raft.term() => {
                 // Under a leader of an earlier release, no member lags. Nor does one that is still starting.
@@ -166,8 +176,12 @@ impl<W> Replica<W> {
 
     /// Passes `message` to raft-rs, unless the guards drop it.
     fn step_raft(&mut self, mut message: Message) {
+        if self.space.is_paused() && self.durability.writes_in_flight() >= limits::PAUSED_LOG_WRITES_MAX {
+            return;
+        }
         let guards = Guards {
             is_apply_queue_full: self.apply_queue.is_full(),
+            is_paused: self.space.is_paused(),
             is_joining: self.members.is_joining(),
             is_installing: self.snapshots.is_installing(),
         };
@@ -186,7 +200,13 @@ impl<W> Replica<W> {
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse && self.transfer_requests.awaits(from) {
             self.raft.repeat_transfer(from);
         }
-        if message.get_msg_type() != MessageType::MsgRequestPreVote {
+        if let Some(paused) = self.space.paused_follower(from)
+            && message.get_msg_type() == MessageType::MsgHeartbeatResponse
+            && message.term == self.raft.term()
+        {
+            let snapshot_after = paused.wants_snapshot.then_some(paused.last_index);
+            self.raft.step_heartbeat_response_of_paused(message, snapshot_after);
+        } else if message.get_msg_type() != MessageType::MsgRequestPreVote {
             self.flow_control.step(message, &mut self.raft);
         } else if self.raft.step_pre_vote(message) {
             let order = CampaignOrder::new(&self.raft, table, self.known_leader.last_elected());

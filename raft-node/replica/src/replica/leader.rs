@@ -28,6 +28,7 @@ impl<W> Replica<W> {
         if let Some(elected) = change.elected {
             self.placement.observe_leader(elected, self.members.table(), now);
         }
+        self.space.forget_followers();
         self.pending.mark_in_doubt();
         // Requeue the reads before `redirect_peers`, which rejects only those that are waiting.
         self.reads.requeue_after_leader_change(self.raft.committed());
@@ -81,7 +82,10 @@ impl<W> Replica<W> {
 
     /// Like [`Self::may_campaign`], but also true for a fenced member, which can win a unanimous election.
     pub(super) fn may_lead(&self) -> bool {
-        !self.snapshots.is_installing() && !self.members.is_self_removed() && !self.history.is_diverged()
+        !self.snapshots.is_installing()
+            && !self.members.is_self_removed()
+            && !self.history.is_diverged()
+            && !self.space.is_paused()
     }
 
     pub(super) fn check_disk_stall(&mut self) {

@@ -86,23 +86,36 @@ impl<W> Replica<W> {
                 lineage,
                 receiver_watermark: self.rollback.watermark_of(to),
                 is_unfit_to_lead: fitness.is_unfit,
-                is_stopping: fitness.is_stopping,
+                is_stopping: self.refuses_leadership(),
                 voters_reached: fitness.voters_reached,
                 replicated: retention::replicated(&self.raft),
                 quorum_pace: self.pacer.latest().filter(|_| kind == MessageType::MsgHeartbeat),
                 member_pace: (kind == MessageType::MsgHeartbeatResponse).then(|| MemberPace {
-                    applied: self.pace.applied(&self.raft),
+                    applied: if self.space.is_paused() {
+                        0
+                    } else {
+                        self.pace.applied(&self.raft)
+                    },
                     latency_ms: Some(self.placement.latency().latest_ms()),
                 }),
+                cluster_space: (kind == MessageType::MsgHeartbeat).then(|| self.space.to_follower(to, &self.raft)),
+                member_space: self
+                    .space
+                    .to_leader(&self.raft, kind == MessageType::MsgHeartbeatResponse),
             };
             self.outbox.send(to, lane, frame);
         }
+    }
+
+    pub(super) fn refuses_leadership(&self) -> bool {
+        self.placement.fitness().is_stopping || self.space.is_paused()
     }
 
     /// Skips the entries that the snapshot up to `at` replaces. `Input::Installed` later reports that the state machine
     /// has been replaced too.
     fn begin_install(&mut self, number: u64, at: EntryId) {
         self.snapshots.begin_install(number, at);
+        self.space.snapshot_arrived();
         self.apply_queue.skip_to(at.index);
         self.members.skip_to(at.index);
         self.responses.fail_writes(self.pending.skipped(at.index));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use kv::{Store, engine::Engine};
+use proto::node::Room;
 
 use crate::{
     config::ReplicaConfig,
@@ -27,7 +28,7 @@ use crate::{
     output::Watermarks,
     replication::{
         apply_queue::ApplyQueue, durability::Durability, flow_control::FlowControl, history::History,
-        retention::Retention, rollback::Rollback, snapshots::Snapshots,
+        retention::Retention, rollback::Rollback, snapshots::Snapshots, space::Space,
     },
     requests::{forwarder::Forwarder, leases::Leases, pending::Pending, proposer::Proposer, reads::Reads},
     status::RaftStatus,
@@ -48,6 +49,7 @@ pub struct Replica<W> {
     pub(super) flow_control: FlowControl,
     pub(super) retention: Retention,
     pub(super) snapshots: Snapshots,
+    pub(super) space: Space,
     pub(super) rollback: Rollback,
     pub(super) history: History,
 
@@ -89,12 +91,16 @@ impl<W> Replica<W> {
             ticks: Ticks::new(),
             outbox: Outbox::new(config.seed),
             responses: Responses::new(),
-            status: RaftStatus::default(),
+            status: RaftStatus {
+                room: Room::UNLIMITED,
+                ..RaftStatus::default()
+            },
             durability: Durability::new(raft.hard_state()),
             apply_queue: ApplyQueue::new(applied, config.queue_bytes.unapplied),
             flow_control: FlowControl::new(config.queue_bytes.in_flight),
             retention: Retention::new(config.catch_up_entries),
             snapshots: Snapshots::new(config.seed >> 1),
+            space: Space::new(),
             rollback: Rollback::default(),
             history: History::default(),
             known_leader: KnownLeader::new(raft.term()),
@@ -172,8 +178,9 @@ impl<W> Replica<W> {
         status.awaits_transfer = self.known_leader.awaits_transfer(raft, &self.timing, self.now);
         status.is_electing = raft.leader().is_none()
             && (self.known_leader.was_just_lost(&self.timing, self.now) || self.unanimous.is_quorum_leaderless(raft));
-        status.is_behind = self.pace.is_behind() && (raft.leader().is_some() || status.awaits_transfer);
-        status.is_recovering = status.is_behind && self.pace.is_recovering();
+        let is_paused = self.space.is_paused();
+        status.is_behind = (self.pace.is_behind() || is_paused) && (raft.leader().is_some() || status.awaits_transfer);
+        status.is_recovering = status.is_behind && self.pace.is_recovering() && !is_paused;
         status.unapplied_bytes = self.apply_queue.bytes();
         status.is_removed = self.members.is_self_removed();
         status.proposals_waiting = self.pending.waiting();
@@ -184,6 +191,7 @@ impl<W> Replica<W> {
         self.placement.report(status);
         self.rollback.report(status);
         self.reads.report(status);
+        self.space.report(status);
     }
 }
 

@@ -56,6 +56,7 @@ impl<W> Replica<W> {
         self.durability.discount(stall);
         self.known_leader.discount(stall);
         self.contacts.discount(stall);
+        self.space.discount(stall);
         if self.raft.leads() {
             self.pace.restart();
         }
@@ -85,6 +86,10 @@ impl<W> Replica<W> {
                 waiter,
                 deadline,
             } => self.move_leader(target, waiter, deadline),
+            Input::DiskSpace(space) => {
+                self.space.record_own(space);
+                self.check_space();
+            }
             Input::Frame { from, frame } => self.frame(from, frame),
             Input::RoundTrip { peer, time } => self.timing.record_round_trip(peer, time, self.now),
             Input::NotForwarded { request } => {
@@ -136,6 +141,7 @@ impl<W> Replica<W> {
         self.tick_recovery();
 
         // Placement starts no transfer while another is running, so a leader that must leave does so first.
+        self.check_space();
         self.check_disk_stall();
         self.check_pace();
         self.place_leader();
@@ -156,7 +162,9 @@ impl<W> Replica<W> {
         self.notice_leader();
         // Open or close each follower's window before the proposals, which raft-rs sends to the open ones immediately.
         self.flow_control.send_backlogs(&mut self.raft);
-        self.dispatch_writes();
+        if !self.space.is_paused() {
+            self.dispatch_writes();
+        }
         self.dispatch_reads();
 
         let mut output = Output::new(
@@ -195,7 +203,13 @@ impl<W> Replica<W> {
 
     /// Returns which inputs can be deferred, and until when.
     pub fn idle(&self) -> Idle {
-        let for_writes = if self.raft.leads() {
+        let for_writes = if self.space.is_paused() {
+            Idle {
+                until: Time::MAX,
+                writes: 1,
+                applied: true,
+            }
+        } else if self.raft.leads() {
             self.proposer.idle(&self.raft, self.backlog(), self.now)
         } else {
             let is_ready = self.forwarder.is_ready(&self.pending, self.now);
@@ -241,7 +255,10 @@ impl<W> Replica<W> {
 impl<W> Replica<W> {
     fn propose(&mut self, write: Waiting<W>) {
         let unapplied_entries = self.raft.committed().saturating_sub(self.raft.applied());
-        if self.pending.admits(&write.command, unapplied_entries) {
+        if self.space.is_paused() {
+            let refusal = self.refusal_while_paused();
+            self.responses.fail_writes(vec![(write.waiter, refusal)]);
+        } else if self.pending.admits(&write.command, unapplied_entries) {
             self.pending.wait(write);
         } else {
             self.responses

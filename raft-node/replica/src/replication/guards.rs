@@ -26,8 +26,10 @@ pub fn decode(bytes: &Bytes, from: MemberId, own: MemberId) -> Option<Message> {
 
 /// The facts about the receiving member that decide whether a message is safe.
 #[derive(Clone, Copy)]
+#[allow(clippy::struct_excessive_bools)] // The flags are independent.
 pub struct Guards {
     pub is_apply_queue_full: bool,
+    pub is_paused: bool,
     pub is_joining: bool,
     pub is_installing: bool,
 }
@@ -63,6 +65,7 @@ impl Guards {
             MessageType::MsgAppend if !message.entries.is_empty() && self.is_apply_queue_full => {
                 return Screening::Backpressure;
             }
+            MessageType::MsgAppend if !message.entries.is_empty() && self.is_paused => return Screening::Drop,
             MessageType::MsgAppend if self.is_joining => {
                 // A joining member needs a snapshot, because the log does not hold the initial state. Rewrite the
                 // append so that raft-rs learns the leader but rejects it for a missing previous entry.

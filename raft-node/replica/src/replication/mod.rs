@@ -6,6 +6,7 @@
 //! | `apply_queue` | when the apply thread has too many entries |
 //! | `flow_control` | how much the leader sends to each follower |
 //! | `retention` | how much of the log to keep |
+//! | `space` | which writes a quorum has disk space for, and whether this member pauses |
 //! | `snapshots`, `checkpoints` | which snapshots to create, send, install and discard |
 //! | `rollback` | whether this member has lost data that it acknowledged |
 //! | `history` | whether a peer has another history, and whether this member's was abandoned |
@@ -20,3 +21,4 @@ pub mod history;
 pub mod retention;
 pub mod rollback;
 pub mod snapshots;
+pub mod space;

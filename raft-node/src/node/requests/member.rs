@@ -131,6 +131,9 @@ impl Member for Service {
     }
 
     async fn back_up(&self, deadline: Instant) -> Result<Outgoing, Error> {
+        if self.node.is_left_behind() {
+            return Err(replica::PAUSED);
+        }
         let published = Arc::clone(&self.node.published);
         self.backups.begin(move || published.view.load_full(), deadline).await
     }
@@ -147,7 +150,12 @@ impl Member for Service {
             term_id: status.raft.terms.last_term().id,
             round_trip: status.raft.round_trip,
             raft_index: status.raft.last_index,
-            disk_full: *self.space.disk_full.borrow(),
+            is_paused: status.raft.pause.is_some(),
+            disk_full: if status.raft.serving {
+                !status.raft.room.accepts_puts
+            } else {
+                *self.space.disk_full.borrow()
+            },
             serving: status.raft.serving,
         }
     }

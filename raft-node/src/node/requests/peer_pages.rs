@@ -1,7 +1,5 @@
 //! Routes the HTTP requests on the peer port.
 
-use std::sync::atomic::Ordering;
-
 use serde_json::json;
 
 use super::{Service, status_samples, usage};
@@ -11,7 +9,6 @@ use crate::{
         auto,
         recovery::survey,
         removal,
-        space::delete_space,
         tasks::{integrity, token_clocks},
     },
 };
@@ -33,7 +30,6 @@ pub fn peer_page(path: &str, view: &View, service: Option<&Service>) -> Option<S
         page if page.starts_with(auto::PAGE) => auto::running::page(&service?.node, service?.auto.as_ref()?, page),
         page if page.starts_with(removal::DELAY_PAGE) => service?.removal.delay_page(page),
         status_samples::PAGE => Some(service?.samples.status_page()),
-        delete_space::PAGE => Some(service?.space.delete_space.own_room.load(Ordering::Relaxed).to_string()),
         // Peers must not count on a copy that is on no disk.
         survey::PAGE => service
             .filter(|service| service.node.published.ending.check_files().is_none())

@@ -1,42 +1,29 @@
-//! Refuses a delete that may not fit on some member's disk. Once committed, it would stop that member at every start.
+//! Refuses a delete for which no quorum has disk space. Once committed, it would pause those members before they could
+//! compact.
 //!
-//! A member without a NOSPACE alarm keeps room for deleting all keys, up to [`DELETES_BYTES_MAX`]. Beyond that limit, or
-//! during an alarm, members poll each other's room. Requests are measured only while deleting all keys would not fit.
+//! Members that accept puts keep room for deleting all keys, up to [`DELETES_BYTES_MAX`]. Requests are measured only
+//! while deleting all keys would not fit.
 
 pub mod expiry;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering::Relaxed},
-};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use host::disks::DELETES_BYTES_MAX;
 use kv::{Deletion, Principal};
 use proto::{
     Error,
-    etcdserverpb::AlarmType,
     node::{Command, command::Op},
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use crate::{limits::SPACE_POLL_EVERY, node::Node};
-
-/// Path on the peer port that returns [`DeleteSpace::own_room`].
-pub const PAGE: &str = "/delete-room";
-/// Bytes that a delete may write without any room, so that a full disk can be emptied in steps. It is divided by the
-/// number of retained revisions, so a series of deletes stops until the next compaction.
-const SMALL_DELETE_BYTES: u64 = 2 << 20;
-/// Number of [`SPACE_POLL_EVERY`] intervals between polls of the peers while there is no alarm.
-const QUIET_POLL_TICKS: u32 = 20;
+use crate::node::Node;
 
 /// The disk space that deletes need and have, in bytes.
 pub struct DeleteSpace {
     /// An upper bound for deleting all keys.
     pub all_keys: AtomicU64,
-    /// This member's room, minus the deletes since it was measured.
-    pub own_room: AtomicU64,
-    /// The least room of a peer, minus the deletes since it was polled.
-    peer_room: AtomicU64,
+    /// The room of a quorum, minus the deletes since it was read.
+    pub room: AtomicU64,
     in_flight: AtomicU64,
     /// Number of leases that cannot expire for lack of room.
     pub postponed_leases: AtomicU64,
@@ -46,8 +33,7 @@ impl DeleteSpace {
     pub fn new() -> Self {
         Self {
             all_keys: 0.into(),
-            own_room: u64::MAX.into(),
-            peer_room: u64::MAX.into(),
+            room: u64::MAX.into(),
             in_flight: 0.into(),
             postponed_leases: 0.into(),
         }
@@ -62,18 +48,18 @@ impl DeleteSpace {
     }
 
     fn room(&self) -> u64 {
-        self.own_room.load(Relaxed).min(self.peer_room.load(Relaxed))
+        self.room.load(Relaxed)
     }
 
-    /// Claims `bytes` of the room, which counts as at least `room_min`.
-    fn claim(&self, bytes: u64, room_min: u64) -> Result<Claim<'_>, Error> {
-        let room = self.room().max(room_min);
+    /// Claims `bytes` of the room.
+    fn claim(&self, bytes: u64) -> Result<Claim<'_>, Error> {
+        let room = self.room();
         let add = |claimed: u64| (bytes <= room.saturating_sub(claimed)).then_some(claimed + bytes);
         match self.in_flight.fetch_update(Relaxed, Relaxed, add) {
             Ok(_) => Ok(Claim { space: self, bytes }),
             Err(claimed) => Err(Error::ResourceExhausted(format!(
-                "dipper: deleting these keys needs {} KiB of disk space, and a member has only {} KiB for it: compact, \
-                 wait 10 s, and delete fewer keys at a time, or enlarge the disk",
+                "dipper: deleting these keys needs {} KiB of disk space, and the cluster has only {} KiB for it: \
+                 compact, wait 10 s, and delete fewer keys at a time, or enlarge the disks",
                 bytes.div_ceil(1024),
                 room.saturating_sub(claimed) / 1024
             ))),
@@ -90,9 +76,7 @@ pub struct Claim<'a> {
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
         let spend = |room: u64| Some(room.saturating_sub(self.bytes));
-        for room in [&self.space.own_room, &self.space.peer_room] {
-            let _ = room.fetch_update(Relaxed, Relaxed, spend);
-        }
+        let _ = self.space.room.fetch_update(Relaxed, Relaxed, spend);
         self.space.in_flight.fetch_sub(self.bytes, Relaxed);
     }
 }
@@ -118,32 +102,9 @@ impl DeleteSpace {
                     bytes += view.delete_bytes(deletion);
                 }
             }
-            let small_bytes = match &deletions[..] {
-                [only] if only.is_single_key() => SMALL_DELETE_BYTES.max(bytes),
-                _ => SMALL_DELETE_BYTES,
-            };
-            let revisions = view.revision().abs_diff(view.compact_revision()) + 1;
-            Ok::<_, Error>((bytes, small_bytes / revisions))
+            Ok::<_, Error>(bytes)
         };
-        let (bytes, room_min) = node.blocking(measure).await??;
-        self.claim(bytes, room_min)
-    }
-}
-
-/// Keeps track of the peers' room. A peer that does not respond restricts nothing.
-pub async fn poll_peers(node: Arc<Node>, space: Arc<DeleteSpace>) {
-    for tick in (0..QUIET_POLL_TICKS).cycle() {
-        sleep(SPACE_POLL_EVERY).await;
-        let alarms = node.latest().alarms();
-        let has_alarm = alarms.iter().any(|row| row.alarm == AlarmType::Nospace as i32);
-        let all_keys = space.all_keys.load(Relaxed);
-        if !has_alarm && all_keys <= DELETES_BYTES_MAX {
-            space.peer_room.store(u64::MAX, Relaxed);
-        } else if has_alarm || tick == 0 || space.room() < all_keys {
-            let pages = node.request_from_peers(|peer| peer.page(PAGE)).await;
-            let rooms = pages.into_values().filter_map(|page| page.ok()?.parse().ok());
-            space.peer_room.store(rooms.min().unwrap_or(u64::MAX), Relaxed);
-        }
+        self.claim(node.blocking(measure).await??)
     }
 }
 
@@ -154,25 +115,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_finished_delete_counts_until_the_own_disk_is_measured_again() {
-        let space = DeleteSpace::new();
-        space.own_room.store(100, Relaxed);
-        drop(space.claim(60, 0).unwrap());
-        assert!(space.claim(60, 0).is_err());
-    }
-
-    #[test]
     fn deletes_in_flight_and_in_a_row_share_the_room() {
         let space = DeleteSpace::new();
-        space.peer_room.store(100, Relaxed);
-        let first = space.claim(60, 0).unwrap();
-        assert!(space.claim(60, 0).is_err());
+        space.room.store(100, Relaxed);
+        let first = space.claim(60).unwrap();
+        assert!(space.claim(60).is_err());
         drop(first);
-        assert!(space.claim(60, 0).is_err());
-        assert!(space.claim(40, 0).is_ok());
-        let _small = space.claim(10, 10).unwrap();
-        assert!(space.claim(1, 10).is_err());
-        assert!(space.claim(0, 0).is_ok());
+        assert!(space.claim(60).is_err());
+        assert!(space.claim(40).is_ok());
+        assert!(space.claim(1).is_err());
+        assert!(space.claim(0).is_ok());
     }
 
     #[test]
@@ -187,7 +139,7 @@ mod tests {
         let space = DeleteSpace::new();
         space.all_keys.store(2 * DELETES_BYTES_MAX, Relaxed);
         for (reserves, expected) in [(2, [false; 3]), (1, [true, false, false]), (0, [true, true, false])] {
-            space.own_room.store(reserves * DELETES_BYTES_MAX, Relaxed);
+            space.room.store(reserves * DELETES_BYTES_MAX, Relaxed);
             let ops = [delete("b"), delete(""), Op::Put(PutRequest::default())];
             assert_eq!(ops.map(|op| space.must_measure(&op)), expected);
         }

@@ -25,7 +25,7 @@ pub struct Space {
     pub state_root: PathBuf,
     /// The state's size on disk.
     pub disk_bytes: AtomicU64,
-    /// Whether free space is so low that writes that add data must be rejected.
+    /// Whether this member has no room for writes that add data.
     pub disk_full: watch::Sender<bool>,
     pub disk_headroom: watch::Sender<Option<Headroom>>,
     pub delete_space: Arc<DeleteSpace>,

@@ -1,7 +1,6 @@
-//! Rejects writes that add data while one of this member's disks is nearly full, and manages the reserve files and
-//! the data that a repair has left.
+//! Measures the member's disks for the replica, and manages the reserve files and the data that a repair has left.
 //!
-//! The thresholds are in `host::disks`. `alarm` raises the NOSPACE alarm, which informs the other members.
+//! The thresholds are in `host::disks`. The replica decides which writes a quorum has room for, and when to pause.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -10,14 +9,21 @@ use std::{
 
 use host::{
     data_dir::AutoDir,
-    disks::{DELETES_BYTES_MAX, Disks, owed_bytes},
+    disks::{DELETES_BYTES_MAX, Disks, bytes_below, owed_bytes},
+    state_directory::INCOMING,
 };
-use replica::limits::CATCH_UP_LOG_BYTES;
+use kv::engine::Engine as _;
+use proto::node::Room;
+use replica::{DiskSpace, Input, limits::CATCH_UP_LOG_BYTES};
 use slog::{info, warn};
 use tokio::time::{Instant, sleep};
 
 use super::Space;
 use crate::{
+    inbox::{
+        Priority::{Quiet, Urgent},
+        Unbounded, Wake,
+    },
     limits,
     node::{Node, blocking::blocking},
 };
@@ -25,12 +31,21 @@ use crate::{
 /// Pause after reading the engine's statistics, as a multiple of the time taken. It matters with many files.
 const ROW_BYTES_PAUSE_FACTOR: u32 = 100;
 
-/// Monitors free space, updates `disk_full`, and allocates or releases the reserve files.
+/// Monitors free space, reports it to the replica, and allocates or releases the reserve files.
 pub async fn watch(node: Arc<Node>, space: Arc<Space>, history_hold: kv::HistoryHold, mut disks: Disks, dir: AutoDir) {
     let (mut full_since, measured) = (None, dir.clone());
     let mut set_aside_bytes = blocking(move || measured.set_aside_bytes()).await;
     let (mut row_bytes, mut row_bytes_due) = (None, Instant::now());
+    let mut reported = DiskSpace::UNLIMITED;
     loop {
+        if disks.want_change() {
+            let logger = node.logger.clone();
+            disks = blocking(move || {
+                disks.change(&logger);
+                disks
+            })
+            .await;
+        }
         let now = Instant::now();
         // Below its limit, the room for deletes follows these statistics. Stale ones would raise the alarm too late.
         let is_below_limit = space.delete_space.all_keys.load(Ordering::Relaxed) < DELETES_BYTES_MAX;
@@ -40,12 +55,9 @@ pub async fn watch(node: Arc<Node>, space: Arc<Space>, history_hold: kv::History
         }
         let delete_bytes = node.latest().delete_all_bytes(row_bytes);
         space.delete_space.all_keys.store(delete_bytes, Ordering::Relaxed);
-        space
-            .delete_space
-            .own_room
-            .store(disks.delete_room(), Ordering::Relaxed);
         let unflushed_bytes = node.published.unflushed_bytes.load(Ordering::Relaxed);
-        let left = disks.left(owed_bytes(unflushed_bytes, delete_bytes), pending_bytes(&node));
+        let owed = owed_bytes(unflushed_bytes, delete_bytes);
+        let left = disks.left(owed, pending_bytes(&node));
         // Keep the old data for as long as possible, but leave time to delete it.
         if left < set_aside_bytes.div_ceil(16) {
             let dir = dir.clone();
@@ -56,6 +68,23 @@ pub async fn watch(node: Arc<Node>, space: Arc<Space>, history_hold: kv::History
             set_aside_bytes = 0;
             continue;
         }
+        let measured = disk_space(&node, &space, &disks, left, owed);
+        if std::mem::replace(&mut reported, measured) != measured {
+            let priority = if left == 0 || measured.is_stalled {
+                Urgent
+            } else {
+                Quiet
+            };
+            node.inbox
+                .push(Input::DiskSpace(measured), Unbounded, Wake::Now(priority));
+        }
+        let status = node.published.status.load_full();
+        if status.raft.serving {
+            space
+                .delete_space
+                .room
+                .store(status.raft.room.delete_bytes, Ordering::Relaxed);
+        }
         space.disk_headroom.send_replace(disks.headroom());
         // Held history gives way as the disk fills, so that it is released before writes are rejected.
         history_hold.set_bytes_max(left.min(limits::HELD_HISTORY_BYTES_MAX));
@@ -64,14 +93,6 @@ pub async fn watch(node: Arc<Node>, space: Arc<Space>, history_hold: kv::History
         space
             .disk_full
             .send_if_modified(|is_full| std::mem::replace(is_full, left == 0) != (left == 0));
-        if disks.want_change() {
-            let logger = node.logger.clone();
-            disks = blocking(move || {
-                disks.change(&logger);
-                disks
-            })
-            .await;
-        }
         // `is_short_of_space` triggers writes that reclaim space. Set it only after a delay: if another process is
         // filling the disk, those writes could run out of space before the reserve files are released.
         full_since = (left == 0).then(|| full_since.unwrap_or_else(Instant::now));
@@ -80,6 +101,28 @@ pub async fn watch(node: Arc<Node>, space: Arc<Space>, history_hold: kv::History
         // Check again before the remaining space could be used up at the highest possible write rate.
         let full_in = Duration::from_millis(left / limits::DISK_BYTES_PER_MS_MAX);
         sleep(full_in.clamp(limits::SPACE_POLL_EVERY_MIN, limits::SPACE_POLL_EVERY)).await;
+    }
+}
+
+/// Returns the measurement for the replica. `left` is the space that remains for puts.
+fn disk_space(node: &Node, space: &Space, disks: &Disks, left: u64, owed_bytes: u64) -> DiskSpace {
+    let engine = node.published.engine.load();
+    let (state, log) = disks.free_space(owed_bytes);
+    let is_paused = node.published.status.load().raft.pause.is_some();
+    let incoming_bytes = is_paused.then(|| bytes_below(&space.state_root.join(INCOMING)).ok());
+    let memtable_bytes = engine.memtable_bytes();
+    let delete_room = disks.delete_room();
+    DiskSpace {
+        room: Room {
+            accepts_puts: left > 0,
+            // The memtables take at most half, so that small deletes never wait for a flush.
+            delete_bytes: delete_room - memtable_bytes.min(delete_room / 2),
+        },
+        state,
+        log,
+        state_bytes: engine.disk_bytes() + memtable_bytes,
+        incoming_bytes: incoming_bytes.flatten().unwrap_or(0),
+        is_stalled: node.published.space_wait.is_waiting(),
     }
 }
 

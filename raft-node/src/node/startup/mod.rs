@@ -278,6 +278,7 @@ impl Core {
             member: data_dir.member,
         };
         let (format, state_root) = (data_dir.format.clone(), data_dir.kv.clone());
+        let log_directory = data_dir.raft.clone();
         let service_slot = Arc::new(ServiceSlot::new());
         let pages = (Arc::clone(&published), Arc::clone(&service_slot));
         let mut peer_config = peer_config(config, others, identity, data_dir, &state_directory, listeners, pages);
@@ -287,6 +288,7 @@ impl Core {
         let driver = Driver::start(DriverParts {
             replica,
             log,
+            log_directory,
             store,
             state_directory,
             format,

@@ -133,7 +133,6 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
         runtime.spawn(archive::run(node(), parts, archive, options));
     }
     let deletes = || Arc::clone(&service.space.delete_space);
-    runtime.spawn(delete_space::poll_peers(node(), deletes()));
     runtime.spawn(delete_space::expiry::run(node(), deletes()));
     runtime.spawn(recovery::forget_choice(node(), Arc::clone(&service.recovery)));
 }

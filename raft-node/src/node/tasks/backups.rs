@@ -168,6 +168,9 @@ async fn prune_stranded(node: &Node, history: &History, files: &BackupFiles, sch
 }
 
 async fn back_up(node: &Node, parts: &Parts, path: PathBuf, recipients: Option<&Recipients>) -> Result<Head, String> {
+    if node.is_left_behind() {
+        return Err("this member is paused, so its state is out of date: free space on its disk".to_owned());
+    }
     let published = Arc::clone(&node.published);
     let (directory, state) = (path.parent().map(Path::to_owned), parts.state_root.clone());
     let admit = move |head: Head| {

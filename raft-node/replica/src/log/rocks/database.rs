@@ -10,7 +10,7 @@ use crate::log::{
         encode_truncated, entry_bytes, entry_index, entry_key,
     },
 };
-use kv::engine::FileError;
+use kv::engine::{FileError, SpaceWait, WhenFull, is_disk_full};
 use raft::eraftpb::{Entry, HardState};
 use rocksdb::{
     DB, FlushOptions, IteratorMode, ReadOptions, WriteBatch, WriteOptions, properties::CURRENT_SUPER_VERSION_NUMBER,
@@ -44,6 +44,7 @@ pub struct RocksReader {
     pub(super) directory: Arc<Path>,
     pub(super) memtable_bytes: usize,
     pub(super) is_thrifty: bool,
+    pub(super) when_full: WhenFull,
 }
 
 impl RocksLog {
@@ -216,6 +217,10 @@ impl Log for RocksLog {
         self.install_intent = intent;
     }
 
+    fn wait_when_full(&mut self, wait: &SpaceWait) {
+        self.reader.when_full.wait(wait);
+    }
+
     fn bytes(&self) -> u64 {
         let property = |name: &str| self.reader.db.property_int_value(name).ok().flatten().unwrap_or(0);
         property("rocksdb.cur-size-all-mem-tables") + property("rocksdb.live-sst-files-size")
@@ -293,8 +298,13 @@ impl RocksReader {
     fn flush(&self, waits: bool) {
         let mut options = FlushOptions::default();
         options.set_wait(waits);
-        self.db
-            .flush_opt(&options)
+        // RocksDB would queue this flush after a failed one, and its recovery would wait for that queue for ever.
+        let flush = || {
+            self.db
+                .write(WriteBatch::default())
+                .and_then(|()| self.db.flush_opt(&options))
+        };
+        self.with_space(flush)
             .unwrap_or_else(|error| self.failed("flush", &error));
     }
 
@@ -367,7 +377,7 @@ impl RocksReader {
         let mut options = WriteOptions::default();
         // Always fsync, unless the `no-sync` bug is injected to check that the durability tests detect it.
         options.set_sync(!kv::mutants::is("no-sync"));
-        self.synced(self.db.write_opt(batch, &options));
+        self.synced(self.with_space(|| self.db.write_opt(WriteBatch::from_data(batch.data()), &options)));
     }
 
     /// Fsyncs the WAL files, which makes RocksDB close all of them except the current file.
@@ -375,6 +385,13 @@ impl RocksReader {
         if !kv::mutants::is("no-sync") {
             self.synced(self.db.flush_wal(true));
         }
+    }
+
+    /// Runs `operation`, and repeats it while RocksDB refuses it because an SST file did not fit on the disk. An error
+    /// of the WAL is never retried.
+    fn with_space(&self, operation: impl FnMut() -> Result<(), rocksdb::Error>) -> Result<(), rocksdb::Error> {
+        let may_repeat = |error: &rocksdb::Error| is_disk_full(error.as_ref()) && error.as_ref().contains(".sst: ");
+        self.when_full.run(may_repeat, operation)
     }
 
     fn synced(&self, written: Result<(), rocksdb::Error>) {
@@ -389,7 +406,7 @@ impl RocksReader {
     /// Deletes the SST files that contain only entries up to index `last`. The caller must already have deleted those
     /// entries.
     fn delete_whole_files(&self, last: u64) {
-        if let Err(error) = self.db.delete_file_in_range(entry_key(0), entry_key(last)) {
+        if let Err(error) = self.with_space(|| self.db.delete_file_in_range(entry_key(0), entry_key(last))) {
             self.failed("delete old files of", &error);
         }
     }

@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use kv::engine::{FileError, rocks::MANIFEST_STEP_BYTES};
+use kv::engine::{FileError, WhenFull};
 use rocksdb::{BlockBasedOptions, DB, DBCompressionType, DBRecoveryMode, InfoLogger, LogLevel, Options, WriteBatch};
 
 use super::{
@@ -47,6 +47,9 @@ const LEVEL_MEMTABLES: u64 = 8;
 const COMPACTION_FILES_MAX: u64 = 12;
 /// Interval in bytes at which RocksDB writes back an SST file, so that a WAL fsync does not wait behind a whole flush.
 const BYTES_PER_SYNC: u64 = 1 << 20;
+/// Number of bytes by which RocksDB preallocates the MANIFEST. It is small because every startup creates a new
+/// MANIFEST, even on a full disk.
+const MANIFEST_STEP_BYTES: usize = 64 << 10;
 /// Number of background jobs: one flush and one compaction, which is enough for a single writer.
 const BACKGROUND_JOBS_MAX: i32 = 2;
 /// Maximum number of RocksDB warnings included in the error message of a failed open. Later warnings tend to repeat.
@@ -242,6 +245,7 @@ fn reader_of(db: Result<DB, rocksdb::Error>, directory: &Path, tuning: LogOption
         directory: directory.into(),
         memtable_bytes: tuning.memtable_bytes(),
         is_thrifty: tuning.file_bytes < THRIFTY_FILE_BYTES,
+        when_full: WhenFull::default(),
     })
 }
 
@@ -252,7 +256,8 @@ type RocksWarnings = Arc<Mutex<Vec<String>>>;
 fn options(create: bool, tuning: LogOptions, complaints: &RocksWarnings) -> Options {
     let file_bytes = tuning.file_bytes;
     let memtable_bytes = tuning.memtable_bytes();
-    // These options have no setters. A resume count of 0 stops RocksDB from resuming after a failed write.
+    // These options have no setters. A resume count of 0 stops RocksDB from resuming after a failed write,
+    // unless the disk was full.
     let named = format!("max_bgerror_resume_count=0;allow_fallocate={}", tuning.allows_fallocate);
     let options = Options::default().get_options_from_string(named);
     let mut options = options.expect("RocksDB knows the options");

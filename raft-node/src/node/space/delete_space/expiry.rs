@@ -1,4 +1,4 @@
-//! Postpones the expiry of a lease whose deletes may not fit on some member's disk. Other leases still expire.
+//! Postpones the expiry of a lease whose deletes do not fit on the disks of a quorum. Other leases still expire.
 
 use std::{
     collections::HashSet,
@@ -17,17 +17,10 @@ use crate::{limits::SPACE_POLL_EVERY, node::Node};
 
 /// Interval at which postponed leases are measured again.
 const RETRY_EVERY: Duration = Duration::from_secs(5);
-/// Most bytes that one lease may write without any room. It covers a lock.
-const SMALL_LEASE_BYTES: u64 = 1 << 10;
-/// The same for all such leases between two compactions. It is low, because the reserve file's space may be gone too.
-const SMALL_LEASES_BYTES_MAX: u64 = 128 << 10;
 
 #[derive(Default)]
 struct Expiry {
     postponed: HashSet<i64>,
-    /// The bytes that small leases have written without room, since the compaction at `compact_revision`.
-    small_bytes: u64,
-    compact_revision: i64,
 }
 
 /// Chooses the leases that expire, for as long as deleting all keys would not fit.
@@ -44,8 +37,8 @@ pub async fn run(node: Arc<Node>, space: Arc<DeleteSpace>) {
             let count = expiry.postponed.len() as u64;
             space.postponed_leases.store(count, Relaxed);
             if let Some(id) = expiry.postponed.iter().min() {
-                warn!(node.logger, "leases cannot expire, because a member lacks the disk space to delete their keys: \
-                    compact and delete the keys in steps, or enlarge the disk";
+                warn!(node.logger, "leases cannot expire, because no quorum has the disk space to delete their keys: \
+                    compact and delete the keys in steps, or enlarge the disks";
                     "leases" => expiry.postponed.len(), "first" => format!("{id:016x}"));
             }
             (expiry.postponed, retried_at) = (HashSet::new(), Instant::now());
@@ -71,23 +64,17 @@ impl Expiry {
             node.read_index(deadline).await?,
             due.len() == LEASES_EXPIRED_PER_ENTRY_MAX,
         );
-        if view.compact_revision() != self.compact_revision {
-            (self.compact_revision, self.small_bytes) = (view.compact_revision(), 0);
-        }
         let sizes = due
             .into_iter()
             .map(move |id| (id, view.delete_bytes(&Deletion::Lease(id))));
         let (mut fitting, mut claims) = (Vec::new(), Vec::new());
         for (id, bytes) in node.blocking(|| sizes.collect::<Vec<_>>()).await? {
-            if let Ok(claim) = space.claim(bytes, 0) {
+            if let Ok(claim) = space.claim(bytes) {
                 claims.push(claim);
-            } else if bytes <= SMALL_LEASE_BYTES.min(SMALL_LEASES_BYTES_MAX - self.small_bytes) {
-                self.small_bytes += bytes;
+                fitting.push(id);
             } else {
                 self.postponed.insert(id);
-                continue;
             }
-            fitting.push(id);
         }
         expire(fitting).await?;
         // Keep the claims until the deletes are applied, so that the measured room includes them.

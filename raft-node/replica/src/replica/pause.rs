@@ -1,0 +1,50 @@
+//! Carries out the decisions about disk space in `replication::space`.
+
+use proto::Error;
+
+use super::state::Replica;
+use crate::{status::Departure, time::Time};
+
+/// The error of a request that a paused member refuses.
+pub const PAUSED: Error =
+    Error::Unavailable("dipper: this member is paused, because its disk is full: use another member");
+
+impl<W> Replica<W> {
+    /// Updates the room of the quorum, and pauses or resumes this member.
+    pub(super) fn check_space(&mut self) {
+        let now = self.now;
+        if self.raft.leads() {
+            let accepted_puts = self.space.room().accepts_puts;
+            self.space.measure_quorum(&self.raft, self.contacts.silence_max(), now);
+            if accepted_puts && !self.space.room().accepts_puts {
+                // The followers must stop forwarding puts now.
+                self.raft.send_heartbeats();
+            }
+        }
+        // The sizes of both the backlog and the state are about to change.
+        if !self.snapshots.is_installing() {
+            let is_cut_off = self.raft.leader().is_none() && !self.known_leader.was_just_lost(&self.timing, now);
+            self.space.decide(is_cut_off);
+        }
+        if !self.space.is_paused() {
+            return;
+        }
+        if self.raft.leads() {
+            self.departures.expect(Departure::FullDisk, now);
+            self.hand_over();
+        } else if self.raft.applied() == self.raft.last_index() {
+            // This member would not learn the outcome of these writes.
+            let unsent = self.refusal_while_paused();
+            self.responses.fail_writes(self.pending.expire(Time::MAX, &unsent));
+        }
+    }
+
+    /// Returns the error for a write that this paused member has not executed.
+    pub(super) fn refusal_while_paused(&self) -> Error {
+        if self.space.room().delete_bytes == 0 {
+            Error::NoSpace
+        } else {
+            PAUSED
+        }
+    }
+}
