@@ -97,7 +97,7 @@ test-builds:
 	PYTHONPATH=tests python3 -B -m unittest kinds.test_verdict
 	helm=$$(scripts/tool helm) && PATH="$$helm:$$PATH" PYTHONPATH=tests python3 -B -m helm.rendering
 	$(TEST) --no-run
-	scripts/age && scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release last
+	scripts/age && scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release last dipper dipperctl
 
 # Simulations write little, so they can run at idle priority without delaying the fsyncs of the other tests.
 test-faults: ## disk and network faults, latency and memory bounds, injected bugs, more seeds; needs root. SHARD=1 runs a part
