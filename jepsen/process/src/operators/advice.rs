@@ -10,7 +10,8 @@ use rustix::process::Signal;
 
 use super::{
     finding::Finding,
-    plan::{HOSTS, Volumes},
+    plan::{HOSTS, Release, Volumes},
+    releases::OUTDATED,
     site::Site,
 };
 use crate::command::{Result, failed};
@@ -20,6 +21,8 @@ use crate::command::{Result, failed};
 pub enum Remedy {
     CorrectLists,
     StartMembers,
+    /// Install this release on the hosts that the cluster refuses.
+    Upgrade,
     RemoveFlag(usize),
     /// Mount the host's own volumes, or empty ones if those are lost.
     FixMount(usize),
@@ -37,7 +40,8 @@ pub enum Remedy {
 }
 
 /// The phrases of findings and logs that ask for each remedy.
-const PHRASES: [(&str, Remedy); 21] = [
+const PHRASES: [(&str, Remedy); 22] = [
+    (OUTDATED, Remedy::Upgrade),
     ("A shrink must keep at least half", Remedy::ShrinkLess),
     ("empty the directories of all members", Remedy::StartOver),
     ("Correct --initial-cluster-file", Remedy::CorrectLists),
@@ -76,7 +80,8 @@ const LOG_PHRASES: [&str; 5] = ["journalctl", "its log", "Its log", "Their logs"
 impl Site {
     /// Returns doctor's findings about membership. Those about a busy machine or a leftover flag are ignored.
     pub fn doctor(&mut self) -> Result<Vec<Finding>> {
-        let output = self.dipperctl(&["doctor", "--watch=300ms", "-w", "json"])?;
+        let release = self.any_dipperctl();
+        let output = self.dipperctl(release, &["doctor", "--watch=300ms", "-w", "json"])?;
         let mut findings: Vec<Finding> = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
             vec![Finding {
                 about: "members".to_owned(),
@@ -130,6 +135,7 @@ impl Site {
         let has_changed = match remedy {
             Remedy::CorrectLists => self.correct_lists()?,
             Remedy::StartMembers => self.start_members()?,
+            Remedy::Upgrade => self.upgrade_outdated()?,
             Remedy::RemoveFlag(host) => std::mem::take(&mut self.hosts[host].has_force_flag),
             Remedy::FixMount(host) => self.fix_mount(host).map(|()| true)?,
             Remedy::Remount => self.remount_missing_data()?,
@@ -276,11 +282,17 @@ impl Site {
         let seen = self.ledger.revision_max;
         let flag = self.flag_for_unseen_history(more)?;
         let more: Vec<&str> = more.iter().copied().chain(flag.as_deref()).collect();
-        let output = self.dipperctl(&[&["recover", "--yes"], &more[..]].concat())?;
+        // The `dipperctl` of 0.5.0 lacks the flag.
+        let release = if flag.is_some() {
+            Release::This
+        } else {
+            self.any_dipperctl()
+        };
+        let output = self.dipperctl(release, &[&["recover", "--yes"], &more[..]].concat())?;
         (0..HOSTS).try_for_each(|host| self.read_log(host).map(drop))?;
         let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         self.note(format!(
-            "recover {more:?}: {}",
+            "recover {more:?} with the dipperctl of {release:?}: {}",
             said.trim().replace('\n', "\n          ")
         ));
         if output.status.success() {

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{
     host::Host,
-    plan::{HOSTS, Volumes},
+    plan::{HOSTS, Release, Volumes},
     site::Site,
     steps::NOTES,
 };
@@ -18,7 +18,8 @@ const STEP: u64 = 1_000_000_000;
 impl Site {
     pub fn save_backup(&mut self) -> Result<()> {
         self.backup = (self.new_path("backup.db"), self.await_whole()?.writes());
-        self.succeed(&["snapshot", "save", &self.backup.0.display().to_string()])
+        let release = self.any_dipperctl();
+        self.succeed(release, &["snapshot", "save", &self.backup.0.display().to_string()])
             .map(drop)
     }
 
@@ -27,16 +28,17 @@ impl Site {
         (0..HOSTS).try_for_each(|host| self.wipe(host, Volumes::All))?;
         // No member is left to show the later history, so the operator names its last revision.
         let seen = self.ledger.revision_max;
-        for index in 0..self.size {
+        let (releases, bump) = self.bump_above(seen);
+        for (index, release) in releases.into_iter().enumerate() {
             self.hosts[index].has_force_flag = false;
             let host = &self.hosts[index];
             let mut flags = vec![
                 self.backup.0.display().to_string(),
-                format!("--bump-above={seen}"),
                 format!("--name={}", host.name),
                 format!("--initial-cluster={}", self.correct_list().trim().replace('\n', ",")),
                 format!("--initial-advertise-peer-urls={}", host.peer.url()),
             ];
+            flags.extend_from_slice(&bump);
             for (flag, volume) in ["--data-dir", "--wal-dir"].iter().zip(&host.volumes) {
                 fs::remove_file(volume.join(NOTES.0))?;
                 flags.push(format!("{flag}={}", volume.display()));
@@ -44,7 +46,7 @@ impl Site {
             let arguments = ["snapshot", "restore"]
                 .into_iter()
                 .chain(flags.iter().map(String::as_str));
-            let said = self.succeed(&arguments.collect::<Vec<_>>())?;
+            let said = self.succeed(release, &arguments.collect::<Vec<_>>())?;
             self.check_raised(&said, "keys at revision ", seen)?;
             for volume in &self.hosts[index].volumes {
                 fs::write(volume.join(NOTES.0), NOTES.1)?;
@@ -63,6 +65,21 @@ impl Site {
         }
     }
 
+    /// Returns each declared host's release of `dipperctl`, and the flags with which all of them restore above `seen`.
+    fn bump_above(&self, seen: u64) -> (Vec<Release>, Vec<String>) {
+        let releases: Vec<Release> = self.installed[..self.size].iter().map(|host| host.dipperctl).collect();
+        // The `dipperctl` of 0.5.0 lacks `--bump-above`, and its `--bump-revision` has 32 bits.
+        if releases.contains(&Release::Last)
+            && let Ok(amount) = u32::try_from(seen + STEP)
+        {
+            return (
+                releases,
+                vec![format!("--bump-revision={amount}"), "--mark-compacted".to_owned()],
+            );
+        }
+        (vec![Release::This; self.size], vec![format!("--bump-above={seen}")])
+    }
+
     /// Reads the plan of a recovery. Returns the flag that the manual asks for if no listed member has reached the
     /// latest restore or recovery.
     pub fn flag_for_unseen_history(&mut self, more: &[&str]) -> Result<Option<String>> {
@@ -70,7 +87,7 @@ impl Site {
         if seen < STEP {
             return Ok(None);
         }
-        let output = self.dipperctl(&[&["recover", "--write-out=json"], more].concat())?;
+        let output = self.dipperctl(Release::This, &[&["recover", "--write-out=json"], more].concat())?;
         let plan: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let members = plan["members"].as_array().into_iter().flatten();
         let shown = members.filter_map(|member| member["revision"].as_u64()).max();
@@ -90,8 +107,8 @@ impl Site {
         failed(format!("a client has seen revision {seen}, but: {said}"))
     }
 
-    fn succeed(&mut self, arguments: &[&str]) -> Result<String> {
-        let output = self.dipperctl(arguments)?;
+    fn succeed(&mut self, release: Release, arguments: &[&str]) -> Result<String> {
+        let output = self.dipperctl(release, arguments)?;
         if !output.status.success() {
             return failed(format!(
                 "dipperctl {arguments:?}: {}",

@@ -90,6 +90,11 @@ impl Host {
         })
     }
 
+    /// Replaces the binary for the next start.
+    pub fn install(&mut self, dipper: &Path) {
+        dipper.clone_into(&mut self.process.binary);
+    }
+
     /// Starts the member, and restarts it whenever it exits.
     pub fn start(&mut self) -> Result<()> {
         (self.start_at, self.is_in_service) = (Some(Instant::now()), true);

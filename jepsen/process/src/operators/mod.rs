@@ -6,6 +6,7 @@
 //!   settle    waits for a whole cluster, and audits   gateway   reads and writes, through the JSON gateway
 //!   advice    follows `dipperctl doctor`              ledger    the acknowledged writes, and when one may be lost
 //!   backup    restores the cluster from a file        intrusion changes the volumes of a running member
+//!   releases  the hosts that run the last release
 //! ```
 //! A sequence consists of a few incidents. After each one, doctor's advice alone must lead to a whole cluster. A seed
 //! fixes the steps but not their timing, so a failure may need several runs to recur. Root is not required.
@@ -18,6 +19,7 @@ mod host;
 mod intrusion;
 mod ledger;
 mod plan;
+mod releases;
 mod settle;
 mod site;
 mod steps;
@@ -36,6 +38,7 @@ use clap::Args;
 
 use self::{
     plan::Plan,
+    releases::{Program, Programs},
     site::{Site, Totals},
 };
 use super::command::Result;
@@ -56,6 +59,12 @@ pub struct Operators {
     /// The `dipperctl` binary.
     #[arg(long)]
     dipperctl: PathBuf,
+    /// The last release's `dipper`. With it, each seed also draws every host's release of both programs.
+    #[arg(long, requires = "previous_dipperctl")]
+    previous: Option<PathBuf>,
+    /// The last release's `dipperctl`.
+    #[arg(long, requires = "previous")]
+    previous_dipperctl: Option<PathBuf>,
     /// Directory for the members' data. The logs of failed seeds stay there.
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     dir: PathBuf,
@@ -72,11 +81,13 @@ impl Operators {
     pub fn run(&self) -> ExitCode {
         if self.list {
             for seed in self.seeds.clone() {
-                println!("seed {seed}: {}", Plan::draw(seed));
+                println!("seed {seed}: {}", self.plan(seed));
             }
             return ExitCode::SUCCESS;
         }
-        if let Some(missing) = [&self.dipper, &self.dipperctl].iter().find(|path| !path.is_file()) {
+        let previous = self.previous.iter().chain(&self.previous_dipperctl);
+        let mut paths = [&self.dipper, &self.dipperctl].into_iter().chain(previous);
+        if let Some(missing) = paths.find(|path| !path.is_file()) {
             eprintln!("jepsen: there is no {}", missing.display());
             return ExitCode::from(2);
         }
@@ -109,11 +120,31 @@ impl Operators {
         ExitCode::from(u8::from(!failed.is_empty()))
     }
 
+    fn plan(&self, seed: u64) -> Plan {
+        let plan = Plan::draw(seed);
+        if self.previous.is_some() {
+            plan.with_mixed_releases()
+        } else {
+            plan
+        }
+    }
+
+    fn programs(&self) -> Programs {
+        let program = |this: &PathBuf, last: Option<&PathBuf>| Program {
+            this: this.clone(),
+            last: last.unwrap_or(this).clone(),
+        };
+        Programs {
+            dipper: program(&self.dipper, self.previous.as_ref()),
+            dipperctl: program(&self.dipperctl, self.previous_dipperctl.as_ref()),
+        }
+    }
+
     /// Runs one seed. Returns it if it has failed.
     fn run_seed(&self, seed: u64) -> (Option<u64>, Totals) {
-        let (plan, began) = (Plan::draw(seed), Instant::now());
+        let (plan, began) = (self.plan(seed), Instant::now());
         let directory = self.dir.join(format!("dipper-operators-{}-{seed}", process::id()));
-        let (outcome, totals, journal) = match Site::new((&self.dipper, &self.dipperctl), &plan, &directory) {
+        let (outcome, totals, journal) = match Site::new(self.programs(), &plan, &directory) {
             Ok(mut site) => {
                 let outcome = run_plan(&mut site, &plan);
                 (outcome, std::mem::take(&mut site.totals), site.journal.join("\n"))

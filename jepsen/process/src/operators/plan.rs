@@ -17,8 +17,25 @@ pub struct Plan {
     pub size: usize,
     pub has_wal_dir: bool,
     pub has_auth: bool,
+    /// The releases that each host has at first.
+    pub installed: [Installed; HOSTS],
     /// The accidents of one incident follow each other without a wait for the cluster to heal.
     pub incidents: Vec<Vec<Accident>>,
+}
+
+/// The release of a program.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Release {
+    #[default]
+    This,
+    Last,
+}
+
+/// The releases of a host's programs.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Installed {
+    pub dipper: Release,
+    pub dipperctl: Release,
 }
 
 /// A few steps that belong together.
@@ -68,8 +85,19 @@ impl Plan {
             size,
             has_wal_dir,
             has_auth,
+            installed: Default::default(),
             incidents: (0..count).map(|_| author.incident()).collect(),
         }
+    }
+
+    /// Draws the releases of each host. The steps stay the same, so a failure can be compared with an unmixed run.
+    pub fn with_mixed_releases(mut self) -> Self {
+        let mut rng = Rng::new(!self.seed);
+        for installed in &mut self.installed {
+            installed.dipper = rng.pick(&[Release::This, Release::Last]);
+            installed.dipperctl = rng.pick(&[Release::This, Release::Last]);
+        }
+        self
     }
 }
 
@@ -77,6 +105,11 @@ impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (size, wal_dir, auth) = (self.size, self.has_wal_dir, self.has_auth);
         write!(f, "{size} members, --wal-dir {wal_dir}, authentication {auth}")?;
+        let dipper = self.installed.map(|installed| installed.dipper);
+        let dipperctl = self.installed.map(|installed| installed.dipperctl);
+        if dipper.contains(&Release::Last) || dipperctl.contains(&Release::Last) {
+            write!(f, "\n  releases: dipper {dipper:?}, dipperctl {dipperctl:?}")?;
+        }
         for (number, incident) in (1..).zip(&self.incidents) {
             for Accident { name, steps } in incident {
                 write!(f, "\n  incident {number}, {name}: {steps:?}")?;

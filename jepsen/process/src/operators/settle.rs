@@ -14,7 +14,7 @@ use super::{
     finding::Finding,
     gateway::{State, Writes},
     host::Host,
-    plan::HOSTS,
+    plan::{HOSTS, Release},
     site::Site,
     steps::empty,
 };
@@ -237,25 +237,30 @@ impl Site {
         let flags = ["--data-dir", "--wal-dir"].iter().zip(copy);
         let flags: Vec<String> = flags.map(|(flag, path)| format!("{flag}={}", path.display())).collect();
         let flags = flags.iter().map(String::as_str);
-        let saved = self.dipperctl(&["snapshot", "save", &file].into_iter().chain(flags).collect::<Vec<_>>())?;
+        let arguments: Vec<&str> = ["snapshot", "save", &file].into_iter().chain(flags).collect();
+        // The copy may have this release's format.
+        let saved = self.dipperctl(Release::This, &arguments)?;
         if !saved.status.success() {
             self.note(format!("unreadable: {}", String::from_utf8_lossy(&saved.stderr).trim()));
             self.totals.add("kept copies that are unreadable", 1);
             return Ok(Writes::new());
         }
-        let mut reader = self.new_host("reader", "", "reader")?;
+        let mut reader = self.new_host("reader", "", "reader", Release::This)?;
         reader.volumes.truncate(1);
         reader.flags.clear();
         let (data_dir, url) = (reader.volumes[0].display().to_string(), reader.peer.url());
-        let restored = self.dipperctl(&[
-            "snapshot",
-            "restore",
-            &file,
-            "--name=reader",
-            &format!("--data-dir={data_dir}"),
-            &format!("--initial-cluster=reader={url}"),
-            &format!("--initial-advertise-peer-urls={url}"),
-        ])?;
+        let restored = self.dipperctl(
+            Release::This,
+            &[
+                "snapshot",
+                "restore",
+                &file,
+                "--name=reader",
+                &format!("--data-dir={data_dir}"),
+                &format!("--initial-cluster=reader={url}"),
+                &format!("--initial-advertise-peer-urls={url}"),
+            ],
+        )?;
         if !restored.status.success() {
             return failed(format!(
                 "a kept copy cannot be restored: {}",

@@ -16,7 +16,8 @@ use super::{
     gateway::{PASSWORD, State, Writes},
     host::Host,
     ledger::Ledger,
-    plan::{HOSTS, Plan},
+    plan::{HOSTS, Installed, Plan, Release},
+    releases::Programs,
 };
 use crate::command::{Result, failed};
 use checkers::rng::Rng;
@@ -58,9 +59,11 @@ pub struct Site {
     pub findings: Vec<Finding>,
     pub totals: Totals,
     pub has_auth: bool,
+    pub programs: Programs,
+    pub installed: [Installed; HOSTS],
+    /// Whether a list has ever declared only hosts of this release, which allows the cluster version to rise.
+    pub may_refuse_last_release: bool,
     has_wal_dir: bool,
-    dipper: PathBuf,
-    dipperctl: PathBuf,
     directory: PathBuf,
     rng: Rng,
     began: Instant,
@@ -70,7 +73,7 @@ pub struct Site {
 }
 
 impl Site {
-    pub fn new((dipper, dipperctl): (&Path, &Path), plan: &Plan, directory: &Path) -> Result<Self> {
+    pub fn new(programs: Programs, plan: &Plan, directory: &Path) -> Result<Self> {
         fs::create_dir_all(directory.join(VOLUMES))?;
         let mut site = Self {
             hosts: Vec::new(),
@@ -84,9 +87,10 @@ impl Site {
             findings: Vec::new(),
             totals: Totals::default(),
             has_auth: plan.has_auth,
+            programs,
+            installed: plan.installed,
+            may_refuse_last_release: false,
             has_wal_dir: plan.has_wal_dir,
-            dipper: dipper.to_owned(),
-            dipperctl: dipperctl.to_owned(),
             directory: fs::canonicalize(directory)?,
             rng: Rng::new(plan.seed),
             began: Instant::now(),
@@ -94,22 +98,24 @@ impl Site {
             last_write: 0,
             paths_made: 0,
         };
-        for index in 0..HOSTS {
-            let host = site.new_host(&format!("m{index}"), "", "original")?;
+        for (index, installed) in plan.installed.iter().enumerate() {
+            let host = site.new_host(&format!("m{index}"), "", "original", installed.dipper)?;
             site.hosts.push(host);
         }
+        site.note_declared(0..plan.size);
         Ok(site)
     }
 
     /// Creates a host whose files are named after `name` and `suffix`. Hosts of one `realm` share token and secret.
-    pub fn new_host(&mut self, name: &str, suffix: &str, realm: &str) -> Result<Host> {
+    pub fn new_host(&mut self, name: &str, suffix: &str, realm: &str, release: Release) -> Result<Host> {
         let label = format!("{name}{suffix}");
         let kinds = &["data", "wal"][..=usize::from(self.has_wal_dir)];
         let volumes = kinds
             .iter()
             .map(|kind| self.new_path(&format!("{label}-{kind}")))
             .collect();
-        let mut host = Host::new(name, &self.directory.join(label), volumes, &self.dipper, self.has_auth)?;
+        let dipper = self.programs.dipper.of(release);
+        let mut host = Host::new(name, &self.directory.join(label), volumes, dipper, self.has_auth)?;
         let (secret, password) = (self.directory.join(realm), self.directory.join("password"));
         fs::write(&secret, format!("the join secret of the {realm}"))?;
         host.flags = vec![
@@ -255,6 +261,7 @@ impl Site {
             if line.contains("panicked at") {
                 return failed(format!("m{index} {}", line.trim_end()));
             }
+            self.check_refusal(index, line)?;
             if line.starts_with('{') && line.contains("forcing a one-member cluster") {
                 self.record_recovery(index, line.contains("--force-new-cluster"))?;
             }
@@ -279,10 +286,18 @@ impl Site {
         Ok(())
     }
 
-    /// Runs `dipperctl` with the declared members as endpoints, while the load continues.
-    pub fn dipperctl(&mut self, arguments: &[&str]) -> Result<Output> {
+    /// Returns the release of `dipperctl` on a random declared host.
+    pub fn any_dipperctl(&mut self) -> Release {
+        self.rng.pick(&self.installed[..self.size]).dipperctl
+    }
+
+    /// Runs the `dipperctl` of `release` with the declared members as endpoints, while the load continues.
+    pub fn dipperctl(&mut self, release: Release, arguments: &[&str]) -> Result<Output> {
+        if release == Release::Last {
+            self.totals.add("runs of the last release's dipperctl", 1);
+        }
         let (stdout, stderr) = (self.directory.join("stdout"), self.directory.join("stderr"));
-        let mut command = Command::new(&self.dipperctl);
+        let mut command = Command::new(self.programs.dipperctl.of(release));
         if !arguments.iter().any(|argument| argument.starts_with("--endpoints")) {
             let endpoints: Vec<String> = self.hosts[..self.size].iter().map(|host| host.client.url()).collect();
             command.arg(format!("--endpoints={}", endpoints.join(",")));

@@ -55,6 +55,7 @@ impl Site {
             Step::Resize(size) => {
                 self.size = size;
                 self.allow_voters(size);
+                self.note_declared(0..size);
                 Ok(())
             }
             Step::Move(host) => {
@@ -229,7 +230,7 @@ impl Site {
         self.wipe(index, Volumes::All)?;
         let volumes = self.hosts[index].volumes.clone();
         if let Some(wal_dir) = volumes.get(1) {
-            let mut other = self.new_host("other", "", "other-cluster")?;
+            let mut other = self.new_host("other", "", "other-cluster", self.installed[index].dipper)?;
             other.write_list(&list_of([&other]))?;
             self.start_beside(&mut other)?;
             other.stop(Signal::KILL)?;
@@ -292,6 +293,11 @@ impl Site {
             Typo::Only(host) => item(host),
         };
         self.retired_ports.push(unused);
+        match typo {
+            Typo::Omit(host) => self.note_declared((0..self.size).filter(|other| *other != host)),
+            Typo::Only(host) => self.note_declared([host]),
+            Typo::Syntax(_) | Typo::Port(_) => {}
+        }
         self.allow_voters(list.lines().count().max(1));
         self.hosts[index].write_list(&list)
     }
@@ -320,7 +326,7 @@ impl Site {
         let realm = if has_own_secret { "rehearsal" } else { "original" };
         let mut copies = Vec::new();
         for index in 0..self.size {
-            let copy = self.new_host(&format!("m{index}"), "-copy", realm)?;
+            let copy = self.new_host(&format!("m{index}"), "-copy", realm, self.installed[index].dipper)?;
             self.hosts[index].copy_volumes(&copy.volumes)?;
             copies.push(copy);
         }
