@@ -19,6 +19,7 @@ use api::tls::Tls;
 use bytes::BytesMut;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use proto::{
+    BLOB_REFERENCES_FROM,
     node::{Hello, Lane, Refusal, Welcome},
     stream::{Duplex, Stream},
 };
@@ -153,6 +154,10 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
             link.route.send_modify(|route| route.connect(welcome.process));
             Ok((stream, welcome.process))
         }
+        Refusal::OtherCluster if welcome.member_id == peer => {
+            let reason = format!("{}. {}", reason(), restore_advice(supported));
+            Err(DialError::Refused(Refusal::OtherCluster, reason))
+        }
         Refusal::Unverified => Err(DialError::Unverified(reason())),
         // This member may be a copy that has dialled the original cluster, whose verdict is about the original member.
         Refusal::Removed | Refusal::Amnesia if !(local.is_declared)(url) => Err(DialError::WrongPeer(format!(
@@ -161,6 +166,22 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
         ))),
         refusal => Err(DialError::Refused(refusal, reason())),
     }
+}
+
+/// Explains a peer that has the expected member ID in another cluster, and supports the cluster version `supported`.
+/// A restore derives member IDs from its flags, and the cluster ID also from the restored state.
+fn restore_advice(supported: u32) -> String {
+    let advice =
+        "If these members were restored, restore all of them again with the same snapshot, flags and dipperctl";
+    if supported >= BLOB_REFERENCES_FROM {
+        return advice.to_owned();
+    }
+    // Since 0.5.0, a restore that raises the revision also raises the auth revision.
+    format!(
+        "That member runs 0.4.0 or earlier, and this one {}. With authentication and a raised revision, these releases \
+         restore one snapshot differently. {advice}",
+        env!("CARGO_PKG_VERSION")
+    )
 }
 
 fn hello(local: &Local, to: u64, lane: Lane, greeting: Greeting) -> Hello {
