@@ -212,8 +212,7 @@ fn new_cluster_with_a_member_of_the_fourth_release_reaches_version_4_and_enables
 /// Founds a cluster with one member of the release `previous`, whose data directories have the version `format`.
 fn found_with_older_member(previous: PathBuf, format: u64) {
     let mut cluster = Cluster::prepare_dipper(3, &["--bcrypt-cost=4"]);
-    // The older member must not lead, because it would raise the version itself. It is part of the first quorum,
-    // because a leader does not wait for an initial member that starts late.
+    // The older member must not lead, because it would raise the version itself.
     let older = cluster.member_mut(2);
     older.binary = previous;
     older.arguments.push("--election-timeout=10000".to_owned());

@@ -135,6 +135,11 @@ impl Cluster {
     /// Creates the data directories of a prepared cluster by restoring a snapshot. Runs `program`, such as `etcdutl`,
     /// once for each member, with `arguments` followed by the flags that identify the member.
     pub fn restore_all(&self, program: &Path, arguments: &[&str]) {
+        (0..self.len()).for_each(|i| self.restore_member(i, program, arguments));
+    }
+
+    /// Like [`Cluster::restore_all`], for member `i` only.
+    pub fn restore_member(&self, i: usize, program: &Path, arguments: &[&str]) {
         const IDENTITY: [&str; 5] = [
             "--name=",
             "--data-dir=",
@@ -142,13 +147,11 @@ impl Cluster {
             "--initial-cluster=",
             "--initial-cluster-token=",
         ];
-        for member in &self.members {
-            let flags = member.arguments.iter();
-            let identity = flags.filter(|flag| IDENTITY.iter().any(|name| flag.starts_with(name)));
-            let restored = Command::new(program).args(arguments).args(identity).output();
-            let restored = restored.unwrap_or_else(|error| panic!("{} does not start: {error}", program.display()));
-            assert!(restored.status.success(), "{restored:?}");
-        }
+        let flags = self.members[i].arguments.iter();
+        let identity = flags.filter(|flag| IDENTITY.iter().any(|name| flag.starts_with(name)));
+        let restored = Command::new(program).args(arguments).args(identity).output();
+        let restored = restored.unwrap_or_else(|error| panic!("{} does not start: {error}", program.display()));
+        assert!(restored.status.success(), "{restored:?}");
     }
 
     /// Like [`Cluster::prepare`], for this build and the system's temporary directory.

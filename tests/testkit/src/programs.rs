@@ -82,6 +82,16 @@ pub fn last_release() -> PathBuf {
     made_by("release", &["last"])
 }
 
+/// Returns the path of the fifth release's `dipperctl`.
+pub fn fifth_dipperctl() -> PathBuf {
+    made_by("release", &["fifth", "dipperctl"])
+}
+
+/// Returns the path of the latest release's `dipperctl`.
+pub fn last_dipperctl() -> PathBuf {
+    made_by("release", &["last", "dipperctl"])
+}
+
 /// Runs `scripts/<script>` and returns the program path that the script prints. On its first run, the script builds or
 /// downloads the program.
 fn made_by(script: &str, arguments: &[&str]) -> PathBuf {

@@ -4,6 +4,7 @@ mod access;
 mod disasters;
 mod flag;
 mod harness;
+mod releases;
 mod revisions;
 
 use std::path::Path;

@@ -32,6 +32,7 @@ use host::{
     data_dir::{AutoDir, holds_member},
 };
 use proto::node::{DeclaredMember, Member, Membership};
+use replica::auto::is_at;
 use slog::{Logger, info, warn};
 
 pub use self::reports::PAGE;
@@ -128,6 +129,12 @@ impl Automatic {
 
     pub(super) fn declared(&self) -> Vec<DeclaredMember> {
         self.declared.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns whether `table` lacks a declared member. That is assumed while the list is invalid.
+    pub(super) fn expects_more(&self, table: &Membership) -> bool {
+        let is_absent = |declared: &DeclaredMember| !table.members.iter().any(|member| is_at(member, declared));
+        self.problem(Problem::InvalidList).is_some() || self.declared().iter().any(is_absent)
     }
 
     /// Reads the list again, and keeps the previous one if the file is unusable.

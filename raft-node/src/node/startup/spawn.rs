@@ -88,7 +88,10 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
             JoinUrls::of(config, certificates.peers.as_ref()),
         ));
     }
-    runtime.spawn(version::raise(node(), has_founded));
+    let automatic = service.auto.clone();
+    runtime.spawn(version::raise(node(), has_founded, move |table| {
+        automatic.as_ref().is_some_and(|auto| auto.expects_more(table))
+    }));
     runtime.spawn(zone::keep_label(node(), config.zone.clone(), has_founded));
     runtime.spawn(token_clocks::exchange(node(), Arc::clone(service.tokens.clocks())));
     runtime.spawn(token_key::make(node()));

@@ -1,15 +1,20 @@
 //! Raises the cluster version once all members run a release that supports it. `proto/src/version.rs` lists what each
 //! version enables.
 //!
-//! An unreachable member blocks the raise, because it may return with an older release. There are three exceptions: an
-//! initial member that has never started, a member that ran this release and became unreachable during bootstrap, and a
-//! member that is being removed.
+//! An unreachable member blocks the raise, because it may return with an older release.
+//!
+//! The new formats, from `COMPRESSION_FROM` on, also wait for every member that should join or return: one that has
+//! never started, one that automatic membership declares, and one that was removed a moment ago.
+//!
+//! The earlier versions enable users, membership changes and zones, which cannot wait that long. They ignore a member
+//! that has never started, one that ran this release and became unreachable during bootstrap, and one that is being
+//! removed.
 
 use std::{sync::Arc, time::Duration};
 
 use proto::{
-    BLOB_REFERENCES_FROM, CLUSTER_VERSION, COMPRESSION_FROM, Error, INTEGRITY_FROM, MEMBERS_CHANGE_FROM,
-    node::{Command, Member, RaiseVersion, command::Op},
+    CLUSTER_VERSION, COMPRESSION_FROM, Error, INTEGRITY_FROM, MEMBERS_CHANGE_FROM,
+    node::{Command, Member, Membership, RaiseVersion, command::Op},
 };
 use slog::{info, warn};
 use tokio::time::{Instant, sleep};
@@ -21,35 +26,34 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 /// How long a member waits for the other initial members to connect before it raises the version without them. Members
 /// rarely start at the same moment.
 const FOUNDERS_AWAITED: Duration = Duration::from_secs(2);
-/// How long the versions above `INTEGRITY_FROM` wait after a member is removed. That member may be about to rejoin with
-/// an empty disk and its older release.
+/// How long the new formats wait after a member is removed. That member may be about to rejoin with an empty disk and
+/// its older release.
 const REPLACEMENT_AWAITED: Duration = Duration::from_mins(1);
-/// The versions to which this release and the earlier ones raise a cluster, newest first.
-const TARGETS: [u32; 4] = [CLUSTER_VERSION, BLOB_REFERENCES_FROM, COMPRESSION_FROM, INTEGRITY_FROM];
 
 /// Raises the cluster version to `CLUSTER_VERSION` once all members support it. `has_founded` is true if this process
-/// bootstrapped the cluster.
-pub async fn raise(node: Arc<Node>, has_founded: bool) {
-    let removed = || node.latest().membership().removed.len();
-    let (mut leads_since, mut last_removed, mut held_until) = (None, removed(), Instant::now());
+/// bootstrapped the cluster. `expects_more` returns whether a member that a table lacks is meant to join.
+pub async fn raise(node: Arc<Node>, has_founded: bool, expects_more: impl Fn(&Membership) -> bool) {
+    // The time of a removal is not stored, so all earlier ones count as new at a start. That includes those of a recovery.
+    let (mut leads_since, mut removals_seen, mut held_until) = (None, 0, Instant::now());
     while node.latest().membership().version < CLUSTER_VERSION {
         sleep(POLL_EVERY).await;
-        let is_leader = node.published.status.load().is_leader();
-        leads_since = is_leader.then(|| leads_since.unwrap_or_else(Instant::now));
-        let is_supported = |version: &u32| {
-            node.latest().membership().version < *version
-                && leads_since.is_some_and(|since| blockers(&node, *version, has_founded, since.elapsed()).is_empty())
-        };
-        // A new cluster in which some members run an earlier release still needs the version that they support.
-        let supported = TARGETS.map(|version| Some(version).filter(is_supported));
-        // This follows the check above, so that it sees every removal that the check has seen.
-        if std::mem::replace(&mut last_removed, removed()) != last_removed {
+        let table = Arc::clone(node.latest().membership());
+        if table.removed.len() != removals_seen {
+            removals_seen = table.removed.len();
             held_until = Instant::now() + REPLACEMENT_AWAITED;
         }
-        let is_due = |version: &u32| *version <= INTEGRITY_FROM || Instant::now() >= held_until;
-        let Some(version) = supported.into_iter().flatten().find(is_due) else {
-            continue;
+        let is_leader = node.published.status.load().is_leader();
+        leads_since = is_leader.then(|| leads_since.unwrap_or_else(Instant::now));
+        let Some(since) = leads_since else { continue };
+        let is_complete = Instant::now() >= held_until && !expects_more(&table);
+        let version = match common_version(&node, &table) {
+            common if is_complete && common >= COMPRESSION_FROM => common,
+            _ if blockers(&node, INTEGRITY_FROM, has_founded, since.elapsed()).is_empty() => INTEGRITY_FROM,
+            _ => continue,
         };
+        if version <= table.version {
+            continue;
+        }
         match propose(&node, version).await {
             Ok(()) if version < CLUSTER_VERSION => {
                 info!(node.logger, "raised the cluster version to one that all members support"; "cluster_version" => version);
@@ -59,6 +63,14 @@ pub async fn raise(node: Arc<Node>, has_founded: bool) {
             Err(error) => warn!(node.logger, "cannot raise the cluster's version now"; "error" => %error),
         }
     }
+}
+
+/// Returns the newest version that this member and all others in `table` support, or 0 if one is unreachable.
+fn common_version(node: &Node, table: &Membership) -> u32 {
+    let others = table.members.iter().filter(|other| other.id != node.identity.member_id);
+    others
+        .map(|other| node.peers.version_of(other.id))
+        .fold(CLUSTER_VERSION, u32::min)
 }
 
 /// Returns the members that keep the cluster below `version`, after this member has `waited` for its peers to connect.
