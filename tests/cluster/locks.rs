@@ -18,7 +18,7 @@ use tonic::{Code, Request, Status, transport::Channel};
 
 const WITHIN: Duration = Duration::from_secs(20);
 /// Lease TTL in seconds. It is long enough that no lease expires during a test, even on a loaded machine.
-const TTL_S: i64 = 600;
+const TTL_S: i64 = 300;
 
 /// Runs `steps` with the client URLs of a new three-member cluster.
 fn on_cluster(kind: Kind, steps: impl AsyncFnOnce(Vec<String>)) {
