@@ -97,6 +97,13 @@ impl Watch<'_> {
         self
     }
 
+    /// Delivers events even if a faulty server or proxy repeats or reorders them. By default, such events are dropped.
+    /// This is for tools that test a cluster.
+    pub fn keep_duplicates(mut self) -> Self {
+        self.timeline.keeps_duplicates = true;
+        self
+    }
+
     /// Requests periodic progress notifications: empty batches that report the current revision while the watch is
     /// idle.
     pub fn progress_notify(mut self) -> Self {

@@ -388,7 +388,7 @@ impl Reader {
         let next = &mut self.request.start_revision;
         // Guard against duplicates. `next` is no bound for that: before 3.4.31 and 3.5.13, etcd's response to a
         // progress request can overtake events.
-        events.retain(|event| revision_of(event) >= open.event_revision_min);
+        events.retain(|event| self.timeline.keeps_duplicates || revision_of(event) >= open.event_revision_min);
         match events.last() {
             Some(event) => {
                 *next = revision_of(event) + 1;

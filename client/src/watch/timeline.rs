@@ -21,6 +21,8 @@ pub(crate) struct Timeline {
     revision: i64,
     /// The cluster's revision when it was found to have another history.
     pub replaced_at: Option<i64>,
+    /// Whether events that go back in this history are delivered instead of dropped.
+    pub keeps_duplicates: bool,
 }
 
 impl Timeline {

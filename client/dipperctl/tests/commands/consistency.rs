@@ -274,6 +274,7 @@ async fn each_injected_bug_gets_its_verdict_and_text_stays_text() {
             "write and watches disagree",
             "none proven",
         ),
+        (Bug::RepeatedEvent, false, FAIL, "event twice", "none proven"),
         (Bug::SkippedEvent, true, FAIL, "missed event", "none proven"),
         (
             Bug::Compaction,

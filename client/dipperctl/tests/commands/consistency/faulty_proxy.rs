@@ -26,6 +26,8 @@ pub enum Bug {
     WrongValue,
     /// Omits the revision that writes version 3 of one key from all watches.
     SkippedEvent,
+    /// Sends the response with that revision twice.
+    RepeatedEvent,
     /// Cancels all watches at that revision, as if it were compacted.
     Compaction,
 }
@@ -48,17 +50,18 @@ impl Injector {
         put.encode_to_vec().into()
     }
 
-    fn change_response(&mut self, method: &str, message: Bytes) -> Option<Bytes> {
+    fn change_response(&mut self, method: &str, message: Bytes) -> Vec<Bytes> {
         let changed = match method {
             "Range" if !self.is_done => self
                 .change_read(RangeResponse::decode(message).unwrap())
                 .encode_to_vec(),
-            "Watch" => self
-                .change_events(WatchResponse::decode(message).unwrap())?
-                .encode_to_vec(),
-            _ => return Some(message),
+            "Watch" => {
+                let responses = self.change_events(WatchResponse::decode(message).unwrap());
+                return responses.iter().map(|sent| sent.encode_to_vec().into()).collect();
+            }
+            _ => return vec![message],
         };
-        Some(changed.into())
+        vec![changed.into()]
     }
 
     fn change_read(&mut self, mut response: RangeResponse) -> RangeResponse {
@@ -76,7 +79,7 @@ impl Injector {
         response
     }
 
-    fn change_events(&self, mut response: WatchResponse) -> Option<WatchResponse> {
+    fn change_events(&self, mut response: WatchResponse) -> Vec<WatchResponse> {
         let mut kvs = response.events.iter().filter_map(|event| event.kv.as_ref());
         let chosen = kvs.find(|kv| kv.key.ends_with(b"/rw/0") && kv.version == 3);
         match (self.bug, chosen.map(|kv| kv.mod_revision)) {
@@ -84,15 +87,16 @@ impl Injector {
                 response
                     .events
                     .retain(|event| event.kv.as_ref().unwrap().mod_revision != revision);
-                (!response.events.is_empty()).then_some(response)
+                Vec::from_iter((!response.events.is_empty()).then_some(response))
             }
-            (Bug::Compaction, Some(revision)) => Some(WatchResponse {
+            (Bug::RepeatedEvent, Some(_)) => vec![response; 2],
+            (Bug::Compaction, Some(revision)) => vec![WatchResponse {
                 canceled: true,
                 compact_revision: revision + 1,
                 events: Vec::new(),
                 ..response
-            }),
-            _ => Some(response),
+            }],
+            _ => vec![response],
         }
     }
 }
@@ -139,7 +143,7 @@ async fn forward(
         .await?
         .send_request(Request::from_parts(head, ()), false)?;
     let requests = copy(body, upstream, |message| {
-        Some(injector.lock().unwrap().change_request(&method, message))
+        vec![injector.lock().unwrap().change_request(&method, message)]
     });
     let responses = async {
         let (head, body) = response.await?.into_parts();
@@ -155,7 +159,7 @@ async fn forward(
 async fn copy(
     mut from: RecvStream,
     mut to: SendStream<Bytes>,
-    change: impl Fn(Bytes) -> Option<Bytes>,
+    change: impl Fn(Bytes) -> Vec<Bytes>,
 ) -> Result<(), h2::Error> {
     let mut buffer = BytesMut::new();
     while let Some(data) = from.data().await.transpose()? {
@@ -166,7 +170,7 @@ async fn copy(
             if buffer.len() < length {
                 break;
             }
-            if let Some(message) = change(buffer.split_to(length).freeze().slice(HEADER_BYTES..)) {
+            for message in change(buffer.split_to(length).freeze().slice(HEADER_BYTES..)) {
                 let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
                 to.send_data(frame.into(), false)?;
             }

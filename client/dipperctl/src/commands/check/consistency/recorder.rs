@@ -296,15 +296,15 @@ impl RecordedWatch<'_> {
         if request.no_delete {
             watch = watch.filter(FilterType::Nodelete);
         }
-        let mut watcher = watch.start_revision(request.start_revision).await?;
+        let mut watcher = watch.keep_duplicates().start_revision(request.start_revision).await?;
         // A proxy makes up the header of this response, so its revision proves nothing.
         self.record(WatchStep::Created { revision: 0 });
         loop {
             let batch = watcher.next().await.expect("a watcher never ends")?;
             let events: Vec<_> = batch.events.iter().map(messages::event).collect();
             let Some(last) = events.last() else { continue };
-            self.request.start_revision = last.kv.mod_revision + 1;
-            self.delivered.send_replace(last.kv.mod_revision);
+            self.request.start_revision = self.request.start_revision.max(last.kv.mod_revision + 1);
+            self.delivered.send_replace(self.request.start_revision - 1);
             let step = WatchStep::Events {
                 revision: batch.header.revision,
                 events,
