@@ -66,7 +66,12 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, expectations: &Expe
     for (index, operation) in operations(history) {
         let found = check_response(operation, &leases, early);
         let text = || format!("process {}: {}", operation.process, describe::operation(operation));
-        let indexes = || Vec::from_iter(last_renewal(operation, &leases).into_iter().chain([index]));
+        let indexes = || {
+            last_renewal(operation, &leases)
+                .into_iter()
+                .chain([index])
+                .collect::<Vec<_>>()
+        };
         anomalies.extend(found.map(|name| anomaly(name, text(), &indexes())));
     }
     anomalies.extend(attached(log, claims, &leases, expectations.closed));
@@ -152,7 +157,7 @@ impl Lease<'_> {
             describe::time(called.saturating_add(*ttl)),
             describe::time(*seen)
         );
-        let indexes = Vec::from_iter(log.witness(*revision).into_iter().chain([*index]));
+        let indexes = log.witness(*revision).into_iter().chain([*index]).collect::<Vec<_>>();
         Some(anomaly("lease expired early", text, &indexes))
     }
 

@@ -58,7 +58,7 @@ pub fn check(history: &[Record], log: &Log, expectations: &Expectations) -> Vec<
                 CHECKER,
                 name,
                 text,
-                &Vec::from_iter(indexes.into_iter().flatten()),
+                &indexes.into_iter().flatten().collect::<Vec<_>>(),
             ));
         }
     }

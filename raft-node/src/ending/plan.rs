@@ -5,6 +5,7 @@ use host::data_dir::Phase;
 use super::{End, Order};
 
 /// Returns how a member stops after `end`, what it records, and what its process does then.
+#[allow(clippy::match_same_arms, reason = "the arms are the rows of a table")]
 pub fn plan(end: &End, mode: Mode) -> Plan {
     use Mode::{Automatic, Manual};
     let rejoin = Then::Restart(None);

@@ -54,13 +54,13 @@ pub const DAMAGE: &[Damage] = &[
         fs::remove_file(root.join("raft/MARK")).unwrap();
     }),
     ("a short MARK", "the log is damaged", |root| {
-        halve(&root.join("raft/MARK"))
+        halve(&root.join("raft/MARK"));
     }),
     ("a lost CURRENT of the log", "the log is damaged", |root| {
         fs::remove_file(root.join("raft/CURRENT")).unwrap();
     }),
     ("a lost log", "has lost", |root| {
-        fs::remove_dir_all(root.join("raft")).unwrap()
+        fs::remove_dir_all(root.join("raft")).unwrap();
     }),
     ("an emptied log", "different points in time", |root| {
         files::empty(&root.join("raft"));

@@ -39,7 +39,7 @@ fn abandon(rpc: &Rpc, key: &str, id: i64, ttl: i64) {
     rpc.lease_grant(LeaseGrantRequest { ttl, id }).unwrap();
     let put = PutRequest {
         lease: id,
-        ..request::put(key.to_owned(), "v")
+        ..request::put(key, "v")
     };
     rpc.txn(request::txn(vec![request::IntoOp::into_op(put)])).unwrap();
 }

@@ -95,7 +95,7 @@ impl World {
                 }
             }
             _ if self.running_members().len() < self.members() => {
-                (0..self.members()).for_each(|index| self.start(index))
+                (0..self.members()).for_each(|index| self.start(index));
             }
             _ => self.go_down(index, CrashKind::Killed),
         }

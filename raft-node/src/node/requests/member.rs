@@ -59,19 +59,12 @@ impl Member for Service {
     }
 
     fn may_lack_space_for(&self, op: &Op) -> bool {
-        self.space.delete_space.must_measure(op)
+        self.space.deletes.must_measure(op)
     }
 
     async fn propose(&self, command: Command, deadline: Instant) -> Result<Response, Error> {
         let _claim = match command.op.as_ref().filter(|op| self.may_lack_space_for(op)) {
-            Some(op) => Some(
-                Box::pin(
-                    self.space
-                        .delete_space
-                        .admit(&self.node, &command, op.clone(), deadline),
-                )
-                .await?,
-            ),
+            Some(op) => Some(Box::pin(self.space.deletes.admit(&self.node, &command, op.clone(), deadline)).await?),
             None => None,
         };
         self.node.write(command, deadline).await

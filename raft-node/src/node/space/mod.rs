@@ -28,7 +28,7 @@ pub struct Space {
     /// Whether this member has no room for writes that add data.
     pub disk_full: watch::Sender<bool>,
     pub disk_headroom: watch::Sender<Option<Headroom>>,
-    pub delete_space: Arc<DeleteSpace>,
+    pub deletes: Arc<DeleteSpace>,
     /// Whether the quota has rejected a write since the alarm was last evaluated.
     pub quota_is_reached: AtomicBool,
     pub diverged_copies: watch::Sender<Vec<DivergedCopy>>,
@@ -41,7 +41,7 @@ impl Space {
             disk_bytes: AtomicU64::new(0),
             disk_full: watch::Sender::new(false),
             disk_headroom: watch::Sender::new(None),
-            delete_space: Arc::new(DeleteSpace::new()),
+            deletes: Arc::new(DeleteSpace::new()),
             quota_is_reached: AtomicBool::new(false),
             diverged_copies: watch::Sender::default(),
         }

@@ -48,13 +48,13 @@ pub async fn watch(node: Arc<Node>, space: Arc<Space>, history_hold: kv::History
         }
         let now = Instant::now();
         // Below its limit, the room for deletes follows these statistics. Stale ones would raise the alarm too late.
-        let is_below_limit = space.delete_space.all_keys.load(Ordering::Relaxed) < DELETES_BYTES_MAX;
+        let is_below_limit = space.deletes.all_keys.load(Ordering::Relaxed) < DELETES_BYTES_MAX;
         if is_below_limit || now >= row_bytes_due {
             row_bytes = node.published.engine.load().latest_row_bytes();
             row_bytes_due = now + (now.elapsed() * ROW_BYTES_PAUSE_FACTOR).min(limits::SPACE_POLL_EVERY);
         }
         let delete_bytes = node.latest().delete_all_bytes(row_bytes);
-        space.delete_space.all_keys.store(delete_bytes, Ordering::Relaxed);
+        space.deletes.all_keys.store(delete_bytes, Ordering::Relaxed);
         let unflushed_bytes = node.published.unflushed_bytes.load(Ordering::Relaxed);
         let owed = owed_bytes(unflushed_bytes, delete_bytes);
         let left = disks.left(owed, pending_bytes(&node));
@@ -81,7 +81,7 @@ pub async fn watch(node: Arc<Node>, space: Arc<Space>, history_hold: kv::History
         let status = node.published.status.load_full();
         if status.raft.serving {
             space
-                .delete_space
+                .deletes
                 .room
                 .store(status.raft.room.delete_bytes, Ordering::Relaxed);
         }

@@ -135,7 +135,7 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
         let options = archive::Options::of(config, retention, incarnation);
         runtime.spawn(archive::run(node(), parts, archive, options));
     }
-    let deletes = || Arc::clone(&service.space.delete_space);
+    let deletes = || Arc::clone(&service.space.deletes);
     runtime.spawn(delete_space::expiry::run(node(), deletes()));
     runtime.spawn(recovery::forget_choice(node(), Arc::clone(&service.recovery)));
 }

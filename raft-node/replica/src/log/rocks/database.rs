@@ -144,7 +144,7 @@ impl Log for RocksLog {
             batch.put(HARD_STATE_KEY, encode_hard_state(hard_state));
             self.hard_state.clone_from(hard_state);
         }
-        self.reader.write_synced(batch);
+        self.reader.write_synced(&batch);
         self.close_previous_wal();
         let marked = self.mark_file.written();
         if (marked.term, marked.vote) != (self.hard_state.term, self.hard_state.vote) {
@@ -175,7 +175,7 @@ impl Log for RocksLog {
         let mut batch = WriteBatch::default();
         batch.put(TRUNCATED_KEY, encode_truncated(link));
         batch.delete_range(&entry_key(0)[..], &entry_key(to.index + 1)[..]);
-        self.reader.write_synced(batch);
+        self.reader.write_synced(&batch);
         self.reader.delete_whole_files(to.index);
         self.truncated = link;
     }
@@ -200,7 +200,7 @@ impl Log for RocksLog {
         batch.put(TRUNCATED_KEY, encode_truncated(link));
         batch.put(HARD_STATE_KEY, encode_hard_state(hard_state));
         batch.delete(INSTALL_INTENT_KEY);
-        self.reader.write_synced(batch);
+        self.reader.write_synced(&batch);
         self.reader.delete_whole_files(u64::MAX);
         (self.truncated, self.last, self.install_intent) = (link, link, None);
         self.hard_state.clone_from(hard_state);
@@ -213,7 +213,7 @@ impl Log for RocksLog {
             Some(intent) => batch.put(INSTALL_INTENT_KEY, encode_install_intent(intent)),
             None => batch.delete(INSTALL_INTENT_KEY),
         }
-        self.reader.write_synced(batch);
+        self.reader.write_synced(&batch);
         self.install_intent = intent;
     }
 
@@ -283,7 +283,7 @@ impl RocksReader {
     pub fn lengthen_wal(&self, bytes: usize) {
         let mut filler = WriteBatch::default();
         filler.put_log_data(vec![0; bytes]);
-        self.write_synced(filler);
+        self.write_synced(&filler);
     }
 
     /// Switches to a new WAL file. RocksDB keeps the previous file for recycling.
@@ -291,7 +291,7 @@ impl RocksReader {
         let mut batch = WriteBatch::default();
         // Write a dummy record. RocksDB switches WALs only when it flushes a memtable, and it skips empty memtables.
         batch.delete(b"-");
-        self.write_synced(batch);
+        self.write_synced(&batch);
         self.flush(true);
     }
 
@@ -373,7 +373,7 @@ impl RocksReader {
         row.map_err(|error| unreadable(&String::from_utf8_lossy(key), &error))
     }
 
-    pub(super) fn write_synced(&self, batch: WriteBatch) {
+    pub(super) fn write_synced(&self, batch: &WriteBatch) {
         let mut options = WriteOptions::default();
         // Always fsync, unless the `no-sync` bug is injected to check that the durability tests detect it.
         options.set_sync(!kv::mutants::is("no-sync"));

@@ -167,7 +167,7 @@ impl RocksLog {
             if torn_rows > 0 {
                 let mut batch = WriteBatch::default();
                 batch.delete_range(&entry_key(last.id.index + 1)[..], ENTRIES_END);
-                log.reader.write_synced(batch);
+                log.reader.write_synced(&batch);
             }
             Ok(log)
         })

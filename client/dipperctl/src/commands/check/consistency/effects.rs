@@ -33,10 +33,12 @@ impl Effect {
             (self.delayed, "delayed request"),
         ];
         let counts = counts.into_iter().filter(|(count, _)| *count > 0);
-        let mut parts = Vec::from_iter(counts.map(|(count, noun)| match count {
-            1 => format!("1 {noun}"),
-            _ => format!("{count} {noun}s"),
-        }));
+        let mut parts = counts
+            .map(|(count, noun)| match count {
+                1 => format!("1 {noun}"),
+                _ => format!("{count} {noun}s"),
+            })
+            .collect::<Vec<_>>();
         if self.outage_ns > 0 {
             parts.push(format!("{} of write outage", seconds(self.outage_ns)));
         }
@@ -65,13 +67,13 @@ pub fn of_faults(recording: &Recording, elections: &[u64], outages: &[Range<u64>
     let effects = faults.zip(ends).map(|(fault, end)| {
         let within = |times: &[u64]| {
             let inside = times.iter().filter(|time| (fault.from..end).contains(time));
-            Vec::from_iter(inside.copied())
+            inside.copied().collect::<Vec<_>>()
         };
         let [elections, failures, delays] = [elections, &failures, &delays].map(within);
         let overlaps = outages
             .iter()
             .map(|outage| outage.start.max(fault.from)..outage.end.min(end));
-        let overlaps = Vec::from_iter(overlaps.filter(|overlap| !overlap.is_empty()));
+        let overlaps = overlaps.filter(|overlap| !overlap.is_empty()).collect::<Vec<_>>();
         let signs = elections.iter().chain(&failures).copied();
         Effect {
             fault: fault.clone(),

@@ -37,9 +37,12 @@ pub async fn voter_endpoints(global: &Global) -> Result<Vec<String>, Failure> {
         }
     }
     voters.sort_by_key(|voter| position(&given, voter.id).unwrap_or(usize::MAX));
-    let advertised = Vec::from_iter(voters.iter().flat_map(|voter| global.usable_urls(&voter.client_ur_ls)));
+    let advertised = voters
+        .iter()
+        .flat_map(|voter| global.usable_urls(&voter.client_ur_ls))
+        .collect::<Vec<_>>();
     let is_unique = |url: &&String| advertised.iter().filter(|other| other == url).count() == 1;
-    let unique = Vec::from_iter(advertised.iter().filter(is_unique).cloned());
+    let unique = advertised.iter().filter(is_unique).cloned().collect::<Vec<_>>();
     let direct = member_lists(global, &unique).await?;
 
     let mut endpoints = Vec::new();
@@ -152,7 +155,7 @@ impl Coverage {
         if self.versions.is_empty() {
             return "version unknown".to_owned();
         }
-        Vec::from_iter(self.versions.iter().cloned()).join(" and ")
+        self.versions.iter().cloned().collect::<Vec<_>>().join(" and ")
     }
 }
 
@@ -186,7 +189,10 @@ pub fn coverage(recording: &Recording) -> Vec<Coverage> {
         member.has_served_final_read |= operation.request == final_read;
     }
     members.remove(&0);
-    let mut members = Vec::from_iter(members.into_iter().map(|(id, member)| Coverage { id, ..member }));
+    let mut members = members
+        .into_iter()
+        .map(|(id, member)| Coverage { id, ..member })
+        .collect::<Vec<_>>();
     members.sort_by(|a, b| a.name.cmp(&b.name));
     members
 }

@@ -23,13 +23,16 @@ impl<'a> Mentions<'a> {
 
     /// Describes `items`. Of a long list, describes the first few that are mentioned, or else the first.
     fn select<T>(&self, items: &[T], word: impl Fn(&T) -> String, describe: impl Fn(&T) -> String) -> Vec<String> {
-        let mut shown = Vec::from_iter(items.iter().filter(|item| self.0.contains(word(item).as_str())));
+        let mut shown = items
+            .iter()
+            .filter(|item| self.0.contains(word(item).as_str()))
+            .collect::<Vec<_>>();
         if items.len() <= ITEMS_MAX {
             shown = items.iter().collect();
         } else if shown.is_empty() {
             shown.push(&items[0]);
         }
-        let mut lines = Vec::from_iter(shown.into_iter().take(ITEMS_MAX).map(describe));
+        let mut lines = shown.into_iter().take(ITEMS_MAX).map(describe).collect::<Vec<_>>();
         if lines.len() < items.len() {
             lines.push(format!("and {} more", items.len() - lines.len()));
         }

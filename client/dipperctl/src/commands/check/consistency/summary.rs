@@ -173,7 +173,7 @@ fn untested_voter(member: &Coverage) -> Option<String> {
 
 /// Describes the limits of a run that do not rule out a pass.
 fn warnings(recording: &Recording, effects: &[Effect]) -> Vec<String> {
-    let mut warnings = Vec::from_iter(absent_endpoints(recording));
+    let mut warnings = absent_endpoints(recording).collect::<Vec<_>>();
     let surveys = || recording.surveys.iter();
     if surveys().all(|survey| survey.members.is_empty()) && surveys().any(|survey| !survey.responders.is_empty()) {
         warnings.push(

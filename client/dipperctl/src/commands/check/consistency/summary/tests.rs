@@ -95,7 +95,7 @@ fn each_fault_gets_the_effects_until_the_next_one() {
         error(7 * SECOND, &ServerError::NoLeader),
     ]));
     assert_eq!(
-        Vec::from_iter(summary.effects.iter().map(Effect::describe)),
+        summary.effects.iter().map(Effect::describe).collect::<Vec<_>>(),
         [
             "no election, failure or outage",
             "1 election, 1 failed or unknown request, 1.000 s of write outage",
