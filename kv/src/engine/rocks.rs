@@ -12,6 +12,7 @@ mod cursor;
 mod db;
 mod flush_gate;
 mod garbage;
+pub mod manifest;
 mod missing_files;
 mod opening;
 mod row_bytes;
@@ -321,7 +322,8 @@ impl Engine for RocksEngine {
     fn disk_bytes(&self) -> u64 {
         let sizes = ["rocksdb.total-sst-files-size", "rocksdb.total-blob-file-size"];
         let sizes_of = |family| sizes.map(|name| self.property(family, name));
-        Family::KNOWN.into_iter().flat_map(sizes_of).sum()
+        let rows_bytes: u64 = Family::KNOWN.into_iter().flat_map(sizes_of).sum();
+        rows_bytes + manifest::bytes(self.db.path())
     }
 
     fn is_shared(&self) -> bool {

@@ -2,9 +2,9 @@
 //!
 //! RocksDB keeps reading and writing a deleted file that it has open, and looks for a blob file only at its first read.
 
-use std::{collections::BTreeSet, fs, path::PathBuf};
+use std::{collections::BTreeSet, path::PathBuf};
 
-use super::{Family, RocksEngine};
+use super::{Family, RocksEngine, manifest};
 
 impl RocksEngine {
     /// Returns the path of a missing file, if there is one. An I/O error does not count as missing.
@@ -21,11 +21,9 @@ impl RocksEngine {
     fn needed_files(&self) -> BTreeSet<PathBuf> {
         let directory = self.db.path();
         let tables = self.live_files().into_iter().map(|file| file.name);
-        let manifest = fs::read_to_string(directory.join("CURRENT")).ok();
-        let names = tables.chain(self.blob_files()).chain(manifest);
-        names
-            .map(|name| directory.join(name.trim_matches(['/', '\n'])))
-            .collect()
+        let names = tables.chain(self.blob_files());
+        let paths = names.map(|name| directory.join(name.trim_start_matches('/')));
+        paths.chain(manifest::path(directory)).collect()
     }
 
     /// Returns the names of the blob files. RocksDB's C API lists them only in this description.
@@ -40,6 +38,8 @@ impl RocksEngine {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::{
         RocksOptions,

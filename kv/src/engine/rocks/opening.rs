@@ -11,7 +11,9 @@ use rocksdb::{
     DataBlockIndexType, Options,
 };
 
-use super::{COMPACTION_FILES_MAX, RocksEngine, RocksOptions, collector::Collector, db::DB, snapshot::SnapshotGate};
+use super::{
+    COMPACTION_FILES_MAX, RocksEngine, RocksOptions, collector::Collector, db::DB, manifest, snapshot::SnapshotGate,
+};
 use crate::engine::{Family, FileError, WhenFull};
 
 /// Limit on the total size of all memtables, as a multiple of `memtable_bytes`. RocksDB flushes at this limit.
@@ -140,6 +142,7 @@ fn instance_options(options: &RocksOptions, is_new: bool) -> Options {
     instance.set_bytes_per_sync(1 << 20);
     instance.set_max_log_file_size((options.file_bytes as usize / 16).max(TEXT_LOG_BYTES_MIN));
     instance.set_keep_log_file_num(TEXT_LOG_FILES);
+    manifest::limit(&mut instance);
     instance.set_stats_dump_period_sec(0);
     instance
 }

@@ -139,3 +139,27 @@ fn cached_reads_miss_during_an_automatic_flush() {
     assert!(!misses_after_write(0));
     assert!(!engine.is_shared());
 }
+
+#[test]
+fn manifest_stays_small_and_counts_as_disk_space() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = || RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap();
+    let manifest_bytes = || {
+        let current = fs::read_to_string(directory.path().join("CURRENT")).unwrap();
+        fs::metadata(directory.path().join(current.trim())).unwrap().len()
+    };
+    let engine = open();
+    assert_eq!(engine.disk_bytes(), manifest_bytes());
+    // Each flush records the key twice, which adds up to 2 MB.
+    let key = [b'k'; 10_000];
+    for value in 0..100 {
+        engine
+            .db
+            .put_cf(&column(&engine.db, Family::Cur), key, [value])
+            .unwrap();
+        engine.flush();
+    }
+    drop(engine);
+    assert!(manifest_bytes() < 1 << 20, "{} bytes", manifest_bytes());
+    assert_eq!(open().get(Family::Cur, &key).unwrap(), [99][..]);
+}

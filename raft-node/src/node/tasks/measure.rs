@@ -8,7 +8,7 @@ use std::{
 use kv::engine::Engine as _;
 use tokio::time::interval;
 
-use crate::node::{Node, requests::usage::UsageSubscribers, space::Space};
+use crate::node::{Node, blocking::blocking, requests::usage::UsageSubscribers, space::Space};
 
 /// Refreshes the state's size on disk for `Status` and metrics, and expires idle usage subscriptions.
 pub async fn measure(node: Arc<Node>, space: Arc<Space>, subscribers: Arc<UsageSubscribers>) {
@@ -17,6 +17,7 @@ pub async fn measure(node: Arc<Node>, space: Arc<Space>, subscribers: Arc<UsageS
         ticks.tick().await;
         subscribers.expire_idle();
         let engine = node.published.engine.load_full();
-        space.disk_bytes.store(engine.disk_bytes(), Ordering::Relaxed);
+        let disk_bytes = blocking(move || engine.disk_bytes()).await;
+        space.disk_bytes.store(disk_bytes, Ordering::Relaxed);
     }
 }

@@ -10,7 +10,7 @@ use crate::log::{
         encode_truncated, entry_bytes, entry_index, entry_key,
     },
 };
-use kv::engine::{FileError, SpaceWait, WhenFull, is_disk_full};
+use kv::engine::{FileError, SpaceWait, WhenFull, is_disk_full, rocks::manifest};
 use raft::eraftpb::{Entry, HardState};
 use rocksdb::{
     DB, FlushOptions, IteratorMode, ReadOptions, WriteBatch, WriteOptions, properties::CURRENT_SUPER_VERSION_NUMBER,
@@ -223,7 +223,8 @@ impl Log for RocksLog {
 
     fn bytes(&self) -> u64 {
         let property = |name: &str| self.reader.db.property_int_value(name).ok().flatten().unwrap_or(0);
-        property("rocksdb.cur-size-all-mem-tables") + property("rocksdb.live-sst-files-size")
+        let rows_bytes = property("rocksdb.cur-size-all-mem-tables") + property("rocksdb.live-sst-files-size");
+        rows_bytes + manifest::bytes(&self.reader.directory)
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use kv::engine::{FileError, WhenFull};
+use kv::engine::{FileError, WhenFull, rocks::manifest};
 use rocksdb::{BlockBasedOptions, DB, DBCompressionType, DBRecoveryMode, InfoLogger, LogLevel, Options, WriteBatch};
 
 use super::{
@@ -284,6 +284,7 @@ fn options(create: bool, tuning: LogOptions, complaints: &RocksWarnings) -> Opti
     options.set_bytes_per_sync(BYTES_PER_SYNC);
     options.set_max_background_jobs(BACKGROUND_JOBS_MAX);
     options.set_manifest_preallocation_size(MANIFEST_STEP_BYTES);
+    manifest::limit(&mut options);
     options.set_stats_dump_period_sec(0);
     // Most entries are short-lived, so only the deeper levels are worth compressing.
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
@@ -382,5 +383,39 @@ mod tests {
                 "{error:?}"
             );
         }
+    }
+
+    #[test]
+    fn manifest_is_replaced_and_counts_as_log_size() {
+        let directory = tempfile::tempdir().unwrap();
+        let manifest = || {
+            let current = fs::read_to_string(directory.path().join("CURRENT")).unwrap();
+            directory.path().join(current.trim())
+        };
+        let mut log = RocksLog::open(directory.path()).unwrap();
+        let first = manifest();
+        // The MANIFEST records each file's last key, so a long key takes the place of thousands of flushes.
+        let key = [b'z'; 20_000];
+        for index in 1..=30 {
+            let entries = vec![Entry {
+                index,
+                term: 1,
+                ..Entry::default()
+            }];
+            log.write(&[LogWrite {
+                entries,
+                hard_state: None,
+            }]);
+            log.reader.db.delete(key).unwrap();
+            log.reader.change_wal();
+        }
+        log.mark();
+        log.reader.db.cancel_all_background_work(true);
+        assert_ne!(manifest(), first);
+        let property = |name: &str| log.reader.db.property_int_value(name).unwrap().unwrap();
+        let rows_bytes = property("rocksdb.cur-size-all-mem-tables") + property("rocksdb.live-sst-files-size");
+        assert_eq!(log.bytes(), rows_bytes + fs::metadata(manifest()).unwrap().len());
+        drop(log);
+        assert_eq!(RocksLog::open(directory.path()).unwrap().recovered().last.index, 30);
     }
 }
