@@ -4,6 +4,7 @@
 //!   passwords     bcrypt hashing and verification on dedicated threads
 //!   fair_queues   the per-user job queues of those threads
 //!   tokens        issues and verifies tokens
+//!   token_cache   the verified tokens
 //!   keys          JWT signatures
 //!   clocks        the monotonic clocks by which tokens expire
 //! ```
@@ -12,6 +13,7 @@ mod clocks;
 mod fair_queues;
 mod keys;
 mod passwords;
+mod token_cache;
 mod tokens;
 
 pub use self::{

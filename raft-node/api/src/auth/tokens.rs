@@ -15,7 +15,6 @@
 //! fallback. Earlier Dipper releases and other programs issue and check only `exp`.
 
 use std::{
-    collections::HashMap,
     fs,
     path::{Path, PathBuf},
     sync::{
@@ -34,6 +33,7 @@ use serde_json::{Value, json};
 use super::{
     clocks::TokenClocks,
     keys::{Keys, SignMethod},
+    token_cache::TokenCache,
 };
 use crate::limits::TOKEN_CACHE_ENTRIES_MAX;
 
@@ -84,7 +84,7 @@ pub struct Tokens {
     ttl: Duration,
     clocks: Arc<TokenClocks>,
     /// Cache of verified tokens, so that most requests need no cryptography.
-    cache: RwLock<HashMap<Bytes, CachedToken>>,
+    cache: RwLock<TokenCache<CachedToken>>,
 }
 
 struct CachedToken {
@@ -152,7 +152,7 @@ impl Tokens {
             own_key: new_token_key(),
             ttl,
             clocks: Arc::new(TokenClocks::start()),
-            cache: RwLock::default(),
+            cache: RwLock::new(TokenCache::new(TOKEN_CACHE_ENTRIES_MAX)),
         })
     }
 
@@ -238,22 +238,15 @@ impl Tokens {
 
     fn check(&self, auth: &Auth, token: &[u8]) -> Option<Principal> {
         let (principal, (clock, expires_ms)) = self.verify(auth, token, Scope::All)?;
+        let entry = CachedToken {
+            principal: principal.clone(),
+            key: auth.token_key().clone(),
+            clock,
+            expires_ms: AtomicU64::new(expires_ms),
+        };
+        let is_expired = |other: &CachedToken| self.now_ms(other.clock) >= other.expires_ms.load(Ordering::Relaxed);
         let mut cache = self.cache.write().unwrap_or_else(PoisonError::into_inner);
-        if cache.len() >= TOKEN_CACHE_ENTRIES_MAX {
-            cache.retain(|_, other| self.now_ms(other.clock) < other.expires_ms.load(Ordering::Relaxed));
-        }
-        if cache.len() < TOKEN_CACHE_ENTRIES_MAX {
-            let (key, principal) = (auth.token_key().clone(), principal.clone());
-            cache.insert(
-                Bytes::copy_from_slice(token),
-                CachedToken {
-                    principal,
-                    key,
-                    clock,
-                    expires_ms: AtomicU64::new(expires_ms),
-                },
-            );
-        }
+        cache.insert(token, entry, is_expired);
         Some(principal)
     }
 
