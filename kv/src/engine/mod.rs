@@ -245,6 +245,8 @@ impl ObsoleteFiles {
         let has_reader = found.nlink() > 1;
         if has_reader && self.wait_steps > 0 {
             self.wait_steps -= 1;
+            // The other files go first. A list that waits has no directories, so its order is free.
+            self.files.rotate_right(1);
             return;
         }
         let rest = found.len().saturating_sub(Self::STEP_BYTES);
@@ -319,7 +321,7 @@ pub trait Engine: Clone + Send + Sync + 'static {
         Ok(self.get_persisted(family, key))
     }
 
-    /// Returns the size on disk, or in memory for an engine without a disk.
+    /// Returns the size on disk, or in memory for an engine without a disk. May wait for the disk.
     fn disk_bytes(&self) -> u64;
 
     /// Returns whether a clone or a snapshot still uses the engine's files. If not, dropping this handle closes them.
@@ -388,5 +390,17 @@ mod tests {
             fs::metadata(read).expect("the reader's hard link remains").len(),
             2 * ObsoleteFiles::STEP_BYTES + 1
         );
+    }
+
+    #[test]
+    fn file_with_a_reader_does_not_delay_the_other_files() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let paths = ["a", "read", "b"].map(|name| file(directory.path(), name));
+        fs::hard_link(&paths[1], directory.path().join("link")).expect("a hard link");
+        let mut obsolete = ObsoleteFiles::new(paths.to_vec());
+        for _ in 0..10 {
+            obsolete.step();
+        }
+        assert_eq!(paths.map(|path| path.exists()), [false, true, false]);
     }
 }

@@ -1,8 +1,8 @@
 //! Paths that keep leading to a member's directories, whatever is later mounted or moved over them.
 //!
 //! RocksDB creates and deletes files by path, so it would destroy the data of a volume that is mounted after the member
-//! has started. A member therefore keeps its directories open, and reaches them as `/proc/self/fd/N`. The descriptors
-//! are never closed, so a number cannot be reused while a background thread still holds such a path.
+//! has started. A member therefore keeps its directories open, and reaches them as `/proc/self/fd/N`. A closed
+//! descriptor's number is reused, so only a replaced state is unpinned, after its last user has ended.
 
 use std::{
     fs::{self, File},
@@ -31,6 +31,15 @@ pub fn pin(path: &Path) -> io::Result<PathBuf> {
     }
     drop(all);
     Ok(resolve(path))
+}
+
+/// Closes the descriptor of `path`, if it is pinned. No path that was resolved through it may be used afterwards.
+pub fn unpin(path: &Path) {
+    let mut all = PINNED.write().unwrap_or_else(PoisonError::into_inner);
+    let unpinned: Vec<_> = all.extract_if(.., |(known, _)| known == path).collect();
+    // Closing may wait for the disk, and every log line needs the lock.
+    drop(all);
+    drop(unpinned);
 }
 
 /// Returns `path` through the pinned directory that contains it, or unchanged if there is none.

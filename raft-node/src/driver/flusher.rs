@@ -20,7 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::state_directory::StateDirectory;
+use host::{pinned, state_directory::StateDirectory};
 use kv::{
     Applied, Flush, Store,
     engine::{
@@ -100,7 +100,8 @@ impl<E: Engine> Flusher<E> {
             finished,
             wake_apply: Box::new(move || apply.wake()),
             is_short_of_space: Box::new(is_short_of_space),
-            obsolete_files: Vec::new(),
+            reclaimed: None,
+            obsolete_directories: Vec::new(),
             superseded: Vec::new(),
             release_memory_at: None,
             logger,
@@ -182,7 +183,10 @@ struct Worker<E> {
     finished: SyncSender<Done>,
     wake_apply: Box<dyn Fn() + Send>,
     is_short_of_space: Box<dyn Fn() -> bool + Send>,
-    obsolete_files: Vec<ObsoleteFiles>,
+    /// The obsolete files of the active state, some of which may wait for a reader.
+    reclaimed: Option<ObsoleteFiles>,
+    /// Former states and checkpoints. They never wait, so they are deleted one after another.
+    obsolete_directories: Vec<ObsoleteFiles>,
     /// The states that snapshots have replaced, with their directories. These handles outlive all readers, so no
     /// reader's thread has to close an engine.
     superseded: Vec<(E, PathBuf)>,
@@ -203,7 +207,7 @@ impl<E: Engine> Worker<E> {
                     Task::Flush(flush, engine, load) => self.flush(flush, &engine, load),
                     Task::Checkpoint(flush, engine, directory) => self.checkpoint(flush, &engine, &directory),
                     Task::Remove(directory) => self.remove(&directory),
-                    Task::Supersede(engine, directory) => self.superseded.push((engine, directory)),
+                    Task::Supersede(engine, directory) => self.supersede(engine, directory),
                     Task::Stop => return,
                 }
             }
@@ -212,21 +216,28 @@ impl<E: Engine> Worker<E> {
             }
             self.remove_superseded();
             self.free_space_if_low();
-            self.obsolete_files.retain(|obsolete| !obsolete.is_empty());
-            if let Some(obsolete) = self.obsolete_files.last_mut() {
-                obsolete.step();
-            }
+            self.step_deletions();
+        }
+    }
+
+    fn step_deletions(&mut self) {
+        self.reclaimed.take_if(|files| files.is_empty());
+        self.obsolete_directories.retain(|files| !files.is_empty());
+        for files in self.reclaimed.iter_mut().chain(self.obsolete_directories.first_mut()) {
+            files.step();
         }
     }
 
     fn free_space_if_low(&mut self) {
         if (self.is_short_of_space)() {
-            self.obsolete_files.drain(..).for_each(ObsoleteFiles::remove);
+            let all = self.obsolete_directories.drain(..).chain(self.reclaimed.take());
+            all.for_each(ObsoleteFiles::remove);
         }
     }
 
     fn pause(&self) -> Duration {
-        let pause = match (self.obsolete_files.is_empty(), self.superseded.is_empty()) {
+        let is_all_deleted = self.reclaimed.is_none() && self.obsolete_directories.is_empty();
+        let pause = match (is_all_deleted, self.superseded.is_empty()) {
             (false, _) => REMOVE_PAUSE,
             (true, false) => SUPERSEDED_CHECK_INTERVAL,
             (true, true) => IDLE,
@@ -236,7 +247,7 @@ impl<E: Engine> Worker<E> {
     }
 
     fn flush(&mut self, flush: Flush<E>, engine: &E, load: ExpectedLoad) {
-        self.obsolete_files.push(flush.run());
+        self.run_flush(flush);
         if load == ExpectedLoad::Light {
             self.release_memory_at = Some(Instant::now() + RELEASE_MEMORY_AFTER);
         }
@@ -244,12 +255,20 @@ impl<E: Engine> Worker<E> {
     }
 
     fn checkpoint(&mut self, flush: Flush<E>, engine: &E, directory: &Path) {
-        self.obsolete_files.push(flush.run());
+        self.run_flush(flush);
         // A failed checkpoint may have left files behind.
         let made = StateDirectory::remove(directory)
             .map_err(|error| format!("{}: {error}", directory.display()))
             .and_then(|()| engine::checkpoint(engine, directory));
         self.report(Done::Checkpoint(made));
+    }
+
+    fn run_flush(&mut self, flush: Flush<E>) {
+        // A reclaim also returns the files that remain from earlier ones.
+        let files = flush.run();
+        if !files.is_empty() {
+            self.reclaimed = Some(files);
+        }
     }
 
     fn report(&self, done: Done) {
@@ -264,7 +283,7 @@ impl<E: Engine> Worker<E> {
             return;
         }
         match StateDirectory::give_up(directory) {
-            Ok(Some(obsolete)) => self.obsolete_files.push(obsolete),
+            Ok(Some(obsolete)) => self.obsolete_directories.push(obsolete),
             Ok(None) => {}
             Err(error) => {
                 warn!(self.logger, "cannot remove an obsolete directory"; "path" => %directory.display(),
@@ -273,11 +292,18 @@ impl<E: Engine> Worker<E> {
         }
     }
 
+    fn supersede(&mut self, engine: E, directory: PathBuf) {
+        // These files are deleted with their directory. Their paths lead through its descriptor, which will be closed.
+        self.reclaimed = None;
+        self.superseded.push((engine, directory));
+    }
+
     fn remove_superseded(&mut self) {
         let is_unused = |(engine, _): &mut (E, PathBuf)| !engine.is_shared();
         let unused: Vec<_> = self.superseded.extract_if(.., is_unused).collect();
         for (engine, directory) in unused {
             drop(engine);
+            pinned::unpin(&directory);
             self.remove(&directory);
         }
     }
@@ -398,6 +424,22 @@ mod tests {
         LogEntry { data, ..entry(index) }
     }
 
+    /// Applies 4 entries, after which the next flush reclaims files.
+    fn put_and_compact(store: &mut Store<Gated>) {
+        let put = PutRequest {
+            key: "a".into(),
+            ..PutRequest::default()
+        };
+        for _ in 0..3 {
+            store.apply(&[command(store.applied().index + 1, Op::Put(put.clone()))]);
+        }
+        let compaction = CompactionRequest {
+            revision: store.view().revision() - 1,
+            physical: false,
+        };
+        store.apply(&[command(store.applied().index + 1, Op::Compact(compaction))]);
+    }
+
     #[test]
     fn entries_are_applied_while_a_flush_hangs() {
         let (mut store, engine) = store(Vec::new());
@@ -479,19 +521,7 @@ mod tests {
             fs::write(file, "void").unwrap();
         }
         let (mut store, _engine) = store(files.clone());
-        for index in 1..=3 {
-            let key = "a".into();
-            let put = PutRequest {
-                key,
-                ..PutRequest::default()
-            };
-            store.apply(&[command(index, Op::Put(put))]);
-        }
-        let compaction = CompactionRequest {
-            revision: 3,
-            physical: false,
-        };
-        store.apply(&[command(4, Op::Compact(compaction))]);
+        put_and_compact(&mut store);
         let mut flusher = flusher();
         flusher.flush(&mut store, ExpectedLoad::Heavy);
         flusher.wait();
@@ -502,6 +532,52 @@ mod tests {
         while files.iter().any(|file| file.exists()) {
             assert!(began.elapsed() < Duration::from_mins(1), "some are still there");
             thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    #[test]
+    fn replaced_state_leaves_no_open_descriptor() {
+        let root = tempfile::tempdir().unwrap();
+        let replaced = root.path().join("replaced");
+        fs::create_dir(&replaced).unwrap();
+        let is_open = || {
+            let descriptors = fs::read_dir("/proc/self/fd").unwrap().flatten();
+            let mut targets = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
+            targets.any(|target| target.starts_with(root.path().canonicalize().unwrap()))
+        };
+        host::pinned::pin(&replaced).unwrap();
+        assert!(is_open());
+        let flusher = flusher();
+        flusher.supersede(Gated::default(), replaced);
+        let began = Instant::now();
+        while is_open() {
+            assert!(began.elapsed() < Duration::from_mins(1), "the directory is still open");
+            thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    #[test]
+    fn file_with_a_reader_does_not_block_the_deletion_of_a_checkpoint() {
+        let root = tempfile::tempdir().unwrap();
+        let [read, link, checkpoint] = ["read", "link", "checkpoint"].map(|name| root.path().join(name));
+        fs::write(&read, "void").unwrap();
+        fs::hard_link(&read, link).unwrap();
+        fs::create_dir(&checkpoint).unwrap();
+        // Deleting the checkpoint takes 100 steps.
+        let table = fs::File::create(checkpoint.join("table")).unwrap();
+        table.set_len(100 << 20).unwrap();
+        let (mut store, _engine) = store(vec![read]);
+        let mut flusher = flusher();
+        flusher.remove(checkpoint);
+        let began = Instant::now();
+        while table.metadata().unwrap().len() > 1 << 20 {
+            assert!(
+                began.elapsed() < Duration::from_mins(1),
+                "the checkpoint is still there"
+            );
+            put_and_compact(&mut store);
+            flusher.flush(&mut store, ExpectedLoad::Heavy);
+            flusher.wait();
         }
     }
 }
