@@ -1,0 +1,1 @@
+"""Ages a cluster by the number of events, and checks that nothing keeps growing."""
