@@ -143,6 +143,7 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
         ))),
         // An earlier release would accept a snapshot, and misread its records.
         Refusal::Accepted if supported < local.table.load().version => {
+            link.set_version(supported);
             let reason = format!(
                 "member {peer:x} at {address} runs an older release, which cannot read this cluster's data. Upgrade it"
             );

@@ -134,7 +134,9 @@ impl Poller {
         }
         auto.set_problem(Problem::Stuck, stuck_reason);
         // A member that is merely down is reported by the peer transport.
-        let cause = refusal.or_else(|| (!failures.is_empty()).then(|| describe(&failures)));
+        let cause = outdated(node)
+            .or(refusal)
+            .or_else(|| (!failures.is_empty()).then(|| describe(&failures)));
         let reason = match (mismatch(&table(node), &poll.declared), &cause) {
             (Some(mismatch), Some(cause)) => Some(format!("{mismatch}: {cause}")),
             (mismatch, _) => mismatch.or_else(|| outsider(node, &poll)),
@@ -175,6 +177,18 @@ fn mismatch(table: &Membership, declared: &[DeclaredMember]) -> Option<String> {
     let undeclared = undeclared.or_else(|| table.members.iter().find(|member| member.replaces != 0))?;
     let (id, urls) = (MemberId(undeclared.id), undeclared.peer_urls.join(","));
     Some(format!("member {id} at {urls} is not declared"))
+}
+
+/// Describes a member that cannot join, because its release is too old. The doctor of that release cannot tell, but it
+/// prints this reason.
+fn outdated(node: &Node) -> Option<String> {
+    let table = table(node);
+    let is_outdated = |id| (1..table.version).contains(&node.peers.last_version_of(id));
+    let member = table.members.iter().find(|member| is_outdated(member.id))?;
+    let (id, urls) = (MemberId(member.id), member.peer_urls.join(","));
+    Some(format!(
+        "member {id} ({urls}) runs an older release, which cannot read this cluster's data. Upgrade it"
+    ))
 }
 
 /// Describes a declared member that runs, but not as the member that this cluster has at its address.
