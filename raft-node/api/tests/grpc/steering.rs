@@ -392,6 +392,8 @@ async fn member_that_stays_cut_off_ends_only_the_streams_that_resume() {
     set_link(&served, Link::CutOff).await;
     sleep(Duration::from_millis(300)).await;
     set_link(&served, Link::Serving).await;
+    // A stream sees only the latest state, so the recovery has to last.
+    sleep(Duration::from_millis(500)).await;
     let cut_at = Instant::now();
     set_link(&served, Link::CutOff).await;
     let (_python, open) = watches.pop().unwrap();
