@@ -207,6 +207,6 @@ pub const PROMOTION_LAG_MAX: u64 = 1_000;
 /// leader send snapshots continuously.
 pub const REPAIR_DELAY_MIN: Duration = Duration::from_secs(30);
 pub const REPAIR_DELAY_MAX: Duration = Duration::from_hours(1);
-/// Number of unfinished log writes at which a paused member ignores all Raft messages. Each heartbeat adds one while the
-/// log waits for space, which may take days.
+/// Number of unfinished log writes at which a paused member stops responding to Raft messages. Each heartbeat adds one
+/// while the log waits for space, which may take days.
 pub const PAUSED_LOG_WRITES_MAX: usize = 64;

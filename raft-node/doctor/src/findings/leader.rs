@@ -49,8 +49,10 @@ fn leaderless(cluster: &Cluster, member: &Member, report: &MemberReport) -> Opti
 /// Returns whether a quorum runs without a leader, and no other check knows why. After an undetected rollback, the only
 /// member with the newest log may be one that has applied its own removal, and so cannot be elected.
 fn may_be_deadlocked(cluster: &Cluster) -> bool {
-    let is_explained =
-        cluster.running_voters() < cluster.quorum() || cluster.reports().any(|(_, report)| report.is_fenced());
+    let is_explained = cluster.running_voters() < cluster.quorum()
+        || cluster
+            .reports()
+            .any(|(_, report)| report.is_fenced() || report.now.is_paused());
     // Unlike etcd's `--force-new-cluster`, `dipperctl recover` refuses to split a quorum that can still elect a leader.
     cluster.can_recover() && !cluster.has_leader() && !is_explained
 }

@@ -65,12 +65,12 @@ pub fn disk_space(cluster: &Cluster) -> Vec<Finding> {
 
 fn paused(cluster: &Cluster, member: &Member, report: &MemberReport) -> Finding {
     let is_active = |(member, report): &(&Member, &MemberReport)| !member.is_learner && !report.now.is_paused();
-    let consequence = match cluster
+    let spare_voters = cluster
         .reports()
         .filter(is_active)
         .count()
-        .checked_sub(cluster.quorum())
-    {
+        .checked_sub(cluster.quorum());
+    let consequence = match spare_voters {
         _ if member.is_learner => "",
         None => ". No quorum can accept writes",
         Some(0) => ". The cluster has lost its redundancy: another failure would stop the writes",
@@ -79,10 +79,17 @@ fn paused(cluster: &Cluster, member: &Member, report: &MemberReport) -> Finding 
     let text = format!("{} is paused, because its disk is full{consequence}", member.name);
     let step = match report.now.get("dipper_disk_missing_bytes").unwrap_or(0.0) as u64 {
         0 => "It has enough space now, and is about to resume.".to_owned(),
-        missing => format!(
-            "Free at least {} on the disk, enlarge it, or delete keys and compact. The member then resumes automatically.",
-            bytes(missing)
-        ),
+        missing => {
+            let otherwise = if spare_voters.is_some() {
+                ", or delete keys and compact"
+            } else {
+                ""
+            };
+            let missing = bytes(missing);
+            format!(
+                "Free at least {missing} on the disk or enlarge it{otherwise}. The member then resumes automatically."
+            )
+        }
     };
     bad("space", text).step(step)
 }

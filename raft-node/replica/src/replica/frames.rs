@@ -14,7 +14,6 @@ use super::state::Replica;
 use crate::{
     elections::{campaign_order::CampaignOrder, placement::Fitness, timing::request_timeout},
     input::has_message,
-    limits,
     member_id::MemberId,
     outbox::Requester,
     replication::{
@@ -176,7 +175,7 @@ impl<W> Replica<W> {
 
     /// Passes `message` to raft-rs, unless the guards drop it.
     fn step_raft(&mut self, mut message: Message) {
-        if self.space.is_paused() && self.durability.writes_in_flight() >= limits::PAUSED_LOG_WRITES_MAX {
+        if self.ignores_while_paused(&message) {
             return;
         }
         let guards = Guards {

@@ -1,9 +1,10 @@
 //! Carries out the decisions about disk space in `replication::space`.
 
 use proto::Error;
+use raft::eraftpb::{Message, MessageType};
 
 use super::state::Replica;
-use crate::{status::Departure, time::Time};
+use crate::{limits, member_id::MemberId, status::Departure, time::Time};
 
 /// The error of a request that a paused member refuses.
 pub const PAUSED: Error =
@@ -37,6 +38,19 @@ impl<W> Replica<W> {
             let unsent = self.refusal_while_paused();
             self.responses.fail_writes(self.pending.expire(Time::MAX, &unsent));
         }
+    }
+
+    /// Returns whether `message` is dropped, because its response would only queue behind a log write that waits for
+    /// space. The member still learns of new leaders, and keeps the current one, which tells it how much space it needs.
+    pub(super) fn ignores_while_paused(&mut self, message: &Message) -> bool {
+        if !self.space.is_paused() || self.durability.writes_in_flight() < limits::PAUSED_LOG_WRITES_MAX {
+            return false;
+        }
+        let is_from_leader = self.raft.leader() == Some(MemberId(message.from)) && message.term == self.raft.term();
+        if is_from_leader {
+            self.raft.restart_election_timer();
+        }
+        is_from_leader || message.term < self.raft.term() || message.get_msg_type() == MessageType::MsgRequestPreVote
     }
 
     /// Returns the error for a write that this paused member has not executed.

@@ -384,14 +384,18 @@ impl RocksReader {
     /// Fsyncs the WAL files, which makes RocksDB close all of them except the current file.
     fn sync_wals(&self) {
         if !kv::mutants::is("no-sync") {
-            self.synced(self.db.flush_wal(true));
+            self.synced(self.with_space(|| self.db.flush_wal(true)));
         }
     }
 
-    /// Runs `operation`, and repeats it while RocksDB refuses it because an SST file did not fit on the disk. An error
-    /// of the WAL is never retried.
+    /// Runs `operation`, and repeats it while RocksDB refuses it because an SST file or a MANIFEST record did not fit on
+    /// the disk. RocksDB replaces both kinds of file when it resumes. An error of the WAL is never retried.
     fn with_space(&self, operation: impl FnMut() -> Result<(), rocksdb::Error>) -> Result<(), rocksdb::Error> {
-        let may_repeat = |error: &rocksdb::Error| is_disk_full(error.as_ref()) && error.as_ref().contains(".sst: ");
+        let may_repeat = |error: &rocksdb::Error| {
+            let message = error.as_ref();
+            let is_manifest_record = message.contains("While appending to file") && message.contains("/MANIFEST-");
+            is_disk_full(message) && (message.contains(".sst: ") || is_manifest_record)
+        };
         self.when_full.run(may_repeat, operation)
     }
 
