@@ -162,7 +162,8 @@ fn untested_voter(member: &Coverage) -> Option<String> {
     } else if member.requests == 0 {
         "was never reached. List its address in --endpoints".to_owned()
     } else if !member.has_served_final_read {
-        "did not serve the final read: it did not come back, or no endpoint leads to it any more".to_owned()
+        "did not serve the final read: it did not come back, no endpoint leads to it any more, or the login failed"
+            .to_owned()
     } else if member.puts < COMPLETED_MIN {
         format!("completed {} puts, and a pass needs {COMPLETED_MIN}", member.puts)
     } else {
