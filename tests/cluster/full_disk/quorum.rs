@@ -1,7 +1,12 @@
 //! Full disks in a cluster. A member without room pauses, and writes are refused only if a quorum has none.
 
-use proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest};
-use testkit::{Cluster, request, rpc::Rpc, small_disk::SmallDisk};
+use proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, watch_client::WatchClient};
+use testkit::{
+    Cluster, request,
+    rpc::{Rpc, block_on},
+    small_disk::SmallDisk,
+};
+use tokio_stream::StreamExt as _;
 
 use super::{DISK_MEBIBYTES, FULL, ROOM_WITHIN, STOPS_WITHIN, WAIT, compact, delete_all, fill, put, three_on};
 
@@ -81,6 +86,16 @@ fn leader_whose_disk_is_filled_under_load_pauses_and_resumes() {
     let full = cluster.await_leader(ROOM_WITHIN);
     let rpc = cluster.rpc((full + 1) % 3);
     (0..10).for_each(|number| put(&rpc, number, 1, 500_000).unwrap());
+    // The test's client library is not one that resumes a watch, so only a pause ends this stream.
+    let mut watch = block_on(async {
+        let requests =
+            tokio_stream::once(request::create_watch(request::watch("quiet"))).chain(tokio_stream::pending());
+        let endpoint = tonic::transport::Endpoint::from_shared(cluster.client_url(full).to_owned()).unwrap();
+        let mut client = WatchClient::new(endpoint.connect().await.unwrap());
+        let mut watch = client.watch(requests).await.unwrap().into_inner();
+        assert!(watch.message().await.unwrap().unwrap().created);
+        watch
+    });
     std::thread::scope(|scope| {
         let filler = scope.spawn(|| fill_until_paused(&cluster, full, &disks[full]));
         // No write may fail, and these span a flush of the state.
@@ -90,6 +105,11 @@ fn leader_whose_disk_is_filled_under_load_pauses_and_resumes() {
     WAIT.until("the member is paused and unready", || {
         is_paused(&cluster, full) && !is_ready(&cluster, full)
     });
+    let end = block_on(async { tokio::time::timeout(ROOM_WITHIN, watch.message()).await });
+    assert_eq!(
+        end.expect("the watch stays open").unwrap_err().code(),
+        tonic::Code::Unavailable
+    );
     assert!(cluster.metric(full, "dipper_disk_missing_bytes") > 0.0);
     abandon(&rpc, "lock", 1, 2);
     (30..60).for_each(|number| put(&rpc, number, 1, 200_000).unwrap());

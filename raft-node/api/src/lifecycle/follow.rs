@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Drain, Link};
 use crate::{
-    limits::{CAUGHT_UP_READ_MAX, EVICTION_INTERVAL_MAX, EVICTION_INTERVAL_MIN},
+    limits::{CAUGHT_UP_READ_MAX, EVICTION_INTERVAL_MAX, EVICTION_INTERVAL_MIN, PAUSED_STREAMS_END_AFTER},
     member::{Member, Role},
 };
 
@@ -35,6 +35,7 @@ pub(crate) fn follow<M: Member>(member: Arc<M>) -> impl Future<Output = ()> {
 async fn follow_link<M: Member>(member: &M) {
     let (mut leader, mut serving, mut members) = (member.leader(), member.serving(), member.members());
     let (lifecycle, mut is_caught_up) = (member.lifecycle(), false);
+    let mut streams_end_at = None;
     loop {
         // Mark everything as seen before reading the status, so that any later change wakes this loop.
         leader.mark_unchanged();
@@ -45,8 +46,9 @@ async fn follow_link<M: Member>(member: &M) {
             lifecycle.update(|state| state.leader_lost_at = (status.leader == 0).then(Instant::now));
         }
         let is_paused = status.is_paused && status.leader != member.identity().member_id;
-        if is_paused != lifecycle.state().is_paused {
-            lifecycle.update(|state| state.is_paused = is_paused);
+        streams_end_at = is_paused.then(|| streams_end_at.unwrap_or_else(|| Instant::now() + PAUSED_STREAMS_END_AFTER));
+        if streams_end_at.take_if(|at| *at <= Instant::now()).is_some() {
+            lifecycle.update(|state| state.pause_evictions += 1);
         }
         is_caught_up &= has_served && (status.leader != 0 || status.is_electing);
         if status.leader != 0 && !is_caught_up {

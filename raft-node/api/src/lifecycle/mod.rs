@@ -42,7 +42,7 @@ use tokio::{
 
 pub(crate) use self::follow::follow;
 use self::refusals::Refusals;
-use crate::limits::{BALANCER_CHECKS_WITHIN, EVICTED_CLIENTS_RETURN_WITHIN, PAUSED_STREAMS_END_AFTER};
+use crate::limits::{BALANCER_CHECKS_WITHIN, EVICTED_CLIENTS_RETURN_WITHIN};
 
 /// The lifecycle of the local member.
 pub struct Lifecycle {
@@ -122,8 +122,6 @@ struct State {
     link_since: Instant,
     /// Whether the member has no lag, and is catching up only until it has shown that this lasts.
     is_recovering: bool,
-    /// Whether the member is paused for lack of disk space, while another member leads or none does.
-    is_paused: bool,
     /// Since when the member has had no leader.
     leader_lost_at: Option<Instant>,
     drain: Drain,
@@ -135,6 +133,8 @@ struct State {
     evictions: u64,
     /// The value of `evictions` after the last one for a drain, which also applies to streams and to unknown libraries.
     drain_eviction: u64,
+    /// Number of times that a pause for lack of disk space has ended all streams.
+    pause_evictions: u64,
     /// Number of times that the parked clients were recalled.
     recalls: u64,
 }
@@ -160,7 +160,6 @@ impl Lifecycle {
                 link: Link::Starting,
                 link_since: now,
                 is_recovering: false,
-                is_paused: false,
                 leader_lost_at: None,
                 drain: Drain::None,
                 drain_since: now,
@@ -168,6 +167,7 @@ impl Lifecycle {
                 unready_since: now.checked_sub(delay.get()).or(Some(now)),
                 evictions: 0,
                 drain_eviction: 0,
+                pause_evictions: 0,
                 recalls: 0,
             }),
             is_plain: AtomicBool::new(false),
@@ -244,17 +244,6 @@ impl Lifecycle {
             // The fault may be over already.
             self.until(|state| !state.is_recovering).await;
             if self.link().is_faulty() {
-                return;
-            }
-        }
-    }
-
-    /// Resolves once the member has been paused for [`PAUSED_STREAMS_END_AFTER`] from now.
-    async fn stays_paused(&self) {
-        loop {
-            self.until(|state| state.is_paused).await;
-            let resumes = self.until(|state| !state.is_paused);
-            if timeout(PAUSED_STREAMS_END_AFTER, resumes).await.is_err() {
                 return;
             }
         }

@@ -259,13 +259,15 @@ impl Steering {
         requires_leader: bool,
     ) -> impl Future<Output = ()> + Send + Sync + use<> {
         let this = Arc::clone(self);
+        let pause_evictions = self.lifecycle.state().pause_evictions;
         async move {
             let lifecycle = &this.lifecycle;
+            let is_evicted =
+                |state: &super::State| state.drain_eviction > this.evictions || state.pause_evictions > pause_evictions;
             let after = library.stream_moves_after(rpc, requires_leader);
             tokio::select! {
-                () = lifecycle.until(|state| state.drain_eviction > this.evictions) => {}
+                () = lifecycle.until(is_evicted) => {}
                 &() = this.is_parked.wait() => {}
-                () = lifecycle.stays_paused() => {}
                 () = lifecycle.stays_faulty(after.unwrap_or_default()), if after.is_some() => {}
             }
         }
