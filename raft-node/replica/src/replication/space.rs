@@ -120,7 +120,9 @@ impl Space {
     /// Records the contents of the leader's heartbeat.
     pub fn record_leader(&mut self, space: Option<ClusterSpace>) {
         self.quorum = space.and_then(|space| space.room);
-        self.backlog = space.and_then(|space| space.backlog).unwrap_or(NO_BACKLOG);
+        // A new leader cannot tell the backlog before this member's first report.
+        let earlier = if self.is_paused() { self.backlog } else { NO_BACKLOG };
+        self.backlog = space.map_or(NO_BACKLOG, |space| space.backlog.unwrap_or(earlier));
     }
 }
 
