@@ -395,7 +395,7 @@ mod tests {
         let mut log = RocksLog::open(directory.path()).unwrap();
         let first = manifest();
         // The MANIFEST records each file's last key, so a long key takes the place of thousands of flushes.
-        let key = [b'z'; 20_000];
+        let key = vec![b'z'; 20_000];
         for index in 1..=30 {
             let entries = vec![Entry {
                 index,
@@ -406,7 +406,7 @@ mod tests {
                 entries,
                 hard_state: None,
             }]);
-            log.reader.db.delete(key).unwrap();
+            log.reader.db.delete(&key).unwrap();
             log.reader.change_wal();
         }
         log.mark();
