@@ -5,7 +5,7 @@ from fnmatch import fnmatchcase
 
 from lib.common import check
 
-from .verdict import Trend, judge
+from .verdict import Trend, judge, judge_cpu_time
 
 # Assumed events per day on one member of an ordinary cluster, such as the store of a Kubernetes with 100 nodes.
 PER_DAY = {
@@ -58,7 +58,8 @@ def report(samples: Sequence[Mapping[str, float]], events: Mapping[str, int]) ->
     growing = []
     for name, values in varying.items():
         limit = next((limit for pattern, limit in LIMITS.items() if fnmatchcase(name, pattern)), None)
-        fit = judge(values, RISE_MIN[name.rpartition(", ")[2]], limit)
+        unit = name.rpartition(", ")[2]
+        fit = judge_cpu_time(values, RISE_MIN[unit]) if unit == "CPU s" else judge(values, RISE_MIN[unit], limit)
         if fit.trend is Trend.GROWS:
             growing.append(name)
             year = " to ".join(short(fit.last + fit.slope * rounds) for rounds in rounds_per_year)

@@ -4,7 +4,7 @@ import math
 import random
 import unittest
 
-from .verdict import ROUNDS_MIN, Trend, judge
+from .verdict import ROUNDS_MIN, Trend, judge, judge_cpu_time
 
 LENGTHS = [ROUNDS_MIN, 200]
 RISE_MIN = 2
@@ -37,6 +37,20 @@ GROWING = {
     "square root": lambda i, t, r: 100 * math.sqrt(t),
     "leak after a cache has filled": lambda i, t, r: 1000 * min(1, t / 0.3) + 10 * t,
 }
+# A step's CPU time has no caches that fill, and load changes it only a little.
+BOUNDED_CPU_TIME = {
+    "noise": lambda i, t, r: 10 + r.expovariate(0.5),
+    "slow first rounds": lambda i, t, r: 10 + 100 * (t < 0.2),
+    "repeated work": lambda i, t, r: 100 * (1 + (i // 8 % 2)),
+    **{name: shape for name, shape in BOUNDED.items() if name.startswith(("step", "spikes", "rise"))},
+}
+GROWING_CPU_TIME = {
+    **GROWING,
+    **{
+        f"line with repeated work from {at}%": lambda i, t, r, at=at: 100 * t * (1 + (at <= 100 * t < at + 22))
+        for at in range(0, 100, 3)
+    },
+}
 
 
 def series(shape, length, seed=0):
@@ -45,11 +59,11 @@ def series(shape, length, seed=0):
 
 
 class VerdictTest(unittest.TestCase):
-    def check(self, shapes, expected):
+    def check(self, shapes, expected, rule=judge):
         for name, shape in shapes.items():
             for length in LENGTHS:
                 with self.subTest(name, length=length):
-                    trends = {judge(series(shape, length, seed), RISE_MIN).trend for seed in range(SEEDS)}
+                    trends = {rule(series(shape, length, seed), RISE_MIN).trend for seed in range(SEEDS)}
                     self.assertEqual(trends, {expected})
 
     def test_bounded_series_pass(self):
@@ -57,6 +71,12 @@ class VerdictTest(unittest.TestCase):
 
     def test_growing_series_fail(self):
         self.check(GROWING, Trend.GROWS)
+
+    def test_bounded_cpu_time_passes(self):
+        self.check(BOUNDED_CPU_TIME, Trend.STEADY, judge_cpu_time)
+
+    def test_repeated_work_does_not_hide_growing_cpu_time(self):
+        self.check(GROWING_CPU_TIME, Trend.GROWS, judge_cpu_time)
 
     def test_limit_excuses_growth_only_until_it_is_exceeded(self):
         self.assertEqual(judge(range(100), RISE_MIN, limit=99).trend, Trend.BELOW_LIMIT)

@@ -3,10 +3,12 @@
 The first third of a run is left out, because caches and rotated files are still filling. A line is fitted to the rest.
 The series keeps growing if the line rises by more than the samples scatter around it, and if that rise continues
 to the end of the run. A single step, a sawtooth and a curve that levels off therefore pass.
+
+A step's CPU time is also judged by its minimum, because the scatter of a growing step grows with it.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from itertools import combinations
 from statistics import median, quantiles
@@ -51,6 +53,21 @@ def judge(samples: Sequence[float], rise_min: float, limit: float | None = None)
     else:
         trend = Trend.GROWS
     return Fit(trend, first + slope * (len(aged) - 1), slope, resolution)
+
+
+def judge_cpu_time(samples: Sequence[float], rise_min: float) -> Fit:
+    """Like `judge`, but also fails if the minimum of each third of the run exceeds the one before by `rise_min`.
+
+    A step may repeat its work for many rounds in a row, which hides a rise from the line but not from the minimum.
+    """
+    fit = judge(samples, rise_min)
+    third = len(samples) // 3
+    first, middle, last = min(samples[:third]), min(samples[third:-third]), min(samples[-third:])
+    resolution = min(fit.resolution, rise_min / third)
+    if min(middle - first, last - middle) <= rise_min:
+        return replace(fit, resolution=resolution)
+    slope = (last - middle) / third
+    return Fit(Trend.GROWS, last + slope * (third - 1), slope, resolution)
 
 
 def slope_of(samples: Sequence[float]) -> float:
