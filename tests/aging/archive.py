@@ -42,7 +42,7 @@ class Changes:
         return paths
 
     def add_stand_ins(self, count: int) -> None:
-        """Adds hard links to one new file, which cost no inodes."""
+        """Adds hard links to one new file, which cost no inodes. ext4 allows 65,000 of them."""
         count = min(count, STAND_INS_MAX - self.stand_ins)
         if count == 0:
             return

@@ -88,14 +88,14 @@ class Session:
         except grpc.RpcError as error:
             raise self.failed(method, error) from None
 
-    def begin(self, method: str, request: Message | Iterable[Message]) -> Any:
+    def begin(self, method: str, request: Message | Iterable[Message], timeout: float = REQUEST_SECONDS_MAX) -> Any:
         """Returns the response, or the stream of responses. Raises gRPC's errors."""
         if not self.token:
             login = rpc_pb2.AuthenticateRequest(name=self.user, password=PASSWORD)
             self.token = rpc_pb2_grpc.AuthStub(self.channel).Authenticate(login, timeout=REQUEST_SECONDS_MAX).token
         service, name = method.split(".")
         stub = getattr(rpc_pb2_grpc, f"{service}Stub")(self.channel)
-        return getattr(stub, name)(request, timeout=REQUEST_SECONDS_MAX, metadata=[("token", self.token)])
+        return getattr(stub, name)(request, timeout=timeout, metadata=[("token", self.token)])
 
     def failed(self, method: str, error: Any) -> NotYet:
         if error.code() == grpc.StatusCode.UNAUTHENTICATED:

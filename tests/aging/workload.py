@@ -29,8 +29,8 @@ VISITORS = 48
 VISITOR_THREADS = 8
 WATCHES_PER_VISITOR = 16
 LEASE_TTL_SECONDS = 2
-# ext4 allows 65,000 links to a file. A long run adds fewer in each round, so that they last to its end.
-STAND_INS_PER_ROUND_MAX = 60_000
+# Reading this many names takes about 17 ms of CPU. A long run adds fewer in each round, so that they last to its end.
+STAND_INS_PER_ROUND_MAX = 25_000
 ROUND_SECONDS_MIN = 3
 # Only the fastest one counts, because a backup or an archive snapshot may run during another.
 HANDOVERS = 2
@@ -120,9 +120,14 @@ class Workload:
         watches = [pb.WatchRequest(create_request=prefix(key + b"/%d" % i)) for i in range(WATCHES_PER_VISITOR)]
 
         def attempt() -> None:
+            # The last attempt's token may have expired, which cancels a watch without an error status.
+            session.token = ""
             try:
-                stream = session.begin("Watch.Watch", iter(watches))
-                require(all(not next(stream).canceled for _ in watches), "a watch was refused")
+                # The stream spans all requests of the visit.
+                stream = session.begin("Watch.Watch", iter(watches), STEP_SECONDS_MAX)
+                for _ in watches:
+                    created = next(stream)
+                    require(not created.canceled, f"a watch was refused: {created.cancel_reason}")
                 lease = session.begin("Lease.LeaseGrant", pb.LeaseGrantRequest(TTL=LEASE_TTL_SECONDS)).ID
                 session.begin("KV.Put", pb.PutRequest(key=key + b"/0", lease=lease))
                 next(response for response in stream if response.events)
@@ -144,10 +149,14 @@ class Workload:
         def attempt() -> None:
             require(status_of(self.writer).leader not in (0, old), "no new leader")
 
-        began = time.monotonic()
+        def followers_cpu_seconds() -> float:
+            return sum(self.cluster.cpu_seconds(member) for member in self.cluster.members if member is not leader)
+
+        began, cpu = time.monotonic(), followers_cpu_seconds()
         self.cluster.send(leader, how=signal.SIGSTOP)
         wait_for("an election", attempt, STEP_SECONDS_MAX, POLL_SECONDS)
         self.times["time to elect"] = time.monotonic() - began
+        self.times["CPU time to elect"] = followers_cpu_seconds() - cpu
 
     def write_and_compact(self) -> None:
         for key in range(LARGE_PUTS_PER_COMPACTION):
