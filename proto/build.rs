@@ -2,7 +2,7 @@
 
 use std::{env, fs, io, path::PathBuf};
 
-const PROTOS: [&str; 20] = [
+const PROTOS: [&str; 21] = [
     "etcd/kv.proto",
     "etcd/auth.proto",
     "etcd/lease.proto",
@@ -14,6 +14,7 @@ const PROTOS: [&str; 20] = [
     "node/command.proto",
     "node/journal.proto",
     "node/lineage.proto",
+    "node/moves.proto",
     "node/peer.proto",
     "node/users.proto",
     "dipper/cluster.proto",

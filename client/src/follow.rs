@@ -1,4 +1,5 @@
 //! Replays another cluster's changes into a Dipper cluster. Migrations use this to keep the destination up to date.
+//! The `move_` methods are the steps of `dipperctl move --prefix`, and need the root role.
 //!
 //! Dipper only: etcd returns `Unimplemented`.
 
@@ -7,6 +8,10 @@ pub use proto::follow::FollowRequest;
 /// The response of [`Client::follow`], with the position of the last entry applied.
 pub use proto::follow::FollowResponse;
 use proto::follow::following_client::FollowingClient;
+/// The requests and responses of the `move_` methods.
+pub use proto::follow::{
+    MoveChangesRequest, MoveChangesResponse, MoveStatusRequest, MoveStatusResponse, MoveStepResponse,
+};
 /// The changes made by one log entry of the source cluster.
 pub use proto::node::ArchivedEntry;
 /// A put or delete within an [`ArchivedEntry`].
@@ -21,6 +26,8 @@ pub use proto::node::ChangedLease;
 pub use proto::node::Journal;
 /// A position in the source cluster's history: a revision and a log index.
 pub use proto::node::Place;
+/// The steps of a move of key prefixes, and the moves as their source stores them.
+pub use proto::node::{ExtendHistory, MoveStep, PrefixMove, PrefixMoves, move_step::Step};
 
 use crate::{Client, Error, transport::attempt::request_under};
 
@@ -32,6 +39,33 @@ impl Client {
         self.write(|endpoint, attempt| async move {
             let mut client = FollowingClient::new(endpoint.wire.clone());
             client.follow(request_under(request.clone(), attempt)).await
+        })
+        .await
+    }
+
+    /// Returns the moves of key prefixes from and to this cluster. Dipper only.
+    pub async fn move_status(&self, request: &MoveStatusRequest) -> Result<MoveStatusResponse, Error> {
+        self.read(|endpoint, attempt| async move {
+            let mut client = FollowingClient::new(endpoint.wire.clone()).max_decoding_message_size(usize::MAX);
+            client.move_status(request_under(request.clone(), attempt)).await
+        })
+        .await
+    }
+
+    /// Returns the next changes of the keys with some prefixes. Dipper only.
+    pub async fn move_changes(&self, request: &MoveChangesRequest) -> Result<MoveChangesResponse, Error> {
+        self.read(|endpoint, attempt| async move {
+            let mut client = FollowingClient::new(endpoint.wire.clone()).max_decoding_message_size(usize::MAX);
+            client.move_changes(request_under(request.clone(), attempt)).await
+        })
+        .await
+    }
+
+    /// Takes one step of a move. It is safe to retry after [`Error::UnknownOutcome`]. Dipper only.
+    pub async fn move_step(&self, request: &MoveStep) -> Result<MoveStepResponse, Error> {
+        self.write(|endpoint, attempt| async move {
+            let mut client = FollowingClient::new(endpoint.wire.clone());
+            client.move_step(request_under(request.clone(), attempt)).await
         })
         .await
     }

@@ -292,6 +292,16 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="dipperMemberPaused", alertstate="firing", severity="warning", job="etcd", instance="m1:2379"}', value: 1}
 
+  - name: a move of prefixes has stopped
+    interval: 1m
+    input_series:
+      - {series: 'dipper_moves_unconfirmed{job="etcd", instance="m1:2379"}', values: '1x60'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="dipperMoveUnfinished", alertstate="firing", severity="critical", job="etcd"}', value: 1}
+
   - name: the state of a member is wrong
     interval: 1m
     input_series:

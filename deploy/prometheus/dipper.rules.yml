@@ -293,6 +293,16 @@ groups:
             It stores no new writes, so the cluster has lost its redundancy or a part of it. Free the space that
             `dipperctl doctor` names, and the member resumes (docs/reference/failures.md#a-paused-member).
 
+      - alert: dipperMoveUnfinished
+        expr: max without (instance) (dipper_moves_unconfirmed) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }}: a move of key prefixes has stopped, so no cluster serves them"
+          description: >-
+            Run `dipperctl doctor` as root, and resume or abandon the move (docs/reference/moved-keys.md#interruptions).
+
       - alert: dipperLeasesCannotExpire
         expr: max without (instance) (dipper_leases_postponed) > 0
         for: 1m

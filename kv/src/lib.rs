@@ -19,7 +19,7 @@
 //! The other modules can be read when needed: `check` validates requests, `integrity` detects corruption, [`auth`] has
 //! users, roles and permissions, [`backup`] converts the state to and from etcd's snapshot files, and [`bolt`]
 //! implements their file format. [`mutants`] lists the bugs that tests inject, and `arena` packs small rows into shared
-//! allocations. `options` has the cache sizes and thresholds.
+//! allocations. `options` has the cache sizes and thresholds, and `moved` refuses keys that moved to another cluster.
 
 mod arena;
 pub mod auth;
@@ -30,6 +30,7 @@ pub mod engine;
 mod format;
 mod history;
 mod integrity;
+mod moved;
 pub mod mutants;
 mod options;
 mod read;
@@ -49,6 +50,7 @@ pub use format::{
 };
 pub use history::journal::{AtTime, Origin};
 pub use integrity::IndexedHash;
+pub use moved::{MOVED_PREFIXES_MAX, Moved, TOO_MANY_PREFIXES};
 pub use options::{Portion, Spacing, StoreOptions};
 pub use read::{
     delete_size::Deletion,

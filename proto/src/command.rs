@@ -160,6 +160,7 @@ commands! {
     LabelMember       6      Members     Cluster  Nothing  Other        "member";
     ChangeZones       6      Root        Cluster  Nothing  Other        "member";
     CheckpointLeases  9      Members     Cluster  Nothing  Other        "member";
+    MoveStep          9      Root        Keys     Nothing  Other        "move";
 }
 
 impl Command {

@@ -40,6 +40,8 @@ macro_rules! error_table {
             Unavailable(&'static str),
             /// A request or response exceeds a gRPC limit. The text names the limit.
             ResourceExhausted(String),
+            /// The request conflicts with a move of keys to another cluster, and had no effect. The text names the keys.
+            Moved(String),
         }
 
         impl Error {
@@ -56,6 +58,7 @@ macro_rules! error_table {
                     Error::Unknown(_) => "Unknown",
                     Error::Unavailable(_) => "Unavailable",
                     Error::ResourceExhausted(_) => "ResourceExhausted",
+                    Error::Moved(_) => "Moved",
                 }
             }
 
@@ -65,7 +68,7 @@ macro_rules! error_table {
                     $(Error::$name => Code::$code,)*
                     Error::Unimplemented(_) => Code::Unimplemented,
                     Error::InvalidArgument(_) => Code::InvalidArgument,
-                    Error::FailedPrecondition(_) => Code::FailedPrecondition,
+                    Error::FailedPrecondition(_) | Error::Moved(_) => Code::FailedPrecondition,
                     Error::Unknown(_) => Code::Unknown,
                     Error::Unavailable(_) => Code::Unavailable,
                     Error::ResourceExhausted(_) => Code::ResourceExhausted,
@@ -81,7 +84,7 @@ macro_rules! error_table {
                     | Error::FailedPrecondition(text)
                     | Error::Unknown(text)
                     | Error::Unavailable(text) => text,
-                    Error::ResourceExhausted(text) => text,
+                    Error::ResourceExhausted(text) | Error::Moved(text) => text,
                 }
             }
         }

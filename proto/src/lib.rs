@@ -12,6 +12,7 @@ pub mod duration;
 pub mod error;
 mod lineage;
 mod membership;
+mod prefixes;
 pub mod range;
 mod secrets;
 #[cfg(any(feature = "server", feature = "client"))]
@@ -27,11 +28,12 @@ mod version;
 pub use backoff::Backoff;
 pub use command::{Askers, CommandRow, Counted, Growth, Subject, batch_version, is_known_to_all};
 pub use error::{Code, Error};
+pub use prefixes::Prefixes;
 pub use range::KeyRange;
 pub use txn::{ReplicatedTxn, TXN_DEPTH_MAX, decode_txn};
 pub use version::{
     AUTH_FROM, BLOB_REFERENCES_FROM, CLUSTER_VERSION, COMMAND_VERSION, COMPRESSION_FROM, FOLLOWS_FROM, INTEGRITY_FROM,
-    LEASE_CLOCK_FROM, MEMBERS_CHANGE_FROM, ORIGINS_FROM, RESTORED_VERSION, ZONES_FROM,
+    LEASE_CLOCK_FROM, MEMBERS_CHANGE_FROM, MOVES_FROM, ORIGINS_FROM, RESTORED_VERSION, ZONES_FROM,
 };
 
 /// Code generated from `proto/etcd`, `proto/node` and `proto/dipper` into OUT_DIR.

@@ -12,7 +12,7 @@
 //! | 6 | zones; `--zone` raises a cluster this far as soon as all members support it |
 //! | 7 | compressed values, in log entries and in the state |
 //! | 8 | events that refer to the out-of-line value that they replace; hashes in the records of such values |
-//! | 9 | `CheckpointLeases`: the lease clock and the starts of long leases |
+//! | 9 | `CheckpointLeases`: the lease clock and the starts of long leases; `MoveStep`: moves of key prefixes |
 //!
 //! Keepalive pongs on peer connections store nothing, so they do not wait for the cluster version. A member sends them
 //! to any peer whose handshake reports support for version 6.
@@ -53,3 +53,7 @@ pub const BLOB_REFERENCES_FROM: u32 = 8;
 
 /// First cluster version in which long leases keep their age across leaders.
 pub const LEASE_CLOCK_FROM: u32 = 9;
+
+/// First cluster version in which key prefixes can move to another cluster. A cluster that is restored with such a move,
+/// or as its destination, starts here.
+pub const MOVES_FROM: u32 = 9;

@@ -201,7 +201,7 @@ fn data_dir_with_keys_is_kept_after_member_is_removed_and_added_again() {
         wal_dir: None,
         name: &config.name,
         members: &config.initial_cluster,
-        follows: false,
+        follows: None,
     };
     let file = host::backup::SnapshotFile::find(&snapshot).unwrap();
     host::restore(&member, &file, (Import::default(), None), |_| {}).unwrap();

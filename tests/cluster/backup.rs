@@ -131,8 +131,9 @@ pub fn restore_with(
     let config: Box<Config> = config;
     let file = SnapshotFile::find(snapshot).unwrap();
     file.verify(|_| {}).map_err(|error| error.to_string())?;
+    let all_keys = proto::Prefixes::default();
     let member = NewMember {
-        follows,
+        follows: follows.then_some(&all_keys),
         data_dir: &config.data_dir,
         wal_dir: config.wal_dir.as_deref(),
         name: &config.name,

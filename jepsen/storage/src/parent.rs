@@ -241,7 +241,7 @@ impl Parent {
             wal_dir: None,
             name: &member().name,
             members: &[member()],
-            follows: false,
+            follows: None,
         };
         fs::remove_dir_all(new.data_dir).unwrap();
         let snapshot = SnapshotFile::find(&self.generation.root.join("snapshot")).unwrap();

@@ -63,7 +63,7 @@ fn affected<'a>(before: &Auth, change: &'a Change) -> (Vec<Bytes>, Option<&'a st
     let user = |name: &str| (vec![Bytes::copy_from_slice(name.as_bytes())], None);
     let role = |name: &'a str| (Vec::new(), Some(name));
     match change {
-        Change::Enable(_) | Change::Disable(_) => (Vec::new(), None),
+        Change::Enable(_) | Change::Disable(_) | Change::Moves(_) => (Vec::new(), None),
         Change::AddUser(request) => user(&request.name),
         Change::DeleteUser(request) => user(&request.name),
         Change::ChangePassword(request) => user(&request.name),
@@ -106,6 +106,7 @@ impl Auth {
             Change::Enable(enable) => return self.enable(&enable.token_key),
             Change::Disable(_) if !self.is_enabled() => return Ok(()),
             Change::Disable(_) => self.state.is_enabled = false,
+            Change::Moves(_) => return Err(Error::InvalidAuthMgmt),
             Change::AddUser(request) => self.add_user(request)?,
             Change::DeleteUser(request) => self.delete_user(&request.name)?,
             Change::ChangePassword(request) => self.change_password(request)?,

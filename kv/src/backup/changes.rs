@@ -11,7 +11,7 @@ use bytes::Bytes;
 use prost::Message;
 use proto::node::{ArchivedEntry, ArchivedEvent, Journal, Membership, Place};
 
-use super::Imported;
+use super::{Imported, import::require_version};
 use crate::{
     Store,
     engine::{Batch, Engine, Family, FileError, Rows},
@@ -97,12 +97,13 @@ impl<E: Engine> View<E> {
         Ok(entries)
     }
 
-    /// Returns whether two views have the same revision, keys, leases, users and roles. Alarms are not compared, because
-    /// the changes that earlier releases archived lack them.
+    /// Returns whether two views have the same revision, keys, leases, users, roles and moves. Alarms are not compared,
+    /// because the changes that earlier releases archived lack them.
     pub fn has_same_content(&self, other: &Self) -> bool {
         let (own_auth, other_auth) = (self.auth(), other.auth());
         self.revision() == other.revision()
             && self.state.rows_hash == other.state.rows_hash
+            && self.moved == other.moved
             && self.lease_rows() == other.lease_rows()
             && (own_auth.is_enabled(), own_auth.revision()) == (other_auth.is_enabled(), other_auth.revision())
             && own_auth.users_encoded().eq(other_auth.users_encoded())
@@ -157,7 +158,8 @@ impl<E: Engine> Store<E> {
             let revision = Bytes::copy_from_slice(&state.revision.to_be_bytes());
             batch.put(Family::Meta, Bytes::from_static(layout::COUNT_INDEX_REVISION), revision);
         }
-        let membership = members(hash::of_state(&state, &Membership::default()));
+        let mut membership = members(hash::of_state(&state, &Membership::default()));
+        require_version(&mut membership, self.view().moved());
         if membership.follows {
             batch.put(
                 Family::Meta,
@@ -205,7 +207,7 @@ fn replay<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry, last_rev
         return Err(damaged(first));
     }
     if is_whole {
-        follow::replay_users(writer, entry).map_err(|_| damaged(first))?;
+        follow::replay_access(writer, entry, &mut Vec::new()).map_err(|_| damaged(first))?;
         for request in entry.journal.iter().flat_map(|journal| &journal.alarms) {
             apply::alarm(writer, request);
         }

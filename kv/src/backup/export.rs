@@ -22,7 +22,7 @@ use serde_json::json;
 
 use super::{
     ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CHANGE_KEY_BYTES, CLUSTER, FINISHED_COMPACT, KEY,
-    LEASE, MEMBERS, MEMBERS_REMOVED, META, SCHEDULED_COMPACT, change_key,
+    LEASE, MEMBERS, MEMBERS_REMOVED, META, MOVES, SCHEDULED_COMPACT, change_key,
     external_sort::{Change, Sorted, Sorter},
 };
 use crate::{
@@ -314,6 +314,9 @@ fn meta<E: Engine>(view: &View<E>) -> Vec<(Vec<u8>, Vec<u8>)> {
         (b"storageVersion".to_vec(), ETCD_CLUSTER_VERSION.into()),
         (b"term".to_vec(), applied.term.to_be_bytes().to_vec()),
     ];
+    if view.moved().is_used() {
+        rows.push((MOVES.into(), view.moved().table().encode_to_vec()));
+    }
     // A store that was never written to has no history to mark as compacted.
     if view.revision() > 1 {
         let at = Revision {

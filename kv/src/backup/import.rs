@@ -9,16 +9,16 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 use bytes::{Buf, Bytes};
 use prost::Message;
 use proto::{
-    authpb,
+    MOVES_FROM, Prefixes, authpb,
     etcdserverpb::{AlarmMember, AlarmType},
     leasepb,
     mvccpb::KeyValue,
-    node::{AuthState, AuthUser, Membership},
+    node::{AuthState, AuthUser, Membership, PrefixMoves},
 };
 
 use super::{
-    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, FINISHED_COMPACT, KEY, LEASE, META, REVISION_MAX,
-    SCHEDULED_COMPACT, change_of,
+    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, FINISHED_COMPACT, KEY, LEASE, META, MOVES,
+    REVISION_MAX, SCHEDULED_COMPACT, change_of,
 };
 use crate::{
     arena::Arena,
@@ -31,6 +31,7 @@ use crate::{
         record::{Record, RecordRef, Revision, row_hash, value_key},
         state::State,
     },
+    moved::{Moved, whereabouts},
     options::StoreOptions,
     store::writer::key_cache::KeyMetadata,
 };
@@ -111,12 +112,27 @@ impl Import {
         options: &StoreOptions,
         file: &Reader,
         members: impl FnOnce(u64) -> Membership,
+        progress: impl FnMut(usize),
+    ) -> Result<Imported, FileError> {
+        self.run_selected(engine, options, (file, &Prefixes::default()), members, progress)
+    }
+
+    /// Imports like [`Self::run_with`], but only the keys that `prefixes` [select](Prefixes::selects). All leases are
+    /// kept, because later changes may attach such keys to any of them.
+    pub fn run_selected<E: Engine>(
+        self,
+        engine: &E,
+        options: &StoreOptions,
+        (file, prefixes): (&Reader, &Prefixes),
+        members: impl FnOnce(u64) -> Membership,
         mut progress: impl FnMut(usize),
     ) -> Result<Imported, FileError> {
+        let moved = moves(file, prefixes)?;
         engine.enable_out_of_line_values();
         let mut loader = Loader {
             engine,
             options,
+            prefixes,
             batch: Batch::default(),
             bytes: 0,
             last: Vec::new(),
@@ -134,13 +150,18 @@ impl Import {
             compact_revision: if loader.revision > 1 { loader.revision } else { -1 },
             ..State::EMPTY
         };
-        for (key, row) in other_rows(file, (self.bump_revision > 0).then_some(state.revision))? {
+        let mut rows = other_rows(file, (self.bump_revision > 0).then_some(state.revision))?;
+        if moved.is_used() {
+            rows.push((Bytes::from_static(layout::MOVES), moved.table().encode_to_vec().into()));
+        }
+        for (key, row) in rows {
             state.other_hash = state.other_hash.wrapping_add(row_hash(&key, &row));
             loader.put(Family::Meta, key, row);
         }
         loader.write();
         compute_totals(&mut loader, &mut state);
-        let membership = members(hash::of_state(&state, &Membership::default()));
+        let mut membership = members(hash::of_state(&state, &Membership::default()));
+        require_version(&mut membership, &moved);
         let row = membership.encode_to_vec().into();
         loader.put(Family::Meta, Bytes::from_static(layout::MEMBERSHIP), row);
         loader.put(Family::Meta, Bytes::from_static(layout::STATE), state.encode());
@@ -156,6 +177,7 @@ impl Import {
 struct Loader<'a, E> {
     engine: &'a E,
     options: &'a StoreOptions,
+    prefixes: &'a Prefixes,
     batch: Batch,
     bytes: usize,
     /// The changes of the revision currently being read.
@@ -191,7 +213,7 @@ impl<E: Engine> Loader<'_, E> {
         }
         let kv: KeyValue = decoded(value, "a key's row")?;
         // etcd's restore bumps the revision by writing a record with an empty key.
-        if kv.key.is_empty() {
+        if kv.key.is_empty() || !self.prefixes.selects(&kv.key) {
             return Ok(());
         }
         let key = Bytes::copy_from_slice(&kv.key);
@@ -251,6 +273,47 @@ pub(super) fn compacted(file: &Reader) -> Result<i64, FileError> {
         }
     }
     Ok(compacted)
+}
+
+/// Returns the bytes of the records of the keys with `prefixes`. Reads the whole file.
+pub fn selected_bytes(file: &Reader, prefixes: &Prefixes) -> Result<u64, FileError> {
+    let mut bytes = 0;
+    for row in file.rows(KEY.as_bytes()) {
+        let (key, value) = row?;
+        let size = key.len() + value.len();
+        if prefixes.selects(&decoded::<KeyValue>(value, "a key's row")?.key) {
+            bytes += size as u64;
+        }
+    }
+    Ok(bytes)
+}
+
+/// Returns the file's moves. A copy of some prefixes has none, and fails if those prefixes have moved.
+fn moves(file: &Reader, prefixes: &Prefixes) -> Result<Moved, FileError> {
+    let mut table = PrefixMoves::default();
+    for row in file.rows(META.as_bytes()) {
+        let (key, value) = row?;
+        if key == MOVES {
+            table = decoded(Bytes::copy_from_slice(&value), "the table of moved prefixes")?;
+        }
+    }
+    let moved = Moved::new(table);
+    match moved.overlapping(prefixes) {
+        Some(other) => Err(FileError::Refused(format!(
+            "this snapshot: the keys with the prefix {} {}. Use a snapshot of that cluster",
+            Prefixes::from(&other.prefixes[..]),
+            whereabouts(other)
+        ))),
+        None if prefixes.is_empty() => Ok(moved),
+        None => Ok(Moved::default()),
+    }
+}
+
+/// Raises the version of a restored cluster with moves, so that a release that would serve their keys cannot open it.
+pub(super) fn require_version(membership: &mut Membership, moved: &Moved) {
+    if moved.is_used() || !membership.followed_prefixes.is_empty() {
+        membership.version = membership.version.max(MOVES_FROM);
+    }
 }
 
 /// Returns the records of leases, alarms, users and roles.

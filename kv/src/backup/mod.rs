@@ -38,10 +38,11 @@ pub use self::{
     changes::Gap,
     export::Export,
     history_hash::HistoryHash,
-    import::{Import, Imported},
+    import::{Import, Imported, selected_bytes},
     status::{Status, live_rows},
 };
 
+pub use crate::format::state::REVISION_MAX;
 use crate::format::{layout, record::Revision};
 
 const ALARM: &str = "alarm";
@@ -58,10 +59,9 @@ const META: &str = "meta";
 const AUTH_ENABLED: &str = "authEnabled";
 const AUTH_REVISION: &str = "authRevision";
 const FINISHED_COMPACT: &str = "finishedCompactRev";
+/// The key in `meta` of the moved key prefixes. etcd ignores it.
+const MOVES: &str = "dipperPrefixMoves";
 const SCHEDULED_COMPACT: &str = "scheduledCompactRev";
-
-/// Highest revision that a snapshot or an archive can hold. It leaves room for centuries of further writes.
-pub const REVISION_MAX: i64 = i64::MAX - (1 << 56);
 
 /// Suffix that marks a key in the `key` bucket as a delete.
 const TOMBSTONE: u8 = b't';

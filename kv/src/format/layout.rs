@@ -22,6 +22,7 @@
 //!       u name                               a user
 //!       p name                               a role
 //!       w                                    the position reached in the followed cluster: see `follow`
+//!       o                                    the key prefixes that have moved to other clusters: see `moved`
 //! ```
 //! Numbers are big-endian. The `g`, `v` and `j` rows are ordered by revision, so the rows that a compaction makes
 //! obsolete can be found with one short scan, without reading any events.
@@ -43,6 +44,8 @@ pub const FAR_REFERENCES: &[u8] = b"n";
 pub const AUTH: &[u8] = b"e";
 /// Key in `meta` of the position up to which this cluster has replayed the changes of the cluster that it follows.
 pub const FOLLOWED: &[u8] = b"w";
+/// Key in `meta` of the table of moved key prefixes.
+pub const MOVES: &[u8] = b"o";
 /// Key in `meta` of the lease clock.
 pub const LEASE_CLOCK: &[u8] = b"c";
 /// The first byte of users' rows.

@@ -14,6 +14,9 @@ use proto::etcdserverpb::ResponseHeader;
 const FORMAT: u8 = 1;
 const ROW_BYTES: usize = 1 + 9 * 8;
 
+/// Highest revision that a snapshot or an archive can hold. It leaves room for centuries of further writes.
+pub const REVISION_MAX: i64 = i64::MAX - (1 << 56);
+
 /// The last log entry whose effects are in the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Applied {

@@ -1,12 +1,13 @@
 //! Reads leases and the keys that are attached to them.
 
 use bytes::Bytes;
-use proto::Error;
+use proto::{Error, Prefixes};
 
 use crate::{
     auth::{self, KeyRanges},
     engine::{Engine, Family, Rows},
     format::layout,
+    moved::has_key_within,
     read::{
         range::Reserve,
         view::{LeaseRow, View, lease_clock_ms, lease_rows, lease_starts_ms},
@@ -43,10 +44,12 @@ pub enum LeaseChange {
 }
 
 impl<E: Engine> View<E> {
-    /// Returns the changes that lead from an empty store to these leases and this lease clock. May read the disk.
+    /// Returns the changes that lead from an empty store to these leases and this lease clock. Leases that have moved to
+    /// another cluster are left out. May read the disk.
     pub fn leases_as_changes(&self) -> Vec<LeaseChange> {
         let clock_ms = lease_clock_ms(&self.snapshot).unwrap_or(0);
         let granted = self.lease_rows().into_iter();
+        let granted = granted.filter(|lease| self.moved.check_lease(&self.snapshot, lease.id).is_ok());
         let started = lease_starts_ms(&self.snapshot).into_iter();
         granted
             .map(|LeaseRow { id, ttl }| LeaseChange::Granted { id, ttl })
@@ -63,6 +66,19 @@ impl<E: Engine> View<E> {
     /// Returns all leases, ordered by ID. May read the disk.
     pub fn lease_rows(&self) -> Vec<LeaseRow> {
         lease_rows(&self.snapshot)
+    }
+
+    /// Returns the leases that have a key with one of `prefixes`. May read the disk.
+    pub fn leases_within(&self, prefixes: &Prefixes) -> Vec<LeaseRow> {
+        let mut leases = self.lease_rows();
+        leases.retain(|lease| has_key_within(&self.snapshot, lease.id, prefixes));
+        leases
+    }
+
+    /// Fails if the keys with `prefixes`, which have `leases`, cannot move to another cluster. May read the disk.
+    pub fn check_movable(&self, prefixes: &Prefixes, leases: &[LeaseRow]) -> Result<(), Error> {
+        let ids = leases.iter().map(|lease| lease.id);
+        self.moved.check_movable(&self.snapshot, prefixes, ids)
     }
 
     /// Returns one lease. May read the disk.

@@ -24,6 +24,7 @@ use crate::{
         values,
     },
     integrity::{self, IndexedHash},
+    moved::Moved,
     read::{
         range::{self, At, Cost, Failure, REPLY_BYTES_MAX, Reserve, UNMEASURED_BYTES_MAX},
         range_size,
@@ -45,6 +46,7 @@ pub struct View<E: Engine> {
     pub(crate) membership: Arc<Membership>,
     pub(crate) alarms: Arc<Vec<AlarmMember>>,
     pub(crate) auth: Arc<Auth>,
+    pub(crate) moved: Arc<Moved>,
     pub(crate) leases_total: usize,
     pub(crate) shared: Arc<Shared>,
 }
@@ -57,6 +59,7 @@ impl<E: Engine> Clone for View<E> {
             membership: self.membership.clone(),
             alarms: self.alarms.clone(),
             auth: self.auth.clone(),
+            moved: self.moved.clone(),
             leases_total: self.leases_total,
             shared: self.shared.clone(),
         }
@@ -120,6 +123,11 @@ impl<E: Engine> View<E> {
     /// Returns the users, roles and permissions.
     pub fn auth(&self) -> &Arc<Auth> {
         &self.auth
+    }
+
+    /// Returns the keys that have moved to other clusters.
+    pub fn moved(&self) -> &Moved {
+        &self.moved
     }
 
     /// Returns the active alarms.
@@ -238,6 +246,7 @@ impl<E: Engine> View<E> {
     pub(crate) fn resolve_revision(&self, request: &RangeRequest) -> Result<At, Error> {
         check::check_range(request)?;
         self.refuse_if_corrupt()?;
+        self.moved.check_read(request)?;
         range::at(request.revision, self.revision(), self.compact_revision())
     }
 

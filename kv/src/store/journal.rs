@@ -38,11 +38,18 @@ impl Entry {
         }
     }
 
-    /// Records the author and any user, role or alarm change of an applied command. `revision` is the store's revision
+    /// Records the author and any user, role, move or alarm change of an applied command. `revision` is the store's revision
     /// after the command.
     pub(crate) fn add_command(&mut self, command: &Command, result: &Result<Response, Error>, revision: i64) {
         if let (Some(Op::ChangeAuth(change)), Ok(_)) = (&command.op, result) {
             self.row.users.push(without_token_key(change));
+        }
+        if let Ok(Response::MoveStep { table, .. }) = result
+            && table.last_id > 0
+        {
+            self.row.users.push(ChangeAuth {
+                change: Some(Change::Moves(table.clone())),
+            });
         }
         if let (Some(Op::Alarm(request)), Ok(Response::Alarm(response))) = (&command.op, result)
             && !response.alarms.is_empty()

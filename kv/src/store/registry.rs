@@ -1,8 +1,8 @@
 //! Small state that the writer keeps in memory because any command may need it: leases (IDs and TTLs, but not their
-//! keys), alarms, the membership, users and roles.
+//! keys), alarms, the membership, users, roles and moved prefixes.
 //!
-//! This state is also stored in the `meta` column family. Code that changes a lease, alarm, user or role must also
-//! update `State::other_hash`, using `Writer::set_hashed` and `Writer::remove_hashed`.
+//! This state is also stored in the `meta` column family. Code that changes a lease, alarm, user, role or move must
+//! also update `State::other_hash`, using `Writer::set_hashed` and `Writer::remove_hashed`.
 
 use crate::{
     auth::Auth,
@@ -11,6 +11,7 @@ use crate::{
         layout,
         state::{Applied, State},
     },
+    moved::Moved,
     read::{
         shared::Shared,
         view::{self, View},
@@ -41,6 +42,7 @@ pub(crate) struct Registry {
     pub(crate) membership: Arc<Membership>,
     pub(crate) is_bootstrapped: bool,
     pub(crate) auth: Arc<Auth>,
+    pub(crate) moved: Arc<Moved>,
     /// The position of the last entry replayed from the followed cluster's archive.
     pub(crate) followed: Place,
     /// The lineage as of the last change of term. Use [`Registry::lineage_at`] to read it.
@@ -71,6 +73,7 @@ impl Registry {
             membership: Arc::new(membership.unwrap_or_default()),
             is_bootstrapped,
             auth: Arc::new(Auth::open(rows)),
+            moved: Arc::new(Moved::open(rows)),
             followed: followed.unwrap_or_default(),
             lineage: lineage.unwrap_or_default(),
         }
@@ -95,6 +98,7 @@ impl Registry {
             membership: self.membership.clone(),
             alarms: Arc::new(self.alarm_members()),
             auth: self.auth.clone(),
+            moved: self.moved.clone(),
             leases_total: self.leases.len(),
             shared: shared.clone(),
         })

@@ -6,6 +6,7 @@
 mod generations;
 mod held;
 mod model;
+mod prefixes;
 mod restores;
 
 use crate::{compressed, entry};

@@ -29,7 +29,7 @@ use crate::{
         usage_record::UsageRecord,
     },
     services::{
-        auth, cluster, election, follow, history, kv, lease, lock, lock_queue::LockQueue, maintenance, overview,
+        auth, cluster, election, follow, history, kv, lease, lock, lock_queue::LockQueue, maintenance, moves, overview,
         recovery, snapshot, usage, zones,
     },
     usage::{Request as RequestUsage, client_label},

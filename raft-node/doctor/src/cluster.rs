@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use proto::{
     BLOB_REFERENCES_FROM, COMPRESSION_FROM, FOLLOWS_FROM, INTEGRITY_FROM, ZONES_FROM, etcdserverpb::AlarmMember,
+    node::PrefixMove,
 };
 
 use crate::{Metrics, Notices};
@@ -25,6 +26,8 @@ pub struct Cluster {
     /// The preferred leader zones, best first.
     pub preferred_zones: Vec<String>,
     pub drained_zones: Vec<String>,
+    /// The key prefixes that have moved to other clusters. Empty if they could not be read.
+    pub moves: Vec<PrefixMove>,
     /// The endpoints that `dipperctl` was given. They may belong to other clusters.
     pub endpoints: Vec<Endpoint>,
 }

@@ -28,7 +28,7 @@ pub fn import_etcd_restore(data_dir: &Path, wal_dir: Option<&Path>, logger: &Log
             wal_dir,
             name: &restore.cluster.name,
             members: &restore.cluster.members,
-            follows: false,
+            follows: None,
         };
         let partial = [restoring.paths.raft.clone(), restoring.paths.kv.clone()];
         // etcdutl has already applied --bump-revision and --mark-compacted to the database.

@@ -6,12 +6,12 @@
 use std::path::Path;
 
 use kv::{
-    RocksEngine, Store,
-    backup::{Import, Imported},
+    RocksEngine, Store, StoreOptions,
+    backup::{Import, Imported, selected_bytes},
     engine::FileError,
 };
 use proto::{
-    FOLLOWS_FROM, RESTORED_VERSION,
+    FOLLOWS_FROM, Prefixes, RESTORED_VERSION,
     node::{Membership, Place},
 };
 use replica::{initial_membership, log::rocks::RocksLog};
@@ -35,9 +35,9 @@ pub struct NewMember<'a> {
     pub name: &'a str,
     /// The members of the new cluster.
     pub members: &'a [InitialMember],
-    /// Whether the new cluster replicates (follows) the cluster that the snapshot came from. A following cluster
-    /// rejects client writes.
-    pub follows: bool,
+    /// If set, the new cluster replicates (follows) the cluster that the snapshot came from, and rejects client writes.
+    /// It has only the keys with these prefixes, or all keys if there are none.
+    pub follows: Option<&'a Prefixes>,
 }
 
 /// A callback that applies the changes made after the snapshot, and returns the source log position that it reached.
@@ -64,7 +64,14 @@ pub(crate) fn fill(
     progress: impl FnMut(usize),
 ) -> Result<Imported, StartError> {
     let paths = &restoring.paths;
-    check_free_space(&paths.kv, snapshot.bytes())?;
+    let prefixes = member.follows.cloned().unwrap_or_default();
+    let fits = check_free_space(&paths.kv, snapshot.bytes());
+    if prefixes.is_empty() {
+        fits?;
+    } else if fits.is_err() {
+        let bytes = snapshot.open().and_then(|file| selected_bytes(&file, &prefixes));
+        check_free_space(&paths.kv, bytes.map_err(snapshot_error)?)?;
+    }
     let file = snapshot.open().map_err(snapshot_error)?;
     let disks = Disks::find(&paths.kv, &paths.raft)
         .map_err(|error| StartError::refused(&FileError::refused(&paths.kv, "checking its disk", &error)))?;
@@ -80,26 +87,31 @@ pub(crate) fn fill(
         Restoring::opening(|| StateDirectory::open(&paths.kv, options, None)).map_err(StartError::of_state)?;
     let open_store = || Restoring::opening(|| directory.open_store()).map_err(StartError::of_state);
     let engine: RocksEngine = open_store()?.engine().clone();
-    let version = if member.follows { FOLLOWS_FROM } else { RESTORED_VERSION };
+    let follows = member.follows.is_some();
+    let version = if follows { FOLLOWS_FROM } else { RESTORED_VERSION };
+    let followed_prefixes = prefixes.as_slice().to_vec();
     let mut cluster = ClusterId(0);
     let mut members = |state: u64, followed: Place| {
-        // Mix the follow setting and the source log position into the cluster ID. Members that disagree on either would
-        // apply the same entries differently, so they must reject each other.
-        let state = if member.follows { state ^ !followed.index } else { state };
-        cluster = ClusterId::of_restored(&ids, state);
+        // Mix the follow setting, the source log position and the prefixes into the cluster ID. Members that disagree on
+        // one of them would apply the same entries differently, so they must reject each other.
+        let state = if follows { state ^ !followed.index } else { state };
+        cluster = ClusterId::of_restored(&ids, state, &prefixes);
         Membership {
             version,
-            follows: member.follows,
+            follows,
+            followed_prefixes: followed_prefixes.clone(),
             ..initial_membership(cluster.0, member.members.iter().map(InitialMember::entry).collect())
         }
     };
+    let (source, options) = ((&file, &prefixes), StoreOptions::default());
     let imported = if let Some(replay) = replay {
         // The cluster ID depends on the final state, so the membership is set after the replay.
         let no_members = |_| Membership {
             version,
+            followed_prefixes: followed_prefixes.clone(),
             ..Membership::default()
         };
-        let snapshot = Import::default().run(&engine, &file, no_members, progress);
+        let snapshot = Import::default().run_selected(&engine, &options, source, no_members, progress);
         snapshot.map_err(snapshot_error)?;
         drop(engine);
         let mut store = open_store()?;
@@ -107,12 +119,16 @@ pub(crate) fn fill(
         let revision = store.view().revision();
         store.finish_restore(import.bumped(revision) - revision, place, |state| members(state, place))
     } else {
-        let imported = import.run(&engine, &file, |state| members(state, Place::default()), progress);
+        let members = |state| members(state, Place::default());
+        let imported = import.run_selected(&engine, &options, source, members, progress);
         drop(engine);
         imported.map_err(snapshot_error)?
     };
     // Open and flush the store as startup would, so that the first start has no recovery work.
-    open_store()?.flush();
+    let mut store = open_store()?;
+    store.flush();
+    let version = store.membership().version;
+    drop(store);
     restoring.finish(NewIdentity { cluster, member: own }, version)?;
     Ok(imported)
 }

@@ -77,6 +77,8 @@ pub fn row(rpc: Rpc) -> Row {
         Rpc::LeaseLeases | Rpc::Alarm | Rpc::Status | Rpc::AuthStatus | Rpc::Look | Rpc::RevisionAt => user(json!({})),
         Rpc::Defragment | Rpc::Hash | Rpc::HashKV | Rpc::Snapshot | Rpc::Downgrade | Rpc::Follow => admin(json!({})),
         Rpc::AuthEnable | Rpc::UserList | Rpc::RoleList | Rpc::Recover => admin(json!({})),
+        Rpc::MoveStatus | Rpc::MoveChanges => admin(json!({"prefixes": [key("a/")]})),
+        Rpc::MoveStep => admin(json!({"confirm": {"prefixes": [value(100_000)]}})),
         Rpc::MoveLeader => admin(json!({"targetID": unknown})),
         Rpc::AuthDisable => by(Sender::DeniedUser, json!({})),
         Rpc::Authenticate => user(json!({"name": "user", "password": "p".repeat(LARGE_BYTES)})),

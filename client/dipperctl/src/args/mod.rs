@@ -6,6 +6,7 @@ pub mod global;
 pub mod key_range;
 pub mod parse;
 pub mod positional;
+pub mod prefixes;
 pub mod program;
 pub mod secret;
 pub mod syntax;

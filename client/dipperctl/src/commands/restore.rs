@@ -13,7 +13,7 @@ use host::{
 
 use super::{encryption::Plaintext, other_hosts::print_commands_for_other_hosts};
 use crate::{
-    args::{positional::one_file, program},
+    args::{positional::one_file, prefixes::PrefixArgs, program},
     failure::{Exit, Failure},
     output::{print_line, print_note, progress::bar, timestamp},
     support::{
@@ -82,6 +82,8 @@ pub struct Restore {
     /// Create a standby that follows the snapshot's source and rejects writes until `dipperctl move` switches over
     #[arg(long, conflicts_with_all = ["revision", "bump_revision"])]
     follow: bool,
+    #[command(flatten)]
+    keys: PrefixArgs,
     /// Ignored; accepted for compatibility with etcdutl
     #[arg(long, hide = true)]
     initial_memory_map_size: Option<u64>,
@@ -91,6 +93,10 @@ impl Restore {
     pub fn run(self) -> Result<(), Failure> {
         if (self.bump_revision > 0) != self.mark_compacted {
             return Err(Failure::arguments("--mark-compacted required if --revision-bump > 0"));
+        }
+        let prefixes = self.keys.prefixes();
+        if !prefixes.is_empty() && !self.follow {
+            return Err(Failure::arguments("--prefix needs --follow"));
         }
         let until = self.until()?;
         let members = self.members()?;
@@ -107,7 +113,7 @@ impl Restore {
             wal_dir: wal_dir.as_deref(),
             name: &self.name,
             members: &members,
-            follows: self.follow,
+            follows: self.follow.then_some(&prefixes),
         };
         let (restored, last_change) = match &self.location.from {
             Some(_) => self.restore_archive(until, &member, import)?,

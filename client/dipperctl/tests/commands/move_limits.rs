@@ -31,7 +31,7 @@ impl Single {
 
     pub fn of(cluster: Cluster) -> Self {
         let url = cluster.endpoints();
-        let client = Client::builder().endpoints([&url]).lazy().unwrap();
+        let client = Client::builder().endpoints(cluster.client_urls()).lazy().unwrap();
         let client = client.with_deadline(Duration::from_mins(1));
         Self { cluster, client, url }
     }

@@ -9,26 +9,28 @@
 //! ```
 //! While a cluster follows another one, clients cannot change its keys and leases (`apply`), and leases do not expire.
 //! It ignores the source's alarms, which would stop it from following.
+//!
+//! A cluster that follows only some prefixes ignores the other keys. Their revisions exist there too, but have no events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    Error,
+    Error, Prefixes,
     etcdserverpb::DeleteRangeRequest,
-    node::{ArchivedEntry, ArchivedEvent, ChangedLease, Follow, Journal},
+    node::{ArchivedEntry, ArchivedEvent, ChangedLease, Follow, Journal, PrefixMoves, change_auth::Change},
 };
 
 use crate::{
     engine::{Engine, Family, Rows},
-    format::{layout, record::Revision},
+    format::{layout, record::Revision, state::REVISION_MAX},
     read::leases::LeaseChange,
     store::{
         apply::{
             budget::Budget,
             leases::{delete_attached, forget_start},
-            members,
+            members, moves,
             response::Response,
             txn, users,
         },
@@ -70,7 +72,7 @@ pub(crate) fn apply<E: Engine>(
         }
         replay(writer, entry, i64::MAX, changes).map_err(|_| STATE_MISMATCH)?;
         if place.index > 0 {
-            replay_users(writer, entry).map_err(|_| STATE_MISMATCH)?;
+            replay_access(writer, entry, changes).map_err(|_| STATE_MISMATCH)?;
             writer.registry.followed = place;
             writer.set_with_state(Bytes::from_static(layout::FOLLOWED), Some(place.encode_to_vec().into()));
         }
@@ -94,6 +96,11 @@ pub(crate) fn replay<E: Engine>(
     if !(1..=place.revision.saturating_add(1)).contains(&journal.first) {
         return Err(StateMismatch);
     }
+    let prefixes = Prefixes::from(&writer.registry.membership.followed_prefixes[..]);
+    // Revisions can be skipped only if the entry accounts for all of them.
+    if !prefixes.is_empty() && (journal.first > writer.revision() + 1 || place.revision > REVISION_MAX) {
+        return Err(StateMismatch);
+    }
     // Grant leases first, because the events may attach keys to them.
     for lease in journal.leases.iter().filter(|lease| lease.ttl > 0) {
         set_lease(writer, lease.id, lease.ttl, changes);
@@ -103,9 +110,21 @@ pub(crate) fn replay<E: Engine>(
         if revision > last_revision {
             return Ok(());
         }
-        if revision > writer.revision() {
-            replay_revision(writer, revision, events)?;
+        if revision <= writer.revision() {
+            continue;
         }
+        if prefixes.is_empty() {
+            replay_revision(writer, revision, events)?;
+        } else if revision <= place.revision {
+            let followed = events.iter().filter(|event| prefixes.contains(&event.key));
+            writer.skip_to(revision - 1);
+            replay_revision(writer, revision, &followed.cloned().collect::<Vec<_>>())?;
+        } else {
+            return Err(StateMismatch);
+        }
+    }
+    if !prefixes.is_empty() {
+        writer.skip_to(place.revision.min(last_revision));
     }
     if place.revision > writer.revision() {
         return Err(StateMismatch);
@@ -133,14 +152,40 @@ pub(crate) fn replay<E: Engine>(
     Ok(())
 }
 
-/// Replays an entry's changes to users and roles.
-pub(crate) fn replay_users<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry) -> Result<(), StateMismatch> {
-    let mut changes = entry.journal.iter().flat_map(|journal| &journal.users);
-    changes.try_for_each(|change| {
-        // These changes come from a client. Treat an unknown kind of change as bad input instead of panicking.
-        change.change.as_ref().ok_or(StateMismatch)?;
-        users::change(writer, change).map(drop).map_err(|_| StateMismatch)
-    })
+/// Replays an entry's changes to users, roles and moved prefixes.
+pub(crate) fn replay_access<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    entry: &ArchivedEntry,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<(), StateMismatch> {
+    for change in entry.journal.iter().flat_map(|journal| &journal.users) {
+        match &change.change {
+            // These changes come from a client. Treat an unknown kind of change as bad input instead of panicking.
+            None => return Err(StateMismatch),
+            Some(Change::Moves(table)) => replay_moves(writer, table, changes)?,
+            Some(_) => drop(users::change(writer, change).map_err(|_| StateMismatch)?),
+        }
+    }
+    Ok(())
+}
+
+/// Replays a change to the source's moves. A cluster that follows prefixes only checks that they are still the source's,
+/// because it must not replay the removal of their old copy.
+fn replay_moves<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    table: &PrefixMoves,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<(), StateMismatch> {
+    let prefixes = Prefixes::from(&writer.registry.membership.followed_prefixes[..]);
+    if prefixes.is_empty() {
+        moves::set_table(writer, table, changes);
+        return Ok(());
+    }
+    let mut confirmed = table.moves.iter().filter(|moved| moved.is_confirmed);
+    if confirmed.any(|moved| Prefixes::from(&moved.prefixes[..]).overlaps(&prefixes)) {
+        return Err(StateMismatch);
+    }
+    Ok(())
 }
 
 /// Replays one revision atomically.

@@ -64,7 +64,9 @@ pub(super) fn expire<E: Engine>(
         return ended;
     }
     for id in &request.ids {
-        if end_lease(writer, *id, changes) {
+        // The expiry may have been proposed before the lease moved.
+        let has_moved = writer.registry.moved.check_lease(&*writer, *id).is_err();
+        if !has_moved && end_lease(writer, *id, changes) {
             ended.push(*id);
         }
         writer.end_request();
@@ -72,7 +74,7 @@ pub(super) fn expire<E: Engine>(
     ended
 }
 
-/// Sets the lease clock, and the start of each listed lease that still exists.
+/// Sets the lease clock, and the start of each listed lease that still exists and has not moved.
 pub(super) fn checkpoint<E: Engine>(
     writer: &mut Writer<'_, E>,
     request: &CheckpointLeases,
@@ -86,7 +88,7 @@ pub(super) fn checkpoint<E: Engine>(
     writer.set_hashed(key, row(clock_ms));
     changes.push(LeaseChange::Checkpoint { clock_ms });
     for &id in &request.ids {
-        if writer.registry.leases.contains_key(&id) {
+        if writer.registry.leases.contains_key(&id) && writer.registry.moved.check_lease(&*writer, id).is_ok() {
             let clock_ms = request.start_ms;
             forget_start(writer, id);
             writer.registry.lease_starts_ms.insert(id, clock_ms);
@@ -104,7 +106,7 @@ pub(super) fn forget_start<E: Engine>(writer: &mut Writer<'_, E>, id: i64) {
 }
 
 /// Deletes a lease and its keys. Returns whether the lease existed.
-fn end_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, changes: &mut Vec<LeaseChange>) -> bool {
+pub(super) fn end_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, changes: &mut Vec<LeaseChange>) -> bool {
     let Some(ttl) = writer.registry.leases.remove(&id) else {
         return false;
     };

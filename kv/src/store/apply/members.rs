@@ -146,7 +146,10 @@ pub(crate) fn change_zones<E: Engine>(writer: &mut Writer<'_, E>, request: &Chan
 
 /// Stops following another cluster, which lets clients write.
 pub(crate) fn end_following<E: Engine>(writer: &mut Writer<'_, E>) {
-    change(writer, |membership| membership.follows = false);
+    change(writer, |membership| {
+        membership.follows = false;
+        membership.followed_prefixes.clear();
+    });
 }
 
 /// Returns the membership with `own` as the only member and voter. All other IDs are marked as removed.

@@ -15,6 +15,7 @@
 //! | `users` | changes to users and roles |
 //! | `members` | membership changes |
 //! | `follow` | replays the changes of another cluster |
+//! | `moves` | moves key prefixes to another cluster |
 //! | `budget` | limits the memory of a response |
 //! | `tally` | counts applied commands for metrics |
 
@@ -23,6 +24,7 @@ mod compare;
 pub(crate) mod follow;
 mod leases;
 pub(crate) mod members;
+mod moves;
 pub(crate) mod response;
 pub(crate) mod tally;
 mod txn;
@@ -69,6 +71,7 @@ pub(crate) fn command<E: Engine>(
     if writer.registry.membership.follows && op.row().is_write_of_clients() {
         return Err(follow::READ_ONLY);
     }
+    writer.registry.moved.check_command(&*writer, op)?;
     let response = match op {
         Op::Put(request) => put(writer, request, budget).map(Response::Put),
         Op::DeleteRange(request) => {
@@ -102,6 +105,7 @@ pub(crate) fn command<E: Engine>(
         Op::ChangeZones(request) => members::change_zones(writer, request),
         Op::ChangeAuth(request) => users::change(writer, request),
         Op::Follow(request) => follow::apply(writer, request, changes),
+        Op::MoveStep(request) => moves::apply(writer, request, changes),
     };
     writer.end_request();
     response

@@ -7,7 +7,7 @@ use proto::{
         AlarmResponse, CompactionResponse, DeleteRangeResponse, LeaseGrantResponse, LeaseRevokeResponse, PutResponse,
         ResponseHeader, ResponseOp, TxnResponse, response_op,
     },
-    node::Place,
+    node::{Place, PrefixMoves},
 };
 
 /// The response to a command. Its header contains only the revision; the member fills in the other fields.
@@ -42,6 +42,13 @@ pub enum Response {
     /// Changes from the followed cluster were applied. Contains this cluster's new revision and the position reached in
     /// the followed cluster's archive.
     Follow(i64, Place),
+    /// A step of a move of key prefixes was taken.
+    MoveStep {
+        /// The moves after the step.
+        table: PrefixMoves,
+        /// Number of keys of the old copy that the step deleted.
+        removed_keys: i64,
+    },
 }
 
 impl Response {

@@ -78,6 +78,7 @@ impl<E: Engine> View<E> {
     pub fn txn_metered(&self, request: &TxnRequest, reserve: Reserve<'_>) -> Result<TxnResponse, Error> {
         self.refuse_if_corrupt()?;
         check_txn(request, usize::MAX)?;
+        self.moved.check_txn(&self.snapshot, request)?;
         read_only(self, request, reserve)
     }
 }

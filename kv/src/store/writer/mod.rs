@@ -197,6 +197,12 @@ impl<'s, E: Engine> Writer<'s, E> {
         self.sub = 0;
     }
 
+    /// Advances the revision to `revision` without an event, unless it is there already. Call it between requests.
+    pub(crate) fn skip_to(&mut self, revision: i64) {
+        assert!(self.sub == 0, "a request has not ended");
+        self.state.revision = self.state.revision.max(revision);
+    }
+
     /// Sets a key.
     pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, lease: i64) {
         let live = self.metadata(key);

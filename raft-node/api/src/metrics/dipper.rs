@@ -3,6 +3,8 @@
 //!
 //! Values for which etcd has a metric are exported elsewhere, under etcd's name.
 
+use proto::node::PrefixMove;
+
 use super::{ArchiveMetrics, BackupMetrics, MembershipMetrics, MetricsSnapshot, ZoneMetrics, exposition::Page};
 use crate::status::{Queue, Status};
 
@@ -168,6 +170,13 @@ pub(super) fn conditions(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.gauge("dipper_catching_up", help, u8::from(snapshot.is_catching_up));
     let help = "Whether the cluster follows another, and rejects writes from clients.";
     page.gauge("dipper_standby", help, u8::from(snapshot.is_standby));
+    let moves = |is_counted: fn(&PrefixMove) -> bool| snapshot.moves.iter().filter(|moved| is_counted(moved)).count();
+    let help = "Number of moves of key prefixes from this cluster to others.";
+    page.gauge("dipper_moves", help, snapshot.moves.len());
+    let help = "Number of moves that have closed key prefixes, but may not open their destination yet.";
+    page.gauge("dipper_moves_unconfirmed", help, moves(|moved| !moved.is_confirmed));
+    let help = "Number of moves of key prefixes whose old copy this cluster still stores.";
+    page.gauge("dipper_moves_with_copy", help, moves(|moved| moved.removed_at == 0));
     let help = "Number of leases that this leader cannot expire, because no quorum has the disk space.";
     page.gauge("dipper_leases_postponed", help, snapshot.postponed_leases);
     let pause = snapshot.status.raft.pause;

@@ -75,6 +75,8 @@ pub struct MetricsSnapshot {
     pub has_lost_files: bool,
     pub is_catching_up: bool,
     pub is_standby: bool,
+    /// The key prefixes that have moved to other clusters.
+    pub moves: Vec<proto::node::PrefixMove>,
     pub postponed_leases: u64,
     pub disk_headroom: Option<host::disks::Headroom>,
     /// The audit log, if it is enabled.

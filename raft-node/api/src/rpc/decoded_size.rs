@@ -33,8 +33,20 @@ static OPERATIONS: Shape = Shape::Message(0, 16, &[(1, &STREAM_OPERATION), (2, &
 static STREAM_OPERATION: Shape = Shape::Message(STREAM_OPERATION_BYTES, 0, &[(6, &Shape::EncodedTxn)]);
 static WATCH: Shape = Shape::Message(0, 0, &[(1, &Shape::Message(0, 16, &[(5, &Shape::Numbers)]))]);
 static STRINGS: Shape = Shape::Message(0, 96, &[]);
-static STRUCTS: Shape = Shape::Message(0, 384, &[]);
-static FOLLOW: Shape = Shape::Message(0, 384, &[(1, &Shape::Message(256, 256, &[(2, &STRUCTS)]))]);
+static MOVE_STEP: Shape = Shape::Message(
+    0,
+    0,
+    &[
+        (1, &STRINGS),
+        (2, &STRINGS),
+        (3, &STRINGS),
+        (4, &STRINGS),
+        (5, &STRINGS),
+    ],
+);
+static FOLLOW: Shape = Shape::Message(0, 384, &[(1, &Shape::Message(256, 256, &[(2, &JOURNAL)]))]);
+static JOURNAL: Shape = Shape::Message(0, 384, &[(5, &Shape::Message(0, 0, &[(12, &MOVES)]))]);
+static MOVES: Shape = Shape::Message(0, 512, &[(1, &STRINGS)]);
 static RECOVER: Shape = Shape::Message(0, 0, &[(3, &Shape::Message(0, 512, &[(2, &REPORT)]))]);
 static REPORT: Shape = Shape::Message(0, 0, &[(3, &MEMBERSHIP), (7, &STRINGS)]);
 static MEMBERSHIP: Shape = Shape::Message(0, 512, &[(2, &STRINGS), (5, &Shape::Numbers)]);
@@ -52,6 +64,7 @@ pub(super) fn decoded_bytes_within(rpc: Rpc, message: &[u8], txn_bytes_max: usiz
         Rpc::Stream => &OPERATIONS,
         Rpc::Watch => &WATCH,
         Rpc::Follow => &FOLLOW,
+        Rpc::MoveStep => &MOVE_STEP,
         Rpc::Recover => &RECOVER,
         Rpc::Put | Rpc::Range | Rpc::RangeStream | Rpc::DeleteRange | Rpc::LeaseKeepAlive => return 0,
         _ => &STRINGS,

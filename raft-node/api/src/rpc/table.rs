@@ -98,6 +98,9 @@ macro_rules! rpc_table {
             }
             "dipper.follow.Following" {
                 Follow unary root Always (async follow::follow);
+                MoveStatus unary root Data (charged moves::status);
+                MoveChanges unary root Data (charged moves::changes);
+                MoveStep unary root Always (async moves::step);
             }
             "dipper.history.History" {
                 RevisionAt unary user Data (charged history::revision_at);

@@ -153,6 +153,7 @@ impl<M: Member> Observer<M> {
             let view = self.queue.member.view();
             let caller = self.queue.request_caller();
             view.auth().may_read(&caller.principal, &range)?;
+            view.moved().check(&range)?;
             // The read consumes the view. An idle observer that kept it would pin deleted data on disk.
             let (revision, from) = (view.revision(), range.clone());
             let read = move |reserve: Reserve<'_>| {

@@ -46,6 +46,7 @@ pub(crate) async fn key_history<M: Member>(
     let view = call.caller.read_index(member).await?;
     view.auth()
         .may_read(&call.caller.principal, &KeyRange::Key(request.key.clone()))?;
+    view.moved().check(&KeyRange::Key(request.key.clone()))?;
     let before = match request.before_revision {
         0 => i64::MAX,
         given => given,
@@ -77,8 +78,10 @@ pub(crate) async fn range_history<M: Member>(
     }
     let range = KeyRange::new(request.key, request.range_end);
     view.auth().may_read(&call.caller.principal, &range)?;
+    let first = view.moved().check(&range)? + 1;
     let read = move |reserve: Reserve<'_>| match request.from_revision {
-        0 => page(&view, &range, view.compact_revision().max(1), reserve),
+        0 => page(&view, &range, view.compact_revision().max(first), reserve),
+        from if first > 1 && from < first => Err(Error::Compacted),
         from => page(&view, &range, from, reserve),
     };
     let page = call.read(Effort::Scan, read).await;

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   kv, lease, auth, cluster, maintenance, lock, election   etcd's services
-//!   follow, history, overview, recovery, usage, zones       Dipper's own services
+//!   follow, history, moves, overview, recovery, usage, zones  Dipper's own services
 //!
 //!   snapshot     Maintenance.Snapshot
 //!   kv_memory    runs KV reads and writes within the memory for their responses
@@ -24,6 +24,7 @@ pub(crate) mod lock;
 pub(crate) mod lock_queue;
 pub(crate) mod maintenance;
 pub mod membership;
+pub(crate) mod moves;
 pub(crate) mod overview;
 pub(crate) mod recovery;
 pub(crate) mod snapshot;

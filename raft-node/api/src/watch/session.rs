@@ -8,6 +8,7 @@
 //!             requests from a client that does not read responses
 //! ```
 
+mod moved;
 mod page_memory;
 mod progress;
 mod pull;
@@ -107,6 +108,8 @@ pub struct Session<M: Member> {
     /// The audit log's last line for the responses in `outbox`.
     receipt: Option<Receipt>,
     next_id: i64,
+    /// The ID of the last move of key prefixes against which all watches were checked.
+    last_move: u64,
     progress: Progress,
 }
 
@@ -168,6 +171,7 @@ impl<M: Member> Session<M> {
             outbox: Outbox::default(),
             receipt: None,
             next_id: 0,
+            last_move: 0,
             progress,
         }
     }
@@ -216,6 +220,7 @@ impl<M: Member> Session<M> {
             }
             self.cancel_denied();
         }
+        self.cancel_moved(&view);
         if self.lacking.is_none() {
             self.pull(view).await;
             self.page_memory.release();
@@ -259,18 +264,21 @@ impl<M: Member> Session<M> {
             || details::of_watch(&requested_range(request), request.start_revision),
             outcome,
         );
-        let response = match opened {
+        let response = match opened.clone() {
             Ok((watch_id, revision)) => self.response(watch_id, revision),
             Err(reason) => WatchResponse {
                 canceled: true,
                 cancel_reason: reason,
-                ..self.response(NO_WATCH, self.context.member.view().revision())
+                ..self.response(NO_WATCH, self.cancel_revision(&requested_range(request)))
             },
         };
         self.outbox.push(WatchResponse {
             created: true,
             ..response
         });
+        if let Ok((watch_id, _)) = opened {
+            self.cancel_if_moved(watch_id, &self.context.member.view());
+        }
         Ok(())
     }
 
@@ -319,6 +327,12 @@ impl<M: Member> Session<M> {
         let member = &*self.context.member;
         let published = || member.view().revision();
         let (cursor, revision) = Cursor::open(member.watchers(), published, &self.stream, watch_id, range, request);
+        // Check this last, so that `revision` is not later than the one at which the keys were closed.
+        if let Err(error) = member.view().moved().check(cursor.range()) {
+            cursor.close(member.watchers());
+            self.memory.shrink(watch_bytes(cursor.range()));
+            return Err(grpc_go_errors::grpc_go_text(&error));
+        }
         if cursor.is_lagging() {
             self.lagging.push_back(watch_id);
         }
@@ -337,8 +351,10 @@ impl<M: Member> Session<M> {
     /// Cancels a watch, and tells its client the reason.
     fn cancel_with(&mut self, watch_id: i64, reason: &Error) {
         self.audit_end(watch_id, reason);
+        let range = self.cursors.get(&watch_id).map(Cursor::range);
+        let revision = range.map_or(0, |range| self.cancel_revision(range));
         self.close(watch_id, 0);
-        let response = self.response(watch_id, self.context.member.view().revision());
+        let response = self.response(watch_id, revision);
         self.outbox.push(WatchResponse {
             canceled: true,
             cancel_reason: grpc_go_errors::grpc_go_text(reason),

@@ -13,6 +13,7 @@ mod limits;
 mod maintenance;
 mod members;
 mod membership;
+mod moves;
 mod network;
 mod recovery;
 mod settings;
@@ -116,11 +117,12 @@ fn bad(check: &'static str, text: impl AsRef<str>) -> Finding {
 /// Runs all checks and returns their findings, including those that passed. Such a finding names the members that its
 /// check had to skip.
 pub fn all(cluster: &Cluster) -> Vec<Finding> {
-    let checks: [fn(&Cluster) -> Vec<Finding>; 24] = [
+    let checks: [fn(&Cluster) -> Vec<Finding>; 25] = [
         identity::identity,
         members::availability,
         members::fault_tolerance,
         members::standby,
+        moves::moves,
         membership::membership,
         recovery::recovery,
         leader::leader,

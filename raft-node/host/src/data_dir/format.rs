@@ -23,7 +23,7 @@
 //! | 7 | the member table has zones | version 6 of the cluster |
 //! | 8 | large values may be compressed | version 7 of the cluster |
 //! | 9 | events may refer to the large value that they replace | version 8 of the cluster |
-//! | 10 | the lease clock, and the starts of long leases | version 9 of the cluster |
+//! | 10 | the lease clock, the starts of long leases, and moved key prefixes | version 9 of the cluster |
 //!
 //! A directory in an older format is read without conversion. The version in FORMAT is raised just before the first
 //! record that needs the newer format is written. Until then, the previous release can still open the directory.

@@ -98,7 +98,7 @@ pub fn restore(
         wal_dir: directories.wal_dir.as_deref(),
         name: &config.name,
         members: &config.initial_cluster,
-        follows: false,
+        follows: None,
     };
     let import = Import {
         bump_revision,

@@ -148,6 +148,8 @@ impl StatusSamples {
             alarms: view.alarms().clone(),
             preferred_zones: view.membership().preferred_zones.clone(),
             drained_zones: view.membership().drained_zones.clone(),
+            // Every user can open the console, and a prefix is part of a key.
+            moves: Vec::new(),
             endpoints: Vec::new(),
         };
         Sample {

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use dipper_client::follow::{MoveStatusRequest, PrefixMove};
 use dipper_client::{
     Client,
     cluster::{ZoneListRequest, ZoneListResponse},
@@ -47,6 +48,7 @@ pub async fn sample_cluster(global: &Global, members: &[MemberClient], watch: Du
     };
     let client = client.with_deadline(global.options().call_deadline);
     let (alarms, zones) = (alarms(&client).await?, zones(&client, &now).await?);
+    let moves = moves(&client, &now).await;
     let samples = members.iter().zip(before).zip(now);
     Ok(Cluster {
         members: samples
@@ -55,6 +57,7 @@ pub async fn sample_cluster(global: &Global, members: &[MemberClient], watch: Du
         alarms,
         preferred_zones: zones.preferred,
         drained_zones: zones.drained,
+        moves,
         endpoints: Vec::new(),
     })
 }
@@ -72,6 +75,16 @@ async fn zones(client: &Client, samples: &[Sample]) -> Result<ZoneListResponse, 
         return Ok(ZoneListResponse::default());
     }
     Ok(client.zone_list_with(ZoneListRequest { linearizable: false }).await?)
+}
+
+/// Returns the moved key prefixes. Without them, as for a user other than root, the check falls back on the metrics.
+async fn moves(client: &Client, samples: &[Sample]) -> Vec<PrefixMove> {
+    let mut reports = samples.iter().flat_map(|sample| &sample.report);
+    if !reports.any(|report| report.now.get("dipper_moves") > Some(0.0)) {
+        return Vec::new();
+    }
+    let status = client.move_status(&MoveStatusRequest::default()).await.ok();
+    status.and_then(|status| status.moves).unwrap_or_default().moves
 }
 
 /// Returns the directly reachable member that knows the most: it has a leader, and has applied the most entries.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use archive::{Error, Tail};
 use dipper_client::Client;
+use proto::Prefixes;
 use tokio::time::sleep;
 
 use super::{progress::Progress, target::Target};
@@ -16,9 +17,14 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Replays new archive entries at the destination until an error occurs.
-pub async fn follow(source: &Location, destination: Client, progress: &mut Progress) -> Result<(), Failure> {
+pub async fn follow(
+    source: &Location,
+    destination: Client,
+    prefixes: &Prefixes,
+    progress: &mut Progress,
+) -> Result<(), Failure> {
     let (timeline, location) = (source.timeline().await?, source.from.as_deref().unwrap_or_default());
-    let mut target = Target::find(destination).await?;
+    let mut target = Target::find(destination, prefixes).await?;
     let Some(from) = target.archive_position() else {
         let text = format!(
             "the destination cannot follow this archive; create it with \

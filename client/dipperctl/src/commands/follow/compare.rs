@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use dipper_client::{Client, Error, ServerError, etcdserverpb::RangeResponse, mvccpb::KeyValue};
 use prost::Message;
+use proto::{KeyRange, Prefixes};
 
 use super::{advice::diverged, target::Target};
 use crate::{failure::Failure, support::retry::retry};
@@ -15,27 +16,27 @@ const PAGE_BYTES: usize = 16 << 20;
 const PAGE_KEYS_MIN: usize = 16;
 const PAGE_KEYS_MAX: usize = 5_000;
 
-/// A paginated comparison of all keys.
+/// A paginated comparison of all keys, or of those with some prefixes.
 pub struct KeyComparison {
-    /// Start key of the next page, or `None` after the last page.
-    next: Option<Bytes>,
+    /// The start and the end of each range that is left, last range first.
+    ranges: Vec<(Bytes, Option<Bytes>)>,
     limit: usize,
     pub compared: usize,
 }
 
-impl Default for KeyComparison {
-    fn default() -> Self {
+impl KeyComparison {
+    pub fn new(prefixes: &Prefixes) -> Self {
+        let all = prefixes.is_empty().then(|| KeyRange::From(Bytes::new()));
+        let ranges = prefixes.ranges().rev().chain(all);
         Self {
-            next: Some(Bytes::new()),
+            ranges: ranges.map(|range| (range.from().clone(), range.to())).collect(),
             limit: PAGE_KEYS_MIN,
             compared: 0,
         }
     }
-}
 
-impl KeyComparison {
     pub fn is_done(&self) -> bool {
-        self.next.is_none()
+        self.ranges.is_empty()
     }
 
     /// Compares the next page. Returns `false` if the destination's revision has been compacted.
@@ -54,7 +55,9 @@ impl KeyComparison {
         }
         self.compared += ours.kvs.len();
         let last = ours.kvs.last().filter(|_| ours.more || theirs.more);
-        self.next = last.map(key_after);
+        if let (Some((_, end)), Some(last)) = (self.ranges.pop(), last) {
+            self.ranges.push((key_after(last), end));
+        }
         let fitting = PAGE_BYTES * ours.kvs.len() / ours.encoded_len().max(1);
         self.limit = fitting.min(2 * self.limit).clamp(PAGE_KEYS_MIN, PAGE_KEYS_MAX);
         Ok(true)
@@ -77,8 +80,10 @@ impl KeyComparison {
     }
 
     async fn read(&self, client: &Client, revision: i64, end: Option<Bytes>) -> Result<RangeResponse, Error> {
+        let (start, range_end) = self.ranges.last().cloned().unwrap_or_default();
+        let end = end.or(range_end);
         let page = async |client: &Client| {
-            let mut get = client.get(self.next.clone().unwrap_or_default()).from_key();
+            let mut get = client.get(start.clone()).from_key();
             if let Some(end) = end.clone() {
                 get = get.range_end(end);
             }

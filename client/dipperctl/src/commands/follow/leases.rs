@@ -1,11 +1,11 @@
 //! Copies leases to the destination. Watches do not report lease changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dipper_client::{Client, Code, Error, etcdserverpb::LeaseTimeToLiveRequest, follow::ChangedLease};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::{revision::linearizable_header, target::Target};
+use super::{prefix, revision::linearizable_header, target::Target};
 use crate::{failure::Failure, support::retry::retry};
 
 /// Placeholder TTL in seconds for a lease that ended before its TTL could be read. Later events delete its keys.
@@ -15,12 +15,35 @@ const LEASE_LOOKUP_CONCURRENCY: usize = 32;
 
 /// Makes the destination's leases match the source's, and returns their IDs.
 pub async fn sync(source: &Client, target: &mut Target) -> Result<BTreeSet<i64>, Failure> {
+    if !target.prefixes.is_empty() {
+        return sync_prefixes(source, target).await;
+    }
     let wanted = list(source).await?;
     let present = list(&target.client).await?;
     let ended = present.difference(&wanted).map(|id| ChangedLease { id: *id, ttl: 0 });
     target.set_leases(&ended.collect::<Vec<_>>()).await?;
     copy(source, target, &(&wanted - &present)).await?;
     Ok(wanted)
+}
+
+/// Leaves the destination with the leases of its prefixes' keys. A lease without keys stays on the source.
+async fn sync_prefixes(source: &Client, target: &mut Target) -> Result<BTreeSet<i64>, Failure> {
+    let (wanted, held, present) = tokio::try_join!(
+        prefix::status(source, &target.prefixes),
+        prefix::status(&target.client, &target.prefixes),
+        list(&target.client)
+    )?;
+    // A member of an earlier release reports no leases.
+    if !wanted.is_supported {
+        return Err(prefix::unsupported());
+    }
+    let ids: BTreeSet<i64> = wanted.leases.iter().map(|lease| lease.id).collect();
+    let held: BTreeMap<i64, i64> = held.leases.iter().map(|lease| (lease.id, lease.ttl)).collect();
+    let mut changes = wanted.leases;
+    changes.retain(|lease| held.get(&lease.id) != Some(&lease.ttl));
+    changes.extend(present.difference(&ids).map(|id| ChangedLease { id: *id, ttl: 0 }));
+    target.set_leases(&changes).await?;
+    Ok(ids)
 }
 
 /// Grants leases at the destination with the TTLs that they have at the source.

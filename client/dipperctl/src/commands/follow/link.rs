@@ -1,33 +1,33 @@
-//! Streams changes from a live cluster to the destination, and verifies them by watching the destination.
+//! Streams changes from a live cluster to the destination, and verifies the events that they cause there.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::BTreeSet,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use dipper_client::{
-    Batch, Client, Error, Watcher,
+    Client, Error, ServerError,
     follow::ArchivedEvent,
     mvccpb::{Event, event::EventType},
 };
-use futures_util::FutureExt;
 use prost::Message;
-use tokio::time::timeout;
+use proto::Prefixes;
+use tokio::time::sleep;
 
 use super::{
     advice::diverged,
     compaction::Compactor,
     compare::{self, KeyComparison},
-    leases,
-    request_size::REQUEST_BYTES,
+    feed::Feed,
+    leases, prefix,
     revision::revision_of,
     target::Target,
 };
-use crate::{failure::Failure, support::retry::retry};
+use crate::failure::Failure;
 
-/// Maximum time that [`Link::step`] waits for a change.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which `follow` polls for the changes of prefixes once it has caught up.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which leases and compactions are copied. Watches report neither.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Replayed bytes after which compactions are copied sooner, because catching up fills the destination quickly.
@@ -37,13 +37,9 @@ const COMPACTION_CHECK_BYTES: u64 = 1 << 20;
 pub struct Link {
     pub source: Client,
     pub target: Target,
-    changes: Watcher,
-    /// Complete revisions from `changes` that have not been replayed yet.
-    received: VecDeque<Event>,
-    /// Watch on the destination, used to verify the replayed changes.
-    applied: Watcher,
-    /// Events from `applied` that have not been compared with the source's yet.
-    unverified: VecDeque<Event>,
+    changes: Feed,
+    /// The destination's events, used to verify the replayed changes.
+    applied: Feed,
     /// IDs of the leases that exist at the destination.
     leases: BTreeSet<i64>,
     source_revision: i64,
@@ -55,9 +51,28 @@ pub struct Link {
 }
 
 impl Link {
-    /// Opens a link that resumes from the destination's current revision.
-    pub async fn open(source: Client, destination: Client) -> Result<Self, Failure> {
-        let target = Target::find(destination).await?;
+    /// Opens a link that resumes from the destination's current revision. Without prefixes, it copies all keys.
+    pub async fn open(source: Client, destination: Client, prefixes: &Prefixes) -> Result<Self, Failure> {
+        if !prefixes.is_empty() {
+            prefix::check_source(&source, prefixes).await?;
+        }
+        let link = Self::resume(source, destination, prefixes).await?;
+        // Compare the first page of keys to detect a wrong source before anything is written.
+        if !KeyComparison::new(prefixes)
+            .compare_page(&link.source, &link.target)
+            .await?
+        {
+            return Err(compacted(link.target.revision()));
+        }
+        if !prefixes.is_empty() {
+            prefix::extend_history(&link.source, &link.target.client, prefixes).await?;
+        }
+        Ok(link)
+    }
+
+    /// Opens a link without reading a key of the source, which may have closed them.
+    pub async fn resume(source: Client, destination: Client, prefixes: &Prefixes) -> Result<Self, Failure> {
+        let target = Target::find(destination, prefixes).await?;
         compare::check_distinct(&source, &target.client).await?;
         let (revision, source_revision) = (target.revision(), revision_of(&source).await?);
         if source_revision < revision {
@@ -65,16 +80,11 @@ impl Link {
                 "the destination is at revision {revision}, ahead of the source at {source_revision}"
             )));
         }
-        // Compare the first page of keys to detect a wrong source before anything is written.
-        if !KeyComparison::default().compare_page(&source, &target).await? {
-            return Err(compacted(revision));
-        }
+        let changes = Feed::open(&source, prefixes, revision).await;
         Ok(Self {
-            changes: watch(&source, revision + 1).await?,
-            applied: watch(&target.client, revision + 1).await?,
+            changes: changes.map_err(|error| unless_compacted(error, revision))?,
+            applied: Feed::open(&target.client, prefixes, revision).await?,
             leases: leases::list(&target.client).await?,
-            unverified: VecDeque::new(),
-            received: VecDeque::new(),
             compactor: Compactor::new(),
             last_maintenance: Instant::now(),
             replayed_bytes: 0,
@@ -96,48 +106,24 @@ impl Link {
 
     /// Waits briefly for changes, replays them at the destination, and verifies the resulting events.
     pub async fn step(&mut self) -> Result<(), Failure> {
-        if self.received.is_empty() {
-            self.receive().await?;
-        }
-        let events = self.take_revisions();
+        let next = self.changes.next().await;
+        let (events, complete_revision) = next.map_err(|error| unless_compacted(error, self.target.revision()))?;
+        self.source_revision = self.source_revision.max(self.changes.latest_revision);
+        self.replayed_bytes += events.iter().map(Message::encoded_len).sum::<usize>() as u64;
         let changes: Vec<_> = events.iter().map(change).collect();
         let attached = changes.iter().map(|change| change.lease);
         let new = attached.filter(|lease| *lease != 0 && !self.leases.contains(lease));
         self.copy_leases(new.collect()).await?;
         self.target.replay(&changes).await?;
+        self.target.skip_to(complete_revision).await?;
         self.compare(&events).await
     }
 
-    async fn receive(&mut self) -> Result<(), Failure> {
-        let mut bytes = 0;
-        let mut next = timeout(IDLE_TIMEOUT, self.changes.next()).await.ok();
-        while let Some(Some(batch)) = next {
-            let batch = self.unless_compacted(batch)?;
-            self.source_revision = self.source_revision.max(batch.header.revision);
-            bytes += batch.events.iter().map(Message::encoded_len).sum::<usize>();
-            self.received.extend(batch.events);
-            // Add any further events that have already arrived to the same batch.
-            next = (bytes < REQUEST_BYTES)
-                .then(|| self.changes.next().now_or_never())
-                .flatten();
+    /// Waits until the next step is due. Only a link that polls and has caught up needs that.
+    pub async fn pace(&self) {
+        if !self.target.prefixes.is_empty() && self.target.revision() >= self.changes.latest_revision {
+            sleep(POLL_INTERVAL).await;
         }
-        Ok(())
-    }
-
-    /// Takes complete revisions of about one request's size. etcd sends up to 1,000 revisions of any size in one batch,
-    /// which could fill the destination before the next compaction.
-    fn take_revisions(&mut self) -> Vec<Event> {
-        let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
-        let (mut events, mut bytes) = (Vec::new(), 0);
-        while let Some(next) = self.received.front() {
-            if bytes >= REQUEST_BYTES && events.last().and_then(revision) != revision(next) {
-                break;
-            }
-            bytes += next.encoded_len();
-            events.extend(self.received.pop_front());
-        }
-        self.replayed_bytes += bytes as u64;
-        events
     }
 
     /// Copies leases and compactions, and reads the source's revision, if that is due. This also detects an unreachable
@@ -167,6 +153,10 @@ impl Link {
 
     /// Copies the TTL of every lease again, because an ID may have been reused for a new lease.
     pub async fn refresh_leases(&mut self) -> Result<(), Failure> {
+        // For prefixes, every sync compares the TTLs.
+        if !self.target.prefixes.is_empty() {
+            return Ok(());
+        }
         self.copy_leases(leases::list(&self.source).await?).await
     }
 
@@ -178,29 +168,21 @@ impl Link {
 
     async fn compare(&mut self, events: &[Event]) -> Result<(), Failure> {
         for event in events {
-            while self.unverified.is_empty() {
-                match timeout(IDLE_TIMEOUT, self.applied.next()).await {
-                    Ok(Some(batch)) => self.unverified.extend(batch?.events),
-                    Ok(None) => break,
-                    // The watch reconnects silently, whereas this request reports an unreachable destination.
-                    Err(_) => {
-                        revision_of(&self.target.client).await?;
-                    }
-                }
-            }
-            let actual = self.unverified.pop_front().unwrap_or_default();
+            let actual = self.applied.next_like(event).await?.unwrap_or_default();
             if actual != *event {
                 return Err(compare::mismatch(event.kv.as_ref(), actual.kv.as_ref()));
             }
         }
         Ok(())
     }
+}
 
-    fn unless_compacted(&self, batch: Result<Batch, Error>) -> Result<Batch, Failure> {
-        batch.map_err(|error| match error {
-            Error::Compacted { .. } => compacted(self.target.revision()),
-            other => other.into(),
-        })
+/// Returns the failure for an `error` in reading the source's changes after the destination's `revision`.
+fn unless_compacted(error: Error, revision: i64) -> Failure {
+    if error.row() == Some(&ServerError::Compacted) {
+        compacted(revision)
+    } else {
+        error.into()
     }
 }
 
@@ -220,12 +202,4 @@ fn change(event: &Event) -> ArchivedEvent {
         lease: kv.lease,
         range_end: Bytes::new(),
     }
-}
-
-/// Watches all keys from revision `from` on.
-pub async fn watch(client: &Client, from: i64) -> Result<Watcher, Error> {
-    retry(client, async |client| {
-        client.watch("").from_key().start_revision(from).await
-    })
-    .await
 }

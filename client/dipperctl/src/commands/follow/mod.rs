@@ -7,6 +7,8 @@
 //! ```
 //! The destination starts from a snapshot of the source. Revision numbers stay identical, so clients can resume where
 //! they left off. This tool is stateless: after an interruption it resumes from the destination's revision.
+//!
+//! With `--prefix`, only some keys are copied, and the source goes on serving the others: see `prefix`.
 
 mod advice;
 mod alarms;
@@ -15,8 +17,10 @@ mod compaction;
 mod compare;
 mod deletes;
 mod etcd;
+mod feed;
 mod leases;
 mod link;
+mod prefix;
 mod progress;
 mod recovery;
 mod refusal;
@@ -32,11 +36,12 @@ use std::time::Duration;
 use clap::Args;
 use dipper_client::{Client, follow::FollowRequest};
 
-use self::{link::Link, progress::Progress};
+use self::{link::Link, prefix::PrefixSwitch, progress::Progress};
 use crate::{
     args::{
         global::{Destination, Global},
         parse::duration,
+        prefixes::PrefixArgs,
     },
     failure::Failure,
     output::print_line,
@@ -48,8 +53,10 @@ pub struct Follow {
     #[command(flatten)]
     archive: Location,
     /// Stop following and enable writes on the destination in its current state; use this when the source is lost
-    #[arg(long, conflicts_with = "from")]
+    #[arg(long, conflicts_with_all = ["from", "prefix"])]
     end: bool,
+    #[command(flatten)]
+    keys: PrefixArgs,
     #[command(flatten)]
     to: DestinationArgs,
 }
@@ -62,6 +69,17 @@ pub struct Move {
     /// Finish a move that ended with the source closed: repeat the last checks and enable writes on the destination
     #[arg(long, conflicts_with = "max_pause")]
     resume: bool,
+    #[command(flatten)]
+    keys: PrefixArgs,
+    /// With --prefix: give up an interrupted move, and let the source serve the keys again
+    #[arg(long, requires = "prefix", conflicts_with_all = ["max_pause", "resume"])]
+    abandon: bool,
+    /// With --abandon: the destination is lost for good, together with any write that it accepted
+    #[arg(long, requires = "abandon")]
+    force: bool,
+    /// With --prefix: delete the source's old copy of keys that have moved
+    #[arg(long, requires = "prefix", conflicts_with_all = ["max_pause", "resume", "abandon"])]
+    remove_copy: bool,
     #[command(flatten)]
     to: DestinationArgs,
 }
@@ -96,19 +114,20 @@ impl Follow {
             let revision = destination.follow(&end).await?.header.unwrap_or_default().revision;
             return print_line(&format!("the destination now accepts writes after revision {revision}"));
         }
-        let mut progress = Progress::new();
+        let (mut progress, prefixes) = (Progress::new(), self.keys.prefixes());
         if self.archive.from.is_some() {
-            return archived::follow(&self.archive, destination, &mut progress).await;
+            return archived::follow(&self.archive, destination, &prefixes, &mut progress).await;
         }
         let source = global.client()?;
         recovery::check_source_is_open(&source, &destination).await?;
-        let mut link = Link::open(source.clone(), destination.clone()).await?;
+        let mut link = Link::open(source.clone(), destination.clone(), &prefixes).await?;
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(users::warn_about_drift(source, destination));
         loop {
             link.step().await?;
             link.maintain().await?;
             progress.report(link.lag());
+            link.pace().await;
         }
     }
 }
@@ -116,6 +135,23 @@ impl Follow {
 impl Move {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let (source, destination) = (global.client()?, self.to.client(global)?);
+        let prefixes = self.keys.prefixes();
+        if !prefixes.is_empty() {
+            let switch = PrefixSwitch {
+                source,
+                destination,
+                prefixes,
+            };
+            return if self.resume {
+                Box::pin(switch.resume()).await
+            } else if self.abandon {
+                Box::pin(switch.abandon(self.force)).await
+            } else if self.remove_copy {
+                Box::pin(switch.remove_copy()).await
+            } else {
+                Box::pin(switch.run(self.max_pause)).await
+            };
+        }
         if self.resume {
             return recovery::resume(source, destination).await;
         }

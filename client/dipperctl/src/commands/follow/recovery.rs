@@ -11,13 +11,14 @@
 use std::{pin::pin, time::Duration};
 
 use dipper_client::{Client, etcdserverpb::AlarmType, mvccpb::Event};
+use proto::Prefixes;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{
     advice::{endpoints, with_advice},
     alarms::{self, CLOSED},
+    feed::watch,
     leases,
-    link::watch,
     revision::{linearizable_header, revision_of},
     target::{Mode, Target},
     users,
@@ -92,7 +93,7 @@ pub async fn resume(source: Client, destination: Client) -> Result<(), Failure> 
 
 /// Repeats the steps that follow the last revision, because the earlier run may have ended before them.
 async fn check_and_open(source: &Client, destination: &Client, last: i64) -> Result<(), Failure> {
-    let mut target = Target::find(destination.clone()).await?;
+    let mut target = Target::find(destination.clone(), &Prefixes::default()).await?;
     leases::sync(source, &mut target).await?;
     users::compare(source, destination, Duration::MAX).await?;
     alarms::check_destination(destination).await?;
@@ -193,13 +194,18 @@ fn unreachable_source(error: dipper_client::Error) -> Failure {
     )
 }
 
+/// Prints the result of a finished move of all keys.
+pub fn print_moved(revision: i64, detail: &str) {
+    print_result(&format!(
+        "moved at revision {revision}; {detail}\nStop the source and point its clients at the destination."
+    ));
+}
+
 /// Prints the result of a finished move. An output error is not a failure, because scripts redirect the clients only
 /// after exit code 0.
-pub fn print_moved(revision: i64, detail: &str) {
-    let text =
-        format!("moved at revision {revision}; {detail}\nStop the source and point its clients at the destination.");
-    if print_line(&text).is_err() {
-        print_note(&text);
+pub fn print_result(text: &str) {
+    if print_line(text).is_err() {
+        print_note(text);
     }
 }
 

@@ -13,6 +13,7 @@
 use std::time::{Duration, SystemTime};
 
 use dipper_client::{Client, etcdserverpb::alarm_request::AlarmAction};
+use proto::Prefixes;
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{Instant, timeout},
@@ -41,9 +42,9 @@ const CATCH_UP_THRESHOLD: Duration = Duration::from_millis(500);
 /// switchover takes about 7 round trips, or 13 from an etcd 3.4 with authentication.
 const ROUNDS_PER_PAUSE: u32 = 16;
 /// How long to keep trying to reopen an unresponsive source.
-const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
+pub const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to keep trying to open an unresponsive destination. It covers an election.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+pub const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an aborted move waits to learn whether another command has opened the destination. Writes are paused
 /// meanwhile.
 const MODE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,8 +68,9 @@ impl Pause {
 pub async fn run(source: Client, destination: Client, pause_max: Duration) -> Result<(), Failure> {
     recovery::check_source_is_open(&source, &destination).await?;
     let mut interrupts = Interrupts::new()?;
+    let open = async { prepare(Link::open(source, destination, &Prefixes::default()).await?, pause_max).await };
     let prepared = tokio::select! {
-        prepared = Box::pin(prepare(source, destination, pause_max)) => prepared,
+        prepared = Box::pin(open) => prepared,
         () = interrupts.next() => Err(interrupted()),
     };
     let (mut link, users) =
@@ -85,11 +87,7 @@ pub async fn run(source: Client, destination: Client, pause_max: Duration) -> Re
     };
     close(&link, pause).await?;
     let finished = until(closed + pause_max, &mut interrupts, finish(&mut link, &users)).await;
-    let too_long = || {
-        let text = format!("the switchover took longer than --max-pause ({pause_max:?})");
-        Err(Failure::new(Exit::Error, text))
-    };
-    if let Err(failure) = finished.unwrap_or_else(too_long) {
+    if let Err(failure) = finished.unwrap_or_else(|| Err(too_long(pause_max))) {
         return Err(reopen(&link, pause, failure).await);
     }
     let opened = until(
@@ -106,10 +104,15 @@ pub async fn run(source: Client, destination: Client, pause_max: Duration) -> Re
     Ok(())
 }
 
+/// Returns the failure for a switchover that exceeded `--max-pause`.
+pub fn too_long(pause_max: Duration) -> Failure {
+    let text = format!("the switchover took longer than --max-pause ({pause_max:?})");
+    Failure::new(Exit::Error, text)
+}
+
 /// Does all the work that is possible while the source accepts writes.
-async fn prepare(source: Client, destination: Client, pause_max: Duration) -> Result<(Link, Baseline), Failure> {
-    let mut link = Link::open(source, destination).await?;
-    let (mut progress, mut keys) = (Progress::new(), KeyComparison::default());
+pub async fn prepare(mut link: Link, pause_max: Duration) -> Result<(Link, Baseline), Failure> {
+    let (mut progress, mut keys) = (Progress::new(), KeyComparison::new(&link.target.prefixes));
     let compared = |keys: &KeyComparison| format!("{} keys compared", keys.compared);
     users::compare_definitions(&link.source, &link.target.client).await?;
     while !keys.is_done() {
@@ -173,17 +176,28 @@ async fn close(link: &Link, pause: Pause) -> Result<(), Failure> {
     Err(reopen(link, pause, failure).await)
 }
 
-/// Replays the last changes of the closed source and checks that the destination matches it.
+/// Copies the rest of the closed source, and checks that it has stayed closed.
 async fn finish(link: &mut Link, users: &Baseline) -> Result<(), Failure> {
     let last = retry(&link.source, linearizable_header).await?.revision;
+    let reached = copy_rest(link, last, users).await?;
+    check_still_closed(&link.source, last).await?;
+    check_reached(reached, last)
+}
+
+/// Replays the changes up to the source's `last` revision, checks the users and alarms, and returns the destination's
+/// revision.
+pub async fn copy_rest(link: &mut Link, last: i64, users: &Baseline) -> Result<i64, Failure> {
     while link.target.revision() < last {
         link.step().await?;
     }
     link.sync_leases().await?;
     users.check_unchanged(&link.source).await?;
     alarms::check_destination(&link.target.client).await?;
-    let reached = revision_of(&link.target.client).await?;
-    check_still_closed(&link.source, last).await?;
+    Ok(revision_of(&link.target.client).await?)
+}
+
+/// Fails unless the destination has `reached` exactly the source's `last` revision.
+pub fn check_reached(reached: i64, last: i64) -> Result<(), Failure> {
     if reached != last {
         return Err(diverged(&format!(
             "the source's final revision is {last}, but the destination is at {reached}"

@@ -7,12 +7,13 @@ use dipper_client::{
     follow::{ArchivedEntry, ArchivedEvent, ChangedLease, FollowRequest, Journal, Place},
 };
 use prost::Message;
+use proto::Prefixes;
 
 use super::{
     alarms,
     deletes::coalesce_deletes,
     etcd::Etcd,
-    refusal,
+    prefix, refusal,
     request_size::{REQUEST_BYTES, REVISION_EVENTS_MAX, encoded_len},
     revision::revision_of,
 };
@@ -55,6 +56,8 @@ impl Mode {
 
 pub struct Target {
     pub client: Client,
+    /// The prefixes that the destination follows. Empty if it follows all keys.
+    pub prefixes: Prefixes,
     revision: i64,
     kind: Kind,
 }
@@ -66,16 +69,39 @@ enum Kind {
 }
 
 impl Target {
-    /// Waits for the destination, then detects whether it is Dipper or etcd and reads its revision.
-    pub async fn find(client: Client) -> Result<Self, Failure> {
+    /// Waits for the destination, then detects whether it is Dipper or etcd and reads its revision. Fails unless it
+    /// follows exactly `prefixes`.
+    pub async fn find(client: Client, prefixes: &Prefixes) -> Result<Self, Failure> {
         let kind = match Mode::of(&client).await? {
             Mode::Following(place) => Kind::Dipper(place),
             Mode::Etcd => Kind::Etcd(Etcd::new(client.clone()).await?),
             Mode::Open => return Err(Failure::new(Exit::Error, kv::NOT_FOLLOWING.text())),
         };
+        let followed = match kind {
+            Kind::Dipper(_) => Prefixes::new(prefix::status(&client, &Prefixes::default()).await?.followed_prefixes),
+            Kind::Etcd(_) => Prefixes::default(),
+        };
+        if followed != *prefixes {
+            return Err(Failure::arguments(if followed.is_empty() {
+                format!(
+                    "the destination has all keys. Omit --prefix, or restore it with `snapshot restore --follow{}`",
+                    prefix::flags(prefixes)
+                )
+            } else {
+                format!(
+                    "the destination follows {followed}. Use exactly{}",
+                    prefix::flags(&followed)
+                )
+            }));
+        }
         retry(&client, alarms::clear_inherited).await?;
         let revision = revision_of(&client).await?;
-        Ok(Self { client, revision, kind })
+        Ok(Self {
+            client,
+            prefixes: followed,
+            revision,
+            kind,
+        })
     }
 
     /// Returns the last revision that the destination has applied.
@@ -144,10 +170,23 @@ impl Target {
         Ok(())
     }
 
+    /// Advances a destination that follows prefixes to `revision`, up to which it has all their changes.
+    pub async fn skip_to(&mut self, revision: i64) -> Result<(), Failure> {
+        if self.prefixes.is_empty() || revision <= self.revision {
+            return Ok(());
+        }
+        let entry = ArchivedEntry {
+            place: Some(Place { revision, index: 0 }),
+            ..self.entry(Vec::new(), Vec::new())
+        };
+        self.send(vec![entry]).await
+    }
+
     /// Replays archive entries.
     pub async fn replay_entries(&mut self, entries: Vec<ArchivedEntry>) -> Result<(), Failure> {
         let (mut pending, mut pending_bytes) = (Vec::new(), 0);
         for mut entry in entries {
+            entry.events.retain(|event| self.prefixes.selects(&event.key));
             let bytes = entry.encoded_len();
             if pending_bytes + bytes > REQUEST_BYTES {
                 self.send(mem::take(&mut pending)).await?;

@@ -9,7 +9,9 @@ use prost::{DecodeError, Message};
 use proto::{
     cluster::{MemberReplaceRequest, ZoneDrainRequest, ZonePreferRequest},
     etcdserverpb::{self as etcd, alarm_request::AlarmAction, request_op},
+    follow::{MoveChangesRequest, MoveStatusRequest},
     history::{KeyHistoryRequest, RangeHistoryRequest},
+    node::{MoveStep, move_step},
     operations::operation,
     recovery::{RecoverRequest, recover_request::Step},
     v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
@@ -85,6 +87,9 @@ fn describe(rpc: Rpc, message: Bytes, has_succeeded: bool) -> Result<Fields, Dec
         ZoneDrain | ZoneUndrain (r: ZoneDrainRequest) => none().texts("zones", &[r.zone]);
         Alarm (r: etcd::AlarmRequest) => alarm(&r);
         Follow (r: FollowEnds) => none().raw("ends", r.ends);
+        MoveStatus (r: MoveStatusRequest) => prefixes(&r.prefixes);
+        MoveChanges (r: MoveChangesRequest) => prefixes(&r.prefixes).raw("at_revision", r.from_revision);
+        MoveStep (r: MoveStep) => move_step(&r);
         Recover (r: RecoverRequest) => recover(&r);
         UserAdd (r: etcd::AuthUserAddRequest) => user(&r.name);
         UserGet (r: etcd::AuthUserGetRequest) => user(&r.name);
@@ -209,6 +214,25 @@ fn alarm(request: &etcd::AlarmRequest) -> Fields {
         .text("action", request.action().as_str_name())
         .text("alarm", request.alarm().as_str_name())
         .id("member_id", request.member_id)
+}
+
+fn prefixes(prefixes: &[Bytes]) -> Fields {
+    let listed = prefixes.iter().take(kv::MOVED_PREFIXES_MAX);
+    Fields::default().objects("prefixes", listed.map(|prefix| Fields::default().text("key", prefix)))
+}
+
+fn move_step(request: &MoveStep) -> Fields {
+    let (step, moved) = match &request.step {
+        Some(move_step::Step::Close(moved)) => ("close", moved),
+        Some(move_step::Step::Confirm(moved)) => ("confirm", moved),
+        Some(move_step::Step::Abandon(moved)) => ("abandon", moved),
+        Some(move_step::Step::ForceAbandon(moved)) => ("force_abandon", moved),
+        Some(move_step::Step::RemoveCopy(moved)) => ("remove_copy", moved),
+        Some(move_step::Step::ExtendHistory(_)) => return Fields::default().text("step", "extend_history"),
+        None => return Fields::default(),
+    };
+    let fields = prefixes(&moved.prefixes).text("step", step);
+    fields.text("destination", &moved.destination)
 }
 
 fn recover(request: &RecoverRequest) -> Fields {

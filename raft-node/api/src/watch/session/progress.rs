@@ -73,7 +73,7 @@ impl<M: Member> Session<M> {
             return;
         }
         // Read `notified` before checking the marks, so that all marks up to that revision are already set.
-        let notified = self.context.member.watchers().notified();
+        let notified = self.progress_revision();
         let needed = self
             .cursors
             .values()
@@ -93,9 +93,8 @@ impl<M: Member> Session<M> {
     /// Tells the client where to resume its watches. It would otherwise resume a quiet watch after its last event, which
     /// may have been compacted long ago.
     pub(super) fn send_final_progress(&mut self) {
-        let member = &self.context.member;
-        let notified = member.watchers().notified();
-        let compact_revision = member.view().compact_revision();
+        let notified = self.progress_revision();
+        let compact_revision = self.context.member.view().compact_revision();
         let cursors = self.cursors.iter_mut();
         let mut revisions: Vec<_> = cursors
             .filter_map(|(&id, cursor)| Some((id, cursor.final_progress(notified, compact_revision)?)))
@@ -128,7 +127,7 @@ impl<M: Member> Session<M> {
 
     /// Reports a new revision to the watches that accept progress notifications, if none of them has pending events.
     fn follow_up(&mut self) {
-        let notified = self.context.member.watchers().notified();
+        let notified = self.progress_revision();
         let watches = || self.cursors.iter().filter(|(_, cursor)| cursor.wants_progress());
         if notified > self.progress.reported && watches().all(|(_, cursor)| has_seen_all(cursor, notified)) {
             self.progress.reported = notified;
@@ -139,7 +138,7 @@ impl<M: Member> Session<M> {
     }
 
     fn notify_idle_watches(&mut self) {
-        let notified = self.context.member.watchers().notified();
+        let notified = self.progress_revision();
         let mut quiet = Vec::new();
         for (&watch_id, cursor) in self.cursors.iter_mut().filter(|(_, cursor)| cursor.wants_progress()) {
             if cursor.take_quiet() && has_seen_all(cursor, notified) {

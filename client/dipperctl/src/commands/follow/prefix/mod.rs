@@ -1,0 +1,84 @@
+//! The parts of `follow` and `move` that only `--prefix` needs.
+//!
+//! | module | role |
+//! |---|---|
+//! | `history` | lets the watches of a quiet prefix resume on the destination |
+//! | `switch` | the switchover, and the commands that follow an interrupted or finished one |
+
+mod history;
+mod switch;
+
+use dipper_client::{
+    Client, Code, Error,
+    follow::{MoveStatusRequest, MoveStatusResponse, MoveStep, MoveStepResponse, Step},
+};
+use proto::Prefixes;
+
+pub use self::{history::extend_history, switch::PrefixSwitch};
+use crate::{
+    failure::{Exit, Failure},
+    output::print_note,
+    support::retry::retry,
+};
+
+/// Returns a cluster's moves, and the leases of `prefixes`. The status is empty on etcd and on earlier releases.
+pub async fn status(client: &Client, prefixes: &Prefixes) -> Result<MoveStatusResponse, Error> {
+    let request = MoveStatusRequest {
+        prefixes: prefixes.as_slice().to_vec(),
+    };
+    match retry(client, async |client| client.move_status(&request).await).await {
+        Err(Error::Server {
+            code: Code::Unimplemented,
+            ..
+        }) => Ok(MoveStatusResponse::default()),
+        result => result,
+    }
+}
+
+/// Returns the source's status, or fails if it cannot move prefixes at all.
+pub async fn source_status(source: &Client, prefixes: &Prefixes) -> Result<MoveStatusResponse, Failure> {
+    let status = status(source, prefixes).await?;
+    if !status.is_supported {
+        return Err(unsupported());
+    }
+    Ok(status)
+}
+
+/// Returns the failure for a source that cannot move prefixes.
+pub fn unsupported() -> Failure {
+    let text = "--prefix needs a source whose members all run Dipper 0.6 or later, and whose cluster version has risen. \
+                Finish the upgrade and check it with `dipperctl doctor`. Move an etcd to Dipper whole first";
+    Failure::new(Exit::Error, text)
+}
+
+/// Fails if the keys with `prefixes` cannot move now, and warns of a prefix without keys.
+pub async fn check_source(source: &Client, prefixes: &Prefixes) -> Result<(), Failure> {
+    let obstacle = source_status(source, prefixes).await?.obstacle;
+    if !obstacle.is_empty() {
+        return Err(Failure::new(Exit::Error, obstacle.trim_start_matches("dipper: ")));
+    }
+    for prefix in prefixes.as_slice() {
+        let first = async |client: &Client| client.get(prefix.clone()).prefix().keys_only().limit(1).await;
+        if retry(source, first).await?.kvs.is_empty() {
+            print_note(&format!(
+                "Warning: the source has no key with the prefix \"{}\". Check its spelling",
+                prefix.escape_ascii()
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Takes one step of a move.
+async fn take_step(client: &Client, step: Step) -> Result<MoveStepResponse, Error> {
+    let request = MoveStep { step: Some(step) };
+    retry(client, async |client| client.move_step(&request).await).await
+}
+
+/// Returns the flags that select `prefixes`, each after a space.
+pub fn flags(prefixes: &Prefixes) -> String {
+    let texts = prefixes.as_slice().iter().map(|prefix| String::from_utf8_lossy(prefix));
+    texts
+        .map(|text| format!(" --prefix {}", doctor::quote(&text)))
+        .collect()
+}

@@ -1,0 +1,329 @@
+//! The switchover of `move --prefix`, and the commands that continue it. The source stores the state of the move.
+//!
+//! ```text
+//!   step                          the keys on the source   destination   on failure or interrupt
+//!   catch up, compare the keys    served                   following     nothing has changed
+//!   close the prefixes            refused                  following     the move is abandoned
+//!   copy last changes and leases  refused                  following     the move is abandoned
+//!   confirm on the source         refused                  following     --resume
+//!   open the destination          refused                  writable      --resume
+//! ```
+//! The source accepts either the confirmation or the abandonment, so no two commands can open both clusters.
+
+use std::time::Duration;
+
+use dipper_client::{
+    Client, Error,
+    follow::{PrefixMove, Step},
+};
+use proto::Prefixes;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::{Instant, timeout},
+};
+
+use super::{
+    super::{
+        advice::{endpoints, with_advice},
+        compare::check_distinct,
+        link::Link,
+        progress::Progress,
+        recovery::{self, interrupted, no_response, until},
+        revision::linearizable_header,
+        switchover::{self, OPEN_TIMEOUT, REOPEN_TIMEOUT, check_reached, copy_rest, too_long},
+        target::Mode,
+        users,
+    },
+    flags, source_status, take_step,
+};
+use crate::{
+    failure::{Exit, Failure},
+    output::{print_line, print_note},
+    support::{interrupts::Interrupts, retry::retry},
+};
+
+/// How long `--abandon` and `--remove-copy` wait for the destination to report its state.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a move that aborts, whose keys stay closed meanwhile.
+const ABORT_INSPECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A move of some prefixes between two clusters.
+pub struct PrefixSwitch {
+    pub source: Client,
+    pub destination: Client,
+    pub prefixes: Prefixes,
+}
+
+impl PrefixSwitch {
+    /// Runs `move --prefix`.
+    pub async fn run(&self, pause_max: Duration) -> Result<(), Failure> {
+        self.next_id().await?;
+        recovery::check_source_is_open(&self.source, &self.destination).await?;
+        let mut interrupts = Interrupts::new()?;
+        let prepare = async {
+            let link = Link::open(self.source.clone(), self.destination.clone(), &self.prefixes).await?;
+            let destination_id = self.destination_id().await?;
+            let (link, users) = switchover::prepare(link, pause_max).await?;
+            Ok((link, users, destination_id))
+        };
+        let prepared = tokio::select! {
+            prepared = Box::pin(prepare) => prepared,
+            () = interrupts.next() => Err(interrupted()),
+        };
+        let (mut link, users, destination_id) = prepared
+            .map_err(|failure| with_advice(failure, "This command closed no keys; keep the clients on the source"))?;
+        let mut wanted = PrefixMove {
+            prefixes: self.prefixes.as_slice().to_vec(),
+            destination: endpoints(&self.destination),
+            destination_id,
+            ..PrefixMove::default()
+        };
+        tokio::select! {
+            id = self.next_id() => wanted.id = id?,
+            () = interrupts.next() => return Err(interrupted()),
+        }
+        // Survive the loss of the terminal, such as a dropped SSH connection.
+        let _hangups = signal(SignalKind::hangup())?;
+        print_note("closing the prefixes; if this command is killed, run it again to see which cluster is open");
+        let closed = Instant::now();
+        let close = async {
+            let table = take_step(&self.source, Step::Close(wanted.clone())).await?.moves;
+            let mut moves = table.into_iter().flat_map(|table| table.moves);
+            let last = moves
+                .find(|moved| moved.id == wanted.id)
+                .map_or(0, |moved| moved.revision);
+            check_reached(copy_rest(&mut link, last, &users).await?, last)
+        };
+        let finished = until(closed + pause_max, &mut interrupts, Box::pin(close)).await;
+        if let Err(failure) = finished.unwrap_or_else(|| Err(too_long(pause_max))) {
+            return Err(self.abort(wanted, failure).await);
+        }
+        self.confirm_and_open(&link, wanted, &mut interrupts).await?;
+        let detail = format!("writes paused for {} ms", closed.elapsed().as_millis());
+        self.print_moved(link.target.revision(), &detail);
+        Ok(())
+    }
+
+    /// Runs `move --prefix --resume`.
+    pub async fn resume(&self) -> Result<(), Failure> {
+        let moved = self.existing("resume").await?;
+        if self.destination_id().await? != moved.destination_id {
+            return Err(refusal(format!(
+                "the keys were closed for the cluster at {}, not for this destination. Check the endpoints. If that \
+                 cluster is lost, run {}",
+                moved.destination,
+                self.command("--abandon")
+            )));
+        }
+        if matches!(Mode::of(&self.destination).await?, Mode::Open) {
+            if !moved.is_confirmed {
+                print_note("Warning: the destination was opened before the move was confirmed, and may lack changes");
+                take_step(&self.source, Step::Confirm(moved.clone())).await?;
+            }
+            self.print_moved(moved.revision, "the destination was already open");
+            return Ok(());
+        }
+        // The run that closed the prefixes has compared their keys.
+        let copy = async {
+            let mut link = Link::resume(self.source.clone(), self.destination.clone(), &self.prefixes).await?;
+            let users = users::compare(&self.source, &self.destination, Duration::MAX).await?;
+            check_reached(copy_rest(&mut link, moved.revision, &users).await?, moved.revision)?;
+            Ok(link)
+        };
+        let advice = format!(
+            "To serve the keys on the source again, run {}",
+            self.command("--abandon")
+        );
+        let link = Box::pin(copy).await.map_err(|failure| with_advice(failure, &advice))?;
+        self.confirm_and_open(&link, moved, &mut Interrupts::new()?).await?;
+        self.print_moved(link.target.revision(), "the destination is now open");
+        Ok(())
+    }
+
+    /// Runs `move --prefix --abandon`. With `is_lost`, the operator vouches that the destination never returns.
+    pub async fn abandon(&self, is_lost: bool) -> Result<(), Failure> {
+        let Some(moved) = self.find().await?.1 else {
+            return print_line("the source serves these keys; there is no move to abandon");
+        };
+        let mode = self.mode(INSPECT_TIMEOUT).await;
+        if matches!(mode, Some(Mode::Open | Mode::Etcd)) {
+            return Err(refusal(
+                "the destination accepts writes, so the source's copy may be stale. Point the clients at the destination",
+            ));
+        }
+        if moved.is_confirmed && mode.is_some() && self.destination_id().await? == moved.destination_id {
+            return Err(refusal(format!(
+                "the move is confirmed, so a request to open the destination may still arrive. Run {}",
+                self.command("--resume")
+            )));
+        }
+        if moved.is_confirmed && !is_lost {
+            return Err(refusal(format!(
+                "the move is confirmed, so the cluster at {} may have accepted writes. When it is healthy, run {}. If \
+                 it is lost, restore it from its backup. As a last resort, stop all of its members for good and run \
+                 {}, which loses those writes",
+                moved.destination,
+                self.command("--resume"),
+                self.command("--abandon --force")
+            )));
+        }
+        let step = if is_lost { Step::ForceAbandon } else { Step::Abandon };
+        take_step(&self.source, step(moved)).await?;
+        print_line("the move was abandoned; the source serves the keys again")
+    }
+
+    /// Runs `move --prefix --remove-copy`.
+    pub async fn remove_copy(&self) -> Result<(), Failure> {
+        let moved = self.existing("remove a copy of").await?;
+        let is_open = matches!(self.mode(INSPECT_TIMEOUT).await, Some(Mode::Open));
+        if !moved.is_confirmed || !is_open {
+            return Err(refusal(format!(
+                "the destination is unreachable or not open yet, so the source may have the only usable copy. When the \
+                 destination is healthy, run {}",
+                self.command("--resume")
+            )));
+        }
+        // The destination may have been restored since, so its ID proves nothing.
+        check_distinct(&self.source, &self.destination).await?;
+        let reached = retry(&self.destination, linearizable_header).await?.revision;
+        if reached < moved.revision {
+            return Err(refusal(format!(
+                "the keys moved to {} at revision {}, but this destination is at revision {reached}. Check the endpoints",
+                moved.destination, moved.revision
+            )));
+        }
+        let (mut progress, mut keys) = (Progress::new(), 0);
+        loop {
+            let response = take_step(&self.source, Step::RemoveCopy(moved.clone())).await?;
+            keys += response.removed_keys;
+            let mut moves = response.moves.into_iter().flat_map(|table| table.moves);
+            if moves.any(|other| other.id == moved.id && other.removed_at > 0) {
+                return print_line(&format!(
+                    "removed {keys} keys; the source has no copy of {} left, and its next compaction frees their space",
+                    self.prefixes
+                ));
+            }
+            progress.report(format!("{keys} keys removed"));
+        }
+    }
+
+    /// Returns the ID for a new move, or fails with the next step if an earlier one has closed the prefixes.
+    async fn next_id(&self) -> Result<u64, Failure> {
+        let (last_id, moved) = self.find().await?;
+        let Some(moved) = moved else {
+            return Ok(last_id + 1);
+        };
+        let (revision, resume) = (moved.revision, self.command("--resume"));
+        Err(refusal(if moved.is_confirmed {
+            format!(
+                "these keys moved to {} at revision {revision}. To make sure that it is open, run {resume}",
+                moved.destination
+            )
+        } else {
+            format!(
+                "the source has closed these keys at revision {revision} for a move to {}, so neither cluster accepts \
+                 their writes. Unless that command is still running, finish the move with {resume}, or serve the keys \
+                 on the source again with {}",
+                moved.destination,
+                self.command("--abandon")
+            )
+        }))
+    }
+
+    /// Returns the source's last ID of a move, and the move of the prefixes if there is one.
+    async fn find(&self) -> Result<(u64, Option<PrefixMove>), Failure> {
+        let status = source_status(&self.source, &Prefixes::default()).await?;
+        let table = status.moves.unwrap_or_default();
+        for moved in table.moves {
+            let theirs = Prefixes::from(&moved.prefixes[..]);
+            if theirs == self.prefixes {
+                return Ok((table.last_id, Some(moved)));
+            }
+            if theirs.overlaps(&self.prefixes) {
+                return Err(refusal(format!(
+                    "these prefixes overlap those of the move to {}. To continue that move, use{}",
+                    moved.destination,
+                    flags(&theirs)
+                )));
+            }
+        }
+        Ok((table.last_id, None))
+    }
+
+    async fn existing(&self, action: &str) -> Result<PrefixMove, Failure> {
+        self.find().await?.1.ok_or_else(|| {
+            refusal(format!(
+                "the source still serves these keys, so there is no move to {action}. To start one, run {}",
+                self.command("")
+            ))
+        })
+    }
+
+    async fn confirm_and_open(
+        &self,
+        link: &Link,
+        moved: PrefixMove,
+        interrupts: &mut Interrupts,
+    ) -> Result<(), Failure> {
+        let open = async {
+            take_step(&self.source, Step::Confirm(moved)).await?;
+            link.target.open_for_writes().await
+        };
+        let opened = until(Instant::now() + OPEN_TIMEOUT, interrupts, Box::pin(open)).await;
+        let opened = opened.unwrap_or_else(|| Err(no_response("a cluster", OPEN_TIMEOUT)));
+        opened.map_err(|failure| self.unknown_outcome(failure))
+    }
+
+    /// Tries to abandon the move after `failure`, and adds the result to its message.
+    async fn abort(&self, moved: PrefixMove, failure: Failure) -> Failure {
+        if matches!(self.mode(ABORT_INSPECT_TIMEOUT).await, Some(Mode::Open)) {
+            let text = "another command has opened the destination";
+            return self.unknown_outcome(Failure::new(failure.exit, text));
+        }
+        match timeout(REOPEN_TIMEOUT, take_step(&self.source, Step::Abandon(moved))).await {
+            Ok(Ok(_)) => with_advice(failure, "The move was aborted; the source serves the keys"),
+            Ok(Err(error)) => self.unknown_outcome(with_advice(failure, &Failure::from(error).message)),
+            Err(_) => self.unknown_outcome(with_advice(failure, "The source is unreachable")),
+        }
+    }
+
+    fn unknown_outcome(&self, failure: Failure) -> Failure {
+        let advice = format!(
+            "The keys may be closed in both clusters. When both are healthy, run {}. If the destination stays down, \
+             run {}",
+            self.command("--resume"),
+            self.command("--abandon")
+        );
+        with_advice(failure, &advice)
+    }
+
+    /// Returns the destination's mode, or `None` if it does not report one in time.
+    async fn mode(&self, limit: Duration) -> Option<Mode> {
+        timeout(limit, Box::pin(Mode::of(&self.destination))).await.ok()?.ok()
+    }
+
+    async fn destination_id(&self) -> Result<u64, Error> {
+        Ok(retry(&self.destination, linearizable_header).await?.cluster_id)
+    }
+
+    fn command(&self, option: &str) -> String {
+        let (source, destination) = (endpoints(&self.source), endpoints(&self.destination));
+        let options = format!("{} {option}", flags(&self.prefixes));
+        format!(
+            "`dipperctl --endpoints {source} move{} {destination}`",
+            options.trim_end()
+        )
+    }
+
+    fn print_moved(&self, revision: i64, detail: &str) {
+        recovery::print_result(&format!(
+            "moved at revision {revision}; {detail}\nPoint the clients of {} at the destination. Later, remove the old \
+             copy with --remove-copy.",
+            self.prefixes
+        ));
+    }
+}
+
+fn refusal(text: impl Into<String>) -> Failure {
+    Failure::new(Exit::Error, text.into())
+}

@@ -1,0 +1,288 @@
+//! `move --prefix`: what clients of the two clusters see, and what the command refuses. `move_seeds` interrupts it.
+
+use std::{path::Path, time::Duration};
+
+use dipper_client::{
+    Client, Code, Error,
+    etcdserverpb::{LeaseTimeToLiveRequest, request_op::Request},
+    follow::{MoveStep, PrefixMove, Step},
+};
+use testkit::{
+    Cluster, Kind,
+    copies::{State, add_lease_and_user},
+    process::all_text,
+    text::assert_contains,
+};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    archive::await_revision,
+    follow::Following,
+    members::{DIPPERCTL, dipperctl, refusal, run, wait_for_async},
+    move_limits::Single,
+};
+
+const WAIT: Duration = Duration::from_mins(1);
+
+async fn source_with(flags: &[&str]) -> Single {
+    let mut cluster = Cluster::start(Kind::Dipper, 1, flags);
+    cluster.await_version();
+    let source = Single::of(cluster);
+    for key in ["pods/a", "pods/b", "nodes/a"] {
+        source.client.put(key, "1").await.unwrap();
+    }
+    source
+}
+
+/// Starts a member from `snapshot restore` with `arguments`.
+fn restore(arguments: &[&str]) -> Single {
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
+    cluster.restore_all(Path::new(DIPPERCTL), &[&["snapshot", "restore"], arguments].concat());
+    cluster.start_all();
+    Single::of(cluster)
+}
+
+/// Starts a member from a new snapshot of the cluster at `endpoints`.
+pub fn copy_of(endpoints: &str, flags: &[&str]) -> Single {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("snapshot").display().to_string();
+    dipperctl(&["--endpoints", endpoints, "snapshot", "save", &file]);
+    restore(&[&[&file[..]], flags].concat())
+}
+
+fn pods_of(source: &Single) -> Single {
+    copy_of(&source.url, &["--follow", "--prefix=pods/"])
+}
+
+fn arguments<'a>(source: &'a Single, option: &'a str, destination: &'a str) -> Vec<&'a str> {
+    let fixed = ["--endpoints", &source.url, "move", "--prefix=pods/", destination];
+    fixed.into_iter().chain(option.split_whitespace()).collect()
+}
+
+fn move_pods(source: &Single, destination: &Single) -> String {
+    dipperctl(&arguments(source, "--max-pause=1m", &destination.url))
+}
+
+/// Checks that a request was refused, or a watch canceled, with an error that names `destination`.
+#[track_caller]
+fn assert_moved<T>(result: Result<T, Error>, destination: &str) {
+    match result {
+        Err(Error::Server {
+            code: Code::FailedPrecondition | Code::Cancelled,
+            text,
+            ..
+        }) => assert_contains(&text, &format!("to the cluster at {destination}")),
+        other => panic!("not refused as moved: {:?}", other.err()),
+    }
+}
+
+async fn assert_refuses_pods(client: &Client, destination: &str) {
+    client.get("nodes/a").await.unwrap();
+    assert_moved(client.put("pods/new", "1").await, destination);
+    assert_moved(client.delete("pods/").prefix().await, destination);
+    assert_moved(client.get("pods/a").serializable().await, destination);
+    assert_moved(client.get("pods/").prefix().revision(3).await, destination);
+    assert_moved(client.watch("pods/").prefix().start_revision(2).await, destination);
+    let get = Request::RequestRange(client.get("pods/a").into_request());
+    assert_moved(client.txn().then(get.clone()).await, destination);
+    let nested = Request::RequestTxn(client.txn().then(get).into_request());
+    assert_moved(client.txn().then_put("nodes/a", "2").then(nested).await, destination);
+}
+
+#[tokio::test]
+async fn source_refuses_moved_keys_after_a_restart_and_every_kind_of_restore() {
+    let directory = tempfile::tempdir().unwrap();
+    let archive = directory.path().display().to_string();
+    let mut source = source_with(&[&format!("--backup-to={archive}")]).await;
+    await_revision(&archive, 4);
+    let destination = pods_of(&source);
+    assert_contains(&move_pods(&source, &destination), "moved at revision 4");
+    destination.client.put("pods/a", "2").await.unwrap();
+    for option in ["", "--remove-copy"] {
+        if !option.is_empty() {
+            assert_contains(
+                &dipperctl(&arguments(&source, option, &destination.url)),
+                "removed 2 keys",
+            );
+        }
+        source.client.put("nodes/b", option).await.unwrap();
+        await_revision(&archive, source.revision().await);
+        source.cluster.kill(0);
+        source.cluster.restart_ready(0);
+        for copy in [&source, &copy_of(&source.url, &[]), &restore(&["--from", &archive])] {
+            assert_refuses_pods(&copy.client, &destination.url).await;
+            let doctor = all_text(&run(DIPPERCTL, &copy.url, &["doctor"], ""));
+            assert_contains(
+                &doctor,
+                &format!("\"pods/\" moved to {} at revision 4", destination.url),
+            );
+            assert_eq!(
+                doctor.contains("still stores the old copy"),
+                option.is_empty(),
+                "{doctor}"
+            );
+        }
+    }
+    State::of(&restore(&["--from", &archive]).url).assert_copies(&State::of(&source.url));
+}
+
+#[tokio::test]
+async fn watches_end_on_the_source_resume_on_the_destination_and_never_see_the_removal() {
+    let source = source_with(&[]).await;
+    let client = &source.client;
+    let deleted = client.delete("pods/b").await.unwrap().header.unwrap().revision;
+    // The prefix is quiet for longer than the first steps of the search for its last change.
+    for _ in 0..100 {
+        client.put("nodes/a", "2").await.unwrap();
+    }
+    let destination = pods_of(&source);
+    let mut inside = client.watch("pods/").prefix().await.unwrap();
+    let mut across = client.watch("").from_key().await.unwrap();
+    let mut outside = client.watch("nodes/").prefix().await.unwrap();
+    move_pods(&source, &destination);
+    for watcher in [&mut inside, &mut across] {
+        assert_moved(timeout(WAIT, watcher.next()).await.unwrap().unwrap(), &destination.url);
+    }
+    assert_moved(client.get("").from_key().await, &destination.url);
+
+    let written = destination
+        .client
+        .put("pods/c", "1")
+        .await
+        .unwrap()
+        .header
+        .unwrap()
+        .revision;
+    assert_eq!(written, source.revision().await + 1);
+    let resume = |from| destination.client.watch("pods/").prefix().start_revision(from);
+    let batch = resume(deleted + 1).await.unwrap().next().await.unwrap().unwrap();
+    assert_eq!(batch.events[0].kv.as_ref().unwrap().mod_revision, written);
+    let missed = resume(deleted).await.unwrap().next().await.unwrap();
+    assert!(matches!(missed, Err(Error::Compacted { .. })), "{missed:?}");
+
+    dipperctl(&arguments(&source, "--remove-copy", &destination.url));
+    assert_eq!(client.get("").from_key().await.unwrap().count, 1);
+    let mut old = client.watch("").from_key().start_revision(written).await.unwrap();
+    assert!(matches!(old.next().await.unwrap(), Err(Error::Compacted { .. })));
+    let mut new = client.watch("").from_key().await.unwrap();
+    client.put("nodes/z", "1").await.unwrap();
+    for watcher in [&mut outside, &mut new] {
+        let batch = timeout(WAIT, watcher.next()).await.unwrap().unwrap().unwrap();
+        assert_eq!(batch.events[0].kv.as_ref().unwrap().key, "nodes/z");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn moved_lease_expires_only_on_the_destination_unless_the_move_is_abandoned() {
+    let mut source = source_with(&[]).await;
+    let mut destination = pods_of(&source);
+    let lease = source.client.lease_grant(5).await.unwrap().id;
+    let renewals = source.client.lease_keep_alive(lease);
+    source.client.put("pods/held", "1").lease(lease).await.unwrap();
+    move_pods(&source, &destination);
+    let request = LeaseTimeToLiveRequest { id: lease, keys: false };
+    assert_eq!(source.client.lease_time_to_live(request).await.unwrap().ttl, -1);
+    assert_moved(source.client.lease_revoke(lease).await, &destination.url);
+    assert_moved(source.client.put("nodes/b", "1").lease(lease).await, &destination.url);
+    let closed_at = source.revision().await;
+    source.cluster.kill(0);
+    source.cluster.restart_ready(0);
+    let is_gone = async |cluster: &Single| cluster.client.get("pods/held").await.unwrap().count == 0;
+    wait_for_async("the lease to expire", async || is_gone(&destination).await).await;
+    drop(renewals);
+    sleep(Duration::from_secs(6)).await;
+    assert_eq!(source.revision().await, closed_at);
+
+    assert_contains(
+        &refusal(&arguments(&source, "--abandon --force", &destination.url)),
+        "accepts writes",
+    );
+    destination.cluster.kill(0);
+    assert_contains(
+        &refusal(&arguments(&source, "--abandon", &destination.url)),
+        "may have accepted writes",
+    );
+    assert_contains(
+        &refusal(&arguments(&source, "--remove-copy", &destination.url)),
+        "only usable copy",
+    );
+    dipperctl(&arguments(&source, "--abandon --force", &destination.url));
+    wait_for_async("the lease to expire again", async || is_gone(&source).await).await;
+}
+
+#[tokio::test]
+async fn move_that_cannot_work_is_refused_before_it_closes_a_key() {
+    let source = source_with(&[]).await;
+    let (whole, destination) = (copy_of(&source.url, &["--follow"]), pods_of(&source));
+    assert_contains(
+        &refusal(&arguments(&source, "", &whole.url)),
+        "the destination has all keys",
+    );
+    assert_contains(&source.refused_move_to(&destination), "Use exactly --prefix pods/");
+    assert_contains(
+        &refusal(&arguments(&source, "--resume", &destination.url)),
+        "no move to resume",
+    );
+    assert_contains(
+        &refusal(&arguments(&source, "--remove-copy", &destination.url)),
+        "no move to remove",
+    );
+
+    let lease = source.client.lease_grant(600).await.unwrap().id;
+    for key in ["pods/held", "nodes/held"] {
+        source.client.put(key, "1").lease(lease).await.unwrap();
+    }
+    let output = refusal(&arguments(&source, "", &destination.url));
+    assert_contains(
+        &output,
+        &format!("the lease {lease:016x} has keys both inside and outside"),
+    );
+    source.client.delete("nodes/held").await.unwrap();
+    move_pods(&source, &destination);
+    let again = ["--endpoints", &source.url, "move", "--prefix=pods", &destination.url];
+    assert_contains(&refusal(&again), "overlap those of the move");
+}
+
+#[tokio::test]
+async fn move_waits_for_the_cluster_version() {
+    let source = source_with(&[]).await;
+    let mut cluster = Cluster::prepare_dipper(3, &[]);
+    let file = cluster.directory().join("snapshot").display().to_string();
+    dipperctl(&["--endpoints", &source.url, "snapshot", "save", &file]);
+    // A restored cluster keeps its low version while one of its members has never started.
+    cluster.restore_all(Path::new(DIPPERCTL), &["snapshot", "restore", &file]);
+    cluster.restart(0);
+    cluster.restart_ready(1);
+    let (old, destination) = (Single::of(cluster), pods_of(&source));
+    assert_contains(
+        &refusal(&arguments(&old, "", &destination.url)),
+        "whose cluster version has risen",
+    );
+    let close = Step::Close(PrefixMove {
+        id: 1,
+        prefixes: vec!["pods/".into()],
+        ..PrefixMove::default()
+    });
+    let refused = old.client.move_step(&MoveStep { step: Some(close) }).await.unwrap_err();
+    assert_eq!(refused.row(), Some(&dipper_client::ServerError::NotCapable));
+}
+
+#[tokio::test]
+async fn prefix_follows_an_archive_and_then_moves() {
+    let directory = tempfile::tempdir().unwrap();
+    let archive = directory.path().display().to_string();
+    let source = source_with(&[&format!("--backup-to={archive}")]).await;
+    await_revision(&archive, 4);
+    let destination = restore(&["--from", &archive, "--follow", "--prefix=pods/"]);
+    let mut following = Following::start(&["--from", &archive, "--prefix=pods/", &destination.url]);
+    add_lease_and_user(&source.url, "app");
+    let both = source.client.txn().then_put("nodes/b", "1").then_put("pods/c", "1");
+    both.await.unwrap();
+    source.client.put("nodes/c", "1").await.unwrap();
+    following.wait_for_catch_up(&source.client, &destination.client).await;
+    drop(following);
+    let pods = source.client.get("pods/").prefix().await.unwrap().kvs;
+    move_pods(&source, &destination);
+    assert_eq!(destination.client.get("").from_key().await.unwrap().kvs, pods);
+    assert_eq!(destination.client.lease_list().await.unwrap().leases, []);
+}

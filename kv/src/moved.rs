@@ -1,0 +1,214 @@
+//! Refuses requests for keys that have moved to another cluster. `store::apply::moves` changes the table.
+//!
+//! | request | while the old copy exists | after its removal |
+//! |---|---|---|
+//! | inside the prefixes | refused | refused |
+//! | covers moved and other keys | refused | served, but compacted before the removal |
+//! | uses a lease of the moved keys | refused | the lease is gone |
+//!
+//! No client therefore reads the stale copy, and no watch receives its deletes.
+
+use prost::Message;
+use proto::{
+    Error, KeyRange, Prefixes,
+    etcdserverpb::{RangeRequest, TxnRequest, request_op::Request},
+    node::{PrefixMove, PrefixMoves, command::Op},
+};
+
+use crate::{
+    auth::{KeyRanges, is_attached_within},
+    engine::{Family, Rows, corrupt},
+    format::layout,
+};
+
+/// Maximum number of prefixes in the table, which every request consults.
+pub const MOVED_PREFIXES_MAX: usize = 128;
+const PREFIX_BYTES_MAX: usize = 1024;
+
+/// The error for a move that exceeds [`MOVED_PREFIXES_MAX`].
+pub const TOO_MANY_PREFIXES: Error =
+    Error::InvalidArgument("dipper: at most 128 prefixes can move out of one cluster. Use fewer, shorter prefixes");
+
+/// The keys that have moved from this cluster to others.
+#[derive(Debug, Default, PartialEq)]
+pub struct Moved {
+    table: PrefixMoves,
+    /// The prefixes of each move in `table`.
+    prefixes: Vec<Prefixes>,
+}
+
+impl Moved {
+    pub(crate) fn new(table: PrefixMoves) -> Self {
+        let prefixes = table.moves.iter().map(|moved| Prefixes::from(&moved.prefixes[..]));
+        Self {
+            prefixes: prefixes.collect(),
+            table,
+        }
+    }
+
+    pub(crate) fn open(rows: &impl Rows) -> Self {
+        let row = rows.get(Family::Meta, layout::MOVES).unwrap_or_default();
+        Self::new(PrefixMoves::decode(row).unwrap_or_else(|error| corrupt(format_args!("row of moves: {error}"))))
+    }
+
+    /// Returns the stored table.
+    pub fn table(&self) -> &PrefixMoves {
+        &self.table
+    }
+
+    /// Returns whether this cluster has ever begun a move, so that its state needs [`proto::MOVES_FROM`].
+    pub(crate) fn is_used(&self) -> bool {
+        self.table.last_id > 0
+    }
+
+    /// Returns the first move that has a key in common with `prefixes`.
+    pub fn overlapping(&self, prefixes: &Prefixes) -> Option<&PrefixMove> {
+        let mut moves = self.moves();
+        moves.find(|(_, own)| own.overlaps(prefixes)).map(|(moved, _)| moved)
+    }
+
+    /// Fails if `range` may not be read, written or watched. Otherwise returns the oldest revision at which it may be
+    /// read, or 0 if no move limits that.
+    pub fn check(&self, range: &KeyRange) -> Result<i64, Error> {
+        let mut oldest = 0;
+        for (moved, prefixes) in self.moves() {
+            let Some(prefix) = prefixes.overlapping(range) else {
+                continue;
+            };
+            let keys = format!("the keys with the prefix \"{}\"", prefix.escape_ascii());
+            if KeyRanges::new(prefixes.ranges()).cover(range) {
+                return Err(Error::Moved(format!("dipper: {keys} {}", whereabouts(moved))));
+            }
+            if moved.removed_at == 0 {
+                return Err(Error::Moved(format!(
+                    "dipper: this range includes {keys}, which {}. Use a narrower range until \
+                     `dipperctl move --remove-copy` has removed their old copy",
+                    whereabouts(moved)
+                )));
+            }
+            oldest = oldest.max(moved.removed_at);
+        }
+        Ok(oldest)
+    }
+
+    /// Fails if a read may not be served.
+    pub(crate) fn check_read(&self, request: &RangeRequest) -> Result<(), Error> {
+        if self.table.moves.is_empty() {
+            return Ok(());
+        }
+        let oldest = self.check(&KeyRange::new(request.key.clone(), request.range_end.clone()))?;
+        if (1..oldest).contains(&request.revision) {
+            return Err(Error::Compacted);
+        }
+        Ok(())
+    }
+
+    /// Fails if a command of a client uses a moved key or lease.
+    pub(crate) fn check_command(&self, rows: &impl Rows, op: &Op) -> Result<(), Error> {
+        match op {
+            _ if self.table.moves.is_empty() => Ok(()),
+            Op::Put(put) => {
+                self.check(&KeyRange::Key(put.key.clone()))?;
+                self.check_lease(rows, put.lease)
+            }
+            Op::DeleteRange(delete) => self
+                .check(&KeyRange::new(delete.key.clone(), delete.range_end.clone()))
+                .map(drop),
+            Op::Txn(txn) => self.check_txn(rows, txn),
+            Op::LeaseRevoke(revoke) => self.check_lease(rows, revoke.id),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if a compare or either branch uses a moved key or lease.
+    pub(crate) fn check_txn(&self, rows: &impl Rows, txn: &TxnRequest) -> Result<(), Error> {
+        if self.table.moves.is_empty() {
+            return Ok(());
+        }
+        for compare in &txn.compare {
+            self.check(&KeyRange::new(compare.key.clone(), compare.range_end.clone()))?;
+        }
+        for op in txn.success.iter().chain(&txn.failure) {
+            match &op.request {
+                Some(Request::RequestRange(range)) => self.check_read(range)?,
+                Some(Request::RequestPut(put)) => {
+                    self.check(&KeyRange::Key(put.key.clone()))?;
+                    self.check_lease(rows, put.lease)?;
+                }
+                Some(Request::RequestDeleteRange(delete)) => {
+                    self.check(&KeyRange::new(delete.key.clone(), delete.range_end.clone()))?;
+                }
+                Some(Request::RequestTxn(nested)) => self.check_txn(rows, nested)?,
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the lease `id` has moved with its keys.
+    pub(crate) fn check_lease(&self, rows: &impl Rows, id: i64) -> Result<(), Error> {
+        let mut copies = self.moves().filter(|(moved, _)| id != 0 && moved.removed_at == 0);
+        match copies.find(|(_, prefixes)| has_key_within(rows, id, prefixes)) {
+            Some((moved, _)) => Err(Error::Moved(format!(
+                "dipper: the lease {id:016x} and its keys {}",
+                whereabouts(moved)
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails if the keys with `prefixes` cannot move. `leases` are the leases of those keys.
+    pub(crate) fn check_movable(
+        &self,
+        rows: &impl Rows,
+        prefixes: &Prefixes,
+        mut leases: impl Iterator<Item = i64>,
+    ) -> Result<(), Error> {
+        let is_too_long = prefixes.as_slice().iter().any(|prefix| prefix.len() > PREFIX_BYTES_MAX);
+        // Health checks and tools read the key "\0" to learn the revision.
+        if prefixes.is_empty() || prefixes.contains(b"\0") || is_too_long {
+            return Err(Error::InvalidArgument(
+                "dipper: a prefix must have 1 to 1,024 bytes, and cannot be a single zero byte",
+            ));
+        }
+        if let Some(other) = self.overlapping(prefixes) {
+            let theirs = Prefixes::from(&other.prefixes[..]);
+            return Err(Error::Moved(format!(
+                "dipper: the keys with the prefix {theirs} {}, and cannot be part of another move",
+                whereabouts(other)
+            )));
+        }
+        let used: usize = self.table.moves.iter().map(|moved| moved.prefixes.len()).sum();
+        if used + prefixes.as_slice().len() > MOVED_PREFIXES_MAX {
+            return Err(TOO_MANY_PREFIXES);
+        }
+        let ranges = KeyRanges::new(prefixes.ranges());
+        match leases.find(|id| !is_attached_within(rows, *id, &ranges)) {
+            Some(id) => Err(Error::Moved(format!(
+                "dipper: the lease {id:016x} has keys both inside and outside {prefixes}, and cannot be in two clusters. \
+             List them with `dipperctl lease timetolive {id:016x} --keys`, and move them together or give them \
+             separate leases"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    fn moves(&self) -> impl Iterator<Item = (&PrefixMove, &Prefixes)> {
+        self.table.moves.iter().zip(&self.prefixes)
+    }
+}
+
+/// Returns the end of a sentence about the keys of a move.
+pub(crate) fn whereabouts(moved: &PrefixMove) -> String {
+    let verb = if moved.is_confirmed { "have moved" } else { "are moving" };
+    format!("{verb} to the cluster at {}", moved.destination)
+}
+
+/// Returns whether a key with one of `prefixes` is attached to `lease`. Costs one seek per prefix.
+pub(crate) fn has_key_within(rows: &impl Rows, lease: i64, prefixes: &Prefixes) -> bool {
+    prefixes.as_slice().iter().any(|prefix| {
+        let first = layout::lease_key(lease, prefix);
+        let end = layout::prefix_end(&first);
+        rows.scan(Family::Meta, &first, Some(&end)).next().is_some()
+    })
+}

@@ -1,0 +1,234 @@
+//! Applies the steps by which key prefixes move to another cluster. `moved` refuses their keys afterwards.
+//!
+//! ```text
+//!            close              confirm                remove_copy, repeatedly
+//!   served  ------->  closed  ---------->  confirmed  ------------------------->  removed
+//!           <-------                           |
+//!            abandon                           | force_abandon
+//!           <----------------------------------+
+//! ```
+//! `dipperctl` opens the destination only after `confirm`. The source's log orders `confirm` and `abandon`, and only the
+//! first succeeds, so concurrent commands and delayed requests cannot leave the keys writable in both clusters.
+//!
+//! The leases of closed keys stay stored, but the lease timer is told that they have ended. They therefore neither
+//! expire nor renew: a client that was not redirected must not believe that it still holds a lock.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+use prost::Message;
+use proto::{
+    Error, Prefixes,
+    node::{ExtendHistory, MoveStep, PrefixMove, PrefixMoves, move_step::Step},
+};
+
+use super::{
+    leases::{end_lease, forget_start},
+    response::Response,
+};
+use crate::{
+    engine::{Engine, Family, Row, Rows},
+    format::{layout, record::RecordRef},
+    moved::{Moved, has_key_within},
+    read::leases::LeaseChange,
+    store::writer::Writer,
+};
+
+/// Maximum length of the endpoints that errors name.
+const DESTINATION_BYTES_MAX: usize = 1024;
+/// Limits of one step of a removal, during which other writes wait. All members must delete the same keys, so these are
+/// part of the data format.
+const REMOVAL_KEYS_MAX: usize = 500;
+const REMOVAL_BYTES_MAX: usize = 2 << 20;
+
+const NOT_CLOSED: Error = Error::FailedPrecondition("dipper: this move has not begun, or was abandoned");
+
+/// Applies one step of a move.
+pub(super) fn apply<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    request: &MoveStep,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<Response, Error> {
+    let mut table = writer.registry.moved.table().clone();
+    let keys_before = writer.state.keys_total;
+    match &request.step {
+        None => return Err(Error::InvalidArgument("dipper: the request names no step of a move")),
+        Some(Step::ExtendHistory(request)) => extend_history(writer, *request)?,
+        Some(_) if writer.registry.membership.follows => return Err(super::follow::READ_ONLY),
+        Some(Step::Close(wanted)) => close(writer, &mut table, wanted)?,
+        Some(Step::Confirm(wanted)) => find(&mut table, wanted).ok_or(NOT_CLOSED)?.is_confirmed = true,
+        Some(Step::Abandon(wanted)) => {
+            if find(&mut table, wanted).is_some_and(|found| found.is_confirmed) {
+                return Err(Error::FailedPrecondition(
+                    "dipper: this move is confirmed, so its destination may accept writes",
+                ));
+            }
+            abandon(&mut table, wanted)?;
+        }
+        Some(Step::ForceAbandon(wanted)) => abandon(&mut table, wanted)?,
+        Some(Step::RemoveCopy(wanted)) => remove_copy(writer, find(&mut table, wanted).ok_or(NOT_CLOSED)?, changes)?,
+    }
+    set_table(writer, &table, changes);
+    Ok(Response::MoveStep {
+        table,
+        removed_keys: keys_before - writer.state.keys_total,
+    })
+}
+
+/// Stores `table`, and tells the lease timer which leases have left or returned. Costs one seek per lease and prefix of
+/// a move that is added or dropped.
+pub(super) fn set_table<E: Engine>(writer: &mut Writer<'_, E>, table: &PrefixMoves, changes: &mut Vec<LeaseChange>) {
+    let old = Arc::clone(&writer.registry.moved);
+    if old.table() == table {
+        return;
+    }
+    for dropped in missing_from(table, old.table()) {
+        let returned = leases_of(writer, &Prefixes::from(&dropped.prefixes[..]));
+        changes.extend(returned.into_iter().map(|(id, ttl)| LeaseChange::Granted { id, ttl }));
+    }
+    for added in missing_from(old.table(), table) {
+        for (id, _) in leases_of(writer, &Prefixes::from(&added.prefixes[..])) {
+            forget_start(writer, id);
+            changes.push(LeaseChange::Revoked { id });
+        }
+    }
+    let key = Bytes::from_static(layout::MOVES);
+    if old.is_used() {
+        writer.remove_hashed(key.clone(), &old.table().encode_to_vec());
+    }
+    writer.registry.moved = Arc::new(Moved::new(table.clone()));
+    if writer.registry.moved.is_used() {
+        writer.set_hashed(key, table.encode_to_vec().into());
+    }
+}
+
+fn close<E: Engine>(writer: &Writer<'_, E>, table: &mut PrefixMoves, wanted: &PrefixMove) -> Result<(), Error> {
+    if find(table, wanted).is_some() {
+        return Ok(());
+    }
+    if wanted.id != table.last_id + 1 {
+        return Err(Error::FailedPrecondition(
+            "dipper: this move was abandoned, or another one has begun meanwhile",
+        ));
+    }
+    let prefixes = Prefixes::from(&wanted.prefixes[..]);
+    if prefixes.as_slice() != wanted.prefixes || wanted.destination.len() > DESTINATION_BYTES_MAX {
+        return Err(Error::InvalidArgument(
+            "dipper: a move needs sorted prefixes that do not overlap, and a destination of at most 1,024 bytes",
+        ));
+    }
+    let leases = leases_of(writer, &prefixes).into_iter().map(|(id, _)| id);
+    writer.registry.moved.check_movable(writer, &prefixes, leases)?;
+    table.last_id = wanted.id;
+    table.moves.push(PrefixMove {
+        id: wanted.id,
+        prefixes: wanted.prefixes.clone(),
+        destination: wanted.destination.clone(),
+        destination_id: wanted.destination_id,
+        revision: writer.revision(),
+        ..PrefixMove::default()
+    });
+    Ok(())
+}
+
+fn abandon(table: &mut PrefixMoves, wanted: &PrefixMove) -> Result<(), Error> {
+    if find(table, wanted).is_some_and(|found| !found.removed_to.is_empty()) {
+        return Err(Error::FailedPrecondition(
+            "dipper: this move cannot be abandoned, because the removal of its old copy has begun",
+        ));
+    }
+    table.moves.retain(|moved| !is_same(moved, wanted));
+    // Use up the ID, in case the request to close is still on its way.
+    if wanted.id == table.last_id + 1 {
+        table.last_id = wanted.id;
+    }
+    Ok(())
+}
+
+/// Deletes the next keys of the old copy, and the leases that have no others left.
+fn remove_copy<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    moved: &mut PrefixMove,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<(), Error> {
+    if !moved.is_confirmed {
+        return Err(Error::FailedPrecondition(
+            "dipper: the old copy cannot be removed before the move is confirmed",
+        ));
+    }
+    if moved.removed_at > 0 {
+        return Ok(());
+    }
+    let (rows, is_last) = next_rows(writer, moved);
+    let mut leases = BTreeSet::new();
+    for (key, row) in &rows {
+        leases.insert(RecordRef::read(row).lease);
+        writer.delete(key, row);
+    }
+    let last = rows.last().map_or(&moved.removed_to, |(key, _)| key);
+    moved.removed_to = [&last[..], &[0]].concat().into();
+    for id in leases.into_iter().filter(|id| *id != 0) {
+        let next = layout::lease_key(id, &moved.removed_to);
+        let end = layout::prefix_end(&layout::lease_keys(id));
+        if writer.scan(Family::Meta, &next, Some(&end)).next().is_none() {
+            end_lease(writer, id, changes);
+        }
+    }
+    if is_last {
+        moved.removed_at = writer.revision();
+    }
+    Ok(())
+}
+
+/// Returns the rows that the next step of a removal deletes, and whether they are the last. The scan starts after the
+/// earlier steps, because the engine would have to skip their tombstones.
+fn next_rows(rows: &impl Rows, moved: &PrefixMove) -> (Vec<Row>, bool) {
+    let (mut found, mut bytes) = (Vec::new(), 0);
+    for range in Prefixes::from(&moved.prefixes[..]).ranges() {
+        let (from, end) = (range.from().max(&moved.removed_to), range.to());
+        if end.as_ref().is_some_and(|end| end <= from) {
+            continue;
+        }
+        for (key, row) in rows.scan(Family::Cur, from, end.as_deref()) {
+            if found.len() == REMOVAL_KEYS_MAX || bytes >= REMOVAL_BYTES_MAX {
+                return (found, false);
+            }
+            bytes += key.len() + RecordRef::read(&row).value.len();
+            found.push((Bytes::copy_from_slice(&key), row));
+        }
+    }
+    (found, true)
+}
+
+/// Lowers the compacted revision over revisions without events. A snapshot has no history, so a watch of a quiet prefix
+/// could otherwise not resume on the destination.
+fn extend_history<E: Engine>(writer: &mut Writer<'_, E>, request: ExtendHistory) -> Result<(), Error> {
+    let ExtendHistory { from, compacted } = request;
+    if writer.registry.membership.followed_prefixes.is_empty() {
+        return Err(super::follow::NOT_FOLLOWING);
+    }
+    if writer.state.compact_revision == compacted && (1..compacted).contains(&from) {
+        writer.state.compact_revision = from;
+    }
+    Ok(())
+}
+
+/// Returns the ID and TTL of each lease that has a key with one of `prefixes`.
+fn leases_of<E: Engine>(writer: &Writer<'_, E>, prefixes: &Prefixes) -> Vec<(i64, i64)> {
+    let leases = writer.registry.leases.iter().map(|(id, ttl)| (*id, *ttl));
+    leases.filter(|(id, _)| has_key_within(writer, *id, prefixes)).collect()
+}
+
+/// Returns the moves of `other` that `table` lacks.
+fn missing_from<'a>(table: &'a PrefixMoves, other: &'a PrefixMoves) -> impl Iterator<Item = &'a PrefixMove> {
+    let is_missing = |moved: &&PrefixMove| !table.moves.iter().any(|own| is_same(own, moved));
+    other.moves.iter().filter(is_missing)
+}
+
+fn find<'a>(table: &'a mut PrefixMoves, wanted: &PrefixMove) -> Option<&'a mut PrefixMove> {
+    table.moves.iter_mut().find(|moved| is_same(moved, wanted))
+}
+
+fn is_same(one: &PrefixMove, other: &PrefixMove) -> bool {
+    one.id == other.id && one.prefixes == other.prefixes && one.destination_id == other.destination_id
+}

@@ -1,0 +1,292 @@
+//! Moves of key prefixes: the destination serves what the source did, and the source keeps its hands off them.
+
+use proto::{
+    Prefixes,
+    mvccpb::KeyValue,
+    node::{ExtendHistory, MoveStep, PrefixMove, move_step},
+};
+
+use super::*;
+
+fn prefixes() -> impl Strategy<Value = Prefixes> {
+    vec(select(vec!["a", "b", "bb", "d", "f", "x"]), 1..3)
+        .prop_map(|all| Prefixes::new(all.into_iter().map(Bytes::from)))
+}
+
+fn apply(store: &mut Store<MemoryEngine>, op: Op) -> Result<Response, Error> {
+    let entries = [entry(store.applied().index + 1, vec![op])];
+    store.apply_and_respond(&entries, |_| [0]).remove(0).results.remove(0)
+}
+
+fn take(store: &mut Store<MemoryEngine>, step: move_step::Step) -> Result<Response, Error> {
+    apply(store, Op::MoveStep(MoveStep { step: Some(step) }))
+}
+
+fn read(range: &KeyRange, revision: i64) -> RangeRequest {
+    RangeRequest {
+        key: range.from().clone(),
+        range_end: range.to().unwrap_or_else(|| "\0".into()),
+        revision,
+        ..RangeRequest::default()
+    }
+}
+
+fn all_keys(store: &Store<MemoryEngine>) -> Vec<KeyValue> {
+    store.view().range(&read(&KeyRange::From("\0".into()), 0)).unwrap().kvs
+}
+
+fn events(store: &Store<MemoryEngine>, range: &KeyRange, mut from: i64) -> Vec<proto::mvccpb::Event> {
+    let (view, mut events) = (store.view(), Vec::new());
+    while from <= view.revision() {
+        let page = view.events(range, from, 400, PrevKv::Without).unwrap();
+        events.extend(page.events.iter().map(|event| event.to_proto(PrevKv::Without)));
+        from = page.next_revision;
+    }
+    events
+}
+
+/// Restores the backup in `path`. With prefixes, the result follows them.
+fn restore(path: &Path, prefixes: &Prefixes, options: StoreOptions) -> Store<MemoryEngine> {
+    let (engine, file) = (
+        MemoryEngine::new(),
+        Reader::open(path, path.metadata().unwrap().len()).unwrap(),
+    );
+    let members = |_| Membership {
+        version: proto::RESTORED_VERSION,
+        follows: !prefixes.is_empty(),
+        followed_prefixes: prefixes.as_slice().to_vec(),
+        ..Membership::default()
+    };
+    let import = Import::default().run_selected(&engine, &options, (&file, prefixes), members, |_| {});
+    import.unwrap();
+    recover(engine.crash(), options)
+}
+
+proptest! {
+    #![proptest_config(seeded(300))]
+
+    #[test]
+    fn destination_serves_the_history_of_its_prefixes(
+        steps in vec(step(), 1..60),
+        cut in 0..30_usize,
+        prefixes in prefixes(),
+        large in large(),
+        seed in any::<u64>(),
+    ) {
+        let steps: Vec<_> = steps.into_iter().filter(|step| !matches!(step, Step::Compact(_))).collect();
+        let (entries, _, _) = script(&steps, &[2]);
+        let (before, after) = entries.split_at(cut.min(entries.len()));
+        let options = options(1000, 1000, 300, large).shrunk(seed);
+        let mut source = start(MemoryEngine::new(), StoreOptions::default());
+        source.apply(before);
+        let directory = tempfile::tempdir().unwrap();
+        let backup = directory.path().join("backup");
+        let mut place = export(&source, &backup);
+        let mut destination = restore(&backup, &prefixes, options);
+        prop_assert_eq!(destination.membership().version, proto::MOVES_FROM);
+
+        let changes = prefixes.ranges().flat_map(|range| events(&source, &range, 1));
+        let from = changes.map(|event| event.kv.unwrap().mod_revision + 1).max().unwrap_or(1);
+        let compacted = destination.view().compact_revision();
+        take(&mut destination, move_step::Step::ExtendHistory(ExtendHistory { from, compacted })).unwrap();
+        let oldest = destination.view().compact_revision().max(1);
+        prop_assert_eq!(oldest, from.min(place.revision));
+
+        for entry in after {
+            source.apply(std::slice::from_ref(entry));
+            let entries = source.view().changes_after(&place, usize::MAX).unwrap();
+            place = source.view().place();
+            for _ in 0..2 {
+                apply(&mut destination, Op::Follow(Follow { entries: entries.clone(), ends: false })).unwrap();
+            }
+            if entry.index % 3 == 0 {
+                destination.flush();
+                destination = recover(destination.engine().crash(), options);
+            }
+        }
+        let mut expected = all_keys(&source);
+        expected.retain(|kv| prefixes.contains(&kv.key));
+        prop_assert_eq!(all_keys(&destination), expected);
+        assert!(destination.view().verify_rows(|| {}));
+        prop_assert_eq!(destination.view().leases_within(&prefixes), source.view().leases_within(&prefixes));
+        for range in prefixes.ranges() {
+            prop_assert_eq!(events(&destination, &range, oldest), events(&source, &range, oldest));
+            for revision in oldest..=place.revision {
+                let request = read(&range, revision);
+                prop_assert_eq!(destination.view().range(&request), source.view().range(&request));
+            }
+        }
+    }
+
+    #[test]
+    fn closed_keys_never_change_and_the_move_survives_every_kind_of_restore(
+        steps in vec(step(), 1..40),
+        later in vec(step(), 0..30),
+        prefixes in prefixes(),
+        is_abandoned in any::<bool>(),
+        large in large(),
+        seed in any::<u64>(),
+    ) {
+        let (entries, _, model) = script(&steps, &[3]);
+        let options = options(1000, 1000, 300, large).shrunk(seed);
+        let mut source = start(MemoryEngine::new(), options);
+        source.apply(&entries);
+        let directory = tempfile::tempdir().unwrap();
+        let [first, last] = ["first", "last"].map(|name| directory.path().join(name));
+        let place = export(&source, &first);
+        let (inside, outside): (Vec<_>, Vec<_>) = all_keys(&source).into_iter().partition(|kv| prefixes.contains(&kv.key));
+        let leases = source.view().leases_within(&prefixes);
+
+        let moved = PrefixMove { id: 1, prefixes: prefixes.as_slice().to_vec(), ..PrefixMove::default() };
+        let closed = take(&mut source, move_step::Step::Close(moved.clone()));
+        let is_shared = outside.iter().any(|kv| leases.iter().any(|lease| lease.id == kv.lease));
+        prop_assert_eq!(closed.is_err(), is_shared);
+        if is_shared {
+            return Ok(());
+        }
+        take(&mut source, move_step::Step::Confirm(moved.clone())).unwrap();
+        for step in later.iter().filter(|step| !matches!(step, Step::Compact(_))) {
+            // Some of these are refused.
+            let batch = CommandBatch { version: COMMAND_VERSION, commands: vec![command(step, &model)], ..CommandBatch::default() };
+            let index = source.applied().index + 1;
+            source.apply(&[LogEntry { index, term: 7, data: compressed(batch), changes_members: false }]);
+        }
+        source.flush();
+        source = recover(source.engine().crash(), options);
+        for range in prefixes.ranges() {
+            prop_assert_eq!(events(&source, &range, place.revision + 1), Vec::new());
+            prop_assert!(matches!(source.view().range(&read(&range, 0)), Err(Error::Moved(_))));
+        }
+        prop_assert_eq!(&source.view().leases_within(&prefixes), &leases);
+        let is_timed = |store: &Store<MemoryEngine>, lease: &kv::LeaseRow| {
+            store.view().leases_as_changes().contains(&LeaseChange::Granted { id: lease.id, ttl: lease.ttl })
+        };
+        prop_assert!(!leases.iter().any(|lease| is_timed(&source, lease)));
+
+        if is_abandoned {
+            take(&mut source, move_step::Step::ForceAbandon(moved)).unwrap();
+            prop_assert!(leases.iter().all(|lease| is_timed(&source, lease)));
+        } else {
+            take(&mut source, move_step::Step::RemoveCopy(moved)).unwrap();
+            prop_assert!(leases.iter().all(|lease| source.view().lease(lease.id).is_none()));
+        }
+        let mut left = all_keys(&source);
+        left.retain(|kv| prefixes.contains(&kv.key));
+        prop_assert_eq!(left, if is_abandoned { inside } else { Vec::new() });
+
+        let mut replayed = restore(&first, &Prefixes::default(), options);
+        replayed.replay(&source.view().changes_after(&place, usize::MAX).unwrap(), i64::MAX).unwrap();
+        prop_assert!(replayed.view().has_same_content(&source.view()));
+        export(&source, &last);
+        let restored = restore(&last, &Prefixes::default(), options);
+        prop_assert!(restored.view().has_same_content(&source.view()));
+        prop_assert_eq!(restored.membership().version, proto::MOVES_FROM);
+    }
+}
+
+fn source_with(keys: usize) -> (Store<MemoryEngine>, PrefixMove) {
+    let mut store = start(MemoryEngine::new(), StoreOptions::default());
+    apply(&mut store, Op::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 })).unwrap();
+    for (key, lease) in (0..keys)
+        .map(|number| (format!("in/{number}"), 1))
+        .chain([("out".to_owned(), 0)])
+    {
+        let put = PutRequest {
+            key: key.into(),
+            lease,
+            ..PutRequest::default()
+        };
+        apply(&mut store, Op::Put(put)).unwrap();
+    }
+    let moved = PrefixMove {
+        id: 1,
+        prefixes: vec!["in/".into()],
+        destination: "http://new:2379".to_owned(),
+        ..PrefixMove::default()
+    };
+    (store, moved)
+}
+
+#[test]
+fn only_one_of_confirming_and_abandoning_succeeds_and_late_requests_change_nothing() {
+    use move_step::Step::{Abandon, Close, Confirm, ForceAbandon, RemoveCopy};
+    type Taken = (fn(PrefixMove) -> move_step::Step, u64, bool);
+    // The steps with their IDs and whether they succeed, and whether the keys are served in the end.
+    let scripts: [(&[Taken], bool); 7] = [
+        (
+            &[
+                (Close, 1, true),
+                (Close, 1, true),
+                (Confirm, 1, true),
+                (Abandon, 1, false),
+            ],
+            false,
+        ),
+        (
+            &[
+                (Close, 1, true),
+                (Abandon, 1, true),
+                (Confirm, 1, false),
+                (Close, 1, false),
+            ],
+            true,
+        ),
+        (&[(Abandon, 1, true), (Close, 1, false)], true),
+        (
+            &[
+                (Close, 1, true),
+                (Abandon, 1, true),
+                (Close, 2, true),
+                (Abandon, 1, true),
+            ],
+            false,
+        ),
+        (&[(Close, 1, true), (Close, 2, false), (RemoveCopy, 1, false)], false),
+        (&[(Close, 1, true), (Confirm, 1, true), (ForceAbandon, 1, true)], true),
+        (
+            &[
+                (Close, 1, true),
+                (Confirm, 1, true),
+                (RemoveCopy, 1, true),
+                (ForceAbandon, 1, false),
+            ],
+            false,
+        ),
+    ];
+    for (number, (script, is_served)) in scripts.into_iter().enumerate() {
+        let (mut store, moved) = source_with(1);
+        for &(step, id, succeeds) in script {
+            let result = take(&mut store, step(PrefixMove { id, ..moved.clone() }));
+            assert_eq!(result.is_ok(), succeeds, "script {number}: {result:?}");
+        }
+        let request = read(&KeyRange::Key("in/0".into()), 0);
+        assert_eq!(store.view().range(&request).is_ok(), is_served, "script {number}");
+    }
+}
+
+#[test]
+fn old_copy_is_removed_in_bounded_steps_and_never_read() {
+    let (mut store, moved) = source_with(1_200);
+    let closed_at = store.view().revision();
+    take(&mut store, move_step::Step::Close(moved.clone())).unwrap();
+    take(&mut store, move_step::Step::Confirm(moved.clone())).unwrap();
+    let all = KeyRange::From("\0".into());
+    for (removed, leases) in [(500, 1), (500, 1), (200, 0)] {
+        let refused = store.view().range(&read(&all, 0)).unwrap_err();
+        assert!(
+            refused.text().contains("moved to the cluster at http://new:2379"),
+            "{refused}"
+        );
+        let response = take(&mut store, move_step::Step::RemoveCopy(moved.clone())).unwrap();
+        assert!(matches!(response, Response::MoveStep { removed_keys, .. } if removed_keys == removed));
+        assert_eq!(store.view().leases_total(), leases);
+    }
+    assert_eq!(all_keys(&store).len(), 1);
+    assert_eq!(store.view().range(&read(&all, closed_at + 2)), Err(Error::Compacted));
+    assert!(
+        store
+            .view()
+            .range(&read(&KeyRange::Key("out".into()), closed_at))
+            .is_ok()
+    );
+}

@@ -1,0 +1,120 @@
+//! The RPCs with which `dipperctl` moves key prefixes from this cluster to another. See `kv`'s `apply::moves`.
+
+use ::kv::{PrevKv, Reserve};
+use proto::{
+    Error, KeyRange, Prefixes,
+    follow::{MoveChangesRequest, MoveChangesResponse, MoveStatusRequest, MoveStatusResponse, MoveStepResponse},
+    node::{ChangedLease, MoveStep, command::Op},
+};
+
+use super::kv::write;
+use crate::{
+    limits::{HISTORY_BYTES, LISTED_LEASE_BYTES},
+    member::Member,
+    rpc::{
+        call::Call,
+        caller::Caller,
+        metered_read::{Effort, explain_size, with_encoding},
+        response_header::header,
+    },
+};
+
+pub async fn step<M: Member>(member: &M, request: MoveStep, caller: &Caller) -> Result<MoveStepResponse, Error> {
+    match write(member, Op::MoveStep(request), caller).await? {
+        ::kv::Response::MoveStep { table, removed_keys } => Ok(MoveStepResponse {
+            moves: Some(table),
+            removed_keys,
+        }),
+        other => panic!("a step of a move was applied as {other:?}"),
+    }
+}
+
+pub(crate) async fn status<M: Member>(
+    member: &M,
+    request: MoveStatusRequest,
+    call: &Call<'_, M>,
+) -> Result<MoveStatusResponse, Error> {
+    let prefixes = prefixes_of(&request.prefixes)?;
+    let view = call.caller.read_index(member).await?;
+    let mut response = MoveStatusResponse {
+        header: Some(header(member, view.revision())),
+        is_supported: view.membership().version >= proto::MOVES_FROM,
+        compact_revision: view.compact_revision(),
+        followed_prefixes: view.membership().followed_prefixes.clone(),
+        moves: Some(view.moved().table().clone()),
+        ..MoveStatusResponse::default()
+    };
+    if prefixes.is_empty() {
+        return Ok(response);
+    }
+    let read = move |reserve: Reserve<'_>| {
+        reserve(view.leases_total() * LISTED_LEASE_BYTES)?;
+        let leases = view.leases_within(&prefixes);
+        let obstacle = view.check_movable(&prefixes, &leases).err();
+        let leases = leases.into_iter().map(|lease| ChangedLease {
+            id: lease.id,
+            ttl: lease.ttl,
+        });
+        Ok((
+            leases.collect(),
+            obstacle.map_or_else(String::new, |error| error.to_string()),
+        ))
+    };
+    (response.leases, response.obstacle) = call.read(Effort::LongScan, read).await?;
+    Ok(response)
+}
+
+/// Reads the next changes of the keys with some prefixes. Unlike a watch, it keeps the order of the changes to several
+/// prefixes, always tells how far it has read, and serves closed prefixes up to their last revision.
+pub(crate) async fn changes<M: Member>(
+    member: &M,
+    request: MoveChangesRequest,
+    call: &Call<'_, M>,
+) -> Result<MoveChangesResponse, Error> {
+    let (prefixes, from) = (prefixes_of(&request.prefixes)?, request.from_revision.max(1));
+    let (Some(first), Some(last)) = (prefixes.ranges().next(), prefixes.ranges().next_back()) else {
+        return Err(Error::EmptyKey);
+    };
+    let range = match last.to() {
+        Some(end) => KeyRange::Between(first.from().clone(), end),
+        None => KeyRange::From(first.from().clone()),
+    };
+    let view = call.caller.read_index(member).await?;
+    let mut last_revision = view.revision();
+    for moved in &view.moved().table().moves {
+        if Prefixes::from(&moved.prefixes[..]).overlaps(&prefixes) {
+            last_revision = last_revision.min(moved.revision);
+        }
+    }
+    if from > last_revision {
+        prefixes
+            .ranges()
+            .try_for_each(|range| view.moved().check(&range).map(drop))?;
+    }
+    let read = move |reserve: Reserve<'_>| {
+        let (mut events, mut bytes, mut reserve) = (Vec::new(), 0, with_encoding(reserve));
+        let next = view.visit_events(&range, from, (HISTORY_BYTES, PrevKv::Without), &mut |event| {
+            if event.revision <= last_revision && prefixes.contains(&event.key) {
+                bytes += event.bytes();
+                events.push(event.to_proto(PrevKv::Without));
+            }
+            reserve(bytes)
+        })?;
+        let next = next.map_err(|_| Error::Compacted)?;
+        Ok(MoveChangesResponse {
+            events,
+            complete_revision: last_revision.min(next - 1),
+            last_revision,
+        })
+    };
+    let page = call.read(Effort::Scan, read).await;
+    page.map_err(|error| explain_size(error, "the changes of one revision", "start from a newer snapshot"))
+}
+
+/// Returns the prefixes of a request. Their number is limited, because each costs time for every lease or event.
+fn prefixes_of(prefixes: &[bytes::Bytes]) -> Result<Prefixes, Error> {
+    if prefixes.len() > ::kv::MOVED_PREFIXES_MAX {
+        return Err(::kv::TOO_MANY_PREFIXES);
+    }
+    Ok(Prefixes::from(prefixes))
+}

@@ -1,0 +1,52 @@
+//! Cancels the watches whose keys have moved to another cluster.
+//!
+//! The destination continues at the revision at which the source closed the keys, and uses the later ones for changes of
+//! its own. A watch that learned such a revision from the source would skip those changes when it resumes there.
+
+use kv::{Compacted, View};
+use proto::KeyRange;
+
+use super::Session;
+use crate::member::Member;
+
+impl<M: Member> Session<M> {
+    /// Returns the revision that progress notifications may report, after canceling the watches that it is too late for.
+    pub(super) fn progress_revision(&mut self) -> i64 {
+        let notified = self.context.member.watchers().notified();
+        // This view is at least as new as `notified`.
+        self.cancel_moved(&self.context.member.view());
+        notified
+    }
+
+    /// Returns the header revision of a response that cancels or refuses a watch of `range`. It is 0 for moved keys, as
+    /// it is for a compacted watch.
+    pub(super) fn cancel_revision(&self, range: &KeyRange) -> i64 {
+        let view = self.context.member.view();
+        view.moved().check(range).map_or(0, |_| view.revision())
+    }
+
+    /// Cancels the watches that a move affects, if one has begun since the last call.
+    pub(super) fn cancel_moved(&mut self, view: &View<M::Engine>) {
+        let last_move = view.moved().table().last_id;
+        if std::mem::replace(&mut self.last_move, last_move) != last_move {
+            for watch_id in self.cursors.keys().copied().collect::<Vec<_>>() {
+                self.cancel_if_moved(watch_id, view);
+            }
+        }
+    }
+
+    /// Cancels a watch if its keys have moved, or if it would receive the deletes of their old copy.
+    pub(super) fn cancel_if_moved(&mut self, watch_id: i64, view: &View<M::Engine>) {
+        let Some(cursor) = self.cursors.get(&watch_id) else {
+            return;
+        };
+        match view.moved().check(cursor.range()) {
+            Err(error) => self.cancel_with(watch_id, &error),
+            Ok(removed_at) if cursor.next() <= removed_at => {
+                let compact_revision = view.compact_revision().max(removed_at + 1);
+                self.cancel_compacted(watch_id, Compacted { compact_revision });
+            }
+            Ok(_) => {}
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Lists the key prefixes that have moved to other clusters, and finds unfinished moves and leftover copies.
+
+use proto::{Prefixes, node::PrefixMove};
+
+use super::{Finding, advice, bad, ok, series_values};
+use crate::{Cluster, escape, quote};
+
+const CHECK: &str = "moves";
+
+pub fn moves(cluster: &Cluster) -> Vec<Finding> {
+    if !cluster.moves.is_empty() {
+        return cluster.moves.iter().map(describe).collect();
+    }
+    // Only root may read the prefixes, and only with a quorum.
+    let has = |series| series_values(cluster, series).any(|(_, moves)| moves > 0.0);
+    let step = "Run dipperctl doctor as root to see the prefixes and the next step.";
+    let finding = if has("dipper_moves_unconfirmed") {
+        bad(
+            CHECK,
+            "A move of key prefixes has not finished, so no cluster accepts their writes",
+        )
+        .step(step)
+    } else if has("dipper_moves_with_copy") {
+        advice(CHECK, "This cluster still stores the old copy of keys that have moved").step(step)
+    } else if has("dipper_moves") {
+        ok(CHECK, "Some key prefixes have moved to other clusters")
+    } else {
+        return Vec::new();
+    };
+    vec![finding]
+}
+
+fn describe(moved: &PrefixMove) -> Finding {
+    let (prefixes, destination) = (Prefixes::from(&moved.prefixes[..]), &moved.destination);
+    let command = |flag: &str| {
+        let prefixes = moved.prefixes.iter().map(|prefix| String::from_utf8_lossy(prefix));
+        let flags: String = prefixes.map(|prefix| format!(" --prefix {}", quote(&prefix))).collect();
+        escape(&format!("dipperctl move{flags} {flag} {}", quote(destination)))
+    };
+    if !moved.is_confirmed {
+        let text =
+            format!("The move of {prefixes} to {destination} has not finished, so no cluster accepts their writes");
+        return bad(CHECK, text)
+            .shell_step(
+                "Unless dipperctl move is still running, finish the move:",
+                command("--resume"),
+            )
+            .shell_step("Or serve the keys here again:", command("--abandon"));
+    }
+    let text = format!("{prefixes} moved to {destination} at revision {}", moved.revision);
+    if moved.removed_at > 0 {
+        return ok(CHECK, text);
+    }
+    advice(CHECK, format!("{text}, but this cluster still stores the old copy")).shell_step(
+        "Remove it once all clients use the destination, and that has a backup:",
+        command("--remove-copy"),
+    )
+}
