@@ -42,7 +42,9 @@ impl Timeline {
     /// Returns a reader of all entries that reach `revision` or a later one.
     pub async fn entries_from(&self, revision: i64) -> Result<Entries, Error> {
         let mut snapshots = self.snapshots().await?;
-        let start = snapshots.iter().rposition(|start| start.position().revision < revision);
+        let start = self
+            .search_start(&snapshots, |start| start.position().revision < revision)
+            .await?;
         snapshots.drain(..start.unwrap_or(0));
         snapshots.reverse();
         Ok(Entries {

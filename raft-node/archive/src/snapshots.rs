@@ -10,6 +10,7 @@ use proto::node::Place;
 
 use crate::{
     Error, Export, Recipients, Timeline,
+    change_object::ChangeObject,
     names::{self, SnapshotName},
     timeline::Listed,
     timeline::stored_ms,
@@ -93,6 +94,32 @@ impl Timeline {
             }
         }
         Ok(Vec::new())
+    }
+
+    /// Returns the position in `snapshots` of the last one that `is_wanted`, for a search of the objects from its number
+    /// on. A leader that failed to start a span can leave a snapshot whose number is too high, because the changes after
+    /// it are in earlier objects. The search then starts at the snapshot before.
+    pub(crate) async fn search_start(
+        &self,
+        snapshots: &[Snapshot],
+        is_wanted: impl Fn(&Snapshot) -> bool,
+    ) -> Result<Option<usize>, Error> {
+        let Some(mut start) = snapshots.iter().rposition(is_wanted) else {
+            return Ok(None);
+        };
+        let index = snapshots[start].position().index;
+        while let [.., earlier, current] = &snapshots[..=start]
+            && earlier.position().index <= index
+        {
+            let numbers = earlier.name.number.saturating_sub(1)..current.name.number;
+            // In the first archive format, a wiped cluster continues the timeline with lower indexes.
+            let is_past = |last: ChangeObject| last.piece.state.is_some() && last.to().index > index;
+            if !self.last_intact(numbers).await?.is_some_and(is_past) {
+                break;
+            }
+            start -= 1;
+        }
+        Ok(Some(start))
     }
 
     /// Returns whether an intact change object continues `snapshot`. A leader that was deposed during an upload may

@@ -86,8 +86,12 @@ impl Tail {
     /// Finds the last object that starts at or before `self.position`, or else the first object.
     async fn first_number(&self) -> Result<u64, Error> {
         let (snapshots, index) = (self.timeline.snapshots().await?, self.position.index);
-        let start = snapshots.iter().rfind(|start| start.position().index <= index);
-        let first = start.or(snapshots.first()).map_or(1, |start| start.name.number);
+        let start = self
+            .timeline
+            .search_start(&snapshots, |start| start.position().index <= index);
+        let first = snapshots
+            .get(start.await?.unwrap_or(0))
+            .map_or(1, |start| start.name.number);
         let starts_at_or_before = |number| async move {
             let object = if_intact(self.timeline.read(number).await)?;
             Ok(object.is_some_and(|object| object.from().index <= index))

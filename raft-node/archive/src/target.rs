@@ -73,12 +73,12 @@ impl Timeline {
     /// Returns the position that `until` stands for. Fails with [`Error::Missing`] unless the archive determines it.
     pub async fn resolve(&self, until: Until) -> Result<Target, Error> {
         let snapshots = self.snapshots().await?;
-        let Some(newest) = snapshots.last() else {
+        let Some(newest) = self.search_start(&snapshots, |_| true).await? else {
             let text = format!("{} has no snapshot of cluster {:016x}", self.archive.name(), self.id);
             return Err(Error::Missing(text));
         };
         match until {
-            Until::End => self.resolve_end(newest).await,
+            Until::End => self.resolve_end(&snapshots[newest]).await,
             Until::Revision(revision) => self.resolve_revision(&snapshots, revision).await,
             Until::Index(index) => self.resolve_index(&snapshots, index).await,
             Until::Time(time_ms) => self.resolve_time(&snapshots, time_ms).await,
@@ -126,8 +126,8 @@ impl Timeline {
 
     /// Finds the entry that created `revision`.
     async fn find_revision(&self, snapshots: &[Snapshot], revision: i64) -> Result<Target, Error> {
-        let start = snapshots.iter().rfind(|start| start.position().revision < revision);
-        let start = start.ok_or_else(|| starts_after("revision", snapshots))?;
+        let start = self.search_start(snapshots, |start| start.position().revision < revision);
+        let start = &snapshots[start.await?.ok_or_else(|| starts_after("revision", snapshots))?];
         let (before, object) = self
             .find_object(start.name.number, |to| to.revision >= revision)
             .await?;
@@ -145,11 +145,13 @@ impl Timeline {
     }
 
     async fn resolve_index(&self, snapshots: &[Snapshot], index: u64) -> Result<Target, Error> {
-        let start = snapshots.iter().rfind(|start| start.position().index <= index);
-        let start = start.ok_or_else(|| starts_after("log index", snapshots))?;
-        if start.position().index == index {
-            return Ok(Target::of_snapshot(start));
+        let is_earlier = |start: &Snapshot| start.position().index <= index;
+        let latest = snapshots.iter().rfind(|start| is_earlier(start));
+        if let Some(same) = latest.filter(|start| start.position().index == index) {
+            return Ok(Target::of_snapshot(same));
         }
+        let start = self.search_start(snapshots, is_earlier).await?;
+        let start = &snapshots[start.ok_or_else(|| starts_after("log index", snapshots))?];
         let (before, object) = self.find_object(start.name.number, |to| to.index >= index).await?;
         let is_last = object.is_none() && snapshots.iter().all(|other| other.position().index < index);
         let Some(object) = object.filter(|object| object.from().index < index) else {

@@ -245,6 +245,8 @@ impl Timeline {
             Some(&snapshots[position.saturating_sub(1)])
         });
         let start = start.ok_or_else(|| starts_after("time", snapshots))?;
+        let position = self.search_start(snapshots, |other| other.path == start.path).await?;
+        let start = position.map_or(start, |position| &snapshots[position]);
         search.found = Target::of_snapshot(start);
         search.visit_snapshot(start);
         let is_earlier = |number| async move {

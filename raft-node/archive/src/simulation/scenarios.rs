@@ -547,6 +547,24 @@ async fn listing_omits_the_revisions_after_a_snapshot_that_no_changes_continue()
 }
 
 #[tokio::test]
+async fn changes_after_a_snapshot_with_too_high_a_number_restore() {
+    let mut world = started(|_| {}).await;
+    upload_snapshot(&world, world.paths("/changes/").len() as u64 + 4).await;
+    let snapshots = world.timeline().snapshots().await.expect("the listing succeeds");
+    let position = snapshots[snapshots.len() - 1].position();
+    world.run(4, true).await;
+    let (revision, time_ms) = (world.revision(), world.now_ms());
+    assert!(revision > position.revision);
+    world.assert_recovers(30).await;
+    let target = world.timeline().resolve(Until::Revision(position.revision + 1)).await;
+    let target = target.expect("the revision is archived");
+    assert!(world.restore(target.pinned()).await.is_ok());
+    assert_eq!(world.restore(Until::Time(time_ms)).await, Ok(revision));
+    let entries = Tail::after(world.timeline(), position).next().await;
+    assert!(entries.is_ok_and(|entries| !entries.is_empty()));
+}
+
+#[tokio::test]
 async fn cost_of_routine_work_does_not_grow_with_the_age_of_the_archive() {
     for retention in [None, Some(Duration::from_mins(2))] {
         let mut world = started(|settings| {
