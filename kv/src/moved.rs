@@ -8,6 +8,7 @@
 //!
 //! No client therefore reads the stale copy, and no watch receives its deletes.
 
+use bytes::Bytes;
 use prost::Message;
 use proto::{
     Error, KeyRange, Prefixes,
@@ -17,13 +18,17 @@ use proto::{
 
 use crate::{
     auth::{KeyRanges, is_attached_within},
-    engine::{Family, Rows, corrupt},
-    format::layout,
+    engine::{Family, Row, Rows, corrupt},
+    format::{layout, record::RecordRef},
 };
 
 /// Maximum number of prefixes in the table, which every request consults.
 pub const MOVED_PREFIXES_MAX: usize = 128;
 const PREFIX_BYTES_MAX: usize = 1024;
+/// Limits of one step of a removal, during which other writes wait. All members must delete the same keys, so these are
+/// part of the data format.
+const REMOVAL_KEYS_MAX: usize = 500;
+const REMOVAL_BYTES_MAX: usize = 2 << 20;
 
 /// The error for a move that exceeds [`MOVED_PREFIXES_MAX`].
 pub const TOO_MANY_PREFIXES: Error =
@@ -211,4 +216,24 @@ pub(crate) fn has_key_within(rows: &impl Rows, lease: i64, prefixes: &Prefixes) 
         let end = layout::prefix_end(&first);
         rows.scan(Family::Meta, &first, Some(&end)).next().is_some()
     })
+}
+
+/// Returns the rows that the next step of a removal deletes, and whether they are the last. The scan starts after the
+/// earlier steps, because the engine would have to skip their tombstones.
+pub(crate) fn next_of_copy(rows: &impl Rows, moved: &PrefixMove) -> (Vec<Row>, bool) {
+    let (mut found, mut bytes) = (Vec::new(), 0);
+    for range in Prefixes::from(&moved.prefixes[..]).ranges() {
+        let (from, end) = (range.from().max(&moved.removed_to), range.to());
+        if end.as_ref().is_some_and(|end| end <= from) {
+            continue;
+        }
+        for (key, row) in rows.scan(Family::Cur, from, end.as_deref()) {
+            if found.len() == REMOVAL_KEYS_MAX || bytes >= REMOVAL_BYTES_MAX {
+                return (found, false);
+            }
+            bytes += key.len() + RecordRef::read(&row).value.len();
+            found.push((Bytes::copy_from_slice(&key), row));
+        }
+    }
+    (found, true)
 }

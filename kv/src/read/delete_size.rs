@@ -8,12 +8,13 @@ use crate::{
     engine::{Engine, Family, Rows},
     format::{layout, record::RecordRef},
     history::reference_window::FAR_REFERENCES_FROM,
+    moved::next_of_copy,
     read::view::View,
 };
 use proto::{
     BLOB_REFERENCES_FROM, KeyRange,
     etcdserverpb::{DeleteRangeRequest, TxnRequest, request_op::Request},
-    node::command::Op,
+    node::{MoveStep, command::Op, move_step::Step},
 };
 use std::ops::ControlFlow;
 
@@ -26,15 +27,20 @@ const KEY_COPIES: u64 = 5;
 pub enum Deletion {
     Range(KeyRange),
     Lease(i64),
+    /// The next keys of the old copy of the move with this ID.
+    OldCopy(u64),
 }
 
 impl Deletion {
-    /// Returns the deletions of a delete, of a lease revoke, or of all branches of a transaction.
+    /// Returns the deletions of a delete, of a lease revoke, of a step of a move, or of all branches of a transaction.
     pub fn of(op: &Op) -> Vec<Self> {
         match op {
             Op::DeleteRange(delete) => Self::of_delete(delete),
             Op::Txn(txn) => Self::of_txn(txn),
             Op::LeaseRevoke(revoke) => vec![Self::Lease(revoke.id)],
+            Op::MoveStep(MoveStep {
+                step: Some(Step::RemoveCopy(moved)),
+            }) => vec![Self::OldCopy(moved.id)],
             _ => Vec::new(),
         }
     }
@@ -87,6 +93,13 @@ impl<E: Engine> View<E> {
                     let key = &key[layout::LEASE_KEY_PREFIX_BYTES..];
                     add(key, &rows.get(Family::Cur, key).expect("an attached key is live"))
                 });
+            }
+            Deletion::OldCopy(id) => {
+                let moved = self.moved.table().moves.iter().filter(|moved| moved.id == *id);
+                let next = moved.flat_map(|moved| next_of_copy(rows, moved).0);
+                return next
+                    .map(|(key, row)| self.delete_row_bytes(&key, RecordRef::read(&row)))
+                    .sum();
             }
         }
         bytes

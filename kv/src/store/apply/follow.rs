@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    Error, Prefixes,
+    Error, MOVES_FROM, Prefixes,
     etcdserverpb::DeleteRangeRequest,
     node::{ArchivedEntry, ArchivedEvent, ChangedLease, Follow, Journal, PrefixMoves, change_auth::Change},
 };
@@ -176,7 +176,12 @@ fn replay_moves<E: Engine>(
     table: &PrefixMoves,
     changes: &mut Vec<LeaseChange>,
 ) -> Result<(), StateMismatch> {
-    let prefixes = Prefixes::from(&writer.registry.membership.followed_prefixes[..]);
+    let membership = &writer.registry.membership;
+    // A member of an earlier release rejects the change, so all must. A restore raises its version afterwards.
+    if membership.follows && membership.version < MOVES_FROM {
+        return Err(StateMismatch);
+    }
+    let prefixes = Prefixes::from(&membership.followed_prefixes[..]);
     if prefixes.is_empty() {
         moves::set_table(writer, table, changes);
         return Ok(());

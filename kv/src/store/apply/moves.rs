@@ -27,19 +27,15 @@ use super::{
     response::Response,
 };
 use crate::{
-    engine::{Engine, Family, Row, Rows},
+    engine::{Engine, Family, Rows},
     format::{layout, record::RecordRef},
-    moved::{Moved, has_key_within},
+    moved::{Moved, has_key_within, next_of_copy},
     read::leases::LeaseChange,
     store::writer::Writer,
 };
 
 /// Maximum length of the endpoints that errors name.
 const DESTINATION_BYTES_MAX: usize = 1024;
-/// Limits of one step of a removal, during which other writes wait. All members must delete the same keys, so these are
-/// part of the data format.
-const REMOVAL_KEYS_MAX: usize = 500;
-const REMOVAL_BYTES_MAX: usize = 2 << 20;
 
 const NOT_CLOSED: Error = Error::FailedPrecondition("dipper: this move has not begun, or was abandoned");
 
@@ -159,7 +155,7 @@ fn remove_copy<E: Engine>(
     if moved.removed_at > 0 {
         return Ok(());
     }
-    let (rows, is_last) = next_rows(writer, moved);
+    let (rows, is_last) = next_of_copy(writer, moved);
     let mut leases = BTreeSet::new();
     for (key, row) in &rows {
         leases.insert(RecordRef::read(row).lease);
@@ -178,26 +174,6 @@ fn remove_copy<E: Engine>(
         moved.removed_at = writer.revision();
     }
     Ok(())
-}
-
-/// Returns the rows that the next step of a removal deletes, and whether they are the last. The scan starts after the
-/// earlier steps, because the engine would have to skip their tombstones.
-fn next_rows(rows: &impl Rows, moved: &PrefixMove) -> (Vec<Row>, bool) {
-    let (mut found, mut bytes) = (Vec::new(), 0);
-    for range in Prefixes::from(&moved.prefixes[..]).ranges() {
-        let (from, end) = (range.from().max(&moved.removed_to), range.to());
-        if end.as_ref().is_some_and(|end| end <= from) {
-            continue;
-        }
-        for (key, row) in rows.scan(Family::Cur, from, end.as_deref()) {
-            if found.len() == REMOVAL_KEYS_MAX || bytes >= REMOVAL_BYTES_MAX {
-                return (found, false);
-            }
-            bytes += key.len() + RecordRef::read(&row).value.len();
-            found.push((Bytes::copy_from_slice(&key), row));
-        }
-    }
-    (found, true)
 }
 
 /// Lowers the compacted revision over revisions without events. A snapshot has no history, so a watch of a quiet prefix

@@ -277,6 +277,8 @@ fn old_copy_is_removed_in_bounded_steps_and_never_read() {
             refused.text().contains("moved to the cluster at http://new:2379"),
             "{refused}"
         );
+        let bytes = store.view().delete_bytes(&kv::Deletion::OldCopy(moved.id));
+        assert_eq!(bytes / removed as u64 / 100, 1, "{bytes} bytes for {removed} keys");
         let response = take(&mut store, move_step::Step::RemoveCopy(moved.clone())).unwrap();
         assert!(matches!(response, Response::MoveStep { removed_keys, .. } if removed_keys == removed));
         assert_eq!(store.view().leases_total(), leases);
@@ -289,4 +291,26 @@ fn old_copy_is_removed_in_bounded_steps_and_never_read() {
             .range(&read(&KeyRange::Key("out".into()), closed_at))
             .is_ok()
     );
+}
+
+#[test]
+fn standby_replays_a_move_only_once_all_its_members_can() {
+    let (mut source, moved) = source_with(1);
+    take(&mut source, move_step::Step::Close(moved)).unwrap();
+    let entries = source
+        .view()
+        .changes_after(&Place { revision: 1, index: 0 }, usize::MAX)
+        .unwrap();
+    for version in [proto::MOVES_FROM - 1, proto::MOVES_FROM] {
+        let mut standby = Store::open(MemoryEngine::new(), StoreOptions::default());
+        standby.bootstrap(Membership {
+            version,
+            follows: true,
+            ..Membership::default()
+        });
+        let (entries, ends) = (entries.clone(), false);
+        let is_replayed = apply(&mut standby, Op::Follow(Follow { entries, ends })).is_ok();
+        assert_eq!(is_replayed, version == proto::MOVES_FROM);
+        assert_eq!(standby.view().moved() == source.view().moved(), is_replayed);
+    }
 }

@@ -10,19 +10,27 @@ use dipper_client::{
 use proto::Prefixes;
 
 use super::{
-    super::feed::{changes, revision},
+    super::{
+        feed::{changes, revision},
+        progress::Progress,
+    },
     status, take_step,
 };
 
 /// Number of revisions that the first step of the search reads. Each further step reads twice as many.
 const FIRST_STEP: i64 = 16;
 
+/// Searches the source backwards from the start of the destination's history, and extends that as far as it can.
 pub async fn extend_history(source: &Client, destination: &Client, prefixes: &Prefixes) -> Result<(), Error> {
     let none = Prefixes::default();
     let compacted = status(destination, &none).await?.compact_revision;
     let mut oldest = status(source, &none).await?.compact_revision.max(1);
     let (mut from, mut step) = (compacted + 1, FIRST_STEP);
+    let mut progress = Progress::new();
     while from > oldest {
+        progress.report(format!(
+            "looking for the last change of {prefixes} before revision {from}"
+        ));
         let first = oldest.max(from - step);
         match last_change(source, prefixes, (first, from - 1)).await {
             Ok(None) => (from, step) = (first, 2 * step),
