@@ -99,35 +99,60 @@ func (c *controlPlane) start(ctx context.Context) error {
 }
 
 func (c *controlPlane) startAPI(ctx context.Context) error {
+	api, err := c.launchAPI("kube-apiserver", c.port)
+	if err != nil {
+		return err
+	}
+	c.api = api
+	return c.awaitAPI(ctx, api, c.port)
+}
+
+// launchAPI starts an API server without waiting for it.
+func (c *controlPlane) launchAPI(name string, port int, flags ...string) (*process, error) {
 	store := c.store.ca
-	api, err := start(c.directory, "kube-apiserver", filepath.Join(c.binaries, "kube-apiserver"),
+	return start(c.directory, name, filepath.Join(c.binaries, "kube-apiserver"), append(flags,
 		"--etcd-servers="+strings.Join(c.store.urls(), ","),
 		"--etcd-cafile="+store.path("ca.crt"), "--etcd-certfile="+store.path("client.crt"), "--etcd-keyfile="+store.path("client.key"),
-		"--bind-address=127.0.0.1", fmt.Sprintf("--secure-port=%d", c.port),
+		"--bind-address=127.0.0.1", fmt.Sprintf("--secure-port=%d", port),
 		// Kubernetes wants an address that others could reach. This one is for documentation, and nobody is there.
 		"--advertise-address=192.0.2.1",
 		"--tls-cert-file="+c.ca.path("api.crt"), "--tls-private-key-file="+c.ca.path("api.key"),
 		"--client-ca-file="+c.ca.path("ca.crt"), "--authorization-mode=Node,RBAC",
 		"--service-account-issuer=https://kubernetes.default.svc",
 		"--service-account-key-file="+c.ca.path("api.crt"), "--service-account-signing-key-file="+c.ca.path("api.key"),
-		"--service-cluster-ip-range=10.0.0.0/16")
+		"--service-cluster-ip-range=10.0.0.0/16")...)
+}
+
+// awaitAPI waits until the API server on `port` is ready.
+func (c *controlPlane) awaitAPI(ctx context.Context, api *process, port int) error {
+	config := rest.CopyConfig(c.config)
+	config.Host = fmt.Sprintf("https://127.0.0.1:%d", port)
+	client, err := kubernetes.NewForConfig(config)
 	if err != nil {
 		return err
 	}
-	c.api = api
-	return await(ctx, 2*time.Minute, "the API server is ready", func(ctx context.Context) (bool, error) {
+	err = await(ctx, 2*time.Minute, api.name+" is ready", func(ctx context.Context) (bool, error) {
 		if !api.runs() {
 			return false, api.died()
 		}
-		_, err := c.client.Discovery().RESTClient().Get().AbsPath("/readyz").DoRaw(ctx)
+		_, err := client.Discovery().RESTClient().Get().AbsPath("/readyz").DoRaw(ctx)
 		return err == nil, nil
 	})
+	if err != nil && api.runs() {
+		err = fmt.Errorf("%w; its log ends with:\n%s", err, api.tail())
+	}
+	return err
 }
 
 func (c *controlPlane) startOthers() error {
 	if err := c.startNodes(); err != nil {
 		return err
 	}
+	return c.startControllers()
+}
+
+// startControllers starts the controller manager and the scheduler. Each exits if it cannot renew its leader lease.
+func (c *controlPlane) startControllers() error {
 	others := map[string][]string{
 		"kube-controller-manager": {
 			"--kubeconfig=" + c.kubeconfig("kube-controller-manager"), "--use-service-account-credentials",
@@ -170,7 +195,7 @@ func (c *controlPlane) startNodes() error {
 // check fails if a part of the control plane has ended.
 func (c *controlPlane) check() error {
 	for _, process := range append([]*process{c.api, c.kwok}, c.others...) {
-		if !process.runs() {
+		if process != nil && !process.runs() {
 			return process.died()
 		}
 	}

@@ -3,6 +3,7 @@
 //	kubernetes up    starts one that kubectl can use, until Ctrl-C
 //	kubernetes test  lets people use it while the store is hurt, and compares what it says; prints a table
 //	kubernetes move  takes it from etcd to Dipper and back while it is used
+//	kubernetes split moves pods, leases and events to their own clusters under two API servers
 //	kubernetes undo  deletes a namespace, compacts, and restores it with `dipperctl undo`
 //	kubernetes decode  compares `dipperctl get --decode` with kubectl
 //	kubernetes fill  starts an API server on many large pods, over members with a memory limit
@@ -52,7 +53,7 @@ func main() {
 
 func run(ctx context.Context, arguments []string) error {
 	if len(arguments) == 0 {
-		return errors.New("wanted a command: up, test, move, undo, decode or fill")
+		return errors.New("wanted a command: up, test, move, split, undo, decode or fill")
 	}
 	var over stores
 	flags := flag.NewFlagSet(arguments[0], flag.ContinueOnError)
@@ -75,6 +76,8 @@ func run(ctx context.Context, arguments []string) error {
 		return test(ctx, over, *binaries, *nodes, *pods)
 	case "move":
 		return move(ctx, over, *binaries, *nodes, *pods)
+	case "split":
+		return split(ctx, over[0], *binaries, *pods)
 	case "undo":
 		return undo(ctx, over[0], *binaries, *nodes)
 	case "decode":

@@ -89,13 +89,9 @@ func (s *store) moveTo(ctx context.Context, programs programs, dipperctl string,
 	if err := next.restore(ctx, filepath.Join(s.directory, moveSnapshot), restoreFlags...); err != nil {
 		return err
 	}
-	arguments := []string{"move", "--endpoints=" + strings.Join(s.urls(), ","), strings.Join(next.urls(), ",")}
-	for flag, file := range map[string]string{"cacert": "ca.crt", "cert": "client.crt", "key": "client.key"} {
-		arguments = append(arguments, "--"+flag+"="+s.ca.path(file), "--dest-"+flag+"="+s.ca.path(file))
-	}
 	ctx, cancel := context.WithTimeout(ctx, stepWithin)
 	defer cancel()
-	command := exec.CommandContext(ctx, dipperctl, arguments...)
+	command := exec.CommandContext(ctx, dipperctl, s.argumentsTo("move", next)...)
 	command.Stdout, command.Stderr = os.Stdout, os.Stderr
 	if err := command.Run(); err != nil {
 		return fmt.Errorf("dipperctl move: %w", err)
@@ -107,4 +103,13 @@ func (s *store) moveTo(ctx context.Context, programs programs, dipperctl string,
 	}
 	*s, *next = *next, *s
 	return s.startAll(ctx)
+}
+
+// argumentsTo returns the arguments of `dipperctl follow` or `move` from this store to one with the same CA.
+func (s *store) argumentsTo(command string, destination *store) []string {
+	arguments := []string{command, "--endpoints=" + strings.Join(s.urls(), ","), strings.Join(destination.urls(), ",")}
+	for flag, file := range map[string]string{"cacert": "ca.crt", "cert": "client.crt", "key": "client.key"} {
+		arguments = append(arguments, "--"+flag+"="+s.ca.path(file), "--dest-"+flag+"="+s.ca.path(file))
+	}
+	return arguments
 }

@@ -232,6 +232,6 @@ func versions(list *metav1.PartialObjectMetadataList) (map[string]uint64, error)
 }
 
 // nameOf tells an object from one of the same name that came later.
-func nameOf(object *metav1.PartialObjectMetadata) string {
-	return fmt.Sprintf("%s/%s (%s)", object.Namespace, object.Name, object.UID)
+func nameOf(object metav1.Object) string {
+	return fmt.Sprintf("%s/%s (%s)", object.GetNamespace(), object.GetName(), object.GetUID())
 }

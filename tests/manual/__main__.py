@@ -6,7 +6,7 @@ from pathlib import Path
 
 from lib.common import Failure, log
 
-from . import backup, deploy, move
+from . import backup, deploy, move, split
 from .cluster import Cluster
 from .hosts import Host, prepare
 from .page import PAGES
@@ -56,8 +56,15 @@ def follow_pages(first: Cluster, second: Cluster) -> None:
     move.migrate_with_downtime(first)
     backup.restore(first, "of-etcd")
 
-    log("open a standby, and replace one of its members")
+    log("open a standby")
     move.follow_archive(second, first)
+
+    log("move a prefix to the second cluster, and restore both")
+    split.follow(first, second)
+    split.switch(first, second)
+    split.back_up_and_restore(first, second)
+
+    log("replace a member manually")
     deploy.replace_manually(first, second.hosts[0])
 
 

@@ -60,4 +60,6 @@ RECOVER = Page(
     ],
 )
 MOVE = Page("migrate")
-PAGES = DEPLOY, MEMBERSHIP, BACKUP, RECOVER, MOVE
+# tests/kubernetes passes the API servers' flag.
+SPLIT = Page("split", left_out=["Prepare an API server"])
+PAGES = DEPLOY, MEMBERSHIP, BACKUP, RECOVER, MOVE, SPLIT
