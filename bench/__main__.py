@@ -11,7 +11,7 @@ from cluster import Cluster, Null, disk_syncs_per_second, wait_idle
 from report import markdown, side_by_side, svg, threads, with_clients, with_lag_verdict, without_undersampled
 from load import PUT, Bench
 from rows import ROWS, Row
-import kubernetes, large, latency
+import kubernetes, latency
 
 BUSY_MAX = 0.10
 KEYS = 20_000
@@ -83,7 +83,7 @@ def trust(options, systems):
 
 def measure(options, row, name, binary):
     """One round: the result, and what speaks against it."""
-    cluster = Null(binary) if name == "limit" else Cluster(binary, row.flags or options.flags, options.members, row.scheme)
+    cluster = Null(binary) if name == "limit" else Cluster(binary, row.flags, scheme=row.scheme)
     try:
         # What a start brings with it is over then, too.
         share = wait_idle()
@@ -113,7 +113,6 @@ def arguments():
     parser.add_argument("--seconds", type=int, default=5, help="of load in each round")
     parser.add_argument("--rows", help="only these, by name: " + ", ".join(row.name for row in ROWS))
     parser.add_argument("--quick", action="store_true", help="fewer rows, two rounds of 3 s and one of each pod row: 12 minutes")
-    parser.add_argument("--large", type=float, metavar="GB", help="the large rows, on one member, with so much data")
     parser.add_argument("--svg", help="where the picture goes")
     parser.add_argument("--steady-seconds", type=int, help="duration of the pod rows (45) and of renew-2k and renew-10k (30)")
     parser.add_argument("--baseline", metavar="PATH", help="another dipper binary to measure in the same run")
@@ -129,9 +128,7 @@ def arguments():
         parser.error(f"--baseline: {options.baseline} is not an executable file")
     if min(options.rates) < 1:
         parser.error("--rates must be at least 1")
-    if options.large is not None and not 0 < options.large <= 50:
-        parser.error("--large must be above 0 and at most 50, to fit the members' quota")
-    rows = large.rows(options.large) if options.large else ROWS
+    rows = ROWS
     if options.rows:
         wanted = options.rows.split(",")
         unknown = set(wanted) - {row.name for row in rows}
@@ -143,9 +140,6 @@ def arguments():
     if options.quick:
         options.rounds, options.seconds = 2, 3
         rows = [row._replace(rounds=1) if row.steady else row for row in rows]
-    options.members, options.flags = 3, ()
-    if options.large:
-        options.rounds, options.members, options.flags = 1, 1, large.FLAGS
     if options.latency:
         rows = [Row("latency", "renewals at rising rates", kubernetes.renew_sweep(options.rates), {})]
     return options, rows

@@ -10,8 +10,6 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-const physicalTimeout = 10 * time.Minute
-
 // startCompactor compacts at each interval, to the revision of the previous tick. The returned function stops that and
 // compacts to the current revision, so that the run pays for removing all the history that it wrote.
 func startCompactor(kv clientv3.KV, interval time.Duration) (finish func() error) {
@@ -37,28 +35,6 @@ func startCompactor(kv clientv3.KV, interval time.Duration) (finish func() error
 	return func() error {
 		close(stop)
 		return <-result
-	}
-}
-
-// startPhysicalCompaction compacts the whole history. The returned function waits until the member has removed it, and
-// returns how long that took.
-func startPhysicalCompaction(kv clientv3.KV) (finish func() (time.Duration, error)) {
-	var elapsed time.Duration
-	result := make(chan error, 1)
-	go func() {
-		start := time.Now()
-		revision, err := compact(kv, 0)
-		if err == nil {
-			ctx, cancel := context.WithTimeout(context.Background(), physicalTimeout)
-			defer cancel()
-			_, err = kv.Compact(ctx, revision, clientv3.WithCompactPhysical())
-		}
-		elapsed = time.Since(start)
-		result <- err
-	}()
-	return func() (time.Duration, error) {
-		err := <-result
-		return elapsed, err
 	}
 }
 

@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	usage = "usage: bench-clientv3 fill|lifecycle|list|put|range|renew --endpoints URLS [flags], or bench-clientv3 dump --dir DIR [flags]"
+	usage = "usage: bench-clientv3 fill|lifecycle|list|put|range|renew|steady --endpoints URLS [flags], or bench-clientv3 dump --dir DIR [flags]"
 	// Time limit of connecting, and of the requests and events outstanding after the run.
 	timeout = 10 * time.Second
 	// Time limit of a fill transaction, a page or a compaction.
@@ -39,7 +39,8 @@ type settings struct {
 	clients, conns, watchers             uint
 	rate, keySize, valSize, keySpaceSize uint
 	duration, compactInterval            time.Duration
-	timeline, compactOnce, prevKV        bool
+	fillKeys, fillClients                uint
+	timeline, prevKV                     bool
 }
 
 func main() {
@@ -79,7 +80,8 @@ func parseSettings(args []string) (*settings, error) {
 	flags.StringVar(&s.values, "values", "random", "random, pods or encrypted-pods; pods set their own keys and sizes")
 	flags.Uint64Var(&s.seed, "seed", 1, "seed of the pods")
 	compactSeconds := flags.Uint("compact-seconds", 0, "interval of compactions (0: none)")
-	flags.BoolVar(&s.compactOnce, "compact-once", false, "start a physical compaction with the load, and report its duration")
+	flags.UintVar(&s.fillKeys, "fill-keys", 100, "maximum number of keys in a transaction of fill")
+	flags.UintVar(&s.fillClients, "fill-clients", 4, "number of concurrent transactions of fill")
 	flags.StringVar(&s.directory, "dir", "", "directory to which dump writes --key-space-size values")
 	flags.UintVar(&s.versions, "versions", 10, "number of successive versions of one value that dump writes")
 	flags.BoolVar(&s.timeline, "timeline", false, "print the responses and maximum latency of each 100 ms to stderr")
@@ -97,7 +99,7 @@ func parseSettings(args []string) (*settings, error) {
 		s.keyPrefix, s.valSize = podPrefix, podBytesMax
 	}
 	isDump := s.workload == "dump" && s.directory != ""
-	isLoad := slices.Contains([]string{"fill", "lifecycle", "list", "put", "range", "renew"}, s.workload) && len(s.endpoints) > 0
+	isLoad := slices.Contains([]string{"fill", "lifecycle", "list", "put", "range", "renew", "steady"}, s.workload) && len(s.endpoints) > 0
 	switch {
 	case !isDump && !isLoad, flags.NArg() > 0:
 		return nil, errors.New(usage)
@@ -105,10 +107,10 @@ func parseSettings(args []string) (*settings, error) {
 		return nil, errors.New("--values must be random, pods or encrypted-pods")
 	case s.values != "random" && s.keySpaceSize > podsMax:
 		return nil, fmt.Errorf("--key-space-size must be at most %d for pods", podsMax)
-	case min(s.clients, s.conns, s.keySpaceSize, *seconds) == 0:
-		return nil, errors.New("--clients, --conns, --key-space-size and --seconds must be at least 1")
-	case s.compactOnce && s.compactInterval > 0:
-		return nil, errors.New("pass only one of --compact-once and --compact-seconds")
+	case min(s.clients, s.conns, s.fillKeys, s.fillClients, s.keySpaceSize, *seconds) == 0:
+		return nil, errors.New("--clients, --conns, --fill-keys, --fill-clients, --key-space-size and --seconds must be at least 1")
+	case s.workload == "steady" && s.rate == 0:
+		return nil, errors.New("the workload steady needs --rate")
 	case s.watchers > 0 && !slices.Contains([]string{"lifecycle", "put", "renew"}, s.workload):
 		return nil, errors.New("--watchers needs the workload lifecycle, put or renew")
 	}
@@ -120,6 +122,9 @@ func run(s *settings) error {
 	if s.workload == "dump" {
 		return data.dump()
 	}
+	if s.workload == "steady" {
+		return data.steady()
+	}
 	conns, err := connect(s.endpoints, min(s.conns, s.clients))
 	if err != nil {
 		return err
@@ -127,7 +132,7 @@ func run(s *settings) error {
 	var op operation
 	switch s.workload {
 	case "fill":
-		return data.fill(conns[0])
+		return data.fill(conns)
 	case "list":
 		return data.list(conns[0])
 	case "lifecycle":
@@ -153,10 +158,6 @@ func run(s *settings) error {
 	if s.compactInterval > 0 {
 		finishCompactions = startCompactor(conns[0], s.compactInterval)
 	}
-	var finishPhysical func() (time.Duration, error)
-	if s.compactOnce {
-		finishPhysical = startPhysicalCompaction(conns[0])
-	}
 	fmt.Fprintf(os.Stderr, "measured phase begins: %.0f s, pids %s\n", s.duration.Seconds(), strings.Join(s.serverPIDs, ","))
 	results := generate(s, conns, op)
 	report := results.report(s)
@@ -169,13 +170,6 @@ func run(s *settings) error {
 		monitor.awaitIdle()
 	}
 	report["errors"] = results.errors
-	if finishPhysical != nil {
-		elapsed, err := finishPhysical()
-		if err != nil {
-			return fmt.Errorf("the compaction failed: %w", err)
-		}
-		report["compacted_s"] = round(elapsed.Seconds())
-	}
 	if err := monitor.finish(report, results.operations); err != nil {
 		return err
 	}

@@ -24,10 +24,9 @@ const (
 	keyStride = 2_654_435_761
 	// Values are slices of a random pool, which is large enough that block compression finds few repeats.
 	valuePoolBytes = 4 << 20
-	// Limits of a fill transaction, below etcd's defaults of 128 operations and 1.5 MiB.
-	fillKeysMax  = 100
+	// Maximum size of a fill transaction, below etcd's default limit of 1.5 MiB.
 	fillBytesMax = 1 << 20
-	fillClients  = 4
+	fillAttempts = 5
 	// Keys per page, as in the list that fills an API server's watch cache.
 	pageKeys         = 10_000
 	progressInterval = 10 * time.Second
@@ -42,7 +41,7 @@ type dataset struct {
 	watches   *watches
 	// The source of keys and values, unless --values is random.
 	pods *pods
-	// The mod revision of each key, or 0 if the key does not exist. Only renew uses it.
+	// The mod revision of each key, or 0 if the key does not exist. Only update uses it.
 	revisions []atomic.Int64
 }
 
@@ -72,8 +71,16 @@ func (d *dataset) get(ctx context.Context, kv clientv3.KV, _ uint) error {
 	return err
 }
 
-// renew updates a key with the transaction of a Kubernetes API server, and retries after a conflict.
 func (d *dataset) renew(ctx context.Context, kv clientv3.KV, number uint) error {
+	revision, err := d.update(ctx, kv, number)
+	if err == nil {
+		d.watches.expect(revision)
+	}
+	return err
+}
+
+// update writes a key with the transaction of a Kubernetes API server, retries after a conflict, and returns the revision.
+func (d *dataset) update(ctx context.Context, kv clientv3.KV, number uint) (int64, error) {
 	index := d.scatter(number)
 	key, revision := d.key(index), d.revisions[index].Load()
 	for {
@@ -83,12 +90,11 @@ func (d *dataset) renew(ctx context.Context, kv clientv3.KV, number uint) error 
 			Else(clientv3.OpGet(key)).
 			Commit()
 		if err != nil {
-			return err
+			return 0, err
 		}
 		if response.Succeeded {
 			d.revisions[index].Store(response.Header.Revision)
-			d.watches.expect(response.Header.Revision)
-			return nil
+			return response.Header.Revision, nil
 		}
 		revision = 0
 		if found := response.Responses[0].GetResponseRange().Kvs; len(found) > 0 {
@@ -177,29 +183,42 @@ func (d *dataset) scan(kv clientv3.KV, visit func(key []byte, modRevision int64)
 	}
 }
 
-// fill writes every key once, in batches, in the order in which renew visits them.
-func (d *dataset) fill(kv clientv3.KV) error {
-	batch := max(1, min(fillKeysMax, fillBytesMax/(uint(len(d.key(0)))+d.valSize)))
+// fill writes every key once, in batches, in the order in which renew visits them. Each client rotates through the
+// connections, so that no member lags far enough to need a snapshot.
+func (d *dataset) fill(conns []*clientv3.Client) error {
+	batch := max(1, min(d.fillKeys, fillBytesMax/(uint(len(d.key(0)))+d.valSize)))
 	progress := newProgress("wrote", d.keySpaceSize)
-	var failures [fillClients]error
+	failures := make([]error, d.fillClients)
 	var clients sync.WaitGroup
-	for client := range uint(fillClients) {
+	for client := range d.fillClients {
 		clients.Go(func() {
-			for first := client * batch; first < d.keySpaceSize && failures[client] == nil; first += fillClients * batch {
+			for first := client * batch; first < d.keySpaceSize && failures[client] == nil; first += d.fillClients * batch {
 				puts := make([]clientv3.Op, min(batch, d.keySpaceSize-first))
 				for i := range puts {
 					index := d.scatter(first + uint(i))
 					puts[i] = clientv3.OpPut(d.key(index), d.value(index, 0))
 				}
-				ctx, cancel := context.WithTimeout(context.Background(), bulkTimeout)
-				_, failures[client] = kv.Txn(ctx).Then(puts...).Commit()
-				cancel()
+				conn := conns[(client+first/batch/d.fillClients)%uint(len(conns))]
+				failures[client] = commit(conn, puts)
 				progress(uint(len(puts)))
 			}
 		})
 	}
 	clients.Wait()
-	return errors.Join(failures[:]...)
+	return errors.Join(failures...)
+}
+
+// commit writes one batch of fill. It retries a timeout, because a large store may stall while it loads at full speed.
+func commit(kv clientv3.KV, puts []clientv3.Op) error {
+	for attempt := 1; ; attempt++ {
+		ctx, cancel := context.WithTimeout(context.Background(), bulkTimeout)
+		_, err := kv.Txn(ctx).Then(puts...).Commit()
+		cancel()
+		if err == nil || !strings.Contains(err.Error(), "request timed out") || attempt == fillAttempts {
+			return err
+		}
+		fmt.Fprintf(os.Stderr, "retrying a batch: %v\n", err)
+	}
 }
 
 // newProgress returns a function that counts keys, and prints the count once per progressInterval.
