@@ -106,6 +106,19 @@ fn member_notifies_systemd_when_ready_and_when_stopping() {
     }
 }
 
+#[test]
+fn systemd_stop_timeout_is_extended_by_the_drain_delay() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("notify");
+    let systemd = NotifySocket(UnixDatagram::bind(&path).unwrap());
+    let mut cluster = cluster(1, path.to_str().unwrap(), &[("ETCD_DRAIN_DELAY", "1s".to_owned())]);
+    cluster.restart(0);
+    systemd.wait_for("READY=1", SOON).unwrap();
+    assert!(cluster.stop(0, SOON).success());
+    assert!(systemd.wait_for("EXTEND_TIMEOUT_USEC=11000000\n", SOON).is_some());
+    assert!(systemd.wait_for("STOPPING=1", SOON).is_some());
+}
+
 /// Scripts list or promote a new member as soon as its log or systemd says that it is ready.
 #[test]
 fn member_publishes_its_client_urls_before_it_reports_ready() {

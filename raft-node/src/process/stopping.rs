@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api::lifecycle::DrainDelay;
 use host::{
     MemberId, StartError,
     data_dir::{Held, UnusedDir},
@@ -60,7 +61,7 @@ impl Stopper<'_> {
     /// Lets the member run until it ends, and stops it.
     pub async fn run(mut self, running: Running) -> Outcome {
         let first = tokio::select! {
-            () = stop_requested(&running, &mut self.signals) => End::Signal,
+            () = stop_requested(&running, &mut self.signals, self.config.drain_delay, &self.supervisor) => End::Signal,
             end = running.until_end() => end,
             never = self.supervisor.follow(&running, self.config.election_timeout) => match never {},
         };
@@ -142,7 +143,7 @@ impl Stopper<'_> {
     }
 
     /// Stops the member without draining, even if a thread is hung.
-    async fn halt(mut self, running: Running, end: &End, plan: &Plan) -> Outcome {
+    async fn halt(self, running: Running, end: &End, plan: &Plan) -> Outcome {
         let member = running.member();
         if plan.then == Then::Fail {
             self.supervisor.stopping();
@@ -231,8 +232,11 @@ impl Stopper<'_> {
 }
 
 /// Resolves after a stop signal, once load balancers have noticed. A second signal skips that wait.
-async fn stop_requested(running: &Running, signals: &mut StopSignals) {
+async fn stop_requested(running: &Running, signals: &mut StopSignals, delay: DrainDelay, supervisor: &Supervisor) {
     signals.next().await;
+    if let DrainDelay::Given(delay) = delay {
+        supervisor.draining(delay);
+    }
     tokio::select! {
         biased;
         () = running.announce_stop() => {}

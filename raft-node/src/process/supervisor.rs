@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! EXTEND_TIMEOUT_USEC=...  a slow start is making progress: reading files, receiving a snapshot or applying entries
+//!                          or a stop waits for `--drain-delay`
 //! READY=1                  clients are served: when the log says "ready to serve client requests"
 //! STATUS=...               sent with most other messages, and when the leader changes: for `systemctl status`
 //! WATCHDOG=1               twice per WATCHDOG_USEC while the Raft and apply threads make progress; having no leader
@@ -41,6 +42,7 @@ use tokio::time::{Interval, interval};
 
 use crate::{
     driver::Published,
+    limits::STOP_MAX,
     node::{Progress, Running},
 };
 
@@ -63,7 +65,7 @@ pub struct Supervisor {
     /// The service manager's watchdog timeout.
     watchdog: Option<Duration>,
     /// Whether the last send failed, so that repeated failures are logged once.
-    last_send_failed: bool,
+    last_send_failed: AtomicBool,
     logger: Logger,
 }
 
@@ -85,13 +87,13 @@ impl Supervisor {
         Self {
             socket,
             watchdog: interval_us.map(Duration::from_micros),
-            last_send_failed: false,
+            last_send_failed: AtomicBool::new(false),
             logger: logger.clone(),
         }
     }
 
     /// Runs `start`, and extends the start timeout for as long as the calling thread makes progress.
-    pub fn extend_timeout_during<T>(&mut self, start: impl FnOnce() -> T) -> T {
+    pub fn extend_timeout_during<T>(&self, start: impl FnOnce() -> T) -> T {
         if self.socket.is_none() {
             return start();
         }
@@ -125,7 +127,7 @@ impl Supervisor {
 
     /// Keeps reporting the member's status and pinging the watchdog until the future is dropped. `election_timeout` is
     /// the longest that a healthy Raft thread sleeps.
-    pub async fn follow(&mut self, running: &Running, election_timeout: Duration) -> Infallible {
+    pub async fn follow(&self, running: &Running, election_timeout: Duration) -> Infallible {
         let member = running.published();
         let (mut serving, mut leader) = (member.serving.subscribe(), member.leader.subscribe());
         let half = self.watchdog.map(|watchdog| watchdog / 2);
@@ -159,58 +161,64 @@ impl Supervisor {
         }
     }
 
+    /// Extends the stop timeout, so that the member can wait for `delay` and then stop gracefully.
+    pub fn draining(&self, delay: Duration) {
+        // Twice the limit, because the process still has to flush its logs after a stop that has reached it.
+        self.extend(delay.saturating_add(2 * STOP_MAX), "Waiting for load balancers");
+    }
+
     /// Reports that the process is stopping.
-    pub fn stopping(&mut self) {
+    pub fn stopping(&self) {
         self.notify("STOPPING=1\nSTATUS=Stopping");
     }
 
     /// Reports that the member is leaving permanently and must not be restarted. As in etcd, `READY=1` is sent first,
     /// because systemd treats any exit before that message as a failure.
-    pub fn leaving(&mut self) {
+    pub fn leaving(&self) {
         self.notify("READY=1");
         self.notify("STOPPING=1\nSTATUS=Removed from the cluster");
     }
 
     /// Keeps extending systemd's timeout until the future is dropped, to give the member time to leave the cluster.
-    pub async fn wait_for_leave(&mut self) -> Infallible {
+    pub async fn wait_for_leave(&self) -> Infallible {
         let mut reports = interval(START_REPORTED_EVERY);
         loop {
             reports.tick().await;
-            self.extend("Leaving the cluster");
+            self.extend(START_TIMEOUT_EXTENSION, "Leaving the cluster");
         }
     }
 
-    fn report_starting(&mut self, is_progressing: bool, status_text: &str) {
+    fn report_starting(&self, is_progressing: bool, status_text: &str) {
         if is_progressing {
-            self.extend(status_text);
+            self.extend(START_TIMEOUT_EXTENSION, status_text);
         } else {
             self.notify(&format!("STATUS={status_text}"));
         }
     }
 
-    fn extend(&mut self, status_text: &str) {
+    fn extend(&self, timeout: Duration, status_text: &str) {
         self.notify(&format!(
             "EXTEND_TIMEOUT_USEC={}\nSTATUS={status_text}",
-            START_TIMEOUT_EXTENSION.as_micros()
+            timeout.as_micros()
         ));
     }
 
     /// Reports the status of a serving member. Every report repeats `READY=1`, in case an earlier message was lost.
-    fn report_status(&mut self, status: &Status) {
+    fn report_status(&self, status: &Status) {
         if status.raft.serving {
             self.notify(&format!("READY=1\nSTATUS=Serving clients, {}", status_text(status)));
         }
     }
 
-    fn notify(&mut self, message: &str) {
+    fn notify(&self, message: &str) {
         let Some((socket, address)) = &self.socket else { return };
         let sent = socket.send_to_addr(message.as_bytes(), address);
+        let had_failed = self.last_send_failed.swap(sent.is_err(), Ordering::Relaxed);
         if let Err(error) = &sent
-            && !self.last_send_failed
+            && !had_failed
         {
             warn!(self.logger, "cannot notify the service manager"; "message" => message, "error" => %error);
         }
-        self.last_send_failed = sent.is_err();
     }
 }
 
@@ -327,7 +335,7 @@ mod tests {
         manager.set_nonblocking(true).unwrap();
         let logger = Logger::root(slog::Discard, slog::o!());
         let variable = |name: &str| (name == "NOTIFY_SOCKET").then(|| path.clone().into_os_string());
-        let mut supervisor = Supervisor::from_variables(variable, &logger);
+        let supervisor = Supervisor::from_variables(variable, &logger);
         let heard = || {
             let mut bytes = [0; 256];
             let length = manager.recv(&mut bytes).unwrap_or(0);
