@@ -46,6 +46,7 @@ pub fn main() -> ExitCode {
             panics::abort_on_panic(&config, &ending);
             check(&config, &notes)
         }
+        Ok(Parsed::CheckWith { args, variables }) => refuse(&restart::as_service(&args, &variables)),
         Ok(Parsed::Run { config, notes }) => {
             panics::abort_on_panic(&config, &ending);
             allocator::configure(config.memory);
@@ -118,7 +119,7 @@ fn run(config: &Config, ending: Arc<Ending>, logger: &Logger) -> Outcome {
 }
 
 fn start(config: &Config, ending: Arc<Ending>, logger: &Logger) -> Result<Outcome, StartError> {
-    let mut supervisor = Supervisor::from_variables(|name| std::env::var_os(name), logger);
+    let supervisor = Supervisor::from_variables(|name| std::env::var_os(name), logger);
     info!(logger, "starting"; "version" => env!("CARGO_PKG_VERSION"), "etcd_api" => proto::ETCD_VERSION,
         "name" => &config.name, "data_dir" => %config.data_dir.display(), "memory_budget_bytes" => config.memory.bytes());
     let usable_bytes = host::memory::usable_bytes();

@@ -110,6 +110,63 @@ fn config_file_accepts_integers_with_an_exponent_as_helm_writes_them() {
 }
 
 #[test]
+fn sizes_accept_units() {
+    for (size, bytes) in [("8G", 8_000_000_000), ("8Gi", 8 << 30), ("1.5 GiB", 3 << 29)] {
+        let config = read(&format!("quota-backend-bytes: {size}\nmax-request-bytes: 2MiB\n"));
+        assert_eq!(config.quota_backend_bytes, Some(bytes));
+        assert_eq!(config.max_request_bytes, 2 << 20);
+        // Doctor compares this text between members.
+        assert_eq!(config.flags["quota-backend-bytes"], bytes.to_string());
+    }
+    assert_eq!(refused("quota-backend-bytes: 8.5\n").0, Cause::BadValue);
+    assert_eq!(refused("snapshot-count: 8k\n").0, Cause::BadValue);
+}
+
+#[test]
+fn json_strings_keep_their_escapes_and_slashes() {
+    for (content, name) in [
+        (r#"{"name":"\ud83d\udc3b\u00e4"}"#, "🐻ä"),
+        (r#"{"name": "\\ud83d\\udc3b"}"#, r"\ud83d\udc3b"),
+        (r#"{"name": "a\" // b\/"}"#, "a\" // b/"),
+        (r"{name: 'it''s // \ud83d\udc3b'}", r"it's // \ud83d\udc3b"),
+        ("{name: http://a # not // this\n}", "http://a"),
+    ] {
+        assert_eq!(read(content).name, name);
+    }
+}
+
+#[test]
+fn text_after_the_first_document_is_reported() {
+    for (content, wanted) in [
+        (
+            "---\nname: a\n---\ndata-dir: b\n---\nzone: c\n",
+            Some("4: data-dir zone"),
+        ),
+        ("---\n# header\n---\nname: a\n", Some("4: name")),
+        ("{\"name\": \"a\"}\n{\"zone\": \"b\"}\n", Some("2: ")),
+        ("  name: a\nzone: b\n", Some("2: ")),
+        ("---\nname: a\n...\n---\n# nothing\n", None),
+    ] {
+        let (_, notes) = parse(content, &[], &[]).unwrap();
+        let reported = notes.iter().find_map(|note| match note {
+            LogNote::SecondDocument { place, keys } => {
+                Some(format!("{}: {}", place.rsplit(' ').next().unwrap(), keys.join(" ")))
+            }
+            _ => None,
+        });
+        assert_eq!(reported.as_deref(), wanted, "{content:?}");
+    }
+}
+
+#[test]
+fn invisible_character_in_an_accepted_value_is_reported() {
+    let (config, notes) = parse("data-dir: a\u{a0}\n", &[], &[]).unwrap();
+    assert_eq!(config.data_dir, PathBuf::from("a\u{a0}"));
+    let is_reported = |note| matches!(note, &LogNote::Invisible { character, .. } if character.contains("no-break"));
+    assert!(notes.iter().any(is_reported), "{notes:?}");
+}
+
+#[test]
 fn unset_election_timeout_is_at_least_five_heartbeats() {
     for (content, election_ms) in [
         ("heartbeat-interval: 200\n", 1000),
@@ -179,6 +236,43 @@ fn config_file_errors_include_path_line_and_key() {
             "peer-transport-security: x\n",
             Cause::ConfigFile,
             "configuration file FILE: line 1: peer-transport-security: a map of keys and values is needed",
+        ),
+        (
+            "name: a\ndata-dir\u{a0}: b\n",
+            Cause::ConfigFile,
+            "configuration file FILE: line 2: a no-break space follows the key: replace it with a plain space",
+        ),
+        (
+            "peer-transport-security:\n  cert-file:\u{a0}b\n",
+            Cause::ConfigFile,
+            "configuration file FILE: line 2: a no-break space follows the key: replace it with a plain space",
+        ),
+        (
+            "{\n  \"name\": \"a\", // the name\n  \"data-dir\": \"b\"\n}\n",
+            Cause::ConfigFile,
+            "configuration file FILE: line 2: JSON has no comments: remove this one, or begin it with # as in YAML",
+        ),
+        (
+            "{\"name\":\u{a0}\"a\"}",
+            Cause::ConfigFile,
+            "configuration file FILE: line 1: a no-break space is outside a string: replace it with a plain space",
+        ),
+        (
+            "/* m1 */\n{}\n",
+            Cause::ConfigFile,
+            "configuration file FILE: line 1: JSON has no comments: remove this one, or begin it with # as in YAML",
+        ),
+        (
+            "name: \"a\\r\"\n",
+            Cause::BadName,
+            "\"a\\r\" cannot be a member's name (--name): it must not be empty or contain ',', '=' or a control \
+             character. There is a carriage return, as from a file with Windows line endings, in name (FILE, line 1)",
+        ),
+        (
+            "backup-to: /backups\n---\nbackup-recipients: age1x\n",
+            Cause::BadValue,
+            "invalid value for backup-recipients (FILE, line 3): a second document is ignored, so backups would not \
+             be encrypted. Set backup-recipients in the first",
         ),
         (
             "just words\n",

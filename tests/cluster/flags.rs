@@ -284,6 +284,54 @@ fn check_flag_applies_the_limit_on_open_files() {
 }
 
 #[test]
+fn check_with_an_env_file_sees_only_what_the_service_gets() {
+    let cluster = Cluster::prepare_dipper(1, &[]);
+    let member = cluster.member(0);
+    let file = cluster.directory().join("variables");
+    let run = |variables: &str, flags: &[&str]| {
+        fs::write(&file, variables).unwrap();
+        let mut command = Command::new(&member.binary);
+        command.args(&member.arguments).args(flags).arg("--env-file").arg(&file);
+        command.env("ETCD_MAX_TXN_OPS", "the caller's").output().unwrap()
+    };
+    let assert_fails = |variables, flags, code, refusal| {
+        let found = run(variables, flags);
+        assert!(
+            found.status.code() == Some(code) && text(&found.stderr).contains(refusal),
+            "{variables:?}: {found:?}"
+        );
+    };
+
+    // The service runs in the root directory.
+    let log = cluster.directory().join("a log");
+    let log = log.strip_prefix("/").unwrap().display();
+    let found = run(&format!("# Logs\r\nETCD_LOG_OUTPUTS = {log}\r\n"), &["--check"]);
+    assert!(found.status.success() && found.stderr.is_empty(), "{found:?}");
+    assert!(text(&found.stdout).contains(&format!("ok: log file: {log}\n")));
+
+    assert_fails(
+        "ETCD_MAX_TXN_OPS=0\n",
+        &["--check"],
+        1,
+        "ETCD_MAX_TXN_OPS[0] is out of bounds",
+    );
+    assert_fails(
+        "ETCD_ZONE=a # west\n",
+        &["--check"],
+        1,
+        "line 1: ETCD_ZONE: systemd keeps a trailing comment",
+    );
+    assert_fails(
+        "\nexport ETCD_ZONE=a\n",
+        &["--check"],
+        1,
+        "line 2: systemd ignores this line",
+    );
+    assert_fails("", &[], 2, "without --check");
+    assert!(!member.data_dir.exists());
+}
+
+#[test]
 fn check_and_help_succeed_if_their_reader_has_exited() {
     let cluster = Cluster::prepare_dipper(1, &[]);
     for flag in ["--check", "--help"] {

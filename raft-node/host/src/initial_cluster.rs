@@ -35,7 +35,9 @@ impl InitialMember {
 /// Rejects a name that cannot appear in `--initial-cluster`.
 pub fn check_name(name: &str) -> Result<String, StartError> {
     if name.is_empty() || name.contains([',', '=']) || name.contains(char::is_control) {
-        let text = format!("{name:?} cannot be a member's name (--name): it must not be empty or contain ',' or '='");
+        let text = format!(
+            "{name:?} cannot be a member's name (--name): it must not be empty or contain ',', '=' or a control character"
+        );
         return Err(StartError::new(Cause::BadName, text));
     }
     Ok(name.to_owned())

@@ -129,6 +129,11 @@ fn refuse_unused(
             let why = format!("the key is unknown, {outcome}. Set {flag} at the top level");
             Some(refusal(&format!("{key} ({place})"), &why))
         }
+        LogNote::SecondDocument { place, keys } => {
+            let why = format!("a second document is ignored, {outcome}. Set {flag} in the first");
+            let key = keys.iter().find(|key| is_meant(key))?;
+            Some(refusal(&format!("{key} ({place})"), &why))
+        }
         LogNote::ConfigFile { path, ignored } => {
             let why = format!("it is ignored because a configuration file is used, {outcome}. Set {flag} in {path}");
             ignored

@@ -3,7 +3,10 @@
 //! An alias shares its anchor's node instead of copying it, so a document takes at most a few times the memory of its
 //! text. Merge keys (`<<`) are resolved here. The `file` module interprets the keys.
 
-use std::{collections::BTreeMap, rc::Rc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput};
 
@@ -41,15 +44,46 @@ pub struct SyntaxError {
     pub why: String,
 }
 
-/// Parses the first document in `text`. Empty text gives an empty map.
-pub fn read(text: &str) -> Result<Part, SyntaxError> {
+/// The text that follows the first document.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Rest {
+    pub line: usize,
+    /// The top-level keys of the other documents, up to the first syntax error.
+    pub keys: Vec<String>,
+}
+
+/// Parses the first document in `text`, and describes the rest if there is any. Empty text gives an empty map.
+pub fn read(text: &str) -> Result<(Part, Option<Rest>), SyntaxError> {
+    check_colons(text)?;
     let mut reader = Reader {
         events: Parser::new_from_str(text),
         anchors: BTreeMap::new(),
         deepest: 0,
         bytes_left: EXPANSION_MAX * text.len(),
     };
-    reader.document().map_err(|broken| explained(text, broken))
+    let first = reader.document().map_err(|broken| explained(text, broken))?;
+    let first = first.unwrap_or_else(|| Part {
+        node: Rc::new(Node::Map(Vec::new())),
+        line: 1,
+    });
+    Ok((first, reader.rest()))
+}
+
+/// Fails if a no-break space is next to the colon after a key. YAML would take it for a part of the key, or see no key.
+fn check_colons(text: &str) -> Result<(), SyntaxError> {
+    let is_in_key = |letter: char| letter.is_ascii_alphanumeric() || "-_\"' \t\u{a0}".contains(letter);
+    let has_space = |(key, value): (&str, &str)| {
+        let is_before = key.trim_end_matches([' ', '"', '\'']).ends_with('\u{a0}');
+        key.chars().all(is_in_key) && (is_before || value.starts_with('\u{a0}'))
+    };
+    let mut lines = text.lines();
+    match lines.position(|line| line.split_once(':').is_some_and(has_space)) {
+        Some(before) => Err(SyntaxError {
+            line: before + 1,
+            why: "a no-break space follows the key: replace it with a plain space".to_owned(),
+        }),
+        None => Ok(()),
+    }
 }
 
 struct Reader<'a> {
@@ -70,17 +104,38 @@ struct Entry {
 }
 
 impl<'a> Reader<'a> {
-    fn document(&mut self) -> Result<Part, SyntaxError> {
+    /// Reads the next document, if there is one.
+    fn document(&mut self) -> Result<Option<Part>, SyntaxError> {
         loop {
             match self.next()? {
-                (Event::StreamStart | Event::DocumentStart(_), _) => {}
-                (Event::StreamEnd, line) => {
-                    let node = Rc::new(Node::Map(Vec::new()));
-                    return Ok(Part { node, line });
-                }
-                (event, line) => return self.part(event, line, 0),
+                (Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd, _) => {}
+                (Event::StreamEnd, _) => return Ok(None),
+                (event, line) => return self.part(event, line, 0).map(Some),
             }
         }
+    }
+
+    /// Reads the remaining documents. Returns `None` if all are empty.
+    fn rest(&mut self) -> Option<Rest> {
+        let mut first_line = None;
+        let mut keys = BTreeSet::new();
+        while let Some(document) = self.document().transpose() {
+            let part = match document {
+                Ok(part) => part,
+                Err(broken) => {
+                    first_line.get_or_insert(broken.line);
+                    break;
+                }
+            };
+            match &*part.node {
+                Node::Scalar { text, .. } if text.is_empty() || text == "~" => continue,
+                Node::Map(entries) => keys.extend(entries.iter().map(|(key, _)| key.clone())),
+                Node::Scalar { .. } | Node::List(_) => {}
+            }
+            first_line.get_or_insert(part.line);
+        }
+        let keys = keys.into_iter().collect();
+        first_line.map(|line| Rest { line, keys })
     }
 
     fn next(&mut self) -> Result<(Event<'a>, usize), SyntaxError> {
@@ -271,7 +326,11 @@ mod tests {
             ("a: 1\n<<: [{a: 2}, {a: 3, b: 3}]\n", "{b: 3@2, a: 2@2}"),
             ("a: 1   \nb: 2\t\n", "{a: 1@1, b: 2@2}"),
         ] {
-            assert_eq!(read(text).map(|part| shown(&part)), Ok(wanted.to_owned()), "{text:?}");
+            assert_eq!(
+                read(text).map(|(part, _)| shown(&part)),
+                Ok(wanted.to_owned()),
+                "{text:?}"
+            );
         }
     }
 
@@ -308,7 +367,7 @@ mod tests {
             format!("a{level}: &a{level} [{aliases}]\n")
         };
         let text = "a0: &a0 x\n".to_owned() + &(1..=10).map(level).collect::<String>();
-        assert!(matches!(&*read(&text).unwrap().node, Node::Map(entries) if entries.len() == 11));
+        assert!(matches!(&*read(&text).unwrap().0.node, Node::Map(entries) if entries.len() == 11));
     }
 
     #[test]

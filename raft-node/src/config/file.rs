@@ -18,6 +18,7 @@ use super::{
     LogNote,
     document::{self, EXPANSION_MAX, Node, Part, TOO_MANY_ALIASES},
     given::{FlagMap, Value},
+    json,
     nearest::nearest,
     table::{FLAGS, Flag, Kind},
     text, values,
@@ -78,7 +79,8 @@ pub fn read(path: &Path) -> Result<FromFile, StartError> {
     let shown = path.display().to_string();
     let refused = |why: String| StartError::new(Cause::ConfigFile, format!("configuration file {shown}: {why}"));
     let text = text::read(path).map_err(refused)?;
-    let whole = document::read(&text).map_err(|broken| refused(format!("line {}: {}", broken.line, broken.why)))?;
+    let parsed = json::as_yaml(&text).and_then(|yaml| document::read(&yaml));
+    let (whole, rest) = parsed.map_err(|broken| refused(format!("line {}: {}", broken.line, broken.why)))?;
     let mut reader = Reader {
         path: &shown,
         given: FromFile::default(),
@@ -90,6 +92,11 @@ pub fn read(path: &Path) -> Result<FromFile, StartError> {
         _ => return Err(refused("it contains no 'flag: value' entries".to_owned())),
     }
     reader.advertise_as_etcd();
+    // Reading the rest instead could give an existing member another data directory.
+    reader.given.notes.extend(rest.map(|rest| LogNote::SecondDocument {
+        place: format!("{shown}, line {}", rest.line),
+        keys: rest.keys,
+    }));
     Ok(reader.given)
 }
 

@@ -6,7 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsString,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use clap::{
@@ -27,6 +27,7 @@ use super::{
 pub enum ParsedArgs {
     Run { values: FlagMap, notes: Vec<LogNote> },
     Check { values: FlagMap, notes: Vec<LogNote> },
+    CheckWith { args: Vec<String>, env_file: PathBuf },
     Help(String),
     Version,
 }
@@ -45,6 +46,17 @@ pub fn read(
         return Ok(ParsedArgs::Version);
     }
     let mut given = on_command_line(&matches);
+    if let Some(path) = matches.get_one::<String>("env-file") {
+        if !matches.get_flag("check") {
+            let text = "unexpected argument '--env-file' without --check: a member takes its variables from the \
+                        service manager";
+            return Err(StartError::new(Cause::UnknownArgument, text));
+        }
+        let flags = given.iter().map(|(name, value)| format!("--{name}={}", value.text));
+        let args = flags.chain(["--check".to_owned()]).collect();
+        let env_file = PathBuf::from(path);
+        return Ok(ParsedArgs::CheckWith { args, env_file });
+    }
     // `DIPPER_BACKUP_*` and `etcd_backup_*` set nothing, but `backup` must see such mistakes.
     let is_setting = |name: &str| {
         let upper = name.to_ascii_uppercase();
@@ -159,6 +171,12 @@ fn command() -> Command {
                 .long("check")
                 .action(ArgAction::SetTrue)
                 .help("Run the startup checks without changing anything, and exit"),
+        )
+        .arg(
+            Arg::new("env-file")
+                .long("env-file")
+                .value_name("FILE")
+                .help("With --check: take the environment from this file, as systemd's EnvironmentFile= does"),
         )
         .arg(
             Arg::new("version")

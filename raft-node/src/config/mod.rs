@@ -1,6 +1,6 @@
 //! A member's configuration, parsed once from etcd's flags and `ETCD_*` variables, or from a configuration file.
 //!
-//! `Config::parse` opens only the configuration file, resolves no names and prints nothing. Checks that need DNS are in
+//! `Config::parse` opens only configuration files, resolves no names and prints nothing. Checks that need DNS are in
 //! [`Config::check_advertised_urls`], and checks of the directories are in `data_dir`.
 
 mod advertised;
@@ -10,11 +10,14 @@ mod backup;
 mod checks;
 mod discovery;
 mod document;
+mod env_file;
 mod file;
 mod flag_values;
 mod flags;
 mod gates;
 mod given;
+mod invisible;
+mod json;
 mod logging;
 mod nearest;
 mod replaced;
@@ -57,6 +60,7 @@ use host::{
 pub use self::{
     advertised::{are_same_addresses, look_up, resolve},
     auto::AutoConfig,
+    env_file::Variables,
     file::read as read_file,
     logging::{LogConfig, LogFormat, LogOutput, Rotation},
     root_password::RootPassword,
@@ -192,6 +196,8 @@ pub enum Parsed {
     Run { config: Box<Config>, notes: Vec<LogNote> },
     /// Report the errors that a start would hit.
     Check { config: Box<Config>, notes: Vec<LogNote> },
+    /// Run again with `args`, which include `--check`, and with the variables of `--env-file` as the environment.
+    CheckWith { args: Vec<String>, variables: Variables },
     /// Print the help text.
     Help(String),
     /// Print the version.
@@ -215,6 +221,10 @@ impl Config {
                 let (config, notes) = Self::with_notes(values, notes)?;
                 Ok(Parsed::Check { config, notes })
             }
+            ParsedArgs::CheckWith { args, env_file } => {
+                let variables = env_file::read(&env_file)?;
+                Ok(Parsed::CheckWith { args, variables })
+            }
         }
     }
 
@@ -225,7 +235,9 @@ impl Config {
         spelling::normalize(&mut values);
         notes.extend(replaced::replace(&mut values));
         let values = Values(values);
-        let mut config = Box::new(Self::from_values(&values)?);
+        let config = Self::from_values(&values).map_err(|error| invisible::explain(error, &values.0))?;
+        let mut config = Box::new(config);
+        notes.extend(invisible::notes(&values.0));
         if config.backup_recipients.is_none() && config.backup_encryption().is_some() {
             backup::check_plaintext_is_meant(&values, &notes)?;
         }
@@ -340,7 +352,7 @@ impl Config {
             ports: ports(values)?,
             memory: values.read("memory-budget", values::memory_budget)?,
             preallocate: values.read("preallocate", values::switch)?,
-            quota_backend_bytes: quota(values.read("quota-backend-bytes", values::signed)?),
+            quota_backend_bytes: quota(values.read("quota-backend-bytes", values::quota)?),
             auto_compaction: auto_compaction(values)?,
             watch_progress_notify_interval: values
                 .interval("watch-progress-notify-interval", WATCH_PROGRESS_INTERVAL_MIN)?,

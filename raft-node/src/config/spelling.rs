@@ -1,4 +1,4 @@
-//! Rewrites the other spellings that etcd accepts for a value to the one that the `config` module interprets.
+//! Rewrites the other spellings of a value, such as those that etcd accepts, to the one that the `config` module interprets.
 
 use super::{
     given::FlagMap,
@@ -25,7 +25,9 @@ pub fn normalize(values: &mut FlagMap) {
 
 fn usual(flag: &Flag, text: &str) -> Option<String> {
     if flag.is_integer() {
-        return values::integer(text).map(|number| number.to_string());
+        let size = || values::size(text).filter(|_| flag.name.ends_with("-bytes"));
+        let number = values::integer(text).or_else(|| size().map(i128::from));
+        return number.map(|number| number.to_string());
     }
     if flag.name != "log-level" {
         return None;

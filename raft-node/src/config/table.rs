@@ -182,7 +182,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "snapshot-catchup-entries" older "experimental-snapshot-catchup-entries" "${snapshot-count}/2"
         "Log entries retained for lagging followers";
     Read "max-txn-ops" "128" "Maximum number of operations in a transaction";
-    Read "max-request-bytes" "1572864" "Maximum size of a client request, in bytes";
+    Read "max-request-bytes" "1572864" "Maximum size of a client request, in bytes or with a unit; at most 512MiB";
     Read "max-concurrent-streams" "100000" "Maximum concurrent requests per client connection";
     Read "grpc-keepalive-interval" "2h" "Idle time after which a client is pinged (0: never)";
     Read "grpc-keepalive-timeout" "20s" "Time to wait for a ping response before closing the connection (0: no pings)";
@@ -190,7 +190,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "socket-reuse-port" "false" "Let other processes listen on the same ports";
     Read "memory-budget" "0" "Memory for caches, memtables and queues, such as 512MiB (0: about half of the usable memory)";
     Read "preallocate" "true" "Preallocate the reserve file and large WAL files, about 300 MiB. Turn this off only in tests";
-    Read "quota-backend-bytes" "0" "Bytes of live data before writes are refused (0: 2 GiB, negative: no quota)";
+    Read "quota-backend-bytes" "0" "Size of the live data at which writes are refused, such as 8GiB (0: 2 GiB, negative: no quota)";
     Read "auto-compaction-mode" "periodic" "Unit of the retention: time (periodic) or revisions (revision)";
     Read "auto-compaction-retention" "" "History to keep (bare number: hours or revisions; 0: all; unset: all until space runs short, then 1h)";
     Read "auto-compaction-interval" "5m" "Time between compactions when the retention counts revisions";

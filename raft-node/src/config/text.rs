@@ -14,6 +14,11 @@ pub const UTF8_MARK: &[u8] = &[0xef, 0xbb, 0xbf];
 
 /// Reads and decodes a configuration file.
 pub fn read(path: &Path) -> Result<String, String> {
+    decode(&read_bytes(path)?)
+}
+
+/// Reads a configuration file without decoding it.
+pub fn read_bytes(path: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(CONFIG_FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
     read.map_err(|error: io::Error| error.to_string())?;
@@ -22,7 +27,7 @@ pub fn read(path: &Path) -> Result<String, String> {
             "it is longer than {CONFIG_FILE_BYTES_MAX} bytes, too large for a configuration file"
         ));
     }
-    decode(&bytes)
+    Ok(bytes)
 }
 
 /// Decodes `bytes` and normalizes line endings to `\n`.

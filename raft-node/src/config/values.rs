@@ -34,10 +34,16 @@ pub fn integer(text: &str) -> Option<i128> {
     Some(if plain.starts_with('-') { -number } else { number })
 }
 
-/// Parses a signed integer, such as a byte count that may be negative.
-pub fn signed(text: &str) -> Result<i64, String> {
+/// Parses a size with a unit, such as `8GiB` or `8G`, into bytes.
+pub fn size(text: &str) -> Option<u64> {
+    let ByteSize(bytes) = text.parse().ok()?;
+    text.ends_with(char::is_alphabetic).then_some(bytes)
+}
+
+/// Parses `--quota-backend-bytes`, which may be negative. The `spelling` module has already converted any unit.
+pub fn quota(text: &str) -> Result<i64, String> {
     text.parse()
-        .map_err(|_| "a positive or negative integer is needed".to_owned())
+        .map_err(|_| "a size such as 8589934592 or 8GiB is needed, or -1 for no quota".to_owned())
 }
 
 /// Parses `--memory-budget`: a number of bytes with an optional unit. Zero selects the default.

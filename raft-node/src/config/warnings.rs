@@ -25,6 +25,10 @@ pub enum LogNote {
         place: String,
         near: Option<&'static str>,
     },
+    /// Text after the first document of the configuration file, and the top-level keys in it.
+    SecondDocument { place: String, keys: Vec<String> },
+    /// An invisible character, and the values that have it.
+    Invisible { character: &'static str, origins: String },
     /// The configuration file sets `listen-client-urls` but not `advertise-client-urls`.
     Advertised { urls: String },
     /// An advertised client URL has port 0. etcd allows this, for clients that know the real port.
@@ -64,6 +68,13 @@ impl LogNote {
             LogNote::UnknownKey { key, place, near } => slog::warn!(
                 logger, "ignored an unknown key of the configuration file"; "key" => key, "place" => place,
                 "did-you-mean" => near,
+            ),
+            LogNote::SecondDocument { place, keys } => slog::warn!(
+                logger, "ignored a second document in the configuration file, as etcd does: move its keys into the first";
+                "place" => place, "keys" => keys.join(", "),
+            ),
+            LogNote::Invisible { character, origins } => slog::warn!(
+                logger, "a value has an invisible character"; "character" => character, "flags" => origins,
             ),
             LogNote::Advertised { urls } => slog::warn!(
                 logger, "the configuration file has listen-client-urls and no advertise-client-urls: advertising the \

@@ -20,7 +20,7 @@ pub fn adapt(mut parsed: Parsed) -> Parsed {
             *text = format!("etcd Version: {etcd}\ndipper Version: {dipper}\n");
         }
         Parsed::Run { config, .. } | Parsed::Check { config, .. } => use_etcds_default_directory(config),
-        Parsed::Help(_) => {}
+        Parsed::Help(_) | Parsed::CheckWith { .. } => {}
     }
     parsed
 }

@@ -45,8 +45,8 @@ const COMMAND_LINES: &[(&str, &str)] = &[
         r#"invalid value "99999999999999999999" for --max-txn-ops: value out of range"#,
     ),
     (
-        "--quota-backend-bytes=2G",
-        r#"invalid value "2G" for --quota-backend-bytes: a positive or negative integer is needed"#,
+        "--quota-backend-bytes=2gigs",
+        r#"invalid value "2gigs" for --quota-backend-bytes: a size such as 8589934592 or 8GiB is needed, or -1 for no quota"#,
     ),
     (
         "--initial-cluster-state=exist",
@@ -220,7 +220,7 @@ const COMMAND_LINES: &[(&str, &str)] = &[
     ),
     (
         "--name=a=b",
-        r#""a=b" cannot be a member's name (--name): it must not be empty or contain ',' or '='"#,
+        r#""a=b" cannot be a member's name (--name): it must not be empty or contain ',', '=' or a control character"#,
     ),
     (
         "--name=zz --initial-cluster=a=http://localhost:2380,b=http://localhost:2381",

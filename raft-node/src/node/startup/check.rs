@@ -94,7 +94,7 @@ fn warn_of_other_context(config: &Config, logger: &Logger) {
     if std::env::args_os().len() == 2 && !has_variables {
         warn!(
             logger,
-            "checking only the defaults: add the member's flags or ETCD_ variables"
+            "checking only the defaults: add the member's flags, ETCD_ variables or --env-file"
         );
     }
     if fs::metadata(config.data_dir.join("FORMAT")).is_ok_and(|file| file.uid() != geteuid().as_raw()) {
