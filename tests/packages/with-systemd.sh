@@ -1,4 +1,4 @@
-# In a clean Debian that systemd has booted: the package starts, restarts and stops the service.
+# In a clean Debian that systemd has booted: the package restarts and stops the service, but does not start it.
 . /test/service.sh
 
 process() {
@@ -8,8 +8,16 @@ process() {
 files >/tmp/before
 install_package /test/this.deb
 systemd-analyze --man=no verify dipper.service
-systemctl is-active dipper >/dev/null
-systemctl is-enabled dipper >/dev/null
+# Fails above an exposure of 3.0. Without its sandbox, the unit has 9.2.
+systemd-analyze security --threshold=30 dipper.service | tail -n 1
+
+# Neither the installation, an upgrade nor a reboot founds a cluster from the default settings.
+install_package --reinstall /test/this.deb
+[ "$(systemctl is-active dipper) $(systemctl is-enabled dipper)" = "inactive disabled" ]
+[ -z "$(ls -A /var/lib/dipper)" ]
+
+runuser -u dipper -- dipper --check --env-file /etc/default/dipper >/dev/null
+systemctl enable --now dipper 2>/dev/null
 # The member has said that it is ready: no waiting.
 dipperctl put survives kill >/dev/null
 
