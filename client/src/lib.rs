@@ -11,6 +11,8 @@
 //!
 //! # Where to start
 //!
+//! The [`guide`] has an example and the limits of each feature.
+//!
 //! | Task | Method |
 //! |---|---|
 //! | Connect, with optional TLS and authentication | [`Client::builder`] |
@@ -111,6 +113,9 @@ pub use transport::{
 pub use txn::{Compare, Comparison, Txn};
 pub use watch::{Batch, Watch, Watcher};
 
+#[doc = include_str!("guide.md")]
+pub mod guide {}
+
 /// The traits whose methods most programs call. Import them with `use dipper_client::prelude::*`.
 pub mod prelude {
     pub use futures_util::{Stream, StreamExt};
@@ -131,8 +136,3 @@ pub use tonic::Code;
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
-
-/// Compiles the manual's examples as doctests.
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/reference/client.md")]
-struct Guide;
