@@ -19,7 +19,7 @@ SIMULATIONS := binary(=sim) | test(/^simulation::/)
 # Narrows the slow tests of test-compat and test-faults to one shard of tests/shards.
 export SHARD ?= all
 
-.PHONY: help setup build build-tested build-arm64 dist run chaos kubernetes clean unit lint msrv
+.PHONY: help setup build build-tested build-arm64 dist run chaos kubernetes docs clean unit lint msrv
 .PHONY: test test-cluster test-compat test-builds test-faults test-simulated test-full suite judge-full fuzz bench
 .DEFAULT_GOAL := help
 
@@ -61,6 +61,10 @@ kubernetes: ## start Kubernetes on three members; Ctrl-C stops it. STORE=etcd us
 	@scripts/setup run
 	$(BUILD_SERVER)
 	@tests/kubernetes/run up $(DEV)/dipper
+
+docs: setup ## regenerate the manual's tables of flags, commands, errors and metrics
+	$(BUILD_SERVER)
+	DIPPER_WRITE_DOCS=1 $(TEST) --lib --test rules --test commands page_is_up_to_date
 
 clean: ## remove all build products, including RocksDB
 	rm -rf $(CARGO_TARGET_DIR)

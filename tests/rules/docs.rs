@@ -1,5 +1,5 @@
-//! Checks the documentation against the repository: links resolve, every page of the manual is reachable from the
-//! README, and every flag is documented with its default. Paths of the manual in messages and comments resolve too.
+//! Checks the documentation against the repository: links resolve, and every page of the manual is reachable from the
+//! README. Paths of the manual in messages and comments resolve too.
 //!
 //! External links and the accuracy of the text are not checked.
 
@@ -8,8 +8,6 @@ use std::{
     fs,
     path::{Component, Path, PathBuf},
 };
-
-use raft_node::config::{Effect, FLAGS, Flag};
 
 use crate::{root, tidy::tree};
 
@@ -160,24 +158,4 @@ fn every_docs_page_is_reachable_from_the_readme() {
         .filter(|page| page.starts_with("docs") && !found.contains(*page));
     let lost: Vec<_> = lost.collect();
     assert!(lost.is_empty(), "no link leads from README.md to {lost:?}");
-}
-
-#[test]
-fn every_flag_is_documented_with_its_default() {
-    let page = fs::read_to_string(root().join("docs/reference/configuration.md")).unwrap();
-    let wanted = |flag: &Flag| match (flag.effect, flag.default) {
-        (Effect::Read, "") => format!("| `--{}` | |", flag.name),
-        (Effect::Read, default) => format!("| `--{}` | `{default}` |", flag.name),
-        _ => format!("`--{}`", flag.name),
-    };
-    let missing: Vec<_> = FLAGS
-        .iter()
-        .map(wanted)
-        .filter(|wanted| !page.contains(wanted))
-        .collect();
-    assert!(
-        missing.is_empty(),
-        "docs/reference/configuration.md has no\n{}",
-        missing.join("\n")
-    );
 }

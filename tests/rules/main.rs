@@ -5,6 +5,7 @@
 
 mod docs;
 mod licences;
+mod reference;
 mod tidy;
 
 use std::path::{Path, PathBuf};

@@ -1,8 +1,7 @@
 //! Startup errors. Each message says what is wrong and names the flag, file or limit involved.
 //!
-//! Each [`Cause`] has a fixed phrase that operators can search for, and `docs/reference/errors.md` explains each phrase. A test
-//! checks that the messages, the phrases and that page agree. Errors returned to clients are `proto::Error` instead,
-//! and broken invariants panic.
+//! Each [`Cause`] has a fixed phrase that operators can search for, and advice. `make docs` writes both into
+//! `docs/reference/errors.md`. Errors returned to clients are `proto::Error` instead, and broken invariants panic.
 
 use std::{fmt, io, path::Path};
 
@@ -11,7 +10,7 @@ use kv::engine::FileError;
 use crate::MemberId;
 
 macro_rules! causes {
-    ($($name:ident $phrase:literal),* $(,)?) => {
+    ($($name:ident $phrase:literal $advice:expr),* $(,)?) => {
         /// Why a member does not start.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Cause {
@@ -19,7 +18,7 @@ macro_rules! causes {
         }
 
         impl Cause {
-            /// Every cause, for the tests that compare them with `docs/reference/errors.md`.
+            /// Every cause, in the order of `docs/reference/errors.md`.
             pub const ALL: &'static [Cause] = &[$(Cause::$name),*];
 
             /// Returns the phrase that every message of this cause contains.
@@ -28,57 +27,83 @@ macro_rules! causes {
                     $(Cause::$name => $phrase,)*
                 }
             }
+
+            /// Returns the manual's advice for this cause.
+            pub fn advice(self) -> &'static str {
+                match self {
+                    $(Cause::$name => $advice,)*
+                }
+            }
         }
     };
 }
 
+const FLAG: &str = "Correct the flag or variable that the message names; see docs/reference/configuration.md";
+const TIMING: &str = "Correct both flags, or leave them unset; see docs/reference/limits.md#timing";
+const URL: &str = "Correct the URLs of the flag that the message names";
+const TLS: &str = "Correct the TLS flags or their files; see docs/operate/secure.md#tls";
+const CLUSTER: &str = "Give --name and --initial-advertise-peer-urls as in --initial-cluster, which lists each URL once and \
+    excludes --discovery-srv";
+const WAL_DIR: &str = "Keep --wal-dir outside the data directory, and as it was at the first start";
+const LOST: &str = "Bring the original directory back, or replace the member. With manual membership, a replacement needs \
+    `--initial-cluster-state existing`";
+const DAMAGED: &str = "Replace the member. If no member is intact, copy the directories of all members, and save the state; see \
+    docs/operate/recover.md#without-a-log";
+
 causes! {
-    // Command-line syntax.
-    UnknownArgument "unexpected argument",
-    UnknownFlag "is not a dipper flag",
-    MissingValue "flag needs an argument",
-    BadValue "invalid value",
-    ConfigFile "configuration file",
-    Shadowed "is shadowed by corresponding command-line flag",
-    // URLs and the initial cluster.
-    BadUrl "invalid URL in",
-    NoCertificate "TLS key/cert",
-    Certificate "TLS: ",
-    UnixSocket "unix sockets are for clients",
-    BindHost "expected IP in URL for binding",
-    PortZero "port 0 cannot be advertised",
-    AdvertiseMissing "--advertise-client-urls is required when --listen-client-urls is set explicitly",
-    BadName "cannot be a member's name",
-    NotInCluster "couldn't find local name",
-    AdvertiseDiffers "missing from --initial-advertise-peer-urls",
-    DuplicateUrl "has duplicate url",
-    TwoClusters "multiple discovery or bootstrap flags are set",
-    Discovery "no cluster in the SRV records",
-    // Inconsistent or out-of-range numbers.
-    ElectionTooShort "should be at least as 5 times as --heartbeat-interval",
-    ElectionTooLong "is too long, and should be set less than",
-    HeartbeatTooShort "is shorter than one tick",
-    OutOfBounds "is out of bounds",
-    // Directories.
-    WalDirOverlaps "must be separate from --data-dir",
-    Joining "cannot join the cluster",
-    ArchiveHoldsCluster "the archive holds a cluster",
-    Removed "was removed from the cluster",
-    QuorumReachable "a quorum is still reachable",
-    InUse "is in use by another process",
-    Foreign "is not a dipper data directory",
-    Newer "written by a newer dipper",
-    OtherMember "belongs to another member",
-    WalDirMoved "keeps its log elsewhere",
-    WalDirOrphan "holds the log of a member whose data directory is gone",
-    DamagedFile "is damaged",
-    MissingPart "has lost",
-    Unusable "cannot use",
-    // Errors found later during startup.
-    DamagedLog "the log is damaged",
-    Amnesia "was in this cluster before with another data directory",
-    OpenFiles "too few file descriptors",
-    Listen "cannot listen on",
+    UnknownArgument "unexpected argument" "Give a boolean its value after `=`, and every other flag one value",
+    UnknownFlag "is not a dipper flag" FLAG,
+    MissingValue "flag needs an argument" FLAG,
+    BadValue "invalid value" FLAG,
+    Shadowed "is shadowed by corresponding command-line flag" FLAG,
+    ConfigFile "configuration file"
+        "Correct the named line; see docs/reference/formats.md#configuration-file and \
+         docs/reference/formats.md#environment-file",
+    ElectionTooShort "should be at least as 5 times as --heartbeat-interval" TIMING,
+    ElectionTooLong "is too long, and should be set less than" TIMING,
+    HeartbeatTooShort "is shorter than one tick" TIMING,
+    OutOfBounds "is out of bounds" "Choose a value in the range that the message gives",
+    BadUrl "invalid URL in" URL,
+    UnixSocket "unix sockets are for clients" URL,
+    BindHost "expected IP in URL for binding" URL,
+    PortZero "port 0 cannot be advertised" URL,
+    AdvertiseMissing "--advertise-client-urls is required when --listen-client-urls is set explicitly" URL,
+    Listen "cannot listen on" "Stop the process that has the port, or choose an address of this host",
+    NoCertificate "TLS key/cert" TLS,
+    Certificate "TLS: " TLS,
+    BadName "cannot be a member's name" CLUSTER,
+    NotInCluster "couldn't find local name" CLUSTER,
+    AdvertiseDiffers "missing from --initial-advertise-peer-urls" CLUSTER,
+    DuplicateUrl "has duplicate url" CLUSTER,
+    TwoClusters "multiple discovery or bootstrap flags are set" CLUSTER,
+    Discovery "no cluster in the SRV records"
+        "Create the records; see docs/reference/configuration.md#members-from-dns",
+    WalDirOverlaps "must be separate from --data-dir" WAL_DIR,
+    WalDirMoved "keeps its log elsewhere" WAL_DIR,
+    OpenFiles "too few file descriptors" "Raise the limit on open files; see docs/operate/deploy.md#requirements",
+    Joining "cannot join the cluster"
+        "No peer listed this member within 30 s. Run `dipperctl member add` or `member replace` first",
+    ArchiveHoldsCluster "the archive holds a cluster"
+        "All members are empty. Restore the archive, or choose another --backup-to; see \
+         docs/reference/failures.md#all-members-are-empty",
+    Removed "was removed from the cluster"
+        "Delete its directory. If a recovery removed it, save its data first; see \
+         docs/operate/recover.md#save-a-snapshot-without-a-quorum",
+    QuorumReachable "a quorum is still reachable" "Remove --force-new-cluster",
+    InUse "is in use by another process" "Stop the other process, or choose another --data-dir",
+    Foreign "is not a dipper data directory"
+        "Use an empty directory, or migrate etcd's data; see docs/operate/migrate.md. If a member's directory has \
+         only lost its FORMAT file, restore that",
+    Newer "written by a newer dipper"
+        "Start the newer version, because a rollback is no longer possible; see docs/operate/deploy.md#upgrade",
+    OtherMember "belongs to another member" "Check --data-dir, --wal-dir, --name and --initial-cluster",
+    WalDirOrphan "holds the log of a member whose data directory is gone" LOST,
+    Amnesia "was in this cluster before with another data directory" LOST,
+    Unusable "cannot use"
+        "Fix the I/O error, such as a full disk or a missing permission. No data is known to be damaged",
+    DamagedLog "the log is damaged" DAMAGED,
+    DamagedFile "is damaged" DAMAGED,
+    MissingPart "has lost" DAMAGED,
 }
 
 /// A startup error. It is printed once, and the process exits with `exit_code`.

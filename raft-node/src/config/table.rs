@@ -1,6 +1,6 @@
 //! The flag table: every flag of etcd 3.4 to 3.7, with its default, description and effect.
 //!
-//! The parser, the help text and the `ETCD_*` variables come from this table, and a test checks the manual by it. The
+//! The parser, the help text, the `ETCD_*` variables and the manual's list (`make docs`) come from this table. The
 //! `flags` module reads the values, and `config` interprets them.
 
 use super::values::duration;
@@ -147,84 +147,84 @@ const PEER_TIMEOUTS: &str = "connections between members have fixed timeouts";
 
 /// Every flag, in the order of the help text.
 pub const FLAGS: &[Flag] = flags! {
-    Read "config-file" "" "YAML or JSON configuration file; all other flags and variables are then ignored";
+    Read "config-file" "" "YAML or JSON configuration file; all other flags and variables are then ignored; see docs/reference/formats.md#configuration-file";
     Read "name" "default" "Human-readable name of this member";
     Read "zone" "" "Failure domain of this member, or of each member: name=zone,name=zone,...; see docs/operate/membership.md#zones";
     Read "data-dir" "${name}.dipper" "Path to the data directory";
-    Read "wal-dir" "" "Path to a dedicated WAL directory, to put the log on another disk";
+    Read "wal-dir" "" "Path to a dedicated WAL directory, to put the log on another disk; must be outside the data directory";
     Read "listen-peer-urls" "http://localhost:2380" "URLs to listen on for peer traffic";
-    Read "listen-client-urls" "http://localhost:2379" "URLs to listen on for client traffic";
+    Read "listen-client-urls" "http://localhost:2379" "URLs to listen on for client traffic, also unix:// and unixs://";
     Read "listen-client-http-urls" "" "Additional URLs to serve clients on, for a separate HTTP port";
-    Read "listen-metrics-urls" "" "Additional URLs to serve /metrics and /health on";
-    Read "enable-grpc-gateway" "true" "Also serve the API as JSON over HTTP, under /v3/";
+    Read "listen-metrics-urls" "" "Additional URLs to serve /metrics and /health on; see docs/reference/metrics.md";
+    Read "enable-grpc-gateway" "true" "Also serve the API as JSON over HTTP, under /v3/; see docs/start/compatibility.md#json-over-http";
     Read "console" "true" "Serve the web console at /console/; see docs/operate/monitor.md#web-console";
-    Read "cors" "*" "Origins allowed to make cross-origin HTTP requests: http://host:port,... or '*'";
+    Read "cors" "*" "Origins allowed to make cross-origin HTTP requests: http://host:port,... or '*'; see docs/operate/secure.md#browsers";
     Read "host-whitelist" "*" "Host names accepted in HTTP requests without TLS, or '*'";
+    Read "socket-reuse-port" "false" "Let other processes listen on the same ports";
     Read "initial-advertise-peer-urls" "http://localhost:2380" "Peer URLs to advertise to the other members";
-    Read "advertise-client-urls" "http://localhost:2379" "Client URLs to advertise to clients";
+    Read "advertise-client-urls" "http://localhost:2379" "Client URLs to advertise to clients; required with --listen-client-urls";
     Read "initial-cluster" "${name}=${initial-advertise-peer-urls}"
         "All members of a new cluster: name=url,name=url,...";
-    Read "discovery-srv" "" "DNS domain whose SRV records list the initial members; replaces --initial-cluster";
+    Read "discovery-srv" "" "DNS domain whose SRV records list the initial members; replaces --initial-cluster; see docs/reference/configuration.md#members-from-dns";
     Read "discovery-srv-name" "" "Suffix of the SRV service name, appended after a dash";
     Read "initial-cluster-state" "new" "Whether the cluster is 'new' or 'existing', or 'auto'; see docs/operate/membership.md";
     Read "initial-cluster-file" "" "With 'auto': file that replaces --initial-cluster, and is read again every second";
     Read "join-secret-file" "" "With 'auto': file with a secret that all members share; optional with peer certificates";
-    Read "auto-restore" "false" "With 'auto': restore the archive of --backup-to if all members are empty";
+    Read "auto-restore" "false" "With 'auto': restore the archive of --backup-to if all members are empty; see docs/reference/failures.md#all-members-are-empty";
     Read "initial-cluster-token" "etcd-cluster" "Token that distinguishes clusters bootstrapped with the same URLs";
     Read "strict-reconfig-check" "true" "Reject membership changes that would leave no reachable quorum";
-    Read "max-learners" older "experimental-max-learners" "1" "Maximum number of learners in the cluster";
+    Read "max-learners" older "experimental-max-learners" "1" "Maximum number of learners in the cluster; at most 32";
     Read "force-new-cluster" "false"
-        "Force a one-member cluster from this member's data after permanent quorum loss; see docs/operate/recover.md";
-    Read "heartbeat-interval" "30" "Milliseconds between leader heartbeats; if unset, raised on a slow network";
+        "Force a one-member cluster from this member's data after permanent quorum loss; see docs/operate/recover.md#--force-new-cluster";
+    Read "heartbeat-interval" "30" "Milliseconds between leader heartbeats; if unset, raised on a slow network. Leave it unset; see docs/reference/limits.md#timing";
     Read "election-timeout" "500"
-        "Milliseconds without a leader before an election; if unset, at least 5 heartbeats and 4 round trips";
-    Read "snapshot-count" "10000" "Committed entries between flushes of the state to disk";
-    Read "snapshot-catchup-entries" older "experimental-snapshot-catchup-entries" "${snapshot-count}/2"
-        "Log entries retained for lagging followers";
+        "Milliseconds without a leader before an election; if unset, at least 5 heartbeats and 4 round trips. Leave it unset; see docs/reference/limits.md#timing";
     Read "max-txn-ops" "128" "Maximum number of operations in a transaction";
     Read "max-request-bytes" "1572864" "Maximum size of a client request, in bytes or with a unit; at most 512MiB";
-    Read "max-concurrent-streams" "100000" "Maximum concurrent requests per client connection";
+    Read "max-concurrent-streams" "100000" "Maximum concurrent requests per client connection; a small memory budget lowers it";
     Read "grpc-keepalive-interval" "2h" "Idle time after which a client is pinged (0: never)";
     Read "grpc-keepalive-timeout" "20s" "Time to wait for a ping response before closing the connection (0: no pings)";
-    Read "drain-delay" "10s" "Time that a member fails readiness before it disconnects its clients: on a zone drain, on its removal behind a load balancer, and on SIGTERM if this flag is set";
-    Read "socket-reuse-port" "false" "Let other processes listen on the same ports";
-    Read "memory-budget" "0" "Memory for caches, memtables and queues, such as 512MiB (0: about half of the usable memory)";
+    Read "drain-delay" "10s" "Time that a member fails readiness before it disconnects its clients: on a zone drain, on its removal behind a load balancer, and on SIGTERM if this flag is set, even to its default; see docs/operate/load-balancers.md#stop-a-member";
+    Read "watch-progress-notify-interval" older "experimental-watch-progress-notify-interval" "10m"
+        "Interval between progress notifications on idle watches";
+    Read "memory-budget" "0" "Memory for caches, memtables and queues, such as 512MiB (0: about half of the usable memory); see docs/reference/limits.md#memory";
     Read "preallocate" "true" "Preallocate the reserve file and large WAL files, about 300 MiB. Turn this off only in tests";
     Read "quota-backend-bytes" "0" "Size of the live data at which writes are refused, such as 8GiB (0: 2 GiB, negative: no quota)";
     Read "auto-compaction-mode" "periodic" "Unit of the retention: time (periodic) or revisions (revision)";
-    Read "auto-compaction-retention" "" "History to keep (bare number: hours or revisions; 0: all; unset: all until space runs short, then 1h)";
+    Read "auto-compaction-retention" "" "History to keep (bare number: hours or revisions; 0: all; unset: all until space runs short, then 1h); see docs/reference/configuration.md#history";
     Read "auto-compaction-interval" "5m" "Time between compactions when the retention counts revisions";
-    Read "backup-interval" "0s" "Interval between scheduled backups (0: disabled)";
+    Read "snapshot-count" "10000" "Committed entries between flushes of the state to disk";
+    Read "snapshot-catchup-entries" older "experimental-snapshot-catchup-entries" "${snapshot-count}/2"
+        "Log entries retained for lagging followers";
+    Read "corrupt-check-time" older "experimental-corrupt-check-time" "0s"
+        "Interval between integrity checks of all keys (0: as often as 2% of one core allows); see docs/reference/failures.md#checks-of-all-files";
+    Read "feature-gates" "" "etcd's feature gates; 'InitialCorruptCheck=true' verifies all keys before serving clients. No other gate has an effect, except that AllAlpha includes that one";
+    Read "experimental-initial-corrupt-check" "false" "Verify all keys before serving clients";
+    Read "backup-interval" "0s" "Interval between scheduled backups (0: disabled); see docs/operate/backup.md#scheduled-backups";
     Read "backup-dir" "" "Directory for scheduled backups";
     Read "backup-keep" "7" "Number of scheduled backups to keep";
     Read "backup-to" ""
-        "Directory or bucket (s3://, gs://, az://) to archive every change to, for point-in-time restore";
+        "Directory or bucket (s3://, gs://, az://) to archive every change to, for point-in-time restore; see docs/operate/backup.md#archive-every-change";
     Read "backup-retention" "0s" "How far back the archive can restore, such as 30d (0: keep everything)";
-    Read "backup-recipients" "" "Comma-separated age public keys to encrypt the archive and scheduled backups to";
+    Read "backup-recipients" "" "Comma-separated age public keys to encrypt the archive and scheduled backups to; see docs/operate/backup.md#encrypt-backups";
     Read "backup-recipients-file" "" "File with the keys of --backup-recipients, one per line";
-    Read "corrupt-check-time" older "experimental-corrupt-check-time" "0s"
-        "Interval between integrity checks of all keys (0: as often as 2% of one core allows)";
-    Read "feature-gates" "" "etcd's feature gates; 'InitialCorruptCheck=true' verifies all keys before serving clients";
-    Read "experimental-initial-corrupt-check" "false" "Verify all keys before serving clients";
-    Read "watch-progress-notify-interval" older "experimental-watch-progress-notify-interval" "10m"
-        "Interval between progress notifications on idle watches";
     Read "cert-file" "" "TLS certificate presented to clients";
     Read "key-file" "" "Private key for --cert-file";
     Read "trusted-ca-file" "" "CA file for client certificates; if set, every client needs a certificate";
     Read "client-cert-auth" "false" "Authenticate a client as the user in its certificate's common name";
     Read "client-crl-file" "" "Revocation list for client certificates";
     Read "client-cert-allowed-cn" "" "Allowed common names in client certificates";
-    Read "client-cert-allowed-hostname" "" "Allowed host names in client certificates";
-    Read "auto-tls" "false" "Generate a self-signed certificate for client TLS, and keep it in the data directory";
+    Read "client-cert-allowed-hostname" "" "Allowed host names and addresses in client certificates";
+    Read "auto-tls" "false" "Generate a self-signed certificate for client TLS, and keep it in the data directory; see docs/reference/security.md#certificates";
     Read "peer-cert-file" "" "TLS certificate presented to peers";
     Read "peer-key-file" "" "Private key for --peer-cert-file";
     Read "peer-client-cert-file" "" "Certificate for outgoing peer connections, instead of --peer-cert-file";
     Read "peer-client-key-file" "" "Private key for --peer-client-cert-file";
     Read "peer-trusted-ca-file" "" "CA file for peer certificates; if set, every peer needs a certificate";
-    Read "peer-client-cert-auth" "false" "Refuse members without a certificate; needs --peer-trusted-ca-file";
+    Read "peer-client-cert-auth" "false" "Refuse members without a certificate; needs --peer-trusted-ca-file, which also implies it";
     Read "peer-crl-file" "" "Revocation list for peer certificates";
     Read "peer-cert-allowed-cn" "" "Allowed common names in peer certificates";
-    Read "peer-cert-allowed-hostname" "" "Allowed host names in peer certificates";
+    Read "peer-cert-allowed-hostname" "" "Allowed host names and addresses in peer certificates";
     Read "peer-skip-client-san-verification" older "experimental-peer-skip-client-san-verification" "false"
         "Allow peers to connect from addresses that their certificates do not list";
     Read "peer-auto-tls" "false" "Generate a self-signed certificate for peer TLS at each start";
@@ -232,19 +232,19 @@ pub const FLAGS: &[Flag] = flags! {
     Read "cipher-suites" "" "TLS 1.2 cipher suites, named as in etcd; all supported ones if empty";
     Read "tls-min-version" "TLS1.2" "Minimum TLS version: TLS1.2 or TLS1.3";
     Read "tls-max-version" "" "Maximum TLS version: TLS1.2 or TLS1.3; the newest if empty";
-    Read "auth-token" "simple" "How tokens are signed: 'simple', or 'jwt,sign-method=...,pub-key=...,priv-key=...,ttl=...'";
+    Read "auth-token" "simple" "How tokens are signed: 'simple', or 'jwt,sign-method=...,pub-key=...,priv-key=...,ttl=...'; see docs/reference/security.md#jwt";
     Read "auth-token-ttl" "300" "Lifetime of a simple token after its last use, in seconds";
     Read "bcrypt-cost" "10" "Cost of password hashing (4 to 31); each step doubles the work";
-    Read "initial-root-password-file" "" "File with a password: a new cluster creates root and enables authentication";
+    Read "initial-root-password-file" "" "File with a password: a new cluster creates root and enables authentication; see docs/operate/secure.md#enable-authentication-from-the-first-start";
     Read "audit-log" "" "File, or 'stdout', for a JSON line about each request; see docs/operate/secure.md#audit-log";
     Read "audit-exempt-users" "" "Users whose data access is not audited, such as Kubernetes' API server";
     Read "metrics" "basic" "'extensive' adds histograms of each gRPC method";
     Read "warning-apply-duration" older "experimental-warning-apply-duration" "100ms"
         "Log a warning if an apply takes longer than this";
     Read "warning-unary-request-duration" older "experimental-warning-unary-request-duration" "300ms"
-        "Log a warning, with the time per phase, if a request takes longer than this";
+        "Log a warning, with the time per phase, if a request takes longer than this; see docs/operate/monitor.md#where-time-goes";
     Read "enable-distributed-tracing" older "experimental-enable-distributed-tracing" "false"
-        "Send traces of requests to a collector by OTLP";
+        "Send traces of requests to a collector by OTLP; see docs/operate/monitor.md#traces";
     Read "distributed-tracing-address" older "experimental-distributed-tracing-address" "localhost:4317"
         "Address of the OTLP gRPC collector";
     Read "distributed-tracing-service-name" older "experimental-distributed-tracing-service-name" "etcd"
@@ -258,7 +258,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "logger" "zap" "Only 'zap' is supported: log lines use zap's keys";
     Read "log-format" "json" "Log format: 'json', or the human-readable 'console'";
     Read "log-outputs" older "log-output" "default"
-        "Log destinations: 'default' (stderr), 'stderr', 'stdout' or file paths";
+        "Log destinations: 'default' (stderr), 'stderr', 'stdout' or file paths; 'systemd/journal' also means stderr";
     Read "enable-log-rotation" "false" "Rotate the log file given in --log-outputs";
     Read "log-rotation-config-json"
         r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#

@@ -1,6 +1,6 @@
-//! Checks the exact text of every startup error, and that `docs/reference/errors.md` explains it.
+//! Checks the exact text of every startup error.
 //!
-//! The last test fails if a `Cause` variant has no test case in this file or no row in `docs/reference/errors.md`.
+//! The last test fails if a `Cause` variant has no test case in this file.
 
 use std::{fs, io, os::unix::fs::PermissionsExt, path::Path};
 
@@ -573,17 +573,11 @@ fn startup_error_exit_code_matches_its_cause() {
 }
 
 #[test]
-fn every_startup_error_cause_is_tested_and_documented() {
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/errors.md")).unwrap();
+fn every_startup_error_cause_is_tested() {
     let cases = all_cases();
     for cause in Cause::ALL {
         let case = cases.iter().find(|(_, refusal, _)| refusal.cause() == *cause);
         let (_, refusal, _) = case.unwrap_or_else(|| panic!("no case provokes {cause:?}"));
         assert!(refusal.to_string().contains(cause.phrase()), "{cause:?}: {refusal}");
-        assert!(
-            page.contains(cause.phrase()),
-            "docs/reference/errors.md has no row for {cause:?}: {}",
-            cause.phrase()
-        );
     }
 }

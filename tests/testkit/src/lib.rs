@@ -8,6 +8,7 @@ pub mod copies;
 pub mod files;
 pub mod http;
 pub mod load;
+pub mod manual;
 pub mod member;
 pub mod ports;
 pub mod process;

@@ -6,14 +6,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
-    fs,
-    path::Path,
     process::Command,
 };
 
 use api::rpc::Rpc;
 use raft_node::config::{Effect, FLAGS};
-use testkit::http::ask;
+use testkit::{http::ask, manual::assert_page};
 
 use super::members::{DIPPERCTL, Members};
 
@@ -138,13 +136,5 @@ fn contract_page_is_up_to_date() {
     flags(&mut page);
     commands(&mut page, &unsupported);
     metrics(&mut page, &members);
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/contract.md");
-    if std::env::var_os("DIPPER_WRITE_DOCS").is_some() {
-        fs::write(&file, &page).unwrap();
-    }
-    let written = fs::read_to_string(&file).unwrap_or_default();
-    assert!(
-        written == page,
-        "docs/reference/contract.md is out of date: run this test with DIPPER_WRITE_DOCS=1"
-    );
+    assert_page("contract.md", &page);
 }

@@ -17,6 +17,7 @@ mod etcdctl_parity;
 mod follow;
 mod formats;
 mod held_history;
+mod help_page;
 mod history;
 mod kube_bench;
 mod kubernetes;

@@ -2,6 +2,7 @@
 
 use super::*;
 use replica::{MemberId, RaftStatus, Role};
+use testkit::manual::{assert_parts, prose, table};
 
 use crate::status::{Queue, SlowHistogram};
 use std::{
@@ -134,6 +135,10 @@ fn busy_member() -> MetricsSnapshot {
             problem: None,
             losses: host::audit::Losses::default(),
         }),
+        disk_headroom: Some(host::disks::Headroom {
+            bytes: 1 << 30,
+            disk_bytes: 8 << 30,
+        }),
         quota_bytes: Some(2 << 30),
         memory_budget_bytes: 1 << 30,
         certificates: vec![("client", 7)],
@@ -241,6 +246,54 @@ fn metrics_page_is_valid_prometheus_text() {
             assert!(parsed.series.keys().any(named), "{name} has no series");
         }
     }
+}
+
+#[test]
+fn metrics_reference_page_is_up_to_date() {
+    // One metric exists only after a refusal.
+    crate::client_limits::Limit::WATCHES.record();
+    let text = page(&busy_member());
+    let parsed = parse(&text);
+    let helps = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' '));
+    let own: BTreeMap<&str, &str> = helps.filter(|(name, _)| name.starts_with("dipper_")).collect();
+    for name in own_names_in_source() {
+        assert!(own.contains_key(name.as_str()), "busy_member() does not export {name}");
+    }
+    let rows = own.iter().map(|(name, help)| {
+        let labels = label_names(&parsed, name);
+        let kind = parsed.kinds[*name].clone();
+        [format!("`{name}{labels}`"), kind, prose(help.trim_end_matches('.'))]
+    });
+    let table = table(["Metric", "Type", "Meaning"], rows);
+    assert_parts("metrics.md", &[("raft-node/api/src/metrics", table)]);
+}
+
+/// Returns the names of Dipper's metrics in this directory's files, also of those that need a feature to be enabled.
+fn own_names_in_source() -> Vec<String> {
+    let directory = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/metrics")).unwrap();
+    let mut names = Vec::new();
+    for path in directory.map(|entry| entry.unwrap().path()) {
+        if !path.ends_with("tests.rs") {
+            let source = std::fs::read_to_string(path).unwrap();
+            let literals = source.split('"').filter(|text| text.starts_with("dipper_"));
+            names.extend(literals.map(str::to_owned));
+        }
+    }
+    assert!(names.len() > 50, "too few names were found: {names:?}");
+    names
+}
+
+/// Returns the labels of a metric, such as `{limit,kind}`, or nothing if it has none.
+fn label_names(parsed: &Parsed, metric: &str) -> String {
+    let prefixes = [format!("{metric}{{"), format!("{metric}_count{{")];
+    let mut series = parsed.series.keys();
+    let labels = series.find_map(|series| prefixes.iter().find_map(|prefix| series.strip_prefix(prefix)));
+    labels.map_or_else(String::new, |labels| {
+        let names = labels.split("\",").filter_map(|label| Some(label.split_once('=')?.0));
+        format!("{{{}}}", names.collect::<Vec<_>>().join(","))
+    })
 }
 
 #[test]
