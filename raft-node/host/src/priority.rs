@@ -1,6 +1,5 @@
-//! Thread priorities. The threads that handle heartbeats run at a raised priority, so that a leader on an overloaded
-//! machine is not mistaken for a dead leader. The log thread is one of them, because it can take over the event loop.
-//! Real-time scheduling is avoided because a bug could then lock up the machine.
+//! Keeps background work from taking CPU time from requests, by a lower thread priority or by a throttle. No thread
+//! raises its priority, because that needs `CAP_SYS_NICE`, which members run without.
 
 use std::{
     io, thread,
@@ -31,11 +30,6 @@ pub fn run_low_priority<T: Send + 'static>(
     };
     thread::Builder::new().name(name.to_owned()).spawn(run)?;
     Ok(result)
-}
-
-/// Raises the calling thread's priority. Has no effect without `CAP_SYS_NICE`.
-pub fn raise_priority() {
-    let _ = rustix::process::setpriority_process(None, -10);
 }
 
 /// A throttle for a thread that must respond quickly on a busy machine but must not hog a core. The thread keeps normal

@@ -147,15 +147,11 @@ impl Driver {
         let log_tasks = Arc::clone(&log_inbox);
         Ok(Self {
             raft: spawn("raft", move || {
-                host::priority::raise_priority();
                 scheduler.run_raft();
                 log_inbox.push(LogTask::Stop, Unbounded, Wake::Now(Urgent));
                 apply_inbox.push(ApplyTask::Stop, Unbounded, Wake::Now(Urgent));
             })?,
-            log: spawn("log", move || {
-                host::priority::raise_priority();
-                scheduler::run_log(&log_tasks, writer);
-            })?,
+            log: spawn("log", move || scheduler::run_log(&log_tasks, writer))?,
             apply: spawn("apply", move || apply.run())?,
             stop,
             space_wait,

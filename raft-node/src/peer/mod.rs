@@ -172,7 +172,6 @@ impl PeerNet {
         let thread = thread::Builder::new()
             .name("peer".into())
             .spawn(move || {
-                host::priority::raise_priority();
                 runtime.block_on(serve(shared, listeners, peers_changed, transfer_requests));
                 runtime.shutdown_timeout(limits::PEER_STOP);
             })
