@@ -244,6 +244,28 @@ async fn move_that_cannot_work_is_refused_before_it_closes_a_key() {
 }
 
 #[tokio::test]
+async fn large_revisions_move_although_other_keys_changed_just_before() {
+    let source = source_with(&[]).await;
+    let (client, destination) = (&source.client, pods_of(&source));
+    let lease = client.lease_grant(600).await.unwrap().id;
+    for (group, lease) in [("pods/leased", lease), ("pods/plain", 0), ("other", 0)] {
+        for hundred in 0..3 {
+            let put = |number| client.put(format!("{group}/{hundred}/{number}"), "1").lease(lease);
+            let puts = (0..100).map(|number| Request::RequestPut(put(number).into_request()));
+            puts.fold(client.txn(), |txn, put| txn.then(put)).await.unwrap();
+        }
+    }
+    client.lease_revoke(lease).await.unwrap();
+    client.put("nodes/b", "1").await.unwrap();
+    client.delete("other/").range_end("pods/plain/2").await.unwrap();
+    client.put("nodes/b", "2").await.unwrap();
+    client.put("pods/large", vec![7; 1 << 20]).await.unwrap();
+    let pods = client.get("pods/").prefix().await.unwrap().kvs;
+    move_pods(&source, &destination);
+    assert!(destination.client.get("").from_key().await.unwrap().kvs == pods);
+}
+
+#[tokio::test]
 async fn move_waits_for_the_cluster_version() {
     let source = source_with(&[]).await;
     let mut cluster = Cluster::prepare_dipper(3, &[]);

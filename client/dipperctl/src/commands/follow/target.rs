@@ -148,6 +148,8 @@ impl Target {
                 pending_bytes = 0;
             }
             if is_large {
+                // Merging the deletes reads the destination at the revision before.
+                self.skip_to(revision[0].revision - 1).await?;
                 let coalesced = retry(&self.client, async |client| coalesce_deletes(client, revision).await).await?;
                 self.replay_batch(coalesced).await?;
             } else {
