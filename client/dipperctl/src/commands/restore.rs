@@ -119,6 +119,11 @@ impl Restore {
             Some(_) => self.restore_archive(until, &member, import)?,
             None => (self.restore_file(&member, import)?, String::new()),
         };
+        if restored.keys == 0 && !prefixes.is_empty() {
+            print_note(&format!(
+                "Warning: no key has the prefix {prefixes}. Check its spelling"
+            ));
+        }
         self.warn_of_revision(restored.revision, import);
         for member in &members {
             let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();

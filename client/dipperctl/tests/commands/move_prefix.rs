@@ -197,6 +197,11 @@ async fn moved_lease_expires_only_on_the_destination_unless_the_move_is_abandone
         &refusal(&arguments(&source, "--abandon --force", &destination.url)),
         "accepts writes",
     );
+    let other = Cluster::prepare_dipper(1, &[]);
+    assert_contains(
+        &refusal(&arguments(&source, "--abandon --force", &other.endpoints())),
+        "Name those endpoints",
+    );
     destination.cluster.kill(0);
     assert_contains(
         &refusal(&arguments(&source, "--abandon", &destination.url)),
@@ -227,6 +232,11 @@ async fn move_that_cannot_work_is_refused_before_it_closes_a_key() {
         &refusal(&arguments(&source, "--remove-copy", &destination.url)),
         "no move to remove",
     );
+
+    let misspelled = copy_of(&source.url, &["--follow", "--prefix=pod/"]);
+    let empty = ["--endpoints", &source.url, "move", "--prefix=pod/", &misspelled.url];
+    assert_contains(&refusal(&empty), "no key with the prefix \"pod/\"");
+    dipperctl(&[&empty[..], &["--allow-empty", "--max-pause=1m"]].concat());
 
     let lease = source.client.lease_grant(600).await.unwrap().id;
     for key in ["pods/held", "nodes/held"] {

@@ -18,7 +18,7 @@ use std::{
 
 use dipper_client::{
     Client, Code, Error,
-    follow::MoveStatusRequest,
+    follow::{MoveStatusRequest, MoveStep, Step},
     mvccpb::{Event, KeyValue},
 };
 use proptest::{
@@ -38,7 +38,7 @@ use tokio::{
 };
 
 use super::{
-    members::{DIPPERCTL, dipperctl, run, wait_for_async},
+    members::{DIPPERCTL, dipperctl, wait_for_async},
     move_prefix::copy_of,
 };
 
@@ -337,11 +337,9 @@ impl Move {
 /// Returns the state that `source` has without the moved keys or without the others, as ordinary requests produce it.
 async fn expected_state(source: &Side, prefixes: &[&str], keeps_moved: bool) -> State {
     let copy = copy_of(&source.cluster.endpoints(), &[]);
-    // Port 0 stands for a destination that is lost.
-    let mut abandon = vec!["move", "--abandon", "--force", "127.0.0.1:0"];
-    abandon.extend(prefixes.iter().flat_map(|prefix| ["--prefix", prefix]));
-    let output = run(DIPPERCTL, &copy.url, &abandon, "");
-    assert!(output.status.success(), "{}", all_text(&output));
+    let status = copy.client.move_status(&MoveStatusRequest::default()).await.unwrap();
+    let step = status.moves.unwrap().moves.pop().map(Step::ForceAbandon);
+    copy.client.move_step(&MoveStep { step }).await.unwrap();
     let mut moved_leases = BTreeSet::new();
     for kv in copy.client.get("").from_key().await.unwrap().kvs {
         let is_moved = prefixes.iter().any(|prefix| kv.key.starts_with(prefix.as_bytes()));

@@ -52,7 +52,7 @@ fn describe(moved: &PrefixMove) -> Finding {
         return ok(CHECK, text);
     }
     advice(CHECK, format!("{text}, but this cluster still stores the old copy")).shell_step(
-        "Remove it once all clients use the destination, and that has a backup:",
+        "Remove it once all clients use the destination, and that has a backup. Add its --dest-* flags, if it needs any:",
         command("--remove-copy"),
     )
 }

@@ -44,7 +44,7 @@ use crate::{
         prefixes::PrefixArgs,
     },
     failure::Failure,
-    output::print_line,
+    output::{print_line, print_note},
     support::archive::Location,
 };
 
@@ -71,6 +71,9 @@ pub struct Move {
     resume: bool,
     #[command(flatten)]
     keys: PrefixArgs,
+    /// With --prefix: move a prefix even if it has no key
+    #[arg(long, requires = "prefix")]
+    allow_empty: bool,
     /// With --prefix: give up an interrupted move, and let the source serve the keys again
     #[arg(long, requires = "prefix", conflicts_with_all = ["max_pause", "resume"])]
     abandon: bool,
@@ -121,6 +124,9 @@ impl Follow {
         let source = global.client()?;
         recovery::check_source_is_open(&source, &destination).await?;
         let mut link = Link::open(source.clone(), destination.clone(), &prefixes).await?;
+        if let Some(text) = prefix::find_empty(&source, &prefixes).await? {
+            print_note(&format!("Warning: {text}"));
+        }
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(users::warn_about_drift(source, destination));
         loop {
@@ -149,7 +155,7 @@ impl Move {
             } else if self.remove_copy {
                 Box::pin(switch.remove_copy()).await
             } else {
-                Box::pin(switch.run(self.max_pause)).await
+                Box::pin(switch.run(self.max_pause, self.allow_empty)).await
             };
         }
         if self.resume {

@@ -17,7 +17,6 @@ use proto::Prefixes;
 pub use self::{history::extend_history, switch::PrefixSwitch};
 use crate::{
     failure::{Exit, Failure},
-    output::print_note,
     support::retry::retry,
 };
 
@@ -51,22 +50,27 @@ pub fn unsupported() -> Failure {
     Failure::new(Exit::Error, text)
 }
 
-/// Fails if the keys with `prefixes` cannot move now, and warns of a prefix without keys.
+/// Fails if the keys with `prefixes` cannot move now.
 pub async fn check_source(source: &Client, prefixes: &Prefixes) -> Result<(), Failure> {
     let obstacle = source_status(source, prefixes).await?.obstacle;
     if !obstacle.is_empty() {
         return Err(Failure::new(Exit::Error, obstacle.trim_start_matches("dipper: ")));
     }
+    Ok(())
+}
+
+/// Describes the first prefix that has no key on the source. It is probably misspelled.
+pub async fn find_empty(source: &Client, prefixes: &Prefixes) -> Result<Option<String>, Error> {
     for prefix in prefixes.as_slice() {
         let first = async |client: &Client| client.get(prefix.clone()).prefix().keys_only().limit(1).await;
         if retry(source, first).await?.kvs.is_empty() {
-            print_note(&format!(
-                "Warning: the source has no key with the prefix \"{}\". Check its spelling",
-                prefix.escape_ascii()
-            ));
+            let prefix = prefix.escape_ascii();
+            return Ok(Some(format!(
+                "the source has no key with the prefix \"{prefix}\". Check its spelling"
+            )));
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Takes one step of a move.

@@ -34,7 +34,7 @@ use super::{
         target::Mode,
         users,
     },
-    flags, source_status, take_step,
+    find_empty, flags, source_status, take_step,
 };
 use crate::{
     failure::{Exit, Failure},
@@ -55,13 +55,16 @@ pub struct PrefixSwitch {
 }
 
 impl PrefixSwitch {
-    /// Runs `move --prefix`.
-    pub async fn run(&self, pause_max: Duration) -> Result<(), Failure> {
+    /// Runs `move --prefix`. Unless `allows_empty`, every prefix must have a key.
+    pub async fn run(&self, pause_max: Duration, allows_empty: bool) -> Result<(), Failure> {
         self.next_id().await?;
         recovery::check_source_is_open(&self.source, &self.destination).await?;
         let mut interrupts = Interrupts::new()?;
         let prepare = async {
             let link = Link::open(self.source.clone(), self.destination.clone(), &self.prefixes).await?;
+            if !allows_empty && let Some(text) = find_empty(&self.source, &self.prefixes).await? {
+                return Err(refusal(format!("{text}, or add --allow-empty")));
+            }
             let destination_id = self.destination_id().await?;
             let (link, users) = switchover::prepare(link, pause_max).await?;
             Ok((link, users, destination_id))
@@ -157,6 +160,14 @@ impl PrefixSwitch {
                 self.command("--resume")
             )));
         }
+        // A mistyped endpoint is unreachable too.
+        let is_given = |recorded: &str| self.destination.endpoints().any(|given| given == recorded);
+        if moved.is_confirmed && !moved.destination.split(',').all(is_given) {
+            return Err(refusal(format!(
+                "the keys moved to the cluster at {}. Name those endpoints as the destination",
+                moved.destination
+            )));
+        }
         if moved.is_confirmed && !is_lost {
             return Err(refusal(format!(
                 "the move is confirmed, so the cluster at {} may have accepted writes. When it is healthy, run {}. If \
@@ -241,7 +252,8 @@ impl PrefixSwitch {
             }
             if theirs.overlaps(&self.prefixes) {
                 return Err(refusal(format!(
-                    "these prefixes overlap those of the move to {}. To continue that move, use{}",
+                    "these prefixes overlap those of the move to {}, and a key can move only once. To continue that \
+                     move, use{}. Otherwise choose prefixes that neither include its own nor lie within them",
                     moved.destination,
                     flags(&theirs)
                 )));
