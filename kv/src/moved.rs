@@ -8,6 +8,8 @@
 //!
 //! No client therefore reads the stale copy, and no watch receives its deletes.
 
+use std::{collections::BTreeSet, ops::ControlFlow};
+
 use bytes::Bytes;
 use prost::Message;
 use proto::{
@@ -29,6 +31,9 @@ const PREFIX_BYTES_MAX: usize = 1024;
 /// part of the data format.
 const REMOVAL_KEYS_MAX: usize = 500;
 const REMOVAL_BYTES_MAX: usize = 2 << 20;
+
+/// Number of keys of a lease that cost about as much to scan as the seeks that replace the rest of the scan.
+const SCANNED_LEASE_KEYS_MAX: usize = 64;
 
 /// The error for a move that exceeds [`MOVED_PREFIXES_MAX`].
 pub const TOO_MANY_PREFIXES: Error =
@@ -163,12 +168,7 @@ impl Moved {
     }
 
     /// Fails if the keys with `prefixes` cannot move. `leases` are the leases of those keys.
-    pub(crate) fn check_movable(
-        &self,
-        rows: &impl Rows,
-        prefixes: &Prefixes,
-        mut leases: impl Iterator<Item = i64>,
-    ) -> Result<(), Error> {
+    pub(crate) fn check_movable(&self, prefixes: &Prefixes, leases: &[LeaseSides]) -> Result<(), Error> {
         let is_too_long = prefixes.as_slice().iter().any(|prefix| prefix.len() > PREFIX_BYTES_MAX);
         // Health checks and tools read the key "\0" to learn the revision.
         if prefixes.is_empty() || prefixes.contains(b"\0") || is_too_long {
@@ -187,15 +187,21 @@ impl Moved {
         if used + prefixes.as_slice().len() > MOVED_PREFIXES_MAX {
             return Err(TOO_MANY_PREFIXES);
         }
-        let ranges = KeyRanges::new(prefixes.ranges());
-        match leases.find(|id| !is_attached_within(rows, *id, &ranges)) {
-            Some(id) => Err(Error::Moved(format!(
+        match leases.iter().find(|lease| lease.has_outside) {
+            Some(LeaseSides { id, .. }) => Err(Error::Moved(format!(
                 "dipper: the lease {id:016x} has keys both inside and outside {prefixes}, and cannot be in two clusters. \
              List them with `dipperctl lease timetolive {id:016x} --keys`, and move them together or give them \
              separate leases"
             ))),
             None => Ok(()),
         }
+    }
+
+    /// Returns the IDs of the leases that have moved with their keys, and are still stored.
+    pub(crate) fn leases(&self, rows: &impl Rows) -> BTreeSet<i64> {
+        let copies = self.moves().filter(|(moved, _)| moved.removed_at == 0);
+        let leases = copies.flat_map(|(_, prefixes)| leases_within(rows, prefixes));
+        leases.map(|lease| lease.id).collect()
     }
 
     fn moves(&self) -> impl Iterator<Item = (&PrefixMove, &Prefixes)> {
@@ -209,8 +215,57 @@ pub(crate) fn whereabouts(moved: &PrefixMove) -> String {
     format!("{verb} to the cluster at {}", moved.destination)
 }
 
+/// Where the keys of a lease are, relative to some prefixes.
+#[derive(Clone, Copy)]
+pub(crate) struct LeaseSides {
+    pub(crate) id: i64,
+    has_inside: bool,
+    has_outside: bool,
+}
+
+/// Returns the leases that have a key with one of `prefixes`.
+///
+/// Writes wait for this when a move closes. It scans the keys of small leases, which is much cheaper than a seek for
+/// each, and seeks within the large ones.
+pub(crate) fn leases_within(rows: &impl Rows, prefixes: &Prefixes) -> Vec<LeaseSides> {
+    let ranges = KeyRanges::new(prefixes.ranges());
+    let mut leases: Vec<LeaseSides> = Vec::new();
+    let mut from = Some(Bytes::from_static(&[layout::LEASE_KEY]));
+    while let Some(start) = from.take() {
+        let mut keys = 0;
+        rows.visit(Family::Meta, &start, Some(&[layout::LEASE_KEY + 1]), |row, _| {
+            let id = layout::number_at(row, 1);
+            if leases.last().is_none_or(|last| last.id != id) {
+                leases.pop_if(|last| !last.has_inside);
+                leases.push(LeaseSides {
+                    id,
+                    has_inside: false,
+                    has_outside: false,
+                });
+                keys = 0;
+            }
+            let lease = leases.last_mut().expect("the row's lease was added");
+            let is_inside = prefixes.contains(&row[layout::LEASE_KEY_PREFIX_BYTES..]);
+            lease.has_inside |= is_inside;
+            lease.has_outside |= !is_inside;
+            keys += 1;
+            if keys < SCANNED_LEASE_KEYS_MAX {
+                return ControlFlow::Continue(());
+            }
+            from = Some(layout::prefix_end(&layout::lease_keys(id)));
+            ControlFlow::Break(())
+        });
+        if let Some(large) = leases.last_mut().filter(|_| from.is_some()) {
+            large.has_inside = has_key_within(rows, large.id, prefixes);
+            large.has_outside = large.has_inside && !is_attached_within(rows, large.id, &ranges);
+        }
+    }
+    leases.pop_if(|last| !last.has_inside);
+    leases
+}
+
 /// Returns whether a key with one of `prefixes` is attached to `lease`. Costs one seek per prefix.
-pub(crate) fn has_key_within(rows: &impl Rows, lease: i64, prefixes: &Prefixes) -> bool {
+fn has_key_within(rows: &impl Rows, lease: i64, prefixes: &Prefixes) -> bool {
     prefixes.as_slice().iter().any(|prefix| {
         let first = layout::lease_key(lease, prefix);
         let end = layout::prefix_end(&first);

@@ -217,6 +217,19 @@ impl<E: Engine> View<E> {
         segments.is_some()
     }
 
+    /// Returns the events of the keys that `is_wanted` from `from_revision` on, without previous values, if the event cache
+    /// holds them all. It may do so even after a compaction.
+    pub fn cached_events(&self, from_revision: i64, is_wanted: impl Fn(&[u8]) -> bool) -> Option<Vec<Event>> {
+        let segments = self.segments(from_revision, usize::MAX)?;
+        let changes = segments
+            .iter()
+            .flat_map(|segment| segment.between(from_revision, self.revision()));
+        changes
+            .filter(|change| is_wanted(EventRef::read(&change.row).key))
+            .map(|change| self.event(change, PrevKv::Without, Source::Memory, &mut None).ok())
+            .collect()
+    }
+
     fn segments(&self, from_revision: i64, count_max: usize) -> Option<Vec<Arc<Segment>>> {
         let recent = self.shared.read();
         Some(

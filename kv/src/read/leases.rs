@@ -1,5 +1,7 @@
 //! Reads leases and the keys that are attached to them.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use proto::{Error, Prefixes};
 
@@ -7,7 +9,7 @@ use crate::{
     auth::{self, KeyRanges},
     engine::{Engine, Family, Rows},
     format::layout,
-    moved::has_key_within,
+    moved::leases_within,
     read::{
         range::Reserve,
         view::{LeaseRow, View, lease_clock_ms, lease_rows, lease_starts_ms},
@@ -49,7 +51,8 @@ impl<E: Engine> View<E> {
     pub fn leases_as_changes(&self) -> Vec<LeaseChange> {
         let clock_ms = lease_clock_ms(&self.snapshot).unwrap_or(0);
         let granted = self.lease_rows().into_iter();
-        let granted = granted.filter(|lease| self.moved.check_lease(&self.snapshot, lease.id).is_ok());
+        let moved = self.moved.leases(&self.snapshot);
+        let granted = granted.filter(|lease| !moved.contains(&lease.id));
         let started = lease_starts_ms(&self.snapshot).into_iter();
         granted
             .map(|LeaseRow { id, ttl }| LeaseChange::Granted { id, ttl })
@@ -68,17 +71,14 @@ impl<E: Engine> View<E> {
         lease_rows(&self.snapshot)
     }
 
-    /// Returns the leases that have a key with one of `prefixes`. May read the disk.
-    pub fn leases_within(&self, prefixes: &Prefixes) -> Vec<LeaseRow> {
+    /// Returns the leases that have a key with one of `prefixes`, and the reason why those keys cannot move to another
+    /// cluster, if there is one. May read the disk.
+    pub fn leases_within(&self, prefixes: &Prefixes) -> (Vec<LeaseRow>, Option<Error>) {
+        let within = leases_within(&self.snapshot, prefixes);
+        let ids: BTreeSet<i64> = within.iter().map(|lease| lease.id).collect();
         let mut leases = self.lease_rows();
-        leases.retain(|lease| has_key_within(&self.snapshot, lease.id, prefixes));
-        leases
-    }
-
-    /// Fails if the keys with `prefixes`, which have `leases`, cannot move to another cluster. May read the disk.
-    pub fn check_movable(&self, prefixes: &Prefixes, leases: &[LeaseRow]) -> Result<(), Error> {
-        let ids = leases.iter().map(|lease| lease.id);
-        self.moved.check_movable(&self.snapshot, prefixes, ids)
+        leases.retain(|lease| ids.contains(&lease.id));
+        (leases, self.moved.check_movable(prefixes, &within).err())
     }
 
     /// Returns one lease. May read the disk.

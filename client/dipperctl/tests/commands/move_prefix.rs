@@ -276,6 +276,24 @@ async fn large_revisions_move_although_other_keys_changed_just_before() {
 }
 
 #[tokio::test]
+async fn follow_survives_compactions_at_the_latest_revision() {
+    let source = source_with(&[]).await;
+    let (client, destination) = (&source.client, pods_of(&source));
+    let mut following = Following::start(&["--endpoints", &source.url, "--prefix=pods/", &destination.url]);
+    for round in 0..10 {
+        client.put("pods/a", vec![round; 10_000]).await.unwrap();
+        let revision = client.put("nodes/a", "2").await.unwrap().header.unwrap().revision;
+        // The first round only shows that the command has started.
+        if round > 0 {
+            client.compact(revision).await.unwrap();
+        }
+        following.wait_for_catch_up(client, &destination.client).await;
+    }
+    let pods = client.get("pods/").prefix().await.unwrap().kvs;
+    assert!(destination.client.get("").from_key().await.unwrap().kvs == pods);
+}
+
+#[tokio::test]
 async fn move_waits_for_the_cluster_version() {
     let source = source_with(&[]).await;
     let mut cluster = Cluster::prepare_dipper(3, &[]);

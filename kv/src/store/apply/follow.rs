@@ -19,7 +19,9 @@ use prost::Message;
 use proto::{
     Error, MOVES_FROM, Prefixes,
     etcdserverpb::DeleteRangeRequest,
-    node::{ArchivedEntry, ArchivedEvent, ChangedLease, Follow, Journal, PrefixMoves, change_auth::Change},
+    node::{
+        ArchivedEntry, ArchivedEvent, ChangedLease, ExtendHistory, Follow, Journal, PrefixMoves, change_auth::Change,
+    },
 };
 
 use crate::{
@@ -81,6 +83,22 @@ pub(crate) fn apply<E: Engine>(
         members::end_following(writer);
     }
     Ok(Response::Follow(writer.revision(), writer.registry.followed))
+}
+
+/// Lowers the compacted revision over revisions without events. A snapshot has no history, so a watch of a quiet prefix
+/// could otherwise not resume on the destination.
+pub(crate) fn extend_history<E: Engine>(writer: &mut Writer<'_, E>, request: ExtendHistory) -> Result<Response, Error> {
+    let ExtendHistory { from, compacted } = request;
+    if writer.registry.membership.followed_prefixes.is_empty() {
+        return Err(NOT_FOLLOWING);
+    }
+    if writer.state.compact_revision == compacted && (1..compacted).contains(&from) {
+        writer.state.compact_revision = from;
+    }
+    Ok(Response::MoveStep {
+        table: PrefixMoves::default(),
+        removed_keys: 0,
+    })
 }
 
 /// Replays an entry's key and lease changes up to `last_revision`. Skips revisions that the state already has.

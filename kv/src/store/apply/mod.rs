@@ -47,7 +47,7 @@ use proto::{
         AlarmMember, AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest,
         PutRequest, PutResponse, alarm_request::AlarmAction, compare::CompareTarget, request_op::Request,
     },
-    node::{Command, command::Op},
+    node::{Command, command::Op, move_step::Step},
 };
 
 /// Applies one command from an entry of `term`. `budget` limits the key-value pairs in the response.
@@ -105,7 +105,11 @@ pub(crate) fn command<E: Engine>(
         Op::ChangeZones(request) => members::change_zones(writer, request),
         Op::ChangeAuth(request) => users::change(writer, request),
         Op::Follow(request) => follow::apply(writer, request, changes),
-        Op::MoveStep(request) => moves::apply(writer, request, changes),
+        Op::MoveStep(request) => match request.step {
+            Some(Step::ExtendHistory(request)) => follow::extend_history(writer, request),
+            _ if writer.registry.membership.follows => Err(follow::READ_ONLY),
+            _ => moves::apply(writer, request, changes),
+        },
     };
     writer.end_request();
     response

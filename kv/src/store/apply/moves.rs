@@ -19,7 +19,7 @@ use bytes::Bytes;
 use prost::Message;
 use proto::{
     Error, Prefixes,
-    node::{ExtendHistory, MoveStep, PrefixMove, PrefixMoves, move_step::Step},
+    node::{MoveStep, PrefixMove, PrefixMoves, move_step::Step},
 };
 
 use super::{
@@ -29,7 +29,7 @@ use super::{
 use crate::{
     engine::{Engine, Family, Rows},
     format::{layout, record::RecordRef},
-    moved::{Moved, has_key_within, next_of_copy},
+    moved::{Moved, leases_within, next_of_copy},
     read::leases::LeaseChange,
     store::writer::Writer,
 };
@@ -39,7 +39,7 @@ const DESTINATION_BYTES_MAX: usize = 1024;
 
 const NOT_CLOSED: Error = Error::FailedPrecondition("dipper: this move has not begun, or was abandoned");
 
-/// Applies one step of a move.
+/// Applies one of the source's steps of a move.
 pub(super) fn apply<E: Engine>(
     writer: &mut Writer<'_, E>,
     request: &MoveStep,
@@ -48,9 +48,11 @@ pub(super) fn apply<E: Engine>(
     let mut table = writer.registry.moved.table().clone();
     let keys_before = writer.state.keys_total;
     match &request.step {
-        None => return Err(Error::InvalidArgument("dipper: the request names no step of a move")),
-        Some(Step::ExtendHistory(request)) => extend_history(writer, *request)?,
-        Some(_) if writer.registry.membership.follows => return Err(super::follow::READ_ONLY),
+        None | Some(Step::ExtendHistory(_)) => {
+            return Err(Error::InvalidArgument(
+                "dipper: the request names no step for the source of a move",
+            ));
+        }
         Some(Step::Close(wanted)) => close(writer, &mut table, wanted)?,
         Some(Step::Confirm(wanted)) => find(&mut table, wanted).ok_or(NOT_CLOSED)?.is_confirmed = true,
         Some(Step::Abandon(wanted)) => {
@@ -71,8 +73,7 @@ pub(super) fn apply<E: Engine>(
     })
 }
 
-/// Stores `table`, and tells the lease timer which leases have left or returned. Costs one seek per lease and prefix of
-/// a move that is added or dropped.
+/// Stores `table`, and tells the lease timer which leases have left or returned.
 pub(super) fn set_table<E: Engine>(writer: &mut Writer<'_, E>, table: &PrefixMoves, changes: &mut Vec<LeaseChange>) {
     let old = Arc::clone(&writer.registry.moved);
     if old.table() == table {
@@ -113,8 +114,8 @@ fn close<E: Engine>(writer: &Writer<'_, E>, table: &mut PrefixMoves, wanted: &Pr
             "dipper: a move needs sorted prefixes that do not overlap, and a destination of at most 1,024 bytes",
         ));
     }
-    let leases = leases_of(writer, &prefixes).into_iter().map(|(id, _)| id);
-    writer.registry.moved.check_movable(writer, &prefixes, leases)?;
+    let leases = leases_within(writer, &prefixes);
+    writer.registry.moved.check_movable(&prefixes, &leases)?;
     table.last_id = wanted.id;
     table.moves.push(PrefixMove {
         id: wanted.id,
@@ -176,23 +177,11 @@ fn remove_copy<E: Engine>(
     Ok(())
 }
 
-/// Lowers the compacted revision over revisions without events. A snapshot has no history, so a watch of a quiet prefix
-/// could otherwise not resume on the destination.
-fn extend_history<E: Engine>(writer: &mut Writer<'_, E>, request: ExtendHistory) -> Result<(), Error> {
-    let ExtendHistory { from, compacted } = request;
-    if writer.registry.membership.followed_prefixes.is_empty() {
-        return Err(super::follow::NOT_FOLLOWING);
-    }
-    if writer.state.compact_revision == compacted && (1..compacted).contains(&from) {
-        writer.state.compact_revision = from;
-    }
-    Ok(())
-}
-
 /// Returns the ID and TTL of each lease that has a key with one of `prefixes`.
 fn leases_of<E: Engine>(writer: &Writer<'_, E>, prefixes: &Prefixes) -> Vec<(i64, i64)> {
-    let leases = writer.registry.leases.iter().map(|(id, ttl)| (*id, *ttl));
-    leases.filter(|(id, _)| has_key_within(writer, *id, prefixes)).collect()
+    let with_ttl = |id| Some((id, *writer.registry.leases.get(&id)?));
+    let leases = leases_within(writer, prefixes).into_iter();
+    leases.filter_map(|lease| with_ttl(lease.id)).collect()
 }
 
 /// Returns the moves of `other` that `table` lacks.

@@ -108,7 +108,7 @@ proptest! {
         expected.retain(|kv| prefixes.contains(&kv.key));
         prop_assert_eq!(all_keys(&destination), expected);
         assert!(destination.view().verify_rows(|| {}));
-        prop_assert_eq!(destination.view().leases_within(&prefixes), source.view().leases_within(&prefixes));
+        prop_assert_eq!(destination.view().leases_within(&prefixes).0, source.view().leases_within(&prefixes).0);
         for range in prefixes.ranges() {
             prop_assert_eq!(events(&destination, &range, oldest), events(&source, &range, oldest));
             for revision in oldest..=place.revision {
@@ -135,7 +135,11 @@ proptest! {
         let [first, last] = ["first", "last"].map(|name| directory.path().join(name));
         let place = export(&source, &first);
         let (inside, outside): (Vec<_>, Vec<_>) = all_keys(&source).into_iter().partition(|kv| prefixes.contains(&kv.key));
-        let leases = source.view().leases_within(&prefixes);
+        let leases = source.view().leases_within(&prefixes).0;
+        let mut expected: Vec<_> = inside.iter().map(|kv| kv.lease).filter(|id| *id != 0).collect();
+        expected.sort_unstable();
+        expected.dedup();
+        prop_assert_eq!(leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), expected);
 
         let moved = PrefixMove { id: 1, prefixes: prefixes.as_slice().to_vec(), ..PrefixMove::default() };
         let closed = take(&mut source, move_step::Step::Close(moved.clone()));
@@ -157,7 +161,7 @@ proptest! {
             prop_assert_eq!(events(&source, &range, place.revision + 1), Vec::new());
             prop_assert!(matches!(source.view().range(&read(&range, 0)), Err(Error::Moved(_))));
         }
-        prop_assert_eq!(&source.view().leases_within(&prefixes), &leases);
+        prop_assert_eq!(&source.view().leases_within(&prefixes).0, &leases);
         let is_timed = |store: &Store<MemoryEngine>, lease: &kv::LeaseRow| {
             store.view().leases_as_changes().contains(&LeaseChange::Granted { id: lease.id, ttl: lease.ttl })
         };
@@ -312,5 +316,28 @@ fn standby_replays_a_move_only_once_all_its_members_can() {
         let is_replayed = apply(&mut standby, Op::Follow(Follow { entries, ends })).is_ok();
         assert_eq!(is_replayed, version == proto::MOVES_FROM);
         assert_eq!(standby.view().moved() == source.view().moved(), is_replayed);
+    }
+}
+
+#[test]
+fn lease_with_keys_on_both_sides_is_found_whatever_its_size() {
+    for keys in [1, 63, 64, 65, 200] {
+        for (other, prefix) in [("a", "in/"), ("z", "in/"), ("a", "a"), ("z", "z")] {
+            let (mut store, _) = source_with(keys);
+            let prefixes = Prefixes::new([prefix.into()]);
+            assert_eq!(
+                store.view().leases_within(&prefixes).0.len(),
+                usize::from(prefix == "in/")
+            );
+            assert_eq!(store.view().leases_within(&prefixes).1, None);
+            let put = PutRequest {
+                key: other.into(),
+                lease: 1,
+                ..PutRequest::default()
+            };
+            apply(&mut store, Op::Put(put)).unwrap();
+            let (leases, obstacle) = store.view().leases_within(&prefixes);
+            assert!(leases.len() == 1 && obstacle.is_some(), "{keys} keys and {other}");
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! The RPCs with which `dipperctl` moves key prefixes from this cluster to another. See `kv`'s `apply::moves`.
 
-use ::kv::{PrevKv, Reserve};
+use ::kv::{Event, PrevKv, Reserve};
 use proto::{
     Error, KeyRange, Prefixes,
     follow::{MoveChangesRequest, MoveChangesResponse, MoveStatusRequest, MoveStatusResponse, MoveStepResponse},
@@ -49,8 +49,7 @@ pub(crate) async fn status<M: Member>(
     }
     let read = move |reserve: Reserve<'_>| {
         reserve(view.leases_total() * LISTED_LEASE_BYTES)?;
-        let leases = view.leases_within(&prefixes);
-        let obstacle = view.check_movable(&prefixes, &leases).err();
+        let (leases, obstacle) = view.leases_within(&prefixes);
         let leases = leases.into_iter().map(|lease| ChangedLease {
             id: lease.id,
             ttl: lease.ttl,
@@ -93,14 +92,22 @@ pub(crate) async fn changes<M: Member>(
     }
     let read = move |reserve: Reserve<'_>| {
         let (mut events, mut bytes, mut reserve) = (Vec::new(), 0, with_encoding(reserve));
-        let next = view.visit_events(&range, from, (HISTORY_BYTES, PrevKv::Without), &mut |event| {
+        let mut add = |event: Event| {
             if event.revision <= last_revision && prefixes.contains(&event.key) {
                 bytes += event.bytes();
                 events.push(event.to_proto(PrevKv::Without));
             }
             reserve(bytes)
-        })?;
-        let next = next.map_err(|_| Error::Compacted)?;
+        };
+        // A reader that polls is always a little behind, so a compaction at the latest revision overtakes it.
+        let next = if from < view.compact_revision() {
+            let cached = view.cached_events(from, |key| prefixes.contains(key));
+            cached.ok_or(Error::Compacted)?.into_iter().try_for_each(add)?;
+            view.revision() + 1
+        } else {
+            let next = view.visit_events(&range, from, (HISTORY_BYTES, PrevKv::Without), &mut add)?;
+            next.map_err(|_| Error::Compacted)?
+        };
         Ok(MoveChangesResponse {
             events,
             complete_revision: last_revision.min(next - 1),

@@ -269,7 +269,7 @@ impl<M: Member> Session<M> {
             Err(reason) => WatchResponse {
                 canceled: true,
                 cancel_reason: reason,
-                ..self.response(NO_WATCH, self.cancel_revision(&requested_range(request)))
+                ..self.response(NO_WATCH, self.cancel_revision(&requested_range(request), request.start_revision))
             },
         };
         self.outbox.push(WatchResponse {
@@ -351,8 +351,8 @@ impl<M: Member> Session<M> {
     /// Cancels a watch, and tells its client the reason.
     fn cancel_with(&mut self, watch_id: i64, reason: &Error) {
         self.audit_end(watch_id, reason);
-        let range = self.cursors.get(&watch_id).map(Cursor::range);
-        let revision = range.map_or(0, |range| self.cancel_revision(range));
+        let cursor = self.cursors.get(&watch_id);
+        let revision = cursor.map_or(0, |cursor| self.cancel_revision(cursor.range(), cursor.next()));
         self.close(watch_id, 0);
         let response = self.response(watch_id, revision);
         self.outbox.push(WatchResponse {

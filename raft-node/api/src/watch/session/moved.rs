@@ -18,11 +18,14 @@ impl<M: Member> Session<M> {
         notified
     }
 
-    /// Returns the header revision of a response that cancels or refuses a watch of `range`. It is 0 for moved keys, as
-    /// it is for a compacted watch.
-    pub(super) fn cancel_revision(&self, range: &KeyRange) -> i64 {
+    /// Returns the header revision of a response that cancels or refuses a watch of `range`, whose next revision is
+    /// `next`. A client may resume after it, so for moved keys it is the last revision that the watch has covered.
+    pub(super) fn cancel_revision(&self, range: &KeyRange, next: i64) -> i64 {
         let view = self.context.member.view();
-        view.moved().check(range).map_or(0, |_| view.revision())
+        match view.moved().check(range) {
+            Ok(_) => view.revision(),
+            Err(_) => next.max(1) - 1,
+        }
     }
 
     /// Cancels the watches that a move affects, if one has begun since the last call.
