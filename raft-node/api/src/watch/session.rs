@@ -269,7 +269,10 @@ impl<M: Member> Session<M> {
             Err(reason) => WatchResponse {
                 canceled: true,
                 cancel_reason: reason,
-                ..self.response(NO_WATCH, self.cancel_revision(&requested_range(request), request.start_revision))
+                ..self.response(
+                    NO_WATCH,
+                    self.cancel_revision(&requested_range(request), request.start_revision),
+                )
             },
         };
         self.outbox.push(WatchResponse {
