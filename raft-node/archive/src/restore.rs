@@ -11,7 +11,7 @@ use host::{
     Cause, NewMember, StartError,
     backup::{FileError, Import, Imported, ScratchFile, SnapshotFile},
 };
-use kv::{RocksEngine, Store, StoreOptions, engine::Engine};
+use kv::{RocksEngine, Store, StoreOptions, View, engine::Engine};
 use proto::{
     RESTORED_VERSION,
     node::{Membership, Place},
@@ -60,12 +60,13 @@ pub(crate) struct Fetched {
 
 impl Timeline {
     /// Restores `target` into the data directory of `member`. Temporary files go to `scratch`. This blocks, and reads
-    /// the archive on `runtime`.
+    /// the archive on `runtime`. If `accept` rejects the restored state, the directory stays empty.
     pub fn restore(
         &self,
         target: &Target,
         (member, import): (&NewMember<'_>, Import),
         (scratch, runtime): (&Path, &Runtime),
+        accept: impl Fn(&View<RocksEngine>) -> Result<(), StartError>,
         progress: OnProgress<'_>,
     ) -> Result<Imported, RestoreError> {
         let fetched = runtime.block_on(self.fetch(target, scratch, progress));
@@ -73,10 +74,11 @@ impl Timeline {
         let mut failure = None;
         let mut replay = |store: &mut Store<RocksEngine>| {
             let replayed = runtime.block_on(self.replay(&base, &target, store, progress));
-            replayed.map_err(|error| {
+            let position = replayed.map_err(|error| {
                 let text = format!("cannot use the archive: {}", failure.insert(error));
                 StartError::new(Cause::Unusable, text)
-            })
+            })?;
+            accept(&store.view()).map(|()| position)
         };
         let advance = begin("restoring", fetched.snapshot.bytes(), progress);
         let restored = host::restore(member, &fetched.snapshot, (import, Some(&mut replay)), advance);

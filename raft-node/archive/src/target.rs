@@ -1,6 +1,6 @@
 //! Turns the time, revision or log index that a user asks for into an exact position of a timeline, or refuses.
 
-use proto::node::Place;
+use proto::node::{Journal, Place, change_auth::Change};
 
 use crate::{
     Archive, Error, Snapshot, Timeline,
@@ -215,6 +215,24 @@ impl Timeline {
         Ok(last.map(|last| last.index).filter(|index| *index > target.index))
     }
 
+    /// Returns whether the archive shows that authentication was enabled at any time after `target`. Reads the later
+    /// changes until one does.
+    pub async fn has_auth_after(&self, target: &Target) -> Result<bool, Error> {
+        let is_later = |position: Place| position.index > target.index || position.revision > target.revision;
+        let mut objects = self.objects_from(target.end.saturating_sub(1).max(1));
+        while let Some(object) = objects.next_intact().await? {
+            if !is_later(object.to()) {
+                continue;
+            }
+            let entries = self.entries(object)?;
+            let later = entries.iter().filter(|entry| entry.place.is_some_and(is_later));
+            if later.filter_map(|entry| entry.journal.as_ref()).any(shows_auth) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns the snapshots to restore `target` from, best first, each with the target to replay to. The later ones
     /// are fallbacks for the case that the first is damaged.
     pub(crate) async fn routes(&self, target: &Target) -> Result<Vec<(Snapshot, Target)>, Error> {
@@ -291,6 +309,14 @@ impl Archive {
             latest => Ok(latest.map(|(_, timeline)| timeline.clone())),
         }
     }
+}
+
+/// Returns whether an entry enables authentication, or has a user as its author. The latter reveals an `auth enable` that
+/// lies in a gap.
+fn shows_auth(journal: &Journal) -> bool {
+    let mut changes = journal.users.iter();
+    changes.any(|auth| matches!(auth.change, Some(Change::Enable(_))))
+        || journal.authors.iter().any(|author| !author.user.is_empty())
 }
 
 /// Returns the error for a time, revision or log index that precedes all `snapshots`, of which there is at least one.

@@ -28,6 +28,7 @@ const BUMP_TO_AGE_MAX_MS: u64 = 24 * 3_600_000;
 const NOT_WITH_BUMP_ABOVE: [&str; 4] = ["bump_to", "bump_revision", "mark_compacted", "follow"];
 
 #[derive(Debug, Args)]
+#[allow(clippy::struct_excessive_bools)] // These are independent flags.
 pub struct Restore {
     /// The snapshot file
     args: Vec<PathBuf>,
@@ -42,6 +43,9 @@ pub struct Restore {
     /// With --from: restore to this log index, as printed by another restore
     #[arg(long, requires = "from", conflicts_with_all = ["at", "revision"])]
     log_index: Option<u64>,
+    /// With --from: restore even to a point before authentication was enabled
+    #[arg(long, requires = "from")]
+    allow_auth_disabled: bool,
     /// Path to the output data directory [default: NAME.dipper]
     #[arg(long)]
     data_dir: Option<PathBuf>,
@@ -278,7 +282,7 @@ impl Restore {
         if import.bump_revision > 0 {
             reader.warn_if_used(import.bumped(target.revision));
         }
-        let restored = reader.restore(&target, member, import)?;
+        let restored = reader.restore(&target, member, import, self.allow_auth_disabled)?;
         Ok((restored, format!(" of {}", timestamp::format(target.time_ms))))
     }
 

@@ -14,7 +14,7 @@ use archive::{
 };
 use clap::Args;
 use host::{
-    NewMember,
+    Cause, NewMember, StartError,
     backup::{Import, Imported},
 };
 use indicatif::ProgressFinish;
@@ -209,15 +209,47 @@ impl Reader {
     }
 
     /// Restores `target` into the data directory of a new member.
-    pub fn restore(&self, target: &Target, member: &NewMember<'_>, import: Import) -> Result<Imported, Failure> {
+    pub fn restore(
+        &self,
+        target: &Target,
+        member: &NewMember<'_>,
+        import: Import,
+        allow_auth_disabled: bool,
+    ) -> Result<Imported, Failure> {
         let (scratch, progress) = (member.data_dir, show_progress());
+        let accept = |state: &View<RocksEngine>| {
+            if allow_auth_disabled || state.auth().is_enabled() {
+                return Ok(());
+            }
+            self.refuse_if_auth_follows(target)
+        };
         let restored = self
             .timeline
-            .restore(target, (member, import), (scratch, &self.runtime), &progress);
+            .restore(target, (member, import), (scratch, &self.runtime), accept, &progress);
         restored.map_err(|error| match error {
             RestoreError::Archive(error) => error.into(),
             RestoreError::Directory(error) => error.into(),
         })
+    }
+
+    /// Fails if authentication was enabled after `target`. Unreadable later objects must not prevent a restore.
+    fn refuse_if_auth_follows(&self, target: &Target) -> Result<(), StartError> {
+        match self.runtime.block_on(self.timeline.has_auth_after(target)) {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(StartError::new(
+                Cause::Unusable,
+                "cannot use the chosen point: authentication was enabled only after it, so any client could read and \
+                 write the restored data. Choose a later point, or add --allow-auth-disabled and enable authentication \
+                 before clients can reach the cluster",
+            )),
+            Err(error) => {
+                print_note(&format!(
+                    "Warning: authentication is disabled in the restored data. It may have been enabled later, but the \
+                     later changes are unreadable: {error}"
+                ));
+                Ok(())
+            }
+        }
     }
 
     /// Rebuilds the state at `target` in a new directory below `scratch`, or below the system's temporary directory.

@@ -363,6 +363,41 @@ fn restore_to_a_relative_time_prints_commands_that_give_other_members_the_same_s
 }
 
 #[test]
+fn restore_to_a_point_before_auth_was_enabled_needs_consent() {
+    let mut archived = Archived::start(1, |_| {});
+    let early = format!("--revision={}", archived.put_archived("early"));
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    let at = format!("--at=@{}.{:03}", now.as_secs(), now.subsec_millis());
+    let last = archived.put_archived("last");
+    archived.restore(dipperctl, &[&at]);
+    archived.change(&["user add root:secret", "user grant-role root root", "auth enable"]);
+    archived.stop();
+
+    let directory = archived.directory.path().join("restored");
+    let to = format!("--data-dir={}", directory.display());
+    for point in [&early, &at, &format!("--revision={last}")] {
+        let restore = ["snapshot", "restore", "--from", &archived.archive, &to, point];
+        assert_contains(&refusal(&restore), "add --allow-auth-disabled");
+        assert_eq!(fs::read_dir(&directory).map_or(0, Iterator::count), 0);
+        archived.restore(dipperctl, &[point, "--allow-auth-disabled"]);
+    }
+
+    let before_login = archived.files("changes");
+    archived.cluster.start_all_and_probe("/readyz");
+    archived.change(&["--user=root:secret put first v", "--user=root:secret put second v"]);
+    archived.stop();
+    archived.restore(dipperctl, &[&format!("--revision={}", last + 1)]);
+
+    // Without the object that holds `auth enable`, the author of a later write reveals it.
+    let mentions_root = |file: &PathBuf| fs::read(file).unwrap().windows(4).any(|bytes| bytes == b"root");
+    let first_lost = before_login.iter().position(mentions_root).unwrap();
+    for file in &before_login[first_lost..] {
+        fs::remove_file(file).unwrap();
+    }
+    assert_contains(&archived.restore(refusal, &[&early]), "add --allow-auth-disabled");
+}
+
+#[test]
 fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
     let mut archived = Archived::start(1, |_| {});
     let revision = archived.put_archived("key");
@@ -389,7 +424,7 @@ fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
     dipperctl(&["snapshot", "verify", "--from", &archived.archive]);
 
     // A revision does not include what followed it, so the restore names a log index that does.
-    let printed = archived.restore(dipperctl, &["--revision", &revision.to_string()]);
+    let printed = archived.restore(refusal, &["--revision", &revision.to_string()]);
     let index = printed.split_once("use --log-index ").unwrap().1.split(' ').next();
     assert_eq!(
         archived.restored_state(&["--log-index", index.unwrap()], revision),

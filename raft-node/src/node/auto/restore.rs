@@ -104,7 +104,8 @@ pub fn restore(
         bump_revision,
         ..Import::default()
     };
-    let restored = timeline.restore(&target, (&member, import), (download, runtime), &log_progress(logger));
+    let progress = log_progress(logger);
+    let restored = timeline.restore(&target, (&member, import), (download, runtime), |_| Ok(()), &progress);
     let restored = restored.map_err(|error| match error {
         RestoreError::Archive(error) => failed(error),
         RestoreError::Directory(error) => error,
