@@ -335,6 +335,33 @@ async fn interrupted_undo_resumes_without_overwriting_later_changes() {
 }
 
 #[tokio::test]
+async fn repeating_an_interrupted_undo_is_refused_until_its_plan_is_finished_or_deleted() {
+    let member = Fixture::start(Kind::Dipper, &[]);
+    let revision = member.write("a/1=1 a/2=1 b=1").await;
+    member.write("a/1=2 a/2=2 b=2").await;
+    let undo = |keys: &str| format!("dipperctl undo {keys} --revision {revision} --yes");
+    let resume = member.interrupted(&undo("--prefix a/"));
+    member.write("a/1=3 a/new=3").await;
+    for keys in ["--prefix a/", "a/1", "--from-key a", "a/1 --scratch-dir=$(mktemp -d)"] {
+        let (_, stderr) = member.run(1, &undo(keys));
+        assert_eq!(stderr.lines().last().unwrap().trim(), resume, "{stderr}");
+    }
+    member.run(0, &undo("--prefix a/ --dry-run"));
+    member.run(0, &undo("b"));
+    member.run(1, &resume);
+    assert_eq!(member.state().await, "a/1=3 a/2=1 a/new=3 b=1");
+
+    let resume = member.interrupted(&undo("--prefix a/"));
+    let other = Fixture::start(Kind::Dipper, &[]);
+    other.write(&"a/1=1 a/1=2 ".repeat(10)).await;
+    let shared = format!("--prefix a/ --scratch-dir={}", member.directory.path().display());
+    other.run(0, &undo(&shared));
+    fs::remove_file(resume.rsplit(' ').next().unwrap()).unwrap();
+    member.run(0, &undo("--prefix a/"));
+    assert_eq!(member.state().await, "a/1=1 a/2=1 b=1");
+}
+
+#[tokio::test]
 async fn undo_completes_on_a_link_whose_round_trip_exceeds_the_command_timeout() {
     let member = Fixture::start(Kind::Dipper, &[]);
     let revision = member.write("a=1 b=1").await;
@@ -448,7 +475,7 @@ async fn documented_undo_commands_work() {
         {
             let args = (line.replace("\"10m ago\"", &time))
                 .replace("s3://bucket/prefix", &member.archive())
-                .replace("/tmp/dipperctl-undo-Xq3fA9", &plan);
+                .replace("/var/tmp/dipperctl-undo-Xq3fA9", &plan);
             commands_run += 1;
             if args.starts_with("undo --prefix") && !args.contains("--dry-run") {
                 member.run_on_terminal(0, &args, "true", "y");

@@ -6,7 +6,8 @@
 //!   current keys --------------------+
 //! ```
 //! The plan holds every write with its `mod_revision` guard. Memory therefore does not grow with the range, exactly the
-//! confirmed writes are sent, and `--resume` needs neither the history nor the archive.
+//! confirmed writes are sent, and `--resume` needs neither the history nor the archive. While the file exists, a new
+//! undo of its keys is refused, because it would revert the writes that clients have made since.
 
 mod apply;
 mod diff;
@@ -73,7 +74,7 @@ pub struct Undo {
     yes: bool,
     #[command(flatten)]
     location: Location,
-    /// Directory for the plan and for data restored from the archive [default: the temporary directory]
+    /// Directory for the plan and for data restored from the archive [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     scratch_dir: Option<PathBuf>,
     /// Continue an interrupted undo from its plan file
@@ -88,7 +89,7 @@ impl Undo {
         let client = global.client()?;
         let plan = match self.resume.take() {
             Some(path) => Some(Plan::open(path)?),
-            None => self.plan(&client, &mut report).await?,
+            None => self.plan(&client, global, &mut report).await?,
         };
         match plan {
             Some(plan) => execute(plan, &client, global, &report).await,
@@ -97,7 +98,7 @@ impl Undo {
     }
 
     /// Shows the writes and returns them once confirmed. Returns `None` if there is nothing to send.
-    async fn plan(self, client: &Client, report: &mut Report) -> Result<Option<Plan>, Failure> {
+    async fn plan(self, client: &Client, global: &Global, report: &mut Report) -> Result<Option<Plan>, Failure> {
         let usage = "undo command needs a key, a key and a range end, or a prefix with --prefix";
         if self.args.len() > 2 {
             return Err(Failure::arguments(usage));
@@ -112,23 +113,28 @@ impl Undo {
             Some(time) => Moment::Time(timestamp::parse(time).map_err(Failure::arguments)?),
             None => Moment::Revision(self.revision.expect("clap requires a time or a revision")),
         };
-        let mut draft = Draft::create(self.scratch_dir.clone().unwrap_or_else(std::env::temp_dir))?;
+        let mut draft = Draft::create(self.scratch_dir.clone())?;
         let header = past::header(client, &key).await?;
-        let past = past::find(
-            client,
-            (&key, &range_end),
-            moment,
-            &self.location,
-            self.scratch_dir,
-            false,
-        )
-        .await?;
         let scope = Scope {
             cluster_id: header.cluster_id,
             start_revision: header.revision,
             key,
             range_end,
         };
+        if !self.dry_run
+            && let Some(unfinished) = Plan::find_overlapping(&scope, self.scratch_dir.clone())
+        {
+            return Err(refusal_to_repeat(&unfinished, global));
+        }
+        let past = past::find(
+            client,
+            (&scope.key, &scope.range_end),
+            moment,
+            &self.location,
+            self.scratch_dir,
+            false,
+        )
+        .await?;
         let diff = Diff {
             client,
             scope: &scope,
@@ -160,6 +166,18 @@ impl Undo {
         }
         draft.save(&scope).map(Some)
     }
+}
+
+fn refusal_to_repeat(unfinished: &Plan, global: &Global) -> Failure {
+    let text = format!(
+        "nothing was written: an undo of these keys began at revision {} and has not finished. A new one would also \
+         revert the writes since then; to allow that, delete {}. Unless the first one is still running, continue it \
+         with:\n  {}",
+        unfinished.scope.start_revision,
+        unfinished.path.display(),
+        resume_command::build(&global.endpoints, std::env::args_os(), &unfinished.path)
+    );
+    Failure::new(Exit::Error, text)
 }
 
 fn confirm(cluster_id: u64) -> Result<(), Failure> {
@@ -195,7 +213,7 @@ async fn execute(mut plan: Plan, client: &Client, global: &Global, report: &Repo
         () = interrupts.next() => Err(interrupted()),
     };
     let header = header.map_err(|failure| stopped(failure, plan.progress))?;
-    if header.cluster_id != plan.scope.cluster_id || header.revision < plan.scope.start_revision {
+    if !plan.scope.suits(header.cluster_id, header.revision) {
         return Err(Failure::arguments(format!(
             "{} was made for cluster {:016x} at revision {}, but this is cluster {:016x} at revision {}. Check \
              --endpoints",

@@ -7,19 +7,24 @@
 //! sent again, and their guards reject them.
 
 use std::{
+    env,
     fs::{self, File},
     io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write},
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, MetadataExt},
     path::{self, Path, PathBuf},
 };
 
 use bytes::Bytes;
 use prost::Message;
+use proto::KeyRange;
 
 use crate::failure::{Exit, Failure};
 
 const MAGIC: &[u8] = b"dipper undo plan 1\n";
 const PROGRESS_BYTES: usize = 32;
+const NAME_PREFIX: &str = "dipperctl-undo-";
+/// The directory for temporary files that a reboot does not clear.
+const PERSISTENT_TMP: &str = "/var/tmp";
 
 /// The cluster and key range that a plan is for.
 #[derive(Clone, PartialEq, Message)]
@@ -33,6 +38,17 @@ pub struct Scope {
     pub key: Bytes,
     #[prost(bytes = "bytes", tag = "4")]
     pub range_end: Bytes,
+}
+
+impl Scope {
+    /// Returns whether a plan with this scope can continue on a cluster with this ID and revision.
+    pub fn suits(&self, cluster_id: u64, revision: i64) -> bool {
+        self.cluster_id == cluster_id && self.start_revision <= revision
+    }
+
+    fn keys(&self) -> KeyRange {
+        KeyRange::new(self.key.clone(), self.range_end.clone())
+    }
 }
 
 /// A guarded put or delete of one key.
@@ -70,7 +86,15 @@ pub struct Draft {
 }
 
 impl Draft {
-    pub fn create(directory: PathBuf) -> Result<Self, Failure> {
+    pub fn create(scratch_dir: Option<PathBuf>) -> Result<Self, Failure> {
+        let directory = scratch_dir.unwrap_or_else(|| {
+            let is_persistent = env::var_os("TMPDIR").is_none() && tempfile::tempfile_in(PERSISTENT_TMP).is_ok();
+            if is_persistent {
+                PERSISTENT_TMP.into()
+            } else {
+                env::temp_dir()
+            }
+        });
         let file = tempfile::tempfile_in(&directory).map_err(|error| unwritable(&directory, &error))?;
         Ok(Self {
             file: BufWriter::new(file),
@@ -99,7 +123,7 @@ impl Draft {
         };
         let save = || -> io::Result<PathBuf> {
             let mut name = tempfile::Builder::new();
-            let mut named = name.prefix("dipperctl-undo-").tempfile_in(&self.directory)?;
+            let mut named = name.prefix(NAME_PREFIX).tempfile_in(&self.directory)?;
             named.write_all(&[MAGIC, &progress.encode(), &scope].concat())?;
             let mut steps = self.file.into_inner()?;
             steps.rewind()?;
@@ -123,6 +147,20 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Returns an unfinished plan for keys that a new undo with `scope` would write too.
+    pub fn find_overlapping(scope: &Scope, scratch_dir: Option<PathBuf>) -> Option<Self> {
+        let directories = [env::temp_dir(), PERSISTENT_TMP.into(), "/tmp".into()];
+        let directories = scratch_dir.into_iter().chain(directories).flat_map(path::absolute);
+        let entries = directories.flat_map(fs::read_dir).flatten().flatten();
+        let named = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(NAME_PREFIX));
+        // The directories are shared, and another user's plan must not be offered for resuming.
+        let user = rustix::process::geteuid().as_raw();
+        let own = named.filter(|entry| entry.metadata().is_ok_and(|file| file.is_file() && file.uid() == user));
+        own.flat_map(|entry| Self::open(entry.path())).find(|plan| {
+            plan.scope.suits(scope.cluster_id, scope.start_revision) && plan.scope.keys().overlaps(&scope.keys())
+        })
+    }
+
     pub fn open(path: PathBuf) -> Result<Self, Failure> {
         let open = || -> io::Result<_> {
             let mut file = BufReader::new(File::options().read(true).write(true).open(&path)?);
@@ -212,7 +250,7 @@ fn unwritable(directory: &Path, error: &io::Error) -> Failure {
 }
 
 fn unusable(path: &Path, error: &io::Error) -> Failure {
-    let advice = "A finished undo deletes its plan. To make a new one, run the undo again without --resume";
+    let advice = "A finished undo deletes its plan. A new undo would also revert the writes since the first one";
     let text = format!("cannot use the plan {}: {error}. {advice}", path.display());
     Failure::new(Exit::Io, text)
 }
