@@ -78,6 +78,11 @@ impl Search {
             && (self.has_storage_times || (written.elapsed_ms > 0 && self.claimed_ms.is_some_and(took_as_long)))
     }
 
+    /// Returns whether the time is exactly that of the last timestamp, so that a gap after it leaves no doubt.
+    fn is_at_timestamp(&self) -> bool {
+        self.doubt.is_none() && self.floor_ms == self.time_ms
+    }
+
     /// Considers that the history was at `at` at `stamp_ms`.
     fn visit(&mut self, at: Target, stamp_ms: u64, written: Written) {
         if self.is_done {
@@ -175,8 +180,7 @@ impl Timeline {
                 None => None,
             };
             let (Some(object), Some(stored_ms)) = (object, stored) else {
-                // The time is exactly that of the last timestamp in a span.
-                if search.doubt.is_none() && search.floor_ms == time_ms {
+                if search.is_at_timestamp() {
                     break;
                 }
                 // The lost objects may have been heartbeats, or repeated what the snapshot has.
@@ -198,6 +202,10 @@ impl Timeline {
                 (number, previous) = (next.name.number, None);
                 continue;
             };
+            // The object continues a later snapshot with the same number.
+            if object.from().index > search.found.index && search.is_at_timestamp() {
+                break;
+            }
             if previous
                 .replace(object.link())
                 .is_some_and(|link| !object.follows(&link))
