@@ -262,7 +262,7 @@ async fn large_revisions_move_although_other_keys_changed_just_before() {
         for hundred in 0..3 {
             let put = |number| client.put(format!("{group}/{hundred}/{number}"), "1").lease(lease);
             let puts = (0..100).map(|number| Request::RequestPut(put(number).into_request()));
-            puts.fold(client.txn(), |txn, put| txn.then(put)).await.unwrap();
+            puts.fold(client.txn(), dipper_client::Txn::then).await.unwrap();
         }
     }
     client.lease_revoke(lease).await.unwrap();

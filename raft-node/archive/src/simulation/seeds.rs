@@ -248,7 +248,10 @@ pub fn run_seeds(seeds: impl Iterator<Item = u64>, property: impl AsyncFn(u64)) 
 
 #[test]
 fn every_point_reported_as_restorable_restores_the_expected_state() {
-    run_seeds(REGRESSIONS.into_iter().chain(0..32).chain([1_573, 5_184, 9_716]), run_seed);
+    run_seeds(
+        REGRESSIONS.into_iter().chain(0..32).chain([1_573, 5_184, 9_716]),
+        run_seed,
+    );
 }
 
 #[test]

@@ -33,7 +33,7 @@ pub struct Feed {
 }
 
 enum Reader {
-    Watch(Watcher),
+    Watch(Box<Watcher>),
     Poll(Prefixes),
 }
 
@@ -41,7 +41,7 @@ impl Feed {
     /// Opens a feed of the changes after `revision`. Without prefixes, it has all keys.
     pub async fn open(client: &Client, prefixes: &Prefixes, revision: i64) -> Result<Self, Error> {
         let reader = if prefixes.is_empty() {
-            Reader::Watch(watch(client, revision + 1).await?)
+            Reader::Watch(Box::new(watch(client, revision + 1).await?))
         } else {
             Reader::Poll(prefixes.clone())
         };
@@ -92,7 +92,7 @@ impl Feed {
 
     async fn receive(&mut self) -> Result<(), Error> {
         let watcher = match &mut self.reader {
-            Reader::Watch(watcher) => watcher,
+            Reader::Watch(watcher) => &mut **watcher,
             Reader::Poll(prefixes) => {
                 let page = changes(&self.client, prefixes, self.complete_revision + 1).await?;
                 self.received.extend(page.events);

@@ -62,6 +62,7 @@ pub struct Follow {
 }
 
 #[derive(Debug, Args)]
+#[allow(clippy::struct_excessive_bools)] // These are flags.
 pub struct Move {
     /// Maximum write pause; if the switchover takes longer, abort it and re-enable writes on the source
     #[arg(long, default_value = "4s", value_parser = duration)]
