@@ -110,7 +110,9 @@ impl Side {
         let victims = [0..all, 0..1, all - 1..all][dice.below(3) as usize].clone();
         victims.clone().for_each(|member| self.cluster.kill(member));
         sleep(Duration::from_millis(dice.below(1_500))).await;
-        victims.for_each(|member| self.cluster.restart(member));
+        victims.clone().for_each(|member| self.cluster.restart(member));
+        let responds = |member| self.cluster.http(member, "/version").is_ok();
+        wait_for_async("the restarted members", async || victims.clone().all(responds)).await;
         // The members of a closed cluster are never ready.
         wait_for_async("a quorum", async || self.client.alarms().await.is_ok()).await;
     }
