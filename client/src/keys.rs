@@ -11,12 +11,7 @@ use bytes::Bytes;
 /// assert_eq!(dipper_client::prefix_end(b"ship/"), "ship0");
 /// ```
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
-    let Some(last) = prefix.iter().rposition(|byte| *byte != 0xff) else {
-        return Bytes::from_static(&[0]);
-    };
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    end.into()
+    proto::range::prefix_end(prefix).unwrap_or(Bytes::from_static(&[0]))
 }
 
 /// Returns the `(key, range_end)` pair that selects a prefix. An empty prefix selects all keys.

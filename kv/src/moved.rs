@@ -14,7 +14,7 @@ use bytes::Bytes;
 use prost::Message;
 use proto::{
     Error, KeyRange, Prefixes,
-    etcdserverpb::{RangeRequest, TxnRequest, request_op::Request},
+    etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, request_op::Request},
     node::{PrefixMove, PrefixMoves, command::Op},
 };
 
@@ -71,7 +71,7 @@ impl Moved {
         self.table.last_id > 0
     }
 
-    /// Returns the first move that has a key in common with `prefixes`.
+    /// Returns the earliest move that has a key in common with `prefixes`.
     pub fn overlapping(&self, prefixes: &Prefixes) -> Option<&PrefixMove> {
         let mut moves = self.moves();
         moves.find(|(_, own)| own.overlaps(prefixes)).map(|(moved, _)| moved)
@@ -85,14 +85,17 @@ impl Moved {
             let Some(prefix) = prefixes.overlapping(range) else {
                 continue;
             };
-            let keys = format!("the keys with the prefix \"{}\"", prefix.escape_ascii());
+            let prefix = prefix.escape_ascii();
             if KeyRanges::new(prefixes.ranges()).cover(range) {
-                return Err(Error::Moved(format!("dipper: {keys} {}", whereabouts(moved))));
+                return Err(Error::Moved(format!(
+                    "dipper: the keys with the prefix \"{prefix}\" {}",
+                    whereabouts(moved)
+                )));
             }
             if moved.removed_at == 0 {
                 return Err(Error::Moved(format!(
-                    "dipper: this range includes {keys}, which {}. Use a narrower range until \
-                     `dipperctl move --remove-copy` has removed their old copy",
+                    "dipper: this range includes the keys with the prefix \"{prefix}\", which {}. Use a narrower range \
+                     until `dipperctl move --remove-copy` has removed their old copy",
                     whereabouts(moved)
                 )));
             }
@@ -117,13 +120,8 @@ impl Moved {
     pub(crate) fn check_command(&self, rows: &impl Rows, op: &Op) -> Result<(), Error> {
         match op {
             _ if self.table.moves.is_empty() => Ok(()),
-            Op::Put(put) => {
-                self.check(&KeyRange::Key(put.key.clone()))?;
-                self.check_lease(rows, put.lease)
-            }
-            Op::DeleteRange(delete) => self
-                .check(&KeyRange::new(delete.key.clone(), delete.range_end.clone()))
-                .map(drop),
+            Op::Put(put) => self.check_put(rows, put),
+            Op::DeleteRange(delete) => self.check_delete(delete),
             Op::Txn(txn) => self.check_txn(rows, txn),
             Op::LeaseRevoke(revoke) => self.check_lease(rows, revoke.id),
             _ => Ok(()),
@@ -141,18 +139,23 @@ impl Moved {
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {
                 Some(Request::RequestRange(range)) => self.check_read(range)?,
-                Some(Request::RequestPut(put)) => {
-                    self.check(&KeyRange::Key(put.key.clone()))?;
-                    self.check_lease(rows, put.lease)?;
-                }
-                Some(Request::RequestDeleteRange(delete)) => {
-                    self.check(&KeyRange::new(delete.key.clone(), delete.range_end.clone()))?;
-                }
+                Some(Request::RequestPut(put)) => self.check_put(rows, put)?,
+                Some(Request::RequestDeleteRange(delete)) => self.check_delete(delete)?,
                 Some(Request::RequestTxn(nested)) => self.check_txn(rows, nested)?,
                 None => {}
             }
         }
         Ok(())
+    }
+
+    fn check_put(&self, rows: &impl Rows, put: &PutRequest) -> Result<(), Error> {
+        self.check(&KeyRange::Key(put.key.clone()))?;
+        self.check_lease(rows, put.lease)
+    }
+
+    fn check_delete(&self, delete: &DeleteRangeRequest) -> Result<(), Error> {
+        let range = KeyRange::new(delete.key.clone(), delete.range_end.clone());
+        self.check(&range).map(drop)
     }
 
     /// Fails if the lease `id` has moved with its keys.
@@ -190,8 +193,8 @@ impl Moved {
         match leases.iter().find(|lease| lease.has_outside) {
             Some(LeaseSides { id, .. }) => Err(Error::Moved(format!(
                 "dipper: the lease {id:016x} has keys both inside and outside {prefixes}, and cannot be in two clusters. \
-             List them with `dipperctl lease timetolive {id:016x} --keys`, and move them together or give them \
-             separate leases"
+                 List them with `dipperctl lease timetolive {id:016x} --keys`, and move them together or give them \
+                 separate leases"
             ))),
             None => Ok(()),
         }

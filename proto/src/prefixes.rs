@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::KeyRange;
+use crate::{KeyRange, range::prefix_end};
 
 /// A set of key prefixes. They are sorted, and none is a prefix of another.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -76,12 +76,10 @@ impl fmt::Display for Prefixes {
 }
 
 fn range_of(prefix: &Bytes) -> KeyRange {
-    let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else {
-        return KeyRange::From(prefix.clone());
-    };
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    KeyRange::Between(prefix.clone(), end.into())
+    match prefix_end(prefix) {
+        Some(end) => KeyRange::Between(prefix.clone(), end),
+        None => KeyRange::From(prefix.clone()),
+    }
 }
 
 #[cfg(test)]

@@ -63,6 +63,14 @@ impl KeyRange {
     }
 }
 
+/// Returns the first key after all keys with `prefix`, or `None` if the prefix is empty or has only 0xff bytes.
+pub fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
+    let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    Some(end.into())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

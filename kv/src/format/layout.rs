@@ -181,14 +181,7 @@ pub fn number_at(row: &[u8], offset: usize) -> i64 {
 
 /// Returns the first key after all keys with this prefix.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
-    let kept = prefix
-        .iter()
-        .rposition(|byte| *byte != u8::MAX)
-        .map_or(0, |last| last + 1);
-    assert!(kept > 0, "a prefix of only 0xff bytes has no end");
-    let mut end = BytesMut::from(&prefix[..kept]);
-    end[kept - 1] += 1;
-    end.freeze()
+    proto::range::prefix_end(prefix).expect("a row's prefix starts with a letter, so it has an end")
 }
 
 fn prefixed(prefix: u8, parts: &[&[u8]]) -> Bytes {

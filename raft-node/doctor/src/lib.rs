@@ -20,7 +20,7 @@ pub use fix::{Command, Connection, Fix};
 pub use metrics::{Metrics, P99Bounds};
 pub use notices::{AuditState, KeptCopy, Notices};
 pub use status_report::{MEMBERS_PAGE, STATUS_PAGE, StatusReport, members_page, parse_members_page};
-pub use text::{escape, is_printable, quote};
+pub use text::{escape, is_printable, prefix_flags, quote};
 pub use units::bytes;
 
 /// How long a member reuses its sample of all members, regardless of the number of clients.

@@ -29,7 +29,7 @@ use super::{
 use crate::{
     engine::{Engine, Family, Rows},
     format::{layout, record::RecordRef},
-    moved::{Moved, leases_within, next_of_copy},
+    moved::{LeaseSides, Moved, leases_within, next_of_copy},
     read::leases::LeaseChange,
     store::writer::Writer,
 };
@@ -53,7 +53,7 @@ pub(super) fn apply<E: Engine>(
                 "dipper: the request names no step for the source of a move",
             ));
         }
-        Some(Step::Close(wanted)) => close(writer, &mut table, wanted)?,
+        Some(Step::Close(wanted)) => close(writer, &mut table, wanted, changes)?,
         Some(Step::Confirm(wanted)) => find(&mut table, wanted).ok_or(NOT_CLOSED)?.is_confirmed = true,
         Some(Step::Abandon(wanted)) => {
             if find(&mut table, wanted).is_some_and(|found| found.is_confirmed) {
@@ -61,33 +61,35 @@ pub(super) fn apply<E: Engine>(
                     "dipper: this move is confirmed, so its destination may accept writes",
                 ));
             }
-            abandon(&mut table, wanted)?;
+            abandon(writer, &mut table, wanted, changes)?;
         }
-        Some(Step::ForceAbandon(wanted)) => abandon(&mut table, wanted)?,
+        Some(Step::ForceAbandon(wanted)) => abandon(writer, &mut table, wanted, changes)?,
         Some(Step::RemoveCopy(wanted)) => remove_copy(writer, find(&mut table, wanted).ok_or(NOT_CLOSED)?, changes)?,
     }
-    set_table(writer, &table, changes);
+    store_table(writer, &table);
     Ok(Response::MoveStep {
         table,
         removed_keys: keys_before - writer.state.keys_total,
     })
 }
 
-/// Stores `table`, and tells the lease timer which leases have left or returned.
+/// Stores the `table` of a replayed change, and tells the lease timer which leases have left or returned.
 pub(super) fn set_table<E: Engine>(writer: &mut Writer<'_, E>, table: &PrefixMoves, changes: &mut Vec<LeaseChange>) {
+    let old = Arc::clone(&writer.registry.moved);
+    for dropped in missing_from(table, old.table()) {
+        restart_leases(writer, dropped, changes);
+    }
+    for added in missing_from(old.table(), table) {
+        let leases = leases_within(writer, &Prefixes::from(&added.prefixes[..]));
+        stop_leases(writer, &leases, changes);
+    }
+    store_table(writer, table);
+}
+
+fn store_table<E: Engine>(writer: &mut Writer<'_, E>, table: &PrefixMoves) {
     let old = Arc::clone(&writer.registry.moved);
     if old.table() == table {
         return;
-    }
-    for dropped in missing_from(table, old.table()) {
-        let returned = leases_of(writer, &Prefixes::from(&dropped.prefixes[..]));
-        changes.extend(returned.into_iter().map(|(id, ttl)| LeaseChange::Granted { id, ttl }));
-    }
-    for added in missing_from(old.table(), table) {
-        for (id, _) in leases_of(writer, &Prefixes::from(&added.prefixes[..])) {
-            forget_start(writer, id);
-            changes.push(LeaseChange::Revoked { id });
-        }
     }
     let key = Bytes::from_static(layout::MOVES);
     if old.is_used() {
@@ -99,7 +101,12 @@ pub(super) fn set_table<E: Engine>(writer: &mut Writer<'_, E>, table: &PrefixMov
     }
 }
 
-fn close<E: Engine>(writer: &Writer<'_, E>, table: &mut PrefixMoves, wanted: &PrefixMove) -> Result<(), Error> {
+fn close<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    table: &mut PrefixMoves,
+    wanted: &PrefixMove,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<(), Error> {
     if find(table, wanted).is_some() {
         return Ok(());
     }
@@ -116,6 +123,7 @@ fn close<E: Engine>(writer: &Writer<'_, E>, table: &mut PrefixMoves, wanted: &Pr
     }
     let leases = leases_within(writer, &prefixes);
     writer.registry.moved.check_movable(&prefixes, &leases)?;
+    stop_leases(writer, &leases, changes);
     table.last_id = wanted.id;
     table.moves.push(PrefixMove {
         id: wanted.id,
@@ -128,11 +136,19 @@ fn close<E: Engine>(writer: &Writer<'_, E>, table: &mut PrefixMoves, wanted: &Pr
     Ok(())
 }
 
-fn abandon(table: &mut PrefixMoves, wanted: &PrefixMove) -> Result<(), Error> {
+fn abandon<E: Engine>(
+    writer: &Writer<'_, E>,
+    table: &mut PrefixMoves,
+    wanted: &PrefixMove,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<(), Error> {
     if find(table, wanted).is_some_and(|found| !found.removed_to.is_empty()) {
         return Err(Error::FailedPrecondition(
             "dipper: this move cannot be abandoned, because the removal of its old copy has begun",
         ));
+    }
+    if let Some(found) = find(table, wanted) {
+        restart_leases(writer, found, changes);
     }
     table.moves.retain(|moved| !is_same(moved, wanted));
     // Use up the ID, in case the request to close is still on its way.
@@ -177,11 +193,23 @@ fn remove_copy<E: Engine>(
     Ok(())
 }
 
-/// Returns the ID and TTL of each lease that has a key with one of `prefixes`.
-fn leases_of<E: Engine>(writer: &Writer<'_, E>, prefixes: &Prefixes) -> Vec<(i64, i64)> {
-    let with_ttl = |id| Some((id, *writer.registry.leases.get(&id)?));
-    let leases = leases_within(writer, prefixes).into_iter();
-    leases.filter_map(|lease| with_ttl(lease.id)).collect()
+/// Tells the lease timer that the leases of closed keys have ended.
+fn stop_leases<E: Engine>(writer: &mut Writer<'_, E>, leases: &[LeaseSides], changes: &mut Vec<LeaseChange>) {
+    for &LeaseSides { id, .. } in leases {
+        if writer.registry.leases.contains_key(&id) {
+            forget_start(writer, id);
+            changes.push(LeaseChange::Revoked { id });
+        }
+    }
+}
+
+/// Tells the lease timer that the leases of an abandoned move have returned, with their full TTL.
+fn restart_leases<E: Engine>(writer: &Writer<'_, E>, moved: &PrefixMove, changes: &mut Vec<LeaseChange>) {
+    for LeaseSides { id, .. } in leases_within(writer, &Prefixes::from(&moved.prefixes[..])) {
+        if let Some(&ttl) = writer.registry.leases.get(&id) {
+            changes.push(LeaseChange::Granted { id, ttl });
+        }
+    }
 }
 
 /// Returns the moves of `other` that `table` lacks.

@@ -7,18 +7,19 @@ use proto::{
 };
 
 use super::*;
+use crate::counting::{Counting, WORK};
 
 fn prefixes() -> impl Strategy<Value = Prefixes> {
     vec(select(vec!["a", "b", "bb", "d", "f", "x"]), 1..3)
         .prop_map(|all| Prefixes::new(all.into_iter().map(Bytes::from)))
 }
 
-fn apply(store: &mut Store<MemoryEngine>, op: Op) -> Result<Response, Error> {
+fn apply(store: &mut Store<impl Engine>, op: Op) -> Result<Response, Error> {
     let entries = [entry(store.applied().index + 1, vec![op])];
     store.apply_and_respond(&entries, |_| [0]).remove(0).results.remove(0)
 }
 
-fn take(store: &mut Store<MemoryEngine>, step: move_step::Step) -> Result<Response, Error> {
+fn take(store: &mut Store<impl Engine>, step: move_step::Step) -> Result<Response, Error> {
     apply(store, Op::MoveStep(MoveStep { step: Some(step) }))
 }
 
@@ -339,5 +340,101 @@ fn lease_with_keys_on_both_sides_is_found_whatever_its_size() {
             let (leases, obstacle) = store.view().leases_within(&prefixes);
             assert!(leases.len() == 1 && obstacle.is_some(), "{keys} keys and {other}");
         }
+    }
+}
+
+fn put_key(store: &mut Store<impl Engine>, key: String, value_bytes: usize, lease: i64) {
+    let put = PutRequest {
+        key: key.into(),
+        value: vec![7; value_bytes].into(),
+        lease,
+        ..PutRequest::default()
+    };
+    apply(store, Op::Put(put)).unwrap();
+}
+
+fn move_of(id: u64, prefixes: impl IntoIterator<Item = String>) -> PrefixMove {
+    PrefixMove {
+        id,
+        prefixes: prefixes.into_iter().map(Bytes::from).collect(),
+        ..PrefixMove::default()
+    }
+}
+
+#[test]
+fn close_scans_the_leases_once_and_abandon_returns_them_to_the_timer() {
+    const LEASES: usize = 200;
+    let mut store = start(Counting(MemoryEngine::new()), StoreOptions::default());
+    for id in 1..=LEASES as i64 {
+        apply(&mut store, Op::LeaseGrant(LeaseGrantRequest { id, ttl: 60 })).unwrap();
+        let side = if id == 7 { "in" } else { "out" };
+        put_key(&mut store, format!("{side}/{id}"), 1, id);
+    }
+    let moved = move_of(1, ["in/".to_owned()]);
+    for (step, change) in [
+        (move_step::Step::Close(moved.clone()), LeaseChange::Revoked { id: 7 }),
+        (move_step::Step::Abandon(moved), LeaseChange::Granted { id: 7, ttl: 60 }),
+    ] {
+        let op = Op::MoveStep(MoveStep { step: Some(step) });
+        let entries = [entry(store.applied().index + 1, vec![op])];
+        WORK.take();
+        let outcome = store.apply_and_respond(&entries, |_| [0]).remove(0);
+        let rows = WORK.take().rows;
+        assert!((LEASES..2 * LEASES).contains(&rows), "{rows} rows were read");
+        assert_eq!(outcome.lease_changes, [change]);
+    }
+}
+
+#[test]
+fn at_most_128_prefixes_move_out_of_a_cluster() {
+    // The number of prefixes of each move, and whether it may close them.
+    let scripts: [&[(usize, bool)]; 2] = [
+        &[(129, false), (128, true), (1, false)],
+        &[(127, true), (2, false), (1, true), (1, false)],
+    ];
+    for script in scripts {
+        let mut store = start(MemoryEngine::new(), StoreOptions::default());
+        for &(count, is_allowed) in script {
+            let id = store.view().moved().table().last_id + 1;
+            let moved = move_of(id, (0..count).map(|number| format!("{id}/{number:03}/")));
+            let error = take(&mut store, move_step::Step::Close(moved)).err();
+            assert_eq!(
+                error,
+                (!is_allowed).then_some(kv::TOO_MANY_PREFIXES),
+                "{count} prefixes"
+            );
+        }
+    }
+}
+
+#[test]
+fn prefix_has_at_most_1024_bytes() {
+    let mut store = start(MemoryEngine::new(), StoreOptions::default());
+    let close = |bytes| move_step::Step::Close(move_of(1, ["a".to_owned(), "b".repeat(bytes)]));
+    let refused = take(&mut store, close(1_025)).unwrap_err();
+    assert!(refused.text().contains("1 to 1,024 bytes"), "{refused}");
+    take(&mut store, close(1_024)).unwrap();
+}
+
+#[test]
+fn removal_step_ends_once_it_has_deleted_2_mib() {
+    const HALF: usize = (1 << 20) - "in/0".len();
+    // The first two keys and their values have exactly 2 MiB, or 1 byte less.
+    for (second_bytes, steps) in [(HALF, [2, 2]), (HALF - 1, [3, 1])] {
+        let mut store = start(MemoryEngine::new(), StoreOptions::default());
+        for (number, value_bytes) in [HALF, second_bytes, 1, 1].into_iter().enumerate() {
+            put_key(&mut store, format!("in/{number}"), value_bytes, 0);
+        }
+        let moved = move_of(1, ["in/".to_owned()]);
+        take(&mut store, move_step::Step::Close(moved.clone())).unwrap();
+        take(&mut store, move_step::Step::Confirm(moved.clone())).unwrap();
+        for removed in steps {
+            let response = take(&mut store, move_step::Step::RemoveCopy(moved.clone())).unwrap();
+            assert!(
+                matches!(response, Response::MoveStep { removed_keys, .. } if removed_keys == removed),
+                "{response:?}"
+            );
+        }
+        assert_eq!(all_keys(&store), []);
     }
 }

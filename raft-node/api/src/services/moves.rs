@@ -79,12 +79,8 @@ pub(crate) async fn changes<M: Member>(
         None => KeyRange::From(first.from().clone()),
     };
     let view = call.caller.read_index(member).await?;
-    let mut last_revision = view.revision();
-    for moved in &view.moved().table().moves {
-        if Prefixes::from(&moved.prefixes[..]).overlaps(&prefixes) {
-            last_revision = last_revision.min(moved.revision);
-        }
-    }
+    let closed = view.moved().overlapping(&prefixes);
+    let last_revision = closed.map_or(view.revision(), |moved| moved.revision.min(view.revision()));
     if from > last_revision {
         prefixes
             .ranges()

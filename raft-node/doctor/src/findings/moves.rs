@@ -3,7 +3,7 @@
 use proto::{Prefixes, node::PrefixMove};
 
 use super::{Finding, advice, bad, ok, series_values};
-use crate::{Cluster, escape, quote};
+use crate::{Cluster, escape, prefix_flags, quote};
 
 const CHECK: &str = "moves";
 
@@ -32,11 +32,8 @@ pub fn moves(cluster: &Cluster) -> Vec<Finding> {
 
 fn describe(moved: &PrefixMove) -> Finding {
     let (prefixes, destination) = (Prefixes::from(&moved.prefixes[..]), &moved.destination);
-    let command = |flag: &str| {
-        let prefixes = moved.prefixes.iter().map(|prefix| String::from_utf8_lossy(prefix));
-        let flags: String = prefixes.map(|prefix| format!(" --prefix {}", quote(&prefix))).collect();
-        escape(&format!("dipperctl move{flags} {flag} {}", quote(destination)))
-    };
+    let flags = prefix_flags(&prefixes);
+    let command = |flag: &str| escape(&format!("dipperctl move{flags} {flag} {}", quote(destination)));
     if !moved.is_confirmed {
         let text =
             format!("The move of {prefixes} to {destination} has not finished, so no cluster accepts their writes");

@@ -28,7 +28,7 @@ pub struct Feed {
     received: VecDeque<Event>,
     /// The revision up to which all changes were received.
     complete_revision: i64,
-    /// The cluster's revision in the last response.
+    /// The cluster's revision, as last reported in a response or set by the owner of the feed.
     pub latest_revision: i64,
 }
 

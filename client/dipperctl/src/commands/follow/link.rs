@@ -42,7 +42,6 @@ pub struct Link {
     applied: Feed,
     /// IDs of the leases that exist at the destination.
     leases: BTreeSet<i64>,
-    source_revision: i64,
     compactor: Compactor,
     last_maintenance: Instant,
     replayed_bytes: u64,
@@ -81,8 +80,10 @@ impl Link {
             )));
         }
         let changes = Feed::open(&source, prefixes, revision).await;
+        let mut changes = changes.map_err(|error| unless_compacted(error, revision))?;
+        changes.latest_revision = source_revision;
         Ok(Self {
-            changes: changes.map_err(|error| unless_compacted(error, revision))?,
+            changes,
             applied: Feed::open(&target.client, prefixes, revision).await?,
             leases: leases::list(&target.client).await?,
             compactor: Compactor::new(),
@@ -91,7 +92,6 @@ impl Link {
             checked_bytes: 0,
             source,
             target,
-            source_revision,
         })
     }
 
@@ -100,7 +100,7 @@ impl Link {
         let revision = self.target.revision();
         format!(
             "at revision {revision}, {} behind the source",
-            (self.source_revision - revision).max(0)
+            (self.changes.latest_revision - revision).max(0)
         )
     }
 
@@ -108,7 +108,6 @@ impl Link {
     pub async fn step(&mut self) -> Result<(), Failure> {
         let next = self.changes.next().await;
         let (events, complete_revision) = next.map_err(|error| unless_compacted(error, self.target.revision()))?;
-        self.source_revision = self.source_revision.max(self.changes.latest_revision);
         self.replayed_bytes += events.iter().map(Message::encoded_len).sum::<usize>() as u64;
         let changes: Vec<_> = events.iter().map(change).collect();
         let attached = changes.iter().map(|change| change.lease);
@@ -133,7 +132,7 @@ impl Link {
         if is_due {
             self.sync_leases().await?;
             // The revision in a watch response is stale if the response was queued, or if its member is behind.
-            self.source_revision = revision_of(&self.source).await?;
+            self.changes.latest_revision = revision_of(&self.source).await?;
             self.last_maintenance = Instant::now();
         }
         if is_due || self.replayed_bytes - self.checked_bytes >= COMPACTION_CHECK_BYTES {

@@ -6,6 +6,7 @@ use dipper_client::{
     Client, Code, Error, ServerError,
     follow::{ArchivedEntry, ArchivedEvent, ChangedLease, FollowRequest, Journal, Place},
 };
+use doctor::prefix_flags;
 use prost::Message;
 use proto::Prefixes;
 
@@ -85,12 +86,12 @@ impl Target {
             return Err(Failure::arguments(if followed.is_empty() {
                 format!(
                     "the destination has all keys. Omit --prefix, or restore it with `snapshot restore --follow{}`",
-                    prefix::flags(prefixes)
+                    prefix_flags(prefixes)
                 )
             } else {
                 format!(
                     "the destination follows {followed}. Use exactly{}",
-                    prefix::flags(&followed)
+                    prefix_flags(&followed)
                 )
             }));
         }

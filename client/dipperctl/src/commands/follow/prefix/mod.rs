@@ -78,11 +78,3 @@ async fn take_step(client: &Client, step: Step) -> Result<MoveStepResponse, Erro
     let request = MoveStep { step: Some(step) };
     retry(client, async |client| client.move_step(&request).await).await
 }
-
-/// Returns the flags that select `prefixes`, each after a space.
-pub fn flags(prefixes: &Prefixes) -> String {
-    let texts = prefixes.as_slice().iter().map(|prefix| String::from_utf8_lossy(prefix));
-    texts
-        .map(|text| format!(" --prefix {}", doctor::quote(&text)))
-        .collect()
-}

@@ -16,6 +16,7 @@ use dipper_client::{
     Client, Error,
     follow::{PrefixMove, Step},
 };
+use doctor::prefix_flags;
 use proto::Prefixes;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -34,7 +35,7 @@ use super::{
         target::Mode,
         users,
     },
-    find_empty, flags, source_status, take_step,
+    find_empty, source_status, take_step,
 };
 use crate::{
     failure::{Exit, Failure},
@@ -255,7 +256,7 @@ impl PrefixSwitch {
                     "these prefixes overlap those of the move to {}, and a key can move only once. To continue that \
                      move, use{}. Otherwise choose prefixes that neither include its own nor lie within them",
                     moved.destination,
-                    flags(&theirs)
+                    prefix_flags(&theirs)
                 )));
             }
         }
@@ -320,7 +321,7 @@ impl PrefixSwitch {
 
     fn command(&self, option: &str) -> String {
         let (source, destination) = (endpoints(&self.source), endpoints(&self.destination));
-        let options = format!("{} {option}", flags(&self.prefixes));
+        let options = format!("{} {option}", prefix_flags(&self.prefixes));
         format!(
             "`dipperctl --endpoints {source} move{} {destination}`",
             options.trim_end()
