@@ -295,7 +295,7 @@ tests:
   - name: a move of prefixes has stopped
     interval: 1m
     input_series:
-      - {series: 'dipper_moves_unconfirmed{job="etcd", instance="m1:2379"}', values: '1x60'}
+      - {series: 'dipper_moves_unfinished{job="etcd", instance="m1:2379"}', values: '1x60'}
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 30m

@@ -294,12 +294,12 @@ groups:
             `dipperctl doctor` names, and the member resumes (docs/reference/failures.md#a-paused-member).
 
       - alert: dipperMoveUnfinished
-        expr: max without (instance) (dipper_moves_unconfirmed) > 0
+        expr: max without (instance) (dipper_moves_unfinished) > 0
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.job }}: a move of key prefixes has stopped, so no cluster serves them"
+          summary: "{{ $labels.job }}: a move of key prefixes has stopped, so both clusters may reject their writes"
           description: >-
             Run `dipperctl doctor` as root, and resume or abandon the move (docs/reference/moved-keys.md#interruptions).
 

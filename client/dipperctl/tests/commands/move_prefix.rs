@@ -216,6 +216,40 @@ async fn moved_lease_expires_only_on_the_destination_unless_the_move_is_abandone
 }
 
 #[tokio::test]
+async fn move_that_dies_after_its_confirmation_is_reported_until_it_is_resumed() {
+    for is_opened in [false, true] {
+        let source = source_with(&[]).await;
+        let destination = pods_of(&source);
+        let header = destination.client.get("pods/a").await.unwrap().header.unwrap();
+        let moved = PrefixMove {
+            id: 1,
+            prefixes: vec!["pods/".into()],
+            destination: destination.url.clone(),
+            destination_id: header.cluster_id,
+            ..PrefixMove::default()
+        };
+        for step in [Step::Close(moved.clone()), Step::Confirm(moved)] {
+            source.client.move_step(&MoveStep { step: Some(step) }).await.unwrap();
+        }
+        if is_opened {
+            dipperctl(&["follow", "--end", &destination.url]);
+        }
+        assert_eq!(destination.client.put("pods/a", "2").await.is_ok(), is_opened);
+        let is_alerting = || source.cluster.metric(0, "dipper_moves_unfinished") > 0.0;
+        let doctor = || all_text(&run(DIPPERCTL, &source.url, &["doctor"], ""));
+        assert!(is_alerting());
+        let report = doctor();
+        assert_contains(&report, "is confirmed but has not finished");
+        assert_contains(&report, &format!("move --prefix pods/ --resume {}", destination.url));
+
+        dipperctl(&arguments(&source, "--resume", &destination.url));
+        destination.client.put("pods/a", "3").await.unwrap();
+        wait_for_async("the alert to end", async || !is_alerting()).await;
+        assert_contains(&doctor(), "still stores the old copy");
+    }
+}
+
+#[tokio::test]
 async fn move_that_cannot_work_is_refused_before_it_closes_a_key() {
     let source = source_with(&[]).await;
     let (whole, destination) = (copy_of(&source.url, &["--follow"]), pods_of(&source));

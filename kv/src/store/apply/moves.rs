@@ -1,14 +1,15 @@
 //! Applies the steps by which key prefixes move to another cluster. `moved` refuses their keys afterwards.
 //!
 //! ```text
-//!            close              confirm                remove_copy, repeatedly
-//!   served  ------->  closed  ---------->  confirmed  ------------------------->  removed
-//!           <-------                           |
-//!            abandon                           | force_abandon
-//!           <----------------------------------+
+//!            close              confirm                finish              remove_copy, repeatedly
+//!   served  ------->  closed  ---------->  confirmed  -------->  finished  ------------------------->  removed
+//!           <-------                           |                    |
+//!            abandon                           | force_abandon      |
+//!           <----------------------------------+--------------------+
 //! ```
 //! `dipperctl` opens the destination only after `confirm`. The source's log orders `confirm` and `abandon`, and only the
 //! first succeeds, so concurrent commands and delayed requests cannot leave the keys writable in both clusters.
+//! `finish` records that the destination is open, which the source cannot see. Only the alert and doctor depend on it.
 //!
 //! The leases of closed keys stay stored, but the lease timer is told that they have ended. They therefore neither
 //! expire nor renew: a client that was not redirected must not believe that it still holds a lock.
@@ -55,6 +56,7 @@ pub(super) fn apply<E: Engine>(
         }
         Some(Step::Close(wanted)) => close(writer, &mut table, wanted, changes)?,
         Some(Step::Confirm(wanted)) => find(&mut table, wanted).ok_or(NOT_CLOSED)?.is_confirmed = true,
+        Some(Step::Finish(wanted)) => finish(find(&mut table, wanted).ok_or(NOT_CLOSED)?)?,
         Some(Step::Abandon(wanted)) => {
             if find(&mut table, wanted).is_some_and(|found| found.is_confirmed) {
                 return Err(Error::FailedPrecondition(
@@ -136,6 +138,16 @@ fn close<E: Engine>(
     Ok(())
 }
 
+fn finish(moved: &mut PrefixMove) -> Result<(), Error> {
+    if !moved.is_confirmed {
+        return Err(Error::FailedPrecondition(
+            "dipper: a move cannot finish before it is confirmed",
+        ));
+    }
+    moved.is_finished = true;
+    Ok(())
+}
+
 fn abandon<E: Engine>(
     writer: &Writer<'_, E>,
     table: &mut PrefixMoves,
@@ -169,6 +181,8 @@ fn remove_copy<E: Engine>(
             "dipper: the old copy cannot be removed before the move is confirmed",
         ));
     }
+    // `dipperctl` removes the copy only if the destination is open.
+    moved.is_finished = true;
     if moved.removed_at > 0 {
         return Ok(());
     }

@@ -270,6 +270,21 @@ fn only_one_of_confirming_and_abandoning_succeeds_and_late_requests_change_nothi
 }
 
 #[test]
+fn confirmed_move_is_finished_by_that_step_or_by_the_removal() {
+    use move_step::Step::{Close, Confirm, Finish, RemoveCopy};
+    for last in [Finish, RemoveCopy] {
+        let (mut store, moved) = source_with(1);
+        for earlier in [Close, Confirm] {
+            take(&mut store, last(moved.clone())).unwrap_err();
+            take(&mut store, earlier(moved.clone())).unwrap();
+            assert!(!store.view().moved().table().moves[0].is_finished);
+        }
+        take(&mut store, last(moved)).unwrap();
+        assert!(store.view().moved().table().moves[0].is_finished);
+    }
+}
+
+#[test]
 fn old_copy_is_removed_in_bounded_steps_and_never_read() {
     let (mut store, moved) = source_with(1_200);
     let closed_at = store.view().revision();

@@ -175,6 +175,8 @@ pub(super) fn conditions(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.gauge("dipper_moves", help, snapshot.moves.len());
     let help = "Number of moves that have closed key prefixes, but may not open their destination yet.";
     page.gauge("dipper_moves_unconfirmed", help, moves(|moved| !moved.is_confirmed));
+    let help = "Number of moves that have closed key prefixes, and whose destination is not known to be open.";
+    page.gauge("dipper_moves_unfinished", help, moves(|moved| !moved.is_finished));
     let help = "Number of moves of key prefixes whose old copy this cluster still stores.";
     page.gauge("dipper_moves_with_copy", help, moves(|moved| moved.removed_at == 0));
     let help = "Number of leases that this leader cannot expire, because no quorum has the disk space.";

@@ -14,10 +14,10 @@ pub fn moves(cluster: &Cluster) -> Vec<Finding> {
     // Only root may read the prefixes, and only with a quorum.
     let has = |series| series_values(cluster, series).any(|(_, moves)| moves > 0.0);
     let step = "Run dipperctl doctor as root to see the prefixes and the next step.";
-    let finding = if has("dipper_moves_unconfirmed") {
+    let finding = if has("dipper_moves_unfinished") {
         bad(
             CHECK,
-            "A move of key prefixes has not finished, so no cluster accepts their writes",
+            "A move of key prefixes has not finished, so both clusters may reject their writes",
         )
         .step(step)
     } else if has("dipper_moves_with_copy") {
@@ -43,6 +43,15 @@ fn describe(moved: &PrefixMove) -> Finding {
                 command("--resume"),
             )
             .shell_step("Or serve the keys here again:", command("--abandon"));
+    }
+    if !moved.is_finished {
+        let text = format!(
+            "The move of {prefixes} to {destination} is confirmed but has not finished, so both clusters may reject their writes"
+        );
+        return bad(CHECK, text).shell_step(
+            "Finish the move, which opens the destination if necessary. Add its --dest-* flags, if it needs any:",
+            command("--resume"),
+        );
     }
     let text = format!("{prefixes} moved to {destination} at revision {}", moved.revision);
     if moved.removed_at > 0 {

@@ -225,6 +225,7 @@ fn move_step(request: &MoveStep) -> Fields {
     let (step, moved) = match &request.step {
         Some(move_step::Step::Close(moved)) => ("close", moved),
         Some(move_step::Step::Confirm(moved)) => ("confirm", moved),
+        Some(move_step::Step::Finish(moved)) => ("finish", moved),
         Some(move_step::Step::Abandon(moved)) => ("abandon", moved),
         Some(move_step::Step::ForceAbandon(moved)) => ("force_abandon", moved),
         Some(move_step::Step::RemoveCopy(moved)) => ("remove_copy", moved),

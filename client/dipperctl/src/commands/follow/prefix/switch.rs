@@ -7,6 +7,7 @@
 //!   copy last changes and leases  refused                  following     the move is abandoned
 //!   confirm on the source         refused                  following     --resume
 //!   open the destination          refused                  writable      --resume
+//!   record that on the source     refused                  writable      --resume ends the alert
 //! ```
 //! The source accepts either the confirmation or the abandonment, so no two commands can open both clusters.
 
@@ -47,6 +48,9 @@ use crate::{
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for a move that aborts, whose keys stay closed meanwhile.
 const ABORT_INSPECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for the source to record that the destination is open. The operator switches the clients only once
+/// the command has exited.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A move of some prefixes between two clusters.
 pub struct PrefixSwitch {
@@ -102,8 +106,9 @@ impl PrefixSwitch {
         if let Err(failure) = finished.unwrap_or_else(|| Err(too_long(pause_max))) {
             return Err(self.abort(wanted, failure).await);
         }
-        self.confirm_and_open(&link, wanted, &mut interrupts).await?;
+        self.confirm_and_open(&link, wanted.clone(), &mut interrupts).await?;
         let detail = format!("writes paused for {} ms", closed.elapsed().as_millis());
+        self.finish(wanted).await;
         self.print_moved(link.target.revision(), &detail);
         Ok(())
     }
@@ -124,6 +129,7 @@ impl PrefixSwitch {
                 print_note("Warning: the destination was opened before the move was confirmed, and may lack changes");
                 take_step(&self.source, Step::Confirm(moved.clone())).await?;
             }
+            self.finish(moved.clone()).await;
             self.print_moved(moved.revision, "the destination was already open");
             return Ok(());
         }
@@ -139,7 +145,9 @@ impl PrefixSwitch {
             self.command("--abandon")
         );
         let link = Box::pin(copy).await.map_err(|failure| with_advice(failure, &advice))?;
-        self.confirm_and_open(&link, moved, &mut Interrupts::new()?).await?;
+        self.confirm_and_open(&link, moved.clone(), &mut Interrupts::new()?)
+            .await?;
+        self.finish(moved).await;
         self.print_moved(link.target.revision(), "the destination is now open");
         Ok(())
     }
@@ -285,6 +293,18 @@ impl PrefixSwitch {
         let opened = until(Instant::now() + OPEN_TIMEOUT, interrupts, Box::pin(open)).await;
         let opened = opened.unwrap_or_else(|| Err(no_response("a cluster", OPEN_TIMEOUT)));
         opened.map_err(|failure| self.unknown_outcome(failure))
+    }
+
+    /// Tells the source that the destination is open. A failure is only a warning, because the keys have moved.
+    async fn finish(&self, moved: PrefixMove) {
+        let recorded = timeout(FINISH_TIMEOUT, take_step(&self.source, Step::Finish(moved))).await;
+        if !matches!(recorded, Ok(Ok(_))) {
+            print_note(&format!(
+                "Warning: the destination is open, but the source may not have recorded that. If doctor or the alert \
+                 dipperMoveUnfinished reports this move, run {}",
+                self.command("--resume")
+            ));
+        }
     }
 
     /// Tries to abandon the move after `failure`, and adds the result to its message.
