@@ -357,6 +357,7 @@ impl<M: Member> Session<M> {
         let cursor = self.cursors.get(&watch_id);
         let revision = cursor.map_or(0, |cursor| self.cancel_revision(cursor.range(), cursor.next()));
         self.close(watch_id, 0);
+        self.progress.is_per_watch = true;
         let response = self.response(watch_id, revision);
         self.outbox.push(WatchResponse {
             canceled: true,

@@ -10,7 +10,7 @@ use proto::{
         watch_client::WatchClient, watch_request::RequestUnion,
     },
     mvccpb::{Event, event::EventType},
-    node::{Command, command::Op},
+    node::{Command, MoveStep, PrefixMove, command::Op, move_step::Step},
 };
 use std::{sync::atomic::Ordering, time::Duration};
 use testkit::request::{self, IntoOp, WatchExt};
@@ -338,6 +338,35 @@ async fn progress_response_follows_all_earlier_events() {
     assert_eq!(summary(&stream.next().await.events[0]).2, revision);
     let progress = stream.next().await;
     assert_eq!((progress.watch_id, header_revision(&progress)), (-1, revision));
+}
+
+/// etcd's Go client can panic at a stream-wide notification that follows such a cancellation.
+#[tokio::test(flavor = "multi_thread")]
+async fn progress_is_reported_per_watch_after_the_member_has_canceled_one() {
+    let served = Served::start();
+    let mut stream = Stream::open(&served).await;
+    for key in ["moved", "a", "b"] {
+        stream.create(request::watch(key)).await;
+    }
+    let step = Some(Step::Close(PrefixMove {
+        id: 1,
+        prefixes: vec!["moved".into()],
+        ..PrefixMove::default()
+    }));
+    let close = Command::from(Op::MoveStep(MoveStep { step }));
+    served.fake.apply(close).unwrap();
+    let revision = put(&served, "not watched", "1");
+    stream.ask_progress().await;
+    let canceled = stream.next().await;
+    assert!(canceled.canceled && canceled.watch_id == 0, "{canceled:?}");
+    let mut reported = [stream.next().await, stream.next().await].map(|progress| {
+        assert!(progress.events.is_empty() && !progress.canceled, "{progress:?}");
+        (progress.watch_id, header_revision(&progress))
+    });
+    reported.sort_unstable();
+    assert_eq!(reported, [(1, revision), (2, revision)]);
+    // No stream-wide notification comes before this response.
+    stream.create(request::watch("c")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

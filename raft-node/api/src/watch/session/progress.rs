@@ -2,7 +2,7 @@
 //! its events up to that revision; see `index`.
 //!
 //! ```text
-//!   requested   once per request, for the whole stream
+//!   requested   once per request, for the whole stream, or for each watch once the member has canceled one
 //!   periodic    for each idle watch with `progress_notify`
 //!   follow-up   for each watch with `progress_notify`, when the revision advances shortly after a request
 //!   final       before the member ends the stream, for each quiet watch that has `progress_notify` or would resume
@@ -25,6 +25,10 @@ use crate::{
 pub(super) struct Progress {
     /// The revision at which the client sent its pending progress request, if any.
     pub(super) requested_at: Option<i64>,
+    /// Whether a request is answered for each watch instead of for the stream. Set once the member has canceled a watch
+    /// with a reason: etcd's Go client panics with "send on closed channel" if a stream-wide notification arrives before
+    /// it has cleaned up that watch (etcd issue 21969).
+    pub(super) is_per_watch: bool,
     /// The timer is reused, because creating one costs more than the rest of an iteration.
     pub(super) timer: Pin<Box<Sleep>>,
     interval: Duration,
@@ -40,6 +44,7 @@ impl Progress {
         let timer = Box::pin(sleep(interval));
         Self {
             requested_at: None,
+            is_per_watch: false,
             periodic_at: timer.deadline(),
             timer,
             interval,
@@ -81,12 +86,22 @@ impl<M: Member> Session<M> {
         match needed {
             Some(needed) if needed <= notified => {
                 self.progress.requested_at = None;
-                self.outbox.push(self.response(NO_WATCH, notified));
+                self.send_requested_progress(notified);
                 self.begin_follow_ups(notified);
             }
             Some(needed) => self.context.member.watchers().wake_after(&self.stream, needed),
             // A watch has a pending mark. That mark has also woken the stream, so the next iteration tries again.
             None => {}
+        }
+    }
+
+    fn send_requested_progress(&mut self, revision: i64) {
+        if self.progress.is_per_watch {
+            for &watch_id in self.cursors.keys() {
+                self.outbox.push(self.response(watch_id, revision));
+            }
+        } else {
+            self.outbox.push(self.response(NO_WATCH, revision));
         }
     }
 
