@@ -81,11 +81,12 @@ def set_up(trial: Trial, running: ExitStack) -> Scene:
 
 
 def compact(scene: Scene) -> None:
-    """Compacts the history after the last event of the `compacted` watches, and before that of the `quiet` ones."""
+    """Compacts the history after the last event of the `compacted` watches, and before that of all other plain ones."""
     member = scene.cluster.members[0]
     await_work(scene, {"busy"})
     wait_until("the compaction", lambda: member.call("kv/compaction", revision=revision(member)))
-    await_work(scene, {"quiet"})
+    # An event may stop all writes before a probe's next one, which would leave its `busy` watch behind the compaction.
+    await_work(scene, {"busy", "quiet"})
 
 
 def await_work(scene: Scene, wanted: set[str]) -> None:
