@@ -85,21 +85,13 @@ impl From<FileError> for Failure {
 
 /// Returns the message that etcdctl prints for `error`, followed by the cause of a connection error.
 pub fn explain(error: &Error) -> String {
-    let text = match error {
+    match error {
         Error::Timeout { cause } | Error::Unavailable { cause } if without_endpoints(cause).contains("ertificate") => {
             format!("{TLS_FAILED}{cause}")
         }
         Error::Timeout { cause } | Error::Unavailable { cause } => format!("{DEADLINE_EXCEEDED}{cause}"),
         other => other.to_string(),
-    };
-    with_tls_hint(&text)
-}
-
-/// Explains the error with which HTTP/2 rejects a TLS alert.
-pub fn with_tls_hint(text: &str) -> String {
-    let symptom = "frame with invalid size";
-    let hint = "if the port expects TLS, use https:// and the CA's certificate";
-    text.replace(symptom, &format!("{symptom}; {hint}"))
+    }
 }
 
 /// Returns the cause of a connection error without the endpoints that the client appends to it.

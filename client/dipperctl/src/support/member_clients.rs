@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 
 use crate::{
     args::global::Global,
-    failure::{Exit, Failure, with_tls_hint, without_endpoints},
+    failure::{Exit, Failure, without_endpoints},
 };
 
 /// Timeout for a member's status response. A slower member is considered unhealthy.
@@ -83,7 +83,7 @@ async fn reachable_endpoints(global: &Global) -> Result<BTreeMap<u64, String>, F
 /// Returns the underlying reason why a request failed, without the endpoints.
 pub fn cause(error: Error) -> String {
     match error {
-        Error::Timeout { cause } | Error::Unavailable { cause } => with_tls_hint(without_endpoints(&cause)),
+        Error::Timeout { cause } | Error::Unavailable { cause } => without_endpoints(&cause).to_owned(),
         other => other.to_string(),
     }
 }

@@ -129,7 +129,7 @@ impl Dialer {
                     health: Arc::clone(&self.health),
                     state: Arc::clone(&state),
                 });
-            let (sender, connection) = connection.await.map_err(io::Error::other)?;
+            let (sender, connection) = connection.await.map_err(|error| self.rejected(error))?;
             io::Result::Ok((sender, connection, socket))
         });
         let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "connect timed out");
@@ -141,8 +141,11 @@ impl Dialer {
         // verified the client's certificate. A write sent on such a connection would have an unknown outcome.
         let first_ping = async {
             tokio::select! {
-                ended = &mut connection => Err(ended.err().map_or_else(closed, io::Error::other)),
-                pong = pings.ping(Ping::opaque()) => pong.map(drop).map_err(io::Error::other),
+                ended = &mut connection => Err(match ended {
+                    Ok(()) => self.with_tls_hint(closed()),
+                    Err(error) => self.rejected(error),
+                }),
+                pong = pings.ping(Ping::opaque()) => pong.map(drop).map_err(|error| self.rejected(error)),
             }
         };
         let pinged_at = Instant::now();
@@ -155,6 +158,22 @@ impl Dialer {
             opened_at: pinged_at,
             round_trip: pinged_at.elapsed(),
         })
+    }
+
+    /// Converts an error of the HTTP/2 handshake. A port that expects TLS closes the connection, after an alert that is
+    /// an invalid frame. The client may notice either first.
+    fn rejected(&self, error: h2::Error) -> io::Error {
+        if error.is_io() || error.reason() == Some(Reason::FRAME_SIZE_ERROR) {
+            return self.with_tls_hint(io::Error::other(error));
+        }
+        io::Error::other(error)
+    }
+
+    fn with_tls_hint(&self, error: io::Error) -> io::Error {
+        if self.tls.is_some() {
+            return error;
+        }
+        io::Error::new(error.kind(), format!("{error}; if the port expects TLS, use https://"))
     }
 
     /// Spawns the task that drives a connection. It exits when the last stream and sender are dropped, or when a ping
@@ -209,7 +228,7 @@ pub(super) fn closed() -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
+    use tokio::{io::AsyncWriteExt, net::TcpListener};
 
     use super::*;
 
@@ -217,6 +236,33 @@ mod tests {
     async fn only_a_complaint_about_pings_doubles_the_keepalive_interval() {
         assert_eq!(keepalive_factor_after("too_many_pings").await, 2);
         assert_eq!(keepalive_factor_after("too_many_data_frames").await, 1);
+    }
+
+    #[tokio::test]
+    async fn every_way_in_which_a_tls_port_rejects_plaintext_suggests_https() {
+        const ALERT: &[u8] = &[21, 3, 3, 0, 2, 2, 50, 0, 0];
+        for (response, resets) in [(ALERT, false), (ALERT, true), (&[], false), (&[], true)] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let target = listener.local_addr().unwrap();
+            let _server = tokio::spawn(async move {
+                let mut stream = listener.accept().await.unwrap().0;
+                stream.write_all(response).await.unwrap();
+                if resets {
+                    // Closing a socket with unread data resets the connection.
+                    stream.readable().await.unwrap();
+                    return None;
+                }
+                stream.shutdown().await.unwrap();
+                Some(stream)
+            });
+            let (address, _) = Address::parse(&target.to_string(), false).unwrap();
+            let dialer = Dialer::new(address, None, &ConnectOptions::default());
+            let error = dialer.dial(Target::Tcp(target)).await.unwrap_err();
+            assert!(
+                error.to_string().ends_with("use https://"),
+                "{response:?}, {resets}: {error}"
+            );
+        }
     }
 
     /// Connects to a server that responds to a call with `ENHANCE_YOUR_CALM` and the debug data `complaint`.
