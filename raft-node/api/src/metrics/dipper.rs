@@ -173,8 +173,6 @@ pub(super) fn conditions(page: &mut Page, snapshot: &MetricsSnapshot) {
     let moves = |is_counted: fn(&PrefixMove) -> bool| snapshot.moves.iter().filter(|moved| is_counted(moved)).count();
     let help = "Number of moves of key prefixes from this cluster to others.";
     page.gauge("dipper_moves", help, snapshot.moves.len());
-    let help = "Number of moves that have closed key prefixes, but may not open their destination yet.";
-    page.gauge("dipper_moves_unconfirmed", help, moves(|moved| !moved.is_confirmed));
     let help = "Number of moves that have closed key prefixes, and whose destination is not known to be open.";
     page.gauge("dipper_moves_unfinished", help, moves(|moved| !moved.is_finished));
     let help = "Number of moves of key prefixes whose old copy this cluster still stores.";
