@@ -2,7 +2,7 @@
 
 use std::{thread, time::Duration};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use dipper_client::{Client, ConnectOptions};
 use h2::{
     RecvStream,
@@ -12,10 +12,11 @@ use prost::Message;
 use proto::{
     Error,
     etcdserverpb::{
-        RangeRequest, WatchCreateRequest, WatchRequest,
+        PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
         range_request::{SortOrder, SortTarget},
         watch_request::RequestUnion,
     },
+    operations::{Operation, OperationsRequest, OperationsResponse, operation, outcome},
 };
 use serde_json::Value;
 use testkit::{
@@ -31,6 +32,7 @@ use tonic::{Code, Status, codegen::http};
 /// Half of the budget.
 const RESPONSE_MIB_MAX: usize = 16;
 const PATIENCE: Duration = Duration::from_mins(2);
+const STREAM: &str = "Operations/Stream";
 
 #[test]
 fn request_without_credentials_is_rejected_before_it_is_parsed() {
@@ -126,6 +128,80 @@ fn concurrent_responses_that_exceed_the_budget_wait_for_each_other() {
             scope.spawn(|| assert_eq!(block_on(client.get("k/").prefix().send()).unwrap().kvs.len(), 4));
         }
     });
+}
+
+#[test]
+fn write_gets_its_response_or_is_not_applied_while_responses_are_unread() {
+    const KEYS: usize = 24;
+    for method in ["KV/Put", "KV/DeleteRange", "KV/Txn", STREAM] {
+        let cluster = loaded(KEYS);
+        let revision = || cluster.rpc(0).get(b"none").unwrap().header.unwrap().revision;
+        let before = revision();
+        let mut client = block_on(connect_with_window(&cluster, 16 << 20));
+        let mut unread = Vec::new();
+        let refusal = loop {
+            assert!(unread.len() < KEYS, "{method}: unread responses have no bound");
+            match start_write(&mut client, method, unread.len()) {
+                Ok(body) => unread.push(body),
+                Err(message) => break message,
+            }
+        };
+        assert_eq!(refusal, Error::RequestTooManyRequests.text(), "{method}");
+        let refused = unread.len();
+        assert_eq!(revision(), before + refused as i64, "{method}");
+
+        // The refusal spares writes that return no values, and other clients.
+        let plain = request::put("plain", "");
+        block_on(open(&mut client, "KV/Put", &plain).data()).unwrap().unwrap();
+        drop(start_write(&mut block_on(connect(&cluster)), method, KEYS - 1).unwrap());
+
+        for mut body in unread {
+            while let Some(chunk) = block_on(body.data()) {
+                drop(body.flow_control().release_capacity(chunk.unwrap().len()));
+            }
+            let trailers = block_on(body.trailers()).unwrap().unwrap();
+            assert_eq!(trailers["grpc-status"], "0", "{method}");
+        }
+        drop(start_write(&mut client, method, refused).unwrap());
+    }
+}
+
+/// Sends a write that returns the value of key `number`. Returns the response after its first bytes, or the error text.
+fn start_write(client: &mut SendRequest<Bytes>, method: &str, number: usize) -> Result<RecvStream, String> {
+    let key = format!("k/{number:02}");
+    let put = PutRequest {
+        prev_kv: true,
+        ..request::put(&key, "")
+    };
+    let message = match method {
+        "KV/Put" => put.encode_to_vec(),
+        "KV/DeleteRange" => request::delete(&key).prev_kv().encode_to_vec(),
+        "KV/Txn" => request::txn(vec![request::get(&key).into_op(), request::put(&key, "").into_op()]).encode_to_vec(),
+        _ => {
+            let operations = vec![Operation {
+                op: Some(operation::Op::Put(put)),
+                ..Operation::default()
+            }];
+            let cancels = Vec::new();
+            OperationsRequest { operations, cancels }.encode_to_vec()
+        }
+    };
+    let response = block_on(send(client, method, false, &message));
+    let response = block_on(response).unwrap();
+    if let Some(status) = Status::from_header_map(response.headers()) {
+        return Err(status.message().to_owned());
+    }
+    let mut body = response.into_body();
+    let mut first = block_on(body.data()).unwrap().unwrap();
+    drop(body.flow_control().release_capacity(first.len()));
+    assert_eq!(first.get_u8(), 0);
+    if first.get_u32() > 1 << 20 {
+        return Ok(body);
+    }
+    match OperationsResponse::decode(first).unwrap().outcomes.remove(0).result {
+        Some(outcome::Result::Failure(failure)) => Err(failure.message),
+        other => panic!("the response lacks the value: {other:?}"),
+    }
 }
 
 #[test]
@@ -314,17 +390,27 @@ fn streaming_client(cluster: &Cluster) -> Client {
 
 /// Opens a connection that receives only 64 KiB of a response until the test reads it.
 async fn connect(cluster: &Cluster) -> SendRequest<Bytes> {
+    connect_with_window(cluster, 1 << 20).await
+}
+
+/// Opens a connection like [`connect`], which receives `window_bytes` of all its responses together.
+async fn connect_with_window(cluster: &Cluster, window_bytes: u32) -> SendRequest<Bytes> {
     let stream = tokio::net::TcpStream::connect(cluster.address(0)).await.unwrap();
     stream.set_nodelay(true).unwrap();
     let (client, mut connection) = h2::client::handshake(stream).await.unwrap();
-    connection.set_target_window_size(1 << 20);
+    connection.set_target_window_size(window_bytes);
     tokio::spawn(connection);
     client
 }
 
 async fn send(client: &mut SendRequest<Bytes>, method: &str, is_compressed: bool, message: &[u8]) -> ResponseFuture {
     std::future::poll_fn(|cx| client.poll_ready(cx)).await.unwrap();
-    let request = http::Request::post(format!("http://localhost/etcdserverpb.{method}"))
+    let package = if method == STREAM {
+        "dipper.operations"
+    } else {
+        "etcdserverpb"
+    };
+    let request = http::Request::post(format!("http://localhost/{package}.{method}"))
         .header("content-type", "application/grpc")
         .header("grpc-encoding", "gzip");
     let (response, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();

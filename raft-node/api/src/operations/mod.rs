@@ -51,7 +51,7 @@ use host::audit::Fields;
 use prost::Message;
 use proto::{
     Error, ReplicatedTxn,
-    etcdserverpb::{DeleteRangeResponse, PutResponse, RequestOp, TxnResponse, request_op},
+    etcdserverpb::{DeleteRangeResponse, PutResponse, TxnResponse},
     node::{Command, command::Op},
     operations::{
         Failure, Operation, OperationsRequest, OperationsResponse, Outcome, operation, outcome::Result as Outcomes,
@@ -274,7 +274,8 @@ impl<M: Member> Session<M> {
             }
         }
         // All writes of a request use one mailbox, so that they are proposed in order.
-        let mailbox = if writes.iter().any(|(_, command, _)| returns_values(command)) {
+        let mut ops = writes.iter().flat_map(|(_, command, _)| &command.op);
+        let mailbox = if ops.any(kv_memory::returns_values) {
             let new = || ChargingMailbox::new(self.account.clone(), Arc::clone(&self.mailbox));
             &self.charging_mailbox.get_or_insert_with(new).incoming
         } else {
@@ -391,6 +392,9 @@ impl<M: Member> Session<M> {
             };
             return Ok(Step::Read(Box::pin(written)));
         }
+        if kv_memory::returns_values(&op) {
+            self.account.admit_write()?;
+        }
         Ok(Step::Write(
             kv::checked_command(&*member, op, &caller)?,
             caller.deadline,
@@ -421,7 +425,7 @@ impl<M: Member> Session<M> {
                 (Outcomes::Failure(failure), None)
             });
             match (&mut self.done_claim, claim) {
-                (Some(done), Some(claim)) => done.merge(claim),
+                (Some(done), Some(claim)) => done.join(claim),
                 (done @ None, claim) => *done = claim,
                 (Some(_), None) => {}
             }
@@ -438,21 +442,6 @@ fn summary(outcome: &Outcomes) -> Summary {
         Outcomes::Range(reply) => Summary::of(reply.header),
         Outcomes::Txn(reply) => Summary::of_txn(reply),
         Outcomes::Failure(_) => Summary::default(),
-    }
-}
-
-/// Returns whether the response to a write may contain keys and values.
-fn returns_values(command: &Command) -> bool {
-    let returns = |op: &RequestOp| match &op.request {
-        Some(request_op::Request::RequestPut(put)) => put.prev_kv,
-        Some(request_op::Request::RequestDeleteRange(delete)) => delete.prev_kv,
-        _ => true,
-    };
-    match &command.op {
-        Some(Op::Put(put)) => put.prev_kv,
-        Some(Op::DeleteRange(delete)) => delete.prev_kv,
-        Some(Op::Txn(txn)) => txn.success.iter().chain(&txn.failure).any(returns),
-        _ => false,
     }
 }
 

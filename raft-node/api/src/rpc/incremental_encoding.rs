@@ -16,7 +16,7 @@ use proto::{
     operations::{OperationsResponse, outcome},
 };
 
-use super::admission::{Claim, Kind, attach};
+use super::admission::{Claim, attach};
 
 /// Target size of one encoded piece of a response. A piece may exceed this size by one key-value pair. A response up to
 /// this size is encoded all at once.
@@ -95,7 +95,7 @@ impl Iterator for Parts {
         };
         let mut claim = self.1.take_if(|_| self.0.iter().all(is_empty));
         if let Some(rest) = &mut self.1 {
-            claim = rest.account().claim(Kind::Responses).finish(freed_bytes);
+            claim = rest.account().claim(rest.kind()).finish(freed_bytes);
             rest.shrink(freed_bytes);
         }
         (!piece.is_empty()).then(|| attach(claim, piece.freeze()))

@@ -139,6 +139,8 @@ pub(crate) async fn put<M: Member>(member: &M, request: PutRequest, call: &Call<
     if request.ignore_value {
         let op = Op::Put(request.clone());
         _reserved = Box::pin(reserve(member, &op, &call.caller, &call.account())).await?;
+    } else if request.prev_kv {
+        call.account().admit_write()?;
     }
     match write(member, Op::Put(request), &call.caller).await? {
         Applied::Put(reply) => Ok(PutResponse {
@@ -238,6 +240,9 @@ pub(crate) async fn write_charged<M: Member>(
     account: &Account,
 ) -> Result<Claimed<Applied>, Error> {
     let reserved = reserve(member, &op, caller, account).await?;
+    if reserved.is_none() && kv_memory::returns_values(&op) {
+        account.admit_write()?;
+    }
     let applied = write(member, op, caller).await?;
     let claim = account.hold_applied(&applied, reserved)?;
     Ok((applied, claim))

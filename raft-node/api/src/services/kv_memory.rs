@@ -6,7 +6,9 @@ use bytes::Bytes;
 use kv::{RangeTail, SMALL_RESPONSE_BYTES, View, engine::Engine};
 use proto::{
     Error,
-    etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest, request_op::Request},
+    etcdserverpb::{
+        DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op::Request,
+    },
     node::command::Op,
 };
 use tokio::time::Instant;
@@ -39,6 +41,21 @@ pub(super) fn cached<E: Engine>(
     let mut claim = account().claim(Kind::Responses);
     let fits = claim.try_grow(bytes, Priority::Normal).is_ok();
     Ok(fits.then(|| (reply, claim.finish(bytes))))
+}
+
+/// Returns whether the response to a write may contain keys and values.
+pub(crate) fn returns_values(op: &Op) -> bool {
+    let returns = |op: &RequestOp| match &op.request {
+        Some(Request::RequestPut(put)) => put.prev_kv,
+        Some(Request::RequestDeleteRange(delete)) => delete.prev_kv,
+        _ => true,
+    };
+    match op {
+        Op::Put(put) => put.prev_kv,
+        Op::DeleteRange(delete) => delete.prev_kv,
+        Op::Txn(txn) => txn.success.iter().chain(&txn.failure).any(returns),
+        _ => false,
+    }
 }
 
 /// Returns the reads whose results a write may return or copy. They can be far larger than the write itself.

@@ -57,6 +57,11 @@ impl MemoryBudget {
         self.0 / 2
     }
 
+    /// Returns the additional memory for responses to writes that were applied while that for responses was exhausted.
+    pub fn overdraft_bytes(self) -> usize {
+        self.0 / 8
+    }
+
     /// Returns the maximum memory of the events that one revision has for a watch.
     pub fn revision_bytes(self) -> usize {
         self.0 / 4 * 3

@@ -24,6 +24,8 @@ pub(crate) struct Claim {
     kind: Kind,
     bytes: usize,
     awaits_client: bool,
+    /// A claim of another kind, which is released when this one is dropped.
+    joined: Option<Box<Self>>,
 }
 
 /// A waiting request. The empty claim is filled and then sent, so that the memory is released if the request is gone.
@@ -36,11 +38,16 @@ impl Claim {
             kind,
             bytes: 0,
             awaits_client: false,
+            joined: None,
         }
     }
 
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub fn kind(&self) -> Kind {
+        self.kind
     }
 
     pub fn account(&self) -> &Account {
@@ -100,9 +107,13 @@ impl Claim {
     /// Marks the memory as released only if the client reads or sends more. That makes the connection evictable.
     pub fn await_client(&mut self) {
         let connection = &self.account.connection;
-        if !mem::replace(&mut self.awaits_client, true)
-            && connection.awaiting[self.kind as usize].fetch_add(1, Relaxed) == 0
-        {
+        if mem::replace(&mut self.awaits_client, true) {
+            return;
+        }
+        if self.kind == Kind::Overdraft {
+            connection.admission.overdrafts.fetch_add(1, Relaxed);
+        }
+        if connection.awaiting[self.kind as usize].fetch_add(1, Relaxed) == 0 {
             connection.began_awaiting.notify_one();
         }
     }
@@ -116,6 +127,17 @@ impl Claim {
             let mut pool = self.pool();
             pool.resize(&self.account.tenant, added, 0);
             pool.resize(&self.account.tenant, own, self.bytes);
+        }
+    }
+
+    /// Takes over another claim of the same account, which may be of another kind.
+    pub fn join(&mut self, other: Self) {
+        if self.kind == other.kind {
+            self.merge(other);
+        } else if let Some(joined) = &mut self.joined {
+            joined.join(other);
+        } else {
+            self.joined = Some(Box::new(other));
         }
     }
 
@@ -170,7 +192,11 @@ impl Drop for Claim {
     fn drop(&mut self) {
         self.set(0);
         if self.awaits_client {
-            self.account.connection.awaiting[self.kind as usize].fetch_sub(1, Relaxed);
+            let connection = &self.account.connection;
+            connection.awaiting[self.kind as usize].fetch_sub(1, Relaxed);
+            if self.kind == Kind::Overdraft {
+                connection.admission.overdrafts.fetch_sub(1, Relaxed);
+            }
         }
     }
 }

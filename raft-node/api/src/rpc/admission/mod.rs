@@ -7,7 +7,11 @@
 //!   Claim              an amount of memory, released on drop (`claim`)
 //!   Meter              grows a claim while a response is built (`meter`)
 //! ```
-//! Small requests and responses make no claim, so they take no lock and are never refused here.
+//! Small requests and responses make no claim, so they take no lock.
+//!
+//! The size of a write's response is known only when it is too late to refuse the write. A response that does not fit
+//! then uses the *overdraft*, a pool that reads cannot fill. New writes are refused before the overdraft runs out, so
+//! only a burst of writes that were already proposed can exceed it.
 
 mod claim;
 mod delivery;
@@ -31,7 +35,7 @@ use tokio::{sync::Notify, time::sleep};
 
 use self::{
     claim::Waiter,
-    pool::{Pool, Tenant},
+    pool::{Growth, Pool, Tenant},
 };
 pub(crate) use self::{
     claim::{Claim, attach},
@@ -56,17 +60,20 @@ pub(crate) enum Kind {
     Requests,
     /// Responses, from when they are built until they are written to the socket.
     Responses,
+    /// Responses to applied writes that do not fit in [`Self::Responses`].
+    Overdraft,
     /// Threads that build large responses. The unit is a thread instead of a byte.
     Scans,
     /// Shorter jobs on the blocking pool. The unit is the read of a single key.
     Jobs,
 }
 
-const KINDS: usize = 5;
+const KINDS: usize = 6;
 /// The limit of each [`Kind`].
 const LIMITS: [Limit; KINDS] = [
     Limit::FRAMES,
     Limit::REQUESTS,
+    Limit::RESPONSES,
     Limit::RESPONSES,
     Limit::SCANS,
     Limit::DISK_READS,
@@ -77,8 +84,11 @@ pub(crate) struct Admission {
     pools: [Mutex<Pool<Waiter>>; KINDS],
     /// Counts how often a claim was refused or was still waiting. A rising count means that memory is short.
     demands: [AtomicU64; KINDS],
+    /// The number of unsent responses in [`Kind::Overdraft`]. While it is 0, a write is admitted without a lock.
+    overdrafts: AtomicUsize,
     connections: AtomicU64,
     decoded_bytes_max: usize,
+    value_bytes_max: usize,
     response_bytes_max: usize,
 }
 
@@ -89,19 +99,24 @@ impl Admission {
         let response = limits.memory.built_response_bytes().min(REPLY_BYTES_MAX / 2 * 3);
         // The settings take precedence: a value that can be written can be read, and `--max-txn-ops` operations fit.
         let value_bytes_max = limits.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES);
+        let value_bytes_max = value_bytes_max.min(REPLY_BYTES_MAX);
+        let overdraft = limits.memory.overdraft_bytes().max(2 * value_bytes_max);
         let txn_bytes_max = limits.max_txn_ops.saturating_mul(DECODED_BYTES_PER_TXN_OP);
         let pools = [
             Pool::new(requests, requests),
             Pool::new(2 * requests, requests),
             Pool::new(response + response / 4, response).with_short_max(SHORT_RESPONSE_BYTES_MAX),
+            Pool::new(overdraft, usize::MAX),
             Pool::new(LONG_SCANS_MAX, 1),
             Pool::per_tenant(USER_LOOKUPS_MAX),
         ];
         Arc::new(Self {
             pools: pools.map(Mutex::new),
             demands: Default::default(),
+            overdrafts: AtomicUsize::new(0),
             connections: AtomicU64::new(0),
             decoded_bytes_max: (requests / 2).max(DECODED_BYTES_MIN).max(txn_bytes_max),
+            value_bytes_max,
             response_bytes_max: response.max(value_bytes_max).min(REPLY_BYTES_MAX),
         })
     }
@@ -119,7 +134,14 @@ impl Admission {
 
     pub fn uses(&self) -> [LimitUse; 4] {
         let kinds = [Kind::Frames, Kind::Requests, Kind::Responses, Kind::Scans];
-        kinds.map(|kind| self.pool(kind).use_of(LIMITS[kind as usize]))
+        let use_of = |kind: Kind| self.pool(kind).use_of(LIMITS[kind as usize]);
+        kinds.map(|kind| {
+            let (limit, mut used, capacity) = use_of(kind);
+            if kind == Kind::Responses {
+                used += use_of(Kind::Overdraft).1;
+            }
+            (limit, used, capacity)
+        })
     }
 
     fn pool(&self, kind: Kind) -> MutexGuard<'_, Pool<Waiter>> {
@@ -231,22 +253,53 @@ impl Account {
         attach(self.claim(Kind::Responses).finish(piece.len()), piece)
     }
 
-    /// Claims memory for the response to an applied write, starting from the memory that was `reserved` for it. If there
-    /// is none, returns an error that says that the write was applied.
+    /// Refuses a write that may return values, if the overdraft is in use and no pool has room for another value.
+    pub fn admit_write(&self) -> Result<(), Error> {
+        let admission = &self.connection.admission;
+        if admission.overdrafts.load(Relaxed) == 0 {
+            return Ok(());
+        }
+        // Applied writes have a high priority, which leaves them room beyond this check.
+        let growth = Growth {
+            own: 0,
+            wanted: admission.value_bytes_max,
+            priority: Priority::Normal,
+        };
+        let kinds = [Kind::Responses, Kind::Overdraft];
+        if kinds
+            .iter()
+            .any(|&kind| admission.pool(kind).fits(&self.tenant, growth))
+        {
+            return Ok(());
+        }
+        for kind in kinds {
+            self.count_demand(kind);
+        }
+        Err(Limit::RESPONSES.refuse())
+    }
+
+    /// Claims memory for the response to an applied write, starting from the memory that was `reserved` for it. If even
+    /// the overdraft has none, returns an error that says that the write was applied.
     pub fn hold_applied(&self, response: &Response, reserved: Option<Claim>) -> Result<Option<Claim>, Error> {
         let bytes = response.memory_bytes();
         if bytes <= self.uncharged_bytes {
             return Ok(None);
         }
+        let reserved_bytes = reserved.as_ref().map_or(0, Claim::bytes);
+        let held = self.hold_or_overdraw(bytes, reserved);
+        held.map_err(|_| response.withheld(reserved_bytes.max(self.uncharged_bytes)))
+    }
+
+    /// Claims `bytes` for the response to an applied write, from the overdraft if necessary.
+    pub fn hold_or_overdraw(&self, bytes: usize, reserved: Option<Claim>) -> Result<Option<Claim>, Error> {
         let mut claim = reserved.unwrap_or_else(|| self.claim(Kind::Responses));
         // The reservation was an estimate, and short claims may have filled the pool since.
-        if bytes <= claim.bytes() + claim.bytes() / 8 {
-            return Ok(claim.finish(bytes));
+        let is_reserved = bytes <= claim.bytes() + claim.bytes() / 8;
+        if !is_reserved && claim.try_grow(bytes, Priority::High).is_err() {
+            claim = self.claim(Kind::Overdraft);
+            claim.grow_or_refuse(bytes, Priority::High)?;
         }
-        match claim.grow_or_refuse(bytes, Priority::High) {
-            Ok(()) => Ok(claim.finish(bytes)),
-            Err(_) => Err(response.withheld(claim.bytes().max(self.uncharged_bytes))),
-        }
+        Ok(claim.finish(bytes))
     }
 
     /// Returns a count that rises while claims of `kind` are refused or waiting.

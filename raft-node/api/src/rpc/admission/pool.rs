@@ -156,7 +156,8 @@ impl<W> Pool<W> {
         Some((waiter, growth.wanted - growth.own))
     }
 
-    fn fits(&self, tenant: &Tenant, growth: Growth) -> bool {
+    /// Returns whether `growth` would be granted now.
+    pub fn fits(&self, tenant: &Tenant, growth: Growth) -> bool {
         let (capacity, ratio) = match growth.priority {
             Priority::High => (self.capacity + self.capacity / 8, 2),
             Priority::Normal => (self.capacity, 1),
