@@ -7,6 +7,7 @@
 //! (`space_wait`). No other module in this crate uses RocksDB directly.
 
 mod blob_gc;
+mod blob_opening;
 mod collector;
 mod cursor;
 mod db;
@@ -33,7 +34,7 @@ use rocksdb::{
     FlushOptions, LiveFile, Options, ReadOptions, ReadTier, WaitForCompactOptions, WriteBatch, WriteOptions,
     checkpoint::Checkpoint,
 };
-use std::{fs, io, path::Path, sync::Arc};
+use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc};
 
 /// Maximum number of SST files in the input of one compaction. A compaction temporarily needs that much free disk
 /// space.
@@ -87,12 +88,21 @@ pub struct RocksEngine {
     db: Arc<DB>,
     /// Options for creating the `val` column family.
     val_options: Arc<Options>,
+    visited_blob_files: Arc<VisitedBlobFiles>,
     collector: Arc<Collector>,
     flush_gate: Arc<SnapshotGate>,
     /// Number of bytes that a scan reads with one iterator.
     scan_step_bytes: usize,
     when_full: WhenFull,
 }
+
+/// Names of the live blob files that [`RocksEngine::open_value_files`] has visited.
+#[derive(Default)]
+#[allow(
+    clippy::disallowed_types,
+    reason = "the names belong to the instance, which its clones share"
+)]
+struct VisitedBlobFiles(std::sync::Mutex<BTreeSet<String>>);
 
 impl RocksEngine {
     /// Removes the obsolete files of the instance in `path`, which must not be open.

@@ -5,7 +5,7 @@
 //! deletes in 1 GB of values, it rewrote half of the values. Collection is therefore enabled only while the garbage
 //! ratio is high, which bounds the write amplification.
 
-use super::{COMPACTION_FILES_MAX, Family, RocksEngine, column};
+use super::{COMPACTION_FILES_MAX, Family, RocksEngine};
 
 /// Maximum number of blob files that one call to `rewrite_values` rewrites, starting with the oldest. The rewritten
 /// files and the output of concurrent compactions must together fit in the disk space reserved for compaction.
@@ -14,17 +14,6 @@ const GC_ENABLED: &str = "enable_blob_garbage_collection";
 const GC_AGE_CUTOFF: &str = "blob_garbage_collection_age_cutoff";
 
 impl RocksEngine {
-    /// Reads the first and last large value of each SST file, which include one from the latest flush. RocksDB opens a
-    /// blob file only at its first read, and only an open file stays readable if it is deleted by accident.
-    pub fn open_value_files(&self) {
-        let files = self.live_files().into_iter();
-        let files = files.filter(|file| file.column_family_name == Family::Val.name());
-        for key in files.flat_map(|file| [file.start_key, file.end_key]).flatten() {
-            // The scrub reports unreadable files.
-            drop(self.db.get_pinned_cf(&column(&self.db, Family::Val), key));
-        }
-    }
-
     /// Rewrites some blob files if at least `garbage_ratio_min` (0 to 1) of their bytes is garbage. Call it
     /// periodically from a thread that may block. Returns whether it rewrote any.
     pub fn rewrite_values(&self, garbage_ratio_min: f64) -> bool {

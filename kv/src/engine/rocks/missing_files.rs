@@ -26,8 +26,8 @@ impl RocksEngine {
         paths.chain(manifest::path(directory)).collect()
     }
 
-    /// Returns the names of the blob files. RocksDB's C API lists them only in this description.
-    fn blob_files(&self) -> Vec<String> {
+    /// Returns the names of the blob files, oldest first. RocksDB's C API lists them only in this description.
+    pub(super) fn blob_files(&self) -> Vec<String> {
         let values = self.db.cf_handle(Family::Val.name());
         let text = values.and_then(|values| self.db.property_value_cf(&values, "rocksdb.sstables").ok()?);
         let lines = text.iter().flat_map(|text| text.lines());

@@ -88,6 +88,7 @@ impl RocksEngine {
         let engine = Self {
             db: Arc::new(db),
             val_options: Arc::new(options_of(Family::Val)),
+            visited_blob_files: Arc::default(),
             collector,
             flush_gate: Arc::new(SnapshotGate::new()),
             scan_step_bytes: (options.file_bytes / SCAN_STEPS_PER_FILE) as usize,

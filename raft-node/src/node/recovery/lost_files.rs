@@ -60,9 +60,12 @@ pub async fn watch_files(node: &Node) -> Infallible {
         );
         let ending = Arc::clone(&node.published.ending);
         let check = move || {
-            let version = Some((flushed, lost_files::state_changed_at()));
+            let mut version = Some((flushed, lost_files::state_changed_at()));
             if ending.check_files().is_none() && version != inspected {
-                engine.open_value_files();
+                if engine.open_value_files() {
+                    // The next check continues with the remaining files.
+                    version = None;
+                }
                 if let Some(path) = engine.missing_file() {
                     ending.raise(End::FilesLost(lost_files::describe(&path)));
                 }
