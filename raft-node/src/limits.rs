@@ -26,7 +26,7 @@ pub const LOG_FLUSH_PAUSE: Duration = Duration::from_millis(500);
 pub const FLUSHED_POLL_EVERY: Duration = Duration::from_secs(1);
 /// Number of applied bytes after which the durable index is polled early. Obsolete log entries are then truncated
 /// before RocksDB flushes them to SST files.
-pub const FLUSHED_POLL_BYTES: usize = 8 << 20;
+pub const FLUSHED_POLL_BYTES: usize = 1 << 20;
 /// Maximum size of the compacted history that a member keeps until it is archived. At 10 MB/s of changes, that covers
 /// 100 s. The limit is lower while the disk has less space left for writes.
 pub const HELD_HISTORY_BYTES_MAX: u64 = 1 << 30;
