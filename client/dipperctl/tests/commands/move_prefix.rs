@@ -242,6 +242,11 @@ async fn move_that_dies_after_its_confirmation_is_reported_until_it_is_resumed()
         assert_contains(&report, "is confirmed but has not finished");
         assert_contains(&report, &format!("move --prefix pods/ --resume {}", destination.url));
 
+        // A destination that cannot be reached with these flags ends the command.
+        let with_tls = destination.url.replace("http:", "https:");
+        let unreachable = arguments(&source, "--resume --command-timeout=2s", &with_tls);
+        assert_contains(&refusal(&unreachable), "with the --dest-* flags");
+
         dipperctl(&arguments(&source, "--resume", &destination.url));
         destination.client.put("pods/a", "3").await.unwrap();
         wait_for_async("the alert to end", async || !is_alerting()).await;

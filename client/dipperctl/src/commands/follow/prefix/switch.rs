@@ -116,7 +116,10 @@ impl PrefixSwitch {
     /// Runs `move --prefix --resume`.
     pub async fn resume(&self) -> Result<(), Failure> {
         let moved = self.existing("resume").await?;
-        if self.destination_id().await? != moved.destination_id {
+        // This request is not retried. With a wrong endpoint or CA, the keys would stay closed while the operator waits.
+        let header = linearizable_header(&self.destination).await;
+        let header = header.map_err(|error| with_advice(error.into(), &self.advice_to_reach_destination()))?;
+        if header.cluster_id != moved.destination_id {
             return Err(refusal(format!(
                 "the keys were closed for the cluster at {}, not for this destination. Check the endpoints. If that \
                  cluster is lost, run {}",
@@ -198,9 +201,8 @@ impl PrefixSwitch {
         let is_open = matches!(self.mode(INSPECT_TIMEOUT).await, Some(Mode::Open));
         if !moved.is_confirmed || !is_open {
             return Err(refusal(format!(
-                "the destination is unreachable or not open yet, so the source may have the only usable copy. When the \
-                 destination is healthy, run {}",
-                self.command("--resume")
+                "the destination is unreachable or not open yet, so the source may have the only usable copy. {}",
+                self.advice_to_reach_destination()
             )));
         }
         // The destination may have been restored since, so its ID proves nothing.
@@ -328,6 +330,13 @@ impl PrefixSwitch {
             self.command("--abandon")
         );
         with_advice(failure, &advice)
+    }
+
+    fn advice_to_reach_destination(&self) -> String {
+        format!(
+            "When the destination is healthy, run {} with the --dest-* flags that it needs",
+            self.command("--resume")
+        )
     }
 
     /// Returns the destination's mode, or `None` if it does not report one in time.
