@@ -18,8 +18,9 @@ use std::ops::ControlFlow;
 
 /// Number of cached events that can be examined in the time of scanning one key.
 const CACHED_EVENTS_PER_KEY: i64 = 8;
-/// Number of keys whose scan is worth reading one stored event. If there are more events, that time is lost.
-const KEYS_PER_STORED_EVENT: i64 = 4;
+/// Number of keys whose scan is worth reading the stored events of one revision. An event costs about as much as a key
+/// of its size, but the events of other ranges may be much larger.
+const KEYS_PER_STORED_REVISION: i64 = 4;
 
 impl<E: Engine> View<E> {
     /// Counts the keys of `range` that were live at `at`.
@@ -50,11 +51,15 @@ impl<E: Engine> View<E> {
         let recent = self.shared.read();
         let mut whole = recent.count_index.whole(from, to)?;
         let first_cached = recent.event_cache.start().clamp(revision + 1, self.revision() + 1);
-        let mut stored_left = whole.keys / KEYS_PER_STORED_EVENT;
-        if recent.revision - revision > CACHED_EVENTS_PER_KEY * whole.keys || first_cached - 1 - revision > stored_left
+        let stored_revisions = first_cached - 1 - revision;
+        if recent.revision - revision > CACHED_EVENTS_PER_KEY * whole.keys
+            || stored_revisions > whole.keys / KEYS_PER_STORED_REVISION
         {
             return None;
         }
+        // A revision may have many events. Giving up wastes those already read, so continue until they have cost about
+        // as much as a scan of the keys.
+        let mut stored_left = whole.keys;
         let segments: Vec<_> = recent.event_cache.since(first_cached)?.cloned().collect();
         drop(recent);
         let mut undo = |row: &[u8]| {

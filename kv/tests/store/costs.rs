@@ -78,6 +78,26 @@ fn ranges_read_only_the_values_that_they_return() {
 }
 
 #[test]
+fn historical_count_reads_a_large_revision_instead_of_the_range() {
+    const DELETED: usize = 1_500;
+    let Pods { mut store, keys, .. } = stores().last().unwrap();
+    let request = RangeRequest {
+        revision: store.view().revision(),
+        count_only: true,
+        ..all()
+    };
+    let delete = DeleteRangeRequest {
+        key: key(keys / 3),
+        range_end: key(keys / 3 + DELETED),
+        prev_kv: false,
+    };
+    apply(&mut store, [Op::DeleteRange(delete)]);
+    let view = restarted(store).view();
+    let work = work(|| assert_eq!(view.range(&request).unwrap().count, keys as i64));
+    assert!(work.rows <= DELETED + COUNT_ROWS, "{work:?}");
+}
+
+#[test]
 fn historical_range_is_streamed_and_outlasts_one_compaction() {
     for compactions in [1, 2] {
         let Pods { mut store, keys, old } = stores().next().unwrap();
