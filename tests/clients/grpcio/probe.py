@@ -51,7 +51,10 @@ def call(subject: str, method: Callable[..., Message], request: Message) -> Mess
 def receive(subject: str, stream: Any) -> Iterator[Message]:
     """Yields the responses of a stream, and reports its end. Cancels the stream if the caller stops early."""
     try:
-        for response in stream:
+        for number, response in enumerate(stream):
+            # grpcio can yield a message of 0 bytes before nginx's error 502. A member's first response has a header.
+            if number == 0 and response.ByteSize() == 0:
+                continue
             observe_numbers(response)
             yield response
         report("status", subject, 0)
