@@ -51,9 +51,9 @@ def call(subject: str, method: Callable[..., Message], request: Message) -> Mess
 def receive(subject: str, stream: Any) -> Iterator[Message]:
     """Yields the responses of a stream, and reports its end. Cancels the stream if the caller stops early."""
     try:
-        for number, response in enumerate(stream):
-            # grpcio can yield a message of 0 bytes before nginx's error 502. A member's first response has a header.
-            if number == 0 and response.ByteSize() == 0:
+        for response in stream:
+            # grpcio can yield a message of 0 bytes before nginx's error 502, although no member sent it.
+            if response.ByteSize() == 0 and ends_with_bad_gateway(stream):
                 continue
             observe_numbers(response)
             yield response
@@ -62,6 +62,14 @@ def receive(subject: str, stream: Any) -> Iterator[Message]:
         report("status", subject, error.code().value[0], error.details())
     finally:
         stream.cancel()
+
+
+def ends_with_bad_gateway(stream: Any) -> bool:
+    try:
+        error = stream.exception(timeout=TIMEOUT_SECONDS)
+    except grpc.FutureTimeoutError:
+        return False
+    return error is not None and "status: 502" in error.details()
 
 
 def watch(name: str) -> None:
