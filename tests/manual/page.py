@@ -44,7 +44,8 @@ def commands(transcript: str) -> str:
     return "\n".join(re.findall(r"^ *\$ (.*)", transcript.replace("\\\n", ""), re.MULTILINE))
 
 
-DEPLOY = Page("deploy", left_out=["Configure the tool"])
+# The packages suite runs "Upgrade" with a real package.
+DEPLOY = Page("deploy", left_out=["Configure the tool", "Upgrade"])
 MEMBERSHIP = Page("membership", left_out=["Diverged data"])
 BACKUP = Page("backup", left_out=["Set up encryption", "Restore and decrypt"])
 RECOVER = Page(

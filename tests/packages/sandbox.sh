@@ -41,6 +41,17 @@ systemctl start dipper
 dipperctl put before upgrade >/dev/null
 cp /etc/default/dipper /tmp/settings
 
+# The manual's check before an upgrade accepts these settings, and refuses a broken line.
+# Port 81 needs the drop-in's capability, so the workaround of docs/reference/known-issues.md replaces sudo.
+as_service='setpriv --reuid dipper --regid dipper --init-groups --inh-caps +net_bind_service --ambient-caps +net_bind_service'
+sed -n '/^## Upgrade/,/^## /s/^\$ //p' /test/deploy.md |
+    sed "s|dipper_[0-9.]*_amd64.deb|/test/this.deb|; s/^sudo -u dipper/$as_service/" >/tmp/check.sh
+bash -e /tmp/check.sh >/dev/null
+echo 'ETCD_QUOTA_BACKEND_BYTES=many' >>/etc/default/dipper
+if bash -e /tmp/check.sh >/dev/null 2>/tmp/refusal; then false; fi
+grep -qi 'quota.backend.bytes' /tmp/refusal
+cp /tmp/settings /etc/default/dipper
+
 # dpkg fails if it has a question about the settings.
 install_package /test/this.deb </dev/null
 cmp /etc/default/dipper /tmp/settings
