@@ -89,12 +89,13 @@ fn fill(rpc: &Rpc, from: u64, value_bytes: usize) -> u64 {
 }
 
 /// Repeats `fill`, letting the member idle in between, until a pass adds at most 10% more values. One pass is not
-/// enough, because flushes and compactions use space temporarily. Returns the number of the last rejected value.
-fn fill_up(small: &Small, rpc: &Rpc, value_bytes: usize) -> u64 {
+/// enough, because flushes and compactions use space temporarily. `fill` takes the number of its first write, and returns
+/// that of the rejected one. Returns the last such number.
+fn fill_up(small: &Small, fill: impl Fn(u64) -> u64) -> u64 {
     let mut taken = 0;
     loop {
         let before = taken;
-        taken = fill(rpc, before, value_bytes);
+        taken = fill(before);
         if taken - before <= before / 10 {
             return taken;
         }
@@ -143,7 +144,7 @@ fn deleting_keys_on_a_full_disk_makes_space_for_new_writes() {
         let mut small = Small::start(MEBIBYTES);
         let empty = small.disk.free_bytes();
         let rpc = small.rpc();
-        let taken = fill_up(&small, &rpc, value_bytes);
+        let taken = fill_up(&small, |from| fill(&rpc, from, value_bytes));
         let taken_bytes = taken as usize * value_bytes;
         println!(
             "values of {value_bytes} bytes: {} MB were taken",
@@ -177,7 +178,7 @@ fn deleting_keys_on_a_full_disk_makes_space_for_new_writes() {
         WAIT.until("the space is given back", || small.disk.free_bytes() >= empty / 10 * 8);
         WAIT.until("a put works after the compaction", || rpc.put(b"after", b"v").is_ok());
         assert!(
-            fill_up(&small, &rpc, value_bytes) >= taken / 10 * 6,
+            fill_up(&small, |from| fill(&rpc, from, value_bytes)) >= taken / 10 * 6,
             "the freed space was not reused"
         );
         small.assert_runs();

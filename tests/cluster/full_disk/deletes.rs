@@ -7,13 +7,14 @@ use testkit::{
     files::entry_names,
     request::{self, IntoOp},
     rpc::Rpc,
+    small_disk::SmallDisk,
     values::noise,
 };
 use tonic::{Code, Status};
 
 use super::{
-    DISK_MEBIBYTES, FULL, ROOM_WITHIN, STOPS_WITHIN, Small, WAIT, await_idle, compact, delete_all, fill_when_idle,
-    three_on,
+    DISK_MEBIBYTES, FULL, ROOM_WITHIN, STOPS_WITHIN, Small, WAIT, await_idle, compact, delete_all, fill_up,
+    fill_when_idle, three_on,
 };
 
 const LEASE: i64 = 7;
@@ -77,17 +78,29 @@ fn count(rpc: &Rpc) -> u64 {
 fn full_of_old(shape: Shape) -> Small {
     let mut small = Small::start(DISK_MEBIBYTES);
     let rpc = small.rpc();
-    let refusal = (0..10_000).find_map(|batch| {
-        if batch % 8 == 7 {
-            compact(&rpc);
+    fill_up(&small, |from| {
+        for batch in from..10_000 {
+            if let Err(status) = put_batch(&rpc, batch, shape, 0) {
+                assert_eq!(status.message(), FULL);
+                return batch;
+            }
+            if batch % 8 == 6 {
+                compact(&rpc);
+            }
         }
-        put_batch(&rpc, batch, shape, 0).err()
+        panic!("the disk is never full");
     });
-    assert_eq!(refusal.expect("the disk fills up").message(), FULL);
     await_idle(&small.disk);
     assert!(small.cluster.stop(0, STOPS_WITHIN).success());
     small.serve();
     small
+}
+
+/// Fills the disk twice. A member that is short of space drops the Raft log that it has kept, which can be as large as
+/// its keys. A delete would fit into that space.
+fn fill_with_freed_space(disk: &SmallDisk, left_bytes: u64) {
+    fill_when_idle(disk, left_bytes);
+    fill_when_idle(disk, left_bytes);
 }
 
 fn assert_compaction_ends_nospace(mut small: Small) {
@@ -208,7 +221,7 @@ fn lease_whose_deletes_do_not_fit_expires_only_when_they_do() {
     // The restart drops the compacted events, and makes the TTLs end together.
     assert!(small.cluster.stop(0, STOPS_WITHIN).success());
     small.serve();
-    fill_when_idle(&small.disk, 8 << 20);
+    fill_with_freed_space(&small.disk, 8 << 20);
 
     let rpc = small.rpc();
     WAIT.until("the small leases have expired", || count(&rpc) <= POSTPONED_KEYS);
@@ -246,7 +259,7 @@ fn delete_that_does_not_fit_on_a_quorum_is_refused_and_works_in_steps() {
         assert!(cluster.stop(i, STOPS_WITHIN).success());
         cluster.restart_ready(i);
     }
-    disks[1..].iter().for_each(|disk| fill_when_idle(disk, 28 << 20));
+    disks[1..].iter().for_each(|disk| fill_with_freed_space(disk, 28 << 20));
 
     let mut untaken_branch = request::txn(Vec::new());
     untaken_branch.failure.push(delete_batches(0..BATCHES).into_op());
