@@ -77,6 +77,40 @@ def small_disk(stage: Stage) -> None:
         faults.enter_context(repeating(stage.put))
 
 
+def full_follower(stage: Stage) -> None:
+    """Three members, of which one has a disk of 256 MiB."""
+    follower = stage.members[2]
+    follower.data.mkdir()
+    run("mount", "-t", "tmpfs", "-o", "size=256m,mode=700", "tmpfs", follower.data)
+    stage.form()
+    stage.expect_healthy()
+    with stage.expect("dipperMemberPaused", doctor=[f"space: {follower.name} is paused"]) as faults:
+        fill(follower.data, MIB)
+        faults.enter_context(repeating(stage.put))
+
+
+def killed_move(stage: Stage) -> None:
+    """One member, from which a prefix moves to another cluster."""
+    [member], snapshot, copy = stage.members, stage.files / "snapshot.db", stage.files / "copy"
+    # The destination has the default ports, which are free on the sandbox's loopback interface.
+    destination, output = "http://127.0.0.1:2379", stage.files / "move"
+    control = stage.dipperctl, f"--endpoints={member.client_url}"
+    stage.form()
+    stage.put(b"pods/a")
+    run(*control, "snapshot", "save", snapshot)
+    run(*control, "snapshot", "restore", snapshot, "--follow", "--prefix=pods/", f"--data-dir={copy}")
+    with running(stage.files / "destination", stage.dipperctl.with_name("dipper"), f"--data-dir={copy}"):
+        stage.expect_healthy()
+        with (
+            stage.expect("dipperMoveUnfinished", doctor=["moves: .* has not finished"]),
+            # The slow disk keeps the request that closes the prefix pending until the command is killed.
+            stage.disks.slowed(stage.pids(), 2),
+            running(output, *control, "move", "--prefix=pods/", "--max-pause=10s", destination),
+        ):
+            wait_until("the move to close the prefix", lambda: "closing the prefixes" in output.read_text())
+            stage.await_metric("etcd_server_proposals_pending", "> 0")
+
+
 def overload(stage: Stage) -> None:
     """One member with the smallest memory budget and no quota."""
     [member] = stage.members
@@ -231,6 +265,8 @@ def pause(stage: Stage, machine: Machine, seconds: float) -> None:
 SCENARIOS: dict[Callable[[Stage], None], int] = {
     weekly_backups: 1,
     small_disk: 1,
+    full_follower: 3,
+    killed_move: 1,
     overload: 1,
     zones: 3,
     rollbacks: 3,
