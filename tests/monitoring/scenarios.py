@@ -48,8 +48,7 @@ def weekly_backups(stage: Stage) -> None:
 def small_disk(stage: Stage) -> None:
     """One member with a disk of 256 MiB, a quota of 4 MiB, and a certificate for 30 days."""
     [member], files = stage.members, stage.files
-    member.data.mkdir()
-    run("mount", "-t", "tmpfs", "-o", "size=256m,mode=700", "tmpfs", member.data)
+    mount_small_disk(member)
     (files / "logs").mkdir()
     run("mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", files / "logs")
     issue(files, "ca")
@@ -80,8 +79,7 @@ def small_disk(stage: Stage) -> None:
 def full_follower(stage: Stage) -> None:
     """Three members, of which one has a disk of 256 MiB."""
     follower = stage.members[2]
-    follower.data.mkdir()
-    run("mount", "-t", "tmpfs", "-o", "size=256m,mode=700", "tmpfs", follower.data)
+    mount_small_disk(follower)
     stage.form()
     stage.expect_healthy()
     with stage.expect("dipperMemberPaused", doctor=[f"space: {follower.name} is paused"]) as faults:
@@ -93,19 +91,19 @@ def killed_move(stage: Stage) -> None:
     """One member, from which a prefix moves to another cluster."""
     [member], snapshot, copy = stage.members, stage.files / "snapshot.db", stage.files / "copy"
     # The destination has the default ports, which are free on the sandbox's loopback interface.
-    destination, output = "http://127.0.0.1:2379", stage.files / "move"
-    control = stage.dipperctl, f"--endpoints={member.client_url}"
+    move = "move", "--prefix=pods/", "--max-pause=10s", "http://127.0.0.1:2379"
+    output = stage.files / "move"
     stage.form()
     stage.put(b"pods/a")
-    run(*control, "snapshot", "save", snapshot)
-    run(*control, "snapshot", "restore", snapshot, "--follow", "--prefix=pods/", f"--data-dir={copy}")
+    stage.control("snapshot", "save", str(snapshot))
+    stage.control("snapshot", "restore", str(snapshot), "--follow", "--prefix=pods/", f"--data-dir={copy}")
     with running(stage.files / "destination", stage.dipperctl.with_name("dipper"), f"--data-dir={copy}"):
         stage.expect_healthy()
         with (
             stage.expect("dipperMoveUnfinished", doctor=["moves: .* has not finished"]),
             # The slow disk keeps the request that closes the prefix pending until the command is killed.
             stage.disks.slowed(stage.pids(), 2),
-            running(output, *control, "move", "--prefix=pods/", "--max-pause=10s", destination),
+            running(output, stage.dipperctl, f"--endpoints={member.client_url}", *move),
         ):
             wait_until("the move to close the prefix", lambda: "closing the prefixes" in output.read_text())
             stage.await_metric("etcd_server_proposals_pending", "> 0")
@@ -249,6 +247,11 @@ def make_read_only(stage: Stage, directory: Path) -> None:
     """Mounts in the namespace of each running member, and in the test's own, which later members inherit."""
     for pid in [*stage.pids(), os.getpid()]:
         run("nsenter", f"--target={pid}", "--mount", "mount", "--bind", "-o", "ro", directory, directory)
+
+
+def mount_small_disk(machine: Machine) -> None:
+    machine.data.mkdir()
+    run("mount", "-t", "tmpfs", "-o", "size=256m,mode=700", "tmpfs", machine.data)
 
 
 def fill(disk: Path, bytes_left: int) -> None:
