@@ -132,8 +132,13 @@ impl Timeline {
                 continue;
             }
             let last = self.last_intact(oldest.name.number..end).await?;
-            let revision = last.map_or(0, |last| last.to().revision);
-            let is_reached = |snapshot: &&Snapshot| snapshot.position().revision <= revision;
+            let revision = last.as_ref().map_or(0, |last| last.to().revision);
+            let newest_ms = last.map_or(0, |last| change_object::newest_ms(&last.state()));
+            // Until an object follows a snapshot, nothing shows that the cluster was idle before it.
+            let is_reached = |snapshot: &&Snapshot| {
+                snapshot.position().revision <= revision
+                    && (snapshot.name.number < end || snapshot.time_ms() <= newest_ms)
+            };
             let (reached, ahead) = snapshots.split_at(snapshots.iter().take_while(is_reached).count().max(1));
             spans.push(self.span(reached, end).await?);
             for alone in ahead.chunks(1) {

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Largest difference between a member's clock and the storage's that counts as agreement. It includes the upload.
-const SKEW_MAX_MS: u64 = 60_000;
+pub const SKEW_MAX_MS: u64 = 60_000;
 /// Largest step backwards between consecutive timestamps that is not a sign of a wrong clock.
 const STEP_BACK_MAX_MS: u64 = 1_000;
 /// S3 truncates modification times to seconds.
@@ -40,6 +40,16 @@ struct Written {
     stored_ms: u64,
     /// The timeline's `elapsed_ms`; 0 if unknown.
     elapsed_ms: u64,
+}
+
+impl Written {
+    fn of_snapshot(snapshot: &Snapshot) -> Self {
+        Self {
+            writer_ms: snapshot.time_ms(),
+            stored_ms: snapshot.stored_ms,
+            elapsed_ms: snapshot.name.elapsed_ms,
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -83,17 +93,24 @@ impl Search {
         self.doubt.is_none() && self.floor_ms == self.time_ms
     }
 
+    fn is_writer_behind(&self, written: Written) -> bool {
+        self.is_original(written) && written.writer_ms > 0 && written.writer_ms + SKEW_MAX_MS < written.stored_ms
+    }
+
+    /// Returns whether a timestamp agrees with the storage's clock and with the timestamps before it.
+    fn is_reliable(&self, stamp_ms: u64, written: Written) -> bool {
+        stamp_ms > 0
+            && !self.is_writer_behind(written)
+            && stamp_ms <= self.copied_ms.unwrap_or(written.stored_ms) + SKEW_MAX_MS
+            && stamp_ms + STEP_BACK_MAX_MS >= self.floor_ms
+    }
+
     /// Considers that the history was at `at` at `stamp_ms`.
     fn visit(&mut self, at: Target, stamp_ms: u64, written: Written) {
         if self.is_done {
             return;
         }
-        let is_writer_behind =
-            self.is_original(written) && written.writer_ms > 0 && written.writer_ms + SKEW_MAX_MS < written.stored_ms;
-        let is_reliable = stamp_ms > 0
-            && !is_writer_behind
-            && stamp_ms <= self.copied_ms.unwrap_or(written.stored_ms) + SKEW_MAX_MS
-            && stamp_ms + STEP_BACK_MAX_MS >= self.floor_ms;
+        let is_reliable = self.is_reliable(stamp_ms, written);
         if is_reliable && stamp_ms > self.time_ms {
             self.is_done = true;
         } else if stamp_ms <= self.time_ms && (is_reliable || self.is_stored_before(written.stored_ms)) {
@@ -104,7 +121,7 @@ impl Search {
             self.doubt = None;
             if is_reliable {
                 self.floor_ms = self.floor_ms.max(stamp_ms);
-            } else if is_writer_behind {
+            } else if self.is_writer_behind(written) {
                 self.floor_ms = self.floor_ms.max(written.stored_ms - SKEW_MAX_MS);
             }
         } else if at.index > self.found.index {
@@ -113,11 +130,7 @@ impl Search {
     }
 
     fn visit_snapshot(&mut self, snapshot: &Snapshot) {
-        let written = Written {
-            writer_ms: snapshot.time_ms(),
-            stored_ms: snapshot.stored_ms,
-            elapsed_ms: snapshot.name.elapsed_ms,
-        };
+        let written = Written::of_snapshot(snapshot);
         self.visit(Target::of_snapshot(snapshot), snapshot.time_ms(), written);
         if self.doubt.is_none() && !self.is_done {
             // In the first archive format, a wiped cluster continues the timeline with lower indexes.
@@ -170,7 +183,20 @@ impl Search {
 impl Timeline {
     /// Returns the position that was current at `time_ms`. `snapshots` is not empty.
     pub(crate) async fn resolve_time(&self, snapshots: &[Snapshot], time_ms: u64) -> Result<Target, Error> {
-        let (mut search, mut number) = self.start_search(snapshots, time_ms).await?;
+        let (mut search, number) = self.start_search(snapshots, time_ms).await?;
+        let searched = self.search_from(&mut search, snapshots, number).await;
+        // A snapshot is the state at its own time, even if no change object leads to it.
+        let is_exact =
+            |same: &&Snapshot| same.time_ms() == time_ms && search.is_reliable(time_ms, Written::of_snapshot(same));
+        match (searched, snapshots.iter().rfind(is_exact)) {
+            (Err(Error::Missing(_)), Some(same)) => Ok(Target::of_snapshot(same)),
+            (searched, _) => searched,
+        }
+    }
+
+    /// Reads the objects from `number` on, until their timestamps decide the search.
+    async fn search_from(&self, search: &mut Search, snapshots: &[Snapshot], mut number: u64) -> Result<Target, Error> {
+        let time_ms = search.time_ms;
         let mut previous: Option<Link> = None;
         let mut unvisited = snapshots.iter();
         while !search.is_done {
@@ -195,7 +221,7 @@ impl Timeline {
                 // Snapshots share a number if no object could be written between them.
                 let current = (number, search.found.index);
                 let Some(next) = unvisited.find(|next| (next.name.number, next.position().index) > current) else {
-                    return Err(self.end_of_search(&search, number).await?);
+                    return Err(self.end_of_search(search, number).await?);
                 };
                 search.doubt = Some(Doubt::Gap);
                 search.visit_snapshot(next);
@@ -203,8 +229,18 @@ impl Timeline {
                 continue;
             };
             // The object continues a later snapshot with the same number.
-            if object.from().index > search.found.index && search.is_at_timestamp() {
-                break;
+            if object.from().index > search.found.index {
+                if search.is_at_timestamp() {
+                    break;
+                }
+                // The time may lie between that snapshot and the object's first timestamp.
+                let is_continued = |start: &&Snapshot| start.name.number == number && start.position() == object.from();
+                if let Some(start) = snapshots.iter().find(is_continued)
+                    && start.time_ms() <= time_ms
+                {
+                    search.doubt.get_or_insert(Doubt::Gap);
+                    search.visit_snapshot(start);
+                }
             }
             if previous
                 .replace(object.link())
@@ -279,11 +315,7 @@ impl Timeline {
         let (Some(claimed_ms), Some(newest)) = (claimed_ms, snapshots.last()) else {
             return Ok(None);
         };
-        let mut last = Written {
-            writer_ms: newest.time_ms(),
-            stored_ms: newest.stored_ms,
-            elapsed_ms: newest.name.elapsed_ms,
-        };
+        let mut last = Written::of_snapshot(newest);
         let end = partition_point(newest.name.number, |number| self.exists(number)).await?;
         if let Some(number) = (newest.name.number..end).next_back()
             && let Some(listed) = self.head(number).await?

@@ -19,7 +19,9 @@ use self::{
     cluster::{Cluster, MEMBERS, Process},
     storage::Storage,
 };
-use crate::{Archive, Archiver, Error, Health, Identities, Settings, Source, Target, Timeline, Until};
+use crate::{
+    Archive, Archiver, Error, Health, Identities, Settings, Snapshot, Source, Target, Timeline, Until, time_search,
+};
 
 const CLUSTER_ID: u64 = 0xab;
 const START_MS: u64 = 1_800_000_000_000;
@@ -208,6 +210,22 @@ impl World {
         }
     }
 
+    /// Like [`Self::assert_spans_restore`], for the listed times. All clocks must have been right.
+    async fn assert_span_times_restore(&self) {
+        let timeline = self.timeline();
+        let snapshots = timeline.snapshots().await.expect("the listing succeeds");
+        for span in timeline.spans().await.expect("the listing succeeds") {
+            let times = snapshots.iter().map(Snapshot::time_ms);
+            let mut times: BTreeSet<_> = times.flat_map(|time_ms| time_ms - 1..=time_ms + 1).collect();
+            times.extend([span.from_ms, span.to_ms]);
+            times.retain(|time_ms| !snapshots.iter().any(|snapshot| is_in_slow_upload(snapshot, *time_ms)));
+            for &time_ms in times.range(span.from_ms..=span.to_ms) {
+                let restored = self.restore_from(&timeline, Until::Time(time_ms)).await;
+                assert!(restored.is_ok(), "{span:?} was listed, time {time_ms}: {restored:?}");
+            }
+        }
+    }
+
     async fn replay(&self, timeline: &Timeline, target: &Target) -> Result<u64, Error> {
         let mut failure = Error::Missing("no snapshot".to_owned());
         for (base, target) in timeline.routes(target).await? {
@@ -250,4 +268,10 @@ impl World {
         let objects = &mut self.storage.state().objects;
         objects.get_mut(path).expect("the object exists").0.truncate(10);
     }
+}
+
+/// Returns whether `time_ms` is within an upload that took so long that it looks like a clock that is behind.
+fn is_in_slow_upload(snapshot: &Snapshot, time_ms: u64) -> bool {
+    let is_slow = snapshot.time_ms() + time_search::SKEW_MAX_MS < snapshot.stored_ms;
+    is_slow && (snapshot.time_ms()..=snapshot.stored_ms).contains(&time_ms)
 }

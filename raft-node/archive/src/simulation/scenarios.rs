@@ -547,6 +547,71 @@ async fn listing_omits_the_revisions_after_a_snapshot_that_no_changes_continue()
 }
 
 #[tokio::test]
+async fn time_of_each_snapshot_restores_although_no_changes_continue_it() {
+    // Whether the cluster is written to before the second and the third snapshot.
+    for writes in [[false, false], [false, true], [true, false], [true, true]] {
+        let mut world = started(|_| {}).await;
+        world.run(10, false).await;
+        world.running = Default::default();
+        // Three leaders in turn begin a span, and none of them writes a change object.
+        let number = world.paths("/changes/").len() as u64 + 2;
+        let mut taken = Vec::new();
+        for is_writing in [true].into_iter().chain(writes) {
+            world.run(10, is_writing).await;
+            upload_snapshot(&world, number).await;
+            taken.push((world.now_ms(), world.revision()));
+        }
+        for is_continued in [false, true] {
+            if is_continued {
+                world.run(10, true).await;
+                world.drop_history();
+                world.restart_all();
+                world.assert_recovers(60).await;
+            }
+            for &(time_ms, revision) in &taken {
+                assert_eq!(world.restore(Until::Time(time_ms)).await, Ok(revision), "{writes:?}");
+            }
+            world.assert_span_times_restore().await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn listing_omits_the_time_between_the_last_heartbeat_and_a_later_snapshot() {
+    let mut world = started(|_| {}).await;
+    world.run(10, false).await;
+    world.refuse(&[Request::Put]);
+    world.run(20, false).await;
+    upload_snapshot(&world, world.paths("/changes/").len() as u64 + 1).await;
+    let time_ms = world.now_ms();
+    assert_eq!(world.restore(Until::Time(time_ms)).await, Ok(world.revision()));
+    // A deposed leader may have taken the snapshot, so it does not prove that nothing was written before it.
+    assert!(world.restore(Until::Time(time_ms - 1)).await.is_err());
+    world.assert_span_times_restore().await;
+    world.refuse(&[]);
+    world.assert_recovers(30).await;
+    world.assert_span_times_restore().await;
+    assert_eq!(world.timeline().spans().await.map(|spans| spans.len()), Ok(1));
+}
+
+#[tokio::test]
+async fn time_of_a_snapshot_is_refused_if_the_clock_of_its_member_was_wrong() {
+    for offset_ms in [-600_000, 600_000] {
+        let mut world = started(|_| {}).await;
+        world.running = Default::default();
+        world.run(1_200, true).await;
+        let export = world.process(0).export().await.expect("the export starts");
+        let mut name = next_snapshot(&world, &export);
+        name.time_ms = name.time_ms.saturating_add_signed(offset_ms);
+        let timeline = world.timeline_in(&world.storage, CLUSTER_ID);
+        let uploaded = timeline.upload((name, 0), export, None).await;
+        uploaded.expect("the upload succeeds");
+        world.run(1_200, true).await;
+        assert!(world.restore(Until::Time(name.time_ms)).await.is_err());
+    }
+}
+
+#[tokio::test]
 async fn changes_after_a_snapshot_with_too_high_a_number_restore() {
     let mut world = started(|_| {}).await;
     upload_snapshot(&world, world.paths("/changes/").len() as u64 + 4).await;

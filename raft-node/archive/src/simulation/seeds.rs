@@ -122,6 +122,9 @@ impl Run {
         // A listing does not read every object, so it can miss damage.
         if self.damaged_ms.is_none() {
             self.world.assert_spans_restore().await;
+            if !self.faults.clocks {
+                self.world.assert_span_times_restore().await;
+            }
         }
         let mut newest_ms = 0;
         for member in 0..MEMBERS {
@@ -249,7 +252,10 @@ pub fn run_seeds(seeds: impl Iterator<Item = u64>, property: impl AsyncFn(u64)) 
 #[test]
 fn every_point_reported_as_restorable_restores_the_expected_state() {
     run_seeds(
-        REGRESSIONS.into_iter().chain(0..32).chain([1_573, 5_184, 9_716]),
+        REGRESSIONS
+            .into_iter()
+            .chain(0..32)
+            .chain([1_573, 5_184, 9_716, 335_660]),
         run_seed,
     );
 }
