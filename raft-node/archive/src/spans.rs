@@ -4,7 +4,8 @@
 //! lost or damaged in the middle of an older span: `dipperctl snapshot verify` reads everything.
 
 use crate::{
-    Archive, Error, Snapshot, Timeline, change_object,
+    Archive, Error, Snapshot, Timeline,
+    change_object::{self, ChangeObject},
     timeline::{bisect, if_intact},
 };
 
@@ -23,6 +24,24 @@ pub struct Span {
     pub snapshots: usize,
     /// Number of those snapshots that are encrypted.
     pub encrypted_snapshots: usize,
+}
+
+impl Span {
+    /// Returns the span from the first of `snapshots` to the change object `last`.
+    ///
+    /// A later snapshot does not extend it. A deposed leader may have taken that snapshot, so it does not show that the
+    /// cluster was idle since `last`.
+    fn of(snapshots: &[Snapshot], last: Option<&ChangeObject>) -> Self {
+        let (from_ms, from_revision) = (snapshots[0].time_ms(), snapshots[0].position().revision);
+        Self {
+            from_ms,
+            to_ms: from_ms.max(last.map_or(0, |last| change_object::newest_ms(&last.state()))),
+            from_revision,
+            to_revision: from_revision.max(last.map_or(0, |last| last.to().revision)),
+            snapshots: snapshots.len(),
+            encrypted_snapshots: snapshots.iter().filter(|snapshot| snapshot.is_encrypted()).count(),
+        }
+    }
 }
 
 impl Archive {
@@ -127,43 +146,18 @@ impl Timeline {
         let mut spans = Vec::new();
         while let Some(oldest) = snapshots.first() {
             if oldest.name.number >= end || !self.is_continued(oldest).await? {
-                spans.push(self.span(&snapshots[..1], 0).await?);
+                spans.push(Span::of(&snapshots[..1], None));
                 snapshots = &snapshots[1..];
                 continue;
             }
             let last = self.last_intact(oldest.name.number..end).await?;
             let revision = last.as_ref().map_or(0, |last| last.to().revision);
-            let newest_ms = last.map_or(0, |last| change_object::newest_ms(&last.state()));
-            // Until an object follows a snapshot, nothing shows that the cluster was idle before it.
-            let is_reached = |snapshot: &&Snapshot| {
-                snapshot.position().revision <= revision
-                    && (snapshot.name.number < end || snapshot.time_ms() <= newest_ms)
-            };
+            let is_reached = |snapshot: &&Snapshot| snapshot.position().revision <= revision;
             let (reached, ahead) = snapshots.split_at(snapshots.iter().take_while(is_reached).count().max(1));
-            spans.push(self.span(reached, end).await?);
-            for alone in ahead.chunks(1) {
-                spans.push(self.span(alone, 0).await?);
-            }
+            spans.push(Span::of(reached, last.as_ref()));
+            spans.extend(ahead.chunks(1).map(|alone| Span::of(alone, None)));
             break;
         }
         Ok(spans)
-    }
-
-    /// Returns the span that has `snapshots`, and whose objects end before number `end`.
-    async fn span(&self, snapshots: &[Snapshot], end: u64) -> Result<Span, Error> {
-        let (oldest, newest) = (&snapshots[0], &snapshots[snapshots.len() - 1]);
-        let mut span = Span {
-            from_ms: oldest.time_ms(),
-            to_ms: newest.time_ms(),
-            from_revision: oldest.position().revision,
-            to_revision: newest.position().revision,
-            snapshots: snapshots.len(),
-            encrypted_snapshots: snapshots.iter().filter(|snapshot| snapshot.is_encrypted()).count(),
-        };
-        if let Some(object) = self.last_intact(newest.name.number..end).await? {
-            span.to_ms = span.to_ms.max(change_object::newest_ms(&object.state()));
-            span.to_revision = span.to_revision.max(object.to().revision);
-        }
-        Ok(span)
     }
 }
