@@ -28,20 +28,25 @@ pub struct Span {
 
 impl Span {
     /// Returns the span from the first of `snapshots` to the change object `last`.
-    ///
-    /// A later snapshot does not extend it. A deposed leader may have taken that snapshot, so it does not show that the
-    /// cluster was idle since `last`.
     fn of(snapshots: &[Snapshot], last: Option<&ChangeObject>) -> Self {
         let (from_ms, from_revision) = (snapshots[0].time_ms(), snapshots[0].position().revision);
+        let (to_revision, to_ms) = end_of(last);
         Self {
             from_ms,
-            to_ms: from_ms.max(last.map_or(0, |last| change_object::newest_ms(&last.state()))),
+            to_ms: to_ms.max(from_ms),
             from_revision,
-            to_revision: from_revision.max(last.map_or(0, |last| last.to().revision)),
+            to_revision: to_revision.max(from_revision),
             snapshots: snapshots.len(),
             encrypted_snapshots: snapshots.iter().filter(|snapshot| snapshot.is_encrypted()).count(),
         }
     }
+}
+
+/// Returns the revision and the time that the objects up to `last` reach.
+fn end_of(last: Option<&ChangeObject>) -> (i64, u64) {
+    last.map_or((0, 0), |last| {
+        (last.to().revision, change_object::newest_ms(&last.state()))
+    })
 }
 
 impl Archive {
@@ -151,8 +156,10 @@ impl Timeline {
                 continue;
             }
             let last = self.last_intact(oldest.name.number..end).await?;
-            let revision = last.as_ref().map_or(0, |last| last.to().revision);
-            let is_reached = |snapshot: &&Snapshot| snapshot.position().revision <= revision;
+            let (revision, time_ms) = end_of(last.as_ref());
+            // A deposed leader may have taken a later snapshot, so it does not show that the cluster was idle until then.
+            let is_reached =
+                |snapshot: &&Snapshot| (snapshot.position().revision, snapshot.time_ms()) <= (revision, time_ms);
             let (reached, ahead) = snapshots.split_at(snapshots.iter().take_while(is_reached).count().max(1));
             spans.push(Span::of(reached, last.as_ref()));
             spans.extend(ahead.chunks(1).map(|alone| Span::of(alone, None)));

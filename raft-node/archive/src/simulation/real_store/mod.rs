@@ -74,7 +74,7 @@ fn copy_property_detects_injected_bugs() {
 
 #[test]
 fn verify_list_health_and_restore_agree_after_damage() {
-    run_seeds(DAMAGE_REGRESSIONS.into_iter().chain(0..20), damage::check);
+    run_seeds(DAMAGE_REGRESSIONS.into_iter().chain(0..26), damage::check);
 }
 
 #[test]
