@@ -196,7 +196,9 @@ impl Timeline {
         });
         let reached = revision.max(start.position().revision);
         Err(match self.read(number).await {
-            Err(Error::Missing(_)) if is_last => Error::Missing(format!("the archive ends at revision {reached}")),
+            Err(Error::Missing(_)) if is_last => Error::Missing(format!(
+                "the archive ends at revision {reached}. `dipperctl snapshot list` shows what can be restored"
+            )),
             Ok(_) | Err(Error::Missing(_)) => gap_after(reached),
             Err(error) => error,
         })
@@ -323,7 +325,8 @@ fn shows_auth(journal: &Journal) -> bool {
 pub fn starts_after(requested: &str, snapshots: &[Snapshot]) -> Error {
     let first = snapshots[0].position().revision;
     Error::Missing(format!(
-        "the archive starts after the requested {requested}, at revision {first}"
+        "the archive starts after the requested {requested}, at revision {first}. `dipperctl snapshot list` shows what \
+         can be restored"
     ))
 }
 
@@ -331,6 +334,6 @@ pub fn starts_after(requested: &str, snapshots: &[Snapshot]) -> Error {
 pub fn gap_after(revision: i64) -> Error {
     Error::Missing(format!(
         "the archive has a gap after revision {revision}. Choose a time or a revision that `dipperctl snapshot list` \
-         shows"
+         shows. If it does not show this gap, `dipperctl snapshot verify` does"
     ))
 }

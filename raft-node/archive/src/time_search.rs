@@ -175,7 +175,7 @@ impl Search {
         }
         Error::Missing(format!(
             "the clock of a member or of the storage was wrong around that time, so it does not identify a revision. \
-             The nearest earlier revision is {revision}; choose one with --revision"
+             Revision {revision} is the last one that is known to be earlier; choose one with --revision"
         ))
     }
 }
@@ -316,16 +316,19 @@ impl Timeline {
             return Ok(None);
         };
         let mut last = Written::of_snapshot(newest);
-        let end = partition_point(newest.name.number, |number| self.exists(number)).await?;
-        if let Some(number) = (newest.name.number..end).next_back()
-            && let Some(listed) = self.head(number).await?
-            && let Some(state) = if_intact(self.read(number).await)?.and_then(|object| object.piece.state)
-        {
-            last = Written {
-                writer_ms: state.written_ms,
-                stored_ms: stored_ms(&listed),
-                elapsed_ms: state.elapsed_ms,
+        // An interrupted copy can lack objects, or end with a partial one.
+        for listed in self.list_from(newest.name.number).await?.iter().rev() {
+            let Some(object) = if_intact(self.read(listed.number).await)? else {
+                continue;
             };
+            if let (Some(state), Some(stored)) = (object.piece.state, self.head(listed.number).await?) {
+                last = Written {
+                    writer_ms: state.written_ms,
+                    stored_ms: stored_ms(&stored),
+                    elapsed_ms: state.elapsed_ms,
+                };
+            }
+            break;
         }
         let span_ms = last.stored_ms.saturating_sub(claimed_ms);
         let is_copy = span_ms + SPAN_SLACK_MS + last.elapsed_ms / 1_000 < last.elapsed_ms;

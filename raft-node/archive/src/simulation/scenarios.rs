@@ -612,6 +612,34 @@ async fn time_of_a_snapshot_is_refused_if_the_clock_of_its_member_was_wrong() {
 }
 
 #[tokio::test]
+async fn damaged_copy_without_modification_times_restores_the_times_before_the_damage() {
+    for is_last_truncated in [true, false] {
+        let mut world = started(|_| {}).await;
+        world.run(10, true).await;
+        let time_ms = world.now_ms() - 5_000;
+        let revision = world
+            .restore(Until::Time(time_ms))
+            .await
+            .expect("the original restores");
+        let later = world.paths("/changes/").len();
+        world.run(10, true).await;
+        world.running = Default::default();
+        let paths = world.paths("/changes/");
+        if is_last_truncated {
+            world.truncate(&paths[paths.len() - 1]);
+        } else {
+            world.storage.state().objects.remove(&paths[later]);
+            world.truncate(&paths[later - 1]);
+        }
+        let copied_ms = world.now_ms() + DAY_MS as u64;
+        for (_, stored_ms) in world.storage.state().objects.values_mut() {
+            *stored_ms = copied_ms;
+        }
+        assert_eq!(world.restore(Until::Time(time_ms)).await, Ok(revision));
+    }
+}
+
+#[tokio::test]
 async fn changes_after_a_snapshot_with_too_high_a_number_restore() {
     let mut world = started(|_| {}).await;
     upload_snapshot(&world, world.paths("/changes/").len() as u64 + 4).await;
