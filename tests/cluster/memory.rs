@@ -56,7 +56,7 @@ fn growth_of_others(kind: Kind) -> [u64; 2] {
     for op in &response.responses[..127] {
         assert!(matches!(&op.response, Some(Response::ResponseRange(range)) if range.kvs.len() == 2));
     }
-    let responder = resident_bytes_peak(cluster.pid(0)) - before[0];
+    let responder = resident_bytes_peak(cluster.pid(0)).saturating_sub(before[0]);
     assert!(responder < 400 * MIB, "the response was in memory twice: {responder}");
     let growth = |cluster: &Cluster| {
         assert_eq!(cluster.rpc(1).get(b"x").unwrap().count, 1);
@@ -187,7 +187,7 @@ fn requests_over_large_ranges_use_bounded_memory() {
         let before = resident_bytes_peak(cluster.pid(0));
         let result = send(rpc);
         let result = result.map_or_else(|status| status.message().to_owned(), |()| "ok".to_owned());
-        let growth = (resident_bytes_peak(cluster.pid(0)) - before) / MIB;
+        let growth = resident_bytes_peak(cluster.pid(0)).saturating_sub(before) / MIB;
         println!("{name}: {growth} MiB, {result}");
         // A member reads up to 64 MiB of a range before it computes the response size. The 250 MiB limit allows for
         // that.
