@@ -17,8 +17,6 @@ use crate::{
 
 /// Maximum number of keys per batched lookup. Each key may pin a block until the whole batch is copied.
 const LOOKUP_KEYS: usize = 128;
-/// Readahead size for full scans. RocksDB allocates a buffer for each level and each level-0 file.
-const READAHEAD_BYTES: usize = 256 << 10;
 
 /// Whether the blocks of a read are likely to be read again, and so are worth caching.
 #[derive(Clone, Copy, PartialEq)]
@@ -215,12 +213,9 @@ impl Snapshot for RocksSnapshot {
     }
 
     fn visit_once(&self, family: Family, from: &[u8], see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
-        let options = || {
-            let mut options = Reuse::Never.options();
-            options.set_readahead_size(READAHEAD_BYTES);
-            options
-        };
-        self.stored(family, from, None, options).visit(see);
+        // With an explicit readahead size, RocksDB would hold a second copy of a block for each level-0 file, and a block
+        // is as large as its row. Without one, it has the kernel read ahead.
+        self.stored(family, from, None, || Reuse::Never.options()).visit(see);
     }
 }
 
