@@ -97,7 +97,8 @@ async fn begin_put(cluster: &Cluster, announced: u32, sent: usize) -> (ResponseF
 #[ignore = "make test-faults, alone: needs root for cgroups"]
 fn cluster_survives_load_restarts_and_catch_up_in_128_mib() {
     let groups = [0, 1, 2].map(|member| Cgroup::new(member, LIMIT_BYTES));
-    let mut cluster = start_in(&groups, "--snapshot-catchup-entries=100");
+    let mut cluster = prepare_in(&groups, "--snapshot-catchup-entries=100");
+    cluster.start_all();
     let budget = metric(&cluster.metrics(0), "dipper_memory_budget_bytes");
     assert_eq!(budget, Some((LIMIT_BYTES / 4) as f64));
     let leader = cluster.await_leader(WITHIN);
@@ -136,14 +137,32 @@ fn cluster_survives_load_restarts_and_catch_up_in_128_mib() {
 #[ignore = "make test-faults, alone: needs root for cgroups"]
 fn flood_of_compressible_values_is_applied_and_replayed_in_128_mib() {
     let groups = [3, 4, 5].map(|member| Cgroup::new(member, LIMIT_BYTES));
-    let mut cluster = start_in(&groups, "--snapshot-catchup-entries=5000");
-    let leader = cluster.await_leader(WITHIN);
-    let [follower, lagging] = [(leader + 1) % 3, (leader + 2) % 3];
-    let rpcs = [leader, follower].map(|i| cluster.rpc(i));
+    let mut cluster = prepare_in(&groups, "--snapshot-catchup-entries=5000");
+    cluster.start_all();
+    // Values are compressed from then on. The entries that the lagging member misses take 3 MiB, and expand to 640 MiB.
+    cluster.await_version();
+    let lagging = (cluster.await_leader(WITHIN) + 2) % 3;
+    cluster.kill(lagging);
+    flood_while_a_member_is_down(cluster, lagging);
+}
+
+/// The missing member holds back the cluster version. Values are then not compressed, and those of the first seconds are
+/// stored within their rows.
+#[test]
+#[ignore = "make test-faults, alone: needs root for cgroups"]
+fn new_cluster_with_a_late_member_survives_a_flood_in_128_mib() {
+    let groups = [6, 7, 8].map(|member| Cgroup::new(member, LIMIT_BYTES));
+    let mut cluster = prepare_in(&groups, "--snapshot-catchup-entries=5000");
+    cluster.restart(0);
+    cluster.restart_ready(1);
+    cluster.await_member(0, Instant::now() + WITHIN).unwrap();
+    flood_while_a_member_is_down(cluster, 2);
+}
+
+fn flood_while_a_member_is_down(mut cluster: Cluster, lagging: usize) {
+    let rpcs = [1, 2].map(|offset| cluster.rpc((lagging + offset) % 3));
     let urls = [0, 1, 2].map(|i| cluster.client_url(i).to_owned());
 
-    // The entries that the lagging member misses take 3 MiB, and expand to 640 MiB.
-    cluster.kill(lagging);
     let keys = write(&rpcs, 32, 20, 1, &vec![7; 1 << 20]);
     cluster.restart_ready(lagging);
     for i in 0..3 {
@@ -155,15 +174,14 @@ fn flood_of_compressible_values_is_applied_and_replayed_in_128_mib() {
     assert_hashes_equal(&urls, keys as i64 + 1);
 }
 
-/// Starts one member in each of `groups`.
-fn start_in(groups: &[Cgroup], flag: &str) -> Cluster {
+/// Prepares a cluster with one member in each of `groups`.
+fn prepare_in(groups: &[Cgroup], flag: &str) -> Cluster {
     // The members share one disk, and its stalls must not cause elections.
     let flags = ["--election-timeout=5000", flag];
     let mut cluster = Cluster::prepare_dipper(groups.len(), &flags);
     for (i, group) in groups.iter().enumerate() {
         group.enclose(cluster.member_mut(i));
     }
-    cluster.start_all();
     cluster
 }
 

@@ -8,6 +8,7 @@
 
 mod blob_gc;
 mod blob_opening;
+mod block_cache;
 mod collector;
 mod cursor;
 mod db;

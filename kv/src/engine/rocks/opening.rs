@@ -12,7 +12,8 @@ use rocksdb::{
 };
 
 use super::{
-    COMPACTION_FILES_MAX, RocksEngine, RocksOptions, collector::Collector, db::DB, manifest, snapshot::SnapshotGate,
+    COMPACTION_FILES_MAX, RocksEngine, RocksOptions, block_cache, collector::Collector, db::DB, manifest,
+    snapshot::SnapshotGate,
 };
 use crate::engine::{Family, FileError, WhenFull};
 
@@ -64,7 +65,7 @@ impl RocksEngine {
     ) -> Result<Self, FileError> {
         let event_bytes = EVENT_BLOCK_CACHE_BYTES_MAX.min(options.block_cache_bytes / 4);
         let event_blocks = Cache::new_hyper_clock_cache(event_bytes, 0);
-        let cache = Cache::new_hyper_clock_cache(options.block_cache_bytes - event_bytes, 0);
+        let cache = block_cache::with_pinned_blocks(options.block_cache_bytes - event_bytes);
         let collector = Arc::<Collector>::default();
         let options_of = |family| {
             let mut options = family_options(family, options, &cache, &event_blocks);
