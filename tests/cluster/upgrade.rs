@@ -34,8 +34,10 @@ mod fifth_release;
 const OLD_FORMAT: u64 = 5;
 /// The data directory format of the fifth release.
 const FIFTH_FORMAT: u64 = 8;
+/// The data directory format of the sixth release.
+const SIXTH_FORMAT: u64 = 9;
 /// The data directory format of the last release.
-const LAST_FORMAT: u64 = 9;
+const LAST_FORMAT: u64 = 10;
 /// The data directory format once all members run this build.
 const FORMAT: u64 = 10;
 const WRITERS: usize = 16;
@@ -95,6 +97,12 @@ fn rolling_upgrade_from_fourth_release_and_rollback_lose_no_writes() {
 #[ignore = "make test-full: needs an earlier release"]
 fn rolling_upgrade_from_fifth_release_and_rollback_lose_no_writes() {
     upgrade_from(&programs::fifth_release(), FIFTH_FORMAT);
+}
+
+#[test]
+#[ignore = "make test-full: needs an earlier release"]
+fn rolling_upgrade_from_sixth_release_and_rollback_lose_no_writes() {
+    upgrade_from(&programs::sixth_release(), SIXTH_FORMAT);
 }
 
 #[test]

@@ -77,6 +77,11 @@ pub fn fifth_release() -> PathBuf {
     made_by("release", &["fifth"])
 }
 
+/// Returns the path of the sixth release's `dipper` (0.5.0), the last one whose clusters stay at version 8.
+pub fn sixth_release() -> PathBuf {
+    made_by("release", &["sixth"])
+}
+
 /// Returns the path of the latest release's `dipper`.
 pub fn last_release() -> PathBuf {
     made_by("release", &["last"])
