@@ -13,12 +13,13 @@
 //! | 7 | compressed values, in log entries and in the state |
 //! | 8 | events that refer to the out-of-line value that they replace; hashes in the records of such values |
 //! | 9 | `CheckpointLeases`: the lease clock and the starts of long leases; `MoveStep`: moves of key prefixes |
+//! | 10 | raising the revision of a running cluster |
 //!
 //! Keepalive pongs on peer connections store nothing, so they do not wait for the cluster version. A member sends them
 //! to any peer whose handshake reports support for version 6.
 
 /// The newest cluster version that this build supports. A cluster is raised to it once all members support it.
-pub const CLUSTER_VERSION: u32 = LEASE_CLOCK_FROM;
+pub const CLUSTER_VERSION: u32 = RAISE_REVISION_FROM;
 
 /// The version of a restored cluster. It never changes, because the members of one cluster may be restored by different
 /// releases and must have the same state.
@@ -57,3 +58,6 @@ pub const LEASE_CLOCK_FROM: u32 = 9;
 /// First cluster version in which key prefixes can move to another cluster. A cluster that is restored with such a move,
 /// or as its destination, starts here.
 pub const MOVES_FROM: u32 = 9;
+
+/// First cluster version in which a command can raise the revision.
+pub const RAISE_REVISION_FROM: u32 = 10;

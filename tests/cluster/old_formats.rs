@@ -42,7 +42,7 @@ use testkit::{
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
 const RAISED_WITHIN: Duration = Duration::from_secs(20);
 /// The format version that older directories are upgraded to.
-const RAISED_TO: u64 = 10;
+const RAISED_TO: u64 = 11;
 /// Maximum size of a fixture. It is small because fixtures are checked into the repository.
 const FIXTURE_BYTES_MAX: u64 = 200 << 10;
 /// The member's advertised peer URL. Member and cluster IDs are derived from it, so it must match the URL that the

@@ -3,19 +3,20 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use proto::{
-    BLOB_REFERENCES_FROM, COMPRESSION_FROM, FOLLOWS_FROM, INTEGRITY_FROM, ZONES_FROM, etcdserverpb::AlarmMember,
-    node::PrefixMove,
+    BLOB_REFERENCES_FROM, COMPRESSION_FROM, FOLLOWS_FROM, INTEGRITY_FROM, LEASE_CLOCK_FROM, ZONES_FROM,
+    etcdserverpb::AlarmMember, node::PrefixMove,
 };
 
 use crate::{Metrics, Notices};
 
 /// The start of each earlier release's version, and the newest cluster version that it supports.
-const EARLIER_RELEASES: [(&str, u32); 5] = [
+const EARLIER_RELEASES: [(&str, u32); 6] = [
     ("0.1.", INTEGRITY_FROM),
     ("0.2.", FOLLOWS_FROM),
     ("0.3.", ZONES_FROM),
     ("0.4.", COMPRESSION_FROM),
     ("0.5.", BLOB_REFERENCES_FROM),
+    ("0.6.", LEASE_CLOCK_FROM),
 ];
 
 /// Two status samples of every member.

@@ -24,6 +24,7 @@
 //! | 8 | large values may be compressed | version 7 of the cluster |
 //! | 9 | events may refer to the large value that they replace | version 8 of the cluster |
 //! | 10 | the lease clock, the starts of long leases, and moved key prefixes | version 9 of the cluster |
+//! | 11 | log entries that raise the revision | version 10 of the cluster |
 //!
 //! A directory in an older format is read without conversion. The version in FORMAT is raised just before the first
 //! record that needs the newer format is written. Until then, the previous release can still open the directory.
@@ -38,7 +39,7 @@ use super::small_file;
 use crate::{Cause, ClusterId, MemberId, StartError};
 
 /// The newest format version that this build reads.
-pub const FORMAT_VERSION: u64 = 10;
+pub const FORMAT_VERSION: u64 = 11;
 /// The oldest format version that this build writes.
 pub const FIRST_FORMAT: u64 = 2;
 
@@ -53,7 +54,8 @@ fn needed(cluster_version: u32) -> u64 {
         6 => 7,
         7 => 8,
         8 => 9,
-        _ => 10,
+        9 => 10,
+        _ => 11,
     }
 }
 
