@@ -31,7 +31,10 @@ install_package /test/next.deb
 holds survives kill
 [ "$(process)" != "$second" ] || { echo "the upgrade did not restart the member"; exit 1; }
 
-# What the administrator has switched off stays off.
+# A service that the administrator has stopped or disabled stays so.
+systemctl stop dipper
+install_package --reinstall /test/next.deb
+! systemctl is-active dipper >/dev/null || { echo "the upgrade started a stopped service"; exit 1; }
 systemctl disable --now dipper 2>/dev/null
 install_package --reinstall /test/next.deb
 ! systemctl is-active dipper >/dev/null || { echo "the upgrade started a disabled service"; exit 1; }
