@@ -11,7 +11,15 @@ use std::{
 };
 
 use host::data_dir::FORMAT_VERSION;
-use testkit::{Cluster, Kind, files, process::stdout, programs, rpc::Rpc, wait::Wait};
+use testkit::{
+    Cluster, Kind,
+    copies::State,
+    files::{self, Started},
+    process::stdout,
+    programs,
+    rpc::Rpc,
+    wait::Wait,
+};
 
 use super::upgrade::await_format;
 
@@ -83,6 +91,31 @@ fn log_has_etcds_lines_for_a_peer_connection_and_a_removed_member() {
     assert!(cluster.member_mut(2).await_exit(WITHIN).success());
     let log = files::log_from(cluster.member(2), from);
     assert!(log.contains(REMOVED) && !log.contains(ESTABLISHED), "{log}");
+}
+
+#[test]
+#[ignore = "make test-compat: needs etcd"]
+fn etcd_does_not_start_on_a_members_directory() {
+    let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    await_format(&cluster, FORMAT_VERSION);
+    cluster.rpc(0).put(b"k", b"v").unwrap();
+    let before = State::of(cluster.client_url(0));
+    assert!(cluster.stop(0, WITHIN).success());
+    let arguments = cluster.member(0).arguments.clone();
+    let member = cluster.member_mut(0);
+    member.arguments.retain(|flag| !flag.starts_with("--preallocate"));
+    for etcd in [programs::etcd(), programs::etcd_35(), programs::etcd_37()] {
+        member.binary = etcd;
+        let started = files::start(member);
+        assert!(
+            matches!(&started, Started::Refused(log) if log.contains("proxy")),
+            "{started:?}"
+        );
+    }
+    member.binary = programs::dipper();
+    member.arguments = arguments;
+    cluster.restart_ready(0);
+    State::of(cluster.client_url(0)).assert_copies(&before);
 }
 
 /// `kubeadm reset` empties the directory before it stops the member, and the next `kubeadm join` needs it empty.

@@ -241,3 +241,27 @@ fn open_file_limit_can_be_raised_and_must_be_at_least_1024() {
     assert!(check_open_files(1024).is_ok() && check_open_files(1023).is_err());
     assert!(raise_open_files().unwrap() >= 1024);
 }
+
+#[test]
+fn file_that_blocks_etcd_is_in_new_directories_and_in_those_past_a_rollback() {
+    let root = tempfile::tempdir().unwrap();
+    let (data_dir, blocker) = (root.path().join("data"), root.path().join("data/proxy"));
+    let (opened, lock) = open(&data_dir, None);
+    // Without the file, the directory is as the last release has created it.
+    fs::remove_file(&blocker).unwrap();
+    opened.format.raise_for_cluster_version(proto::LEASE_CLOCK_FROM);
+    assert!(!blocker.exists());
+    opened.format.raise_for_cluster_version(proto::CLUSTER_VERSION);
+    assert!(blocker.is_file());
+    assert_eq!(directory_warnings(&data_dir), [] as [String; 0]);
+    drop(lock);
+
+    // A repair leaves the file behind. A directory of that name is etcd's.
+    fs::remove_file(data_dir.join("FORMAT")).unwrap();
+    drop(open(&data_dir, None));
+    fs::remove_file(data_dir.join("FORMAT")).unwrap();
+    fs::remove_file(&blocker).unwrap();
+    fs::create_dir(&blocker).unwrap();
+    let refusal = DataDir::open(&data_dir, None, || Ok(newcomer())).unwrap_err();
+    assert_eq!(refusal.cause(), Cause::Foreign);
+}

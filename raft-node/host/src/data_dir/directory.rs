@@ -11,7 +11,7 @@ use std::{
     path::Path,
 };
 
-use super::{entries::WITHOUT_DATA, small_file::sync_dir};
+use super::{entries::WITHOUT_DATA, etcd_blocker::is_etcd_blocker, small_file::sync_dir};
 use crate::{Cause, StartError};
 
 /// The file with the head of the audit log. It describes the log, not the data, so it stays when the data is replaced.
@@ -87,7 +87,7 @@ pub fn sync_ancestors(dir: &Path) -> Result<(), StartError> {
 /// Checks that a directory without a FORMAT file is safe to initialize. Fails if the directory holds another program's
 /// data, or the data of a member whose FORMAT file is lost. Leftovers of an interrupted first start are accepted.
 pub fn check_free(dir: &Path) -> Result<(), StartError> {
-    for name in names(dir)? {
+    for name in names_except_blocker(dir)? {
         let is_foreign = FOREIGN.contains(&&*name) || name.ends_with(FOREIGN_SUFFIX);
         if is_foreign || (OWN_DIRECTORIES.contains(&&*name) && !is_empty(&dir.join(&name))?) {
             let text = format!(
@@ -111,7 +111,7 @@ pub fn directory_warnings(dir: &Path) -> Vec<String> {
             "other users can access it: its mode is {mode:04o}, 0700 is recommended"
         ));
     }
-    let strange: Vec<String> = names(dir).unwrap_or_default();
+    let strange: Vec<String> = names_except_blocker(dir).unwrap_or_default();
     let strange: Vec<&str> = strange
         .iter()
         .map(String::as_str)
@@ -124,10 +124,10 @@ pub fn directory_warnings(dir: &Path) -> Vec<String> {
     found
 }
 
-/// Returns whether a directory holds nothing but `lost+found`, LOCK, AUDIT, `fixtures` and the files of automatic
-/// membership and recovery.
+/// Returns whether a directory holds nothing but `lost+found`, LOCK, AUDIT, `fixtures`, `proxy` and the files of
+/// automatic membership and recovery.
 pub fn is_empty_except_lock(dir: &Path) -> Result<bool, StartError> {
-    let names = names(dir)?;
+    let names = names_except_blocker(dir)?;
     let no_data = [&["lost+found", "LOCK", AUDIT_HEAD, FIXTURES][..], &WITHOUT_DATA].concat();
     Ok(names.iter().all(|name| no_data.contains(&name.as_str())))
 }
@@ -139,6 +139,12 @@ pub fn is_empty(dir: &Path) -> Result<bool, StartError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
         Err(error) => Err(StartError::unusable(dir, "listing it", &error)),
     }
+}
+
+fn names_except_blocker(dir: &Path) -> Result<Vec<String>, StartError> {
+    let mut names = names(dir)?;
+    names.retain(|name| !is_etcd_blocker(dir, name));
+    Ok(names)
 }
 
 /// Returns the entry names, sorted so that messages are deterministic.

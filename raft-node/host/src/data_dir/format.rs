@@ -35,7 +35,10 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use super::small_file;
+use super::{
+    etcd_blocker::{ETCD_BLOCKER_FROM, block_etcd},
+    small_file,
+};
 use crate::{Cause, ClusterId, MemberId, StartError};
 
 /// The newest format version that this build reads.
@@ -212,6 +215,9 @@ impl FormatFile {
         if next != *written {
             small_file::check_not_wiped(&self.path)
                 .map_err(|error| StartError::unusable(&self.path, "writing it", &error))?;
+            if next.version >= ETCD_BLOCKER_FROM {
+                block_etcd(self.path.parent().expect("FORMAT is in a directory"))?;
+            }
             next.write(&self.path)?;
             *written = next;
         }

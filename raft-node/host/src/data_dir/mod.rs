@@ -9,6 +9,7 @@
 //!             FORCED, CHOSEN  the state of a recovery from a lost quorum (`recovery`)
 //!             AUDIT   the number and hash of the audit log's last line (`crate::audit`)
 //!             fixtures/  the certificate of --auto-tls (`certificate_files`)
+//!             proxy   an empty file, at which etcd refuses to start (`etcd_blocker`)
 //!             kv/     the state
 //!             raft/   the log; with --wal-dir it is <wal-dir>/raft, and <wal-dir> has a LOCK and a FORMAT too
 //! ```
@@ -33,6 +34,7 @@ mod certificate_files;
 mod check;
 mod directory;
 mod entries;
+mod etcd_blocker;
 mod etcd_files;
 mod etcd_wal;
 mod format;
@@ -71,6 +73,7 @@ pub use self::{
 };
 use self::{
     directory::{check_free, is_empty, sync_ancestors},
+    etcd_blocker::block_etcd,
     format::{FIRST_FORMAT, Format, LogLocation},
 };
 use crate::{Cause, ClusterId, MemberId, StartError};
@@ -258,6 +261,7 @@ impl<'a> MemberPaths<'a> {
         remake(&self.raft)?;
         remake(&self.kv)?;
         let peers = KnownPeers::create(&self.data_dir.join("PEERS"))?;
+        block_etcd(self.data_dir)?;
         if let Some(wal_dir) = self.wal_dir {
             format.write(&wal_dir.join("FORMAT"))?;
         }

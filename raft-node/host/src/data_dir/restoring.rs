@@ -12,6 +12,7 @@ use std::{
 use super::{
     DataDirLock, Incarnation, KnownPeers, MemberPaths, NewIdentity, check_separate,
     directory::{is_empty_except_lock, make_directory, sync_ancestors},
+    etcd_blocker::{ETCD_BLOCKER, block_etcd},
     format::{FIRST_FORMAT, Format, FormatFile},
     lock_directory, remake,
 };
@@ -85,6 +86,8 @@ impl<'a> Restoring<'a> {
         let paths = &self.paths;
         let mut unfinished = unfinished();
         drop(KnownPeers::create(&paths.data_dir.join("PEERS"))?);
+        // A runbook for etcd may have called Dipper's `etcdutl` by mistake.
+        block_etcd(paths.data_dir)?;
         let format = Format {
             version: FIRST_FORMAT,
             cluster: member.cluster,
@@ -129,7 +132,7 @@ impl Claimed {
             removed => removed,
         };
         let remove_file = |name| unless_missing(fs::remove_file(self.path.join(name)));
-        ["FORMAT", "FORMAT.tmp", "PEERS", "PEERS.tmp"]
+        ["FORMAT", "FORMAT.tmp", "PEERS", "PEERS.tmp", ETCD_BLOCKER]
             .into_iter()
             .try_for_each(remove_file)?;
         for name in ["kv", "raft"] {

@@ -18,7 +18,7 @@ use replica::log::{
     mark::{Mark, MarkFile},
 };
 
-use super::{DataDir, DataDirLock, FormatFile, MemberPaths, NewIdentity, small_file};
+use super::{DataDir, DataDirLock, FormatFile, MemberPaths, NewIdentity, etcd_blocker::ETCD_BLOCKER, small_file};
 use crate::{ClusterId, MemberId, StartError};
 
 /// A data directory that was unused when it was opened.
@@ -76,6 +76,7 @@ impl UnusedDir {
         // Remove FORMAT last. If it were missing after a crash, startup would reject the leftovers in raft/ and kv/ as
         // foreign data.
         let mut paths = vec![data.raft, data.kv, self.root.join("PEERS")];
+        paths.extend(Some(self.root.join(ETCD_BLOCKER)).filter(|path| path.exists()));
         paths.extend(self.wal_dir.iter().map(|wal_dir| wal_dir.join("FORMAT")));
         paths.push(self.root.join("FORMAT"));
         for path in paths {
