@@ -6,9 +6,14 @@
 use std::{path::Path, time::Duration};
 
 use archive::{Archive, Recipients};
-use host::{Cause, StartError, backup::Schedule};
+use host::{StartError, backup::Schedule};
 
-use super::{LogNote, checks, flag_values::Values, given::variable, values};
+use super::{
+    LogNote, checks,
+    flag_values::Values,
+    misspelled::{refusal, refuse_unused},
+    values,
+};
 use crate::limits::{BACKUP_INTERVAL_MIN, BACKUPS_KEPT_MAX};
 
 /// The flags whose default is unsafe for an operator who meant to set them: it writes plaintext, or keeps fewer backups.
@@ -72,15 +77,15 @@ pub fn recipients(values: &Values) -> Result<Option<Recipients>, StartError> {
 
 /// Fails if the member would write plaintext although a setting shows that encryption was meant.
 pub fn check_plaintext_is_meant(values: &Values, notes: &[LogNote]) -> Result<(), StartError> {
-    let outcome = "so backups would not be encrypted";
+    let outcome = "backups would not be encrypted";
     let mut empty = ["backup-recipients", "backup-recipients-file"].iter();
     if let Some(name) = empty.find(|name| values.get(name).given) {
-        let why = format!("it is empty, {outcome}. Give a public key, or remove the setting to write plaintext");
+        let why = format!("it is empty, so {outcome}. Give a public key, or remove the setting to write plaintext");
         return Err(refusal(&values.get(name).origin, &why));
     }
     // `--backup-dir $UNSET --backup-recipients=KEY` takes the second flag for the directory.
     if let Some(value) = values.0.values().find(|value| is_recipients_flag(&value.text)) {
-        let why = format!("its value is missing, and --backup-recipients was taken for it, {outcome}");
+        let why = format!("its value is missing, and --backup-recipients was taken for it, so {outcome}");
         return Err(refusal(&value.origin, &why));
     }
     refuse_unused(notes, "backup-recipients", outcome, |name| {
@@ -95,7 +100,7 @@ pub fn check_keep_is_meant(values: &Values, notes: &[LogNote]) -> Result<(), Sta
     if keep.given {
         return Ok(());
     }
-    let outcome = format!("so all but {} backups would be deleted", keep.text);
+    let outcome = format!("all but {} backups would be deleted", keep.text);
     refuse_unused(notes, "backup-keep", &outcome, |name| {
         let has_verb = name.contains("keep") || name.contains("kep");
         (name.contains("backup") && has_verb) || strsim::damerau_levenshtein(name, "backup-keep") <= 1
@@ -104,51 +109,6 @@ pub fn check_keep_is_meant(values: &Values, notes: &[LogNote]) -> Result<(), Sta
 
 fn is_recipients_flag(text: &str) -> bool {
     text.starts_with('-') && text.trim_start_matches('-').starts_with("backup-recipients")
-}
-
-/// Fails if a setting that has no effect resembles `flag`. `resembles` gets its name in the spelling of a flag.
-fn refuse_unused(
-    notes: &[LogNote],
-    flag: &str,
-    outcome: &str,
-    resembles: impl Fn(&str) -> bool,
-) -> Result<(), StartError> {
-    let is_meant = |name: &str| {
-        let name = name.rsplit('.').next().unwrap_or(name);
-        let name = name.to_ascii_lowercase().replace('_', "-");
-        let prefixes = ["--", "etcd-", "dipper-"];
-        let unprefixed = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix));
-        resembles(unprefixed.unwrap_or(&name))
-    };
-    let problem = |note: &LogNote| match note {
-        LogNote::UnknownVariable { name, .. } if is_meant(name) => {
-            let why = format!("the variable is unknown, {outcome}. Rename it to {}", variable(flag));
-            Some(refusal(name, &why))
-        }
-        LogNote::UnknownKey { key, place, .. } if is_meant(key) => {
-            let why = format!("the key is unknown, {outcome}. Set {flag} at the top level");
-            Some(refusal(&format!("{key} ({place})"), &why))
-        }
-        LogNote::SecondDocument { place, keys } => {
-            let why = format!("a second document is ignored, {outcome}. Set {flag} in the first");
-            let key = keys.iter().find(|key| is_meant(key))?;
-            Some(refusal(&format!("{key} ({place})"), &why))
-        }
-        LogNote::ConfigFile { path, ignored } => {
-            let why = format!("it is ignored because a configuration file is used, {outcome}. Set {flag} in {path}");
-            ignored
-                .iter()
-                .find(|name| is_meant(name))
-                .map(|name| refusal(name, &why))
-        }
-        _ => None,
-    };
-    notes.iter().find_map(problem).map_or(Ok(()), Err)
-}
-
-/// Unlike other errors, this one omits the value, which may be a private key or a URL with credentials.
-fn refusal(origin: &str, why: &str) -> StartError {
-    StartError::new(Cause::BadValue, format!("invalid value for {origin}: {why}"))
 }
 
 /// Parses `--backup-retention`, and refuses the spellings that mean far less time than they seem to.

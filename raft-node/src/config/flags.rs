@@ -18,10 +18,14 @@ use host::{Cause, StartError};
 use super::{
     LogNote, backup, checks, file,
     given::{FlagMap, Value, variable},
+    misspelled,
     nearest::suggestion,
     table::{Effect, FLAGS, Flag},
     values,
 };
+
+/// The flags whose value can hold a password.
+const SECRET: [&str; 2] = ["discovery-user", "discovery-password"];
 
 /// The action that the command line requests.
 pub enum ParsedArgs {
@@ -57,11 +61,7 @@ pub fn read(
         let env_file = PathBuf::from(path);
         return Ok(ParsedArgs::CheckWith { args, env_file });
     }
-    // `DIPPER_BACKUP_*` and `etcd_backup_*` set nothing, but `backup` must see such mistakes.
-    let is_setting = |name: &str| {
-        let upper = name.to_ascii_uppercase();
-        name.starts_with("ETCD_") || upper.starts_with("ETCD_BACKUP") || upper.starts_with("DIPPER_BACKUP")
-    };
+    let is_setting = |name: &str| name.starts_with("ETCD_") || misspelled::has_wrong_prefix(name);
     let mut env: Vec<_> = env.filter(|(name, _)| is_setting(name)).collect();
     env.sort();
     let mut notes = match config_file(&given, &env) {
@@ -263,9 +263,14 @@ fn add_variables(given: &mut FlagMap, env: Vec<(String, String)>) -> Result<Vec<
                         given: true,
                     },
                 );
-                notes.push(LogNote::UsedVariable { name, value: text });
+                let value = if SECRET.contains(flag) {
+                    "(hidden)".to_owned()
+                } else {
+                    text
+                };
+                notes.push(LogNote::UsedVariable { name, value });
             }
-            None => notes.push(LogNote::UnknownVariable { name, value: text }),
+            None => notes.push(LogNote::UnknownVariable { name }),
         }
     }
     Ok(notes)

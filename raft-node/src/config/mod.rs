@@ -19,6 +19,7 @@ mod given;
 mod invisible;
 mod json;
 mod logging;
+mod misspelled;
 mod nearest;
 mod replaced;
 mod root_password;
@@ -238,6 +239,8 @@ impl Config {
         let config = Self::from_values(&values).map_err(|error| invisible::explain(error, &values.0))?;
         let mut config = Box::new(config);
         notes.extend(invisible::notes(&values.0));
+        notes.extend(config.initial_root_password.as_ref().and_then(RootPassword::note));
+        misspelled::check(&values, &notes)?;
         if config.backup_recipients.is_none() && config.backup_encryption().is_some() {
             backup::check_plaintext_is_meant(&values, &notes)?;
         }

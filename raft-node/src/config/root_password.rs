@@ -4,7 +4,7 @@ use std::{fmt, fs::File, io::Read, path::Path};
 
 use host::{StartError, data_dir::holds_member};
 
-use super::{flag_values::Values, text::UTF8_MARK};
+use super::{LogNote, flag_values::Values, text::UTF8_MARK};
 
 /// Maximum length of a password, which is bcrypt's limit.
 const BYTES_MAX: usize = 72;
@@ -17,6 +17,12 @@ impl RootPassword {
     /// Returns the password in plain text, or `None` if its file is gone.
     pub fn expose(&self) -> Option<&str> {
         self.0.as_deref()
+    }
+
+    /// Returns a warning if the password has spaces that an editor does not show.
+    pub(super) fn note(&self) -> Option<LogNote> {
+        let password = self.expose()?;
+        (password != password.trim()).then_some(LogNote::PaddedPassword)
     }
 }
 
@@ -78,6 +84,7 @@ mod tests {
             for ending in ["", "\n", "\r\n"] {
                 let parsed = parse(format!("{password}{ending}").as_bytes()).unwrap();
                 assert_eq!(parsed.expose(), Some(password));
+                assert_eq!(parsed.note().is_some(), password.ends_with(' '));
                 assert!(!format!("{parsed:?}").contains(password));
             }
         }

@@ -7,8 +7,8 @@
 pub enum LogNote {
     /// An environment variable that set a flag.
     UsedVariable { name: String, value: String },
-    /// An `ETCD_*` variable that matches no flag.
-    UnknownVariable { name: String, value: String },
+    /// An `ETCD_*` variable that matches no flag. Its value is not kept, because it may be a password.
+    UnknownVariable { name: String },
     /// An etcd flag that has no effect in Dipper, and the reason.
     NoEffect { origin: String, why: &'static str },
     /// An out-of-range value and its replacement.
@@ -39,6 +39,8 @@ pub enum LogNote {
     ShortRetention { given: String },
     /// `--audit-exempt-users` is set without `--audit-log`.
     AuditLogIsOff,
+    /// The password in `--initial-root-password-file` begins or ends with a space.
+    PaddedPassword,
 }
 
 impl LogNote {
@@ -49,8 +51,8 @@ impl LogNote {
                 logger, "recognized and used environment variable";
                 "variable-name" => name, "variable-value" => value,
             ),
-            LogNote::UnknownVariable { name, value } => slog::warn!(
-                logger, "unrecognized environment variable"; "environment-variable" => format!("{name}={value}"),
+            LogNote::UnknownVariable { name } => slog::warn!(
+                logger, "unrecognized environment variable"; "environment-variable" => name,
             ),
             LogNote::NoEffect { origin, why } => slog::info!(
                 logger, "accepted an etcd flag that has no effect"; "flag" => origin, "why" => why,
@@ -95,6 +97,10 @@ impl LogNote {
                     "the audit log is off: --audit-exempt-users is set, but --audit-log is not"
                 );
             }
+            LogNote::PaddedPassword => slog::warn!(
+                logger,
+                "the password in --initial-root-password-file begins or ends with a space, which is a part of it"
+            ),
             LogNote::NoPort { url } => slog::warn!(
                 logger, "advertising client port 0: clients that use the member list cannot reach this member";
                 "advertise-client-urls" => url,

@@ -1,4 +1,4 @@
-//! Backup settings whose mistaken forms would delete backups or write them in plaintext.
+//! Settings whose mistaken forms would lose backups, write them in plaintext, or leave the member unprotected.
 
 use std::time::Duration;
 
@@ -76,6 +76,84 @@ fn mistaken_backup_settings_are_refused() {
         let error = parse(&format!("{base}; {mistake}")).expect_err(mistake);
         assert!(error.contains(message), "{mistake}: {error}");
     }
+}
+
+#[test]
+fn misspelled_protective_settings_are_refused() {
+    for (mistake, message) in [
+        ("ETCD_BACKUP_TOO=DIR", "Rename it to ETCD_BACKUP_TO"),
+        ("ETCD_BACKUPTO=DIR", "no archive"),
+        ("ETCD_BAKUP_TOO=DIR", "no archive"),
+        ("DIPPER_BACKUP_TO=DIR", "no archive"),
+        ("backup_to: DIR", "Set backup-to at the top level"),
+        ("name: a; ETCD_BACKUP_TO=DIR", "is ignored because"),
+        ("ETCD_BACKUP_INTERVALL=1h", "no scheduled backup"),
+        ("ETCD_AUDIT_LOGS=stdout", "audited"),
+        ("ETCD_AUDIT_LOG_PATH=/a", "audited"),
+        ("DIPPER_AUDIT_LOG=stdout", "audited"),
+        ("ETCD_INITAL_ROOT_PASSWORD_FILE=/a", "no authentication"),
+        ("ETCD_INITIAL_ROOT_PASSWORD=hunter2", "no authentication"),
+        ("ETCD_JOIN_SECRET=hunter2", "no secret"),
+        ("ETCD_TRUSTED_CA_FIEL=/a", "clients would need no"),
+        ("etcd_peer_trusted_ca_file=/a", "peers would need no"),
+        ("peer-transport-security:;   trusted_ca_file: /a", "peers would need no"),
+        ("client-transport-security:;   trusted-ca: /a", "clients would need no"),
+        ("ETCD_PEER_CERT_ALLOWED_CNS=a", "every certificate"),
+    ] {
+        let error = parse(mistake).expect_err(mistake);
+        assert!(error.contains(message), "{mistake}: {error}");
+        assert!(!error.contains("hunter2"), "{error}");
+    }
+}
+
+#[test]
+fn variables_of_kubernetes_and_other_programs_are_accepted() {
+    let links = [
+        "SERVICE_HOST",
+        "SERVICE_PORT",
+        "SERVICE_PORT_KEEP",
+        "PORT",
+        "PORT_2379_TCP",
+        "PORT_2379_TCP_ADDR",
+    ];
+    let services = [
+        "ETCD",
+        "ETCD_BACKUP",
+        "ETCD_AUDIT",
+        "DIPPER",
+        "DIPPER_BACKUP",
+        "DIPPER_HEADLESS",
+    ];
+    let injected = services
+        .map(|service| links.map(|link| format!("{service}_{link}")))
+        .concat();
+    let others = [
+        "ETCD_ROOT_PASSWORD",
+        "ETCD_BACKUP_ID",
+        "ETCD_BACKUP_TO_S3",
+        "ETCD_CA_FILE",
+    ];
+    for name in injected.iter().map(String::as_str).chain(others) {
+        for base in ["--name=a", "name: a", "--backup-interval=1h; --backup-dir=DIR"] {
+            parse(&format!("{base}; {name}=1")).expect(name);
+        }
+    }
+    // The flag is set, so the misspelled name does no harm.
+    parse("--backup-to=DIR; ETCD_BACKUP_TOO=DIR").unwrap();
+    // As in etcd, the configuration file overrides etcd's own variables.
+    parse("name: a; ETCD_TRUSTED_CA_FILE=/a").unwrap();
+}
+
+#[test]
+fn passwords_in_variables_are_not_logged() {
+    let variables = ["ETCD_ROOT_PASSWORD", "ETCD_DISCOVERY_PASSWORD", "ETCD_DISCOVERY_USER"];
+    let env = variables.map(|name| (name.to_owned(), "hunter2".to_owned()));
+    let Ok(Parsed::Run { notes, .. }) = Config::parse(std::iter::empty(), env.into_iter()) else {
+        panic!("the variables are refused");
+    };
+    let notes = format!("{notes:?}");
+    assert!(variables.iter().all(|name| notes.contains(name)), "{notes}");
+    assert!(!notes.contains("hunter2"), "{notes}");
 }
 
 #[test]

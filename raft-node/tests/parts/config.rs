@@ -116,7 +116,6 @@ fn environment_variables_set_flags_and_are_logged() {
     };
     let unknown = LogNote::UnknownVariable {
         name: "ETCD_UNHEARD_OF".to_owned(),
-        value: "1".to_owned(),
     };
     assert_eq!(notes, [used, unknown]);
 }
