@@ -37,6 +37,9 @@ use rocksdb::{
 };
 use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc};
 
+/// Upper bound on the size of an OPTIONS file and the MANIFEST record of a new column family.
+const OPTIONS_BYTES_MAX: usize = 256 << 10;
+
 /// Maximum number of SST files in the input of one compaction. A compaction temporarily needs that much free disk
 /// space.
 pub const COMPACTION_FILES_MAX: u64 = 12;
@@ -163,6 +166,17 @@ impl RocksEngine {
             .run(|error: &rocksdb::Error| is_disk_full(error.as_ref()), operation)
     }
 
+    /// Waits until RocksDB can write its OPTIONS file. Creating a column family cannot be repeated after that has failed.
+    fn await_space_for_options(&self) {
+        // RocksDB deletes a file of this name that a crash leaves behind.
+        let path = self.db.path().join("000000.dbtmp");
+        let write = || std::fs::write(&path, vec![0; OPTIONS_BYTES_MAX]).and(std::fs::remove_file(&path));
+        let is_full = |error: &std::io::Error| error.kind() == std::io::ErrorKind::StorageFull;
+        // RocksDB reports any other error itself.
+        drop(self.when_full.run(is_full, write));
+        drop(self.with_space(|| self.check_running()));
+    }
+
     /// Fails while RocksDB refuses writes after an error. Call it before a flush or a compaction: RocksDB would queue
     /// the flush without running it, and its recovery would wait for that queue for ever.
     fn check_running(&self) -> Result<(), rocksdb::Error> {
@@ -215,6 +229,7 @@ impl Engine for RocksEngine {
     fn enable_out_of_line_values(&self) {
         let name = Family::Val.name();
         if self.db.cf_handle(name).is_none() {
+            self.await_space_for_options();
             self.db
                 .create_cf(name, &self.val_options)
                 .unwrap_or_else(|error| failed(format_args!("making the family {name}"), &error));
