@@ -1,19 +1,16 @@
 //! `lock` and `elect`: acquire a lock or leadership, and hold it until interrupted or until a command exits.
 
-use std::{
-    ffi::{OsStr, OsString},
-    os::unix::{ffi::OsStringExt, process::ExitStatusExt},
-    process::ExitStatus,
-};
+mod command;
+
+use std::{ffi::OsString, os::unix::ffi::OsStringExt};
 
 use clap::Args;
 use dipper_client::{Client, Error, Place};
-use tokio::process::Command;
 
 use crate::{
     args::global::Global,
     failure::{Exit, Failure},
-    output::{Format, Output, print_note},
+    output::{Format, Output},
     support::interrupts::Interrupts,
 };
 
@@ -55,7 +52,7 @@ impl Lock {
         let handle = client.queue(name.into_vec(), "", self.ttl).await?;
         let handle = wait(handle, &mut interrupts).await?;
         match args.next() {
-            Some(program) => run_with(handle, &program, args).await,
+            Some(program) => command::run(handle, &program, args).await,
             None => hold(&client, handle, output, &mut interrupts, "session expired").await,
         }
     }
@@ -125,52 +122,5 @@ async fn hold(
     match lost {
         Some(_) => Err(Failure::new(Exit::Error, expired)),
         None => Ok(handle.leave().await?),
-    }
-}
-
-/// Runs `program` while holding the lock, and exits with the program's status. dipperctl ignores interrupts meanwhile,
-/// so the lock is not released until `program` exits.
-async fn run_with(mut handle: Place, program: &OsStr, args: impl Iterator<Item = OsString>) -> Result<(), Failure> {
-    let mut command = Command::new(program);
-    command.args(args).env("ETCD_LOCK_REV", handle.revision().to_string());
-    command.env("ETCD_LOCK_KEY", OsString::from_vec(handle.key().to_vec()));
-    let mut was_held = true;
-    let status = match command.spawn() {
-        Ok(mut running) => {
-            let ended = tokio::select! {
-                status = running.wait() => Some(status),
-                _ = handle.lost() => None,
-            };
-            if let Some(status) = ended {
-                status
-            } else {
-                print_note("Error: session expired: another client may acquire the lock while the command runs");
-                was_held = false;
-                running.wait().await
-            }
-        }
-        Err(error) => Err(error),
-    };
-    handle.leave().await?;
-    let status = status.map_err(|error| {
-        let program = program.to_string_lossy();
-        Failure::new(Exit::Error, format!("exec: {program:?}: {error}"))
-    })?;
-    if !status.success() {
-        print_note(&format!("Error: {}", format_exit_status(status)));
-        std::process::exit(status.code().unwrap_or(255));
-    }
-    if was_held {
-        Ok(())
-    } else {
-        Err(Failure::new(Exit::Error, ""))
-    }
-}
-
-/// Formats an exit status like etcdctl.
-fn format_exit_status(status: ExitStatus) -> String {
-    match (status.code(), status.signal()) {
-        (Some(code), _) => format!("exit status {code}"),
-        (None, signal) => format!("killed by signal {}", signal.unwrap_or_default()),
     }
 }

@@ -11,7 +11,7 @@
 //! <empty line>
 //! ```
 
-use std::io::{BufRead, stdin};
+use std::io::{BufRead, BufReader, Read, stdin};
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use dipper_client::{Compare, Comparison, etcdserverpb::request_op::Request};
@@ -26,6 +26,9 @@ use crate::{
     failure::Failure,
     output::{Format, go_format::unquoted, print_line},
 };
+
+/// Size of the buffer in which input after the last block is noticed.
+const READ_AHEAD_BYTES: usize = 4 << 20;
 
 #[derive(Debug, Args)]
 pub struct Txn {
@@ -44,7 +47,7 @@ impl Txn {
         let output = global.output()?.require(Format::EXCEPT_TABLE)?;
         let client = global.client()?;
         let mut lines = Lines {
-            input: stdin().lock(),
+            input: BufReader::with_capacity(READ_AHEAD_BYTES, stdin().lock()),
             prompt: self.interactive,
         };
         let mut txn = client.txn();
@@ -57,17 +60,18 @@ impl Txn {
         for line in lines.block("failure requests (get, put, del):")? {
             txn = txn.or_else(operation(&line)?);
         }
+        lines.check_nothing_follows()?;
         global.check_request(&txn.clone().into_request())?;
         output.txn(&txn.send().await?)
     }
 }
 
 struct Lines<I> {
-    input: I,
+    input: BufReader<I>,
     prompt: bool,
 }
 
-impl<I: BufRead> Lines<I> {
+impl<I: Read> Lines<I> {
     /// Reads lines up to the next empty line. Fails if the input ends first.
     fn block(&mut self, prompt: &str) -> Result<Vec<String>, Failure> {
         if self.prompt {
@@ -78,12 +82,27 @@ impl<I: BufRead> Lines<I> {
             let mut line = String::new();
             self.input.read_line(&mut line)?;
             if !line.ends_with('\n') {
-                return Err(Failure::input("EOF"));
+                let name = prompt.split([':', '(']).next().unwrap_or(prompt).trim_end();
+                return Err(Failure::input(format!(
+                    "EOF\nThe {name} do not end with an empty line. Each of the 3 blocks needs one, with LF or CRLF line ends."
+                )));
             }
-            match line.trim() {
+            match line.trim_start_matches('\u{feff}').trim() {
                 "" => return Ok(block),
                 text => block.push(text.to_owned()),
             }
+        }
+    }
+
+    /// Fails if more text has arrived. After an extra empty line, the success requests would run as failure requests.
+    /// Does not wait for the end of the input, because a program may keep it open until it has the result.
+    fn check_nothing_follows(&self) -> Result<(), Failure> {
+        let rest = String::from_utf8_lossy(self.input.buffer());
+        match rest.trim().lines().next() {
+            Some(line) => Err(Failure::input(format!(
+                "unexpected line after the failure requests: {line}\nNothing was sent. End each of the 3 blocks with exactly one empty line."
+            ))),
+            None => Ok(()),
         }
     }
 }
@@ -92,9 +111,10 @@ impl<I: BufRead> Lines<I> {
 fn compare(line: &str) -> Result<Compare, Failure> {
     let malformed = || Failure::input(format!("malformed comparison: {line}"));
     let (target, rest) = line.split_once('(').ok_or_else(malformed)?;
-    let (key, rest) = rest.split_once(')').ok_or_else(malformed)?;
+    // The key may contain parentheses too.
+    let split = |(at, _): (usize, &str)| Some((unquoted(rest[..at].trim())?, &rest[at + 1..]));
+    let (key, rest) = rest.match_indices(')').find_map(split).ok_or_else(malformed)?;
     let (op, value) = rest.trim_start().split_once(' ').ok_or_else(malformed)?;
-    let key = unquoted(key.trim()).ok_or_else(malformed)?;
     let value = unquoted(value.trim()).ok_or_else(malformed)?;
     let number = |radix| {
         let text = String::from_utf8_lossy(&value);
@@ -163,6 +183,48 @@ fn operation(line: &str) -> Result<Request, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns the blocks of `script`, separated by `|`, or the error's message.
+    fn blocks(script: &str) -> String {
+        let mut lines = Lines {
+            input: BufReader::new(script.as_bytes()),
+            prompt: false,
+        };
+        let mut read = || {
+            let blocks = [
+                lines.block("compares:")?,
+                lines.block("successes:")?,
+                lines.block("failures (put):")?,
+            ];
+            lines.check_nothing_follows()?;
+            Ok(blocks.map(|block| block.join(",")).join("|"))
+        };
+        read().unwrap_or_else(|failure: Failure| failure.message)
+    }
+
+    #[test]
+    fn script_is_read_as_it_was_meant_or_refused() {
+        for (script, result) in [
+            ("a\n\nb\n\nc\n\n", "a|b|c"),
+            ("\u{feff}a\r\n\r\nb\r\n\r\nc\r\n\r\n\r\n", "a|b|c"),
+            ("a\n\nb\n\nc\n", "EOF\nThe failures do not end"),
+            ("a\r\rb\r\rc\r\r", "EOF\nThe compares do not end"),
+            ("a\n\n\nb\n\nc\n\n", "unexpected line after the failure requests: c\n"),
+        ] {
+            assert!(blocks(script).starts_with(result), "{script:?}: {}", blocks(script));
+        }
+    }
+
+    #[test]
+    fn compared_key_may_contain_parentheses_and_quotes() {
+        for (line, key) in [
+            (r#"mod("report (1)") = "0""#, "report (1)"),
+            (r#"mod("a\") = \"b") = "0""#, r#"a") = "b"#),
+            (r#"mod(")") = "0""#, ")"),
+        ] {
+            assert_eq!(compare(line).unwrap(), Compare::mod_revision(key).equal(0));
+        }
+    }
 
     #[test]
     fn invalid_comparisons_fail_with_etcdctl_messages() {

@@ -73,6 +73,7 @@ const SCRIPT: &[Step] = &[
         "create(\"a\") < \"100\"\nc(\"a\") != \"7\"\n\nput a 6 --prev-kv\nget a\ndel x\n\n\n",
     ),
     Step(&["txn", "-w", "json"], "\n\n\n"),
+    Step(&["txn"], "mod(\"report (1)\") = \"0\"\n\n\n\n"),
     Step(&["txn", "-i"], "\n\n\n"),
     Step(&["txn"], "\nput a 1\nput a 2\n\n\n"),
     Step(&["txn"], "bogus\n\n\n\n"),

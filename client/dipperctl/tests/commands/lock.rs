@@ -137,6 +137,43 @@ fn check_election_and_lost_session(kind: &Kind) {
     assert_eq!(held.end(), (Some(1), "Error: session expired\n".to_owned()));
 }
 
+/// Each command would print `finished` and close its standard output only after a minute.
+#[test]
+fn command_is_terminated_when_its_lock_is_lost() {
+    let cluster = start(&Kind::Dipper, 1);
+    let endpoint = cluster.address(0).to_owned();
+    let hold = |name, script| {
+        Running::start(
+            DIPPERCTL,
+            &endpoint,
+            &["lock", name, "--ttl=2", "--", "sh", "-c", script],
+        )
+    };
+
+    let mut nested = hold(
+        "a",
+        "sh -c 'echo $ETCD_LOCK_KEY; sleep 60; echo finished'; echo finished",
+    );
+    let lease = nested.line().trim_start_matches("a/").to_owned();
+    assert!(
+        run(DIPPERCTL, &endpoint, &["lease", "revoke", &lease], "")
+            .status
+            .success()
+    );
+    assert_eq!(nested.line(), "");
+    let (code, stderr) = nested.end();
+    assert_eq!(code, Some(1));
+    assert!(stderr.contains("session expired: terminating"), "{stderr}");
+
+    let mut orphaned = hold(
+        "b",
+        "echo started; for i in $(seq 600); do sleep 0.1; done; echo finished",
+    );
+    assert_eq!(orphaned.line(), "started");
+    orphaned.child.kill().unwrap();
+    assert_eq!(orphaned.line(), "");
+}
+
 #[test]
 fn invalid_arguments_are_rejected_like_etcdctl() {
     let dead = Port::reserve();
