@@ -4,9 +4,10 @@ import { escapeBytes, fromBase64, toBase64 } from "../lib/bytes.js";
 import { formatBytes, formatTime } from "../lib/format.js";
 import { putIfUnchanged, readEntry, toEntry } from "../lib/kv.js";
 import { call } from "../lib/rpc.js";
-import { toast } from "../ui/dialog.js";
+import { formDialog, toast } from "../ui/dialog.js";
 import { button, element, guarded, notice, patch, replace, segmented } from "../ui/dom.js";
 import { diffView, ValueViewer } from "../values/viewer.js";
+import { isLeaseAlive } from "./restore.js";
 
 /** @typedef {import("../lib/bytes.js").Bytes} Bytes */
 /** @typedef {import("../lib/kv.js").Entry} Entry */
@@ -142,7 +143,11 @@ function versionView(version, previous, canWrite, owner) {
   const side = (entry) => ({ label: `revision ${entry.modRevision}`, value: entry.value });
 
   const restore = guarded(output, async () => {
-    const revision = await putIfUnchanged([{ base: current, value: version.value }]);
+    // An existing key keeps the lease that it has.
+    const needsLease = version.lease !== undefined && !current.exists;
+    const lease = needsLease && (await isLeaseAlive(version.lease)) ? version.lease : undefined;
+    if (needsLease && !lease && !(await confirmPermanent())) return;
+    const revision = await putIfUnchanged([{ base: current, value: version.value, lease }]);
     if (revision !== undefined) {
       toast(`Restored the value of revision ${version.modRevision} in revision ${revision}.`);
       owner.onWritten();
@@ -159,7 +164,6 @@ function versionView(version, previous, canWrite, owner) {
     const isCurrent = current.modRevision === version.modRevision;
     const modes = [current.exists && !isCurrent && WITH_CURRENT, previous && WITH_PREVIOUS, VALUE].filter(Boolean);
     const mode = chosen ?? modes[0];
-    const label = version.lease && !current.exists ? "Restore without a lease" : "Restore this version";
     const canRestore = canWrite && !(current.exists && current.value === version.value);
     replace(
       effect,
@@ -167,7 +171,8 @@ function versionView(version, previous, canWrite, owner) {
         current.exists &&
         `Restoring replaces the current value (revision ${current.modRevision}, ${formatBytes(current.value.length)}).`,
     );
-    patch(toolbar, segmented("Show", modes, mode, render), canRestore && button(label, restore, { class: "primary" }));
+    const action = canRestore && button("Restore this version", restore, { class: "primary" });
+    patch(toolbar, segmented("Show", modes, mode, render), action);
     if (mode === WITH_CURRENT) replace(content, diffView(side(current), side(version)));
     else if (mode === WITH_PREVIOUS) replace(content, diffView(side(previous), side(version)));
     else {
@@ -179,3 +184,12 @@ function versionView(version, previous, canWrite, owner) {
   render();
   return element("div", { class: "stack version" }, toolbar, effect, output, content);
 }
+
+/** @type {() => Promise<boolean>} */
+const confirmPermanent = () =>
+  formDialog({
+    title: "Restore as a permanent key?",
+    content: notice("warn", "This version had a lease that has ended. A permanent lock is never released."),
+    action: "Restore without a lease",
+    isDangerous: true,
+  });

@@ -58,6 +58,12 @@ export async function restoreKeys(deletions, scan, signal) {
   return hasWritten;
 }
 
+/** @type {(ID: string, signal?: AbortSignal) => Promise<boolean>} */
+export async function isLeaseAlive(ID, signal) {
+  const { TTL = "0" } = await call("etcdserverpb.Lease/LeaseTimeToLive", { ID }, { signal });
+  return Number(TTL) > 0;
+}
+
 /**
  * Finds which keys exist again or were deleted again, and which leases are still alive. Writes nothing.
  * @type {(deletions: Deletion[], scan: DeletionScan, signal: AbortSignal) => Promise<Plan>}
@@ -66,8 +72,7 @@ async function planRestore(deletions, scan, signal) {
   const leased = deletions.filter(({ entry, origin }) => entry.lease && !origin.is_expiry);
   const [ids, alive] = [[...new Set(leased.map(({ entry }) => entry.lease))], new Set()];
   const check = async (ID) => {
-    const { TTL = "0" } = await call("etcdserverpb.Lease/LeaseTimeToLive", { ID }, { signal });
-    if (Number(TTL) > 0) alive.add(ID);
+    if (await isLeaseAlive(ID, signal)) alive.add(ID);
   };
   while (ids.length > 0) await Promise.all(ids.splice(0, CONCURRENT_LEASE_READS).map(check));
   const keys = deletions.map(({ entry: { key, value, lease } }) => ({ key, value, hadLease: lease !== undefined }));

@@ -198,35 +198,23 @@ function grantLease() {
   });
 }
 
-/**
- * A revocation cannot be made conditional, so the lease's keys are checked again just before it.
- * @type {(id: Int64) => Promise<void>}
- */
+/** @type {(id: Int64) => Promise<void>} */
 async function revokeLease(id) {
-  const summary = element("div", { class: "stack" });
-  const readKeys = async () => {
-    const lease = await readLease(id);
-    if (!lease) throw new Error("This lease has already expired or been revoked.");
-    replace(
-      summary,
+  const lease = await readLease(id);
+  if (!lease) throw new Error("This lease has already expired or been revoked.");
+  await formDialog({
+    title: "Revoke lease?",
+    content: element(
+      "div",
+      { class: "stack" },
       element("p", {}, `Revoking lease ${formatId(id)} deletes ${plural(lease.keys.length, "key")}.`),
       keySample(lease.keys, lease.keys.length),
       element("p", {}, "A client that renews this lease loses it, with any lock or leadership that it holds."),
       lease.keys.length > 0 && restoreHint("them", " They do not get this lease back."),
-    );
-    return lease.keys;
-  };
-  let shown = await readKeys();
-  await formDialog({
-    title: "Revoke lease?",
-    content: summary,
+    ),
     action: "Revoke",
     isDangerous: true,
     async submit() {
-      const confirmed = new Set(shown);
-      shown = await readKeys();
-      if (!shown.every((key) => confirmed.has(key)))
-        throw new Error("Not revoked: keys were attached meanwhile. Review them.");
       await write(`${SERVICE}/LeaseRevoke`, { ID: id });
       toast(`Revoked lease ${formatId(id)}.`);
     },

@@ -81,6 +81,31 @@ exports.deletedKeyIsRestoredFromOlderHistory = async ({ tab, page, start }) => {
   await member.expect("k", value);
 };
 
+exports.restoredVersionGetsALiveLeaseBackAndIsPermanentOnlyOnRequest = async ({ tab, page, start }) => {
+  const member = await start();
+  for (const ID of ["1", "2"]) await member.call("lease/grant", { ID, TTL: 3600 });
+  const [alive, ended] = [await member.put("alive", "a", "1"), await member.put("ended", "b", "2")];
+  await member.delete("alive");
+  await member.call("lease/revoke", { ID: "2" });
+
+  await tab.open(member, "#keys/alive");
+  await expand(page, alive);
+  await tab.press("Restore this version");
+  await tab.see("Restored the value");
+  assert.equal((await member.entry("alive")).lease, "1");
+
+  await tab.open(member, "#keys/ended");
+  await expand(page, ended);
+  await tab.press("Restore this version");
+  await tab.confirm("Cancel");
+  await member.expect("ended", undefined);
+  await tab.press("Restore this version");
+  await tab.confirm("Restore without a lease");
+  await tab.see(`Restored the value of revision ${ended}`);
+  await member.expect("ended", "b");
+  assert.equal((await member.entry("ended")).lease, undefined);
+};
+
 exports.historySaysWhyItEnds = async ({ tab, start }) => {
   const member = await start();
   await member.put("old", "");

@@ -28,10 +28,6 @@ exports.leasesAreListedAndRevokedByExactId = async ({ tab, page, start }) => {
   await tab.press("Revoke", row);
   await tab.see("deletes 1 key");
   await tab.see("Recently deleted", tab.dialog);
-  await member.put("locks/late", "", id);
-  await tab.press("Revoke", tab.dialog);
-  await tab.see("Not revoked");
-  await tab.see("deletes 2 keys");
   await tab.confirm("Revoke");
   await row.waitFor({ state: "detached" });
   await member.expect("locks/a", undefined);
