@@ -22,7 +22,7 @@ def test() -> None:
     began = time.monotonic()
     release.install({})
     log(f"installed in {time.monotonic() - began:.0f} s")
-    anonymous = Gateway(release.service().host, password=None)
+    anonymous = Gateway(release.service().host, password=None, tls=release.tls)
     wait_for("the Service", lambda: anonymous.call("auth/status"))
     check_refused(lambda: anonymous.call("kv/put", key="AA=="), "user name is empty")
     check("dipper-2" in release.kubectl("exec", f"{NAME}-0", "--", "dipperctl", "member", "list"), "no member list")

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from lib.common import REPOSITORY, check, check_refused, run
+from lib.common import REPOSITORY, check, check_refused, run, wait_for
 from lib.kube.kubectl import create, kubectl, resource
 
 from .release import NAME, Release
@@ -44,6 +44,8 @@ def test() -> None:
     release.apply({"replicaCount": 3, "upgradeChecks": False})
     release.uninstall()
     check_fixed_values()
+    for enabled in (False, True):
+        check_client_tls_is_kept(enabled)
 
 
 def check_fixed_values() -> None:
@@ -68,6 +70,21 @@ def check_fixed_values() -> None:
     release.apply({"tls.client.extraDnsNames": []})
     release.apply({"tls.client.extraDnsNames": ["a.example"], "commonLabels": {"team": "b"}})
     check(release.secret(f"{NAME}-client-tls", "tls.crt") == certificate, "an upgrade replaced the certificate")
+    release.uninstall()
+
+
+def check_client_tls_is_kept(enabled: bool) -> None:
+    """Upgrades and reinstalls a release without naming tls.client.enabled."""
+    release = Release(f"tls-{enabled}".lower())
+    release.apply({"nodeSelector": {"node": "none"}, "tls.client.enabled": enabled})
+    wait_for("the first claim", lambda: release.get("persistentvolumeclaim", f"data-{NAME}-0"))
+    installed = release.get("statefulset", NAME)["spec"]["template"]
+    del release.values["tls.client.enabled"]
+    release.apply({})
+    check(release.get("statefulset", NAME)["spec"]["template"] == installed, "an upgrade changed the pods")
+    release.uninstall()
+    release.apply({})
+    check(release.get("statefulset", NAME)["spec"]["template"] == installed, "installing again changed the pods")
     release.uninstall()
 
 

@@ -66,9 +66,9 @@ def test_secrets() -> None:
 def test_join_secret() -> None:
     """Grows a single member to 3 without peer TLS, with a generated client certificate. Then loses the quorum."""
     release = Release("join")
-    release.apply({"replicaCount": 1, "tls.peer.enabled": False, "tls.client.enabled": True})
+    release.apply({"replicaCount": 1, "tls.peer.enabled": False})
     release.password = release.secret(f"{NAME}-root", "password")
-    release.tls = ssl.create_default_context(cadata=release.secret(f"{NAME}-client-tls", "ca.crt"))
+    release.trust_generated_certificate()
     release.await_redundancy()
     with Writer(release.service()) as writer:
         release.apply({"replicaCount": 3})

@@ -33,10 +33,14 @@ class Release:
         run("helm", "upgrade", "--install", f"--namespace={self.namespace}", NAME, CHART, *SMALL_REQUESTS, *settings)
         self.values = values
 
+    def trust_generated_certificate(self) -> None:
+        self.tls = ssl.create_default_context(cadata=self.secret(f"{NAME}-client-tls", "ca.crt"))
+
     def install(self, changes: dict[str, Json]) -> None:
         """Installs the release with a generated password, and waits for its members."""
         self.apply(changes)
         self.password = self.secret(f"{NAME}-root", "password")
+        self.trust_generated_certificate()
         self.await_redundancy()
 
     def uninstall(self) -> None:

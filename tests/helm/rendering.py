@@ -18,6 +18,7 @@ MOUNT = "extraVolumes[0].name=a,extraVolumeMounts[0].name=a,extraVolumeMounts[0]
 CLAIM = f"extraVolumes[0].persistentVolumeClaim.claimName=a,{MOUNT}"
 EMPTY_DIR = f"extraVolumes[0].emptyDir.medium=,{MOUNT}"
 CLIENT_CERTIFICATES = "tls.client.enabled=true,tls.client.requireCertificate=true"
+PLAINTEXT = "tls.client.enabled=false"
 CERT_MANAGER = "tls.certManager.enabled=true,tls.certManager.issuerRef.name=ca"
 # The argument of `--set`, and a part of the message that refuses it.
 REFUSED = [
@@ -35,7 +36,7 @@ REFUSED = [
     ("archive.retention=30ms", "does not match pattern"),
     ("archive.autoRestore=true", "need archive.url or archive.existingClaim"),
     ("archive.existingClaim=a,archive.recipients={age1a},archive.autoRestore=true", "no private key"),
-    ("tls.client.existingSecret=a", "need tls.client.enabled=true"),
+    (f"{PLAINTEXT},tls.client.existingSecret=a", "need tls.client.enabled=true"),
     ("tls.client.enabled=true,tls.client.requireCertificate=true", "needs a CA"),
     ("tls.certManager.enabled=true", "needs tls.certManager.issuerRef.name"),
     ("extraArgs={--initial-cluster-state=new}", "must not contain --initial-cluster-state"),
@@ -56,6 +57,10 @@ REFUSED = [
     ("zoneFromNode=true,extraArgs={--zone=a}", "must not contain --zone"),
     (r"zoneFromNode=true,podLabels.topology\.kubernetes\.io/zone=a", "must come from the node"),
     ("fullnameOverride=a.b", "cannot be the name of a Service"),
+    # The values for Argo CD, which cannot see whether the release runs without client TLS.
+    ("auth.existingSecret=a,tls.peer.existingSecret=a", "Set tls.client.enabled"),
+    ("auth.enabled=false,tls.peer.enabled=false,join.existingSecret=a", "Set tls.client.enabled"),
+    (f"auth.existingSecret=a,{CERT_MANAGER}", "Set tls.client.enabled"),
     # Values without an effect.
     ("enabled=false", "`condition` of a dependency"),
     ("global.storageClass=a", "set persistence.storageClass"),
@@ -65,8 +70,8 @@ REFUSED = [
     ("tls.peer.enabled=false,join.existingSecretKey=a", "needs join.existingSecret"),
     ("archive.retention=7d", "need archive.url or archive.existingClaim"),
     ("tls.certManager.issuerRef.name=a", "needs tls.certManager.enabled=true"),
-    (f"{CERT_MANAGER},tls.peer.existingSecret=a", "needs a port that has TLS"),
-    ("tls.client.extraDnsNames={a}", "needs tls.client.enabled=true"),
+    (f"{CERT_MANAGER},{PLAINTEXT},tls.peer.existingSecret=a", "needs a port that has TLS"),
+    (f"{PLAINTEXT},tls.client.extraDnsNames={{a}}", "needs tls.client.enabled=true"),
     ("tls.client.enabled=true,tls.client.existingSecret=a,tls.client.extraDnsNames={a}", "cannot add names"),
     ("tls.client.enabled=true,tls.client.extraDnsNames={192.0.2.1}", "does not match pattern"),
     ("serviceAccount.create=false", "needs serviceAccount.name"),
@@ -79,7 +84,7 @@ REFUSED = [
     ("extraVolumes[0].name=data", "the member's claim"),
     # Flags, mounts and labels that contradict the chart.
     ("extraArgs={--check}", "would exit"),
-    ("extraArgs={--client-cert-auth}", "needs tls.client.enabled=true"),
+    (f"{PLAINTEXT},extraArgs={{--client-cert-auth}}", "needs tls.client.enabled=true"),
     ("extraArgs={--auto-tls}", "the chart generates certificates"),
     ("extraArgs={--experimental-peer-skip-client-san-verification=false}", "the chart sets this flag"),
     ("tls.peer.enabled=false,extraEnv[0].name=ETCD_PEER_TRUSTED_CA_FILE", "needs tls.peer.enabled=true"),
@@ -142,6 +147,9 @@ EFFECTS: list[tuple[str, str, Json]] = [
     ("global.imageRegistry=a.example,image.repository=b/c,image.tag=v1", IMAGE, "a.example/b/c:v1"),
     ("global.imageRegistry=a.example,image.repository=b:5000/c,image.tag=v1", IMAGE, "b:5000/c:v1"),
     ("global.imagePullSecrets[0]=a,global.imagePullSecrets[1].name=b", f"{POD} imagePullSecrets 1 name", "b"),
+    ("replicaCount=3", f"{POD} containers 0 args 7", "--listen-client-urls=https://0.0.0.0:2379"),
+    ("replicaCount=3", "Secret/dipper-client-tls type", "kubernetes.io/tls"),
+    (PLAINTEXT, f"{POD} containers 0 args 7", "--listen-client-urls=http://0.0.0.0:2379"),
     ("nameOverride=a", "StatefulSet/dipper-a spec selector matchLabels app.kubernetes.io/name", "a"),
     ("persistence.annotations.a=b", "StatefulSet/dipper spec volumeClaimTemplates 0 metadata annotations a", "b"),
     ("serviceAccount.name=a", "ServiceAccount/a metadata name", "a"),
@@ -204,8 +212,8 @@ OPTIONAL = [
 ]
 # The values of docs/operate/helm.md, and the start of their pods' checksum. A change restarts the pods of existing releases.
 CHECKSUMS = [
-    ("replicaCount=3", "1a4a93699240"),
-    ("replicaCount=5,zoneFromNode=true,spread.zones=DoNotSchedule", "d2496ceae876"),
+    (f"{PLAINTEXT},replicaCount=3", "1a4a93699240"),
+    (f"{PLAINTEXT},replicaCount=5,zoneFromNode=true,spread.zones=DoNotSchedule", "d2496ceae876"),
     (f"{CERT_MANAGER},{CLIENT_CERTIFICATES},archive.url=s3://localhost,archive.existingSecret=a", "e0549554239e"),
 ]
 SELECTOR = {"matchLabels": {"app.kubernetes.io/name": "dipper", "app.kubernetes.io/instance": NAME}}
@@ -288,6 +296,7 @@ def check_restore_job() -> None:
 
 
 def check_upgrades() -> None:
+    check_refused(lambda: run("helm", "template", NAME, CHART, "--is-upgrade"), "Set tls.client.enabled")
     reused = "".join(f",{value}=null" for value in OPTIONAL)
     for setting, expected in CHECKSUMS:
         for suffix in ("", reused):

@@ -30,6 +30,7 @@ def test() -> None:
 
     log("restore the snapshot")
     release.apply(RESTORE)
+    release.trust_generated_certificate()
     release.await_redundancy()
     for pod in release.declared():
         restored = state.check_continues(release.member(pod), saved)

@@ -41,7 +41,8 @@ tls:
     enabled: true
     existingSecret: ""
   client:
-    enabled: false
+    # true or false. If unset, a new release gets TLS, and an existing one keeps what it has.
+    enabled: null
     existingSecret: ""
     # Require a client certificate signed by ca.crt. Its common name is the user.
     requireCertificate: false

@@ -8,7 +8,7 @@
 {{- fail (printf "%q cannot be the name of a Service: it must start with a letter and contain no dot. Set fullnameOverride" $name) -}}
 {{- end -}}
 {{- with .Values.tls -}}
-{{- if and (not .client.enabled) (or .client.existingSecret .client.requireCertificate) -}}
+{{- if and (not (include "dipper.hasTls" (list $ "client"))) (or .client.existingSecret .client.requireCertificate) -}}
 {{- fail "tls.client.existingSecret and tls.client.requireCertificate need tls.client.enabled=true" -}}
 {{- end -}}
 {{- if and .peer.existingSecret (not .peer.enabled) -}}
@@ -58,7 +58,7 @@
 {{- if and .tls.certManager.issuerRef.name (not .tls.certManager.enabled) -}}
 {{- fail "tls.certManager.issuerRef needs tls.certManager.enabled=true" -}}
 {{- end -}}
-{{- $issuesClient := and .tls.client.enabled (not .tls.client.existingSecret) -}}
+{{- $issuesClient := and (include "dipper.hasTls" (list $ "client")) (not .tls.client.existingSecret) -}}
 {{- if and .tls.certManager.enabled (not $issuesClient) (or .tls.peer.existingSecret (not .tls.peer.enabled)) -}}
 {{- fail "tls.certManager.enabled needs a port that has TLS and no existingSecret" -}}
 {{- end -}}
@@ -143,7 +143,7 @@
   (list "--initial-root-password-file" "set auth.enabled and auth.existingSecret instead")
   (list "--(peer-)?auto-tls" "the chart generates certificates if tls.client.enabled or tls.peer.enabled is set")
 -}}
-{{- if not $tls.client.enabled -}}
+{{- if not (include "dipper.hasTls" (list $ "client")) -}}
 {{- $rules = append $rules (list "--(cert-file|key-file|trusted-ca-file|client-crl-file|client-cert-(auth|allowed-.*))" "it needs tls.client.enabled=true") -}}
 {{- end -}}
 {{- if not $tls.peer.enabled -}}

@@ -82,7 +82,39 @@ labels:
 {{- end -}}
 
 {{- define "dipper.clientScheme" -}}
-{{ ternary "https" "http" .Values.tls.client.enabled }}
+{{ ternary "http" "https" (empty (include "dipper.hasTls" (list . "client"))) }}
+{{- end -}}
+
+{{/*
+Returns "true" if a port has TLS, and otherwise nothing. Takes (list $ "peer") or (list $ "client").
+
+If tls.client.enabled is unset, an existing release keeps what it has, because a change would cut off all its clients.
+*/}}
+{{- define "dipper.hasTls" -}}
+{{- $ := first . -}}
+{{- $tls := get $.Values.tls (last .) -}}
+{{- $name := include "dipper.fullname" $ -}}
+{{- $enabled := $tls.enabled -}}
+{{- if kindIs "bool" $enabled -}}
+{{- else if or $tls.existingSecret $tls.requireCertificate $tls.extraDnsNames -}}
+{{- $enabled = true -}}
+{{- else -}}
+{{- $running := lookup "apps/v1" "StatefulSet" $.Release.Namespace $name -}}
+{{- $ownsPassword := or $.Values.auth.existingSecret (not $.Values.auth.enabled) -}}
+{{- $ownsPeerSecret := or $.Values.tls.peer.existingSecret $.Values.tls.certManager.enabled $.Values.join.existingSecret -}}
+{{- if $running -}}
+{{- $enabled = contains "--listen-client-urls=https:" (toJson $running.spec.template.spec.containers) -}}
+{{- else if or $.Release.IsUpgrade (and $ownsPassword $ownsPeerSecret) -}}
+{{- /* These are the values for Argo CD and `helm template`, to which every release looks new. */ -}}
+{{- fail "cannot tell whether this release already serves clients without TLS. Set tls.client.enabled: true for a new release, or false to keep its plaintext clients working" -}}
+{{- else if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-0" $name) -}}
+{{- /* `helm uninstall` has kept the volumes, and the certificate if there was one. */ -}}
+{{- $enabled = lookup "v1" "Secret" $.Release.Namespace (printf "%s-client-tls" $name) -}}
+{{- else -}}
+{{- $enabled = true -}}
+{{- end -}}
+{{- end -}}
+{{- if $enabled }}true{{ end -}}
 {{- end -}}
 
 {{/* The declared members, one name=peerURL per line. */}}

@@ -171,7 +171,7 @@ resources:
 {{- else }}
 - --join-secret-file=/etc/dipper/join/secret
 {{- end }}
-{{- if .Values.tls.client.enabled }}
+{{- if include "dipper.hasTls" (list . "client") }}
 - --cert-file=/etc/dipper/client-tls/tls.crt
 - --key-file=/etc/dipper/client-tls/tls.key
 {{- if .Values.tls.client.requireCertificate }}
@@ -222,7 +222,7 @@ resources:
       name: {{ include "dipper.rootSecret" . | quote }}
       key: {{ include "dipper.rootSecretKey" . | quote }}
 {{- end }}
-{{- if .Values.tls.client.enabled }}
+{{- if include "dipper.hasTls" (list . "client") }}
 - {name: ETCDCTL_CACERT, value: /etc/dipper/client-tls/ca.crt}
 {{- if .Values.tls.client.requireCertificate }}
 - {name: ETCDCTL_CERT, value: /etc/dipper/client-tls/tls.crt}
@@ -253,7 +253,7 @@ resources:
       - {key: {{ ternary .Values.join.existingSecretKey "secret" (not (empty .Values.join.existingSecret)) | quote }}, path: secret}
 {{- end }}
 {{- range $port := list "peer" "client" }}
-{{- if (get $.Values.tls $port).enabled }}
+{{- if include "dipper.hasTls" (list $ $port) }}
 - name: {{ $port }}-tls
   secret:
     secretName: {{ include "dipper.tlsSecret" (list $ $port) | quote }}

@@ -1,7 +1,7 @@
 {{- /* A certificate for each port that has TLS but no existingSecret: from cert-manager, or generated once. */}}
 {{- range $port := list "peer" "client" }}
 {{- $tls := get $.Values.tls $port }}
-{{- if and $tls.enabled (not $tls.existingSecret) }}
+{{- if and (include "dipper.hasTls" (list $ $port)) (not $tls.existingSecret) }}
 {{- $secret := include "dipper.tlsSecret" (list $ $port) }}
 {{- $names := include "dipper.dnsNames" (list $ $port) | fromJsonArray }}
 {{- /* With client certificates the common name is a user, so it must not be one that exists, such as root. */}}
