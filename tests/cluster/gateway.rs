@@ -563,6 +563,59 @@ fn gateway_enforces_cors_and_host_whitelist() {
 }
 
 #[test]
+fn web_page_cannot_write_by_default() {
+    let requests = [
+        // The host, the origin, and the status by default.
+        ("127.0.0.1:2379", "https://site.example", 403),
+        ("localhost:2379", "http://localhost:8080", 403),
+        ("localhost:2379", "null", 403),
+        // DNS rebinding.
+        ("site.example:2379", "http://site.example:2379", 421),
+        (
+            "site.example",
+            "http://site.example\r\nSec-Fetch-Site: same-origin",
+            421,
+        ),
+        // WebSocket libraries name their target.
+        ("127.0.0.1:2379", "http://127.0.0.1:2379", 200),
+        ("localhost:2379", "http://localhost:2379", 200),
+        // Proxies with TLS that keep or rewrite the host.
+        (
+            "proxy.example",
+            "https://proxy.example\r\nSec-Fetch-Site: same-origin",
+            200,
+        ),
+        ("upstream", "https://proxy.example\r\nSec-Fetch-Site: same-origin", 200),
+    ];
+    for flags in [&[][..], &["--cors=*"]] {
+        let cluster = Server::Dipper.start(flags);
+        let url = cluster.client_url(0);
+        for (host, origin, status) in requests {
+            let status = if flags.is_empty() { status } else { 200 };
+            let headers = format!("Host: {host}\r\nContent-Type: text/plain\r\nOrigin: {origin}\r\n");
+            let put = ask(url, "POST", "/v3/kv/put", &headers, r#"{"key":"YQ=="}"#, 1);
+            assert_eq!(put.status, status, "{flags:?} {headers}");
+            assert_eq!(ask(url, "GET", "/version", &headers, "", 1).status, status, "{headers}");
+            // A request without an origin may use any name.
+            let delete = ask(
+                url,
+                "POST",
+                "/v3/kv/deleterange",
+                "Host: any\r\n",
+                r#"{"key":"YQ=="}"#,
+                1,
+            );
+            assert_eq!(delete.status, 200);
+            assert_eq!(json(&delete)[0]["deleted"] == "1", status == 200, "{flags:?} {headers}");
+        }
+        for (origin, status) in [("https://site.example", Some(403)), (url, None)] {
+            let socket = WebSocketClient::open(url, "watch", |asked| asked.with_header("Origin", origin));
+            assert_eq!(socket.err(), status.filter(|_| flags.is_empty()), "{flags:?} {origin}");
+        }
+    }
+}
+
+#[test]
 fn denied_web_page_can_neither_write_nor_read() {
     let cluster = Server::Dipper.start(&["--cors=http://a.example:80", "--host-whitelist=good.example,127.0.0.1"]);
     let url = cluster.client_url(0);

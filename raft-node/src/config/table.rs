@@ -158,7 +158,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "listen-metrics-urls" "" "Additional URLs to serve /metrics and /health on; see docs/reference/metrics.md";
     Read "enable-grpc-gateway" "true" "Also serve the API as JSON over HTTP, under /v3/; see docs/start/compatibility.md#json-over-http";
     Read "console" "true" "Serve the web console at /console/; see docs/operate/monitor.md#web-console";
-    Read "cors" "*" "Origins allowed to make cross-origin HTTP requests: http://host:port,... or '*'; see docs/operate/secure.md#browsers";
+    Read "cors" "" "Origins of the web pages that may send HTTP requests: http://host:port,... or '*'; see docs/operate/secure.md#browsers";
     Read "host-whitelist" "*" "Host names accepted in HTTP requests without TLS, or '*'";
     Read "socket-reuse-port" "false" "Let other processes listen on the same ports";
     Read "initial-advertise-peer-urls" "http://localhost:2380" "Peer URLs to advertise to the other members";

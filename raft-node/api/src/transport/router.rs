@@ -142,6 +142,12 @@ impl<M: Member> RequestRouter<M> {
         if let Some(refusal) = self.web.reject_cross_origin(&request) {
             return refusal;
         }
+        if self.is_plain
+            && self.web.may_be_rebound(&request)
+            && let Some(refusal) = console::reject_unknown_host(&self.context, &request, &self.web)
+        {
+            return refusal;
+        }
         if request.uri().path() == doctor::MEMBERS_PAGE && request.method() == http::Method::GET {
             return overview::members_page(&self.context, request.into_parts().0.headers).await;
         }

@@ -163,7 +163,8 @@ pub(crate) async fn reply<M: Member>(
     reply
 }
 
-fn reject_unknown_host<M: Member, B>(
+/// Rejects a request for a host name under which the cluster is not known.
+pub(crate) fn reject_unknown_host<M: Member, B>(
     context: &Context<M>,
     request: &http::Request<B>,
     web: &Web,

@@ -1,5 +1,9 @@
-//! Origin and host checks for the JSON gateway and the other HTTP routes on the client port, following etcd's rules for
-//! `--cors` and `--host-whitelist`. They do not apply to gRPC, which the router keeps browsers from using.
+//! Origin and host checks for the JSON gateway and the other HTTP routes on the client port: `--cors` and
+//! `--host-whitelist`. They do not apply to gRPC, which the router keeps browsers from using.
+//!
+//! Keys are reachable only by POST or WebSocket, for which a browser always names the page in `Origin`. A page of another
+//! site must be in `--cors`. A page that claims the member's own origin may have got it by DNS rebinding, so without TLS
+//! its host must be known.
 
 use std::net::IpAddr;
 
@@ -44,7 +48,7 @@ impl Default for Web {
             has_gateway: true,
             has_console: true,
             cluster_token: String::new(),
-            origins: vec![ANY.to_owned()],
+            origins: Vec::new(),
             hosts: vec![ANY.to_owned()],
         }
     }
@@ -85,27 +89,40 @@ impl Web {
             return None;
         }
         let text = format!(
-            "Without TLS the console accepts only IP addresses, localhost, and names in --advertise-client-urls and \
-             --host-whitelist. Host {host:?} is not allowed.\nTo allow it: --host-whitelist='*,{host}'\n"
+            "Without TLS, the console and requests with an Origin may use only IP addresses, localhost, and names in \
+             --advertise-client-urls and --host-whitelist. Host {host:?} is not allowed.\n\
+             To allow it: --host-whitelist='*,{host}'\n"
         );
         Some(reply(StatusCode::MISDIRECTED_REQUEST, text))
     }
 
-    /// Rejects a request that may have an effect and comes from an origin that `--cors` does not allow. A browser sends a
-    /// plain POST or a WebSocket upgrade without a preflight, and at most hides the response from the page.
+    /// Rejects a request from another site's page, unless `--cors` allows it. A browser sends a plain POST or a WebSocket
+    /// upgrade without a preflight, and at most hides the response from the page. If `--cors` lists any origin, requests
+    /// without an effect are served as in etcd.
     pub(crate) fn reject_cross_origin<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
-        let headers = request.headers();
-        let has_effect = !request.method().is_safe() || headers.contains_key(header::UPGRADE);
-        let origin = headers.get(header::ORIGIN).filter(|_| has_effect)?;
-        let site = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
+        let origin = self.unlisted_origin(request)?;
+        let has_effect = !request.method().is_safe() || request.headers().contains_key(header::UPGRADE);
         // Behind a proxy that rewrites the host, only the browser knows that the origin is the same.
-        let is_own = site.is_some_and(|(_, site)| authority(request) == Some(site))
-            || headers.get("sec-fetch-site").is_some_and(|site| site == "same-origin");
-        if is_own || self.allowed_origin(request).is_some() {
+        let is_own = is_addressed_to(request, origin) || is_same_origin(request);
+        if is_own || (!has_effect && !self.origins.is_empty()) {
             return None;
         }
         let text = format!("Requests from origin {origin:?} are not allowed. Add it to --cors.\n");
         Some(reply(StatusCode::FORBIDDEN, text))
+    }
+
+    /// Returns whether a plaintext request may come from a page that has pointed its own name at this member. A page
+    /// that reaches it through a TLS proxy cannot, because the browser has checked the proxy's certificate.
+    pub(crate) fn may_be_rebound<B>(&self, request: &http::Request<B>) -> bool {
+        let is_proxied = |origin: &HeaderValue| origin.as_bytes().starts_with(b"https://") && is_same_origin(request);
+        self.unlisted_origin(request)
+            .is_some_and(|origin| is_addressed_to(request, origin) && !is_proxied(origin))
+    }
+
+    /// Returns the request's origin, if it has one that `--cors` does not list.
+    fn unlisted_origin<'a, B>(&self, request: &'a http::Request<B>) -> Option<&'a HeaderValue> {
+        let origin = request.headers().get(header::ORIGIN)?;
+        self.allowed_origin(request).is_none().then_some(origin)
     }
 
     /// Returns the `Access-Control-Allow-Origin` value for the request, or `None` if its origin is not allowed.
@@ -152,6 +169,18 @@ pub(crate) fn page(status: StatusCode, kind: &'static str, content: impl Into<ax
         .headers_mut()
         .insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
     reply
+}
+
+/// Returns whether the request is addressed to the host and port of `origin`.
+fn is_addressed_to<B>(request: &http::Request<B>, origin: &HeaderValue) -> bool {
+    let site = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
+    site.is_some_and(|(_, site)| authority(request) == Some(site))
+}
+
+/// Returns whether the browser reports that the page and the request's target have the same origin.
+fn is_same_origin<B>(request: &http::Request<B>) -> bool {
+    let site = request.headers().get("sec-fetch-site");
+    site.is_some_and(|site| site == "same-origin")
 }
 
 /// Returns the host and port that the request is addressed to.
@@ -262,7 +291,7 @@ mod tests {
             let refusal = web.reject_cross_origin(&build(upgrade, origin));
             assert_eq!(refusal.is_some(), is_refused, "{upgrade} {origin:?}");
         }
-        assert!(Web::default().reject_cross_origin(&build(true, Some("null"))).is_none());
+        assert!(Web::default().reject_cross_origin(&build(true, Some("null"))).is_some());
     }
 
     #[test]
@@ -281,11 +310,7 @@ mod tests {
             let shared = web.allowed_origin(&request_with(header::ORIGIN, origin));
             assert_eq!(shared.is_some(), is_known, "{origin}");
         }
-        assert_eq!(
-            Web::default()
-                .allowed_origin(&request_with(header::HOST, "any"))
-                .unwrap(),
-            ANY
-        );
+        let request = request_with(header::ORIGIN, "http://a.example");
+        assert_eq!(Web::default().allowed_origin(&request), None);
     }
 }

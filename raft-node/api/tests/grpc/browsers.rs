@@ -59,7 +59,7 @@ async fn web_page_cannot_call_an_rpc() {
         assert_eq!(http2("POST", Some(content_type)).await, (404, false), "{content_type}");
     }
     assert_eq!(http2("POST", None).await, (404, false));
-    // The preflight for gRPC's content type fails, although `--cors` allows every origin.
+    // The preflight for gRPC's content type fails, whatever `--cors` allows.
     assert_eq!(http1("OPTIONS", "text/plain"), (404, false));
     assert_eq!(http2("OPTIONS", None).await, (404, false));
     // After DNS rebinding, a page needs no preflight, but it cannot use HTTP/2.
