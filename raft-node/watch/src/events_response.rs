@@ -148,9 +148,18 @@ pub enum Chunk {
     Shared(Bytes),
 }
 
+/// The number of responses that a chunk may contain. Each chunk starts a new DATA frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Packing {
+    /// One, as in etcd.
+    Single,
+    /// As many as fit, which costs less CPU time per response.
+    Several,
+}
+
 /// Converts queued responses into chunks.
-#[derive(Default)]
 pub struct Chunks {
+    packing: Packing,
     replies: VecDeque<EventsResponse>,
     /// Number of events already written from the response at the front of `replies`. `None` until that response's
     /// prefix and non-event fields have been written.
@@ -159,6 +168,16 @@ pub struct Chunks {
 }
 
 impl Chunks {
+    /// Creates an empty queue.
+    pub fn new(packing: Packing) -> Self {
+        Self {
+            packing,
+            replies: VecDeque::new(),
+            sent: None,
+            copied: BytesMut::new(),
+        }
+    }
+
     /// Appends responses to the queue.
     pub fn extend(&mut self, replies: VecDeque<EventsResponse>) {
         if self.replies.is_empty() {
@@ -168,8 +187,9 @@ impl Chunks {
         }
     }
 
-    /// Returns the next full chunk: either `chunk_bytes` of copied data, or one event of at least that size. Returns
-    /// `None` if the queued responses do not fill a chunk. [`Chunks::rest`] then returns the partial chunk.
+    /// Returns the next full chunk: `chunk_bytes` of copied data, one event of at least that size, or the end of a
+    /// response that shares no chunk. Returns `None` if the queued responses do not fill a chunk. [`Chunks::rest`] then
+    /// returns the partial chunk.
     pub fn next_full(&mut self, chunk_bytes: usize) -> Result<Option<Chunk>, Status> {
         while let Some(reply) = self.replies.front() {
             if self.copied.len() >= chunk_bytes {
@@ -177,7 +197,11 @@ impl Chunks {
             }
             if self.sent.is_none() {
                 if self.copied.capacity() == 0 {
-                    self.copied.reserve(capacity(&self.replies, chunk_bytes));
+                    let count = match self.packing {
+                        Packing::Single => 1,
+                        Packing::Several => self.replies.len(),
+                    };
+                    self.copied.reserve(capacity(self.replies.range(..count), chunk_bytes));
                 }
                 put_own(reply, &mut self.copied)?;
                 self.sent = Some(0);
@@ -187,6 +211,9 @@ impl Chunks {
             let Some(event) = reply.events.get(sent) else {
                 self.replies.pop_front();
                 self.sent = None;
+                if self.packing == Packing::Single && !self.copied.is_empty() {
+                    return Ok(self.rest());
+                }
                 continue;
             };
             let mut shared = None;
@@ -225,7 +252,7 @@ impl Chunks {
 }
 
 /// Returns the exact capacity for the next chunk, so that an unsent chunk holds no more memory than its length.
-fn capacity(replies: &VecDeque<EventsResponse>, chunk_bytes: usize) -> usize {
+fn capacity<'a>(replies: impl Iterator<Item = &'a EventsResponse>, chunk_bytes: usize) -> usize {
     let mut capacity = 0;
     for reply in replies {
         capacity += PREFIX_BYTES + reply.own.encoded_len();
@@ -343,7 +370,7 @@ mod tests {
             expected.put_slice(&reply.message());
         }
         for chunk_bytes in [1, 50, 350, 1000, 1 << 20] {
-            let mut chunks = Chunks::default();
+            let mut chunks = Chunks::new(Packing::Several);
             let mut sent = BytesMut::new();
             let mut shared = 0;
             for reply in replies() {
@@ -365,6 +392,24 @@ mod tests {
                 .flat_map(|sizes| sizes.iter())
                 .filter(|size| **size > chunk_bytes);
             assert!(shared >= large.count(), "chunks of {chunk_bytes}: {shared} shared");
+        }
+    }
+
+    #[test]
+    fn chunk_of_a_single_response_ends_with_it() {
+        for chunk_bytes in [1, 350, 1 << 20] {
+            let mut chunks = Chunks::new(Packing::Single);
+            let replies = SIZES.map(|sizes| EventsResponse::new(own(1), events(sizes)));
+            let sizes = replies.each_ref().map(|reply| PREFIX_BYTES + reply.bytes);
+            chunks.extend(replies.into());
+            for size in sizes {
+                let mut sent = BytesMut::new();
+                while sent.len() < size {
+                    let chunk = chunks.next_full(chunk_bytes).expect("below 4 GB");
+                    put(&mut sent, chunk.expect("the response has not ended"));
+                }
+                assert_eq!(sent.len(), size, "chunks of {chunk_bytes}");
+            }
         }
     }
 

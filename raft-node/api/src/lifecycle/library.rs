@@ -39,6 +39,20 @@ pub(crate) enum Library {
     Unknown,
 }
 
+/// Returns whether the library of a request is known to read several messages from one DATA frame. etcd never sends
+/// that, and Erlang's `eetcd` reads only the first. A proxy may mix libraries on a connection, so each stream decides.
+pub(crate) fn reads_shared_frames(headers: &HeaderMap) -> bool {
+    let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
+    let mut names = agent
+        .unwrap_or_default()
+        .split(' ')
+        .filter_map(|product| product.split_once('/'));
+    names.any(|(name, _)| {
+        matches!(name, "dipper-client" | "grpc-c" | "grpc-go" | "grpc-node-js" | "tonic")
+            || name.starts_with("grpc-java")
+    })
+}
+
 /// A way to refuse a request that was not executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {

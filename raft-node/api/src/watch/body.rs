@@ -2,15 +2,15 @@
 //! passes shared events to HTTP/2 by reference, so 10,000 stalled clients share one copy of each event.
 //!
 //! The server polls for a chunk only after flow control has admitted the previous chunk. A stalled client therefore
-//! costs 2 small chunks plus the events in its outbox. Small messages are copied into one chunk, because sending a
-//! separate frame costs more than the copy.
+//! costs 2 small chunks plus the events in its outbox. Small messages are copied into one chunk if the client's library
+//! can read that, because sending a separate frame costs more than the copy.
 
 use crate::rpc::{
     lazy_stream::{LazyStream, Source},
     response_body::trailers,
 };
 use bytes::Bytes;
-use dipper_watch::{Chunk, Chunks, Encodings, EventsResponse};
+use dipper_watch::{Chunk, Chunks, Encodings, EventsResponse, Packing};
 use host::memory::MemoryBudget;
 use http_body::Frame;
 use std::{
@@ -35,10 +35,10 @@ pub struct WatchBody<S: Source<Item = VecDeque<EventsResponse>>> {
 
 impl<S: Source<Item = VecDeque<EventsResponse>>> WatchBody<S> {
     /// Creates a body that sends the responses of `source`.
-    pub fn new(source: S, encodings: Arc<Encodings>, memory: MemoryBudget) -> Self {
+    pub fn new(source: S, packing: Packing, encodings: Arc<Encodings>, memory: MemoryBudget) -> Self {
         Self {
             source: LazyStream::new(source),
-            chunks: Chunks::default(),
+            chunks: Chunks::new(packing),
             encodings,
             memory,
             status: None,

@@ -23,6 +23,7 @@ use super::{
 };
 use crate::{
     connections::{Charge, Use},
+    lifecycle::library::reads_shared_frames,
     limits::{LOGIN_SLOTS, LOGIN_SPACING, WATCH_ID_BYTES},
     member::Member,
     rpc::{
@@ -39,7 +40,7 @@ use crate::{
     },
     tracing::{self, Trace},
 };
-use dipper_watch::{Cursor, EventsResponse, Outbox, Stream, requested_range, watch_bytes};
+use dipper_watch::{Cursor, EventsResponse, Outbox, Packing, Stream, requested_range, watch_bytes};
 use host::audit::Fields;
 use kv::Compacted;
 use proto::{
@@ -72,10 +73,15 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     let trace = call.caller.trace.clone();
     let encodings = Arc::clone(member.watchers().encodings());
     let memory = member.limits().memory;
+    let packing = if reads_shared_frames(head.metadata.as_ref()) {
+        Packing::Several
+    } else {
+        Packing::Single
+    };
     let tracker = call.into_stream().await?;
     let session = Session::new(head.context, (tracker, trace), requests, (shutdown, auth));
     Ok(ResponseBody::Other(Body::new(WatchBody::new(
-        session, encodings, memory,
+        session, packing, encodings, memory,
     ))))
 }
 

@@ -8,7 +8,7 @@ use api::{
 };
 use host::memory::MemoryBudget;
 use prost::Message;
-use proto::etcdserverpb::LeaseKeepAliveRequest;
+use proto::etcdserverpb::{LeaseKeepAliveRequest, kv_client::KvClient};
 use testkit::request;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader},
@@ -38,10 +38,16 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 
 /// Returns the frame that begins a call of `method`.
 fn begin(stream: u32, method: &str) -> Vec<u8> {
-    // `:method POST` and `:scheme http`, then the values for entries 4 and 31 of HPACK's static table.
+    begin_as("", stream, method)
+}
+
+/// Like [`begin`], with `agent` as the user agent.
+fn begin_as(agent: &str, stream: u32, method: &str) -> Vec<u8> {
+    // `:method POST` and `:scheme http`, then the values for entries 4, 31 and 58 of HPACK's static table.
     let path = format!("/etcdserverpb.{method}");
     let start = [0x83, 0x86, 4, path.len() as u8];
-    let block = [&start, path.as_bytes(), &[15, 16, 16], b"application/grpc"].concat();
+    let agent = [&[15, 43, agent.len() as u8], agent.as_bytes()].concat();
+    let block = [&start, path.as_bytes(), &[15, 16, 16], b"application/grpc", &agent].concat();
     frame(HEADERS, END_HEADERS, stream, &block)
 }
 
@@ -163,6 +169,36 @@ async fn burst_of_new_watch_streams_keeps_its_connection() {
         .send(&stream_ids(STREAMS).flat_map(open).collect::<Vec<_>>())
         .await;
     client.receive_messages(STREAMS).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_responses_share_a_frame_only_for_known_libraries() {
+    let served = Served::start();
+    let mut kv = KvClient::new(served.channel.clone());
+    // A proxy sends the streams of all libraries on one connection.
+    let mut proxy = Client::connect(&served).await;
+    let agents = [
+        ("grpc-go/1.82.1", true),
+        ("", false),
+        ("dipper-client/0.6.0", true),
+        ("grpc-erlang/0.1.0", false),
+    ];
+    for (stream, (agent, shares)) in stream_ids(agents.len()).zip(agents) {
+        let key = stream.to_string();
+        proxy.send(&begin_as(agent, stream, "Watch/Watch")).await;
+        for _ in 0..2 {
+            proxy
+                .send(&message(stream, &request::create_watch(request::watch(&key))))
+                .await;
+            proxy.receive_messages(1).await;
+        }
+        kv.put(request::put(&key, "")).await.unwrap();
+        let frame = proxy.receive(DATA).await;
+        assert_eq!(frame.len() > 5 + usize::from(frame[4]), shares, "{agent}");
+        if !shares {
+            proxy.receive_messages(1).await;
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
