@@ -3,7 +3,7 @@
 
 use std::{io::Read, ops::Range};
 
-use flate2::read::GzDecoder;
+use flate2::read::MultiGzDecoder;
 use tonic::Status;
 
 use super::grpc_go_errors::larger_than_max;
@@ -98,10 +98,10 @@ impl Framing {
     }
 }
 
-/// Decompresses a message, and stops as soon as it exceeds `bytes_max`.
+/// Decompresses a message, which may have several gzip members, and stops as soon as it exceeds `bytes_max`.
 pub fn inflate(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Status> {
     let mut message = Vec::new();
-    let read = GzDecoder::new(compressed)
+    let read = MultiGzDecoder::new(compressed)
         .take(bytes_max as u64 + 1)
         .read_to_end(&mut message);
     read.map_err(|error| Status::internal(format!("grpc: failed to decompress the received message: {error}")))?;
@@ -253,6 +253,17 @@ mod tests {
                 ["ab", "", "c"]
             );
         }
+    }
+
+    #[test]
+    fn all_gzip_members_are_inflated_within_one_limit() {
+        let mut compressed = Vec::new();
+        for member in [b"ab", b"cd"] {
+            let mut encoder = flate2::read::GzEncoder::new(&member[..], flate2::Compression::fast());
+            encoder.read_to_end(&mut compressed).unwrap();
+        }
+        assert_eq!(inflate(&compressed, 4).unwrap(), b"abcd");
+        assert!(inflate(&compressed, 3).is_err());
     }
 
     #[test]
