@@ -61,6 +61,20 @@ pub struct RangeTail<E: Engine> {
     _history_pin: Option<Arc<()>>,
 }
 
+impl<E: Engine> Clone for RangeTail<E> {
+    #[allow(clippy::used_underscore_binding, reason = "the copy needs the same guards")]
+    fn clone(&self) -> Self {
+        Self {
+            view: self.view.clone(),
+            request: self.request.clone(),
+            from: self.from.clone(),
+            _in_flight: Arc::clone(&self._in_flight),
+            _history_pin: self._history_pin.clone(),
+            ..*self
+        }
+    }
+}
+
 struct LastPiece {
     bytes: Bytes,
     _in_flight: Arc<()>,

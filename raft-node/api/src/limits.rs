@@ -165,6 +165,9 @@ pub const PROGRESS_BYTES_MIN: usize = 16 << 10;
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of times that a connection which holds memory is checked per [`STALL_TIMEOUT`].
 pub const STALL_CHECKS: u32 = 4;
+/// Maximum time that a complete gRPC request waits for the end of its stream, which some clients never send. Most send it
+/// right behind the message, and an earlier response would reset their stream.
+pub const END_OF_STREAM_TIMEOUT: Duration = Duration::from_millis(20);
 /// Maximum time for reading the rest of a rejected request before the response is sent.
 pub const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum sorted, historical and transactional ranges without a small limit that run concurrently. One user gets 4, and

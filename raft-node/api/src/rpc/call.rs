@@ -189,7 +189,7 @@ impl<M: Member> Context<M> {
         Caller {
             deadline: self.deadline(client_timeout(metadata).map(|timeout| timeout + extension)),
             requires_leader: requires_leader(metadata),
-            fails_over: is_dipper_client(metadata) || self.via == Via::Console,
+            fails_over: is_dipper_client(metadata.as_ref()) || self.via == Via::Console,
             accepts_status_token: rpc == Rpc::Authenticate && metadata.contains_key(proto::STATUS_LOGIN_KEY),
             principal: Principal::default(),
             trace,

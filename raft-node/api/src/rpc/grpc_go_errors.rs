@@ -12,6 +12,11 @@ pub fn larger_than_max(found: impl Display, limit: impl Display) -> Status {
     Status::resource_exhausted(format!("grpc: received message larger than max ({found} vs. {limit})"))
 }
 
+/// Returns gRPC-Go's status for a request whose deadline has passed.
+pub fn deadline_exceeded() -> Status {
+    Status::deadline_exceeded("context deadline exceeded")
+}
+
 /// Formats an error as gRPC-Go does, for etcd responses that embed an error as text.
 pub fn grpc_go_text(error: &Error) -> String {
     format!("rpc error: code = {:?} desc = {}", error.code(), error.text())
@@ -26,7 +31,8 @@ pub fn is_grpc(headers: &http::HeaderMap) -> bool {
 /// Handles a path that matches no service or HTTP route.
 pub async fn unknown_path(request: axum::extract::Request) -> Response {
     if !is_grpc(request.headers()) {
-        return (http::StatusCode::NOT_FOUND, "404 page not found\n").into_response();
+        let headers = [(http::header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
+        return (http::StatusCode::NOT_FOUND, headers, "404 page not found\n").into_response();
     }
     let path = request.uri().path().trim_start_matches('/');
     let (service, method) = path.rsplit_once('/').unwrap_or((path, ""));

@@ -34,8 +34,8 @@ use super::{
 use crate::{
     client_limits::Limit,
     limits::{
-        DISCARD_TIMEOUT, GATEWAY_INLINE_BYTES, PARTIAL_REQUEST_BYTES_MAX, PROGRESS_BYTES_MIN, SMALL_REQUEST_BYTES_MAX,
-        STALL_CHECKS, STALL_TIMEOUT,
+        DISCARD_TIMEOUT, END_OF_STREAM_TIMEOUT, GATEWAY_INLINE_BYTES, PARTIAL_REQUEST_BYTES_MAX, PROGRESS_BYTES_MIN,
+        SMALL_REQUEST_BYTES_MAX, STALL_CHECKS, STALL_TIMEOUT,
     },
     member::Member,
     transport::incoming::Incoming,
@@ -58,6 +58,18 @@ impl RequestBody {
             Self::Json(body) => ready!(Pin::new(body).poll_frame(cx)).transpose(),
         };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.into_data().unwrap_or_default())))
+    }
+
+    /// Drops chunks until the end of the request.
+    pub fn poll_end(&mut self, cx: &mut task::Context<'_>) -> Poll<Result<(), Status>> {
+        while ready!(self.poll_data(cx))?.is_some() {}
+        Poll::Ready(Ok(()))
+    }
+
+    /// Drops what follows the only message of a request, and waits briefly for its end.
+    pub async fn skip_rest(&mut self) -> Result<(), Status> {
+        let ended = timeout(END_OF_STREAM_TIMEOUT, poll_fn(|cx| self.poll_end(cx))).await;
+        ended.unwrap_or(Ok(()))
     }
 }
 
@@ -156,9 +168,8 @@ impl<M: Member> MessageReader<M> {
             Err(failure) => return Err(failure),
         };
         self.input.unread = Bytes::new();
-        while !is_json && self.next_chunk(&mut progress).await?.is_some() {
-            // Ignored bytes are no reason to keep the memory.
-            progress.bytes = 0;
+        if !is_json {
+            self.input.body.skip_rest().await?;
         }
         self.prepare(message).await
     }

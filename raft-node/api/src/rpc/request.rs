@@ -11,12 +11,7 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use prost::Message;
-use tonic::{
-    Code, Status,
-    body::Body as AnyBody,
-    codegen::http::{self, HeaderValue},
-    metadata::{MetadataMap, MetadataValue},
-};
+use tonic::{Code, Status, body::Body as AnyBody, codegen::http, metadata::MetadataMap};
 
 use super::{
     call::{Call, Context, Envelope, status_of},
@@ -230,38 +225,28 @@ impl<M: Member> Request<M> {
         Ok((head, Messages(messages.fuse().boxed(), PhantomData)))
     }
 
-    /// Drops what follows the message, and returns whether the body has ended.
+    /// Drops what follows the message. Returns `false` if that would have to wait, but may not.
     async fn has_ended(&mut self, may_wait: bool) -> Result<bool, Status> {
-        poll_fn(|cx| {
-            loop {
-                match self.body.poll_data(cx)? {
-                    Poll::Ready(Some(_)) => {}
-                    Poll::Ready(None) => return Poll::Ready(Ok(true)),
-                    Poll::Pending if may_wait => return Poll::Pending,
-                    Poll::Pending => return Poll::Ready(Ok(false)),
-                }
-            }
-        })
-        .await
+        match poll_fn(|cx| Poll::Ready(self.body.poll_end(cx))).await {
+            Poll::Ready(ended) => ended.map(|()| true),
+            Poll::Pending if may_wait => Box::pin(self.body.skip_rest()).await.map(|()| true),
+            Poll::Pending => Ok(false),
+        }
     }
 
-    /// Returns a scanner for the body. The supported encodings and the error message match tonic's.
+    /// Returns a scanner for the body. The supported encodings and the error message match gRPC-Go's.
     fn framing(&self) -> Result<Framing, Status> {
         if let RequestBody::Json(_) = self.body {
             return Ok(Framing::json());
         }
         let encoding = self.head.metadata.as_ref().get(&metadata_keys::ENCODING);
-        let encoding = match encoding.map(HeaderValue::as_bytes) {
-            None | Some(b"identity") => return Ok(Framing::grpc(false)),
-            Some(b"gzip") => return Ok(Framing::grpc(true)),
-            Some(other) => String::from_utf8_lossy(other),
-        };
-        let mut status =
-            Status::unimplemented(format!("Content is compressed with `{encoding}` which isn't supported"));
-        status
-            .metadata_mut()
-            .insert("grpc-accept-encoding", MetadataValue::from_static("gzip,identity"));
-        Err(status)
+        match encoding {
+            Some(name) if name == "gzip" => Ok(Framing::grpc(true)),
+            Some(name) if name != "identity" => Err(Status::unimplemented(format!(
+                "grpc: Decompressor is not installed for grpc-encoding {name:?}"
+            ))),
+            _ => Ok(Framing::grpc(false)),
+        }
     }
 }
 

@@ -34,6 +34,9 @@ use tonic::{
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const OK: HeaderValue = HeaderValue::from_static("0");
 
+/// Size of the largest DATA frame that every client accepts. etcd sends a message up to this size in one frame.
+const FRAME_BYTES: usize = 16 << 10;
+
 /// An HTTP response on the client port.
 pub(crate) type HttpResponse = http::Response<ResponseBody>;
 
@@ -86,13 +89,15 @@ impl Body for ResponseBody {
 }
 
 /// Pieces that are encoded lazily, as flow control allows.
-type LazyPieces = Pin<Box<dyn Stream<Item = Result<Vec<Bytes>, Status>> + Send>>;
+pub(crate) type LazyPieces = Pin<Box<dyn Stream<Item = Result<Vec<Bytes>, Status>> + Send>>;
 
 /// A body consisting of one message, sent in pieces, followed by the trailers.
 pub(crate) struct Pieces {
     first: Option<Bytes>,
     others: vec::IntoIter<Bytes>,
     later: Option<LazyPieces>,
+    /// Produces `later` a second time, for [`Self::fork`].
+    later_again: Option<Box<dyn FnOnce() -> LazyPieces + Send>>,
     /// Total size of the message, including its prefix.
     bytes: usize,
     has_ended: bool,
@@ -106,6 +111,7 @@ impl Pieces {
             first: Some(message),
             others: vec::IntoIter::default(),
             later: None,
+            later_again: None,
             has_ended: false,
         }
     }
@@ -131,11 +137,35 @@ impl Pieces {
     ) -> Result<Self, Status> {
         let more = others.iter().map(Bytes::len).sum::<usize>() + later_bytes;
         let first = prefixed(part, more)?;
+        if later.is_none() && first.len() + more <= FRAME_BYTES {
+            let mut whole = BytesMut::with_capacity(first.len() + more);
+            whole.extend([first].into_iter().chain(others));
+            return Ok(Self::whole(whole.freeze()));
+        }
         Ok(Self {
             bytes: first.len() + more,
             first: Some(first),
             others: others.into_iter(),
             later,
+            later_again: None,
+            has_ended: false,
+        })
+    }
+
+    /// Lets [`Self::fork`] produce the lazy pieces a second time.
+    pub(crate) fn allow_fork(&mut self, later_again: impl FnOnce() -> LazyPieces + Send + 'static) {
+        self.later_again = Some(Box::new(later_again));
+    }
+
+    /// Returns a second body with the rest of the message, if that is allowed and no lazy piece has been polled.
+    pub(crate) fn fork(&mut self) -> Option<Self> {
+        let later = self.later_again.take()?();
+        Some(Self {
+            first: self.first.clone(),
+            others: self.others.clone(),
+            later: Some(later),
+            later_again: None,
+            bytes: self.bytes,
             has_ended: false,
         })
     }
@@ -155,6 +185,7 @@ impl Body for Pieces {
             if let Some(piece) = this.next_encoded() {
                 return Poll::Ready(Some(Ok(Frame::data(piece))));
             }
+            this.later_again = None;
             let Some(later) = &mut this.later else { break };
             match ready!(later.as_mut().poll_next(cx)) {
                 Some(Ok(pieces)) => this.others = pieces.into_iter(),
@@ -166,7 +197,7 @@ impl Body for Pieces {
             return Poll::Ready(None);
         }
         this.has_ended = true;
-        let mut trailers = HeaderMap::with_capacity(1);
+        let mut trailers = HeaderMap::with_capacity(2);
         trailers.insert(GRPC_STATUS, OK);
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }

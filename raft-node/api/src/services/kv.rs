@@ -10,14 +10,14 @@ use crate::{
     member::Member,
     rpc::{
         admission::{Account, Claim, Kind, Priority, attach},
-        audit::Summary,
+        audit::{Summary, Via},
         call::{Call, Context, catch_up, may_be_stale},
         caller::Caller,
         counters::CallTracker,
         lazy_stream::{LazyStream, Source},
         metered_read::{self, Claimed, Effort},
         request::Request,
-        response_body::{Pieces, ResponseBody, prefixed},
+        response_body::{LazyPieces, Pieces, ResponseBody, prefixed},
         response_header::{filled, header},
     },
     tracing,
@@ -68,11 +68,20 @@ pub(crate) async fn handle_range<M: Member>(request: Request<M>) -> Result<Respo
     if range.pieces.is_empty() && range.tail.is_none() {
         return Pieces::built(range.rest, claim).map(ResponseBody::Pieces);
     }
-    let tail = range.tail.zip(account);
-    let tail =
-        tail.map(|(rows, account)| Box::pin(LazyStream::new(Tail::new(head.context.member, account, rows))) as _);
     let pieces = kv_memory::attach_to_last(claim, range.pieces);
-    Pieces::with_others(&range.rest, pieces, tail_bytes, tail).map(ResponseBody::Pieces)
+    let Some((rows, account)) = range.tail.zip(account) else {
+        return Pieces::with_others(&range.rest, pieces, 0, None).map(ResponseBody::Pieces);
+    };
+    // The JSON gateway reads a large response once more, to measure its text.
+    let copy = (head.context.via == Via::Gateway).then(|| rows.clone());
+    let member = head.context.member;
+    let read =
+        move |rows| -> LazyPieces { Box::pin(LazyStream::new(Tail::new(Arc::clone(&member), account.clone(), rows))) };
+    let mut body = Pieces::with_others(&range.rest, pieces, tail_bytes, Some(read(rows)))?;
+    if let Some(copy) = copy {
+        body.allow_fork(move || read(copy));
+    }
+    Ok(ResponseBody::Pieces(body))
 }
 
 /// Handles `RangeStream`.

@@ -36,6 +36,7 @@ use std::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
+    sync::Notify,
     time::{Sleep, sleep, sleep_until},
 };
 
@@ -134,6 +135,8 @@ pub(crate) struct Connection {
     uncounted: usize,
     /// Timer that limits the wait for the client to close its half. Set once the server has closed its write half.
     lingering: Option<Pin<Box<Sleep>>>,
+    /// Notified at each flush, once [`Self::flushed`] has been called.
+    flushed: Option<Arc<Notify>>,
     /// A guard that makes graceful shutdown wait for this connection, even after an upgrade to WebSocket.
     _open: Watcher,
 }
@@ -164,6 +167,7 @@ impl Connection {
             ping_timer: None,
             uncounted: 0,
             lingering: None,
+            flushed: None,
             _open: open,
         })
     }
@@ -189,6 +193,11 @@ impl Connection {
     /// Returns a handle to the socket for the task that drives the connection.
     pub(crate) fn socket(&self) -> Socket {
         self.stream.clone()
+    }
+
+    /// Returns a signal whose waiters are woken at each flush.
+    pub(super) fn flushed(&mut self) -> Arc<Notify> {
+        Arc::clone(self.flushed.get_or_insert_default())
     }
 
     /// Buffers input until `wanted` has arrived or the client has closed its half. Later reads return the buffered
@@ -315,6 +324,9 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Some(flushed) = &self.flushed {
+            flushed.notify_waiters();
+        }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 

@@ -5,7 +5,7 @@ use std::{
     future::{pending, poll_fn},
     pin::Pin,
     task::{Context, Poll, ready},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use bytes::Buf as _;
@@ -15,13 +15,16 @@ use h2::{
 };
 use http_body::Body as _;
 use hyper::service::Service as _;
-use tokio::time::{sleep, timeout};
-use tonic::codegen::http::{Method, Response, header::CONTENT_LENGTH};
+use tokio::time::{sleep, sleep_until, timeout};
+use tonic::codegen::http::{
+    HeaderMap, HeaderValue, Method, Response,
+    header::{CONTENT_LENGTH, DATE},
+};
 
 use super::{
     charged::{Charged, Unsent},
     connection::Connection,
-    fair_scheduler,
+    fair_scheduler, grpc,
     incoming::Arrivals,
     paced::{Pace, Paced},
     router::RequestRouter,
@@ -33,14 +36,15 @@ use crate::{
         HEADER_BLOCK_BYTES_MAX, OPEN_REQUEST_BYTES, RESET_STREAM_KEPT_FOR, RESET_STREAMS_MAX, STREAM_WINDOW_BYTES,
     },
     member::{Limits, Member},
-    rpc::response_body::ResponseBody,
+    rpc::{grpc_go_errors::is_grpc, response_body::ResponseBody},
 };
 
-/// Whether a response carries its body. One after HEAD is a protocol error.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Content {
-    Sent,
-    Omitted,
+/// The kind of a request, as far as it affects the sending of the response.
+enum Kind {
+    Grpc(grpc::Call),
+    /// A request for the headers only. A body would be a protocol error.
+    Head,
+    Http,
 }
 
 /// Serves `connection` until it closes, which it does gracefully once `closing` resolves. Must run in a
@@ -65,13 +69,15 @@ pub(super) async fn serve<M: Member>(
             let Some((request, reply)) = accepted.transpose()? else {
                 return Poll::Ready(Ok::<_, h2::Error>(()));
             };
-            let content = if request.method() == Method::HEAD {
-                Content::Omitted
+            let kind = if is_grpc(request.headers()) {
+                Kind::Grpc(grpc::Call::new(&request))
+            } else if request.method() == Method::HEAD {
+                Kind::Head
             } else {
-                Content::Sent
+                Kind::Http
             };
             let response = router.call(request.map(|body| arrivals.open(body)));
-            fair_scheduler::execute(respond(response, reply, content));
+            fair_scheduler::execute(respond(response, reply, kind));
         }
         arrivals.collect();
         Poll::Pending
@@ -137,12 +143,34 @@ async fn unresponsive(mut pings: PingPong, pace: &Pace, keep_alive: Option<(Dura
     pending::<()>().await;
 }
 
-/// Sends a response. A request that the client resets is dropped.
-async fn respond(response: Charged<ResponseFuture>, mut reply: SendResponse<Unsent>, content: Content) {
-    let sent = match send_head(response, &mut reply, content).await {
-        Ok(Some((body, stream))) => send_body(body, stream).await,
-        Ok(None) => Ok(()),
-        Err(error) => Err(error),
+/// Sends a response. A request is dropped when the client resets it or its deadline passes. It starts only when
+/// `response` is polled.
+async fn respond(response: Charged<ResponseFuture>, mut reply: SendResponse<Unsent>, mut kind: Kind) {
+    let mut deadline = None;
+    if let Kind::Grpc(call) = &mut kind {
+        if let Some(refusal) = call.refusal() {
+            // This fails only if the stream is gone.
+            drop(reply.send_response(refusal, true));
+            return;
+        }
+        deadline = call.deadline;
+    }
+    let send = async {
+        match send_head(response, &mut reply, &kind).await? {
+            Some((body, stream)) => send_body(body, stream, &kind).await,
+            None => Ok(()),
+        }
+    };
+    let expired = async {
+        match deadline {
+            Some(deadline) => sleep_until(deadline).await,
+            None => pending().await,
+        }
+    };
+    let sent = tokio::select! {
+        biased;
+        () = expired => Err(Reason::CANCEL.into()),
+        sent = send => sent,
     };
     if let Err(error) = sent {
         reply.send_reset(error.reason().unwrap_or(Reason::INTERNAL_ERROR));
@@ -153,7 +181,7 @@ async fn respond(response: Charged<ResponseFuture>, mut reply: SendResponse<Unse
 async fn send_head(
     mut response: Charged<ResponseFuture>,
     reply: &mut SendResponse<Unsent>,
-    content: Content,
+    kind: &Kind,
 ) -> Result<Option<(Charged<ResponseBody>, SendStream<Unsent>)>, h2::Error> {
     let response = poll_fn(|cx| match Pin::new(&mut response).poll(cx) {
         Poll::Pending => Poll::Ready(Err(ready!(reply.poll_reset(cx))?.into())),
@@ -164,13 +192,27 @@ async fn send_head(
     if let Some(bytes) = body.size_hint().exact().filter(|_| !is_empty) {
         head.headers.entry(CONTENT_LENGTH).or_insert_with(|| bytes.into());
     }
-    let ends = is_empty || content == Content::Omitted;
+    match kind {
+        Kind::Grpc(call) => call.finish_fields(&mut head.headers),
+        Kind::Head | Kind::Http => add_date(&mut head.headers),
+    }
+    let ends = is_empty || matches!(kind, Kind::Head);
     let stream = reply.send_response(Response::from_parts(head, ()), ends)?;
     Ok((!ends).then_some((body, stream)))
 }
 
+/// Adds the `Date` header, from which the console takes the member's time.
+fn add_date(headers: &mut HeaderMap) {
+    let date = httpdate::fmt_http_date(SystemTime::now());
+    headers.insert(DATE, HeaderValue::try_from(date).expect("a date is ASCII"));
+}
+
 /// Sends `body`, which is polled at most one frame ahead of the client's window.
-async fn send_body(mut body: Charged<ResponseBody>, mut stream: SendStream<Unsent>) -> Result<(), h2::Error> {
+async fn send_body(
+    mut body: Charged<ResponseBody>,
+    mut stream: SendStream<Unsent>,
+    kind: &Kind,
+) -> Result<(), h2::Error> {
     loop {
         let frame = poll_fn(|cx| match stream.poll_reset(cx)? {
             Poll::Ready(reason) => Poll::Ready(Err(h2::Error::from(reason))),
@@ -182,7 +224,11 @@ async fn send_body(mut body: Charged<ResponseBody>, mut stream: SendStream<Unsen
             Some(Ok(data)) => data,
             Some(Err(trailers)) => {
                 stream.reserve_capacity(0);
-                return stream.send_trailers(trailers.into_trailers().unwrap_or_default());
+                let mut trailers = trailers.into_trailers().unwrap_or_default();
+                if let Kind::Grpc(call) = kind {
+                    call.finish_fields(&mut trailers);
+                }
+                return stream.send_trailers(trailers);
             }
             None => return stream.send_data(Unsent::default(), true),
         };

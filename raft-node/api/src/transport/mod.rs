@@ -7,7 +7,9 @@
 //!   connection       one connection: timeouts, byte counters and lingering close
 //!   authority        repairs the invalid `:authority` headers that some etcd clients send
 //!   bdp_ping         makes gRPC-Go choose a flow-control window that suits a busy machine
+//!   http1            HTTP/1's settings, and the sending of responses that choose their own chunks
 //!   http2            HTTP/2's settings and keepalive, and the sending of responses
+//!   grpc             the header checks, the deadline and the response fields that all gRPC calls share
 //!   paced, incoming  bound the memory of the frames that no handler has read yet
 //!   fair_scheduler   keeps one connection's requests from delaying other connections
 //!   router           passes a request to `dispatch` or `web`, by its path
@@ -19,6 +21,8 @@ mod bdp_ping;
 mod charged;
 pub(crate) mod connection;
 mod fair_scheduler;
+mod grpc;
+mod http1;
 mod http2;
 pub(crate) mod incoming;
 mod paced;

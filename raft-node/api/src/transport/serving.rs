@@ -4,14 +4,12 @@ use std::{future::pending, pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use hyper::server::conn::http1;
-use hyper_util::rt::TokioIo;
 use tonic::codegen::StdError;
 
 use super::{
     connection::{Connection, Received},
     fair_scheduler::FairScheduler,
-    http2,
+    http1, http2,
     router::RequestRouter,
 };
 use crate::{
@@ -20,7 +18,6 @@ use crate::{
         Lifecycle,
         steering::{Hold, Steering},
     },
-    limits::HEADER_BLOCK_BYTES_MAX,
     member::Member,
 };
 
@@ -102,7 +99,7 @@ async fn serve_http<M: Member>(mut connection: Connection, router: RequestRouter
             .await
             .map_err(StdError::from)
     } else {
-        Box::pin(serve_http1(connection, router, closing))
+        Box::pin(http1::serve(connection, router, closing))
             .await
             .map_err(StdError::from)
     };
@@ -110,25 +107,6 @@ async fn serve_http<M: Member>(mut connection: Connection, router: RequestRouter
     if let Err(error) = ended {
         record_close(&*error);
     }
-}
-
-async fn serve_http1<M: Member>(
-    connection: Connection,
-    router: RequestRouter<M>,
-    closing: impl Future,
-) -> hyper::Result<()> {
-    let served = http1::Builder::new()
-        // hyper's timeout would also run between requests, so `Connection` has its own.
-        .header_read_timeout(None)
-        .max_buf_size(HEADER_BLOCK_BYTES_MAX)
-        .serve_connection(TokioIo::new(connection), router);
-    let mut served = pin!(served.with_upgrades());
-    tokio::select! {
-        biased;
-        ended = &mut served => return ended,
-        _ = closing => served.as_mut().graceful_shutdown(),
-    }
-    served.await
 }
 
 /// Withholds the handshake until `hold` ends. Returns `false` if the client sends a request without waiting for it.

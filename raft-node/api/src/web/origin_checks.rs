@@ -139,7 +139,7 @@ impl Web {
 
 /// Returns the response to a CORS preflight request.
 pub(crate) fn preflight() -> HttpResponse {
-    reply(StatusCode::OK, String::new())
+    HttpResponse::default()
 }
 
 /// Returns the response to a request at a gRPC path that is not a gRPC request. It has etcd's status, and no CORS headers.
@@ -157,8 +157,12 @@ pub(crate) fn add_cors_headers(reply: &mut HttpResponse, origin: HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
 }
 
+/// Builds an error response with the headers that Go's `http.Error` sets.
 fn reply(status: StatusCode, text: String) -> HttpResponse {
-    page(status, PLAIN, text)
+    let mut reply = page(status, PLAIN, text);
+    let headers = reply.headers_mut();
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    reply
 }
 
 /// Builds a response with content type `kind`.

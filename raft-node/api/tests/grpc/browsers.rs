@@ -71,7 +71,7 @@ async fn web_page_cannot_call_an_rpc() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn response_to_head_over_http2_has_no_body() {
+async fn response_over_http2_has_a_date_and_no_body_after_head() {
     let served = Served::start();
     let stream = tokio::net::TcpStream::connect(served.address).await.unwrap();
     let (mut sender, connection) = h2::client::handshake(stream).await.unwrap();
@@ -80,7 +80,10 @@ async fn response_to_head_over_http2_has_no_body() {
         let request = http::Request::builder().method(method).uri("http://member/v3/kv/range");
         sender = sender.ready().await.unwrap();
         let (response, _) = sender.send_request(request.body(()).unwrap(), true).unwrap();
-        let first = response.await.unwrap().into_body().data().await;
+        let response = response.await.unwrap();
+        // The console corrects the browser's clock by it.
+        assert!(response.headers().contains_key("date"), "{method}");
+        let first = response.into_body().data().await;
         assert_eq!(first.map(Result::unwrap).is_some(), has_body, "{method}");
     }
 }

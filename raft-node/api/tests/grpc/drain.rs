@@ -84,7 +84,7 @@ async fn watch(channel: Channel) -> Streaming<WatchResponse> {
 #[tokio::test(flavor = "multi_thread")]
 async fn during_the_delay_clients_are_warned_and_served() {
     let served = start_with_long_delay(&[], Vec::new());
-    let mut kv = KvClient::new(served.channel.clone());
+    let mut kv = KvClient::new(served.dipper_client_channel());
     let mut health = HealthClient::new(served.channel.clone());
     let mut updates = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
     let mut events = watch(served.channel.clone()).await;
@@ -205,7 +205,7 @@ async fn operators_reach_a_drained_member_and_are_not_counted() {
         .unwrap()
         .unwrap();
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
-    assert!(response.contains("connection: close"), "{response}");
+    assert!(response.contains("Connection: close"), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

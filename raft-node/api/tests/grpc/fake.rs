@@ -503,6 +503,12 @@ impl Served {
         channel_to(self.address)
     }
 
+    /// Returns a channel that names itself as `dipper-client` does, and so gets Dipper's own response fields.
+    pub fn dipper_client_channel(&self) -> Channel {
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.address)).unwrap();
+        endpoint.user_agent("dipper-client/0").unwrap().connect_lazy()
+    }
+
     /// Returns another handle to the same server. Only the original handle can stop the server.
     pub fn share(&self) -> Self {
         Self {

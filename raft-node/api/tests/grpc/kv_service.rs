@@ -414,6 +414,12 @@ async fn grpc_request_headers_are_checked_and_not_leader_error_includes_the_lead
         (status.code(), status.message()),
         (Code::FailedPrecondition, Error::NotLeader.text())
     );
+    // Some libraries accept no field beyond etcd's.
+    assert_eq!(status.metadata().get("dipper-leader"), None);
+    let status = proto::etcdserverpb::maintenance_client::MaintenanceClient::new(served.dipper_client_channel())
+        .move_leader(proto::etcdserverpb::MoveLeaderRequest::default())
+        .await
+        .unwrap_err();
     assert_eq!(status.metadata().get("dipper-leader").unwrap(), "http://leader:1");
 }
 

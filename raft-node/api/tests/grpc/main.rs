@@ -7,6 +7,7 @@ mod auth_service;
 mod base64_lines;
 mod browsers;
 mod cluster_service;
+mod deadlines;
 mod drain;
 mod fake;
 mod frames;

@@ -12,8 +12,10 @@
 //! The same paths are available over WebSocket (see `websocket`). Paths, status codes and field names match etcd's.
 //! Origin and host checks are in `web/origin_checks.rs`.
 //!
-//! `rpc/message_reader.rs` reads the JSON objects of a request, and `translator` converts the response.
+//! `rpc/message_reader.rs` reads the JSON objects of a request, `translator` converts the response, and `text`
+//! cuts it into pieces.
 
+mod text;
 mod translator;
 mod websocket;
 
@@ -25,30 +27,38 @@ use crate::{
     rpc::{
         admission::Account,
         call::Context,
-        lazy_stream::{LazyStream, Source},
-        metadata::token_of,
+        grpc_go_errors::deadline_exceeded,
+        lazy_stream::LazyStream,
+        metadata::{parse_timeout, token_of},
+        metadata_keys,
         request::Request,
         response_body::{HttpResponse, ResponseBody},
         table::Rpc,
     },
     transport::incoming::Incoming,
 };
-use bytes::Bytes;
-use http_body::Body as _;
-use std::{future::poll_fn, pin::Pin};
+use futures_util::stream;
+use text::{Delimiting, Text};
+use tokio::time::{Instant, sleep_until};
 use tonic::{
     Code, Status,
     body::Body,
-    codegen::http::{self, HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header},
+    codegen::http::{self, HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header},
     metadata::MetadataMap,
 };
-pub use translator::{Pause, Translator};
 
 /// Path prefixes of the gateway. `/v3beta/` is for clients written for etcd 3.3.
 const ROOTS: [&str; 2] = ["/v3/", "/v3beta/"];
 
 /// Prefix of HTTP headers that are forwarded to the RPC as metadata.
 const METADATA: &str = "grpc-metadata-";
+
+/// Size up to which a unary response has a `Content-Length` instead of a chunk, as in Go's HTTP server.
+const UNCHUNKED_BYTES_MAX: usize = 2048;
+
+/// Marks a response whose body already contains the framing of HTTP/1.1 chunks, except for the last, empty one.
+#[derive(Clone, Copy)]
+pub(crate) struct Chunked;
 
 /// Returns whether `path` has a gateway prefix, even if it names no RPC.
 pub(crate) fn matches(path: &str) -> bool {
@@ -80,10 +90,24 @@ pub(crate) async fn reply<M: Member>(
     if request.method() != Method::POST {
         return error_response(&Status::unimplemented("Method Not Allowed"));
     }
-    handle_post(context, rpc, request, bytes_max).await
+    // Other versions have no chunks.
+    let delimiting = if request.version() == Version::HTTP_11 {
+        Delimiting::Chunks
+    } else {
+        Delimiting::Plain
+    };
+    let (parts, body) = request.into_parts();
+    call_rpc(
+        context,
+        rpc,
+        metadata(&parts.headers),
+        (Body::new(body), bytes_max),
+        delimiting,
+    )
+    .await
 }
 
-/// Handles a POST request for `rpc`, regardless of its path.
+/// Handles a POST request of the console for `rpc`. A browser ignores the boundaries of chunks.
 pub(crate) async fn handle_post<M: Member>(
     context: Context<M>,
     rpc: Rpc,
@@ -91,7 +115,14 @@ pub(crate) async fn handle_post<M: Member>(
     bytes_max: usize,
 ) -> HttpResponse {
     let (parts, body) = request.into_parts();
-    call_rpc(context, rpc, metadata(&parts.headers), Body::new(body), bytes_max).await
+    call_rpc(
+        context,
+        rpc,
+        metadata(&parts.headers),
+        (Body::new(body), bytes_max),
+        Delimiting::Plain,
+    )
+    .await
 }
 
 /// Calls `rpc` with the JSON objects in `body` and returns the JSON response.
@@ -99,20 +130,53 @@ async fn call_rpc<M: Member>(
     context: Context<M>,
     rpc: Rpc,
     metadata: MetadataMap,
-    body: Body,
-    bytes_max: usize,
+    (body, bytes_max): (Body, usize),
+    delimiting: Delimiting,
 ) -> HttpResponse {
+    let deadline = match deadline(&metadata) {
+        Ok(deadline) => deadline,
+        Err(status) => return error_response(&status),
+    };
     let account = account(&context, &metadata);
-    let request = |context| Request::json(rpc, context, metadata, body, bytes_max);
-    // The handler is infallible: it reports errors in the gRPC status.
-    let Ok(reply) = dispatch(rpc, context, request).await;
-    match to_json_response(rpc, account, reply).await {
-        Ok(reply) => reply,
+    let start = async {
+        let request = |context| Request::json(rpc, context, metadata, body, bytes_max);
+        // The handler is infallible: it reports errors in the gRPC status.
+        let Ok(reply) = dispatch(rpc, context, request).await;
+        let mut text = Text::new(rpc, translatable_body(rpc, reply)?, account, delimiting, deadline);
+        text.start().await?;
+        Ok(text)
+    };
+    match before(deadline, start).await {
+        Ok(text) => text_response(text, delimiting),
         Err(status) if rpc.has_response_stream() => {
-            let body = axum::body::Body::from(error_line(&status));
+            // As in etcd, the line is a chunk.
+            let line = stream::iter([Ok::<_, Status>(error_line(&status))]);
+            let body = axum::body::Body::from_stream(line);
             json_reply(http_status(status.code()), Body::new(body))
         }
         Err(status) => error_response(&status),
+    }
+}
+
+/// Returns the deadline that the `grpc-timeout` header sets, if there is one.
+fn deadline(metadata: &MetadataMap) -> Result<Option<Instant>, Status> {
+    let Some(text) = metadata.as_ref().get(&metadata_keys::TIMEOUT) else {
+        return Ok(None);
+    };
+    let invalid = || Status::invalid_argument(format!("invalid grpc-timeout: {text:?}"));
+    Ok(Instant::now().checked_add(parse_timeout(text).ok_or_else(invalid)?))
+}
+
+/// Runs `work` until `deadline`, and does not start it after that.
+async fn before<T>(deadline: Option<Instant>, work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    match deadline {
+        None => work.await,
+        Some(deadline) if deadline <= Instant::now() => Err(deadline_exceeded()),
+        Some(deadline) => tokio::select! {
+            biased;
+            () = sleep_until(deadline) => Err(deadline_exceeded()),
+            result = work => result,
+        },
     }
 }
 
@@ -140,8 +204,8 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
     MetadataMap::from_headers(forwarded)
 }
 
-/// Converts a gRPC response to a gateway response.
-async fn to_json_response(rpc: Rpc, account: Account, reply: HttpResponse) -> Result<HttpResponse, Status> {
+/// Returns the body of a gRPC response, unless the RPC has failed or the body is too large.
+fn translatable_body(rpc: Rpc, reply: HttpResponse) -> Result<ResponseBody, Status> {
     let (parts, body) = reply.into_parts();
     if let Some(status) = Status::from_header_map(&parts.headers).filter(|status| status.code() != Code::Ok) {
         return Err(status);
@@ -150,21 +214,21 @@ async fn to_json_response(rpc: Rpc, account: Account, reply: HttpResponse) -> Re
         Limit::RESPONSE_SIZE.record();
         return Err(too_large(rpc));
     }
-    let mut text = Text {
-        body,
-        translator: Translator::new(rpc),
-        account,
-        is_stream: rpc.has_response_stream(),
-        first: None,
-        has_ended: false,
-    };
-    // As in etcd, a stream that fails before its first message gets an HTTP error status.
-    let body = match text.read().await? {
-        None if !text.is_stream => return Err(Status::internal("the RPC ended without a response")),
-        Some(whole) if text.has_ended => axum::body::Body::from(whole),
-        first => axum::body::Body::from_stream(LazyStream::new(Text { first, ..text })),
-    };
-    Ok(json_reply(StatusCode::OK, Body::new(body)))
+    Ok(body)
+}
+
+/// Returns the successful response that sends `text`.
+fn text_response(mut text: Text, delimiting: Delimiting) -> HttpResponse {
+    let is_chunked = delimiting == Delimiting::Chunks;
+    if let Some(whole) = text.take_whole(if is_chunked { UNCHUNKED_BYTES_MAX } else { usize::MAX }) {
+        return json_reply(StatusCode::OK, Body::new(axum::body::Body::from(whole)));
+    }
+    let body = axum::body::Body::from_stream(LazyStream::new(text));
+    let mut reply = json_reply(StatusCode::OK, Body::new(body));
+    if is_chunked {
+        reply.extensions_mut().insert(Chunked);
+    }
+    reply
 }
 
 /// Returns the status for a response that is too large to translate. The RPC has already succeeded.
@@ -176,64 +240,6 @@ fn too_large(rpc: Rpc) -> Status {
         "dipper: the response is larger than the JSON gateway's limit of {GATEWAY_RESPONSE_BYTES_MAX} bytes. \
          Use a limit or gRPC"
     ))
-}
-
-/// The JSON text of a response, in pieces. A small message is one piece.
-struct Text {
-    body: ResponseBody,
-    translator: Translator,
-    account: Account,
-    is_stream: bool,
-    /// The first piece, which was read ahead to determine the HTTP status.
-    first: Option<Bytes>,
-    has_ended: bool,
-}
-
-impl Source for Text {
-    type Item = Bytes;
-
-    async fn next(&mut self) -> Option<Result<Bytes, Status>> {
-        if let Some(first) = self.first.take() {
-            return Some(Ok(first));
-        }
-        if self.translator.is_inside_message() {
-            // Let the thread's other connections run between the pieces of a large message.
-            tokio::task::yield_now().await;
-        }
-        match self.read().await {
-            Err(status) if !self.translator.is_inside_message() => {
-                self.has_ended = true;
-                Some(Ok(error_line(&status).into()))
-            }
-            read => read.transpose(),
-        }
-    }
-}
-
-impl Text {
-    /// Returns the next piece, or `None` at the end of the response.
-    async fn read(&mut self) -> Result<Option<Bytes>, Status> {
-        let mut json = Vec::new();
-        while !self.has_ended {
-            let pause = self.translator.translate(&mut json)?;
-            if pause != Pause::Input {
-                self.has_ended = pause == Pause::MessageEnd && !self.is_stream;
-                return Ok(Some(self.account.hold(json.into())));
-            }
-            let frame = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx))
-                .await
-                .transpose()?;
-            match frame.map(http_body::Frame::into_data) {
-                Some(Ok(chunk)) => self.translator.push(chunk),
-                Some(Err(frame)) => match frame.trailers_ref().and_then(Status::from_header_map) {
-                    Some(status) if status.code() != Code::Ok => return Err(status),
-                    _ => self.has_ended = true,
-                },
-                None => self.has_ended = true,
-            }
-        }
-        Ok(None)
-    }
 }
 
 fn json_reply(status: StatusCode, body: Body) -> HttpResponse {
@@ -251,7 +257,14 @@ fn json_reply(status: StatusCode, body: Body) -> HttpResponse {
 
 pub(crate) fn error_response(status: &Status) -> HttpResponse {
     let body = axum::body::Body::from(error_json(status));
-    json_reply(http_status(status.code()), Body::new(body))
+    let mut reply = json_reply(http_status(status.code()), Body::new(body));
+    // HTTP requires this header with status 401. As in etcd, it repeats the message.
+    if status.code() == Code::Unauthenticated
+        && let Ok(message) = HeaderValue::from_str(status.message())
+    {
+        reply.headers_mut().insert(header::WWW_AUTHENTICATE, message);
+    }
+    reply
 }
 
 fn error_line(status: &Status) -> String {

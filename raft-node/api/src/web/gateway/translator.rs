@@ -20,6 +20,7 @@ use crate::{
 const FIELD_HEAD_BYTES: usize = 15;
 
 /// The state of converting the response body of one RPC.
+#[derive(Clone)]
 pub struct Translator {
     output: MessageDescriptor,
     /// The text before and after each message.
@@ -67,6 +68,12 @@ impl Translator {
     /// Returns whether a message has been converted in part.
     pub fn is_inside_message(&self) -> bool {
         !self.open.is_empty()
+    }
+
+    /// Returns the protobuf size of the next message, if its prefix has arrived. No message may be converted in part.
+    pub fn announced_bytes(&self) -> Option<usize> {
+        let mut length = self.unread.get(1..PREFIX_BYTES)?;
+        Some(length.get_u32() as usize)
     }
 
     /// Appends text to `json` until there is a reason to pause.
@@ -138,11 +145,7 @@ impl Translator {
     }
 
     fn begin_message(&mut self, json: &mut Vec<u8>) -> Result<bool, Box<dyn Error>> {
-        let Some(length) = self
-            .unread
-            .get(1..PREFIX_BYTES)
-            .map(|mut length| length.get_u32() as usize)
-        else {
+        let Some(length) = self.announced_bytes() else {
             return Ok(false);
         };
         let is_small = length <= GATEWAY_INLINE_BYTES;
@@ -170,6 +173,7 @@ impl Translator {
 }
 
 /// A large message whose conversion has begun.
+#[derive(Clone)]
 struct Object {
     descriptor: MessageDescriptor,
     /// The bytes after the current field.

@@ -4,7 +4,7 @@
 //! Browser scripts cannot set WebSocket headers, so the auth token is passed either as the subprotocol after `Bearer`
 //! or in the `token` cookie.
 
-use super::{account, call_rpc, error_response, metadata};
+use super::{Delimiting, account, call_rpc, error_response, metadata};
 use crate::{
     limits::{GATEWAY_INLINE_BYTES, LINGER_TIMEOUT, SMALL_REQUEST_BYTES_MAX, WEBSOCKET_BUFFER_BYTES},
     member::Member,
@@ -101,7 +101,7 @@ pub fn open<M: Member>(
         shutdown: StreamShutdown::new(&context, rpc, false),
         text_bytes_max: TEXT_FACTOR * bytes_max,
         objects,
-        lines: Lines::new(async move { call_rpc(context, rpc, metadata, body, bytes_max).await }),
+        lines: Lines::new(async move { call_rpc(context, rpc, metadata, (body, bytes_max), Delimiting::Plain).await }),
     };
     tokio::spawn(session.serve(hyper::upgrade::on(&mut request), memory, claim));
     reply
