@@ -8,6 +8,8 @@ mod backoff;
 #[cfg(any(feature = "server", feature = "client"))]
 pub mod codec;
 mod command;
+#[cfg(any(feature = "server", feature = "client"))]
+pub mod cutoff;
 pub mod duration;
 pub mod error;
 mod lineage;

@@ -7,6 +7,7 @@ use std::{
     net::SocketAddr,
     os::fd::{AsFd, BorrowedFd},
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
 };
 
@@ -16,6 +17,8 @@ use tokio::{
     net::TcpStream,
 };
 use tokio_rustls::TlsStream;
+
+use crate::cutoff::{Blocking, Cutoff, Direction};
 
 /// A plaintext or TLS connection.
 #[derive(Debug)]
@@ -28,7 +31,10 @@ pub enum Stream {
 
 /// The TCP socket underlying a [`Stream`].
 #[derive(Debug)]
-pub struct Tcp(Registration);
+pub struct Tcp {
+    socket: Registration,
+    cutoff: Option<Arc<Cutoff>>,
+}
 
 #[derive(Debug)]
 enum Registration {
@@ -48,8 +54,12 @@ pub trait Duplex: Read + Write + Send {}
 impl<T: Read + Write + Send> Duplex for T {}
 
 impl Tcp {
+    fn new(socket: Registration) -> Self {
+        Self { socket, cutoff: None }
+    }
+
     fn leave(&mut self) -> io::Result<()> {
-        self.0 = match std::mem::replace(&mut self.0, Registration::Lost) {
+        self.socket = match std::mem::replace(&mut self.socket, Registration::Lost) {
             Registration::Attached(stream) => Registration::Detached(stream.into_std()?),
             other => other,
         };
@@ -57,32 +67,41 @@ impl Tcp {
     }
 
     fn enter(&mut self) -> io::Result<()> {
-        self.0 = match std::mem::replace(&mut self.0, Registration::Lost) {
+        self.socket = match std::mem::replace(&mut self.socket, Registration::Lost) {
             Registration::Detached(stream) => Registration::Attached(TcpStream::from_std(stream)?),
             other => other,
         };
         Ok(())
     }
 
-    fn into_std(mut self) -> io::Result<std::net::TcpStream> {
+    fn into_blocking(mut self) -> io::Result<Blocking> {
         self.leave()?;
-        match self.0 {
-            Registration::Detached(stream) => Ok(stream),
+        let cutoff = self.cutoff;
+        match self.socket {
+            Registration::Detached(socket) => socket.set_nonblocking(false).map(|()| Blocking { socket, cutoff }),
             _ => Err(io::ErrorKind::NotConnected.into()),
         }
     }
 
-    fn attached(&mut self) -> io::Result<Pin<&mut TcpStream>> {
-        match &mut self.0 {
-            Registration::Attached(stream) => Ok(Pin::new(stream)),
-            _ => Err(io::ErrorKind::NotConnected.into()),
+    fn poll<T>(
+        &mut self,
+        direction: Direction,
+        cx: &mut Context<'_>,
+        io: impl FnOnce(Pin<&mut TcpStream>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let Registration::Attached(socket) = &mut self.socket else {
+            return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
+        };
+        match &self.cutoff {
+            Some(cutoff) => cutoff.poll(direction, cx, |cx| io(Pin::new(socket), cx)),
+            None => io(Pin::new(socket), cx),
         }
     }
 }
 
 impl From<TcpStream> for Tcp {
     fn from(stream: TcpStream) -> Self {
-        Self(Registration::Attached(stream))
+        Self::new(Registration::Attached(stream))
     }
 }
 
@@ -94,7 +113,7 @@ impl From<TcpStream> for Stream {
 
 impl From<std::net::TcpStream> for Moving {
     fn from(stream: std::net::TcpStream) -> Self {
-        Self(Stream::Plain(Tcp(Registration::Detached(stream))))
+        Self(Stream::Plain(Tcp::new(Registration::Detached(stream))))
     }
 }
 
@@ -113,7 +132,10 @@ impl Stream {
     /// Returns the TCP stream of a plaintext connection, or `Err(self)` otherwise.
     pub fn into_plain(self) -> Result<TcpStream, Self> {
         match self {
-            Self::Plain(Tcp(Registration::Attached(stream))) => Ok(stream),
+            Self::Plain(Tcp {
+                socket: Registration::Attached(stream),
+                cutoff: None,
+            }) => Ok(stream),
             other => Err(other),
         }
     }
@@ -122,9 +144,8 @@ impl Stream {
     /// it down from another thread.
     pub fn into_blocking(self) -> io::Result<(Box<dyn Duplex>, std::net::TcpStream)> {
         let of = |tcp: Tcp| {
-            let stream = tcp.into_std()?;
-            stream.set_nonblocking(false)?;
-            let handle = stream.try_clone()?;
+            let stream = tcp.into_blocking()?;
+            let handle = stream.socket.try_clone()?;
             io::Result::Ok((stream, handle))
         };
         Ok(match self {
@@ -155,9 +176,14 @@ impl Stream {
         }
     }
 
+    /// Returns the switch that ends this connection. The stream owns it.
+    pub fn cutoff(&mut self) -> &Arc<Cutoff> {
+        self.tcp_mut().cutoff.get_or_insert_default()
+    }
+
     /// Returns the peer's address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
-        match &self.tcp().0 {
+        match &self.tcp().socket {
             Registration::Attached(stream) => stream.peer_addr(),
             Registration::Detached(stream) => stream.peer_addr(),
             Registration::Lost => Err(io::ErrorKind::NotConnected.into()),
@@ -190,7 +216,7 @@ impl Moving {
 /// Gives access to socket options.
 impl AsFd for Stream {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        match &self.tcp().0 {
+        match &self.tcp().socket {
             Registration::Attached(stream) => stream.as_fd(),
             Registration::Detached(stream) => stream.as_fd(),
             Registration::Lost => unreachable!("a stream is dropped when moving it fails"),
@@ -200,13 +226,13 @@ impl AsFd for Stream {
 
 impl AsyncRead for Tcp {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.attached()?.poll_read(cx, buf)
+        self.poll(Direction::Read, cx, |socket, cx| socket.poll_read(cx, buf))
     }
 }
 
 impl AsyncWrite for Tcp {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        self.attached()?.poll_write(cx, buf)
+        self.poll(Direction::Write, cx, |socket, cx| socket.poll_write(cx, buf))
     }
 
     fn poll_write_vectored(
@@ -214,7 +240,7 @@ impl AsyncWrite for Tcp {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.attached()?.poll_write_vectored(cx, bufs)
+        self.poll(Direction::Write, cx, |socket, cx| socket.poll_write_vectored(cx, bufs))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -226,7 +252,7 @@ impl AsyncWrite for Tcp {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.attached()?.poll_shutdown(cx)
+        self.poll(Direction::Write, cx, |socket, cx| socket.poll_shutdown(cx))
     }
 }
 

@@ -29,6 +29,7 @@ use testkit::{
     files::require_open_files,
     ports::Port,
     rpc::{Rpc, block_on, runtime},
+    wait::Wait,
 };
 
 /// Maximum time that a member takes to reload changed certificate files.
@@ -183,15 +184,27 @@ fn await_answer(url: &str, tls: &Tls) {
 /// Requests `/version` and returns the response. With `terms` (a CA and an optional client certificate), the request
 /// uses TLS. Otherwise it uses plaintext.
 fn knock(url: &str, terms: Option<(&str, Option<&Certified>)>) -> io::Result<String> {
-    let config = terms.map(|(ca, own)| {
-        let trust = Trust::Signed(certificates(ca.as_bytes()).unwrap());
-        let own = own.map(|own| {
-            let (certificate, private_key) = own.texts();
-            (certificates(&certificate).unwrap(), key(&private_key).unwrap())
-        });
-        client_config(Arc::new(provider()), VERSIONS, &trust, own).unwrap()
+    knock_with(url, terms.map(|(ca, own)| config_of(ca, own)))
+}
+
+/// Opens a connection with the certificate `own`, and waits for the end of the handshake.
+fn connect(url: &str, ca: &str, own: &Certified) -> StreamOwned<ClientConnection, TcpStream> {
+    let config = Arc::new(config_of(ca, Some(own)));
+    let session = ClientConnection::new(config, server_name("127.0.0.1").unwrap()).unwrap();
+    let socket = TcpStream::connect(url.trim_start_matches("https://")).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    let mut stream = StreamOwned::new(session, socket);
+    stream.conn.complete_io(&mut stream.sock).unwrap();
+    stream
+}
+
+fn config_of(ca: &str, own: Option<&Certified>) -> ClientConfig {
+    let trust = Trust::Signed(certificates(ca.as_bytes()).unwrap());
+    let own = own.map(|own| {
+        let (certificate, private_key) = own.texts();
+        (certificates(&certificate).unwrap(), key(&private_key).unwrap())
     });
-    knock_with(url, config)
+    client_config(Arc::new(provider()), VERSIONS, &trust, own).unwrap()
 }
 
 fn knock_with(url: &str, config: Option<ClientConfig>) -> io::Result<String> {
@@ -271,6 +284,65 @@ fn every_port_rejects_missing_untrusted_and_revoked_certificates() {
     ] {
         assert!(log.contains(text), "{text}: {log}");
     }
+}
+
+#[test]
+fn revocation_closes_the_connections_of_that_certificate_only() {
+    let directory = tempfile::tempdir().unwrap();
+    let ca = Authority::new(directory.path(), "ca");
+    let (list, empty_list) = (directory.path().join("revoked.pem"), directory.path().join("empty.pem"));
+    ca.revoke(&list, &[]);
+    ca.revoke(&empty_list, &[]);
+    let own = [10, 11, 12].map(|serial| ca.certify("member", serial));
+    let mut cluster = Cluster::prepare_dipper(3, &[]);
+    // The last member does not learn of its revocation, so the others must close both directions.
+    for (i, list) in [&list, &list, &empty_list].into_iter().enumerate() {
+        let member = cluster.member_mut(i);
+        member.arguments.extend(flags(&own[i], &ca.file()));
+        let lists = [flag("client-crl-file", list), flag("peer-crl-file", list)];
+        member.arguments.extend(lists);
+        for argument in &mut member.arguments {
+            *argument = https(argument);
+        }
+        member.spawn();
+    }
+    let urls = [0, 1, 2].map(|i| https(cluster.client_url(i)));
+    let (good, gone) = (ca.certify("good", 1), ca.certify("gone", 2));
+    let terms = tls(&ca.pem(), &good);
+    for url in &urls {
+        await_answer(url, &terms);
+    }
+    let [mut kept, mut closed] = [&good, &gone].map(|own| connect(&urls[0], &ca.pem(), own));
+    for stream in [&mut kept, &mut closed] {
+        let request = "POST /v3/watch HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 33\r\n\r\n";
+        write!(stream, r#"{request}{{"create_request":{{"key":"YQ=="}}}}"#).unwrap();
+        read_until(stream, "created").unwrap();
+    }
+
+    ca.revoke(&list, &[&gone, &own[2]]);
+    let error = read_until(&mut closed, "events").unwrap_err();
+    assert_ne!(error.kind(), io::ErrorKind::WouldBlock, "the connection stayed open");
+    let outcast = client(&urls[2..], Some(terms.clone())).with_deadline(Duration::from_secs(1));
+    let wait = Wait::up_to(Duration::from_secs(30));
+    wait.until("the revoked member to lose its leader", || {
+        block_on(async { outcast.status().await }).is_ok_and(|status| status.leader == 0)
+    });
+    await_answer(&urls[0], &terms);
+    let majority = client(&urls[..2], Some(terms));
+    block_on(async { majority.put("a", "secret").await }).unwrap();
+    read_until(&mut kept, "events").unwrap();
+    let leaked = block_on(async { outcast.get("a").serializable().await });
+    assert!(!leaked.is_ok_and(|response| response.count > 0));
+}
+
+fn read_until(stream: &mut impl io::Read, text: &str) -> io::Result<()> {
+    let mut seen = Vec::new();
+    while !seen.ends_with(text.as_bytes()) {
+        let mut byte = [0];
+        stream.read_exact(&mut byte)?;
+        seen.extend(byte);
+    }
+    Ok(())
 }
 
 #[test]

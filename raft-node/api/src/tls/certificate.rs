@@ -46,11 +46,11 @@ impl Certificate {
         }
         Ok(found)
     }
+}
 
-    /// Returns the serial number in hexadecimal, as OpenSSL prints it.
-    pub fn serial_hex(&self) -> String {
-        self.serial.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
+/// Returns a serial number in hexadecimal, as OpenSSL prints it.
+pub fn serial_hex(serial: &[u8]) -> String {
+    serial.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns the current time in Unix seconds.

@@ -5,8 +5,9 @@
 //!                       \--TLS-> handshake thread -> certificate checks -> Accepted, with its user
 //!   dialled  -> Tls::connect --> handshake thread
 //! ```
-//! Certificates, keys, CAs and revocation lists are reloaded when their files change. Existing connections stay open.
-//! If the new files are invalid, the error is logged and the previous ones stay in use until the files are fixed.
+//! Certificates, keys, CAs and revocation lists are reloaded when their files change. Existing connections stay open,
+//! unless their certificate is revoked. If the new files are invalid, the error is logged and the previous ones stay in
+//! use until the files are fixed.
 //!
 //! The flags are parsed in `config::tls`. User permissions are checked elsewhere.
 //!
@@ -15,6 +16,7 @@
 //!   self_signed   generates and stores the certificate of --auto-tls
 //!   handshakes    the handshake thread
 //!   certificate   parses the identity in a certificate
+//!   revocation    closes the connections of revoked certificates
 //!   address       checks a peer's source address against its certificate
 //! ```
 
@@ -22,6 +24,7 @@ mod address;
 mod certificate;
 mod files;
 mod handshakes;
+mod revocation;
 mod self_signed;
 
 use std::{
@@ -46,6 +49,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use self::{
     address::Lookups,
     files::{Files, Stamp},
+    revocation::Certified,
 };
 pub use self::{
     certificate::{Certificate, now as seconds_since_1970},
@@ -122,6 +126,8 @@ pub struct Tls {
     stamps: Mutex<Vec<Stamp>>,
     handshakes: Arc<Handshakes>,
     lookups: Lookups,
+    /// Empty unless there is a revocation list.
+    certified: Certified,
     audit_log: OnceLock<Arc<AuditLog>>,
     /// The files of a self-signed certificate. They are unknown until the member has opened its data directory.
     stored: OnceLock<CertificateFiles>,
@@ -218,6 +224,7 @@ impl Tls {
             stamps: Mutex::new(stamps),
             handshakes: Arc::clone(handshakes),
             lookups: Lookups::default(),
+            certified: Certified::default(),
             audit_log: OnceLock::new(),
             stored: OnceLock::new(),
             logger: logger.clone(),
@@ -274,6 +281,11 @@ impl Tls {
             Ok(files) => {
                 self.files.store(Arc::new(files));
                 info!(self.logger, "TLS files have changed: new connections use them"; "side" => side);
+                let closed = self.certified.close(&self.files.load().revoked);
+                if closed > 0 {
+                    warn!(self.logger, "closed the connections of revoked certificates";
+                        "side" => side, "connections" => closed);
+                }
             }
             Err(why) => {
                 warn!(self.logger, "TLS files have changed and cannot be used: keeping the previous ones";
@@ -291,10 +303,9 @@ impl Tls {
                 let stream = Stream::from(stream).leave()?;
                 return Ok(Accepted::plain(stream));
             }
-            let files = tls.files.load_full();
-            let acceptor = TlsAcceptor::from(Arc::clone(&files.server));
-            let stream = Stream::tls(acceptor.accept(Tcp::from(stream)).await?);
-            let certificate = tls.authorize(&files, stream.certificates())?;
+            let acceptor = TlsAcceptor::from(Arc::clone(&tls.files.load().server));
+            let mut stream = Stream::tls(acceptor.accept(Tcp::from(stream)).await?);
+            let certificate = tls.authorize_until_revoked(&mut stream)?;
             if let Some(certificate) = &certificate
                 && tls.settings.checks_address
             {
@@ -332,42 +343,44 @@ impl Tls {
             stream.into_std()?,
         );
         let connected = self.handshakes.run(async move {
-            let files = tls.files.load_full();
-            let connector = TlsConnector::from(Arc::clone(&files.client));
+            let connector = TlsConnector::from(Arc::clone(&tls.files.load().client));
             let stream = connector.connect(name, TcpStream::from_std(stream)?.into()).await?;
-            let stream = Stream::tls(stream);
-            tls.authorize(&files, stream.certificates())?;
+            let mut stream = Stream::tls(stream);
+            tls.authorize_until_revoked(&mut stream)?;
             stream.leave()
         });
         connected.await?.enter()
     }
 
-    /// Like [`Self::connect`], for use on a blocking thread.
+    /// Like [`Self::connect`], for one short request on a blocking thread.
     pub fn connect_blocking(&self, mut stream: StdTcpStream, host: &str) -> io::Result<Box<dyn Duplex>> {
         let (name, files) = (server_name(host).map_err(refused)?, self.files.load_full());
         let mut session = ClientConnection::new(Arc::clone(&files.client), name).map_err(io::Error::other)?;
         while session.is_handshaking() {
             session.complete_io(&mut stream)?;
         }
-        self.authorize(&files, session.peer_certificates().unwrap_or_default())?;
+        self.authorize(session.peer_certificates().unwrap_or_default())?;
         Ok(Box::new(StreamOwned::new(session, stream)))
+    }
+
+    /// Authorizes the other side of `stream`, and closes the stream if its certificate is revoked later.
+    fn authorize_until_revoked(&self, stream: &mut Stream) -> io::Result<Option<Certificate>> {
+        // Add the stream first, so that a concurrent reload either finds it or precedes the check.
+        if self.settings.revoked.is_some() {
+            let chain = read_chain(stream.certificates())?;
+            self.certified.add(stream, &chain);
+        }
+        self.authorize(stream.certificates())
     }
 
     /// Checks a verified certificate chain against the revocation list and the allowed names or hosts, and returns the
     /// leaf certificate. Returns `None` for an empty chain, which occurs when no certificate is required.
-    fn authorize(&self, files: &Files, chain: &[CertificateDer<'_>]) -> io::Result<Option<Certificate>> {
+    fn authorize(&self, chain: &[CertificateDer<'_>]) -> io::Result<Option<Certificate>> {
         let Some(first) = chain.first() else { return Ok(None) };
-        let mut leaf = None;
-        for certificate in chain {
-            let certificate = Certificate::read(certificate).map_err(refused)?;
-            if files.revoked.contains(&certificate.serial) {
-                return Err(refused(format!(
-                    "certificate serial {} revoked",
-                    certificate.serial_hex()
-                )));
-            }
-            leaf.get_or_insert(certificate);
-        }
+        let chain = read_chain(chain)?;
+        let serials = chain.iter().map(|certificate| &certificate.serial);
+        revocation::check(serials, &self.files.load().revoked).map_err(refused)?;
+        let leaf = chain.into_iter().next();
         let is_allowed = match &self.settings.allowed {
             Allowed::Any => true,
             Allowed::Names(names) => {
@@ -382,6 +395,11 @@ impl Tls {
             Err(refused("client certificate authentication failed"))
         }
     }
+}
+
+fn read_chain(chain: &[CertificateDer<'_>]) -> io::Result<Vec<Certificate>> {
+    let read = |certificate| Certificate::read(certificate).map_err(refused);
+    chain.iter().map(read).collect()
 }
 
 fn setup_error(side: Side, why: &str) -> StartError {
