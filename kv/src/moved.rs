@@ -104,6 +104,14 @@ impl Moved {
         Ok(oldest)
     }
 
+    /// Returns the revision at which the latest move of keys in `range` closed them, or 0 if none has moved.
+    pub fn closed_at(&self, range: &KeyRange) -> i64 {
+        let moves = self
+            .moves()
+            .filter(|(_, prefixes)| prefixes.overlapping(range).is_some());
+        moves.map(|(moved, _)| moved.revision).max().unwrap_or(0)
+    }
+
     /// Fails if a read may not be served.
     pub(crate) fn check_read(&self, request: &RangeRequest) -> Result<(), Error> {
         if self.table.moves.is_empty() {

@@ -19,8 +19,8 @@ pub struct StoreOptions {
     /// Total size of the buffers of streamed range responses. The historical-read cache and a backup's sort buffer each
     /// use up to 1/4 of this size in addition.
     pub read_buffer_bytes: usize,
-    /// Total size of the responses that one call to [`crate::Store::apply_and_respond`] builds. A command whose response
-    /// does not fit is applied without it.
+    /// Maximum size of a response that [`crate::Store::apply_and_respond`] builds. All responses of one call may take 3
+    /// times as much. A command whose response does not fit is applied without it.
     pub response_bytes_max: usize,
     /// Maximum bytes per engine write, and per prefetch of the rows that a batch needs.
     pub write_bytes_max: usize,

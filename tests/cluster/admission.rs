@@ -4,6 +4,7 @@ use std::{thread, time::Duration};
 
 use bytes::{Buf, Bytes};
 use dipper_client::{Client, ConnectOptions};
+use futures_util::future::join_all;
 use h2::{
     RecvStream,
     client::{ResponseFuture, SendRequest},
@@ -12,7 +13,7 @@ use prost::Message;
 use proto::{
     Error,
     etcdserverpb::{
-        PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
+        PutRequest, RangeRequest, TxnRequest, WatchCreateRequest, WatchRequest,
         range_request::{SortOrder, SortTarget},
         watch_request::RequestUnion,
     },
@@ -105,8 +106,49 @@ fn response_above_half_of_the_budget_is_sent_only_if_it_can_be_streamed() {
 
     let delete = request::delete_range(all().key, all().range_end).prev_kv();
     let status = block_on(rpc.kv.delete_range(delete)).map(drop).unwrap_err();
-    assert!(status.message().contains(&format!("deleted={keys})")), "{status}");
-    assert_eq!(rpc.range(all()).unwrap().count, 0);
+    assert!(status.message().contains(&too_large), "{status}");
+    assert_eq!(rpc.range(all()).unwrap().count, keys as i64);
+
+    // Only the branch that is taken counts.
+    let write = TxnRequest {
+        failure: vec![all().into_op()],
+        ..request::txn(vec![request::put("other", "1").into_op()])
+    };
+    assert!(block_on(rpc.kv.txn(write)).unwrap().get_ref().succeeded);
+}
+
+#[test]
+fn burst_of_writes_with_large_responses_gets_them_all() {
+    const KEYS: usize = 60;
+    let cluster = loaded(0);
+    let (rpc, client) = (cluster.rpc(0), streaming_client(&cluster));
+    // The member must not go by the size that it has seen first.
+    for value in [vec![7], vec![7; 1 << 20]] {
+        for number in 0..KEYS {
+            let put = client.put(format!("k/{number:02}"), value.clone());
+            block_on(put.prev_kv().send()).unwrap();
+        }
+    }
+    let put = |number: usize| PutRequest {
+        prev_kv: true,
+        ..request::put(format!("k/{number:02}"), "")
+    };
+    let txn = |number: usize| {
+        let read = request::get(format!("k/{number:02}"));
+        request::txn(vec![read.into_op(), request::put("other", "").into_op()])
+    };
+    let on_stream = join_all((0..KEYS).map(|number| client.txn_with(txn(number))));
+    for response in block_on(on_stream) {
+        assert!(response.unwrap().encoded_len() > 1 << 20);
+    }
+    let unary = (0..KEYS).map(async |number| rpc.kv.clone().txn(patient(txn(number))).await);
+    for response in block_on(join_all(unary)) {
+        assert!(response.unwrap().get_ref().encoded_len() > 1 << 20);
+    }
+    let unary = (0..KEYS).map(async |number| rpc.kv.clone().put(patient(put(number))).await);
+    for response in block_on(join_all(unary)) {
+        assert_eq!(response.unwrap().into_inner().prev_kv.unwrap().value.len(), 1 << 20);
+    }
 }
 
 #[test]
@@ -133,7 +175,7 @@ fn concurrent_responses_that_exceed_the_budget_wait_for_each_other() {
 #[test]
 fn write_gets_its_response_or_is_not_applied_while_responses_are_unread() {
     const KEYS: usize = 24;
-    for method in ["KV/Put", "KV/DeleteRange", "KV/Txn", STREAM] {
+    let check = |method| {
         let cluster = loaded(KEYS);
         let revision = || cluster.rpc(0).get(b"none").unwrap().header.unwrap().revision;
         let before = revision();
@@ -163,7 +205,13 @@ fn write_gets_its_response_or_is_not_applied_while_responses_are_unread() {
             assert_eq!(trailers["grpc-status"], "0", "{method}");
         }
         drop(start_write(&mut client, method, refused).unwrap());
-    }
+    };
+    // Each refusal comes only at the write's deadline.
+    thread::scope(|scope| {
+        for method in ["KV/Put", "KV/DeleteRange", "KV/Txn", STREAM] {
+            scope.spawn(move || check(method));
+        }
+    });
 }
 
 /// Sends a write that returns the value of key `number`. Returns the response after its first bytes, or the error text.

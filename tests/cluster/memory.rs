@@ -69,7 +69,7 @@ fn growth_of_others(kind: Kind) -> [u64; 2] {
 }
 
 #[test]
-fn txn_with_oversized_response_is_applied_once_and_error_reports_its_revision() {
+fn txn_with_oversized_response_is_not_applied() {
     check_oversized_responses();
 }
 
@@ -88,25 +88,21 @@ fn check_oversized_responses() -> [u64; 3] {
     let ranges = |count| vec![Request::RequestRange(all()); count];
     let flat = txn([ranges(127), vec![put("x")]].concat());
     let nested = txn([vec![Request::RequestTxn(txn(ranges(11))); 11], vec![put("x")]].concat());
-    let mut writes = 0;
     for streams in [false, true] {
         let client = client(&cluster, streams);
         for request in [&flat, &nested] {
             let error = block_on(client.txn_with(request.clone())).map(drop).unwrap_err();
-            writes += 1;
-            let applied = format!("the request was applied (revision={}, succeeded=true)", 6 + writes);
-            assert!(error.to_string().contains(&applied), "{error}");
-            assert_eq!(block_on(client.get("x").send()).unwrap().kvs[0].version, writes);
+            assert!(error.to_string().contains("was not executed"), "{error}");
         }
         let error = block_on(client.txn_with(txn(ranges(127)))).map(drop).unwrap_err();
         assert!(error.to_string().contains("the answer is larger than"), "{error}");
     }
     let urls = [0, 1, 2].map(|member| cluster.client_url(member).to_owned());
     for url in &urls {
-        assert_eq!(Rpc::connect(url).get(b"x").unwrap().kvs[0].version, writes);
+        assert_eq!(Rpc::connect(url).get(b"x").unwrap().count, 0);
     }
     let growths = [0, 1, 2].map(|member| resident_bytes_peak(cluster.pid(member)).saturating_sub(before[member]));
-    assert_hashes_equal(&urls, 6 + writes);
+    assert_hashes_equal(&urls, 6);
     growths
 }
 
@@ -144,8 +140,8 @@ fn gateway_returns_large_txn_responses_up_to_its_size_limit() {
     assert_eq!(value.len(), VALUE_BYTES.div_ceil(3) * 4);
 
     let message = post(65)["message"].as_str().unwrap_or_default().to_owned();
-    assert!(message.contains("the request was applied"), "{message}");
-    assert_eq!(cluster.rpc(0).get(b"x").unwrap().kvs[0].version, 2);
+    assert!(message.contains("was not executed"), "{message}");
+    assert_eq!(cluster.rpc(0).get(b"x").unwrap().kvs[0].version, 1);
 }
 
 #[test]
@@ -208,7 +204,7 @@ fn requests_over_large_ranges_use_bounded_memory() {
         &write(with_put),
     );
     check("compares", "ok", &write(many_compares));
-    check("delete", "deleted=600", &|mut rpc| {
+    check("delete", "was not executed", &|mut rpc| {
         block_on(rpc.kv.delete_range(delete.clone())).map(drop)
     });
     assert!(failures.is_empty(), "{failures:#?}");

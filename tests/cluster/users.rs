@@ -5,17 +5,19 @@ mod root_password;
 mod tokens;
 
 use std::{
+    convert::Infallible,
     fs,
+    future::ready,
     path::Path,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     thread,
     time::{Duration, Instant},
 };
 
-use dipper_client::{Client, ServerError, prefix_end};
+use dipper_client::{Client, KeepAliveState, ServerError, prefix_end};
 use testkit::{
     Cluster, Kind, request,
     rpc::{block_on, runtime},
@@ -75,6 +77,47 @@ fn plaintext_passwords_never_reach_disk_or_logs() {
     found.clear();
     files_with(CANARY, cluster.directory(), &mut found);
     assert!(found.is_empty(), "{found:?}");
+}
+
+#[test]
+fn new_password_ends_the_streams_of_the_old_one_and_a_client_that_has_it_resumes() {
+    let cluster = Cluster::start(Kind::Dipper, 1, &["--bcrypt-cost=4"]);
+    let urls = cluster.client_urls();
+    let password = Arc::new(Mutex::new(CANARY.to_owned()));
+    let source = Arc::clone(&password);
+    let provider = move || ready(Ok::<_, Infallible>(("ann".to_owned(), source.lock().unwrap().clone())));
+    let check = async {
+        let thief = with_users(&urls).await;
+        let root = Client::builder().endpoints(&urls).user("root", CANARY).lazy().unwrap();
+        let ann = Client::builder().endpoints(&urls).credentials(provider).lazy().unwrap();
+        let mut stolen = thief.watch("order/1").await.unwrap();
+        let mut watch = ann.watch("order/1").await.unwrap();
+        let mut leases = Vec::new();
+        for client in [&thief, &ann] {
+            let mut renewals = client.lease_keep_alive(client.lease_grant(4).await.unwrap().id);
+            assert!(matches!(renewals.changed().await, Some(KeepAliveState::Alive(_))));
+            leases.push(renewals);
+        }
+
+        "new".clone_into(&mut password.lock().unwrap());
+        root.user_change_password("ann", "new").await.unwrap();
+        for value in 0..20 {
+            root.put("order/1", value.to_string()).await.unwrap();
+        }
+        let error = stolen.next().await.unwrap().unwrap_err();
+        assert_eq!(error.row(), Some(&ServerError::AuthFailed));
+        let mut versions = Vec::new();
+        while versions.len() < 20 {
+            let events = watch.next().await.unwrap().unwrap().events;
+            versions.extend(events.into_iter().map(|event| event.kv.unwrap().version));
+        }
+        assert_eq!(versions, (1..=20).collect::<Vec<_>>());
+        while matches!(leases[0].changed().await, Some(KeepAliveState::Alive(_))) {}
+        for _ in 0..2 {
+            assert!(matches!(leases[1].changed().await, Some(KeepAliveState::Alive(_))));
+        }
+    };
+    block_on(async { tokio::time::timeout(Duration::from_mins(1), check).await }).unwrap();
 }
 
 /// CPU load from two spinning threads per core. The threads stop when this value is dropped.

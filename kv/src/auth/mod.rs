@@ -60,12 +60,12 @@ impl Principal {
         revision: u64::MAX,
     };
 
-    /// Returns a copy of this principal that stays valid after a password change, for use by an already open stream.
-    #[must_use]
-    pub fn for_open_stream(self) -> Self {
+    /// Returns the user that a client certificate names. A new password does not invalidate it.
+    pub fn of_certificate(name: Bytes) -> Self {
         Self {
-            revision: u64::MAX,
-            ..self
+            name,
+            // Root's certificate must not be taken for `MEMBER`.
+            revision: Self::MEMBER.revision - 1,
         }
     }
 

@@ -7,6 +7,7 @@
 //! | `encoded_range` | the fast path of Range, which encodes the response while it scans |
 //! | `range_chunks` | splits a range into the chunks of a RangeStream response |
 //! | `range_size` | computes a response's size without building it |
+//! | `value_sizes` | remembers the sizes of recently written values |
 //! | `delete_size` | computes the disk space that a delete needs |
 //! | `count`, `count_index` | count the keys of a range without scanning all of them |
 //! | `events` | reads pages of events for watches |
@@ -27,4 +28,5 @@ pub(crate) mod range;
 pub(crate) mod range_chunks;
 pub(crate) mod range_size;
 pub(crate) mod shared;
+mod value_sizes;
 pub(crate) mod view;

@@ -13,7 +13,7 @@ use crate::{
     history::{event_cache::EventCache, historical_cache::HistoricalCache},
     integrity::Hashes,
     options::StoreOptions,
-    read::count_index::CountIndex,
+    read::{count_index::CountIndex, value_sizes::ValueSizes},
 };
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -41,6 +41,7 @@ pub struct Recent {
 pub struct Shared {
     recent: RwLock<Recent>,
     pub(crate) historical_cache: HistoricalCache,
+    pub(crate) value_sizes: ValueSizes,
     /// Counts the large responses in flight. Each of them holds a clone of this `Arc`.
     pub(crate) large_responses: Arc<()>,
     pub(crate) options: StoreOptions,
@@ -52,6 +53,7 @@ impl Shared {
         Self {
             recent: RwLock::new(recent),
             historical_cache: HistoricalCache::new(options.read_buffer_bytes / 4),
+            value_sizes: ValueSizes::new(options.cached_keys),
             options,
             large_responses: Arc::default(),
         }

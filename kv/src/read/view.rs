@@ -154,6 +154,17 @@ impl<E: Engine> View<E> {
         range_size::measure(&self.rows(), request, at, Cost::in_memory(request), bytes_max).unwrap_or(0)
     }
 
+    /// Estimates the memory of the latest pair of `key`, rounding up. Returns `None` if that may need the disk.
+    pub fn pair_bytes_cached(&self, key: &[u8]) -> Option<usize> {
+        if let Some(value_bytes) = self.shared.value_sizes.get(key) {
+            return Some(Cost::PAIR.of(key, value_bytes));
+        }
+        let Cached::Hit(row) = self.snapshot.get_cached(Family::Cur, key) else {
+            return None;
+        };
+        Some(row.map_or(0, |row| Cost::PAIR.of(key, StoredRecord::decode(&row).value.len())))
+    }
+
     /// Executes a range request using only data in memory, or returns `None` if that is not possible. Handles reads of
     /// a single cached key, counts of all keys, empty ranges and invalid requests.
     pub fn range_cached(&self, request: &RangeRequest) -> Option<Result<RangeResponse, Error>> {

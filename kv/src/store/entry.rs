@@ -6,7 +6,12 @@ use crate::{
     mutants,
     read::leases::LeaseChange,
     store::{
-        apply::{self, budget::Budget, response::Response, tally::Tally},
+        apply::{
+            self,
+            budget::{Budget, SMALL_RESPONSE_BYTES},
+            response::Response,
+            tally::Tally,
+        },
         compression::{self, CompressedValues},
         journal,
         writer::Writer,
@@ -81,13 +86,13 @@ pub(super) fn decode(entry: &LogEntry, compressed: &mut CompressedValues) -> Com
 }
 
 /// Applies the commands of one log entry. `is_awaited[i]` is true if a client of this member waits for the response to
-/// command `i`. The responses share `shared_bytes` with those of earlier entries, which took `spent_bytes`.
+/// command `i`. One response may take `response_bytes_max`, and those of earlier entries took `spent_bytes`.
 pub(super) fn apply<E: Engine>(
     writer: &mut Writer<'_, E>,
     entry: &LogEntry,
     batch: &CommandBatch,
     is_awaited: &[bool],
-    (shared_bytes, spent_bytes): (usize, usize),
+    (response_bytes_max, spent_bytes): (usize, usize),
 ) -> EntryOutcome {
     let after = writer.state.applied.index;
     assert!(
@@ -105,15 +110,23 @@ pub(super) fn apply<E: Engine>(
     let mut response_bytes = 0;
     for (position, command) in batch.commands.iter().enumerate() {
         let responds = is_awaited[position] || mutants::is("every-member-builds-responses");
+        let earlier_bytes = spent_bytes + response_bytes;
         let mut budget = if responds {
-            Budget::share(shared_bytes, spent_bytes + response_bytes)
+            Budget::share(response_bytes_max, earlier_bytes)
         } else {
             Budget::none()
         };
         let mut result = apply::command(writer, entry.term, command, &mut lease_changes, &mut budget);
         tally.add(command, &result);
         journal.add_command(command, &result, writer.state.revision);
+        // A lone read may have no memory reserved. It changes nothing, so it yields to the writes, and can be retried.
+        let is_large = budget.spent_bytes() > SMALL_RESPONSE_BYTES;
+        let is_crowded =
+            budget.is_exceeded() || (is_large && earlier_bytes + budget.spent_bytes() > response_bytes_max);
         match &mut result {
+            Ok(response) if responds && is_crowded && response.is_lone_read() => {
+                result = Err(Error::RequestTooManyRequests);
+            }
             Ok(response) if budget.is_exceeded() => result = Err(response.withheld(budget.bytes_max())),
             Ok(Response::Txn(txn)) if !responds => txn.responses = Vec::new(),
             _ => {}

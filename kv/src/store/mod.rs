@@ -389,7 +389,7 @@ impl<E: Engine> Store<E> {
         if self.reference_rules.version < COMPRESSION_FROM {
             compressed = CompressedValues::default();
         }
-        let shared_bytes = self.options.response_bytes_max;
+        let response_bytes_max = self.options.response_bytes_max;
         let mut spent_bytes = outcomes.iter().map(|outcome| outcome.response_bytes).sum();
         self.write(|writer| {
             writer.compressed_values = compressed;
@@ -405,7 +405,7 @@ impl<E: Engine> Store<E> {
                 for position in awaited(outcomes.len()).into_iter().take(batch.commands.len()) {
                     is_awaited[position] = true;
                 }
-                let outcome = entry::apply(writer, entry, batch, &is_awaited, (shared_bytes, spent_bytes));
+                let outcome = entry::apply(writer, entry, batch, &is_awaited, (response_bytes_max, spent_bytes));
                 spent_bytes += outcome.response_bytes;
                 outcomes.push(outcome);
                 if Hashes::is_due(entry.index) {

@@ -94,15 +94,21 @@ fn responses_that_are_applied_together_share_one_limit_and_small_ones_still_fit(
     store.bootstrap(Membership::default());
     let (large, small) = (Op::Put(put("large", 120_000)), Op::Put(put("small", 15_000)));
     apply(&mut store, vec![large.clone(), small.clone()], &[]);
+    let (read, small_read) = (replicated(txn([get("large")])), replicated(txn([get("small")])));
+    let ops = [vec![&read; 3], vec![&large; 5], vec![&small, &small_read]].concat();
     let entries: Vec<_> = (2..)
-        .zip([&large, &large, &large, &small])
+        .zip(ops)
         .map(|(index, op)| crate::entry(index, vec![op.clone()]))
         .collect();
     let outcomes = store.apply_and_respond(&entries, |_| [0]);
-    let is_sent: Vec<bool> = outcomes.iter().map(|outcome| outcome.results[0].is_ok()).collect();
-    assert_eq!(is_sent, [true, true, false, true]);
-    let error = outcomes[2].results[0].as_ref().map(drop).unwrap_err();
-    assert!(error.text().contains("applied (revision=6)"), "{error}");
+    let failed: Vec<_> = (0..outcomes.len())
+        .filter(|at| outcomes[*at].results[0].is_err())
+        .collect();
+    assert_eq!(failed, [2, 7]);
+    // Reads take only a third of the limit, and can be retried.
+    assert_eq!(outcomes[2].results[0], Err(Error::RequestTooManyRequests));
+    let error = outcomes[7].results[0].as_ref().map(drop).unwrap_err();
+    assert!(error.text().contains("applied (revision=8)"), "{error}");
 }
 
 #[test]

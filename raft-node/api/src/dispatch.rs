@@ -157,7 +157,7 @@ fn charged<M: Member>(rpc: Rpc, call: &Call<'_, M>, message: Bytes) -> Result<By
     } else if rpc.access() == Access::Root && !matches!(rpc, Rpc::UserList | Rpc::RoleList) {
         // An operator's change must not lose its response to the clients' load.
         Ok(call.account().hold(message))
-    } else if matches!(rpc, Rpc::Put | Rpc::Lock | Rpc::Campaign) {
+    } else if matches!(rpc, Rpc::Lock | Rpc::Campaign) {
         let claim = call.account().hold_or_overdraw(message.len(), None);
         let claim = claim.map_err(|_| applied_without_response("", SMALL_RESPONSE_BYTES))?;
         Ok(attach(claim, message))

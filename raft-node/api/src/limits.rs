@@ -181,9 +181,8 @@ pub const USER_LOOKUPS_MAX: usize = 1_024;
 /// Largest `RangeRequest.limit` for which a range does not count toward [`LONG_SCANS_MAX`]. Kubernetes requests 500 keys
 /// per page.
 pub const SMALL_RANGE_LIMIT_MAX: i64 = 1_000;
-/// Largest `RangeRequest.limit` for which a range in a write is not measured before the write is proposed. The locks of
-/// etcd's clients read 1 key.
-pub const UNMEASURED_RANGE_LIMIT_MAX: i64 = 8;
+/// Maximum keys of one write whose sizes a gRPC thread looks up itself. Each lookup takes a few microseconds.
+pub const WRITE_LOOKUPS_MAX: usize = 16;
 /// Largest response that does not wait for the readers of larger ones. It fits one step of a streamed range, or the largest
 /// event with its previous value.
 pub const SHORT_RESPONSE_BYTES_MAX: usize = 4 << 20;
@@ -260,11 +259,10 @@ pub const PASSWORDS_WAITING_MAX: usize = 64;
 pub const PASSWORD_QUEUES_MAX: usize = 4_096;
 /// Maximum entries in the cache of verified passwords, at about 200 bytes each.
 pub const PASSWORD_CACHE_ENTRIES_MAX: usize = 10_000;
-/// Delay between closing consecutive anonymous watch streams after authentication is enabled, so that their clients do
-/// not all log in together. Closing 1,000 streams takes 5 s.
+/// Delay between closing consecutive watch streams after authentication is enabled or a password changes, so that their
+/// clients do not all log in together. Closing 1,000 streams takes 5 s.
 pub const LOGIN_SPACING: Duration = Duration::from_millis(5);
-/// Number of time slots, `LOGIN_SPACING` apart, over which anonymous watch streams are closed. The last slot is 20 s
-/// after authentication is enabled.
+/// Number of time slots, `LOGIN_SPACING` apart, over which those streams are closed. The last slot is after 20 s.
 pub const LOGIN_SLOTS: usize = 4_000;
 /// Maximum entries in the cache of verified tokens. Tokens that do not fit are verified on every request.
 pub const TOKEN_CACHE_ENTRIES_MAX: usize = 100_000;

@@ -180,6 +180,10 @@ pub trait Member: Send + Sync + 'static {
     ) -> impl Future<Output = Result<T, Error>> + Send;
     /// Starts a backup of the latest view.
     fn back_up(&self, deadline: Instant) -> impl Future<Output = Result<Outgoing, Error>> + Send;
+    /// Returns whether this member's files were deleted, so that only a backup from its process can save the data.
+    fn has_lost_files(&self) -> bool {
+        false
+    }
     /// Returns the member's latest published status.
     fn cluster_status(&self) -> ClusterStatus;
     /// Subscribes to the leader's id, which is 0 if there is no leader.

@@ -59,7 +59,8 @@ func allowSeen(ctx context.Context, client *clientv3.Client, role string) {
 	}
 }
 
-// A watch tells each event once, whatever happens to users and passwords, as long as its user may see the events.
+// A watch tells each event once, whatever happens to users and passwords, as long as its client has the password and its
+// user may see the events.
 func watchesOfUsers(ctx context.Context, client *clientv3.Client) {
 	addRoot(ctx, client)
 	for i := range readers {
@@ -97,8 +98,9 @@ func watchesOfUsers(ctx context.Context, client *clientv3.Client) {
 	}
 	over(func() { must(client.AuthEnable(ctx)) })
 	over(func() {
+		// Even the same password ends the streams on Dipper, so every client has to log in and resume.
 		for i := range readers {
-			must(root.UserChangePassword(ctx, readerName(i), "new"))
+			must(root.UserChangePassword(ctx, readerName(i), "old"))
 		}
 	})
 	over(func() {

@@ -220,6 +220,21 @@ async function maintenance(client) {
   assert.ok(Buffer.concat(parts).includes('a value that the snapshot contains'));
 }
 
+/** Setting a password ends its streams on Dipper. etcd3 logs in again at its next request, and then resumes the watches. */
+async function watchesOutlastPassword(asAnna, asRoot) {
+  const watchers = [await asAnna.watch().key('open/b').create(), await asAnna.watch().prefix('open/').create()];
+  const seen = Promise.all(watchers.map(watcher => next(watcher, 'put')));
+  const refused = process.env.SERVER === 'etcd' || next(watchers[0], 'disconnected').then(() => next(watchers[0], 'disconnected'));
+  await asRoot.user('anna').setPassword('right');
+  await asRoot.put('open/b').value('meanwhile');
+  await refused;
+  assert.equal(await asAnna.get('open/b'), 'meanwhile');
+  assert.deepEqual((await seen).map(row => row.value.toString()), ['meanwhile', 'meanwhile']);
+  for (const watcher of watchers) {
+    await watcher.cancel();
+  }
+}
+
 async function users(client) {
   const root = await client.role('root').create();
   await client.user('root').create('secret').then(user => user.addRole(root));
@@ -242,6 +257,7 @@ async function users(client) {
   assert.equal(await asAnna.get('open/a'), 'value');
   await assert.rejects(asAnna.put('open/a').value('other').exec(), etcd3.EtcdPermissionDeniedError);
   await assert.rejects(asAnna.get('closed').exec(), etcd3.EtcdPermissionDeniedError);
+  await watchesOutlastPassword(asAnna, asRoot);
   await asRoot.role('reader').revoke(open);
   await assert.rejects(asAnna.get('open/a').exec(), etcd3.EtcdPermissionDeniedError);
   await asRoot.auth.authDisable();

@@ -9,6 +9,10 @@ use proto::{Error, mvccpb::KeyValue};
 /// Size up to which a response is built even if the member is short of memory.
 pub const SMALL_RESPONSE_BYTES: usize = 16 << 10;
 
+/// Size of all responses of a batch, in responses of the maximum size. A member reserves less than 2 for the writes that
+/// it proposes, and lone reads take at most 1. Only values that grew after the reservation can therefore exceed it.
+const RESPONSES_PER_BATCH: usize = 3;
+
 /// The memory budget that all ranges and previous values (`prev_kv`) in one response share.
 #[derive(Debug)]
 pub(crate) struct Budget {
@@ -36,13 +40,14 @@ impl Budget {
         }
     }
 
-    /// Returns the budget of a command whose response shares `shared_bytes` with earlier ones that took `spent_bytes`.
-    /// Small responses get another quarter, so that large ones do not displace them.
-    pub(crate) fn share(shared_bytes: usize, spent_bytes: usize) -> Self {
+    /// Returns the budget of a command whose response may take `response_bytes_max`, after earlier ones of its batch took
+    /// `spent_bytes`. Small responses get another quarter, so that large ones do not displace them.
+    pub(crate) fn share(response_bytes_max: usize, spent_bytes: usize) -> Self {
+        let shared_bytes = response_bytes_max.saturating_mul(RESPONSES_PER_BATCH);
         let spare_bytes = shared_bytes
-            .saturating_add(shared_bytes / 4)
+            .saturating_add(response_bytes_max / 4)
             .saturating_sub(spent_bytes);
-        let left = shared_bytes.saturating_sub(spent_bytes);
+        let left = shared_bytes.saturating_sub(spent_bytes).min(response_bytes_max);
         Self::of(left.clamp(spare_bytes.min(SMALL_RESPONSE_BYTES), REPLY_BYTES_MAX))
     }
 

@@ -62,6 +62,12 @@ impl Response {
         }
     }
 
+    /// Returns whether this is the response of a transaction whose chosen branch consists of one read.
+    pub fn is_lone_read(&self) -> bool {
+        let is_read = |op: &ResponseOp| matches!(op.response, Some(response_op::Response::ResponseRange(_)));
+        matches!(self, Self::Txn(txn) if matches!(&txn.responses[..], [op] if is_read(op)))
+    }
+
     /// Returns the error that replaces this response because it is larger than `bytes_max`.
     pub fn withheld(&self, bytes_max: usize) -> Error {
         let (header, details) = match self {

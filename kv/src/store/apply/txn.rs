@@ -37,6 +37,7 @@ use proto::{
         ResponseHeader, ResponseOp, TxnRequest, TxnResponse, request_op::Request, response_op::Response,
     },
     mvccpb::KeyValue,
+    node::command::Op,
 };
 use std::slice;
 
@@ -60,7 +61,7 @@ pub(crate) fn apply<E: Engine>(
     let state = (writer.state.revision, writer.state.compact_revision);
     check(&*writer, state, &has_lease, request, &path)?;
     check_range_sizes(writer, request, &path)?;
-    if budget.left().is_some() && is_response_too_large(&*writer, &writer.state, request, &path) {
+    if budget.left().is_some() && is_response_too_large(&*writer, &writer.state, request, &path, REPLY_BYTES_MAX) {
         budget.exceed();
     }
     let mut reply = run(writer, request, &mut path.into_iter(), budget)?;
@@ -81,12 +82,28 @@ impl<E: Engine> View<E> {
         self.moved.check_txn(&self.snapshot, request)?;
         read_only(self, request, reserve)
     }
+
+    /// Returns whether the pairs that `op` would return at this view's revision exceed `bytes_max`. May read the disk.
+    pub fn is_response_larger(&self, op: &Op, bytes_max: usize) -> bool {
+        match op {
+            Op::DeleteRange(delete) if delete.prev_kv => {
+                self.range_bytes(&range_of(&delete.key, &delete.range_end), bytes_max) > bytes_max
+            }
+            Op::Txn(txn) => is_response_too_large(&self.rows(), &self.state, txn, &path_in(self, txn), bytes_max),
+            _ => false,
+        }
+    }
 }
 
-fn read_only<E: Engine>(view: &View<E>, request: &TxnRequest, reserve: Reserve<'_>) -> Result<TxnResponse, Error> {
+fn path_in<E: Engine>(view: &View<E>, request: &TxnRequest) -> Path {
     let mut path = Path::new();
     let latest = |key: &[u8]| history::latest(&view.snapshot, key).map(|record| record.with(Bytes::new()));
     choose(&view.snapshot, &latest, request, &mut path);
+    path
+}
+
+fn read_only<E: Engine>(view: &View<E>, request: &TxnRequest, reserve: Reserve<'_>) -> Result<TxnResponse, Error> {
+    let path = path_in(view, request);
     check(
         &view.snapshot,
         (view.revision(), view.compact_revision()),
@@ -95,7 +112,7 @@ fn read_only<E: Engine>(view: &View<E>, request: &TxnRequest, reserve: Reserve<'
         &path,
     )?;
     let too_large = || range::too_large(REPLY_BYTES_MAX);
-    if is_response_too_large(&view.rows(), &view.state, request, &path) {
+    if is_response_too_large(&view.rows(), &view.state, request, &path, REPLY_BYTES_MAX) {
         return Err(too_large());
     }
     let mut budget = Budget::of(REPLY_BYTES_MAX);
@@ -208,9 +225,15 @@ fn check_range_sizes<E: Engine>(writer: &Writer<'_, E>, request: &TxnRequest, pa
 /// Returns whether the combined response to all operations would be too large, so that it need not be built. The size
 /// is measured on the state before the transaction. The transaction's own puts can make the response larger, so the
 /// budget still enforces the limit later.
-fn is_response_too_large<R: HistoricalRows>(rows: &R, state: &State, request: &TxnRequest, path: &[bool]) -> bool {
+fn is_response_too_large<R: HistoricalRows>(
+    rows: &R,
+    state: &State,
+    request: &TxnRequest,
+    path: &[bool],
+    bytes_max: usize,
+) -> bool {
     let sum_exceeds = |size: &dyn Fn(&RangeRequest, At, usize) -> usize| {
-        let mut left = REPLY_BYTES_MAX;
+        let mut left = bytes_max;
         let mut add = |range: &RangeRequest| {
             let at = range::at(range.revision, state.revision, state.compact_revision).unwrap_or(At::Latest);
             left = left.checked_sub(size(range, at, left)).ok_or(Error::RequestTooLarge)?;

@@ -380,6 +380,8 @@ impl<'s, E: Engine> Writer<'s, E> {
         }
         self.attach(key, lease(was.live), lease(is));
         self.key_cache.set(key, is);
+        let value_bytes = is.map_or(0, |is| is.value_bytes as usize);
+        self.shared.value_sizes.set(key, value_bytes);
         let event_key = layout::event_key_in(at, self.arena);
         let bytes = event_key.len() + event.len();
         self.events_bytes += bytes;

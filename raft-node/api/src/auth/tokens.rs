@@ -193,17 +193,24 @@ impl Tokens {
 
     /// Verifies a token and returns its user.
     pub fn principal(&self, auth: &Auth, token: &[u8]) -> Result<Principal, Error> {
-        let principal = match self.cached_principal(auth, token) {
-            Some(principal) => principal,
-            None => self.check(auth, token).ok_or(Error::InvalidAuthToken)?,
-        };
-        if_current(auth, principal)
+        if_current(auth, self.holder(auth, token).ok_or(Error::InvalidAuthToken)?)
+    }
+
+    /// Returns whether a token is invalid only because its user has a new password.
+    pub(crate) fn predates_password(&self, auth: &Auth, token: &[u8]) -> bool {
+        let holder = self.holder(auth, token);
+        holder.is_some_and(|holder| auth.check_credentials(&holder) == Err(Error::AuthOldRevision))
     }
 
     /// Verifies a status token and returns its user. Such tokens are not cached.
     pub fn status_principal(&self, auth: &Auth, token: &[u8]) -> Result<Principal, Error> {
         let (principal, _) = self.verify(auth, token, Scope::Status).ok_or(Error::InvalidAuthToken)?;
         if_current(auth, principal)
+    }
+
+    /// Returns the user of an authentic token that has not expired.
+    fn holder(&self, auth: &Auth, token: &[u8]) -> Option<Principal> {
+        self.cached_principal(auth, token).or_else(|| self.check(auth, token))
     }
 
     fn cached_principal(&self, auth: &Auth, token: &[u8]) -> Option<Principal> {

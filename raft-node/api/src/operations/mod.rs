@@ -39,11 +39,12 @@ use crate::{
         usage_record::key_of_txn,
     },
     services::{
-        kv, kv_memory,
+        kv,
         validate::{self, TxnRead},
+        write_memory,
     },
 };
-use ::kv::Response as Applied;
+use ::kv::{Response as Applied, SMALL_RESPONSE_BYTES};
 use bytes::Bytes;
 use charging::{Charged, ChargingMailbox};
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
@@ -275,7 +276,7 @@ impl<M: Member> Session<M> {
         }
         // All writes of a request use one mailbox, so that they are proposed in order.
         let mut ops = writes.iter().flat_map(|(_, command, _)| &command.op);
-        let mailbox = if ops.any(kv_memory::returns_values) {
+        let mailbox = if ops.any(write_memory::returns_values) {
             let new = || ChargingMailbox::new(self.account.clone(), Arc::clone(&self.mailbox));
             &self.charging_mailbox.get_or_insert_with(new).incoming
         } else {
@@ -374,7 +375,7 @@ impl<M: Member> Session<M> {
         // A write that reads large values must wait for their memory. A denied one must wait until this member has applied
         // recent permission changes, and a delete on a full disk until it is measured. Each gets a task, for the same
         // reason as `ChargingMailbox`.
-        let is_measured = !kv_memory::implied_reads(&op).is_empty() || member.may_lack_space_for(&op);
+        let is_measured = !self.needs_no_reservation(&op) || member.may_lack_space_for(&op);
         if is_measured || kv::authorize(&*member, &op, &caller).is_err() {
             let (account, mut task) = (self.account.clone(), JoinSet::new());
             task.spawn(async move {
@@ -392,13 +393,19 @@ impl<M: Member> Session<M> {
             };
             return Ok(Step::Read(Box::pin(written)));
         }
-        if kv_memory::returns_values(&op) {
-            self.account.admit_write()?;
-        }
         Ok(Step::Write(
             kv::checked_command(&*member, op, &caller)?,
             caller.deadline,
         ))
+    }
+
+    fn needs_no_reservation(&self, op: &Op) -> bool {
+        let bytes_max = if write_memory::returns_values(op) {
+            self.account.uncharged_bytes
+        } else {
+            SMALL_RESPONSE_BYTES
+        };
+        write_memory::cached_bytes(&*self.context.member, op).is_some_and(|bytes| bytes <= bytes_max)
     }
 
     /// Completes an operation and queues its outcome, unless the client canceled it.

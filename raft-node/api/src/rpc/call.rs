@@ -237,12 +237,7 @@ impl<M: Member> Context<M> {
         }
         match (token, self.certificate_user()) {
             (Some(token), _) => self.member.tokens().principal(auth, token),
-            // Certificate users do not log in, so their credentials cannot predate a password change. Use the current
-            // auth revision.
-            (None, Some(name)) => Ok(Principal {
-                name: name.clone(),
-                revision: auth.revision(),
-            }),
+            (None, Some(name)) => Ok(Principal::of_certificate(name.clone())),
             (None, None) => Ok(Principal::default()),
         }
     }

@@ -25,7 +25,7 @@ macro_rules! rpc_table {
                 // Learners serve only serializable ranges.
                 Range unary user Data (raw kv::handle_range) "kv/range" learner;
                 RangeStream server_stream user Data (raw kv::handle_range_stream);
-                Put unary user Data (charged kv::put) "kv/put";
+                Put unary user Data (raw kv::handle_put) "kv/put";
                 DeleteRange unary user Data (raw kv::handle_delete_range) "kv/deleterange";
                 Txn unary user Data (raw kv::handle_txn) "kv/txn";
                 Compact unary root Data (async kv::compact) "kv/compaction";
@@ -259,7 +259,7 @@ impl Rpc {
         self.service().starts_with("dipper.") || (self.service() == "etcdserverpb.Maintenance" && self != Self::Alarm)
     }
 
-    /// Returns whether this RPC accepts the token of a login without a quorum. Only root's snapshot reads keys.
+    /// Returns whether this RPC accepts the token of a login without a quorum. `Snapshot` restricts that further.
     pub fn accepts_status_token(self) -> bool {
         matches!(
             self,

@@ -93,8 +93,7 @@ pub(crate) async fn resign<M: Member>(queue: LockQueue<M>, request: ResignReques
 pub(crate) async fn handle_observe<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
     let request: LeaderRequest = decoded(message)?;
-    let mut call = head.begin().await?;
-    call.caller.principal = call.caller.principal.for_open_stream();
+    let call = head.begin().await?;
     // Deny the stream before it opens, so that the audit log does not show it as granted.
     let (member, keys) = (&*head.context.member, queue_range(&request.name));
     let may_read = || member.view().auth().may_read(&call.caller.principal, &keys);

@@ -4,9 +4,10 @@
 use super::{
     kv_memory::{self, Tail},
     validate::{self, TxnRead},
+    write_memory,
 };
 use crate::{
-    limits::{RANGE_CHUNK_BYTES, RESPONSE_STEP_TIMEOUT},
+    limits::{GATEWAY_RESPONSE_BYTES_MAX, RANGE_CHUNK_BYTES, RESPONSE_STEP_TIMEOUT},
     member::Member,
     rpc::{
         admission::{Account, Claim, Kind, Priority, attach},
@@ -92,7 +93,7 @@ pub(crate) async fn handle_range_stream<M: Member>(request: Request<M>) -> Resul
     let _step = call.caller.trace.step(|| tracing::of_range_stream(&request));
     head.context.counters.read_ranges(1);
     let keys = proto::KeyRange::new(request.key.clone(), request.range_end.clone());
-    let permission = (call.caller.principal.clone().for_open_stream(), keys);
+    let permission = (call.caller.principal.clone(), keys);
     let account = call.account();
     let (range, sorted) = match range_stream(&*head.context.member, request, &call.caller, account.clone()).await {
         Ok((chunks, sorted)) => (Some(chunks), sorted),
@@ -115,14 +116,14 @@ pub(crate) async fn handle_range_stream<M: Member>(request: Request<M>) -> Resul
 pub(crate) async fn handle_txn<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
     let mut call = head.begin().await?;
-    let (member, account) = (&*head.context.member, call.account());
+    let member = &*head.context.member;
     let result = match call.decode(|| proto::decode_txn(message))? {
         Ok(request) if validate::txn_read(&request) == TxnRead::No => {
-            write_txn(member, request, &call.caller, &account).await
+            write_txn(member, request, &call.caller, &write_account(&head.context, &call)).await
         }
         Ok(request) => {
             call.mark_read_only();
-            let result = read_txn(member, request, &call.caller, account).await;
+            let result = read_txn(member, request, &call.caller, call.account()).await;
             result.inspect(|(reply, _)| head.context.counters.read_ranges(reply.responses.len()))
         }
         Err(error) => Err(error),
@@ -137,25 +138,39 @@ pub(crate) async fn handle_delete_range<M: Member>(request: Request<M>) -> Resul
     let mut call = head.begin().await?;
     let op = Op::DeleteRange(call.decode(|| DeleteRangeRequest::decode(message))?);
     let member = &*head.context.member;
-    let result = write_charged(member, op, &call.caller, &call.account()).await;
+    let result = write_charged(member, op, &call.caller, &write_account(&head.context, &call)).await;
     let result = result.map(|(applied, claim)| (delete_response(member, applied), claim));
     let (reply, claim) = call.end(result, |(reply, _)| Summary::of_delete(reply)).await?;
     Pieces::built(reply, claim).map(ResponseBody::Pieces)
 }
 
-pub(crate) async fn put<M: Member>(member: &M, request: PutRequest, call: &Call<'_, M>) -> Result<PutResponse, Error> {
-    let mut _reserved = None;
-    if request.ignore_value {
-        let op = Op::Put(request.clone());
-        _reserved = Box::pin(reserve(member, &op, &call.caller, &call.account())).await?;
-    } else if request.prev_kv {
-        call.account().admit_write()?;
+/// Handles `Put`.
+pub(crate) async fn handle_put<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
+    let (head, message) = request.message().await?;
+    let mut call = head.begin().await?;
+    let op = Op::Put(call.decode(|| PutRequest::decode(message))?);
+    let member = &*head.context.member;
+    let result = write_charged(member, op, &call.caller, &write_account(&head.context, &call)).await;
+    let result = result.map(|(applied, claim)| (put_response(member, applied), claim));
+    let (reply, claim) = call.end(result, |(reply, _)| Summary::of(reply.header)).await?;
+    Ok(ResponseBody::Pieces(Pieces::whole(attach(claim, prefixed(&reply, 0)?))))
+}
+
+/// Returns the account for the response to a write, which must also fit the JSON gateway if it passes through that.
+fn write_account<M: Member>(context: &Context<M>, call: &Call<'_, M>) -> Account {
+    let mut account = call.account();
+    if context.via != Via::Grpc {
+        account.response_bytes_max = account.response_bytes_max.min(GATEWAY_RESPONSE_BYTES_MAX);
     }
-    match write(member, Op::Put(request), &call.caller).await? {
-        Applied::Put(reply) => Ok(PutResponse {
+    account
+}
+
+fn put_response<M: Member>(member: &M, applied: Applied) -> PutResponse {
+    match applied {
+        Applied::Put(reply) => PutResponse {
             header: Some(filled(member, reply.header)),
             ..reply
-        }),
+        },
         other => panic!("a put was applied as {other:?}"),
     }
 }
@@ -248,23 +263,31 @@ pub(crate) async fn write_charged<M: Member>(
     caller: &Caller,
     account: &Account,
 ) -> Result<Claimed<Applied>, Error> {
-    let reserved = reserve(member, &op, caller, account).await?;
-    if reserved.is_none() && kv_memory::returns_values(&op) {
-        account.admit_write()?;
-    }
+    let known_bytes = write_memory::cached_bytes(member, &op);
+    let reserved = if known_bytes.is_some_and(|bytes| bytes <= account.uncharged_bytes) {
+        None
+    } else {
+        // The future is boxed to keep that of a small write small.
+        Some(Box::pin(reserve(member, &op, known_bytes, caller, account)).await?)
+    };
     let applied = write(member, op, caller).await?;
     let claim = account.hold_applied(&applied, reserved)?;
     Ok((applied, claim))
 }
 
-/// Waits for the memory of the values that `op` returns or copies, unless it has none or will be rejected.
-async fn reserve<M: Member>(member: &M, op: &Op, caller: &Caller, account: &Account) -> Result<Option<Claim>, Error> {
-    let ranges = kv_memory::implied_reads(op);
-    if ranges.is_empty() || validate::validity(member.limits(), op).is_err() || authorize(member, op, caller).is_err() {
-        return Ok(None);
+/// Waits for the memory of the values that `op` returns or copies. Fails first if the write would be rejected.
+async fn reserve<M: Member>(
+    member: &M,
+    op: &Op,
+    known_bytes: Option<usize>,
+    caller: &Caller,
+    account: &Account,
+) -> Result<Claim, Error> {
+    if authorize(member, op, caller).is_err_and(|refusal| may_be_stale(&refusal)) {
+        catch_up(member, caller).await;
     }
-    let claim = Box::pin(kv_memory::reserve(member, ranges, (account, caller.deadline)));
-    claim.await.map(Some)
+    checked_command(member, op.clone(), caller)?;
+    write_memory::reserve(member, op, known_bytes, caller, account).await
 }
 
 /// Authorizes, validates and proposes one write, and returns the result of applying it.

@@ -1,4 +1,4 @@
-//! Runs the reads and writes of the KV service within the memory that `rpc/admission` grants for their responses.
+//! Runs the reads of the KV service within the memory that `rpc/admission` grants for their responses.
 
 use std::{pin::Pin, sync::Arc};
 
@@ -6,22 +6,19 @@ use bytes::Bytes;
 use kv::{RangeTail, SMALL_RESPONSE_BYTES, View, engine::Engine};
 use proto::{
     Error,
-    etcdserverpb::{
-        DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op::Request,
-    },
-    node::command::Op,
+    etcdserverpb::{RangeRequest, RangeResponse},
 };
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::{
-    limits::{RESPONSE_STEP_TIMEOUT, UNMEASURED_RANGE_LIMIT_MAX},
+    limits::RESPONSE_STEP_TIMEOUT,
     member::Member,
     rpc::{
         admission::{Account, Claim, Kind, Priority, attach},
         call::status_of,
         lazy_stream::Source,
-        metered_read::{self, Claimed, Effort},
+        metered_read::Claimed,
     },
 };
 
@@ -41,82 +38,6 @@ pub(super) fn cached<E: Engine>(
     let mut claim = account().claim(Kind::Responses);
     let fits = claim.try_grow(bytes, Priority::Normal).is_ok();
     Ok(fits.then(|| (reply, claim.finish(bytes))))
-}
-
-/// Returns whether the response to a write may contain keys and values.
-pub(crate) fn returns_values(op: &Op) -> bool {
-    let returns = |op: &RequestOp| match &op.request {
-        Some(Request::RequestPut(put)) => put.prev_kv,
-        Some(Request::RequestDeleteRange(delete)) => delete.prev_kv,
-        _ => true,
-    };
-    match op {
-        Op::Put(put) => put.prev_kv,
-        Op::DeleteRange(delete) => delete.prev_kv,
-        Op::Txn(txn) => txn.success.iter().chain(&txn.failure).any(returns),
-        _ => false,
-    }
-}
-
-/// Returns the reads whose results a write may return or copy. They can be far larger than the write itself.
-pub(crate) fn implied_reads(op: &Op) -> Vec<RangeRequest> {
-    let mut ranges = Vec::new();
-    match op {
-        Op::Put(put) => ranges.extend(copied_value(put)),
-        Op::DeleteRange(delete) => ranges.extend(previous_values(delete)),
-        Op::Txn(txn) => add_implied_reads(txn, &mut ranges),
-        _ => {}
-    }
-    ranges
-}
-
-fn add_implied_reads(txn: &TxnRequest, ranges: &mut Vec<RangeRequest>) {
-    for op in txn.success.iter().chain(&txn.failure) {
-        match &op.request {
-            Some(Request::RequestRange(range)) => {
-                let is_short = range.count_only || (1..=UNMEASURED_RANGE_LIMIT_MAX).contains(&range.limit);
-                ranges.extend((!range.range_end.is_empty() && !is_short).then(|| range.clone()));
-            }
-            Some(Request::RequestDeleteRange(delete)) => ranges.extend(previous_values(delete)),
-            Some(Request::RequestTxn(txn)) => add_implied_reads(txn, ranges),
-            Some(Request::RequestPut(put)) => ranges.extend(copied_value(put)),
-            None => {}
-        }
-    }
-}
-
-fn copied_value(put: &PutRequest) -> Option<RangeRequest> {
-    put.ignore_value.then(|| RangeRequest {
-        key: put.key.clone(),
-        ..RangeRequest::default()
-    })
-}
-
-fn previous_values(delete: &DeleteRangeRequest) -> Option<RangeRequest> {
-    (delete.prev_kv && !delete.range_end.is_empty()).then(|| RangeRequest {
-        key: delete.key.clone(),
-        range_end: delete.range_end.clone(),
-        ..RangeRequest::default()
-    })
-}
-
-/// Waits until `deadline` for the memory that `ranges` need now. A write does that before it is proposed, because the
-/// apply thread cannot wait.
-pub(super) async fn reserve<M: Member>(
-    member: &M,
-    ranges: Vec<RangeRequest>,
-    (account, deadline): (&Account, Instant),
-) -> Result<Claim, Error> {
-    let (view, bytes_max) = (member.view(), account.response_bytes_max);
-    let add =
-        move |bytes: usize, range: &RangeRequest| bytes_max.min(bytes + view.range_bytes(range, bytes_max - bytes));
-    let measure = move |_: kv::Reserve<'_>| Ok(ranges.iter().fold(0, &add));
-    let (bytes, _) = metered_read::read(member, (account.clone(), deadline), Effort::Scan, measure).await?;
-    let mut claim = account.claim(Kind::Responses);
-    if bytes > SMALL_RESPONSE_BYTES {
-        claim.grow(bytes, Priority::Normal, deadline).await?;
-    }
-    Ok(claim)
 }
 
 /// Keeps `claim` until the last of `pieces` has been sent.

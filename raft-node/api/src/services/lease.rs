@@ -58,7 +58,7 @@ pub(crate) async fn handle_keep_alives<M: Member>(request: Request<M>) -> Result
         requester: head.context.requester(caller.principal.name.clone()),
         context: head.context,
         tracker,
-        principal: caller.principal.for_open_stream(),
+        principal: caller.principal,
         fails_over: caller.fails_over,
         trace: caller.trace,
         requests,

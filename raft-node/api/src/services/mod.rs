@@ -5,11 +5,12 @@
 //!   kv, lease, auth, cluster, maintenance, lock, election   etcd's services
 //!   follow, history, moves, overview, recovery, usage, zones  Dipper's own services
 //!
-//!   snapshot     Maintenance.Snapshot
-//!   kv_memory    runs KV reads and writes within the memory for their responses
-//!   validate     quota, validity and size checks before a write is proposed
-//!   lock_queue   the queue behind locks and elections
-//!   membership   membership changes, for the Cluster service and for background tasks
+//!   snapshot       Maintenance.Snapshot
+//!   kv_memory      runs KV reads within the memory for their responses
+//!   write_memory   reserves the memory for the response to a write
+//!   validate       quota, validity and size checks before a write is proposed
+//!   lock_queue     the queue behind locks and elections
+//!   membership     membership changes, for the Cluster service and for background tasks
 //! ```
 
 pub(crate) mod auth;
@@ -30,4 +31,5 @@ pub(crate) mod recovery;
 pub(crate) mod snapshot;
 pub(crate) mod usage;
 pub(crate) mod validate;
+pub(crate) mod write_memory;
 pub(crate) mod zones;

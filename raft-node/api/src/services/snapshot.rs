@@ -2,6 +2,9 @@
 //!
 //! If a leader is available, the snapshot contains every write acknowledged before the request. Otherwise it contains
 //! this member's local state, which may be all that is left of the cluster, unless the request requires a leader.
+//!
+//! A login without a quorum may have used a former password. It gets a snapshot only from a member that has lost its
+//! files, because any other member's data can be saved from its directory.
 
 use host::backup::{CHECKSUM_BYTES, Outgoing, refused};
 use kv::Principal;
@@ -19,17 +22,28 @@ use crate::{
         counters::CallTracker,
         lazy_stream::Source,
         leaderless::promptly,
+        metadata::token_of,
         request::{Request, decoded},
         response_body::ResponseBody,
     },
 };
 
+const UNCONFIRMED_PASSWORD: Error = Error::FailedPrecondition(
+    "dipper: this member cannot confirm the password without a quorum, so it sends no snapshot. Restore the quorum, or \
+     stop the member and run `dipperctl snapshot save --data-dir DIR FILE` on its host",
+);
+
 pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
     let _: SnapshotRequest = decoded(message)?;
     let call = head.begin().await?;
+    // Only a status token is admitted although it is not valid for other requests.
+    let has_status_token = head.context.principal(token_of(&head.metadata)).is_err();
+    if has_status_token && !head.context.member.has_lost_files() {
+        return Err(call.refuse(&UNCONFIRMED_PASSWORD).await);
+    }
     let (deadline, requires_leader) = (call.caller.deadline, call.caller.requires_leader);
-    let principal = call.caller.principal.clone().for_open_stream();
+    let principal = call.caller.principal.clone();
     let tracker = call.into_stream().await?;
     // Send the response headers immediately. Scanning many keys takes time, and a client that gets no response may try
     // another member.

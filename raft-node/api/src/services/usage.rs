@@ -39,7 +39,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
         known.ok_or_else(unknown)?.clone_into(&mut request.method);
     }
     let call = head.begin().await?;
-    let principal = call.caller.principal.clone().for_open_stream();
+    let principal = call.caller.principal.clone();
     let tracker = call.into_stream().await?;
     let interval = match request.interval_ms {
         0 => USAGE_INTERVAL,

@@ -14,6 +14,7 @@ mod progress;
 mod pull;
 
 use self::{
+    moved::MoveNotice,
     page_memory::{Lacking, PageMemory},
     progress::Progress,
 };
@@ -65,7 +66,8 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     let call = head.begin().await?;
     // Wait until a restarted member has caught up. Otherwise a watch with `start_revision` 0 could repeat events that
     // the client has already seen.
-    if let Err(error) = member.settled_view(call.caller.deadline).await {
+    let settled = member.settled_view(call.caller.deadline).await;
+    if let Err(error) = settled.and_then(|_| authorization::check_reopened(member, &head.metadata)) {
         return Err(call.refuse(&error).await);
     }
     let auth = WatchAuth::new(&head.context, &head.metadata);
@@ -78,8 +80,9 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     } else {
         Packing::Single
     };
+    let move_notice = MoveNotice::for_client(head.context.via, &head.metadata);
     let tracker = call.into_stream().await?;
-    let session = Session::new(head.context, (tracker, trace), requests, (shutdown, auth));
+    let session = Session::new(head.context, (tracker, trace), requests, (shutdown, auth), move_notice);
     Ok(ResponseBody::Other(Body::new(WatchBody::new(
         session, packing, encodings, memory,
     ))))
@@ -116,6 +119,7 @@ pub struct Session<M: Member> {
     next_id: i64,
     /// The ID of the last move of key prefixes against which all watches were checked.
     last_move: u64,
+    move_notice: MoveNotice,
     progress: Progress,
 }
 
@@ -152,6 +156,7 @@ impl<M: Member> Session<M> {
         (tracker, trace): (CallTracker, Trace),
         requests: Messages<WatchRequest>,
         (shutdown, auth): (StreamShutdown, WatchAuth),
+        move_notice: MoveNotice,
     ) -> Self {
         context.member.watchers().stream_opened();
         let stream = Arc::new(Stream::on_this_runtime(context.client));
@@ -178,6 +183,7 @@ impl<M: Member> Session<M> {
             receipt: None,
             next_id: 0,
             last_move: 0,
+            move_notice,
             progress,
         }
     }
@@ -186,8 +192,8 @@ impl<M: Member> Session<M> {
         if let Some(error) = &self.closing {
             return Err(self.context.status(error));
         }
-        if self.auth.must_log_in() {
-            return Err(self.close_for_login().await);
+        if let Some(reason) = self.auth.login_reason().cloned() {
+            return Err(self.close_for_login(reason).await);
         }
         let has_pending_work = !self.lagging.is_empty();
         let request = next_request(&mut self.requests);
@@ -220,7 +226,7 @@ impl<M: Member> Session<M> {
         // permissions come from the same view, so that no event from after a revocation is sent.
         let view = self.context.member.view();
         if self.auth.refresh_auth(&self.context, &view) {
-            if self.auth.must_log_in() {
+            if self.auth.login_reason().is_some() {
                 self.send_final_progress();
                 return Ok(());
             }
@@ -249,8 +255,8 @@ impl<M: Member> Session<M> {
         Ok(())
     }
 
-    /// Creates a watch, or tells its client why not. Fails if the audit log fails: clients give up on a canceled watch,
-    /// but resume the watches of a closed stream.
+    /// Creates a watch, or tells its client why not. Fails if the stream must end, as when the audit log fails: clients
+    /// give up on a canceled watch, but resume the watches of a closed stream.
     fn create(&mut self, request: &WatchCreateRequest) -> Result<(), Error> {
         let _step = self.trace.step(|| tracing::of_watch(request));
         let range = requested_range(request);
@@ -285,8 +291,9 @@ impl<M: Member> Session<M> {
             created: true,
             ..response
         });
-        if let Ok((watch_id, _)) = opened {
-            self.cancel_if_moved(watch_id, &self.context.member.view());
+        match opened {
+            Ok((watch_id, _)) => self.cancel_if_moved(watch_id, &self.context.member.view()),
+            Err(_) => self.reopen_if_blocked(&requested_range(request))?,
         }
         Ok(())
     }
@@ -335,12 +342,16 @@ impl<M: Member> Session<M> {
         charged.map_err(|error| error.text().to_owned())?;
         let member = &*self.context.member;
         let published = || member.view().revision();
-        let (cursor, revision) = Cursor::open(member.watchers(), published, &self.stream, watch_id, range, request);
+        let (cursor, mut revision) = Cursor::open(member.watchers(), published, &self.stream, watch_id, range, request);
         // Check this last, so that `revision` is not later than the one at which the keys were closed.
         if let Err(error) = member.view().moved().check(cursor.range()) {
-            cursor.close(member.watchers());
-            self.memory.shrink(watch_bytes(cursor.range()));
-            return Err(grpc_go_errors::grpc_go_text(&error));
+            if self.move_notice != MoveNotice::Compaction {
+                cursor.close(member.watchers());
+                self.memory.shrink(watch_bytes(cursor.range()));
+                return Err(grpc_go_errors::grpc_go_text(&error));
+            }
+            // A compaction must follow `created`, so the caller cancels this watch.
+            revision = self.cancel_revision(cursor.range(), request.start_revision);
         }
         if cursor.is_lagging() {
             self.lagging.push_back(watch_id);
@@ -373,11 +384,11 @@ impl<M: Member> Session<M> {
     }
 
     /// Closes a stream whose client must log in. The delay differs per stream, to spread out the logins.
-    async fn close_for_login(&mut self) -> Status {
+    async fn close_for_login(&mut self, reason: Error) -> Status {
         let slot = self.number % LOGIN_SLOTS;
         let error = tokio::select! {
             error = self.shutdown.wait() => error,
-            () = sleep(LOGIN_SPACING * slot as u32) => authorization::LOG_IN,
+            () = sleep(LOGIN_SPACING * slot as u32) => reason,
         };
         self.context.status(&error)
     }
@@ -431,8 +442,18 @@ impl<M: Member> Session<M> {
 
     /// Cancels a watch whose next revision has been compacted. The cancellation is sent as a separate response after
     /// `created`, with header revision 0. Clients rely on this form to tell a compaction from other errors.
-    fn cancel_compacted(&mut self, watch_id: i64, Compacted { compact_revision }: Compacted) {
-        self.audit_end(watch_id, &Error::Compacted);
+    fn cancel_compacted(&mut self, watch_id: i64, compacted: Compacted) {
+        self.cancel_as_compacted(watch_id, compacted, None);
+    }
+
+    /// Cancels a watch in the form of a compaction, with the `reason` if that is something else.
+    fn cancel_as_compacted(
+        &mut self,
+        watch_id: i64,
+        Compacted { compact_revision }: Compacted,
+        reason: Option<&Error>,
+    ) {
+        self.audit_end(watch_id, reason.unwrap_or(&Error::Compacted));
         if self.close(watch_id, WATCH_ID_BYTES) {
             self.compacted.insert(watch_id);
         }
@@ -440,6 +461,7 @@ impl<M: Member> Session<M> {
         self.outbox.push(WatchResponse {
             canceled: true,
             compact_revision,
+            cancel_reason: reason.map(grpc_go_errors::grpc_go_text).unwrap_or_default(),
             ..response
         });
     }

@@ -19,9 +19,10 @@ use proto::{
     cluster::MemberReplaceRequest,
     etcdserverpb::{
         AlarmRequest, AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGetRequest,
-        AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGetRequest, AuthUserGrantRoleRequest,
-        AuthUserRevokeRoleRequest, AuthenticateRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
-        LeaseTimeToLiveRequest, MemberListRequest, WatchRequest, WatchResponse, auth_client::AuthClient,
+        AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserDeleteRequest, AuthUserGetRequest,
+        AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, AuthenticateRequest, LeaseGrantRequest,
+        LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberListRequest, WatchRequest,
+        WatchResponse, auth_client::AuthClient,
     },
     history::KeyHistoryRequest,
     node::{ChangeAuth, Command, EnableAuth, change_auth::Change, command::Op},
@@ -412,7 +413,7 @@ async fn auth_change_is_retried_until_the_leader_knows_the_cluster_version() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn login_without_a_quorum_is_opt_in_and_gives_only_status_and_roots_snapshot() {
+async fn login_without_a_quorum_is_opt_in_and_gives_only_status() {
     let served = with_users().await;
     let log_in = async |name: &str, password: &str| {
         let (name, password) = (name.to_owned(), password.to_owned());
@@ -448,6 +449,8 @@ async fn login_without_a_quorum_is_opt_in_and_gives_only_status_and_roots_snapsh
     }
     let denied = Some(Error::PermissionDenied.text().to_owned());
     assert_eq!(refused(&served, Rpc::Snapshot, Some(&of_app)).await, denied);
+    let snapshot = first_response(&served, Rpc::Snapshot, Vec::new(), Some(&limited)).await;
+    assert_eq!(snapshot.unwrap_err().code(), Code::FailedPrecondition);
     let change = request::change_password("root", "newer");
     let changed = client(&served)
         .user_change_password(with_token(change, Some(&full)))
@@ -543,9 +546,30 @@ async fn watch_is_cancelled_when_its_permission_is_revoked() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_stream_ends_when_its_user_is_deleted() {
+    let delete = Change::DeleteUser(AuthUserDeleteRequest { name: "admin".into() });
+    assert_every_stream_ends(&delete, |_| Error::PermissionDenied.text()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_stream_ends_when_its_password_changes() {
+    let text = |rpc| match rpc {
+        Rpc::Watch => PASSWORD_CHANGED,
+        _ => Error::AuthOldRevision.text(),
+    };
+    assert_every_stream_ends(&new_password("admin"), text).await;
+}
+
+const PASSWORD_CHANGED: &str = "auth: the password was changed, log in and resume";
+
+fn new_password(name: &str) -> Change {
+    Change::ChangePassword(request::change_password(name, ""))
+}
+
+/// Checks that each kind of stream of the user `admin` reports the error `text_of` its RPC after `revocation`.
+async fn assert_every_stream_ends(revocation: &Change, text_of: impl Fn(Rpc) -> &'static str) {
     let served = with_users().await;
     prepare(&served);
-    // A snapshot and a range of these keys exceed the HTTP/2 windows, so they are still in progress after the deletion.
+    // A snapshot and a range of these keys exceed the HTTP/2 windows, so they are still in progress after the change.
     for number in 0..40 {
         apply_as_member(&served, Op::Put(put(format!("queue/{number}"), "v".repeat(200_000))));
     }
@@ -586,14 +610,11 @@ async fn every_stream_ends_when_its_user_is_deleted() {
         let mut responses: Streaming<Bytes> = client.streaming(request, path, Raw).await.unwrap().into_inner();
         responses.message().await.unwrap().unwrap();
 
-        change(
-            &served,
-            Change::DeleteUser(proto::etcdserverpb::AuthUserDeleteRequest { name }),
-        );
+        change(&served, revocation.clone());
         if let Some(requests) = requests.as_ref().filter(|_| rpc != Rpc::Watch) {
             requests.send(message).await.unwrap();
         }
-        let text = Error::PermissionDenied.text();
+        let text = text_of(rpc);
         let is_denied = async {
             loop {
                 match responses.message().await {
@@ -655,12 +676,41 @@ async fn watch_continues_while_its_user_has_permission() {
     assert_eq!(cut_off.0, Code::Unavailable, "{cut_off:?}");
     assert!(cut_off.1.contains("log in"), "{cut_off:?}");
 
-    let change = request::change_password("app", "new");
+    change(&served, new_password("nobody"));
+    apply_as_member(&served, Op::Put(put("k", "another user's password")));
+    assert_eq!(value_seen(&mut known).await, "another user's password");
+
+    change(&served, new_password("app"));
+    apply_as_member(&served, Op::Put(put("k", "secret")));
+    let cut_off = refusal(known.1.message().await);
+    assert_eq!(cut_off, (Code::Unavailable, PASSWORD_CHANGED.to_owned()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_of_a_certificate_outlives_its_users_password() {
+    let tls = OverTls::start(true);
+    add_users(&tls.served).await;
+    let mut watch = watch_of_k(&tls.of_user("app"), None).await;
+    change(&tls.served, new_password("app"));
+    apply_as_member(&tls.served, Op::Put(put("k", "later")));
+    assert_eq!(value_seen(&mut watch).await, "later");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_lock_fails_when_its_password_changes() {
+    let served = with_users().await;
+    prepare(&served);
+    apply_as_member(&served, Op::Put(put("queue/holder", "")));
     let root = token(&served, "root", "root").await.unwrap();
-    let change = with_token(change, Some(&root));
-    client(&served).user_change_password(change).await.unwrap();
-    apply_as_member(&served, Op::Put(put("k", "new password")));
-    assert_eq!(value_seen(&mut known).await, "new password");
+    let change_password = async {
+        while served.fake.watchers().watches() == 0 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        change(&served, new_password("root"));
+    };
+    let both = async { tokio::join!(refused(&served, Rpc::Lock, Some(&root)), change_password) };
+    let (refusal, ()) = tokio::time::timeout(Duration::from_secs(30), both).await.unwrap();
+    assert_eq!(refusal.as_deref(), Some(Error::AuthOldRevision.text()));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,7 +15,10 @@ use proto::{
 use std::{sync::atomic::Ordering, time::Duration};
 use testkit::request::{self, IntoOp, WatchExt};
 use tokio::sync::mpsc;
-use tonic::{Code, Status, Streaming};
+use tonic::{
+    Code, Status, Streaming,
+    transport::{Channel, Endpoint},
+};
 
 struct Stream {
     requests: mpsc::Sender<WatchRequest>,
@@ -27,13 +30,24 @@ impl Stream {
         Self::try_open(served, false).await.unwrap()
     }
 
+    /// Opens a stream as the library with the user agent `agent`.
+    async fn open_as(served: &Served, agent: &str) -> Self {
+        let endpoint = Endpoint::try_from(format!("http://{}", served.address)).unwrap();
+        let channel = endpoint.user_agent(agent).unwrap().connect_lazy();
+        Self::open_on(channel, false).await.unwrap()
+    }
+
     async fn try_open(served: &Served, require_leader: bool) -> Result<Self, Status> {
+        Self::open_on(served.channel.clone(), require_leader).await
+    }
+
+    async fn open_on(channel: Channel, require_leader: bool) -> Result<Self, Status> {
         let (requests, receive) = mpsc::channel(16);
         let mut request = tonic::Request::new(tokio_stream::wrappers::ReceiverStream::new(receive));
         if require_leader {
             request.metadata_mut().insert("hasleader", "true".parse().unwrap());
         }
-        let mut client = WatchClient::new(served.channel.clone()).max_decoding_message_size(usize::MAX);
+        let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
         let responses = client.watch(request).await?.into_inner();
         Ok(Self { requests, responses })
     }
@@ -340,21 +354,67 @@ async fn progress_response_follows_all_earlier_events() {
     assert_eq!((progress.watch_id, header_revision(&progress)), (-1, revision));
 }
 
-/// etcd's Go client can panic at a stream-wide notification that follows such a cancellation.
-#[tokio::test(flavor = "multi_thread")]
-async fn progress_is_reported_per_watch_after_the_member_has_canceled_one() {
-    let served = Served::start();
-    let mut stream = Stream::open(&served).await;
-    for key in ["moved", "a", "b"] {
-        stream.create(request::watch(key)).await;
-    }
+fn close_prefix(served: &Served, prefix: &'static str) {
     let step = Some(Step::Close(PrefixMove {
         id: 1,
-        prefixes: vec!["moved".into()],
+        prefixes: vec![prefix.into()],
         ..PrefixMove::default()
     }));
     let close = Command::from(Op::MoveStep(MoveStep { step }));
     served.fake.apply(close).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_of_moved_keys_ends_in_a_form_that_its_library_reports() {
+    const NODE: &str = "grpc-node-js/1.14.7";
+    for (agent, is_compacted) in [
+        ("grpc-python/1.86.1 grpc-c/59.0.0", true),
+        ("unknown", true),
+        ("kube-apiserver grpc-go/1.82.1", false),
+        ("grpc-java-netty/1.82.0", false),
+        ("dipper-client/0.6.0", false),
+        (NODE, false),
+    ] {
+        let served = Served::start();
+        let closed_at = put(&served, "moved", "1");
+        let mut stream = Stream::open_as(&served, agent).await;
+        stream.create(request::watch("moved")).await;
+        close_prefix(&served, "moved");
+        put(&served, "not watched", "1");
+        let of_open = stream.next().await;
+        let created = stream.create(request::watch("moved")).await;
+        assert!(header_revision(&created) <= closed_at, "{agent}: {created:?}");
+        assert_eq!(created.canceled, !is_compacted, "{agent}");
+        let of_new = if is_compacted { stream.next().await } else { created };
+        for response in [of_open, of_new] {
+            let has_reason = response.canceled && response.cancel_reason.contains("are moving");
+            assert!(
+                has_reason && header_revision(&response) <= closed_at,
+                "{agent}: {response:?}"
+            );
+            assert_eq!(
+                response.compact_revision,
+                if is_compacted { closed_at + 1 } else { 0 },
+                "{agent}"
+            );
+        }
+        if agent == NODE {
+            assert_eq!(refusal(stream.responses.message().await).0, Code::FailedPrecondition);
+        } else {
+            assert!(!stream.create(request::watch("other")).await.canceled, "{agent}");
+        }
+    }
+}
+
+/// etcd's Go client can panic at a stream-wide notification that follows such a cancellation.
+#[tokio::test(flavor = "multi_thread")]
+async fn progress_is_reported_per_watch_after_the_member_has_canceled_one() {
+    let served = Served::start();
+    let mut stream = Stream::open_as(&served, "grpc-go/1.82.1").await;
+    for key in ["moved", "a", "b"] {
+        stream.create(request::watch(key)).await;
+    }
+    close_prefix(&served, "moved");
     let revision = put(&served, "not watched", "1");
     stream.ask_progress().await;
     let canceled = stream.next().await;

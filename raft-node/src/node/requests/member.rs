@@ -131,6 +131,10 @@ impl Member for Service {
         self.backups.begin(move || published.view.load_full(), deadline).await
     }
 
+    fn has_lost_files(&self) -> bool {
+        self.node.published.ending.loss().is_some()
+    }
+
     fn cluster_status(&self) -> ClusterStatus {
         let status = self.node.published.status.load();
         ClusterStatus {

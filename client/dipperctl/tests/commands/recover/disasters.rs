@@ -150,7 +150,7 @@ fn chain_of_recoveries_and_restores_uses_no_revision_twice() {
 }
 
 #[test]
-fn only_root_saves_a_snapshot_without_a_quorum() {
+fn password_saves_a_snapshot_without_a_quorum_only_for_root_and_from_lost_files() {
     let mut site = Site::new(2, &["--bcrypt-cost=4"]).with_auth().start();
     site.fill(0, "before");
     site.run(0, "user add app:secret");
@@ -160,6 +160,10 @@ fn only_root_saves_a_snapshot_without_a_quorum() {
     let url = site.cluster.client_url(0);
     let text = refusal(&["--endpoints", url, "--user=app:secret", "snapshot", "save", &snapshot]);
     assert_contains(&text, "permission denied");
+    // The password may have changed since this member last had a quorum.
+    site.assert_fails(0, &format!("snapshot save {snapshot}"), "cannot confirm the password");
+    fs::remove_file(site.cluster.member(0).data_dir.join("FORMAT")).unwrap();
+    site.await_log(0, "Do not restart it");
     assert_contains(
         &site.run(0, &format!("snapshot save {snapshot}")),
         "may lack acknowledged writes",

@@ -110,9 +110,6 @@ impl Claim {
         if mem::replace(&mut self.awaits_client, true) {
             return;
         }
-        if self.kind == Kind::Overdraft {
-            connection.admission.overdrafts.fetch_add(1, Relaxed);
-        }
         if connection.awaiting[self.kind as usize].fetch_add(1, Relaxed) == 0 {
             connection.began_awaiting.notify_one();
         }
@@ -194,9 +191,6 @@ impl Drop for Claim {
         if self.awaits_client {
             let connection = &self.account.connection;
             connection.awaiting[self.kind as usize].fetch_sub(1, Relaxed);
-            if self.kind == Kind::Overdraft {
-                connection.admission.overdrafts.fetch_sub(1, Relaxed);
-            }
         }
     }
 }

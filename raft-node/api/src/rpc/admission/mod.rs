@@ -9,9 +9,8 @@
 //! ```
 //! Small requests and responses make no claim, so they take no lock.
 //!
-//! The size of a write's response is known only when it is too late to refuse the write. A response that does not fit
-//! then uses the *overdraft*, a pool that reads cannot fill. New writes are refused before the overdraft runs out, so
-//! only a burst of writes that were already proposed can exceed it.
+//! A write reserves the memory for its response before it is proposed. If a value grows meanwhile and the response no
+//! longer fits, it uses the *overdraft*, a pool that reads cannot fill.
 
 mod claim;
 mod delivery;
@@ -35,7 +34,7 @@ use tokio::{sync::Notify, time::sleep};
 
 use self::{
     claim::Waiter,
-    pool::{Growth, Pool, Tenant},
+    pool::{Pool, Tenant},
 };
 pub(crate) use self::{
     claim::{Claim, attach},
@@ -84,11 +83,8 @@ pub(crate) struct Admission {
     pools: [Mutex<Pool<Waiter>>; KINDS],
     /// Counts how often a claim was refused or was still waiting. A rising count means that memory is short.
     demands: [AtomicU64; KINDS],
-    /// The number of unsent responses in [`Kind::Overdraft`]. While it is 0, a write is admitted without a lock.
-    overdrafts: AtomicUsize,
     connections: AtomicU64,
     decoded_bytes_max: usize,
-    value_bytes_max: usize,
     response_bytes_max: usize,
 }
 
@@ -113,10 +109,8 @@ impl Admission {
         Arc::new(Self {
             pools: pools.map(Mutex::new),
             demands: Default::default(),
-            overdrafts: AtomicUsize::new(0),
             connections: AtomicU64::new(0),
             decoded_bytes_max: (requests / 2).max(DECODED_BYTES_MIN).max(txn_bytes_max),
-            value_bytes_max,
             response_bytes_max: response.max(value_bytes_max).min(REPLY_BYTES_MAX),
         })
     }
@@ -253,33 +247,8 @@ impl Account {
         attach(self.claim(Kind::Responses).finish(piece.len()), piece)
     }
 
-    /// Refuses a write that may return values, if the overdraft is in use and no pool has room for another value.
-    pub fn admit_write(&self) -> Result<(), Error> {
-        let admission = &self.connection.admission;
-        if admission.overdrafts.load(Relaxed) == 0 {
-            return Ok(());
-        }
-        // Applied writes have a high priority, which leaves them room beyond this check.
-        let growth = Growth {
-            own: 0,
-            wanted: admission.value_bytes_max,
-            priority: Priority::Normal,
-        };
-        let kinds = [Kind::Responses, Kind::Overdraft];
-        if kinds
-            .iter()
-            .any(|&kind| admission.pool(kind).fits(&self.tenant, growth))
-        {
-            return Ok(());
-        }
-        for kind in kinds {
-            self.count_demand(kind);
-        }
-        Err(Limit::RESPONSES.refuse())
-    }
-
     /// Claims memory for the response to an applied write, starting from the memory that was `reserved` for it. If even
-    /// the overdraft has none, returns an error that says that the write was applied.
+    /// the overdraft has none, returns an error that says whether the write was applied.
     pub fn hold_applied(&self, response: &Response, reserved: Option<Claim>) -> Result<Option<Claim>, Error> {
         let bytes = response.memory_bytes();
         if bytes <= self.uncharged_bytes {
@@ -287,7 +256,13 @@ impl Account {
         }
         let reserved_bytes = reserved.as_ref().map_or(0, Claim::bytes);
         let held = self.hold_or_overdraw(bytes, reserved);
-        held.map_err(|_| response.withheld(reserved_bytes.max(self.uncharged_bytes)))
+        held.map_err(|refusal| {
+            if response.is_lone_read() {
+                refusal
+            } else {
+                response.withheld(reserved_bytes.max(self.uncharged_bytes))
+            }
+        })
     }
 
     /// Claims `bytes` for the response to an applied write, from the overdraft if necessary.

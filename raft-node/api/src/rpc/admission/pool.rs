@@ -157,7 +157,7 @@ impl<W> Pool<W> {
     }
 
     /// Returns whether `growth` would be granted now.
-    pub fn fits(&self, tenant: &Tenant, growth: Growth) -> bool {
+    fn fits(&self, tenant: &Tenant, growth: Growth) -> bool {
         let (capacity, ratio) = match growth.priority {
             Priority::High => (self.capacity + self.capacity / 8, 2),
             Priority::Normal => (self.capacity, 1),

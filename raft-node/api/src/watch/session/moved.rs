@@ -4,12 +4,50 @@
 //! its own. A watch that learned such a revision from the source would skip those changes when it resumes there.
 
 use kv::{Compacted, View};
-use proto::KeyRange;
+use proto::{Error, KeyRange};
+use tonic::metadata::MetadataMap;
 
 use super::Session;
-use crate::member::Member;
+use crate::{
+    lifecycle::library::Library,
+    member::Member,
+    rpc::{audit::Via, metadata::is_dipper_client},
+};
+
+/// The way in which a client is told that the keys of its watch have moved.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum MoveNotice {
+    /// The watch is canceled or refused with the reason. It can resume on the destination, whereas a compaction would
+    /// make Kubernetes list again.
+    Reason,
+    /// The same, and a refusal also ends the stream. Node's `etcd3` creates no further watch on it, but reopens it.
+    ReasonAndNewStream,
+    /// The watch is canceled as compacted, which is the only cancellation that python-etcd3 and others report. The
+    /// client then lists the keys, and gets the refusal.
+    Compaction,
+}
+
+impl MoveNotice {
+    pub(super) fn for_client(via: Via, metadata: &MetadataMap) -> Self {
+        match Library::of(metadata.as_ref()) {
+            Library::EtcdGo | Library::Go | Library::Java => Self::Reason,
+            Library::Node => Self::ReasonAndNewStream,
+            _ if via == Via::Console || is_dipper_client(metadata.as_ref()) => Self::Reason,
+            Library::Grpc | Library::Unknown => Self::Compaction,
+        }
+    }
+}
 
 impl<M: Member> Session<M> {
+    /// Returns the error that ends the stream, if a refused watch of the moved `range` blocks the client's other watches.
+    pub(super) fn reopen_if_blocked(&self, range: &KeyRange) -> Result<(), Error> {
+        let is_moved = || self.context.member.view().moved().check(range).is_err();
+        if self.move_notice == MoveNotice::ReasonAndNewStream && is_moved() {
+            return Err(Library::Node.stream_error());
+        }
+        Ok(())
+    }
+
     /// Returns the revision that progress notifications may report, after canceling the watches that it is too late for.
     pub(super) fn progress_revision(&mut self) -> i64 {
         let notified = self.context.member.watchers().notified();
@@ -44,6 +82,10 @@ impl<M: Member> Session<M> {
             return;
         };
         match view.moved().check(cursor.range()) {
+            Err(error) if self.move_notice == MoveNotice::Compaction => {
+                let compact_revision = view.moved().closed_at(cursor.range()) + 1;
+                self.cancel_as_compacted(watch_id, Compacted { compact_revision }, Some(&error));
+            }
             Err(error) => self.cancel_with(watch_id, &error),
             Ok(removed_at) if cursor.next() <= removed_at => {
                 let compact_revision = view.compact_revision().max(removed_at + 1);
