@@ -63,4 +63,5 @@ mod transcript;
 mod upgrade;
 mod users;
 mod wall_clock;
+mod wire;
 mod zones;
