@@ -30,12 +30,14 @@ mod version;
 pub use backoff::Backoff;
 pub use command::{Askers, CommandRow, Counted, Growth, Subject, batch_version, is_known_to_all};
 pub use error::{Code, Error};
+pub use lineage::EXCERPT_TERMS;
 pub use prefixes::Prefixes;
 pub use range::KeyRange;
 pub use txn::{ReplicatedTxn, TXN_DEPTH_MAX, decode_txn};
 pub use version::{
     AUTH_FROM, BLOB_REFERENCES_FROM, CLUSTER_VERSION, COMMAND_VERSION, COMPRESSION_FROM, FOLLOWS_FROM, INTEGRITY_FROM,
-    LEASE_CLOCK_FROM, MEMBERS_CHANGE_FROM, MOVES_FROM, ORIGINS_FROM, RAISE_REVISION_FROM, RESTORED_VERSION, ZONES_FROM,
+    LEASE_CLOCK_FROM, MEMBERS_CHANGE_FROM, MOVES_FROM, ORIGINS_FROM, PEER_PROOFS_FROM, RAISE_REVISION_FROM,
+    RESTORED_VERSION, ZONES_FROM,
 };
 
 /// Code generated from `proto/etcd`, `proto/node` and `proto/dipper` into OUT_DIR.
@@ -134,6 +136,13 @@ pub const AUDIT_LOG_FAILS: Error = Error::Unavailable(
 /// The header of a `Status` or `MemberList` response that holds the random ID of the member's last term. Clusters that
 /// were founded from the same configuration have the same cluster and member IDs, but differ in this one.
 pub const TERM_ID_KEY: &str = "dipper-term-id";
+
+/// The header with which a client follows a cluster's history. Only a request that has it gets it back. The response
+/// holds an opaque mark of the member's history, or [`OTHER_HISTORY`] if the member lacks the mark in the request.
+pub const HISTORY_KEY: &str = "dipper-history";
+
+/// The value of [`HISTORY_KEY`] from a member that lags or, in response to a linearizable read, has another history.
+pub const OTHER_HISTORY: &str = "other";
 
 /// The etcd API version that Status and `/version` report. Clients parse it: Kubernetes requires at least 3.5.13 to
 /// request watch progress.

@@ -2,7 +2,7 @@
 //!
 //! Raft identifies an entry by its index and term. That holds only while a quorum remembers its votes. After a quorum
 //! of disks is restored from copies, or a member is forced to continue alone, terms and indexes are used a second time.
-//! So each leader puts a random ID into the first entry of its term, and a member keeps the list of its recent terms:
+//! So each leader puts a random ID into the first entry of its term, and a member keeps the list of its terms:
 //!
 //! ```text
 //!   index       1 . . . 15 . . . . . . . . . 75
@@ -10,11 +10,14 @@
 //!   restored    | term 2, ID a7 | term 3, ID 5c ---|     forked: each has committed an entry that the other lacks
 //! ```
 //! The list outlives the log, so two histories can be compared after their entries were truncated.
+//!
+//! The list grows with every election, so members exchange *excerpts*: the latest terms, and those that follow the
+//! reader's commit index.
 
 use crate::node::{Lineage, TermStart};
 
-/// Number of terms that a lineage keeps. The limit bounds the frames that carry a lineage, at about 1.5 KB.
-const TERMS_KEPT: usize = 64;
+/// Number of terms in each of the two parts of an excerpt. The limit bounds the frames that carry one, at about 3 KB.
+pub const EXCERPT_TERMS: usize = 64;
 
 impl TermStart {
     /// Returns whether both are the same term of the same leader, as far as their IDs are known.
@@ -30,8 +33,38 @@ impl Lineage {
             terms: vec![TermStart { term, index, id: 0 }],
             last_index: index,
             committed: index,
-            forced_ms: 0,
+            ..Self::default()
         }
+    }
+
+    /// Returns an excerpt of this complete lineage that has only its latest terms.
+    #[must_use]
+    pub fn recent(&self) -> Self {
+        let omitted = self.terms.len().saturating_sub(EXCERPT_TERMS);
+        Self {
+            terms: self.terms[omitted..].to_vec(),
+            known_from: (omitted > 0).then(|| self.terms[0].index),
+            earlier_terms: Vec::new(),
+            ..*self
+        }
+    }
+
+    /// Adds the terms to this `excerpt` of the lineage that a reader whose commit index is `committed` has to compare.
+    pub fn add_earlier_terms(&self, excerpt: &mut Self, committed: u64) {
+        let is_needed = |first: &&TermStart| excerpt.known_from.is_some() && committed < first.index;
+        let Some(first) = excerpt.terms.first().filter(is_needed) else {
+            return;
+        };
+        let terms = &self.terms[..self.terms.partition_point(|start| start.index <= first.index)];
+        let from = terms
+            .partition_point(|start| start.index <= committed)
+            .saturating_sub(1);
+        excerpt.earlier_terms = terms[from..].iter().take(EXCERPT_TERMS).copied().collect();
+    }
+
+    /// Returns whether this is an excerpt without the term of the entry at `index`, which its author knows.
+    pub fn omits(&self, index: u64) -> bool {
+        index > 0 && self.known_from.is_some_and(|from| from <= index) && self.term_covering(index).is_none()
     }
 
     /// Returns the term of the last entry.
@@ -51,20 +84,28 @@ impl Lineage {
 
     /// Like [`Self::term_at`], but takes the last term to be endless.
     pub fn term_covering(&self, index: u64) -> Option<TermStart> {
-        self.terms.iter().rfind(|start| start.index <= index).copied()
+        let is_listed_earlier = self.earlier_terms.last().is_some_and(|end| index < end.index);
+        let terms = if is_listed_earlier {
+            &self.earlier_terms
+        } else {
+            &self.terms
+        };
+        let begun = terms.partition_point(|start| start.index <= index);
+        terms[..begun].last().copied()
     }
 
     /// Appends the first entry of a term, replacing any entries from its index on.
     pub fn begin_term(&mut self, start: TermStart) {
-        self.terms.retain(|earlier| earlier.index < start.index);
+        let kept = self.terms.partition_point(|earlier| earlier.index < start.index);
+        self.terms.truncate(kept);
         self.terms.push(start);
-        self.terms.drain(..self.terms.len().saturating_sub(TERMS_KEPT));
         self.last_index = start.index;
     }
 
     /// Drops the entries after `index`.
     pub fn truncate(&mut self, index: u64) {
-        self.terms.retain(|start| start.index <= index);
+        let kept = self.terms.partition_point(|start| start.index <= index);
+        self.terms.truncate(kept);
         self.last_index = self.last_index.min(index);
         self.committed = self.committed.min(index);
     }
@@ -90,10 +131,14 @@ impl Lineage {
     /// Returns whether the two logs belong to different histories. Raft never causes that on disks that keep their data.
     pub fn is_forked_from(&self, other: &Self) -> bool {
         let is_reused = |own: &TermStart| {
-            let mut theirs = other.terms.iter();
+            let mut theirs = other.listed_terms();
             theirs.any(|theirs| theirs.term == own.term && !theirs.matches(own))
         };
-        self.terms.iter().any(is_reused) || (self.lacks_commits_of(other) && other.lacks_commits_of(self))
+        self.listed_terms().any(is_reused) || (self.lacks_commits_of(other) && other.lacks_commits_of(self))
+    }
+
+    fn listed_terms(&self) -> impl Iterator<Item = &TermStart> {
+        self.earlier_terms.iter().chain(&self.terms)
     }
 
     /// Returns whether this log is at least as up to date as `other`, and has everything that `other` has committed.
@@ -113,7 +158,7 @@ mod tests {
             terms: terms.iter().map(start).collect(),
             last_index,
             committed,
-            forced_ms: 0,
+            ..Lineage::default()
         }
     }
 
@@ -145,13 +190,37 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_terms_are_kept() {
+    fn excerpt_is_bounded_and_shows_a_fork_of_any_age() {
         let mut long = Lineage::ending_at(0, 0);
-        for term in 1..=100 {
+        for term in 1..=1000 {
             let (index, id) = (term * 10, term);
             long.begin_term(TermStart { term, index, id });
         }
-        assert_eq!((long.terms.len(), long.end()), (TERMS_KEPT, (100, 1000)));
-        assert_eq!(long.holds(&lineage(&[(1, 10, 1)], 15, 15), 15), None);
+        long.committed = long.last_index;
+        assert_eq!(
+            (long.recent().terms.len(), long.recent().end()),
+            (EXCERPT_TERMS, long.end())
+        );
+        // The last 64 terms begin with term 937.
+        for term in [1, 500, 935, 936, 937, 999] {
+            let index = term * 10;
+            for (case, terms, committed, is_forked) in [
+                ("lagging", &[(term, index, term)][..], index + 9, false),
+                ("longer term", &[(term, index, term)], index + 10, true),
+                (
+                    "reused term",
+                    &[(term, index, term), (term + 1, index + 10, 5000)],
+                    index,
+                    true,
+                ),
+            ] {
+                let reader = lineage(terms, committed, index + 10);
+                let mut excerpt = long.recent();
+                assert_eq!(excerpt.omits(committed), committed < 9370, "{case} in term {term}");
+                long.add_earlier_terms(&mut excerpt, committed);
+                assert!(!excerpt.omits(committed) && excerpt.earlier_terms.len() <= EXCERPT_TERMS);
+                assert_eq!(reader.is_forked_from(&excerpt), is_forked, "{case} in term {term}");
+            }
+        }
     }
 }

@@ -13,7 +13,7 @@
 //! | 7 | compressed values, in log entries and in the state |
 //! | 8 | events that refer to the out-of-line value that they replace; hashes in the records of such values |
 //! | 9 | `CheckpointLeases`: the lease clock and the starts of long leases; `MoveStep`: moves of key prefixes |
-//! | 10 | raising the revision of a running cluster |
+//! | 10 | raising the revision of a running cluster; peers must prove the join secret |
 //!
 //! Keepalive pongs on peer connections store nothing, so they do not wait for the cluster version. A member sends them
 //! to any peer whose handshake reports support for version 6.
@@ -58,6 +58,9 @@ pub const LEASE_CLOCK_FROM: u32 = 9;
 /// First cluster version in which key prefixes can move to another cluster. A cluster that is restored with such a move,
 /// or as its destination, starts here.
 pub const MOVES_FROM: u32 = 9;
+
+/// First cluster version in which the peer port can require proof of the join secret.
+pub const PEER_PROOFS_FROM: u32 = 10;
 
 /// First cluster version in which a command can raise the revision.
 pub const RAISE_REVISION_FROM: u32 = 10;

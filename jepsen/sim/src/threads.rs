@@ -128,6 +128,7 @@ impl World {
         let process = self.process(index);
         let leases = process.store().view().leases_as_changes();
         let members = Arc::clone(process.store().membership());
+        let lineage = process.store().lineage();
         let install = process.installing.take().expect("an installation is in progress");
         let (number, at) = (install.number, install.at);
         let (hard_state, behind) = install.log();
@@ -149,6 +150,7 @@ impl World {
                 index: at.index,
                 leases,
                 members,
+                lineage,
             },
         );
         self.process(index).log_is_busy = false;

@@ -5,7 +5,8 @@
 //! ev    main (8), sub (8)                    the event
 //! meta  s                                    the state row: see `state`
 //!       m                                    the membership
-//!       t                                    the recent terms of the applied entries: see `proto::node::Lineage`
+//!       t                                    the recent terms of the applied entries: see `lineage`
+//!       T index (8)                          an earlier term, by the index of its first entry: see `lineage`
 //!       a alarm (4) member (8)               an active alarm
 //!       l lease (8)                          its TTL
 //!       b lease (8)                          the reading of the lease clock at which its TTL began, in ms
@@ -48,6 +49,8 @@ pub const FOLLOWED: &[u8] = b"w";
 pub const MOVES: &[u8] = b"o";
 /// Key in `meta` of the lease clock.
 pub const LEASE_CLOCK: &[u8] = b"c";
+/// The first byte of the rows of earlier terms.
+pub const EARLIER_TERM: u8 = b'T';
 /// The first byte of users' rows.
 pub const USER: u8 = b'u';
 /// The first byte of roles' rows.
@@ -136,6 +139,11 @@ pub fn lease(id: i64) -> Bytes {
 /// Returns the key of the row with a lease's start.
 pub fn lease_start(id: i64) -> Bytes {
     prefixed(LEASE_START, &[&id.to_be_bytes()])
+}
+
+/// Returns the key of the row of the term whose first entry has `index`.
+pub fn earlier_term(index: u64) -> Bytes {
+    prefixed(EARLIER_TERM, &[&index.to_be_bytes()])
 }
 
 /// Returns the prefix of the rows that attach keys to a lease.

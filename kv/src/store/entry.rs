@@ -2,7 +2,7 @@
 
 use crate::{
     engine::Engine,
-    format::{layout, state::Applied},
+    format::state::Applied,
     mutants,
     read::leases::LeaseChange,
     store::{
@@ -13,7 +13,7 @@ use crate::{
             tally::Tally,
         },
         compression::{self, CompressedValues},
-        journal,
+        journal, lineage,
         writer::Writer,
     },
 };
@@ -101,7 +101,8 @@ pub(super) fn apply<E: Engine>(
         entry.index
     );
     if entry.term != writer.state.applied.term {
-        begin_term(writer, entry, batch.term_id);
+        let (term, index, id) = (entry.term, entry.index, batch.term_id);
+        lineage::begin_term(writer, TermStart { term, index, id });
     }
     let mut lease_changes = Vec::new();
     let (mut tally, mut traces) = (Tally::default(), Vec::new());
@@ -153,16 +154,4 @@ pub(super) fn apply<E: Engine>(
         tally,
         traces,
     }
-}
-
-/// Records that `entry` is the first of its term, which has the random ID `id`.
-fn begin_term<E: Engine>(writer: &mut Writer<'_, E>, entry: &LogEntry, id: u64) {
-    let (term, index) = (entry.term, entry.index);
-    let mut lineage = writer.registry.lineage_at(writer.state.applied);
-    lineage.begin_term(TermStart { term, index, id });
-    writer.set_with_state(
-        Bytes::from_static(layout::LINEAGE),
-        Some(lineage.encode_to_vec().into()),
-    );
-    writer.registry.lineage = lineage;
 }

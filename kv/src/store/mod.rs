@@ -28,6 +28,7 @@ mod entry;
 mod flush;
 pub(crate) mod hold;
 mod journal;
+mod lineage;
 mod recovery;
 mod registry;
 mod rollback;
@@ -184,9 +185,9 @@ impl<E: Engine> Store<E> {
         self.state.applied
     }
 
-    /// Returns the lineage of the applied entries.
+    /// Returns the complete lineage of the applied entries. Reads the disk.
     pub fn lineage(&self) -> Lineage {
-        self.registry.lineage_at(self.state.applied)
+        lineage::with_earlier_terms(&self.engine.snapshot(), self.registry.lineage_at(self.state.applied))
     }
 
     /// Returns the membership as of the last applied entry.

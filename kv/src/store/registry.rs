@@ -45,7 +45,7 @@ pub(crate) struct Registry {
     pub(crate) moved: Arc<Moved>,
     /// The position of the last entry replayed from the followed cluster's archive.
     pub(crate) followed: Place,
-    /// The lineage as of the last change of term. Use [`Registry::lineage_at`] to read it.
+    /// The latest terms as of the last change of term. Use [`Registry::lineage_at`] to read it.
     pub(crate) lineage: Lineage,
 }
 
@@ -79,7 +79,7 @@ impl Registry {
         }
     }
 
-    /// Returns the lineage of the entries up to `applied`. An earlier release does not update the stored lineage, so
+    /// Returns the latest terms of the entries up to `applied`. An earlier release does not update the stored lineage, so
     /// its terms count only if they end in the term of `applied`.
     pub(crate) fn lineage_at(&self, applied: Applied) -> Lineage {
         let mut lineage = Lineage::ending_at(applied.index, applied.term);

@@ -4,7 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kv::LeaseChange;
-use proto::node::{Command, Membership, PeerFrame, PeerRequest, peer_frame::Body, peer_request::Body as RequestBody};
+use proto::node::{
+    Command, Lineage, Membership, PeerFrame, PeerRequest, peer_frame::Body, peer_request::Body as RequestBody,
+};
 use raft::eraftpb::MessageType;
 
 use crate::{disk_space::DiskSpace, log::EntryId, member_id::MemberId, time::Time};
@@ -80,6 +82,7 @@ pub enum Input<W> {
         index: u64,
         leases: Vec<LeaseChange>,
         members: Arc<Membership>,
+        lineage: Lineage,
     },
 }
 

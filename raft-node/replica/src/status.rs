@@ -79,12 +79,12 @@ pub struct RaftStatus {
 }
 
 impl RaftStatus {
-    /// Returns the lineage of this member's log.
+    /// Returns the latest terms of this member's log.
     pub fn lineage(&self) -> Lineage {
         Lineage {
             last_index: self.last_index,
             committed: self.committed,
-            ..(*self.terms).clone()
+            ..self.terms.recent()
         }
     }
 

@@ -23,7 +23,7 @@ use proto::{
     Error,
     etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest},
     node::{
-        Command, CommandBatch, LeaseExpire, Member, Membership, PeerFrame, command::Op, peer_frame::Body,
+        Command, CommandBatch, LeaseExpire, Lineage, Member, Membership, PeerFrame, command::Op, peer_frame::Body,
         peer_reply::Body as ReplyBody,
     },
 };
@@ -1226,6 +1226,7 @@ fn snapshot_ignored_for_its_stale_term_keeps_its_files_so_a_resent_copy_can_be_i
             index: 100,
             leases,
             members: Arc::new(founders()),
+            lineage: Lineage::default(),
         },
     );
     assert!(trio.peer(2).replica.take_output().discard_snapshots.is_empty());
@@ -1289,6 +1290,7 @@ fn entries_received_together_with_snapshot_survive_its_installation() {
             index: 100,
             leases,
             members: Arc::new(founders()),
+            lineage: Lineage::default(),
         },
     );
     let output = trio.peer(2).replica.take_output();
@@ -1364,6 +1366,7 @@ fn member_installing_snapshot_does_not_campaign() {
             index: 100,
             leases: Vec::new(),
             members: Arc::new(founders()),
+            lineage: Lineage::default(),
         },
     );
     for _ in 0..60 {

@@ -28,7 +28,7 @@ use api::{
 };
 use host::{data_dir::FormatFile, state_directory::StateDirectory};
 use kv::{Applied, LeaseChange, LogEntry, RocksEngine, Store};
-use proto::node::Membership;
+use proto::node::{Lineage, Membership};
 use replica::{Committed, Input, log::EntryId};
 use slog::{Logger, info, warn};
 
@@ -63,6 +63,7 @@ pub struct Installed {
     /// The leases and the lease clock.
     pub leases: Vec<LeaseChange>,
     pub members: Arc<Membership>,
+    pub lineage: Lineage,
 }
 
 /// A task for the apply thread. The replica bounds the queue: see `QueueBytes::unapplied`.
@@ -487,6 +488,7 @@ impl ApplyThread {
         Installed {
             leases,
             members: Arc::clone(&self.members),
+            lineage: self.store.lineage(),
         }
     }
 }

@@ -160,7 +160,11 @@ impl<L: Log> LogWriter<L> {
         let (done, switched) = mpsc::sync_channel(1);
         self.apply
             .push(ApplyTask::Install(install.at, done), Unbounded, Wake::Now(Urgent));
-        let Installed { leases, members } = switched
+        let Installed {
+            leases,
+            members,
+            lineage,
+        } = switched
             .recv()
             .expect("the apply thread outlives the log thread and always responds");
         let (number, at) = (install.number, install.at);
@@ -178,6 +182,7 @@ impl<L: Log> LogWriter<L> {
             index: at.index,
             leases,
             members,
+            lineage,
         };
         self.raft.push(installed, Unbounded, Wake::Now(Urgent));
     }

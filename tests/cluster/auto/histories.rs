@@ -85,6 +85,28 @@ fn diverged_member_exits_without_automatic_membership() {
 }
 
 #[test]
+fn diverged_member_is_not_overwritten_after_many_elections() {
+    let mut cluster = Cluster::start(
+        Kind::Dipper,
+        3,
+        &["--snapshot-count=20", "--snapshot-catchup-entries=5"],
+    );
+    let revision = continue_without_the_last_member(&mut cluster);
+    let ids = [0, 1].map(|i| cluster.member_id(i));
+    let term = |cluster: &Cluster| cluster.rpc(0).status().unwrap().raft_term;
+    let first = term(&cluster);
+    WAIT.until("80 elections", || {
+        (0..2).for_each(|i| drop(cluster.rpc(i).move_leader(ids[1 - i])));
+        term(&cluster) > first + 80
+    });
+    // The earlier terms must come from the disk.
+    (0..2).for_each(|i| assert!(cluster.stop(i, WITHIN).success()));
+    (0..3).for_each(|i| cluster.restart(i));
+    assert_eq!(cluster.member_mut(2).await_exit(WITHIN).code(), Some(1));
+    assert_eq!(saved_revision(&cluster, &cluster.member(2).data_dir, None), revision);
+}
+
+#[test]
 fn removal_in_an_abandoned_history_takes_no_voter_out_of_the_quorum() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let id = cluster.member_id(0);

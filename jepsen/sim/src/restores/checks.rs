@@ -9,9 +9,6 @@ use crate::{
     world::{Index, World, index_of},
 };
 
-/// Number of terms that a lineage must reach back. It keeps 64, but loses those of the entries that are overwritten.
-const TERMS_MIN: usize = 32;
-
 impl Process {
     /// Returns the last entry that the member knows to be committed.
     pub fn committed(&self) -> Position {
@@ -32,10 +29,11 @@ impl World {
         let (status, actual) = (process.replica.status(), &process.entries.terms);
         let terms = &status.terms.terms;
         let terms = terms.strip_prefix(&[TermStart::default()]).unwrap_or(terms);
+        // A snapshot's terms arrive with its state, except for those that are among its sender's latest.
+        let is_awaited = actual.ends_with(terms) || matches!(terms, [TermStart { id: 0, .. }, ..]);
+        let is_installing = is_awaited && status.applied < status.committed;
         assert!(
-            actual.ends_with(terms)
-                && terms.len() >= actual.len().min(TERMS_MIN)
-                && status.last_index == process.entries.last().index,
+            (actual == terms || is_installing) && status.last_index == process.entries.last().index,
             "member {index} has the lineage {:?}, but its log has the terms {actual:?}",
             status.lineage()
         );
@@ -112,8 +110,13 @@ impl World {
         );
         // No member can tell an entry that Raft has overwritten from one that a restored quorum has forgotten.
         let is_overwritten = |peer: &Index| !self.branch(*peer).entries.holds(last);
+        let is_too_old = |peer: &Index| {
+            let process = self.running(*peer);
+            process.is_some_and(|process| process.replica.status().lineage().omits(last.index))
+        };
+        let is_unclear = peers.iter().any(|peer| is_overwritten(peer) || is_too_old(peer));
         assert!(
-            disposal != Disposal::Keep || self.epoch.may_fork || peers.iter().any(is_overwritten),
+            disposal != Disposal::Keep || self.epoch.may_fork || is_unclear,
             "member {index} keeps its data for an operator, although nothing was lost"
         );
     }

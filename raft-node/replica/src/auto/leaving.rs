@@ -153,7 +153,10 @@ fn compare(held: Option<(u64, &Lineage)>, peer: &RunningMember) -> Disposal {
     let holds_tail = theirs.holds(own, own.last_index);
     let is_forced_without = theirs.forced_ms != own.forced_ms && holds_tail != Some(true);
     let is_lagging = theirs.lacks_commits_of(own) || theirs.last_term().matches(&own.last_term());
-    if is_forced_without || own.is_forked_from(theirs) || (holds_tail == Some(false) && !is_lagging) {
+    // A report has only the latest terms.
+    let is_too_old_to_tell = holds_tail.is_none() && theirs.terms.len() >= proto::EXCERPT_TERMS;
+    let has_lost_tail = holds_tail == Some(false) && !is_lagging;
+    if is_forced_without || is_too_old_to_tell || has_lost_tail || own.is_forked_from(theirs) {
         Disposal::Keep
     } else if holds_tail == Some(false) || theirs.lacks_commits_of(own) {
         Disposal::Wait

@@ -437,6 +437,20 @@ fn data_is_kept_if_the_cluster_may_lack_its_writes() {
 }
 
 #[test]
+fn data_that_is_older_than_the_reported_terms_is_kept() {
+    for (elections, wanted) in [(10, Disposal::SetAside), (100, Disposal::Keep)] {
+        let mut theirs = log("111|");
+        for term in 2..elections {
+            let index = theirs.last_index + 1;
+            theirs.begin_term(TermStart { term, index, id: term });
+        }
+        let mut poll = poll("r1 - x", &table(&[1, 2], &[], &[3]));
+        running(&mut poll, "m1").lineage = Some(theirs.recent());
+        assert_eq!(dispose("m3", Some((CLUSTER, &log("111|"))), &poll), wanted);
+    }
+}
+
+#[test]
 fn recovery_chooses_the_newest_survivor_only_without_a_quorum() {
     use crate::quorum_loss::{
         Refusal::{Conflict, HasLeader, QuorumReachable},

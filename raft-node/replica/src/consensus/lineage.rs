@@ -12,16 +12,23 @@ use super::{
 use crate::{log::EntryId, mix::mix, status::Role};
 
 impl Raft {
-    /// Returns the lineage of the log, including the entries that are not durable yet.
+    /// Returns the latest terms of the log, including the entries that are not durable yet.
     pub fn lineage(&self) -> Lineage {
         Lineage {
             last_index: self.last_index(),
             committed: self.committed(),
-            ..(*self.terms).clone()
+            ..self.terms.recent()
         }
     }
 
-    /// Returns the lineage without copying it. Only its terms are up to date.
+    /// Returns the excerpt of the log's lineage to compare with that of a `peer`.
+    pub fn lineage_for(&self, peer: &Lineage) -> Lineage {
+        let mut excerpt = self.lineage();
+        self.terms.add_earlier_terms(&mut excerpt, peer.committed);
+        excerpt
+    }
+
+    /// Returns the complete lineage without copying it. Only its terms are up to date.
     pub fn terms(&self) -> &Arc<Lineage> {
         &self.terms
     }
@@ -29,7 +36,7 @@ impl Raft {
     /// Commits the entries that this follower shares with the committed part of a `peer`'s log.
     pub fn learn_commits(&mut self, peer: &Lineage) {
         let index = peer.committed.min(self.last_index());
-        if self.role() == Role::Follower && self.lineage().holds(peer, index) == Some(true) {
+        if self.role() == Role::Follower && self.lineage_for(peer).holds(peer, index) == Some(true) {
             self.raw.raft.raft_log.commit_to(index);
         }
     }
@@ -40,15 +47,35 @@ impl Raft {
             return;
         }
         // An earlier release sends no lineage.
-        let mut terms = sender.unwrap_or_else(|| Lineage {
+        let sender = sender.unwrap_or_else(|| Lineage {
             forced_ms: self.terms.forced_ms,
             ..Lineage::default()
         });
+        let mut terms = Lineage {
+            known_from: None,
+            earlier_terms: Vec::new(),
+            ..sender
+        };
         terms.truncate(at.index);
         if terms.end() != (at.term, at.index) {
             terms.terms = Lineage::ending_at(at.index, at.term).terms;
         }
         self.terms = Arc::new(terms);
+    }
+
+    /// Adds the terms that the sender of a snapshot has omitted, from the lineage of the `installed` state.
+    pub fn adopt_earlier_terms(&mut self, installed: &Lineage) {
+        let first = self.terms.terms.first();
+        // A later snapshot may have been accepted meanwhile.
+        let Some(first) = first.filter(|first| first.index <= installed.last_index) else {
+            return;
+        };
+        let earlier = &installed.terms[..installed.terms.partition_point(|start| start.term < first.term)];
+        // The state also knows where the first term begins, which a sender that has only its last entry does not.
+        if let Some(same) = installed.terms.get(earlier.len()).filter(|same| same.matches(first)) {
+            let known = earlier.iter().chain([same]).copied();
+            Arc::make_mut(&mut self.terms).terms.splice(..1, known);
+        }
     }
 
     /// Records the terms of the entries that raft-rs has added. It must run after every call that can add an entry of

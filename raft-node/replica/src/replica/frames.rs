@@ -41,6 +41,9 @@ impl<W> Replica<W> {
         if let Some(evidence) = frame.receiver_watermark {
             self.check_watermark(from, evidence);
         }
+        if self.requests_earlier_terms(from, &stamp) {
+            return;
+        }
         // These frames do not show that the sender takes part in Raft, so they do not count as contact.
         match frame.body {
             Some(Body::Watermark(watermark)) => return self.rollback.record_watermark(from, watermark),
@@ -165,7 +168,10 @@ impl<W> Replica<W> {
         };
         if let Some(mut message) = snapshot.message {
             let stamp = Stamp::of_snapshot(&message);
-            if self.is_of_same_history(from, &stamp) && self.is_safe_after_restore(&mut message, &stamp) {
+            if self.is_of_same_history(from, &stamp)
+                && !self.requests_earlier_terms(from, &stamp)
+                && self.is_safe_after_restore(&mut message, &stamp)
+            {
                 self.step_raft(message);
                 self.raft.adopt_terms(snapshot.at, stamp.lineage);
             }

@@ -65,7 +65,7 @@ impl<W> Replica<W> {
             let kind = message.get_msg_type();
             let lane = match kind {
                 MessageType::MsgSnapshot => {
-                    history::attach_to_snapshot(&mut message, &self.raft);
+                    self.history.attach_to_snapshot(&mut message, &self.raft);
                     self.snapshots.queue(message);
                     continue;
                 }

@@ -13,6 +13,9 @@ impl<W> Replica<W> {
     /// Returns whether a frame with `stamp` is of this member's history. Any other frame must be ignored.
     pub(super) fn is_of_same_history(&mut self, from: MemberId, stamp: &Stamp) -> bool {
         let was_diverged = self.history.is_diverged();
+        if let Some(peer) = &stamp.lineage {
+            self.history.record(from, peer, self.members.table());
+        }
         let is_same = self.history.admits(stamp, &mut self.raft);
         if self.history.is_diverged() && !was_diverged {
             self.withdraw_evidence();
@@ -28,19 +31,32 @@ impl<W> Replica<W> {
         is_same
     }
 
+    /// Returns whether `stamp` omits terms that could show another history, and if so requests them.
+    pub(super) fn requests_earlier_terms(&mut self, from: MemberId, stamp: &Stamp) -> bool {
+        let is_unclear = (stamp.lineage.as_ref()).is_some_and(|peer| peer.omits(self.raft.committed()));
+        if is_unclear {
+            self.outbox.send(from, Lane::Urgent, self.lineage_frame());
+        }
+        is_unclear
+    }
+
     /// Shows every peer the abandoned history, before this member falls silent. A peer that it has fenced would otherwise
     /// wait for it.
     fn withdraw_evidence(&mut self) {
         let members = self.members.table().members.iter().map(|member| MemberId(member.id));
         for peer in members.filter(|peer| *peer != self.raft.id()) {
-            let frame = PeerFrame {
-                lineage: Some(self.raft.lineage()),
-                ..Body::Watermark(Watermark::default()).into()
-            };
             // A response to a leader takes either lane, and must not arrive after this frame.
             for lane in [Lane::Urgent, Lane::Bulk] {
-                self.outbox.send(peer, lane, frame.clone());
+                self.outbox.send(peer, lane, self.lineage_frame());
             }
+        }
+    }
+
+    /// Returns a frame that tells nothing but this member's lineage.
+    fn lineage_frame(&self) -> PeerFrame {
+        PeerFrame {
+            lineage: Some(self.raft.lineage()),
+            ..Body::Watermark(Watermark::default()).into()
         }
     }
 

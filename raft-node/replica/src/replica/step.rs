@@ -119,8 +119,10 @@ impl<W> Replica<W> {
                 index,
                 leases,
                 members,
+                lineage,
             } => {
                 self.snapshots.installed(number);
+                self.raft.adopt_earlier_terms(&lineage);
                 self.persisted(number);
                 self.leases.replace(&leases, self.now);
                 self.members_changed(index, members);
@@ -195,6 +197,9 @@ impl<W> Replica<W> {
         output.frames = self.outbox.take();
         for outgoing in &mut output.frames {
             history::attach_to_read_index(outgoing, &self.raft);
+            if let Some(excerpt) = &mut outgoing.frame.lineage {
+                self.history.add_earlier_terms(excerpt, outgoing.to, &self.raft);
+            }
         }
         output.answers = self.responses.take();
         self.update_status();

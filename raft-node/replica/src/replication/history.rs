@@ -12,9 +12,14 @@
 //! ```
 //! A member that learns of a leader which has committed in another history has *diverged*. It takes no further part.
 //! It has served no linearizable read under that leader, because a read index travels with the leader's lineage too.
+//!
+//! A frame has an excerpt of the lineage. If that omits the term of the receiver's last commit, the receiver takes only
+//! the watermark from the frame, and responds with its own lineage. The sender learns from that which terms to add.
+
+use std::collections::BTreeMap;
 
 use prost::Message as _;
-use proto::node::{Lineage, TermStart, peer_frame::Body, peer_reply::Body as ReplyBody};
+use proto::node::{Lineage, Membership, TermStart, peer_frame::Body, peer_reply::Body as ReplyBody};
 use raft::eraftpb::{Message, MessageType};
 
 use crate::{consensus::Raft, member_id::MemberId, output::Outgoing};
@@ -74,7 +79,7 @@ impl Stamp {
     /// committed. raft-rs itself rejects the other messages of such a peer.
     pub fn would_drop_commits(&self, message: &Message, raft: &Raft) -> bool {
         let Some(peer) = &self.lineage else { return false };
-        let own = raft.lineage();
+        let own = raft.lineage_for(peer);
         let would_lead = match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => peer.end() >= own.end(),
             _ => is_from_leader(message) && message.term >= raft.term(),
@@ -138,30 +143,49 @@ fn acknowledged_term_id(message: &Message, raft: &Raft) -> Option<u64> {
     is_ack.then(|| raft.terms().term_covering(message.index).map_or(0, |start| start.id))
 }
 
-/// Adds this member's lineage to an outgoing `MsgSnapshot`, whose context raft-rs does not use.
-pub fn attach_to_snapshot(message: &mut Message, raft: &Raft) {
-    message.context = raft.lineage().encode_to_vec().into();
-}
-
 /// Returns whether `message` replicates a leader's log or its commit index.
 pub fn is_from_leader(message: &Message) -> bool {
     use MessageType::{MsgAppend, MsgHeartbeat, MsgSnapshot};
     matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat | MsgSnapshot)
 }
 
-/// Whether this member has diverged. That is not stored, because the same leader shows it again after a restart.
+/// What this member has learned from the lineages of its peers.
 #[derive(Default)]
 pub struct History {
+    /// Whether this member has diverged. That is not stored, because the same leader shows it again after a restart.
     is_diverged: bool,
+    /// The commit index in the last lineage of each peer.
+    commits: BTreeMap<MemberId, u64>,
 }
 
 impl History {
+    /// Records the commit index in the `lineage` of `peer`.
+    pub fn record(&mut self, peer: MemberId, lineage: &Lineage, table: &Membership) {
+        if self.commits.insert(peer, lineage.committed).is_none() {
+            self.commits.retain(|peer, _| !table.removed.contains(&peer.0));
+        }
+    }
+
+    /// Completes the `excerpt` of this member's lineage that is about to be sent to `peer`.
+    pub fn add_earlier_terms(&self, excerpt: &mut Lineage, peer: MemberId, raft: &Raft) {
+        if let Some(committed) = self.commits.get(&peer) {
+            raft.terms().add_earlier_terms(excerpt, *committed);
+        }
+    }
+
+    /// Adds this member's lineage to an outgoing `MsgSnapshot`, whose context raft-rs does not use.
+    pub fn attach_to_snapshot(&self, message: &mut Message, raft: &Raft) {
+        let mut excerpt = raft.lineage();
+        self.add_earlier_terms(&mut excerpt, MemberId(message.to), raft);
+        message.context = excerpt.encode_to_vec().into();
+    }
+
     /// Returns whether the frame with `stamp` is of this member's history, and notices when the member has diverged.
     pub fn admits(&mut self, stamp: &Stamp, raft: &mut Raft) -> bool {
         let Some(peer) = &stamp.lineage else {
             return !self.is_diverged;
         };
-        match kinship(&raft.lineage(), peer, stamp.term_id != 0) {
+        match kinship(&raft.lineage_for(peer), peer, stamp.term_id != 0) {
             Kinship::Complete | Kinship::Incomplete => return !self.is_diverged,
             // While this member has a leader of its own, the sender may be a leader that was paused for long.
             Kinship::Supplanting if raft.leader().is_none() => {

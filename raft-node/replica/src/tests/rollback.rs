@@ -150,6 +150,70 @@ fn member_with_an_abandoned_history_neither_follows_nor_counts_nor_disturbs() {
     assert_eq!(trio.outcome(7), None);
 }
 
+impl Trio {
+    /// Lets members 1 and 2 win more terms than an excerpt of a lineage holds. Member 1 wins the last one.
+    fn hold_many_elections(&mut self) {
+        for id in [2, 1].repeat(100) {
+            for voter in [1, 2] {
+                self.peer(voter).replica.raft().become_follower();
+            }
+            self.elect(id, 3);
+        }
+        assert!(self.status(1).lineage().known_from.is_some());
+    }
+}
+
+#[test]
+fn abandoned_history_is_noticed_after_any_number_of_elections() {
+    let mut trio = quorum_rolled_back();
+    trio.hold_many_elections();
+    let abandoned = trio.copy(3);
+    trio.restore(3, abandoned.clone());
+    trio.run_only(&IDS, 50);
+    assert_eq!(IDS.map(|id| trio.status(id).is_diverged), [false, false, true]);
+    assert_eq!(trio.copy(3).0, abandoned.0);
+}
+
+#[test]
+fn member_that_missed_many_elections_catches_up() {
+    let mut trio = Trio::led();
+    trio.write(1);
+    trio.hold_many_elections();
+    trio.run_only(&IDS, 50);
+    trio.write(2);
+    assert_eq!(trio.versions(), [2; 3]);
+    assert_eq!(trio.status(3).terms.terms, trio.status(1).terms.terms);
+}
+
+#[test]
+fn member_learns_all_terms_from_a_snapshot() {
+    let mut trio = Trio::led();
+    trio.hold_many_elections();
+    let (leader, lineage) = (trio.status(1), trio.peer(1).store.lineage());
+    let snapshot = snapshot_at(lineage.last_index, leader.term, 3);
+    let mut message = Message::parse_from_bytes(&snapshot).unwrap();
+    let mut excerpt = leader.lineage();
+    leader.terms.add_earlier_terms(&mut excerpt, trio.status(3).committed);
+    message.context = excerpt.encode_to_vec().into();
+    let (from, message) = (MemberId(1), message.write_to_bytes().unwrap().into());
+    trio.give(3, Input::SnapshotArrived { from, message });
+    let install = trio
+        .peer(3)
+        .replica
+        .take_output()
+        .install
+        .expect("the snapshot is accepted");
+    let installed = Input::Installed {
+        number: install.number,
+        index: lineage.last_index,
+        leases: Vec::new(),
+        members: Arc::new(founders()),
+        lineage,
+    };
+    trio.give(3, installed);
+    assert_eq!(trio.peer(3).replica.raft().terms().terms, leader.terms.terms);
+}
+
 #[test]
 fn reused_term_and_index_do_not_pass_for_the_same_entry() {
     let mut trio = Trio::led();
