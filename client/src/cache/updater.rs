@@ -166,8 +166,8 @@ impl Updater {
 
     /// Fails unless the store had the cached keys at `revision`.
     ///
-    /// A cluster that is founded again from the same flags has the same ID. Once it has passed the watch's revision,
-    /// only its keys tell it from the old one.
+    /// An etcd cluster that is founded again from the same flags has the same ID, and no mark of its history. Once it has
+    /// passed the watch's revision, only its keys tell it from the old one.
     async fn confirm_history(&self, revision: i64) -> Result<(), Error> {
         let mut backoff = Backoff::default();
         loop {

@@ -130,19 +130,18 @@ impl Watch<'_> {
         let Self {
             client,
             mut request,
-            mut timeline,
+            timeline,
             reconnects,
         } = self;
         client.add_prefix(&mut request)?;
         let mut reader = Reader::new(client.clone(), request.clone(), timeline, reconnects);
         let header;
         (header, request.start_revision) = reader.open().await?;
-        timeline.record(&header);
         Ok(Watcher {
             client: client.clone(),
             request,
             header,
-            timeline,
+            timeline: reader.timeline().clone(),
             reconnects,
             restarts: Backoff::default(),
             ahead: reader.start(Duration::ZERO),
@@ -204,7 +203,7 @@ impl Watcher {
     /// rejects the watch. The client does not retry these errors automatically. Calling `next` again reopens the watch
     /// at the same revision, after a backoff. Returns [`Error::Unavailable`] if the caller's runtime has shut down.
     ///
-    /// A restore from a backup also causes [`Error::Compacted`], because the history that the watch followed is gone.
+    /// A restore from a backup or a wipe also causes [`Error::Compacted`], because the history that the watch followed is gone.
     /// Read the keys again, and start a new watch.
     pub async fn next(&mut self) -> Option<Result<Batch, Error>> {
         StreamExt::next(self).await
@@ -222,7 +221,7 @@ impl Watcher {
             let reader = Reader::new(
                 self.client.clone(),
                 self.request.clone(),
-                self.timeline,
+                self.timeline.clone(),
                 self.reconnects,
             );
             self.ahead = reader.start(self.restarts.next_delay());

@@ -177,6 +177,10 @@ impl Reader {
         Err(self.client.transport.deadline_error(last.error))
     }
 
+    pub fn timeline(&self) -> &Timeline {
+        &self.timeline
+    }
+
     /// Spawns the background task, which begins after `delay`.
     pub fn start(self, delay: Duration) -> ReadAhead {
         // One slot for each event that fits in the buffer, and one for the final error.
@@ -214,7 +218,7 @@ impl Reader {
             let read = BufferedBatch {
                 header: self.header,
                 next: self.request.start_revision,
-                timeline: self.timeline,
+                timeline: self.timeline.clone(),
                 _permit: self.reserve(&delivery, &buffer).await,
                 delivery,
             };
@@ -330,12 +334,15 @@ impl Reader {
     }
 
     async fn open_stream(&mut self, endpoint: &Arc<Endpoint>) -> Result<WatchStream, Stop> {
-        let (stream, response) = WatchStream::open(endpoint, self.request.clone()).await?;
-        self.confirm(&response)?;
+        let (stream, response) = WatchStream::open(endpoint, self.request.clone(), &self.timeline).await?;
+        self.confirm(response.get_ref())?;
         let deadline = self.client.transport.deadline();
-        let continues = self
-            .timeline
-            .continues(&endpoint.wire, &self.request, &self.header, deadline);
+        let continues = self.timeline.continues(
+            &endpoint.wire,
+            &self.request,
+            (&self.header, response.metadata()),
+            deadline,
+        );
         if !continues.await.map_err(|status| stop_of(&status))? {
             warn!(
                 endpoint = endpoint.name,

@@ -14,8 +14,9 @@ use tokio::{
     time::Instant,
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Status, Streaming, metadata::MetadataValue};
+use tonic::{Code, Response, Status, Streaming};
 
+use super::timeline::Timeline;
 use crate::{
     Error,
     error::{Disposition, classify_read, from_status},
@@ -49,7 +50,11 @@ pub(super) enum Stop {
 
 impl WatchStream {
     /// Opens a stream, and returns it with its first response.
-    pub async fn open(endpoint: &Arc<Endpoint>, mut create: WatchCreateRequest) -> Result<(Self, WatchResponse), Stop> {
+    pub async fn open(
+        endpoint: &Arc<Endpoint>,
+        mut create: WatchCreateRequest,
+        timeline: &Timeline,
+    ) -> Result<(Self, Response<WatchResponse>), Stop> {
         // Without progress notifications, a quiet watch would resume at a revision that was compacted long ago.
         create.progress_notify = true;
         let event_revision_min = create.start_revision;
@@ -59,13 +64,10 @@ impl WatchStream {
             request_union: Some(RequestUnion::CreateRequest(create)),
         };
         requests.try_send(create).expect("a new channel has capacity");
-        let mut request = Request::new(ReceiverStream::new(receiver));
-        request
-            .metadata_mut()
-            .insert("hasleader", MetadataValue::from_static("true"));
+        let request = timeline.request(ReceiverStream::new(receiver));
         let mut client = WatchClient::new(endpoint.wire.clone()).max_decoding_message_size(usize::MAX);
         let responses = client.watch(request).await;
-        let mut responses = responses.map_err(|status| stop_of(&status))?.into_inner();
+        let (metadata, mut responses, extensions) = responses.map_err(|status| stop_of(&status))?.into_parts();
         let first = receive(&mut responses).await?;
         let stream = Self {
             endpoint: Arc::clone(endpoint),
@@ -77,7 +79,7 @@ impl WatchStream {
             hides_progress: false,
             evictions,
         };
-        Ok((stream, first))
+        Ok((stream, Response::from_parts(metadata, first, extensions)))
     }
 
     pub fn request_progress(&self) {

@@ -1,11 +1,11 @@
-//! Watches across a restore from a backup, and on a member that merely lags.
+//! Watches across a restore from a backup or a wipe, and on a member that merely lags.
 
 use std::{fs, process::Command, time::Duration};
 
 use dipper_client::{Client, ConnectOptions, Error, Writes};
 use testkit::{Cluster, Kind, programs, wait::Wait};
 
-use crate::local_server::{connect, finish};
+use crate::local_server::{WAIT, connect, finish};
 
 /// Saves a backup in the cluster's directory.
 pub async fn save(cluster: &Cluster, client: &Client) {
@@ -109,6 +109,45 @@ async fn check_restore(kind: Kind) {
         let late = client.watch("k").after(&undone).await;
         assert!(matches!(late, Err(Error::Compacted { .. })), "{late:?}");
     }
+}
+
+#[tokio::test]
+async fn watch_and_cache_notice_a_wiped_cluster_that_has_caught_up_but_no_restart() {
+    let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    let store = connect(&cluster.endpoints()).await;
+    let link = testkit::proxy::Proxy::start(cluster.address(0), Duration::ZERO);
+    let options = ConnectOptions {
+        call_deadline: Duration::from_secs(30),
+        keepalive_interval: Duration::ZERO,
+        writes: Writes::ToEndpoints,
+        ..ConnectOptions::default()
+    };
+    let client = Client::lazy([link.address()], options).unwrap();
+    let mut watcher = client.watch("p/").prefix().await.unwrap();
+    let cache = client.cache("p/").page_size(1).await.unwrap();
+    // The cache's sample has only the first and the newest key.
+    let fill = async |middle| {
+        store.get("any").await.unwrap();
+        for (key, value) in [("p/a", "same"), ("p/b", middle), ("p/c", "same")] {
+            store.put(key, value).await.unwrap();
+        }
+    };
+    cluster.kill(0);
+    cluster.restart_ready(0);
+    fill("old").await;
+    while watcher.next_revision() <= 4 {
+        finish(watcher.next()).await.unwrap().unwrap();
+    }
+    finish(cache.wait_for(4)).await;
+
+    link.set_cut(true);
+    wipe(&mut cluster);
+    fill("new").await;
+    link.set_cut(false);
+    let next = finish(watcher.next()).await.unwrap();
+    assert!(matches!(next, Err(Error::Compacted { .. })), "{next:?}");
+    let is_listed_again = async || cache.get("p/b").is_some_and(|kv| kv.value == "new");
+    WAIT.until_async("the new keys", is_listed_again).await;
 }
 
 #[tokio::test]

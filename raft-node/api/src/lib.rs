@@ -6,6 +6,7 @@
 //!   connections  limits on connections, open requests and watches, shared fairly between users
 //!   web          the JSON gateway, the console, and health and metrics over plain HTTP
 //!   dispatch     calls the handler of an RPC
+//!   history_mark tells a client that asks whether the cluster has the history that it has seen
 //!   services     the handlers, one file per gRPC service
 //!   watch        the Watch service, built on the cursors and the index of `dipper_watch`
 //!   operations   Dipper's own service that multiplexes KV operations over one stream
@@ -42,6 +43,7 @@ pub mod client_limits;
 mod connections;
 mod dispatch;
 pub mod histogram;
+mod history_mark;
 pub mod lifecycle;
 pub mod limits;
 pub mod mailbox;

@@ -13,7 +13,7 @@ use host::{audit::AuditLog, backup::Outgoing, memory::MemoryBudget};
 use kv::{Response, View, engine::Engine};
 use proto::{
     Error,
-    node::{Command, Membership, command::Op},
+    node::{Command, Lineage, Membership, command::Op},
     recovery::{RecoverRequest, RecoverResponse},
     usage::{Order, TopResponse},
 };
@@ -186,6 +186,10 @@ pub trait Member: Send + Sync + 'static {
     }
     /// Returns the member's latest published status.
     fn cluster_status(&self) -> ClusterStatus;
+    /// Returns the terms of the member's log and its commit index, if it has a log.
+    fn history(&self) -> Option<(Arc<Lineage>, u64)> {
+        None
+    }
     /// Subscribes to the leader's id, which is 0 if there is no leader.
     fn leader(&self) -> watch::Receiver<u64>;
     /// Subscribes to [`ClusterStatus::serving`].

@@ -188,6 +188,8 @@ impl RaftLoop {
         let age = now.saturating_sub(self.published_at);
         if leadership == previous
             && has_same_space
+            // A linearizable read must find the terms of all entries that it has seen.
+            && Arc::ptr_eq(&raft.terms, &self.last.terms)
             && (age < replica::limits::TICK || (*raft == self.last && age < PUBLISH_EVERY))
         {
             return;

@@ -34,6 +34,8 @@ const AMBIGUOUS = new Set([Code.CANCELLED, Code.UNKNOWN, Code.DEADLINE_EXCEEDED,
 const AUTH_STATUS = "etcdserverpb.Auth/AuthStatus";
 /** The revision in a response to one of these methods never decreases within a cluster. */
 const LINEARIZABLE = new Set([AUTH_STATUS, "etcdserverpb.KV/Range", "etcdserverpb.KV/Txn"]);
+/** The header with a mark of the history that the page has seen. A member that lacks the mark responds with "other". */
+const HISTORY = "dipper-history";
 /** Time for which a slow response is remembered. */
 const SLOW_FOR_MS = 30_000;
 
@@ -44,6 +46,7 @@ let clockOffsetMs = 0;
 /** The ID of the cluster that the page shows, once it is known. */
 let clusterId = "";
 let newestRevision = 0n;
+let historyMark = "";
 /** Describes the cluster that has replaced the page's. Once this is set, the page sends no more RPCs. */
 let switchedTo = "";
 /** The successful responses that took at least 1 s. @type {{seconds: number, atMs: number}[]} */
@@ -169,6 +172,8 @@ async function* post(method, request, { signal, isForStatus, timeoutMs = READ_TI
   if (credentials.token) headers.authorization = credentials.token;
   if (isForStatus) headers["grpc-metadata-dipper-status-login"] = "true";
   if (clusterId) headers["x-dipper-cluster"] = clusterId;
+  // In response to other methods, a member may lack the mark because it lags.
+  if (LINEARIZABLE.has(method)) headers[HISTORY] = historyMark || "none";
   const connection = new AbortController();
   const abort = () => connection.abort();
   signal?.addEventListener("abort", abort);
@@ -179,6 +184,9 @@ async function* post(method, request, { signal, isForStatus, timeoutMs = READ_TI
     const response = await fetch(`rpc/${method}`, { method: "POST", headers, body, signal: connection.signal });
     clockOffsetMs = Date.parse(response.headers.get("date")) - Date.now() || 0;
     if (!response.ok) throw parseError(response.status, await response.text());
+    const mark = response.headers.get(HISTORY);
+    if (mark !== "other") historyMark = mark ?? historyMark;
+    else if (historyMark) switchedTo ||= "another cluster, or a restored one: its history differs";
     const seconds = Math.floor((performance.now() - startMs) / 1000);
     if (seconds > 0) slowResponses.push({ seconds, atMs: performance.now() });
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();

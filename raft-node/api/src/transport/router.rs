@@ -9,6 +9,7 @@ use crate::{
     client_limits::Limit,
     connections::{Charge, Use},
     dispatch::{ResponseFuture, dispatch},
+    history_mark,
     lifecycle::steering::Steering,
     limits::{FOLLOW_REQUEST_BYTES_MAX, GRPC_OVERHEAD_BYTES, HEADER_OVERHEAD_BYTES, OPEN_REQUEST_BYTES},
     member::Member,
@@ -186,7 +187,10 @@ impl<M: Member, B: Into<Incoming>> Service<http::Request<B>> for RequestRouter<M
             _ => LargeFrames::Claimed,
         };
         let (inner, charge) = match self.admit(rpc, &request) {
-            Ok(charge) => (self.respond(rpc, request), Some(charge)),
+            Ok(charge) => {
+                let respond = |request| self.respond(rpc, request);
+                (history_mark::attach(self.member(), request, respond), Some(charge))
+            }
             Err(error) => (self.refuse(rpc, &request, &error), None),
         };
         Charged {

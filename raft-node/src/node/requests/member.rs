@@ -157,6 +157,11 @@ impl Member for Service {
         }
     }
 
+    fn history(&self) -> Option<(Arc<proto::node::Lineage>, u64)> {
+        let status = self.node.published.status.load();
+        Some((Arc::clone(&status.raft.terms), status.raft.committed))
+    }
+
     fn leader(&self) -> watch::Receiver<u64> {
         self.node.published.leader.subscribe()
     }

@@ -120,6 +120,28 @@ exports.folderOfAWipedClusterThatCaughtUpIsCountedAgain = async ({ tab, start })
   await wiped.expect("app/OTHER", "kept");
 };
 
+exports.wipedClusterThatCaughtUpGetsNoWrite = async ({ tab, start }) => {
+  const [first, wiped] = await Promise.all([start(), start()]);
+  for (const key of ["other", "app/a", "app/b"]) await wiped.put(key, "kept");
+  await openDeleteFolder(tab, first);
+  const { cluster_id } = (await first.call("maintenance/status")).header;
+  await tab.page.route("**/rpc/**", async (route) => {
+    const url = route.request().url().replace(first.url, wiped.url);
+    const { "dipper-history": mark } = route.request().headers();
+    const headers = { "x-dipper-console": "1", ...(mark && { "dipper-history": mark }) };
+    // The test may end, and stop the member, during a refresh.
+    const response = await fetch(url, { method: "POST", headers, body: route.request().postData() }).catch(() => {});
+    if (!response) return;
+    const json = await response.json();
+    if (json.header) json.header.cluster_id = cluster_id;
+    const verdict = response.headers.get("dipper-history");
+    await route.fulfill({ status: response.status, headers: verdict ? { "dipper-history": verdict } : {}, json });
+  });
+  await tab.press("Delete 2 keys");
+  await tab.see("its history differs", tab.dialog);
+  await wiped.expect("app/a", "kept");
+};
+
 exports.steadilySlowLinkIsReportedOnlyAtFirst = async ({ tab, page, start }) => {
   const member = await start();
   await page.route(/\/rpc\/|\/cluster$/, (route) => sleep(7000).then(() => route.fallback()));
