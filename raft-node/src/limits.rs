@@ -233,6 +233,8 @@ pub const PEER_HANDSHAKE_BYTES_MAX: usize = 4 << 10;
 pub const PEER_HELLO_BYTES_MAX: usize = 128 << 10;
 /// Maximum total length of the URLs in a Hello, so that earlier releases can read it.
 pub const PEER_ANNOUNCED_URL_BYTES_MAX: usize = 2 << 10;
+/// Maximum number of URLs at which an unknown member is asked for its report. Each may cost a timeout.
+pub const UNKNOWN_PEER_URLS_MAX: usize = 4;
 /// Maximum number of concurrent inbound handshakes. When the limit is reached, the oldest such connection is closed.
 pub const PEER_HANDSHAKES_MAX: usize = 256;
 /// Maximum size of an HTTP request on the peer port, including headers.

@@ -8,6 +8,7 @@ use host::Cause;
 use testkit::{
     Cluster, Kind,
     files::{self, Started, start},
+    wait::Wait,
 };
 
 /// Time limit for a rejected member to complete a handshake and exit.
@@ -79,6 +80,87 @@ fn member_with_deleted_directory_is_rejected_after_full_cluster_restart() {
         let read = cluster.rpc(survivor).get(b"before").expect("a read");
         assert_eq!(read.kvs.len(), 1);
     }
+}
+
+/// Starts a cluster as kubeadm does: the first member lists only itself, and the others are added to it.
+fn grow_from_one_member(members: usize) -> Cluster {
+    let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    for _ in 1..members {
+        let newcomer = cluster.add_newcomer(false);
+        cluster.restart_ready(newcomer);
+    }
+    put_on(&cluster, 0, "before");
+    cluster
+}
+
+#[test]
+fn emptied_first_member_stops_when_its_former_peer_greets_it() {
+    let mut cluster = grow_from_one_member(2);
+    cluster.kill(0);
+    let (directory, kept) = (cluster.member(0).data_dir.clone(), cluster.directory().join("kept"));
+    fs::rename(&directory, &kept).unwrap();
+    let said = refusal(&mut cluster, 0);
+    assert!(said.contains(Cause::Amnesia.phrase()), "{said}");
+
+    // A restart serves nothing, even without a greeting.
+    cluster.kill(1);
+    let said = refusal(&mut cluster, 0);
+    assert!(
+        said.contains("before this start") && !said.contains("ready to serve"),
+        "{said}"
+    );
+
+    // The operator can keep the new cluster, or bring the original back.
+    cluster.member_mut(0).arguments.push("--force-new-cluster".to_owned());
+    cluster.restart_ready(0);
+    cluster.kill(0);
+    cluster.member_mut(0).arguments.pop();
+    cluster.restart_ready(0);
+    cluster.kill(0);
+    files::replace_tree(&kept, &directory);
+    cluster.start_all();
+    assert_eq!(cluster.rpc(0).get(b"before").unwrap().count, 1);
+}
+
+#[test]
+fn first_member_with_new_writes_gives_way_to_a_quorum_but_not_to_a_leftover_member() {
+    let mut cluster = grow_from_one_member(3);
+    (0..3).for_each(|i| cluster.kill(i));
+    files::empty(&cluster.member(0).data_dir);
+    cluster.restart_ready(0);
+    put_on(&cluster, 0, "new");
+    // After a restart, the cluster is no longer new.
+    cluster.kill(0);
+    cluster.restart_ready(0);
+
+    cluster.restart(1);
+    let first = format!(
+        "etcd_network_peer_sent_failures_total{{To=\"{:x}\"}}",
+        cluster.member_id(0)
+    );
+    Wait::up_to(ENDS_WITHIN).until("several greetings", || {
+        let page = cluster.http(1, "/metrics");
+        page.is_ok_and(|(_, page)| files::metric(&page, &first) >= Some(4.0))
+    });
+    put_on(&cluster, 0, "greeted");
+
+    cluster.restart(2);
+    assert_eq!(cluster.member_mut(0).await_exit(ENDS_WITHIN).code(), Some(1));
+    assert!(cluster.member(0).log_text().contains(Cause::Amnesia.phrase()));
+    cluster.await_ready(ENDS_WITHIN).unwrap();
+    assert_eq!(cluster.rpc(1).get(b"before").unwrap().count, 1);
+}
+
+#[test]
+fn emptied_first_member_of_a_restored_cluster_stops() {
+    let mut cluster = Cluster::start(Kind::Dipper, 2, &[]);
+    // As after a restore, the peer has another cluster ID than the first member's flags yield.
+    cluster.kill(0);
+    files::empty(&cluster.member(0).data_dir);
+    let alone = format!("m0={}", cluster.member(0).peer_url);
+    cluster.member_mut(0).set_flag("initial-cluster", &alone);
+    let said = refusal(&mut cluster, 0);
+    assert!(said.contains("has founded a new, empty cluster"), "{said}");
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod founding;
 mod healing;
 mod histories;
 mod repair;
+mod secret;
 mod volumes;
 
 use std::{

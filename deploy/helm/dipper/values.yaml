@@ -59,7 +59,7 @@ tls:
     # Earlier than the 30 days at which a member starts to warn.
     renewBefore: 1080h
 
-# The shared secret that a member needs to join. Used only without peer TLS.
+# The shared secret that a member needs to join and to reach its peers. Used only without peer TLS.
 join:
   # Secret with at least 16 bytes. If empty, the chart generates one.
   existingSecret: ""

@@ -244,6 +244,11 @@ impl PeerSink for Sink {
         self.published.rejections.send_modify(reject);
     }
 
+    fn greeted_by_unknown(&self, peer_urls: &[String]) {
+        let urls = peer_urls.iter().take(crate::limits::UNKNOWN_PEER_URLS_MAX).cloned();
+        self.published.unknown_peer_urls.send_replace(urls.collect());
+    }
+
     fn snapshot_received(&self, from: u64, snapshot: ReceivedSnapshot) {
         let at = EntryId {
             index: snapshot.index,

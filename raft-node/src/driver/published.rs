@@ -49,6 +49,8 @@ pub struct Published {
     pub ending: Arc<Ending>,
     /// The peers that have rejected this member as removed, with their reasons, until that has been checked.
     pub rejections: watch::Sender<BTreeMap<u64, String>>,
+    /// The peer URLs of the last unknown member that has greeted this one, until that has been checked.
+    pub unknown_peer_urls: watch::Sender<Vec<String>>,
     /// The member table that Raft currently uses.
     pub members: watch::Sender<Arc<Membership>>,
     /// The peers' watermarks, for the task that stores them.
@@ -84,6 +86,7 @@ impl Published {
             holds_expiry: AtomicBool::new(false),
             catch_up_bytes_max: AtomicU64::new(replica::limits::CATCH_UP_LOG_BYTES),
             ending,
+            unknown_peer_urls: watch::Sender::default(),
             rejections: watch::Sender::default(),
             members: watch::Sender::new(members),
             watermarks: watch::Sender::default(),

@@ -10,7 +10,6 @@ use std::{
 use api::{
     client_limits::Limit,
     member::{Identity, Limits, Role},
-    tls::Tls,
 };
 use host::data_dir::Held;
 use kv::Principal;
@@ -38,7 +37,7 @@ use crate::{
         Wake,
     },
     limits,
-    peer::PeerNet,
+    peer::{Credentials, PeerNet},
 };
 
 /// Interval between checks whether the Raft loop has run.
@@ -56,7 +55,7 @@ pub struct Node {
     /// then.
     pub introduced: SetOnce<()>,
     pub peers: Arc<PeerNet>,
-    pub peer_tls: Option<Arc<Tls>>,
+    pub credentials: Credentials,
     pub pool: BlockingPool,
     pub logger: Logger,
 }
@@ -224,12 +223,12 @@ impl Node {
 
     /// Fetches `path` from the member `id`.
     pub async fn request_from_peer(&self, id: u64, path: String) -> Option<String> {
-        let (member, tls) = (self.latest().membership().member(id)?.clone(), self.peer_tls.clone());
+        let (member, credentials) = (self.latest().membership().member(id)?.clone(), self.credentials.clone());
         let election_timeout = self.limits.election_timeout;
         let request = move || {
             let peer = Peer {
                 member: &member,
-                tls: tls.as_ref(),
+                credentials: &credentials,
                 election_timeout,
             };
             peer.page(&path).ok()
@@ -242,15 +241,14 @@ impl Node {
         &self,
         request: impl Fn(&Peer<'_>) -> Result<T, String> + Send + Sync + 'static,
     ) -> BTreeMap<u64, Result<T, String>> {
-        let (own, tls) = (self.identity.member_id, self.peer_tls.clone());
+        let (own, credentials) = (self.identity.member_id, self.credentials.clone());
         let mut others = self.latest().membership().members.clone();
         others.retain(|member| member.id != own);
         let election_timeout = self.limits.election_timeout;
         let to_member = move |member: &Member| {
-            let tls = tls.as_ref();
             request(&Peer {
                 member,
-                tls,
+                credentials: &credentials,
                 election_timeout,
             })
         };

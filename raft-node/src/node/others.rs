@@ -6,15 +6,14 @@ use std::{
     time::Duration,
 };
 
-use api::tls::Tls;
 use proto::node::Member;
 
-use crate::peer::http_get;
+use crate::peer::{Credentials, http_get};
 
 /// A peer to send requests to.
 pub struct Peer<'a> {
     pub member: &'a Member,
-    pub tls: Option<&'a Arc<Tls>>,
+    pub credentials: &'a Credentials,
     pub election_timeout: Duration,
 }
 
@@ -23,7 +22,7 @@ impl Peer<'_> {
     pub fn page(&self, path: &str) -> Result<String, String> {
         let mut why = "it has no peer URLs".to_owned();
         for url in &self.member.peer_urls {
-            match http_get(url, path, self.tls, self.election_timeout) {
+            match http_get(url, path, self.credentials, self.election_timeout) {
                 Ok(page) => return Ok(page.body),
                 Err(error) => why = error,
             }

@@ -1,26 +1,34 @@
-//! The peer handshake: the first two frames of every stream between members.
+//! The peer handshake: the first frames of every stream between members.
 //!
 //! ```text
 //!   dialler                                     acceptor
-//!   "DIPP" Hello{cluster, from, to, incarnation} -> protocol? cluster? addressed to me? a member?
+//!   "DIPP" Hello{cluster, from, to, incarnation} ->
+//!                     if it has a challenge:     <- Welcome{challenge}
+//!                                    SecretProof -> join secret? (see `secret`)
+//!                                                   protocol? cluster? addressed to me? a member?
 //!                                                   the process at its URLs? (see `route`)
 //!                                                   incarnation as known, or learnt durably?
-//!          is it `to`? incarnation known/learnt  <- Welcome{accepted | refusal, reason}
+//!   secret? is it `to`? incarnation known/learnt <- Welcome{accepted | refusal, reason, proof}
 //! ```
 //! An incarnation is a random ID created with a data directory. A member persists each peer's incarnation before
 //! accepting the first vote or acknowledgement from that peer. A voter that lost its directory therefore cannot return
 //! under the same ID and vote twice in one term. Its peers reject it, and it exits.
 //!
-//! Authentication is left to TLS. Without TLS, any host that reaches the peer port can claim to be a member.
+//! Without a join secret or peer certificates, any host that reaches the peer port can claim to be a member.
 
-use std::{fmt, io, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    fmt, io,
+    net::IpAddr,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use api::tls::Tls;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use proto::{
     BLOB_REFERENCES_FROM,
-    node::{Hello, Lane, Refusal, Welcome},
+    node::{Hello, Lane, Refusal, SecretProof, Welcome},
     stream::{Duplex, Stream},
 };
 use rustix::{fd::AsFd, net::sockopt};
@@ -31,7 +39,14 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{frame, link::Link, local::Local, route::Destination, shutdown::ShutdownHandle};
+use super::{
+    frame::{self, FrameError},
+    link::Link,
+    local::Local,
+    route::Destination,
+    secret::{self, OTHER_SECRET, PROVES_NO_SECRET, Proven, Statement},
+    shutdown::ShutdownHandle,
+};
 use crate::limits;
 
 /// The first bytes of every peer stream.
@@ -51,7 +66,7 @@ pub(super) enum DialError {
     Refused(Refusal, String),
     /// The peer has not reached this process at this member's peer URLs. That is normal right after a start.
     Unverified(String),
-    /// The responder has an unexpected member ID or incarnation.
+    /// The responder has an unexpected member ID or incarnation, or has not proved the join secret.
     WrongPeer(String),
 }
 
@@ -92,7 +107,8 @@ pub(super) async fn dial(local: &Local, link: &Link, lane: Lane, greeting: Greet
             }
             // A different member or cluster is listening at this URL.
             Err(
-                error @ (DialError::WrongPeer(_) | DialError::Refused(Refusal::OtherMember | Refusal::OtherCluster, _)),
+                error @ (DialError::WrongPeer(_)
+                | DialError::Refused(Refusal::OtherMember | Refusal::OtherCluster | Refusal::OtherSecret, _)),
             ) => {
                 wrong_listener = Some(error);
             }
@@ -122,14 +138,32 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
     let mut stream = connect(local, link, url).await?;
     let stall = local.timeouts_of(link).stall(hello.lane());
     prepare(&stream, stall).map_err(|error| DialError::Unreachable(error.to_string()))?;
-    let welcome = match timeout(local.timeouts.handshake(), greet(&mut stream, &hello)).await {
-        Ok(Ok(welcome)) => welcome,
+    let (welcome, challenge) = match timeout(local.timeouts.handshake(), greet(local, &mut stream, &hello)).await {
+        Ok(Ok(response)) => response,
         Ok(Err(error)) => return Err(DialError::Unreachable(format!("no welcome: {error}"))),
         Err(_) => return Err(DialError::Unreachable("the handshake timed out".into())),
     };
     let address = stream
         .peer_addr()
         .map_or_else(|_| "?".into(), |address| address.to_string());
+    let (statement, proof) = (
+        listener_statement(&hello, &challenge, &welcome),
+        welcome.proof.clone().unwrap_or_default(),
+    );
+    if welcome.refusal() == Refusal::OtherSecret {
+        return Err(DialError::Refused(
+            Refusal::OtherSecret,
+            format!("{address}: {OTHER_SECRET}"),
+        ));
+    }
+    if !local.secret.admits(local.secret.check(&statement, &proof)) {
+        let why = if challenge.is_empty() {
+            PROVES_NO_SECRET
+        } else {
+            OTHER_SECRET
+        };
+        return Err(DialError::WrongPeer(format!("{address}: {why}")));
+    }
     if welcome.member_id == peer && welcome.refusal() != Refusal::OtherCluster {
         link.route.send_modify(|route| route.reach(welcome.process));
     }
@@ -152,6 +186,8 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
         Refusal::Accepted => {
             local.learn(peer, &welcome.incarnation).map_err(DialError::WrongPeer)?;
             link.set_version(supported);
+            let is_shared = local.secret.is_shared(&statement, &proof);
+            link.shares_secret.store(is_shared, Ordering::Relaxed);
             link.route.send_modify(|route| route.connect(welcome.process));
             Ok((stream, welcome.process))
         }
@@ -203,16 +239,74 @@ fn hello(local: &Local, to: u64, lane: Lane, greeting: Greeting) -> Hello {
         peer_urls: own_urls.take_while(fits).cloned().collect(),
         member_ids: (greeting == Greeting::WithTable).then(|| replica::member_ids(&table)),
         process: local.process,
+        challenge: local.secret.first_challenge().unwrap_or_default(),
     }
 }
 
-/// Sends the Hello and reads the Welcome.
-async fn greet(stream: &mut Stream, hello: &Hello) -> Result<Welcome, frame::FrameError> {
+/// Sends the Hello, and returns the final Welcome with the peer's challenge, which is empty if it has sent none.
+async fn greet(local: &Local, stream: &mut Stream, hello: &Hello) -> Result<(Welcome, Bytes), FrameError> {
     let mut bytes = BytesMut::from(&MAGIC[..]);
     frame::put(&mut bytes, hello);
     stream.write_all(&bytes).await?;
     stream.flush().await?;
-    frame::read_one(stream, limits::PEER_HANDSHAKE_BYTES_MAX).await
+    let first: Welcome = frame::read_one(stream, limits::PEER_HANDSHAKE_BYTES_MAX).await?;
+    if first.challenge.is_empty() {
+        return Ok((first, Bytes::new()));
+    }
+    send(stream, &local.secret.prove(&dialler_statement(hello, &first.challenge))).await?;
+    let welcome = frame::read_one(stream, limits::PEER_HANDSHAKE_BYTES_MAX).await?;
+    Ok((welcome, first.challenge))
+}
+
+/// Lets the sender of `hello` prove the join secret. Returns the result, and this member's challenge or no bytes.
+pub(super) async fn request_proof(
+    local: &Local,
+    stream: &mut Stream,
+    hello: &Hello,
+) -> Result<(Proven, Bytes), FrameError> {
+    if hello.challenge.is_empty() {
+        return Ok((Proven::Nothing, Bytes::new()));
+    }
+    let first = Welcome {
+        challenge: secret::challenge(),
+        ..Welcome::default()
+    };
+    send(stream, &first).await?;
+    let proof: SecretProof = frame::read_one(stream, limits::PEER_HANDSHAKE_BYTES_MAX).await?;
+    let proven = local.secret.check(&dialler_statement(hello, &first.challenge), &proof);
+    Ok((proven, first.challenge))
+}
+
+/// Builds the response to a Hello whose sender has not proved the join secret. It tells nothing about this member.
+pub(super) fn refuse_stranger(hello: &Hello) -> Welcome {
+    let refusal = if hello.challenge.is_empty() {
+        Refusal::OtherProtocol
+    } else {
+        Refusal::OtherSecret
+    };
+    Welcome {
+        refusal: refusal.into(),
+        reason: "peers must prove the join secret. Upgrade this member, and give it the same --join-secret-file".into(),
+        ..Welcome::default()
+    }
+}
+
+pub(super) async fn send(stream: &mut Stream, message: &impl prost::Message) -> io::Result<()> {
+    let mut bytes = BytesMut::new();
+    frame::put(&mut bytes, message);
+    stream.write_all(&bytes).await?;
+    stream.flush().await
+}
+
+/// Returns what the sender of `hello` signs. It names the receiver, which therefore cannot pass the proof on.
+fn dialler_statement(hello: &Hello, challenge: &[u8]) -> Statement {
+    let ids = [hello.cluster_id, hello.from, hello.to].map(u64::to_be_bytes);
+    Statement::new("hello", &[&hello.challenge, challenge, ids.as_flattened()])
+}
+
+fn listener_statement(hello: &Hello, challenge: &[u8], welcome: &Welcome) -> Statement {
+    let (id, refusal) = (welcome.member_id.to_be_bytes(), welcome.refusal.to_be_bytes());
+    Statement::new("welcome", &[&hello.challenge, challenge, &id, &refusal])
 }
 
 /// Validates a Hello. If the peer is accepted, its incarnation has been persisted by the time this returns.
@@ -227,6 +321,9 @@ pub(super) fn validate(local: &Local, hello: &Hello, from: IpAddr) -> Result<(Ar
     let Ok(lane) = Lane::try_from(hello.lane) else {
         return Err((Refusal::OtherProtocol, format!("there is no lane {}", hello.lane)));
     };
+    if hello.to == local.member_id && local.link(hello.from).is_none() {
+        local.sink.greeted_by_unknown(&hello.peer_urls);
+    }
     if hello.cluster_id != local.cluster_id {
         let reason = format!("this is cluster {:x}, not {:x}", local.cluster_id, hello.cluster_id);
         return Err((Refusal::OtherCluster, reason));
@@ -282,9 +379,9 @@ fn verify(local: &Local, link: &Link, hello: &Hello, from: IpAddr) -> Result<(),
     ))
 }
 
-/// Builds the response to a Hello.
-pub(super) fn welcome(local: &Local, refusal: Refusal, reason: &str) -> Welcome {
-    Welcome {
+/// Builds the response to `hello`. `challenge` is the one from [`request_proof`].
+pub(super) fn welcome(local: &Local, (hello, challenge): (&Hello, &[u8]), refusal: Refusal, reason: &str) -> Welcome {
+    let mut welcome = Welcome {
         protocol_version: PROTOCOL_VERSION,
         member_id: local.member_id,
         incarnation: local.incarnation.to_vec().into(),
@@ -292,7 +389,12 @@ pub(super) fn welcome(local: &Local, refusal: Refusal, reason: &str) -> Welcome 
         reason: reason.into(),
         version: proto::CLUSTER_VERSION,
         process: local.process,
+        ..Welcome::default()
+    };
+    if !challenge.is_empty() {
+        welcome.proof = Some(local.secret.prove(&listener_statement(hello, challenge, &welcome)));
     }
+    welcome
 }
 
 /// Disables Nagle's algorithm, and calls [`set_stall`].

@@ -1,19 +1,30 @@
 //! The HTTP endpoints that etcd serves on its peer port: `GET /version` and `GET /members`. Tools use them, and a
 //! joining member fetches the member list.
 //!
-//! Each connection serves one `GET` and is closed. The caller provides the response bodies.
+//! Each connection serves one page and is closed. The caller provides the response bodies. A client that has a join
+//! secret needs two requests for it (see `secret`):
+//!
+//! ```text
+//!   GET, Dipper-Challenge  ->  401, Dipper-Challenge
+//!   GET, Dipper-Proof      ->  200, Dipper-Proof; or 403
+//! ```
 
 use std::{
     collections::VecDeque,
-    io::{self, Read as _, Write as _},
+    io::{self, BufRead as _, BufReader, Read as _, Write as _},
     net::{SocketAddr, TcpStream as StdTcpStream, ToSocketAddrs as _},
     sync::Arc,
     time::Duration,
 };
 
-use api::tls::{Listener, Tls};
-use bytes::BytesMut;
-use proto::stream::{Duplex, Stream};
+use api::tls::Listener;
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::{Bytes, BytesMut};
+use prost::Message as _;
+use proto::{
+    node::SecretProof,
+    stream::{Duplex, Stream},
+};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt},
     task::{AbortHandle, JoinSet, spawn_blocking},
@@ -24,12 +35,20 @@ use super::{
     frame::{self, FrameError},
     handshake::DialTarget,
     local::Pages,
+    secret::{self, Credentials, JoinSecret, OTHER_SECRET, PROVES_NO_SECRET, Proven, Statement},
     timeouts::Timeouts,
 };
 use crate::limits;
 
 /// etcd's response header for the cluster ID.
 const CLUSTER_ID: &str = "X-Etcd-Cluster-Id";
+const CHALLENGE: &str = "Dipper-Challenge";
+const PROOF: &str = "Dipper-Proof";
+const CLOSE: &str = "Connection: close\r\n";
+const JSON: &str = "application/json";
+const TEXT: &str = "text/plain; charset=utf-8";
+/// The only page of a running member that needs no proof. Health checks use it.
+const PUBLIC_PAGE: &str = "/version";
 
 /// The error for a response that is not a page of a member.
 pub const NOT_A_MEMBER: &str = "the server is not a member of a dipper cluster";
@@ -43,10 +62,29 @@ pub struct Page {
     pub body: String,
 }
 
+/// The member that responds to a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Server {
+    /// A member of the cluster with this ID.
+    Running(u64),
+    /// A member that has not started. Its pages tell only why it waits, so they need no proof.
+    Waiting,
+}
+
 /// Sends a `GET` for `path` to the peer URL `url` and blocks until the response arrives. It uses the same timeouts as
 /// other peer connections, which grow with `election_timeout`.
-pub fn http_get(url: &str, path: &str, tls: Option<&Arc<Tls>>, election_timeout: Duration) -> Result<Page, String> {
-    http_get_within(url, path, tls, request_timeouts(election_timeout))
+pub fn http_get(url: &str, path: &str, credentials: &Credentials, election_timeout: Duration) -> Result<Page, String> {
+    http_get_within(url, path, credentials, request_timeouts(election_timeout))
+}
+
+/// Like [`http_get`], but the server need not prove the join secret. The caller must verify the page.
+pub fn http_get_unverified(
+    url: &str,
+    path: &str,
+    credentials: &Credentials,
+    election_timeout: Duration,
+) -> Result<Page, String> {
+    fetch(url, path, credentials, request_timeouts(election_timeout)).map(|(page, _)| page)
 }
 
 /// Returns the timeouts for connecting and for each read or write.
@@ -59,10 +97,24 @@ fn request_timeouts(election: Duration) -> (Duration, Duration) {
 pub fn http_get_within(
     url: &str,
     path: &str,
-    tls: Option<&Arc<Tls>>,
-    (connect_timeout, io_timeout): (Duration, Duration),
+    credentials: &Credentials,
+    timeouts: (Duration, Duration),
 ) -> Result<Page, String> {
-    let DialTarget { authority, tls } = DialTarget::of(url, tls)?;
+    let (page, proven) = fetch(url, path, credentials, timeouts)?;
+    if credentials.secret.admits(proven.unwrap_or(Proven::Nothing)) {
+        return Ok(page);
+    }
+    Err(proven.map_or(PROVES_NO_SECRET, |_| OTHER_SECRET).to_owned())
+}
+
+/// Returns the page, and what the server has proved if it has taken up the challenge.
+fn fetch(
+    url: &str,
+    path: &str,
+    Credentials { tls, secret }: &Credentials,
+    (connect_timeout, io_timeout): (Duration, Duration),
+) -> Result<(Page, Option<Proven>), String> {
+    let DialTarget { authority, tls } = DialTarget::of(url, tls.as_ref())?;
     let open = |address: SocketAddr| -> io::Result<Box<dyn Duplex>> {
         let stream = StdTcpStream::connect_timeout(&address, connect_timeout)?;
         stream.set_read_timeout(Some(io_timeout))?;
@@ -73,19 +125,62 @@ pub fn http_get_within(
         }
     };
     let addresses = authority.to_socket_addrs().map_err(|error| error.to_string())?;
-    let mut response = String::new();
-    let result = open_any(addresses, open).and_then(|mut stream| {
-        write!(
-            stream,
-            "GET {path} HTTP/1.1\r\nHost: {authority}\r\nConnection: close\r\n\r\n"
-        )?;
-        stream.take(limits::PEER_PAGE_BYTES_MAX).read_to_string(&mut response)
-    });
-    result.map_err(|error| match error.kind() {
+    let result = open_any(addresses, open).and_then(|stream| request(stream, (authority, path), secret));
+    let (head, body, challenges) = result.map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "timed out".to_owned(),
         _ => error.to_string(),
     })?;
-    read_page(&response).ok_or_else(|| NOT_A_MEMBER.to_owned())
+    let cluster_id = header(&head, CLUSTER_ID).and_then(|id| u64::from_str_radix(id, 16).ok());
+    let page = match (head.split(' ').nth(1), cluster_id) {
+        (Some("200"), Some(cluster_id)) => Page { cluster_id, body },
+        (Some("403"), Some(_)) => return Err(OTHER_SECRET.to_owned()),
+        _ => return Err(NOT_A_MEMBER.to_owned()),
+    };
+    let check = |challenges: Challenges| secret.check(&challenges.of_response(&page.body), &proof_in(&head));
+    let proven = challenges.map(check);
+    Ok((page, proven))
+}
+
+/// Returns the head and the body of the final response, and the challenges if both sides have sent one.
+fn request(
+    stream: Box<dyn Duplex>,
+    (authority, path): (&str, &str),
+    secret: &JoinSecret,
+) -> io::Result<(String, String, Option<Challenges>)> {
+    let mut stream = BufReader::new(stream.take(limits::PEER_PAGE_BYTES_MAX));
+    let mut send = |headers: String| -> io::Result<String> {
+        let request = format!("GET {path} HTTP/1.1\r\nHost: {authority}\r\n{headers}\r\n");
+        stream.get_mut().get_mut().write_all(request.as_bytes())?;
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head)? > 0 {}
+        Ok(head)
+    };
+    let client = secret.first_challenge();
+    let mut head = send(client.as_deref().map_or(CLOSE.to_owned(), |own| line(CHALLENGE, own)))?;
+    let challenges = client.zip(bytes_in(&head, CHALLENGE));
+    let challenges = challenges.map(|(client, server)| Challenges { client, server });
+    if let Some(challenges) = &challenges {
+        head = send(line(PROOF, &secret.prove(&challenges.of_request(path)).encode_to_vec()) + CLOSE)?;
+    }
+    let mut body = String::new();
+    stream.read_to_string(&mut body)?;
+    Ok((head, body, challenges))
+}
+
+/// The challenges of one connection.
+struct Challenges {
+    client: Bytes,
+    server: Bytes,
+}
+
+impl Challenges {
+    fn of_request(&self, path: &str) -> Statement {
+        Statement::new("request", &[&self.client, &self.server, path.as_bytes()])
+    }
+
+    fn of_response(&self, body: &str) -> Statement {
+        Statement::new("response", &[&self.client, &self.server, body.as_bytes()])
+    }
 }
 
 /// Tries `addresses` in order. If all fail, returns the last error other than "connection refused", which only shows
@@ -105,23 +200,30 @@ fn open_any<T>(
     Err(failure.unwrap_or_else(|| io::Error::other("its name has no address")))
 }
 
-fn read_page(response: &str) -> Option<Page> {
-    let (head, body) = response.split_once("\r\n\r\n")?;
-    let mut lines = head.lines();
-    lines.next()?.contains(" 200 ").then_some(())?;
-    let id = lines.find_map(|line| {
+fn header<'a>(head: &'a str, wanted: &str) -> Option<&'a str> {
+    head.lines().skip(1).find_map(|line| {
         let (name, value) = line.split_once(':')?;
-        name.eq_ignore_ascii_case(CLUSTER_ID).then(|| value.trim())
-    })?;
-    Some(Page {
-        cluster_id: u64::from_str_radix(id, 16).ok()?,
-        body: body.to_owned(),
+        name.eq_ignore_ascii_case(wanted).then(|| value.trim())
     })
+}
+
+/// Formats a header with a binary value.
+fn line(name: &str, value: &[u8]) -> String {
+    format!("{name}: {}\r\n", STANDARD.encode(value))
+}
+
+fn bytes_in(head: &str, name: &str) -> Option<Bytes> {
+    STANDARD.decode(header(head, name)?).ok().map(Bytes::from)
+}
+
+fn proof_in(head: &str) -> SecretProof {
+    let proof = bytes_in(head, PROOF).and_then(|bytes| SecretProof::decode(bytes).ok());
+    proof.unwrap_or_default()
 }
 
 /// Serves `pages` for a member that has not started, and closes all other connections. At the limit on open
 /// connections it closes the oldest, so that idle ones cannot lock members out.
-pub async fn serve_pages(listener: Listener, pages: Pages) -> Result<(), String> {
+pub async fn serve_pages(listener: Listener, secret: Arc<JoinSecret>, pages: Pages) -> Result<(), String> {
     let (socket, mut requests) = (into_tokio(listener.socket)?, JoinSet::new());
     let mut oldest_first = VecDeque::<AbortHandle>::new();
     loop {
@@ -136,67 +238,89 @@ pub async fn serve_pages(listener: Listener, pages: Pages) -> Result<(), String>
         {
             oldest.abort();
         }
-        let (acceptor, pages) = (listener.acceptor.clone(), Arc::clone(&pages));
+        let (acceptor, secret, pages) = (listener.acceptor.clone(), Arc::clone(&secret), Arc::clone(&pages));
         let request = requests.spawn(timeout(host::limits::STARTUP_REQUEST_TIMEOUT, async move {
             let (mut stream, mut first) = (acceptor.admit_here(stream).await?, [0; 4]);
             stream.read_exact(&mut first).await?;
             if first != *b"GET " {
                 return Err(FrameError::Magic);
             }
-            respond(0, &pages, stream).await
+            respond(Server::Waiting, &secret, &pages, stream).await
         }));
         oldest_first.push_back(request);
     }
 }
 
 /// Serves a request whose first bytes, `GET `, have already been read.
-pub(super) async fn respond(cluster_id: u64, pages: &Pages, mut stream: Stream) -> Result<(), FrameError> {
-    let mut request = BytesMut::new();
-    while !request.windows(4).any(|window| window == b"\r\n\r\n") {
-        if request.len() > limits::PEER_HTTP_BYTES_MAX {
-            return Err(FrameError::TooLong {
-                length: request.len(),
-                max: limits::PEER_HTTP_BYTES_MAX,
-            });
-        }
-        frame::fill(&mut stream, &mut request).await?;
+pub(super) async fn respond(
+    server: Server,
+    secret: &JoinSecret,
+    pages: &Pages,
+    mut stream: Stream,
+) -> Result<(), FrameError> {
+    let head = read_head(&mut stream).await?;
+    let path = head.split([' ', '?', '\r']).next().unwrap_or_default().to_owned();
+    let challenges = bytes_in(&head, CHALLENGE).map(|client| Challenges {
+        client,
+        server: secret::challenge(),
+    });
+    let mut proven = Proven::Nothing;
+    if let Some(challenges) = &challenges {
+        let challenge = line(CHALLENGE, &challenges.server);
+        let response = format!("HTTP/1.1 401 Unauthorized\r\n{challenge}Content-Length: 0\r\n\r\n");
+        stream.write_all(response.as_bytes()).await?;
+        stream.flush().await?;
+        proven = secret.check(&challenges.of_request(&path), &proof_in(&read_head(&mut stream).await?));
     }
-    let page = match path(&request).map(str::to_owned) {
+    let cluster_id = match server {
+        Server::Waiting => Some(0),
+        Server::Running(cluster_id) if secret.admits(proven) => Some(cluster_id),
+        Server::Running(_) => (path == PUBLIC_PAGE && challenges.is_none()).then_some(0),
+    };
+    let response = if let Some(cluster_id) = cluster_id {
         // Build the response on the blocking pool. Some responses are slow, and this thread must keep sending
         // heartbeats.
-        Some(path) => spawn_blocking({
-            let pages = Arc::clone(pages);
-            move || pages(&path)
-        })
-        .await
-        .ok()
-        .flatten(),
-        None => None,
+        let pages = Arc::clone(pages);
+        match spawn_blocking(move || pages(&path)).await.ok().flatten() {
+            Some(page) => {
+                let prove = |challenges: Challenges| secret.prove(&challenges.of_response(&page)).encode_to_vec();
+                let proof = challenges.map(|challenges| line(PROOF, &prove(challenges)));
+                reply("200 OK", cluster_id, &proof.unwrap_or_default(), (JSON, &page))
+            }
+            None => reply("404 Not Found", cluster_id, "", (TEXT, "404 page not found\n")),
+        }
+    } else {
+        reply(
+            "403 Forbidden",
+            0,
+            "",
+            (TEXT, "only members that prove the join secret may read this page\n"),
+        )
     };
-    stream.write_all(reply(cluster_id, page).as_bytes()).await?;
+    stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await?;
     Ok(())
 }
 
-/// Extracts `/version` from `/version?x=y HTTP/1.1`.
-fn path(request: &[u8]) -> Option<&str> {
-    let end = request.iter().position(|byte| matches!(byte, b' ' | b'?' | b'\r'))?;
-    std::str::from_utf8(&request[..end]).ok()
+async fn read_head(stream: &mut Stream) -> Result<String, FrameError> {
+    let mut head = BytesMut::new();
+    while !head.windows(4).any(|window| window == b"\r\n\r\n") {
+        if head.len() > limits::PEER_HTTP_BYTES_MAX {
+            return Err(FrameError::TooLong {
+                length: head.len(),
+                max: limits::PEER_HTTP_BYTES_MAX,
+            });
+        }
+        frame::fill(stream, &mut head).await?;
+    }
+    Ok(String::from_utf8_lossy(&head).into_owned())
 }
 
-fn reply(cluster_id: u64, page: Option<String>) -> String {
-    let (status, kind, body) = match page {
-        Some(page) => ("200 OK", "application/json", page),
-        None => (
-            "404 Not Found",
-            "text/plain; charset=utf-8",
-            "404 page not found\n".into(),
-        ),
-    };
+fn reply(status: &str, cluster_id: u64, headers: &str, (kind, body): (&str, &str)) -> String {
     let length = body.len();
     format!(
         "HTTP/1.1 {status}\r\n{CLUSTER_ID}: {cluster_id:x}\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\n\
-         Connection: close\r\n\r\n{body}"
+         {headers}{CLOSE}\r\n{body}"
     )
 }
 
@@ -209,11 +333,7 @@ pub(super) fn into_tokio(listener: std::net::TcpListener) -> Result<tokio::net::
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        io::{BufRead as _, BufReader},
-        net::TcpListener,
-        thread,
-    };
+    use std::{net::TcpListener, thread};
 
     use host::limits::PEER_HANDSHAKE;
 
@@ -248,9 +368,11 @@ mod tests {
             let mut lines = BufReader::new(&stream).lines();
             while !lines.next().unwrap().unwrap().is_empty() {}
             thread::sleep(PEER_HANDSHAKE + Duration::from_millis(500));
-            stream.write_all(reply(7, Some("{}".to_owned())).as_bytes()).unwrap();
+            stream
+                .write_all(reply("200 OK", 7, "", (JSON, "{}")).as_bytes())
+                .unwrap();
         });
-        let page = http_get(&url, "/version", None, Duration::from_secs(30)).unwrap();
+        let page = http_get(&url, "/version", &Credentials::default(), Duration::from_secs(30)).unwrap();
         assert_eq!((page.cluster_id, page.body.as_str()), (7, "{}"));
         server.join().unwrap();
     }

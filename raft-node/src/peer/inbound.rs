@@ -36,10 +36,12 @@ use tokio::{
 
 use super::{
     frame::{self, FrameError},
-    handshake, http,
+    handshake,
+    http::{self, Server},
     link::{Accepted, Link},
     liveness::{KEEPALIVE, KEEPALIVE_FROM},
     local::Local,
+    secret::{OTHER_SECRET, Proven},
     snapshot_receiver,
 };
 use crate::limits;
@@ -48,6 +50,7 @@ use crate::limits;
 struct Greeted {
     link: Arc<Link>,
     lane: Lane,
+    proven: Proven,
     stream: Stream,
 }
 
@@ -127,7 +130,12 @@ impl Inbound {
     }
 
     fn admit(&mut self, greeted: Greeted) {
-        let Greeted { link, lane, stream } = greeted;
+        let Greeted {
+            link,
+            lane,
+            proven,
+            stream,
+        } = greeted;
         let (local, id) = (self.local.clone(), link.id);
         info!(local.logger, "peer stream is accepted"; "peer" => format!("{id:x}"), "lane" => lane.as_str_name());
         if let Some(queue) = link.queue(lane) {
@@ -137,7 +145,8 @@ impl Inbound {
             Lane::Snapshot => self.streams.spawn(snapshot_receiver::receive(local, link, stream)),
             Lane::Urgent | Lane::Bulk => {
                 let accepted = link.accept();
-                self.streams.spawn(read(local, (link, accepted), lane, stream))
+                self.streams
+                    .spawn(read(local, (link, accepted), (lane, proven), stream))
             }
         };
         // Snapshot connections are not replaced here, because `snapshot_receiver` decides which of them may proceed.
@@ -171,7 +180,7 @@ async fn identify(local: &Local, mut stream: Stream) -> Result<Option<Greeted>, 
     let mut first = [0; handshake::MAGIC.len()];
     match stream.read_exact(&mut first).await {
         Ok(_) if first == *b"GET " => {
-            return http::respond(local.cluster_id, &local.pages, stream)
+            return http::respond(Server::Running(local.cluster_id), &local.secret, &local.pages, stream)
                 .await
                 .map(|()| None);
         }
@@ -182,30 +191,49 @@ async fn identify(local: &Local, mut stream: Stream) -> Result<Option<Greeted>, 
         Err(error) => return Err(error.into()),
     }
     let hello: Hello = frame::read_one(&mut stream, limits::PEER_HELLO_BYTES_MAX).await?;
-    let validated = handshake::validate(local, &hello, stream.peer_addr()?.ip());
+    let address = stream.peer_addr()?.ip();
+    let (proven, challenge) = handshake::request_proof(local, &mut stream, &hello).await?;
+    if !local.secret.admits(proven) {
+        let reason = if hello.challenge.is_empty() {
+            format!("{address} proves no join secret: it lacks --join-secret-file, or is not upgraded")
+        } else {
+            format!("{address}: {OTHER_SECRET}")
+        };
+        count_refusal(local, &hello, Refusal::OtherSecret, &reason);
+        handshake::send(&mut stream, &handshake::refuse_stranger(&hello)).await?;
+        return Ok(None);
+    }
+    let validated = handshake::validate(local, &hello, address);
     let (refusal, reason) = match &validated {
         Ok(_) => (Refusal::Accepted, ""),
         Err((refusal, reason)) => (*refusal, reason.as_str()),
     };
-    let mut response = BytesMut::new();
-    frame::put(&mut response, &handshake::welcome(local, refusal, reason));
-    stream.write_all(&response).await?;
-    stream.flush().await?;
+    let welcome = handshake::welcome(local, (&hello, &challenge), refusal, reason);
+    handshake::send(&mut stream, &welcome).await?;
     match validated {
         Ok((link, lane)) => {
             handshake::prepare(&stream, local.timeouts_of(&link).stall(lane))?;
-            Ok(Some(Greeted { link, lane, stream }))
+            Ok(Some(Greeted {
+                link,
+                lane,
+                proven,
+                stream,
+            }))
         }
         // Every restart begins with this refusal. A process is logged once it turns out to be a duplicate.
         Err((Refusal::Unverified, _)) => Ok(None),
         Err((refusal, reason)) => {
-            local.refused.fetch_add(1, Ordering::Relaxed);
-            if is_first_refusal(local, hello.process, refusal) {
-                warn!(local.logger, "refused a peer"; "peer" => format!("{:x}", hello.from),
-                    "refusal" => refusal.as_str_name(), "error" => reason);
-            }
+            count_refusal(local, &hello, refusal, &reason);
             Ok(None)
         }
+    }
+}
+
+fn count_refusal(local: &Local, hello: &Hello, refusal: Refusal, reason: &str) {
+    local.refused.fetch_add(1, Ordering::Relaxed);
+    if is_first_refusal(local, hello.process, refusal) {
+        warn!(local.logger, "refused a peer"; "peer" => format!("{:x}", hello.from),
+            "refusal" => refusal.as_str_name(), "error" => reason);
     }
 }
 
@@ -221,8 +249,13 @@ fn is_first_refusal(local: &Local, process: u64, refusal: Refusal) -> bool {
 }
 
 /// Passes a peer's frames to the sink until the stream ends.
-async fn read(local: Arc<Local>, (link, accepted): (Arc<Link>, Accepted), lane: Lane, mut stream: Stream) {
-    let Err(error) = pump(&local, &link, lane, &mut stream).await else {
+async fn read(
+    local: Arc<Local>,
+    (link, accepted): (Arc<Link>, Accepted),
+    (lane, proven): (Lane, Proven),
+    mut stream: Stream,
+) {
+    let Err(error) = pump(&local, &link, (lane, proven), &mut stream).await else {
         return;
     };
     if error.is_garbage() {
@@ -238,7 +271,12 @@ async fn read(local: Arc<Local>, (link, accepted): (Arc<Link>, Accepted), lane: 
 }
 
 /// Reads frames and answers pings. Returns `Ok` only if the peer has been removed.
-async fn pump(local: &Local, link: &Link, lane: Lane, stream: &mut Stream) -> Result<(), FrameError> {
+async fn pump(
+    local: &Local,
+    link: &Link,
+    (lane, proven): (Lane, Proven),
+    stream: &mut Stream,
+) -> Result<(), FrameError> {
     let silent = || FrameError::Io(io::Error::new(io::ErrorKind::TimedOut, "no ping"));
     let mut buffer = BytesMut::new();
     // Keep a single timer for the silence timeout. Resetting it for each frame would cost more than handling the frame.
@@ -262,6 +300,10 @@ async fn pump(local: &Local, link: &Link, lane: Lane, stream: &mut Stream) -> Re
         link.count_received(bytes);
         if link.is_removed() {
             return Ok(());
+        }
+        // The stream may be older than the rule.
+        if !local.secret.admits(proven) {
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, OTHER_SECRET).into());
         }
         while let Some(frame) = frame::take::<PeerFrame>(&mut buffer, local.frame_bytes_max)? {
             match frame.body {

@@ -118,6 +118,8 @@ pub(super) struct Link {
     connected_at: Mutex<Option<Instant>>,
     /// The newest cluster version that the peer supports, or 0 before the first handshake.
     version: AtomicU32,
+    /// Whether the process that last accepted a dial is configured with this member's join secret.
+    pub shares_secret: AtomicBool,
     /// The latest round-trip time on the urgent lane in microseconds, or 0 before the first pong. Connection timeouts
     /// must allow for queueing, so they use this sample and not the replica's estimate, which is a minimum.
     pub round_trip_us: AtomicU64,
@@ -143,6 +145,7 @@ impl Link {
             accepted: AtomicU32::new(0),
             connected_at: Mutex::default(),
             version: AtomicU32::new(0),
+            shares_secret: AtomicBool::new(false),
             round_trip_us: AtomicU64::new(0),
             counts: Mutex::default(),
             sent_bytes: AtomicU64::new(0),

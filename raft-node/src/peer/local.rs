@@ -16,7 +16,7 @@ use slog::Logger;
 
 use super::{
     Incarnations, PeerSink, incarnations::hex, incoming::SnapshotReceiver, link::Link, provisional::ProvisionalPeers,
-    timeouts::Timeouts,
+    secret::JoinSecret, timeouts::Timeouts,
 };
 
 /// Returns the JSON body for a `GET` of a path, or `None` for 404.
@@ -42,6 +42,7 @@ pub(super) struct Local {
     pub bulk_bytes_max: usize,
     pub pages: Pages,
     pub tls: Option<Arc<Tls>>,
+    pub secret: Arc<JoinSecret>,
     pub sink: Arc<dyn PeerSink>,
     pub logger: Logger,
     /// The link to each peer. Written by the peer thread, and read by the driver without a lock.

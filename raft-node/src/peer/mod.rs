@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use api::tls::{Acceptor, Listener, Tls};
+use api::tls::{Acceptor, Listener};
 use arc_swap::ArcSwap;
 use proto::node::{Membership, PeerFrame};
 use slog::Logger;
@@ -48,6 +48,7 @@ mod progress;
 mod provisional;
 mod resolver;
 mod route;
+mod secret;
 mod shutdown;
 mod sink;
 mod snapshot;
@@ -55,11 +56,12 @@ mod snapshot_receiver;
 mod timeouts;
 
 pub use handshake::PROTOCOL_VERSION;
-pub use http::{NOT_A_MEMBER, Page, http_get, http_get_within, serve_pages};
+pub use http::{NOT_A_MEMBER, Page, http_get, http_get_unverified, http_get_within, serve_pages};
 pub use incarnations::{Incarnations, OtherIncarnation};
 pub use link::{PeerCounts, PeerUrls, RTT_BUCKETS, RoundTrips, Sent};
 pub use local::{IsDeclared, Pages};
 pub use proto::node::Lane;
+pub use secret::{Credentials, JoinSecret, OTHER_SECRET, PROVES_NO_SECRET};
 pub use sink::{PeerSink, ReceivedSnapshot};
 pub use snapshot::SnapshotSource;
 
@@ -78,8 +80,7 @@ pub struct PeerConfig {
     pub incarnation: [u8; 16],
     /// The peer listeners. The caller binds them, so that a port conflict is reported early in startup.
     pub listeners: Vec<Listener>,
-    /// The TLS configuration for dialling members whose URLs are `https://`.
-    pub tls: Option<Arc<Tls>>,
+    pub credentials: Credentials,
     /// The other members.
     pub peers: Vec<PeerUrls>,
     /// The member table. It is empty until a joining member has its first snapshot.
@@ -109,7 +110,7 @@ pub struct PeerStats {
     pub peers: BTreeMap<u64, PeerCounts>,
     /// Connections closed because they did not send valid frames.
     pub garbage: u64,
-    /// Number of handshakes rejected for a wrong cluster ID, member ID, protocol version or incarnation.
+    /// Number of handshakes rejected for a wrong secret, cluster ID, member ID, protocol version or incarnation.
     pub refused: u64,
 }
 
@@ -144,7 +145,8 @@ impl PeerNet {
             urgent_bytes_max: config.urgent_bytes_max,
             bulk_bytes_max: config.bulk_bytes_max,
             pages: config.pages,
-            tls: config.tls,
+            tls: config.credentials.tls,
+            secret: config.credentials.secret,
             sink: Arc::new(sink),
             logger,
             links: ArcSwap::default(),
@@ -221,6 +223,12 @@ impl PeerNet {
     /// now. Returns 0 if it has not connected since startup.
     pub fn last_version_of(&self, member: u64) -> u32 {
         self.local.link(member).map_or(0, |link| link.last_version())
+    }
+
+    /// Returns whether a member is connected, and is configured with the same join secret or, like this one, with none.
+    pub fn shares_secret(&self, member: u64) -> bool {
+        let link = self.local.link(member);
+        link.is_some_and(|link| link.is_connected() && link.shares_secret.load(Ordering::Relaxed))
     }
 
     /// Returns the incarnations of the accepted peers. Blocks while one is being stored.

@@ -24,6 +24,8 @@ pub trait PeerSink: Send + Sync + 'static {
     fn amnesia(&self, reason: String);
     /// Reports that `peer` rejects this member as removed.
     fn removed(&self, peer: u64, reason: String);
+    /// Reports that a process which is no peer has greeted this member's ID, and claims to listen at `peer_urls`.
+    fn greeted_by_unknown(&self, peer_urls: &[String]);
     /// Delivers a snapshot that has been received, verified and fsynced. The sink now owns its directory.
     fn snapshot_received(&self, from: u64, snapshot: ReceivedSnapshot);
     /// Reports the outcome of `send_snapshot`. The source directory may now be removed.

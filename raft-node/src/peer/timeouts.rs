@@ -33,7 +33,7 @@ impl Timeouts {
         host::limits::PEER_HANDSHAKE.max(2 * self.election)
     }
 
-    /// Returns how long the TLS handshake and the Hello may take. They need up to three round trips.
+    /// Returns how long the TLS handshake and the Hello may take. They need up to four round trips.
     pub fn handshake(self) -> Duration {
         limits::PEER_HELLO.max(2 * self.election)
     }

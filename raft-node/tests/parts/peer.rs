@@ -21,13 +21,14 @@ use std::{
 use bytes::BytesMut;
 use proto::node::{Hello, Lane, Membership, PeerFrame, Refusal, Welcome, peer_frame::Body};
 use raft_node::peer::{
-    Incarnations, OtherIncarnation, PROTOCOL_VERSION, PeerConfig, PeerNet, PeerSink, ReceivedSnapshot, Sent,
-    SnapshotSource, frame,
+    Credentials, Incarnations, OtherIncarnation, PROTOCOL_VERSION, PeerConfig, PeerNet, PeerSink, ReceivedSnapshot,
+    Sent, SnapshotSource, frame,
 };
 use tempfile::TempDir;
 use testkit::{files::require_open_files, ports::Port, wait::Wait};
 
 mod copies;
+mod secret;
 
 const CLUSTER: u64 = 0xc1;
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -81,6 +82,7 @@ impl PeerSink for EventSink {
     fn removed(&self, _: u64, _: String) {
         self.hear(Event::Removed);
     }
+    fn greeted_by_unknown(&self, _: &[String]) {}
     fn snapshot_received(&self, _from: u64, snapshot: ReceivedSnapshot) {
         self.hear(Event::Received(snapshot));
     }
@@ -124,6 +126,7 @@ struct MemberState {
     table: Arc<Membership>,
     /// The declared peer URLs, with automatic membership.
     declared: Option<Vec<String>>,
+    credentials: Credentials,
 }
 
 struct Member {
@@ -145,6 +148,7 @@ impl MemberState {
             incoming: tempfile::tempdir().unwrap(),
             table: Arc::default(),
             declared: None,
+            credentials: Credentials::default(),
         }
     }
 
@@ -165,7 +169,7 @@ impl MemberState {
             member_id: self.id,
             incarnation: self.incarnation,
             listeners: vec![listener.into()],
-            tls: None,
+            credentials: self.credentials.clone(),
             peers: peers.to_vec(),
             table: Arc::clone(&self.table),
             election_timeout: Duration::from_millis(500),
@@ -174,7 +178,11 @@ impl MemberState {
             urgent_bytes_max: 1 << 20,
             bulk_bytes_max: 8 << 20,
             incoming: self.incoming.path().to_owned(),
-            pages: Arc::new(|path| (path == "/version").then(|| r#"{"etcdserver":"3.7.1"}"#.to_owned())),
+            pages: Arc::new(|path| match path {
+                "/version" => Some(r#"{"etcdserver":"3.7.1"}"#.to_owned()),
+                "/members" => Some("[]".to_owned()),
+                _ => None,
+            }),
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         Member {

@@ -511,7 +511,12 @@ fn others() -> Vec<(StartError, &'static str)> {
             "all members are empty, but the archive holds a cluster (s3://bucket). Restore it",
         ),
         (
-            joining::find(&config, None, &slog::Logger::root(slog::Discard, slog::o!())).unwrap_err(),
+            joining::find(
+                &config,
+                &raft_node::peer::Credentials::default(),
+                &slog::Logger::root(slog::Discard, slog::o!()),
+            )
+            .unwrap_err(),
             "cannot join the cluster: --initial-cluster lists only this member. List all members, as printed by \
              'dipperctl member add' or 'member replace'",
         ),

@@ -115,10 +115,14 @@ impl AutoDir {
         record.log_incarnation = self.wal_dir.as_deref().map(incarnation_in).unwrap_or_default();
     }
 
-    /// Returns whether the data that the directory holds now is marked as removed.
-    pub fn is_marked_removed(&self) -> bool {
+    /// Returns the phase that is recorded for the data that the directory holds now.
+    pub fn phase(&self) -> Phase {
         let record = self.record();
-        record.phase == Phase::Removed && record.incarnation == incarnation_in(&self.data_dir)
+        if record.incarnation == incarnation_in(&self.data_dir) {
+            record.phase
+        } else {
+            Phase::Normal
+        }
     }
 
     /// Returns the recorded history of the data that the directory holds now.

@@ -25,7 +25,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use api::{metrics::MembershipMetrics, tls::Tls};
+use api::metrics::MembershipMetrics;
 use aws_lc_rs::hmac;
 use host::{
     StartError,
@@ -39,6 +39,7 @@ pub use self::reports::PAGE;
 use crate::{
     config::{AutoConfig, Config},
     limits,
+    peer::Credentials,
 };
 
 /// An automatic step, as the `step` label of `dipper_membership_steps_total` names it.
@@ -93,7 +94,7 @@ pub struct Automatic {
     /// The last valid list of declared members. It is empty if the list has been invalid since the member started.
     declared: Mutex<Vec<DeclaredMember>>,
     key: Option<hmac::Key>,
-    tls: Option<Arc<Tls>>,
+    credentials: Credentials,
     election_timeout: Duration,
     steps: [AtomicU64; STEPS.len()],
     /// The reason for each current problem.
@@ -104,7 +105,7 @@ pub struct Automatic {
 
 impl Automatic {
     /// Reads the list and the secret. Returns `None` unless `config` selects automatic membership.
-    pub fn new(config: &Config, tls: Option<&Arc<Tls>>, logger: &Logger) -> Result<Option<Arc<Self>>, StartError> {
+    pub fn new(config: &Config, credentials: &Credentials, logger: &Logger) -> Result<Option<Arc<Self>>, StartError> {
         let Some(auto) = &config.auto else { return Ok(None) };
         let declared = match auto.declared() {
             // A mistyped list must not stop a cluster at its next restart. `reload` reports it.
@@ -118,7 +119,7 @@ impl Automatic {
             dir: config.auto_dir(),
             declared: Mutex::new(declared),
             key: auto.secret()?.map(|secret| hmac::Key::new(hmac::HMAC_SHA256, &secret)),
-            tls: tls.cloned(),
+            credentials: credentials.clone(),
             election_timeout: config.election_timeout,
             steps: Default::default(),
             problems: Mutex::default(),

@@ -4,7 +4,8 @@
 //!   GET /membership/CHALLENGE  ->  {"report": BASE64, "proof": BASE64}      proof = HMAC-SHA256(secret, challenge, report)
 //! ```
 //! The proof shows that the sender knows `--join-secret-file`, and the random challenge prevents replay. Without a secret,
-//! both sides have verified each other's certificate.
+//! both sides have verified each other's certificate. Unlike the peer port's own proof, this one is also sent by 0.6.0, and
+//! accepts no earlier secret.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -17,14 +18,16 @@ use replica::auto::Poll;
 use serde_json::{Value, json};
 
 use super::{Automatic, Problem};
-use crate::{node::others::fan_out, peer::http_get};
+use crate::{
+    node::others::fan_out,
+    peer::{OTHER_SECRET, http_get_unverified},
+};
 
 /// Path prefix of the report on the peer port.
 pub const PAGE: &str = "/membership/";
 /// Length of a challenge, in hexadecimal digits. It is fixed, so that challenge and report cannot be split differently.
 const CHALLENGE_BYTES: usize = 32;
 
-const OTHER_SECRET: &str = "it does not have the same --join-secret-file";
 const OTHER_TOKEN: &str = "it has a different --initial-cluster-token";
 
 /// The reason why each declared member has no report, by name.
@@ -68,10 +71,10 @@ impl Automatic {
         let mut failures = Vec::new();
         for url in &member.peer_urls {
             let challenge = Incarnation::random().to_string();
-            let page = http_get(
+            let page = http_get_unverified(
                 url,
                 &format!("{PAGE}{challenge}"),
-                self.tls.as_ref(),
+                &self.credentials,
                 self.election_timeout,
             );
             let page = page.map_err(|why| match why.as_str() {

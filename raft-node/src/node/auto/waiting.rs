@@ -17,7 +17,10 @@ use host::{
     Cause, ClusterId, InitialMember, MemberId, StartError, Url,
     data_dir::{AutoRecord, Contents, DataDirLock, Volumes},
 };
-use proto::node::{Member, RunningMember, membership_report::State};
+use proto::{
+    PEER_PROOFS_FROM,
+    node::{Member, RunningMember, membership_report::State},
+};
 use replica::auto::{EmptyPlan, Poll, is_at, plan_empty};
 use slog::info;
 use tokio::runtime::Runtime;
@@ -142,7 +145,8 @@ impl Waiting {
             Ok::<_, StartError>(Listener { socket, acceptor })
         };
         for listener in &listeners.peer {
-            runtime.spawn(peer::serve_pages(copy(listener)?, Arc::clone(&pages)));
+            let secret = Arc::clone(&auto.credentials.secret);
+            runtime.spawn(peer::serve_pages(copy(listener)?, secret, Arc::clone(&pages)));
         }
         for listener in &listeners.pages {
             runtime.spawn(http::serve_metrics(
@@ -196,10 +200,11 @@ impl Waiting {
     fn until_listed(&mut self, config: &mut Config, lock: DataDirLock) -> Result<Start, Interrupt> {
         let auto = Arc::clone(&self.auto);
         // Store the ID before any peer learns it, so that a restart does not look like a lost disk.
-        let mut id = auto
-            .dir
-            .update(|record| (record.is_founder, record.restored_from) = (false, 0))?
-            .id;
+        let reset = |record: &mut AutoRecord| {
+            (record.is_founder, record.restored_from) = (false, 0);
+            record.agreed_secret = None;
+        };
+        let mut id = auto.dir.update(reset)?.id;
         let mut earlier = Poll::default();
         loop {
             let (poll, failures) = self.poll(Some(State::Empty(id.0)))?;
@@ -218,6 +223,15 @@ impl Waiting {
                 EmptyPlan::Join(peer) => {
                     info!(auto.logger, "joining a cluster"; "cluster" => %ClusterId(peer.cluster_id), "member" => %id);
                     auto.count(Counted::Join);
+                    // The member must not take its first snapshot from a stranger.
+                    if peer
+                        .table
+                        .as_ref()
+                        .is_some_and(|table| table.version >= PEER_PROOFS_FROM)
+                    {
+                        let secret = auto.credentials.secret.configured();
+                        auto.dir.update(|record| record.agreed_secret = secret)?;
+                    }
                     return Ok(Start::Join(joined(id, peer)));
                 }
                 EmptyPlan::ChangeId => id = auto.dir.update(|record| *record = AutoRecord::new(record.repairs))?.id,

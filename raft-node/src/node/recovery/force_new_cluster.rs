@@ -7,7 +7,6 @@
 
 use std::sync::Arc;
 
-use api::tls::Tls;
 use host::{
     MemberId, StartError,
     audit::Fields,
@@ -24,7 +23,7 @@ use replica::{
 use slog::{Logger, warn};
 
 use super::survey::Survey;
-use crate::{config::Config, ending::Order, node::audit};
+use crate::{config::Config, ending::Order, node::audit, peer::Credentials};
 
 /// The reason why a start may force a new cluster.
 #[derive(Clone, Debug)]
@@ -73,7 +72,7 @@ impl Force {
         &self,
         data_dir: &DataDir,
         (log, store): (&RocksLog, &Store<RocksEngine>),
-        (tls, logger): (Option<&Arc<Tls>>, &Logger),
+        (credentials, logger): (&Credentials, &Logger),
     ) -> Result<bool, StartError> {
         let last = log.recovered().last;
         match self {
@@ -97,11 +96,11 @@ impl Force {
                     table: Some((**store.membership()).clone()),
                     lineage: Some(Lineage {
                         last_index: last.index,
-                        ..extend_with_log(store.lineage(), last, &log.reader())
+                        ..extend_with_log(store.lineage(), last, &log.reader()).recent()
                     }),
                     ..RunningMember::default()
                 };
-                check_quorum_is_lost(own, tls).or_else(|refusal| {
+                check_quorum_is_lost(own, credentials).or_else(|refusal| {
                     write_force_record(&data_dir.root, read_force_record(&data_dir.root).refused(now_ms()))?;
                     Err(refusal)
                 })?;
@@ -143,7 +142,7 @@ impl Force {
         warn!(logger, "{}", warning; "new_revision" => raised.unwrap_or(revision));
         let fields = Fields::default().text("cause", cause).texts("removed", &others);
         audit::record("ForceNewCluster", fields.raw("revision", revision));
-        if config.auto.is_some() || config.auto_dir().is_marked_removed() {
+        if config.auto.is_some() || config.auto_dir().phase() != Phase::Normal {
             // The operator has chosen this data, even if it was marked as removed or damaged.
             config.auto_dir().mark(Phase::Normal)?;
         }
@@ -196,11 +195,11 @@ fn configured_member(config: &Config, id: MemberId) -> Member {
     }
 }
 
-fn check_quorum_is_lost(own: RunningMember, tls: Option<&Arc<Tls>>) -> Result<(), StartError> {
+fn check_quorum_is_lost(own: RunningMember, credentials: &Credentials) -> Result<(), StartError> {
     let id = own.id;
     let is_sole_voter = (own.table.as_ref()).is_some_and(|table| table.voters().map(|voter| voter.id).eq([id]));
     let timeouts = (STARTUP_REQUEST_TIMEOUT, STARTUP_REQUEST_TIMEOUT);
-    let survey = Survey::gather(own, Vec::new(), &[], (tls.cloned(), timeouts));
+    let survey = Survey::gather(own, Vec::new(), &[], (credentials.clone(), timeouts));
     match survey.check_quorum_is_lost() {
         Ok(()) => Ok(()),
         // etcd's runbooks also use the flag on a cluster of one member, which overrules no other voter.

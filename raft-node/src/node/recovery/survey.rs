@@ -15,7 +15,6 @@ use std::{
     time::Duration,
 };
 
-use api::tls::Tls;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use host::{ClusterId, MemberId, data_dir::Incarnation};
 use prost::Message;
@@ -28,7 +27,7 @@ use serde_json::{Value, json};
 
 use crate::{
     node::{auto, others::fan_out},
-    peer::{Page, http_get_within},
+    peer::{Credentials, Page, http_get_within},
 };
 
 /// Path of a running member's report on the peer port.
@@ -36,8 +35,8 @@ pub const PAGE: &str = "/recovery";
 /// Maximum number of rounds of requests. A later round asks the members that only a newer member table lists.
 const ROUNDS_MAX: usize = 4;
 
-/// The peer TLS settings, and the timeouts for connecting and for each read or write.
-pub type Dialer = (Option<Arc<Tls>>, (Duration, Duration));
+/// This member's credentials, and the timeouts for connecting and for each read or write.
+pub type Dialer = (Credentials, (Duration, Duration));
 
 /// The result of probing a peer URL.
 #[derive(Clone, Debug)]
@@ -74,11 +73,7 @@ impl Survey {
         let (cluster_id, dialer) = (own.cluster_id, Arc::new(dialer));
         Self::gather_with(own, relayed, declared, |urls| {
             let dialer = Arc::clone(&dialer);
-            let ask = move |url: &String| {
-                probe(cluster_id, |path| {
-                    http_get_within(url, path, dialer.0.as_ref(), dialer.1)
-                })
-            };
+            let ask = move |url: &String| probe(cluster_id, |path| http_get_within(url, path, &dialer.0, dialer.1));
             fan_out(urls, ask).collect()
         })
     }

@@ -27,7 +27,7 @@ use super::metrics::MetricsSource;
 use crate::{
     limits,
     node::{Node, others::Peer},
-    peer::NOT_A_MEMBER,
+    peer::{NOT_A_MEMBER, OTHER_SECRET, PROVES_NO_SECRET},
 };
 
 /// Path of the status page on the peer port.
@@ -195,6 +195,8 @@ fn sample_peer(other: &Peer<'_>, cluster_id: u64) -> Result<MemberReport, String
     let report = match other.page(PAGE) {
         Ok(page) if page.starts_with(NoReport::WAITING) => return Err(page),
         Ok(page) => read(&page, sent)?,
+        Err(why) if why == OTHER_SECRET => return Err(why),
+        Err(why) if why == PROVES_NO_SECRET => return Err(NoReport::EARLIER_RELEASE.to_owned()),
         // Do not wait for a hung peer twice.
         Err(why) if why != "timed out" && other.page(VERSION).is_ok() => {
             return Err(NoReport::EARLIER_RELEASE.to_owned());

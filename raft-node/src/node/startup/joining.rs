@@ -12,7 +12,6 @@ use std::{
     time::Instant,
 };
 
-use api::tls::Tls;
 use host::{
     Cause, ClusterId, MemberId, StartError, Url,
     data_dir::{DataDir, NewIdentity},
@@ -25,7 +24,7 @@ use crate::{
     config::{Config, are_same_addresses, resolve},
     limits,
     node::{Node, others::fan_out},
-    peer::{Page, PeerUrls, http_get_within},
+    peer::{Credentials, Page, PeerUrls, http_get_within},
 };
 
 /// The cluster as a peer describes it.
@@ -75,25 +74,25 @@ struct Listed {
 pub struct JoinUrls {
     own: Vec<Url>,
     others: Vec<String>,
-    tls: Option<Arc<Tls>>,
+    credentials: Credentials,
 }
 
 impl JoinUrls {
-    pub fn of(config: &Config, tls: Option<&Arc<Tls>>) -> Self {
+    pub fn of(config: &Config, credentials: &Credentials) -> Self {
         let own = config.own_peer_urls().to_vec();
         let members = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
         let others = members.filter(|url| !own.contains(url));
         Self {
             others: others.map(|url| url.as_str().to_owned()).collect(),
             own,
-            tls: tls.cloned(),
+            credentials: credentials.clone(),
         }
     }
 
     /// Queries all peers concurrently and returns the first response that lists this member.
     pub fn query_peers(&self) -> Result<Cluster, NotFound> {
         let (mut failures, mut is_unlisted) = (Vec::new(), false);
-        for (url, page) in request_members(&self.others, self.tls.as_ref()) {
+        for (url, page) in request_members(&self.others, &self.credentials) {
             is_unlisted |= page.is_ok();
             match page.and_then(|page| read(&page, &self.own, resolve)) {
                 Ok(cluster) => return Ok(cluster),
@@ -140,17 +139,17 @@ impl NotFound {
 /// iterating, the remaining requests continue until they complete or time out.
 pub(in crate::node) fn request_members(
     urls: &[String],
-    tls: Option<&Arc<Tls>>,
+    credentials: &Credentials,
 ) -> mpsc::IntoIter<(String, Result<Page, String>)> {
-    let (tls, timeouts) = (tls.cloned(), (STARTUP_REQUEST_TIMEOUT, STARTUP_REQUEST_TIMEOUT));
+    let (credentials, timeouts) = (credentials.clone(), (STARTUP_REQUEST_TIMEOUT, STARTUP_REQUEST_TIMEOUT));
     fan_out(urls.to_vec(), move |url| {
-        http_get_within(url, "/members", tls.as_ref(), timeouts)
+        http_get_within(url, "/members", &credentials, timeouts)
     })
 }
 
 /// Requests this member's identity from its peers. Retries, because the network may be down briefly on either side.
-pub fn find(config: &Config, tls: Option<&Arc<Tls>>, logger: &Logger) -> Result<Cluster, StartError> {
-    let urls = JoinUrls::of(config, tls);
+pub fn find(config: &Config, credentials: &Credentials, logger: &Logger) -> Result<Cluster, StartError> {
+    let urls = JoinUrls::of(config, credentials);
     if urls.others.is_empty() {
         let text = "cannot join the cluster: --initial-cluster lists only this member. List all members, as printed by \
          'dipperctl member add' or 'member replace'";
@@ -162,10 +161,10 @@ pub fn find(config: &Config, tls: Option<&Arc<Tls>>, logger: &Logger) -> Result<
 /// Like [`find`], but returns `None` if no peer responds.
 pub(in crate::node) fn find_if_reachable(
     config: &Config,
-    tls: Option<&Arc<Tls>>,
+    credentials: &Credentials,
     logger: &Logger,
 ) -> Result<Option<Cluster>, StartError> {
-    let urls = JoinUrls::of(config, tls);
+    let urls = JoinUrls::of(config, credentials);
     if urls.others.is_empty() {
         return Ok(None);
     }

@@ -29,7 +29,7 @@ use arc_swap::ArcSwapOption;
 use host::{
     Cause, MemberId, StartError,
     backup::Backups,
-    data_dir::{DataDir, DataDirLock, Incarnation, KnownPeers, UnusedDir},
+    data_dir::{DataDir, DataDirLock, Incarnation, KnownPeers, Phase, UnusedDir},
     disks::Disks,
     open_files::Shares,
     state_directory::StateDirectory,
@@ -59,12 +59,12 @@ use super::{
     tasks,
 };
 use crate::{
-    config::Config,
+    config::{AutoConfig, Config},
     driver::{Driver, DriverParts, Published, RaftInbox, Sink},
     ending::{End, Ending},
     inbox::Inbox,
     limits,
-    peer::{Incarnations, OtherIncarnation, PeerConfig, PeerNet, PeerUrls},
+    peer::{Credentials, Incarnations, JoinSecret, OtherIncarnation, PeerConfig, PeerNet, PeerUrls},
 };
 
 /// The client ports of a member that is starting. They stay closed, because the start can take long, and a refused
@@ -92,6 +92,7 @@ pub struct Prepared {
     listeners: Listeners,
     clients: ClientPorts,
     certificates: Certificates,
+    credentials: Credentials,
     auto: Option<Arc<Automatic>>,
     opened: Opened,
     lock: DataDirLock,
@@ -114,18 +115,24 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
         config.ports,
     )?;
     pin_directories(config, logger)?;
-    let (listeners, auto) = (Listeners { peer, pages }, Automatic::new(config, peers, logger)?);
+    let credentials = credentials(config, peers)?;
+    let (listeners, auto) = (Listeners { peer, pages }, Automatic::new(config, &credentials, logger)?);
     let has_flag = config.force_new_cluster;
     let (mut force, mut damage) = (force_new_cluster::arm(config, logger)?, None);
     // An operator who sets the flag has chosen this data, whatever its state, so only damage leads to a repair.
     let mut is_forced = matches!(force, Some(Force::Flag));
+    if !is_forced && config.auto_dir().phase() == Phase::Emptied {
+        return Err(tasks::former_peers::refusal("a former peer, before this start"));
+    }
     let (opened, lock, unused) = loop {
         let start = match &auto {
             Some(_) if is_forced => Some(Start::WithData),
             Some(auto) => Some(auto.wait(config, &listeners, damage.take())?),
             None => None,
         };
-        match open_member(config, (start, force.take()), peers, logger) {
+        // A member that has waited may have replaced its data.
+        credentials.secret.set_agreed(config.auto_dir().record().agreed_secret);
+        match open_member(config, (start, force.take()), &credentials, logger) {
             Err(error) if auto.is_some() && is_damage(&error) => {
                 if std::mem::take(&mut is_forced) {
                     force_new_cluster::give_up(config, logger)?;
@@ -143,10 +150,21 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
         clients: client_ports,
         listeners,
         certificates,
+        credentials,
         auto,
         opened,
         lock,
         unused,
+    })
+}
+
+fn credentials(config: &Config, tls: Option<&Arc<Tls>>) -> Result<Credentials, StartError> {
+    let configured = config.auto.as_ref().map(AutoConfig::secret).transpose()?.flatten();
+    let secret = JoinSecret::new(configured.as_deref());
+    secret.set_agreed(config.auto_dir().record().agreed_secret);
+    Ok(Credentials {
+        tls: tls.cloned(),
+        secret: Arc::new(secret),
     })
 }
 
@@ -157,6 +175,7 @@ impl Prepared {
             listeners,
             clients,
             certificates,
+            credentials,
             auto,
             opened,
             lock,
@@ -171,8 +190,15 @@ impl Prepared {
         let (incarnation, watermarks) = (opened.data_dir.incarnation.0, opened.data_dir.watermarks_file());
         opened.data_dir.watch_files();
         let recovery = Recovery::open(&opened.data_dir, config, auto.clone());
-        let core = Core::start(config, identity, opened, (listeners.peer, certificates), ending, logger)?;
-        if auto.is_none() && config.auto_dir().is_marked_removed() {
+        let core = Core::start(
+            config,
+            identity,
+            opened,
+            (listeners.peer, certificates, credentials),
+            ending,
+            logger,
+        )?;
+        if auto.is_none() && config.auto_dir().phase() == Phase::Removed {
             let reason = "a peer said so before this start".to_owned();
             core.published.ending.raise(End::Removed(reason));
         }
@@ -231,6 +257,7 @@ struct Core {
     clock: Instant,
     disks: Disks,
     certificates: Certificates,
+    credentials: Credentials,
     tracer: Tracer,
     /// The state directory.
     state_root: PathBuf,
@@ -241,7 +268,7 @@ impl Core {
         config: &Config,
         identity: Identity,
         opened: Opened,
-        (listeners, certificates): (Vec<Listener>, Certificates),
+        (listeners, certificates, credentials): (Vec<Listener>, Certificates, Credentials),
         ending: Arc<Ending>,
         logger: &Logger,
     ) -> Result<Self, StartError> {
@@ -282,7 +309,7 @@ impl Core {
         let service_slot = Arc::new(ServiceSlot::new());
         let pages = (Arc::clone(&published), Arc::clone(&service_slot));
         let mut peer_config = peer_config(config, others, identity, data_dir, &state_directory, listeners, pages);
-        peer_config.tls.clone_from(&certificates.peers);
+        peer_config.credentials.clone_from(&credentials);
         let peers = PeerNet::start(peer_config, logger.clone(), sink).map_err(|why| unusable("peer streams", &why))?;
         let peers = Arc::new(peers);
         let driver = Driver::start(DriverParts {
@@ -311,6 +338,7 @@ impl Core {
             clock,
             disks,
             certificates,
+            credentials,
             tracer,
             state_root,
         })
@@ -325,7 +353,7 @@ impl Core {
             published: Arc::clone(&self.published),
             introduced: SetOnce::new(),
             peers: Arc::clone(&self.peers),
-            peer_tls: self.certificates.peers.clone(),
+            credentials: self.credentials.clone(),
             pool: BlockingPool::new(background.handle().clone()),
             logger: logger.clone(),
         }
@@ -469,7 +497,7 @@ fn peer_config(
         member_id: identity.member_id,
         incarnation: data_dir.incarnation.0,
         listeners,
-        tls: None,
+        credentials: Credentials::default(),
         peers: others,
         table,
         election_timeout: config.election_timeout,

@@ -4,11 +4,10 @@ mod inspection;
 
 use std::{
     io,
-    sync::Arc,
     time::{Duration, Instant},
 };
 
-use api::{auth::Tokens, tls::Tls};
+use api::auth::Tokens;
 use host::{
     Cause, InitialMember, MemberId, StartError,
     data_dir::{DataDir, DataDirLock, NewIdentity, UnusedDir, make_directory},
@@ -41,7 +40,7 @@ use crate::{
         audit,
         recovery::force_new_cluster::{Force, all_committed},
     },
-    peer::PeerUrls,
+    peer::{Credentials, PeerUrls},
 };
 
 /// How a member starts.
@@ -81,7 +80,7 @@ struct Storage {
 pub fn open_member(
     config: &mut Config,
     (start, force): (Option<Start>, Option<Force>),
-    tls: Option<&Arc<Tls>>,
+    credentials: &Credentials,
     logger: &Logger,
 ) -> Result<(Opened, DataDirLock, Option<UnusedDir>), StartError> {
     // Refuse an unusable signing key before the storage is opened.
@@ -93,7 +92,7 @@ pub fn open_member(
             member: config.member_id(),
         }),
         (Some(Start::Join(cluster)), _) => Ok(joined.insert(cluster).newcomer()),
-        (None, ClusterState::Existing) => Ok(joined.insert(joining::find(config, tls, logger)?).newcomer()),
+        (None, ClusterState::Existing) => Ok(joined.insert(joining::find(config, credentials, logger)?).newcomer()),
         (Some(Start::WithData), _) | (None, ClusterState::Auto) => {
             let text = format!(
                 "data directory {} has lost its data during startup",
@@ -104,11 +103,11 @@ pub fn open_member(
     };
     let paths = config.auto_dir();
     let (data_dir, lock) = DataDir::open(&paths.data_dir, paths.wal_dir.as_deref(), newcomer)?;
-    let (inspected, passed) = inspect(config, &data_dir, force.as_ref(), tls, logger)?;
+    let (inspected, passed) = inspect(config, &data_dir, force.as_ref(), credentials, logger)?;
     let mut storage = Storage::open(config, data_dir, inspected, logger)?;
     // With automatic membership, the running member finds its peers, and learns whether its ID is still valid.
     if !storage.data_dir.is_new && config.auto.is_none() {
-        (storage, joined) = storage.rejoin(config, tls, logger)?;
+        (storage, joined) = storage.rejoin(config, credentials, logger)?;
     }
     let (data_dir, unused) = (&storage.data_dir, storage.if_unused());
     let message = if data_dir.is_new {
@@ -118,7 +117,7 @@ pub fn open_member(
     };
     info!(logger, "{}", message; "member" => %data_dir.member, "cluster" => %data_dir.cluster);
     Ok((
-        open(config, storage, (joined, force), passed, tls, logger)?,
+        open(config, storage, (joined, force), passed, credentials, logger)?,
         lock,
         unused,
     ))
@@ -170,7 +169,7 @@ impl Storage {
     fn rejoin(
         self,
         config: &mut Config,
-        tls: Option<&Arc<Tls>>,
+        credentials: &Credentials,
         logger: &Logger,
     ) -> Result<(Self, Option<joining::Cluster>), StartError> {
         let unused = self.if_unused();
@@ -180,11 +179,11 @@ impl Storage {
         }
         config.discover(|name| NameServers::of_system().srv(name), |host| look_up(host, logger))?;
         let cluster = if self.store.is_empty() {
-            Some(joining::find(config, tls, logger)?)
+            Some(joining::find(config, credentials, logger)?)
         } else {
             // Continue even if no peer responds. All initial members may still be starting, and they would otherwise
             // wait for each other forever.
-            joining::find_if_reachable(config, tls, logger)?
+            joining::find_if_reachable(config, credentials, logger)?
         };
         match (unused, cluster) {
             (Some(unused), Some(cluster)) if cluster.supersedes(&self.data_dir) => {
@@ -204,7 +203,7 @@ fn open(
     storage: Storage,
     (joined, force): (Option<joining::Cluster>, Option<Force>),
     passed: Passed,
-    tls: Option<&Arc<Tls>>,
+    credentials: &Credentials,
     logger: &Logger,
 ) -> Result<Opened, StartError> {
     let Storage {
@@ -224,7 +223,13 @@ fn open(
     }
     audit::note_if_off(config, logger);
     audit::record_if_restored(&store, log.recovered().hard_state.term);
-    let found = replay_log(config, (&data_dir, &log, &mut store), force, passed, (tls, logger))?;
+    let found = replay_log(
+        config,
+        (&data_dir, &log, &mut store),
+        force,
+        passed,
+        (credentials, logger),
+    )?;
     check_alarm(&data_dir, &store)?;
     if !passed.keys {
         check_keys(config, &data_dir, &store)?;
@@ -264,7 +269,7 @@ fn replay_log(
     (data_dir, log, store): (&DataDir, &RocksLog, &mut Store<RocksEngine>),
     force: Option<Force>,
     passed: Passed,
-    (tls, logger): (Option<&Arc<Tls>>, &Logger),
+    (credentials, logger): (&Credentials, &Logger),
 ) -> Result<Recovered, StartError> {
     let (before, began) = (store.applied().index, Instant::now());
     data_dir.format.raise_for_cluster_version(store.membership().version);
@@ -276,7 +281,7 @@ fn replay_log(
     info!(logger, "replayed the log"; "from" => before, "to" => store.applied().index,
         "took_ms" => began.elapsed().as_millis() as u64);
     match force {
-        Some(force) if passed.quorum_loss || force.is_due(data_dir, (log, store), (tls, logger))? => {
+        Some(force) if passed.quorum_loss || force.is_due(data_dir, (log, store), (credentials, logger))? => {
             let found = all_committed(log.recovered());
             replay(&found, &log.reader(), store, apply).map_err(StartError::of_log)?;
             force.apply(config, data_dir, store, logger)?;

@@ -18,8 +18,9 @@ use crate::{
         requests::{Service, status_samples},
         space::{alarm, delete_space, monitor},
         tasks::{
-            archive, backups, certificates, compaction, files, integrity, measure::measure, publish::publish_member,
-            rejections, replacement, root_user, token_clocks, token_key, version, watermarks, zone,
+            archive, backups, certificates, compaction, files, former_peers, integrity, join_secret, measure::measure,
+            publish::publish_member, rejections, replacement, root_user, token_clocks, token_key, version, watermarks,
+            zone,
         },
     },
 };
@@ -83,10 +84,7 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
     if let Some(auto) = service.auto.clone() {
         runtime.spawn(auto::running::run(node(), Arc::clone(service), auto));
     } else if service.node.published.members.borrow().members.is_empty() {
-        runtime.spawn(joining::follow(
-            node(),
-            JoinUrls::of(config, certificates.peers.as_ref()),
-        ));
+        runtime.spawn(joining::follow(node(), JoinUrls::of(config, &service.node.credentials)));
     }
     let automatic = service.auto.clone();
     runtime.spawn(version::raise(node(), has_founded, move |table| {
@@ -100,6 +98,8 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
     }
     runtime.spawn(audit::record_membership(node()));
     runtime.spawn(rejections::check(node()));
+    runtime.spawn(former_peers::check(node(), config.auto_dir(), has_founded));
+    runtime.spawn(join_secret::agree(node(), config.auto_dir()));
     runtime.spawn(replacement::finish(node(), Arc::clone(service)));
     runtime.spawn(status_samples::record_load(Arc::clone(&service.samples)));
     runtime.spawn(api::client_limits::log_refusals(logger.clone()));

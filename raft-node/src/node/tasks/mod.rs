@@ -4,14 +4,17 @@
 //! (`version`), create the `root_user`, generate a restored cluster's token key (`token_key`), exchange token clocks
 //! (`token_clocks`), finish member replacements (`replacement`), reload `certificates`, write backups (`backups`,
 //! `archive`), detect corruption (`integrity`), maintain the storage's `files`, `measure` their size, store the peers'
-//! `watermarks`, check their `rejections` and publish the member's `zone`.
+//! `watermarks`, check their `rejections` and the greetings of `former_peers`, agree on the `join_secret`, and publish
+//! the member's `zone`.
 
 pub mod archive;
 pub mod backups;
 pub mod certificates;
 pub mod compaction;
 pub mod files;
+pub mod former_peers;
 pub mod integrity;
+pub mod join_secret;
 pub mod measure;
 pub mod publish;
 pub mod rejections;

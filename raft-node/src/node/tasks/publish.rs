@@ -23,7 +23,12 @@ pub async fn publish_member(
     if has_root_password {
         root_user::wait_until_created(&node).await;
     }
-    if node.latest().auth().is_enabled() && !node.peer_tls.as_ref().is_some_and(|tls| tls.requires_certificate()) {
+    let requires_certificate = node
+        .credentials
+        .tls
+        .as_ref()
+        .is_some_and(|tls| tls.requires_certificate());
+    if node.latest().auth().is_enabled() && !requires_certificate && node.credentials.secret.configured().is_none() {
         warn!(
             node.logger,
             "authentication covers only clients: anyone who can reach the peer port has full access"

@@ -55,8 +55,12 @@ async fn await_report(node: &Node, peer: u64) -> RunningMember {
 
 async fn fetch_report(node: &Node, peer: u64) -> Option<RunningMember> {
     let urls = node.published.members.borrow().member(peer)?.peer_urls.clone();
-    let (tls, timeout) = (node.peer_tls.clone(), node.limits.election_timeout);
-    let get = move |url: &String| http_get(url, survey::PAGE, tls.as_ref(), timeout).ok();
-    let report: RunningMember = blocking(move || survey::decode(&urls.iter().find_map(get)?)).await?;
-    (report.id == peer).then_some(report)
+    report_at(node, urls).await.filter(|report| report.id == peer)
+}
+
+/// Returns the report of the member at the first of `urls` that responds.
+pub(super) async fn report_at(node: &Node, urls: Vec<String>) -> Option<RunningMember> {
+    let (credentials, timeout) = (node.credentials.clone(), node.limits.election_timeout);
+    let get = move |url: &String| http_get(url, survey::PAGE, &credentials, timeout).ok();
+    blocking(move || survey::decode(&urls.iter().find_map(get)?)).await
 }

@@ -24,14 +24,17 @@ pub enum Phase {
     Damaged,
     /// The running member learned that its removal is committed.
     Removed,
+    /// The running member learned that it has founded this cluster after losing the data of another.
+    Emptied,
     SettingAside,
     Restoring,
 }
 
-const PHASES: [(&str, Phase); 5] = [
+const PHASES: [(&str, Phase); 6] = [
     ("normal", Phase::Normal),
     ("damaged", Phase::Damaged),
     ("removed", Phase::Removed),
+    ("emptied", Phase::Emptied),
     ("setting-aside", Phase::SettingAside),
     ("restoring", Phase::Restoring),
 ];
@@ -48,6 +51,8 @@ pub struct AutoRecord {
     /// Number of recent repairs.
     pub repairs: u32,
     pub phase: Phase,
+    /// The key of the join secret that all members were last known to have.
+    pub agreed_secret: Option<[u8; 32]>,
     /// The incarnation that the phase refers to. An operator may have replaced the data since.
     pub(super) incarnation: String,
     /// The same for `--wal-dir`.
@@ -84,6 +89,7 @@ impl AutoRecord {
             restored_from: 0,
             repairs,
             phase: Phase::Normal,
+            agreed_secret: None,
             incarnation: String::new(),
             log_incarnation: String::new(),
             copy: String::new(),
@@ -141,6 +147,7 @@ impl AutoRecord {
             restored_from: hex("restored-from")?,
             repairs: field("repairs")?.parse().ok()?,
             phase: PHASES.iter().find(|(name, _)| *name == phase)?.1,
+            agreed_secret: field("agreed-secret").and_then(|key| STANDARD.decode(key).ok()?.try_into().ok()),
             incarnation: field("incarnation")?.to_owned(),
             log_incarnation: field("log-incarnation").unwrap_or_default().to_owned(),
             copy: field("copy").unwrap_or_default().to_owned(),
@@ -163,6 +170,9 @@ impl AutoRecord {
             self.log_incarnation,
             self.copy
         );
+        if let Some(key) = self.agreed_secret {
+            writeln!(body, "agreed-secret: {}", STANDARD.encode(key)).expect("writing to a string cannot fail");
+        }
         if let Some(held) = &self.held {
             let lineage = STANDARD.encode(held.lineage.encode_to_vec());
             writeln!(

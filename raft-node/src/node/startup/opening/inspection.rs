@@ -5,9 +5,6 @@
 //!
 //! The log is not replayed here. If its remaining entries could change a verdict, that check waits for the replay.
 
-use std::sync::Arc;
-
-use api::tls::Tls;
 use host::{Cause, StartError, data_dir::DataDir, state_directory::StateDirectory};
 use kv::{RocksEngine, StateSummary, Store, StoreOptions, engine::Engine as _};
 use proto::node::Membership;
@@ -24,6 +21,7 @@ use slog::Logger;
 use crate::{
     config::Config,
     node::{recovery::force_new_cluster::Force, tasks::integrity},
+    peer::Credentials,
 };
 
 /// The slow checks that have passed, and are not repeated after the replay.
@@ -40,7 +38,7 @@ pub(super) fn inspect(
     config: &Config,
     data_dir: &DataDir,
     force: Option<&Force>,
-    tls: Option<&Arc<Tls>>,
+    credentials: &Credentials,
     logger: &Logger,
 ) -> Result<(Option<InspectedLog>, Passed), StartError> {
     let inspected = RocksLog::inspect(&data_dir.raft).map_err(StartError::of_log)?;
@@ -80,7 +78,7 @@ pub(super) fn inspect(
         check_alarm(data_dir, &store)?;
     }
     if let Some(flag) = flag {
-        passed.quorum_loss = flag.is_due(data_dir, (log, &store), (tls, logger))?;
+        passed.quorum_loss = flag.is_due(data_dir, (log, &store), (credentials, logger))?;
     }
     check_keys(config, data_dir, &store)?;
     passed.keys = true;
