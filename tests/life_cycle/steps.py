@@ -166,6 +166,7 @@ class LifeCycle:
         cluster.restore(snapshot)
         snapshot.unlink()
         cluster.start_ready()
+        self.model.revision += BUMP
 
     def restore_archive(self) -> None:
         cluster = self.cluster

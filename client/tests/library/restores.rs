@@ -43,7 +43,10 @@ fn restore_stopped(cluster: &mut Cluster, kind: &Kind) {
         _ => programs::built("dipperctl"),
     };
     let file = cluster.directory().join("backup");
-    cluster.restore_all(&program, &["snapshot", "restore", file.to_str().unwrap()]);
+    cluster.restore_all(
+        &program,
+        &["snapshot", "restore", file.to_str().unwrap(), "--bump-revision=0"],
+    );
 }
 
 #[tokio::test]

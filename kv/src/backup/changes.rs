@@ -15,7 +15,7 @@ use super::{Imported, import::require_version};
 use crate::{
     Store,
     engine::{Batch, Engine, Family, FileError, Rows},
-    format::{event::EventRef, hash, layout, record::Revision},
+    format::{event::EventRef, hash, layout, record::Revision, state::State},
     history::{journal, values},
     mutants,
     read::view::View,
@@ -109,6 +109,23 @@ impl<E: Engine> View<E> {
             && own_auth.users_encoded().eq(other_auth.users_encoded())
             && own_auth.roles_encoded().eq(other_auth.roles_encoded())
     }
+
+    /// Returns the hash that [`Store::finish_restore`] would derive the membership from.
+    pub fn restored_hash(&self, bump_revision: i64) -> u64 {
+        let state = self.bumped_state(bump_revision, &mut Batch::default());
+        hash::of_state(&state, &Membership::default())
+    }
+
+    /// Returns the state after a restore that skips `bump_revision` revisions, and adds the changed rows to `batch`.
+    fn bumped_state(&self, bump_revision: i64, batch: &mut Batch) -> State {
+        let mut state = self.state;
+        if bump_revision > 0 {
+            state.revision += bump_revision;
+            state.compact_revision = state.revision;
+            self.auth().raise(&mut state, batch);
+        }
+        state
+    }
 }
 
 fn change(rows: &impl Rows, at: Revision, row: &Bytes) -> ArchivedEvent {
@@ -149,11 +166,9 @@ impl<E: Engine> Store<E> {
         place: Place,
         members: impl FnOnce(u64) -> Membership,
     ) -> Imported {
-        let (mut state, mut batch) = (self.state(), Batch::default());
-        state.revision += bump_revision;
+        let mut batch = Batch::default();
+        let state = self.view().bumped_state(bump_revision, &mut batch);
         if bump_revision > 0 {
-            state.compact_revision = state.revision;
-            self.view().auth().raise(&mut state, &mut batch);
             // The bump changes no key, so the count index that the flush saves stays valid.
             let revision = Bytes::copy_from_slice(&state.revision.to_be_bytes());
             batch.put(Family::Meta, Bytes::from_static(layout::COUNT_INDEX_REVISION), revision);

@@ -36,7 +36,7 @@ use crate::{
     store::writer::key_cache::KeyMetadata,
 };
 
-/// Options of an import.
+/// Options of an import. The default keeps the revision.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Import {
     /// Amount added to the store's revision, so that clients that saw revisions newer than the backup do not see the
@@ -44,8 +44,6 @@ pub struct Import {
     pub bump_revision: i64,
     /// The revision that `bump_revision` is added to instead, if it is above the store's.
     pub bump_above: i64,
-    /// The revision to continue at instead, if it is above the store's.
-    pub bump_to: i64,
 }
 
 /// The result of an import.
@@ -69,28 +67,26 @@ impl Import {
         Self {
             bump_revision: Self::STEP,
             bump_above: revision,
-            bump_to: 0,
         }
     }
 
-    /// Returns the options that continue at the Unix time `time_ms`, in microseconds. No cluster creates a revision per
-    /// microsecond, so that exceeds the revisions of all earlier histories, but some clients cannot hold 16 digits. A
-    /// store that is ahead of the clock gains one [`Self::STEP`].
-    pub fn at_time(time_ms: u64) -> Self {
-        Self {
-            bump_revision: Self::STEP,
-            bump_above: 0,
-            bump_to: time_ms.saturating_mul(1000).min(REVISION_MAX as u64) as i64,
+    /// Returns the options for a database that etcd's `etcdutl` has restored. They raise the revision, unless its
+    /// `--bump-revision` has done so. That flag appends an empty record, and schedules a compaction at its revision.
+    pub fn after_etcdutl(file: &Reader) -> Result<Self, FileError> {
+        let scheduled = compaction(file, SCHEDULED_COMPACT)?;
+        if scheduled > compaction(file, FINISHED_COMPACT)?
+            && let Some((key, value)) = file.rows(KEY.as_bytes()).try_fold(None, |_, row| row.map(Some))?
+            && value.is_empty()
+            && change(&key)?.0.main == scheduled
+        {
+            return Ok(Self::default());
         }
+        Ok(Self::above(0))
     }
 
     /// Returns the revision at which a store that has `revision` continues.
     pub fn bumped(self, revision: i64) -> i64 {
-        if self.bump_to > revision {
-            self.bump_to
-        } else {
-            revision.max(self.bump_above).saturating_add(self.bump_revision)
-        }
+        revision.max(self.bump_above).saturating_add(self.bump_revision)
     }
 
     /// Imports `file` into an empty engine. The `members` callback receives the hash of the imported state and returns
@@ -265,14 +261,18 @@ pub(super) fn decoded<M: Message + Default>(row: Bytes, what: &str) -> Result<M,
 
 /// Returns the file's compaction revision, which may be later than its last record.
 pub(super) fn compacted(file: &Reader) -> Result<i64, FileError> {
-    let mut compacted = 0;
+    Ok(compaction(file, FINISHED_COMPACT)?.max(compaction(file, SCHEDULED_COMPACT)?))
+}
+
+/// Returns the revision that the record `name` of the bucket `meta` holds, or 0 if there is none.
+fn compaction(file: &Reader, name: &str) -> Result<i64, FileError> {
     for row in file.rows(META.as_bytes()) {
         let (key, value) = row?;
-        if [FINISHED_COMPACT.as_bytes(), SCHEDULED_COMPACT.as_bytes()].contains(&&key[..]) {
-            compacted = compacted.max(change(&value)?.0.main);
+        if key == name {
+            return Ok(change(&value)?.0.main);
         }
     }
-    Ok(compacted)
+    Ok(0)
 }
 
 /// Returns the bytes of the records of the keys with `prefixes`. Reads the whole file.

@@ -357,10 +357,6 @@ impl<E: Engine> Store<E> {
         }
     }
 
-    pub(crate) fn state(&self) -> State {
-        self.state
-    }
-
     /// Returns a view of the state as of the last applied entry.
     pub fn view(&self) -> Arc<View<E>> {
         self.view.clone()

@@ -193,10 +193,10 @@ mod tests {
             };
             apply(store, Op::CheckpointLeases(checkpoint));
         }
-        assert_ne!(store.state().other_hash, expected.state().other_hash);
+        assert_ne!(store.state.other_hash, expected.state.other_hash);
         store.keep_only(&member(1), 1, None);
         assert_eq!(store.view().leases_as_changes(), expected.view().leases_as_changes());
-        assert_eq!(store.state().other_hash, expected.state().other_hash);
+        assert_eq!(store.state.other_hash, expected.state.other_hash);
     }
 
     #[test]
@@ -218,7 +218,7 @@ mod tests {
         assert_eq!(store.membership().members, [member(1)]);
         assert_eq!(store.membership().removed, [2, 3]);
         assert_eq!(store.view().alarms(), expected.view().alarms());
-        assert_eq!(store.state().other_hash, expected.state().other_hash);
+        assert_eq!(store.state.other_hash, expected.state.other_hash);
         assert_eq!(store.view().revision(), 1);
     }
 }

@@ -102,7 +102,7 @@ impl Timeline {
     }
 
     /// Returns the highest revision that a snapshot or an intact change object shows, even if it cannot be restored.
-    async fn highest_revision(&self) -> Result<i64, Error> {
+    pub async fn highest_revision(&self) -> Result<i64, Error> {
         let snapshots = self.snapshots().await?;
         let revisions = snapshots.iter().map(|snapshot| snapshot.position().revision);
         let highest = revisions.max().unwrap_or(0);

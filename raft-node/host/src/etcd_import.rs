@@ -12,7 +12,7 @@ use crate::{
     NewMember, StartError,
     backup::SnapshotFile,
     data_dir::{begin_import, finish_import, holds_member},
-    restoring::fill,
+    restoring::{fill, snapshot_error},
 };
 
 /// Imports the restore in `data_dir`, or completes an interrupted import. Does nothing if `data_dir` has no etcd
@@ -31,8 +31,9 @@ pub fn import_etcd_restore(data_dir: &Path, wal_dir: Option<&Path>, logger: &Log
             follows: None,
         };
         let partial = [restoring.paths.raft.clone(), restoring.paths.kv.clone()];
-        // etcdutl has already applied --bump-revision and --mark-compacted to the database.
-        let imported = fill(&member, restoring, &database, (Import::default(), None), |_| {});
+        let import = database.open().and_then(|file| Import::after_etcdutl(&file));
+        let import = import.map_err(snapshot_error);
+        let imported = import.and_then(|import| fill(&member, restoring, &database, (import, None), |_| {}));
         if imported.is_err() && !holds_member(data_dir) {
             // Free the space. The next start starts over in any case.
             for directory in partial {

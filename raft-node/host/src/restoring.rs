@@ -150,7 +150,7 @@ fn check_free_space(directory: &Path, snapshot_bytes: u64) -> Result<(), StartEr
     }
 }
 
-fn snapshot_error(error: FileError) -> StartError {
+pub(crate) fn snapshot_error(error: FileError) -> StartError {
     let (cause, text) = match error {
         FileError::Damaged(what) => (Cause::DamagedFile, format!("the snapshot is damaged: {what}")),
         FileError::Refused(what) => (Cause::Unusable, format!("cannot use {what}")),

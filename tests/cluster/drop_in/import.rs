@@ -20,6 +20,7 @@ use std::{
 
 use dipper_client::{Client, Error, etcdserverpb::LeaseTimeToLiveRequest, prefix_end};
 use host::{Cause, backup::save_offline, data_dir};
+use kv::backup::Import;
 use testkit::{
     Cluster, Kind,
     copies::State,
@@ -85,7 +86,7 @@ fn assert_imported(name: &str, data_dir: &Path, wal_dir: Option<&Path>) {
         &mut |_, _, _| {},
     )
     .unwrap();
-    assert_eq!((saved.keys, saved.revision), (2, 4));
+    assert_eq!((saved.keys, saved.revision), (2, 4 + Import::STEP));
     let wal = match wal_dir {
         Some(wal_dir) => wal_dir.join(format!("{SEGMENT}.imported")),
         None => data_dir.join("member.imported/wal").join(SEGMENT),
@@ -131,7 +132,10 @@ fn member_starts_on_what_etcdutl_has_restored_and_imports_it_once() {
     let rpc = cluster.rpc(0);
     let a = rpc.get(b"a").unwrap().kvs.remove(0);
     assert_eq!((&a.value[..], a.create_revision, a.mod_revision), (&b"3"[..], 2, 4));
-    assert_eq!(rpc.put(b"a", b"new").unwrap().header.unwrap().revision, 5);
+    assert_eq!(
+        rpc.put(b"a", b"new").unwrap().header.unwrap().revision,
+        5 + Import::STEP
+    );
     cluster.kill(0);
     cluster.restart_ready(0);
     let rpc = cluster.rpc(0);
@@ -321,7 +325,9 @@ fn three_members_form_one_cluster_from_what_etcdutl_has_restored() {
         }
         cluster.restore_all(&tool, &restore);
         cluster.start_all_and_probe("/readyz");
-        let expected = saved.bumped(bump);
+        // etcd's own bump leaves the auth revision alone.
+        let mut expected = if bump > 0 { saved } else { saved.bumped(Import::STEP) };
+        expected.revision += bump;
         State::with_logins(cluster.client_url(0), LOGINS).assert_copies(&expected);
         check_restored(&cluster, lease, expected.revision);
     }

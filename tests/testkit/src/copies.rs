@@ -48,10 +48,14 @@ impl State {
         }
     }
 
-    /// Returns the state that a restore with `--bump-revision` gives.
+    /// Returns the state after the revision is raised by `revisions`. With authentication, the auth revision follows.
     #[must_use]
     pub fn bumped(mut self, revisions: i64) -> Self {
         self.revision += revisions;
+        let enabled = format!("{AUTH_STATUS}enabled true, revision ");
+        for line in self.lines.iter_mut().filter(|line| line.starts_with(&enabled)) {
+            *line = format!("{enabled}{}", self.revision);
+        }
         self
     }
 

@@ -22,10 +22,8 @@ use crate::{
     },
 };
 
-/// Maximum age of the time in `--bump-to`. An older one may have been used for an earlier restore.
-const BUMP_TO_AGE_MAX_MS: u64 = 24 * 3_600_000;
 /// The other flags that decide the revision after a restore.
-const NOT_WITH_BUMP_ABOVE: [&str; 4] = ["bump_to", "bump_revision", "mark_compacted", "follow"];
+const NOT_WITH_BUMP_ABOVE: [&str; 3] = ["bump_revision", "mark_compacted", "follow"];
 
 #[derive(Debug, Args)]
 #[allow(clippy::struct_excessive_bools)] // These are independent flags.
@@ -74,12 +72,10 @@ pub struct Restore {
     /// Like --bump-above, with the highest revision in this archive. Only for a cluster of one member
     #[arg(long, value_name = "LOCATION", conflicts_with_all = NOT_WITH_BUMP_ABOVE)]
     bump_above_archive: Option<String>,
-    /// Continue at this time in microseconds, which is too long a revision for some clients. Prefer --bump-above
-    #[arg(long, value_name = "TIME", conflicts_with_all = ["bump_revision", "mark_compacted", "follow"])]
-    bump_to: Option<String>,
-    /// How much to increase the latest revision after restore
-    #[arg(long, default_value_t = 0)]
-    bump_revision: u32,
+    /// How much to increase the latest revision after restore [default: 1000000000]. 0 keeps the revision, which is safe
+    /// only if the snapshot has every write
+    #[arg(long)]
+    bump_revision: Option<u32>,
     /// Mark the latest revision after restore as compacted (required if --bump-revision > 0, disallowed otherwise)
     #[arg(long)]
     mark_compacted: bool,
@@ -95,7 +91,7 @@ pub struct Restore {
 
 impl Restore {
     pub fn run(self) -> Result<(), Failure> {
-        if (self.bump_revision > 0) != self.mark_compacted {
+        if self.bump_revision.is_some_and(|amount| amount > 0) != self.mark_compacted {
             return Err(Failure::arguments("--mark-compacted required if --revision-bump > 0"));
         }
         let prefixes = self.keys.prefixes();
@@ -104,7 +100,7 @@ impl Restore {
         }
         let until = self.until()?;
         let members = self.members()?;
-        let import = self.import(members.len())?;
+        let requested = self.requested_import(members.len())?;
         let given = |path: &Option<PathBuf>| path.clone().filter(|path| !path.as_os_str().is_empty());
         let (data_dir, wal_dir) = (given(&self.data_dir), given(&self.wal_dir));
         // The server has the same default when it is called `etcd`.
@@ -120,15 +116,18 @@ impl Restore {
             follows: self.follow.then_some(&prefixes),
         };
         let (restored, last_change) = match &self.location.from {
-            Some(_) => self.restore_archive(until, &member, import)?,
-            None => (self.restore_file(&member, import)?, String::new()),
+            Some(_) => self.restore_archive(until, &member, requested)?,
+            None => (
+                self.restore_file(&member, requested.unwrap_or(Import::above(0)))?,
+                String::new(),
+            ),
         };
         if restored.keys == 0 && !prefixes.is_empty() {
             print_note(&format!(
                 "Warning: no key has the prefix {prefixes}. Check its spelling"
             ));
         }
-        self.warn_of_revision(restored.revision, import);
+        revisions::warn_if_long(restored.revision, revisions::SHORTEN);
         for member in &members {
             let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();
             print_line(&format!(
@@ -146,22 +145,6 @@ impl Restore {
         ))
     }
 
-    fn warn_of_revision(&self, revision: i64, import: Import) {
-        if self.bump_to.is_none() {
-            revisions::warn_if_long(revision, revisions::SHORTEN);
-            return;
-        }
-        let advice = "If you run such a client, restore again with --bump-above instead of --bump-to";
-        revisions::warn_if_long(revision, advice);
-        if revision > import.bump_to {
-            print_note(&format!(
-                "Warning: the data is ahead of the clock, so an earlier restore of it has used the same revisions. If \
-                 there was one, restore again with a --bump-to after {}",
-                timestamp::format(revision as u64 / 1000)
-            ));
-        }
-    }
-
     fn until(&self) -> Result<Until, Failure> {
         if self.location.from.is_some() && !self.args.is_empty() {
             return Err(Failure::arguments(
@@ -175,27 +158,18 @@ impl Restore {
         })
     }
 
-    fn import(&self, members: usize) -> Result<Import, Failure> {
-        if let Some(revision) = self.bump_above.max(self.archived_revision(members)?) {
-            return Ok(Import::above(revision));
+    /// Returns the options that the flags ask for, or `None` if they leave the revision to the default.
+    fn requested_import(&self, members: usize) -> Result<Option<Import>, Failure> {
+        if self.follow {
+            return Ok(Some(Import::default()));
         }
-        let Some(time) = &self.bump_to else {
-            return Ok(Import {
-                bump_revision: i64::from(self.bump_revision),
+        if let Some(amount) = self.bump_revision {
+            return Ok(Some(Import {
+                bump_revision: i64::from(amount),
                 ..Import::default()
-            });
-        };
-        let (time_ms, now_ms) = (
-            timestamp::parse(time).map_err(Failure::arguments)?,
-            doctor::unix_ms() as u64,
-        );
-        if (members > 1 && timestamp::is_relative(time)) || time_ms + BUMP_TO_AGE_MAX_MS < now_ms {
-            let now = timestamp::format(now_ms);
-            return Err(Failure::arguments(format!(
-                "--bump-to needs the same, current time on every host. Use --bump-to {now}"
-            )));
+            }));
         }
-        Ok(Import::at_time(time_ms))
+        Ok(self.bump_above.max(self.archived_revision(members)?).map(Import::above))
     }
 
     /// Returns the highest revision in `--bump-above-archive`, if that is given.
@@ -248,7 +222,7 @@ impl Restore {
         &self,
         mut until: Until,
         member: &NewMember<'_>,
-        import: Import,
+        requested: Option<Import>,
     ) -> Result<(Imported, String), Failure> {
         let reader = Reader::open(&self.location)?;
         reader.warn_if_succeeded()?;
@@ -277,11 +251,15 @@ impl Restore {
             Until::End | Until::Index(_) => {}
         }
         if is_relative {
-            print_commands_for_other_hosts(member, reader.id(), until);
+            // An earlier release on another host raises the revision only on request.
+            let bump = requested.is_none().then_some("--bump-above=0");
+            print_commands_for_other_hosts(member, reader.id(), until, bump);
         }
-        if import.bump_revision > 0 {
-            reader.warn_if_used(import.bumped(target.revision));
-        }
+        let import = requested.unwrap_or_else(|| match member.members {
+            [_] => Import::above(reader.highest_revisions().into_values().max().unwrap_or(0)),
+            // Each host could read another revision.
+            _ => Import::above(0),
+        });
         let restored = reader.restore(&target, member, import, self.allow_auth_disabled)?;
         Ok((restored, format!(" of {}", timestamp::format(target.time_ms))))
     }

@@ -1,6 +1,7 @@
 //! Opens the archive written by `--backup-to`, selects a timeline in it, and rebuilds past states from it.
 
 use std::{
+    collections::BTreeMap,
     ops::{ControlFlow, Range},
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
@@ -14,12 +15,12 @@ use archive::{
 };
 use clap::Args;
 use host::{
-    Cause, NewMember, StartError,
+    Cause, ClusterId, NewMember, StartError,
     backup::{Import, Imported},
 };
 use indicatif::ProgressFinish;
 use kv::{RocksEngine, RocksOptions, Store, View};
-use proto::node::ArchivedEntry;
+use proto::{Prefixes, node::ArchivedEntry};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
@@ -169,17 +170,11 @@ impl Reader {
         Ok(())
     }
 
-    /// Warns if a timeline has reached `revision`. Unreadable timelines must not prevent a restore.
-    pub fn warn_if_used(&self, revision: i64) {
-        if let Ok(highest) = self.runtime.block_on(self.timeline.archive().highest_revision())
-            && highest >= revision
-        {
-            print_note(&format!(
-                "Warning: this restore continues at revision {revision}, but clients may have seen revision {highest}, \
-                 and their watches would miss changes. Unless the other members already run on this restore, restore \
-                 all members again with --bump-above {highest}"
-            ));
-        }
+    /// Returns the highest revision of each readable timeline, by ID. Unreadable ones must not prevent a restore.
+    pub fn highest_revisions(&self) -> BTreeMap<u64, i64> {
+        let timelines = self.runtime.block_on(self.timeline.archive().timelines());
+        let read = |timeline: Timeline| Some((timeline.id(), self.runtime.block_on(timeline.highest_revision()).ok()?));
+        timelines.into_iter().flatten().filter_map(read).collect()
     }
 
     /// Returns the exact position for `until`. Waits if that is so recent that a live cluster may yet archive it.
@@ -218,6 +213,7 @@ impl Reader {
     ) -> Result<Imported, Failure> {
         let (scratch, progress) = (member.data_dir, show_progress());
         let accept = |state: &View<RocksEngine>| {
+            self.refuse_used_revisions(state, member, import)?;
             if allow_auth_disabled || state.auth().is_enabled() {
                 return Ok(());
             }
@@ -230,6 +226,43 @@ impl Reader {
             RestoreError::Archive(error) => error.into(),
             RestoreError::Directory(error) => error.into(),
         })
+    }
+
+    /// Fails if `import` raises the revision of `state` to one that a timeline has reached. The restored cluster's own
+    /// timeline does not count, because its other members may have started already.
+    fn refuse_used_revisions(
+        &self,
+        state: &View<RocksEngine>,
+        member: &NewMember<'_>,
+        import: Import,
+    ) -> Result<(), StartError> {
+        let revision = import.bumped(state.revision());
+        if revision == state.revision() {
+            return Ok(());
+        }
+        let mut reached = self.highest_revisions();
+        reached.retain(|_, highest| *highest >= revision);
+        let Some(highest) = reached.values().max() else {
+            return Ok(());
+        };
+        let ids: Vec<_> = member.members.iter().map(|member| member.id).collect();
+        let own = ClusterId::of_restored(
+            &ids,
+            state.restored_hash(revision - state.revision()),
+            &Prefixes::default(),
+        );
+        if ids.len() > 1 && reached.keys().eq([&own.0]) {
+            print_note(&format!(
+                "Warning: the cluster of this restore has already reached revision {highest}. Unless its other members \
+                 still run, restore all members again with --bump-above {highest}"
+            ));
+            return Ok(());
+        }
+        let text = format!(
+            "cannot use revision {revision} for this restore: clients may have seen revision {highest}, and their \
+             watches would miss changes. Restore all members with --bump-above {highest}"
+        );
+        Err(StartError::new(Cause::Unusable, text))
     }
 
     /// Fails if authentication was enabled after `target`. Unreadable later objects must not prevent a restore.

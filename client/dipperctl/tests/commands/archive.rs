@@ -90,7 +90,15 @@ async fn restores_to_any_time_or_revision() {
         } else {
             ["--revision", &by_revision]
         };
-        let restore = ["snapshot", "restore", "--from", &archive, "--data-dir", &to];
+        let restore = [
+            "snapshot",
+            "restore",
+            "--from",
+            &archive,
+            "--data-dir",
+            &to,
+            "--bump-revision=0",
+        ];
         let text = dipperctl(&[&restore[..], &as_of].concat());
         assert_contains(&text, &format!("at revision {} of 20", expected.revision));
         restored(&data_dir).await.assert_copies(expected);

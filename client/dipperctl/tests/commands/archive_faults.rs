@@ -74,7 +74,15 @@ impl Archived {
         let parent = tempfile::tempdir_in(self.directory.path()).unwrap();
         let to = parent.path().join("restored").display().to_string();
         run(&[
-            &["snapshot", "restore", "--from", &self.archive, "--data-dir", &to],
+            &[
+                "snapshot",
+                "restore",
+                "--from",
+                &self.archive,
+                "--data-dir",
+                &to,
+                "--bump-revision=0",
+            ],
             flags,
         ]
         .concat())
@@ -83,7 +91,7 @@ impl Archived {
     /// Restores a new cluster of one member, and returns its whole state.
     fn restored_state(&self, flags: &[&str], history_from: i64) -> String {
         let mut restored = Cluster::prepare_dipper(1, &[]);
-        let restore = ["snapshot", "restore", "--from", &self.archive];
+        let restore = ["snapshot", "restore", "--from", &self.archive, "--bump-revision=0"];
         restored.restore_all(Path::new(DIPPERCTL), &[&restore[..], flags].concat());
         restored.start_all_and_probe("/readyz");
         dump(restored.client_url(0), history_from, LOGINS)
@@ -438,7 +446,14 @@ fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
             let modified = file.metadata().unwrap().modified().unwrap();
             file.set_modified(modified - storage_lag).unwrap();
         }
-        let restore = [DIPPERCTL, "snapshot", "restore", "--from", &archived.archive];
+        let restore = [
+            DIPPERCTL,
+            "snapshot",
+            "restore",
+            "--from",
+            &archived.archive,
+            "--bump-revision=0",
+        ];
         let restored = Members::of(&Kind::Dipper, &restore);
         assert_eq!(state(&restored.urls[0]), expected, "{storage_lag:?}");
     }

@@ -302,7 +302,7 @@ fn restore_is_recorded_at_the_first_start_only() {
     lines.retain(|line| line["operation"] != "Membership" && line["operation"] != "Range");
     let expected = ["Start", "Put", "Snapshot", "Start", "Restore", "Stop", "Start", "Stop"];
     assert_eq!(operations(&lines), expected);
-    assert_eq!(lines[4]["revision"], 2);
+    assert_eq!(lines[4]["revision"], 1_000_000_002);
 }
 
 #[test]

@@ -63,7 +63,13 @@ impl Scratch {
     /// Runs `snapshot restore` into a new directory, and returns the restored state.
     async fn restore(&self, name: &str, args: &[&str]) -> State {
         let data_dir = self.path(name);
-        dipperctl(&[&["snapshot", "restore", "--data-dir", &data_dir], args].concat());
+        dipperctl(
+            &[
+                &["snapshot", "restore", "--data-dir", &data_dir, "--bump-revision=0"],
+                args,
+            ]
+            .concat(),
+        );
         restored(Path::new(&data_dir)).await
     }
 
@@ -169,7 +175,12 @@ async fn encrypted_archive_survives_failover_and_each_recipient_restores_it() {
     scratch.restore("older", &older).await.assert_copies(&before);
     let (data_dir, key) = (scratch.path("piped"), fs::read_to_string(&first.file).unwrap());
     let piped = ["--from", &archive, "--identity=/dev/stdin", "--data-dir", &data_dir];
-    let output = run(DIPPERCTL, "", &[&["snapshot", "restore"][..], &piped].concat(), &key);
+    let output = run(
+        DIPPERCTL,
+        "",
+        &[&["snapshot", "restore", "--bump-revision=0"][..], &piped].concat(),
+        &key,
+    );
     assert!(output.status.success(), "{output:?}");
     restored(Path::new(&data_dir)).await.assert_copies(&after);
     scratch.assert_restore_needs_key(&["--from", &archive]);

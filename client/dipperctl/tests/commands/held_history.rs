@@ -45,6 +45,7 @@ async fn compaction_at_the_latest_revision_leaves_no_gap_in_the_archive() {
             &to,
             "--revision",
             &until,
+            "--bump-revision=0",
         ]);
         restored(&data_dir).await.assert_copies(state);
     }

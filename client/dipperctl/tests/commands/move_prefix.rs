@@ -123,7 +123,7 @@ async fn source_refuses_moved_keys_after_a_restart_and_every_kind_of_restore() {
             );
         }
     }
-    State::of(&restore(&["--from", &archive]).url).assert_copies(&State::of(&source.url));
+    State::of(&restore(&["--from", &archive, "--bump-revision=0"]).url).assert_copies(&State::of(&source.url));
 }
 
 #[tokio::test]

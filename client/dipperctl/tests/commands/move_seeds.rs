@@ -338,7 +338,7 @@ impl Move {
 
 /// Returns the state that `source` has without the moved keys or without the others, as ordinary requests produce it.
 async fn expected_state(source: &Side, prefixes: &[&str], keeps_moved: bool) -> State {
-    let copy = copy_of(&source.cluster.endpoints(), &[]);
+    let copy = copy_of(&source.cluster.endpoints(), &["--bump-revision=0"]);
     let status = copy.client.move_status(&MoveStatusRequest::default()).await.unwrap();
     let step = status.moves.unwrap().moves.pop().map(Step::ForceAbandon);
     copy.client.move_step(&MoveStep { step }).await.unwrap();

@@ -160,7 +160,7 @@ async fn check_offline_snapshot(kind: &Kind, tool: &str) {
         "temporary files are left"
     );
 
-    let restored = Members::of(kind, &[tool, "snapshot", "restore", file]);
+    let restored = Members::of(kind, &[tool, "snapshot", "restore", file, "--bump-revision=0"]);
     State::of(&restored.urls[0]).assert_copies(&expected);
 }
 
@@ -180,7 +180,7 @@ async fn offline_snapshot_can_be_saved_from_every_released_data_directory_format
         dipperctl(&["snapshot", "save", "--data-dir", source, file]);
         assert!(contents(Path::new(source)).values().eq(contents(&fixture).values()));
 
-        dipperctl(&["snapshot", "restore", file, "--data-dir", restored]);
+        dipperctl(&["snapshot", "restore", file, "--data-dir", restored, "--bump-revision=0"]);
         let (member, client) = start_member(&["--data-dir", restored]);
         let found = client.get("a").from_key().send().await.unwrap().kvs;
         let found = found.iter().map(|kv| {

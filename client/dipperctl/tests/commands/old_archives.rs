@@ -97,7 +97,7 @@ fn assert_restores(name: &str) {
             let mut cluster = Cluster::prepare(directory.path(), &Kind::Dipper, 1, &[]);
             let arguments = ["snapshot"].into_iter().chain(restore.split(' '));
             // Some of the recorded moments precede `auth enable`.
-            let arguments = arguments.chain(["--allow-auth-disabled"]);
+            let arguments = arguments.chain(["--allow-auth-disabled", "--bump-revision=0"]);
             let arguments: Vec<&str> = arguments.chain(source.iter().copied()).collect();
             cluster.restore_all(Path::new(DIPPERCTL), &arguments);
             cluster.start_all_and_probe("/readyz");

@@ -227,6 +227,7 @@ fn restored(archive: &str, revision: i64, to: &Path) -> (i64, String) {
         &revision,
         "--data-dir",
         to,
+        "--bump-revision=0",
     ]);
     let (member, client) = {
         let _inside = testkit::rpc::runtime().enter();

@@ -48,7 +48,7 @@ impl Backup {
         let (source, parent) = (self.directory.path().display(), parent.display());
         let line = format!(
             "snapshot restore --from {source}/archive --identity {source}/key --data-dir {parent}/data --wal-dir \
-             {parent}/wal"
+             {parent}/wal --bump-revision=0"
         );
         line.split(' ').map(str::to_owned).collect()
     }

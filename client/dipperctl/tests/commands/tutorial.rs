@@ -295,7 +295,7 @@ fn masked(output: &str) -> Vec<Vec<&str>> {
             "from" if word.starts_with("127.0.0.1:") => "CLIENT",
             "--resume" if word.contains("/dipperctl-undo-") => "PLAN",
             _ if word.ends_with('Z') && word.parse::<jiff::Timestamp>().is_ok() => "TIME",
-            _ if word.len() > 8 && u64::from_str_radix(word, 16).is_ok() => "ID",
+            _ if word.len() > 10 && u64::from_str_radix(word, 16).is_ok() => "ID",
             _ if word.starts_with("+--") => "BORDER",
             _ => word,
         });

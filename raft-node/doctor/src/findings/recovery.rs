@@ -78,7 +78,7 @@ fn quorum_rollback(cluster: &Cluster) -> Option<Finding> {
     (is_quorum && cluster.has_leader()).then(|| advice(CHECK, text).step(RESTART_CACHES))
 }
 
-/// Notes the revisions that `--bump-to` gives, as did a recovery in 0.5.0. Most clients handle them.
+/// Notes the long revisions that restores and recoveries of earlier releases could give. Most clients handle them.
 fn long_revisions(cluster: &Cluster) -> Option<Finding> {
     let mut revisions = series_values(cluster, "etcd_debugging_mvcc_current_revision");
     let text = "Revisions have more than 14 digits. Lua clients such as Apache APISIX round them and miss changes, and \

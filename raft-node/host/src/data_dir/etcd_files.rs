@@ -146,10 +146,10 @@ fn has_run(data_dir: &Path) -> StartError {
     let text = format!(
         "{dir} is not a dipper data directory: an etcd member has run on it. It was not changed. To migrate, start \
          etcd again, stop its clients, and run `etcdctl snapshot save backup.db`. Then stop etcd, run `dipperctl \
-         snapshot restore backup.db --data-dir NEW_DIR --name NAME --initial-cluster ALL_MEMBERS \
+         snapshot restore backup.db --bump-revision 0 --data-dir NEW_DIR --name NAME --initial-cluster ALL_MEMBERS \
          --initial-advertise-peer-urls PEER_URL` for every member with that one file, and start each on its NEW_DIR. \
-         If etcd cannot start, restore one member's {dir}/member/snap/db with --skip-hash-check; it may lack the latest \
-         writes. To migrate without downtime, see `dipperctl move --help`",
+         If etcd cannot start, restore one member's {dir}/member/snap/db with --skip-hash-check instead of \
+         --bump-revision; it may lack the latest writes. To migrate without downtime, see `dipperctl move --help`",
         dir = data_dir.display()
     );
     StartError::new(Cause::Foreign, text)

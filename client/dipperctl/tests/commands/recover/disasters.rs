@@ -13,7 +13,7 @@ use crate::members::{dipperctl, refusal, wait_for};
 /// Asserts that `snapshot` holds `expected`.
 fn assert_holds(snapshot: &str, expected: &(i64, String)) {
     let site = Site::new(1, &[]);
-    let restore = ["snapshot", "restore", snapshot];
+    let restore = ["snapshot", "restore", snapshot, "--bump-revision=0"];
     site.cluster.restore_all(crate::members::DIPPERCTL.as_ref(), &restore);
     assert_eq!(&site.start().state(0), expected);
 }
@@ -137,7 +137,7 @@ fn chain_of_recoveries_and_restores_uses_no_revision_twice() {
             site.restore(&[&snapshot, &flag]);
             site = site.start();
         } else {
-            site.restore(&[&snapshot]);
+            site.restore(&[&snapshot, "--bump-revision=0"]);
             // The restored member has never had a leader, and therefore no token key.
             site.cluster.restart(0);
             site.lose(&[], &[0]);
@@ -243,7 +243,7 @@ fn writes_that_only_the_archive_holds_are_reported_until_dismissed() {
         ["snapshot", "restore", "--bump-revision=1000000000", "--mark-compacted"],
     );
     assert_contains(
-        &dipperctl(&[&restore[..], &source, &["--data-dir", &to]].concat()),
+        &refusal(&[&restore[..], &source, &["--data-dir", &to]].concat()),
         "clients may have seen revision",
     );
 }

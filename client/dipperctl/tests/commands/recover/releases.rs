@@ -71,12 +71,19 @@ fn declared_members_of_the_last_release_rejoin_long_after_a_recovery() {
 fn this_release_and_the_last_restore_one_cluster() {
     let (_source, snapshot) = snapshot_with_auth();
     let last = programs::last_dipperctl();
-    for flags in [&[][..], &BUMP] {
+    let above = ["--bump-above=0"];
+    for (own, flags) in [
+        (&above[..], &above[..]),
+        (&[], &above),
+        (&BUMP, &BUMP),
+        (&["--bump-revision=0"], &[]),
+    ] {
         let mut site = Site::new(3, &[]);
-        for (i, dipperctl) in [Path::new(DIPPERCTL), &last, &last].into_iter().enumerate() {
-            restore(&site, i, dipperctl, &[&[&snapshot[..]], flags].concat());
+        restore(&site, 0, Path::new(DIPPERCTL), &[&[&snapshot[..]], own].concat());
+        for i in 1..3 {
+            restore(&site, i, &last, &[&[&snapshot[..]], flags].concat());
         }
-        assert_eq!(cluster_line(&site, 0), cluster_line(&site, 1), "{flags:?}");
+        assert_eq!(cluster_line(&site, 0), cluster_line(&site, 1), "{own:?}, {flags:?}");
         site.cluster.member_mut(2).binary = programs::last_release();
         // The older member starts after the others could have raised the version.
         start_without_the_last_member(&mut site);
@@ -84,6 +91,20 @@ fn this_release_and_the_last_restore_one_cluster() {
         site.cluster.restart(2);
         site.await_ready(2);
     }
+}
+
+#[test]
+#[ignore = "make test-compat: needs the last release"]
+fn members_reject_each_other_if_only_one_restore_has_raised_the_revision() {
+    let (_source, snapshot) = snapshot_with_auth();
+    let mut site = Site::new(2, &[]);
+    restore(&site, 0, Path::new(DIPPERCTL), &[&snapshot]);
+    restore(&site, 1, &programs::last_dipperctl(), &[&snapshot]);
+    (0..2).for_each(|i| site.cluster.restart(i));
+    site.await_log(
+        0,
+        "restore all of them again with the same snapshot, flags and dipperctl",
+    );
 }
 
 #[test]

@@ -88,6 +88,30 @@ fn member_that_is_restored_late_gets_the_revision_of_the_others() {
 }
 
 #[test]
+fn second_restore_from_an_archive_repeats_no_revision_of_the_first() {
+    let (mut site, archive) = archived_site();
+    let early = fill_archived(&site, &archive, "early");
+    let late = fill_archived(&site, &archive, "late");
+    let state = site.state(0).1;
+    let from = format!("--from={archive} --cluster={:016x}", site.report(0).cluster_id);
+    site.restore(&format!("{from} --revision={late}").split(' ').collect::<Vec<_>>());
+    site = site.start();
+    (0..2).for_each(|i| site.assert_raised(i, late, &state));
+
+    let seen = fill_archived(&site, &archive, "after");
+    let again = format!(
+        "snapshot restore {from} --revision={early} --data-dir={}",
+        site.path("again")
+    );
+    site.assert_fails(
+        0,
+        &format!("{again} {TWO_MEMBERS}"),
+        &format!("with --bump-above {seen}"),
+    );
+    assert_contains(&site.run(0, &again), &format!("keys at revision {} ", seen + STEP));
+}
+
+#[test]
 fn restore_of_a_file_continues_above_the_snapshot_the_archive_and_the_named_revision() {
     let (site, archive) = archived_site();
     let saved = fill_archived(&site, &archive, "before");
@@ -98,6 +122,8 @@ fn restore_of_a_file_continues_above_the_snapshot_the_archive_and_the_named_revi
     let restore = |flags: &str| format!("snapshot restore {snapshot} --data-dir={to} {flags}");
     let above_archive = format!("--bump-above-archive={archive}");
     for (flags, highest) in [
+        ("--name=default".to_owned(), saved),
+        ("--bump-revision=0".to_owned(), saved - STEP),
         ("--bump-above=0".to_owned(), saved),
         (format!("--bump-above={}", saved + 1), saved + 1),
         (format!("--bump-above-archive={empty}"), saved),
@@ -117,7 +143,7 @@ fn restore_of_a_file_continues_above_the_snapshot_the_archive_and_the_named_revi
         (format!("{above_archive}-mistyped"), "no such directory"),
         ("--bump-above=-1".to_owned(), "--bump-above"),
         (format!("--bump-above={}", i64::MAX), "--bump-above"),
-        ("--bump-above=1 --bump-to=now".to_owned(), "--bump-to"),
+        ("--bump-above=1 --bump-revision=0".to_owned(), "--bump-revision"),
         ("--bump-above=1 --follow".to_owned(), "--follow"),
     ] {
         site.assert_fails(0, &restore(&flags), reason);
@@ -125,28 +151,22 @@ fn restore_of_a_file_continues_above_the_snapshot_the_archive_and_the_named_revi
 }
 
 #[test]
-fn bump_to_continues_at_the_time_and_long_revisions_are_reported() {
+fn long_revisions_are_reported() {
     let mut site = Site::new(2, &[]).start();
     site.fill(0, "before");
     let (state, snapshot) = (site.state(0).1, site.path("backup.db"));
     site.run(0, &format!("snapshot save {snapshot}"));
     assert!(!doctor_output(&site).contains(TOO_LONG));
-    let now = jiff::Timestamp::now().as_second();
-    let restore = format!("snapshot restore {snapshot} --data-dir={}", site.path("unused"));
-    let text = site.run(0, &format!("{restore} --bump-to={now}"));
-    assert_contains(&text, "--bump-above instead of --bump-to");
-    for flags in ["--bump-to=2020-01-01", &format!("--bump-to=now {TWO_MEMBERS}")] {
-        site.assert_fails(0, &format!("{restore} {flags}"), "the same, current time");
-    }
+    let seen = 1_800_000_000_000_000;
+    let flag = format!("--bump-above={seen}");
+    let restore = format!("snapshot restore {snapshot} {flag} --data-dir={}", site.path("unused"));
+    assert_contains(&site.run(0, &restore), TOO_LONG);
 
-    site.restore(&[&snapshot, &format!("--bump-to={now}")]);
+    site.restore(&[&snapshot, &flag]);
     site = site.start();
-    let revision = now * 1_000_000;
+    let revision = seen + STEP;
     assert_eq!(site.state(0), (revision, state.clone()));
     assert_contains(&doctor_output(&site), TOO_LONG);
-    site.run(0, &format!("snapshot save {snapshot}"));
-    let text = site.run(0, &format!("{restore}-ahead --bump-to={}", now - 3_600));
-    assert_contains(&text, "ahead of the clock");
 
     site.cluster.stop(1, WITHIN);
     site.lose(&[], &[0]);

@@ -64,7 +64,7 @@ async fn restored_cluster_reads_its_predecessors_later_history_only_from_the_nam
     let data_dir = format!("--data-dir={}/data", directory.path().display());
     old.run(
         0,
-        &format!("dipperctl snapshot restore {from} --revision {good} {data_dir}"),
+        &format!("dipperctl snapshot restore {from} --revision {good} {data_dir} --bump-revision=0"),
     );
     let (cluster, client) = start_member(&[&data_dir, &format!("--backup-to={}", old.archive())]);
     let new = Fixture {
