@@ -7,6 +7,8 @@
 pub use proto::follow::FollowRequest;
 /// The response of [`Client::follow`], with the position of the last entry applied.
 pub use proto::follow::FollowResponse;
+/// The response of [`Client::raise_revision`].
+pub use proto::follow::RaiseRevisionResponse;
 use proto::follow::following_client::FollowingClient;
 /// The requests and responses of the `move_` methods.
 pub use proto::follow::{
@@ -28,6 +30,8 @@ pub use proto::node::Journal;
 pub use proto::node::Place;
 /// The steps of a move of key prefixes, and the moves as their source stores them.
 pub use proto::node::{ExtendHistory, MoveStep, PrefixMove, PrefixMoves, move_step::Step};
+/// The request of [`Client::raise_revision`], and the step that it takes.
+pub use proto::node::{RaiseRevision, raise_revision::Cause as RaiseCause};
 
 use crate::{Client, Error, transport::attempt::request_under};
 
@@ -39,6 +43,17 @@ impl Client {
         self.write(|endpoint, attempt| async move {
             let mut client = FollowingClient::new(endpoint.wire.clone());
             client.follow(request_under(request.clone(), attempt)).await
+        })
+        .await
+    }
+
+    /// Opens a standby or takes a move back, and skips the revisions that the lost cluster may have used. Dipper only.
+    ///
+    /// The revision is raised only once, so it is safe to retry after [`Error::UnknownOutcome`].
+    pub async fn raise_revision(&self, request: &RaiseRevision) -> Result<RaiseRevisionResponse, Error> {
+        self.write(|endpoint, attempt| async move {
+            let mut client = FollowingClient::new(endpoint.wire.clone());
+            client.raise_revision(request_under(request.clone(), attempt)).await
         })
         .await
     }

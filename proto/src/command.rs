@@ -29,7 +29,7 @@ pub struct CommandRow {
 /// The principals that may issue a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Askers {
-    /// Only members, internally.
+    /// Only members, internally. A command that clients can also cause checks their permission itself.
     Members,
     /// Every user.
     Users,
@@ -161,6 +161,7 @@ commands! {
     ChangeZones       6      Root        Cluster  Nothing  Other        "member";
     CheckpointLeases  9      Members     Cluster  Nothing  Other        "member";
     MoveStep          9      Root        Keys     Nothing  Other        "move";
+    RaiseRevision     10     Members     Cluster  Nothing  Other        "member";
 }
 
 impl Command {
@@ -197,7 +198,7 @@ pub fn is_known_to_all(command: &Command, cluster_version: u32) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{AUTH_FROM, COMMAND_VERSION, LEASE_CLOCK_FROM, MEMBERS_CHANGE_FROM, ZONES_FROM};
+    use crate::{AUTH_FROM, COMMAND_VERSION, LEASE_CLOCK_FROM, MEMBERS_CHANGE_FROM, RAISE_REVISION_FROM, ZONES_FROM};
 
     #[test]
     fn batch_version_is_highest_version_of_its_commands() {
@@ -217,7 +218,8 @@ mod tests {
         assert_eq!(batch_version(&of(&["Put", "DismissMember"])), MEMBERS_CHANGE_FROM);
         assert_eq!(batch_version(&of(&["Put", "ChangeAuth"])), AUTH_FROM);
         assert_eq!(batch_version(&of(&["Put", "ChangeZones"])), ZONES_FROM);
-        assert_eq!(batch_version(&all), LEASE_CLOCK_FROM);
+        assert_eq!(batch_version(&of(&["Put", "CheckpointLeases"])), LEASE_CLOCK_FROM);
+        assert_eq!(batch_version(&all), RAISE_REVISION_FROM);
     }
 
     #[test]

@@ -13,7 +13,7 @@
 //! | 7 | compressed values, in log entries and in the state |
 //! | 8 | events that refer to the out-of-line value that they replace; hashes in the records of such values |
 //! | 9 | `CheckpointLeases`: the lease clock and the starts of long leases; `MoveStep`: moves of key prefixes |
-//! | 10 | raising the revision of a running cluster; peers must prove the join secret |
+//! | 10 | `RaiseRevision`: raising the revision of a running cluster; peers must prove the join secret |
 //!
 //! Keepalive pongs on peer connections store nothing, so they do not wait for the cluster version. A member sends them
 //! to any peer whose handshake reports support for version 6.
@@ -26,7 +26,7 @@ pub const CLUSTER_VERSION: u32 = RAISE_REVISION_FROM;
 pub const RESTORED_VERSION: u32 = 4;
 
 /// The newest version of a [`CommandBatch`](crate::node::CommandBatch) that this build can apply.
-pub const COMMAND_VERSION: u32 = 9;
+pub const COMMAND_VERSION: u32 = 10;
 
 /// First cluster version with membership changes.
 pub const MEMBERS_CHANGE_FROM: u32 = 3;

@@ -18,7 +18,7 @@ use crate::{
 };
 use dipper_client::{
     Client,
-    follow::{ArchivedEntry, ArchivedEvent, FollowRequest, Journal, Place},
+    follow::{ArchivedEntry, ArchivedEvent, FollowRequest, Journal, Place, RaiseCause, RaiseRevision},
 };
 use host::{Cause, data_dir::FORMAT_VERSION};
 use kv::backup::Import;
@@ -302,7 +302,7 @@ fn log_entry_from_newer_version_fails_startup_with_a_clear_error() {
 }
 
 /// Returns a running member that was restored with `--follow`, received `a = 1` from another cluster, and then stopped
-/// following, so it accepts writes. It is in the preferred zone `ZONE`.
+/// following with a raised revision, so it accepts writes. It is in the preferred zone `ZONE`.
 fn member_that_followed() -> Cluster {
     let (mut source, mut cluster) = (member(), member());
     let client = |of: &Cluster| block_on(Client::builder().endpoints([of.client_url(0)]).connect()).expect("a client");
@@ -330,9 +330,15 @@ fn member_that_followed() -> Cluster {
     };
     block_on(client(&cluster).follow(&FollowRequest {
         entries: vec![entry],
-        ends: true,
+        ends: false,
     }))
     .expect("it follows");
+    await_format(&cluster, FORMAT_VERSION);
+    let raise = RaiseRevision {
+        amount: 1,
+        cause: Some(RaiseCause::EndsFollowing(true)),
+    };
+    block_on(client(&cluster).raise_revision(&raise)).expect("a raised revision");
     cluster
 }
 
@@ -346,7 +352,6 @@ fn generate_data_dir_fixture_for_current_format_version() {
     let fixture = fixture(FORMAT_VERSION);
     assert!(!fixture.exists(), "a fixture is never written again");
     let mut cluster = member_that_followed();
-    await_format(&cluster, FORMAT_VERSION);
     write_compacted_revisions(&mut cluster);
     let rpc = cluster.rpc(0);
     rpc.put(b"gone", b"1").expect("a put");

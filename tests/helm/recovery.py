@@ -16,6 +16,8 @@ from .writer import Writer
 FIRST, SECOND, THIRD = (f"{NAME}-{number}" for number in range(3))
 # Longer than the 1.5 s by which the peers' knowledge of a member may lag, so that they notice an older copy.
 COPY_INTERVAL_SECONDS = 3
+# Number of revisions that the members skip when they notice that a quorum was rolled back.
+REVISION_STEP = 1_000_000_000
 
 
 def test() -> None:
@@ -43,7 +45,8 @@ def start_newest_first(release: Release, groups: list[list[str]]) -> None:
 
     check(release.await_redundancy() == members, "a member was replaced")
     newest = state.read(release.member(THIRD))
-    check(newest.revision < latest_revision, "the volumes were not rolled back")
+    check(newest.revision > latest_revision, "the revision was not raised")
+    check(newest.revision - REVISION_STEP < latest_revision, "the volumes were not rolled back")
     for pod in release.declared():
         writer.verify(release.member(pod))
         check(state.read(release.member(pod)) == newest, f"{pod} differs from {THIRD}")

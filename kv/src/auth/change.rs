@@ -93,6 +93,15 @@ impl Auth {
         }
     }
 
+    /// Returns the version with the result of [`raised`], and the records in which it differs.
+    pub(crate) fn raised_to(&self, revision: i64) -> (Self, Vec<Difference>) {
+        let mut after = self.clone();
+        after.state = raised(&self.state, revision);
+        let rows = state_row(&self.state).zip(state_row(&after.state));
+        let difference = rows.map(|((key, old), (_, new))| (key, Some(old), Some(new)));
+        (after, difference.into_iter().collect())
+    }
+
     /// Returns the version that results from `change`, and the records in which it differs.
     pub(crate) fn changed(&self, change: &Change) -> Result<(Self, Vec<Difference>), Error> {
         let mut after = self.clone();

@@ -18,7 +18,7 @@ mod permissions;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::change::{raised, state_row};
+pub(crate) use self::change::{Difference, raised, state_row};
 pub use self::{
     change::encoded,
     key_ranges::KeyRanges,

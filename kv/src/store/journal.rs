@@ -64,6 +64,13 @@ impl Entry {
         if revision == self.revision {
             return;
         }
+        if matches!(command.op, Some(Op::RaiseRevision(_))) {
+            // No row covers the skipped revisions, so the archive finds a gap and continues with a snapshot.
+            self.row.first = revision + 1;
+            self.row.authors.clear();
+            self.revision = revision;
+            return;
+        }
         let is_expiry = matches!(command.op, Some(Op::LeaseExpire(_)));
         let is_same =
             |last: &Author| last.user == command.user && last.client == command.client && last.is_expiry == is_expiry;

@@ -11,6 +11,7 @@ mod engines;
 mod full;
 mod lease_clock;
 mod properties;
+mod raise;
 mod scaling;
 mod space;
 

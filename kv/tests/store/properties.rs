@@ -26,7 +26,7 @@ use proto::{
         CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
         RangeRequest, RequestOp, TxnRequest, compare::TargetUnion, request_op::Request,
     },
-    node::{Command, CommandBatch, Follow, LeaseExpire, Membership, Place, command::Op},
+    node::{Command, CommandBatch, Follow, LeaseExpire, Membership, Place, RaiseRevision, command::Op},
 };
 use std::{
     path::Path,
@@ -45,6 +45,7 @@ enum Step {
     Expire(Vec<i64>, bool),
     Checkpoint(Vec<i64>, u64),
     Compact(i64),
+    Raise(i64),
 }
 
 fn key() -> impl Strategy<Value = Bytes> {
@@ -184,6 +185,11 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// Adds raises of the revision, across which no copy of the store can follow.
+fn step_or_raise() -> impl Strategy<Value = Step> {
+    prop_oneof![30 => step(), 1 => (1..5_i64).prop_map(Step::Raise)]
+}
+
 fn command(step: &Step, model: &Model) -> Command {
     let op = match step {
         Step::Put(put) => Op::Put(put.clone()),
@@ -203,6 +209,10 @@ fn command(step: &Step, model: &Model) -> Command {
         Step::Compact(ago) => Op::Compact(CompactionRequest {
             revision: model.revision() - ago,
             physical: false,
+        }),
+        Step::Raise(amount) => Op::RaiseRevision(RaiseRevision {
+            amount: *amount,
+            cause: None,
         }),
     };
     Command::from(op)
@@ -233,6 +243,10 @@ fn expected(step: &Step, model: &mut Model) -> Result<Response, Error> {
             Response::LeaseExpire(ended.copied().collect())
         }
         Step::Checkpoint(..) => Response::CheckpointLeases,
+        Step::Raise(amount) => {
+            model.raise(*amount as usize);
+            Response::RaiseRevision(model.revision())
+        }
         Step::Compact(ago) => {
             let header = header(model.compact(model.revision() - ago)?);
             Response::Compact(proto::etcdserverpb::CompactionResponse { header })
@@ -518,7 +532,7 @@ proptest! {
 
     #[test]
     fn responses_match_the_model(
-        steps in vec(step(), 1..60),
+        steps in vec(step_or_raise(), 1..60),
         sizes in vec(1..5_usize, 1..4),
         per_apply in 1..4_usize,
         ring in select(vec![0, 600, 5_000, 1 << 20]),
@@ -555,7 +569,7 @@ proptest! {
 
     #[test]
     fn replay_recovers_from_a_crash_at_any_write(
-        steps in vec(step(), 1..25),
+        steps in vec(step_or_raise(), 1..25),
         sizes in vec(1..4_usize, 1..3),
         flush_every in 1..9_usize,
         reach in reach(),
@@ -583,7 +597,7 @@ proptest! {
     }
 
     #[test]
-    fn later_writes_do_not_change_an_old_view(steps in vec(step(), 2..40), ranges in vec(range(), 20), ring in select(vec![0, 1 << 20]), reach in reach(), large in large(), seed in any::<u64>()) {
+    fn later_writes_do_not_change_an_old_view(steps in vec(step_or_raise(), 2..40), ranges in vec(range(), 20), ring in select(vec![0, 1 << 20]), reach in reach(), large in large(), seed in any::<u64>()) {
         let half = steps.len() / 2;
         let (_, _, model) = script(&steps[..half], &[1]);
         let (entries, _, _) = script(&steps, &[1]);
@@ -602,7 +616,7 @@ proptest! {
 
     #[test]
     fn restored_backup_matches_the_model_and_accepts_writes(
-        steps in vec(step(), 0..40),
+        steps in vec(step_or_raise(), 0..40),
         later in vec(step(), 0..20),
         bump in select(vec![0_usize, 0, 5]),
         seed in any::<u64>(),
@@ -625,7 +639,7 @@ proptest! {
         let status = Status::read(&file, |_| {}).unwrap();
         prop_assert_eq!(status.total_keys, model.latest().len());
         let made = Import { bump_revision: bump as i64, ..Import::default() }.run_with(&engine, &options(0, 0, 0, 2).shrunk(seed), &file, members, |_| {}).unwrap();
-        model.restore_from_backup(bump);
+        model.raise(bump);
         prop_assert_eq!((made.revision, made.keys), (model.revision(), model.latest().len() as i64));
         let mut restored = recover(engine.crash(), options(1000, 1000, 1000, 2).shrunk(seed));
         assert_reads(&restored, &model, &ranges);
@@ -764,7 +778,7 @@ proptest! {
     #![proptest_config(seeded(20))]
 
     #[test]
-    fn rocksdb_responses_match_the_model(steps in vec(step(), 1..80), ranges in vec(range(), 30), piece in select(vec![100, 1 << 20]), reach in reach(), large in large(), seed in any::<u64>()) {
+    fn rocksdb_responses_match_the_model(steps in vec(step_or_raise(), 1..80), ranges in vec(range(), 30), piece in select(vec![100, 1 << 20]), reach in reach(), large in large(), seed in any::<u64>()) {
         let directory = tempfile::tempdir().unwrap();
         let open = || RocksEngine::open(&directory.path().join("kv"), &RocksOptions { block_cache_bytes: 8 << 20, background_jobs: 1, ..RocksOptions::default() });
         let (entries, answers, model) = script(&steps, &[2]);

@@ -79,6 +79,7 @@ pub fn row(rpc: Rpc) -> Row {
         Rpc::AuthEnable | Rpc::UserList | Rpc::RoleList | Rpc::Recover => admin(json!({})),
         Rpc::MoveStatus | Rpc::MoveChanges => admin(json!({"prefixes": [key("a/")]})),
         Rpc::MoveStep => admin(json!({"confirm": {"prefixes": [value(100_000)]}})),
+        Rpc::RaiseRevision => admin(json!({"amount": 1, "abandons": {"prefixes": [value(100_000)]}})),
         Rpc::MoveLeader => admin(json!({"targetID": unknown})),
         Rpc::AuthDisable => by(Sender::DeniedUser, json!({})),
         Rpc::Authenticate => user(json!({"name": "user", "password": "p".repeat(LARGE_BYTES)})),

@@ -23,6 +23,7 @@ const NO_HISTORY: i64 = -1;
 const AUTH_STATUS: &str = "authentication: ";
 
 /// The whole state of a member at its current revision.
+#[derive(Clone)]
 pub struct State {
     pub revision: i64,
     /// The lines of [`dump`], except those with the revision.

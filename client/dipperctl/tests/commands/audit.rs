@@ -21,8 +21,8 @@ use super::members::{DIPPERCTL, dipperctl, refusal, run, wait_for};
 /// The RPCs that are recorded for an exempt user too, in the order of the table.
 const ALWAYS: &str = "MemberAdd MemberRemove MemberUpdate MemberPromote Alarm Defragment Snapshot MoveLeader Downgrade \
     AuthEnable Authenticate UserAdd UserDelete UserChangePassword UserGrantRole UserRevokeRole RoleAdd RoleDelete \
-    RoleGrantPermission RoleRevokePermission MemberReplace ZonePrefer ZoneDrain ZoneUndrain Follow MoveStep Recover \
-    AuthDisable";
+    RoleGrantPermission RoleRevokePermission MemberReplace ZonePrefer ZoneDrain ZoneUndrain Follow MoveStep \
+    RaiseRevision Recover AuthDisable";
 const NEVER: [Rpc; 5] = [Rpc::MemberList, Rpc::Status, Rpc::AuthStatus, Rpc::ZoneList, Rpc::Look];
 
 /// Returns all RPCs, with the one that disables authentication last.

@@ -131,7 +131,7 @@ async fn standby_cluster_rejects_writes_and_keeps_leases_until_promoted() {
     assert_eq!(client.get("held").await.unwrap().count, 1);
 
     let opened = Instant::now();
-    assert!(dipperctl(&["follow", "--end", &destination.endpoints()]).contains("after revision 2"));
+    assert!(dipperctl(&["follow", "--end", &destination.endpoints()]).contains("after revision 1000000002"));
     client.put("a", "1").await.unwrap();
     wait_for_async("the leased key to be deleted", async || {
         client.get("held").await.unwrap().count == 0
@@ -269,7 +269,7 @@ async fn standby_that_stops_right_after_opening_archives_its_writes_or_says_that
     let archive = tempfile::tempdir().unwrap();
     let archive = archive.path().display().to_string();
     let mut standby = Single::start(Kind::Dipper).destination(&Kind::Dipper, &[&format!("--backup-to={archive}")]);
-    dipperctl(&["follow", "--end", &standby.url]);
+    dipperctl(&["follow", "--end", "--bump-revision=0", &standby.url]);
     standby.client.put("a", "1").await.unwrap();
     assert!(standby.cluster.stop(0, TIMEOUT).success());
     if !standby

@@ -211,8 +211,39 @@ async fn moved_lease_expires_only_on_the_destination_unless_the_move_is_abandone
         &refusal(&arguments(&source, "--remove-copy", &destination.url)),
         "only usable copy",
     );
-    dipperctl(&arguments(&source, "--abandon --force", &destination.url));
+    let mut watcher = source.client.watch("nodes/a").await.unwrap();
+    let raised = closed_at + 1_000_000_000;
+    assert_contains(
+        &dipperctl(&arguments(&source, "--abandon --force", &destination.url)),
+        &format!("after revision {raised}"),
+    );
+    let ended = timeout(WAIT, watcher.next()).await.unwrap().unwrap();
+    assert!(
+        matches!(ended, Err(Error::Compacted { compact_revision }) if compact_revision == raised),
+        "{ended:?}"
+    );
     wait_for_async("the lease to expire again", async || is_gone(&source).await).await;
+}
+
+#[tokio::test]
+async fn archive_restores_both_sides_of_a_move_that_was_taken_back() {
+    let directory = tempfile::tempdir().unwrap();
+    let archive = directory.path().display().to_string();
+    let source = source_with(&[&format!("--backup-to={archive}")]).await;
+    await_revision(&archive, 4);
+    let before = State::of(&source.url);
+    let mut destination = pods_of(&source);
+    move_pods(&source, &destination);
+    destination.cluster.kill(0);
+    dipperctl(&arguments(&source, "--abandon --force", &destination.url));
+    State::of(&source.url).assert_copies(&before.clone().bumped(1_000_000_000));
+    source.client.put("pods/a", "back").await.unwrap();
+    await_revision(&archive, 1_000_000_005);
+
+    let from = ["--from", &archive, "--bump-revision=0"];
+    State::of(&restore(&from).url).assert_copies(&State::of(&source.url));
+    State::of(&restore(&[&from[..], &["--revision=4"]].concat()).url).assert_copies(&before);
+    dipperctl(&["snapshot", "verify", "--from", &archive]);
 }
 
 #[tokio::test]

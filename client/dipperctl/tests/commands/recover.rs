@@ -6,6 +6,7 @@ mod flag;
 mod harness;
 mod releases;
 mod revisions;
+mod running;
 
 use std::path::Path;
 

@@ -105,6 +105,16 @@ pub(super) fn forget_start<E: Engine>(writer: &mut Writer<'_, E>, id: i64) {
     }
 }
 
+/// Gives every long lease its full TTL again, because its last renewals may be lost.
+pub(super) fn forget_ages<E: Engine>(writer: &mut Writer<'_, E>, changes: &mut Vec<LeaseChange>) {
+    let started: Vec<i64> = writer.registry.lease_starts_ms.keys().copied().collect();
+    for id in started {
+        forget_start(writer, id);
+        let ttl = writer.registry.leases.get(&id);
+        changes.extend(ttl.map(|&ttl| LeaseChange::Granted { id, ttl }));
+    }
+}
+
 /// Deletes a lease and its keys. Returns whether the lease existed.
 pub(super) fn end_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, changes: &mut Vec<LeaseChange>) -> bool {
     let Some(ttl) = writer.registry.leases.remove(&id) else {

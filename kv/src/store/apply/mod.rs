@@ -16,6 +16,7 @@
 //! | `members` | membership changes |
 //! | `follow` | replays the changes of another cluster |
 //! | `moves` | moves key prefixes to another cluster |
+//! | `raise` | raises the revision after writes were lost |
 //! | `budget` | limits the memory of a response |
 //! | `tally` | counts applied commands for metrics |
 
@@ -25,6 +26,7 @@ pub(crate) mod follow;
 mod leases;
 pub(crate) mod members;
 mod moves;
+mod raise;
 pub(crate) mod response;
 pub(crate) mod tally;
 mod txn;
@@ -110,6 +112,7 @@ pub(crate) fn command<E: Engine>(
             _ if writer.registry.membership.follows => Err(follow::READ_ONLY),
             _ => moves::apply(writer, request, changes),
         },
+        Op::RaiseRevision(request) => raise::apply(writer, request, &Principal::of(command), changes),
     };
     writer.end_request();
     response

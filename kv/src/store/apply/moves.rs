@@ -75,6 +75,21 @@ pub(super) fn apply<E: Engine>(
     })
 }
 
+/// Abandons a move even if it is confirmed. Returns whether it still existed.
+pub(super) fn take_back<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    wanted: &PrefixMove,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<bool, Error> {
+    let mut table = writer.registry.moved.table().clone();
+    if find(&mut table, wanted).is_none() {
+        return Ok(false);
+    }
+    abandon(writer, &mut table, wanted, changes)?;
+    store_table(writer, &table);
+    Ok(true)
+}
+
 /// Stores the `table` of a replayed change, and tells the lease timer which leases have left or returned.
 pub(super) fn set_table<E: Engine>(writer: &mut Writer<'_, E>, table: &PrefixMoves, changes: &mut Vec<LeaseChange>) {
     let old = Arc::clone(&writer.registry.moved);

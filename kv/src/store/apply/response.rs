@@ -49,6 +49,8 @@ pub enum Response {
         /// Number of keys of the old copy that the step deleted.
         removed_keys: i64,
     },
+    /// The revision was raised, now or by an earlier attempt. Contains the store's revision.
+    RaiseRevision(i64),
 }
 
 impl Response {

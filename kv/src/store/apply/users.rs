@@ -1,6 +1,7 @@
 //! Applies changes to users, roles and the authentication setting. The rules are in `auth::change`.
 
 use crate::{
+    auth::{Auth, Difference},
     engine::Engine,
     format::state::header,
     store::{apply::response::Response, writer::Writer},
@@ -12,7 +13,18 @@ use std::sync::Arc;
 pub(super) fn change<E: Engine>(writer: &mut Writer<'_, E>, request: &ChangeAuth) -> Result<Response, Error> {
     let change = request.change.as_ref();
     let change = change.expect("a change of users was written by a newer dipper: this build does not know its kind");
-    let (after, differences) = writer.registry.auth.changed(change)?;
+    let changed = writer.registry.auth.changed(change)?;
+    store(writer, changed);
+    Ok(Response::ChangeAuth(header(writer.revision())))
+}
+
+/// Raises the auth revision along with the store's revision.
+pub(super) fn raise<E: Engine>(writer: &mut Writer<'_, E>) {
+    let raised = writer.registry.auth.raised_to(writer.revision());
+    store(writer, raised);
+}
+
+fn store<E: Engine>(writer: &mut Writer<'_, E>, (after, differences): (Auth, Vec<Difference>)) {
     for (row, old, new) in differences {
         if let Some(old) = old {
             writer.remove_hashed(row.clone(), &old);
@@ -22,5 +34,4 @@ pub(super) fn change<E: Engine>(writer: &mut Writer<'_, E>, request: &ChangeAuth
         }
     }
     writer.registry.auth = Arc::new(after);
-    Ok(Response::ChangeAuth(header(writer.revision())))
 }

@@ -110,6 +110,9 @@ pub(crate) struct Writer<'s, E: Engine> {
     recent: Recent,
     recent_bytes: usize,
     recent_bytes_max: usize,
+    /// Whether the batch has raised the revision. The event cache then restarts, or it would report that nothing
+    /// happened in the skipped revisions.
+    is_raised: bool,
     /// The change in key count for each gap of the count index.
     counted: BTreeMap<Bytes, i64>,
 }
@@ -120,7 +123,7 @@ pub(crate) struct Written<S> {
     pub(crate) snapshot: S,
     /// Bytes written to `ev`.
     pub(crate) events_bytes: usize,
-    /// The batch's events, or `None` if they are too large for the event cache.
+    /// The batch's events, or `None` if the event cache must restart, as when they are too large for it.
     pub(crate) recent: Option<Recent>,
     pub(crate) counted: CountUpdate,
 }
@@ -182,6 +185,7 @@ impl<'s, E: Engine> Writer<'s, E> {
             recent: Recent::default(),
             recent_bytes: 0,
             recent_bytes_max: shared.options.event_cache_bytes.min(RECENT_BYTES_MAX),
+            is_raised: false,
             counted: BTreeMap::new(),
         }
     }
@@ -201,6 +205,13 @@ impl<'s, E: Engine> Writer<'s, E> {
     pub(crate) fn skip_to(&mut self, revision: i64) {
         assert!(self.sub == 0, "a request has not ended");
         self.state.revision = self.state.revision.max(revision);
+    }
+
+    /// Continues at the higher `revision`, with all history compacted. Call it between requests.
+    pub(crate) fn raise_to(&mut self, revision: i64) {
+        self.skip_to(revision);
+        self.state.compact_revision = revision;
+        self.is_raised = true;
     }
 
     /// Sets a key.
@@ -306,7 +317,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         self.engine.write(&batch);
         let snapshot = self.engine.snapshot();
         let counted = CountUpdate::new(self.shared, &snapshot, self.counted);
-        let recent = (self.recent_bytes <= self.recent_bytes_max).then_some(self.recent);
+        let recent = (self.recent_bytes <= self.recent_bytes_max && !self.is_raised).then_some(self.recent);
         Written {
             state: self.state,
             snapshot,

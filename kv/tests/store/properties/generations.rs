@@ -245,11 +245,11 @@ fn end(mut store: Store<MemoryEngine>, ending: Ending, model: &mut Model) -> Mem
     match ending {
         Ending::Restart => {}
         Ending::ForcedRecovery => {
-            model.restore_from_backup(BUMP);
+            model.raise(BUMP);
             store.keep_only(&Member::default(), 1, Some(model.revision()));
         }
         Ending::Restore => {
-            model.restore_from_backup(BUMP);
+            model.raise(BUMP);
             store.finish_restore(BUMP as i64, Place::default(), |_| membership);
         }
     }

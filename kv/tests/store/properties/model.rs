@@ -47,8 +47,8 @@ impl Model {
         }
     }
 
-    /// Simulates a restore from backup: bumps the revision by `revisions` and compacts all history.
-    pub fn restore_from_backup(&mut self, revisions: usize) {
+    /// Raises the revision by `revisions` and compacts all history, as a restore does too.
+    pub fn raise(&mut self, revisions: usize) {
         self.revisions.extend(vec![self.latest().clone(); revisions]);
         self.compact = if self.revision() > 1 { self.revision() } else { -1 };
     }

@@ -64,7 +64,7 @@ pub(super) fn decoded_bytes_within(rpc: Rpc, message: &[u8], txn_bytes_max: usiz
         Rpc::Stream => &OPERATIONS,
         Rpc::Watch => &WATCH,
         Rpc::Follow => &FOLLOW,
-        Rpc::MoveStep => &MOVE_STEP,
+        Rpc::MoveStep | Rpc::RaiseRevision => &MOVE_STEP,
         Rpc::Recover => &RECOVER,
         Rpc::Put | Rpc::Range | Rpc::RangeStream | Rpc::DeleteRange | Rpc::LeaseKeepAlive => return 0,
         _ => &STRINGS,

@@ -101,6 +101,7 @@ macro_rules! rpc_table {
                 MoveStatus unary root Data (charged moves::status);
                 MoveChanges unary root Data (charged moves::changes);
                 MoveStep unary root Always (async moves::step);
+                RaiseRevision unary root Always (async follow::raise_revision);
             }
             "dipper.history.History" {
                 RevisionAt unary user Data (charged history::revision_at);

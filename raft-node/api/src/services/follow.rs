@@ -1,9 +1,9 @@
 //! The Following service: applies changes that `dipperctl` forwards from a source cluster to this follower cluster.
 
 use proto::{
-    Error,
-    follow::{FollowRequest, FollowResponse},
-    node::{Follow, change_auth::Change, command::Op},
+    Error, RAISE_REVISION_FROM,
+    follow::{FollowRequest, FollowResponse, RaiseRevisionResponse},
+    node::{Follow, RaiseRevision, change_auth::Change, command::Op},
 };
 
 use super::kv::write;
@@ -36,5 +36,28 @@ pub async fn follow<M: Member>(member: &M, request: FollowRequest, caller: &Call
         // Only a cluster created as a follower has the cluster version that this command requires.
         Err(Error::NotCapable) => Err(::kv::NOT_FOLLOWING),
         Err(error) => Err(error),
+    }
+}
+
+pub async fn raise_revision<M: Member>(
+    member: &M,
+    request: RaiseRevision,
+    caller: &Caller,
+) -> Result<RaiseRevisionResponse, Error> {
+    // Without a cause, the command is neither idempotent nor authorized when it is applied.
+    if request.cause.is_none() {
+        return Err(Error::InvalidArgument(
+            "dipper: the request names no cause for raising the revision",
+        ));
+    }
+    // A leader of an earlier release cannot even decode the command.
+    if member.view().membership().version < RAISE_REVISION_FROM {
+        return Err(Error::NotCapable);
+    }
+    match write(member, Op::RaiseRevision(request), caller).await? {
+        ::kv::Response::RaiseRevision(revision) => Ok(RaiseRevisionResponse {
+            header: Some(header(member, revision)),
+        }),
+        other => panic!("a RaiseRevision command was applied as {other:?}"),
     }
 }

@@ -136,7 +136,9 @@ fn matrix_row(rpc: Rpc) -> (Allowed, Vec<u8>) {
             };
             (Allowed::App, history.encode_to_vec())
         }
-        Rpc::Follow | Rpc::MoveStatus | Rpc::MoveChanges | Rpc::MoveStep => (Allowed::Root, none()),
+        Rpc::Follow | Rpc::MoveStatus | Rpc::MoveChanges | Rpc::MoveStep | Rpc::RaiseRevision => {
+            (Allowed::Root, none())
+        }
         // This lease already has a key in the queue, so the call does not wait.
         Rpc::Lock => {
             let (name, lease) = ("queue".into(), LEASE);

@@ -51,10 +51,10 @@ fn batch(commands: Vec<Command>, time_ms: u64) -> CommandBatch {
 }
 
 /// Returns the payload of the first entry of a term whose random ID is `term_id`.
-pub(super) fn first_of_term(term_id: u64) -> Bytes {
+pub(super) fn first_of_term(term_id: u64, command: Option<Command>) -> Bytes {
     let batch = CommandBatch {
         term_id,
-        ..CommandBatch::default()
+        ..command.map(|command| batch(vec![command], 0)).unwrap_or_default()
     };
     batch.encode_to_vec().into()
 }

@@ -115,7 +115,7 @@ impl Raft {
         let unstable = &mut raft.raft_log.unstable;
         let entry = &mut unstable.entries[position];
         unstable.entries_size -= entry_approximate_size(entry);
-        entry.data = first_of_term(mix(self.seed ^ mix(term)) | 1);
+        entry.data = first_of_term(mix(self.seed ^ mix(term)) | 1, self.first_command.take());
         unstable.entries_size += entry_approximate_size(entry);
         let entry = entry.clone();
         raft.maybe_increase_uncommitted_size(std::slice::from_ref(&entry));

@@ -29,6 +29,8 @@ pub struct Raft {
     pub(super) terms: Arc<Lineage>,
     /// The source of the IDs of the terms that this member leads.
     pub(super) seed: u64,
+    /// The command for the first entry of the term that this member is about to win.
+    pub(super) first_command: Option<Command>,
 }
 
 impl Raft {
@@ -57,6 +59,7 @@ impl Raft {
             wall_clock_ms: 0,
             terms: Arc::new(terms),
             seed: config.seed ^ config.id.0.rotate_left(32),
+            first_command: None,
         }
     }
 
@@ -65,6 +68,22 @@ impl Raft {
         // An error only means that raft-rs ignored the message (unknown sender, dropped proposal).
         drop(self.raw.step(message));
         self.track_terms();
+    }
+
+    /// Counts the votes of all voters in this member's campaign. The first entry of its term then holds `command`.
+    pub fn win_with(&mut self, command: Option<Command>) {
+        let (own, term) = (self.id(), self.term());
+        self.first_command = command;
+        for voter in self.voters().into_iter().filter(|voter| *voter != own) {
+            self.step(Message {
+                msg_type: MessageType::MsgRequestVoteResponse,
+                from: voter.0,
+                to: own.0,
+                term,
+                ..Message::default()
+            });
+        }
+        self.first_command = None;
     }
 
     #[cfg(test)]

@@ -3,7 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use proto::node::{Lane, PeerFrame, Watermark, peer_frame::Body};
+use kv::backup::Import;
+use proto::{
+    RAISE_REVISION_FROM,
+    node::{Lane, PeerFrame, RaiseRevision, Watermark, command::Op, peer_frame::Body},
+};
 use raft::eraftpb::{Message, MessageType};
 
 use super::state::Replica;
@@ -100,16 +104,14 @@ impl<W> Replica<W> {
         let Some(nonces) = self.unanimous.count(voter, nonce, &self.raft) else {
             return;
         };
-        let own = self.raft.id();
-        for voter in self.raft.voters().into_iter().filter(|voter| *voter != own) {
-            self.raft.step(Message {
-                msg_type: MessageType::MsgRequestVoteResponse,
-                from: voter.0,
-                to: own.0,
-                term,
-                ..Message::default()
-            });
-        }
+        // The rolled-back voters may have acknowledged writes that no copy holds. The first entry lifts their fences, so
+        // no member serves a client without the raise.
+        let raise = Op::RaiseRevision(RaiseRevision {
+            amount: Import::STEP,
+            cause: None,
+        });
+        let is_supported = self.members.table().version >= RAISE_REVISION_FROM;
+        self.raft.win_with(is_supported.then(|| raise.into()));
         if self.raft.leads() {
             self.rollback.won_unanimously(&nonces, &self.raft, &mut self.outbox);
         }

@@ -258,7 +258,7 @@ impl UnappliedLeases {
                 Op::LeaseGrant(grant) => self.last_entry.extend([(grant.id, index)]),
                 Op::LeaseRevoke(revoke) => self.last_entry.extend([(revoke.id, index)]),
                 Op::LeaseExpire(expire) => self.last_entry.extend(expire.ids.iter().map(|id| (*id, index))),
-                Op::Follow(_) | Op::MoveStep(_) => self.last_entry_for_all = index,
+                Op::Follow(_) | Op::MoveStep(_) | Op::RaiseRevision(_) => self.last_entry_for_all = index,
                 _ => {}
             }
         }

@@ -1,7 +1,8 @@
 //! A start in which one member continues alone with its data, for `--force-new-cluster` or `dipperctl recover`.
 //!
 //! The surviving member's whole log is treated as committed, because any entry may have been acknowledged to a client.
-//! An unknown number of acknowledged writes after its last entry are lost. The other members are marked as removed.
+//! An unknown number of acknowledged writes after its last entry are lost, so the revision is raised. The other
+//! members are marked as removed.
 //!
 //! Each instruction is used once. The FORCED file spends the flag, and an [`Order`] is never on disk.
 
@@ -125,7 +126,9 @@ impl Force {
             .collect();
         let (applied, revision) = (store.applied(), store.view().revision());
         let (cause, raised) = match self {
-            Self::Flag => ("--force-new-cluster", None),
+            // Only another voter can have acknowledged a write that this member lacks.
+            Self::Flag if known.voters().all(|voter| voter.id == data_dir.member.0) => ("--force-new-cluster", None),
+            Self::Flag => ("--force-new-cluster", raised_revision(revision, known.follows)),
             Self::Recovery(order) => {
                 let highest = revision.max(order.highest_revision);
                 ("dipperctl recover", raised_revision(highest, known.follows))

@@ -22,6 +22,7 @@ mod leases;
 mod link;
 mod prefix;
 mod progress;
+mod raise;
 mod recovery;
 mod refusal;
 mod request_size;
@@ -34,9 +35,12 @@ mod users;
 use std::time::Duration;
 
 use clap::Args;
-use dipper_client::{Client, follow::FollowRequest};
+use dipper_client::{
+    Client,
+    follow::{FollowRequest, RaiseCause},
+};
 
-use self::{link::Link, prefix::PrefixSwitch, progress::Progress};
+use self::{link::Link, prefix::PrefixSwitch, progress::Progress, raise::Bump};
 use crate::{
     args::{
         global::{Destination, Global},
@@ -49,12 +53,15 @@ use crate::{
 };
 
 #[derive(Debug, Args)]
+#[command(mut_arg("bump_revision", |flag| flag.requires("end")))]
 pub struct Follow {
     #[command(flatten)]
     archive: Location,
     /// Stop following and enable writes on the destination in its current state; use this when the source is lost
     #[arg(long, conflicts_with_all = ["from", "prefix"])]
     end: bool,
+    #[command(flatten)]
+    bump: Bump,
     #[command(flatten)]
     keys: PrefixArgs,
     #[command(flatten)]
@@ -63,6 +70,7 @@ pub struct Follow {
 
 #[derive(Debug, Args)]
 #[allow(clippy::struct_excessive_bools)] // These are flags.
+#[command(mut_arg("bump_revision", |flag| flag.requires("abandon")))]
 pub struct Move {
     /// Maximum write pause; if the switchover takes longer, abort it and re-enable writes on the source
     #[arg(long, default_value = "4s", value_parser = duration)]
@@ -81,6 +89,8 @@ pub struct Move {
     /// With --abandon: the destination is lost for good, together with any write that it accepted
     #[arg(long, requires = "abandon")]
     force: bool,
+    #[command(flatten)]
+    bump: Bump,
     /// With --prefix: delete the source's old copy of keys that have moved
     #[arg(long, requires = "prefix", conflicts_with_all = ["max_pause", "resume", "abandon"])]
     remove_copy: bool,
@@ -111,11 +121,15 @@ impl Follow {
             // Check that the destination is following before changing its alarms.
             destination.follow(&FollowRequest::default()).await?;
             alarms::clear_inherited(&destination).await?;
-            let end = FollowRequest {
-                entries: Vec::new(),
-                ends: true,
+            let revision = if self.bump.keeps_revision() {
+                let end = FollowRequest {
+                    entries: Vec::new(),
+                    ends: true,
+                };
+                destination.follow(&end).await?.header.unwrap_or_default().revision
+            } else {
+                self.bump.raise(&destination, RaiseCause::EndsFollowing(true)).await?
             };
-            let revision = destination.follow(&end).await?.header.unwrap_or_default().revision;
             return print_line(&format!("the destination now accepts writes after revision {revision}"));
         }
         let (mut progress, prefixes) = (Progress::new(), self.keys.prefixes());
@@ -152,7 +166,7 @@ impl Move {
             return if self.resume {
                 Box::pin(switch.resume()).await
             } else if self.abandon {
-                Box::pin(switch.abandon(self.force)).await
+                Box::pin(switch.abandon(self.force, self.bump)).await
             } else if self.remove_copy {
                 Box::pin(switch.remove_copy()).await
             } else {

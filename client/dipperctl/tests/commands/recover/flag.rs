@@ -26,13 +26,13 @@ fn assert_flag_is_ignored(site: &mut Site) {
 fn leftover_flag_stays_spent_after_the_member_is_rebuilt() {
     let mut site = Site::new(3, &[]).automatic().start();
     site.fill(0, "before");
-    let state = site.state(0);
+    let (revision, state) = site.state(0);
     site.lose(&[0], &[]);
     (1..3).for_each(|i| site.wipe(i));
     site.add_flag(0, FLAG);
     (0..3).for_each(|i| site.cluster.restart(i));
     site.await_whole();
-    assert_eq!(site.state(2), state, "the flag raises no revision");
+    site.assert_raised(2, revision, &state);
 
     // The member's data is set aside after its removal, and later its disk is lost.
     let id = site.report(0).id;
@@ -68,7 +68,7 @@ fn leftover_flag_is_not_armed_by_an_automatic_restore() {
 fn flag_revives_a_removed_member_but_not_while_its_cluster_has_a_leader() {
     let mut site = Site::new(2, &[]).automatic().start();
     site.fill(0, "before");
-    let state = site.state(0);
+    let (revision, state) = site.state(0);
     // The other member no longer declares this one, so it is removed and keeps its data in place.
     let own = format!("--initial-cluster=m1={}", site.cluster.member(1).peer_url);
     for i in 0..2 {
@@ -86,12 +86,23 @@ fn flag_revives_a_removed_member_but_not_while_its_cluster_has_a_leader() {
     site.await_log(0, "a quorum is still reachable");
     site.cluster.kill(1);
     site.cluster.restart_ready(0);
-    assert_eq!(site.state(0), state);
+    site.assert_raised(0, revision, &state);
     site.fill(0, "after");
 
     // The flag is spent.
     let state = site.state(0);
     site.cluster.stop(0, WITHIN);
+    site.cluster.restart_ready(0);
+    assert_eq!((site.state(0), site.times_forced(0)), (state, 1));
+}
+
+#[test]
+fn flag_keeps_the_revision_of_a_sole_voter() {
+    let mut site = Site::new(1, &[]).start();
+    site.fill(0, "before");
+    let state = site.state(0);
+    site.cluster.kill(0);
+    site.add_flag(0, FLAG);
     site.cluster.restart_ready(0);
     assert_eq!((site.state(0), site.times_forced(0)), (state, 1));
 }

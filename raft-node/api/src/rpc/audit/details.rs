@@ -11,7 +11,7 @@ use proto::{
     etcdserverpb::{self as etcd, alarm_request::AlarmAction, request_op},
     follow::{MoveChangesRequest, MoveStatusRequest},
     history::{KeyHistoryRequest, RangeHistoryRequest},
-    node::{MoveStep, move_step},
+    node::{MoveStep, RaiseRevision, move_step, raise_revision::Cause},
     operations::operation,
     recovery::{RecoverRequest, recover_request::Step},
     v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
@@ -90,6 +90,7 @@ fn describe(rpc: Rpc, message: Bytes, has_succeeded: bool) -> Result<Fields, Dec
         MoveStatus (r: MoveStatusRequest) => prefixes(&r.prefixes);
         MoveChanges (r: MoveChangesRequest) => prefixes(&r.prefixes).raw("at_revision", r.from_revision);
         MoveStep (r: MoveStep) => move_step(&r);
+        RaiseRevision (r: RaiseRevision) => raise_revision(&r);
         Recover (r: RecoverRequest) => recover(&r);
         UserAdd (r: etcd::AuthUserAddRequest) => user(&r.name);
         UserGet (r: etcd::AuthUserGetRequest) => user(&r.name);
@@ -234,6 +235,13 @@ fn move_step(request: &MoveStep) -> Fields {
     };
     let fields = prefixes(&moved.prefixes).text("step", step);
     fields.text("destination", &moved.destination)
+}
+
+fn raise_revision(request: &RaiseRevision) -> Fields {
+    match &request.cause {
+        Some(Cause::Abandons(moved)) => prefixes(&moved.prefixes).text("destination", &moved.destination),
+        cause => Fields::default().raw("ends", cause.is_some()),
+    }
 }
 
 fn recover(request: &RecoverRequest) -> Fields {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use dipper_client::{
     Client, Error,
-    follow::{PrefixMove, Step},
+    follow::{PrefixMove, RaiseCause, Step},
 };
 use doctor::prefix_flags;
 use proto::Prefixes;
@@ -30,6 +30,7 @@ use super::{
         compare::check_distinct,
         link::Link,
         progress::Progress,
+        raise::Bump,
         recovery::{self, interrupted, no_response, until},
         revision::linearizable_header,
         switchover::{self, OPEN_TIMEOUT, REOPEN_TIMEOUT, check_reached, copy_rest, too_long},
@@ -156,7 +157,7 @@ impl PrefixSwitch {
     }
 
     /// Runs `move --prefix --abandon`. With `is_lost`, the operator vouches that the destination never returns.
-    pub async fn abandon(&self, is_lost: bool) -> Result<(), Failure> {
+    pub async fn abandon(&self, is_lost: bool, bump: Bump) -> Result<(), Failure> {
         let Some(moved) = self.find().await?.1 else {
             return print_line("the source serves these keys; there is no move to abandon");
         };
@@ -190,7 +191,18 @@ impl PrefixSwitch {
                 self.command("--abandon --force")
             )));
         }
-        let step = if is_lost { Step::ForceAbandon } else { Step::Abandon };
+        if moved.is_confirmed && !bump.keeps_revision() {
+            let revision = bump.raise(&self.source, RaiseCause::Abandons(moved)).await?;
+            return print_line(&format!(
+                "the move was abandoned; the source serves the keys again, after revision {revision}"
+            ));
+        }
+        // If another command confirms the move meanwhile, the destination may accept writes, and this step must fail.
+        let step = if moved.is_confirmed {
+            Step::ForceAbandon
+        } else {
+            Step::Abandon
+        };
         take_step(&self.source, step(moved)).await?;
         print_line("the move was abandoned; the source serves the keys again")
     }

@@ -1,0 +1,122 @@
+//! Raises of the revision in a running cluster: a standby that opens without its source, and restored volumes.
+
+use std::fs;
+
+use dipper_client::Error;
+use testkit::{files, programs, rpc::block_on, text::assert_contains};
+
+use super::{
+    await_archived,
+    harness::{PASSWORD, STEP, Site, WITHIN},
+};
+use crate::members::{DIPPERCTL, wait_for};
+
+/// Returns a source with authentication and some keys, and a stopped standby of `size` members.
+fn source_and_standby(size: usize) -> (Site, Site) {
+    let source = Site::new(1, &["--bcrypt-cost=4"]).with_auth().start();
+    source.fill(0, "before");
+    let snapshot = source.path("backup.db");
+    source.run(0, &format!("snapshot save {snapshot}"));
+    let standby = Site::new(size, &["--bcrypt-cost=4"]);
+    let restore = ["snapshot", "restore", &snapshot, "--follow"];
+    standby.cluster.restore_all(DIPPERCTL.as_ref(), &restore);
+    (source, standby)
+}
+
+fn end_following(standby: &Site) -> String {
+    format!(
+        "follow --end --dest-user=root:{PASSWORD} {}",
+        standby.cluster.client_url(0)
+    )
+}
+
+#[test]
+fn standby_that_opens_without_its_source_skips_the_revisions_that_it_lacks() {
+    let (source, mut standby) = source_and_standby(2);
+    let (revision, state) = source.state(0);
+    source.fill(0, "lost");
+    let archive = standby.path("archive");
+    standby.add_to_all(&format!("--backup-to={archive}"));
+    let mut standby = standby.start();
+    // This client comes from the source, so it waits for a revision that the standby has yet to reach.
+    let (client, seen) = (standby.client(1), source.state(0).0);
+    let mut watcher = block_on(client.watch("key/1").start_revision(seen + 1).into_future()).unwrap();
+
+    let raised = revision + STEP;
+    assert_contains(
+        &source.run(0, &end_following(&standby)),
+        &format!("after revision {raised}"),
+    );
+    let ended = block_on(watcher.next()).unwrap();
+    assert!(
+        matches!(ended, Err(Error::Compacted { compact_revision }) if compact_revision == raised),
+        "{ended:?}"
+    );
+    source.assert_fails(0, &end_following(&standby), "does not follow");
+    (0..2).for_each(|i| standby.cluster.kill(i));
+    standby = standby.start();
+    (0..2).for_each(|i| standby.assert_raised(i, revision, &state));
+    await_archived(&archive, raised);
+}
+
+#[test]
+fn standby_with_a_member_that_never_started_opens_only_with_consent() {
+    let (source, mut standby) = source_and_standby(3);
+    (0..2).for_each(|i| standby.cluster.restart(i));
+    assert_opens_only_with_consent(&source, &standby);
+}
+
+#[test]
+#[ignore = "make test-compat: needs the last release"]
+fn standby_with_a_member_of_the_last_release_opens_only_with_consent() {
+    for old in 0..2 {
+        let (source, mut standby) = source_and_standby(2);
+        standby.cluster.member_mut(old).binary = programs::last_release();
+        assert_opens_only_with_consent(&source, &standby.start());
+    }
+}
+
+fn assert_opens_only_with_consent(source: &Site, standby: &Site) {
+    standby.await_ready(0);
+    source.assert_fails(0, &end_following(standby), "cannot raise its revision yet");
+    block_on(standby.client(0).put("refused", "v").into_future()).unwrap_err();
+    source.run(0, &format!("{} --bump-revision=0", end_following(standby)));
+    assert_eq!(standby.state(0), source.state(0));
+    standby.fill(0, "after");
+}
+
+#[test]
+fn restored_volumes_of_different_ages_continue_above_the_lost_revisions() {
+    let mut site = Site::new(2, &[]);
+    let archive = site.path("archive");
+    site.add_to_all(&format!("--backup-to={archive}"));
+    let mut site = site.start();
+    site.cluster.await_version();
+    let older_id = site.report(0).id;
+    let copy_of = |site: &Site, i: usize| site.cluster.directory().join(format!("copy-{i}"));
+    let take_copy = |site: &mut Site, i: usize| {
+        site.cluster.stop(i, WITHIN);
+        files::copy_tree(&site.cluster.member(i).data_dir, &copy_of(site, i));
+        site.cluster.restart_ready(i);
+    };
+    take_copy(&mut site, 0);
+    site.fill(0, "kept");
+    let (revision, state) = site.state(1);
+    let index = site.cluster.rpc(0).status().unwrap().raft_applied_index;
+    wait_for("the watermark that shows the older copy", || {
+        let text = fs::read_to_string(site.cluster.member(1).data_dir.join("WATERMARKS")).unwrap_or_default();
+        let line = text.lines().find(|line| line.starts_with(&format!("{older_id:x}: ")));
+        line.and_then(|line| line.rsplit(' ').next()?.parse().ok()) >= Some(index)
+    });
+    take_copy(&mut site, 1);
+    assert_eq!(site.state(1).0, revision, "a restart raises nothing");
+    site.fill(0, "lost");
+
+    (0..2).for_each(|i| site.cluster.kill(i));
+    (0..2).for_each(|i| files::replace_tree(&copy_of(&site, i), &site.cluster.member(i).data_dir));
+    site = site.start();
+    (0..2).for_each(|i| site.assert_raised(i, revision, &state));
+    await_archived(&archive, revision + STEP);
+    site.fill(1, "after");
+    await_archived(&archive, site.state(0).0);
+}
