@@ -226,6 +226,33 @@ async fn moved_lease_expires_only_on_the_destination_unless_the_move_is_abandone
 }
 
 #[tokio::test]
+async fn old_copy_is_removed_only_if_the_destination_holds_the_move() {
+    let source = source_with(&[]).await;
+    let (destination, stale) = (pods_of(&source), copy_of(&source.url, &[]));
+    move_pods(&source, &destination);
+    let unrelated = Single::start(Kind::Dipper);
+    for _ in 0..5 {
+        unrelated.client.put("events/a", "1").await.unwrap();
+    }
+    let restored = copy_of(&destination.url, &[]);
+    for (option, wrong, reason) in [
+        ("--remove-copy", &unrelated, "has no key with the prefix \"pods/\""),
+        (
+            "--remove-copy --force",
+            &unrelated,
+            "has no key with the prefix \"pods/\"",
+        ),
+        ("--remove-copy --allow-empty", &unrelated, "another cluster"),
+        ("--remove-copy", &stale, "another cluster"),
+        ("--remove-copy", &restored, "--remove-copy --force"),
+    ] {
+        assert_contains(&refusal(&arguments(&source, option, &wrong.url)), reason);
+    }
+    let removal = arguments(&source, "--remove-copy --force", &restored.url);
+    assert_contains(&dipperctl(&removal), "removed 2 keys");
+}
+
+#[tokio::test]
 async fn archive_restores_both_sides_of_a_move_that_was_taken_back() {
     let directory = tempfile::tempdir().unwrap();
     let archive = directory.path().display().to_string();

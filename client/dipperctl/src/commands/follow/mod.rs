@@ -80,19 +80,20 @@ pub struct Move {
     resume: bool,
     #[command(flatten)]
     keys: PrefixArgs,
-    /// With --prefix: move a prefix even if it has no key
+    /// With --prefix: move a prefix, or remove its old copy, even if it has no key
     #[arg(long, requires = "prefix")]
     allow_empty: bool,
     /// With --prefix: give up an interrupted move, and let the source serve the keys again
-    #[arg(long, requires = "prefix", conflicts_with_all = ["max_pause", "resume"])]
+    #[arg(long, group = "forceable", requires = "prefix", conflicts_with_all = ["max_pause", "resume"])]
     abandon: bool,
-    /// With --abandon: the destination is lost for good, together with any write that it accepted
-    #[arg(long, requires = "abandon")]
+    /// With --abandon: the destination is lost for good, together with any write that it accepted. With --remove-copy:
+    /// the destination was restored from a backup that was taken after the move
+    #[arg(long, requires = "forceable")]
     force: bool,
     #[command(flatten)]
     bump: Bump,
     /// With --prefix: delete the source's old copy of keys that have moved
-    #[arg(long, requires = "prefix", conflicts_with_all = ["max_pause", "resume", "abandon"])]
+    #[arg(long, group = "forceable", requires = "prefix", conflicts_with_all = ["max_pause", "resume", "abandon"])]
     remove_copy: bool,
     #[command(flatten)]
     to: DestinationArgs,
@@ -168,7 +169,7 @@ impl Move {
             } else if self.abandon {
                 Box::pin(switch.abandon(self.force, self.bump)).await
             } else if self.remove_copy {
-                Box::pin(switch.remove_copy()).await
+                Box::pin(switch.remove_copy(self.force, self.allow_empty)).await
             } else {
                 Box::pin(switch.run(self.max_pause, self.allow_empty)).await
             };

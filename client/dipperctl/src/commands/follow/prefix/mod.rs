@@ -8,6 +8,7 @@
 mod history;
 mod switch;
 
+use bytes::Bytes;
 use dipper_client::{
     Client, Code, Error,
     follow::{MoveStatusRequest, MoveStatusResponse, MoveStep, MoveStepResponse, Step},
@@ -61,13 +62,19 @@ pub async fn check_source(source: &Client, prefixes: &Prefixes) -> Result<(), Fa
 
 /// Describes the first prefix that has no key on the source. It is probably misspelled.
 pub async fn find_empty(source: &Client, prefixes: &Prefixes) -> Result<Option<String>, Error> {
+    let describe = |prefix: &Bytes| {
+        let prefix = prefix.escape_ascii();
+        format!("the source has no key with the prefix \"{prefix}\". Check its spelling")
+    };
+    Ok(empty_prefix(source, prefixes).await?.map(describe))
+}
+
+/// Returns the first prefix that has no key in a cluster.
+async fn empty_prefix<'a>(cluster: &Client, prefixes: &'a Prefixes) -> Result<Option<&'a Bytes>, Error> {
     for prefix in prefixes.as_slice() {
         let first = async |client: &Client| client.get(prefix.clone()).prefix().keys_only().limit(1).await;
-        if retry(source, first).await?.kvs.is_empty() {
-            let prefix = prefix.escape_ascii();
-            return Ok(Some(format!(
-                "the source has no key with the prefix \"{prefix}\". Check its spelling"
-            )));
+        if retry(cluster, first).await?.kvs.is_empty() {
+            return Ok(Some(prefix));
         }
     }
     Ok(None)

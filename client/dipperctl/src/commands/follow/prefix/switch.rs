@@ -37,7 +37,7 @@ use super::{
         target::Mode,
         users,
     },
-    find_empty, source_status, take_step,
+    empty_prefix, find_empty, source_status, take_step,
 };
 use crate::{
     failure::{Exit, Failure},
@@ -207,8 +207,9 @@ impl PrefixSwitch {
         print_line("the move was abandoned; the source serves the keys again")
     }
 
-    /// Runs `move --prefix --remove-copy`.
-    pub async fn remove_copy(&self) -> Result<(), Failure> {
+    /// Runs `move --prefix --remove-copy`. With `is_restored`, the operator vouches that a destination with another ID
+    /// holds the move. Unless `allows_empty`, such a destination must have a key with every prefix.
+    pub async fn remove_copy(&self, is_restored: bool, allows_empty: bool) -> Result<(), Failure> {
         let moved = self.existing("remove a copy of").await?;
         let is_open = matches!(self.mode(INSPECT_TIMEOUT).await, Some(Mode::Open));
         if !moved.is_confirmed || !is_open {
@@ -217,9 +218,12 @@ impl PrefixSwitch {
                 self.advice_to_reach_destination()
             )));
         }
-        // The destination may have been restored since, so its ID proves nothing.
         check_distinct(&self.source, &self.destination).await?;
-        let reached = retry(&self.destination, linearizable_header).await?.revision;
+        let header = retry(&self.destination, linearizable_header).await?;
+        if header.cluster_id != moved.destination_id {
+            self.check_restored(&moved, is_restored, allows_empty).await?;
+        }
+        let reached = header.revision;
         if reached < moved.revision {
             return Err(refusal(format!(
                 "the keys moved to {} at revision {}, but this destination is at revision {reached}. Check the endpoints",
@@ -239,6 +243,30 @@ impl PrefixSwitch {
             }
             progress.report(format!("{keys} keys removed"));
         }
+    }
+
+    /// Checks a destination that has another ID than the cluster to which the keys moved. A restore changes the ID, but
+    /// neither keys nor revisions tell it from an unrelated cluster, or from a backup that is older than the move.
+    async fn check_restored(&self, moved: &PrefixMove, is_restored: bool, allows_empty: bool) -> Result<(), Failure> {
+        let other = format!(
+            "the keys moved to cluster {:x} at {}, but this destination is another cluster",
+            moved.destination_id, moved.destination
+        );
+        if !allows_empty && let Some(prefix) = empty_prefix(&self.destination, &self.prefixes).await? {
+            return Err(refusal(format!(
+                "{other}, and has no key with the prefix \"{}\". Check the endpoints. If those keys were all deleted on \
+                 purpose, add --allow-empty",
+                prefix.escape_ascii()
+            )));
+        }
+        if !is_restored {
+            return Err(refusal(format!(
+                "{other}. Check the endpoints. If it was restored from a backup that the destination wrote after the \
+                 move, run {}",
+                self.command("--remove-copy --force")
+            )));
+        }
+        Ok(())
     }
 
     /// Returns the ID for a new move, or fails with the next step if an earlier one has closed the prefixes.
