@@ -78,8 +78,24 @@ fn member_that_is_restored_late_gets_the_revision_of_the_others() {
     (0..2).for_each(|i| site.assert_raised(i, seen, &state));
 
     let latest = fill_archived(&site, &archive, "after");
+    let names = [
+        "--name=",
+        "--initial-advertise-peer-urls=",
+        "--initial-cluster=",
+        "--initial-cluster-token=",
+    ];
+    let is_identity = |flag: &&String| names.iter().any(|name| flag.starts_with(name));
+    let identity: Vec<_> = site
+        .cluster
+        .member(1)
+        .arguments
+        .iter()
+        .filter(is_identity)
+        .cloned()
+        .collect();
     let late = format!(
-        "snapshot restore {flags} {TWO_MEMBERS} --data-dir={}",
+        "snapshot restore {flags} {} --data-dir={}",
+        identity.join(" "),
         site.path("late")
     );
     let text = site.run(0, &late);
