@@ -11,7 +11,7 @@ use std::{
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use dipper_client::Client;
+use dipper_client::{Client, Code, Error};
 use futures_util::future::{join_all, select_ok};
 use host::{
     backup::{NewFile, Status},
@@ -55,7 +55,7 @@ pub enum Snapshot {
 
 #[derive(Debug, Args)]
 pub struct Save {
-    /// The file to write
+    /// The file to write. Without a quorum, the command writes FILE.stale instead, and fails
     args: Vec<PathBuf>,
     /// Read the data directory of a stopped member instead of contacting the cluster
     #[arg(long)]
@@ -125,10 +125,10 @@ impl Save {
     }
 }
 
-/// Returns the server's version.
+/// Returns the server's version. Without a quorum, it keeps the snapshot beside `path` and fails.
 async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
     let failed = |error: io::Error| Failure::new(Exit::Io, format!("{}: {error}", path.display()));
-    let interrupted = |error: dipper_client::Error| Failure::new(Exit::Interrupted, Failure::from(error).message);
+    let interrupted = |error: Error| Failure::new(Exit::Interrupted, Failure::from(error).message);
     let mut file = NewFile::create(path).map_err(failed)?;
     let (began, limit) = (Instant::now(), global.command_timeout.unwrap_or(Duration::MAX));
     let time_left = || limit.saturating_sub(began.elapsed());
@@ -162,17 +162,22 @@ async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
         let text = "the snapshot was corrupted in transit (checksum mismatch). Save it again";
         return Err(Failure::new(Exit::Interrupted, text));
     }
-    file.keep().map_err(failed)?;
-    if let Some(why) = no_quorum {
-        print_note(&format!(
-            "Warning: no endpoint could confirm a quorum ({why}), so this snapshot may lack acknowledged writes.\n\
-             If the quorum can be restored, save the snapshot again afterwards. Otherwise stop each member that\n\
-             still has its files, run `dipperctl snapshot save --data-dir DIR FILE` on its host, which includes its\n\
-             whole Raft log, and restore the snapshot with the highest log term and index.\n\
-             Do not stop a member that has lost its files before you have restored a snapshot of it."
-        ));
-    }
-    Ok(snapshot.version().to_owned())
+    let Some(why) = no_quorum else {
+        file.keep().map_err(failed)?;
+        return Ok(snapshot.version().to_owned());
+    };
+    // A backup script sees only the exit code, and `path` may hold its last good backup.
+    let stale = path.with_added_extension("stale");
+    file.keep_as(&stale).map_err(failed)?;
+    let text = format!(
+        "no endpoint could confirm a quorum ({why}), so the snapshot may lack acknowledged writes. It was saved as {}.\n\
+         If the quorum can be restored, save the snapshot again afterwards. Otherwise stop each member that\n\
+         still has its files, run `dipperctl snapshot save --data-dir DIR FILE` on its host, which includes its\n\
+         whole Raft log, and restore the snapshot with the highest log term and index.\n\
+         Do not stop a member that has lost its files before you have restored a snapshot of it.",
+        stale.display()
+    );
+    Err(Failure::new(Exit::Error, text))
 }
 
 /// Returns a client of the first endpoint that completes a linearizable read, which proves that it has applied every
@@ -188,8 +193,8 @@ async fn choose_member(global: &Global) -> Result<(Client, Option<String>), Fail
     for endpoint in &global.endpoints {
         let client = global.client_of(&[endpoint])?;
         reads.push(Box::pin(async move {
-            let read = client.with_deadline(limit).get("health").count_only().send().await;
-            read.map(|_| client)
+            let read = confirm_quorum(&client.with_deadline(limit)).await;
+            read.map(|()| client)
                 .map_err(|error| format!("{endpoint}: {}", cause(error)))
         }));
     }
@@ -200,6 +205,17 @@ async fn choose_member(global: &Global) -> Result<(Client, Option<String>), Fail
             Some(why),
         ),
     })
+}
+
+/// Makes a linearizable read. A cluster that a move has closed, or that has moved the key, still lists its alarms.
+async fn confirm_quorum(client: &Client) -> Result<(), Error> {
+    match client.get("health").count_only().send().await {
+        Err(Error::Server {
+            code: Code::DataLoss | Code::FailedPrecondition,
+            ..
+        }) => client.alarms().await.map(drop),
+        read => read.map(drop),
+    }
 }
 
 /// Returns a client of the endpoint that has applied the most, or of all endpoints if none says so within `limit`.

@@ -201,24 +201,46 @@ async fn offline_snapshot_can_be_saved_from_every_released_data_directory_format
 }
 
 #[test]
-fn snapshot_save_warns_when_member_has_no_quorum() {
+fn snapshot_without_a_quorum_fails_and_is_kept_beside_the_last_good_one() {
     let mut members = Members::start();
     let directory = tempfile::tempdir().unwrap();
     let (file, endpoints) = (directory.path().join("saved.db"), members.endpoints());
-    let save = || {
-        let arguments = ["--endpoints", &endpoints, "snapshot", "save", file.to_str().unwrap()];
-        let saved = run(Path::new(DIPPERCTL), &arguments);
-        assert!(saved.status.success(), "{saved:?}");
-        assert!(saved.stdout.starts_with(b"Snapshot saved at"), "{saved:?}");
-        String::from_utf8(saved.stderr).unwrap()
+    let save = |program: &Path| {
+        run(
+            program,
+            &["--endpoints", &endpoints, "snapshot", "save", file.to_str().unwrap()],
+        )
     };
-    assert_eq!(save(), "");
+    let saved = save(Path::new(DIPPERCTL));
+    assert!(saved.status.success() && saved.stderr.is_empty(), "{saved:?}");
+    let good = fs::read(&file).unwrap();
+    dipperctl(&["--endpoints", &endpoints, "put", "later", "v"]);
+    dipperctl(&["--endpoints", &members.urls[2], "get", "later"]);
     members.kill(0);
     members.kill(1);
-    let warning = save();
-    for words in ["may lack acknowledged writes", "snapshot save --data-dir"] {
-        assert!(warning.contains(words), "{warning}");
+
+    let etcdctl = directory.path().join("etcdctl");
+    std::os::unix::fs::symlink(DIPPERCTL, &etcdctl).unwrap();
+    let stale = format!("{}.stale", file.display());
+    for program in [Path::new(DIPPERCTL), &etcdctl] {
+        let saved = save(program);
+        assert!(saved.status.code() == Some(1) && saved.stdout.is_empty(), "{saved:?}");
+        let error = String::from_utf8(saved.stderr).unwrap();
+        for words in ["may lack acknowledged writes", &stale, "snapshot save --data-dir"] {
+            assert!(error.contains(words), "{error}");
+        }
+        assert!(fs::read(&file).unwrap() == good, "the good snapshot was replaced");
+        assert!(dipperctl(&["snapshot", "status", &stale, "-w", "json"]).contains(r#""totalKey":1,"#));
+        fs::remove_file(&stale).unwrap();
     }
+}
+
+#[tokio::test]
+async fn snapshot_of_a_cluster_that_a_move_has_closed_is_not_stale() {
+    let source = super::move_limits::Single::start(Kind::Dipper);
+    source.raise(dipper_client::etcdserverpb::AlarmType::Corrupt, 0).await;
+    let file = source.cluster.directory().join("saved.db");
+    dipperctl(&["--endpoints", &source.url, "snapshot", "save", file.to_str().unwrap()]);
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn lost_files(member: &Member) -> Finding {
             "Otherwise save its data:",
             "dipperctl --endpoints ITS_CLIENT_URL snapshot save rescued.db",
         )
-        .step("Then restore the cluster from that snapshot. See docs/operate/backup.md.")
+        .step("Then restore the cluster from that snapshot, which is rescued.db.stale without a quorum. See docs/operate/backup.md.")
 }
 
 fn rollback(cluster: &Cluster, member: &Member, report: &MemberReport) -> Option<Finding> {

@@ -62,6 +62,12 @@ impl NewFile {
         Ok(())
     }
 
+    /// Like [`Self::keep`], with another final `path` in the same directory.
+    pub fn keep_as(mut self, path: &Path) -> io::Result<()> {
+        path.clone_into(&mut self.path);
+        self.keep()
+    }
+
     /// Durably renames the file to its final path.
     pub fn keep(mut self) -> io::Result<()> {
         self.sync()?;

@@ -8,7 +8,9 @@ use super::{
     await_archived,
     harness::{Site, WITHIN},
 };
-use crate::members::{dipperctl, refusal, wait_for};
+use crate::members::{refusal, wait_for};
+
+const STALE: &str = "may lack acknowledged writes";
 
 /// Asserts that `snapshot` holds `expected`.
 fn assert_holds(snapshot: &str, expected: &(i64, String)) {
@@ -37,8 +39,8 @@ fn members_that_all_lose_their_state_stay_up_and_serve_a_snapshot() {
     (0..2).for_each(|i| assert_has_lost_files(&site, i));
     site.assert_fails(0, "doctor", "m1 has lost its files");
     // This waits for a quorum, for as long as a member waits before it looks for another copy.
-    site.run(0, &format!("snapshot save {snapshot}"));
-    assert_holds(&snapshot, &expected);
+    site.assert_fails(0, &format!("snapshot save {snapshot}"), STALE);
+    assert_holds(&format!("{snapshot}.stale"), &expected);
     for i in 0..2 {
         assert_has_lost_files(&site, i);
         assert_eq!(site.cluster.stop(i, WITHIN).code(), Some(1));
@@ -58,8 +60,11 @@ fn snapshot_without_a_quorum_comes_from_the_newest_endpoint() {
     site.cluster.restart(0);
     site.lose(&[], &[0]);
     let endpoints = [0, 1, 2].map(|i| site.cluster.client_url(i)).join(",");
-    dipperctl(&["--endpoints", &endpoints, "snapshot", "save", &snapshot]);
-    assert_holds(&snapshot, &expected);
+    assert_contains(
+        &refusal(&["--endpoints", &endpoints, "snapshot", "save", &snapshot]),
+        STALE,
+    );
+    assert_holds(&format!("{snapshot}.stale"), &expected);
 }
 
 #[test]
@@ -164,11 +169,8 @@ fn password_saves_a_snapshot_without_a_quorum_only_for_root_and_from_lost_files(
     site.assert_fails(0, &format!("snapshot save {snapshot}"), "cannot confirm the password");
     fs::remove_file(site.cluster.member(0).data_dir.join("FORMAT")).unwrap();
     site.await_log(0, "Do not restart it");
-    assert_contains(
-        &site.run(0, &format!("snapshot save {snapshot}")),
-        "may lack acknowledged writes",
-    );
-    assert_holds(&snapshot, &expected);
+    site.assert_fails(0, &format!("snapshot save {snapshot}"), STALE);
+    assert_holds(&format!("{snapshot}.stale"), &expected);
 }
 
 #[test]
