@@ -27,6 +27,7 @@ use testkit::{
     wait::Wait,
 };
 
+const WAIT: Wait = Wait::up_to(Duration::from_mins(1));
 const KEYS: usize = 20_000;
 /// Storage quota flag. The quota is high enough for the large values, even with a large `DIPPER_BACKUP_KEYS`.
 const QUOTA: &str = "--quota-backend-bytes=17179869184";
@@ -403,30 +404,103 @@ fn automatic_backup_replaces_the_previous_one_and_its_age_is_exported_as_a_metri
     State::of(new.client_url(0)).assert_copies(&State::of(old.client_url(0)));
 }
 
-#[test]
-fn scheduled_backups_of_a_removed_member_are_pruned_and_those_of_another_cluster_are_reported() {
-    let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    cluster.add_newcomer(true);
-    let members = cluster.rpc(0).member_list().unwrap().members;
-    let removed = members.iter().find(|member| member.is_learner).unwrap().id;
-    let wait = Wait::up_to(Duration::from_mins(1));
-    wait.until_ok(|| cluster.rpc(0).member_remove(removed));
-
-    let directory = cluster.directory().join("backups");
-    fs::create_dir(&directory).unwrap();
-    let old = [(removed, 1), (removed, 2), (!removed, 1)];
-    let old = old.map(|(id, day)| directory.join(format!("dipper-{id:x}-2020010{day}T000000Z.db")));
-    for path in &old {
-        fs::write(path, "").unwrap();
-    }
-    cluster.stop(0, Duration::from_mins(1));
-    let member = cluster.member_mut(0);
+/// Makes `member` write a backup to `directory` when it starts without one, and keep only that.
+fn schedule_backups(cluster: &mut Cluster, member: usize, directory: &Path) {
+    let member = cluster.member_mut(member);
     member.set_flag("backup-interval", "1h");
-    member.set_flag("backup-keep", "2");
+    member.set_flag("backup-keep", "1");
     member.set_flag("backup-dir", directory.to_str().unwrap());
+}
+
+fn backups_in(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten();
+    let paths = entries.map(|entry| entry.unwrap().path());
+    paths
+        .filter(|path| path.extension().is_some_and(|end| end == "db"))
+        .collect()
+}
+
+/// Waits for a backup that is not among `known`, and returns it.
+fn await_backup(directory: &Path, known: &[PathBuf]) -> PathBuf {
+    let find = || backups_in(directory).into_iter().find(|path| !known.contains(path));
+    WAIT.until("a backup", || find().is_some());
+    find().unwrap()
+}
+
+/// Renames a backup as if it had been written years ago, and returns its new path.
+fn backdate(backup: &Path) -> PathBuf {
+    let mut parts: Vec<_> = backup.file_name().unwrap().to_str().unwrap().split('-').collect();
+    parts[2] = "20200101T000000Z";
+    let old = backup.with_file_name(parts.join("-"));
+    fs::rename(backup, &old).unwrap();
+    old
+}
+
+fn await_unpruned(cluster: &Cluster, member: usize, count: usize) {
+    let line = format!("\ndipper_backup_unpruned_files {count}\n");
+    WAIT.until("the report of old backups", || cluster.metrics(member).contains(&line));
+}
+
+#[test]
+fn scheduled_backups_from_before_a_wipe_a_recovery_or_an_upgrade_are_kept_and_reported() {
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
+    let directory = cluster.directory().join("backups");
+    schedule_backups(&mut cluster, 0, &directory);
+    cluster.start_all();
+    let mut kept = vec![backdate(&await_backup(&directory, &[]))];
+    kept.push(directory.join(format!("dipper-{:x}-20200101T000000Z.db", cluster.member_id(0))));
+    fs::write(&kept[1], "").unwrap();
+
+    cluster.kill(0);
+    fs::remove_dir_all(&cluster.member(0).data_dir).unwrap();
     cluster.restart_ready(0);
-    wait.until("the other cluster's backup is reported", || {
-        cluster.metrics(0).contains("\ndipper_backup_unpruned_files 1\n")
-    });
-    assert_eq!(old.map(|path| path.exists()), [false, true, true]);
+    kept.push(backdate(&await_backup(&directory, &kept)));
+    await_unpruned(&cluster, 0, 2);
+
+    cluster.kill(0);
+    cluster.member_mut(0).set_flag("force-new-cluster", "true");
+    cluster.restart_ready(0);
+    let newest = await_backup(&directory, &kept);
+    await_unpruned(&cluster, 0, 3);
+
+    // A restart continues the history, so the next backup replaces this one.
+    cluster.kill(0);
+    let replaced = backdate(&newest);
+    cluster.member_mut(0).set_flag("force-new-cluster", "false");
+    cluster.restart_ready(0);
+    WAIT.until("pruning", || !replaced.exists());
+    assert!(kept.iter().all(|path| path.exists()), "{:?}", backups_in(&directory));
+}
+
+#[test]
+fn replacement_prunes_the_scheduled_backups_of_a_member_that_it_never_met() {
+    let mut cluster = Cluster::prepare_dipper(2, &[]);
+    let directory = cluster.directory().join("backups");
+    schedule_backups(&mut cluster, 1, &directory);
+    cluster.start_all();
+    let old = backdate(&await_backup(&directory, &[]));
+    let removed = cluster.member_id(1);
+    WAIT.until_ok(|| cluster.rpc(0).member_remove(removed));
+    cluster.kill(1);
+
+    // The replacement stays a learner, which must get a quorum's confirmation too.
+    let new = cluster.add_newcomer(true);
+    schedule_backups(&mut cluster, new, &directory);
+    cluster.restart(new);
+    WAIT.until("pruning", || !old.exists());
+    assert_eq!(backups_in(&directory).len(), 1);
+}
+
+#[test]
+fn member_without_a_quorum_writes_no_scheduled_backup() {
+    let mut cluster = Cluster::prepare_dipper(2, &[]);
+    let directory = cluster.directory().join("backups");
+    schedule_backups(&mut cluster, 0, &directory);
+    cluster.member_mut(0).set_flag("backup-interval", "10s");
+    cluster.start_all();
+    let first = await_backup(&directory, &[]);
+    cluster.kill(1);
+    WAIT.until("a failed backup", || cluster.metric(0, "dipper_backup_failing") > 0.0);
+    assert!(cluster.member(0).log_text().contains("no quorum has confirmed"));
+    assert_eq!(backups_in(&directory), [first]);
 }

@@ -29,7 +29,8 @@ def weekly_backups(stage: Stage) -> None:
 
     def age_backup(days: int) -> None:
         backup = wait_until("a backup", lambda: next(backups.glob("*.db"), None))
-        name = f"dipper-{member.member_id():x}-{datetime.now(UTC) - timedelta(days):%Y%m%dT%H%M%SZ}.db"
+        prefix, member_id, _, rest = backup.name.split("-")
+        name = f"{prefix}-{member_id}-{datetime.now(UTC) - timedelta(days):%Y%m%dT%H%M%SZ}-{rest}"
         stage.stop(member)
         backup.rename(backups / name)
 

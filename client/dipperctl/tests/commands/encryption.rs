@@ -130,22 +130,25 @@ fn mode(path: &str) -> u32 {
 /// Has a member write an encrypted backup that replaces an older plaintext one. Returns its path and its state.
 async fn scheduled_backup(scratch: &Scratch, recipients: &str) -> (String, State) {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
-    let client = connect(&cluster, 0);
     let expected = write(&cluster, 0, "scheduled").await;
-    let (directory, member) = (scratch.path("backups"), client.status().await.unwrap().leader);
-    drop(client);
-    fs::create_dir(&directory).unwrap();
-    fs::write(format!("{directory}/dipper-{member:x}-20200101T000000Z.db"), SECRET).unwrap();
+    let directory = scratch.path("backups");
     let (to, keys) = (
         format!("--backup-dir={directory}"),
         format!("--backup-recipients={recipients}"),
     );
-    restart_with(&mut cluster, &["--backup-interval=1h", "--backup-keep=1", &to, &keys]);
+    let mut flags = vec!["--backup-interval=10s", "--backup-keep=1", &to];
+    restart_with(&mut cluster, &flags);
+    wait_for("a plaintext backup", || {
+        cluster.member(0).log_text().contains("wrote a backup")
+    });
+    flags.push(&keys);
+    restart_with(&mut cluster, &flags);
     let mut files = Vec::new();
     wait_for("an encrypted backup as the only file", || {
         files = files_below(Path::new(&directory));
-        matches!(&files[..], [only] if only.to_string_lossy().ends_with("Z.db.age"))
+        matches!(&files[..], [only] if only.to_string_lossy().ends_with(".db.age"))
     });
+    drop(cluster);
     assert_no_plaintext(&directory);
     (format!("{directory}/{}", files[0].display()), expected)
 }

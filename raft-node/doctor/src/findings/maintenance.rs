@@ -189,7 +189,10 @@ fn unpruned_backups(cluster: &Cluster) -> impl Iterator<Item = Finding> {
             .step(format!(
                 "Search the log of {name} for \"old backups\" to find an example and any error."
             ))
-            .step("Backups of another cluster, or from before a restore, are kept. Delete or move them yourself.")
+            .step(
+                "Backups of another cluster, from before a wipe, restore or recovery, or written by Dipper 0.6 or \
+                 earlier are kept. Delete or move them yourself.",
+            )
     })
 }
 

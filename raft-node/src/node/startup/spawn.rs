@@ -118,6 +118,7 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
             history: Arc::clone(&service.metrics.backup_history),
             backups: Arc::clone(&service.backups),
             state_root: service.space.state_root.clone(),
+            incarnation,
         };
         runtime.spawn(backups::write(
             node(),

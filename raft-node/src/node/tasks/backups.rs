@@ -3,11 +3,14 @@
 //!
 //! The schedule and the age metric use the monotonic clock. Only a restart has to estimate the newest backup's age from
 //! wall time. `files` names, orders and prunes the member's backups, and `stranded` those of removed members.
+//! `writers` tells them from the backups of another history.
 
 mod files;
 mod stranded;
+mod writers;
 
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, PoisonError,
@@ -17,7 +20,7 @@ use std::{
 };
 
 use api::metrics::BackupMetrics;
-use archive::{Encryptor, Recipients};
+use archive::{Encryptor, Incarnation, Recipients};
 use bytes::Bytes;
 use host::{
     audit::Fields,
@@ -28,7 +31,10 @@ use proto::node::Membership;
 use slog::{error, info, warn};
 use tokio::time::sleep;
 
-use self::files::BackupFiles;
+use self::{
+    files::BackupFiles,
+    writers::{Tag, Writer},
+};
 use crate::{
     limits,
     node::{Node, audit, blocking::blocking},
@@ -94,6 +100,7 @@ pub struct Parts {
     pub backups: Arc<Backups>,
     /// The state directory.
     pub state_root: PathBuf,
+    pub incarnation: Incarnation,
 }
 
 /// Writes backups as long as the member runs. A restart does not make them more frequent.
@@ -101,7 +108,12 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
     if !node.wait_until_serving().await {
         return;
     }
-    let mut files = BackupFiles::new(host::pinned::resolve(&schedule.directory), node.identity.member_id);
+    node.until_reported().await;
+    let writer = Writer {
+        member_id: node.identity.member_id,
+        tag: Tag::new(&parts.incarnation, forced_ms(&node)),
+    };
+    let mut files = BackupFiles::new(host::pinned::resolve(&schedule.directory), writer);
     if recipients.is_some() {
         files = files.encrypted();
     }
@@ -110,10 +122,11 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
             "error" => %error);
         None
     });
+    // Before the first backup too: this member may be the replacement of a peer that is about to be removed.
+    prune_stranded(&node, &parts.history, &files, &schedule).await;
     // The age of a backup that is dated in the future is unknown, so the next one is due immediately.
     if let Some(age) = newest.and_then(|newest| newest.elapsed().ok()) {
         parts.history.note_good(age);
-        prune_stranded(&node, &parts.history, &files, &schedule).await;
         sleep(schedule.interval.saturating_sub(age)).await;
     }
     loop {
@@ -147,10 +160,25 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
     }
 }
 
+/// Returns the time of the last forced recovery in this member's history, or 0.
+fn forced_ms(node: &Node) -> u64 {
+    node.published.status.load().raft.lineage().forced_ms
+}
+
 /// Prunes the backups of removed members, and reports the old backups that remain.
 async fn prune_stranded(node: &Node, history: &History, files: &BackupFiles, schedule: &Schedule) {
     let (membership, schedule) = (Membership::clone(node.latest().membership()), schedule.clone());
-    let prune = move |files: &BackupFiles| stranded::prune(files, &membership, &schedule, SystemTime::now());
+    let (peers, forced_ms) = (Arc::clone(&node.peers), forced_ms(node));
+    let prune = move |files: &BackupFiles| {
+        let incarnations = peers.incarnations().into_iter();
+        let tags: Vec<_> = incarnations.map(|peer| Tag::new(&peer, forced_ms)).collect();
+        let related = files.writer().related_tags(files.directory(), &tags)?;
+        // Prunes even if the tags cannot be recorded: the cause may be a full disk.
+        let recorded = files.writer().record_tags(files.directory(), &related);
+        let mut unpruned = stranded::prune(files, &membership, &related, &schedule, SystemTime::now())?;
+        unpruned.error = unpruned.error.or(recorded.err());
+        Ok::<_, io::Error>(unpruned)
+    };
     let unpruned = match on_disk(files, prune).await {
         Ok(unpruned) => unpruned,
         Err(error) => return warn!(node.logger, "cannot remove old backups"; "error" => %error),
@@ -168,8 +196,11 @@ async fn prune_stranded(node: &Node, history: &History, files: &BackupFiles, sch
 }
 
 async fn back_up(node: &Node, parts: &Parts, path: PathBuf, recipients: Option<&Recipients>) -> Result<Head, String> {
-    if node.is_left_behind() {
-        return Err("this member is paused, so its state is out of date: free space on its disk".to_owned());
+    let deadline = tokio::time::Instant::now() + node.limits.request_timeout;
+    if let Err(error) = node.read_index(deadline).await {
+        return Err(format!(
+            "no quorum has confirmed that this member's state is current ({error}). Run `dipperctl doctor`"
+        ));
     }
     let published = Arc::clone(&node.published);
     let (directory, state) = (path.parent().map(Path::to_owned), parts.state_root.clone());

@@ -1,14 +1,15 @@
 //! Names, order and pruning of one member's scheduled backups. Several members may share the directory.
 //!
 //! ```text
-//!   dipper-<member id>-20261220T020304Z.db    a verified backup, named after the wall time at which it began
-//!   dipper-<member id>-...db.age              the same, encrypted
-//!   dipper-<member id>-...db.part             a backup that is being written, or was interrupted
-//!   .dipper-<member id>-order                 the backups' names, oldest first
+//!   dipper-<member id>-20261220T020304Z-<tag>.db   a verified backup, named after the wall time at which it began
+//!   dipper-<member id>-...db.age                   the same, encrypted
+//!   dipper-<member id>-...db.part                  a backup that is being written, or was interrupted
+//!   .dipper-<member id>-<tag>-order                the backups' names, oldest first
+//!   .dipper-<member id>-<tag>-peers                see `writers`, which also explains the tag
 //! ```
 //! Backups are pruned in the order in which they were written. That is the order of their names unless the wall clock
-//! was set back, and only then does the order file exist. The names carry no sequence number, because earlier releases
-//! and operators' scripts sort them.
+//! was set back, and only then does the order file exist. The names carry no sequence number, and the tag comes last,
+//! because operators' scripts sort them.
 
 use std::{
     collections::BTreeSet,
@@ -20,6 +21,7 @@ use std::{
 
 use host::backup::NewFile;
 
+use super::writers::{Tag, Writer};
 use crate::log_output::rfc3339;
 
 const SUFFIX: &str = ".db";
@@ -29,8 +31,7 @@ const ENCRYPTED_SUFFIX: &str = ".db.age";
 #[derive(Clone)]
 pub struct BackupFiles {
     directory: PathBuf,
-    member_id: u64,
-    prefix: String,
+    writer: Writer,
     /// The suffix of new backups.
     suffix: &'static str,
 }
@@ -40,8 +41,19 @@ pub struct BackupFiles {
 pub struct Listed {
     pub name: String,
     pub member_id: u64,
+    /// `None` in the names of 0.6 and earlier, which may be of any history.
+    pub tag: Option<Tag>,
     pub time: SystemTime,
     pub kind: Kind,
+}
+
+impl Listed {
+    pub fn writer(&self) -> Option<Writer> {
+        Some(Writer {
+            member_id: self.member_id,
+            tag: self.tag?,
+        })
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,12 +65,10 @@ pub enum Kind {
 }
 
 impl BackupFiles {
-    pub fn new(directory: PathBuf, member_id: u64) -> Self {
-        let prefix = format!("dipper-{member_id:x}-");
+    pub fn new(directory: PathBuf, writer: Writer) -> Self {
         Self {
             directory,
-            member_id,
-            prefix,
+            writer,
             suffix: SUFFIX,
         }
     }
@@ -70,12 +80,12 @@ impl BackupFiles {
         self
     }
 
-    pub fn member_id(&self) -> u64 {
-        self.member_id
+    pub fn writer(&self) -> Writer {
+        self.writer
     }
 
-    pub fn path_of(&self, name: &str) -> PathBuf {
-        self.directory.join(name)
+    pub fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// Lists the files of all members, by the time in their names.
@@ -92,22 +102,19 @@ impl BackupFiles {
     /// the modification time on a network share, that time comes from this member's clock.
     pub fn prepare(&self) -> io::Result<Option<SystemTime>> {
         fs::create_dir_all(&self.directory)?;
-        for name in self.file_names()? {
-            if Path::new(&name)
-                .extension()
-                .is_some_and(|extension| extension == "part")
-            {
-                fs::remove_file(self.directory.join(name))?;
-            }
+        for name in self.own_names(Kind::Unfinished)? {
+            fs::remove_file(self.directory.join(name))?;
         }
-        Ok(self.oldest_first()?.last().and_then(|name| self.time_of(name)))
+        let newest = self.oldest_first()?.pop();
+        Ok(newest.and_then(|name| self.parse(&name)).map(|file| file.time))
     }
 
     /// Returns the path for a backup that begins at `now`. It takes a later second if a clock that was set back would
     /// repeat the name of an existing backup.
     pub fn unused_path(&self, mut now: SystemTime) -> PathBuf {
+        let Writer { member_id, tag } = self.writer;
         loop {
-            let name = format!("{}{}{}", self.prefix, format_time(now), self.suffix);
+            let name = format!("dipper-{member_id:x}-{}-{tag}{}", format_time(now), self.suffix);
             let path = self.directory.join(name);
             if !path.exists() {
                 return path;
@@ -131,9 +138,8 @@ impl BackupFiles {
     /// Lists the backups. Those that the order file lacks were written after it, and follow in the order of their
     /// names.
     pub fn oldest_first(&self) -> io::Result<Vec<String>> {
-        let mut unlisted = self.file_names()?;
-        unlisted.retain(|name| self.time_of(name).is_some());
-        let order = unless_missing(fs::read(self.order_path(self.member_id)))?;
+        let mut unlisted = self.own_names(Kind::Backup)?;
+        let order = unless_missing(fs::read(self.writer.order_path(&self.directory)))?;
         let order = String::from_utf8_lossy(&order);
         let mut names: Vec<_> = order.lines().filter_map(|name| unlisted.take(name)).collect();
         names.extend(unlisted);
@@ -141,37 +147,30 @@ impl BackupFiles {
     }
 
     fn record_order(&self, names: &[String]) -> io::Result<()> {
+        let path = self.writer.order_path(&self.directory);
         if names.is_sorted() {
-            return unless_missing(fs::remove_file(self.order_path(self.member_id)));
+            return unless_missing(fs::remove_file(path));
         }
-        let mut file = NewFile::create(&self.order_path(self.member_id))?;
+        let mut file = NewFile::create(&path)?;
         file.write_all((names.join("\n") + "\n").as_bytes())?;
         file.keep()
     }
 
-    pub fn order_path(&self, member_id: u64) -> PathBuf {
-        self.directory.join(format!(".dipper-{member_id:x}-order"))
+    fn own_names(&self, kind: Kind) -> io::Result<BTreeSet<String>> {
+        let is_own = |file: &Listed| file.writer() == Some(self.writer) && file.kind == kind;
+        let own = self.list_all()?.into_iter().filter(is_own);
+        Ok(own.map(|file| file.name).collect())
     }
 
-    fn file_names(&self) -> io::Result<BTreeSet<String>> {
-        let mut names = BTreeSet::new();
-        for entry in fs::read_dir(&self.directory)? {
-            let name = entry?.file_name().into_string().ok();
-            names.extend(name.filter(|name| name.starts_with(&self.prefix)));
-        }
-        Ok(names)
-    }
-
-    /// Returns the time in a backup's name, or `None` for any other file, such as a backup that an operator renamed.
-    fn time_of(&self, name: &str) -> Option<SystemTime> {
-        let file = self.parse(name)?;
-        (file.kind == Kind::Backup).then_some(file.time)
-    }
-
+    /// Returns `None` for a file that no member has named, such as a backup that an operator renamed.
     fn parse(&self, name: &str) -> Option<Listed> {
         let (id, rest) = name.strip_prefix("dipper-")?.split_once('-')?;
         let member_id = u64::from_str_radix(id, 16).ok();
-        let (time, suffix) = rest.split_at(rest.find('.')?);
+        let (stem, suffix) = rest.split_at(rest.find('.')?);
+        let (time, tag) = match stem.split_once('-') {
+            Some((time, tag)) => (time, Some(Tag::parse(tag)?)),
+            None => (stem, None),
+        };
         let kind = match suffix {
             _ if suffix == SUFFIX || suffix == self.suffix => Kind::Backup,
             ENCRYPTED_SUFFIX => Kind::Ignored,
@@ -181,6 +180,7 @@ impl BackupFiles {
         Some(Listed {
             name: name.to_owned(),
             member_id: member_id.filter(|parsed| format!("{parsed:x}") == id)?,
+            tag,
             time: parse_time(time)?,
             kind,
         })
@@ -217,6 +217,11 @@ fn parse_time(text: &str) -> Option<SystemTime> {
 mod tests {
     use super::*;
 
+    const WRITER: Writer = Writer {
+        member_id: 0xa,
+        tag: Tag(1),
+    };
+
     fn day(number: u64) -> SystemTime {
         UNIX_EPOCH + Duration::from_hours(24 * number)
     }
@@ -252,7 +257,7 @@ mod tests {
             [500, 500, 500, 500, 500, 501, 502, 503, 504],
         ] {
             let directory = tempfile::tempdir().unwrap();
-            let files = BackupFiles::new(directory.path().to_owned(), 0xa);
+            let files = BackupFiles::new(directory.path().to_owned(), WRITER);
             let mut written = Vec::new();
             for number in days {
                 written.push(back_up(&files, day(number), KEEP));
@@ -271,10 +276,10 @@ mod tests {
     #[test]
     fn encrypted_backups_are_pruned_only_while_encryption_is_enabled() {
         let directory = tempfile::tempdir().unwrap();
-        let plain = BackupFiles::new(directory.path().to_owned(), 0xa);
+        let plain = BackupFiles::new(directory.path().to_owned(), WRITER);
         let encrypted = plain.clone().encrypted();
         let mut written = vec![back_up(&plain, day(1), 2), back_up(&encrypted, day(2), 2)];
-        assert!(written[1].ends_with("dipper-a-19700103T000000Z.db.age"));
+        assert!(written[1].ends_with("dipper-a-19700103T000000Z-00000001.db.age"));
         assert_eq!(encrypted.prepare().unwrap(), Some(day(2)));
         written.extend([3, 4].map(|number| back_up(&encrypted, day(number), 2)));
         written.push(back_up(&plain, day(5), 1));
@@ -285,16 +290,26 @@ mod tests {
     #[test]
     fn only_this_members_backups_are_removed() {
         let directory = tempfile::tempdir().unwrap();
-        let files = BackupFiles::new(directory.path().join("new"), 0xa);
+        let files = BackupFiles::new(directory.path().join("new"), WRITER);
         assert_eq!(files.prepare().unwrap(), None);
-        let foreign = ["dipper-ab-19700101T000000Z.db", "dipper-a-0-renamed.db", "mine"];
-        let own = ["dipper-a-19700102T000000Z.db", "dipper-a-19700103T000000Z.db.part"];
+        let foreign = [
+            "dipper-ab-19700101T000000Z-00000001.db",
+            "dipper-a-19700101T000000Z-00000002.db",
+            "dipper-a-19700101T000000Z-00000002.db.part",
+            "dipper-a-19700101T000000Z.db",
+            "dipper-a-19700101T000000Z-00000001-renamed.db",
+            "mine",
+        ];
+        let own = [
+            "dipper-a-19700102T000000Z-00000001.db",
+            "dipper-a-19700103T000000Z-00000001.db.part",
+        ];
         for name in foreign.iter().chain(&own) {
             fs::write(files.directory.join(name), "").unwrap();
         }
         assert_eq!(files.prepare().unwrap(), Some(day(1)));
         assert!(back_up(&files, day(3), 1).exists());
-        assert_eq!(foreign.map(|name| files.directory.join(name).exists()), [true; 3]);
+        assert_eq!(foreign.map(|name| files.directory.join(name).exists()), [true; 6]);
         assert_eq!(own.map(|name| files.directory.join(name).exists()), [false; 2]);
     }
 }

@@ -1,11 +1,10 @@
 //! Prunes the scheduled backups of removed members, and finds the old backups that no member prunes.
 //!
-//! A file's name has a member ID but no cluster ID, so only the cluster's list of removed members shows that it is
-//! ours. Even such a member may live on in another cluster, if either was made from a copy with `--force-new-cluster`.
-//! Its files are therefore left alone while it keeps writing them.
+//! A removed member may live on in another cluster that was started from copies of the disks. Its files are therefore
+//! left alone while it keeps writing them.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     time::{Duration, SystemTime},
 };
@@ -13,7 +12,10 @@ use std::{
 use host::backup::Schedule;
 use proto::node::Membership;
 
-use super::files::{BackupFiles, Kind, Listed, unless_missing};
+use super::{
+    files::{BackupFiles, Kind, Listed, unless_missing},
+    writers::Tag,
+};
 
 /// Number of intervals without a backup after which a member has stopped writing them. It allows for a slow backup.
 const STOPPED_AFTER_INTERVALS: f64 = 1.5;
@@ -27,16 +29,17 @@ pub struct Unpruned {
 }
 
 /// Deletes each backup of a removed member once `schedule.keep` backups of this member or of removed ones are newer.
-/// After a recovery, a removed member's last backup may hold lost writes, so it must not go any sooner.
+/// `related` are the tags of this member's history. No file with another tag, or without one, is deleted.
 pub fn prune(
     files: &BackupFiles,
     membership: &Membership,
+    related: &BTreeSet<Tag>,
     schedule: &Schedule,
     now: SystemTime,
 ) -> io::Result<Unpruned> {
-    let mut by_member = BTreeMap::<u64, Vec<Listed>>::new();
+    let mut by_member = BTreeMap::<(u64, Option<Tag>), Vec<Listed>>::new();
     for file in files.list_all()? {
-        by_member.entry(file.member_id).or_default().push(file);
+        by_member.entry((file.member_id, file.tag)).or_default().push(file);
     }
     let mut unpruned = Unpruned {
         names: files.oldest_first()?,
@@ -46,13 +49,15 @@ pub fn prune(
         .names
         .truncate(unpruned.names.len().saturating_sub(schedule.keep));
     let (mut counted, mut expired) = (Vec::new(), Vec::new());
-    for (&id, listed) in &by_member {
+    let own = files.writer();
+    for (&(id, tag), listed) in &by_member {
         let backups = listed.iter().filter(|file| file.kind == Kind::Backup);
-        if id == files.member_id() {
+        let is_related = tag.is_some_and(|tag| related.contains(&tag));
+        if (id, tag) == (own.member_id, Some(own.tag)) {
             counted.extend(backups);
-        } else if membership.member(id).is_some() || is_writing(listed, schedule.interval, now) {
+        } else if (is_related && membership.member(id).is_some()) || is_writing(listed, schedule.interval, now) {
             // That member prunes them.
-        } else if membership.removed.contains(&id) {
+        } else if is_related && membership.removed.contains(&id) {
             counted.extend(backups);
             expired.extend(listed.iter().filter(|file| file.kind == Kind::Unfinished));
         } else {
@@ -61,14 +66,18 @@ pub fn prune(
     }
     counted.sort_by_key(|file| file.time);
     counted.truncate(counted.len().saturating_sub(schedule.keep));
-    expired.extend(counted.into_iter().filter(|file| file.member_id != files.member_id()));
+    expired.extend(counted.into_iter().filter(|file| file.writer() != Some(own)));
     for file in &expired {
-        let is_last = || by_member[&file.member_id].iter().all(|other| expired.contains(&other));
-        // Members that share the directory delete the same files.
-        let mut removed = unless_missing(fs::remove_file(files.path_of(&file.name)));
-        if removed.is_ok() && is_last() {
-            removed = unless_missing(fs::remove_file(files.order_path(file.member_id)));
+        let same_writer = &by_member[&(file.member_id, file.tag)];
+        let mut paths = vec![files.directory().join(&file.name)];
+        if let Some(writer) = file.writer()
+            && same_writer.iter().all(|other| expired.contains(&other))
+        {
+            paths.push(writer.order_path(files.directory()));
+            paths.push(writer.peers_path(files.directory()));
         }
+        // Members that share the directory delete the same files.
+        let removed = paths.iter().try_for_each(|path| unless_missing(fs::remove_file(path)));
         if let Err(error) = removed {
             unpruned.names.push(file.name.clone());
             unpruned.error = Some(error);
@@ -94,15 +103,23 @@ mod tests {
 
     use proto::node::Member;
 
-    use super::*;
+    use super::{super::writers::Writer, *};
 
     /// Prunes on day 20 for member `a`, which keeps 3 daily backups. `b` is its peer, and `c` and `d` were removed.
-    /// A file is written as its member, its day and any suffix. Returns the files that are left, and the unpruned ones.
+    /// A file is written as its member, its day and any suffix. A leading `~` stands for another history with the same
+    /// IDs, and `_` for a name without a tag. Returns the files that are left, and the unpruned ones.
     fn prune_on_day_20(before: &str, is_encrypted: bool) -> (String, String) {
         let directory = tempfile::tempdir().unwrap();
-        let name = |file: &str| match file.split_at(1) {
-            (member, "-order") => format!(".dipper-{member}-order"),
-            (member, rest) => format!("dipper-{member}-197001{}T000000Z.db{}", &rest[..2], &rest[2..]),
+        let name = |file: &str| {
+            let (tag, file) = match file.split_at(1) {
+                ("~", rest) => ("-00000002", rest),
+                ("_", rest) => ("", rest),
+                _ => ("-00000001", file),
+            };
+            match file.split_at(1) {
+                (member, kind @ ("-order" | "-peers")) => format!(".dipper-{member}{tag}{kind}"),
+                (member, rest) => format!("dipper-{member}-197001{}T000000Z{tag}.db{}", &rest[..2], &rest[2..]),
+            }
         };
         let path = |file: &str| directory.path().join(name(file));
         for file in before.split(' ') {
@@ -122,9 +139,14 @@ mod tests {
             directory: directory.path().to_owned(),
             keep: 3,
         };
-        let files = BackupFiles::new(schedule.directory.clone(), 0xa);
+        let writer = Writer {
+            member_id: 0xa,
+            tag: Tag(1),
+        };
+        let files = BackupFiles::new(schedule.directory.clone(), writer);
         let files = if is_encrypted { files.encrypted() } else { files };
-        let unpruned = prune(&files, &membership, &schedule, UNIX_EPOCH + 19 * schedule.interval).unwrap();
+        let now = UNIX_EPOCH + 19 * schedule.interval;
+        let unpruned = prune(&files, &membership, &[writer.tag].into(), &schedule, now).unwrap();
         let select = |is_selected: &dyn Fn(&str) -> bool| {
             let selected: Vec<_> = before.split(' ').filter(|file| is_selected(file)).collect();
             selected.join(" ")
@@ -141,7 +163,11 @@ mod tests {
             ("no backup yet", "c10 c11 c12", "c10 c11 c12"),
             ("one replacement", "c10 c11 c12 a20", "c11 c12 a20"),
             ("two replacements", "d07 d08 d09 c10 c11 a20", "c10 c11 a20"),
-            ("all expired", "c-order c10 c11 c12.part a18 a19 a20", "a18 a19 a20"),
+            (
+                "all expired",
+                "c-order c-peers c10 c11 c12.part a18 a19 a20",
+                "a18 a19 a20",
+            ),
             ("some expired", "c-order c10 c11 a19 a20", "c-order c11 a19 a20"),
             (
                 "newer than ours",
@@ -168,6 +194,9 @@ mod tests {
             ("a peer", "b01 b02 b03.part", ""),
             ("another cluster", "e17 e18 e19", ""),
             ("a former cluster", "e01 e02", "e01 e02"),
+            ("a wiped cluster", "~a01 ~b01 ~c01 ~c02.part", "~a01 ~b01 ~c01"),
+            ("a running cluster with the same IDs", "~a17 ~a18 ~a19 ~a20", ""),
+            ("an earlier release", "_a01 _b19 _c01", "_a01 _c01"),
             ("a removed member in a copy of the cluster", "c16 c17 c18 c19", ""),
             ("the same, with a longer interval", "c02 c09 c16", ""),
             ("the same, during a backup", "c10 c11 c20.part", ""),
