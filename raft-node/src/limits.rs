@@ -300,6 +300,8 @@ pub const CERTIFICATES_EVERY: Duration = Duration::from_secs(1);
 
 /// Interval at which a standby checks whether it has stopped following, and may begin to archive.
 pub const ARCHIVE_STANDBY_POLL: Duration = Duration::from_secs(2);
+/// Interval at which a standby checks whether another cluster writes to its archive.
+pub const ARCHIVE_STANDBY_CHECK_EVERY: Duration = Duration::from_secs(10);
 /// Target size of an archive object. Remaining changes go into the next object immediately.
 pub const ARCHIVE_OBJECT_BYTES: usize = 8 << 20;
 /// Minimum bytes of archived changes that trigger a new snapshot, however small the last snapshot was.

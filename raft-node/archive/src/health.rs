@@ -21,6 +21,8 @@ pub struct Health {
     pub restorable: Option<Restorable>,
     /// A timeline that is marked as holding writes which the cluster lacks.
     pub lost_writes_in: Option<u64>,
+    /// A timeline that another cluster has written since this cluster's began.
+    pub shared_with: Option<u64>,
     /// Whether the restorable point included every change that the member had applied.
     is_current: bool,
     /// Monotonic time at which the archive was last current or had advanced.
@@ -33,6 +35,7 @@ impl Health {
         Self {
             restorable: None,
             lost_writes_in: None,
+            shared_with: None,
             is_current: false,
             progressed_ms: clock.monotonic_ms,
         }

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   <timeline>/claim, <timeline>/owners/...             the data directories whose history this is
+//!   <timeline>/peer-urls/...                            the addresses of their members
 //!   <timeline>/lost-writes                              the cluster lacks its last writes; an operator deletes this
 //!   <timeline>/changes/00000000000000000017             the changes of some entries, in log order, or a heartbeat
 //!   <timeline>/snapshots/00000000000000000015-...db     a snapshot in etcd's format, continued by 15, 16, ...
@@ -16,7 +17,7 @@
 //! |---|---|
 //! | writing | `archiver` decides; `ownership` finds the timeline, `head` its end; `snapshots`, `retention`, `health` |
 //! | reading | `target` and `time_search` select a position, `replay` reads up to it, `restore` rebuilds it; `verify`, `spans`, `tail` |
-//! | both | `catalog`, `timeline`, `objects`, `change_object`, `names`, `encryption`, `storage` |
+//! | both | `catalog`, `sharing`, `timeline`, `objects`, `change_object`, `names`, `encryption`, `storage` |
 //!
 //! `kv::backup` defines the changes. The server provides them through [`Source`].
 
@@ -33,6 +34,7 @@ mod ownership;
 mod replay;
 mod restore;
 mod retention;
+mod sharing;
 #[cfg(test)]
 mod simulation;
 mod snapshots;

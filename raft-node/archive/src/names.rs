@@ -1,5 +1,6 @@
 //! Object names. Numbers are zero-padded, so that names sort numerically.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use object_store::path::Path;
 use proto::node::Place;
 
@@ -43,6 +44,17 @@ pub fn owners(timeline: u64) -> Path {
 
 pub fn owner(timeline: u64, owner: &Incarnation) -> Path {
     Path::from(format!("{timeline:016x}/owners/{:032x}", u128::from_be_bytes(*owner)))
+}
+
+pub fn peer_urls(timeline: u64) -> Path {
+    Path::from(format!("{timeline:016x}/peer-urls"))
+}
+
+/// Returns the path of the object that holds `url`. Not every storage allows a URL's characters in a name.
+pub fn peer_url(timeline: u64, url: &str) -> Path {
+    let hash = digest(&SHA256, url.as_bytes());
+    let hash = u64::from_be_bytes(*hash.as_ref().first_chunk().expect("the hash has 32 bytes"));
+    Path::from(format!("{timeline:016x}/peer-urls/{hash:016x}"))
 }
 
 pub fn expiries(timeline: u64) -> Path {

@@ -94,6 +94,9 @@ pub trait Source: Send + Sync + 'static {
     /// Returns the incarnations of this member, which comes first, and of the peers that it has accepted.
     fn incarnations(&self) -> impl Future<Output = Vec<Incarnation>> + Send;
 
+    /// Returns the peer URLs of all members.
+    fn peer_urls(&self) -> Vec<String>;
+
     /// Waits until this member has applied every acknowledged write. Returns false if it cannot reach a quorum.
     fn catch_up(&self) -> impl Future<Output = bool> + Send;
 

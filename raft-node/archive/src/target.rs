@@ -3,7 +3,7 @@
 use proto::node::{Journal, Place, change_auth::Change};
 
 use crate::{
-    Archive, Error, Snapshot, Timeline,
+    Error, Snapshot, Timeline,
     change_object::{self, ChangeObject},
     timeline::{if_intact, partition_point},
 };
@@ -285,30 +285,6 @@ impl Timeline {
                 Err(Error::Missing(_) | Error::Corrupt(_) | Error::Key(_)) => return Ok(false),
                 Err(error) => return Err(error),
             }
-        }
-    }
-}
-
-impl Archive {
-    /// Returns the timeline that continues all others, or `None` if the archive is empty. Fails with
-    /// [`Error::Missing`] unless the end of every timeline is known, and one is the latest by both time and revision.
-    pub async fn latest_timeline(&self) -> Result<Option<Timeline>, Error> {
-        let mut ends = Vec::new();
-        for timeline in self.timelines().await? {
-            ends.push((timeline.resolve(Until::End).await?, timeline));
-        }
-        // A clock can be wrong, and a manual restore can go back to an earlier revision, so both must agree.
-        let is_latest = |(end, _): &&(Target, Timeline)| {
-            let is_earlier = |other: &Target| other.revision < end.revision && other.time_ms < end.time_ms;
-            ends.iter().filter(|(other, _)| is_earlier(other)).count() == ends.len() - 1
-        };
-        match ends.iter().find(is_latest) {
-            None if !ends.is_empty() => Err(Error::Missing(
-                "it holds several timelines, and none is the latest by both time and revision. Choose one with \
-                 `dipperctl snapshot list`, and restore it with `dipperctl snapshot restore`"
-                    .to_owned(),
-            )),
-            latest => Ok(latest.map(|(_, timeline)| timeline.clone())),
         }
     }
 }

@@ -59,6 +59,12 @@ impl Metrics {
         hexadecimal_label(labels)
     }
 
+    /// Returns a timeline of another cluster in the member's archive.
+    pub fn archive_shared_with(&self) -> Option<u64> {
+        let (labels, _) = self.with_prefix("dipper_archive_shared{timeline=\"").next()?;
+        hexadecimal_label(labels)
+    }
+
     /// Returns whether the member has a leader, or `None` if it exposes no metrics.
     pub(crate) fn has_leader(&self) -> Option<bool> {
         self.get("etcd_server_has_leader").map(|value| value > 0.0)

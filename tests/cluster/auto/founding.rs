@@ -223,6 +223,41 @@ fn wiped_cluster_restores_its_archive_only_if_configured_to() {
 }
 
 #[test]
+fn empty_member_does_not_restore_the_timeline_of_another_cluster() {
+    let archive = tempfile::tempdir().unwrap();
+    let backup_to = format!("--backup-to={}", archive.path().display());
+    let write_archived = |cluster: &Cluster, count: usize| {
+        let put = |_| cluster.rpc(0).put(b"k", b"v").unwrap().header.unwrap().revision;
+        let revision = (0..count).map(put).max().unwrap();
+        testkit::wait::Wait::up_to(WITHIN).until("the put is archived", || {
+            cluster.metric(0, "dipper_archive_restorable_revision") >= revision as f64
+        });
+    };
+    let mut own = Fleet::start(1, 1, &[&backup_to, "--auto-restore"]);
+    write_archived(&own.cluster, 1);
+
+    let mut copied_settings = Fleet::prepare(1, 1, &[&backup_to, "--auto-restore"]);
+    copied_settings.cluster.restart(0);
+    let member = copied_settings.cluster.member_mut(0);
+    member.await_log("If another cluster keeps writing it", WITHIN);
+    drop(copied_settings);
+
+    own.cluster.kill(0);
+    own.wipe(0);
+    let other = Cluster::start(testkit::Kind::Dipper, 1, &[&backup_to]);
+    write_archived(&other, 5);
+    drop(other);
+    own.cluster.restart(0);
+    let member = own.cluster.member_mut(0);
+    assert_eq!(member.await_exit(WITHIN).code(), Some(1));
+    assert!(
+        member.log_text().contains("at other peer URLs"),
+        "{}",
+        member.log_tail()
+    );
+}
+
+#[test]
 fn founders_with_different_archives_start_no_empty_or_older_cluster() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);

@@ -30,7 +30,15 @@ impl List {
         }
         let (archive, runtime) = (open(&self.from)?, runtime()?);
         let (mut rows, mut objects) = (Vec::new(), Vec::new());
-        for timeline in runtime.block_on(archive.timelines())? {
+        let timelines = runtime.block_on(archive.timelines())?;
+        for timeline in &timelines {
+            // They show which cluster a timeline belongs to. Unreadable ones must not hide the ranges.
+            let peer_urls = Vec::from_iter(runtime.block_on(timeline.peer_urls()).unwrap_or_default());
+            if timelines.len() > 1 && !peer_urls.is_empty() && output.format != Format::Json {
+                let (id, urls) = (timeline.id(), peer_urls.join(", "));
+                print_note(&format!("Timeline {id:016x} was written by the members at {urls}"));
+            }
+            let peer_urls: Vec<_> = peer_urls.iter().map(|url| json::string(url)).collect();
             if let Some(damage) = runtime.block_on(timeline.end_damage())? {
                 let id = timeline.id();
                 print_note(&format!(
@@ -50,6 +58,7 @@ impl List {
                         .raw("to_revision", span.to_revision)
                         .raw("snapshots", span.snapshots)
                         .raw("encrypted", json::string(encrypted))
+                        .raw("peer_urls", json::array(&peer_urls))
                         .end(),
                 );
                 let revisions = format!("{} to {}", span.from_revision, span.to_revision);

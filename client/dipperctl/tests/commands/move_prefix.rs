@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     archive::await_revision,
     follow::Following,
-    members::{DIPPERCTL, dipperctl, refusal, run, wait_for_async},
+    members::{DIPPERCTL, dipperctl, refusal, run, wait_for, wait_for_async},
     move_limits::Single,
 };
 
@@ -87,6 +87,35 @@ async fn assert_refuses_pods(client: &Client, destination: &str) {
     assert_moved(client.txn().then(get.clone()).await, destination);
     let nested = Request::RequestTxn(client.txn().then(get).into_request());
     assert_moved(client.txn().then_put("nodes/a", "2").then(nested).await, destination);
+}
+
+#[tokio::test]
+async fn move_is_refused_until_the_destination_has_its_own_archive() {
+    let directory = tempfile::tempdir().unwrap();
+    let [shared, own] = ["shared", "own"].map(|name| directory.path().join(name).display().to_string());
+    let source = source_with(&[&format!("--backup-to={shared}")]).await;
+    await_revision(&shared, 4);
+    for option in ["", "--prefix=pods/"] {
+        let option: Vec<_> = option.split_whitespace().collect();
+        let mut destination = copy_of(&source.url, &[&["--follow"], &option[..]].concat());
+        let restart_with = |cluster: &mut Cluster, archive: &str| {
+            cluster.kill(0);
+            cluster.member_mut(0).set_flag("backup-to", archive);
+            cluster.restart_ready(0);
+        };
+        // The flags differ, but the directory is the same.
+        restart_with(&mut destination.cluster, &format!("file://{shared}/"));
+        wait_for("the destination to read its archive", || {
+            destination.cluster.metrics(0).contains("dipper_archive_shared{")
+        });
+        let command = ["--endpoints", &source.url, "move", "--max-pause=1m", &destination.url];
+        assert_contains(&refusal(&[&command[..], &option].concat()), "their own --backup-to");
+        source.client.put("pods/a", "still open").await.unwrap();
+        if !option.is_empty() {
+            restart_with(&mut destination.cluster, &own);
+            assert_contains(&move_pods(&source, &destination), "moved at revision");
+        }
+    }
 }
 
 #[tokio::test]

@@ -162,6 +162,14 @@ pub(super) fn backups(page: &mut Page, backups: Option<BackupMetrics>, archive: 
     page.gauge("dipper_backup_interval_seconds", help, backups.interval_seconds);
 }
 
+/// Writes the timeline of another cluster in the archive, if there is one.
+pub(super) fn shared_archive(page: &mut Page, timeline: Option<u64>) {
+    let Some(id) = timeline else { return };
+    let help = "Present while --backup-to holds this timeline of another cluster.";
+    let mut family = page.family("dipper_archive_shared", "gauge", help);
+    family.series(&[("timeline", &format!("{id:016x}"))], 1);
+}
+
 /// Writes the conditions that keep a member from serving normally.
 pub(super) fn conditions(page: &mut Page, snapshot: &MetricsSnapshot) {
     let help = "Whether this member's files were deleted or replaced while it runs.";

@@ -68,6 +68,8 @@ pub struct MetricsSnapshot {
     pub backups: Option<BackupMetrics>,
     /// The archive, if it is configured.
     pub archive: Option<ArchiveMetrics>,
+    /// A timeline of another cluster in the archive. A standby reports it too, although it has no `archive`.
+    pub archive_shared_with: Option<u64>,
     /// Automatic membership, if it is configured.
     pub membership: Option<MembershipMetrics>,
     /// The member's former data directories that may hold acknowledged writes which the cluster lacks.
@@ -221,6 +223,7 @@ pub fn render(page: &mut Page, snapshot: &MetricsSnapshot, process: &Process) {
     dipper::render(page, &snapshot.status);
     dipper::certificates(page, &snapshot.certificates);
     dipper::backups(page, snapshot.backups, snapshot.archive);
+    dipper::shared_archive(page, snapshot.archive_shared_with);
     dipper::conditions(page, snapshot);
     dipper::membership(page, snapshot.membership.as_ref(), snapshot.diverged_copies.len());
     dipper::audit(page, snapshot.audit.as_ref());

@@ -159,6 +159,7 @@ fn busy_member() -> MetricsSnapshot {
             age_seconds: 2,
             failures: 1,
         }),
+        archive_shared_with: Some(0xab),
         backups: Some(BackupMetrics {
             age_seconds: 5,
             failures: 1,

@@ -22,7 +22,7 @@ use proto::node::ArchiverState;
 pub use self::settings::Settings;
 use self::{jobs::Jobs, open::Open};
 use crate::{
-    Archive, Error, Event, Health, Source,
+    Archive, Error, Event, Health, Source, Timeline,
     head::Head,
     names::{self, SnapshotName},
     ownership::{Claim, Relation, relation},
@@ -201,6 +201,7 @@ impl<S: Source> Archiver<S> {
         }
         let incarnations = self.source.incarnations().await;
         open.claim.add_owners(&incarnations).await?;
+        open.add_peer_urls(self.source.peer_urls()).await?;
         if self.settings.recipients.is_none() && open.head.base().is_some_and(|base| base.is_encrypted) {
             return Err(plaintext_refusal());
         }
@@ -303,12 +304,12 @@ impl<S: Source> Archiver<S> {
         claims.sort_by_key(|claim| Some(claim.timeline.id) != preferred);
         let found = self.find(is_leader, &claims, known).await?;
         if let Some((own, _)) = &found {
-            self.report_lost_writes(own.timeline.id).await?;
+            self.check_other_timelines(&own.timeline).await?;
         }
         let (previous, now_ms) = (self.open.take(), self.now_ms());
         self.open = found.map(|(claim, head)| {
-            let unmoved = previous.filter(|open| open.claim.timeline.id == claim.timeline.id);
-            let unmoved = unmoved.filter(|open| open.head.next == head.next);
+            let previous = previous.filter(|open| open.claim.timeline.id == claim.timeline.id);
+            let unmoved = previous.as_ref().filter(|open| open.head.next == head.next);
             if let Some(defect) = head.defect.clone().filter(|_| is_leader && !head.is_empty()) {
                 self.source.report(Event::Damaged(defect));
             }
@@ -316,18 +317,26 @@ impl<S: Source> Archiver<S> {
                 claim,
                 head,
                 audited_ms: now_ms,
-                moved_ms: unmoved.as_ref().map_or(now_ms, |open| open.moved_ms),
-                elapsed_since_ms: unmoved.as_ref().map_or(now_ms, |open| open.elapsed_since_ms),
+                moved_ms: unmoved.map_or(now_ms, |open| open.moved_ms),
+                elapsed_since_ms: unmoved.map_or(now_ms, |open| open.elapsed_since_ms),
                 is_compacted: false,
                 is_heartbeat_due: true,
+                peer_urls: previous.map(|open| open.peer_urls).unwrap_or_default(),
             }
         });
         Ok(())
     }
 
-    /// Reports a timeline that is marked as holding lost writes. It may have another cluster ID, from before a restore.
-    async fn report_lost_writes(&mut self, own: u64) -> Result<(), Error> {
-        for id in self.archive.timeline_ids().await?.into_iter().filter(|id| *id != own) {
+    /// Reports a timeline of another cluster, and one that is marked as holding lost writes. The latter may have another
+    /// cluster ID, from before a restore.
+    async fn check_other_timelines(&mut self, own: &Timeline) -> Result<(), Error> {
+        let mut others = self.archive.timeline_ids().await?;
+        others.retain(|id| *id != own.id);
+        // Another cluster's unreadable timeline must not stop this one's.
+        if let Ok(concurrent) = own.concurrent_timeline(&others).await {
+            self.health.shared_with = concurrent;
+        }
+        for id in others {
             if self.archive.exists(&names::lost_writes(id)).await? {
                 if self.health.lost_writes_in.replace(id) != Some(id) {
                     self.source.report(Event::WritesLost { id });

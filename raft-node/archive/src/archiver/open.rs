@@ -1,6 +1,8 @@
 //! The archiver's cache of the timeline that it writes to.
 
-use crate::{head::Head, names::SnapshotName, ownership::Claim};
+use std::collections::BTreeSet;
+
+use crate::{Error, head::Head, names::SnapshotName, ownership::Claim};
 
 /// The timeline of this member's history.
 pub struct Open {
@@ -16,6 +18,8 @@ pub struct Open {
     pub is_compacted: bool,
     /// Whether an object must be written even if there are no changes.
     pub is_heartbeat_due: bool,
+    /// The peer URLs that the timeline is known to list.
+    pub peer_urls: BTreeSet<String>,
 }
 
 impl Open {
@@ -26,6 +30,17 @@ impl Open {
     /// Returns the ID of the timeline and its base snapshot.
     pub fn base(&self) -> Option<(u64, SnapshotName)> {
         Some((self.claim.timeline.id, self.head.base()?))
+    }
+
+    /// Records the URLs that the timeline may not list yet.
+    pub async fn add_peer_urls(&mut self, urls: Vec<String>) -> Result<(), Error> {
+        for url in urls {
+            if !self.peer_urls.contains(&url) {
+                self.claim.timeline.add_peer_url(&url).await?;
+                self.peer_urls.insert(url);
+            }
+        }
+        Ok(())
     }
 
     pub fn needs_new_span(&self) -> bool {

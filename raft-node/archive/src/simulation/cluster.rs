@@ -62,6 +62,7 @@ pub struct State {
     /// Real time until which exports do not deliver their content.
     pub exports_stall_until_ms: u64,
     pub events: Vec<Event>,
+    pub peer_urls: Vec<String>,
 }
 
 impl State {
@@ -182,6 +183,10 @@ impl Source for Process {
         let members = &self.cluster.state().members;
         let all = members.iter().cycle().skip(self.member).take(MEMBERS);
         all.map(|member| member.incarnation).collect()
+    }
+
+    fn peer_urls(&self) -> Vec<String> {
+        self.cluster.state().peer_urls.clone()
     }
 
     // Succeeds on a stale leader too, like one that was deposed just after its read.

@@ -271,6 +271,85 @@ async fn two_clusters_cloned_from_the_same_state_archive_to_separate_timelines()
     }
 }
 
+/// Returns a cluster at the peer URL `url`, which has written to the storage of `first` for 30 s, and is ahead of it.
+/// `first` runs meanwhile if `is_concurrent`.
+async fn second_cluster(first: &mut World, url: &str, is_concurrent: bool) -> World {
+    let mut second = World::new(2, |settings| settings.cluster_id = CLUSTER_ID + 1);
+    {
+        let mut state = second.cluster.state();
+        (state.now_ms, state.peer_urls) = (first.now_ms(), vec![url.to_owned()]);
+        state.write(1_000, 0);
+    }
+    second.storage = first.storage.clone();
+    second.restart_all();
+    for _ in 0..30 {
+        if is_concurrent {
+            first.tick(false).await;
+        }
+        second.tick(true).await;
+    }
+    second
+}
+
+#[tokio::test]
+async fn empty_members_choose_the_latest_timeline_only_if_it_cannot_be_another_clusters() {
+    for (case, urls, is_concurrent, refusal) in [
+        ("a restore", ["a", "a", "a"], false, None),
+        ("a restore on new hosts", ["a", "b", "b"], false, None),
+        ("new hosts again", ["a", "b", "c"], false, None),
+        ("a later cluster", ["a", "b", "a"], false, Some("other peer URLs")),
+        ("a split", ["a", "b", "a"], true, Some("at the same time")),
+        ("twins", ["a", "a", "a"], true, Some("at the same time")),
+    ] {
+        let mut first = World::new(1, |_| {});
+        first.cluster.state().peer_urls = vec![urls[0].to_owned()];
+        first.run(20, true).await;
+        second_cluster(&mut first, urls[1], is_concurrent).await;
+        let chosen = first
+            .timeline()
+            .archive
+            .latest_timeline_for(&[urls[2].to_owned()])
+            .await;
+        match (chosen, refusal) {
+            (Ok(Some(timeline)), None) => assert_eq!(timeline.id(), CLUSTER_ID + 1, "{case}"),
+            (Err(Error::Missing(text)), Some(part)) => assert!(text.contains(part), "{case}: {text}"),
+            (other, _) => panic!(
+                "{case}: {:?}",
+                other.map(|timeline| timeline.map(|timeline| timeline.id()))
+            ),
+        }
+    }
+}
+
+#[tokio::test]
+async fn members_report_the_timeline_of_a_concurrent_cluster_until_it_is_moved_away() {
+    for is_concurrent in [false, true] {
+        let mut first = started(|_| {}).await;
+        let mut second = second_cluster(&mut first, "b", is_concurrent).await;
+        let shared_with = |world: &World| [0, 1, 2].map(|member| world.health(member)?.shared_with);
+        second.run(310, false).await;
+        assert_eq!(shared_with(&second), [is_concurrent.then_some(CLUSTER_ID); 3]);
+        for path in first.paths(&format!("{CLUSTER_ID:016x}/")) {
+            first.storage.state().objects.remove(&path);
+        }
+        second.run(310, false).await;
+        assert_eq!(shared_with(&second), [None; 3]);
+    }
+}
+
+#[tokio::test]
+async fn timeline_of_an_idle_cluster_is_active_until_the_cluster_stops() {
+    let mut world = started(|_| {}).await;
+    for _ in 0..150 {
+        world.tick(false).await;
+        let active = world.timeline().archive.active_timeline(world.now_ms()).await;
+        assert_eq!(active, Ok(Some(CLUSTER_ID)));
+    }
+    for now_ms in [world.now_ms() + 20_000, world.now_ms() - DAY_MS as u64] {
+        assert_eq!(world.timeline().archive.active_timeline(now_ms).await, Ok(None));
+    }
+}
+
 #[tokio::test]
 async fn timeline_outlives_the_replacement_of_every_member() {
     let mut world = started(|_| {}).await;

@@ -17,6 +17,7 @@ pub fn findings(cluster: &Cluster) -> Vec<Finding> {
         return Vec::new();
     }
     let mut findings = Vec::from_iter(cluster.reports().find_map(|(_, report)| lost_writes(report)));
+    findings.extend(shared(cluster));
     for (member, report) in cluster.reports() {
         if !report.now.is_empty() && !has_archive(report) {
             let name = &member.name;
@@ -50,6 +51,25 @@ fn lost_writes(report: &MemberReport) -> Option<Finding> {
     Some(finding.step(format!(
         "Then delete {id:016x}/lost-writes from the archive, which ends this finding."
     )))
+}
+
+fn shared(cluster: &Cluster) -> Option<Finding> {
+    let id = cluster
+        .reports()
+        .find_map(|(_, report)| report.now.archive_shared_with())?;
+    // A standby may share the archive of a source that it replaces only after that is lost.
+    if !cluster.exposes(AGE) {
+        let text =
+            format!("Another cluster writes the timeline {id:016x} to this standby's archive, so move refuses it");
+        let finding = advice(CHECK, text).step("Give the standby its own --backup-to.");
+        return Some(finding.step(ROLLING_RESTART));
+    }
+    let text = format!(
+        "The archive is shared with another cluster, which has written the timeline {id:016x}, so --auto-restore \
+         refuses it"
+    );
+    let finding = bad(CHECK, text).step("Give each running cluster its own --backup-to.");
+    Some(finding.step("Then move the directory of each cluster's timeline to that cluster's location, or elsewhere."))
 }
 
 /// Returns whether any member has `--backup-to`.

@@ -12,6 +12,7 @@ use std::{
 
 use archive::{Archive, Error, Progress, RestoreError, Until};
 use host::{NewMember, StartError, backup::Import};
+use proto::node::Member;
 use slog::{Logger, info, warn};
 use tokio::runtime::Runtime;
 
@@ -19,10 +20,11 @@ use crate::{config::Config, limits};
 
 const SAME_ARCHIVE: &str = "Stop all members, give them the same --backup-to, and empty their data directories";
 
-/// Returns the timeline to restore, or `None` if the archive holds no cluster. The outer error is temporary, and the
-/// inner one needs an operator.
+/// Returns the timeline to restore for `members`, or `None` if the archive holds no cluster. The outer error is
+/// temporary, and the inner one needs an operator.
 pub fn choose(
     archive: &Archive,
+    members: &[Member],
     may_restore: bool,
     runtime: &Runtime,
 ) -> Result<Result<Option<u64>, StartError>, Error> {
@@ -31,14 +33,23 @@ pub fn choose(
         let is_empty = runtime.block_on(archive.timelines())?.is_empty();
         return Ok(is_empty.then_some(None).ok_or_else(|| refusal(archive, advice)));
     }
-    match runtime.block_on(archive.latest_timeline()) {
-        Ok(latest) => Ok(Ok(latest.map(|timeline| timeline.id()))),
-        Err(error @ Error::Storage(_)) => Err(error),
-        Err(error) => Ok(Err(refusal(
-            archive,
-            &format!("It cannot be restored automatically: {error}"),
-        ))),
+    let peer_urls: Vec<_> = members.iter().flat_map(|member| member.peer_urls.clone()).collect();
+    let latest = match runtime.block_on(archive.latest_timeline_for(&peer_urls)) {
+        Ok(latest) => latest,
+        Err(error @ Error::Storage(_)) => return Err(error),
+        Err(error) => {
+            let advice = format!("It cannot be restored automatically: {error}");
+            return Ok(Err(refusal(archive, &advice)));
+        }
+    };
+    // All of these members are empty, so any writer is another cluster. Their own last write may be as recent.
+    if let Some(id) = runtime.block_on(archive.active_timeline(doctor::unix_ms() as u64))? {
+        return Err(Error::Missing(format!(
+            "its timeline {id:016x} was written a moment ago. If another cluster keeps writing it, give this one its \
+             own --backup-to"
+        )));
     }
+    Ok(Ok(latest.map(|timeline| timeline.id())))
 }
 
 /// Checks that a member may help to found the empty cluster `cluster_id`. The errors are those of [`choose`].

@@ -209,7 +209,7 @@ impl Waiting {
         loop {
             let (poll, failures) = self.poll(Some(State::Empty(id.0)))?;
             match plan_empty(&auto.name, id.0, &poll, &earlier) {
-                EmptyPlan::Found(members) => match self.timeline_to_restore(config) {
+                EmptyPlan::Found(members) => match self.timeline_to_restore(config, &members) {
                     Ok(timeline) => return Ok(self.found(config, (&members, &poll), timeline?, lock)?),
                     Err(error) => self.pause(&unreadable(&error), &failures),
                 },
@@ -241,9 +241,13 @@ impl Waiting {
         }
     }
 
-    fn timeline_to_restore(&self, config: &Config) -> Result<Result<Option<u64>, StartError>, archive::Error> {
+    fn timeline_to_restore(
+        &self,
+        config: &Config,
+        members: &[Member],
+    ) -> Result<Result<Option<u64>, StartError>, archive::Error> {
         match &config.archive {
-            Some((archive, _)) => restore::choose(archive, self.auto.config.restores, &self.runtime),
+            Some((archive, _)) => restore::choose(archive, members, self.auto.config.restores, &self.runtime),
             None => Ok(Ok(None)),
         }
     }

@@ -113,6 +113,7 @@ impl MetricsSource {
             memory_budget_bytes: self.node.limits.memory.bytes(),
             backups: self.backup_history.facts(),
             archive: self.archive_progress.metrics(),
+            archive_shared_with: self.archive_progress.shared_with(),
             membership: self.auto.as_ref().map(|auto| auto.metrics()),
             audit: audit::log().map(|log| log.report()),
             diverged_copies: self.space.diverged_copies.borrow().clone(),

@@ -2,6 +2,7 @@
 //! log lines and metrics. The crate `archive` makes all decisions. Clients never wait for it.
 
 use std::{
+    convert::Infallible,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -38,6 +39,8 @@ pub struct Progress {
     is_configured: bool,
     /// `None` while this member does not use an archive.
     health: Mutex<Option<Health>>,
+    /// While this member is a standby: a timeline that another cluster is writing to its archive.
+    active_elsewhere: Mutex<Option<u64>>,
     failures: AtomicU64,
     /// Set when the member has sent its last response, and when its archiver has then finished.
     stopping: SetOnce<()>,
@@ -51,6 +54,7 @@ impl Progress {
             started: Instant::now(),
             is_configured,
             health: Mutex::new(None),
+            active_elsewhere: Mutex::new(None),
             failures: AtomicU64::new(0),
             stopping: SetOnce::new(),
             stopped: SetOnce::new(),
@@ -69,6 +73,14 @@ impl Progress {
             lost_writes_in: health.lost_writes_in,
             failures: self.failures.load(Ordering::Relaxed),
         })
+    }
+
+    /// Returns a timeline of another cluster in this member's archive.
+    pub fn shared_with(&self) -> Option<u64> {
+        match *self.health.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some(health) => health.shared_with,
+            None => *self.active_elsewhere.lock().unwrap_or_else(PoisonError::into_inner),
+        }
     }
 
     fn set(&self, health: Option<Health>) {
@@ -145,14 +157,14 @@ async fn archive_continuously(
     slot: &mut Option<Archiver<NodeSource>>,
 ) {
     let progress = Arc::clone(&parts.progress);
-    if !node.wait_until_serving().await {
-        return;
-    }
-    // A standby's changes are in the archive of the cluster that it follows. Its own starts when it accepts writes.
-    while node.latest().membership().follows {
+    if node.latest().membership().follows {
         progress.set(None);
-        parts.history_hold.release_through(node.latest().revision());
-        sleep(limits::ARCHIVE_STANDBY_POLL).await;
+    }
+    tokio::select! {
+        is_writable = wait_until_writable(node, &parts) => if !is_writable {
+            return;
+        },
+        never = watch_for_other_writers(node, &archive, &progress) => match never {},
     }
     let settings = Settings {
         cluster_id: node.identity.cluster_id,
@@ -184,6 +196,35 @@ async fn archive_continuously(
     }
 }
 
+/// Waits until the member serves clients and is no standby. Returns `false` if it shuts down first.
+async fn wait_until_writable(node: &Node, parts: &Parts) -> bool {
+    if !node.wait_until_serving().await {
+        return false;
+    }
+    // A standby's changes are in the archive of the cluster that it follows. Its own starts when it accepts writes.
+    while node.latest().membership().follows {
+        parts.progress.set(None);
+        parts.history_hold.release_through(node.latest().revision());
+        sleep(limits::ARCHIVE_STANDBY_POLL).await;
+    }
+    true
+}
+
+/// Checks whether another cluster writes to a standby's archive, so that `dipperctl move` can refuse to open it.
+async fn watch_for_other_writers(node: &Node, archive: &Archive, progress: &Progress) -> Infallible {
+    loop {
+        if !node.latest().membership().follows {
+            sleep(limits::ARCHIVE_STANDBY_POLL).await;
+            continue;
+        }
+        // An unreadable storage leaves the last result. The archiver reports it once the standby is open.
+        if let Ok(active) = archive.active_timeline(unix_ms() as u64).await {
+            *progress.active_elsewhere.lock().unwrap_or_else(PoisonError::into_inner) = active;
+        }
+        sleep(limits::ARCHIVE_STANDBY_CHECK_EVERY).await;
+    }
+}
+
 struct NodeSource {
     node: Arc<Node>,
     parts: Parts,
@@ -208,6 +249,12 @@ impl Source for NodeSource {
         let node = Arc::clone(&self.node);
         let peers = blocking(move || node.peers.incarnations()).await;
         [self.incarnation].into_iter().chain(peers).collect()
+    }
+
+    fn peer_urls(&self) -> Vec<String> {
+        let view = self.node.latest();
+        let members = view.membership().members.iter();
+        members.flat_map(|member| member.peer_urls.clone()).collect()
     }
 
     async fn catch_up(&self) -> bool {

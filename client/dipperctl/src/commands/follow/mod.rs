@@ -27,6 +27,7 @@ mod recovery;
 mod refusal;
 mod request_size;
 mod revision;
+mod shared_archive;
 mod switchover;
 mod target;
 mod transaction;

@@ -27,6 +27,7 @@ use super::{
     progress::Progress,
     recovery::{self, check_still_closed, disarm_command, interrupted, until},
     revision::{linearizable_header, revision_of},
+    shared_archive,
     target::Mode,
     users::{self, Baseline},
 };
@@ -114,6 +115,7 @@ pub fn too_long(pause_max: Duration) -> Failure {
 pub async fn prepare(mut link: Link, pause_max: Duration) -> Result<(Link, Baseline), Failure> {
     let (mut progress, mut keys) = (Progress::new(), KeyComparison::new(&link.target.prefixes));
     let compared = |keys: &KeyComparison| format!("{} keys compared", keys.compared);
+    shared_archive::check(&link.target.client).await?;
     users::compare_definitions(&link.source, &link.target.client).await?;
     while !keys.is_done() {
         catch_up(&mut link, &compared(&keys), &mut progress).await?;

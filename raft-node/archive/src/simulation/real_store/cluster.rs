@@ -399,6 +399,10 @@ impl Source for Process {
         vec![self.state().incarnation]
     }
 
+    fn peer_urls(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     async fn catch_up(&self) -> bool {
         self.is_leader()
     }

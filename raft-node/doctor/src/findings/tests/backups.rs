@@ -31,6 +31,16 @@ fn following_cluster_is_told_when_its_continuous_backup_starts() {
 }
 
 #[test]
+fn shared_archive_is_a_problem_once_the_cluster_writes_to_it() {
+    for (age, verdict) in [("", Verdict::Advice), ("dipper_archive_age_seconds 0", Verdict::Bad)] {
+        let metrics = format!("dipper_archive_shared{{timeline=\"00000000000000ab\"}} 1\n{age}");
+        let mut cluster = cluster(&[Some(&metrics)]);
+        set_flags(&mut cluster, 0, &["backup-to"]);
+        assert_eq!(find(&cluster, "the timeline 00000000000000ab").0, verdict);
+    }
+}
+
+#[test]
 fn stopped_continuous_backup_is_explained_by_the_flags_of_the_leader() {
     let without_flag = cluster(&[Some(DIPPER), Some(NOT_RESTORABLE)]);
     find(&without_flag, "cannot be restored: the leader, m1, has no --backup-to");
