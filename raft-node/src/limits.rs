@@ -173,7 +173,7 @@ pub const DAMAGED_RETRY_AFTER: Duration = Duration::from_secs(30);
 pub const REPAIRS_FORGOTTEN_AFTER: Duration = Duration::from_hours(12);
 /// How long a joining member keeps trying to reach the cluster.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum time that a recovery waits for the archive's highest revision. It must not depend on the backup storage.
+/// Maximum time that a recovery waits for the archive's highest revision. The operator then names one instead.
 pub const RECOVERY_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum time that a recovery waits for a peer before it takes the peer for unreachable.
 pub const SURVEY_TIMEOUT_MIN: Duration = Duration::from_secs(3);

@@ -2,6 +2,7 @@
 //! bucket.
 //!
 //! ```text
+//!   dipper-archive                                      shows that a directory is no bare mount point
 //!   <timeline>/claim, <timeline>/owners/...             the data directories whose history this is
 //!   <timeline>/peer-urls/...                            the addresses of their members
 //!   <timeline>/lost-writes                              the cluster lacks its last writes; an operator deletes this

@@ -14,13 +14,18 @@ mod download;
 mod http;
 mod isolated;
 mod location;
+mod marker;
 mod new_file;
 mod numbered;
 mod settings;
 #[cfg(test)]
 mod tests;
 
-use std::{env, ffi::OsString, sync::Arc};
+use std::{
+    env,
+    ffi::OsString,
+    sync::{Arc, atomic::AtomicBool},
+};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -39,6 +44,8 @@ pub struct Archive {
     pub(crate) store: Arc<dyn ObjectStore>,
     /// The store again, if it is a directory.
     directory: Option<Directory>,
+    /// See `marker`.
+    expects_marker: Arc<AtomicBool>,
     name: String,
     warnings: Vec<String>,
     pub(crate) thresholds: Thresholds,
@@ -97,6 +104,7 @@ impl Archive {
         Self {
             store,
             directory: None,
+            expects_marker: Arc::default(),
             name: name.to_owned(),
             warnings: Vec::new(),
             thresholds: Thresholds {
@@ -204,6 +212,7 @@ impl Archive {
     pub(crate) async fn directories(&self) -> Result<Vec<String>, Error> {
         let listed = self.store.list_with_delimiter(None).await;
         let listed = listed.map_err(|error| self.failed("list", &Path::default(), &error))?;
+        self.check_marker().await?;
         let names = listed.common_prefixes.iter().filter_map(|path| path.filename());
         Ok(names.map(str::to_owned).collect())
     }

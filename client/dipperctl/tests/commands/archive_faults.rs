@@ -333,9 +333,49 @@ fn doctor_reports_a_member_without_the_backup_flag_and_a_missing_archive() {
         archived.doctor().contains("recent changes cannot be restored")
     });
 
+    fs::create_dir_all(&archived.archive).unwrap();
+    fs::write(Path::new(&archived.archive).join("dipper-archive"), "").unwrap();
     lead(0);
     archived.put_archived("c");
     assert!(archived.restore(dipperctl, &[]).contains("restored 3 keys"));
+}
+
+#[test]
+fn unmounted_share_is_not_taken_for_an_empty_archive() {
+    let mut archived = Archived::start(1, |_| {});
+    let revision = archived.put_archived("mounted");
+    let (mount_point, share) = (
+        PathBuf::from(&archived.archive),
+        archived.directory.path().join("share"),
+    );
+    let await_refusal = |archived: &Archived| {
+        let refusals = || archived.cluster.member(0).log_text().matches("Mount its share").count();
+        let before = refusals();
+        wait_for("a refusal", || refusals() > before);
+        assert_eq!(archived.spans(), Vec::<Value>::new());
+    };
+    fs::rename(&mount_point, &share).unwrap();
+    fs::create_dir_all(&mount_point).unwrap();
+    archived.put("unmounted");
+    await_refusal(&archived);
+    archived.cluster.kill(0);
+    archived.cluster.restart_ready(0);
+    await_refusal(&archived);
+
+    archived.cluster.pause(0);
+    fs::remove_dir_all(&mount_point).unwrap();
+    fs::rename(&share, &mount_point).unwrap();
+    archived.cluster.resume(0);
+    archived.put_archived("mounted again");
+    assert_eq!(archived.spans().len(), 1);
+    assert_eq!(archived.restored_state(&[], revision), archived.state(revision));
+
+    // Another location needs no confirmation.
+    archived.stop();
+    archived.archive.push_str("-new");
+    archived.cluster.member_mut(0).set_flag("backup-to", &archived.archive);
+    archived.cluster.restart_ready(0);
+    archived.put_archived("elsewhere");
 }
 
 #[test]

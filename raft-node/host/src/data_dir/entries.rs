@@ -1,4 +1,4 @@
-//! The names of the entries of automatic membership and of a recovery.
+//! The names of the entries of automatic membership, of a recovery and of the archive.
 
 pub const AUTO: &str = "AUTO";
 pub const SET_ASIDE: &str = "set-aside";
@@ -6,9 +6,10 @@ pub const DIVERGED: &str = "diverged";
 pub const DOWNLOAD: &str = "download";
 pub const FORCED: &str = "FORCED";
 pub const CHOSEN: &str = "CHOSEN";
+pub const ARCHIVE: &str = "ARCHIVE";
 
 /// Entries that do not make a directory a member's data directory.
-pub const WITHOUT_DATA: [&str; 9] = [
+pub const WITHOUT_DATA: [&str; 11] = [
     AUTO,
     "AUTO.tmp",
     SET_ASIDE,
@@ -18,4 +19,6 @@ pub const WITHOUT_DATA: [&str; 9] = [
     "FORCED.tmp",
     CHOSEN,
     "CHOSEN.tmp",
+    ARCHIVE,
+    "ARCHIVE.tmp",
 ];

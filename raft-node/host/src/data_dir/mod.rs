@@ -7,6 +7,7 @@
 //!             PEERS   the incarnations of the peers
 //!             WATERMARKS  how far the peers' logs have come (`watermarks`); AUTO belongs to `auto`
 //!             FORCED, CHOSEN  the state of a recovery from a lost quorum (`recovery`)
+//!             ARCHIVE the directory of --backup-to, once it has held the archive (`archive_file`)
 //!             AUDIT   the number and hash of the audit log's last line (`crate::audit`)
 //!             fixtures/  the certificate of --auto-tls (`certificate_files`)
 //!             proxy   an empty file, at which etcd refuses to start (`etcd_blocker`)
@@ -29,6 +30,7 @@
 //! The member must not send any message before [`DataDir::begin`] has returned. If the cluster rejects a new member,
 //! the `unused` module undoes the first start. This module does not manage the contents of `raft/` and `kv/`.
 
+mod archive_file;
 mod auto;
 mod certificate_files;
 mod check;
@@ -57,6 +59,7 @@ use std::{
 use rustix::fs::{FlockOperation, flock};
 
 pub use self::{
+    archive_file::{has_used_archive, record_used_archive},
     auto::{AutoDir, AutoRecord, Contents, DivergedCopy, Held, Phase, Volumes},
     certificate_files::{CertificateFiles, CertificatePem},
     check::{check, check_access, check_lock},

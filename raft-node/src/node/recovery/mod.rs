@@ -69,7 +69,7 @@ impl Recovery {
         };
         let limit = limits::RECOVERY_ARCHIVE_TIMEOUT;
         match timeout(limit, archive.highest_revision()).await {
-            // A directory that has vanished or is not mounted looks like an empty one.
+            // A member that has never seen the archive cannot tell an unmounted share from an empty directory.
             Ok(Ok(0)) => Err(format!("{} is empty or not mounted", archive.name())),
             Ok(read) => read.map_err(|error| error.to_string()),
             Err(_) => Err(format!("{} did not respond within {limit:?}", archive.name())),

@@ -128,6 +128,9 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
         ));
     }
     if let Some((archive, retention)) = config.archive.clone() {
+        if host::data_dir::has_used_archive(&config.auto_dir().data_dir, archive.name()) {
+            archive.expect_marker();
+        }
         let parts = archive::Parts {
             progress: Arc::clone(&service.metrics.archive_progress),
             backups: Arc::clone(&service.backups),

@@ -3,6 +3,7 @@
 
 use std::{
     convert::Infallible,
+    path::PathBuf,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -13,7 +14,7 @@ use std::{
 use api::metrics::ArchiveMetrics;
 use archive::{Archive, Archiver, Clock, Compacted, Event, Export, Health, Incarnation, Recipients, Settings, Source};
 use doctor::unix_ms;
-use host::backup::Backups;
+use host::{backup::Backups, data_dir};
 use kv::{HistoryHold, backup::Gap};
 use proto::node::{ArchivedEntry, Journal, Place};
 use slog::{info, warn};
@@ -107,6 +108,7 @@ pub struct Options {
     retention: Option<Duration>,
     recipients: Option<Recipients>,
     incarnation: Incarnation,
+    data_dir: PathBuf,
 }
 
 impl Options {
@@ -115,6 +117,7 @@ impl Options {
             retention,
             recipients: config.backup_recipients.clone(),
             incarnation,
+            data_dir: config.auto_dir().data_dir,
         }
     }
 }
@@ -179,12 +182,18 @@ async fn archive_continuously(
         parts,
         incarnation: options.incarnation,
     });
-    let archiver = slot.insert(Archiver::new(archive, source, settings));
+    let archiver = slot.insert(Archiver::new(archive.clone(), source, settings));
     let mut leader = node.published.leader.subscribe();
     progress.set(Some(archiver.health()));
     loop {
         leader.mark_unchanged();
         let delay = archiver.step().await;
+        if archive.is_unmarked_directory()
+            && archiver.health().restorable.is_some()
+            && let Err(error) = remember_directory(&archive, options.data_dir.clone()).await
+        {
+            warn!(node.logger, "cannot record that the archive is in use, trying again"; "error" => error);
+        }
         progress.set(Some(archiver.health()));
         tokio::select! {
             () = sleep(delay) => {}
@@ -194,6 +203,16 @@ async fn archive_continuously(
             },
         }
     }
+}
+
+/// Makes this member refuse the archive's directory whenever it looks like an unmounted share, also after a restart.
+async fn remember_directory(archive: &Archive, data_dir: PathBuf) -> Result<(), String> {
+    archive.create_marker().await.map_err(|error| error.to_string())?;
+    let location = archive.name().to_owned();
+    let recorded = blocking(move || data_dir::record_used_archive(&data_dir, &location)).await;
+    recorded.map_err(|error| format!("cannot write ARCHIVE in the data directory: {error}"))?;
+    archive.expect_marker();
+    Ok(())
 }
 
 /// Waits until the member serves clients and is no standby. Returns `false` if it shuts down first.

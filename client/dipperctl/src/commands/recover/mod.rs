@@ -79,6 +79,9 @@ impl Recover {
                 name(member)
             ))
         })?;
+        if self.bump_above.is_none() {
+            check_archive_was_read(&plan)?;
+        }
         warn_of_revision(&plan, member);
         if !self.yes {
             confirm(member, routes.cluster_id)?;
@@ -118,15 +121,20 @@ async fn consult_chosen(routes: &Routes<'_>, plan: &mut Plan, planner: u64, step
     Ok(())
 }
 
-/// Warns if the plan's new revision may have been used before, or is too long for some clients.
-fn warn_of_revision(plan: &Plan, chosen: &SurveyedMember) {
-    if plan.raised_revision != 0 && !plan.archive_error.is_empty() {
-        print_note(&format!(
-            "Warning: cannot read the archive: {}. If the cluster was restored or recovered after revision {}, name \
-             the highest revision since then with --bump-above",
-            plan.archive_error, plan.highest_revision
-        ));
+/// Fails if the archive may show that the plan's new revision was used before.
+fn check_archive_was_read(plan: &Plan) -> Result<(), Failure> {
+    if plan.raised_revision == 0 || plan.archive_error.is_empty() {
+        return Ok(());
     }
+    Err(failed(format!(
+        "nothing was changed: cannot read the archive: {0}. To recover without it, add --bump-above {1}. If the cluster \
+         was restored or recovered after revision {1}, name the highest revision since then instead",
+        plan.archive_error, plan.highest_revision
+    )))
+}
+
+/// Warns if the plan's new revision is too long for some clients.
+fn warn_of_revision(plan: &Plan, chosen: &SurveyedMember) {
     let uses_clock = plan.raised_revision > plan.highest_revision.saturating_add(Import::STEP);
     let advice = if uses_clock && plan.highest_revision <= doctor::LUA_REVISION_MAX {
         let name = name(chosen);

@@ -54,14 +54,19 @@ fn recovery_of_an_old_copy_continues_above_the_archive() {
 }
 
 #[test]
-fn unreadable_archive_is_reported_and_does_not_prevent_a_recovery() {
+fn recovery_without_the_archive_needs_a_named_revision() {
     let (mut site, archive) = archived_site();
     fill_archived(&site, &archive, "before");
     let (revision, state) = site.state(0);
     site.lose(&[1], &[0]);
     fs::rename(&archive, site.path("away")).unwrap();
     fs::write(&archive, "not a directory").unwrap();
-    assert_contains(&site.run(0, "recover --yes"), "Warning: cannot read the archive");
+    let advice = format!("add --bump-above {revision}");
+    site.assert_fails(0, "recover --yes", &advice);
+    fs::remove_file(&archive).unwrap();
+    fs::create_dir(&archive).unwrap();
+    assert_contains(&site.assert_fails(0, "recover --yes", &advice), "Mount its share");
+    site.run(0, &format!("recover --yes --bump-above={revision}"));
     site.assert_raised(0, revision, &state);
 }
 
