@@ -17,7 +17,7 @@
 //! | side | modules |
 //! |---|---|
 //! | writing | `archiver` decides; `ownership` finds the timeline, `head` its end; `snapshots`, `retention`, `health` |
-//! | reading | `target` and `time_search` select a position, `replay` reads up to it, `restore` rebuilds it; `verify`, `spans`, `tail` |
+//! | reading | `target` and `time_search` select a position, `replay` reads up to it, `restore` rebuilds it; `verify`, `spans`, `whole_objects`, `tail` |
 //! | both | `catalog`, `sharing`, `timeline`, `objects`, `change_object`, `names`, `encryption`, `storage` |
 //!
 //! `kv::backup` defines the changes. The server provides them through [`Source`].
@@ -49,6 +49,7 @@ mod tests;
 mod time_search;
 mod timeline;
 mod verify;
+mod whole_objects;
 
 pub use self::{
     archiver::{Archiver, HEARTBEAT_INTERVAL, Settings},

@@ -8,7 +8,7 @@ use crate::{
     Error, Snapshot, Target, Timeline,
     change_object::{ChangeObject, Link},
     objects::Objects,
-    target::gap_after,
+    target::{gap_after, with_repair_advice},
 };
 
 /// A reader of the entries between a snapshot and a target. It fails rather than skip one, but does not need objects
@@ -101,7 +101,7 @@ impl Changes {
         let Some(object) = found.filter(|object| is_next(object, self)) else {
             return Err(match self.timeline.read(self.number).await {
                 Ok(_) | Err(Error::Missing(_)) => gap_after(self.position.revision),
-                Err(error) => error,
+                Err(error) => with_repair_advice(error),
             });
         };
         (self.number, self.previous) = (object.piece.number + 1, Some(object.link()));

@@ -18,7 +18,7 @@ use proto::{
 };
 use tokio::runtime::Runtime;
 
-use crate::{Error, Snapshot, Target, Timeline};
+use crate::{Error, Snapshot, Target, Timeline, target::with_repair_advice};
 
 /// A step of a restore or a verification.
 #[derive(Clone, Copy, Debug)]
@@ -122,8 +122,8 @@ impl Timeline {
             }
         }
         let revision = target.revision;
-        Err(failure
-            .unwrap_or_else(|| Error::Missing(format!("the archive has no snapshot before revision {revision}"))))
+        let missing = || Error::Missing(format!("the archive has no snapshot before revision {revision}"));
+        Err(failure.map_or_else(missing, with_repair_advice))
     }
 
     /// Downloads, decrypts and verifies a snapshot.

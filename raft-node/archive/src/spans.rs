@@ -1,12 +1,12 @@
 //! Lists the time ranges that can be restored from a timeline.
 //!
-//! This takes a few requests per snapshot. It finds the gaps that the archiver has marked, but not an object that was
-//! lost or damaged in the middle of an older span: `dipperctl snapshot verify` reads everything.
+//! This lists all change objects and reads a few per snapshot. It finds gaps, and objects that are missing or truncated.
+//! Only `dipperctl snapshot verify` reads everything, and so finds flipped bits and damaged snapshots.
 
 use crate::{
     Archive, Error, Snapshot, Timeline,
     change_object::{self, ChangeObject},
-    timeline::{bisect, if_intact},
+    timeline::if_intact,
 };
 
 /// A time range without gaps. A cluster can be restored to any point in it.
@@ -64,17 +64,25 @@ impl Timeline {
     /// Returns the restorable ranges, oldest first.
     pub async fn spans(&self) -> Result<Vec<Span>, Error> {
         let snapshots = self.snapshots().await?;
+        let Some(oldest) = snapshots.first() else {
+            return Ok(Vec::new());
+        };
+        let whole = self.whole_objects(oldest.name.number).await?;
         let (mut spans, mut first) = (Vec::new(), 0);
         for (position, snapshot) in snapshots.iter().enumerate() {
             let next = snapshots.get(position + 1).map(|next| next.name.number);
             let mut from = snapshot.name.number;
-            while let Some(end) = self.first_missing(from, next).await? {
+            loop {
+                let end = whole.first_missing(from);
+                if next.is_some_and(|next| end >= next) {
+                    break;
+                }
                 let last = self.last_intact(snapshots[first].name.number..end).await?;
                 let last = last.map(|last| last.to());
                 // As in a restore, a missing object is no gap if it held no change, or none that the snapshot lacks.
                 let reached = last.filter(|to| to.index > snapshot.position().index);
                 let reached = reached.unwrap_or(snapshot.position());
-                let is_end = next.is_none() && self.probe_from(end).await?.is_empty();
+                let is_end = next.is_none() && !whole.has_any_from(end);
                 let later = if is_end {
                     None
                 } else {
@@ -130,19 +138,6 @@ impl Timeline {
             Ok(_) | Err(Error::Missing(_)) => Ok(None),
             Err(error) => Err(error),
         }
-    }
-
-    /// Returns the number at which the objects from `from` on end, or `None` if they reach the number `next`.
-    async fn first_missing(&self, from: u64, next: Option<u64>) -> Result<Option<u64>, Error> {
-        let Some(next) = next else {
-            let listed = self.probe_from(from).await?;
-            let consecutive = listed.iter().zip(from..).take_while(|(listed, n)| listed.number == *n);
-            return Ok(Some(from + consecutive.count() as u64));
-        };
-        if from >= next || self.exists(next - 1).await? {
-            return Ok(None);
-        }
-        Ok(Some(bisect(from, next - 1, |number| self.exists(number)).await?))
     }
 
     /// Returns the spans of `snapshots`, whose objects have no gap and end before number `end`. A snapshot that the

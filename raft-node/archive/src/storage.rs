@@ -28,7 +28,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, stream};
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutPayload, path::Path};
 
 use self::{directory::Directory, isolated::Isolated, location::Location};
@@ -181,15 +181,27 @@ impl Archive {
 
     /// Lists the objects under `prefix`, sorted by name, starting after `offset` if given.
     pub(crate) async fn list(&self, prefix: &Path, offset: Option<&Path>) -> Result<Vec<ObjectMeta>, Error> {
-        let listed = match offset {
+        let mut listed = self.list_unsorted(prefix, offset, Some).await?;
+        listed.sort_by(|a, b| a.location.cmp(&b.location));
+        Ok(listed)
+    }
+
+    /// Like [`Self::list`], but unsorted. It keeps only what `parse` returns, because a listing can have millions of objects.
+    pub(crate) async fn list_unsorted<T>(
+        &self,
+        prefix: &Path,
+        offset: Option<&Path>,
+        parse: impl Fn(ObjectMeta) -> Option<T>,
+    ) -> Result<Vec<T>, Error> {
+        let mut objects = match offset {
             Some(offset) => self.store.list_with_offset(Some(prefix), offset),
             None => self.store.list(Some(prefix)),
         };
-        let mut listed: Vec<_> = listed
-            .try_collect()
-            .await
-            .map_err(|error| self.failed("list", prefix, &error))?;
-        listed.sort_by(|a, b| a.location.cmp(&b.location));
+        let mut listed = Vec::new();
+        while let Some(object) = objects.next().await {
+            let object = object.map_err(|error| self.failed("list", prefix, &error))?;
+            listed.extend(parse(object));
+        }
         Ok(listed)
     }
 

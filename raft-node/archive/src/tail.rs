@@ -38,7 +38,12 @@ impl Tail {
     /// Returns the next entries, or none if there are none yet. May be retried after [`Error::Storage`].
     pub async fn next(&mut self) -> Result<Vec<ArchivedEntry>, Error> {
         while let Some(number) = self.next_number().await? {
-            let object = self.timeline.read(number).await?;
+            let object = self.timeline.read(number).await.map_err(|error| match error {
+                Error::Corrupt(why) => Error::Corrupt(format!(
+                    "{why}. Replace it with an intact copy, or restore the destination again"
+                )),
+                other => other,
+            })?;
             let starts_later = object.from().index > self.position.index;
             let mut entries = self.timeline.entries(object)?;
             entries.retain(|entry| entry.place.is_some_and(|position| position.index > self.position.index));

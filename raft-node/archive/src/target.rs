@@ -15,7 +15,7 @@ pub enum Until {
     End,
     /// A time, in Unix milliseconds.
     Time(u64),
-    /// The moment at which a revision was created. If the archive no longer has that moment, a snapshot of the revision.
+    /// The moment at which a revision was created.
     Revision(i64),
     /// A log index. Unlike a revision, it also identifies changes to users, roles, leases and alarms.
     Index(u64),
@@ -32,8 +32,6 @@ pub struct Target {
     pub(crate) index: u64,
     /// The number after the last change object that is needed.
     pub(crate) end: u64,
-    /// Whether a later snapshot of the same revision is an acceptable substitute.
-    is_any_of_revision: bool,
 }
 
 impl Target {
@@ -64,7 +62,6 @@ impl Target {
             time_ms,
             index: position.index,
             end,
-            is_any_of_revision: false,
         }
     }
 }
@@ -91,14 +88,7 @@ impl Timeline {
         let Some(last) = self.list_from(target.end).await?.pop() else {
             return Ok(target);
         };
-        let object = match self.read(last.number).await {
-            Ok(object) => object,
-            Err(Error::Corrupt(why)) => {
-                let advice = "`dipperctl snapshot list` shows the last revision that --revision can restore";
-                return Err(Error::Corrupt(format!("{why}. {advice}")));
-            }
-            Err(error) => return Err(error),
-        };
+        let object = self.read(last.number).await.map_err(with_repair_advice)?;
         // A lost snapshot may have been newer than the changes.
         let newest_index = target.index.max(object.complete_index());
         if object.base().is_some_and(|base| base.position.index > newest_index) {
@@ -112,16 +102,32 @@ impl Timeline {
         Ok(target)
     }
 
+    /// Returns a position that has the keys of `revision`. Its users, roles and leases may be those of a later moment.
+    pub async fn resolve_keys(&self, revision: i64) -> Result<Target, Error> {
+        let snapshots = self.snapshots().await?;
+        match snapshots.iter().rfind(|same| same.position().revision == revision) {
+            Some(same) => Ok(Target::of_snapshot(same)),
+            None => self.resolve(Until::Revision(revision)).await,
+        }
+    }
+
+    /// Like [`Self::find_revision`], but names a snapshot of the revision if no changes lead to its creation.
     async fn resolve_revision(&self, snapshots: &[Snapshot], revision: i64) -> Result<Target, Error> {
-        let substitute = snapshots.iter().find(|same| same.position().revision == revision);
-        let target = match (self.find_revision(snapshots, revision).await, substitute) {
-            (Err(Error::Missing(_) | Error::Corrupt(_) | Error::Key(_)), Some(same)) => Target::of_snapshot(same),
-            (found, _) => found?,
+        let found = self.find_revision(snapshots, revision).await;
+        let Some(same) = snapshots.iter().find(|same| same.position().revision == revision) else {
+            return found;
         };
-        Ok(Target {
-            is_any_of_revision: true,
-            ..target
-        })
+        if let Some(target) = if_intact(found)?
+            && let Some((base, end)) = self.routes(&target).await?.first()
+            && self.is_replayable(base, end).await?
+        {
+            return Ok(target);
+        }
+        Err(Error::Missing(format!(
+            "the archive has revision {revision} only in a snapshot, whose users, roles and leases may have changed \
+             after that revision was written. To restore the snapshot, use --log-index {} instead of --revision",
+            same.position().index
+        )))
     }
 
     /// Finds the entry that created `revision`.
@@ -200,7 +206,7 @@ impl Timeline {
                 "the archive ends at revision {reached}. `dipperctl snapshot list` shows what can be restored"
             )),
             Ok(_) | Err(Error::Missing(_)) => gap_after(reached),
-            Err(error) => error,
+            Err(error) => with_repair_advice(error),
         })
     }
 
@@ -243,10 +249,8 @@ impl Timeline {
             base.name.number <= target.end && index <= target.index && revision <= target.revision
         };
         let (mut bases, mut substitutes): (Vec<_>, Vec<_>) = self.snapshots().await?.into_iter().partition(is_base);
-        substitutes.retain(|later| {
-            let Place { revision, index } = later.position();
-            revision == target.revision && (index == target.index || target.is_any_of_revision)
-        });
+        // A snapshot of the same position may have a later number than the changes that lead to it.
+        substitutes.retain(|later| later.position() == target.position());
         bases.reverse();
         let mut routes = Vec::new();
         for base in &bases {
@@ -303,6 +307,15 @@ pub fn starts_after(requested: &str, snapshots: &[Snapshot]) -> Error {
     Error::Missing(format!(
         "the archive starts after the requested {requested}, at revision {first}. `dipperctl snapshot list` shows what \
          can be restored"
+    ))
+}
+
+/// Adds the next step to the error for a corrupt object that a restore needs.
+pub fn with_repair_advice(error: Error) -> Error {
+    let Error::Corrupt(why) = error else { return error };
+    Error::Corrupt(format!(
+        "{why}. Replace it with an intact copy, or choose a point that does not need it: `dipperctl snapshot list` and \
+         `dipperctl snapshot verify` show the gaps"
     ))
 }
 

@@ -345,7 +345,6 @@ async fn routine_work_does_not_read_the_directory_of_the_changes() {
 
     let head = Head::read(timeline, None).await.expect("the read succeeds");
     assert_eq!((head.to(), &head.defect), (position(301), &None));
-    assert_eq!(timeline.spans().await.map(|spans| spans[0].to_revision), Ok(301));
     assert_eq!(timeline.end_damage().await, Ok(None));
     assert_eq!(timeline.archive.highest_revision().await, Ok(301));
     let mut tail = Tail::after(timeline.clone(), position(301));

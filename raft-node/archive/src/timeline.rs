@@ -1,7 +1,7 @@
 //! A handle to one timeline of an archive, and the reads of its change objects.
 //!
 //! A month of changes is over a million objects. Their numbers are consecutive, so they are found by number and by
-//! binary search. Only the objects after the newest snapshots are ever listed. In a directory even that reads all
+//! binary search. Only `spans` lists more than the objects after the newest snapshots. In a directory any listing reads all
 //! names, so routine work uses [`Timeline::probe_from`].
 
 use std::future::Future;
@@ -98,14 +98,16 @@ impl Timeline {
     /// Lists the change objects numbered `from` or higher.
     pub(crate) async fn list_from(&self, from: u64) -> Result<Vec<Listed>, Error> {
         let offset = from.checked_sub(1).map(|number| names::change_object(self.id, number));
-        let listed = self.archive.list(&names::changes(self.id), offset.as_ref()).await?;
         let parse = |object: ObjectMeta| {
             Some(Listed {
                 number: names::number(&object.location)?,
                 bytes: object.size,
             })
         };
-        Ok(listed.into_iter().filter_map(parse).collect())
+        let prefix = names::changes(self.id);
+        let mut listed = self.archive.list_unsorted(&prefix, offset.as_ref(), parse).await?;
+        listed.sort_unstable_by_key(|object| object.number);
+        Ok(listed)
     }
 
     /// Like [`Self::list_from`], but its cost does not depend on the earlier objects. In a directory whose modification

@@ -198,6 +198,11 @@ impl Reader {
         Ok(self.runtime.block_on(self.timeline.resolve(until))?)
     }
 
+    /// Returns a position that has the keys of `revision`, for a command that reads nothing else.
+    pub fn resolve_keys(&self, revision: i64) -> Result<Target, Failure> {
+        Ok(self.runtime.block_on(self.timeline.resolve_keys(revision))?)
+    }
+
     /// Returns the log index of the last change that followed `target` without creating a revision, if there is one.
     pub fn last_index_of_revision(&self, target: &Target) -> Result<Option<u64>, Error> {
         self.runtime.block_on(self.timeline.last_index_of_revision(target))

@@ -95,7 +95,7 @@ pub async fn find(
     with_archive(location, live, move |reader| {
         let target = match moment {
             Moment::Time(ms) => resolve_time(reader, &from, ms)?,
-            Moment::Revision(revision) => reader.resolve(Until::Revision(revision))?,
+            Moment::Revision(revision) => reader.resolve_keys(revision)?,
         };
         print_understood(moment, target.revision, "the archive");
         Ok(Past {
@@ -159,10 +159,10 @@ pub async fn check_archive_agrees(
 async fn predecessor_at(from: &str, own: u64, time_ms: u64) -> Result<Option<u64>, Failure> {
     let mut begun = Vec::new();
     for timeline in open(from)?.timelines().await? {
-        let spans = timeline.spans().await?;
-        match spans.first().filter(|span| span.from_ms <= time_ms) {
+        let first_ms = timeline.snapshots().await?.first().map(Snapshot::time_ms);
+        match first_ms.filter(|first_ms| *first_ms <= time_ms) {
             Some(_) if timeline.id() == own => return Ok(None),
-            Some(span) => begun.push((span.from_ms, timeline.id())),
+            Some(first_ms) => begun.push((first_ms, timeline.id())),
             None => {}
         }
     }
@@ -323,11 +323,6 @@ impl Live {
 /// Returns when `revision` was written, if the timeline records that.
 async fn archived_time(location: &Location, revision: i64) -> Result<Option<u64>, Failure> {
     let timeline = location.timeline().await?;
-    // Such a revision resolves to the snapshot, which has its own time.
-    let is_snapshot = |snapshot: &Snapshot| snapshot.position().revision == revision;
-    if timeline.snapshots().await?.iter().any(is_snapshot) {
-        return Ok(None);
-    }
     match timeline.resolve(Until::Revision(revision)).await {
         Err(archive::Error::Missing(_) | archive::Error::Corrupt(_)) => Ok(None),
         result => Ok(Some(result?.time_ms).filter(|time_ms| *time_ms > 0)),

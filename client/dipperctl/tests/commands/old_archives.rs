@@ -30,7 +30,7 @@ use testkit::{
 
 use super::{
     archive::await_revision,
-    members::{DIPPERCTL, dipperctl, wait_for, wait_for_async},
+    members::{DIPPERCTL, dipperctl, refusal, wait_for, wait_for_async},
 };
 
 /// The names of a fixture's `.answers` files.
@@ -98,7 +98,16 @@ fn assert_restores(name: &str) {
             let arguments = ["snapshot"].into_iter().chain(restore.split(' '));
             // Some of the recorded moments precede `auth enable`.
             let arguments = arguments.chain(["--allow-auth-disabled", "--bump-revision=0"]);
-            let arguments: Vec<&str> = arguments.chain(source.iter().copied()).collect();
+            let mut arguments: Vec<&str> = arguments.chain(source.iter().copied()).collect();
+            // Only a snapshot has the first revision, so the restore names that snapshot's log index instead.
+            let log_index;
+            if moment == "snapshot" && restore.contains("--revision") {
+                let to = format!("--data-dir={}", directory.path().join("refused").display());
+                let text = refusal(&[&arguments[..], &[&to]].concat());
+                let (_, rest) = text.split_once("use --log-index ").unwrap();
+                log_index = format!("--log-index={}", rest.split(' ').next().unwrap());
+                arguments[2] = &log_index;
+            }
             cluster.restore_all(Path::new(DIPPERCTL), &arguments);
             cluster.start_all_and_probe("/readyz");
             let found = state::dump(cluster.client_url(0), history_from.parse().unwrap(), LOGINS);

@@ -177,18 +177,28 @@ impl World {
             Until::Time(time_ms) => model.at_time(time_ms).state == state,
             Until::Revision(revision) if revision != target.revision => false,
             Until::Revision(_) | Until::Index(_) | Until::End => {
-                // The target is within the first entry that reaches it, or after later ones that changed only leases.
+                // The target is within the first entry that reaches it. Unless it is a revision, it may also be after
+                // later ones that changed only leases.
                 let revision = |applied: &cluster::Applied| applied.position().revision;
                 let mut later = model
                     .history
                     .iter()
                     .skip_while(|applied| revision(applied) < target.revision);
                 later.next().is_some_and(|first| first.state == state)
-                    || later.any(|applied| revision(applied) == target.revision && applied.state == state)
+                    || (!matches!(until, Until::Revision(_))
+                        && later.any(|applied| revision(applied) == target.revision && applied.state == state))
             }
         };
         assert!(is_exact, "{until:?} restored a wrong state, {target:?}");
         Ok(target.revision)
+    }
+
+    /// Restores a revision, or else the log index that the refusal suggests.
+    async fn restore_revision(&self, timeline: &Timeline, revision: i64) -> Result<i64, Error> {
+        match self.restore_from(timeline, Until::Revision(revision)).await {
+            Err(error) => self.restore_from(timeline, suggested_index(error)?).await,
+            restored => restored,
+        }
     }
 
     async fn restore(&self, until: Until) -> Result<i64, Error> {
@@ -204,7 +214,7 @@ impl World {
             let mut revisions: BTreeSet<_> = revisions.flat_map(|revision| [revision - 1, revision + 1]).collect();
             revisions.extend([span.from_revision, span.to_revision]);
             for &revision in revisions.range(span.from_revision..=span.to_revision) {
-                let restored = self.restore_from(&timeline, Until::Revision(revision)).await;
+                let restored = self.restore_revision(&timeline, revision).await;
                 assert_eq!(restored, Ok(revision), "{span:?} was listed");
             }
         }
@@ -268,6 +278,14 @@ impl World {
         let objects = &mut self.storage.state().objects;
         objects.get_mut(path).expect("the object exists").0.truncate(10);
     }
+}
+
+/// Returns the log index that `error` suggests instead of a revision, or else the error.
+fn suggested_index(error: Error) -> Result<Until, Error> {
+    let text = error.to_string();
+    let rest = text.split_once("use --log-index ").map(|(_, rest)| rest);
+    let index = rest.and_then(|rest| rest.split(' ').next()?.parse().ok());
+    index.map(Until::Index).ok_or(error)
 }
 
 /// Returns whether `time_ms` is within an upload that took so long that it looks like a clock that is behind.

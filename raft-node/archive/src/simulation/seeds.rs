@@ -29,6 +29,7 @@ struct Run {
     world: World,
     faults: Faults,
     damaged_ms: Option<u64>,
+    has_truncated_snapshot: bool,
     /// Real time from which every moment was restorable.
     first_restorable_ms: Option<u64>,
 }
@@ -109,6 +110,7 @@ impl Run {
         };
         if world.random.below(2) == 0 {
             world.truncate(path);
+            self.has_truncated_snapshot |= kind == "/snapshots/";
         } else {
             world.storage.state().objects.remove(path);
         }
@@ -119,8 +121,8 @@ impl Run {
     async fn check(&mut self) {
         let (timeline, now_ms) = (self.world.timeline(), self.world.now_ms());
         let may_be_damaged = self.damaged_ms.is_some_and(|at| now_ms < at + DAMAGE_NOTICED_MS);
-        // A listing does not read every object, so it can miss damage.
-        if self.damaged_ms.is_none() {
+        // A listing reads no snapshot.
+        if !self.has_truncated_snapshot {
             self.world.assert_spans_restore().await;
             if !self.faults.clocks {
                 self.world.assert_span_times_restore().await;
@@ -133,10 +135,7 @@ impl Run {
             let Some(point) = health.restorable.filter(|_| self.world.age_seconds(member) < 30) else {
                 continue;
             };
-            let restored = self
-                .world
-                .restore_from(&timeline, Until::Revision(point.revision))
-                .await;
+            let restored = self.world.restore_revision(&timeline, point.revision).await;
             assert!(
                 may_be_damaged || restored.is_ok(),
                 "{point:?} was reported: {restored:?}"
@@ -168,7 +167,7 @@ impl Run {
             assert!(!is_promised || restored.is_ok(), "time {time_ms}: {restored:?}");
             // Revisions do not depend on any clock.
             let revision = self.world.cluster.state().at_time(time_ms).position().revision;
-            let restored = self.world.restore_from(&timeline, Until::Revision(revision)).await;
+            let restored = self.world.restore_revision(&timeline, revision).await;
             let end = timeline.resolve(Until::End).await.map_or(0, |end| end.revision);
             let is_promised = is_complete && time_ms >= oldest_ms && revision <= end;
             assert!(!is_promised || restored.is_ok(), "revision {revision}: {restored:?}");
@@ -193,6 +192,7 @@ async fn run_seed(seed: u64) {
         world,
         faults,
         damaged_ms: None,
+        has_truncated_snapshot: false,
         first_restorable_ms: None,
     };
     let mut is_writing = true;

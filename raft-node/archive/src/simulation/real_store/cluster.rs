@@ -109,12 +109,12 @@ impl State {
         &self.moments[before(revision)..before(revision + 1)]
     }
 
-    /// Checks that `found` is a state that the store had at `revision`.
+    /// Checks that `found` is the state in which `revision` was created.
     pub fn assert_revision(&self, revision: i64, found: &Dump) {
         assert_eq!(found.revision, revision);
         assert!(self.keys.get(&revision).is_none_or(|keys| *keys == found.keys));
         let moments = self.at_revision(revision);
-        let is_known = moments.is_empty() || moments.iter().any(|moment| moment.dump == *found);
+        let is_known = moments.first().is_none_or(|created| created.dump == *found);
         assert!(is_known, "revision {revision} restored {found:?}");
     }
 

@@ -12,7 +12,7 @@ use proto::{
 use super::cluster::{Cluster, Dump, apply, disarm, export, open, restore, restore_dump, settings};
 use crate::{
     Scope, Tail, Timeline, Until,
-    simulation::{CLUSTER_ID, DAY_MS, Random, START_MS, storage::Storage},
+    simulation::{CLUSTER_ID, DAY_MS, Random, START_MS, storage::Storage, suggested_index},
 };
 
 const REVISION_BUMP: i64 = 1_000;
@@ -77,16 +77,21 @@ async fn check_time(cluster: &Cluster, timeline: &Timeline, time_ms: u64) {
     );
 }
 
-/// A revision restores the moment of its creation, unless the archive starts later. The log index that `dipperctl` then
-/// suggests restores its last moment.
+/// A revision restores the moment of its creation. The log index that `dipperctl` then suggests restores its last moment.
+/// The archive's first revision is refused, because only a snapshot has it.
 async fn check_revision(cluster: &Cluster, timeline: &Timeline, revision: i64, is_first: bool) {
-    let found = restore_dump(timeline, Until::Revision(revision)).await.unwrap();
+    let found = restore_dump(timeline, Until::Revision(revision)).await;
+    if is_first {
+        let index = timeline.snapshots().await.unwrap()[0].position().index;
+        assert_eq!(suggested_index(found.unwrap_err()), Ok(Until::Index(index)));
+        let expected = cluster.member.state().at_index(index).clone();
+        return assert_eq!(restore_dump(timeline, Until::Index(index)).await, Ok(expected));
+    }
+    let found = found.unwrap();
     cluster.member.state().assert_revision(revision, &found);
-    let moments = cluster.member.state().at_revision(revision).to_vec();
-    let (Some(created), Some(last)) = (moments.first(), moments.last()) else {
+    let Some(last) = cluster.member.state().at_revision(revision).last().cloned() else {
         return;
     };
-    assert!(is_first || found == created.dump, "revision {revision}: {found:?}");
     let target = timeline.resolve(Until::Revision(revision)).await.unwrap();
     let at_last = match timeline.last_index_of_revision(&target).await.unwrap() {
         Some(index) => restore_dump(timeline, Until::Index(index)).await.unwrap(),

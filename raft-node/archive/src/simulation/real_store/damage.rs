@@ -15,7 +15,7 @@ use proto::{
 use super::cluster::{Cluster, restore_dump, settings};
 use crate::{
     Error, Scope, Settings, Snapshot, Timeline, Until, Verification, names,
-    simulation::{Random, START_MS, storage::Storage},
+    simulation::{Random, START_MS, storage::Storage, suggested_index},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -238,10 +238,12 @@ impl Archived {
         let has_snapshot = intact.iter().any(|snapshot| snapshot.position().revision == revision);
         match restore_dump(&self.timeline, Until::Revision(revision)).await {
             Ok(found) => self.cluster.member.state().assert_revision(revision, &found),
-            Err(error) => assert!(
-                !has_snapshot && !self.has_path(created, damage),
-                "revision {revision}: {error}"
-            ),
+            Err(error) => {
+                assert!(!self.has_path(created, damage), "revision {revision}: {error}");
+                // A damaged snapshot is found only during the restore, whose error has other advice.
+                let is_snapshot_damaged = intact.len() < self.snapshots.len();
+                assert!(!has_snapshot || is_snapshot_damaged || suggested_index(error).is_ok());
+            }
         }
 
         // Only a later change proves that nothing else happened before the time.
@@ -312,7 +314,10 @@ impl Archived {
         self.cluster.archiver.step().await;
         let restorable = self.cluster.archiver.health().restorable;
         if let Some(point) = restorable.filter(|_| !damage.values().any(|harm| *harm == Harm::Flipped)) {
-            let restored = restore_dump(&self.timeline, Until::Revision(point.revision)).await;
+            let target = self.timeline.resolve_keys(point.revision).await.unwrap();
+            let (engine, scratch) = (MemoryEngine::default(), temp_dir());
+            let restored = self.timeline.rebuild(&target, engine, &scratch, &|_| {}).await;
+            let restored = restored.map(|(_, position)| position);
             assert!(restored.is_ok(), "{point:?}: {restored:?}");
             assert!(newest_revision.is_none_or(|newest| newest >= point.revision));
         }
