@@ -7,6 +7,7 @@
 //! An operation retries for a few seconds at most. Longer backoff is up to the caller.
 
 mod aws_profile;
+mod aws_renewal;
 mod bucket;
 mod describe;
 mod directory;
@@ -44,6 +45,8 @@ pub struct Archive {
     pub(crate) store: Arc<dyn ObjectStore>,
     /// The store again, if it is a directory.
     directory: Option<Directory>,
+    /// False for a directory and for a simulated store.
+    is_bucket: bool,
     /// See `marker`.
     expects_marker: Arc<AtomicBool>,
     name: String,
@@ -92,6 +95,7 @@ impl Archive {
             }
         };
         Ok(Self {
+            is_bucket: directory.is_none(),
             directory,
             warnings,
             ..Self::with_store(Arc::new(Isolated::new(store)), location)
@@ -104,6 +108,7 @@ impl Archive {
         Self {
             store,
             directory: None,
+            is_bucket: false,
             expects_marker: Arc::default(),
             name: name.to_owned(),
             warnings: Vec::new(),
@@ -144,7 +149,24 @@ impl Archive {
             )));
         }
         self.directories().await?;
+        if self.is_bucket {
+            self.probe_offset().await?;
+        }
         Ok(())
+    }
+
+    /// Checks that a listing from just before [`PROBE`] finds an object. Some servers return none after any offset.
+    async fn probe_offset(&self) -> Result<(), Error> {
+        let offset = Path::from(&PROBE[..PROBE.len() - 1]);
+        match self.store.list_with_offset(None, &offset).next().await {
+            Some(Ok(_)) => Ok(()),
+            Some(Err(error)) => Err(self.failed("list", &Path::default(), &error)),
+            None => Err(Error::Storage(format!(
+                "cannot list objects in {}: a listing that starts at a name omits the later objects, so a restore would \
+                 miss changes. Use another storage, or a directory",
+                self.name
+            ))),
+        }
     }
 
     /// Creates an object atomically. Returns false if it already exists.
@@ -200,7 +222,10 @@ impl Archive {
         let mut listed = Vec::new();
         while let Some(object) = objects.next().await {
             let object = object.map_err(|error| self.failed("list", prefix, &error))?;
-            listed.extend(parse(object));
+            // Some servers ignore the offset.
+            if offset.is_none_or(|offset| object.location > *offset) {
+                listed.extend(parse(object));
+            }
         }
         Ok(listed)
     }

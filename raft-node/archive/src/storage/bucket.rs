@@ -8,7 +8,9 @@ use object_store::{
 };
 
 use super::{
-    aws_profile, describe,
+    aws_profile,
+    aws_renewal::ProfileCredentials,
+    describe,
     http::{Connector, IDLE_TIMEOUT},
     location::{Bucket, Provider},
     settings::{self, Setting, Settings, Variables},
@@ -36,11 +38,17 @@ pub fn open(
         aws_profile::apply(&mut settings, variables, warnings)?;
     }
     settings::validate(bucket.provider, &settings, warnings)?;
-    let store = build(bucket, &settings).map_err(|cause| explain(bucket, &settings, &cause))?;
+    let credentials = ProfileCredentials::new(&settings, variables);
+    let store = build(bucket, &settings, credentials).map_err(|cause| explain(bucket, &settings, &cause))?;
     Ok(Arc::new(PrefixStore::new(store, bucket.prefix.clone())))
 }
 
-fn build(bucket: &Bucket, settings: &Settings) -> Result<Box<dyn ObjectStore>, String> {
+/// `credentials` replace the access key in `settings`.
+fn build(
+    bucket: &Bucket,
+    settings: &Settings,
+    credentials: Option<ProfileCredentials>,
+) -> Result<Box<dyn ObjectStore>, String> {
     let mut options = ClientOptions::new()
         // The default of Google's builder, whose options these replace.
         .with_allow_http(bucket.provider == Provider::Google)
@@ -53,8 +61,8 @@ fn build(bucket: &Bucket, settings: &Settings) -> Result<Box<dyn ObjectStore>, S
     }
     // The three builders have the same methods but no common trait.
     macro_rules! configure {
-        ($builder:ty) => {{
-            let mut builder = <$builder>::new()
+        ($builder:expr) => {{
+            let mut builder = $builder
                 .with_url(bucket.url.as_str())
                 .with_client_options(options)
                 .with_http_connector(Connector)
@@ -68,9 +76,12 @@ fn build(bucket: &Bucket, settings: &Settings) -> Result<Box<dyn ObjectStore>, S
         }};
     }
     Ok(match bucket.provider {
-        Provider::Aws => configure!(AmazonS3Builder),
-        Provider::Google => configure!(GoogleCloudStorageBuilder),
-        Provider::Azure => configure!(MicrosoftAzureBuilder),
+        Provider::Aws => configure!(match credentials {
+            Some(credentials) => AmazonS3Builder::new().with_credentials(Arc::new(credentials)),
+            None => AmazonS3Builder::new(),
+        }),
+        Provider::Google => configure!(GoogleCloudStorageBuilder::new()),
+        Provider::Azure => configure!(MicrosoftAzureBuilder::new()),
     })
 }
 
@@ -91,7 +102,7 @@ fn explain(bucket: &Bucket, settings: &Settings, cause: &str) -> String {
     let is_at_fault = |name: &str| {
         let mut others = settings.clone();
         others.remove(name);
-        build(bucket, &others).is_ok()
+        build(bucket, &others, None).is_ok()
     };
     match settings.iter().find(|(name, _)| is_at_fault(name)) {
         Some((_, Setting { origin, .. })) => format!("{origin} is invalid: {cause}"),

@@ -8,7 +8,7 @@ use object_store::Error;
 const CAUSE_CHARS_MAX: usize = 700;
 
 /// Parts of an error's text, and the next step for each.
-const ADVICE: [(&str, &str); 6] = [
+const ADVICE: [(&str, &str); 7] = [
     (
         "UnknownIssuer",
         ". Set AWS_CA_BUNDLE (S3) or SSL_CERT_FILE to a PEM file with the certificate of the server's CA",
@@ -28,6 +28,12 @@ const ADVICE: [(&str, &str); 6] = [
     ),
     ("RequestTimeTooSkewed", ". Correct this host's clock"),
     ("403 Forbidden", ". Check the credentials and their permissions"),
+    // The response to a HEAD request has no body that could say `ExpiredToken`.
+    (
+        "400 Bad Request",
+        ". Temporary credentials may have expired. Renewed ones are read from an AWS profile, but variables need a \
+         restart",
+    ),
 ];
 
 /// Formats an error and its chain of causes on one line.

@@ -175,6 +175,37 @@ async fn large_listing_is_paginated_and_objects_are_deleted_in_batches() {
     }
 }
 
+/// Makes `s3` list `keys` whenever a listing has an offset.
+fn list_after_any_offset(s3: &S3, keys: &[&str]) {
+    let entry = |key| {
+        format!("<Contents><Key>{key}</Key><Size>0</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>")
+    };
+    let entries: Vec<_> = keys.iter().map(entry).collect();
+    let body = format!("<ListBucketResult>{}</ListBucketResult>", entries.concat());
+    s3.inject(move |request| {
+        let has_offset = request.query.contains_key("start-after");
+        has_offset.then(|| Fault::Respond(200, body.clone()))
+    });
+}
+
+#[tokio::test]
+async fn listing_obeys_its_offset_even_if_the_server_ignores_it() {
+    let s3 = S3::start();
+    list_after_any_offset(&s3, &["prefix/d/1", "prefix/d/2", "prefix/d/3"]);
+    let archive = open(&s3, &[]);
+    archive.probe().await.unwrap();
+    let listed = archive.list(&path("d"), Some(&path("d/2"))).await.unwrap();
+    let paths: Vec<_> = listed.into_iter().map(|object| object.location).collect();
+    assert_eq!(paths, [path("d/3")]);
+}
+
+#[tokio::test]
+async fn storage_check_fails_if_a_listing_with_an_offset_is_empty() {
+    let s3 = S3::start();
+    list_after_any_offset(&s3, &[]);
+    assert_fails(open(&s3, &[]).probe().await, "omits the later objects");
+}
+
 #[tokio::test]
 async fn panic_in_the_client_becomes_an_error() {
     let s3 = S3::start();

@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, fs, os::unix::ffi::OsStringExt as _};
 
-use testkit::s3::S3;
+use testkit::s3::{Fault, S3};
 
 use super::{assert_fails, open};
 use crate::{
@@ -206,6 +206,43 @@ async fn aws_profile_supplies_settings_that_are_missing_from_the_environment() {
     let headers = s3.requests().pop().unwrap().headers;
     assert!(headers["authorization"].contains("=from-env/"), "{headers:?}");
     assert!(!headers.contains_key("x-amz-security-token"), "{headers:?}");
+}
+
+#[tokio::test]
+async fn renewed_credentials_of_a_profile_are_used_and_invalid_ones_are_not() {
+    let s3 = S3::start();
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("credentials");
+    let profile = |name: &str| {
+        format!("[default]\naws_access_key_id = {name}\naws_secret_access_key = secret\naws_session_token = {name}\n")
+    };
+    fs::write(&file, profile("first")).unwrap();
+    let mut variables = s3.variables();
+    variables.retain(|(name, _)| !name.contains("ACCESS_KEY"));
+    variables.extend([
+        ("AWS_SHARED_CREDENTIALS_FILE".into(), file.display().to_string()),
+        ("AWS_METADATA_ENDPOINT".into(), s3.endpoint()),
+        ("HOME".into(), home.path().display().to_string()),
+    ]);
+    let archive = Archive::open_with(S3::LOCATION, variables).unwrap();
+    for (content, expected) in [
+        (profile("first"), "first"),
+        (profile("second"), "second"),
+        ("[default]\naws_access_key_id = half\n".to_owned(), "second"),
+        (profile("not ASCII: é"), "second"),
+        (profile("third"), "third"),
+    ] {
+        fs::write(&file, content).unwrap();
+        archive.directories().await.unwrap();
+        let headers = s3.requests().pop().unwrap().headers;
+        assert!(
+            headers["authorization"].contains(&format!("={expected}/")),
+            "{headers:?}"
+        );
+        assert_eq!(headers["x-amz-security-token"], expected);
+    }
+    s3.inject(|_| Some(Fault::Refuse(400)));
+    assert_fails(archive.exists(&super::path("a")).await, "may have expired");
 }
 
 #[test]
