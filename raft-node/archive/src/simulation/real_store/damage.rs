@@ -239,7 +239,10 @@ impl Archived {
         match restore_dump(&self.timeline, Until::Revision(revision)).await {
             Ok(found) => self.cluster.member.state().assert_revision(revision, &found),
             Err(error) => {
-                assert!(!self.has_path(created, damage), "revision {revision}: {error}");
+                // Only the changes show which entry has created a revision, so a snapshot of that entry is not enough.
+                let leads_to_it =
+                    |start: &&Snapshot| start.position().index < created && self.reach(start, damage) >= created;
+                assert!(!intact.iter().any(leads_to_it), "revision {revision}: {error}");
                 // A damaged snapshot is found only during the restore, whose error has other advice.
                 let is_snapshot_damaged = intact.len() < self.snapshots.len();
                 assert!(!has_snapshot || is_snapshot_damaged || suggested_index(error).is_ok());
