@@ -145,17 +145,33 @@ fn run_script(address: &str, protocol: Protocol, shapes: &mut Shapes) {
 
 #[test]
 fn range_larger_than_the_memory_for_responses_is_one_chunk() {
-    const KEYS: usize = 24;
+    read_mebibytes_as_json(24, 1);
+}
+
+#[test]
+fn concurrent_json_ranges_that_exceed_the_budget_wait_for_each_other() {
+    read_mebibytes_as_json(5, 16);
+}
+
+/// Lets `clients` clients read `keys` values of 1 MiB concurrently, from a member with 20 MiB for responses.
+fn read_mebibytes_as_json(keys: u8, clients: usize) {
     let cluster = Cluster::start(Kind::Dipper, 1, &["--memory-budget=32MiB"]);
     let rpc = cluster.rpc(0);
-    for number in 0..KEYS {
-        rpc.put(&[number as u8 + 1], &vec![7; 1 << 20]).unwrap();
+    for key in 1..=keys {
+        rpc.put(&[key], &vec![7; 1 << 20]).unwrap();
     }
+    let address = cluster.address(0);
     let request = script::Request {
         messages: vec![serde_json::json!({"key": "AA==", "range_end": "AA=="})],
         ..script::Request::default()
     };
-    let (shape, response) = http::call(cluster.address(0), "/v3/kv/range", &request);
-    assert_eq!(shape["chunks"], "message");
-    assert_eq!(response.unwrap()["kvs"].as_array().unwrap().len(), KEYS);
+    std::thread::scope(|scope| {
+        for _ in 0..clients {
+            scope.spawn(|| {
+                let (shape, response) = http::call(address, "/v3/kv/range", &request);
+                assert_eq!(shape["chunks"], "message");
+                assert_eq!(response.unwrap()["kvs"].as_array().unwrap().len(), usize::from(keys));
+            });
+        }
+    });
 }

@@ -76,11 +76,18 @@ pub(crate) async fn handle_range<M: Member>(request: Request<M>) -> Result<Respo
     // The JSON gateway reads a large response once more, to measure its text.
     let copy = (head.context.via == Via::Gateway).then(|| rows.clone());
     let member = head.context.member;
-    let read =
-        move |rows| -> LazyPieces { Box::pin(LazyStream::new(Tail::new(Arc::clone(&member), account.clone(), rows))) };
-    let mut body = Pieces::with_others(&range.rest, pieces, tail_bytes, Some(read(rows)))?;
+    let read = move |rows, priority| -> LazyPieces {
+        Box::pin(LazyStream::new(Tail::new(
+            Arc::clone(&member),
+            account.clone(),
+            priority,
+            rows,
+        )))
+    };
+    let mut body = Pieces::with_others(&range.rest, pieces, tail_bytes, Some(read(rows, Priority::Normal)))?;
     if let Some(copy) = copy {
-        body.allow_fork(move || read(copy));
+        // The fork waits for memory while the first body holds some.
+        body.allow_fork(move || read(copy, Priority::High));
     }
     Ok(ResponseBody::Pieces(body))
 }

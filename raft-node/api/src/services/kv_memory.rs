@@ -52,6 +52,8 @@ pub(super) fn attach_to_last(claim: Option<Claim>, mut pieces: Vec<Bytes>) -> Ve
 pub(super) struct Tail<M: Member> {
     member: Arc<M>,
     account: Account,
+    /// The priority with which a batch waits for memory.
+    priority: Priority,
     /// The next batch of records. `None` after the last batch.
     next: Option<Next<M::Engine>>,
 }
@@ -66,9 +68,14 @@ type Batch<E> = Pin<Box<dyn Future<Output = Result<(RangeTail<E>, Vec<Bytes>), E
 
 impl<M: Member> Tail<M> {
     /// Starts reading `rows`.
-    pub fn new(member: Arc<M>, account: Account, rows: RangeTail<M::Engine>) -> Self {
+    pub fn new(member: Arc<M>, account: Account, priority: Priority, rows: RangeTail<M::Engine>) -> Self {
         let next = None;
-        let mut tail = Self { member, account, next };
+        let mut tail = Self {
+            member,
+            account,
+            priority,
+            next,
+        };
         tail.read_ahead(rows);
         tail
     }
@@ -99,7 +106,7 @@ impl<M: Member> Tail<M> {
             Next::Rows(rows) => {
                 let (mut claim, bytes) = (self.account.claim(Kind::Responses), rows.step_bytes_max());
                 claim
-                    .grow(bytes, Priority::Normal, Instant::now() + RESPONSE_STEP_TIMEOUT)
+                    .grow(bytes, self.priority, Instant::now() + RESPONSE_STEP_TIMEOUT)
                     .await?;
                 self.read_batch(*rows, claim)
             }

@@ -123,6 +123,7 @@ impl Admission {
             awaiting: Default::default(),
             demands: Default::default(),
             began_awaiting: Notify::new(),
+            preparations: AtomicUsize::new(0),
         })
     }
 
@@ -153,6 +154,17 @@ pub(crate) struct ConnectionMemory {
     /// This connection's part of [`Admission::demands`].
     demands: [AtomicU64; KINDS],
     began_awaiting: Notify,
+    /// The number of live [`Preparation`]s.
+    preparations: AtomicUsize,
+}
+
+/// A guard for the time in which a client gets no bytes because the member is still preparing them. That is no stall.
+pub(crate) struct Preparation(Arc<ConnectionMemory>);
+
+impl Drop for Preparation {
+    fn drop(&mut self) {
+        self.0.preparations.fetch_sub(1, Relaxed);
+    }
 }
 
 impl ConnectionMemory {
@@ -199,7 +211,7 @@ impl ConnectionMemory {
                 let before: [u64; KINDS] = std::array::from_fn(demands);
                 sleep(STALL_TIMEOUT / STALL_CHECKS).await;
                 checks += 1;
-                if transferred_bytes() >= mark + PROGRESS_BYTES_MIN {
+                if transferred_bytes() >= mark + PROGRESS_BYTES_MIN || self.preparations.load(Relaxed) > 0 {
                     (mark, checks) = (transferred_bytes(), 0);
                 }
                 if checks >= STALL_CHECKS
@@ -227,6 +239,12 @@ impl Account {
     /// Returns an empty claim.
     pub fn claim(&self, kind: Kind) -> Claim {
         Claim::new(self.clone(), kind)
+    }
+
+    /// Keeps the connection from being evicted as stalled. It must have no other response that could hold memory.
+    pub fn prepare(&self) -> Preparation {
+        self.connection.preparations.fetch_add(1, Relaxed);
+        Preparation(Arc::clone(&self.connection))
     }
 
     /// Claims memory for a response of `bytes`, which already exists, without waiting.

@@ -187,6 +187,7 @@ impl Text {
         let Some(protobuf_bytes) = announced.filter(|bytes| !self.has_ended && *bytes > GATEWAY_INLINE_BYTES) else {
             return Ok(None);
         };
+        let _preparation = self.account.prepare();
         // A unary response has claimed its memory, but a watch copies its events only as they are read.
         let mut claim = self.account.claim(Kind::Responses);
         if self.is_stream {
