@@ -4,9 +4,9 @@
 //! It follows gRPC-Go, which etcd uses, because small libraries expect its exact output. Erlang's `eetcd` matches
 //! trailers as a list of two fields, and compares error texts without decoding them.
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, pin::Pin, task::Context};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep};
 use tonic::{
     Status,
     codegen::http::{
@@ -33,14 +33,14 @@ const TIMEOUT_BYTES_MAX: usize = 9;
 /// Prefix of the response fields that only `dipper-client` reads.
 const OWN_PREFIX: &str = "dipper-";
 
-/// The properties of a gRPC request that determine how its response is sent.
+/// The properties of a gRPC request that determine how its response is sent. Every open stream has one, so the
+/// optional parts are boxed.
 pub(super) struct Call {
-    /// The time at which the stream is reset.
-    pub deadline: Option<Instant>,
+    deadline: Option<Pin<Box<Sleep>>>,
     /// The request's content type, if it names a codec, which the response repeats.
-    content_type: Option<HeaderValue>,
+    content_type: Option<Box<HeaderValue>>,
     is_dipper_client: bool,
-    refusal: Option<(StatusCode, Status)>,
+    refusal: Option<Box<(StatusCode, Status)>>,
 }
 
 impl Call {
@@ -52,7 +52,7 @@ impl Call {
             is_dipper_client: is_dipper_client(request.headers()),
             refusal: None,
         };
-        call.refusal = call.read(request).err();
+        call.refusal = call.read(request).err().map(Box::new);
         call
     }
 
@@ -63,7 +63,7 @@ impl Call {
             [] | [b'+' | b';'] => {}
             [b'+' | b';', codec @ ..] => {
                 let repeated = [GRPC_CONTENT_TYPE.as_bytes(), b"+", codec].concat();
-                self.content_type = HeaderValue::from_bytes(&repeated).ok();
+                self.content_type = HeaderValue::from_bytes(&repeated).ok().map(Box::new);
             }
             _ => {
                 let text = format!("invalid gRPC request content-type {content_type:?}");
@@ -79,7 +79,7 @@ impl Call {
             if timeout > DEADLINE_MARGIN && Library::of(headers) == Library::Node {
                 timeout += 3 * DEADLINE_MARGIN;
             }
-            self.deadline = Instant::now().checked_add(timeout);
+            self.deadline = Some(Box::pin(sleep(timeout)));
         }
         if request.method() != Method::POST {
             let method = request.method().as_str();
@@ -91,13 +91,22 @@ impl Call {
 
     /// Returns the whole response if the request must not be executed, because it is malformed or has expired.
     pub fn refusal(&mut self) -> Option<Response<()>> {
-        let has_expired = self.deadline.is_some_and(|deadline| deadline <= Instant::now());
+        let has_expired = self
+            .deadline
+            .as_ref()
+            .is_some_and(|timer| timer.deadline() <= Instant::now());
         let expired = || has_expired.then(|| (StatusCode::OK, deadline_exceeded()));
-        let (http_status, status) = self.refusal.take().or_else(expired)?;
+        let (http_status, status) = self.refusal.take().map(|refusal| *refusal).or_else(expired)?;
         let mut response = status.into_http();
         *response.status_mut() = http_status;
         self.finish_fields(response.headers_mut());
         Some(response)
+    }
+
+    /// Returns whether the deadline has passed, and otherwise wakes `cx` when it does.
+    pub fn has_expired(&mut self, cx: &mut Context<'_>) -> bool {
+        let timer = self.deadline.as_mut();
+        timer.is_some_and(|timer| timer.as_mut().poll(cx).is_ready())
     }
 
     /// Gives the headers or the trailers of the response the form that they have in etcd.
@@ -105,7 +114,7 @@ impl Call {
         if let Some(content_type) = &self.content_type
             && let Some(field) = fields.get_mut(CONTENT_TYPE)
         {
-            field.clone_from(content_type);
+            field.clone_from(content_type.as_ref());
         }
         // The headers and the trailers of a success have one field each.
         if fields.len() > 1 {

@@ -15,7 +15,7 @@ use h2::{
 };
 use http_body::Body as _;
 use hyper::service::Service as _;
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::{sleep, timeout};
 use tonic::codegen::http::{
     HeaderMap, HeaderValue, Method, Response,
     header::{CONTENT_LENGTH, DATE},
@@ -45,6 +45,18 @@ enum Kind {
     /// A request for the headers only. A body would be a protocol error.
     Head,
     Http,
+}
+
+impl Kind {
+    /// Fails if the request's deadline has passed, and otherwise wakes `cx` when it does.
+    fn check_deadline(&mut self, cx: &mut Context<'_>) -> Result<(), h2::Error> {
+        if let Self::Grpc(call) = self
+            && call.has_expired(cx)
+        {
+            return Err(Reason::CANCEL.into());
+        }
+        Ok(())
+    }
 }
 
 /// Serves `connection` until it closes, which it does gracefully once `closing` resolves. Must run in a
@@ -146,31 +158,17 @@ async fn unresponsive(mut pings: PingPong, pace: &Pace, keep_alive: Option<(Dura
 /// Sends a response. A request is dropped when the client resets it or its deadline passes. It starts only when
 /// `response` is polled.
 async fn respond(response: Charged<ResponseFuture>, mut reply: SendResponse<Unsent>, mut kind: Kind) {
-    let mut deadline = None;
-    if let Kind::Grpc(call) = &mut kind {
-        if let Some(refusal) = call.refusal() {
-            // This fails only if the stream is gone.
-            drop(reply.send_response(refusal, true));
-            return;
-        }
-        deadline = call.deadline;
+    if let Kind::Grpc(call) = &mut kind
+        && let Some(refusal) = call.refusal()
+    {
+        // This fails only if the stream is gone.
+        drop(reply.send_response(refusal, true));
+        return;
     }
-    let send = async {
-        match send_head(response, &mut reply, &kind).await? {
-            Some((body, stream)) => send_body(body, stream, &kind).await,
-            None => Ok(()),
-        }
-    };
-    let expired = async {
-        match deadline {
-            Some(deadline) => sleep_until(deadline).await,
-            None => pending().await,
-        }
-    };
-    let sent = tokio::select! {
-        biased;
-        () = expired => Err(Reason::CANCEL.into()),
-        sent = send => sent,
+    let sent = match send_head(response, &mut reply, &mut kind).await {
+        Ok(Some((body, stream))) => send_body(body, stream, &mut kind).await,
+        Ok(None) => Ok(()),
+        Err(error) => Err(error),
     };
     if let Err(error) = sent {
         reply.send_reset(error.reason().unwrap_or(Reason::INTERNAL_ERROR));
@@ -181,11 +179,14 @@ async fn respond(response: Charged<ResponseFuture>, mut reply: SendResponse<Unse
 async fn send_head(
     mut response: Charged<ResponseFuture>,
     reply: &mut SendResponse<Unsent>,
-    kind: &Kind,
+    kind: &mut Kind,
 ) -> Result<Option<(Charged<ResponseBody>, SendStream<Unsent>)>, h2::Error> {
-    let response = poll_fn(|cx| match Pin::new(&mut response).poll(cx) {
-        Poll::Pending => Poll::Ready(Err(ready!(reply.poll_reset(cx))?.into())),
-        ready @ Poll::Ready(_) => ready,
+    let response = poll_fn(|cx| {
+        kind.check_deadline(cx)?;
+        match Pin::new(&mut response).poll(cx) {
+            Poll::Pending => Poll::Ready(Err(ready!(reply.poll_reset(cx))?.into())),
+            ready @ Poll::Ready(_) => ready,
+        }
     });
     let (mut head, body) = response.await?.into_parts();
     let is_empty = body.is_end_stream();
@@ -211,14 +212,17 @@ fn add_date(headers: &mut HeaderMap) {
 async fn send_body(
     mut body: Charged<ResponseBody>,
     mut stream: SendStream<Unsent>,
-    kind: &Kind,
+    kind: &mut Kind,
 ) -> Result<(), h2::Error> {
     loop {
-        let frame = poll_fn(|cx| match stream.poll_reset(cx)? {
-            Poll::Ready(reason) => Poll::Ready(Err(h2::Error::from(reason))),
-            Poll::Pending => Pin::new(&mut body)
-                .poll_frame(cx)
-                .map(|frame| frame.transpose().map_err(|_| Reason::INTERNAL_ERROR.into())),
+        let frame = poll_fn(|cx| {
+            kind.check_deadline(cx)?;
+            match stream.poll_reset(cx)? {
+                Poll::Ready(reason) => Poll::Ready(Err(h2::Error::from(reason))),
+                Poll::Pending => Pin::new(&mut body)
+                    .poll_frame(cx)
+                    .map(|frame| frame.transpose().map_err(|_| Reason::INTERNAL_ERROR.into())),
+            }
         });
         let data = match frame.await?.map(http_body::Frame::into_data) {
             Some(Ok(data)) => data,
@@ -235,7 +239,7 @@ async fn send_body(
         if data.has_remaining() {
             // Reserving more, or earlier, would take the connection's window from streams that can use it.
             stream.reserve_capacity(1);
-            poll_fn(|cx| poll_window(&mut stream, cx)).await?;
+            poll_fn(|cx| poll_window(&mut stream, kind, cx)).await?;
         }
         let is_last = body.is_end_stream();
         stream.send_data(data, is_last)?;
@@ -245,9 +249,10 @@ async fn send_body(
     }
 }
 
-/// Waits until `stream` may send at least 1 byte. Fails if the stream has been reset.
-fn poll_window(stream: &mut SendStream<Unsent>, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
+/// Waits until `stream` may send at least 1 byte. Fails if the stream has been reset, or its deadline passes.
+fn poll_window(stream: &mut SendStream<Unsent>, kind: &mut Kind, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
     while stream.capacity() == 0 {
+        kind.check_deadline(cx)?;
         ready!(stream.poll_capacity(cx)).ok_or(Reason::CANCEL)??;
     }
     Poll::Ready(Ok(()))
