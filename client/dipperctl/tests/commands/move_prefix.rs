@@ -294,7 +294,8 @@ async fn archive_restores_both_sides_of_a_move_that_was_taken_back() {
     dipperctl(&arguments(&source, "--abandon --force", &destination.url));
     State::of(&source.url).assert_copies(&before.clone().bumped(1_000_000_000));
     source.client.put("pods/a", "back").await.unwrap();
-    await_revision(&archive, 1_000_000_005);
+    let is_archived = async || source.cluster.metric(0, "dipper_archive_restorable_revision") > 1_000_000_004.0;
+    wait_for_async("the range after the gap", is_archived).await;
 
     let from = ["--from", &archive, "--bump-revision=0"];
     State::of(&restore(&from).url).assert_copies(&State::of(&source.url));

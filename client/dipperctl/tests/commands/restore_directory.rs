@@ -47,8 +47,8 @@ impl Backup {
     fn arguments(&self, parent: &Path) -> Vec<String> {
         let (source, parent) = (self.directory.path().display(), parent.display());
         let line = format!(
-            "snapshot restore --from {source}/archive --identity {source}/key --data-dir {parent}/data --wal-dir \
-             {parent}/wal --bump-revision=0"
+            "snapshot restore --bump-revision=0 --from {source}/archive --identity {source}/key --data-dir \
+             {parent}/data --wal-dir {parent}/wal"
         );
         line.split(' ').map(str::to_owned).collect()
     }
