@@ -252,7 +252,7 @@ impl AsyncWrite for Tcp {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll(Direction::Write, cx, |socket, cx| socket.poll_shutdown(cx))
+        self.poll(Direction::Write, cx, AsyncWrite::poll_shutdown)
     }
 }
 

@@ -122,7 +122,14 @@ impl World {
             at = at.max(*last + US);
             *last = at;
         }
-        self.after(at - self.now, Event::Frame { from, to, frame });
+        self.after(
+            at - self.now,
+            Event::Frame {
+                from,
+                to,
+                frame: Box::new(frame),
+            },
+        );
     }
 
     pub fn frame_arrives(&mut self, from: Index, to: Index, frame: PeerFrame) {

@@ -86,7 +86,7 @@ pub enum Event {
     Frame {
         from: Index,
         to: Index,
-        frame: PeerFrame,
+        frame: Box<PeerFrame>,
     },
     Snapshot {
         from: Index,
@@ -323,7 +323,7 @@ impl World {
             Event::Installed(index) => self.installed(index),
             Event::Input(index, input) => self.push(index, *input),
             Event::Resume(index) => self.resume(index),
-            Event::Frame { from, to, frame } => self.frame_arrives(from, to, frame),
+            Event::Frame { from, to, frame } => self.frame_arrives(from, to, *frame),
             Event::Snapshot {
                 from,
                 to,

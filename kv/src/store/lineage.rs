@@ -80,7 +80,7 @@ mod tests {
         assert_eq!(store.registry.lineage.terms.len(), EXCERPT_TERMS);
         assert_eq!(store.state.other_hash, store_with_terms(0).state.other_hash);
         let reopened = Store::open(store.engine().clone(), StoreOptions::default());
-        assert_eq!(terms(&reopened), Vec::from_iter(0..=200));
+        assert_eq!(terms(&reopened), (0..=200).collect::<Vec<_>>());
     }
 
     #[test]
@@ -89,7 +89,7 @@ mod tests {
             let (store, mut batch) = (store_with_terms(200), Batch::default());
             batch.delete(Family::Meta, layout::earlier_term(2 * missing - 1));
             store.engine().write(&batch);
-            assert_eq!(terms(&store), Vec::from_iter(missing + 1..=200));
+            assert_eq!(terms(&store), (missing + 1..=200).collect::<Vec<_>>());
         }
     }
 }
