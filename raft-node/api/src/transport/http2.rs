@@ -166,7 +166,8 @@ async fn respond(response: Charged<ResponseFuture>, mut reply: SendResponse<Unse
         return;
     }
     let sent = match send_head(response, &mut reply, &mut kind).await {
-        Ok(Some((body, stream))) => send_body(body, stream, &mut kind).await,
+        // Moving the body would keep several copies of it in the future of each open stream.
+        Ok(Some((ref mut body, ref mut stream))) => send_body(body, stream, &mut kind).await,
         Ok(None) => Ok(()),
         Err(error) => Err(error),
     };
@@ -210,8 +211,8 @@ fn add_date(headers: &mut HeaderMap) {
 
 /// Sends `body`, which is polled at most one frame ahead of the client's window.
 async fn send_body(
-    mut body: Charged<ResponseBody>,
-    mut stream: SendStream<Unsent>,
+    body: &mut Charged<ResponseBody>,
+    stream: &mut SendStream<Unsent>,
     kind: &mut Kind,
 ) -> Result<(), h2::Error> {
     loop {
@@ -219,7 +220,7 @@ async fn send_body(
             kind.check_deadline(cx)?;
             match stream.poll_reset(cx)? {
                 Poll::Ready(reason) => Poll::Ready(Err(h2::Error::from(reason))),
-                Poll::Pending => Pin::new(&mut body)
+                Poll::Pending => Pin::new(&mut *body)
                     .poll_frame(cx)
                     .map(|frame| frame.transpose().map_err(|_| Reason::INTERNAL_ERROR.into())),
             }
@@ -239,7 +240,7 @@ async fn send_body(
         if data.has_remaining() {
             // Reserving more, or earlier, would take the connection's window from streams that can use it.
             stream.reserve_capacity(1);
-            poll_fn(|cx| poll_window(&mut stream, kind, cx)).await?;
+            poll_fn(|cx| poll_window(stream, kind, cx)).await?;
         }
         let is_last = body.is_end_stream();
         stream.send_data(data, is_last)?;
