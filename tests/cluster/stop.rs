@@ -5,6 +5,8 @@ use std::{
     collections::BTreeMap,
     error::Error as _,
     fs,
+    io::{self, Read as _, Write as _},
+    net::TcpStream,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -19,10 +21,12 @@ use rustix::{
     process::{Pid, Signal, getuid, kill_process},
 };
 use testkit::{
-    Cluster, Kind, files,
+    Cluster, Kind, files, http_get,
+    ports::Port,
     request::{self, WatchExt},
     rpc::{Rpc, block_on, runtime},
     text::{assert_contains, assert_lacks},
+    wait::Wait,
 };
 use tonic::{Status, Streaming};
 
@@ -182,6 +186,34 @@ fn stopping_the_leader_fails_no_request_on_other_members() {
         );
         assert_has_all(&cluster, others[0], &acknowledged);
     }
+}
+
+#[test]
+fn every_metrics_port_passes_livez_until_the_last_request_has_finished() {
+    let ports = [Port::reserve(), Port::reserve()];
+    let flag = format!("--listen-metrics-urls={},{}", ports[0].url(), ports[1].url());
+    let mut cluster = Cluster::start(Kind::Dipper, 1, &[&flag]);
+    // The interim response shows that the member is waiting for the body.
+    let body = r#"{"key":"aw=="}"#;
+    let mut put = TcpStream::connect(cluster.address(0)).unwrap();
+    put.set_read_timeout(Some(LEADER_WITHIN)).unwrap();
+    let head = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue";
+    write!(put, "{head}\r\nContent-Length: {}\r\n\r\n", body.len()).unwrap();
+    put.read_exact(&mut [0; "HTTP/1.1 100 Continue\r\n\r\n".len()]).unwrap();
+
+    cluster.member(0).signal(Signal::TERM);
+    Wait::up_to(LEADER_WITHIN)
+        .every_ms(20)
+        .until("the client port closes", || {
+            TcpStream::connect(cluster.address(0)).is_err()
+        });
+    for port in &ports {
+        let codes = ["/livez", "/readyz"].map(|path| http_get(&port.address(), path).unwrap().0);
+        assert_eq!(codes, [200, 503]);
+    }
+    put.write_all(body.as_bytes()).unwrap();
+    assert_contains(&io::read_to_string(put).unwrap(), "HTTP/1.1 200");
+    assert!(cluster.member_mut(0).await_exit(LEADER_WITHIN).success());
 }
 
 /// Watches the prefix "w" from `start_revision`.

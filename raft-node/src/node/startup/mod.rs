@@ -441,11 +441,8 @@ fn serve_clients(
         .map_err(|error| unusable("the client listeners", &error))?;
     service.metrics.traffic.store(Some(Arc::clone(server.traffic())));
     for listener in pages {
-        background.spawn(http::serve_metrics(
-            listener,
-            router.clone(),
-            service.lifecycle.closed(),
-        ));
+        // These ports close with the runtime, after the last request: a proxy may cut the clients when `/livez` fails.
+        background.spawn(http::serve_metrics(listener, router.clone(), std::future::pending()));
     }
     Ok(server)
 }
