@@ -34,6 +34,7 @@
 //! | renewals-wait-for-apply | a lease can expire while its renewal waits for apply |
 //! | unknown-members-refused | a returning member refuses the members that joined while it was down |
 //! | late-responses-dropped | a follower resends a read under a new id, and drops the late response |
+//! | stalls-restart-election-timer | members that stall more often than their election timeout never campaign |
 //! | watermarks-ignored | a member whose disk was rolled back votes although its peers remember more |
 //! | histories-not-compared | members count an entry as the same if it has the same index and term |
 //! | force-rearmed | a leftover `--force-new-cluster` applies again after the member was rebuilt |

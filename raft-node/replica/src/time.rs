@@ -44,6 +44,10 @@ impl Lag {
         }
         now.saturating_sub(self.since)
     }
+
+    pub fn discount(&mut self, stall: ProcessStall) {
+        stall.discount(&mut self.since);
+    }
 }
 
 /// The time of the last tick, and the maximum number of ticks that the next step may process.

@@ -151,8 +151,13 @@ impl Raft {
 
     /// Restarts the election timer, unless this member is leader.
     pub fn restart_election_timer(&mut self) {
+        self.rewind_election_timer(usize::MAX);
+    }
+
+    /// Sets the election timer back by up to `ticks`, unless this member is leader.
+    pub fn rewind_election_timer(&mut self, ticks: usize) {
         if !self.leads() {
-            self.raw.raft.election_elapsed = 0;
+            self.raw.raft.election_elapsed = self.election_elapsed_ticks().saturating_sub(ticks);
         }
     }
 

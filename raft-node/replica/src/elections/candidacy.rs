@@ -16,11 +16,16 @@
 //! If the step is shorter than an fsync or a scheduling delay, two candidates can split the vote in every term. So the
 //! step doubles with each further term that has no leader.
 //!
+//! # After a stall of this process
+//!
+//! The leader's messages may be waiting unread, so a stall sets the election timer back, by half of the ticks since the
+//! previous stall. An isolated stall thus restarts the timer, and under recurring stalls it runs at half speed.
+//!
 //! # When the leader is known to be gone
 //!
 //! A silent leader may still be alive, because busy machines and container CPU limits can stall a member for hundreds
-//! of milliseconds. So a silent leader is presumed dead only after a full election timeout, and a member that has
-//! stalled restarts its own election timer. Two signals show immediately that the leader is gone:
+//! of milliseconds. So a silent leader is presumed dead only after a full election timeout. Two signals show
+//! immediately that the leader is gone:
 //!
 //! ```text
 //!   the leader's process exited  its connections are closed both ways, and its port refuses new ones    Input::Gone
@@ -77,6 +82,7 @@ pub struct Candidacy {
     yields: Yields,
     /// The last pre-vote request that arrived while this member had a leader.
     early_pre_vote: Option<Message>,
+    ticks_since_stall: usize,
 }
 
 /// The schedule of fast campaigns. It is used instead of the election timeout when this member knows that `term` has no
@@ -118,13 +124,30 @@ impl Candidacy {
             vacancy: is_alone.then(|| Vacancy::new(raft.term(), Time::ZERO, 1, timing.flags())),
             yields: Yields::default(),
             early_pre_vote: None,
+            ticks_since_stall: 0,
         }
     }
 
     /// Advances the election timer by one tick, unless this member is yielding to a rival.
-    pub fn tick(&self, raft: &mut Raft, may_campaign: bool, order: &CampaignOrder, timing: &AdaptiveTiming, now: Time) {
+    pub fn tick(
+        &mut self,
+        raft: &mut Raft,
+        may_campaign: bool,
+        order: &CampaignOrder,
+        timing: &AdaptiveTiming,
+        now: Time,
+    ) {
         if !self.is_yielding(raft, now) {
+            self.ticks_since_stall += 1;
             raft.tick_election_timer(self.timeout_ticks(raft, order, timing), may_campaign);
+        }
+    }
+
+    /// Sets the election timer back after a stall of this process.
+    pub fn postpone_after_stall(&mut self, raft: &mut Raft) {
+        raft.rewind_election_timer(std::mem::take(&mut self.ticks_since_stall) / 2);
+        if kv::mutants::is("stalls-restart-election-timer") {
+            raft.restart_election_timer();
         }
     }
 

@@ -14,7 +14,7 @@ use crate::{
     consensus::Raft,
     limits,
     member_id::MemberId,
-    time::{Lag, Time},
+    time::{Lag, ProcessStall, Time},
 };
 
 /// The leader's measurement of the quorum's progress.
@@ -120,9 +120,10 @@ impl Pace {
         self.behind_until = Some(now + timing.flags().scaled(limits::CAUGHT_UP_FOR));
     }
 
-    /// Restarts the measurement after a stall of this leader's process, which is neither lag nor silence.
-    pub fn restart(&mut self) {
-        (self.lag, self.observed_at) = (Lag::default(), None);
+    /// Discounts a stall of this leader's process, which is neither lag nor silence.
+    pub fn discount(&mut self, stall: ProcessStall) {
+        self.lag.discount(stall);
+        self.observed_at = None;
     }
 
     /// Returns how much longer a heartbeat has travelled than the fastest one. On a narrow link it waits behind entries.

@@ -45,9 +45,11 @@ impl<W> Replica<W> {
 
     /// Handles a stall of this process that lasted for `length`. Messages and disk completions from that period have
     /// not been read yet, so the period must not count as peer silence, a slow fsync or a stalled apply thread.
+    ///
+    /// Stalls can recur more often than any timeout, so a stall may postpone a timer, but must not restart it.
     pub(crate) fn handle_stall(&mut self, length: Time) {
         let stall = ProcessStall { length, now: self.now };
-        self.raft.restart_election_timer();
+        self.candidacy.postpone_after_stall(&mut self.raft);
         self.leases.pause_expiry();
         if length >= self.timing.current().election {
             self.leases.discount(stall);
@@ -58,7 +60,7 @@ impl<W> Replica<W> {
         self.contacts.discount(stall);
         self.space.discount(stall);
         if self.raft.leads() {
-            self.pace.restart();
+            self.pace.discount(stall);
         }
     }
 

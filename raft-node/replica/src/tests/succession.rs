@@ -133,6 +133,54 @@ fn stalled_member_does_not_start_election() {
     }
 }
 
+impl Trio {
+    /// Stalls all members for `length`.
+    pub(super) fn stall_all(&mut self, length: Time) {
+        self.now += length;
+        for id in IDS {
+            // Any input tells the replica the time.
+            self.give(id, Input::NotForwarded { request: 0 });
+            self.peer(id).replica.handle_stall(length);
+        }
+    }
+
+    /// Stalls all members for 200 ms, and then runs them for `time`.
+    fn stall_and_go_on(&mut self, time: Time, passes: impl Fn(&Sent) -> bool) {
+        self.stall_all(200 * MS);
+        self.run_all_if(time, passes);
+    }
+}
+
+#[test]
+fn recurring_stalls_keep_a_healthy_leader_and_replace_a_silent_one() {
+    for ticks_between_stalls in [1, 2, 5, 14] {
+        let (mut trio, between) = (Trio::led(), limits::TICK * ticks_between_stalls);
+        let term = trio.status(1).term;
+        for _ in 0..100 {
+            trio.stall_and_go_on(between, |_| true);
+        }
+        assert_eq!((trio.leader(), trio.status(1).term), (Some(1), term));
+        // The election timeout is 15 ticks, and the first candidate waits for up to 10 more.
+        for _ in 0..60 / ticks_between_stalls {
+            trio.stall_and_go_on(between, |sent| sent.from != 1 && sent.to != 1);
+        }
+        assert!(matches!(trio.leader(), Some(2 | 3)), "{between:?} between stalls");
+    }
+}
+
+#[test]
+fn recurring_stalls_do_not_hide_that_the_leader_is_behind() {
+    let mut trio = Trio::led();
+    trio.peer(1).apply_stalls = true;
+    trio.propose(2, put("unapplied"), 1);
+    trio.run_all(100 * MS);
+    // The threshold is 1 s, toward which the stalls do not count.
+    for is_behind in [false, false, false, true] {
+        trio.stall_and_go_on(280 * MS, |_| true);
+        assert_eq!(trio.status(1).is_behind, is_behind);
+    }
+}
+
 #[test]
 fn process_stall_does_not_count_as_slow_fsync() {
     let mut trio = Trio::led();
