@@ -44,6 +44,7 @@
 //! | every-member-builds-responses | followers and replay read the ranges and previous values of every write |
 //! | timing-ignores-round-trips | timeouts and campaign delays stay at their minimums on a slow network |
 //! | placement-without-backoff | leadership returns to a failing preferred zone after a fixed delay |
+//! | lease-starts-ignore-lag | the renewal of a long lease is proposed for ever if its checkpoint takes 5 s to apply |
 //! | replay-ends-at-last-revision | a restore drops the changes to users and leases that follow the last write to a key |
 //! | alarms-not-archived | a restore has the alarms of its snapshot |
 //! | members-restore-a-revision | several members are restored to the newest revision instead of the newest log position |

@@ -118,8 +118,8 @@ pub const LEASES_EXPIRED_PER_ENTRY_MAX: usize = 1_000;
 pub const LEASE_GRACE: Duration = Duration::from_mins(5);
 /// Interval of the lease clock's checkpoints while a long lease exists.
 pub const LEASE_CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
-/// Time by which a lease's stored start is ahead of its checkpoint. Renewals within this time need no further entry,
-/// including the retries of the renewal that is waiting for the checkpoint.
+/// Minimum time by which a lease's stored start is ahead of its checkpoint. Renewals within this time need no further
+/// entry, including the retries of the renewal that is waiting for the checkpoint.
 pub const LEASE_START_AHEAD: Duration = Duration::from_secs(5);
 /// Maximum number of leases that one checkpoint starts. An ID takes up to 10 bytes.
 pub const LEASES_STARTED_PER_ENTRY_MAX: usize = 10_000;

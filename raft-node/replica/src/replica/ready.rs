@@ -145,7 +145,7 @@ impl<W> Replica<W> {
         self.raft.on_applied(index);
         self.raft.evict();
         self.apply_queue.applied(index);
-        self.leases.resume_long_leases(&self.raft, self.now);
+        self.leases.record_applied(&self.raft, self.now);
         let reads = self.reads.take_applied(index);
         self.answer_reads(reads);
         self.retry_undecided_renewals();

@@ -10,7 +10,10 @@
 //!
 //! A lease cannot end early, for two reasons:
 //! - No copy of the clock is ahead of the last checkpoint by more than the real time since its proposal.
-//! - A renewal is acknowledged only if the lease has no start, or a start that the clock has not passed yet.
+//! - A renewal is acknowledged only if the lease has no start, or a start that no copy can have passed yet.
+//!
+//! A start must therefore outlast the commit and the apply of its checkpoint, or the renewal's retry needs another one.
+//! It is set [`limits::LEASE_START_AHEAD`] ahead of the clock, and further while checkpoints are slow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,10 +47,38 @@ struct LongLease {
 /// The checkpoints that this leader has proposed.
 #[derive(Default)]
 struct Proposed {
-    /// The first one since this leader's clock last stopped. Until it is applied, another member's copy may be ahead.
-    first_index: Option<u64>,
-    last_index: u64,
+    in_flight: Option<Checkpoint>,
+    /// The last one that was applied.
+    applied: Option<Checkpoint>,
+    /// The times from proposal to apply of the last two.
+    latencies: [Time; 2],
     next_at: Time,
+}
+
+#[derive(Clone, Copy)]
+struct Checkpoint {
+    index: u64,
+    reading: Time,
+    proposed_at: Time,
+}
+
+impl Proposed {
+    /// Returns the highest reading that a successor's copy can have. It exceeds this leader's by the stalls that only
+    /// this leader has discounted. It is unknown until a checkpoint has replaced the copies from earlier terms.
+    fn reading_max(&self, now: Time) -> Option<Time> {
+        let last = self.applied?;
+        Some(last.reading + now.saturating_sub(last.proposed_at))
+    }
+
+    /// Returns the time by which a new start is ahead of the clock. A lease can end that much late under the next
+    /// leader, so a single slow checkpoint does not raise it.
+    fn start_ahead(&self) -> Time {
+        if kv::mutants::is("lease-starts-ignore-lag") {
+            return limits::LEASE_START_AHEAD;
+        }
+        let [earlier, later] = self.latencies;
+        limits::LEASE_START_AHEAD.max(2 * earlier.min(later))
+    }
 }
 
 /// The clock.
@@ -64,13 +95,13 @@ impl LeaseClock {
         self.proposed = None;
     }
 
-    /// Takes a stall off the clock.
+    /// Takes a stall off the clock. A leader then corrects the other copies with a checkpoint.
     pub fn discount(&mut self, stall: ProcessStall) {
         if let Some(since) = &mut self.running_since {
             stall.discount(since);
         }
         if let Some(proposed) = &mut self.proposed {
-            proposed.first_index = None;
+            proposed.next_at = stall.now;
         }
     }
 }
@@ -112,6 +143,16 @@ impl LeaseClock {
         }
     }
 
+    /// Records that the entries up to `index` are applied.
+    pub fn record_applied(&mut self, index: u64, now: Time) {
+        if let Some(proposed) = &mut self.proposed
+            && let Some(checkpoint) = proposed.in_flight.take_if(|checkpoint| checkpoint.index <= index)
+        {
+            proposed.applied = Some(checkpoint);
+            proposed.latencies = [proposed.latencies[1], now.saturating_sub(checkpoint.proposed_at)];
+        }
+    }
+
     pub fn long_leases(&self) -> impl Iterator<Item = i64> {
         self.leases.keys().copied()
     }
@@ -141,16 +182,18 @@ impl LeaseClock {
     }
 
     /// Records a renewal, and returns whether every later leader will honour it. If not, a checkpoint will see to that.
-    pub fn renew(&mut self, id: i64, applied: u64, now: Time) -> bool {
+    pub fn renew(&mut self, id: i64, now: Time) -> bool {
         let Some(lease) = self.leases.get(&id) else {
             return true;
         };
+        let proposed = self.proposed.as_ref();
+        let reading_max = proposed.and_then(|proposed| proposed.reading_max(now));
+        if lease.start.zip(reading_max).is_some_and(|(start, max)| start >= max) {
+            return true;
+        }
         self.renewed.insert(id);
-        self.proposed.as_ref().is_some_and(|proposed| match lease.start {
-            Some(start) => start >= self.read(now) && proposed.first_index.is_some_and(|first| first <= applied),
-            // A checkpoint in flight may give the lease a start that precedes this renewal.
-            None => proposed.last_index <= applied,
-        })
+        // A checkpoint in flight may give the lease a start that precedes this renewal.
+        lease.start.is_none() && proposed.is_some_and(|proposed| proposed.in_flight.is_none())
     }
 
     /// Proposes a checkpoint if one is due and the previous one is applied.
@@ -159,26 +202,30 @@ impl LeaseClock {
         let Some(proposed) = &mut self.proposed else {
             return;
         };
-        if self.leases.is_empty() || proposed.last_index > raft.applied() {
+        if self.leases.is_empty() || proposed.in_flight.is_some() {
             return;
         }
-        let needs_start = |lease: &LongLease| lease.start.is_none_or(|start| start < reading);
+        let reading_max = proposed.reading_max(now).unwrap_or(reading);
+        let needs_start = |lease: &LongLease| lease.start.is_none_or(|start| start < reading_max);
         let ids: Vec<i64> = std::iter::from_fn(|| self.renewed.pop_first())
             .filter(|id| self.leases.get(id).is_some_and(needs_start))
             .take(limits::LEASES_STARTED_PER_ENTRY_MAX)
             .collect();
-        if ids.is_empty() && proposed.first_index.is_some() && now < proposed.next_at {
+        if ids.is_empty() && now < proposed.next_at {
             return;
         }
         let checkpoint = CheckpointLeases {
             clock_ms: reading.as_millis() as u64,
-            start_ms: (reading + limits::LEASE_START_AHEAD).as_millis() as u64,
+            start_ms: (reading + proposed.start_ahead()).as_millis() as u64,
             ids: ids.clone(),
         };
         match raft.propose(Command::from(Op::CheckpointLeases(checkpoint))) {
             Some(entry) => {
-                proposed.first_index.get_or_insert(entry.index);
-                proposed.last_index = entry.index;
+                proposed.in_flight = Some(Checkpoint {
+                    index: entry.index,
+                    reading,
+                    proposed_at: now,
+                });
                 proposed.next_at = now + limits::LEASE_CHECKPOINT_EVERY;
             }
             None => self.renewed.extend(ids),

@@ -78,8 +78,10 @@ impl Leases {
         }
     }
 
-    /// Gives the long leases their age back, as soon as a new leader has applied the entries of earlier terms.
-    pub fn resume_long_leases(&mut self, raft: &Raft, now: Time) {
+    /// Follows the applied index. Gives the long leases their age back, as soon as a new leader has applied the entries
+    /// of earlier terms.
+    pub fn record_applied(&mut self, raft: &Raft, now: Time) {
+        self.clock.record_applied(raft.applied(), now);
         for (id, remaining) in self.clock.take_over(raft, now) {
             self.lessor.move_end(id, |_| now + remaining);
         }
@@ -185,7 +187,7 @@ impl Leases {
         {
             for id in ids {
                 self.lessor.renew(*id, now);
-                self.clock.renew(*id, raft.applied(), now);
+                self.clock.renew(*id, now);
             }
         }
     }
@@ -204,7 +206,7 @@ impl Leases {
     fn renew(&mut self, ids: &[i64], index: u64, applied: u64, now: Time) -> Vec<i64> {
         let renew = |id: &i64| match self.lessor.renew(*id, now) {
             _ if self.unapplied.may_change(*id, applied, index) => LEASE_UNDECIDED,
-            Renewal::Renewed(ttl) if self.clock.renew(*id, applied, now) => ttl,
+            Renewal::Renewed(ttl) if self.clock.renew(*id, now) => ttl,
             Renewal::Unknown => 0,
             Renewal::Renewed(_) | Renewal::Expiring => LEASE_UNDECIDED,
         };

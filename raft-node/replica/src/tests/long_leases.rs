@@ -102,6 +102,68 @@ fn renewal_is_acknowledged_only_once_a_successor_would_honour_it() {
     assert_eq!(trio.remaining_at(2), TTL_S - 1);
 }
 
+impl Trio {
+    /// Retries a renewal until it is acknowledged. The leader applies entries only after each `lag`, and `meanwhile`
+    /// runs before each retry. Returns the number of lags that it took.
+    fn lags_until_renewed(&mut self, lag: Time, meanwhile: impl Fn(&mut Self)) -> u32 {
+        // The followers are as slow, so the leader stays.
+        let set_apply_stalls = |trio: &mut Self, stalls| {
+            for id in IDS {
+                trio.peer(id).apply_stalls = stalls;
+                trio.turn(id);
+            }
+        };
+        set_apply_stalls(self, true);
+        for lags in 0..10 {
+            let end = self.now + lag;
+            while self.now < end {
+                meanwhile(self);
+                if self.renew_if(|_| true) == Some(Answer::Leases(vec![TTL_S])) {
+                    set_apply_stalls(self, false);
+                    return lags;
+                }
+            }
+            set_apply_stalls(self, false);
+            set_apply_stalls(self, true);
+        }
+        panic!("the renewal is never acknowledged");
+    }
+}
+
+#[test]
+fn renewal_is_acknowledged_and_honoured_although_checkpoints_are_slow() {
+    for (lag, lags_max) in [(3 * S, 1), (6 * S, 3), (20 * S, 3)] {
+        let mut trio = Trio::with_lease(TTL_S);
+        trio.run_all(25 * S);
+        let lags = trio.lags_until_renewed(lag, |_| {});
+        assert!((1..=lags_max).contains(&lags), "{lags} checkpoints of {lag:?}");
+        trio.run_all(100 * MS);
+        trio.elect(2, 1);
+        trio.run_all(100 * MS);
+        assert_eq!(trio.remaining_at(2), TTL_S - 1);
+    }
+}
+
+#[test]
+fn renewal_is_acknowledged_although_a_long_stall_interrupts_every_checkpoint() {
+    let mut trio = Trio::with_lease(TTL_S);
+    trio.run_all(25 * S);
+    assert_eq!(trio.lags_until_renewed(2 * S, |trio| trio.stall_all(200 * MS)), 1);
+}
+
+#[test]
+fn renewal_after_a_stall_of_only_the_leader_needs_a_new_start() {
+    let mut trio = Trio::with_lease(TTL_S);
+    // The followers' copies of the clock pass the start, and the leader's does not.
+    trio.now += 20 * S;
+    trio.give(1, Input::NotForwarded { request: 0 });
+    trio.peer(1).replica.handle_stall(20 * S);
+    let without_entries = |sent: &Sent| !sent.is(MessageType::MsgAppend);
+    let undecided = Some(Answer::Leases(vec![LEASE_UNDECIDED]));
+    assert_eq!(trio.renew_if(without_entries), undecided);
+    assert_eq!(trio.renew_if(|_| true), Some(Answer::Leases(vec![TTL_S])));
+}
+
 #[test]
 fn cluster_of_an_earlier_version_gets_no_checkpoints_until_it_is_raised() {
     let mut trio = Trio::new(config);
