@@ -45,13 +45,17 @@ pub struct Moved {
     table: PrefixMoves,
     /// The prefixes of each move in `table`.
     prefixes: Vec<Prefixes>,
+    /// The prefixes of all moves whose old copy still exists.
+    copied: Prefixes,
 }
 
 impl Moved {
     pub(crate) fn new(table: PrefixMoves) -> Self {
         let prefixes = table.moves.iter().map(|moved| Prefixes::from(&moved.prefixes[..]));
+        let copies = table.moves.iter().filter(|moved| moved.removed_at == 0);
         Self {
             prefixes: prefixes.collect(),
+            copied: Prefixes::new(copies.flat_map(|moved| moved.prefixes.iter().cloned())),
             table,
         }
     }
@@ -168,7 +172,10 @@ impl Moved {
 
     /// Fails if the lease `id` has moved with its keys.
     pub(crate) fn check_lease(&self, rows: &impl Rows, id: i64) -> Result<(), Error> {
-        let mut copies = self.moves().filter(|(moved, _)| id != 0 && moved.removed_at == 0);
+        if id == 0 || !has_key_within(rows, id, &self.copied) {
+            return Ok(());
+        }
+        let mut copies = self.moves().filter(|(moved, _)| moved.removed_at == 0);
         match copies.find(|(_, prefixes)| has_key_within(rows, id, prefixes)) {
             Some((moved, _)) => Err(Error::Moved(format!(
                 "dipper: the lease {id:016x} and its keys {}",
@@ -275,13 +282,27 @@ pub(crate) fn leases_within(rows: &impl Rows, prefixes: &Prefixes) -> Vec<LeaseS
     leases
 }
 
-/// Returns whether a key with one of `prefixes` is attached to `lease`. Costs one seek per prefix.
+/// Returns whether a key with one of `prefixes` is attached to `lease`. Each seek skips the prefixes up to the lease's next
+/// key, so a lease whose keys are close together costs 1 or 2 seeks.
 fn has_key_within(rows: &impl Rows, lease: i64, prefixes: &Prefixes) -> bool {
-    prefixes.as_slice().iter().any(|prefix| {
-        let first = layout::lease_key(lease, prefix);
-        let end = layout::prefix_end(&first);
-        rows.scan(Family::Meta, &first, Some(&end)).next().is_some()
-    })
+    let Some(last) = prefixes.as_slice().last() else {
+        return false;
+    };
+    let end = layout::prefix_end(&layout::lease_key(lease, last));
+    let mut rest = prefixes.as_slice();
+    while let Some(first) = rest.first() {
+        let from = layout::lease_key(lease, first);
+        let Some((row, _)) = rows.scan(Family::Meta, &from, Some(&end)).next() else {
+            return false;
+        };
+        let key = &row[layout::LEASE_KEY_PREFIX_BYTES..];
+        let (passed, later) = rest.split_at(rest.partition_point(|prefix| prefix[..] <= *key));
+        if passed.last().is_some_and(|prefix| key.starts_with(prefix)) {
+            return true;
+        }
+        rest = later;
+    }
+    false
 }
 
 /// Returns the rows that the next step of a removal deletes, and whether they are the last. The scan starts after the
@@ -302,4 +323,70 @@ pub(crate) fn next_of_copy(rows: &impl Rows, moved: &PrefixMove) -> (Vec<Row>, b
         }
     }
     (found, true)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// The rows that attach keys to leases, and the number of seeks in them.
+    struct Attached {
+        rows: BTreeSet<Bytes>,
+        seeks: Cell<usize>,
+    }
+
+    impl Rows for Attached {
+        fn get(&self, _: Family, key: &[u8]) -> Option<Bytes> {
+            self.rows.contains(key).then(Bytes::new)
+        }
+
+        fn scan<'a>(&'a self, _: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a {
+            self.seeks.set(self.seeks.get() + 1);
+            let is_within = move |row: &&Bytes| row[..] >= *from && to.is_none_or(|to| row[..] < *to);
+            self.rows
+                .iter()
+                .filter(is_within)
+                .map(|row| (row.clone(), Bytes::new()))
+        }
+    }
+
+    #[test]
+    fn check_of_a_lease_does_not_seek_for_every_moved_prefix() {
+        let moves = (0..MOVED_PREFIXES_MAX).map(|number| PrefixMove {
+            prefixes: vec![format!("/{number:03}/").into()],
+            destination: format!("cluster-{number}"),
+            removed_at: i64::from(number == 50),
+            ..PrefixMove::default()
+        });
+        let moved = Moved::new(PrefixMoves {
+            moves: moves.collect(),
+            ..PrefixMoves::default()
+        });
+        // The lease's keys, and the seeks of a lease that stays or the destination of one that has moved.
+        let cases: [(&[&str], Result<usize, &str>); 8] = [
+            (&[], Ok(1)),
+            (&["!", "z"], Ok(1)),
+            (&["/007", "/0070"], Ok(3)),
+            (&["/050/removed"], Ok(2)),
+            (&["/000/"], Err("cluster-0")),
+            (&["/127/last"], Err("cluster-127")),
+            (&["/003x", "/009/key"], Err("cluster-9")),
+            (&["/003x", "/004/key", "/005/key"], Err("cluster-4")),
+        ];
+        for (keys, expected) in cases {
+            let own = keys.iter().map(|key| layout::lease_key(7, key.as_bytes()));
+            let neighbours = [6, 8].map(|lease| layout::lease_key(lease, b"/001/key"));
+            let rows = Attached {
+                rows: own.chain(neighbours).collect(),
+                seeks: Cell::new(0),
+            };
+            match (moved.check_lease(&rows, 7), expected) {
+                (Ok(()), Ok(seeks)) => assert_eq!(rows.seeks.get(), seeks, "{keys:?}"),
+                (Err(error), Err(destination)) => assert!(error.text().ends_with(destination), "{error}"),
+                (result, _) => panic!("{keys:?}: {result:?}"),
+            }
+        }
+    }
 }
