@@ -17,6 +17,7 @@
 //!     zones       data centres and leader placement, for seeds from `ZONE_SEEDS`; slow members, from `SLOW_SEEDS`;
 //!                 disks that fill up, from `DISK_SEEDS`
 //!     long_leases leases that outlast elections and restarts, for seeds from `LEASE_SEEDS`
+//!     stalls      recurring stalls of all members and slow apply threads, for seeds from `STALL_SEEDS`
 //!     judge       the 21 invariants, after every event
 //!     renewals    a renewal that reaches the leader in time keeps its lease alive
 //!     liveness    a healed quorum must make progress; then the final states are compared
@@ -51,6 +52,7 @@ mod replies;
 mod restores;
 pub mod scenarios;
 pub mod sectors;
+mod stalls;
 pub mod swarm;
 mod threads;
 mod users;
@@ -101,8 +103,10 @@ pub const ZONE_SEEDS: u64 = 2_000_000;
 pub const SLOW_SEEDS: u64 = 3_000_000;
 /// The first seed that runs with disks that fill up instead.
 pub const DISK_SEEDS: u64 = 4_000_000;
-/// The first seed that runs with long leases instead. All higher seeds do too.
+/// The first seed that runs with long leases instead.
 pub const LEASE_SEEDS: u64 = 5_000_000;
+/// The first seed that runs with recurring stalls instead. All higher seeds do too.
+pub const STALL_SEEDS: u64 = 6_000_000;
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
@@ -199,9 +203,12 @@ pub fn run(plan: &Plan) -> RunResult {
     let mut rng = Rng::new(plan.seed);
     let mut swarm = Swarm::of(&mut rng);
     let slow_case = plan.seed.checked_sub(SLOW_SEEDS).filter(|_| plan.world.is_none());
-    let has_long_leases = plan.seed >= LEASE_SEEDS && plan.world.is_none();
+    let has_stalls = plan.seed >= STALL_SEEDS && plan.world.is_none();
+    let has_long_leases = (LEASE_SEEDS..STALL_SEEDS).contains(&plan.seed) && plan.world.is_none();
     let has_full_disks = (DISK_SEEDS..LEASE_SEEDS).contains(&plan.seed) && plan.world.is_none();
-    if has_long_leases {
+    if has_stalls {
+        swarm.prepare_for_stalls(&mut rng);
+    } else if has_long_leases {
         swarm.prepare_for_long_leases(&mut rng);
     } else if has_full_disks {
         swarm.prepare_for_slow_members(&mut rng);
@@ -222,7 +229,7 @@ pub fn run(plan: &Plan) -> RunResult {
     }
     match plan.world {
         Some(world) => world(&mut swarm),
-        None if swarm.topology.is_some() || has_long_leases => {}
+        None if swarm.topology.is_some() || has_long_leases || has_stalls => {}
         None => swarm.draw_timing(&mut Rng::new(plan.seed ^ TIMING)),
     }
     // Thresholds move the engine's flushes and the pages of watches, on which a pinned seed may depend.
@@ -236,7 +243,9 @@ pub fn run(plan: &Plan) -> RunResult {
     let mut world = World::new(plan.seed, swarm, rng, plan.mutant, plan.prints_trace);
     world.begin_history(expectations);
     world.schedule_restores(plan.faulty);
-    if has_long_leases {
+    if has_stalls {
+        world.check_stalls();
+    } else if has_long_leases {
         world.check_long_leases();
     } else if has_full_disks {
         world.check_full_disks();

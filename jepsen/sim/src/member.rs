@@ -370,7 +370,7 @@ impl World {
             } else {
                 self.swarm.healthy_apply
             };
-            let delay = self.rng.between(US, most);
+            let delay = self.rng.between(US, most) + self.checkpoint_cost(index);
             self.for_node(index, delay, Event::Apply(index));
         }
     }

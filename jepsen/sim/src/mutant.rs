@@ -41,6 +41,7 @@ impl Mutant {
                 "watermarks-ignored" | "silence-means-empty" | "histories-not-compared" | "lost-writes-discarded",
             ) => super::AUTO_SEEDS,
             Self::Core("timing-ignores-round-trips" | "placement-without-backoff") => super::ZONE_SEEDS,
+            Self::Core("stalls-restart-election-timer" | "lease-starts-ignore-lag") => super::STALL_SEEDS,
             _ => 0,
         }
     }
@@ -269,6 +270,18 @@ pub const SEEDED: &[Seeded] = &[
         "data with writes that the cluster lacks is set aside for deletion",
         "core: replica",
         Mutant::Core("lost-writes-discarded"),
+    ),
+    seeded(
+        "m35",
+        "every stall restarts the election timer",
+        "core: replica",
+        Mutant::Core("stalls-restart-election-timer"),
+    ),
+    seeded(
+        "m36",
+        "a long lease's start ignores how long its checkpoint takes",
+        "core: replica",
+        Mutant::Core("lease-starts-ignore-lag"),
     ),
     seeded(
         "b1",

@@ -113,6 +113,8 @@ pub struct Swarm {
     pub spike: u64,
     pub sync: Duration,
     pub apply: Duration,
+    /// Additional time to apply a checkpoint that starts long leases.
+    pub checkpoint_apply: Duration,
     pub fault_every: Duration,
     pub harms: Vec<Harm>,
     pub clients: u32,
@@ -160,6 +162,7 @@ impl Swarm {
             spike: rng.pick(&[0, 5, 20]),
             sync: US * rng.pick(&[100, 2_000, 10_000]),
             apply: US * rng.pick(&[50, 1_000, 20_000]),
+            checkpoint_apply: Duration::ZERO,
             fault_every: MS * rng.pick(&[200, 500, 1_500, 5_000]),
             harms,
             clients: 4 + rng.below(5) as u32,

@@ -8,8 +8,9 @@
 //! ```
 
 use sim::{
-    AUTO_SEEDS, Counts, DISK_SEEDS, LEASE_SEEDS, Plan, SLOW_SEEDS, ZONE_SEEDS,
+    AUTO_SEEDS, Counts, DISK_SEEDS, LEASE_SEEDS, Plan, SLOW_SEEDS, STALL_SEEDS, ZONE_SEEDS,
     campaign::{progress, regressions, run_all, run_and_check},
+    mutant::by_number,
     scenarios::ALL,
 };
 use std::time::Duration;
@@ -188,6 +189,44 @@ fn check_lease_seeds(seeds: u64) {
             && counts.snapshots > 0,
         "too few events: {counts:?}"
     );
+}
+
+#[test]
+fn recurring_stalls_and_slow_apply_allow_progress_in_a_small_seed_range() {
+    check_stall_seeds(12);
+}
+
+#[test]
+#[ignore = "make test-full: runs 1,000 seeds with recurring stalls"]
+fn recurring_stalls_and_slow_apply_allow_progress_in_every_seed() {
+    check_stall_seeds(number_from_env("JEPSEN_SEEDS", 1_000));
+}
+
+fn check_stall_seeds(seeds: u64) {
+    let plans: Vec<Plan> = (0..seeds).map(|seed| Plan::new(STALL_SEEDS + seed, FAULTY)).collect();
+    let counts = check_plans(&plans);
+    assert!(
+        counts.elections >= 2 * seeds && counts.changes >= seeds && counts.renewals >= seeds,
+        "too few events: {counts:?}"
+    );
+}
+
+#[test]
+fn stall_seeds_detect_endless_elections_and_renewals() {
+    for (bug, symptom) in [
+        ("m35", "does not complete Put"),
+        ("m36", "does not complete LeaseKeepAlive"),
+    ] {
+        let plan = |seed| Plan {
+            mutant: by_number(bug).unwrap(),
+            ..Plan::new(seed, FAULTY)
+        };
+        let failure = (STALL_SEEDS..STALL_SEEDS + 20).find_map(|seed| run_and_check(&plan(seed)).err());
+        assert!(
+            failure.as_ref().is_some_and(|why| why.contains(symptom)),
+            "{bug}: {failure:?}"
+        );
+    }
 }
 
 /// Runs the regression seeds and the seeds `0..seeds`.
