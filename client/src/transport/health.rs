@@ -32,6 +32,14 @@ pub(crate) const ROUND_TRIP_SAMPLES: usize = 5;
 /// Maximum increase of the read latency estimate per read, so that one stalled read does not postpone hedging.
 const READ_LATENCY_STEP: Duration = Duration::from_millis(25);
 
+/// The destination of the streams that are asked to move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Eviction {
+    /// Another endpoint, if one is in a better state.
+    ToBetterEndpoint,
+    ToNewConnection,
+}
+
 #[derive(Debug)]
 pub(crate) struct Health {
     began: Instant,
@@ -46,7 +54,7 @@ pub(crate) struct Health {
     pub is_leaderless: AtomicBool,
     /// The ID that the member last reported, or 0.
     pub member_id: AtomicU64,
-    evictions: watch::Sender<()>,
+    evictions: watch::Sender<Eviction>,
 }
 
 impl Health {
@@ -60,7 +68,7 @@ impl Health {
             is_drained: AtomicBool::new(false),
             is_leaderless: AtomicBool::new(false),
             member_id: AtomicU64::new(0),
-            evictions: watch::Sender::new(()),
+            evictions: watch::Sender::new(Eviction::ToBetterEndpoint),
         }
     }
 
@@ -111,17 +119,22 @@ impl Health {
     pub fn record_headers(&self, headers: &HeaderMap) {
         let is_drained = headers.contains_key(DRAINED);
         if self.is_drained() != is_drained && !self.is_drained.swap(is_drained, Relaxed) && is_drained {
-            self.evict_streams();
+            self.evict_streams(Eviction::ToBetterEndpoint);
         }
     }
 
-    /// Asks the watches and keep-alives on this endpoint to move, if there is a better one.
-    pub fn evict_streams(&self) {
-        self.evictions.send_replace(());
+    /// Asks the watches and keep-alives on this endpoint to move.
+    pub fn evict_streams(&self, eviction: Eviction) {
+        self.evictions.send_replace(eviction);
+    }
+
+    /// Returns whether a watch or a keep-alive uses this endpoint.
+    pub fn has_streams(&self) -> bool {
+        self.evictions.receiver_count() > 0
     }
 
     /// Returns a receiver that changes with each later call of [`Self::evict_streams`].
-    pub fn evictions(&self) -> watch::Receiver<()> {
+    pub fn evictions(&self) -> watch::Receiver<Eviction> {
         self.evictions.subscribe()
     }
 

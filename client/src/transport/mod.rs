@@ -2,13 +2,14 @@
 //!
 //! A call starts in the `retry` module, which picks an endpoint with `route` and sends each attempt over that
 //! endpoint's HTTP/2 connection (`wire`). `auto_sync` keeps the endpoints in step with the member list. `leader`,
-//! `nearest` and `silence` probe members in the background, and tell `route` what they find.
+//! `nearest`, `silence` and `quiet` probe members in the background, and tell `route` what they find.
 //!
 //! Each layer uses only those below it:
 //!
 //! ```text
 //! retry, hedge, operation     calls and their attempts
-//! leader, nearest, silence    background checks
+//! quiet                       background checks of the members that have watches
+//! leader, nearest, silence    other background checks
 //! Transport                   the state that the functions above take
 //! auto_sync, probe
 //! route                       endpoints
@@ -19,7 +20,7 @@ mod address;
 pub(crate) mod attempt;
 mod auto_sync;
 pub(crate) mod backoff;
-mod health;
+pub(crate) mod health;
 mod hedge;
 mod keepalive;
 pub(crate) mod leader;
@@ -29,6 +30,7 @@ pub(crate) mod operation;
 mod operation_stream;
 pub(crate) mod options;
 pub(crate) mod probe;
+pub(crate) mod quiet;
 pub(crate) mod retry;
 pub(crate) mod route;
 pub(crate) mod silence;

@@ -36,7 +36,8 @@ pub struct ConnectOptions {
     /// clients that ping more often than every 5 s (`--grpc-keepalive-min-time`). Dipper has no such limit. Zero
     /// disables the pings. The client doubles the interval whenever a server disconnects it for that reason.
     ///
-    /// A watch that has been quiet for 10 intervals also requests its progress, to stay ahead of compactions.
+    /// A watch that has been quiet for 10 intervals also requests its progress, to stay ahead of compactions. A
+    /// connection with watches gets a gRPC health check after each quiet second, unless the interval is zero.
     pub keepalive_interval: Duration,
     /// Time to wait for a ping response before closing the connection. Default 2 s.
     pub keepalive_timeout: Duration,

@@ -1,7 +1,7 @@
 //! Status probes, and the owner of the background tasks that send them.
 //!
-//! The tasks are in `leader`, `nearest` and `silence`. Calls start them on demand and they exit automatically, so an idle
-//! client sends no probes. A probe is a `Status` RPC and not an HTTP/2 ping, because etcd penalizes frequent pings.
+//! The tasks are in `leader`, `nearest`, `silence` and `quiet`. Calls start them on demand, so a client without calls or
+//! watches sends no probes. A probe is a `Status` RPC and not an HTTP/2 ping, because etcd penalizes frequent pings.
 
 use std::{
     collections::BTreeMap,
@@ -80,6 +80,8 @@ pub(crate) enum Job {
     Survey,
     /// A check of the silent endpoint with this name.
     SilenceCheck(String),
+    /// The `quiet` monitor of the endpoint at this memory address. A name could pass to a new endpoint.
+    QuietMonitor(usize),
 }
 
 /// The running tasks, which all clones of a client share. Dropping it ends them, so a task must hold no `Transport`.

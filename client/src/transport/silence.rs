@@ -27,6 +27,7 @@ use tokio::{
 
 use crate::transport::{
     Transport,
+    health::Eviction,
     probe::{Job, Report, probe},
     route::{Endpoint, Failure, Route, Term},
 };
@@ -36,7 +37,7 @@ const PATIENCE: Duration = Duration::from_millis(100);
 /// Shortest interval between polls of another member. It grows to 10% of the duration of the check.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(40);
 /// Maximum duration of a check. With default options, the keepalive has closed a silent connection by then.
-const CHECK_DURATION_MAX: Duration = Duration::from_secs(10);
+pub(super) const CHECK_DURATION_MAX: Duration = Duration::from_secs(10);
 /// Pause after a member has proved to be alive on a second connection, which limits the rate of such connections.
 const PAUSE_AFTER_DIAL: Duration = Duration::from_secs(1);
 
@@ -56,29 +57,37 @@ pub(crate) fn check_if_silent(transport: &Transport, endpoint: &Arc<Endpoint>, t
     if !endpoint.wire.is_open() || endpoint.health().last_heard().elapsed() < quiet_limit(endpoint) {
         return;
     }
-    let mut others = transport.route.endpoints();
-    others.retain(|other| !Arc::ptr_eq(other, endpoint));
+    let job = Job::SilenceCheck(endpoint.name.clone());
+    let task = check(Arc::clone(&transport.route), Arc::clone(endpoint), term);
+    transport.probes.start(job, task);
+}
+
+/// Takes the steps of the diagram, if there is another endpoint. Without a `term`, only a later election counts.
+pub(super) async fn check(route: Arc<Route>, endpoint: Arc<Endpoint>, term: Option<Term>) {
+    let mut others = route.endpoints();
+    others.retain(|other| !Arc::ptr_eq(other, &endpoint));
     if !others.is_empty() {
         let check = Check {
-            route: Arc::clone(&transport.route),
-            endpoint: Arc::clone(endpoint),
+            route,
+            endpoint,
             others,
             began: Instant::now(),
         };
-        transport
-            .probes
-            .start(Job::SilenceCheck(endpoint.name.clone()), async move {
-                drop(timeout(CHECK_DURATION_MAX, check.run(term)).await);
-            });
+        drop(timeout(CHECK_DURATION_MAX, check.run(term)).await);
     }
 }
 
 /// Returns once a stream should leave `endpoint`, because that member is silent or drained and another is not.
 /// `evictions` must come from the endpoint's health, from before the stream was opened. This is cancel safe.
-pub(crate) async fn evicted(transport: &Transport, endpoint: &Arc<Endpoint>, evictions: &mut watch::Receiver<()>) {
+pub(crate) async fn evicted(
+    transport: &Transport,
+    endpoint: &Arc<Endpoint>,
+    evictions: &mut watch::Receiver<Eviction>,
+) {
     loop {
         evictions.changed().await.expect("the endpoint owns the sender");
-        if transport.route.has_better_than(endpoint) {
+        let eviction = *evictions.borrow();
+        if eviction == Eviction::ToNewConnection || transport.route.has_better_than(endpoint) {
             return;
         }
     }
@@ -89,7 +98,7 @@ fn quiet_limit(endpoint: &Endpoint) -> Duration {
 }
 
 /// Returns the time for a new connection: 3 round trips with TLS 1.3, and a margin.
-fn dial_limit(endpoint: &Endpoint) -> Duration {
+pub(super) fn dial_limit(endpoint: &Endpoint) -> Duration {
     PATIENCE * 2 + endpoint.health().round_trip() * 7 / 2
 }
 
@@ -134,7 +143,7 @@ impl Check {
                 let is_silent = each.wire.is_open() && !self.has_heard(each) && dialled.elapsed() >= dial_limit(each);
                 if is_silent && !avoided.iter().any(|other| Arc::ptr_eq(other, each)) {
                     self.route.failed(each, Failure::Unresponsive);
-                    each.health().evict_streams();
+                    each.health().evict_streams(Eviction::ToBetterEndpoint);
                     avoided.push(each);
                 }
             }

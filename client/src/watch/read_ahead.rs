@@ -44,7 +44,7 @@ use crate::{
     Client, Error,
     transport::{
         backoff::Backoff,
-        nearest,
+        nearest, quiet,
         retry::{self, LastError},
         route::{Endpoint, Failure},
         silence,
@@ -314,6 +314,7 @@ impl Reader {
                     open.request_progress();
                 }
                 nearest::survey_if_due(&self.client.transport, &endpoint, began);
+                quiet::monitor(&self.client.transport, &endpoint);
                 self.open = Some(open);
                 self.has_renewed_token = false;
                 Ok(())

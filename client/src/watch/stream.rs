@@ -20,7 +20,7 @@ use super::timeline::Timeline;
 use crate::{
     Error,
     error::{Disposition, classify_read, from_status},
-    transport::route::Endpoint,
+    transport::{health::Eviction, route::Endpoint},
 };
 
 /// Capacity of the request channel, which holds the create request and a few progress requests.
@@ -38,7 +38,7 @@ pub(super) struct WatchStream {
     pub event_revision_min: i64,
     /// Whether the last progress request was the client's own, whose response the application does not expect.
     pub hides_progress: bool,
-    pub evictions: watch::Receiver<()>,
+    pub evictions: watch::Receiver<Eviction>,
 }
 
 /// The reason a stream ended, and whether to resume the watch.

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use dipper_client::{Client, ConnectOptions, KeepAliveState};
+use dipper_client::{Client, ConnectOptions, KeepAliveState, Watcher, Writes};
+use testkit::{ports::Port, proxy::Proxy};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -144,4 +145,80 @@ async fn writes_resume_within_a_second_of_losing_the_leaders_zone() {
     outages.sort();
     println!("time without writes: {outages:?}");
     assert!(outages[4] < Duration::from_secs(1) && outages[8] < Duration::from_secs(2));
+}
+
+/// Returns a client of `endpoints`, and its watch on the first of them.
+async fn watch_only(endpoints: Vec<String>) -> (Client, Watcher) {
+    let options = ConnectOptions {
+        writes: Writes::ToEndpoints,
+        ..patient(false)
+    };
+    let client = Client::lazy(endpoints, options).unwrap();
+    let watcher = client.watch("watched").await.unwrap();
+    (client, watcher)
+}
+
+/// Writes through the `leader`, and returns the ID of the member that delivers the event.
+async fn member_of(watcher: &mut Watcher, sites: &Sites, leader: usize) -> u64 {
+    sites.direct(leader).put("watched", "").await.unwrap();
+    let batch = timeout(TIMEOUT, watcher.next()).await.expect("the watch should move");
+    let batch = batch.unwrap().unwrap();
+    assert_eq!(batch.events.len(), 1);
+    batch.header.member_id
+}
+
+/// Freezes the follower of a client that only watches. Returns how long the watch is silent, first with a list of
+/// endpoints and then behind a load balancer.
+async fn silences_of_watches_on_a_frozen_member() -> Vec<Duration> {
+    let sites = Sites::start(3, STABLE);
+    let [leader, frozen, other] = sites.leader_first();
+    let targets = [frozen, other, other, other].map(|i| sites.cluster.address(i));
+    let balancer = Proxy::listen(Port::reserve(), &targets);
+    let mut silences = Vec::new();
+    for endpoints in [sites.urls(&[frozen, other, leader]), vec![balancer.url()]] {
+        let frozen_id = sites.id(frozen).await;
+        let (_client, mut watcher) = watch_only(endpoints).await;
+        assert_eq!(member_of(&mut watcher, &sites, leader).await, frozen_id);
+        sites.cluster.pause(frozen);
+        let began = Instant::now();
+        while member_of(&mut watcher, &sites, leader).await == frozen_id {
+            assert!(began.elapsed() < TIMEOUT, "the member does not freeze");
+        }
+        silences.push(began.elapsed());
+        sites.cluster.resume(frozen);
+        reader(&sites.direct(frozen)).await;
+    }
+    silences
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quiet_watch_leaves_a_frozen_member() {
+    silences_of_watches_on_a_frozen_member().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-faults, alone: asserts latency"]
+async fn quiet_watch_leaves_a_frozen_member_within_3_seconds() {
+    let silences = silences_of_watches_on_a_frozen_member().await;
+    println!("time without events: {silences:?}");
+    assert!(silences.iter().all(|silence| *silence < Duration::from_secs(3)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quiet_watch_stays_on_a_slow_link_and_while_all_members_are_silent() {
+    let sites = Sites::start(3, STABLE);
+    let [leader, far, other] = sites.leader_first();
+    let far_id = sites.id(far).await;
+    sites.links[far].set_round_trip_ms(600);
+    let (_client, mut watcher) = watch_only(sites.urls(&[far, other, leader])).await;
+    sleep(Duration::from_secs(4)).await;
+    assert_eq!(member_of(&mut watcher, &sites, leader).await, far_id);
+
+    for link in &sites.links {
+        link.set_cut(true);
+    }
+    sleep(Duration::from_secs(6)).await;
+    sites.links[far].set_cut(false);
+    assert_eq!(member_of(&mut watcher, &sites, leader).await, far_id);
+    assert_eq!(sites.links[far].accepted(), 1);
 }

@@ -45,6 +45,8 @@ use crate::{
     },
 };
 
+pub(crate) use token::HEALTH_CHECK;
+
 const USER_AGENT: http::HeaderValue =
     http::HeaderValue::from_static(concat!("dipper-client/", env!("CARGO_PKG_VERSION")));
 

@@ -12,6 +12,9 @@ use crate::transport::{attempt::Attempt, login::Login};
 /// Path of the login RPC, which needs no token.
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
+/// Path of gRPC's health check. It needs no token, so an idle client does not log in for it.
+pub(crate) const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
+
 /// Login timeout. It is generous because the member may have a queue of passwords to verify.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -27,7 +30,7 @@ impl Wire {
             request.headers_mut().insert(proto::STATUS_LOGIN_KEY, value);
         }
         let token = match login.cached_token() {
-            _ if request.uri().path() == AUTHENTICATE => None,
+            _ if [AUTHENTICATE, HEALTH_CHECK].contains(&request.uri().path()) => None,
             Some(token) => token.text,
             None => self.log_in(login).await?,
         };
