@@ -3,6 +3,7 @@
 
 mod deletes;
 mod file_systems;
+mod paused;
 mod quorum;
 
 use std::{

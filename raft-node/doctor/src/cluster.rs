@@ -57,6 +57,13 @@ pub struct Member {
     pub is_relayed: bool,
 }
 
+impl Member {
+    /// Returns whether the member takes no entries for lack of disk space, so that it counts toward no quorum.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.report.as_ref().is_ok_and(|report| report.now.is_paused())
+    }
+}
+
 /// A failed request for a member's report. The member may still be running.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoReport {
@@ -198,7 +205,8 @@ impl Cluster {
 
     /// Returns whether the cluster can commit a change, such as a membership change.
     pub(crate) fn can_commit(&self) -> bool {
-        self.has_leader() && self.running_voters() >= self.quorum()
+        let is_active = |voter: &&Member| self.is_running(voter) && !voter.is_paused();
+        self.has_leader() && self.voters().filter(is_active).count() >= self.quorum()
     }
 
     /// Returns whether any member exposes `series`. This tells Dipper from etcd, and releases from each other.
@@ -241,7 +249,8 @@ impl Cluster {
     pub fn serving_endpoints(&self) -> Vec<String> {
         let mut endpoints = Vec::new();
         for (member, report) in self.reports() {
-            let is_serving = !member.is_learner && !member.is_relayed && report.status.leader != 0;
+            let is_serving =
+                !member.is_learner && !member.is_relayed && !member.is_paused() && report.status.leader != 0;
             if is_serving && !member.endpoint.is_empty() && !endpoints.contains(&member.endpoint) {
                 endpoints.push(member.endpoint.clone());
             }

@@ -1,6 +1,6 @@
 //! The status that a replica publishes after each step.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use proto::node::{Lineage, Room};
 
@@ -47,6 +47,8 @@ pub struct RaftStatus {
     pub room: Room,
     /// Set while this member takes no entries for lack of disk space. It is then also behind.
     pub pause: Option<Pause>,
+    /// The peers that were paused when they were last heard. They count as down.
+    pub paused_peers: BTreeSet<MemberId>,
     /// The followers that are paused or unreachable. Only set on the leader.
     pub absent_followers: Vec<MemberId>,
     /// Number of leader elections observed. Losing contact with a leader and regaining it does not count.

@@ -17,7 +17,7 @@ use proto::{
     Error,
     node::{Command, Member, RunningMember},
 };
-use replica::{Answer, Input, Time};
+use replica::{Answer, Input, MemberId, Time};
 use slog::Logger;
 use tokio::{
     sync::SetOnce,
@@ -140,6 +140,12 @@ impl Node {
                 .is_some_and(|leader| leader.0 != self.identity.member_id)
     }
 
+    /// Returns whether the peer `id` is connected and takes entries. A paused peer counts as down.
+    pub fn is_peer_up(&self, id: u64) -> bool {
+        let is_paused = self.published.status.load().raft.paused_peers.contains(&MemberId(id));
+        !is_paused && self.peers.connected_for(id).is_some()
+    }
+
     /// Returns the latest published view of the state.
     pub fn latest(&self) -> Arc<View> {
         self.published.view.load_full()
@@ -193,7 +199,7 @@ impl Node {
             id: self.identity.member_id,
             table: Some((**self.published.members.borrow()).clone()),
             applied: view.applied().index,
-            is_healthy: status.raft.serving && status.has_leader(),
+            is_healthy: status.raft.serving && status.has_leader() && !self.is_left_behind(),
             // The status has no lineage until the first iteration of the Raft loop.
             lineage: Some(status.raft.lineage()).filter(|lineage| !lineage.terms.is_empty()),
             is_fenced: status.raft.is_fenced,

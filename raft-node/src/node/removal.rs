@@ -139,7 +139,7 @@ impl Removal {
                 .voters()
                 .filter(|voter| voter.id != self.node.identity.member_id)
         };
-        let connected = others().filter(|voter| self.node.peers.connected_for(voter.id).is_some());
+        let connected = others().filter(|voter| self.node.is_peer_up(voter.id));
         if others().count() == 0 {
             Some("it is the last voter")
         } else if !self.node.published.status.load().has_leader() {

@@ -11,9 +11,9 @@ use tokio_stream::StreamExt as _;
 use super::{DISK_MEBIBYTES, FULL, ROOM_WITHIN, STOPS_WITHIN, WAIT, compact, delete_all, fill, put, three_on};
 
 /// Free space with which a member pauses beside a healthy quorum, and still has room for deletes.
-const LOW_BYTES: u64 = 12 << 20;
+pub(super) const LOW_BYTES: u64 = 12 << 20;
 
-fn start(mebibytes: [u64; 3]) -> (Cluster, Vec<SmallDisk>) {
+pub(super) fn start(mebibytes: [u64; 3]) -> (Cluster, Vec<SmallDisk>) {
     let (mut cluster, disks) = three_on(mebibytes);
     (0..3).for_each(|i| cluster.restart(i));
     cluster.await_ready(ROOM_WITHIN).unwrap();
@@ -21,7 +21,7 @@ fn start(mebibytes: [u64; 3]) -> (Cluster, Vec<SmallDisk>) {
     (cluster, disks)
 }
 
-fn is_paused(cluster: &Cluster, i: usize) -> bool {
+pub(super) fn is_paused(cluster: &Cluster, i: usize) -> bool {
     cluster.metric(i, "dipper_paused") > 0.0
 }
 
@@ -30,7 +30,7 @@ fn is_ready(cluster: &Cluster, i: usize) -> bool {
 }
 
 /// Takes every byte of the disk, including those that member `i` frees, until that member is paused without a reserve.
-fn fill_until_paused(cluster: &Cluster, i: usize, disk: &SmallDisk) {
+pub(super) fn fill_until_paused(cluster: &Cluster, i: usize, disk: &SmallDisk) {
     WAIT.until("the member is paused", || {
         let has_reserve = disk.path().join("kv/RESERVE").exists();
         let was_full = disk.free_bytes() == 0;
@@ -50,7 +50,7 @@ fn abandon(rpc: &Rpc, key: &str, id: i64, ttl: i64) {
 }
 
 /// Waits until all members serve, and asserts that they have the same keys and leases, and were never restarted.
-fn assert_whole(cluster: &mut Cluster) {
+pub(super) fn assert_whole(cluster: &mut Cluster) {
     for i in 0..3 {
         WAIT.until("the member has resumed", || {
             assert!(

@@ -94,5 +94,6 @@ fn response<M: Member>(member: &M) -> ZoneListResponse {
         } else {
             0
         },
+        is_paused: member.cluster_status().is_paused,
     }
 }

@@ -271,7 +271,7 @@ pub fn fault_tolerance(cluster: &Cluster) -> Vec<Finding> {
 /// counts towards the quorum before it has started.
 fn grow(cluster: &Cluster, voters: usize) -> Vec<Fix> {
     let is_running = |member| matches!(cluster.liveness(member), Liveness::Reported | Liveness::Connected);
-    let is_healthy = |member| is_running(member) && member.has_started;
+    let is_healthy = |member| is_running(member) && member.has_started && !member.is_paused();
     if !cluster.can_commit() || !cluster.members.iter().all(is_healthy) || !cluster.alarms.is_empty() {
         return Vec::new();
     }

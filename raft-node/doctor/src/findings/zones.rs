@@ -208,14 +208,14 @@ fn leader(cluster: &Cluster) -> Option<&Member> {
     Some(leaders.max_by_key(|(_, report)| report.status.term)?.0)
 }
 
-/// Returns whether `voter` can be part of a quorum: it is running, is not cut off from the leader in both samples, and
-/// has not been rolled back.
+/// Returns whether `voter` can be part of a quorum: it is running, is not cut off from the leader in both samples, is
+/// not paused, and has not been rolled back.
 fn is_healthy(cluster: &Cluster, voter: &Member) -> bool {
     let Ok(report) = &voter.report else {
         return cluster.is_running(voter);
     };
     let has_leader = report.status.leader != 0 || report.before.has_leader() == Some(true);
-    has_leader && report.now.get("dipper_rolled_back").unwrap_or_default() == 0.0
+    has_leader && !voter.is_paused() && report.now.get("dipper_rolled_back").unwrap_or_default() == 0.0
 }
 
 /// Returns whether the voters outside `zone` are too few for a quorum.

@@ -1,11 +1,15 @@
 //! Tracks which peers the leader can reach, and for how long it has been able to.
+//!
+//! A paused peer takes no entries, so it counts as unreachable. It only still confirms its leader, which can then serve
+//! reads and tell it how much space it needs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::timing::AdaptiveTiming;
 use crate::{
     consensus::Raft,
     member_id::MemberId,
+    status::RaftStatus,
     time::{ProcessStall, Time},
 };
 
@@ -13,6 +17,8 @@ use crate::{
 pub struct Contacts {
     led_since: Time,
     heard: BTreeMap<MemberId, Contact>,
+    /// The peers whose last frame said that they are paused. Followers track them too.
+    paused: BTreeSet<MemberId>,
     silence_max: Time,
 }
 
@@ -29,6 +35,7 @@ impl Contacts {
         Self {
             led_since: Time::ZERO,
             heard: BTreeMap::new(),
+            paused: BTreeSet::new(),
             silence_max,
         }
     }
@@ -56,6 +63,17 @@ impl Contacts {
         heard.last = now;
     }
 
+    /// Records whether member `id` is paused. One that has resumed is reachable since `now`.
+    pub fn record_pause(&mut self, id: MemberId, is_paused: bool, now: Time) {
+        if is_paused {
+            self.paused.insert(id);
+        } else if self.paused.remove(&id)
+            && let Some(heard) = self.heard.get_mut(&id)
+        {
+            heard.since = now;
+        }
+    }
+
     /// Marks member `id` as unreachable, even if it sent a message recently.
     pub fn forget(&mut self, id: MemberId) {
         self.heard.remove(&id);
@@ -63,7 +81,7 @@ impl Contacts {
 
     /// Returns how long a member has been continuously reachable, or `None` if it is unreachable.
     pub fn reachable_for(&self, id: MemberId, now: Time) -> Option<Time> {
-        let heard = self.heard.get(&id)?;
+        let heard = self.heard.get(&id).filter(|_| !self.paused.contains(&id))?;
         (now.saturating_sub(heard.last) < self.silence_max).then(|| now.saturating_sub(heard.since))
     }
 
@@ -86,6 +104,10 @@ impl Contacts {
         let timeout = |voter| timing.election_timeout_at(timing.round_trip_to(voter));
         let is_reachable = |voter: &&MemberId| **voter == own || self.was_heard_within(**voter, now, timeout(**voter));
         voters.iter().filter(is_reachable).count() <= voters.len() / 2 && voters.contains(&own)
+    }
+
+    pub fn report(&self, status: &mut RaftStatus) {
+        status.paused_peers.clone_from(&self.paused);
     }
 
     pub fn discount(&mut self, stall: ProcessStall) {

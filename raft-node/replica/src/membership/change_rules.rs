@@ -6,8 +6,8 @@
 //! the last 5 s. The 5 s requirement does not apply to removing an unreachable member or to promoting a learner. Adding
 //! a replacement for another member is always allowed.
 //!
-//! These are etcd's rules, with reachability as the leader observes it. `--strict-reconfig-check=false` allows changes
-//! that put the quorum at risk.
+//! These are etcd's rules, with reachability as the leader observes it, so a paused member is unreachable.
+//! `--strict-reconfig-check=false` allows changes that put the quorum at risk.
 
 use proto::{
     Error,

@@ -1,6 +1,6 @@
 //! Carries out the decisions about disk space in `replication::space`.
 
-use proto::Error;
+use proto::{Error, node::MemberSpace};
 use raft::eraftpb::{Message, MessageType};
 
 use super::state::Replica;
@@ -37,6 +37,15 @@ impl<W> Replica<W> {
             // This member would not learn the outcome of these writes.
             let unsent = self.refusal_while_paused();
             self.responses.fail_writes(self.pending.expire(Time::MAX, &unsent));
+        }
+    }
+
+    /// Records whether the sender of a frame is paused. A paused member says so in every frame, but one of 0.6.0 only in
+    /// its Raft messages, of which only its leader gets a steady supply.
+    pub(super) fn notice_pause(&mut self, from: MemberId, space: Option<MemberSpace>, is_raft_message: bool) {
+        let is_paused = space.is_some_and(|space| space.is_paused);
+        if is_paused || is_raft_message || !self.raft.leads() {
+            self.contacts.record_pause(from, is_paused, self.now);
         }
     }
 

@@ -187,6 +187,7 @@ impl<W> Replica<W> {
         status.proposals_sent = self.pending.sent();
         status.proposals_failed = self.responses.writes_failed();
         self.known_leader.report(status);
+        self.contacts.report(status);
         self.departures.report(status);
         self.placement.report(status);
         self.rollback.report(status);

@@ -202,6 +202,9 @@ impl<W> Replica<W> {
             if let Some(excerpt) = &mut outgoing.frame.lineage {
                 self.history.add_earlier_terms(excerpt, outgoing.to, &self.raft);
             }
+            if self.space.is_paused() {
+                outgoing.frame.member_space = self.space.to_leader(&self.raft, false);
+            }
         }
         output.answers = self.responses.take();
         self.update_status();

@@ -159,7 +159,7 @@ fn is_settled(node: &Node, auto: &Automatic) -> bool {
 }
 
 fn is_connected(node: &Node, id: u64) -> bool {
-    id == node.identity.member_id || node.peers.connected_for(id).is_some()
+    id == node.identity.member_id || node.is_peer_up(id)
 }
 
 /// Returns a difference between `table` and the declared members, all of which should be voters.

@@ -225,7 +225,7 @@ impl Member for Service {
     }
 
     fn is_reachable(&self, member: u64) -> bool {
-        self.node.peers.connected_for(member).is_some()
+        self.node.is_peer_up(member)
     }
 
     async fn raise_version_without(&self, gone: u64) -> Result<(), Error> {

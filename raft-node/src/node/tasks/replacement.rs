@@ -43,7 +43,7 @@ pub async fn finish(node: Arc<Node>, service: Arc<impl Service>) {
         }
         let members = Arc::clone(node.latest().membership());
         for learner in members.members.iter().filter(|member| member.replaces != 0) {
-            if !learner.has_served() || !has_caught_up(&node, learner.id) {
+            if !learner.has_served() || !node.is_peer_up(learner.id) || !has_caught_up(&node, learner.id) {
                 continue;
             }
             let replaced = members.member(learner.replaces);

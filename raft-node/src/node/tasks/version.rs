@@ -1,7 +1,8 @@
 //! Raises the cluster version once all members run a release that supports it. `proto/src/version.rs` lists what each
 //! version enables.
 //!
-//! An unreachable member blocks the raise, because it may return with an older release.
+//! An unreachable member blocks the raise, because it may return with an older release. A paused member does not: its
+//! release is known, and it may need the new version in order to resume.
 //!
 //! The new formats, from `COMPRESSION_FROM` on, also wait for every member that should join or return: one that has
 //! never started, one that automatic membership declares, and one that was removed a moment ago.

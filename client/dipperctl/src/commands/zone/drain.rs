@@ -115,6 +115,7 @@ impl Direct {
             .await
             .map_err(|error| failed(cause(error)))?;
         match zones.header {
+            _ if zones.is_paused => Err(failed("it is paused, because its disk is full".to_owned())),
             Some(header) if header.member_id == self.listed.id => Ok(zones),
             _ => Err(failed("another member responds there".to_owned())),
         }
