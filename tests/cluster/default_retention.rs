@@ -115,7 +115,7 @@ fn follower_with_a_short_disk_compacts_old_history_before_writes_are_rejected() 
     disk.fill(60 << 20);
     await_compaction_at(&cluster, last_old);
     let small = cluster.member_mut(SMALL);
-    small.await_log("this member's disk is short of space", DEADLINE);
+    small.await_log("a member's disk is short of space", DEADLINE);
     assert!(!small.log_text().contains("out of space"), "{}", small.log_tail());
     let alarms = cluster
         .rpc(0)

@@ -12,6 +12,7 @@
 pub mod audit;
 pub mod backup;
 pub mod data_dir;
+pub mod discarded_state;
 mod discovery;
 pub mod disks;
 pub mod dns;

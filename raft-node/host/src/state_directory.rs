@@ -4,6 +4,7 @@
 //!   kv/ACTIVE              one line: the directory of the active state, and a checksum; replaced by rename
 //!   kv/state-0             the first state
 //!   kv/state-<index>-<term>  a state installed from a snapshot
+//!   kv/<state>-discarded   an empty state in place of one that left no room for a snapshot; see `discarded_state`
 //!   kv/incoming/           files of a snapshot that is being received
 //!   kv/outgoing-<n>/       a checkpoint that is being sent to peers
 //!   kv/void-<name>-<n>/    one of these that is being removed
@@ -41,6 +42,8 @@ pub(crate) const FIRST: &str = "state-0";
 pub const INCOMING: &str = "incoming";
 const OUTGOING: &str = "outgoing-";
 const OBSOLETE: &str = "void-";
+/// The end of the name of an empty state, which starts with the name of the discarded one.
+pub(crate) const DISCARDED: &str = "-discarded";
 
 /// The sizes with which a member opens its state. See [`options`].
 #[derive(Clone, Debug)]
@@ -64,6 +67,11 @@ impl StateDirectory {
     /// which may need the disk space. These files are never needed again, whatever the log contains.
     pub fn remove_leftovers(root: &Path) -> io::Result<()> {
         create_durably(root)?;
+        // A damaged ACTIVE file is reported when the state is opened.
+        let active = Self::active(root).unwrap_or_default();
+        if let Some(discarded) = active.strip_suffix(DISCARDED) {
+            remove(&root.join(discarded))?;
+        }
         for entry in fs::read_dir(root)? {
             let entry = entry?;
             let name = entry.file_name();
@@ -228,7 +236,8 @@ impl StateDirectory {
     /// Also returns the name of the previously active directory, which stays on disk until it is passed to
     /// [`Self::give_up`].
     pub fn switch_to(&self, at: EntryId) -> (Store<RocksEngine>, String) {
-        let switched = Self::active(&self.root).and_then(|before| self.activate(&Self::name_of(at)).map(|()| before));
+        let switched =
+            Self::active(&self.root).and_then(|before| Self::activate(&self.root, &Self::name_of(at)).map(|()| before));
         let before = switched.unwrap_or_else(|error| panic!("{}: {error}", self.root.join(ACTIVE).display()));
         let store = self.open_store().unwrap_or_else(|error| {
             error
@@ -241,7 +250,7 @@ impl StateDirectory {
     /// Finishes a snapshot installation that a crash interrupted.
     pub fn finish(&self, name: &str) -> Result<(), FileError> {
         Self::arrived_path(&self.root, name)?;
-        let activated = self.activate(name);
+        let activated = Self::activate(&self.root, name);
         activated.map_err(|error| FileError::refused(&self.root.join(ACTIVE), "writing it", &error))
     }
 
@@ -271,7 +280,7 @@ impl StateDirectory {
         remove(directory)
     }
 
-    fn active(root: &Path) -> io::Result<String> {
+    pub(crate) fn active(root: &Path) -> io::Result<String> {
         let damaged = |why: String| io::Error::other(format!("its file {ACTIVE} is damaged: {why}"));
         let content = match fs::read(root.join(ACTIVE)) {
             Ok(content) => content,
@@ -305,13 +314,13 @@ impl StateDirectory {
         Ok(FIRST.to_owned())
     }
 
-    fn activate(&self, name: &str) -> io::Result<()> {
-        let written = self.root.join("ACTIVE.new");
+    pub(crate) fn activate(root: &Path, name: &str) -> io::Result<()> {
+        let written = root.join("ACTIVE.new");
         let mut file = File::create(&written)?;
         file.write_all(active_line(name).as_bytes())?;
         file.sync_all()?;
-        fs::rename(written, self.root.join(ACTIVE))?;
-        sync_dir(&self.root)
+        fs::rename(written, root.join(ACTIVE))?;
+        sync_dir(root)
     }
 
     fn remove_all_but(&self, kept: &[&str]) -> io::Result<()> {
@@ -370,7 +379,7 @@ fn remove(directory: &Path) -> io::Result<()> {
 
 /// Creates a directory and fsyncs its parent, which RocksDB does not do. Otherwise a power failure could lose the whole
 /// directory, and the state machine cannot be rebuilt once the Raft log has been truncated.
-fn create_durably(directory: &Path) -> io::Result<()> {
+pub(crate) fn create_durably(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return Ok(());
     }

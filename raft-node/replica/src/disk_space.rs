@@ -81,20 +81,31 @@ impl DiskSpace {
         let for_snapshot = missing((backlog.snapshot_bytes + margin).saturating_sub(self.incoming_bytes), 3);
         // A size of 0 means that no leader offers a snapshot.
         let for_snapshot = (backlog.snapshot_bytes > 0).then_some(for_snapshot);
+        // The last resort is to delete the old state first. Recording that takes a little space too.
+        let freed_bytes = self.state_bytes + self.incoming_bytes;
+        let needed_bytes = (backlog.snapshot_bytes + kept(self.state, 4)).saturating_sub(freed_bytes);
+        let may_discard = backlog.held_index > 0 && cluster.accepts_puts;
+        let for_discard = may_discard.then(|| missing(needed_bytes.max(PAUSE_FREE_BYTES), 3));
+        let wants_snapshot = for_snapshot == Some(0) && !self.is_stalled;
+        let ways = [for_replay(3), for_snapshot, for_discard];
         Some(Pause {
-            missing_bytes: for_replay(3).into_iter().chain(for_snapshot).min().unwrap_or(0),
-            wants_snapshot: for_snapshot == Some(0) && !self.is_stalled,
+            missing_bytes: ways.into_iter().flatten().min().unwrap_or(0),
+            wants_snapshot,
+            discards_state: for_discard == Some(0) && !wants_snapshot && !self.is_stalled,
         })
     }
 }
 
 /// The state of a member that takes no entries for lack of disk space.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pause {
     /// The space that must be freed before the member resumes. It is 0 while the member is about to.
     pub missing_bytes: u64,
     /// Whether the member catches up through a snapshot, because that fits and the missed entries do not.
     pub wants_snapshot: bool,
+    /// Whether the snapshot fits only in place of the member's state. The driver must then delete the state, keep the log,
+    /// and restart with [`crate::Replica::without_state`].
+    pub discards_state: bool,
 }
 
 #[cfg(test)]
@@ -119,6 +130,7 @@ mod tests {
         let backlog = CatchUp {
             log_bytes: backlog.0.map(|mebibytes| mebibytes << 20),
             snapshot_bytes: backlog.1 << 20,
+            held_index: 0,
         };
         let pause = space.pause(cluster, backlog, is_paused)?;
         Some((pause.missing_bytes >> 20, pause.wants_snapshot))
@@ -152,10 +164,46 @@ mod tests {
     }
 
     #[test]
+    fn state_is_discarded_only_if_nothing_else_fits_and_the_cluster_can_do_without_it() {
+        // The state takes 100 MiB, and the member must have 32 MiB left after the snapshot.
+        for (free, snapshot, held_index, accepts_puts, expected) in [
+            (10, 78, 7, true, (0, true)),
+            (10, 79, 7, true, (1, false)),
+            (1, 20, 7, true, (1, false)),
+            (82, 78, 7, true, (0, false)),
+            (10, 78, 0, true, (72, false)),
+            (10, 78, 7, false, (72, false)),
+        ] {
+            let space = DiskSpace {
+                state: FreeSpace {
+                    bytes: free << 20,
+                    low_bytes: 16 << 20,
+                    owed_bytes: 0,
+                },
+                state_bytes: 100 << 20,
+                ..DiskSpace::UNLIMITED
+            };
+            let cluster = Room {
+                accepts_puts,
+                delete_bytes: 0,
+            };
+            let backlog = CatchUp {
+                log_bytes: None,
+                snapshot_bytes: snapshot << 20,
+                held_index,
+            };
+            let pause = space.pause(cluster, backlog, true).unwrap();
+            let case = (free, snapshot, held_index, accepts_puts);
+            assert_eq!((pause.missing_bytes >> 20, pause.discards_state), expected, "{case:?}");
+        }
+    }
+
+    #[test]
     fn stalled_write_or_full_log_disk_pauses_a_member() {
         let backlog = CatchUp {
             log_bytes: Some(0),
             snapshot_bytes: 1,
+            held_index: 0,
         };
         let stalled = DiskSpace {
             is_stalled: true,
@@ -172,7 +220,7 @@ mod tests {
         for (space, missing_bytes) in [(stalled, 0), (full_log, 3 << 20)] {
             let pause = Pause {
                 missing_bytes,
-                wants_snapshot: false,
+                ..Pause::default()
             };
             assert_eq!(space.pause(Room::UNLIMITED, backlog, false), Some(pause));
         }

@@ -210,3 +210,6 @@ pub const REPAIR_DELAY_MAX: Duration = Duration::from_hours(1);
 /// Number of unfinished log writes at which a paused member stops responding to Raft messages. Each heartbeat adds one
 /// while the log waits for space, which may take days.
 pub const PAUSED_LOG_WRITES_MAX: usize = 64;
+/// Time for which a snapshot must fit only in place of a paused member's state before the member discards that state.
+/// The leader's state keeps shrinking for a moment after a compaction, and may then fit beside it.
+pub const DISCARD_STATE_AFTER: Duration = Duration::from_secs(5);

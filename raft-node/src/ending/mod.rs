@@ -23,6 +23,8 @@ pub enum End {
     Signal,
     /// `dipperctl recover` has chosen this member to continue alone.
     Recover(Order),
+    /// The paused member needs a restart to delete its state, which leaves no room for a snapshot.
+    Outgrown,
     /// The member must drain its clients and leave the cluster.
     Dismissed,
     /// The member was removed from the cluster. The text says how it found out.
@@ -47,6 +49,7 @@ impl End {
         match self {
             Self::Signal => "stop signal",
             Self::Recover(_) => "order of dipperctl recover",
+            Self::Outgrown => "its state leaves no room for a snapshot",
             Self::Dismissed => "it has left the cluster",
             Self::Removed(text)
             | Self::Diverged(text)

@@ -12,6 +12,7 @@ pub fn plan(end: &End, mode: Mode) -> Plan {
     let (stop, mark, then) = match (end, mode) {
         (End::Signal, _) => (Stop::Gracefully, None, Then::Succeed),
         (End::Recover(order), _) => (Stop::Gracefully, None, Then::Restart(Some(order.clone()))),
+        (End::Outgrown, _) => (Stop::Gracefully, None, Then::Restart(None)),
         (End::FilesLost(_), _) => (Stop::OnceCopied, None, Then::Fail),
         (End::Fatal(_), _) => (Stop::Immediately, None, Then::Fail),
 
@@ -130,6 +131,7 @@ mod tests {
         for (end, manual, automatic) in [
             same(End::Signal, "Gracefully, Succeed"),
             same(End::Recover(Order::new("", (1, 2), 7)), "Gracefully, Restart above 7"),
+            same(End::Outgrown, "Gracefully, Restart"),
             same(End::FilesLost(text()), "OnceCopied, Fail"),
             same(End::Fatal(text()), "Immediately, Fail"),
             (End::Dismissed, "Leave, Succeed", "Leave, Removed, Restart or Succeed"),

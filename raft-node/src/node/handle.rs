@@ -130,14 +130,11 @@ impl Node {
         self.write(command, deadline).await
     }
 
-    /// Returns whether this member is paused while another one leads, so that its state may be hours old.
+    /// Returns whether this member is paused, and its state is discarded or may be hours older than the leader's.
     pub fn is_left_behind(&self) -> bool {
         let status = self.published.status.load();
-        status.raft.pause.is_some()
-            && status
-                .raft
-                .leader
-                .is_some_and(|leader| leader.0 != self.identity.member_id)
+        let follows = status.has_leader() && !status.is_leader();
+        status.raft.pause.is_some() && (follows || self.latest().membership().members.is_empty())
     }
 
     /// Returns whether the peer `id` is connected and takes entries. A paused peer counts as down.

@@ -1,10 +1,10 @@
 //! To its cluster and to its clients, a paused member is a member that is down and comes back without help.
 
-use testkit::{Cluster, small_disk::SmallDisk};
+use testkit::{Cluster, small_disk::SmallDisk, wait::Wait};
 
 use super::{
-    DISK_MEBIBYTES, ROOM_WITHIN, WAIT,
-    quorum::{LOW_BYTES, is_paused, start},
+    DISK_MEBIBYTES, ROOM_WITHIN, WAIT, compact, put,
+    quorum::{LOW_BYTES, assert_whole, is_paused, start},
 };
 
 /// Starts three members and pauses a follower. Returns the leader, the other follower and the paused member.
@@ -33,4 +33,37 @@ fn membership_changes_count_a_paused_member_as_down() {
     assert_eq!(addition.unwrap_err().message(), UNHEALTHY);
     rpc.member_remove(cluster.member_id(full)).unwrap();
     rpc.put(b"after", b"v").unwrap();
+}
+
+#[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
+fn member_whose_history_leaves_no_room_for_a_snapshot_resumes_after_a_compaction() {
+    const KEYS: u64 = 40;
+    const DISCARDS: &str = "discarding this member's state";
+    let (mut cluster, _disks) = start([4 * DISK_MEBIBYTES, 4 * DISK_MEBIBYTES, 120]);
+    let rpc = cluster.rpc(0);
+    // The small member needs three times the entries that it has missed in order to replay them.
+    for number in 0..4 * KEYS {
+        WAIT.until_ok(|| put(&rpc, number % KEYS, 1, 1_000_000));
+    }
+    assert!(is_paused(&cluster, 2));
+    assert!(
+        !cluster.member(2).log_text().contains(DISCARDS),
+        "the history does not fit"
+    );
+
+    compact(&rpc);
+    Wait::up_to(2 * ROOM_WITHIN).until("the member has discarded its state", || {
+        cluster
+            .member(2)
+            .log_text()
+            .contains("this member has discarded its state")
+    });
+    WAIT.until_ok(|| cluster.http(2, "/livez"));
+    assert_whole(&mut cluster);
+    // The snapshot has replaced the record of the discarded state.
+    cluster.kill(2);
+    cluster.restart_ready(2);
+    assert_whole(&mut cluster);
+    assert_eq!(cluster.member(2).log_text().matches(DISCARDS).count(), 1);
 }

@@ -28,6 +28,7 @@ use super::{NewFile, SnapshotFile, checksum::ChecksumWriter};
 use crate::{
     Cause, MemberId, StartError,
     data_dir::{LogUse, StoppedDir},
+    discarded_state::DiscardedState,
     disks::{Disks, free_bytes},
     memory::MemoryBudget,
     state_directory::{self, StateDirectory},
@@ -127,6 +128,7 @@ fn open_copy(
     let log = RocksLog::open(&raft).map_err(|error| StartError::of_log(name_original(error, &raft, original)))?;
     let state = match &log.recovered().install_intent {
         Some(intent) => source.kv.join(&intent.directory),
+        None if DiscardedState::find(&source.kv)?.is_some() => return Err(DiscardedState::refusal(&source.kv)),
         None => StateDirectory::active_path(&source.kv).map_err(StartError::of_state)?,
     };
     let copy = kv.join(state_directory::FIRST);

@@ -188,6 +188,7 @@ impl<W> Replica<W> {
         let guards = Guards {
             is_apply_queue_full: self.apply_queue.is_full(),
             is_paused: self.space.is_paused(),
+            state: self.space.state(),
             is_joining: self.members.is_joining(),
             is_installing: self.snapshots.is_installing(),
         };

@@ -1,6 +1,6 @@
 //! Carries out the decisions about disk space in `replication::space`.
 
-use proto::{Error, node::MemberSpace};
+use proto::{DISCARD_STATE_FROM, Error, node::MemberSpace};
 use raft::eraftpb::{Message, MessageType};
 
 use super::state::Replica;
@@ -25,7 +25,7 @@ impl<W> Replica<W> {
         // The sizes of both the backlog and the state are about to change.
         if !self.snapshots.is_installing() {
             let is_cut_off = self.raft.leader().is_none() && !self.known_leader.was_just_lost(&self.timing, now);
-            self.space.decide(is_cut_off);
+            self.space.decide(&self.raft, is_cut_off, now);
         }
         if !self.space.is_paused() {
             return;
@@ -38,6 +38,25 @@ impl<W> Replica<W> {
             let unsent = self.refusal_while_paused();
             self.responses.fail_writes(self.pending.expire(Time::MAX, &unsent));
         }
+    }
+
+    /// Returns the last committed entry that a quorum of reachable voters without `follower` holds, or 0 if there is none
+    /// or the follower may not discard its state yet.
+    pub(super) fn held_without(&self, follower: MemberId) -> u64 {
+        let is_up = |id: MemberId| {
+            if id == self.raft.id() {
+                !self.space.is_paused()
+            } else {
+                self.contacts.reachable_for(id, self.now).is_some()
+            }
+        };
+        let voters = self.raft.voters();
+        let holders = voters.iter().filter(|id| **id != follower && is_up(**id));
+        let mut matched: Vec<u64> = holders.map(|id| self.raft.matched(*id)).collect();
+        matched.sort_unstable_by(|a, b| b.cmp(a));
+        let is_allowed = self.members.table().version >= DISCARD_STATE_FROM;
+        let held = matched.get(voters.len() / 2).filter(|_| is_allowed);
+        held.map_or(0, |held| self.raft.committed().min(*held))
     }
 
     /// Records whether the sender of a frame is paused. A paused member says so in every frame, but one of 0.6.0 only in

@@ -98,7 +98,8 @@ impl<W> Replica<W> {
                     },
                     latency_ms: Some(self.placement.latency().latest_ms()),
                 }),
-                cluster_space: (kind == MessageType::MsgHeartbeat).then(|| self.space.to_follower(to, &self.raft)),
+                cluster_space: (kind == MessageType::MsgHeartbeat)
+                    .then(|| self.space.to_follower(to, &self.raft, || self.held_without(to))),
                 member_space: self
                     .space
                     .to_leader(&self.raft, kind == MessageType::MsgHeartbeatResponse),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kv::{Store, engine::Engine};
-use proto::node::Room;
+use proto::node::{Lineage, Room};
 
 use crate::{
     config::ReplicaConfig,
@@ -81,8 +81,45 @@ pub struct Replica<W> {
 impl<W> Replica<W> {
     /// Creates a replica from its log and state. The log must already be replayed (see `recovery.rs`).
     pub fn new<E: Engine>(config: &ReplicaConfig, found: &Recovered, reader: impl LogReader, store: &Store<E>) -> Self {
-        let (applied, table) = (store.applied().index, store.membership());
-        let raft = Raft::new(config, found, reader, &table.members, store.lineage());
+        Self::after(store.lineage(), config, found, reader, store)
+    }
+
+    /// Creates the replica of a member that has discarded its state, so that `store` is empty. `log` is the lineage that
+    /// it reported then. The replica stays paused until it has a snapshot.
+    pub fn without_state<E: Engine>(
+        config: &ReplicaConfig,
+        (found, log): (&Recovered, Lineage),
+        reader: impl LogReader,
+        store: &Store<E>,
+    ) -> Self {
+        assert!(store.is_empty(), "a discarded state stays empty");
+        assert_eq!(
+            log.last_index, found.last.index,
+            "the log of a discarded state does not change"
+        );
+        // The committed entries count as applied, so that none is handed out.
+        let applied = Lineage {
+            last_index: log.committed.max(found.hard_state.commit),
+            // The snapshot brings back the terms that this excerpt omits.
+            known_from: None,
+            ..log
+        };
+        Self {
+            space: Space::without_state(),
+            ..Self::after(applied, config, found, reader, store)
+        }
+    }
+
+    /// Creates a replica that continues after the entries in `lineage`.
+    fn after<E: Engine>(
+        lineage: Lineage,
+        config: &ReplicaConfig,
+        found: &Recovered,
+        reader: impl LogReader,
+        store: &Store<E>,
+    ) -> Self {
+        let (applied, table) = (lineage.last_index, store.membership());
+        let raft = Raft::new(config, found, reader, &table.members, lineage);
         let timing = AdaptiveTiming::new(config);
         let mut leases = Leases::default();
         leases.replace(&store.view().leases_as_changes(), Time::ZERO);

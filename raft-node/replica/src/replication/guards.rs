@@ -4,8 +4,12 @@
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 
+use super::space::StateFate;
 use crate::{
-    consensus::{Raft, codec::decode_message},
+    consensus::{
+        Raft,
+        codec::{decode_message, end_of},
+    },
     member_id::MemberId,
 };
 
@@ -30,6 +34,7 @@ pub fn decode(bytes: &Bytes, from: MemberId, own: MemberId) -> Option<Message> {
 pub struct Guards {
     pub is_apply_queue_full: bool,
     pub is_paused: bool,
+    pub state: StateFate,
     pub is_joining: bool,
     pub is_installing: bool,
 }
@@ -45,7 +50,19 @@ pub enum Screening {
 impl Guards {
     /// Corrects `message` if needed, and returns whether raft-rs may see it.
     pub fn screen(self, message: &mut Message, raft: &Raft) -> Screening {
+        if self.state != StateFate::Kept {
+            // raft-rs would hand out the newly committed entries, and there is no state to apply them to.
+            message.commit = 0;
+        }
         match message.get_msg_type() {
+            MessageType::MsgAppend if self.state != StateFate::Kept => return Screening::Drop,
+            MessageType::MsgSnapshot if self.state == StateFate::Doomed => return Screening::Drop,
+            // raft-rs would only commit the entries that it has.
+            MessageType::MsgSnapshot
+                if self.state == StateFate::Discarded && end_of(message.get_snapshot()).index <= raft.last_index() =>
+            {
+                return Screening::Drop;
+            }
             MessageType::MsgAppendResponse if message.reject => {
                 // raft-rs 0.7.0 lacks the fix in raft-rs #557, so a late rejection could set `next` below `matched`.
                 let matched = raft.matched(MemberId(message.from));

@@ -3,6 +3,10 @@
 //! Each member reports its room to the leader, which tells all of them the room of a quorum. A write is refused only if
 //! that room is too small. A member that cannot keep up with the quorum pauses: it takes no entries until its backlog
 //! fits (`disk_space.rs`).
+//!
+//! If a snapshot fits only in place of the member's state, the member discards that state, provided that a quorum of the
+//! others holds all its entries. It keeps its log, term and vote, so Raft sees no change. With its empty state, it looks
+//! like a joining member to everything else.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +15,7 @@ use proto::node::{CatchUp, ClusterSpace, MemberSpace, Room};
 use crate::{
     consensus::Raft,
     disk_space::{DiskSpace, Pause},
+    limits,
     member_id::MemberId,
     status::RaftStatus,
     time::{ProcessStall, Time},
@@ -20,12 +25,26 @@ use crate::{
 const NO_BACKLOG: CatchUp = CatchUp {
     log_bytes: Some(0),
     snapshot_bytes: 0,
+    held_index: 0,
 };
+
+/// The fate of this member's state machine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum StateFate {
+    Kept,
+    /// The driver is about to discard it. The log no longer changes.
+    Doomed,
+    /// It is empty, so no entry can be applied to it. Only a snapshot after the log's end replaces it.
+    Discarded,
+}
 
 /// This member's disk space, and its knowledge of the other members' space.
 pub struct Space {
     own: DiskSpace,
     pause: Option<Pause>,
+    state: StateFate,
+    /// The time since which only discarding the state would let this member resume.
+    outgrown_since: Option<Time>,
     /// The room of a quorum. It is `None` before the first leader, and under a leader of an earlier release.
     quorum: Option<Room>,
     backlog: CatchUp,
@@ -48,11 +67,26 @@ impl Space {
         Self {
             own: DiskSpace::UNLIMITED,
             pause: None,
+            state: StateFate::Kept,
+            outgrown_since: None,
             quorum: None,
             backlog: NO_BACKLOG,
             followers: BTreeMap::new(),
             absent: Vec::new(),
         }
+    }
+
+    /// Returns the space of a member that starts with a discarded state.
+    pub fn without_state() -> Self {
+        Self {
+            pause: Some(Pause::default()),
+            state: StateFate::Discarded,
+            ..Self::new()
+        }
+    }
+
+    pub fn state(&self) -> StateFate {
+        self.state
     }
 
     pub fn record_own(&mut self, space: DiskSpace) {
@@ -70,19 +104,40 @@ impl Space {
 
     /// Pauses or resumes this member. A member that is `cut_off` cannot rely on a quorum without it, and may be needed
     /// for an election.
-    pub fn decide(&mut self, is_cut_off: bool) {
+    pub fn decide(&mut self, raft: &Raft, is_cut_off: bool, now: Time) {
+        if self.state == StateFate::Doomed {
+            return;
+        }
         let cluster = self.quorum.filter(|_| !is_cut_off).unwrap_or_default();
         // A member that accepts puts may lag for other reasons, and catches up like any other.
-        let backlog = if self.is_short() { self.backlog } else { NO_BACKLOG };
+        let mut backlog = if self.is_short() { self.backlog } else { NO_BACKLOG };
+        let is_held = raft.last_index() < backlog.held_index && raft.persisted() == raft.last_index();
+        if !is_held || raft.leader().is_none() || self.state == StateFate::Discarded {
+            backlog.held_index = 0;
+        }
+        if self.state == StateFate::Discarded {
+            backlog.log_bytes = None;
+        }
         self.pause = self.own.pause(cluster, backlog, self.is_paused());
+
+        let is_outgrown = self.pause.is_some_and(|pause| pause.discards_state);
+        self.outgrown_since = is_outgrown.then(|| self.outgrown_since.unwrap_or(now));
+        if self
+            .outgrown_since
+            .is_some_and(|since| now >= since + limits::DISCARD_STATE_AFTER)
+        {
+            self.state = StateFate::Doomed;
+        } else if let Some(pause) = &mut self.pause {
+            pause.discards_state = false;
+        }
     }
 
     /// Records that a snapshot has replaced this member's backlog.
     pub fn snapshot_arrived(&mut self) {
         self.backlog = NO_BACKLOG;
-        if let Some(pause) = &mut self.pause {
-            pause.wants_snapshot = false;
-        }
+        self.state = StateFate::Kept;
+        self.outgrown_since = None;
+        self.pause = self.pause.map(|_| Pause::default());
     }
 
     pub fn report(&self, status: &mut RaftStatus) {
@@ -192,8 +247,8 @@ impl Space {
         });
     }
 
-    /// Returns the contents of a heartbeat to follower `id`.
-    pub fn to_follower(&self, id: MemberId, raft: &Raft) -> ClusterSpace {
+    /// Returns the contents of a heartbeat to follower `id`. `held_index` returns [`CatchUp::held_index`].
+    pub fn to_follower(&self, id: MemberId, raft: &Raft, held_index: impl FnOnce() -> u64) -> ClusterSpace {
         let is_short = |follower: &&MemberSpace| follower.room.is_some_and(|room| !room.accepts_puts);
         let backlog = self.report_of(id).filter(is_short).map(|follower| {
             let log = raft.log();
@@ -205,6 +260,7 @@ impl Space {
             CatchUp {
                 log_bytes: can_replay.then_some(log_bytes),
                 snapshot_bytes: self.own.state_bytes.max(1),
+                held_index: held_index(),
             }
         });
         ClusterSpace {

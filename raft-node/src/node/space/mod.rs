@@ -1,9 +1,11 @@
 //! Keeps the member's disks from filling up.
 //!
-//! `monitor` measures the free space, `alarm` maintains the NOSPACE alarm, and `delete_space` admits deletes.
+//! `monitor` measures the free space, `alarm` maintains the NOSPACE alarm, `delete_space` admits deletes, and `discard`
+//! makes room for a snapshot.
 
 pub mod alarm;
 pub mod delete_space;
+pub mod discard;
 pub mod monitor;
 
 use std::{

@@ -11,6 +11,7 @@ use api::auth::Tokens;
 use host::{
     Cause, InitialMember, MemberId, StartError,
     data_dir::{DataDir, DataDirLock, NewIdentity, UnusedDir, make_directory},
+    discarded_state::DiscardedState,
     disks::{Disks, Shares},
     dns::NameServers,
     pinned,
@@ -73,6 +74,8 @@ struct Storage {
     store: Store<RocksEngine>,
     state_directory: StateDirectory,
     disks: Disks,
+    /// Set if the store is empty because the member has discarded its state.
+    discarded: Option<DiscardedState>,
 }
 
 /// Opens the member's data directory, or creates it, and recovers the member. `start` is the decision of automatic
@@ -106,7 +109,7 @@ pub fn open_member(
     let (inspected, passed) = inspect(config, &data_dir, force.as_ref(), credentials, logger)?;
     let mut storage = Storage::open(config, data_dir, inspected, logger)?;
     // With automatic membership, the running member finds its peers, and learns whether its ID is still valid.
-    if !storage.data_dir.is_new && config.auto.is_none() {
+    if !storage.data_dir.is_new && config.auto.is_none() && storage.discarded.is_none() {
         (storage, joined) = storage.rejoin(config, credentials, logger)?;
     }
     let (data_dir, unused) = (&storage.data_dir, storage.if_unused());
@@ -151,6 +154,7 @@ impl Storage {
         let state_directory = state_directory.with_history_hold(hold.unwrap_or_default());
         let store = state_directory.open_store().map_err(StartError::of_state)?;
         Ok(Self {
+            discarded: DiscardedState::find(&data_dir.kv)?,
             data_dir,
             log,
             store,
@@ -212,6 +216,7 @@ fn open(
         mut store,
         state_directory,
         disks,
+        discarded,
     } = storage;
     let has_founded = store.is_empty() && joined.is_none() && data_dir.is_new;
     if has_founded {
@@ -222,20 +227,29 @@ fn open(
         warn!(logger, "discarded a torn write at the end of the log: it was never acknowledged"; "bytes" => cut);
     }
     audit::note_if_off(config, logger);
-    audit::record_if_restored(&store, log.recovered().hard_state.term);
-    let found = replay_log(
-        config,
-        (&data_dir, &log, &mut store),
-        force,
-        passed,
-        (credentials, logger),
-    )?;
-    check_alarm(&data_dir, &store)?;
-    if !passed.keys {
-        check_keys(config, &data_dir, &store)?;
-    }
     let replica_config = replica_config(data_dir.member, config, logger);
-    let mut replica = Replica::new(&replica_config, &found, log.reader(), &store);
+    let mut replica = if let Some(discarded) = &discarded {
+        info!(
+            logger,
+            "this member has discarded its state, and is paused until it has a snapshot"
+        );
+        let found = (log.recovered(), discarded.log.clone());
+        Replica::without_state(&replica_config, found, log.reader(), &store)
+    } else {
+        audit::record_if_restored(&store, log.recovered().hard_state.term);
+        let found = replay_log(
+            config,
+            (&data_dir, &log, &mut store),
+            force,
+            passed,
+            (credentials, logger),
+        )?;
+        check_alarm(&data_dir, &store)?;
+        if !passed.keys {
+            check_keys(config, &data_dir, &store)?;
+        }
+        Replica::new(&replica_config, &found, log.reader(), &store)
+    };
     match data_dir.watermarks_file().read() {
         Ok(watermarks) => replica.restore_watermarks(watermarks),
         Err(error) => warn!(logger, "ignoring the WATERMARKS file, which the peers will fill again"; "error" => %error),
@@ -246,8 +260,9 @@ fn open(
         check_flags(config, &data_dir, store.membership())?;
         info!(logger, "the initial cluster flags apply only to the first start"; "flags" => "--initial-*");
     }
-    let others = match joined {
-        Some(cluster) if store.is_empty() => cluster.others,
+    let others = match (joined, discarded) {
+        (Some(cluster), _) if store.is_empty() => cluster.others,
+        (_, Some(discarded)) => others(&discarded.table, data_dir.member),
         _ => others(store.membership(), data_dir.member),
     };
     Ok(Opened {

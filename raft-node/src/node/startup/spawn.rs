@@ -2,7 +2,10 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use host::{data_dir::WatermarksFile, disks::Disks};
+use host::{
+    data_dir::{FormatFile, WatermarksFile},
+    disks::Disks,
+};
 use kv::HistoryHold;
 use proto::node::PublishMember;
 use replica::log::rocks::RocksReader;
@@ -16,7 +19,7 @@ use crate::{
         certificates::Certificates,
         recovery,
         requests::{Service, status_samples},
-        space::{alarm, delete_space, monitor},
+        space::{alarm, delete_space, discard, monitor},
         tasks::{
             archive, backups, certificates, compaction, files, former_peers, integrity, join_secret, measure::measure,
             publish::publish_member, rejections, replacement, root_user, token_clocks, token_key, version, watermarks,
@@ -28,6 +31,7 @@ use crate::{
 /// The results of startup that the tasks need.
 pub struct StartupResults {
     pub disks: Disks,
+    pub format: FormatFile,
     pub log: RocksReader,
     /// Keeps compacted history until it is archived. Inactive without `--backup-to`.
     pub history_hold: HistoryHold,
@@ -45,6 +49,7 @@ pub struct StartupResults {
 pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: StartupResults) {
     let StartupResults {
         disks,
+        format,
         log,
         history_hold,
         certificates,
@@ -79,6 +84,7 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
         config.auto_dir(),
     ));
     runtime.spawn(monitor::count_diverged_copies(space(), config.auto_dir()));
+    runtime.spawn(discard::when_due(node(), space(), format));
     runtime.spawn(alarm::keep(node(), space()));
     runtime.spawn(watermarks::store(node(), watermarks));
     if let Some(auto) = service.auto.clone() {

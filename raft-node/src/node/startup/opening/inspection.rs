@@ -5,8 +5,11 @@
 //!
 //! The log is not replayed here. If its remaining entries could change a verdict, that check waits for the replay.
 
-use host::{Cause, StartError, data_dir::DataDir, state_directory::StateDirectory};
-use kv::{RocksEngine, StateSummary, Store, StoreOptions, engine::Engine as _};
+use host::{Cause, StartError, data_dir::DataDir, discarded_state::DiscardedState, state_directory::StateDirectory};
+use kv::{
+    RocksEngine, StateSummary, Store, StoreOptions,
+    engine::{Engine as _, FileError},
+};
 use proto::node::Membership;
 use replica::{
     check_log_continues,
@@ -52,6 +55,10 @@ pub(super) fn inspect(
     // The installation of a snapshot discards the log.
     let is_installing = arriving.is_some();
     if !is_installing {
+        if let Some(discarded) = DiscardedState::find(&data_dir.kv)? {
+            check_discarded(data_dir, &discarded, &found, force)?;
+            return Ok((inspected, passed));
+        }
         check_log_continues(&found, applied).map_err(StartError::of_log)?;
     }
     let (Some(log), Some(engine), Some(summary)) = (log, engine, summary) else {
@@ -83,6 +90,28 @@ pub(super) fn inspect(
     check_keys(config, data_dir, &store)?;
     passed.keys = true;
     Ok((inspected, passed))
+}
+
+/// Fails if a member without a state must continue alone, or has another log than when it discarded that state.
+fn check_discarded(
+    data_dir: &DataDir,
+    discarded: &DiscardedState,
+    found: &Recovered,
+    force: Option<&Force>,
+) -> Result<(), StartError> {
+    if force.is_some() {
+        return Err(DiscardedState::refusal(&data_dir.kv));
+    }
+    let expected = (discarded.log.last_index, discarded.log.last_term().term);
+    if (found.last.index, found.last.term) != expected {
+        let what = format!(
+            "it ends at entry {}, but ended at {} when the state was discarded: the files are from different points in \
+             time. Replace the member",
+            found.last.index, expected.0
+        );
+        return Err(StartError::of_log(FileError::Damaged(what)));
+    }
+    Ok(())
 }
 
 /// Fails if the flags describe a different member of the same cluster. In all other cases, the identity in the data

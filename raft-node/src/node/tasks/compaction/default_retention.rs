@@ -1,14 +1,15 @@
 //! The rule without `--auto-compaction-retention`: keep all history, as etcd does, until space runs short. Then compact
 //! the history that is older than 1 hour.
 //!
-//! The leader checks the quota. Every member checks its own disk and proposes the compaction itself, because a full
-//! disk on any member stops the cluster's writes.
+//! The leader checks the quota. Every member checks its own disk and proposes the compaction itself. A paused member
+//! cannot, so the leader does that in its place.
 
 use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
+use replica::MemberId;
 use tokio::time::{Instant, sleep};
 
 use super::history::{SAMPLE_INTERVAL_MAX, Samples, compact};
@@ -32,7 +33,7 @@ struct Usage {
     quota_bytes: Option<u64>,
     /// Free space on the state's disk beyond what the member must keep free, or `None` if that is unknown.
     available_bytes: Option<u64>,
-    /// Whether the member rejects writes for lack of disk space.
+    /// Whether the member has no room for puts, or leads a paused member.
     is_disk_full: bool,
 }
 
@@ -87,19 +88,27 @@ impl Shortage {
     fn retention(self) -> &'static str {
         match self {
             Self::Quota => "1h, because history and live data are near the quota",
-            Self::Disk => "1h, because this member's disk is short of space",
+            Self::Disk => "1h, because a member's disk is short of space",
         }
     }
 }
 
 fn usage(node: &Node, space: &Space) -> Usage {
+    let status = node.published.status.load();
+    let is_paused = |id| status.raft.paused_peers.contains(&MemberId(id));
+    let has_paused_member = node
+        .latest()
+        .membership()
+        .members
+        .iter()
+        .any(|member| is_paused(member.id));
     Usage {
-        is_leader: node.published.status.load().is_leader(),
+        is_leader: status.is_leader(),
         state_bytes: space.disk_bytes.load(Ordering::Relaxed),
         live_bytes: node.latest().live_bytes(),
         quota_bytes: node.limits.quota_bytes,
         available_bytes: host::disks::available_bytes_beside(&space.state_root, &space.state_root),
-        is_disk_full: *space.disk_full.borrow(),
+        is_disk_full: *space.disk_full.borrow() || (status.is_leader() && has_paused_member),
     }
 }
 
