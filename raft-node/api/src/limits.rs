@@ -55,9 +55,9 @@ pub const PROBE_RETURN_WITHIN: Duration = Duration::from_secs(1);
 pub const PARKED_FOR: Duration = Duration::from_secs(18);
 /// Time in which an evicted client without another endpoint has reconnected and reopened its streams.
 pub const EVICTED_CLIENTS_RETURN_WITHIN: Duration = Duration::from_secs(2);
-/// Interval at which a member that is paused for lack of disk space ends the streams of all libraries. Its watches
-/// would stay silent for hours, whereas etcd's process ends. The delay spares them when all disks fill at once.
-pub const PAUSED_STREAMS_END_AFTER: Duration = Duration::from_secs(3);
+/// Time after which a member that is paused for lack of disk space fails its clients' connections, as etcd's exit does.
+/// Until then, the libraries that can be steered leave without an error, and a pause of a moment disturbs no client.
+pub const PAUSED_DOWN_AFTER: Duration = Duration::from_secs(3);
 /// A drain no longer waits for a connection that has had no request for between one and two times this long.
 pub const DRAINED_CONNECTION_IDLE_MAX: Duration = Duration::from_secs(3);
 /// Two readiness checks within this time indicate a load balancer.

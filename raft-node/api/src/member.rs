@@ -115,6 +115,8 @@ pub struct ClusterStatus {
     pub is_recovering: bool,
     /// Whether this member takes no entries for lack of disk space.
     pub is_paused: bool,
+    /// Whether another member leads a quorum that has the disk space to commit.
+    pub can_others_serve: bool,
     /// The Raft term.
     pub term: u64,
     /// The random ID of the last term in this member's log, or 0. No other cluster has the same.

@@ -1,11 +1,46 @@
 //! To its cluster and to its clients, a paused member is a member that is down and comes back without help.
 
+use std::{
+    io::{ErrorKind, Read as _, Write as _},
+    net::TcpStream,
+};
+
 use testkit::{Cluster, small_disk::SmallDisk, wait::Wait};
 
 use super::{
     DISK_MEBIBYTES, ROOM_WITHIN, WAIT, compact, put,
     quorum::{LOW_BYTES, assert_whole, is_paused, start},
 };
+
+/// The start of an HTTP/2 connection, with empty settings. gRPC sends no request until it has the server's.
+const HTTP2_HANDSHAKE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+const JSON_RANGE: &[u8] =
+    b"POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length: 14\r\n\r\n{\"key\":\"aw==\"}";
+
+fn send(cluster: &Cluster, i: usize, bytes: &[u8]) -> TcpStream {
+    let mut stream = TcpStream::connect(cluster.address(i)).unwrap();
+    stream.set_read_timeout(Some(ROOM_WITHIN)).unwrap();
+    stream.write_all(bytes).unwrap();
+    stream
+}
+
+/// Returns whether the member sends a byte. Otherwise it has closed the connection.
+fn responds(stream: &mut TcpStream) -> bool {
+    match stream.read(&mut [0; 4096]) {
+        Err(error) if error.kind() == ErrorKind::ConnectionReset => false,
+        read => read.expect("the member neither responds nor closes the connection") > 0,
+    }
+}
+
+/// Asserts that clients' connections to the paused member `i` fail, and that its probes and metrics work.
+fn assert_down(cluster: &Cluster, i: usize) {
+    assert!(!responds(&mut send(cluster, i, HTTP2_HANDSHAKE)));
+    assert!(!responds(&mut send(cluster, i, JSON_RANGE)));
+    assert_eq!(cluster.http(i, "/livez").unwrap().0, 200);
+    let (status, text) = cluster.http(i, "/readyz").unwrap();
+    assert!(status == 503 && text.contains("its disk is full"), "{status} {text}");
+    assert!(is_paused(cluster, i));
+}
 
 /// Starts three members and pauses a follower. Returns the leader, the other follower and the paused member.
 fn with_paused_follower() -> (Cluster, Vec<SmallDisk>, [usize; 3]) {
@@ -66,4 +101,24 @@ fn member_whose_history_leaves_no_room_for_a_snapshot_resumes_after_a_compaction
     cluster.restart_ready(2);
     assert_whole(&mut cluster);
     assert_eq!(cluster.member(2).log_text().matches(DISCARDS).count(), 1);
+}
+
+#[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
+fn paused_member_fails_connections_of_clients_and_answers_probes() {
+    let (mut cluster, disks) = start([DISK_MEBIBYTES; 3]);
+    let mut unused = send(&cluster, 2, HTTP2_HANDSHAKE);
+    assert!(responds(&mut unused));
+    disks[2].fill(LOW_BYTES);
+    while responds(&mut unused) {}
+    assert!(is_paused(&cluster, 2));
+
+    assert_down(&cluster, 2);
+    cluster.rpc(2).status().unwrap();
+    cluster.rpc(2).get(b"k").unwrap_err();
+
+    disks[2].empty();
+    assert_whole(&mut cluster);
+    assert!(responds(&mut send(&cluster, 2, HTTP2_HANDSHAKE)));
+    assert!(responds(&mut send(&cluster, 2, JSON_RANGE)));
 }

@@ -106,10 +106,7 @@ fn leader_whose_disk_is_filled_under_load_pauses_and_resumes() {
         is_paused(&cluster, full) && !is_ready(&cluster, full)
     });
     let end = block_on(async { tokio::time::timeout(ROOM_WITHIN, watch.message()).await });
-    assert_eq!(
-        end.expect("the watch stays open").unwrap_err().code(),
-        tonic::Code::Unavailable
-    );
+    end.expect("the watch stays open").unwrap_err();
     assert!(cluster.metric(full, "dipper_disk_missing_bytes") > 0.0);
     abandon(&rpc, "lock", 1, 2);
     (30..60).for_each(|number| put(&rpc, number, 1, 200_000).unwrap());

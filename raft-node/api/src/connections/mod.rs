@@ -20,7 +20,7 @@ use std::{
     net::IpAddr,
     sync::{
         Arc, Mutex, MutexGuard, Weak,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU8, Ordering},
     },
     time::Instant,
 };
@@ -60,6 +60,17 @@ struct Table {
     owners: HashMap<Bytes, Weak<Owner>>,
 }
 
+/// The use of a connection. A later variant overrides an earlier one.
+#[derive(Clone, Copy)]
+pub(crate) enum Purpose {
+    Unknown,
+    /// An HTTP/2 connection without a request yet, which its client takes for ready.
+    Standby,
+    /// Probes, metrics and an operator's tools.
+    Operator,
+    Application,
+}
+
 /// The state of one connection that its requests share.
 pub struct Slot {
     connections: Arc<Connections>,
@@ -67,6 +78,8 @@ pub struct Slot {
     host: Option<IpAddr>,
     has_owner: AtomicBool,
     is_admitted: AtomicBool,
+    /// A [`Purpose`].
+    purpose: AtomicU8,
     state: Mutex<State>,
     evicted: watch::Sender<bool>,
 }
@@ -162,12 +175,24 @@ impl Connections {
             host,
             has_owner: AtomicBool::new(false),
             is_admitted: AtomicBool::new(is_admitted),
+            purpose: AtomicU8::new(Purpose::Unknown as u8),
             state: Mutex::new(State {
                 account: Account::new(Arc::clone(&self.anonymous)),
                 active_at: Instant::now(),
                 searched_at: None,
             }),
             evicted: watch::Sender::new(false),
+        }
+    }
+
+    /// Closes the connections that applications use, or are ready to use.
+    pub fn close_applications(&self) {
+        let mut table = locked(&self.table);
+        let closed = [Purpose::Standby as u8, Purpose::Application as u8];
+        let slots = table.admitted.values().chain(table.guests.values());
+        let slots = slots.filter(|slot| closed.contains(&slot.purpose.load(Ordering::Relaxed)));
+        for slot in slots.cloned().collect::<Vec<_>>() {
+            table.evict(&slot);
         }
     }
 
@@ -296,6 +321,18 @@ impl Slot {
         table.admitted.extend(guest);
         self.is_admitted.store(true, Ordering::Relaxed);
         Ok(())
+    }
+
+    pub(crate) fn record_purpose(&self, purpose: Purpose) {
+        // A connection's requests all run on one thread, so this needs no read-modify-write.
+        if self.purpose.load(Ordering::Relaxed) < purpose as u8 {
+            self.purpose.store(purpose as u8, Ordering::Relaxed);
+        }
+    }
+
+    /// Closes the connection without a response to its open requests.
+    pub(crate) fn close(&self) {
+        self.evicted.send_replace(true);
     }
 
     /// Resolves once the connection must be closed.

@@ -3,11 +3,12 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use proto::node::Membership;
+use slog::warn;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Drain, Link};
 use crate::{
-    limits::{CAUGHT_UP_READ_MAX, EVICTION_INTERVAL_MAX, EVICTION_INTERVAL_MIN, PAUSED_STREAMS_END_AFTER},
+    limits::{CAUGHT_UP_READ_MAX, EVICTION_INTERVAL_MAX, EVICTION_INTERVAL_MIN, PAUSED_DOWN_AFTER},
     member::{Member, Role},
 };
 
@@ -25,6 +26,7 @@ pub(crate) fn follow<M: Member>(member: Arc<M>) -> impl Future<Output = ()> {
     async move {
         tokio::join!(
             follow_link(&*member),
+            follow_pause(&*member),
             follow_drain(&*member),
             follow_removal(&*member),
             evict_while_faulty(&*member)
@@ -35,7 +37,6 @@ pub(crate) fn follow<M: Member>(member: Arc<M>) -> impl Future<Output = ()> {
 async fn follow_link<M: Member>(member: &M) {
     let (mut leader, mut serving, mut members) = (member.leader(), member.serving(), member.members());
     let (lifecycle, mut is_caught_up) = (member.lifecycle(), false);
-    let mut streams_end_at = None;
     loop {
         // Mark everything as seen before reading the status, so that any later change wakes this loop.
         leader.mark_unchanged();
@@ -44,11 +45,6 @@ async fn follow_link<M: Member>(member: &M) {
         let status = member.cluster_status();
         if (status.leader == 0) != lifecycle.state().leader_lost_at.is_some() {
             lifecycle.update(|state| state.leader_lost_at = (status.leader == 0).then(Instant::now));
-        }
-        let is_paused = status.is_paused && status.leader != member.identity().member_id;
-        streams_end_at = is_paused.then(|| streams_end_at.unwrap_or_else(|| Instant::now() + PAUSED_STREAMS_END_AFTER));
-        if streams_end_at.take_if(|at| *at <= Instant::now()).is_some() {
-            lifecycle.update(|state| state.pause_evictions += 1);
         }
         is_caught_up &= has_served && (status.leader != 0 || status.is_electing);
         if status.leader != 0 && !is_caught_up {
@@ -93,6 +89,34 @@ async fn reads_promptly<M: Member>(member: &M) -> bool {
     let round_trips = member.cluster_status().round_trip * replica::limits::ELECTION_ROUND_TRIPS;
     let deadline = Instant::now() + member.limits().scaled(CAUGHT_UP_READ_MAX) + round_trips;
     member.read_index(deadline).await.is_ok()
+}
+
+/// Takes a member down once it has been paused for a while although the others can serve, until it resumes.
+async fn follow_pause<M: Member>(member: &M) {
+    let (lifecycle, mut serving) = (member.lifecycle(), member.serving());
+    let mut down_at = None;
+    loop {
+        serving.mark_unchanged();
+        let status = member.cluster_status();
+        let is_left_behind = status.is_paused && status.can_others_serve;
+        down_at = is_left_behind.then(|| down_at.unwrap_or_else(|| Instant::now() + PAUSED_DOWN_AFTER));
+        let was_down = lifecycle.is_down();
+        let is_down = status.is_paused && (was_down || down_at.is_some_and(|at| at <= Instant::now()));
+        if is_down != was_down {
+            lifecycle.update(|state| state.is_down = is_down);
+        }
+        if is_down && !was_down {
+            warn!(
+                lifecycle.logger,
+                "still paused: closing the clients' connections, so that they use other members"
+            );
+        }
+        // The driver also signals `serving` when the member pauses.
+        tokio::select! {
+            _ = serving.changed() => {}
+            () = sleep(STATUS_POLL_EVERY), if status.is_paused => {}
+        }
+    }
 }
 
 /// Evicts the clients of a member that cannot serve, at growing intervals. A load balancer sends some of them back until

@@ -24,6 +24,9 @@ use crate::{
 /// The header that marks a response which must be replaced with a `REFUSED_STREAM` reset.
 pub(crate) static RESET: HeaderName = HeaderName::from_static("dipper-reset");
 
+/// The start of `dipper-client`'s user agent.
+const DIPPER_CLIENT: &str = "dipper-client/";
+
 /// The first minor version of grpc-java in which transparent retries are complete and enabled by default.
 const JAVA_RETRIES_FROM: u32 = 45;
 
@@ -63,12 +66,18 @@ pub(crate) enum Refusal {
     Reset,
 }
 
+/// Returns whether `dipper-client`, and so possibly `dipperctl`, has sent a request with `headers`.
+pub(crate) fn is_dipper_client(headers: &HeaderMap) -> bool {
+    let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
+    agent.is_some_and(|agent| agent.contains(DIPPER_CLIENT))
+}
+
 impl Library {
     pub fn of(headers: &HeaderMap) -> Self {
         let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
         // An application's own name precedes that of its gRPC library.
         let mut products = agent.unwrap_or_default().split(' ');
-        let library = products.find(|product| product.starts_with("grpc-") || product.starts_with("dipper-client/"));
+        let library = products.find(|product| product.starts_with("grpc-") || product.starts_with(DIPPER_CLIENT));
         let Some((name, version)) = library.and_then(|library| library.split_once('/')) else {
             return Self::Unknown;
         };

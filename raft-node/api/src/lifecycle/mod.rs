@@ -5,6 +5,7 @@
 //!
 //!   zone drain     unready, and after --drain-delay Evicted: clients that have another endpoint are sent there
 //!   stop, removal  unready, and after --drain-delay Closed: streams end and the ports close
+//!   pause          unready, and after 3 s Down: clients' connections fail, and only probes and dipperctl are served
 //!
 //!   follow     updates the lifecycle from the member's status
 //!   steering   one connection: when its handshake completes, when its streams end, and when it closes
@@ -133,20 +134,20 @@ struct State {
     evictions: u64,
     /// The value of `evictions` after the last one for a drain, which also applies to streams and to unknown libraries.
     drain_eviction: u64,
-    /// Number of times that a pause for lack of disk space has ended all streams.
-    pause_evictions: u64,
+    /// See [`Lifecycle::is_down`].
+    is_down: bool,
     /// Number of times that the parked clients were recalled.
     recalls: u64,
 }
 
 impl State {
     fn is_ready(&self) -> bool {
-        self.link.is_useful() && self.drain == Drain::None && self.stop == Stop::None
+        self.link.is_useful() && self.drain == Drain::None && self.stop == Stop::None && !self.is_down
     }
 
     /// Returns whether new connections wait for their handshake.
     fn holds(&self) -> bool {
-        !self.link.is_useful() || self.drain == Drain::Evicted
+        !self.link.is_useful() || self.drain == Drain::Evicted || self.is_down
     }
 }
 
@@ -167,7 +168,7 @@ impl Lifecycle {
                 unready_since: now.checked_sub(delay.get()).or(Some(now)),
                 evictions: 0,
                 drain_eviction: 0,
-                pause_evictions: 0,
+                is_down: false,
                 recalls: 0,
             }),
             is_plain: AtomicBool::new(false),
@@ -198,11 +199,23 @@ impl Lifecycle {
         self.state().stop != Stop::None
     }
 
+    /// Returns whether the member is paused, and must look dead to its clients. Many libraries leave a member only if
+    /// their connection fails.
+    pub fn is_down(&self) -> bool {
+        !self.is_plain.load(Relaxed) && self.state().is_down
+    }
+
+    /// Waits until the member is down, and was not before.
+    pub(crate) async fn goes_down(&self) {
+        self.until(|state| !state.is_down).await;
+        self.until(|state| state.is_down).await;
+    }
+
     /// Returns whether `dipper-client` should use other members.
     pub(crate) fn is_avoided(&self) -> bool {
         !self.is_plain.load(Relaxed) && {
             let state = self.state();
-            state.link.is_faulty() || state.drain != Drain::None || state.stop != Stop::None
+            state.link.is_faulty() || state.drain != Drain::None || state.stop != Stop::None || state.is_down
         }
     }
 

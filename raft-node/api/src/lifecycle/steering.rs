@@ -259,11 +259,9 @@ impl Steering {
         requires_leader: bool,
     ) -> impl Future<Output = ()> + Send + Sync + use<> {
         let this = Arc::clone(self);
-        let pause_evictions = self.lifecycle.state().pause_evictions;
         async move {
             let lifecycle = &this.lifecycle;
-            let is_evicted =
-                |state: &super::State| state.drain_eviction > this.evictions || state.pause_evictions > pause_evictions;
+            let is_evicted = |state: &super::State| state.drain_eviction > this.evictions;
             let after = library.stream_moves_after(rpc, requires_leader);
             tokio::select! {
                 () = lifecycle.until(is_evicted) => {}

@@ -7,10 +7,10 @@ use super::{
 };
 use crate::{
     client_limits::Limit,
-    connections::{Charge, Use},
+    connections::{Charge, Purpose, Use},
     dispatch::{ResponseFuture, dispatch},
     history_mark,
-    lifecycle::steering::Steering,
+    lifecycle::{library::is_dipper_client, steering::Steering},
     limits::{FOLLOW_REQUEST_BYTES_MAX, GRPC_OVERHEAD_BYTES, HEADER_OVERHEAD_BYTES, OPEN_REQUEST_BYTES},
     member::Member,
     rpc::{
@@ -33,7 +33,7 @@ use crate::{
 use bytes::Bytes;
 use hyper::service::Service;
 use proto::Error;
-use std::{sync::Arc, time::Instant};
+use std::{future::pending, sync::Arc, time::Instant};
 use tonic::{
     body::Body,
     codegen::{Service as _, http},
@@ -282,7 +282,31 @@ impl<M: Member> RequestRouter<M> {
         })
     }
 
+    /// Returns the response of a member that is down to an application's request, or `None` if it serves the request.
+    fn fail_if_down(&self, rpc: Option<Rpc>, request: &http::Request<Incoming>) -> Option<ResponseFuture> {
+        let purpose = match rpc.or_else(|| gateway::rpc_of(request.uri().path())) {
+            Some(rpc) if rpc.is_client_traffic() => Purpose::Application,
+            None | Some(Rpc::Status) => Purpose::Operator,
+            Some(_) if is_dipper_client(request.headers()) => Purpose::Operator,
+            // A login or a member list must not keep an application here either.
+            Some(_) => Purpose::Application,
+        };
+        self.context.connection.record_purpose(purpose);
+        if !matches!(purpose, Purpose::Application) || !self.context.member.lifecycle().is_down() {
+            return None;
+        }
+        // `dipper-client` moves on after an error too, and `dipperctl` prints the reason.
+        if is_dipper_client(request.headers()) {
+            return Some(self.refuse(rpc, request, &replica::PAUSED));
+        }
+        self.context.connection.close();
+        Some(Box::pin(pending()))
+    }
+
     fn route(&self, rpc: Option<Rpc>, request: http::Request<Incoming>) -> ResponseFuture {
+        if let Some(failure) = self.fail_if_down(rpc, &request) {
+            return failure;
+        }
         if let Some(rpc) = rpc {
             // This response must not come from `handle_http`, which would approve a CORS preflight.
             if !is_grpc(&request) {

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     connections::Connections,
-    lifecycle,
+    lifecycle::{self, Lifecycle},
     limits::{ACCEPT_PAUSE, CONNECTIONS_WAITING_MAX},
     member::Member,
     rpc::{admission::Admission, audit::Via, call::Context, counters::RpcCounters},
@@ -133,6 +133,7 @@ pub fn serve<M: Member>(
         )?);
         workers.push(accepted);
     }
+    let close_when_down = close_when_down(Arc::clone(member.lifecycle()), Arc::clone(&connections));
     let dispatcher = Dispatcher {
         workers,
         connections,
@@ -140,7 +141,7 @@ pub fn serve<M: Member>(
     };
     let (stop_accepting, stopping) = watch::channel(None);
     let (readiness, follow) = (member.lifecycle().readiness(), lifecycle::follow(Arc::clone(&member)));
-    let report = async move { tokio::join!(follow, report_health(health, readiness)).0 };
+    let report = async move { tokio::join!(follow, report_health(health, readiness), close_when_down).0 };
     let acceptor = spawn(
         "grpc-accept",
         move || member.flush_inbox(),
@@ -301,6 +302,14 @@ impl Dispatcher {
                 () = evicted => {}
             }
         });
+    }
+}
+
+/// Closes the applications' connections whenever the member goes down, as the exit of its process would.
+async fn close_when_down(lifecycle: Arc<Lifecycle>, connections: Arc<Connections>) {
+    loop {
+        lifecycle.goes_down().await;
+        connections.close_applications();
     }
 }
 

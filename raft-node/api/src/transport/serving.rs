@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     client_limits::record_close,
+    connections::Purpose,
     lifecycle::{
         Lifecycle,
         steering::{Hold, Steering},
@@ -55,6 +56,10 @@ async fn run<M: Member>(
             _ = &mut stop => return,
         };
         let Ok(has_waited) = has_waited else { return };
+        // gRPC would take a completed handshake for a ready member, and fail a request on it.
+        if has_waited && member.lifecycle().is_down() {
+            return;
+        }
         waited = waited.filter(|_| has_waited);
     }
     let steering = host.map(|host| Steering::new(member.lifecycle(), host, waited.as_ref()));
@@ -95,6 +100,7 @@ async fn serve_http<M: Member>(mut connection: Connection, router: RequestRouter
         _ = &mut closing => return,
     }
     let ended = if connection.is_http2() {
+        connection.slot().record_purpose(Purpose::Standby);
         Box::pin(http2::serve(connection, router, closing))
             .await
             .map_err(StdError::from)

@@ -369,6 +369,7 @@ impl Member for Fake {
         let leader = *self.leader.borrow();
         ClusterStatus {
             is_paused: false,
+            can_others_serve: true,
             leader,
             is_leaderless: leader == 0,
             is_electing: leader == 0 && !self.is_cut_off.load(Ordering::SeqCst),

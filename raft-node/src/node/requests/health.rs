@@ -51,6 +51,9 @@ impl HealthSource for Source {
     async fn read_linearizable(&self) -> Result<(), Error> {
         const CATCHING_UP: Error = Error::Unavailable("dipper: this member is catching up with the leader");
         lost_files::refuse_if_lost(&self.0.node)?;
+        if self.0.node.is_left_behind() {
+            return Err(replica::PAUSED);
+        }
         // Until the first leader is known, a read would wait for its whole timeout.
         if self.0.lifecycle.link() == Link::Starting && !self.status().has_leader() {
             return Err(Error::NoLeader);

@@ -91,6 +91,10 @@ impl Member for Service {
     }
 
     async fn read_index(&self, deadline: Instant) -> Result<Arc<View>, Error> {
+        // The read would wait for entries that this member does not take.
+        if self.lifecycle.is_down() {
+            return Err(replica::PAUSED);
+        }
         self.node.read_index(deadline).await
     }
 
@@ -148,6 +152,7 @@ impl Member for Service {
             round_trip: status.raft.round_trip,
             raft_index: status.raft.last_index,
             is_paused: status.raft.pause.is_some(),
+            can_others_serve: status.has_leader() && !status.is_leader() && status.raft.room.delete_bytes > 0,
             disk_full: if status.raft.serving {
                 !status.raft.room.accepts_puts
             } else {
