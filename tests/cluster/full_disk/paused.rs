@@ -1,6 +1,7 @@
 //! To its cluster and to its clients, a paused member is a member that is down and comes back without help.
 
 use std::{
+    fs,
     io::{ErrorKind, Read as _, Write as _},
     net::TcpStream,
 };
@@ -121,4 +122,30 @@ fn paused_member_fails_connections_of_clients_and_answers_probes() {
     assert_whole(&mut cluster);
     assert!(responds(&mut send(&cluster, 2, HTTP2_HANDSHAKE)));
     assert!(responds(&mut send(&cluster, 2, JSON_RANGE)));
+}
+
+#[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
+fn disk_without_inodes_pauses_a_member() {
+    const INODES: u64 = 300;
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
+    let disk = SmallDisk::mount_with_inodes(&cluster.member(0).data_dir, DISK_MEBIBYTES, INODES);
+    disk.serve(cluster.member_mut(0));
+    cluster.restart_ready(0);
+    cluster.await_version();
+    let rpc = cluster.rpc(0);
+    put(&rpc, 0, 1, 1_000).unwrap();
+
+    let others = disk.path().join("others");
+    fs::create_dir(&others).unwrap();
+    let created = (0..INODES).take_while(|number| fs::write(others.join(number.to_string()), "").is_ok());
+    assert!(created.count() < INODES as usize);
+    WAIT.until("the member is paused for lack of inodes", || {
+        is_paused(&cluster, 0) && cluster.metric(0, "dipper_disk_lacks_inodes") > 0.0
+    });
+    put(&rpc, 1, 1, 1_000).unwrap_err();
+
+    fs::remove_dir_all(others).unwrap();
+    WAIT.until_ok(|| put(&rpc, 1, 1, 1_000));
+    assert!(cluster.member_mut(0).exited().is_none());
 }

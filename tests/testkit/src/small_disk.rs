@@ -35,6 +35,12 @@ impl SmallDisk {
         )
     }
 
+    /// Like [`Self::mount`], for a disk that holds at most `inodes` files and directories.
+    pub fn mount_with_inodes(at: &Path, mebibytes: u64, inodes: u64) -> SmallDisk {
+        let options = format!("size={mebibytes}m,nr_inodes={inodes},mode=700");
+        Self::hold(at, &format!(r#"mount -t tmpfs -o {options} small-disk "$0""#))
+    }
+
     /// Like [`Self::mount`], with btrfs. The mount hides its own image. Also requires a loop device and btrfs-progs.
     pub fn mount_btrfs(at: &Path, mebibytes: u64) -> SmallDisk {
         let create = format!(r#"truncate -s {mebibytes}M "$0/image" && mkfs.btrfs -q "$0/image" >&2"#);

@@ -201,6 +201,8 @@ pub(super) fn conditions(page: &mut Page, snapshot: &MetricsSnapshot) {
         page.gauge("dipper_disk_headroom_bytes", help, headroom.bytes);
         let help = "Size of the member's fullest disk.";
         page.gauge("dipper_disk_size_bytes", help, headroom.disk_bytes);
+        let help = "Whether the member's fullest disk runs out of inodes before it runs out of bytes.";
+        page.gauge("dipper_disk_lacks_inodes", help, u8::from(headroom.lacks_inodes));
     }
 }
 

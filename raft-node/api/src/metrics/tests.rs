@@ -138,6 +138,7 @@ fn busy_member() -> MetricsSnapshot {
         disk_headroom: Some(host::disks::Headroom {
             bytes: 1 << 30,
             disk_bytes: 8 << 30,
+            lacks_inodes: false,
         }),
         quota_bytes: Some(2 << 30),
         memory_budget_bytes: 1 << 30,

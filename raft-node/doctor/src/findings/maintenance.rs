@@ -39,6 +39,8 @@ pub fn space(cluster: &Cluster) -> Vec<Finding> {
     vec![free_space(cluster, bad(check, text))]
 }
 
+const FREE_INODES: &str = "The disk has free bytes, but too few inodes (df -i). Delete files on it, or enlarge it.";
+
 pub fn disk_space(cluster: &Cluster) -> Vec<Finding> {
     let (check, step) = (
         "space",
@@ -52,6 +54,7 @@ pub fn disk_space(cluster: &Cluster) -> Vec<Finding> {
         let is_low = headroom < report.now.get("dipper_disk_size_bytes")? * HEADROOM_RATIO_MIN;
         let (name, left) = (&member.name, bytes(headroom as u64));
         let text = format!("A disk of {name} is nearly full: {left} remain for writes that add data");
+        let step = if lacks_inodes(report) { FREE_INODES } else { step };
         let finding = if headroom < HEADROOM_BYTES_MIN { bad } else { advice };
         is_low.then(|| finding(check, text).step(step))
     });
@@ -61,6 +64,10 @@ pub fn disk_space(cluster: &Cluster) -> Vec<Finding> {
         bad(check, text).step(step)
     });
     low.chain(postponed).collect()
+}
+
+fn lacks_inodes(report: &MemberReport) -> bool {
+    report.now.get("dipper_disk_lacks_inodes") > Some(0.0)
 }
 
 fn paused(cluster: &Cluster, member: &Member, report: &MemberReport) -> Finding {
@@ -78,6 +85,7 @@ fn paused(cluster: &Cluster, member: &Member, report: &MemberReport) -> Finding 
     };
     let text = format!("{} is paused, because its disk is full{consequence}", member.name);
     let step = match report.now.get("dipper_disk_missing_bytes").unwrap_or(0.0) as u64 {
+        _ if lacks_inodes(report) => format!("{FREE_INODES} The member then resumes automatically."),
         0 => "It has enough space now, and is about to resume.".to_owned(),
         missing => {
             let otherwise = if spare_voters.is_some() {

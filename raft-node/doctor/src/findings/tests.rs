@@ -467,6 +467,17 @@ fn paused_member_is_reported_with_the_lost_redundancy() {
 }
 
 #[test]
+fn lack_of_inodes_is_named() {
+    for metrics in [
+        "dipper_paused 1\ndipper_disk_lacks_inodes 1",
+        "dipper_disk_headroom_bytes 0\ndipper_disk_size_bytes 1000000000\ndipper_disk_lacks_inodes 1",
+    ] {
+        let findings = super::maintenance::disk_space(&cluster(&[Some(DIPPER), Some(DIPPER), Some(metrics)]));
+        assert!(format!("{findings:?}").contains("too few inodes"), "{findings:?}");
+    }
+}
+
+#[test]
 fn disk_space_is_judged_by_its_share_and_its_size() {
     for (headroom, size, postponed, verdict) in [
         (2e8, 1e9, 0, None),

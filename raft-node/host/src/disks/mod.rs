@@ -1,6 +1,8 @@
 //! Tracks the free space on a member's disks, and how much of that space new writes may use. Also keeps a preallocated
 //! reserve file, which is deleted to free space if another process fills the disk.
 //!
+//! A disk without free inodes is as full as one without free blocks, so its last inodes limit the free space.
+//!
 //! The `shares` module computes the thresholds. The replica combines the members' measurements, and decides.
 
 mod shares;
@@ -22,6 +24,13 @@ pub use self::shares::{DELETES_BYTES_MAX, Shares, owed_bytes};
 /// Name of the reserve file, which is created in the directory of the state machine or of the log.
 pub(crate) const RESERVE: &str = "RESERVE";
 
+/// Number of free inodes below which they limit the free space. At this number, the limit is above every threshold.
+const FEW_INODES: u64 = 4096;
+/// Number of free inodes at which a disk counts as full. One flush creates several files at once.
+const INODES_KEPT: u64 = 16;
+/// The space that each further inode counts as: the smallest table file.
+const INODE_BYTES: u64 = 2 << 20;
+
 /// The disks that a member writes to.
 pub struct Disks {
     state: Disk,
@@ -34,6 +43,8 @@ pub struct Disks {
 pub struct Headroom {
     pub bytes: u64,
     pub disk_bytes: u64,
+    /// Whether the free inodes limit `bytes`.
+    pub lacks_inodes: bool,
 }
 
 impl Disks {
@@ -149,7 +160,7 @@ impl Disk {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let mut room = free_bytes(directory).unwrap_or(u64::MAX);
+        let mut room = measure(directory).map_or(u64::MAX, |stat| free_block_bytes(&stat));
         for directory in [Some(directory), with].into_iter().flatten() {
             room = room.saturating_add(bytes_below(directory)?);
         }
@@ -168,14 +179,18 @@ impl Disk {
         let Some(stat) = measure(&self.directory) else {
             return u64::MAX;
         };
-        let free = stat.f_bavail * stat.f_frsize;
+        let free = writable_bytes(&stat);
         // As in the percentage of df, the blocks that are reserved for root do not count.
-        let disk_bytes = free + stat.f_blocks.saturating_sub(stat.f_bfree) * stat.f_frsize;
+        let disk_bytes = free_block_bytes(&stat) + stat.f_blocks.saturating_sub(stat.f_bfree) * stat.f_frsize;
         let is_short = self.headroom.is_some_and(|headroom| headroom.bytes == 0);
         // Hysteresis: otherwise a cluster near the threshold would toggle the alarm with every write.
         let min = self.shares.free_bytes_min / 4 * if is_short { 5 } else { 4 };
         let bytes = free.saturating_sub(min + self.missing_reserve_bytes() + expected_bytes);
-        self.headroom = Some(Headroom { bytes, disk_bytes });
+        self.headroom = Some(Headroom {
+            bytes,
+            disk_bytes,
+            lacks_inodes: free < free_block_bytes(&stat),
+        });
         bytes
     }
 
@@ -248,7 +263,7 @@ pub fn available_bytes_beside(directory: &Path, state: &Path) -> Option<u64> {
     let device = |path| fs::metadata(path).map(|found| found.dev()).ok();
     // Subvolumes, datasets and overlays have device numbers of their own, but report the free space of their pool. The
     // tolerance covers the writes between the two measurements.
-    let has_same_free = free.abs_diff(state_disk.f_bavail * state_disk.f_frsize) <= shares.file_bytes;
+    let has_same_free = free.abs_diff(writable_bytes(&state_disk)) <= shares.file_bytes;
     if device(directory) != device(state) && !has_same_free {
         return Some(free);
     }
@@ -267,8 +282,25 @@ fn cores() -> u64 {
 
 /// Returns the bytes available to this process on the file system of `path`, or `None` if that is unknown.
 pub fn free_bytes(path: &Path) -> Option<u64> {
-    let stat = measure(path)?;
-    Some(stat.f_bavail * stat.f_frsize)
+    measure(path).map(|stat| writable_bytes(&stat))
+}
+
+/// Returns whether the free inodes of the file system of `path` limit its [`free_bytes`].
+pub fn lacks_inodes(path: &Path) -> bool {
+    measure(path).is_some_and(|stat| writable_bytes(&stat) < free_block_bytes(&stat))
+}
+
+/// Returns the bytes that can be written to new files.
+fn writable_bytes(stat: &StatVfs) -> u64 {
+    // A file system without a fixed number of inodes, such as btrfs, reports none.
+    if stat.f_files == 0 || stat.f_favail >= FEW_INODES {
+        return free_block_bytes(stat);
+    }
+    free_block_bytes(stat).min(stat.f_favail.saturating_sub(INODES_KEPT) * INODE_BYTES)
+}
+
+fn free_block_bytes(stat: &StatVfs) -> u64 {
+    stat.f_bavail * stat.f_frsize
 }
 
 /// Returns `None` for a file system that reports no size, such as ramfs. Its zeros do not mean that it is full.

@@ -9,7 +9,7 @@ use std::{
 
 use host::{
     data_dir::AutoDir,
-    disks::{DELETES_BYTES_MAX, Disks, bytes_below, owed_bytes},
+    disks::{DELETES_BYTES_MAX, Disks, Headroom, bytes_below, owed_bytes},
     state_directory::INCOMING,
 };
 use kv::engine::Engine as _;
@@ -85,7 +85,7 @@ pub async fn watch(node: Arc<Node>, space: Arc<Space>, history_hold: kv::History
                 .room
                 .store(status.raft.room.delete_bytes, Ordering::Relaxed);
         }
-        space.disk_headroom.send_replace(disks.headroom());
+        publish_headroom(&node, &space, disks.headroom());
         // Held history gives way as the disk fills, so that it is released before writes are rejected.
         history_hold.set_bytes_max(left.min(limits::HELD_HISTORY_BYTES_MAX));
         let catch_up = catch_up_bytes_max(space.disk_bytes.load(Ordering::Relaxed), left);
@@ -101,6 +101,18 @@ pub async fn watch(node: Arc<Node>, space: Arc<Space>, history_hold: kv::History
         // Check again before the remaining space could be used up at the highest possible write rate.
         let full_in = Duration::from_millis(left / limits::DISK_BYTES_PER_MS_MAX);
         sleep(full_in.clamp(limits::SPACE_POLL_EVERY_MIN, limits::SPACE_POLL_EVERY)).await;
+    }
+}
+
+fn publish_headroom(node: &Node, space: &Space, headroom: Option<Headroom>) {
+    let is_out_of_inodes =
+        |headroom: Option<Headroom>| headroom.is_some_and(|left| left.bytes == 0 && left.lacks_inodes);
+    let before = space.disk_headroom.send_replace(headroom);
+    if is_out_of_inodes(headroom) && !is_out_of_inodes(before) {
+        warn!(
+            node.logger,
+            "a disk has too few free inodes, and counts as full: delete files on it"
+        );
     }
 }
 
