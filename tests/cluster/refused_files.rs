@@ -6,7 +6,6 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::Command,
-    time::Duration,
 };
 
 use kv::{
@@ -16,13 +15,7 @@ use kv::{
 use raft::eraftpb::{Entry, HardState};
 use replica::log::{Log, LogWrite, rocks::RocksLog};
 use rustix::process::{Resource, Rlimit, Uid, geteuid, setrlimit};
-use testkit::{
-    Cluster,
-    files::{Started, start},
-    small_disk::SmallDisk,
-};
 
-const STOPS_WITHIN: Duration = Duration::from_secs(10);
 const NOBODY: u32 = 65_534;
 
 /// Environment variable that tells the child process which error to trigger. `DIRECTORY` names the variable that holds
@@ -198,29 +191,4 @@ fn permission_error_is_not_reported_as_corruption() {
     assert_child_is_refused("user", directory.path());
     set_mode(0o600);
     assert_eq!(errors(directory.path()), [None, None]);
-}
-
-#[test]
-#[ignore = "make test-faults: needs root to mount a small disk"]
-fn full_disk_at_startup_is_not_reported_as_corruption() {
-    let mut cluster = Cluster::prepare_dipper(1, &[]);
-    let disk = SmallDisk::mount(&cluster.member(0).data_dir, 100);
-    disk.serve(cluster.member_mut(0));
-    assert!(matches!(start(cluster.member_mut(0)), Started::Serves));
-    let rpc = cluster.rpc(0);
-    rpc.put(b"key", b"value").unwrap();
-    assert!(cluster.stop(0, STOPS_WITHIN).success());
-    disk.fill(0);
-    let Started::Refused(output_text) = start(cluster.member_mut(0)) else {
-        panic!("the member started on a full disk")
-    };
-    for words in ["cannot use", "No space left on device", "Free some space on its disk"] {
-        assert!(output_text.contains(words), "{output_text}");
-    }
-    for lie in ["damaged", "delete", "replace the member", "panicked"] {
-        assert!(!output_text.contains(lie), "{output_text}");
-    }
-    disk.empty();
-    assert!(matches!(start(cluster.member_mut(0)), Started::Serves));
-    assert_eq!(rpc.get(b"key").unwrap().count, 1);
 }

@@ -75,6 +75,8 @@ pub struct NoReport {
 impl NoReport {
     /// The start of the cause for a member that waits to start, and of its status page. The reason follows.
     pub const WAITING: &str = "waiting: ";
+    /// The reason of a member that waits to start because it cannot open its data.
+    pub const FULL_DISK: &str = "its disk is full";
     /// The cause for a URL that leads to another cluster.
     pub const OTHER_CLUSTER: &str = "a member of another cluster responds at this URL";
     /// The cause for a member whose peer port has no status page.

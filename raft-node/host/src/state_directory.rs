@@ -27,7 +27,7 @@ use std::{
 
 use kv::{
     HistoryHold, RocksEngine, RocksOptions, Store, StoreOptions,
-    engine::{FileError, ObsoleteFiles},
+    engine::{FileError, ObsoleteFiles, SpaceWait},
 };
 use replica::log::EntryId;
 
@@ -60,6 +60,7 @@ pub struct StateDirectory {
     root: PathBuf,
     options: StateOptions,
     history_hold: HistoryHold,
+    space_wait: Option<SpaceWait>,
 }
 
 impl StateDirectory {
@@ -98,6 +99,7 @@ impl StateDirectory {
             root: root.to_owned(),
             options,
             history_hold: HistoryHold::default(),
+            space_wait: None,
         };
         let prepared = directory.prepare(arriving);
         prepared.map_err(|error| Self::error(root, "preparing it", &error))?;
@@ -108,6 +110,13 @@ impl StateDirectory {
     #[must_use]
     pub fn with_history_hold(mut self, hold: HistoryHold) -> Self {
         self.history_hold = hold;
+        self
+    }
+
+    /// Makes the writes of every state that is opened from now on wait for disk space, instead of failing.
+    #[must_use]
+    pub fn with_space_wait(mut self, wait: SpaceWait) -> Self {
+        self.space_wait = Some(wait);
         self
     }
 
@@ -181,6 +190,9 @@ impl StateDirectory {
             path = opened;
         }
         let engine = RocksEngine::open(&path, &self.options.engine)?;
+        if let Some(wait) = &self.space_wait {
+            engine.wait_when_full(wait);
+        }
         let mut store = Store::open(engine, self.options.store);
         store.hold_history(&self.history_hold);
         Ok(store)

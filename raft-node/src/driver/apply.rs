@@ -134,7 +134,6 @@ impl ApplyThread {
         (snapshot_count, slow): (u64, Slow),
         (tracer, logger): (Tracer, Logger),
     ) -> io::Result<Self> {
-        store.engine().wait_when_full(&published.space_wait);
         let flushed = store.flushed().index;
         let polled_at = Instant::now();
         let watched = Arc::clone(&published);
@@ -464,7 +463,6 @@ impl ApplyThread {
 
     fn install(&mut self, at: EntryId) -> Installed {
         let (store, superseded) = self.state_directory.switch_to(at);
-        store.engine().wait_when_full(&self.published.space_wait);
         let before = std::mem::replace(&mut self.store, store).engine().clone();
         assert_eq!(
             self.store.applied().index,

@@ -148,7 +148,12 @@ impl Supervisor {
                     let now = running.progress();
                     let advanced =
                         (now.applied_index, now.received_bytes) != (before.applied_index, before.received_bytes);
-                    self.report_starting(advanced, &describe_progress(&before, &now));
+                    if member.status.load().raft.pause.is_some() && !advanced {
+                        // A restart would not help.
+                        self.report_starting(true, "Paused until disk space is freed");
+                    } else {
+                        self.report_starting(advanced, &describe_progress(&before, &now));
+                    }
                     before = now;
                 }
                 () = next(&mut pings) => match work.missing(member, stall_timeout) {

@@ -6,10 +6,10 @@ use std::{
     net::TcpStream,
 };
 
-use testkit::{Cluster, small_disk::SmallDisk, wait::Wait};
+use testkit::{Cluster, http::ask, small_disk::SmallDisk, wait::Wait};
 
 use super::{
-    DISK_MEBIBYTES, ROOM_WITHIN, WAIT, compact, put,
+    DISK_MEBIBYTES, ROOM_WITHIN, STOPS_WITHIN, WAIT, compact, put,
     quorum::{LOW_BYTES, assert_whole, is_paused, start},
 };
 
@@ -148,4 +148,35 @@ fn disk_without_inodes_pauses_a_member() {
     fs::remove_dir_all(others).unwrap();
     WAIT.until_ok(|| put(&rpc, 1, 1, 1_000));
     assert!(cluster.member_mut(0).exited().is_none());
+}
+
+#[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
+fn member_starts_on_a_full_disk_and_is_paused() {
+    let (mut cluster, disks) = start([DISK_MEBIBYTES; 3]);
+    put(&cluster.rpc(2), 0, 3, 100_000).unwrap();
+    assert!(cluster.stop(2, STOPS_WITHIN).success());
+    disks[2].fill(0);
+    cluster.restart(2);
+    WAIT.until_ok(|| cluster.http(2, "/livez"));
+    assert_down(&cluster, 2);
+    assert!(cluster.http(2, "/debug/vars").unwrap().1.contains("its disk is full"));
+    // A kubelet's first probe may be the startup probe, whose failure would restart the member.
+    let probe = || {
+        ask(
+            cluster.client_url(2),
+            "GET",
+            "/readyz",
+            "User-Agent: kube-probe/1.36\r\n",
+            "",
+            0,
+        )
+        .status
+    };
+    assert_eq!([probe(), probe()], [200, 503]);
+    WAIT.until_ok(|| put(&cluster.rpc(0), 3, 3, 100_000));
+
+    disks[2].empty();
+    assert_whole(&mut cluster);
+    assert!(!cluster.member(2).log_text().contains("damaged"));
 }

@@ -168,6 +168,16 @@ pub struct Listener<L = TcpListener> {
     pub acceptor: Acceptor,
 }
 
+impl Listener {
+    /// Returns another handle to the same port, which stays open until all are dropped.
+    pub fn try_clone(&self) -> io::Result<Self> {
+        Ok(Self {
+            socket: self.socket.try_clone()?,
+            acceptor: self.acceptor.clone(),
+        })
+    }
+}
+
 impl From<TcpListener> for Listener {
     fn from(socket: TcpListener) -> Self {
         let acceptor = Acceptor::default();

@@ -13,6 +13,7 @@
 //!   paced, incoming  bound the memory of the frames that no handler has read yet
 //!   fair_scheduler   keeps one connection's requests from delaying other connections
 //!   router           passes a request to `dispatch` or `web`, by its path
+//!   probes_only      stands in for the server while a start waits for disk space
 //!   charged          charges open requests and unsent frames to their connection
 //! ```
 
@@ -26,10 +27,12 @@ mod http1;
 mod http2;
 pub(crate) mod incoming;
 mod paced;
+mod probes_only;
 mod router;
 mod server;
 mod serving;
 
 pub use authority::AuthorityFilter;
 pub use connection::Traffic;
+pub use probes_only::serve_probes;
 pub use server::{ServerHandle, serve};

@@ -137,6 +137,10 @@ fn waiting_endpoint(endpoint: &NoReport) -> Option<Finding> {
 }
 
 fn waiting(member: &str, reason: &str) -> Finding {
+    if reason == NoReport::FULL_DISK {
+        return bad("space", format!("{member} is paused, because {reason}"))
+            .step("Free space or inodes on the disk, or enlarge it. The member then resumes automatically.");
+    }
     bad("membership", format!("{member} is waiting to start: {reason}"))
         .step("It starts automatically once that is resolved, so a restart does not help.")
         .step("Start all configured members, with the same list of members, join secret and token.")

@@ -140,10 +140,7 @@ impl Waiting {
             }
         });
         let routes = http::router(NotStarted(Arc::clone(auto), config.flags.clone()));
-        let copy = |listener: &Listener| {
-            let (socket, acceptor) = (listener.socket.try_clone().map_err(failed)?, listener.acceptor.clone());
-            Ok::<_, StartError>(Listener { socket, acceptor })
-        };
+        let copy = |listener: &Listener| listener.try_clone().map_err(failed);
         for listener in &listeners.peer {
             let secret = Arc::clone(&auto.credentials.secret);
             runtime.spawn(peer::serve_pages(copy(listener)?, secret, Arc::clone(&pages)));

@@ -47,14 +47,16 @@ pub struct Reserved {
 }
 
 impl Reserved {
-    pub fn listen(self) -> Result<Vec<Listener>, StartError> {
-        let listen = |(bound, listener): (ListenUrl, Listener)| {
+    /// Starts to accept connections, and returns new handles to the ports.
+    pub fn listen(&self) -> Result<Vec<Listener>, StartError> {
+        let listen = |(bound, listener): &(ListenUrl, Listener)| {
             sockopt::set_socket_reuseaddr(&listener.socket, true)
                 .and_then(|()| net::listen(&listener.socket, BACKLOG))
-                .map_err(|error| StartError::cannot_listen(self.flag, bound.url.as_str(), &error.into()))?;
-            Ok(listener)
+                .map_err(io::Error::from)
+                .and_then(|()| listener.try_clone())
+                .map_err(|error| StartError::cannot_listen(self.flag, bound.url.as_str(), &error))
         };
-        self.listeners.into_iter().map(listen).collect()
+        self.listeners.iter().map(listen).collect()
     }
 }
 
@@ -190,6 +192,7 @@ mod tests {
 
         // The side that closes first keeps the port in use.
         let listeners = first.listen().unwrap();
+        drop(first);
         let _client = TcpStream::connect(address).unwrap();
         drop(listeners[0].socket.accept().unwrap());
         drop(listeners);

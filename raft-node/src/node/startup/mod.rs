@@ -2,6 +2,7 @@
 
 pub mod archive_storage;
 pub mod check;
+mod full_disk;
 pub mod joining;
 pub mod listen;
 pub mod opening;
@@ -29,16 +30,18 @@ use arc_swap::ArcSwapOption;
 use host::{
     Cause, MemberId, StartError,
     backup::Backups,
-    data_dir::{DataDir, DataDirLock, Incarnation, KnownPeers, Phase, UnusedDir},
+    data_dir::{DataDir, DataDirLock, Incarnation, KnownPeers, Phase, UnusedDir, holds_member},
     disks::Disks,
     open_files::Shares,
     state_directory::StateDirectory,
 };
+use kv::engine::SpaceWait;
 use replica::log::Log;
 use slog::Logger;
 use tokio::{runtime::Runtime, sync::SetOnce};
 
 use self::{
+    full_disk::PausedStart,
     listen::{Listeners, Reserved, bind, reserve, sockets},
     opening::{Opened, Start, open_member, pin_directories},
 };
@@ -124,6 +127,16 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
     if !is_forced && config.auto_dir().phase() == Phase::Emptied {
         return Err(tasks::former_peers::refusal("a former peer, before this start"));
     }
+    let space_wait = SpaceWait::default();
+    let paused = PausedStart {
+        directories: config.directories().cloned().collect(),
+        flags: config.flags.clone(),
+        listeners: &listeners,
+        secret: &credentials.secret,
+        clients: [&client_ports.grpc, &client_ports.http],
+        wait: &space_wait,
+        logger,
+    };
     let (opened, lock, unused) = loop {
         let start = match &auto {
             Some(_) if is_forced => Some(Start::WithData),
@@ -132,7 +145,17 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
         };
         // A member that has waited may have replaced its data.
         credentials.secret.set_agreed(config.auto_dir().record().agreed_secret);
-        match open_member(config, (start, force.take()), &credentials, logger) {
+        // A first or forced start fails on a full disk instead, because an operator is waiting for it.
+        let is_restart = force.is_none() && holds_member(&config.data_dir);
+        let opened = paused.serve_during(|| {
+            if is_restart {
+                let start = || auto.as_ref().map(|_| Start::WithData);
+                paused.retry(|| open_member(config, (start(), None), &space_wait, &credentials, logger))
+            } else {
+                open_member(config, (start, force.take()), &space_wait, &credentials, logger)
+            }
+        });
+        match opened {
             Err(error) if auto.is_some() && is_damage(&error) => {
                 if std::mem::take(&mut is_forced) {
                     force_new_cluster::give_up(config, logger)?;
@@ -219,7 +242,10 @@ impl Prepared {
         let addresses = grpc.iter().filter_map(|listener| listener.socket.local_addr().ok());
         let client_addresses = addresses.collect();
         let sockets = sockets(&config.listen_client_sockets, core.certificates.clients.as_ref())?;
-        let clients = (grpc.into_iter().chain(clients.http.listen()?).collect(), sockets);
+        let ports = grpc.into_iter().chain(clients.http.listen()?).collect();
+        // The ports must close with the server.
+        drop(clients);
+        let clients = (ports, sockets);
         let server = serve_clients(&service, &background, (clients, config.web.clone()), listeners.pages)?;
         let found = spawn::StartupResults {
             history_hold,
@@ -283,6 +309,7 @@ impl Core {
             replica,
             state_directory,
             disks,
+            space_wait,
             others,
             has_founded: _,
         } = opened;
@@ -292,12 +319,9 @@ impl Core {
             torn_tail_cut_bytes: log.recovered().torn_tail_cut,
             ..Status::default()
         };
-        let published = Arc::new(Published::new(
-            store.engine().clone(),
-            store.view(),
-            first_status,
-            ending,
-        ));
+        let mut published = Published::new(store.engine().clone(), store.view(), first_status, ending);
+        published.space_wait = space_wait;
+        let published = Arc::new(published);
         let inbox = Arc::new(Inbox::new(replica::limits::RAFT_INBOX_MAX));
         let sink = Sink {
             inbox: Arc::clone(&inbox),

@@ -19,7 +19,10 @@ use host::{
         StateDirectory, {self},
     },
 };
-use kv::{HistoryHold, RocksEngine, Store, engine::FileError};
+use kv::{
+    HistoryHold, RocksEngine, Store,
+    engine::{FileError, SpaceWait},
+};
 use proto::node::Membership;
 use replica::{
     QueueBytes, Replica, ReplicaConfig, initial_membership,
@@ -61,6 +64,8 @@ pub struct Opened {
     pub replica: Replica<Waiter>,
     pub state_directory: StateDirectory,
     pub disks: Disks,
+    /// The threads that wait for disk space.
+    pub space_wait: SpaceWait,
     /// The other members.
     pub others: Vec<PeerUrls>,
     /// Whether this start bootstrapped the cluster.
@@ -74,6 +79,7 @@ struct Storage {
     store: Store<RocksEngine>,
     state_directory: StateDirectory,
     disks: Disks,
+    space_wait: SpaceWait,
     /// Set if the store is empty because the member has discarded its state.
     discarded: Option<DiscardedState>,
 }
@@ -83,6 +89,7 @@ struct Storage {
 pub fn open_member(
     config: &mut Config,
     (start, force): (Option<Start>, Option<Force>),
+    space_wait: &SpaceWait,
     credentials: &Credentials,
     logger: &Logger,
 ) -> Result<(Opened, DataDirLock, Option<UnusedDir>), StartError> {
@@ -107,7 +114,7 @@ pub fn open_member(
     let paths = config.auto_dir();
     let (data_dir, lock) = DataDir::open(&paths.data_dir, paths.wal_dir.as_deref(), newcomer)?;
     let (inspected, passed) = inspect(config, &data_dir, force.as_ref(), credentials, logger)?;
-    let mut storage = Storage::open(config, data_dir, inspected, logger)?;
+    let mut storage = Storage::open(config, data_dir, inspected, space_wait.clone(), logger)?;
     // With automatic membership, the running member finds its peers, and learns whether its ID is still valid.
     if !storage.data_dir.is_new && config.auto.is_none() && storage.discarded.is_none() {
         (storage, joined) = storage.rejoin(config, credentials, logger)?;
@@ -143,6 +150,7 @@ impl Storage {
         config: &Config,
         mut data_dir: DataDir,
         inspected: Option<InspectedLog>,
+        space_wait: SpaceWait,
         logger: &Logger,
     ) -> Result<Self, StartError> {
         let disks = free_space(config, &mut data_dir)?;
@@ -151,7 +159,9 @@ impl Storage {
             .archive
             .as_ref()
             .map(|_| HistoryHold::new(limits::HELD_HISTORY_BYTES_MAX));
-        let state_directory = state_directory.with_history_hold(hold.unwrap_or_default());
+        let state_directory = state_directory
+            .with_history_hold(hold.unwrap_or_default())
+            .with_space_wait(space_wait.clone());
         let store = state_directory.open_store().map_err(StartError::of_state)?;
         Ok(Self {
             discarded: DiscardedState::find(&data_dir.kv)?,
@@ -160,6 +170,7 @@ impl Storage {
             store,
             state_directory,
             disks,
+            space_wait,
         })
     }
 
@@ -193,9 +204,10 @@ impl Storage {
             (Some(unused), Some(cluster)) if cluster.supersedes(&self.data_dir) => {
                 warn!(logger, "replacing the identity of an unused data directory";
                     "old_member" => %self.data_dir.member, "member" => %cluster.own);
+                let space_wait = self.space_wait.clone();
                 drop(self);
                 let data_dir = unused.reassign(cluster.newcomer())?;
-                Ok((Self::open(config, data_dir, None, logger)?, Some(cluster)))
+                Ok((Self::open(config, data_dir, None, space_wait, logger)?, Some(cluster)))
             }
             (_, cluster) => Ok((self, cluster)),
         }
@@ -216,6 +228,7 @@ fn open(
         mut store,
         state_directory,
         disks,
+        space_wait,
         discarded,
     } = storage;
     let has_founded = store.is_empty() && joined.is_none() && data_dir.is_new;
@@ -272,6 +285,7 @@ fn open(
         replica,
         state_directory,
         disks,
+        space_wait,
         others,
         has_founded,
     })

@@ -11,7 +11,7 @@ use axum::{
     http::header,
     response::{IntoResponse, Response},
 };
-use doctor::{AuditState, KeptCopy, Notices, unix_ms};
+use doctor::{AuditState, KeptCopy, NoReport, Notices, unix_ms};
 use host::data_dir::DivergedCopy;
 use serde_json::{Value, json};
 
@@ -43,6 +43,10 @@ pub fn variables(flags: &BTreeMap<&'static str, String>, snapshot: &MetricsSnaps
 
 fn notices(snapshot: &MetricsSnapshot, wal_dir: &str) -> Notices {
     let problems = snapshot.membership.iter().flat_map(|membership| &membership.problems);
+    // A member has no ID until it has opened its data.
+    let awaits_space = snapshot.status.raft.pause.is_some() && snapshot.status.member_id == 0;
+    let full_disk = awaits_space.then(|| ("waiting", NoReport::FULL_DISK.to_owned()));
+    let problems = problems.chain(&full_disk);
     let duplicates = snapshot
         .peers
         .iter()

@@ -159,6 +159,9 @@ async fn all_checks<S: HealthSource>(
     // kubeadm's startup probe uses `/readyz`, and would keep restarting a member that fails one of these.
     if is_kubelet && !shared.checks.has_started.load(Ordering::Relaxed) {
         excluded.extend([Check::NotDrained.name(), Check::AuditLog.name()]);
+        if shared.source.status().raft.pause.is_some() {
+            excluded.push(Check::LinearizableRead.name());
+        }
     }
     // Exempt users are still served, and must not lose every member when all logs fill up together.
     if shared.source.audit_log().is_some_and(AuditLog::has_exempt_users) {
