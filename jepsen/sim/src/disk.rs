@@ -15,6 +15,7 @@
 //! RocksDB's own files are not modelled. `raft-node/tests/parts/log_damage.rs` corrupts real ones.
 
 use super::{engine::SimEngine, mutant::Mutant, sectors::Sectors};
+use proto::node::Lineage;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState};
 use replica::{
@@ -55,6 +56,8 @@ pub struct Disk {
     pub staged: BTreeMap<EntryId, SimEngine>,
     pub mark: Mark,
     pub watermarks: Watermarks,
+    /// The log's lineage when the member last discarded its state. It applies while `engine` is empty.
+    pub discarded: Option<Lineage>,
     file: Sectors,
     /// The log file as it was before the last rewrite. A power loss restores this file if the directory was not synced
     /// after the rewrite.
@@ -91,6 +94,7 @@ impl Disk {
             staged: BTreeMap::new(),
             mark: Mark::default(),
             watermarks: Watermarks::new(),
+            discarded: None,
             file: Sectors::default(),
             before: None,
             number: 0,

@@ -85,6 +85,7 @@ const SEARCHED_MAX: Duration = Duration::from_mins(1);
 /// Salts for separate random number generators. Choices drawn from these do not advance the main generator, so existing
 /// regression seeds keep their behaviour.
 const MEMBERS: u64 = 0x6d65_6d62;
+const DISKS: u64 = 0x6675_6c6c;
 const USERS: u64 = 0x7573_6572;
 const TIMING: u64 = 0x7469_6d65;
 const RESTORES: u64 = 0x7265_7374;
@@ -214,6 +215,10 @@ pub fn run(plan: &Plan) -> RunResult {
         swarm.prepare_for_slow_members(&mut rng);
         // With the shorter log, a paused member needs a snapshot.
         swarm.catch_up = rng.pick(&[5, 1_000]);
+        // The other runs keep their members, and a cluster version in which none discards its state.
+        if !mix(plan.seed ^ DISKS).is_multiple_of(4) {
+            swarm.add_spare_zones(2);
+        }
     } else if slow_case.is_some() {
         swarm.prepare_for_slow_members(&mut rng);
     } else if plan.seed >= ZONE_SEEDS && plan.world.is_none() {

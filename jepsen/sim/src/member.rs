@@ -156,11 +156,12 @@ impl World {
         disk.staged.clear();
         let mut recovered = disk.log.recovered().clone();
         let mut store = Store::open(disk.engine.clone(), self.swarm.store);
+        let discarded = disk.discarded.clone().filter(|_| store.is_empty());
         let founded = match self.auto {
             Some(_) => self.nodes[index].auto.founded.as_ref(),
             None => (self.nodes[index].role == MachineRole::Founder).then(|| self.judge.tables().at(0)),
         };
-        if let Some(table) = founded.filter(|_| store.is_empty()) {
+        if let Some(table) = founded.filter(|_| store.is_empty() && discarded.is_none()) {
             store.bootstrap((**table).clone());
         }
         if std::mem::take(&mut self.nodes[index].auto.is_chosen) {
@@ -168,9 +169,12 @@ impl World {
         }
         let config = self.replica_config(index);
         let reader = self.nodes[index].disk.log.reader();
-        let replica = recover(&config, &recovered, reader, &mut store, |store, entries| {
-            self.checked_apply(index, store, entries, &[]);
-        });
+        let replica = match discarded {
+            Some(log) => Ok(Replica::without_state(&config, (&recovered, log), reader, &store)),
+            None => recover(&config, &recovered, reader, &mut store, |store, entries| {
+                self.checked_apply(index, store, entries, &[]);
+            }),
+        };
         let mut replica = replica.unwrap_or_else(|why| panic!("member {index}: {why}"));
         replica.restore_watermarks(self.nodes[index].disk.watermarks.clone());
         self.nodes[index].auto.voters = voters(store.membership());

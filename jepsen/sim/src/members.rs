@@ -177,7 +177,7 @@ impl World {
             || joined_later(MemberId(id_of(to)), own, MemberId(peer), &member_ids(&sender.table))
     }
 
-    fn draw_change(&mut self) -> Change {
+    pub fn draw_change(&mut self) -> Change {
         let table = Arc::clone(self.judge.tables().last());
         let spare = self.nodes.iter().position(|node| node.role == MachineRole::Spare);
         let learner = table.members.iter().find(|member| member.is_learner);

@@ -254,6 +254,12 @@ impl Swarm {
         self.catch_up = 1_000;
     }
 
+    /// Adds `count` machines that can join a cluster of near members, each in a zone of its own.
+    pub fn add_spare_zones(&mut self, count: usize) {
+        self.newcomers = count;
+        self.topology = Some(Topology::near(self.members + count));
+    }
+
     /// Makes the cluster free of faults and cheap to run while idle, for the checks of long leases.
     pub fn prepare_for_long_leases(&mut self, rng: &mut Rng) {
         self.members = rng.pick(&[1, 3, 3, 3, 5]);

@@ -230,7 +230,7 @@ impl World {
 
     /// Returns the members outside the lost zone.
     fn healthy(&self) -> Vec<Index> {
-        let all = 0..self.members();
+        let all = (0..self.members()).filter(|index| self.belongs(*index));
         all.filter(|index| Some(self.zone_of(*index)) != self.zones.lost)
             .collect()
     }

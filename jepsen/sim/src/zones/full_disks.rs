@@ -5,6 +5,8 @@
 //!   puts        are accepted if and only if a quorum of running voters has room for them
 //!   deletes     succeed, and abandoned leases end, while a quorum has any space to speak of
 //!   pauses      a member without room does not lead and takes no entries; one that could catch up is not paused
+//!   members     a change leaves a quorum of the voters that took entries before it
+//!   discards    a member gives up its state only if a quorum of the others has stored a longer log
 //! ```
 //! The bounds restate docs/reference/failures.md. They do not use the replica's constants, so that a change there is noticed.
 
@@ -12,14 +14,20 @@ use checkers::{
     history::{Outcome, Record, Request},
     workload,
 };
-use proto::node::Room;
+use proto::{
+    DISCARD_STATE_FROM,
+    node::{RaiseVersion, Room, command::Op, reconfigure::Change},
+};
 use replica::{DiskSpace, FreeSpace, Input, RaftStatus, Time};
 
 use crate::{
     clients::PROBES,
     disk::CrashKind,
+    engine::SimEngine,
+    members::{reconfigure, voters},
     swarm::{MS, S},
-    world::{Index, World, trace_event},
+    users::by_root,
+    world::{Index, World, index_of, trace_event},
 };
 
 const MIB: u64 = 1 << 20;
@@ -52,6 +60,10 @@ impl World {
         self.wait_for(20 * S, "the cluster is not ready", |world| {
             world.zones.is_set_up && world.is_idle()
         });
+        let changes_members = self.swarm.newcomers > 0;
+        if changes_members {
+            self.enable_discards();
+        }
         let sizes = (0..self.members()).map(|_| MIB * self.rng.pick(&[70, 100, 400, 400]));
         let mut disks = Disks {
             sizes: sizes.collect(),
@@ -65,15 +77,72 @@ impl World {
                 self.write_to_disks(&mut disks);
                 self.run_with_disks(&disks, STEP);
             }
-            // This covers an election, a snapshot and the TTLs, one after another.
-            self.run_with_disks(&disks, 9 * S);
+            self.run_with_disks(&disks, self.settle_time());
             self.check_disk_rules(&disks);
+            if changes_members && self.rng.permille(500) {
+                self.change_members_beside_disks(&disks);
+                self.check_disk_rules(&disks);
+            }
         }
         disks.sizes.fill(1000 * MIB);
         disks.foreign.fill(0);
         (0..self.members()).for_each(|index| self.start(index));
         self.run_with_disks(&disks, 9 * S);
         self.check_disk_rules(&disks);
+    }
+
+    fn enable_discards(&mut self) {
+        let (leader, version) = (self.agreed_leader().expect("the cluster is idle"), DISCARD_STATE_FROM);
+        self.submit_operator_command(leader, by_root(Op::RaiseVersion(RaiseVersion { version })));
+        self.wait_for(5 * S, "the version is not raised", World::allows_discards);
+    }
+
+    fn allows_discards(&self) -> bool {
+        self.judge.tables().last().version >= DISCARD_STATE_FROM
+    }
+
+    /// Returns the time for an election, the wait before a discard, a snapshot and the TTLs, one after another.
+    fn settle_time(&self) -> Time {
+        if self.allows_discards() { 15 * S } else { 9 * S }
+    }
+
+    /// Asks for a random membership change, and checks that the cluster refuses one that would stop it.
+    fn change_members_beside_disks(&mut self, disks: &Disks) {
+        let (before, active, change) = (self.voter_indexes(), self.active_members(), self.draw_change());
+        let is_too_small = before.len() <= 2 && matches!(change, Change::Remove(_));
+        if active.is_empty() || is_too_small {
+            return;
+        }
+        let has_paused = active.len() < self.running_members().len();
+        let (at, changes) = (self.rng.pick(&active), self.judge.changes);
+        trace_event!(self, "{at} is asked for {change:?}");
+        self.submit_operator_command(at, reconfigure(change));
+        self.run_with_disks(disks, self.settle_time());
+        self.zones.counts.changes_while_paused += u64::from(has_paused && self.judge.changes > changes);
+        let after = self.voter_indexes();
+        let working = after.iter().filter(|voter| active.contains(voter)).count();
+        assert!(
+            after == before || working > after.len() / 2,
+            "the voters {before:?} became {after:?}, while only {active:?} took entries"
+        );
+    }
+
+    /// Does what a real member does when its replica has decided to discard the state.
+    fn discard_state(&mut self, index: Index) {
+        let (log, voters) = (self.status(index).lineage(), self.voter_indexes());
+        let holds = |other: &&Index| **other != index && self.nodes[**other].durable.last() > log.last_index;
+        let holders = voters.iter().filter(holds).count();
+        assert!(
+            holders > voters.len() / 2,
+            "member {index} discards its state, but only {holders} of {voters:?} hold its entries"
+        );
+        trace_event!(self, "{index} discards its state");
+        self.zones.counts.discards += 1;
+        self.go_down(index, CrashKind::Killed);
+        let disk = &mut self.nodes[index].disk;
+        disk.engine = SimEngine::new(self.swarm.engine_flush_every, self.rng.number());
+        disk.discarded = Some(log);
+        self.start(index);
     }
 
     /// Fills or frees one disk or all of them, deletes the keys, or stops or starts a member.
@@ -94,7 +163,7 @@ impl World {
                     self.send_if_admitted(&workload::delete(key), |room| room.delete_bytes > 0);
                 }
             }
-            _ if self.running_members().len() < self.members() => {
+            _ if self.running_members().len() < self.sound().len() => {
                 (0..self.members()).for_each(|index| self.start(index));
             }
             _ => self.go_down(index, CrashKind::Killed),
@@ -119,8 +188,7 @@ impl World {
 
     /// Sends `request` to a member that is not paused, if that member's API would admit it. Returns whether it did.
     fn send_if_admitted(&mut self, request: &Request, fits: impl Fn(Room) -> bool) -> bool {
-        let mut active = self.running_members();
-        active.retain(|index| self.status(*index).pause.is_none());
+        let active = self.active_members();
         let Some(index) = (!active.is_empty()).then(|| self.rng.pick(&active)) else {
             return false;
         };
@@ -136,6 +204,9 @@ impl World {
         let end = self.now + time;
         while self.now < end {
             for index in self.running_members() {
+                if self.status(index).pause.is_some_and(|pause| pause.discards_state) {
+                    self.discard_state(index);
+                }
                 if self.rng.permille(200) {
                     let space = self.disk_space(disks, index);
                     let replica = &mut self.process(index).replica;
@@ -148,7 +219,9 @@ impl World {
     }
 
     fn check_disk_rules(&mut self, disks: &Disks) {
-        let (running, quorum) = (self.running_members(), self.members() / 2 + 1);
+        let (running, mut voters) = (self.running_members(), self.voter_indexes());
+        let quorum = voters.len() / 2 + 1;
+        voters.retain(|voter| running.contains(voter));
         let free: Vec<u64> = (0..self.members()).map(|index| self.free_bytes(disks, index)).collect();
         let facts = |world: &Self| {
             let member = |index: &Index| {
@@ -167,13 +240,13 @@ impl World {
         };
         let Some(leader) = running.iter().copied().find(|index| self.leads(*index)) else {
             // The member with the newest log may be one that cannot write.
-            let is_explained = running.len() < quorum || running.iter().any(|index| free[*index] < 2 * LAST_BYTES);
+            let is_explained = voters.len() < quorum || running.iter().any(|index| free[*index] < 2 * LAST_BYTES);
             return assert!(is_explained, "there is no leader: {}", facts(self));
         };
         let is_paused = |index: Index| self.status(index).pause.is_some();
         let count_with = |bytes| {
             let has_room = |index: &&Index| !is_paused(**index) && free[**index] > bytes;
-            running.iter().filter(has_room).count()
+            voters.iter().filter(has_room).count()
         };
         let accepts_puts = count_with(PUT_BYTES) >= quorum;
         let accepts_deletes = count_with(DELETE_KEPT_BYTES) >= quorum;
@@ -181,11 +254,13 @@ impl World {
         let (state_bytes, led) = (self.state_bytes(leader), self.status(leader));
         for &index in &running {
             let (status, free) = (self.status(index), free[index]);
-            let can_replay = status.last_index >= led.truncated && free >= floor / 2 * 3;
+            let has_state = self.running(index).is_some_and(|process| !process.store().is_empty());
+            let can_replay = has_state && status.last_index >= led.truncated && free >= floor / 2 * 3;
+            let can_discard = self.allows_discards() && accepts_puts && free > LAST_BYTES;
             let can_install = led.applied > status.last_index
-                && free > state_bytes + 2 * LAST_BYTES
+                && (free > state_bytes + 2 * LAST_BYTES || can_discard)
                 && free + self.state_bytes(index) > state_bytes + 2 * floor;
-            let has_successor = running
+            let has_successor = voters
                 .iter()
                 .any(|other| !is_paused(*other) && self.is_current(*other, leader));
             for (holds, problem) in [
@@ -260,7 +335,18 @@ impl World {
 
     fn running_members(&self) -> Vec<Index> {
         (0..self.members())
-            .filter(|index| self.nodes[*index].process.is_some())
+            .filter(|index| self.belongs(*index) && self.nodes[*index].process.is_some())
             .collect()
+    }
+
+    /// Returns the running members that are not paused.
+    fn active_members(&self) -> Vec<Index> {
+        let mut active = self.running_members();
+        active.retain(|index| self.status(*index).pause.is_none());
+        active
+    }
+
+    fn voter_indexes(&self) -> Vec<Index> {
+        voters(self.judge.tables().last()).into_iter().map(index_of).collect()
     }
 }

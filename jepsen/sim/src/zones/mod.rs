@@ -95,6 +95,11 @@ pub struct ZoneCounts {
     /// Number of times that a check found a member paused for lack of disk space.
     #[serde(default)]
     pub pauses: u64,
+    /// Number of states that paused members have discarded, and of membership changes beside a paused member.
+    #[serde(default)]
+    pub discards: u64,
+    #[serde(default)]
+    pub changes_while_paused: u64,
 }
 
 impl ZoneCounts {
@@ -112,6 +117,8 @@ impl ZoneCounts {
         self.flapping_periods += other.flapping_periods;
         self.slow_disk_periods += other.slow_disk_periods;
         self.pauses += other.pauses;
+        self.discards += other.discards;
+        self.changes_while_paused += other.changes_while_paused;
     }
 }
 

@@ -154,6 +154,10 @@ fn check_disk_seeds(seeds: u64) {
     let counts = check_plans(&plans);
     assert!(counts.zones.pauses >= seeds, "too few pauses: {counts:?}");
     assert!(
+        counts.zones.discards > 0 && counts.zones.changes_while_paused > 0,
+        "no discarded state, or no membership change beside a paused member: {counts:?}"
+    );
+    assert!(
         counts.snapshots > 0 && counts.expiries >= seeds,
         "too few snapshots or expiries: {counts:?}"
     );
