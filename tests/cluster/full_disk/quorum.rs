@@ -2,7 +2,9 @@
 
 use proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, watch_client::WatchClient};
 use testkit::{
-    Cluster, request,
+    Cluster,
+    files::metric,
+    request,
     rpc::{Rpc, block_on},
     small_disk::SmallDisk,
 };
@@ -22,7 +24,9 @@ pub(super) fn start(mebibytes: [u64; 3]) -> (Cluster, Vec<SmallDisk>) {
 }
 
 pub(super) fn is_paused(cluster: &Cluster, i: usize) -> bool {
-    cluster.metric(i, "dipper_paused") > 0.0
+    // A member that discards its state restarts.
+    let page = WAIT.until_ok(|| cluster.http(i, "/metrics")).1;
+    metric(&page, "dipper_paused").unwrap() > 0.0
 }
 
 fn is_ready(cluster: &Cluster, i: usize) -> bool {
