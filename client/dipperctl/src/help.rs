@@ -83,6 +83,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("check datascale", "--load m"),
     ("check consistency", "--cluster --fault-command ./kill-a-member"),
     ("doctor", "--watch 1m"),
+    ("guard", "--endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379"),
     ("recover", "--user root"),
     ("top", "--prefix /registry/pods/ --sort bytes"),
     ("bench put", "--key-prefix bench/ --clients 100 --seconds 5"),

@@ -40,8 +40,8 @@ use crate::{
     commands::{
         alarm, audit,
         auth::{self, role, user},
-        bench, check, completion, defrag, doctor, downgrade, endpoint, follow, history, keys, lease, lock, man, member,
-        mirror, offline, recover, snapshot, top, txn, undo, watch, zone,
+        bench, check, completion, defrag, doctor, downgrade, endpoint, follow, guard, history, keys, lease, lock, man,
+        member, mirror, offline, recover, snapshot, top, txn, undo, watch, zone,
     },
     failure::{Exit, Failure},
     output::{Format, print_line, print_note},
@@ -136,6 +136,8 @@ enum Command {
     Check(check::Check),
     /// Diagnose the cluster and suggest fixes
     Doctor(doctor::Doctor),
+    /// Close this host's connections to a member that has gone silent
+    Guard(guard::Guard),
     /// Make one surviving member the cluster after the loss of a quorum
     Recover(recover::Recover),
     /// Show live request statistics by client, user, method and key
@@ -183,6 +185,7 @@ impl Command {
             | Self::Compaction(_)
             | Self::Defrag(_)
             | Self::Follow(_)
+            | Self::Guard(_)
             | Self::MakeMirror(_)
             | Self::Migrate(_)
             | Self::Move(_)
@@ -323,6 +326,7 @@ fn dispatch(command: Command, global: &Global) -> Result<(), Failure> {
             Command::Move(moving) => moving.run(global).await,
             Command::Check(check) => check.run(global).await,
             Command::Doctor(doctor) => doctor.run(global).await,
+            Command::Guard(guard) => guard.run(global).await,
             Command::Recover(recover) => recover.run(global).await,
             Command::Top(top) => top.run(global).await,
             Command::Audit(_)

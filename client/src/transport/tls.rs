@@ -77,6 +77,11 @@ impl Tls {
         }
     }
 
+    /// Returns a copy of the rustls configuration, for other connections to the same members.
+    pub fn to_rustls(&self) -> ClientConfig {
+        ClientConfig::clone(&self.config)
+    }
+
     /// Presents a client certificate for mutual TLS.
     ///
     /// Both arguments are the contents of PEM files. `certificate` holds the client's certificate followed by any

@@ -4,7 +4,10 @@
 use std::{cell::OnceCell, fs, sync::Once, time::Duration};
 
 use clap::{ArgAction, Args};
-use dipper_client::{Client, ClientBuilder, ConnectOptions, Tls, Writes};
+use dipper_client::{
+    Client, ClientBuilder, ConnectOptions, Tls, Writes,
+    rustls::{ClientConfig, pki_types::ServerName},
+};
 use prost::Message;
 
 use super::{
@@ -268,6 +271,16 @@ impl Global {
             Some(tls) => builder.tls(tls),
             None => builder,
         })
+    }
+
+    /// Returns the TLS configuration for an `https` URL at `host`, and the name that its certificate must have.
+    pub fn rustls_config(&self, url: &str, host: &str) -> Result<(ClientConfig, ServerName<'static>), Failure> {
+        let tls = self.tls(&[url])?.expect("the URL's scheme calls for TLS");
+        let name = self.discovery.server_name().map_or(host, String::as_str);
+        Ok((
+            tls.to_rustls(),
+            proto::tls::server_name(name).map_err(Failure::arguments)?,
+        ))
     }
 
     /// Returns the TLS configuration, or `None` if neither a flag nor an endpoint's scheme calls for TLS.

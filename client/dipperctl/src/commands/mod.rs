@@ -16,6 +16,7 @@ pub mod downgrade;
 pub mod encryption;
 pub mod endpoint;
 pub mod follow;
+pub mod guard;
 pub mod history;
 pub mod keys;
 pub mod lease;

@@ -16,6 +16,7 @@ mod endpoints;
 mod etcdctl_parity;
 mod follow;
 mod formats;
+mod guard;
 mod held_history;
 mod help_page;
 mod history;

@@ -1,0 +1,64 @@
+//! The guard's metrics, and the server of `--listen-metrics`.
+
+use std::{future::pending, net::SocketAddr};
+
+use axum::{Router, routing::get};
+use tokio::{net::TcpListener, sync::watch};
+
+use crate::failure::{Exit, Failure};
+
+#[derive(Debug, Default)]
+pub struct Metrics {
+    pub has_quorum: bool,
+    cuts: u64,
+    closed_connections: u64,
+}
+
+impl Metrics {
+    pub fn record_cut(&mut self, closed_connections: u64) {
+        self.cuts += 1;
+        self.closed_connections += closed_connections;
+    }
+
+    fn page(&self) -> String {
+        let metric = |name: &str, kind: &str, value: u64, help: &str| {
+            format!(
+                "# HELP dipper_guard_{name} {help}\n# TYPE dipper_guard_{name} {kind}\ndipper_guard_{name} {value}\n"
+            )
+        };
+        [
+            metric(
+                "has_quorum",
+                "gauge",
+                self.has_quorum.into(),
+                "Whether a quorum responds to the guard. Otherwise it cuts nothing.",
+            ),
+            metric(
+                "cuts_total",
+                "counter",
+                self.cuts,
+                "Times that the guard closed connections to a silent member.",
+            ),
+            metric(
+                "closed_connections_total",
+                "counter",
+                self.closed_connections,
+                "Connections that the guard closed.",
+            ),
+        ]
+        .concat()
+    }
+}
+
+/// Serves `/metrics` on `address`, if there is one. Returns only if that fails.
+pub async fn serve(address: Option<SocketAddr>, metrics: watch::Receiver<Metrics>) -> Failure {
+    if let Some(address) = address {
+        let router = Router::new().route("/metrics", get(move || std::future::ready(metrics.borrow().page())));
+        let served = async { axum::serve(TcpListener::bind(address).await?, router).await };
+        if let Err(error) = served.await {
+            let text = format!("cannot serve metrics on {address}: {error}. Change --listen-metrics");
+            return Failure::new(Exit::Io, text);
+        }
+    }
+    pending().await
+}
