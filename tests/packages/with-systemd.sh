@@ -7,7 +7,7 @@ process() {
 
 files >/tmp/before
 install_package /test/this.deb
-systemd-analyze --man=no verify dipper.service
+systemd-analyze --man=no verify dipper.service dipper-guard.service
 # Fails above an exposure of 3.0. Without its sandbox, the unit has 9.2.
 systemd-analyze security --threshold=30 dipper.service | tail -n 1
 
@@ -45,10 +45,18 @@ holds survives kill
 . /test/restarts.sh
 holds survives kill
 
+# The guard passes its own test of closing a socket inside its sandbox, and reaches the member.
+echo ETCDCTL_ENDPOINTS=127.0.0.1:2379 >/etc/default/dipper-guard
+systemctl enable --now dipper-guard 2>/dev/null
+timeout 60 sh -c 'until journalctl -u dipper-guard | grep -q "the guard is active"; do sleep 0.2; done'
+rm /etc/default/dipper-guard
+guard=$(systemctl show --property MainPID --value dipper-guard)
+
 last=$(process)
 [ -e "/proc/$last" ]
 apt-get remove -qq -y dipper >/dev/null
 [ ! -e "/proc/$last" ] || { echo "the member outlives its package"; exit 1; }
+[ ! -e "/proc/$guard" ] || { echo "the guard outlives its package"; exit 1; }
 dpkg --purge dipper >/tmp/purge.log
 grep -q "the data in /var/lib/dipper is kept" /tmp/purge.log
 only_data_is_left /tmp/before
