@@ -25,7 +25,7 @@ from . import catalog, sandbox
 from .catalog import EVENTS
 from .events import Event
 from .judge import Cell, regressions, violations
-from .loads import CLIENTS, COMMANDS, TOPOLOGIES
+from .loads import CLIENTS, COMMANDS, SILENCE_TOPOLOGIES, TOPOLOGIES
 from .report import STORES, print_report
 from .trial import Trial
 
@@ -73,7 +73,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("dipper", type=Path, help="the dipper binary; dipperctl must be beside it")
     add_selection("--stores", STORES, STORES)
     add_selection("--clients", CLIENTS, [name for name, client in CLIENTS.items() if client.variant == "stock"])
-    add_selection("--topologies", TOPOLOGIES, [])
+    add_selection("--topologies", TOPOLOGIES | SILENCE_TOPOLOGIES, [])
     groups = " ".join(catalog.GROUPS)
     parser.add_argument("--events", nargs="+", default=["*"], metavar="GLOB", help=f"events, or any of: {groups}")
     parser.add_argument("--no-auth", action="store_true", help="run the whole grid without authentication")
@@ -133,6 +133,8 @@ def plan(options: argparse.Namespace) -> Iterator[Trial]:
 
 def select_loads(options: argparse.Namespace, event: Event, has_auth: bool) -> list[tuple[str, str]]:
     clients = [name for name in options.clients if CLIENTS[name].language == "go" or not has_auth]
+    if event.is_about_silence:
+        clients = ["go-apiserver"] if {"go", "go-apiserver"} & set(clients) else []
     loads = [(client, topology) for topology in options.topologies or event.topologies for client in clients]
     if ("go", "all") in loads:
         loads += [(client, "all") for client in event.go_variants if client not in clients]

@@ -2,17 +2,19 @@
 
 import fnmatch
 
-from . import grid
+from . import grid, silence
 from .events import FIVE_MEMBER_EVENTS
 
 GRID = grid.events()
-EVENTS = FIVE_MEMBER_EVENTS | GRID
+SILENCE = silence.events()
+EVENTS = FIVE_MEMBER_EVENTS | GRID | SILENCE
 # CI runs no etcd, so its cells of the grid have requirements of their own, with margins of seconds.
 HARMLESS_BLIPS = ("follower-cut-0.7s", "follower-cut-1.5s")
 HUNG_FOLLOWER = "follower-disk-hung"
 GROUPS = {
     "five-members": list(FIVE_MEMBER_EVENTS),
     "grid": list(GRID),
+    "silence": list(SILENCE),
     "sample": [name for name, event in GRID.items() if not event.has_auth],
     "failover": ["leader-killed", "leader-cut-8s", "leader-disk-hung", "leader-frozen"],
     "ci": [*FIVE_MEMBER_EVENTS, *HARMLESS_BLIPS, HUNG_FOLLOWER],

@@ -9,6 +9,7 @@ from lib.members import Member, Members
 from .network import PEER_NETWORK, WORK, Host
 
 CLIENT_PORT = 2379
+METRICS_PORT = 2381
 PASSWORD = "availability"
 
 

@@ -240,6 +240,10 @@ class Event(NamedTuple):
     # The duration of the fault, if the cluster has time to adapt to it.
     lasting_seconds: float = 0
     has_one_slow_member: bool = False
+    # Such an event runs the Go client with the API server's settings, and no other client.
+    is_about_silence: bool = False
+    # In any other event, the guard must cut nothing.
+    has_silent_member: bool = False
 
 
 FIVE_MEMBER_EVENTS = {

@@ -4,7 +4,7 @@ import base64
 import itertools
 import math
 import statistics
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from .catalog import EVENTS, HARMLESS_BLIPS, HUNG_FOLLOWER
@@ -17,6 +17,8 @@ LATE_EVENT = f"event more than {WATCH_DELAY_SECONDS_MAX} s late"
 RECOVERY_SECONDS_TARGET, RECOVERY_SECONDS_MAX = 1, 3
 # The same for a slow member, which takes longer to notice.
 SLOW_SECONDS_TARGET, SLOW_SECONDS_MAX = 2, 6
+# With the guard or the manual's HAProxy: when the last failed request may be sent, and how long a watch may be silent.
+SILENT_SECONDS_MAX, WATCH_GAP_SECONDS_MAX = 1.5, 3
 
 
 @dataclass
@@ -32,6 +34,8 @@ class Cell:
     slowest_seconds: float = 0
     # The longest time without an acknowledged write.
     write_gap_seconds: float = 0
+    # The longest time without a watch event.
+    watch_gap_seconds: float = 0
     # The median latency of the writes near the end of a lasting fault, including those that failed.
     final_write_ms: int | None = None
     # The number of Raft terms that began.
@@ -45,6 +49,9 @@ class Cell:
     has_stolen_lock: bool = False
     lost_writes: int = 0
     repeated_writes: int = 0
+    lost_elections: int = 0
+    # The times that the guard closed connections.
+    cuts: int = 0
 
     def failed(self, after: float = -math.inf) -> int:
         return sum(sent > after for times in self.failures.values() for sent in times)
@@ -85,6 +92,8 @@ def fill(cell: Cell, load: Load, member: Machine, start: float, end: float) -> N
         receipts = sum(version for number, version in versions.items() if number % 4 == 2)
         cell.lost_writes += abs(receipts - int(counter["version"]))
     time_writes(cell, load, start, end)
+    cell.watch_gap_seconds = longest_gap(itertools.chain.from_iterable(load.deliveries.values()), start, end)
+    cell.lost_elections = len(load.lost_elections)
     for number, request in requests_between(load, start, end):
         cell.requests += 1
         cell.slowest_seconds = max(cell.slowest_seconds, round(request.finished - request.sent, 3))
@@ -115,13 +124,16 @@ def fill(cell: Cell, load: Load, member: Machine, start: float, end: float) -> N
 
 def time_writes(cell: Cell, load: Load, start: float, end: float) -> None:
     writes = [request for request in load.requests.values() if request.kind in ("put", "txn")]
-    acknowledged = sorted(each.finished for each in writes if not each.error and start < each.finished < end)
-    gaps = (later - earlier for earlier, later in itertools.pairwise([start, *acknowledged, end]))
-    cell.write_gap_seconds = round(max(gaps), 3)
+    cell.write_gap_seconds = longest_gap((each.finished for each in writes if not each.error), start, end)
     if seconds := EVENTS[cell.event].lasting_seconds:
         # The heal would shorten the writes of the last second.
         final = [each.finished - each.sent for each in writes if seconds - 3 <= each.sent - start < seconds - 1]
         cell.final_write_ms = round(1000 * statistics.median(final)) if final else None
+
+
+def longest_gap(times: Iterable[float], start: float, end: float) -> float:
+    inside = sorted(time for time in times if start < time < end)
+    return round(max(later - earlier for earlier, later in itertools.pairwise([start, *inside, end])), 3)
 
 
 def requests_between(load: Load, start: float, end: float) -> Iterator[tuple[int, Request]]:
@@ -149,12 +161,32 @@ def violations(cell: Cell) -> Iterator[str]:
     if cell.has_stolen_lock:
         yield "a lock was acquired before its release"
     event = EVENTS[cell.event]
-    if event.is_grid:
+    if event.is_about_silence:
+        yield from silence_violations(cell)
+    elif event.is_grid:
         if client.language == "go":
             yield from grid_violations(cell)
     # The other topologies cannot avoid a member that is stopped or cut off, so they are only compared with etcd.
     elif cell.topology in event.topologies:
         yield from five_member_violations(cell)
+
+
+def silence_violations(cell: Cell) -> Iterator[str]:
+    event = EVENTS[cell.event]
+    if cell.topology == "guard" and bool(cell.cuts) != event.has_silent_member:
+        yield f"the guard made {cell.cuts} cuts"
+    if event.has_silent_member and cell.topology not in ("guard", "local-haproxy"):
+        return
+    if not cell.has_recovered:
+        yield "the load made no progress after the event"
+    if cell.lost_elections:
+        yield f"{cell.lost_elections} elections were lost"
+    if event.is_planned and cell.failed():
+        yield f"{cell.failed()} requests failed"
+    if event.has_silent_member and (late := cell.failed(SILENT_SECONDS_MAX)):
+        yield f"{late} requests failed that were sent more than {SILENT_SECONDS_MAX} s after the fault"
+    if event.has_silent_member and cell.watch_gap_seconds >= WATCH_GAP_SECONDS_MAX:
+        yield f"the watch was silent for {cell.watch_gap_seconds} s"
 
 
 def grid_violations(cell: Cell) -> Iterator[str]:
@@ -201,6 +233,9 @@ def harms(cell: Cell) -> dict[str, int]:
 
 def regressions(cell: Cell, etcd_runs: list[Cell]) -> Iterator[str]:
     """Yields the counts that exceed those of etcd's worst run by more than their noise."""
+    # Chance decides which requests meet a silent member before it is cut, so those events have fixed limits only.
+    if EVENTS[cell.event].is_about_silence:
+        return
     for name, count in harms(cell).items():
         worst = max(harms(run)[name] for run in etcd_runs)
         # Two standard deviations of a Poisson count. A load has too few watches and leases for any allowance.

@@ -11,6 +11,7 @@ up. Each line of its output starts with the Unix time in milliseconds, followed 
     renewed LEASE
     lease-lost LEASE REASON
     from MEMBER_ID                   the sender of a response of any kind (Go only)
+    election-lost NUMBER             a missed deadline in one of Kubernetes' leader elections (Go's `apiserver` only)
 
 The Go load takes flags after these arguments. In the grid, every second write is a transaction that also increments the
 version of `counter/PREFIX`, and one get per second is a login. It holds 3 leases, and starts the WAITERS once:
@@ -48,6 +49,9 @@ COMMANDS = {
     "grpcio": ["env", f"PYTHONPATH={BUILT}/grpcio", f"{BUILT}/grpcio/bin/python", "-B", f"{SOURCES}/grpcio/load.py"],
 }
 TOPOLOGIES = {"one": "One endpoint", "all": "All endpoints", "haproxy": "HAProxy", "nginx": "nginx"}
+SILENCE_TOPOLOGIES = {"all": "All endpoints", "guard": "With the guard", "local-haproxy": "HAProxy on the host"}
+# The manual's HAProxy has one port for each member, from this one upwards.
+LOCAL_HAPROXY_PORT = 23791
 WAITERS = {"quiet", "quiet-require-leader", "lock"}
 
 
@@ -67,6 +71,7 @@ CLIENTS = {
     "grpcio-round-robin": Client("grpcio, `round_robin`", "grpcio", "round-robin"),
     "go-require-leader": Client("Go, `WithRequireLeader`", "go", "require-leader"),
     "go-keepalive": Client("Go, keepalive", "go", "keepalive"),
+    "go-apiserver": Client("Go, as in the API server", "go", "apiserver"),
 }
 
 
@@ -84,16 +89,15 @@ class Application(Host):
     """The host of one client in one topology. With a single endpoint, it has no route to any other address."""
 
     def __init__(self, index: int, client: str, topology: str, machines: list[Machine]) -> None:
-        addresses = {
-            "one": [machines[0].address],
-            "all": [machine.address for machine in machines],
-            "haproxy": [balancer.ADDRESS],
-            "nginx": [balancer.NGINX_ADDRESS],
-        }[topology]
-        route = CLIENT_NETWORK if topology == "all" else addresses[0]
-        super().__init__(f"{client}.{topology}", f"10.1.2.{10 + index}", route)
-        self.client, self.topology = client, topology
-        self.endpoints = ",".join(f"http://{address}:{CLIENT_PORT}" for address in addresses)
+        only = {"one": machines[0].address, "haproxy": balancer.ADDRESS, "nginx": balancer.NGINX_ADDRESS}.get(topology)
+        super().__init__(f"{client}.{topology}", f"10.1.2.{10 + index}", only or CLIENT_NETWORK)
+        self.client, self.topology, self.reaches_all = client, topology, only is None
+        if only:
+            self.endpoints = f"http://{only}:{CLIENT_PORT}"
+        elif topology == "local-haproxy":
+            self.endpoints = ",".join(f"http://127.0.0.1:{LOCAL_HAPROXY_PORT + i}" for i in range(len(machines)))
+        else:
+            self.endpoints = ",".join(machine.client_url for machine in machines)
 
 
 class Load:
@@ -106,6 +110,7 @@ class Load:
         self.watch_breaks: list[tuple[float, str]] = []
         self.renewed: dict[int, float] = {}  # the last renewal of each lease
         self.lost_leases: dict[int, tuple[float, str]] = {}
+        self.lost_elections: set[int] = set()
         self.heard_from: dict[int, float] = {}  # the last response of each member
         self.waiters = WAITERS if "-grid" in flags else set()
         self.waiting: set[str] = set()
@@ -144,6 +149,8 @@ class Load:
                 self.renewed[int(lease)] = time
             case ["lease-lost", lease, *reason]:
                 self.lost_leases[int(lease)] = (time, " ".join(reason))
+            case ["election-lost", number]:
+                self.lost_elections.add(int(number))
             case ["from", member]:
                 self.heard_from[int(member)] = time
             case ["waiting", waiter]:

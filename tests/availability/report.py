@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 
 from .catalog import EVENTS
 from .judge import LATE_EVENT, RECOVERY_SECONDS_TARGET, SLOW_SECONDS_TARGET, Cell
-from .loads import CLIENTS, TOPOLOGIES
+from .loads import CLIENTS, SILENCE_TOPOLOGIES, TOPOLOGIES
 
 STORES = {"dipper": "Dipper", "etcd": "etcd"}
 LEGEND = f"""Of several runs, the one with the most failures is shown.
@@ -18,6 +18,13 @@ TIMINGS: dict[str, Callable[[Cell], str]] = {
     "Final put, ms": lambda cell: "-" if cell.final_write_ms is None else str(cell.final_write_ms),
     "No write, s": lambda cell: f"{cell.write_gap_seconds:.1f}",
     "Slowest, s": lambda cell: f"{cell.slowest_seconds:.1f}",
+}
+SILENCE_COLUMNS: dict[str, Callable[[Cell], str]] = {
+    "Failed": lambda cell: str(cell.failed()),
+    "Last failure, s": TIMINGS["Last failure, s"],
+    "Silent watch, s": lambda cell: f"{cell.watch_gap_seconds:.1f}",
+    "Elections lost": lambda cell: str(cell.lost_elections),
+    "Cuts": lambda cell: str(cell.cuts) if cell.topology == "guard" else "-",
 }
 
 
@@ -41,6 +48,7 @@ def print_report(cells: list[Cell]) -> None:
     print(f"\nFailed requests, {' / '.join(STORES[store] for store in results.stores)}. {LEGEND}")
     print_five_members(results)
     print_grid(results)
+    print_silence(results)
     slow = [cell for cell in cells if EVENTS[cell.event].has_one_slow_member and cell.topology == "all"]
     if slow := [cell for cell in slow if cell.store == "dipper"]:
         print(f"\n### Dipper with one slow member: failed requests sent after {SLOW_SECONDS_TARGET} s (target: 0)\n")
@@ -53,7 +61,7 @@ def print_five_members(results: Results) -> None:
         rows = {
             event.title: [results.text(name, client, topology, brief) for client in CLIENTS]
             for name, event in EVENTS.items()
-            if not event.is_grid
+            if not event.is_grid and not event.is_about_silence
         }
         print_table(f"Five members: {title}", (client.title for client in CLIENTS.values()), rows)
 
@@ -72,6 +80,16 @@ def print_grid(results: Results) -> None:
         rows[f"{len(harmless)} without any harm"] = failures[harmless[0]]
     print_table("The grid", TOPOLOGIES.values(), rows)
     print_table("The grid: timings with all endpoints", TIMINGS, timings)
+
+
+def print_silence(results: Results) -> None:
+    for topology, title in SILENCE_TOPOLOGIES.items():
+        rows = {
+            event.title: [results.text(name, "go-apiserver", topology, column) for column in SILENCE_COLUMNS.values()]
+            for name, event in EVENTS.items()
+            if event.is_about_silence
+        }
+        print_table(f"The API server's settings: {title}", SILENCE_COLUMNS, rows)
 
 
 def print_table(title: str, headings: Iterable[str], rows: dict[str, list[str]]) -> None:

@@ -13,10 +13,10 @@ from lib.common import (
     wait_until,
 )
 
-from . import judge, waiters
+from . import judge, silence, waiters
 from .balancer import Balancer, nginx
 from .catalog import EVENTS
-from .cluster import PASSWORD, Cluster, Machine
+from .cluster import METRICS_PORT, PASSWORD, Cluster, Machine
 from .delays import Disks
 from .events import Scene
 from .loads import (
@@ -89,6 +89,8 @@ def run_trial(trial: Trial) -> list[judge.Cell]:
             cell.has_recovered = load.read().has_progressed(finished)
             cell.has_stolen_lock = load in lock_holders
             cell.leader_changes = leader_changes
+            if load.host.topology == "guard":
+                cell.cuts = silence.count_cuts(load.host, trial.logs or WORK)
             judge.fill(cell, load, leader, scene.start, end)
             cells.append(cell)
         return cells
@@ -105,6 +107,9 @@ def set_up(trial: Trial, running: ExitStack) -> Scene:
     hosts = [Application(index, client, topology, endpoints) for index, (client, topology) in enumerate(trial.loads)]
 
     cluster = Cluster(trial.store, trial.binary, trial.dipperctl, machines, logs)
+    if any(host.topology == "local-haproxy" for host in hosts):
+        for machine in machines:
+            machine.command.append(f"--listen-metrics-urls=http://{machine.address}:{METRICS_PORT}")
     running.callback(cluster.kill)
     cluster.form()
     event.prepare(cluster)
@@ -120,6 +125,12 @@ def set_up(trial: Trial, running: ExitStack) -> Scene:
     running.enter_context(scene.balancer.running(logs))
     if proxied := [host.address for host in hosts if host.topology == "nginx"]:
         running.enter_context(nginx(endpoints, proxied, logs))
+    login = [f"--user=root:{PASSWORD}"] if trial.has_auth else []
+    for host in hosts:
+        if host.topology == "guard":
+            running.enter_context(silence.guard(host, trial.dipperctl, login, logs))
+        elif host.topology == "local-haproxy":
+            running.enter_context(silence.local_haproxy(host, machines, logs))
     with scene.balancer.pinned_to(victim):
         for host in hosts:
             language = CLIENTS[host.client].language
@@ -146,7 +157,7 @@ def check_started(scene: Scene) -> bool:
     require(int(scene.balancer.statistics(scene.victim)["scur"]) >= balanced, "the load balancer avoids the victim")
     for host in (load.host for load in scene.loads):
         # dipper-client chooses its members by latency.
-        if host.topology == "all" and host.client != "dipper-client":
+        if host.reaches_all and host.client != "dipper-client":
             require(host.is_connected_to(scene.victim.address), f"{host.name} is not connected to the victim")
     return True
 

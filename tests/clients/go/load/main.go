@@ -48,6 +48,11 @@ func main() {
 		// gRPC raises a shorter interval to 10 s.
 		config.DialKeepAliveTime, config.DialKeepAliveTimeout = 10*time.Second, 2*time.Second
 	}
+	if variant == "apiserver" {
+		// Kubernetes has no flags for these.
+		config.DialTimeout = 20 * time.Second
+		config.DialKeepAliveTime, config.DialKeepAliveTimeout = 30*time.Second, 10*time.Second
+	}
 	client, err := clientv3.New(config)
 	if err != nil {
 		panic(err)
@@ -56,6 +61,11 @@ func main() {
 	go holdLease(client)
 	if *isGrid {
 		go startWaiters(client)
+	}
+	if variant == "apiserver" {
+		for number := range elections {
+			go lead(client, number)
+		}
 	}
 	ticks := time.Tick(interval)
 	for number := 0; ; number++ {
@@ -126,11 +136,15 @@ func isValueOf(key, value string) bool {
 }
 
 func watch(client *clientv3.Client) {
+	ctx := context.Background()
+	if variant == "apiserver" {
+		ctx = clientv3.WithRequireLeader(ctx)
+	}
 	isPlaced := false
 	for next := int64(1); ; pauseBeforeReopening() {
 		watcher := clientv3.NewWatcher(client)
 		var err error
-		for response := range watcher.Watch(context.Background(), prefix, clientv3.WithPrefix(), clientv3.WithRev(next), clientv3.WithCreatedNotify()) {
+		for response := range watcher.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(next), clientv3.WithCreatedNotify()) {
 			isPlaced = isPlaced || response.Header.GetMemberId() == *victim
 			if err = response.Err(); err != nil || !isPlaced {
 				break
