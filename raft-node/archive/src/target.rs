@@ -118,8 +118,7 @@ impl Timeline {
             return found;
         };
         if let Some(target) = if_intact(found)?
-            && let Some((base, end)) = self.routes(&target).await?.first()
-            && self.is_replayable(base, end).await?
+            && self.is_reachable(&target).await?
         {
             return Ok(target);
         }
@@ -277,6 +276,14 @@ impl Timeline {
             routes.splice(after_first..after_first, substitutes);
         }
         Ok(routes)
+    }
+
+    /// Returns whether the changes that lead to `target` from its best snapshot can be read.
+    pub(crate) async fn is_reachable(&self, target: &Target) -> Result<bool, Error> {
+        match self.routes(target).await?.first() {
+            Some((base, end)) => self.is_replayable(base, end).await,
+            None => Ok(false),
+        }
     }
 
     /// Returns whether all changes from `base` up to `target` can be read.

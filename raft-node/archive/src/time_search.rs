@@ -188,9 +188,22 @@ impl Timeline {
         // A snapshot is the state at its own time, even if no change object leads to it.
         let is_exact =
             |same: &&Snapshot| same.time_ms() == time_ms && search.is_reliable(time_ms, Written::of_snapshot(same));
-        match (searched, snapshots.iter().rfind(is_exact)) {
-            (Err(Error::Missing(_)), Some(same)) => Ok(Target::of_snapshot(same)),
-            (searched, _) => searched,
+        let found = match (searched, snapshots.iter().rfind(is_exact)) {
+            (Err(Error::Missing(_)), Some(same)) => return Ok(Target::of_snapshot(same)),
+            (searched, _) => searched?,
+        };
+        // The search starts before a snapshot that was still being stored at the time. If that snapshot follows the last
+        // change that was found, it has the same state, and does not need the objects before it.
+        let is_same = |same: &&Snapshot| {
+            let position = same.position();
+            position.revision == found.revision
+                && position.index > found.index
+                && same.time_ms() <= time_ms
+                && search.is_reliable(same.time_ms(), Written::of_snapshot(same))
+        };
+        match snapshots.iter().rfind(is_same) {
+            Some(same) if !self.is_reachable(&found).await? => Ok(Target::of_snapshot(same)),
+            _ => Ok(found),
         }
     }
 
