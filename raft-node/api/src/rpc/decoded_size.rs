@@ -47,7 +47,7 @@ static MOVE_STEP: Shape = Shape::Message(
 static FOLLOW: Shape = Shape::Message(0, 384, &[(1, &Shape::Message(256, 256, &[(2, &JOURNAL)]))]);
 static JOURNAL: Shape = Shape::Message(0, 384, &[(5, &Shape::Message(0, 0, &[(12, &MOVES)]))]);
 static MOVES: Shape = Shape::Message(0, 512, &[(1, &STRINGS)]);
-static RECOVER: Shape = Shape::Message(0, 0, &[(3, &Shape::Message(0, 512, &[(2, &REPORT)]))]);
+static RECOVER: Shape = Shape::Message(0, 0, &[(3, &Shape::Message(0, 1024, &[(2, &REPORT)]))]);
 static REPORT: Shape = Shape::Message(0, 0, &[(3, &MEMBERSHIP), (7, &STRINGS)]);
 static MEMBERSHIP: Shape = Shape::Message(0, 512, &[(2, &STRINGS), (5, &Shape::Numbers)]);
 
