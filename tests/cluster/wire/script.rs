@@ -271,6 +271,7 @@ fn dipper_only() -> Vec<Step> {
             json!({"prefixes": [key("few/")], "from_revision": 2}),
         ),
         error(Rpc::MoveStep, "without a step", json!({})),
+        error(Rpc::RaiseRevision, "without an amount", json!({})),
         ok(Rpc::RevisionAt, "any", json!({})),
         ok(Rpc::KeyHistory, "large", json!({"key": key("large")})),
         ok(Rpc::RangeHistory, "ok", under("few", json!({"from_revision": 2}))),

@@ -215,8 +215,12 @@ fn inline_value(word: &OsStr) -> Option<String> {
 fn subcommand<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Command> {
     command.find_subcommand(word).or_else(|| {
         let prefix = word.to_str()?;
-        let shown = command.get_subcommands().filter(|other| !other.is_hide_set());
-        let mut matching = shown.filter(|other| other.get_name().starts_with(prefix));
+        // etcdctl's `g` is `get`, so `guard` has no abbreviations.
+        let may_shorten = |other: &&Command| !other.is_hide_set() && other.get_name() != "guard";
+        let mut matching = command
+            .get_subcommands()
+            .filter(may_shorten)
+            .filter(|other| other.get_name().starts_with(prefix));
         matching.next().filter(|_| matching.next().is_none())
     })
 }

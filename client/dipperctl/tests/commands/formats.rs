@@ -128,6 +128,7 @@ const DIPPER_ONLY: &[&str] = &[
     "follow",
     "move",
     "doctor",
+    "guard",
     "top",
     "bench put",
     "bench range",

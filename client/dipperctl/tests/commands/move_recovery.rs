@@ -274,7 +274,8 @@ async fn resumed_move_copies_leases_that_the_destination_lacks() {
 #[tokio::test]
 async fn move_refuses_to_resume_with_an_open_destination_that_has_other_data() {
     let pair = Pair::start().await;
-    pair.run("When the source is lost", true);
+    // A raised revision would leave no history to compare.
+    dipperctl(&["follow", "--end", "--bump-revision=0", &pair.destination.url]);
     pair.destination.client.put("b", "1").await.unwrap();
     pair.source.raise(AlarmType::Corrupt, 0).await;
     assert_contains(&pair.run("Finish the move", false), "the clusters differ");

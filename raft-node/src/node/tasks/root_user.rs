@@ -45,10 +45,6 @@ enum Step {
 /// Proposes the remaining steps. Followers do so too, because during a rolling restart the leader may not have the
 /// flag yet.
 pub async fn create(node: Arc<Node>, passwords: Arc<Passwords>, password: RootPassword) {
-    if is_awaited(&node) && password.expose().is_some_and(|text| text != text.trim()) {
-        warn!(node.logger, "root's password starts or ends with a space, which a login must include";
-            "flag" => "initial-root-password-file");
-    }
     let mut warned_at = Instant::now();
     while next_step(node.latest().auth()).is_some() {
         if !is_awaited(&node) || !*node.published.serving.borrow() {
