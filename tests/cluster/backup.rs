@@ -274,6 +274,38 @@ fn dipper_restores_etcd_34_snapshot() {
 }
 
 /// A restored cluster holds an older state, so neither members nor clients may mistake it for the original cluster.
+/// No key has the revision of a restored cluster.
+#[test]
+#[ignore = "make test-compat: needs etcd 3.7"]
+fn etcd_raises_the_revision_of_a_snapshot_that_was_saved_after_a_restore() {
+    let old = Cluster::start(Kind::Dipper, 1, &[]);
+    old.rpc(0).put(b"k", b"v").unwrap();
+    let [first, second] = ["first", "second"].map(|name| old.directory().join(name));
+    save(&client(&old, 0), &first);
+    let mut restored = Cluster::prepare_dipper(1, &[]);
+    assert_eq!(restore_into(&restored, 0, &first, 100), Ok(102));
+    restored.start_all();
+    save(&client(&restored, 0), &second);
+    let file = SnapshotFile::find(&second).unwrap();
+    let status = host::backup::Status::read(&file.open().unwrap(), |_| {}).unwrap();
+    assert_eq!((status.revision, status.total_keys), (102, 1));
+
+    let binary = programs::etcd_37();
+    let etcdutl = binary.with_file_name("etcdutl");
+    let mut etcd = Cluster::prepare(&std::env::temp_dir(), &Kind::Etcd { binary }, 1, &[]);
+    let second = second.display().to_string();
+    let restore = [
+        "snapshot",
+        "restore",
+        &second,
+        "--bump-revision=100",
+        "--mark-compacted",
+    ];
+    etcd.restore_all(&etcdutl, &restore);
+    etcd.start_all();
+    State::of(etcd.client_url(0)).assert_copies(&State::of(restored.client_url(0)).bumped(100));
+}
+
 #[test]
 fn restored_cluster_rejects_old_watches_and_a_member_restored_from_another_snapshot() {
     let mut old = Cluster::start(Kind::Dipper, 3, &[]);

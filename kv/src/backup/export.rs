@@ -68,13 +68,16 @@ impl<E: Engine> Export<E> {
             let view = latest();
             let mut changes = Sorter::new(view.shared.options.read_buffer_bytes / 4, directory);
             let mut keys = Content::default();
-            deletes(&view, &mut changes, &mut keys)?;
+            let has_deletes = deletes(&view, &mut changes, &mut keys)?;
             // A compaction beyond the view's revision removes events even from an open snapshot, unless they are held
             // for the archive. Then `deletes` may have missed some, so retry with a newer view.
             if view.is_compacted_by_now(view.revision()) && view.is_history_lost_after(view.revision() - 1) {
                 continue;
             }
-            puts(&view, &mut changes, &mut keys, pace)?;
+            let last_put = puts(&view, &mut changes, &mut keys, pace)?;
+            if !has_deletes && last_put < view.revision() {
+                mark_revision(view.revision(), &mut changes, &mut keys)?;
+            }
             let mut leases = Content::default();
             for_leases(&view, |_, row| {
                 leases.add(8, row.encoded_len());
@@ -147,9 +150,10 @@ impl<E: Engine> Export<E> {
     }
 }
 
-/// Adds the deletes of the view's last revision to `changes`, and their sizes to `keys`.
-fn deletes<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content) -> io::Result<()> {
+/// Adds the deletes of the view's last revision to `changes`, and their sizes to `keys`. Returns whether there are any.
+fn deletes<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content) -> io::Result<bool> {
     let revision = view.revision();
+    let mut has_deletes = false;
     let (from, to) = (layout::revision_key(revision), layout::revision_key(revision + 1));
     for (at, row) in view.snapshot.scan(Family::Ev, &from, Some(&to)) {
         let event = EventRef::read(&row);
@@ -157,18 +161,28 @@ fn deletes<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content) 
             let value = deleted(Bytes::copy_from_slice(event.key));
             keys.add(CHANGE_KEY_BYTES + 1, value.encoded_len());
             changes.add(layout::revision_of(&at), true, 0, event.key)?;
+            has_deletes = true;
         }
     }
-    Ok(())
+    Ok(has_deletes)
 }
 
-/// Adds the latest put of every live key to `changes`, and its size to `keys`.
-fn puts<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content, pace: Pace<'_>) -> io::Result<()> {
+/// Adds a delete of the empty key for a `revision` that has no change, as after a raise. `snapshot status` and etcd's
+/// `--bump-revision` take the revision from the last row.
+fn mark_revision(revision: i64, changes: &mut Sorter, keys: &mut Content) -> io::Result<()> {
+    keys.add(CHANGE_KEY_BYTES + 1, 0);
+    changes.add(Revision { main: revision, sub: 0 }, true, 0, &[])
+}
+
+/// Adds the latest put of every live key to `changes`, and its size to `keys`. Returns their highest revision, or 1.
+fn puts<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content, pace: Pace<'_>) -> io::Result<i64> {
     let (mut read, mut result) = (0, Ok(()));
+    let mut last_put = 1;
     view.snapshot.visit_once(Family::Cur, &[], |key, row| {
         let record = RecordRef::read(row);
         keys.add(CHANGE_KEY_BYTES, KeyValueRef::new(key, &record).body);
         read += key.len() + row.len();
+        last_put = last_put.max(record.modified.main);
         result = changes.add(record.modified, false, row.len().max(record.value.len()), key);
         if read >= view.shared.options.page.bytes && result.is_ok() {
             result = pace(std::mem::take(&mut read));
@@ -178,7 +192,7 @@ fn puts<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content, pac
             Err(_) => ControlFlow::Break(()),
         }
     });
-    result
+    result.map(|()| last_put)
 }
 
 fn next_changes(sorted: &mut Sorted, mut left: Portion) -> io::Result<Option<Vec<Change>>> {
