@@ -155,7 +155,8 @@ fn concurrent_json_ranges_that_exceed_the_budget_wait_for_each_other() {
 
 /// Lets `clients` clients read `keys` values of 1 MiB concurrently, from a member with 20 MiB for responses.
 fn read_mebibytes_as_json(keys: u8, clients: usize) {
-    let cluster = Cluster::start(Kind::Dipper, 1, &["--memory-budget=32MiB"]);
+    // A request waits for memory until its deadline, which this election timeout raises from 7 s to 25 s.
+    let cluster = Cluster::start(Kind::Dipper, 1, &["--memory-budget=32MiB", "--election-timeout=10000"]);
     let rpc = cluster.rpc(0);
     for key in 1..=keys {
         rpc.put(&[key], &vec![7; 1 << 20]).unwrap();
@@ -169,6 +170,7 @@ fn read_mebibytes_as_json(keys: u8, clients: usize) {
         for _ in 0..clients {
             scope.spawn(|| {
                 let (shape, response) = http::call(address, "/v3/kv/range", &request);
+                assert_eq!(shape["status"], "200 OK");
                 assert_eq!(shape["chunks"], "message");
                 assert_eq!(response.unwrap()["kvs"].as_array().unwrap().len(), usize::from(keys));
             });
