@@ -279,7 +279,7 @@ fn every_point_reported_as_restorable_restores_the_expected_state() {
 fn listing_omits_what_lost_or_truncated_objects_make_unrestorable() {
     let damaging = (0..32).filter(|seed| seed & 6 == 2);
     run_seeds(damaging.chain([154]), async |seed| {
-        run_with(seed, Listing::DespiteDamage).await
+        run_with(seed, Listing::DespiteDamage).await;
     });
 }
 
