@@ -5,7 +5,7 @@
 //!   puts        are accepted if and only if a quorum of running voters has room for them
 //!   deletes     succeed, and abandoned leases end, while a quorum has any space to speak of
 //!   pauses      a member without room does not lead and takes no entries; one that could catch up is not paused
-//!   members     a change leaves a quorum of the voters that took entries before it
+//!   members     a change leaves a quorum of the voters that took entries when it was made
 //!   discards    a member gives up its state only if a quorum of the others has stored a longer log
 //! ```
 //! The bounds restate docs/reference/failures.md. They do not use the replica's constants, so that a change there is noticed.
@@ -117,7 +117,13 @@ impl World {
         let (at, changes) = (self.rng.pick(&active), self.judge.changes);
         trace_event!(self, "{at} is asked for {change:?}");
         self.submit_operator_command(at, reconfigure(change));
-        self.run_with_disks(disks, self.settle_time());
+        let end = self.now + self.settle_time();
+        while self.now < end && self.judge.changes == changes {
+            self.run_with_disks(disks, STEP);
+        }
+        // A member can resume before the change, as when a new leader still has the entries that it missed.
+        let active = [active, self.active_members()].concat();
+        self.run_with_disks(disks, end.saturating_sub(self.now));
         self.zones.counts.changes_while_paused += u64::from(has_paused && self.judge.changes > changes);
         let after = self.voter_indexes();
         let working = after.iter().filter(|voter| active.contains(voter)).count();
