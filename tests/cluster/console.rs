@@ -28,7 +28,7 @@ fn console_serves_all_of_its_files_under_a_strict_policy() {
         let path = format!("/console/{name}");
         ask(cluster.client_url(0), "GET", &path, HOST, "", usize::MAX)
     };
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../raft-node/api/console");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../raft-node/console");
     let shipped_from_vendor = ["vendor/codemirror.min.js", "vendor/LICENSES"];
     for file in files_below(&directory) {
         let name = file.to_str().unwrap();
@@ -41,6 +41,8 @@ fn console_serves_all_of_its_files_under_a_strict_policy() {
         let content = fs::read_to_string(directory.join(&file)).unwrap();
         assert!(content.lines().eq(&response.lines), "{name} differs from its file");
     }
+    let schema = include_str!("../../proto/kubernetes/schema.js");
+    assert!(schema.lines().eq(&get("values/kubernetes-schema.js").lines));
 
     for (name, content_type) in [
         ("", "text/html"),

@@ -200,7 +200,7 @@ func readSamples(ctx context.Context) ([]*storedObject, error) {
 	if err != nil {
 		return nil, err
 	}
-	table, err := os.ReadFile("../../raft-node/api/console/values/kubernetes-schema.js")
+	table, err := os.ReadFile("../../proto/kubernetes/schema.js")
 	if err != nil {
 		return nil, err
 	}

@@ -100,7 +100,7 @@ def check_binaries(sbom, programs):
 
 
 def check_console(sbom):
-    vendor = json.loads((ROOT / "raft-node/api/console/vendor/package-lock.json").read_text())["packages"]
+    vendor = json.loads((ROOT / "raft-node/console/vendor/package-lock.json").read_text())["packages"]
     locked = {(path.removeprefix("node_modules/"), package["version"]) for path, package in vendor.items() if path}
     # Some locked packages are never imported, and esbuild only builds the bundle.
     direct = {package for package in vendor[""]["dependencies"].items() if package[0] != "esbuild"}

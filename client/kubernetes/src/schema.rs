@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::LazyLock};
 
-const SOURCE: &str = include_str!("../../../raft-node/api/console/values/kubernetes-schema.js");
+const SOURCE: &str = include_str!("../../../proto/kubernetes/schema.js");
 /// The message of a kind that is not in the table. Like every stored kind, it has its metadata in field 1.
 pub const UNKNOWN_KIND: &str = "?";
 

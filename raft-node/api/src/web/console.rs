@@ -35,10 +35,13 @@ const FROM_CONSOLE: &str = "x-dipper-console";
 /// cluster while the page is open, and that cluster must not execute the page's requests.
 const EXPECTED_CLUSTER: &str = "x-dipper-cluster";
 
-/// Embeds files of the `console` directory as `(name, content)`.
+/// Embeds files of `raft-node/console` as `(name, content)`, and the Kubernetes schema that `dipperctl` uses too.
 macro_rules! embed {
     ($($name:literal,)*) => {
-        &[$(($name, include_str!(concat!("../../console/", $name))),)*]
+        &[
+            $(($name, include_str!(concat!("../../../console/", $name))),)*
+            ("values/kubernetes-schema.js", include_str!("../../../../proto/kubernetes/schema.js")),
+        ]
     };
 }
 
@@ -90,7 +93,6 @@ static FILES: &[(&str, &str)] = embed![
     "values/formats.js",
     "values/json-error.js",
     "values/json.js",
-    "values/kubernetes-schema.js",
     "values/kubernetes.js",
     "values/viewer.js",
     "values/yaml.js",

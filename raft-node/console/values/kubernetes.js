@@ -4,6 +4,7 @@
 
 import { decodeUtf8, toBase64 } from "../lib/bytes.js";
 import { isJson } from "./json.js";
+// The member serves proto/kubernetes/schema.js under this name.
 import SCHEMA_TEXT from "./kubernetes-schema.js";
 import { jsonLiteral, scalar, toYaml } from "./yaml.js";
 
