@@ -1,5 +1,5 @@
 //! A member's simulated process: startup, crashes and Raft event-loop iterations. The logic is the real code
-//! (`recovery.rs`, `Replica::step`); this module executes its output.
+//! (`startup_replay.rs`, `Replica::step`); this module executes its output.
 
 use super::{
     auto::Phase,

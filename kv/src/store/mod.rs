@@ -16,7 +16,7 @@
 //! | `writer` | turns puts and deletes into rows, and writes a batch to the engine |
 //! | `registry` | the leases, alarms, members, users and roles that commands consult in memory |
 //! | `flush` | the disk work of a flush |
-//! | `rollback`, `recovery` | crash recovery when the store opens |
+//! | `rollback`, `loading` | crash recovery when the store opens |
 //! | `summary` | reads the rows that the startup checks need |
 //! | `survivor` | lets one member continue alone after the loss of a quorum |
 //! | `sweep` | deletes obsolete rows after a compaction |
@@ -29,7 +29,7 @@ mod flush;
 pub(crate) mod hold;
 mod journal;
 mod lineage;
-mod recovery;
+mod loading;
 mod registry;
 mod rollback;
 mod summary;
@@ -110,11 +110,11 @@ pub struct Store<E: Engine> {
 impl<E: Engine> Store<E> {
     /// Opens the store in `engine`. Panics on a corrupt row.
     pub fn open(engine: E, options: StoreOptions) -> Self {
-        let state = recovery::state(&engine.snapshot());
+        let state = loading::state(&engine.snapshot());
         rollback::roll_back(&engine, state.revision, &options);
         let snapshot = engine.snapshot();
         let registry = Registry::open(&snapshot);
-        let shared = recovery::shared(&snapshot, state, &options);
+        let shared = loading::shared(&snapshot, state, &options);
         let mut far = FarReferences::decode(&snapshot.get(Family::Meta, layout::FAR_REFERENCES).unwrap_or_default());
         far.compact(state.compact_revision);
         let reference_rules = ReferenceRules {

@@ -2,7 +2,7 @@
 
 use proto::node::Membership;
 
-use super::{recovery, registry};
+use super::{loading, registry};
 use crate::{
     engine::{Family, Rows},
     format::{layout, state::Applied},
@@ -21,7 +21,7 @@ pub struct StateSummary {
 impl StateSummary {
     /// Reads the summary. Panics on a corrupt row.
     pub fn read(rows: &impl Rows) -> Self {
-        let state = recovery::state(rows);
+        let state = loading::state(rows);
         let has_row = |family, from: &[u8], to: Option<&[u8]>| rows.keys(family, from, to).next().is_some();
         Self {
             applied: state.applied,

@@ -3,7 +3,7 @@
 //! A [`Replica`] turns [`Input`]s into an [`Output`]. It has no I/O, clock, threads or randomness, so the same inputs
 //! always give the same outputs. Time and the completion of disk writes are inputs, which lets a simulator crash a
 //! member between a write and its fsync. The outputs are executed by the driver (the threads of a real member) or by
-//! the simulator. Both create their replica through `recovery.rs`.
+//! the simulator. Both create their replica through `startup_replay.rs`.
 //!
 //! ```text
 //!   step(now, inputs) -> Output    handles the inputs; returns what to send, write, apply and respond
@@ -39,10 +39,10 @@ mod mix;
 mod outbox;
 mod output;
 pub mod quorum_loss;
-mod recovery;
 mod replica;
 mod replication;
 mod requests;
+mod startup_replay;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -63,11 +63,13 @@ pub use membership::{
 };
 pub use mix::mix;
 pub use output::{Answer, Committed, Install, LEASE_UNDECIDED, Outgoing, Output, SnapshotToSend, Watermarks, Write};
-pub use recovery::{check_log_continues, log_start_after_install, recover, replay, replay_changes_members_or_alarms};
 pub use replica::{PAUSED, Replica};
 pub use replication::{
     history::{Kinship, kinship},
     rollback::{covers, has_lost},
+};
+pub use startup_replay::{
+    check_log_continues, log_start_after_install, recover, replay, replay_changes_members_or_alarms,
 };
 pub use status::{Departure, LearnerProgress, RaftStatus, Role};
 pub use time::Time;

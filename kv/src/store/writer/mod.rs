@@ -10,7 +10,7 @@
 //!
 //! | crash after | state at open | recovery |
 //! |---|---|---|
-//! | some writes | events above the state row's revision | they are rolled back (`recovery`), and applied again |
+//! | some writes | events above the state row's revision | they are rolled back (`rollback`), and applied again |
 //! | the last write | the state row covers all rows | none |
 //!
 //! Readers see none of this until the store publishes a view. See `apply` and `txn` for the commands themselves.

@@ -6,7 +6,7 @@
 //!             FORMAT  version, cluster, member, incarnation; exists once the directory is initialized
 //!             PEERS   the incarnations of the peers
 //!             WATERMARKS  how far the peers' logs have come (`watermarks`); AUTO belongs to `auto`
-//!             FORCED, CHOSEN  the state of a recovery from a lost quorum (`recovery`)
+//!             FORCED, CHOSEN  the state of a recovery from a lost quorum (`quorum_loss_files`)
 //!             ARCHIVE the directory of --backup-to, once it has held the archive (`archive_file`)
 //!             AUDIT   the number and hash of the audit log's last line (`crate::audit`)
 //!             fixtures/  the certificate of --auto-tls (`certificate_files`)
@@ -42,7 +42,7 @@ mod etcd_wal;
 mod format;
 mod importing;
 mod peers;
-mod recovery;
+mod quorum_loss_files;
 mod restoring;
 pub(crate) mod small_file;
 mod stopped;
@@ -68,7 +68,7 @@ pub use self::{
     format::{FORMAT_VERSION, FormatFile, Incarnation},
     importing::{begin_import, finish_import, pending_import},
     peers::{Amnesia, KnownPeers},
-    recovery::{ChoiceFile, read_force_record, write_force_record},
+    quorum_loss_files::{ChoiceFile, read_force_record, write_force_record},
     restoring::{Restoring, abandon_restore},
     stopped::{LogUse, StoppedDir},
     unused::UnusedDir,

@@ -79,7 +79,7 @@ pub struct Replica<W> {
 }
 
 impl<W> Replica<W> {
-    /// Creates a replica from its log and state. The log must already be replayed (see `recovery.rs`).
+    /// Creates a replica from its log and state. The log must already be replayed (see `startup_replay.rs`).
     pub fn new<E: Engine>(config: &ReplicaConfig, found: &Recovered, reader: impl LogReader, store: &Store<E>) -> Self {
         Self::after(store.lineage(), config, found, reader, store)
     }

@@ -18,12 +18,12 @@ mod compare;
 mod deletes;
 mod etcd;
 mod feed;
+mod interrupted_move;
 mod leases;
 mod link;
 mod prefix;
 mod progress;
 mod raise;
-mod recovery;
 mod refusal;
 mod request_size;
 mod revision;
@@ -139,7 +139,7 @@ impl Follow {
             return archived::follow(&self.archive, destination, &prefixes, &mut progress).await;
         }
         let source = global.client()?;
-        recovery::check_source_is_open(&source, &destination).await?;
+        interrupted_move::check_source_is_open(&source, &destination).await?;
         let mut link = Link::open(source.clone(), destination.clone(), &prefixes).await?;
         if let Some(text) = prefix::find_empty(&source, &prefixes).await? {
             print_note(&format!("Warning: {text}"));
@@ -176,7 +176,7 @@ impl Move {
             };
         }
         if self.resume {
-            return recovery::resume(source, destination).await;
+            return interrupted_move::resume(source, destination).await;
         }
         Box::pin(switchover::run(source, destination, self.max_pause)).await
     }

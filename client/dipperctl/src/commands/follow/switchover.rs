@@ -8,7 +8,7 @@
 //!     check users
 //!   open the destination for writes  closed    writable     the source stays closed: the outcome is unknown
 //! ```
-//! Every step with a closed source has a timeout. See `recovery` for a source that an earlier run left closed.
+//! Every step with a closed source has a timeout. See `interrupted_move` for a source that an earlier run left closed.
 
 use std::time::{Duration, SystemTime};
 
@@ -23,9 +23,9 @@ use super::{
     advice::{diverged, with_advice},
     alarms::{self, CLOSED},
     compare::KeyComparison,
+    interrupted_move::{self, check_still_closed, disarm_command, interrupted, until},
     link::Link,
     progress::Progress,
-    recovery::{self, check_still_closed, disarm_command, interrupted, until},
     revision::{linearizable_header, revision_of},
     shared_archive,
     target::Mode,
@@ -67,7 +67,7 @@ impl Pause {
 }
 
 pub async fn run(source: Client, destination: Client, pause_max: Duration) -> Result<(), Failure> {
-    recovery::check_source_is_open(&source, &destination).await?;
+    interrupted_move::check_source_is_open(&source, &destination).await?;
     let mut interrupts = Interrupts::new()?;
     let open = async { prepare(Link::open(source, destination, &Prefixes::default()).await?, pause_max).await };
     let prepared = tokio::select! {
@@ -77,7 +77,7 @@ pub async fn run(source: Client, destination: Client, pause_max: Duration) -> Re
     let (mut link, users) =
         prepared.map_err(|failure| with_advice(failure, "The source was not closed; keep the clients on it"))?;
     // Another `move` may have closed the source meanwhile, and an abort would undo that.
-    recovery::check_source_is_open(&link.source, &link.target.client).await?;
+    interrupted_move::check_source_is_open(&link.source, &link.target.client).await?;
     // Survive the loss of the terminal, such as a dropped SSH connection.
     let _hangups = signal(SignalKind::hangup())?;
     print_note("closing the source; if this command is killed, run it again to see which cluster is open");
@@ -98,10 +98,10 @@ pub async fn run(source: Client, destination: Client, pause_max: Duration) -> Re
     )
     .await;
     opened
-        .unwrap_or_else(|| Err(recovery::no_response("the destination", OPEN_TIMEOUT)))
-        .map_err(|failure| recovery::unknown_outcome(failure, &link.source, &link.target.client))?;
+        .unwrap_or_else(|| Err(interrupted_move::no_response("the destination", OPEN_TIMEOUT)))
+        .map_err(|failure| interrupted_move::unknown_outcome(failure, &link.source, &link.target.client))?;
     let detail = format!("writes paused for {} ms", closed.elapsed().as_millis());
-    recovery::print_moved(link.target.revision(), &detail);
+    interrupted_move::print_moved(link.target.revision(), &detail);
     Ok(())
 }
 
@@ -214,7 +214,7 @@ async fn reopen(link: &Link, pause: Pause, failure: Failure) -> Failure {
     let mode = destination_mode(link, pause).await;
     if mode.is_none() && pause.is_overdue() {
         let text = "the switchover ran far past --max-pause, so another command may have finished the move";
-        return recovery::unknown_outcome(Failure::new(failure.exit, text), source, &link.target.client);
+        return interrupted_move::unknown_outcome(Failure::new(failure.exit, text), source, &link.target.client);
     }
     if matches!(mode, Some(Mode::Open)) {
         // The advice in `failure` assumes a destination without data of its own.

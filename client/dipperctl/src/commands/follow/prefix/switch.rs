@@ -28,10 +28,10 @@ use super::{
     super::{
         advice::{endpoints, with_advice},
         compare::check_distinct,
+        interrupted_move::{self, interrupted, no_response, until},
         link::Link,
         progress::Progress,
         raise::Bump,
-        recovery::{self, interrupted, no_response, until},
         revision::linearizable_header,
         switchover::{self, OPEN_TIMEOUT, REOPEN_TIMEOUT, check_reached, copy_rest, too_long},
         target::Mode,
@@ -64,7 +64,7 @@ impl PrefixSwitch {
     /// Runs `move --prefix`. Unless `allows_empty`, every prefix must have a key.
     pub async fn run(&self, pause_max: Duration, allows_empty: bool) -> Result<(), Failure> {
         self.next_id().await?;
-        recovery::check_source_is_open(&self.source, &self.destination).await?;
+        interrupted_move::check_source_is_open(&self.source, &self.destination).await?;
         let mut interrupts = Interrupts::new()?;
         let prepare = async {
             let link = Link::open(self.source.clone(), self.destination.clone(), &self.prefixes).await?;
@@ -398,7 +398,7 @@ impl PrefixSwitch {
     }
 
     fn print_moved(&self, revision: i64, detail: &str) {
-        recovery::print_result(&format!(
+        interrupted_move::print_result(&format!(
             "moved at revision {revision}; {detail}\nPoint the clients of {} at the destination. Later, remove the old \
              copy with --remove-copy.",
             self.prefixes
