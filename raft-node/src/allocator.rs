@@ -10,7 +10,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use host::memory::MemoryBudget;
+use host::resources::memory::MemoryBudget;
 use mimalloc::MiMalloc;
 
 pub use self::c_heaps::{keep_for_writes, release_freed_memory};

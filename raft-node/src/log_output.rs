@@ -24,7 +24,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use host::{StartError, audit::SharedOutput, pinned::with_configured_paths};
+use host::{StartError, audit::SharedOutput, data_dir::pinned::with_configured_paths};
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
 use self::file::LogFile;

@@ -11,11 +11,13 @@ use std::{io::Write as _, process::ExitCode, sync::Arc, time::Duration};
 
 use host::{
     StartError,
+    addresses::dns::NameServers,
     data_dir::{directory_warnings, holds_member},
-    dns::NameServers,
     end_process, import_etcd_restore,
-    memory::MemoryBudget,
-    open_files::{check_open_files, raise_open_files},
+    resources::{
+        memory::MemoryBudget,
+        open_files::{check_open_files, raise_open_files},
+    },
 };
 use slog::{Logger, error, info, warn};
 
@@ -122,7 +124,7 @@ fn start(config: &Config, ending: Arc<Ending>, logger: &Logger) -> Result<Outcom
     let supervisor = Supervisor::from_variables(|name| std::env::var_os(name), logger);
     info!(logger, "starting"; "version" => env!("CARGO_PKG_VERSION"), "etcd_api" => proto::ETCD_VERSION,
         "name" => &config.name, "data_dir" => %config.data_dir.display(), "memory_budget_bytes" => config.memory.bytes());
-    let usable_bytes = host::memory::usable_bytes();
+    let usable_bytes = host::resources::memory::usable_bytes();
     if usable_bytes < config.memory.bytes().saturating_add(MemoryBudget::OVERHEAD_BYTES) {
         warn!(logger, "the member may run out of memory: raise its memory limit or lower --memory-budget";
             "usable_bytes" => usable_bytes, "memory_budget_bytes" => config.memory.bytes());

@@ -174,7 +174,7 @@ fn data_dir_with_keys_is_kept_after_member_is_removed_and_added_again() {
     let data_dir = cluster.member(LOST).data_dir.clone();
     let snapshot = cluster.directory().join("saved.db");
     let save = || {
-        host::backup::save_offline(
+        host::snapshots::save_offline(
             &data_dir,
             host::data_dir::LogUse::Replay(None),
             &snapshot,
@@ -203,7 +203,7 @@ fn data_dir_with_keys_is_kept_after_member_is_removed_and_added_again() {
         members: &config.initial_cluster,
         follows: None,
     };
-    let file = host::backup::SnapshotFile::find(&snapshot).unwrap();
+    let file = host::snapshots::SnapshotFile::find(&snapshot).unwrap();
     host::restore(&member, &file, (Import::default(), None), |_| {}).unwrap();
     let (before, from) = (incarnation(&data_dir), cluster.member(LOST).log_text().len());
     cluster.restart(LOST);

@@ -13,9 +13,8 @@ use std::{
 
 use dipper_client::{Client, ConnectOptions, Error, etcdserverpb as pb, mvccpb::KeyValue};
 use host::{
-    NewMember,
-    backup::{Import, SnapshotFile},
-    restore,
+    NewMember, restore,
+    snapshots::{Import, SnapshotFile},
 };
 use pb::{AlarmType, alarm_request::AlarmAction, request_op::Request};
 use raft_node::config::{Config, Parsed};
@@ -185,7 +184,7 @@ fn etcd_restores_dipper_snapshot() {
         path.clone(),
     ]);
     let own = SnapshotFile::find(&snapshot).unwrap();
-    let own = host::backup::Status::read(&own.open().unwrap(), |_| {}).unwrap();
+    let own = host::snapshots::Status::read(&own.open().unwrap(), |_| {}).unwrap();
     assert!(status.contains(&format!("\"hash\":{}", own.hash)), "{status} {own:?}");
     let of_restore = [
         "--name",
@@ -287,7 +286,7 @@ fn etcd_raises_the_revision_of_a_snapshot_that_was_saved_after_a_restore() {
     restored.start_all();
     save(&client(&restored, 0), &second);
     let file = SnapshotFile::find(&second).unwrap();
-    let status = host::backup::Status::read(&file.open().unwrap(), |_| {}).unwrap();
+    let status = host::snapshots::Status::read(&file.open().unwrap(), |_| {}).unwrap();
     assert_eq!((status.revision, status.total_keys), (102, 1));
 
     let binary = programs::etcd_37();

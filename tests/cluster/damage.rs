@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::state_directory::{StateDirectory, active_line};
+use host::data_dir::state_directory::{StateDirectory, active_line};
 use proto::etcdserverpb::{LeaseGrantRequest, RequestOp};
 use replica::log::{
     InstallIntent, Log as _,

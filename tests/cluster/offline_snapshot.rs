@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 
 use host::{
     Cause, StartError,
-    backup::{OfflineSnapshot, save_offline},
+    snapshots::{OfflineSnapshot, save_offline},
 };
 use prost::Message as _;
 use proto::{

@@ -1,7 +1,7 @@
 //! Command failures: etcdctl's exit codes and its one-line message on standard error.
 
 use dipper_client::{Error, ServerError};
-use host::{StartError, backup::FileError};
+use host::{StartError, snapshots::FileError};
 use prost::Message;
 
 /// Start of the message for a timeout or an unreachable member. etcdctl prints the same words for both.

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use host::{disks::owed_bytes, state_directory::StateDirectory};
+use host::{data_dir::state_directory::StateDirectory, resources::disks::owed_bytes};
 use kv::{
     Applied, LogEntry, RocksEngine, Store,
     engine::{self, Batch, Engine, Family, Op},

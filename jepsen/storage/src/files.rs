@@ -3,8 +3,8 @@
 use std::{fs, process::Command};
 
 use host::{
-    disks::{Disks, Shares},
-    state_directory::{StateDirectory, StateOptions},
+    data_dir::state_directory::{StateDirectory, StateOptions},
+    resources::disks::{Disks, Shares},
 };
 use kv::{HistoryHold, Store, engine::Engine};
 use replica::log::{Log, rocks::RocksLog};

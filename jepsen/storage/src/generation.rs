@@ -4,9 +4,8 @@ use std::path::PathBuf;
 
 use host::{
     MemberId,
-    disks::Shares,
-    memory::MemoryBudget,
-    state_directory::{self, StateOptions},
+    data_dir::state_directory::{self, StateOptions},
+    resources::{disks::Shares, memory::MemoryBudget},
 };
 use kv::{RocksOptions, StoreOptions};
 

@@ -9,7 +9,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use host::{InitialMember, NewMember, StartError, backup::SnapshotFile};
+use host::{InitialMember, NewMember, StartError, snapshots::SnapshotFile};
 use kv::{
     RocksEngine, Store,
     backup::{Export, Import},

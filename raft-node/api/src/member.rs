@@ -9,7 +9,7 @@ use crate::{
     mailbox::Mailbox,
 };
 use dipper_watch::Watchers;
-use host::{audit::AuditLog, backup::Outgoing, memory::MemoryBudget};
+use host::{audit::AuditLog, resources::memory::MemoryBudget, snapshots::Outgoing};
 use kv::{Response, View, engine::Engine};
 use proto::{
     Error,

@@ -9,7 +9,7 @@ use std::{
 
 use host::{
     Cause, NewMember, StartError,
-    backup::{FileError, Import, Imported, ScratchFile, SnapshotFile},
+    snapshots::{FileError, Import, Imported, ScratchFile, SnapshotFile},
 };
 use kv::{RocksEngine, Store, StoreOptions, View, engine::Engine};
 use proto::{

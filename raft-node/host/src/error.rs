@@ -117,7 +117,7 @@ impl StartError {
     /// Creates a startup error with the message `text`. The message must contain [`Cause::phrase`] for `cause`, the
     /// fixed text that operators search for.
     pub fn new(cause: Cause, text: impl Into<String>) -> Self {
-        let text = crate::pinned::with_configured_paths(&text.into());
+        let text = crate::data_dir::pinned::with_configured_paths(&text.into());
         debug_assert!(text.contains(cause.phrase()), "{cause:?} without its phrase: {text}");
         Self { cause, text }
     }

@@ -10,9 +10,9 @@ use slog::{Logger, info};
 
 use crate::{
     NewMember, StartError,
-    backup::SnapshotFile,
     data_dir::{begin_import, finish_import, holds_member},
     restoring::{fill, snapshot_error},
+    snapshots::SnapshotFile,
 };
 
 /// Imports the restore in `data_dir`, or completes an interrupted import. Does nothing if `data_dir` has no etcd

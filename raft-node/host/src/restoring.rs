@@ -18,11 +18,15 @@ use replica::{initial_membership, log::rocks::RocksLog};
 
 use crate::{
     Cause, ClusterId, InitialMember, MemberId, StartError,
-    backup::SnapshotFile,
-    data_dir::{NewIdentity, Restoring},
-    disks::{Disks, free_bytes},
-    memory::MemoryBudget,
-    state_directory::{self, StateDirectory},
+    data_dir::{
+        NewIdentity, Restoring,
+        state_directory::{self, StateDirectory},
+    },
+    resources::{
+        disks::{Disks, free_bytes},
+        memory::MemoryBudget,
+    },
+    snapshots::SnapshotFile,
 };
 
 /// The member that a restore creates.

@@ -116,7 +116,7 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
-    use host::url::parse_advertised;
+    use host::addresses::url::parse_advertised;
 
     /// A fake resolver that knows two hosts and fails for any other name. One of the hosts has two addresses.
     fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {

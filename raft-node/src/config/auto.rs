@@ -7,7 +7,7 @@ use std::{
 };
 
 use api::tls::TlsSettings;
-use host::{ListenUrl, StartError, Url, initial_cluster};
+use host::{ListenUrl, StartError, Url, addresses::initial_cluster};
 use proto::node::DeclaredMember;
 use replica::limits::MEMBERS_MAX;
 

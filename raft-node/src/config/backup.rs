@@ -6,7 +6,7 @@
 use std::{path::Path, time::Duration};
 
 use archive::{Archive, Recipients};
-use host::{StartError, backup::Schedule};
+use host::{StartError, snapshots::Schedule};
 
 use super::{
     LogNote, checks,

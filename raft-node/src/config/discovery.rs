@@ -5,7 +5,7 @@
 //!   _etcd-server._tcp.example.com      SRV 0 0 2380 b.example.com   http://b.example.com:2380
 //! ```
 //! SRV records carry no member names, and member ids do not depend on names. The record that matches this member's
-//! advertised address is given this member's name. The other records get numbers as placeholder names. `host::dns`
+//! advertised address is given this member's name. The other records get numbers as placeholder names. `host::addresses::dns`
 //! sends the DNS queries.
 
 use std::{
@@ -13,7 +13,10 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use host::{Cause, StartError, Url, dns::Srv, initial_cluster};
+use host::{
+    Cause, StartError, Url,
+    addresses::{dns::Srv, initial_cluster},
+};
 
 use super::Config;
 

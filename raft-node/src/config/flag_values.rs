@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use host::{ListenSocket, ListenUrl, StartError, Url, url};
+use host::{ListenSocket, ListenUrl, StartError, Url, addresses::url};
 
 use super::{Effect, FLAGS, checks, given::Value, nearest::suggestion, values};
 

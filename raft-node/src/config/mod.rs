@@ -52,10 +52,10 @@ use api::{
 };
 use host::{
     ClusterId, Discovery, InitialMember, ListenSocket, ListenUrl, MemberId, StartError, Url,
-    backup::Schedule,
+    addresses::initial_cluster,
     data_dir::{self, AutoDir, holds_member},
-    initial_cluster,
-    memory::MemoryBudget,
+    resources::memory::MemoryBudget,
+    snapshots::Schedule,
 };
 
 pub use self::{
@@ -284,8 +284,8 @@ impl Config {
     /// Returns the directories that the member has opened, even if others have since taken their paths.
     pub fn auto_dir(&self) -> AutoDir {
         AutoDir {
-            data_dir: host::pinned::resolve(&self.data_dir),
-            wal_dir: self.wal_dir.as_deref().map(host::pinned::resolve),
+            data_dir: host::data_dir::pinned::resolve(&self.data_dir),
+            wal_dir: self.wal_dir.as_deref().map(host::data_dir::pinned::resolve),
         }
     }
 

@@ -5,7 +5,7 @@
 use std::{fmt, time::Duration};
 
 use bytesize::ByteSize;
-use host::memory::MemoryBudget;
+use host::resources::memory::MemoryBudget;
 use proto::duration::ParseError;
 
 /// Parses a non-negative integer.

@@ -26,7 +26,7 @@ use api::{
     status::SlowHistogram,
     tracing::{PhaseTimes, Tracer},
 };
-use host::{data_dir::FormatFile, state_directory::StateDirectory};
+use host::data_dir::{FormatFile, state_directory::StateDirectory};
 use kv::{Applied, LeaseChange, LogEntry, RocksEngine, Store};
 use proto::node::{Lineage, Membership};
 use replica::{Committed, Input, log::EntryId};

@@ -20,7 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::{pinned, state_directory::StateDirectory};
+use host::data_dir::{pinned, state_directory::StateDirectory};
 use kv::{
     Applied, Flush, Store,
     engine::{
@@ -545,7 +545,7 @@ mod tests {
             let mut targets = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
             targets.any(|target| target.starts_with(root.path().canonicalize().unwrap()))
         };
-        host::pinned::pin(&replaced).unwrap();
+        host::data_dir::pinned::pin(&replaced).unwrap();
         assert!(is_open());
         let flusher = flusher();
         flusher.supersede(Gated::default(), replaced);

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::{disks::free_bytes, state_directory::StateDirectory};
+use host::{data_dir::state_directory::StateDirectory, resources::disks::free_bytes};
 use replica::{
     Input, Install, Write,
     log::{EntryId, InstallIntent, Log, LogWrite},

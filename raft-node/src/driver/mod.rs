@@ -32,7 +32,10 @@ use std::{
 };
 
 use api::tracing::Tracer;
-use host::{MemberId, StartError, data_dir::FormatFile, state_directory::StateDirectory};
+use host::{
+    MemberId, StartError,
+    data_dir::{FormatFile, state_directory::StateDirectory},
+};
 use kv::{
     RocksEngine, Store,
     engine::{self, SpaceWait},

@@ -8,7 +8,7 @@ mod plan;
 
 use std::{mem::discriminant, sync::OnceLock};
 
-use host::lost_files;
+use host::data_dir::lost_files;
 use tokio::sync::watch;
 
 pub use self::{

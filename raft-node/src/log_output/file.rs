@@ -46,7 +46,7 @@ impl LogFile {
         // Keep names unique and increasing, even if files fill up within 1 ms or the clock goes back.
         let earliest = self.rotated_at + Duration::from_millis(1);
         self.rotated_at = SystemTime::now().max(earliest);
-        self.path = host::pinned::resolve(&self.path);
+        self.path = host::data_dir::pinned::resolve(&self.path);
         let aside = self.rotated_path(self.rotated_at);
         fs::rename(&self.path, &aside)?;
         self.file = OpenOptions::new().create(true).append(true).open(&self.path)?;

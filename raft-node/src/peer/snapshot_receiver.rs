@@ -175,7 +175,7 @@ fn receive_files(
 fn check_space(partial: &Path, files: &[SnapshotFile], have: &[FileHave]) -> Result<(), String> {
     let rest = files.iter().zip(have).map(|(file, have)| file.bytes - have.bytes);
     let needed = rest.fold(replica::PAUSE_FREE_BYTES, u64::saturating_add);
-    match host::disks::free_bytes(partial) {
+    match host::resources::disks::free_bytes(partial) {
         Some(free) if free < needed => Err(format!(
             "the snapshot does not fit into {}: free {} MiB on that disk, or enlarge it",
             partial.display(),

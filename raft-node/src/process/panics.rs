@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use host::pinned::with_configured_paths;
+use host::data_dir::pinned::with_configured_paths;
 use kv::engine::FileError;
 
 use super::stopping::mode;

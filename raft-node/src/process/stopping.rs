@@ -5,8 +5,7 @@ use std::sync::Arc;
 use api::lifecycle::DrainDelay;
 use host::{
     MemberId, StartError,
-    data_dir::{Held, UnusedDir},
-    pinned::with_configured_paths,
+    data_dir::{Held, UnusedDir, pinned::with_configured_paths},
 };
 use slog::{Logger, error, info, warn};
 use tokio::time::{sleep, timeout};

@@ -12,7 +12,7 @@ use host::{
     Cause, ClusterId, MemberId, StartError,
     audit::HeadFile,
     data_dir::{Amnesia, DataDir, DataDirLock, Incarnation, NewIdentity, directory_warnings, holds_member},
-    open_files::{check_open_files, raise_open_files},
+    resources::open_files::{check_open_files, raise_open_files},
 };
 
 fn open(data_dir: &Path, wal_dir: Option<&Path>) -> (DataDir, DataDirLock) {

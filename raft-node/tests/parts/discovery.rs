@@ -8,7 +8,7 @@ use std::{
 };
 
 use host::{
-    dns::{NameServers, Srv},
+    addresses::dns::{NameServers, Srv},
     limits::PEER_HANDSHAKE,
 };
 use raft_node::config::{Config, Parsed};

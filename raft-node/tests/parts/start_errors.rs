@@ -7,7 +7,7 @@ use std::{fs, io, os::unix::fs::PermissionsExt, path::Path};
 use host::{
     Cause, ClusterId, Discovery, MemberId, StartError, Url,
     data_dir::{DataDir, NewIdentity},
-    open_files::check_open_files,
+    resources::open_files::check_open_files,
 };
 use raft_node::{
     config::{Config, Parsed},

@@ -17,7 +17,7 @@ use crate::limits::{
     WATCH_RECENT_BYTES, WATCH_RECENT_EVENTS,
 };
 use bytes::{Bytes, BytesMut};
-use host::memory::MemoryBudget;
+use host::resources::memory::MemoryBudget;
 use kv::{Event, PrevKv};
 use prost::{
     Message,

@@ -1,6 +1,6 @@
 //! A member with writes that the cluster lacks stops serving, and its data is kept.
 
-use host::backup::save_offline;
+use host::snapshots::save_offline;
 
 use super::*;
 

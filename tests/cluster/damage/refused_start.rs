@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use host::{data_dir::AutoDir, state_directory::StateDirectory};
+use host::data_dir::{AutoDir, state_directory::StateDirectory};
 use kv::{
     RocksEngine, RocksOptions,
     engine::{Batch, Engine as _, Family, Rows as _},

@@ -19,7 +19,7 @@ use std::{
 };
 
 use dipper_client::{Client, Error, etcdserverpb::LeaseTimeToLiveRequest, prefix_end};
-use host::{Cause, backup::save_offline, data_dir};
+use host::{Cause, data_dir, snapshots::save_offline};
 use kv::backup::Import;
 use testkit::{
     Cluster, Kind,

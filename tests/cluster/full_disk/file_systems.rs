@@ -2,7 +2,7 @@
 
 use std::{fs, thread, time::Duration};
 
-use host::disks::{Disks, available_bytes_beside};
+use host::resources::disks::{Disks, available_bytes_beside};
 use kv::{
     RocksEngine, RocksOptions,
     engine::{Engine, SpaceWait},

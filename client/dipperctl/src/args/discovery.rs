@@ -8,7 +8,7 @@
 //! belong to a different cluster.
 
 use clap::{ArgAction, Args};
-use host::{Url, dns::NameServers};
+use host::{Url, addresses::dns::NameServers};
 
 use crate::{
     failure::{Exit, Failure},

@@ -8,7 +8,7 @@ use std::{
 
 use archive::{Error, Identities, KeyKind, KeyPair, is_encrypted};
 use clap::Args;
-use host::backup::{ScratchFile, SnapshotFile};
+use host::snapshots::{ScratchFile, SnapshotFile};
 use tempfile::NamedTempFile;
 
 use crate::{

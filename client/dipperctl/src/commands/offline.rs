@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use host::{
     Cause,
-    backup::{HistoryHash, OfflineSnapshot, OfflineStep, SnapshotFile, save_offline},
     data_dir::LogUse,
+    snapshots::{HistoryHash, OfflineSnapshot, OfflineStep, SnapshotFile, save_offline},
 };
 use indicatif::{ProgressBar, ProgressStyle};
 

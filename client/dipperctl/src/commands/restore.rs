@@ -6,9 +6,9 @@ use ::archive::Until;
 use clap::Args;
 use host::{
     InitialMember, NewMember, StartError, Url,
-    backup::{Import, Imported},
-    data_dir, initial_cluster, restore,
-    url::parse_peers,
+    addresses::{initial_cluster, url::parse_peers},
+    data_dir, restore,
+    snapshots::{Import, Imported},
 };
 
 use super::{encryption::Plaintext, other_hosts::print_commands_for_other_hosts};

@@ -14,8 +14,8 @@ use clap::{Args, Subcommand};
 use dipper_client::{Client, Code, Error};
 use futures_util::future::{join_all, select_ok};
 use host::{
-    backup::{NewFile, Status},
     data_dir::LogUse,
+    snapshots::{NewFile, Status},
 };
 use tokio::time::{Instant, timeout};
 

@@ -16,7 +16,7 @@ use archive::{
 use clap::Args;
 use host::{
     Cause, ClusterId, NewMember, StartError,
-    backup::{Import, Imported},
+    snapshots::{Import, Imported},
 };
 use indicatif::ProgressFinish;
 use kv::{RocksEngine, RocksOptions, Store, View};

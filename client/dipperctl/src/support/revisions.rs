@@ -1,7 +1,7 @@
 //! The parts of raising the revision that `recover` and `snapshot restore` share.
 
 use clap::builder::RangedI64ValueParser;
-use host::backup::Import;
+use host::snapshots::Import;
 
 use crate::output::print_note;
 

@@ -18,7 +18,7 @@ use std::{
 
 use aws_lc_rs::{hmac, rand::SystemRandom};
 use bytes::Bytes;
-use host::priority::Throttle;
+use host::resources::priority::Throttle;
 use proto::Error;
 use tokio::sync::oneshot;
 

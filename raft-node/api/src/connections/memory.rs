@@ -11,7 +11,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-use host::memory::MemoryBudget;
+use host::resources::memory::MemoryBudget;
 
 use crate::client_limits::{Limit, LimitUse};
 use crate::limits::{CONNECTION_ALLOWANCE_BYTES, OWNER_SHARE_RATIO};

@@ -26,7 +26,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use host::memory::MemoryBudget;
+use host::resources::memory::MemoryBudget;
 use proto::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 

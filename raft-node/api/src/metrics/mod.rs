@@ -80,7 +80,7 @@ pub struct MetricsSnapshot {
     /// The key prefixes that have moved to other clusters.
     pub moves: Vec<proto::node::PrefixMove>,
     pub postponed_leases: u64,
-    pub disk_headroom: Option<host::disks::Headroom>,
+    pub disk_headroom: Option<host::resources::disks::Headroom>,
     /// The audit log, if it is enabled.
     pub audit: Option<host::audit::Report>,
     /// The member's zone and the leader's placement.

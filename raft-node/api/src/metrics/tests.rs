@@ -135,7 +135,7 @@ fn busy_member() -> MetricsSnapshot {
             problem: None,
             losses: host::audit::Losses::default(),
         }),
-        disk_headroom: Some(host::disks::Headroom {
+        disk_headroom: Some(host::resources::disks::Headroom {
             bytes: 1 << 30,
             disk_bytes: 8 << 30,
             lacks_inodes: false,

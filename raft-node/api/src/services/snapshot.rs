@@ -6,7 +6,7 @@
 //! A login without a quorum may have used a former password. It gets a snapshot only from a member that has lost its
 //! files, because any other member's data can be saved from its directory.
 
-use host::backup::{CHECKSUM_BYTES, Outgoing, refused};
+use host::snapshots::{CHECKSUM_BYTES, Outgoing, refused};
 use kv::Principal;
 use proto::{
     ETCD_CLUSTER_VERSION, Error,

@@ -20,7 +20,7 @@ use futures_util::{
     FutureExt as _,
     future::{Either, select},
 };
-use host::dns;
+use host::addresses::dns;
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 use super::certificate::Certificate;

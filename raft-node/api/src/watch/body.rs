@@ -11,7 +11,7 @@ use crate::rpc::{
 };
 use bytes::Bytes;
 use dipper_watch::{Chunk, Chunks, Encodings, EventsResponse, Packing};
-use host::memory::MemoryBudget;
+use host::resources::memory::MemoryBudget;
 use http_body::Frame;
 use std::{
     collections::VecDeque,

@@ -11,7 +11,7 @@ use api::{
     transport::{ServerHandle, serve},
     watch::Watchers,
 };
-use host::backup::{Backups, Outgoing};
+use host::snapshots::{Backups, Outgoing};
 use kv::{LogEntry, MemoryEngine, Response, Store, StoreOptions, View};
 use prost::Message;
 use proto::{
@@ -95,7 +95,7 @@ pub fn nested(depth: usize) -> TxnRequest {
 
 pub fn limits() -> Limits {
     Limits {
-        memory: host::memory::MemoryBudget::new(8 << 30).unwrap(),
+        memory: host::resources::memory::MemoryBudget::new(8 << 30).unwrap(),
         streams_per_connection_max: 100_000,
         keep_alive: None,
         learners_max: 1,

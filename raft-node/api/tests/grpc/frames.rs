@@ -6,7 +6,7 @@ use api::{
     client_limits::{Limit, refusals},
     member::Limits,
 };
-use host::memory::MemoryBudget;
+use host::resources::memory::MemoryBudget;
 use prost::Message;
 use proto::etcdserverpb::{LeaseKeepAliveRequest, kv_client::KvClient};
 use testkit::request;

@@ -11,7 +11,7 @@ use api::{
     limits::REQUEST_HEAD_TIMEOUT,
     member::{Limits, Member as _},
 };
-use host::memory::MemoryBudget;
+use host::resources::memory::MemoryBudget;
 use proto::{
     Error,
     authpb::UserAddOptions,

@@ -3,8 +3,8 @@
 use super::fake::{Served, refusal, row};
 use api::rpc::Rpc;
 use host::{
-    backup::CHECKSUM_BYTES,
     limits::{BACKUP_CHUNK_BYTES, BACKUPS_MAX},
+    snapshots::CHECKSUM_BYTES,
 };
 use proto::{
     Error,

@@ -30,7 +30,7 @@ impl HeadFile {
     }
 
     pub fn path(&self) -> PathBuf {
-        crate::pinned::resolve(&self.0).join(AUDIT_HEAD)
+        crate::data_dir::pinned::resolve(&self.0).join(AUDIT_HEAD)
     }
 
     /// Returns the saved head, and the descriptions of the events that the log lacks. A damaged file is such an event.

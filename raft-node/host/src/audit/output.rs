@@ -165,7 +165,7 @@ impl Output {
     /// that a pipe has accepted.
     pub fn write(&mut self, text: &[u8], done: &mut usize) -> io::Result<()> {
         if let Destination::Path(path) = &mut self.destination {
-            *path = crate::pinned::resolve(path);
+            *path = crate::data_dir::pinned::resolve(path);
         }
         let _guard = (self.destination == Destination::Stdout).then(|| STDOUT_WRITE.lock());
         loop {

@@ -37,8 +37,8 @@ use super::{
 };
 use crate::{
     Cause, StartError,
-    disks::{RESERVE, bytes_below, free_bytes},
-    pinned,
+    data_dir::pinned,
+    resources::disks::{RESERVE, bytes_below, free_bytes},
 };
 
 const REVISION: &str = "REVISION";

@@ -23,7 +23,7 @@ use std::io::{self, Read};
 use prost::Message;
 use serde_json::Value;
 
-use crate::{InitialMember, MemberId, limits::KNOWN_PEERS_MAX, url::parse_peers};
+use crate::{InitialMember, MemberId, addresses::url::parse_peers, limits::KNOWN_PEERS_MAX};
 
 /// Maximum size of a record. The largest record of a restore holds one member's name and URLs.
 const RECORD_BYTES_MAX: u64 = 64 << 10;
@@ -258,7 +258,7 @@ mod tests {
     use proptest::{prelude::*, sample::Index, test_runner::RngSeed};
 
     use super::*;
-    use crate::initial_cluster;
+    use crate::addresses::initial_cluster;
 
     /// WALs of member m2 of three, written by etcd's own tools and cut to 1 KiB.
     const RESTORED: [&[u8]; 3] = [

@@ -28,23 +28,27 @@
 //! ```
 //!
 //! The member must not send any message before [`DataDir::begin`] has returned. If the cluster rejects a new member,
-//! the `unused` module undoes the first start. This module does not manage the contents of `raft/` and `kv/`.
+//! the `unused` module undoes the first start. `state_directory` manages the contents of `kv/`.
 
 mod archive_file;
 mod auto;
 mod certificate_files;
 mod check;
 mod directory;
+pub mod discarded_state;
 mod entries;
 mod etcd_blocker;
 mod etcd_files;
 mod etcd_wal;
 mod format;
 mod importing;
+pub mod lost_files;
 mod peers;
+pub mod pinned;
 mod quorum_loss_files;
 mod restoring;
 pub(crate) mod small_file;
+pub mod state_directory;
 mod stopped;
 mod unused;
 mod watermarks;
@@ -185,7 +189,7 @@ impl DataDir {
     pub fn pin(&mut self) {
         for directory in [&mut self.kv, &mut self.raft] {
             // The member has warned already if `/proc` is missing.
-            if let Ok(pinned) = crate::pinned::pin(directory) {
+            if let Ok(pinned) = pinned::pin(directory) {
                 *directory = pinned;
             }
         }
@@ -194,7 +198,7 @@ impl DataDir {
     /// Makes `lost_files` watch the state and the log, which must be open.
     pub fn watch_files(&self) {
         let paths = MemberPaths::of(&self.root, self.wal_dir.as_deref());
-        crate::lost_files::watch(paths.kv, paths.raft);
+        lost_files::watch(paths.kv, paths.raft);
     }
 
     /// Durably marks the first start as complete, after which the member may vote and acknowledge entries. The log must

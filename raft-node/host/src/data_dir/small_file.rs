@@ -47,7 +47,7 @@ pub fn check_not_wiped(path: &Path) -> io::Result<()> {
 
 /// Fails with `NotFound` if the running member has lost its files. Those in its directories may be a restored copy's.
 pub fn check_not_lost() -> io::Result<()> {
-    crate::lost_files::find().map_or(Ok(()), |loss| Err(io::Error::new(io::ErrorKind::NotFound, loss)))
+    crate::data_dir::lost_files::find().map_or(Ok(()), |loss| Err(io::Error::new(io::ErrorKind::NotFound, loss)))
 }
 
 /// Returns the temporary path that is used while `path` is being written. A crash may leave the temporary file behind.

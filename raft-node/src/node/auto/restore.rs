@@ -11,7 +11,7 @@ use std::{
 };
 
 use archive::{Archive, Error, Progress, RestoreError, Until};
-use host::{NewMember, StartError, backup::Import};
+use host::{NewMember, StartError, snapshots::Import};
 use proto::node::Member;
 use slog::{Logger, info, warn};
 use tokio::runtime::Runtime;

@@ -177,7 +177,7 @@ impl Waiting {
         let is_displaced = self
             .configured_paths
             .iter()
-            .any(|path| host::pinned::is_displaced(path));
+            .any(|path| host::data_dir::pinned::is_displaced(path));
         if !is_displaced && self.auto.dir.volumes() == self.volumes {
             return Ok(());
         }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use api::status::Status;
-use host::{lost_files, pinned};
+use host::data_dir::{lost_files, pinned};
 use proto::{Error, node::RunningMember};
 use replica::Role;
 use slog::{error, warn};

@@ -16,8 +16,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use archive::Archive;
 use host::{
     MemberId,
-    backup::Import,
     data_dir::{ChoiceFile, DataDir},
+    snapshots::Import,
 };
 use proto::{
     Error,

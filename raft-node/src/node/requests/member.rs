@@ -14,7 +14,7 @@ use api::{
     member::{ClusterStatus, Identity, Limits, Member, Role},
     watch::Watchers,
 };
-use host::{audit::AuditLog, backup::Outgoing};
+use host::{audit::AuditLog, snapshots::Outgoing};
 use kv::{Response, RocksEngine};
 use proto::{
     Error,

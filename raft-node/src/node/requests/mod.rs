@@ -16,7 +16,7 @@ use api::{
     auth::{Passwords, Tokens},
     lifecycle::Lifecycle,
 };
-use host::backup::Backups;
+use host::snapshots::Backups;
 
 use self::{lookups::Lookups, metrics::MetricsSource, status_samples::StatusSamples, usage::UsageSubscribers};
 use super::{Node, auto::Automatic, recovery::Recovery, removal::Removal, space::Space};

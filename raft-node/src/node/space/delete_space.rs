@@ -8,7 +8,7 @@ pub mod expiry;
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use host::disks::DELETES_BYTES_MAX;
+use host::resources::disks::DELETES_BYTES_MAX;
 use kv::{Deletion, Principal};
 use proto::{
     Error,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use host::{data_dir::FormatFile, discarded_state::DiscardedState};
+use host::data_dir::{FormatFile, discarded_state::DiscardedState};
 use proto::DISCARD_STATE_FROM;
 use slog::warn;
 use tokio::time::sleep;

@@ -16,7 +16,7 @@ use std::{
     },
 };
 
-use host::{data_dir::DivergedCopy, disks::Headroom};
+use host::{data_dir::DivergedCopy, resources::disks::Headroom};
 use tokio::sync::watch;
 
 use self::delete_space::DeleteSpace;

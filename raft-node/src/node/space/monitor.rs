@@ -1,6 +1,6 @@
 //! Measures the member's disks for the replica, and manages the reserve files and the data that a repair has left.
 //!
-//! The thresholds are in `host::disks`. The replica decides which writes a quorum has room for, and when to pause.
+//! The thresholds are in `host::resources::disks`. The replica decides which writes a quorum has room for, and when to pause.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -8,9 +8,8 @@ use std::{
 };
 
 use host::{
-    data_dir::AutoDir,
-    disks::{DELETES_BYTES_MAX, Disks, Headroom, bytes_below, owed_bytes},
-    state_directory::INCOMING,
+    data_dir::{AutoDir, state_directory::INCOMING},
+    resources::disks::{DELETES_BYTES_MAX, Disks, Headroom, bytes_below, owed_bytes},
 };
 use kv::engine::Engine as _;
 use proto::node::Room;

@@ -6,7 +6,9 @@
 use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
 use api::{auth::Tokens, tracing::Settings};
-use host::{Cause, ListenUrl, StartError, data_dir, dns::NameServers, open_files::raise_open_files};
+use host::{
+    Cause, ListenUrl, StartError, addresses::dns::NameServers, data_dir, resources::open_files::raise_open_files,
+};
 use rustix::{
     fs::{Access, access},
     process::geteuid,
@@ -148,7 +150,7 @@ pub(in crate::node) fn check_restart(logger: &Logger) -> Result<(), StartError> 
     let Parsed::Run { config, .. } = read_config()? else {
         return Ok(());
     };
-    if let Some(path) = host::pinned::displaced_directory() {
+    if let Some(path) = host::data_dir::pinned::displaced_directory() {
         let text = format!(
             "cannot use {}: the directory that the member opened was moved or mounted over",
             path.display()

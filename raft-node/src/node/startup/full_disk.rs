@@ -22,7 +22,7 @@ use api::{
 use doctor::NoReport;
 use host::{
     StartError,
-    disks::{free_bytes, lacks_inodes},
+    resources::disks::{free_bytes, lacks_inodes},
 };
 use kv::engine::{SpaceWait, is_disk_full};
 use replica::{PAUSE_FREE_BYTES, Pause, RaftStatus};

@@ -174,12 +174,17 @@ mod tests {
     use super::*;
 
     fn listen_on(path: &Path) -> Result<Vec<Listener<UnixListener>>, StartError> {
-        let (urls, _) = host::url::split_sockets(&format!("unix://{}", path.display()), true);
+        let (urls, _) = host::addresses::url::split_sockets(&format!("unix://{}", path.display()), true);
         sockets(&urls, None)
     }
 
     fn reserve_url(url: &str) -> Result<Reserved, StartError> {
-        reserve("test", &host::url::parse_listen(url, "test").unwrap(), None, Ports::Own)
+        reserve(
+            "test",
+            &host::addresses::url::parse_listen(url, "test").unwrap(),
+            None,
+            Ports::Own,
+        )
     }
 
     #[test]

@@ -29,11 +29,11 @@ use api::{
 use arc_swap::ArcSwapOption;
 use host::{
     Cause, MemberId, StartError,
-    backup::Backups,
-    data_dir::{DataDir, DataDirLock, Incarnation, KnownPeers, Phase, UnusedDir, holds_member},
-    disks::Disks,
-    open_files::Shares,
-    state_directory::StateDirectory,
+    data_dir::{
+        DataDir, DataDirLock, Incarnation, KnownPeers, Phase, UnusedDir, holds_member, state_directory::StateDirectory,
+    },
+    resources::{disks::Disks, open_files::Shares},
+    snapshots::Backups,
 };
 use kv::engine::SpaceWait;
 use replica::log::Log;

@@ -10,14 +10,14 @@ use std::{
 use api::auth::Tokens;
 use host::{
     Cause, InitialMember, MemberId, StartError,
-    data_dir::{DataDir, DataDirLock, NewIdentity, UnusedDir, make_directory},
-    discarded_state::DiscardedState,
-    disks::{Disks, Shares},
-    dns::NameServers,
-    pinned,
-    state_directory::{
-        StateDirectory, {self},
+    addresses::dns::NameServers,
+    data_dir::{
+        DataDir, DataDirLock, NewIdentity, UnusedDir,
+        discarded_state::DiscardedState,
+        make_directory, pinned,
+        state_directory::{self, StateDirectory},
     },
+    resources::disks::{Disks, Shares},
 };
 use kv::{
     HistoryHold, RocksEngine, Store,

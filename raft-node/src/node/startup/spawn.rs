@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use host::{
     data_dir::{FormatFile, WatermarksFile},
-    disks::Disks,
+    resources::disks::Disks,
 };
 use kv::HistoryHold;
 use proto::node::PublishMember;

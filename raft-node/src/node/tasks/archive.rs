@@ -14,7 +14,7 @@ use std::{
 use api::metrics::ArchiveMetrics;
 use archive::{Archive, Archiver, Clock, Compacted, Event, Export, Health, Incarnation, Recipients, Settings, Source};
 use doctor::unix_ms;
-use host::{backup::Backups, data_dir};
+use host::{data_dir, snapshots::Backups};
 use kv::{HistoryHold, backup::Gap};
 use proto::node::{ArchivedEntry, Journal, Place};
 use slog::{info, warn};

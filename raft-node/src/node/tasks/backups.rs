@@ -24,8 +24,8 @@ use archive::{Encryptor, Incarnation, Recipients};
 use bytes::Bytes;
 use host::{
     audit::Fields,
-    backup::{Backups, Cipher, Head, Schedule},
-    disks::available_bytes_beside,
+    resources::disks::available_bytes_beside,
+    snapshots::{Backups, Cipher, Head, Schedule},
 };
 use proto::node::Membership;
 use slog::{error, info, warn};
@@ -113,7 +113,7 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
         member_id: node.identity.member_id,
         tag: Tag::new(&parts.incarnation, forced_ms(&node)),
     };
-    let mut files = BackupFiles::new(host::pinned::resolve(&schedule.directory), writer);
+    let mut files = BackupFiles::new(host::data_dir::pinned::resolve(&schedule.directory), writer);
     if recipients.is_some() {
         files = files.encrypted();
     }

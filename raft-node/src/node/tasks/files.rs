@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use host::pinned::with_configured_paths;
+use host::data_dir::pinned::with_configured_paths;
 use kv::{VerifyProgress, engine::FileError};
 use replica::log::rocks::RocksReader;
 use slog::{error, warn};

@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::{MemberId, priority};
+use host::{MemberId, resources::priority};
 use kv::IndexedHash;
 use proto::{
     INTEGRITY_FROM,

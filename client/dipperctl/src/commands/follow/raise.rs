@@ -7,7 +7,7 @@ use dipper_client::{
     Client, Code, Error, ServerError,
     follow::{RaiseCause, RaiseRevision},
 };
-use host::backup::Import;
+use host::snapshots::Import;
 use tokio::time::{Instant, sleep};
 
 use crate::{

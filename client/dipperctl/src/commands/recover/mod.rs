@@ -16,7 +16,7 @@ use std::{
 
 use clap::Args;
 use futures_util::future::join_all;
-use host::backup::Import;
+use host::snapshots::Import;
 use proto::{
     node::{Lineage, RunningMember},
     recovery::{ContinueAlone, MakePlan, Plan, RecordChoice, SurveyedMember, recover_request::Step},

@@ -6,7 +6,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use host::memory::MemoryBudget;
+use host::resources::memory::MemoryBudget;
 use tokio::time::Instant;
 
 use crate::{

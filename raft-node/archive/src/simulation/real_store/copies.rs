@@ -2,7 +2,7 @@
 
 use std::{env::temp_dir, io::Write as _};
 
-use host::backup::{Import, ScratchFile, SnapshotFile};
+use host::snapshots::{Import, ScratchFile, SnapshotFile};
 use kv::{MemoryEngine, Store};
 use proto::{
     FOLLOWS_FROM,

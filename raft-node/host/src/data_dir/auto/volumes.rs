@@ -99,7 +99,7 @@ impl Volume {
     }
 
     fn describe(&self) -> String {
-        let path = crate::pinned::with_configured_paths(&self.path.to_string_lossy());
+        let path = crate::data_dir::pinned::with_configured_paths(&self.path.to_string_lossy());
         let Some(DamagedMember { cluster_id, id }) = self.ids else {
             return format!("{path} holds files of an unknown member");
         };

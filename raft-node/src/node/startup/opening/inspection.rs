@@ -5,7 +5,10 @@
 //!
 //! The log is not replayed here. If its remaining entries could change a verdict, that check waits for the replay.
 
-use host::{Cause, StartError, data_dir::DataDir, discarded_state::DiscardedState, state_directory::StateDirectory};
+use host::{
+    Cause, StartError,
+    data_dir::{DataDir, discarded_state::DiscardedState, state_directory::StateDirectory},
+};
 use kv::{
     RocksEngine, StateSummary, Store, StoreOptions,
     engine::{Engine as _, FileError},

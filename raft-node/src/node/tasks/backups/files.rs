@@ -19,7 +19,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use host::backup::NewFile;
+use host::snapshots::NewFile;
 
 use super::writers::{Tag, Writer};
 use crate::log_output::rfc3339;

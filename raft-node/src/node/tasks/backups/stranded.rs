@@ -9,7 +9,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use host::backup::Schedule;
+use host::snapshots::Schedule;
 use proto::node::Membership;
 
 use super::{

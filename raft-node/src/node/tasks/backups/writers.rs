@@ -15,7 +15,7 @@ use std::{
 
 use archive::Incarnation;
 use aws_lc_rs::digest::{SHA256, digest};
-use host::backup::NewFile;
+use host::snapshots::NewFile;
 
 const PEERS_SUFFIX: &str = "-peers";
 

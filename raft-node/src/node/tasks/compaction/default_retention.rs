@@ -107,7 +107,7 @@ fn usage(node: &Node, space: &Space) -> Usage {
         state_bytes: space.disk_bytes.load(Ordering::Relaxed),
         live_bytes: node.latest().live_bytes(),
         quota_bytes: node.limits.quota_bytes,
-        available_bytes: host::disks::available_bytes_beside(&space.state_root, &space.state_root),
+        available_bytes: host::resources::disks::available_bytes_beside(&space.state_root, &space.state_root),
         is_disk_full: *space.disk_full.borrow() || (status.is_leader() && has_paused_member),
     }
 }

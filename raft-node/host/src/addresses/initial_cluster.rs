@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use proto::node::Member;
 
 use crate::{
-    Cause, MemberId, StartError, initial_member_id,
-    url::{Url, parse_peers},
+    Cause, MemberId, StartError,
+    addresses::url::{Url, parse_peers},
+    initial_member_id,
 };
 
 /// A member of the initial cluster.

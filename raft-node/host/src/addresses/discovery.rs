@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::{Url, dns::Srv};
+use crate::{Url, addresses::dns::Srv};
 
 /// Settings of DNS SRV discovery.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -40,7 +40,7 @@ pub use self::{
     checksum::CHECKSUM_BYTES, encrypted::Cipher, file::SnapshotFile, new_file::NewFile, scratch_file::ScratchFile,
 };
 use self::{checksum::ChecksumWriter, chunks::ChunkWriter};
-use crate::{limits, priority};
+use crate::{limits, resources::priority};
 
 /// Runs a member's backups and limits their concurrency.
 #[derive(Debug)]
@@ -106,7 +106,7 @@ impl Backups {
             // A member that has lost its directory must still save its state.
             let candidates = [directory.clone(), directory.join(".."), std::env::temp_dir()];
             let is_usable =
-                |path: &&PathBuf| crate::lost_files::find().is_none() || tempfile::tempfile_in(path).is_ok();
+                |path: &&PathBuf| crate::data_dir::lost_files::find().is_none() || tempfile::tempfile_in(path).is_ok();
             let done = work(candidates.iter().find(is_usable).unwrap_or(&directory));
             drop(permit);
             done
@@ -156,7 +156,8 @@ impl Backups {
 
 /// Converts a local I/O error to the error that the client receives.
 pub fn refused(error: &io::Error) -> Error {
-    let cause = crate::lost_files::find().map(|loss| format!("; {loss}. If it cannot read them, restore a backup"));
+    let cause =
+        crate::data_dir::lost_files::find().map(|loss| format!("; {loss}. If it cannot read them, restore a backup"));
     Error::ResourceExhausted(format!(
         "etcdserver: cannot write a snapshot: {error}{}",
         cause.unwrap_or_default()

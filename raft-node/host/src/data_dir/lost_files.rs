@@ -12,7 +12,7 @@ use std::{
 
 use replica::log::{mark::MARK_FILE, rocks::wal};
 
-use crate::pinned;
+use crate::data_dir::pinned;
 
 static WATCHED: Mutex<Watched> = Mutex::new(Watched {
     directories: None,

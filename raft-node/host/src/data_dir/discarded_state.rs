@@ -11,8 +11,10 @@ use proto::node::{Lineage, Membership, RunningMember};
 
 use crate::{
     Cause, StartError,
-    data_dir::small_file,
-    state_directory::{DISCARDED, StateDirectory, create_durably},
+    data_dir::{
+        small_file,
+        state_directory::{DISCARDED, StateDirectory, create_durably},
+    },
 };
 
 const FILE: &str = "DISCARDED";

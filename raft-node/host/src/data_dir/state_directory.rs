@@ -32,8 +32,10 @@ use kv::{
 use replica::log::EntryId;
 
 use crate::{
-    MemberId, data_dir::small_file::sync_dir, disks, limits, lost_files, memory::MemoryBudget, open_files::Shares,
-    pinned,
+    MemberId,
+    data_dir::{lost_files, pinned, small_file::sync_dir},
+    limits,
+    resources::{disks, memory::MemoryBudget, open_files::Shares},
 };
 
 const ACTIVE: &str = "ACTIVE";

@@ -27,11 +27,15 @@ use replica::{
 use super::{NewFile, SnapshotFile, checksum::ChecksumWriter};
 use crate::{
     Cause, MemberId, StartError,
-    data_dir::{LogUse, StoppedDir},
-    discarded_state::DiscardedState,
-    disks::{Disks, free_bytes},
-    memory::MemoryBudget,
-    state_directory::{self, StateDirectory},
+    data_dir::{
+        LogUse, StoppedDir,
+        discarded_state::DiscardedState,
+        state_directory::{self, StateDirectory},
+    },
+    resources::{
+        disks::{Disks, free_bytes},
+        memory::MemoryBudget,
+    },
 };
 
 /// Bytes copied between two progress reports.
@@ -181,7 +185,7 @@ fn list_files(directory: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let metadata = fs::metadata(&path)?;
-        if metadata.is_file() && !path.ends_with(crate::disks::RESERVE) {
+        if metadata.is_file() && !path.ends_with(crate::resources::disks::RESERVE) {
             files.push((path, metadata.len()));
         }
     }
