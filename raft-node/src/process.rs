@@ -13,11 +13,12 @@ use host::{
     StartError,
     addresses::dns::NameServers,
     data_dir::{directory_warnings, holds_member},
-    end_process, import_etcd_restore,
+    end_process,
     resources::{
         memory::MemoryBudget,
         open_files::{check_open_files, raise_open_files},
     },
+    snapshots::restore::import_etcd_restore,
 };
 use slog::{Logger, error, info, warn};
 

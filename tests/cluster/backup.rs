@@ -12,9 +12,9 @@ use std::{
 };
 
 use dipper_client::{Client, ConnectOptions, Error, etcdserverpb as pb, mvccpb::KeyValue};
-use host::{
-    NewMember, restore,
-    snapshots::{Import, SnapshotFile},
+use host::snapshots::{
+    Import, SnapshotFile,
+    restore::{NewMember, restore},
 };
 use pb::{AlarmType, alarm_request::AlarmAction, request_op::Request};
 use raft_node::config::{Config, Parsed};

@@ -9,7 +9,10 @@ use std::{
     process::{Command, Stdio},
 };
 
-use host::{InitialMember, NewMember, StartError, snapshots::SnapshotFile};
+use host::{
+    InitialMember, StartError,
+    snapshots::{SnapshotFile, restore::NewMember},
+};
 use kv::{
     RocksEngine, Store,
     backup::{Export, Import},
@@ -253,7 +256,7 @@ impl Parent {
         };
         let replay: &mut dyn FnMut(&mut Store<RocksEngine>) -> _ = &mut replay;
         let replay = changes.is_some().then_some(replay);
-        host::restore(
+        host::snapshots::restore::restore(
             &new,
             &snapshot,
             (

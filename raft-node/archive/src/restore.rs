@@ -8,8 +8,8 @@ use std::{
 };
 
 use host::{
-    Cause, NewMember, StartError,
-    snapshots::{FileError, Import, Imported, ScratchFile, SnapshotFile},
+    Cause, StartError,
+    snapshots::{FileError, Import, Imported, ScratchFile, SnapshotFile, restore::NewMember},
 };
 use kv::{RocksEngine, Store, StoreOptions, View, engine::Engine};
 use proto::{
@@ -81,7 +81,8 @@ impl Timeline {
             accept(&store.view()).map(|()| position)
         };
         let advance = begin("restoring", fetched.snapshot.bytes(), progress);
-        let restored = host::restore(member, &fetched.snapshot, (import, Some(&mut replay)), advance);
+        let restored =
+            host::snapshots::restore::restore(member, &fetched.snapshot, (import, Some(&mut replay)), advance);
         restored.map_err(|error| failure.map_or(RestoreError::Directory(error), RestoreError::Archive))
     }
 

@@ -15,10 +15,8 @@ pub mod audit;
 pub mod data_dir;
 mod end;
 mod error;
-mod etcd_import;
 pub mod limits;
 pub mod resources;
-mod restoring;
 pub mod snapshots;
 
 pub use end::end_process;
@@ -32,6 +30,4 @@ pub use self::{
         url::{ListenSocket, ListenUrl, Url},
     },
     error::{Cause, StartError},
-    etcd_import::import_etcd_restore,
-    restoring::{NewMember, restore},
 };

@@ -2,7 +2,7 @@
 //! of a live archive, would give each host a different state.
 
 use archive::Until;
-use host::{NewMember, Url};
+use host::{Url, snapshots::restore::NewMember};
 
 use crate::output::{print_note, shell::quote, timestamp};
 

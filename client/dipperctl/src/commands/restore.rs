@@ -5,10 +5,13 @@ use std::path::PathBuf;
 use ::archive::Until;
 use clap::Args;
 use host::{
-    InitialMember, NewMember, StartError, Url,
+    InitialMember, StartError, Url,
     addresses::{initial_cluster, url::parse_peers},
-    data_dir, restore,
-    snapshots::{Import, Imported},
+    data_dir,
+    snapshots::{
+        Import, Imported,
+        restore::{NewMember, restore},
+    },
 };
 
 use super::{encryption::Plaintext, other_hosts::print_commands_for_other_hosts};

@@ -15,8 +15,8 @@ use archive::{
 };
 use clap::Args;
 use host::{
-    Cause, ClusterId, NewMember, StartError,
-    snapshots::{Import, Imported},
+    Cause, ClusterId, StartError,
+    snapshots::{Import, Imported, restore::NewMember},
 };
 use indicatif::ProgressFinish;
 use kv::{RocksEngine, RocksOptions, Store, View};

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use host::{data_dir::abandon_restore, end_process};
+use host::{end_process, snapshots::restore::abandon_restore};
 use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

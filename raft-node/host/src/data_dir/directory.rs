@@ -2,7 +2,7 @@
 //!
 //! Unrelated files and loose permissions cause only a warning, because both are common on mounted volumes. Data of
 //! another database causes an error. For example, an operator who passes an etcd data directory expects to keep the
-//! keys in it. `importing` handles etcd's directories before these checks run.
+//! keys in it. `snapshots::restore` imports etcd's directories before these checks run.
 
 use std::{
     fs::{self, DirBuilder},
@@ -19,7 +19,7 @@ pub const AUDIT_HEAD: &str = "AUDIT";
 /// The directory with the certificate of `--auto-tls`. It too stays when the data is replaced.
 pub const FIXTURES: &str = "fixtures";
 /// Suffix of etcd's files after the import.
-pub(super) const IMPORTED_SUFFIX: &str = ".imported";
+pub const IMPORTED_SUFFIX: &str = ".imported";
 /// Entries that a member creates in its directories, plus `lost+found`.
 const OWN: &[&str] = &[
     AUDIT_HEAD,

@@ -19,7 +19,8 @@ use rustix::{
 };
 
 use super::{
-    directory::names,
+    Format, MemberPaths,
+    directory::{is_empty, names},
     etcd_wal::{RestoredCluster, WalError, read_restored},
 };
 use crate::{Cause, StartError};
@@ -28,6 +29,8 @@ use crate::{Cause, StartError};
 pub const MEMBER: &str = "member";
 /// The only WAL segment that a restore writes.
 pub const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
+/// The file that marks an unfinished import. `snapshots/restore/etcd_directory.rs` lists the steps.
+pub const IMPORTING: &str = "IMPORTING";
 
 /// The output of `etcdutl snapshot restore`, on which no etcd member has run.
 #[derive(Debug)]
@@ -39,10 +42,46 @@ pub struct EtcdRestore {
     _lock: File,
 }
 
+/// Returns the restore that a start would import, if any. Changes nothing.
+pub fn pending_import(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<EtcdRestore>, StartError> {
+    if !data_dir.join(MEMBER).exists() {
+        return Ok(None);
+    }
+    let format = Format::read(&data_dir.join("FORMAT"))?;
+    if format.is_some_and(|format| format.begun) {
+        // Some runbooks restore elsewhere and swap only `member/`. Starting with the old data would go unnoticed.
+        if !data_dir.join(IMPORTING).exists() && matches!(EtcdRestore::find(data_dir, wal_dir), Ok(Some(_))) {
+            return Err(occupied(data_dir));
+        }
+        return Ok(None);
+    }
+    let Some(restore) = EtcdRestore::find(data_dir, wal_dir)? else {
+        return Ok(None);
+    };
+    let paths = MemberPaths::of(data_dir, wal_dir);
+    for (directory, part) in [(data_dir, &paths.kv), (wal_dir.unwrap_or(data_dir), &paths.raft)] {
+        let is_unfinished_first_start = format.is_some() && directory == data_dir;
+        if !(directory.join(IMPORTING).exists() || is_unfinished_first_start || is_empty(part)?) {
+            return Err(occupied(directory));
+        }
+    }
+    Ok(Some(restore))
+}
+
+fn occupied(directory: &Path) -> StartError {
+    let text = format!(
+        "cannot use {}: it holds a dipper member's data, and there is also a snapshot that etcdutl has restored. To \
+         import the snapshot, move FORMAT, PEERS, kv and raft out of the directory. To keep the member's data, move \
+         `member` out of the data directory",
+        directory.display()
+    );
+    StartError::new(Cause::Unusable, text)
+}
+
 impl EtcdRestore {
     /// Returns `None` if `data_dir` has no etcd database. Fails if etcd's files are damaged or in use, or if a member
     /// has run on them.
-    pub(super) fn find(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<Self>, StartError> {
+    fn find(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<Self>, StartError> {
         let database = data_dir.join(MEMBER).join("snap/db");
         let file = match File::open(&database) {
             Ok(file) => file,

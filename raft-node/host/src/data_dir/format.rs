@@ -177,7 +177,7 @@ pub struct FormatFile {
 
 impl FormatFile {
     /// Creates a handle to a file that already contains `written`.
-    pub(super) fn new(path: PathBuf, written: Format) -> Self {
+    pub(crate) fn new(path: PathBuf, written: Format) -> Self {
         let written = Arc::new(Mutex::new(written));
         Self { path, written }
     }
@@ -195,7 +195,7 @@ impl FormatFile {
 
     /// Writes FORMAT for a restored directory, with `begun: yes` and the format version that `cluster_version`
     /// requires.
-    pub(super) fn begin_at(&self, cluster_version: u32) -> Result<(), StartError> {
+    pub(crate) fn begin_at(&self, cluster_version: u32) -> Result<(), StartError> {
         self.change(|format| (format.version, format.begun) = (needed(cluster_version), true))
     }
 

@@ -34,19 +34,17 @@ mod archive_file;
 mod auto;
 mod certificate_files;
 mod check;
-mod directory;
+pub(crate) mod directory;
 pub mod discarded_state;
 mod entries;
-mod etcd_blocker;
-mod etcd_files;
+pub(crate) mod etcd_blocker;
+pub(crate) mod etcd_files;
 mod etcd_wal;
-mod format;
-mod importing;
+pub(crate) mod format;
 pub mod lost_files;
 mod peers;
 pub mod pinned;
 mod quorum_loss_files;
-mod restoring;
 pub(crate) mod small_file;
 pub mod state_directory;
 mod stopped;
@@ -68,12 +66,11 @@ pub use self::{
     certificate_files::{CertificateFiles, CertificatePem},
     check::{check, check_access, check_lock},
     directory::{AUDIT_HEAD, directory_warnings, make_directory},
+    etcd_files::pending_import,
     etcd_wal::read_restored,
     format::{FORMAT_VERSION, FormatFile, Incarnation},
-    importing::{begin_import, finish_import, pending_import},
     peers::{Amnesia, KnownPeers},
     quorum_loss_files::{ChoiceFile, read_force_record, write_force_record},
-    restoring::{Restoring, abandon_restore},
     stopped::{LogUse, StoppedDir},
     unused::UnusedDir,
     watermarks::WatermarksFile,
@@ -119,7 +116,7 @@ pub struct DataDir {
 /// The lock on a member's directories. It keeps other processes out until it is dropped.
 #[derive(Debug)]
 pub struct DataDirLock {
-    files: Vec<(PathBuf, File)>,
+    pub(crate) files: Vec<(PathBuf, File)>,
 }
 
 impl DataDirLock {
@@ -135,8 +132,8 @@ impl DataDirLock {
 /// Paths of a member's directories.
 #[derive(Debug)]
 pub struct MemberPaths<'a> {
-    data_dir: &'a Path,
-    wal_dir: Option<&'a Path>,
+    pub(crate) data_dir: &'a Path,
+    pub(crate) wal_dir: Option<&'a Path>,
     /// Directory of the Raft log.
     pub raft: PathBuf,
     /// Directory of the state machine.
@@ -211,7 +208,7 @@ impl DataDir {
 }
 
 impl<'a> MemberPaths<'a> {
-    fn of(data_dir: &'a Path, wal_dir: Option<&'a Path>) -> Self {
+    pub(crate) fn of(data_dir: &'a Path, wal_dir: Option<&'a Path>) -> Self {
         Self {
             data_dir,
             wal_dir,
@@ -220,7 +217,7 @@ impl<'a> MemberPaths<'a> {
         }
     }
 
-    fn log_location(&self) -> LogLocation {
+    pub(crate) fn log_location(&self) -> LogLocation {
         if self.wal_dir.is_some() {
             LogLocation::WalDir
         } else {
@@ -237,7 +234,7 @@ impl<'a> MemberPaths<'a> {
     }
 
     /// Fails if the log has moved, belongs to another member, or is missing.
-    fn check_log_present(&self, found: &Format) -> Result<(), StartError> {
+    pub(crate) fn check_log_present(&self, found: &Format) -> Result<(), StartError> {
         self.check_log_location(found)?;
         if let Some(wal_dir) = self.wal_dir {
             self.check_wal_dir(wal_dir, found)?;
@@ -364,7 +361,7 @@ fn overlapping(data_dir: &Path, wal_dir: &Path) -> StartError {
     StartError::new(Cause::WalDirOverlaps, text)
 }
 
-fn check_separate(data_dir: &Path, wal_dir: &Path) -> Result<(), StartError> {
+pub(crate) fn check_separate(data_dir: &Path, wal_dir: &Path) -> Result<(), StartError> {
     let real = |dir: &Path| {
         dir.canonicalize()
             .map_err(|error| StartError::unusable(dir, "resolving it", &error))
@@ -377,7 +374,7 @@ fn check_separate(data_dir: &Path, wal_dir: &Path) -> Result<(), StartError> {
     }
 }
 
-fn lock_directory(dir: &Path) -> Result<(PathBuf, File), StartError> {
+pub(crate) fn lock_directory(dir: &Path) -> Result<(PathBuf, File), StartError> {
     make_directory(dir)?;
     let path = dir.join("LOCK");
     let file = OpenOptions::new()
@@ -407,7 +404,7 @@ fn in_use(dir: &Path) -> StartError {
     StartError::new(Cause::InUse, text)
 }
 
-fn remake(dir: &Path) -> Result<(), StartError> {
+pub(crate) fn remake(dir: &Path) -> Result<(), StartError> {
     let removed = match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         done => done,

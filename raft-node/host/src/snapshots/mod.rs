@@ -2,6 +2,7 @@
 //! directory. The thread runs at low CPU priority and never blocks client writes.
 //!
 //! See `kv::backup` for the file's content, `api::services::snapshot` for the RPC and `node::tasks::backups` for scheduling.
+//! [`restore`] creates a member's directory from such a file.
 
 mod checksum;
 mod chunks;
@@ -9,6 +10,7 @@ mod encrypted;
 mod file;
 mod new_file;
 mod offline;
+pub mod restore;
 mod scratch_file;
 
 use std::{

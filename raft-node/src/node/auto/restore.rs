@@ -11,7 +11,10 @@ use std::{
 };
 
 use archive::{Archive, Error, Progress, RestoreError, Until};
-use host::{NewMember, StartError, snapshots::Import};
+use host::{
+    StartError,
+    snapshots::{Import, restore::NewMember},
+};
 use proto::node::Member;
 use slog::{Logger, info, warn};
 use tokio::runtime::Runtime;

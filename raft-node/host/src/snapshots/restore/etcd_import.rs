@@ -8,12 +8,12 @@ use std::{fs, path::Path, time::Instant};
 use kv::backup::Import;
 use slog::{Logger, info};
 
-use crate::{
-    NewMember, StartError,
-    data_dir::{begin_import, finish_import, holds_member},
-    restoring::{fill, snapshot_error},
-    snapshots::SnapshotFile,
+use super::{
+    NewMember,
+    etcd_directory::{begin_import, finish_import},
+    fill, snapshot_error,
 };
+use crate::{StartError, data_dir::holds_member, snapshots::SnapshotFile};
 
 /// Imports the restore in `data_dir`, or completes an interrupted import. Does nothing if `data_dir` has no etcd
 /// database. Fails if an etcd member has run on it.

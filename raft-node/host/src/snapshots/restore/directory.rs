@@ -9,14 +9,16 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use super::{
-    DataDirLock, Incarnation, KnownPeers, MemberPaths, NewIdentity, check_separate,
-    directory::{is_empty_except_lock, make_directory, sync_ancestors},
-    etcd_blocker::{ETCD_BLOCKER, block_etcd},
-    format::{FIRST_FORMAT, Format, FormatFile},
-    lock_directory, remake,
+use crate::{
+    Cause, StartError,
+    data_dir::{
+        DataDirLock, Incarnation, KnownPeers, MemberPaths, NewIdentity, check_separate,
+        directory::{is_empty_except_lock, make_directory, sync_ancestors},
+        etcd_blocker::{ETCD_BLOCKER, block_etcd},
+        format::{FIRST_FORMAT, Format, FormatFile},
+        lock_directory, remake,
+    },
 };
-use crate::{Cause, StartError};
 
 /// Attempts to remove a directory in which other threads may still create files.
 const REMOVE_ATTEMPTS: usize = 10;

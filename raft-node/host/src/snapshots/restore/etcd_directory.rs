@@ -16,43 +16,20 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{
-    DataDirLock, Format, MemberPaths, Restoring, check_separate,
-    directory::{IMPORTED_SUFFIX, is_empty, make_directory, sync_ancestors},
-    etcd_files::{EtcdRestore, FIRST_SEGMENT, MEMBER},
-    lock_directory, small_file,
+use super::directory::Restoring;
+use crate::{
+    StartError,
+    data_dir::{
+        DataDirLock, MemberPaths, check_separate,
+        directory::{IMPORTED_SUFFIX, make_directory, sync_ancestors},
+        etcd_files::{EtcdRestore, FIRST_SEGMENT, IMPORTING, MEMBER, pending_import},
+        format::Format,
+        lock_directory, small_file,
+    },
 };
-use crate::{Cause, StartError};
 
-const IMPORTING: &str = "IMPORTING";
 /// Maximum number of imports whose etcd files one directory keeps.
 const IMPORTS_KEPT_MAX: usize = 100;
-
-/// Returns the restore that a start would import, if any. Changes nothing.
-pub fn pending_import(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<EtcdRestore>, StartError> {
-    if !data_dir.join(MEMBER).exists() {
-        return Ok(None);
-    }
-    let format = Format::read(&data_dir.join("FORMAT"))?;
-    if format.is_some_and(|format| format.begun) {
-        // Some runbooks restore elsewhere and swap only `member/`. Starting with the old data would go unnoticed.
-        if !data_dir.join(IMPORTING).exists() && matches!(EtcdRestore::find(data_dir, wal_dir), Ok(Some(_))) {
-            return Err(occupied(data_dir));
-        }
-        return Ok(None);
-    }
-    let Some(restore) = EtcdRestore::find(data_dir, wal_dir)? else {
-        return Ok(None);
-    };
-    let paths = MemberPaths::of(data_dir, wal_dir);
-    for (directory, part) in [(data_dir, &paths.kv), (wal_dir.unwrap_or(data_dir), &paths.raft)] {
-        let is_unfinished_first_start = format.is_some() && directory == data_dir;
-        if !(directory.join(IMPORTING).exists() || is_unfinished_first_start || is_empty(part)?) {
-            return Err(occupied(directory));
-        }
-    }
-    Ok(Some(restore))
-}
 
 /// Runs step 1 and prepares step 2, if there is a restore to import. [`Restoring::finish`] is step 3.
 pub fn begin_import<'a>(
@@ -129,14 +106,4 @@ fn lock_all(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DataDirLock, Star
         files.push(lock_directory(wal_dir)?);
     }
     Ok(DataDirLock { files })
-}
-
-fn occupied(directory: &Path) -> StartError {
-    let text = format!(
-        "cannot use {}: it holds a dipper member's data, and there is also a snapshot that etcdutl has restored. To \
-         import the snapshot, move FORMAT, PEERS, kv and raft out of the directory. To keep the member's data, move \
-         `member` out of the data directory",
-        directory.display()
-    );
-    StartError::new(Cause::Unusable, text)
 }

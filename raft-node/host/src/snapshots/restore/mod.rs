@@ -3,6 +3,10 @@
 //! The cluster ID is derived from the restored data. A member therefore rejects any peer that was restored from a
 //! different snapshot, or was not restored at all.
 
+mod directory;
+mod etcd_directory;
+mod etcd_import;
+
 use std::path::Path;
 
 use kv::{
@@ -16,10 +20,12 @@ use proto::{
 };
 use replica::{initial_membership, log::rocks::RocksLog};
 
+use self::directory::Restoring;
+pub use self::{directory::abandon_restore, etcd_import::import_etcd_restore};
 use crate::{
     Cause, ClusterId, InitialMember, MemberId, StartError,
     data_dir::{
-        NewIdentity, Restoring,
+        NewIdentity,
         state_directory::{self, StateDirectory},
     },
     resources::{
@@ -60,7 +66,7 @@ pub fn restore(
 }
 
 /// Imports `snapshot` into the directories of `restoring`, and finishes the restore.
-pub(crate) fn fill(
+fn fill(
     member: &NewMember<'_>,
     restoring: Restoring<'_>,
     snapshot: &SnapshotFile,
@@ -154,7 +160,7 @@ fn check_free_space(directory: &Path, snapshot_bytes: u64) -> Result<(), StartEr
     }
 }
 
-pub(crate) fn snapshot_error(error: FileError) -> StartError {
+fn snapshot_error(error: FileError) -> StartError {
     let (cause, text) = match error {
         FileError::Damaged(what) => (Cause::DamagedFile, format!("the snapshot is damaged: {what}")),
         FileError::Refused(what) => (Cause::Unusable, format!("cannot use {what}")),
