@@ -35,7 +35,7 @@ fn restart_with_skew(cluster: &mut Cluster, member: usize, skew_s: i64) {
         cluster.http(member, "/readyz").is_ok_and(|(status, _)| status == 200)
     });
     let variables: Value = serde_json::from_str(&cluster.http(member, "/debug/vars").unwrap().1).unwrap();
-    let measured_s = (variables["unix_ms"].as_i64().unwrap() - doctor::unix_ms()) / 1000;
+    let measured_s = (variables["unix_ms"].as_i64().unwrap() - host::unix_ms()) / 1000;
     assert!((measured_s - skew_s).abs() < 60, "the skew is {measured_s} s");
 }
 

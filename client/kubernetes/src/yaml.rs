@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use doctor::is_printable;
+use display::is_printable;
 
 /// Maximum size of all indentation, which can be far larger than the input.
 const INDENT_BYTES_MAX: usize = 16 << 20;

@@ -154,7 +154,7 @@ fn mutated_objects_are_printable_yaml_or_refused() {
             *at.get_mut(&mut value) = byte;
         }
         if let Some(Ok(yaml)) = text(&value) {
-            prop_assert!(yaml.split('\n').all(|line| doctor::escape(line) == line), "{}", yaml);
+            prop_assert!(yaml.split('\n').all(|line| display::escape(line) == line), "{}", yaml);
             prop_assert!(Parser::new_from_str(&yaml).all(|event| event.is_ok()), "{}", yaml);
         }
     });

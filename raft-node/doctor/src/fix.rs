@@ -8,7 +8,8 @@
 //! The console tells the three forms apart by their start. Only a [`Command`] can become a runnable line, and the tests
 //! of `dipperctl` match that enum exhaustively to run each variant on a real cluster.
 
-use crate::text::{escape, quote};
+use display::{escape, quote};
+use proto::Prefixes;
 
 /// One step of a fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,6 +96,12 @@ impl Connection {
         let words: Vec<_> = self.words.iter().map(|word| quote(word)).collect();
         format!("{} {arguments}", words.join(" "))
     }
+}
+
+/// Returns the flags of `dipperctl` that select `prefixes`, each after a space.
+pub fn prefix_flags(prefixes: &Prefixes) -> String {
+    let texts = prefixes.as_slice().iter().map(|prefix| String::from_utf8_lossy(prefix));
+    texts.map(|text| format!(" --prefix {}", quote(&text))).collect()
 }
 
 #[cfg(test)]

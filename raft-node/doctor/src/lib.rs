@@ -9,28 +9,18 @@ mod fix;
 mod metrics;
 mod notices;
 mod status_report;
-mod text;
-mod units;
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 pub use cluster::{Cluster, Endpoint, Member, MemberConfig, MemberReport, NoReport, Status};
 pub use findings::{Finding, Verdict, all as findings, without_members as findings_without_members};
-pub use fix::{Command, Connection, Fix};
+pub use fix::{Command, Connection, Fix, prefix_flags};
 pub use metrics::{Metrics, P99Bounds};
 pub use notices::{AuditState, KeptCopy, Notices};
 pub use status_report::{MEMBERS_PAGE, STATUS_PAGE, StatusReport, members_page, parse_members_page};
-pub use text::{escape, is_printable, prefix_flags, quote};
-pub use units::bytes;
 
 /// How long a member reuses its sample of all members, regardless of the number of clients.
 pub const SAMPLE_REUSED_FOR: Duration = Duration::from_secs(2);
 
 /// Highest revision that a Lua client, such as Apache APISIX, prints exactly. Its JSON encoder keeps 14 digits.
 pub const LUA_REVISION_MAX: i64 = 99_999_999_999_999;
-
-/// Returns the local Unix time in milliseconds.
-pub fn unix_ms() -> i64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    now.as_millis() as i64
-}

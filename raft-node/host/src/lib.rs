@@ -3,7 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `addresses` | the URLs and IDs of members, and DNS |
-//! | `resources` | disks, memory, open files and thread priorities |
+//! | `resources` | disks, memory, open files, thread priorities and the clock |
 //! | `data_dir` | a member's directories and the files in them |
 //! | `snapshots` | saving and restoring snapshots |
 //! | `audit` | writing and verifying the audit log |
@@ -30,4 +30,5 @@ pub use self::{
         url::{ListenSocket, ListenUrl, Url},
     },
     error::{Cause, StartError},
+    resources::clock::unix_ms,
 };

@@ -8,8 +8,7 @@ use std::{
 };
 
 use api::status::{Queue, Status};
-use doctor::unix_ms;
-use host::data_dir::state_directory::StateDirectory;
+use host::{data_dir::state_directory::StateDirectory, unix_ms};
 use proto::node::Lane;
 use replica::{Committed, Input, MemberId, Output, RaftStatus, Replica, SnapshotToSend, Time};
 use slog::{Logger, info, warn};

@@ -113,7 +113,7 @@ impl Verify {
         let reader = Reader::open(&runtime()?.block_on(self.location.or_latest())?)?;
         reader.warn_if_succeeded()?;
         // The archive is read up to where it ends now, however long that takes.
-        let now_ms = doctor::unix_ms() as u64;
+        let now_ms = host::unix_ms() as u64;
         let scope = if self.latest { Scope::Latest } else { Scope::All };
         let mut report = reader.verify(scope, self.scratch_dir.as_deref())?;
         if let Some(max_age) = self.max_age.filter(|_| report.snapshots > 0) {

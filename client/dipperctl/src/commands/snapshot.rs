@@ -275,7 +275,7 @@ impl FileArgument {
             format!("{hash:x}"),
             revision.to_string(),
             total_keys.to_string(),
-            doctor::bytes(*total_size),
+            display::bytes(*total_size),
             version.clone(),
         ];
         output.rows(

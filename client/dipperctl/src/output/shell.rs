@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-pub use doctor::quote;
+pub use display::quote;
 
 /// Global flags with a value that a suggested command needs again. Passwords and tokens are left out, because the
 /// command is printed. Settings from environment variables still apply.

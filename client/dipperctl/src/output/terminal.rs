@@ -1,7 +1,7 @@
 //! Prepares arbitrary text for a terminal: finds the characters that must be escaped, and measures in columns.
 
 use console::measure_text_width;
-pub use doctor::{escape, is_printable};
+pub use display::{escape, is_printable};
 
 /// Like [`escape`], but keeps a line of indented JSON valid. Only its strings can hold unprintable characters.
 pub fn escape_json(line: &str) -> String {

@@ -180,7 +180,7 @@ impl Reader {
     /// Returns the exact position for `until`. Waits if that is so recent that a live cluster may yet archive it.
     pub fn resolve(&self, until: Until) -> Result<Target, Failure> {
         let polls = 2 * HEARTBEAT_INTERVAL.as_millis() / POLL_INTERVAL.as_millis();
-        let age = |time_ms: u64| Duration::from_millis((doctor::unix_ms() as u64).saturating_sub(time_ms));
+        let age = |time_ms: u64| Duration::from_millis((host::unix_ms() as u64).saturating_sub(time_ms));
         for poll in 0..polls {
             match (self.runtime.block_on(self.timeline.resolve(until)), until) {
                 (Err(Error::Missing(_)), Until::Time(time_ms)) if age(time_ms) < 2 * HEARTBEAT_INTERVAL => {

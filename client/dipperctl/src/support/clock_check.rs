@@ -76,7 +76,7 @@ async fn scan(
     time_ms: u64,
     found: &RevisionAtResponse,
 ) -> Result<Option<Candidates>, Error> {
-    let plausible = 1..=doctor::unix_ms() as u64 + AHEAD_MAX_MS;
+    let plausible = 1..=host::unix_ms() as u64 + AHEAD_MAX_MS;
     let mut request = RangeHistoryRequest {
         key: key.clone(),
         range_end: range_end.clone(),

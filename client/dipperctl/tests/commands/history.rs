@@ -103,7 +103,7 @@ async fn time_is_resolved_after_a_delete_that_is_too_large_for_a_response() {
     for _ in 0..3 {
         client.put("z", "found").await.unwrap();
     }
-    let now = doctor::unix_ms() + 1;
+    let now = host::unix_ms() + 1;
     tokio::time::sleep(std::time::Duration::from_millis(30)).await;
     client.put("z", "later").await.unwrap();
     let at = format!("--at=@{}.{:03}", now / 1000, now % 1000);
@@ -164,8 +164,8 @@ async fn history_reports_omitted_changes_and_empty_results() {
     );
     check("k --hex --limit 0", 2, "history ignores --hex");
     // The last change must be older than `--since`.
-    let written_ms = doctor::unix_ms();
-    super::members::wait_for("the clock advances", || doctor::unix_ms() > written_ms + 1);
+    let written_ms = host::unix_ms();
+    super::members::wait_for("the clock advances", || host::unix_ms() > written_ms + 1);
     check("k --since now", 122, "It last changed in revision 121");
 
     client.compact(120).await.unwrap();

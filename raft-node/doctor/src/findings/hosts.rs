@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use display::seconds;
+
 use super::{Finding, ROLLING_RESTART, bad, leader::is_frequent, ok, quoted_name};
-use crate::{Cluster, Member, MemberReport, units::seconds};
+use crate::{Cluster, Member, MemberReport};
 
 /// Threshold for the WAL fsync p99. A healthy disk takes less than 10% of this.
 const FSYNC_SECONDS_MAX: f64 = 0.064;

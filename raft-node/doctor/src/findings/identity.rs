@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use display::quote;
+
 use super::{Finding, advice, bad};
-use crate::{Cluster, MemberReport, quote};
+use crate::{Cluster, MemberReport};
 
 const CHECK: &str = "members";
 /// Two start times of one process differ by less than this, although each is computed from the host's boot time.

@@ -1,11 +1,9 @@
 //! Maintenance checks: storage quota, disk space, certificate expiry and backups.
 
+use display::{bytes, seconds};
+
 use super::{Finding, ROLLING_RESTART, advice, bad, ok, quoted_name, series_values};
-use crate::{
-    Cluster, Member, MemberReport,
-    units::{bytes, seconds},
-    unix_ms,
-};
+use crate::{Cluster, Member, MemberReport};
 
 const QUOTA_RATIO_MAX: f64 = 0.9;
 const CERTIFICATE_LEFT_MIN_DAYS: f64 = 14.0;
@@ -117,7 +115,7 @@ pub(super) fn free_space(cluster: &Cluster, finding: Finding) -> Finding {
 
 pub fn certificates(cluster: &Cluster) -> Vec<Finding> {
     let check = "certificates";
-    let now = unix_ms() as f64 / 1000.0;
+    let now = jiff::Timestamp::now().as_millisecond() as f64 / 1000.0;
     let mut soonest = None::<f64>;
     let mut findings = Vec::new();
     for (side, prefix) in [("client", "--"), ("peer", "--peer-")] {

@@ -23,7 +23,9 @@ mod zones;
 
 pub use members::without_members;
 
-use crate::{Cluster, Fix, Member, escape, quote};
+use display::{escape, quote};
+
+use crate::{Cluster, Fix, Member};
 
 /// The step that applies a new setting without losing the quorum.
 const ROLLING_RESTART: &str = "Restart one member at a time, and only while the others are healthy.";

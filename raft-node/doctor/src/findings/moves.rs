@@ -1,9 +1,10 @@
 //! Lists the key prefixes that have moved to other clusters, and finds unfinished moves and leftover copies.
 
+use display::{escape, quote};
 use proto::{Prefixes, node::PrefixMove};
 
 use super::{Finding, advice, bad, ok, series_values};
-use crate::{Cluster, escape, prefix_flags, quote};
+use crate::{Cluster, prefix_flags};
 
 const CHECK: &str = "moves";
 

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use display::seconds;
+
 use super::{Finding, ROLLING_RESTART, bad, ok};
-use crate::{Cluster, Metrics, P99Bounds, units::seconds};
+use crate::{Cluster, Metrics, P99Bounds};
 
 const CHECK: &str = "network";
 const HISTOGRAM: &str = "etcd_network_peer_round_trip_time_seconds";

@@ -1,8 +1,10 @@
 //! Reports what an accident or a recovery has left behind: rolled-back members, data that the cluster lacks, a
 //! leftover `--force-new-cluster`, and revisions that are too long for some clients.
 
+use display::quote;
+
 use super::{Finding, advice, bad, members::give_up, quoted_name, series_values};
-use crate::{Cluster, KeptCopy, LUA_REVISION_MAX, Member, MemberReport, quote};
+use crate::{Cluster, KeptCopy, LUA_REVISION_MAX, Member, MemberReport};
 
 const CHECK: &str = "membership";
 const ROLLBACKS: &str = "dipper_rollbacks_total";

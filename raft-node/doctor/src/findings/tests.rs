@@ -10,7 +10,7 @@ use std::time::Duration;
 use proto::etcdserverpb::{AlarmMember, AlarmType};
 
 use super::*;
-use crate::{Command, Connection, MemberConfig, MemberReport, Metrics, NoReport, Status, unix_ms};
+use crate::{Command, Connection, MemberConfig, MemberReport, Metrics, NoReport, Status};
 
 const DIPPER: &str = "dipper_ready 1\ndipper_cluster_version 5\netcd_server_has_leader 1\n";
 const ETCD: &str = "etcd_server_has_leader 1\n";
@@ -195,7 +195,7 @@ fn thresholds() {
     let files = |open| format!("process_open_fds {open}\nprocess_max_fds 100");
     let backup = |hours: u32| format!("dipper_backup_age_seconds {}", hours * 3600);
     let certificate = |days: i64| {
-        let expiry = unix_ms() / 1000 + days * 86_400;
+        let expiry = jiff::Timestamp::now().as_second() + days * 86_400;
         format!("dipper_certificate_ends_seconds{{side=\"peer\"}} {expiry}")
     };
     for (healthy, unhealthy, text) in [

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use display::quote;
+
 use super::{Finding, ROLLING_RESTART, advice, bad, ok};
-use crate::{Cluster, Command, Fix, Member, quote};
+use crate::{Cluster, Command, Fix, Member};
 
 const CHECK: &str = "zones";
 const SPREAD: &str = "Spread the voting members so that every zone has fewer than half of them, such as 1+1+1 or \

@@ -46,7 +46,7 @@ pub fn choose(
         }
     };
     // All of these members are empty, so any writer is another cluster. Their own last write may be as recent.
-    if let Some(id) = runtime.block_on(archive.active_timeline(doctor::unix_ms() as u64))? {
+    if let Some(id) = runtime.block_on(archive.active_timeline(host::unix_ms() as u64))? {
         return Err(Error::Missing(format!(
             "its timeline {id:016x} was written a moment ago. If another cluster keeps writing it, give this one its \
              own --backup-to"

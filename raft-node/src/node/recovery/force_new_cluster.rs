@@ -212,5 +212,5 @@ fn check_quorum_is_lost(own: RunningMember, credentials: &Credentials) -> Result
 }
 
 fn now_ms() -> u64 {
-    doctor::unix_ms() as u64
+    host::unix_ms() as u64
 }

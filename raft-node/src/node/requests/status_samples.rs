@@ -17,7 +17,8 @@ use api::{
     },
     web::http::variables,
 };
-use doctor::{Cluster, MemberReport, Metrics, NoReport, Status, unix_ms};
+use doctor::{Cluster, MemberReport, Metrics, NoReport, Status};
+use host::unix_ms;
 use proto::node::Member;
 use replica::MemberId;
 use serde_json::json;

@@ -13,8 +13,7 @@ use std::{
 
 use api::metrics::ArchiveMetrics;
 use archive::{Archive, Archiver, Clock, Compacted, Event, Export, Health, Incarnation, Recipients, Settings, Source};
-use doctor::unix_ms;
-use host::{data_dir, snapshots::Backups};
+use host::{data_dir, snapshots::Backups, unix_ms};
 use kv::{HistoryHold, backup::Gap};
 use proto::node::{ArchivedEntry, Journal, Place};
 use slog::{info, warn};

@@ -13,6 +13,6 @@ pub fn run(input: &[u8]) {
         return;
     };
     for line in lines {
-        assert_eq!(doctor::escape(&line.text), line.text, "a line is not printable");
+        assert_eq!(display::escape(&line.text), line.text, "a line is not printable");
     }
 }

@@ -85,7 +85,7 @@ fn print(findings: &[Finding], connection: &Connection, unchecked: &[&str], outp
             0 if unchecked.is_empty() => "\nNo problems found.".to_owned(),
             0 => format!(
                 "\nNo problems found. Not checked: {}.",
-                doctor::escape(&unchecked.join(", "))
+                display::escape(&unchecked.join(", "))
             ),
             1 => "\n1 problem found.".to_owned(),
             more => format!("\n{more} problems found."),

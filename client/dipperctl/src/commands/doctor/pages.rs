@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use dipper_client::Client;
-use doctor::{MemberConfig, Metrics, NoReport, unix_ms};
+use doctor::{MemberConfig, Metrics, NoReport};
+use host::unix_ms;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,

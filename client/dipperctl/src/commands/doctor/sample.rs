@@ -11,8 +11,9 @@ use dipper_client::{
     cluster::{ZoneListRequest, ZoneListResponse},
     etcdserverpb::{AlarmMember, AlarmType, StatusResponse},
 };
-use doctor::{Cluster, Member, MemberReport, NoReport, Status, unix_ms};
+use doctor::{Cluster, Member, MemberReport, NoReport, Status};
 use futures_util::future::join_all;
+use host::unix_ms;
 use tokio::time::{Instant, sleep_until};
 
 use super::pages;

@@ -120,8 +120,8 @@ impl Report {
             terminal::fit(name, name_width),
             per_second(stats.operations),
             per_second(stats.failures),
-            doctor::bytes(per_second(stats.received_bytes) as u64),
-            doctor::bytes(per_second(stats.sent_bytes) as u64),
+            display::bytes(per_second(stats.received_bytes) as u64),
+            display::bytes(per_second(stats.sent_bytes) as u64),
             go_format::duration(mean),
         )
     }

@@ -11,8 +11,8 @@ use axum::{
     http::header,
     response::{IntoResponse, Response},
 };
-use doctor::{AuditState, KeptCopy, NoReport, Notices, unix_ms};
-use host::data_dir::DivergedCopy;
+use doctor::{AuditState, KeptCopy, NoReport, Notices};
+use host::{data_dir::DivergedCopy, unix_ms};
 use serde_json::{Value, json};
 
 use super::{HealthSource, Member};

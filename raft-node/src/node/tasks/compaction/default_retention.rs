@@ -116,7 +116,7 @@ fn usage(node: &Node, space: &Space) -> Usage {
 /// history.
 async fn old_revision_in_journal(node: &Node) -> Option<i64> {
     let view = node.latest();
-    let now_ms = u64::try_from(doctor::unix_ms()).unwrap_or(0);
+    let now_ms = u64::try_from(host::unix_ms()).unwrap_or(0);
     let (compacted, latest) = (view.compact_revision().max(1), view.revision());
     blocking(move || last_old_revision(compacted, latest, now_ms, |revision| view.origin(revision).time_ms)).await
 }

@@ -1,7 +1,5 @@
 //! Makes arbitrary text, such as a member's name, safe for a terminal and for a shell.
 
-use proto::Prefixes;
-
 /// Returns whether a terminal shows `char` as a visible character or a plain space, like Go's `strconv.IsPrint`.
 /// Control characters (C0 and C1) and format characters, such as bidirectional overrides, are not printable.
 pub fn is_printable(char: char) -> bool {
@@ -32,10 +30,4 @@ pub fn quote(word: &str) -> String {
         return word.to_owned();
     }
     format!("'{}'", word.replace('\'', r"'\''"))
-}
-
-/// Returns the flags of `dipperctl` that select `prefixes`, each after a space.
-pub fn prefix_flags(prefixes: &Prefixes) -> String {
-    let texts = prefixes.as_slice().iter().map(|prefix| String::from_utf8_lossy(prefix));
-    texts.map(|text| format!(" --prefix {}", quote(&text))).collect()
 }

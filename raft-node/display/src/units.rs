@@ -24,6 +24,7 @@ pub fn bytes(count: u64) -> String {
     }
 }
 
+/// Formats a duration in the largest unit that suits it: `2.5 ms`, `12 s`, `3 h`.
 pub fn seconds(seconds: f64) -> String {
     match seconds {
         hours if hours >= 7200.0 => format!("{:.0} h", hours / 3600.0),
