@@ -17,7 +17,6 @@ use crate::limits::{
     WATCH_RECENT_BYTES, WATCH_RECENT_EVENTS,
 };
 use bytes::{Bytes, BytesMut};
-use host::resources::memory::MemoryBudget;
 use kv::{Event, PrevKv};
 use prost::{
     Message,
@@ -96,14 +95,15 @@ impl Encodings {
         HeldEvent::new(cache.encoding(event, prev_kv, &self.alive_bytes))
     }
 
-    /// Returns whether the events that streams have not sent yet exceed their share of `memory`.
-    pub fn is_full(&self, memory: MemoryBudget) -> bool {
-        self.alive_bytes.load(Ordering::Relaxed) > WATCH_RECENT_BYTES + memory.watch_bytes() / 2
+    /// Returns whether the events that streams have not sent yet exceed their share of `watch_bytes`, which is the
+    /// limit on the memory of watches.
+    pub fn is_full(&self, watch_bytes: usize) -> bool {
+        self.alive_bytes.load(Ordering::Relaxed) > WATCH_RECENT_BYTES + watch_bytes / 2
     }
 
     /// Returns the size of a page that a watch reads from disk.
-    pub fn catch_up_bytes(&self, memory: MemoryBudget) -> usize {
-        if self.is_full(memory) {
+    pub fn catch_up_bytes(&self, watch_bytes: usize) -> usize {
+        if self.is_full(watch_bytes) {
             WATCH_CATCH_UP_BYTES_MIN
         } else {
             WATCH_CATCH_UP_BYTES
@@ -111,8 +111,9 @@ impl Encodings {
     }
 
     /// Returns the maximum size that a stream may copy into one chunk. Larger events are sent by reference.
-    pub fn chunk_bytes(&self, memory: MemoryBudget) -> usize {
-        if self.copied.load(Ordering::Relaxed) < WATCH_COPIED_BYTES.min(memory.response_bytes()) {
+    /// `response_bytes` is the size of all response buffers.
+    pub fn chunk_bytes(&self, response_bytes: usize) -> usize {
+        if self.copied.load(Ordering::Relaxed) < WATCH_COPIED_BYTES.min(response_bytes) {
             WATCH_CHUNK_BYTES
         } else {
             WATCH_CHUNK_BYTES_MIN
@@ -237,10 +238,11 @@ mod tests {
     #[test]
     fn watch_responses_use_smaller_chunks_while_unsent_bytes_are_at_the_memory_limit() {
         let encodings = Arc::new(Encodings::default());
-        assert_eq!(encodings.chunk_bytes(MemoryBudget::MIN), WATCH_CHUNK_BYTES);
-        let unsent = encodings.copied(BytesMut::zeroed(MemoryBudget::MIN.response_bytes()));
-        assert_eq!(encodings.chunk_bytes(MemoryBudget::MIN), WATCH_CHUNK_BYTES_MIN);
+        let response_bytes = 2 << 20;
+        assert_eq!(encodings.chunk_bytes(response_bytes), WATCH_CHUNK_BYTES);
+        let unsent = encodings.copied(BytesMut::zeroed(response_bytes));
+        assert_eq!(encodings.chunk_bytes(response_bytes), WATCH_CHUNK_BYTES_MIN);
         drop(unsent);
-        assert_eq!(encodings.chunk_bytes(MemoryBudget::MIN), WATCH_CHUNK_BYTES);
+        assert_eq!(encodings.chunk_bytes(response_bytes), WATCH_CHUNK_BYTES);
     }
 }

@@ -65,7 +65,10 @@ impl<S: Source<Item = VecDeque<EventsResponse>>> Body for WatchBody<S> {
             return Poll::Ready(None);
         }
         while this.status.is_none() {
-            match this.chunks.next_full(this.encodings.chunk_bytes(this.memory)) {
+            match this
+                .chunks
+                .next_full(this.encodings.chunk_bytes(this.memory.response_bytes()))
+            {
                 Ok(Some(chunk)) => return this.frame(chunk),
                 Ok(None) => {}
                 Err(status) => {

@@ -55,7 +55,7 @@ impl PageMemory {
 
     /// Returns the claim to keep until `page` is sent, if it needs one.
     pub fn claim(&mut self, page: &mut EncodedPage) -> Result<Option<Claim>, Lacking> {
-        if !self.encodings.is_full(self.budget) || page.bytes() <= WATCH_UNCLAIMED_BYTES_MAX {
+        if !self.encodings.is_full(self.budget.watch_bytes()) || page.bytes() <= WATCH_UNCLAIMED_BYTES_MAX {
             self.release();
             return Ok(None);
         }

@@ -59,9 +59,10 @@ impl<M: Member> Session<M> {
         // Encode on the blocking pool too. If the stream is slow to collect the result, the result then holds shared
         // encodings instead of a private copy of the events.
         let from = key.from;
-        let memory = self.context.member.limits().memory;
+        let watch_bytes = self.context.member.limits().memory.watch_bytes();
         let read = move |reserve: Reserve<'_>| {
-            let (options, page_bytes) = (key.event_options, encodings.catch_up_bytes(memory));
+            let options = key.event_options;
+            let page_bytes = encodings.catch_up_bytes(watch_bytes);
             options.read(&view, (&key.range, from), page_bytes, &encodings, reserve)
         };
         self.page_memory.release();
