@@ -16,7 +16,7 @@ use proto::{Error, usage::Asked};
 use tonic::{Status, codegen::http, metadata::GRPC_CONTENT_TYPE};
 
 use crate::{
-    member::Member,
+    member::{Admin, Member},
     operations,
     rpc::{
         admission::{Priority, attach},
@@ -41,7 +41,7 @@ pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = Result<HttpResponse
 
 /// Calls the handler of `rpc`. Also records usage statistics while a client, such as `dipperctl top`, subscribes to
 /// them.
-pub(crate) fn dispatch<M: Member>(
+pub(crate) fn dispatch<M: Admin>(
     rpc: Rpc,
     mut context: Context<M>,
     request: impl FnOnce(Context<M>) -> Request<M>,
@@ -122,7 +122,7 @@ macro_rules! define_call_handler {
         $($rpc:ident $kind:ident $access:ident $audited:ident $handler:tt $($path:literal)* $($learner:ident)?;)*
     })*) => {
         /// Passes a request to the handler of `rpc`.
-        fn call_handler<M: Member>(rpc: Rpc, request: Request<M>) -> ResponseFuture {
+        fn call_handler<M: Admin>(rpc: Rpc, request: Request<M>) -> ResponseFuture {
             match rpc {
                 $($(Rpc::$rpc => Box::pin(async move {
                     let result: Result<ResponseBody, Status> = async move { invoke!(request, $handler) }.await;

@@ -180,12 +180,6 @@ pub trait Member: Send + Sync + 'static {
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Error>> + Send;
-    /// Starts a backup of the latest view.
-    fn back_up(&self, deadline: Instant) -> impl Future<Output = Result<Outgoing, Error>> + Send;
-    /// Returns whether this member's files were deleted, so that only a backup from its process can save the data.
-    fn has_lost_files(&self) -> bool {
-        false
-    }
     /// Returns the member's latest published status.
     fn cluster_status(&self) -> ClusterStatus;
     /// Returns the terms of the member's log and its commit index, if it has a log.
@@ -221,8 +215,6 @@ pub trait Member: Send + Sync + 'static {
     fn lease_renew(&self, ids: Vec<i64>, deadline: Instant) -> impl Future<Output = Result<Vec<i64>, Error>> + Send;
     /// Returns a lease's remaining seconds by the leader's clock, or -1 if it does not exist.
     fn lease_remaining(&self, id: i64, deadline: Instant) -> impl Future<Output = Result<i64, Error>> + Send;
-    /// Transfers leadership to the voter `target` and waits until it leads. Works only on the leader.
-    fn move_leader(&self, target: u64, deadline: Instant) -> impl Future<Output = Result<(), Error>> + Send;
     /// Returns this member's role. A promotion or a removal shows only once this member has learned of it.
     fn role(&self) -> Role;
     /// Returns whether [`Self::role`] is that of a learner.
@@ -231,6 +223,21 @@ pub trait Member: Send + Sync + 'static {
     }
     /// Returns whether `member` is reachable.
     fn is_reachable(&self, member: u64) -> bool;
+    /// Wakes the Raft thread to process queued requests. Each client-serving runtime calls this when it becomes idle.
+    fn flush_inbox(&self);
+}
+
+/// The operations that only administrative RPCs need. Handlers of keys, leases and watches take a [`Member`], so they
+/// cannot call these.
+pub trait Admin: Member {
+    /// Starts a backup of the latest view.
+    fn back_up(&self, deadline: Instant) -> impl Future<Output = Result<Outgoing, Error>> + Send;
+    /// Returns whether this member's files were deleted, so that only a backup from its process can save the data.
+    fn has_lost_files(&self) -> bool {
+        false
+    }
+    /// Transfers leadership to the voter `target` and waits until it leads. Works only on the leader.
+    fn move_leader(&self, target: u64, deadline: Instant) -> impl Future<Output = Result<(), Error>> + Send;
     /// Prepares the removal of the member with ID `gone`. If that member is unreachable and is the only one holding
     /// back the cluster version, raises the version enough to allow membership changes.
     fn raise_version_without(&self, gone: u64) -> impl Future<Output = Result<(), Error>> + Send;
@@ -245,6 +252,4 @@ pub trait Member: Send + Sync + 'static {
     fn peer_usage(&self, subscriber: u64, order: Order) -> impl Future<Output = Vec<TopResponse>> + Send;
     /// Takes a step of the recovery from a lost quorum.
     fn recover(&self, request: RecoverRequest) -> impl Future<Output = Result<RecoverResponse, Error>> + Send;
-    /// Wakes the Raft thread to process queued requests. Each client-serving runtime calls this when it becomes idle.
-    fn flush_inbox(&self);
 }

@@ -5,7 +5,7 @@
 
 use super::membership;
 use crate::{
-    member::Member,
+    member::{Admin, Member},
     rpc::{caller::Caller, response_header::header},
 };
 use host::Url;
@@ -46,7 +46,7 @@ pub async fn member_add<M: Member>(
     Ok(add_response(member, &added))
 }
 
-pub async fn member_replace<M: Member>(
+pub async fn member_replace<M: Admin>(
     member: &M,
     request: MemberReplaceRequest,
     caller: &Caller,
@@ -68,7 +68,7 @@ fn add_response<M: Member>(member: &M, added: &NodeMember) -> MemberAddResponse 
     }
 }
 
-pub async fn member_remove<M: Member>(
+pub async fn member_remove<M: Admin>(
     member: &M,
     request: MemberRemoveRequest,
     caller: &Caller,

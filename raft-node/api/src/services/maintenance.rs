@@ -3,7 +3,7 @@
 
 use super::kv::write;
 use crate::{
-    member::Member,
+    member::{Admin, Member},
     rpc::{
         call::Call,
         caller::Caller,
@@ -142,7 +142,7 @@ pub(crate) async fn hash_kv<M: Member>(
     })
 }
 
-pub async fn move_leader<M: Member>(
+pub async fn move_leader<M: Admin>(
     member: &M,
     request: MoveLeaderRequest,
     caller: &Caller,

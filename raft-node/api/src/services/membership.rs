@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::kv::write;
 use crate::{
     limits::{CLUSTER_VERSION_TIMEOUT, DRAIN_TIMEOUT, LEAVE_TIME},
-    member::Member,
+    member::{Admin, Member},
     rpc::caller::Caller,
 };
 
@@ -45,7 +45,7 @@ pub async fn add<M: Member>(member: &M, mut new: NodeMember, caller: &Caller) ->
 }
 
 /// Adds a learner to replace voter `id`. If a replacement for `id` already exists, returns that learner instead.
-pub async fn replace<M: Member>(
+pub async fn replace<M: Admin>(
     member: &M,
     id: u64,
     peer_urls: Option<Vec<String>>,
@@ -72,7 +72,7 @@ pub async fn replace<M: Member>(
 
 /// Removes member `id` and waits until the removal is committed. If that member is reachable, it drains its clients
 /// first.
-pub async fn remove<M: Member>(member: &M, id: u64, caller: &Caller) -> Result<(), Error> {
+pub async fn remove<M: Admin>(member: &M, id: u64, caller: &Caller) -> Result<(), Error> {
     let current = members(member);
     let leaving = current.member(id).ok_or(Error::MemberNotFound)?;
     member.raise_version_without(id).await?;

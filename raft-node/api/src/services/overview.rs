@@ -13,13 +13,13 @@ use tonic::{
 };
 
 use crate::{
-    member::Member,
+    member::Admin,
     metrics::recent,
     rpc::{audit::Summary, call::Context, caller::Caller, request::Head, response_body::HttpResponse, table::Rpc},
     web::origin_checks::{PLAIN, page},
 };
 
-pub async fn look<M: Member>(member: &M, _: LookRequest, _: &Caller) -> Result<LookResponse, Error> {
+pub async fn look<M: Admin>(member: &M, _: LookRequest, _: &Caller) -> Result<LookResponse, Error> {
     let cluster = member.cluster_overview().await;
     let connection = connection(&cluster, member.view().auth().is_enabled());
     let findings = doctor::findings(&cluster).into_iter();
@@ -37,7 +37,7 @@ pub async fn look<M: Member>(member: &M, _: LookRequest, _: &Caller) -> Result<L
 }
 
 /// Serves [`doctor::MEMBERS_PAGE`]: the reports from which [`look`] derives its response, with the same permission.
-pub(crate) async fn members_page<M: Member>(context: &Context<M>, headers: HeaderMap) -> HttpResponse {
+pub(crate) async fn members_page<M: Admin>(context: &Context<M>, headers: HeaderMap) -> HttpResponse {
     let head = Head::new(Rpc::Look, context.clone(), MetadataMap::from_headers(headers));
     let call = match head.begin().await {
         Ok(call) => call,

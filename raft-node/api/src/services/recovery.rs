@@ -5,8 +5,8 @@ use proto::{
     recovery::{RecoverRequest, RecoverResponse},
 };
 
-use crate::{member::Member, rpc::caller::Caller};
+use crate::{member::Admin, rpc::caller::Caller};
 
-pub async fn recover<M: Member>(member: &M, request: RecoverRequest, _: &Caller) -> Result<RecoverResponse, Error> {
+pub async fn recover<M: Admin>(member: &M, request: RecoverRequest, _: &Caller) -> Result<RecoverResponse, Error> {
     member.recover(request).await
 }

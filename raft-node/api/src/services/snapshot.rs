@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::{
-    member::Member,
+    member::Admin,
     rpc::{
         call::Context,
         counters::CallTracker,
@@ -33,7 +33,7 @@ const UNCONFIRMED_PASSWORD: Error = Error::FailedPrecondition(
      stop the member and run `dipperctl snapshot save --data-dir DIR FILE` on its host",
 );
 
-pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
+pub(crate) async fn handle<M: Admin>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
     let _: SnapshotRequest = decoded(message)?;
     let call = head.begin().await?;
@@ -57,7 +57,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     }))
 }
 
-struct SnapshotStream<M: Member> {
+struct SnapshotStream<M: Admin> {
     context: Context<M>,
     tracker: CallTracker,
     principal: Principal,
@@ -66,7 +66,7 @@ struct SnapshotStream<M: Member> {
     outgoing: Option<Outgoing>,
 }
 
-impl<M: Member> SnapshotStream<M> {
+impl<M: Admin> SnapshotStream<M> {
     async fn begin(&self) -> Result<Outgoing, Error> {
         let member = &self.context.member;
         // Without a leader there is no read index to wait for.
@@ -102,7 +102,7 @@ impl<M: Member> SnapshotStream<M> {
     }
 }
 
-impl<M: Member> Source for SnapshotStream<M> {
+impl<M: Admin> Source for SnapshotStream<M> {
     type Item = SnapshotResponse;
 
     async fn next(&mut self) -> Option<Result<SnapshotResponse, Status>> {

@@ -15,7 +15,7 @@ use tonic::Status;
 
 use crate::{
     limits::{USAGE_INTERVAL, USAGE_INTERVAL_MIN, USAGE_PEER_ROWS, USAGE_ROWS, USAGE_ROWS_MAX},
-    member::Member,
+    member::Admin,
     rpc::{
         call::Context,
         counters::CallTracker,
@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Handles Usage.Top.
-pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
+pub(crate) async fn handle<M: Admin>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
     let mut request: TopRequest = decoded(message)?;
     if !request.method.is_empty() {
@@ -62,7 +62,7 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     }))
 }
 
-struct Top<M: Member> {
+struct Top<M: Admin> {
     context: Context<M>,
     tracker: CallTracker,
     principal: Principal,
@@ -75,7 +75,7 @@ struct Top<M: Member> {
     since: Instant,
 }
 
-impl<M: Member> Source for Top<M> {
+impl<M: Admin> Source for Top<M> {
     type Item = TopResponse;
 
     async fn next(&mut self) -> Option<Result<TopResponse, Status>> {
@@ -88,7 +88,7 @@ impl<M: Member> Source for Top<M> {
     }
 }
 
-impl<M: Member> Top<M> {
+impl<M: Admin> Top<M> {
     /// Waits for the next report. Reports name the keys of all users, so each one needs the root role.
     async fn report(&mut self) -> Result<TopResponse, Error> {
         let due = self.since + self.interval;

@@ -25,10 +25,10 @@ use tokio::{io::AsyncWriteExt as _, sync::Notify};
 use tonic::{Status, codegen::http};
 
 use super::{charged::Charged, connection::Connection, router::RequestRouter};
-use crate::{limits::HEADER_BLOCK_BYTES_MAX, member::Member, rpc::response_body::ResponseBody, web::gateway::Chunked};
+use crate::{limits::HEADER_BLOCK_BYTES_MAX, member::Admin, rpc::response_body::ResponseBody, web::gateway::Chunked};
 
 /// Serves `connection` until it closes, which it does gracefully once `closing` resolves.
-pub(super) async fn serve<M: Member>(
+pub(super) async fn serve<M: Admin>(
     mut connection: Connection,
     router: RequestRouter<M>,
     closing: impl Future,
@@ -55,13 +55,13 @@ pub(super) async fn serve<M: Member>(
 }
 
 /// The router of a connection, and the means to write to it directly.
-struct Http1Service<M: Member> {
+struct Http1Service<M: Admin> {
     router: RequestRouter<M>,
     socket: Socket,
     flushed: Arc<Notify>,
 }
 
-impl<M: Member> Service<http::Request<Incoming>> for Http1Service<M> {
+impl<M: Admin> Service<http::Request<Incoming>> for Http1Service<M> {
     type Response = http::Response<Charged<ResponseBody>>;
     type Error = h2::Error;
     type Future = BoxFuture<'static, Result<Self::Response, h2::Error>>;

@@ -35,7 +35,7 @@ use crate::{
         CONNECTION_WINDOW_BYTES, CONNECTION_WINDOW_BYTES_MIN, CONNECTIONS_PER_WINDOW_SIZE, FRAME_BYTES_MAX,
         HEADER_BLOCK_BYTES_MAX, OPEN_REQUEST_BYTES, RESET_STREAM_KEPT_FOR, RESET_STREAMS_MAX, STREAM_WINDOW_BYTES,
     },
-    member::{Limits, Member},
+    member::{Admin, Limits},
     rpc::{grpc_go_errors::is_grpc, response_body::ResponseBody},
 };
 
@@ -61,7 +61,7 @@ impl Kind {
 
 /// Serves `connection` until it closes, which it does gracefully once `closing` resolves. Must run in a
 /// [`fair_scheduler::FairScheduler`].
-pub(super) async fn serve<M: Member>(
+pub(super) async fn serve<M: Admin>(
     connection: Connection,
     router: RequestRouter<M>,
     closing: impl Future,

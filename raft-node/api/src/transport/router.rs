@@ -12,7 +12,7 @@ use crate::{
     history_mark,
     lifecycle::{library::is_dipper_client, steering::Steering},
     limits::{FOLLOW_REQUEST_BYTES_MAX, GRPC_OVERHEAD_BYTES, HEADER_OVERHEAD_BYTES, OPEN_REQUEST_BYTES},
-    member::Member,
+    member::Admin,
     rpc::{
         admission::ConnectionMemory,
         audit::Via,
@@ -46,7 +46,7 @@ use tonic_health::{pb::health_server::HealthServer, server::HealthService};
 const DRAINED: http::HeaderName = http::HeaderName::from_static("dipper-drained");
 
 /// Everything that the client port serves.
-pub(super) struct RequestRouter<M: Member> {
+pub(super) struct RequestRouter<M: Admin> {
     context: Context<M>,
     request_bytes_max: usize,
     others: axum::Router,
@@ -56,7 +56,7 @@ pub(super) struct RequestRouter<M: Member> {
     is_plain: bool,
 }
 
-impl<M: Member> Clone for RequestRouter<M> {
+impl<M: Admin> Clone for RequestRouter<M> {
     fn clone(&self) -> Self {
         Self {
             context: self.context.clone(),
@@ -68,7 +68,7 @@ impl<M: Member> Clone for RequestRouter<M> {
     }
 }
 
-impl<M: Member> RequestRouter<M> {
+impl<M: Admin> RequestRouter<M> {
     /// Combines the RPC table, the gRPC health service and the `http` routes. `http` must not have a fallback.
     pub(super) fn new(context: &Context<M>, health: HealthService, http: axum::Router, web: Web) -> Self {
         let others = Routes::default().add_service(HealthServer::new(health));
@@ -85,7 +85,7 @@ impl<M: Member> RequestRouter<M> {
     }
 }
 
-impl<M: Member> RequestRouter<M> {
+impl<M: Admin> RequestRouter<M> {
     /// Returns the router for one connection. `user` is the name from the client certificate, if any.
     pub(super) fn for_client(
         mut self,
@@ -172,7 +172,7 @@ impl<M: Member> RequestRouter<M> {
     }
 }
 
-impl<M: Member, B: Into<Incoming>> Service<http::Request<B>> for RequestRouter<M> {
+impl<M: Admin, B: Into<Incoming>> Service<http::Request<B>> for RequestRouter<M> {
     type Response = http::Response<Charged<ResponseBody>>;
     type Error = h2::Error;
     type Future = Charged<ResponseFuture>;
@@ -201,7 +201,7 @@ impl<M: Member, B: Into<Incoming>> Service<http::Request<B>> for RequestRouter<M
     }
 }
 
-impl<M: Member> RequestRouter<M> {
+impl<M: Admin> RequestRouter<M> {
     /// Applies the limits on connections and open requests. `rpc` is the RPC that has the request's gRPC path.
     fn admit(&self, rpc: Option<Rpc>, request: &http::Request<Incoming>) -> Result<Charge, Error> {
         let (slot, path) = (&self.context.connection, request.uri().path());

@@ -17,7 +17,7 @@ use crate::{
     connections::Connections,
     lifecycle::{self, Lifecycle},
     limits::{ACCEPT_PAUSE, CONNECTIONS_WAITING_MAX},
-    member::Member,
+    member::Admin,
     rpc::{admission::Admission, audit::Via, call::Context, counters::RpcCounters},
     tls::{Accepted, Acceptor, Listener},
     web::origin_checks::Web,
@@ -90,7 +90,7 @@ impl ServerHandle {
 /// Serves `member`'s gRPC services and the `http` routes on `listeners` and `sockets`. `http` must not have a fallback.
 /// `web` controls which origins and hosts may use the HTTP routes.
 #[allow(clippy::needless_pass_by_value)] // Each runtime gets a clone, and the caller needs none.
-pub fn serve<M: Member>(
+pub fn serve<M: Admin>(
     member: Arc<M>,
     counters: Arc<RpcCounters>,
     (listeners, sockets): (Vec<Listener>, Vec<Listener<UnixListener>>),
@@ -175,7 +175,7 @@ fn spawn<F: Future<Output = io::Result<()>>>(
 }
 
 /// Runs one worker runtime, which serves the connections assigned to it.
-async fn work<M: Member>(
+async fn work<M: Admin>(
     router: RequestRouter<M>,
     mut waiting: mpsc::Receiver<Admitted>,
     stopping: watch::Receiver<StopAt>,

@@ -19,12 +19,12 @@ use crate::{
         Lifecycle,
         steering::{Hold, Steering},
     },
-    member::Member,
+    member::Admin,
 };
 
 /// Serves `connection` until it closes or is evicted. `user` is the name from the client certificate, if any. `stop` resolves when
 /// the server shuts down.
-pub(super) async fn serve<M: Member>(
+pub(super) async fn serve<M: Admin>(
     connection: Connection,
     tls: (Option<Bytes>, bool),
     router: RequestRouter<M>,
@@ -39,7 +39,7 @@ pub(super) async fn serve<M: Member>(
     }
 }
 
-async fn run<M: Member>(
+async fn run<M: Admin>(
     mut connection: Connection,
     (user, is_plain): (Option<Bytes>, bool),
     router: RequestRouter<M>,
@@ -92,7 +92,7 @@ async fn run<M: Member>(
 }
 
 /// Serves the client's version of HTTP, and closes the connection gracefully once `closing` resolves.
-async fn serve_http<M: Member>(mut connection: Connection, router: RequestRouter<M>, closing: impl Future) {
+async fn serve_http<M: Admin>(mut connection: Connection, router: RequestRouter<M>, closing: impl Future) {
     let mut closing = pin!(closing);
     tokio::select! {
         biased;

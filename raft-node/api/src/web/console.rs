@@ -22,7 +22,7 @@ use super::{
     origin_checks::{PLAIN, Web, page},
 };
 use crate::{
-    member::Member,
+    member::{Admin, Member},
     rpc::{call::Context, response_body::HttpResponse, table::Rpc},
     transport::incoming::Incoming,
 };
@@ -149,7 +149,7 @@ fn relative_path(path: &str) -> Option<&str> {
 }
 
 /// Handles a console request. `bytes_max` limits the size of an RPC message.
-pub(crate) async fn reply<M: Member>(
+pub(crate) async fn reply<M: Admin>(
     context: Context<M>,
     request: http::Request<Incoming>,
     (web, is_plain): (&Web, bool),
@@ -177,7 +177,7 @@ pub(crate) fn reject_unknown_host<M: Member, B>(
     web.reject_unknown_host(request, urls.map(String::as_str))
 }
 
-async fn route<M: Member>(
+async fn route<M: Admin>(
     context: Context<M>,
     request: http::Request<Incoming>,
     web: &Web,

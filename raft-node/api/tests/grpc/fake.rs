@@ -5,7 +5,7 @@ use api::{
     auth::{Passwords, Signing, Tokens},
     lifecycle::{DrainDelay, Lifecycle},
     mailbox::{Mailbox, Written},
-    member::{ClusterStatus, Identity, Limits, Member, Role},
+    member::{Admin, ClusterStatus, Identity, Limits, Member, Role},
     rpc::RpcCounters,
     tls::{Acceptor, Listener},
     transport::{ServerHandle, serve},
@@ -243,7 +243,12 @@ impl Fake {
     }
 }
 
-impl Member for Fake {
+impl Admin for Fake {
+    async fn move_leader(&self, target: u64, _: Instant) -> Result<(), Error> {
+        self.moved_to.store(target, Ordering::SeqCst);
+        Ok(())
+    }
+
     async fn cluster_overview(&self) -> Arc<doctor::Cluster> {
         Arc::default()
     }
@@ -256,22 +261,9 @@ impl Member for Fake {
         Ok(RecoverResponse::default())
     }
 
-    fn flush_inbox(&self) {}
-
     async fn back_up(&self, deadline: Instant) -> Result<Outgoing, Error> {
         let view = self.view();
         self.backups.begin(move || Arc::clone(&view), deadline).await
-    }
-
-    fn role(&self) -> Role {
-        if self.is_learner.load(Ordering::SeqCst) {
-            return Role::Learner;
-        }
-        Role::of(self.view().membership(), OWN)
-    }
-
-    fn is_reachable(&self, _: u64) -> bool {
-        self.is_reachable.load(Ordering::SeqCst)
     }
 
     async fn allow_removal_delay(&self, _: u64, _: Duration) -> Duration {
@@ -287,8 +279,23 @@ impl Member for Fake {
         let removal = proto::node::command::Op::Reconfigure(proto::node::Reconfigure { change });
         self.propose(Command::from(removal), deadline).await.map(drop)
     }
+}
 
+impl Member for Fake {
     type Engine = MemoryEngine;
+
+    fn role(&self) -> Role {
+        if self.is_learner.load(Ordering::SeqCst) {
+            return Role::Learner;
+        }
+        Role::of(self.view().membership(), OWN)
+    }
+
+    fn is_reachable(&self, _: u64) -> bool {
+        self.is_reachable.load(Ordering::SeqCst)
+    }
+
+    fn flush_inbox(&self) {}
 
     fn identity(&self) -> Identity {
         Identity {
@@ -428,11 +435,6 @@ impl Member for Fake {
 
     async fn lease_remaining(&self, id: i64, _: Instant) -> Result<i64, Error> {
         Ok(self.state.lock().unwrap().leases.get(&id).copied().unwrap_or(-1))
-    }
-
-    async fn move_leader(&self, target: u64, _: Instant) -> Result<(), Error> {
-        self.moved_to.store(target, Ordering::SeqCst);
-        Ok(())
     }
 }
 

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use api::{
-    member::Member as Service,
+    member::Admin,
     rpc::Caller,
     services::membership::{change, remove},
 };
@@ -50,7 +50,7 @@ fn is_healthy(node: &Node) -> bool {
 }
 
 /// Runs until the runtime shuts down.
-pub async fn run(node: Arc<Node>, service: Arc<impl Service>, auto: Arc<Automatic>) {
+pub async fn run(node: Arc<Node>, service: Arc<impl Admin>, auto: Arc<Automatic>) {
     let mut forget_repairs_at = Instant::now() + limits::REPAIRS_FORGOTTEN_AFTER;
     let (mut poller, mut poll_at, mut is_claimed) = (Poller::default(), Instant::now(), false);
     loop {
@@ -109,7 +109,7 @@ struct Poller {
 
 impl Poller {
     /// Polls the declared members, and acts on their reports.
-    async fn poll(&mut self, node: &Node, service: &impl Service, auto: &Arc<Automatic>) {
+    async fn poll(&mut self, node: &Node, service: &impl Admin, auto: &Arc<Automatic>) {
         let (before, applied, shared) = (table(node), node.latest().applied().index, Arc::clone(auto));
         let (poll, failures) = blocking(move || shared.poll()).await;
         check_own_membership(node, auto, &poll);
@@ -241,7 +241,7 @@ fn untangle(mut steps: Vec<Step>, table: &Membership) -> Vec<Step> {
 /// Tries `steps`, which were chosen for the table `before`, until one succeeds. Returns why the first one failed.
 async fn take_first(
     node: &Node,
-    service: &impl Service,
+    service: &impl Admin,
     auto: &Automatic,
     (before, steps): (&Membership, Vec<Step>),
 ) -> Result<(), String> {
@@ -265,13 +265,7 @@ async fn take_first(
     result
 }
 
-async fn take(
-    node: &Node,
-    service: &impl Service,
-    auto: &Automatic,
-    step: &Step,
-    caller: &Caller,
-) -> Result<(), Error> {
+async fn take(node: &Node, service: &impl Admin, auto: &Automatic, step: &Step, caller: &Caller) -> Result<(), Error> {
     let (id, counted, message) = match *step {
         Step::Add(ref member) => (member.id, Counted::Add, "added a declared member as a learner"),
         Step::Move(id, _) => (id, Counted::Move, "changed a member's peer URLs to the declared ones"),

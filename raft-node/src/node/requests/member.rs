@@ -1,4 +1,4 @@
-//! Implements the gRPC services' `Member` trait for the running member.
+//! Implements the gRPC services' `Member` and `Admin` traits for the running member.
 
 use std::{
     future::Future,
@@ -11,7 +11,7 @@ use api::{
     client_limits::Limit,
     lifecycle::Lifecycle,
     mailbox::Mailbox,
-    member::{ClusterStatus, Identity, Limits, Member, Role},
+    member::{Admin, ClusterStatus, Identity, Limits, Member, Role},
     watch::Watchers,
 };
 use host::{audit::AuditLog, snapshots::Outgoing};
@@ -127,18 +127,6 @@ impl Member for Service {
         }
     }
 
-    async fn back_up(&self, deadline: Instant) -> Result<Outgoing, Error> {
-        if self.node.is_left_behind() {
-            return Err(replica::PAUSED);
-        }
-        let published = Arc::clone(&self.node.published);
-        self.backups.begin(move || published.view.load_full(), deadline).await
-    }
-
-    fn has_lost_files(&self) -> bool {
-        self.node.published.ending.loss().is_some()
-    }
-
     fn cluster_status(&self) -> ClusterStatus {
         let status = self.node.published.status.load();
         ClusterStatus {
@@ -213,6 +201,32 @@ impl Member for Service {
         self.node.query(deadline, input).await.map(|answer| seconds(answer)[0])
     }
 
+    fn role(&self) -> Role {
+        self.node.role()
+    }
+
+    fn is_reachable(&self, member: u64) -> bool {
+        self.node.is_peer_up(member)
+    }
+
+    fn flush_inbox(&self) {
+        self.node.inbox.announce();
+    }
+}
+
+impl Admin for Service {
+    async fn back_up(&self, deadline: Instant) -> Result<Outgoing, Error> {
+        if self.node.is_left_behind() {
+            return Err(replica::PAUSED);
+        }
+        let published = Arc::clone(&self.node.published);
+        self.backups.begin(move || published.view.load_full(), deadline).await
+    }
+
+    fn has_lost_files(&self) -> bool {
+        self.node.published.ending.loss().is_some()
+    }
+
     async fn move_leader(&self, target: u64, deadline: Instant) -> Result<(), Error> {
         let target = Some(MemberId(target));
         self.node
@@ -223,14 +237,6 @@ impl Member for Service {
             })
             .await?;
         Ok(())
-    }
-
-    fn role(&self) -> Role {
-        self.node.role()
-    }
-
-    fn is_reachable(&self, member: u64) -> bool {
-        self.node.is_peer_up(member)
     }
 
     async fn raise_version_without(&self, gone: u64) -> Result<(), Error> {
@@ -258,10 +264,6 @@ impl Member for Service {
         // A recovery would restart this member without its data.
         lost_files::refuse_if_lost(&self.node)?;
         self.recovery.take_step(&self.node, request).await
-    }
-
-    fn flush_inbox(&self) {
-        self.node.inbox.announce();
     }
 }
 

@@ -11,7 +11,7 @@
 use std::{sync::Arc, time::Duration};
 
 use api::{
-    member::Member as Service,
+    member::Admin,
     rpc::Caller,
     services::membership::{reconfigure, remove},
 };
@@ -32,7 +32,7 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
 /// Finishes pending replacements until the runtime shuts down.
-pub async fn finish(node: Arc<Node>, service: Arc<impl Service>) {
+pub async fn finish(node: Arc<Node>, service: Arc<impl Admin>) {
     let mut table = node.published.members.subscribe();
     let is_wanted = |members: &Arc<Membership>| members.members.iter().any(|member| member.replaces != 0);
     // Usually no replacement is pending, so wait for a membership change instead of polling.
@@ -55,7 +55,7 @@ pub async fn finish(node: Arc<Node>, service: Arc<impl Service>) {
     }
 }
 
-async fn step(node: &Node, service: &impl Service, learner: &Member, replaced: Option<&Member>) -> Result<(), Error> {
+async fn step(node: &Node, service: &impl Admin, learner: &Member, replaced: Option<&Member>) -> Result<(), Error> {
     let caller = Caller::member(Instant::now() + node.limits.request_timeout);
     let (new, old) = (MemberId(learner.id), MemberId(learner.replaces));
     if replaced.is_some() {

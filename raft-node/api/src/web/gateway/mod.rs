@@ -23,7 +23,7 @@ use crate::{
     client_limits::Limit,
     dispatch::dispatch,
     limits::GATEWAY_RESPONSE_BYTES_MAX,
-    member::Member,
+    member::{Admin, Member},
     rpc::{
         admission::Account,
         call::Context,
@@ -76,7 +76,7 @@ pub(crate) fn rpc_of(path: &str) -> Option<Rpc> {
 }
 
 /// Handles a gateway request. `bytes_max` limits the size of a request message.
-pub(crate) async fn reply<M: Member>(
+pub(crate) async fn reply<M: Admin>(
     context: Context<M>,
     request: http::Request<Incoming>,
     bytes_max: usize,
@@ -108,7 +108,7 @@ pub(crate) async fn reply<M: Member>(
 }
 
 /// Handles a POST request of the console for `rpc`. A browser ignores the boundaries of chunks.
-pub(crate) async fn handle_post<M: Member>(
+pub(crate) async fn handle_post<M: Admin>(
     context: Context<M>,
     rpc: Rpc,
     request: http::Request<Incoming>,
@@ -126,7 +126,7 @@ pub(crate) async fn handle_post<M: Member>(
 }
 
 /// Calls `rpc` with the JSON objects in `body` and returns the JSON response.
-async fn call_rpc<M: Member>(
+async fn call_rpc<M: Admin>(
     context: Context<M>,
     rpc: Rpc,
     metadata: MetadataMap,

@@ -7,7 +7,7 @@
 use super::{Delimiting, account, call_rpc, error_response, metadata};
 use crate::{
     limits::{GATEWAY_INLINE_BYTES, LINGER_TIMEOUT, SMALL_REQUEST_BYTES_MAX, WEBSOCKET_BUFFER_BYTES},
-    member::Member,
+    member::Admin,
     rpc::{
         admission::{Claim, ConnectionMemory, Kind, Priority},
         call::Context,
@@ -68,7 +68,7 @@ pub fn is_upgrade(headers: &HeaderMap) -> bool {
 }
 
 /// Accepts the upgrade and spawns a task that serves the WebSocket once the response has been sent.
-pub fn open<M: Member>(
+pub fn open<M: Admin>(
     context: Context<M>,
     rpc: Rpc,
     mut request: http::Request<Incoming>,
