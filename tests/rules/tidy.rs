@@ -119,6 +119,9 @@ fn files_of_a_crate_have_no_import_cycle() {
     let crates = [
         "client/dipperctl/src",
         "client/src",
+        "jepsen/checkers/src",
+        "jepsen/messages/src",
+        "jepsen/requests/src",
         "kv/src",
         "raft-node/api/src",
         "raft-node/archive/src",

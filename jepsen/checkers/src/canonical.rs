@@ -14,6 +14,7 @@
 
 use super::Anomaly;
 use crate::{
+    describe,
     expectations::Expectations,
     explain,
     history::{Event, KeyValue, Record, Watch, WatchRequest, WatchStep},
@@ -210,7 +211,13 @@ fn without_prev(event: &Event) -> Event {
 fn disagreement(revision: i64, versions: &[Reported]) -> Anomaly {
     let accounts: Vec<_> = versions
         .iter()
-        .map(|reported| format!("{} (by {} of them)", describe(&reported.events), reported.indexes.len()))
+        .map(|reported| {
+            format!(
+                "{} (by {} of them)",
+                describe::events(&reported.events),
+                reported.indexes.len()
+            )
+        })
         .collect();
     let indexes: Vec<_> = versions
         .iter()
@@ -218,30 +225,6 @@ fn disagreement(revision: i64, versions: &[Reported]) -> Anomaly {
         .collect();
     let text = format!("watches delivered revision {revision} as {}", accounts.join(" and as "));
     Anomaly::new(CHECKER, "members disagree", text, &indexes)
-}
-
-/// Maximum number of events listed in a description. Further events are only counted, because a response may hold 1,000
-/// events.
-const DESCRIBED_MAX: usize = 20;
-
-/// Formats events as `put a = "1", delete b`.
-pub fn describe(events: &[Event]) -> String {
-    let reported = events.iter().take(DESCRIBED_MAX).map(|Event { is_delete, kv, .. }| {
-        if *is_delete {
-            format!("delete {}", kv.key)
-        } else {
-            format!("put {} = {}", kv.key, explain::value(&kv.value))
-        }
-    });
-    let mut reported: Vec<_> = reported.collect();
-    if let Some(omitted @ 1..) = events.len().checked_sub(DESCRIBED_MAX) {
-        reported.push(format!("and {omitted} more"));
-    }
-    if reported.is_empty() {
-        "nothing".to_owned()
-    } else {
-        reported.join(", ")
-    }
 }
 
 /// Checks that `events` are valid changes to the state `before`, made at `revision`. Returns a description of the first

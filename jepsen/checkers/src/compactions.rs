@@ -6,8 +6,7 @@
 //!
 //! Compactions do not appear in the canonical log, so they are derived from the requests in the history.
 
-use super::revision::Indexed;
-use crate::history::{Outcome, Record, Request, operations};
+use crate::history::{Indexed, Outcome, Record, Request, operations};
 
 pub struct Compactions<'a> {
     all: Vec<(i64, Indexed<'a>)>,

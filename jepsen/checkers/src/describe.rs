@@ -1,10 +1,15 @@
 //! Formats history records as one line each, for anomaly messages and counter-example timelines.
 
-use super::canonical::describe as describe_events;
 use crate::history::{
-    CompareResult, CompareTarget, DeleteRange, KeyValue, NEVER, Operation, Outcome, Put, Range, Record, Reply, Request,
-    Txn, Watch, WatchStep,
+    CompareResult, CompareTarget, DeleteRange, Event, KeyValue, NEVER, Operation, Outcome, Put, Range, Record, Reply,
+    Request, Txn, Watch, WatchStep,
 };
+
+/// Maximum number of events listed in a description. Further events are only counted, because a response may hold 1,000
+/// events.
+const DESCRIBED_MAX: usize = 20;
+/// Length above which the middle of a value is omitted.
+const VALUE_BYTES_MAX: usize = 60;
 
 /// Formats a record, for example `process 3: put a=1 -> revision 7`.
 pub fn record(record: &Record) -> String {
@@ -159,7 +164,7 @@ pub fn watch(watch: &Watch) -> String {
         } => {
             let fragment = if *fragment { " (fragment)" } else { "" };
             let first = events.first().map_or(*revision, |event| event.kv.mod_revision);
-            format!("{} at {first}, header {revision}{fragment}", describe_events(events))
+            format!("{} at {first}, header {revision}{fragment}", self::events(events))
         }
         WatchStep::Progress { revision } => format!("progress {revision}"),
         WatchStep::Canceled {
@@ -179,4 +184,34 @@ pub fn time(nanoseconds: u64) -> String {
         return "never".to_owned();
     }
     format!("{}.{:03} ms", nanoseconds / 1_000_000, nanoseconds / 1000 % 1000)
+}
+
+/// Formats events as `put a = "1", delete b`.
+pub fn events(events: &[Event]) -> String {
+    let reported = events.iter().take(DESCRIBED_MAX).map(|Event { is_delete, kv, .. }| {
+        if *is_delete {
+            format!("delete {}", kv.key)
+        } else {
+            format!("put {} = {}", kv.key, value(&kv.value))
+        }
+    });
+    let mut reported: Vec<_> = reported.collect();
+    if let Some(omitted @ 1..) = events.len().checked_sub(DESCRIBED_MAX) {
+        reported.push(format!("and {omitted} more"));
+    }
+    if reported.is_empty() {
+        "nothing".to_owned()
+    } else {
+        reported.join(", ")
+    }
+}
+
+/// Quotes a value, and omits the middle of a long one. Lists grow at the end, so more of the end is kept.
+pub fn value(value: &str) -> String {
+    if value.len() <= VALUE_BYTES_MAX {
+        return format!("\"{value}\"");
+    }
+    let head = value.floor_char_boundary(VALUE_BYTES_MAX / 4);
+    let tail = value.floor_char_boundary(value.len() - VALUE_BYTES_MAX / 2);
+    format!("\"{}…{}\"", &value[..head], &value[tail..])
 }

@@ -2,13 +2,11 @@
 //!
 //! An anomaly has a [`meaning`], which depends only on its kind, and a [`finding`], which gives the values of one case.
 
+pub use crate::describe::value;
 use crate::{
     Anomaly, describe,
     history::{KeyValue, Record, Reply},
 };
-
-/// Length above which the middle of a value is omitted.
-const VALUE_BYTES_MAX: usize = 60;
 
 /// The meaning of each kind that `dipperctl check consistency` can find.
 #[rustfmt::skip]
@@ -118,16 +116,6 @@ pub fn key_value(kv: &KeyValue) -> String {
         kv.create_revision,
         kv.mod_revision
     )
-}
-
-/// Quotes a value, and omits the middle of a long one. Lists grow at the end, so more of the end is kept.
-pub fn value(value: &str) -> String {
-    if value.len() <= VALUE_BYTES_MAX {
-        return format!("\"{value}\"");
-    }
-    let head = value.floor_char_boundary(VALUE_BYTES_MAX / 4);
-    let tail = value.floor_char_boundary(value.len() - VALUE_BYTES_MAX / 2);
-    format!("\"{}…{}\"", &value[..head], &value[tail..])
 }
 
 /// Like [`value`], for a key that may not exist.

@@ -283,6 +283,9 @@ impl WatchRequest {
     }
 }
 
+/// An operation with its index in the history.
+pub type Indexed<'a> = (usize, &'a Operation);
+
 /// Returns the operations of a history, each with the index of its record.
 pub fn operations(history: &[Record]) -> impl Iterator<Item = (usize, &Operation)> {
     history.iter().enumerate().filter_map(|(index, record)| match record {

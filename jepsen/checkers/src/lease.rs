@@ -18,11 +18,11 @@ use super::{
     Anomaly,
     canonical::Log,
     describe,
-    revision::{Claims, Floors, Indexed, is_linearizable, lease_of_end},
+    revision::{Claims, Floors, is_linearizable, lease_of_end},
 };
 use crate::{
     expectations::Expectations,
-    history::{Operation, Outcome, Record, Reply, Request, operations},
+    history::{Indexed, Operation, Outcome, Record, Reply, Request, operations},
     model::{Refusal, revision_of},
 };
 use std::collections::{BTreeMap, BTreeSet};

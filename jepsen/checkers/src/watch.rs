@@ -11,12 +11,7 @@
 //! session starts at the revision that it requested. Fragmented responses are reassembled first. `canonical` and
 //! `revision` check the log itself.
 
-use super::{
-    Anomaly,
-    canonical::{Log, describe as describe_events},
-    compactions::Compactions,
-    describe,
-};
+use super::{Anomaly, canonical::Log, compactions::Compactions, describe};
 use crate::{
     expectations::Expectations,
     explain,
@@ -299,7 +294,7 @@ impl<'a> Session<'a> {
         } else {
             "events out of order"
         };
-        let reported = describe_events(log.events(revision));
+        let reported = describe::events(log.events(revision));
         let text = format!("is wrong about revision {revision}, which consists of {reported}");
         violations.push_with(name, text, log.witness(revision));
     }
@@ -309,7 +304,7 @@ impl<'a> Session<'a> {
         let mut passed = log.from(self.next).take_while(|(between, _)| *between <= revision);
         if let Some((missed, _)) = passed.find(|(_, events)| events.iter().any(|event| self.matches(event))) {
             let events: Vec<_> = self.wanted(log, missed).into_iter().cloned().collect();
-            let text = format!("skipped revision {missed}: {}", describe_events(&events));
+            let text = format!("skipped revision {missed}: {}", describe::events(&events));
             violations.push_with(name, text, log.witness(missed));
         }
     }

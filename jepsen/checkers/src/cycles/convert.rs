@@ -9,7 +9,7 @@
 //! The compare makes the client's earlier read part of the transaction: if the compare succeeded, the list had not
 //! changed since that read. A put without a compare implies no read. Serializable and partial reads are ignored.
 
-use super::{ListOperation, RegisterOperation, Status, Transaction};
+use super::transaction::{ListOperation, RegisterOperation, Status, Transaction};
 use crate::{
     history::{CompareResult, CompareTarget, Operation, Outcome, RangeReply, Record, Reply, Request, Txn, operations},
     model::contains,

@@ -8,7 +8,7 @@
 //! has an edge into the chain at its return and an edge from the chain at its call, which takes O(n) edges. `lists` and
 //! `registers` add the other edges.
 
-use super::{Transaction, anomaly};
+use super::transaction::{Transaction, anomaly};
 use crate::{Anomaly, history::NEVER};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

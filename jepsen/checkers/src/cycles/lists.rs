@@ -9,8 +9,8 @@
 //! committed append that no transaction read is ordered after all appends that some transaction read.
 
 use super::{
-    ListOperation, Status, Transaction, anomaly,
     graph::{Edge, Graph},
+    transaction::{ListOperation, Status, Transaction, anomaly},
 };
 use crate::{Anomaly, explain};
 use std::collections::{BTreeMap, BTreeSet};

@@ -10,8 +10,8 @@
 //! These rules give a partial order of versions. A cycle in that order is an anomaly.
 
 use super::{
-    RegisterOperation, Status, Transaction, anomaly,
     graph::{Edge, Graph},
+    transaction::{RegisterOperation, Status, Transaction, anomaly},
 };
 use crate::{Anomaly, explain, history::NEVER};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 //! Checks that the sum of all accounts is the same at every revision and in every read.
 
-use super::{anomaly, full_prefix_reads};
+use super::evidence::{anomaly, full_prefix_reads};
 use crate::{
     Anomaly,
     canonical::Log,

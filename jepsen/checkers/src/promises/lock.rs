@@ -8,7 +8,7 @@
 //! A lease-based lock alone does not give mutual exclusion, and this check shows it. The lock is safe if every write
 //! also compares the lock key.
 
-use super::anomaly;
+use super::evidence::anomaly;
 use crate::{Anomaly, canonical::Log, cycles::elements, revision::Claims};
 
 pub fn check(log: &Log, claims: &Claims, lock: &str, resource: &str) -> Vec<Anomaly> {

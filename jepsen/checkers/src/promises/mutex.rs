@@ -7,7 +7,7 @@
 //! ```
 //! The workload's leases outlive the run, so only a holder's own release may end its hold.
 
-use super::anomaly;
+use super::evidence::anomaly;
 use crate::{Anomaly, describe::time};
 use std::collections::BTreeMap;
 

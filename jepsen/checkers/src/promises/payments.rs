@@ -4,10 +4,11 @@
 //!   revision 9   receipt 17 = "a:b:30"    a 100 -> 70    b 5 -> 35         together, or not at all
 //! ```
 
-use super::anomaly;
+use super::evidence::anomaly;
 use crate::{
     Anomaly,
-    canonical::{Log, describe},
+    canonical::Log,
+    describe,
     history::{Outcome, Record, Reply, Request, operations},
     revision::Claims,
 };
@@ -20,7 +21,7 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, receipts: &str, acc
         let before = log.at(revision - 1);
         let indexes: Vec<_> = claims.index_of(revision).into_iter().collect();
         let mut wrong = |name: &str| {
-            let text = format!("revision {revision}: {}", describe(events));
+            let text = format!("revision {revision}: {}", describe::events(events));
             anomalies.push(anomaly(name, text, &indexes));
         };
         let mut owed: BTreeMap<String, i64> = BTreeMap::new();

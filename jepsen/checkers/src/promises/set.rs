@@ -1,6 +1,6 @@
 //! Checks a grow-only set: once an element is acknowledged or read, every later read must contain it.
 
-use super::{anomaly, full_prefix_reads, must_be_current};
+use super::evidence::{anomaly, full_prefix_reads, must_be_current};
 use crate::{
     Anomaly,
     canonical::Log,

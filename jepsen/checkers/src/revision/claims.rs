@@ -15,16 +15,17 @@
 //! `order` checks the real-time order of acknowledged operations.
 
 use super::{
-    Indexed, about, anomaly,
-    order::Floors,
+    floors::Floors,
     replies::{agree, reports_change},
+    report::{about, anomaly},
 };
 use crate::{
     Anomaly,
-    canonical::{Log, describe},
+    canonical::Log,
+    describe,
     expectations::Expectations,
     explain,
-    history::{Event, Operation, Outcome, Record, Reply, Request, operations},
+    history::{Event, Indexed, Operation, Outcome, Record, Reply, Request, operations},
     model::{Snapshot, execute, revision_of},
 };
 use std::collections::{BTreeMap, VecDeque};
@@ -111,7 +112,7 @@ fn acknowledged((index, operation): Indexed<'_>, reply: &Reply, log: &Log, claim
             return Some(anomaly("one revision, two writes", text, &[other, index]));
         }
         if !same_changes(&effect.events, log.events(revision)) {
-            let delivered = describe(log.events(revision));
+            let delivered = describe::events(log.events(revision));
             let text = format!(
                 "{}: for revision {revision}, the watches delivered {delivered}",
                 about(operation)
@@ -226,7 +227,7 @@ fn unclaimed(
             claims.insert(revision, index);
             continue;
         }
-        let what = describe(log.events(revision));
+        let what = describe::events(log.events(revision));
         let failed = failed.for_revision(log, revision);
         let failed = failed.iter().find(|indexed| in_time(revision, indexed));
         if let Some((index, operation)) = failed {

@@ -15,24 +15,19 @@
 //! wrong. Watches and leases have their own checkers.
 
 mod claims;
+mod floors;
 mod order;
 mod refusals;
 mod replies;
+mod report;
 
 use claims::claims;
 pub use claims::{Claims, lease_of_end};
-pub use order::{Floors, is_linearizable};
+pub use floors::Floors;
+pub use order::is_linearizable;
 
-use super::{Anomaly, canonical::Log, describe};
-use crate::{
-    expectations::Expectations,
-    history::{Operation, Record},
-};
-
-const CHECKER: &str = "revision";
-
-/// An operation with its index in the history.
-pub type Indexed<'a> = (usize, &'a Operation);
+use super::{Anomaly, canonical::Log};
+use crate::{expectations::Expectations, history::Record};
 
 /// Returns the attribution of revisions to operations, and the anomalies found.
 pub fn check(history: &[Record], log: &Log, expectations: &Expectations) -> (Claims, Vec<Anomaly>) {
@@ -41,12 +36,4 @@ pub fn check(history: &[Record], log: &Log, expectations: &Expectations) -> (Cla
     anomalies.extend(order::check(history, &claims, &floors));
     anomalies.extend(refusals::check(history, log, &claims, &floors));
     (claims, anomalies)
-}
-
-fn anomaly(name: &str, text: String, operations: &[usize]) -> Anomaly {
-    Anomaly::new(CHECKER, name, text, operations)
-}
-
-fn about(operation: &Operation) -> String {
-    format!("process {}: {}", operation.process, describe::operation(operation))
 }

@@ -11,15 +11,16 @@
 //! errors are not checked.
 
 use super::{
-    Indexed, about, anomaly,
     claims::Claims,
-    order::{Floors, is_linearizable},
+    floors::Floors,
+    order::is_linearizable,
+    report::{about, anomaly},
 };
 use crate::{
     Anomaly,
     canonical::Log,
     compactions::Compactions,
-    history::{Event, Outcome, Put, Record, Reply, Request, operations},
+    history::{Event, Indexed, Outcome, Put, Record, Reply, Request, operations},
     model::{Refusal, validate},
 };
 

@@ -1,6 +1,6 @@
 //! Workloads for every KV operation, with arguments that have caused bugs before, and for admin operations.
 
-use super::{Step, Values, end_of, get, list, put};
+use super::step::{Step, Values, end_of, get, list, put};
 use crate::{
     history::{Compare, CompareResult, CompareTarget, DeleteRange, Outcome, Put, Range, Reply, Request, Txn},
     rng::Rng,

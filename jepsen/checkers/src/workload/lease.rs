@@ -1,6 +1,6 @@
 //! The lease workload: grants leases, attaches keys, and renews them or lets them expire.
 
-use super::{Step, Values, get, put};
+use super::step::{Step, Values, get, put};
 use crate::{
     history::{Outcome, Put, Reply, Request},
     rng::Rng,

@@ -12,7 +12,7 @@
 //! The value of the lock key is the owner's name, which is new for every acquisition. A mark has the form
 //! `owner:number`.
 
-use super::{Step, Values, appended, equal, found, get, put};
+use super::step::{Step, Values, appended, equal, found, get, put};
 use crate::{
     history::{CompareTarget, Outcome, Put, Range, Reply, Request, Txn},
     rng::Rng,

@@ -1,6 +1,6 @@
 //! Two workloads about money: transfers that keep a sum, and payments that happen exactly once.
 
-use super::{Step, Values, equal, found, get, list, put, txn};
+use super::step::{Step, Values, equal, found, get, list, put, txn};
 use crate::{
     history::{CompareTarget, Outcome, Reply, Request, Txn},
     rng::Rng,

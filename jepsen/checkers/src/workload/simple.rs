@@ -1,6 +1,6 @@
 //! The register, set, Kubernetes and watch workloads.
 
-use super::{Step, Values, appended, delete, end_of, found, get, if_unchanged, list, put, txn};
+use super::step::{Step, Values, appended, delete, end_of, found, get, if_unchanged, list, put, txn};
 use crate::{
     history::{CompareTarget, DeleteRange, Outcome, Range, Reply, Request, Txn, WatchRequest},
     rng::Rng,
@@ -41,7 +41,7 @@ impl Seen {
                     _ => CompareTarget::Mod(self.modified),
                 };
                 Request::Txn(Txn {
-                    compares: vec![super::equal(self.key.clone(), compare)],
+                    compares: vec![super::step::equal(self.key.clone(), compare)],
                     success: vec![put(self.key.clone(), values.next())],
                     failure: vec![get(self.key.clone())],
                 })

@@ -3,7 +3,7 @@
 //! etcd has no append operation. One transaction reads the list, and a second writes the longer list if the key is
 //! unchanged. `append/KEY` holds the comma-separated elements.
 
-use super::{Step, Values, appended, equal, found, get, put, txn};
+use super::step::{Step, Values, appended, equal, found, get, put, txn};
 use crate::{
     history::{Compare, CompareTarget, Outcome, Reply, Request, Txn},
     rng::Rng,
