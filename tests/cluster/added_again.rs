@@ -204,7 +204,7 @@ fn data_dir_with_keys_is_kept_after_member_is_removed_and_added_again() {
         follows: None,
     };
     let file = host::snapshots::SnapshotFile::find(&snapshot).unwrap();
-    host::snapshots::restore::restore(&member, &file, (Import::default(), None), |_| {}).unwrap();
+    host::snapshots::restore::restore(&member, &file, Import::default(), |_| {}).unwrap();
     let (before, from) = (incarnation(&data_dir), cluster.member(LOST).log_text().len());
     cluster.restart(LOST);
     WAIT.until("the log is replayed", || {

@@ -139,7 +139,7 @@ pub fn restore_with(
         name: &config.name,
         members: &config.initial_cluster,
     };
-    let restored = restore(&member, &file, (import, None), |_| {});
+    let restored = restore(&member, &file, import, |_| {});
     restored
         .map(|restored| restored.revision)
         .map_err(|error| error.to_string())

@@ -10,8 +10,11 @@ use std::{
 };
 
 use host::{
-    InitialMember, StartError,
-    snapshots::{SnapshotFile, restore::NewMember},
+    InitialMember,
+    snapshots::{
+        SnapshotFile,
+        restore::{self, NewMember, Restore},
+    },
 };
 use kv::{
     RocksEngine, Store,
@@ -248,27 +251,20 @@ impl Parent {
         };
         fs::remove_dir_all(new.data_dir).unwrap();
         let snapshot = SnapshotFile::find(&self.generation.root.join("snapshot")).unwrap();
-        let mut replay = |store: &mut Store<RocksEngine>| -> Result<Place, StartError> {
-            for entries in changes.unwrap_or_default().chunks(10) {
+        let import = Import {
+            bump_revision,
+            ..Import::default()
+        };
+        if let Some(changes) = changes {
+            let restore = Restore::begin(&new, &snapshot).unwrap();
+            let mut store = restore.import(|_| {}).unwrap();
+            for entries in changes.chunks(10) {
                 store.replay(entries, i64::MAX).unwrap();
             }
-            Ok(Place::default())
-        };
-        let replay: &mut dyn FnMut(&mut Store<RocksEngine>) -> _ = &mut replay;
-        let replay = changes.is_some().then_some(replay);
-        host::snapshots::restore::restore(
-            &new,
-            &snapshot,
-            (
-                Import {
-                    bump_revision,
-                    ..Import::default()
-                },
-                replay,
-            ),
-            |_| {},
-        )
-        .unwrap();
+            restore.finish(store, Place::default(), import).unwrap();
+        } else {
+            restore::restore(&new, &snapshot, import, |_| {}).unwrap();
+        }
 
         let model = &mut self.model;
         (model.index, model.version) = (0, RESTORED_VERSION);

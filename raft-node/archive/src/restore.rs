@@ -8,14 +8,14 @@ use std::{
 };
 
 use host::{
-    Cause, StartError,
-    snapshots::{FileError, Import, Imported, ScratchFile, SnapshotFile, restore::NewMember},
+    StartError,
+    snapshots::{
+        FileError, Import, Imported, ScratchFile, SnapshotFile,
+        restore::{self, NewMember, Restore},
+    },
 };
 use kv::{RocksEngine, Store, StoreOptions, View, engine::Engine};
-use proto::{
-    RESTORED_VERSION,
-    node::{Membership, Place},
-};
+use proto::node::Place;
 use tokio::runtime::Runtime;
 
 use crate::{Error, Snapshot, Target, Timeline, target::with_repair_advice};
@@ -52,6 +52,18 @@ pub enum RestoreError {
     Directory(StartError),
 }
 
+impl From<Error> for RestoreError {
+    fn from(error: Error) -> Self {
+        Self::Archive(error)
+    }
+}
+
+impl From<StartError> for RestoreError {
+    fn from(error: StartError) -> Self {
+        Self::Directory(error)
+    }
+}
+
 /// A downloaded, decrypted and verified snapshot.
 pub(crate) struct Fetched {
     snapshot: SnapshotFile,
@@ -69,21 +81,13 @@ impl Timeline {
         accept: impl Fn(&View<RocksEngine>) -> Result<(), StartError>,
         progress: OnProgress<'_>,
     ) -> Result<Imported, RestoreError> {
-        let fetched = runtime.block_on(self.fetch(target, scratch, progress));
-        let (base, target, fetched) = fetched.map_err(RestoreError::Archive)?;
-        let mut failure = None;
-        let mut replay = |store: &mut Store<RocksEngine>| {
-            let replayed = runtime.block_on(self.replay(&base, &target, store, progress));
-            let position = replayed.map_err(|error| {
-                let text = format!("cannot use the archive: {}", failure.insert(error));
-                StartError::new(Cause::Unusable, text)
-            })?;
-            accept(&store.view()).map(|()| position)
-        };
+        let (base, target, fetched) = runtime.block_on(self.fetch(target, scratch, progress))?;
         let advance = begin("restoring", fetched.snapshot.bytes(), progress);
-        let restored =
-            host::snapshots::restore::restore(member, &fetched.snapshot, (import, Some(&mut replay)), advance);
-        restored.map_err(|error| failure.map_or(RestoreError::Directory(error), RestoreError::Archive))
+        let restore = Restore::begin(member, &fetched.snapshot)?;
+        let mut store = restore.import(advance)?;
+        let reached = runtime.block_on(self.replay(&base, &target, &mut store, progress))?;
+        accept(&store.view())?;
+        Ok(restore.finish(store, reached, import)?)
     }
 
     /// Rebuilds the state at `target` in `engine`, which must be empty. Also returns the position of its last change.
@@ -179,12 +183,8 @@ impl Timeline {
 impl Fetched {
     /// Imports the snapshot into an empty engine, and deletes its file.
     pub fn import<E: Engine>(self, engine: E, progress: OnProgress<'_>) -> Result<Store<E>, Error> {
-        let no_members = |_| Membership {
-            version: RESTORED_VERSION,
-            ..Membership::default()
-        };
         let advance = begin("restoring", self.snapshot.bytes(), progress);
-        Import::default().run(&engine, &self.snapshot.open()?, no_members, advance)?;
+        restore::import(&engine, &self.snapshot.open()?, None, advance)?;
         Ok(Store::open(engine, StoreOptions::default()))
     }
 }

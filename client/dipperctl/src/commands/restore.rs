@@ -215,7 +215,7 @@ impl Restore {
             checked?;
         }
         let bar = bar(file.bytes(), "restoring");
-        let restored = restore(member, file, (import, None), |bytes| bar.inc(bytes as u64));
+        let restored = restore(member, file, import, |bytes| bar.inc(bytes as u64));
         bar.finish_and_clear();
         Ok(restored?)
     }

@@ -9,9 +9,9 @@ use kv::backup::Import;
 use slog::{Logger, info};
 
 use super::{
-    NewMember,
+    NewMember, Restore,
     etcd_directory::{begin_import, finish_import},
-    fill, snapshot_error,
+    snapshot_error,
 };
 use crate::{StartError, data_dir::holds_member, snapshots::SnapshotFile};
 
@@ -33,7 +33,8 @@ pub fn import_etcd_restore(data_dir: &Path, wal_dir: Option<&Path>, logger: &Log
         let partial = [restoring.paths.raft.clone(), restoring.paths.kv.clone()];
         let import = database.open().and_then(|file| Import::after_etcdutl(&file));
         let import = import.map_err(snapshot_error);
-        let imported = import.and_then(|import| fill(&member, restoring, &database, (import, None), |_| {}));
+        let imported = import
+            .and_then(|import| Restore::begin_in(restoring, &member, &database)?.import_and_finish(import, |_| {}));
         if imported.is_err() && !holds_member(data_dir) {
             // Free the space. The next start starts over in any case.
             for directory in partial {

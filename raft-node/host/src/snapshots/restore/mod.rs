@@ -1,5 +1,12 @@
 //! Restores a snapshot into the data directory of a member of a new cluster. All members must use the same snapshot.
 //!
+//! ```text
+//!   1 import   Restore::import   the snapshot becomes a store without members
+//!   2 replay   the caller        applies the changes after the snapshot (`archive`)
+//!   3 finish   Restore::finish   raises the revision, and writes the member table and FORMAT
+//! ```
+//! [`restore`] serves a snapshot without later changes, and `etcd_import` the output of `etcdutl snapshot restore`.
+//!
 //! The cluster ID is derived from the restored data. A member therefore rejects any peer that was restored from a
 //! different snapshot, or was not restored at all.
 
@@ -12,7 +19,8 @@ use std::path::Path;
 use kv::{
     RocksEngine, Store, StoreOptions,
     backup::{Import, Imported, selected_bytes},
-    engine::FileError,
+    bolt::Reader,
+    engine::{Engine, FileError},
 };
 use proto::{
     FOLLOWS_FROM, Prefixes, RESTORED_VERSION,
@@ -50,97 +58,169 @@ pub struct NewMember<'a> {
     pub follows: Option<&'a Prefixes>,
 }
 
-/// A callback that applies the changes made after the snapshot, and returns the source log position that it reached.
-pub type Replay<'a> = &'a mut dyn FnMut(&mut Store<RocksEngine>) -> Result<Place, StartError>;
-
-/// Restores `snapshot` into the new member's data directory, which must be missing or empty. On failure, removes the
-/// partially restored data.
+/// Restores `snapshot` as it is, without a replay. The member's directories must be missing or empty.
 pub fn restore(
     member: &NewMember<'_>,
     snapshot: &SnapshotFile,
-    (import, replay): (Import, Option<Replay<'_>>),
+    import: Import,
     progress: impl FnMut(usize),
 ) -> Result<Imported, StartError> {
-    let restoring = Restoring::begin(member.data_dir, member.wal_dir)?;
-    fill(member, restoring, snapshot, (import, replay), progress)
+    Restore::begin(member, snapshot)?.import_and_finish(import, progress)
 }
 
-/// Imports `snapshot` into the directories of `restoring`, and finishes the restore.
-fn fill(
-    member: &NewMember<'_>,
-    restoring: Restoring<'_>,
-    snapshot: &SnapshotFile,
-    (import, replay): (Import, Option<Replay<'_>>),
+/// Imports `snapshot` into an empty engine, as a state without members on which changes can be replayed. `follows` has
+/// the meaning of [`NewMember::follows`]. This needs no data directory, so it also fills a scratch store.
+pub fn import<E: Engine>(
+    engine: &E,
+    snapshot: &Reader,
+    follows: Option<&Prefixes>,
     progress: impl FnMut(usize),
-) -> Result<Imported, StartError> {
-    let paths = &restoring.paths;
-    let prefixes = member.follows.cloned().unwrap_or_default();
-    let fits = check_free_space(&paths.kv, snapshot.bytes());
-    if prefixes.is_empty() {
-        fits?;
-    } else if fits.is_err() {
-        let bytes = snapshot.open().and_then(|file| selected_bytes(&file, &prefixes));
-        check_free_space(&paths.kv, bytes.map_err(snapshot_error)?)?;
+) -> Result<(), FileError> {
+    let prefixes = follows.cloned().unwrap_or_default();
+    let no_members = |_| Membership {
+        version: first_version(follows),
+        followed_prefixes: prefixes.as_slice().to_vec(),
+        ..Membership::default()
+    };
+    let options = StoreOptions::default();
+    Import::default().run_selected(engine, &options, (snapshot, &prefixes), no_members, progress)?;
+    Ok(())
+}
+
+/// An unfinished restore into a member's directories. Dropping it removes the partial data.
+pub struct Restore<'a> {
+    member: NewMember<'a>,
+    snapshot: Reader,
+    state: StateDirectory,
+    /// The last field, so that it removes the files only after they are closed.
+    restoring: Restoring<'a>,
+}
+
+impl<'a> Restore<'a> {
+    /// Creates the member's directories, which must be missing or empty, and its empty log.
+    pub fn begin(member: &NewMember<'a>, snapshot: &SnapshotFile) -> Result<Self, StartError> {
+        Self::begin_in(Restoring::begin(member.data_dir, member.wal_dir)?, member, snapshot)
     }
-    let file = snapshot.open().map_err(snapshot_error)?;
-    let disks = Disks::find(&paths.kv, &paths.raft)
-        .map_err(|error| StartError::refused(&FileError::refused(&paths.kv, "checking its disk", &error)))?;
-    let (state_disk, log_disk) = disks.shares();
-    let memory = MemoryBudget::detect();
-    let log = Restoring::opening(|| RocksLog::open_sized(&paths.raft, log_disk.file_bytes, memory.memtable_bytes()));
-    drop(log.map_err(StartError::of_log)?);
-    let ids: Vec<MemberId> = member.members.iter().map(|member| member.id).collect();
-    let own = member.members.iter().find(|listed| listed.name == member.name);
-    let own = own.expect("the initial cluster has this member").id;
-    let options = state_directory::options(own, &ids, state_disk, memory);
-    let directory =
-        Restoring::opening(|| StateDirectory::open(&paths.kv, options, None)).map_err(StartError::of_state)?;
-    let open_store = || Restoring::opening(|| directory.open_store()).map_err(StartError::of_state);
-    let engine: RocksEngine = open_store()?.engine().clone();
-    let follows = member.follows.is_some();
-    let version = if follows { FOLLOWS_FROM } else { RESTORED_VERSION };
-    let followed_prefixes = prefixes.as_slice().to_vec();
-    let mut cluster = ClusterId(0);
-    let mut members = |state: u64, followed: Place| {
+
+    fn begin_in(restoring: Restoring<'a>, member: &NewMember<'a>, snapshot: &SnapshotFile) -> Result<Self, StartError> {
+        let paths = &restoring.paths;
+        let prefixes = member.prefixes();
+        let fits = check_free_space(&paths.kv, snapshot.bytes());
+        if prefixes.is_empty() {
+            fits?;
+        } else if fits.is_err() {
+            let bytes = snapshot.open().and_then(|file| selected_bytes(&file, &prefixes));
+            check_free_space(&paths.kv, bytes.map_err(snapshot_error)?)?;
+        }
+        let snapshot = snapshot.open().map_err(snapshot_error)?;
+        let disks = Disks::find(&paths.kv, &paths.raft)
+            .map_err(|error| StartError::refused(&FileError::refused(&paths.kv, "checking its disk", &error)))?;
+        let (state_disk, log_disk) = disks.shares();
+        let memory = MemoryBudget::detect();
+        let log =
+            Restoring::opening(|| RocksLog::open_sized(&paths.raft, log_disk.file_bytes, memory.memtable_bytes()));
+        drop(log.map_err(StartError::of_log)?);
+        let options = state_directory::options(member.id(), &member.all_ids(), state_disk, memory);
+        let state = Restoring::opening(|| StateDirectory::open(&paths.kv, options, None));
+        Ok(Self {
+            member: *member,
+            snapshot,
+            state: state.map_err(StartError::of_state)?,
+            restoring,
+        })
+    }
+
+    /// Imports the snapshot, and returns the store on which the caller replays the later changes.
+    pub fn import(&self, progress: impl FnMut(usize)) -> Result<Store<RocksEngine>, StartError> {
+        let engine = self.open_store()?.engine().clone();
+        import(&engine, &self.snapshot, self.member.follows, progress).map_err(snapshot_error)?;
+        drop(engine);
+        self.open_store()
+    }
+
+    /// Raises the revision as `import` says, and makes `store` the state of the new cluster. `reached` is the position in
+    /// the source's log at which the replay ended.
+    pub fn finish(self, store: Store<RocksEngine>, reached: Place, import: Import) -> Result<Imported, StartError> {
+        let revision = store.view().revision();
+        let membership = |state_hash| self.member.membership(state_hash, reached);
+        let imported = store.finish_restore(import.bumped(revision) - revision, reached, membership);
+        self.seal()?;
+        Ok(imported)
+    }
+
+    /// Imports and finishes in one pass, which writes no events for a revision that the bump compacts.
+    fn import_and_finish(self, import: Import, progress: impl FnMut(usize)) -> Result<Imported, StartError> {
+        let engine = self.open_store()?.engine().clone();
+        let source = (&self.snapshot, &self.member.prefixes());
+        let membership = |state_hash| self.member.membership(state_hash, Place::default());
+        let imported = import.run_selected(&engine, &StoreOptions::default(), source, membership, progress);
+        drop(engine);
+        let imported = imported.map_err(snapshot_error)?;
+        self.seal()?;
+        Ok(imported)
+    }
+
+    /// Marks the directories as those of a member of the cluster that the state names.
+    fn seal(self) -> Result<(), StartError> {
+        // Open and flush the store as startup would, so that the first start has no recovery work.
+        let mut store = self.open_store()?;
+        store.flush();
+        let identity = NewIdentity {
+            cluster: ClusterId(store.membership().cluster_id),
+            member: self.member.id(),
+        };
+        let version = store.membership().version;
+        drop(store);
+        self.restoring.finish(identity, version)
+    }
+
+    fn open_store(&self) -> Result<Store<RocksEngine>, StartError> {
+        Restoring::opening(|| self.state.open_store()).map_err(StartError::of_state)
+    }
+}
+
+impl NewMember<'_> {
+    fn id(&self) -> MemberId {
+        let own = self.members.iter().find(|listed| listed.name == self.name);
+        own.expect("the initial cluster has this member").id
+    }
+
+    fn all_ids(&self) -> Vec<MemberId> {
+        self.members.iter().map(|member| member.id).collect()
+    }
+
+    fn prefixes(&self) -> Prefixes {
+        self.follows.cloned().unwrap_or_default()
+    }
+
+    /// Returns the member table of the new cluster, whose ID is derived from the final state.
+    fn membership(&self, state_hash: u64, followed: Place) -> Membership {
+        let follows = self.follows.is_some();
+        let prefixes = self.prefixes();
         // Mix the follow setting, the source log position and the prefixes into the cluster ID. Members that disagree on
         // one of them would apply the same entries differently, so they must reject each other.
-        let state = if follows { state ^ !followed.index } else { state };
-        cluster = ClusterId::of_restored(&ids, state, &prefixes);
-        Membership {
-            version,
-            follows,
-            followed_prefixes: followed_prefixes.clone(),
-            ..initial_membership(cluster.0, member.members.iter().map(InitialMember::entry).collect())
-        }
-    };
-    let (source, options) = ((&file, &prefixes), StoreOptions::default());
-    let imported = if let Some(replay) = replay {
-        // The cluster ID depends on the final state, so the membership is set after the replay.
-        let no_members = |_| Membership {
-            version,
-            followed_prefixes: followed_prefixes.clone(),
-            ..Membership::default()
+        let state = if follows {
+            state_hash ^ !followed.index
+        } else {
+            state_hash
         };
-        let snapshot = Import::default().run_selected(&engine, &options, source, no_members, progress);
-        snapshot.map_err(snapshot_error)?;
-        drop(engine);
-        let mut store = open_store()?;
-        let place = replay(&mut store)?;
-        let revision = store.view().revision();
-        store.finish_restore(import.bumped(revision) - revision, place, |state| members(state, place))
+        let cluster = ClusterId::of_restored(&self.all_ids(), state, &prefixes);
+        Membership {
+            version: first_version(self.follows),
+            follows,
+            followed_prefixes: prefixes.as_slice().to_vec(),
+            ..initial_membership(cluster.0, self.members.iter().map(InitialMember::entry).collect())
+        }
+    }
+}
+
+/// Returns the version at which a restored cluster starts.
+fn first_version(follows: Option<&Prefixes>) -> u32 {
+    if follows.is_some() {
+        FOLLOWS_FROM
     } else {
-        let members = |state| members(state, Place::default());
-        let imported = import.run_selected(&engine, &options, source, members, progress);
-        drop(engine);
-        imported.map_err(snapshot_error)?
-    };
-    // Open and flush the store as startup would, so that the first start has no recovery work.
-    let mut store = open_store()?;
-    store.flush();
-    let version = store.membership().version;
-    drop(store);
-    restoring.finish(NewIdentity { cluster, member: own }, version)?;
-    Ok(imported)
+        RESTORED_VERSION
+    }
 }
 
 /// Checks that the disk has space for a restore. The restored data is about as large as the snapshot, and compactions
