@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use prost::encoding::decode_varint;
 
 use crate::{
     Undecodable::{self, Malformed, TooLarge},
@@ -203,30 +204,18 @@ impl Decoder {
 }
 
 fn read_field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Wire<'a>)> {
-    let tag = read_varint(bytes)?;
+    let tag = decode_varint(bytes).ok()?;
     let wire = match tag & 7 {
-        0 => Wire::Varint(read_varint(bytes)?),
+        0 => Wire::Varint(decode_varint(bytes).ok()?),
         1 => Wire::Fixed(bytes.split_off(..8)?),
         2 => {
-            let length = usize::try_from(read_varint(bytes)?).ok()?;
+            let length = usize::try_from(decode_varint(bytes).ok()?).ok()?;
             Wire::Delimited(bytes.split_off(..length)?)
         }
         5 => Wire::Fixed(bytes.split_off(..4)?),
         _ => return None,
     };
     FIELD_NUMBERS.contains(&(tag >> 3)).then_some((tag >> 3, wire))
-}
-
-fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let byte = *bytes.split_off_first()?;
-        value |= u64::from(byte & 127) << shift;
-        if byte < 128 {
-            return Some(value);
-        }
-    }
-    None
 }
 
 /// Returns a single length-delimited field, which is empty if it is absent.

@@ -16,8 +16,3 @@ pub trait Incarnations: Send + 'static {
     /// Returns all recorded incarnations.
     fn all(&self) -> Vec<[u8; 16]>;
 }
-
-/// Formats an incarnation for messages.
-pub(super) fn hex(incarnation: &[u8; 16]) -> String {
-    format!("{:032x}", u128::from_be_bytes(*incarnation))
-}

@@ -15,8 +15,8 @@ use proto::node::{Membership, Refusal};
 use slog::Logger;
 
 use super::{
-    Incarnations, PeerSink, incarnations::hex, incoming::SnapshotReceiver, link::Link, provisional::ProvisionalPeers,
-    secret::JoinSecret, timeouts::Timeouts,
+    Incarnations, PeerSink, incoming::SnapshotReceiver, link::Link, provisional::ProvisionalPeers, secret::JoinSecret,
+    timeouts::Timeouts,
 };
 
 /// Returns the JSON body for a `GET` of a path, or `None` for 404.
@@ -78,8 +78,8 @@ impl Local {
             .map_err(|known| {
                 format!(
                     "member {peer:x} is known with incarnation {}, not {}",
-                    hex(&known.known),
-                    hex(&incarnation)
+                    hex::encode(known.known),
+                    hex::encode(incarnation)
                 )
             })
     }

@@ -24,6 +24,7 @@ use std::{
     time::Instant,
 };
 
+use host::data_dir::sync_dir;
 use proto::{
     node::{
         FileHave, SnapshotFile, SnapshotHave, SnapshotOffer, SnapshotPart, SnapshotVerdict, Verdict,
@@ -164,9 +165,9 @@ fn receive_files(
         }
     }
     let complete = snapshot_receiver.complete(offer.snapshot_id);
-    sync_directory(&partial)
+    sync_dir(&partial)
         .and_then(|()| fs::rename(&partial, &complete))
-        .and_then(|()| sync_directory(&snapshot_receiver.incoming))
+        .and_then(|()| sync_dir(&snapshot_receiver.incoming))
         .map_err(failed)?;
     Ok(complete)
 }
@@ -310,8 +311,4 @@ fn receive_file(
             return Ok(());
         }
     }
-}
-
-fn sync_directory(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
 }

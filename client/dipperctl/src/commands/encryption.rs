@@ -8,7 +8,10 @@ use std::{
 
 use archive::{Error, Identities, KeyKind, KeyPair, is_encrypted};
 use clap::Args;
-use host::snapshots::{ScratchFile, SnapshotFile};
+use host::{
+    data_dir::sync_dir,
+    snapshots::{ScratchFile, SnapshotFile},
+};
 use tempfile::NamedTempFile;
 
 use crate::{
@@ -192,8 +195,7 @@ fn persist(file: NamedTempFile, path: &Path) -> Result<(), Failure> {
     let failed = |error: io::Error| io_failure(path, &error);
     file.as_file().sync_all().map_err(failed)?;
     file.persist_noclobber(path).map_err(|failure| failed(failure.error))?;
-    let directory = File::open(directory_of(path));
-    directory.and_then(|directory| directory.sync_all()).map_err(failed)
+    sync_dir(directory_of(path)).map_err(failed)
 }
 
 fn directory_of(path: &Path) -> &Path {

@@ -5,6 +5,7 @@
 
 use std::fmt::{Display, Write};
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use dipper_client::{
     authpb::Permission,
     etcdserverpb::{
@@ -123,17 +124,7 @@ pub fn string(text: &str) -> String {
 
 /// Encodes bytes as a base64 JSON string.
 pub fn base64(bytes: &[u8]) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut out = String::from("\"");
-    for chunk in bytes.chunks(3) {
-        let triple = chunk.iter().fold(0_u32, |triple, byte| triple << 8 | u32::from(*byte)) << (8 * (3 - chunk.len()));
-        for at in 0..4 {
-            let digit = ALPHABET[(triple >> (18 - 6 * at)) as usize & 63] as char;
-            out.push(if at <= chunk.len() { digit } else { '=' });
-        }
-    }
-    out.push('"');
-    out
+    format!("\"{}\"", BASE64_STANDARD.encode(bytes))
 }
 
 pub fn key_value(kv: &KeyValue) -> String {

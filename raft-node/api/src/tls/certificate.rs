@@ -1,9 +1,6 @@
 //! Extracts the identity of a client or peer from its X.509 certificate.
 
-use std::{
-    net::IpAddr,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::net::IpAddr;
 
 use bytes::Bytes;
 use proto::tls::server_name;
@@ -48,15 +45,9 @@ impl Certificate {
     }
 }
 
-/// Returns a serial number in hexadecimal, as OpenSSL prints it.
-pub fn serial_hex(serial: &[u8]) -> String {
-    serial.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Returns the current time in Unix seconds.
 pub fn now() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs() as i64)
+    host::unix_ms() / 1000
 }
 
 /// Strips the leading zero bytes from a big-endian number.

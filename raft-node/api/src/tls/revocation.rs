@@ -7,7 +7,7 @@ use std::{
 
 use proto::{cutoff::Cutoff, stream::Stream};
 
-use super::certificate::{Certificate, serial_hex};
+use super::certificate::Certificate;
 
 /// The connections on which the other side has presented a certificate.
 #[derive(Default)]
@@ -63,7 +63,7 @@ pub(super) fn check<'a>(
     revoked: &BTreeSet<Vec<u8>>,
 ) -> Result<(), String> {
     match serials.into_iter().find(|serial| revoked.contains(*serial)) {
-        Some(serial) => Err(format!("certificate serial {} revoked", serial_hex(serial))),
+        Some(serial) => Err(format!("certificate serial {} revoked", hex::encode(serial))),
         None => Ok(()),
     }
 }

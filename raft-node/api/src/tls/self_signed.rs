@@ -2,7 +2,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use host::data_dir::{CertificateFiles, CertificatePem};
 use proto::tls::{Identity, certificates, key, provider, shown};
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair};
@@ -10,9 +9,6 @@ use slog::{Logger, warn};
 
 use super::certificate::{Certificate, is_valid_for, now};
 use crate::limits::CERTIFICATE_EXPIRY_MARGIN_SECONDS;
-
-/// Number of bytes in one line of a PEM block, which has 64 characters.
-const PEM_LINE_BYTES: usize = 48;
 
 /// Returns the certificate in `files` if it is usable. Otherwise generates one, and tries to store it there.
 pub fn identity(
@@ -50,14 +46,9 @@ fn generate(hosts: &[String], years: u32) -> Result<CertificatePem, rcgen::Error
     params.not_after = (now + Duration::from_hours(24) * 365 * years).into();
     let key = KeyPair::generate()?;
     Ok(CertificatePem {
-        certificate: pem_block("CERTIFICATE", params.self_signed(&key)?.der()),
-        key: pem_block("PRIVATE KEY", &key.serialize_der()),
+        certificate: params.self_signed(&key)?.pem(),
+        key: key.serialize_pem(),
     })
-}
-
-fn pem_block(label: &str, der: &[u8]) -> String {
-    let lines: Vec<_> = der.chunks(PEM_LINE_BYTES).map(|line| STANDARD.encode(line)).collect();
-    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
 }
 
 fn parse(pem: &CertificatePem) -> Result<Identity, String> {

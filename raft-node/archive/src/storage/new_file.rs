@@ -16,6 +16,7 @@ use std::{
     path::Path,
 };
 
+use host::data_dir::sync_dir;
 use rustix::{
     fs::{CWD, RenameFlags, renameat_with},
     io::Errno,
@@ -53,7 +54,7 @@ pub fn create_parent<'a>(root: &'a Path, target: &'a Path) -> io::Result<&'a Pat
         create_root(root)?;
         create_directories(parent)?;
         for directory in parent.ancestors().take_while(|path| path.starts_with(root)) {
-            File::open(directory)?.sync_all()?;
+            sync_dir(directory)?;
         }
     }
     Ok(parent)
@@ -91,7 +92,7 @@ pub fn create(root: &Path, name: &str, content: &[u8], primitives: &[Primitive])
     // A leftover is harmless, and a rename leaves none.
     drop(fs::remove_file(&staged));
     match published {
-        Ok(()) => File::open(parent)?.sync_all().map(|()| true),
+        Ok(()) => sync_dir(parent).map(|()| true),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
         Err(error) => Err(error),
     }

@@ -71,6 +71,7 @@ pub use self::{
     format::{FORMAT_VERSION, FormatFile, Incarnation},
     peers::{Amnesia, KnownPeers},
     quorum_loss_files::{ChoiceFile, read_force_record, write_force_record},
+    small_file::sync_dir,
     stopped::{LogUse, StoppedDir},
     unused::UnusedDir,
     watermarks::WatermarksFile,

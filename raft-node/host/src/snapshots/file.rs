@@ -62,7 +62,9 @@ impl SnapshotFile {
         }
         let refused = |error: io::Error| FileError::refused(&self.path, "reading it", &error);
         let mut file = File::open(&self.path).map_err(refused)?;
-        let (mut sum, mut buffer, mut left) = (Context::new(&SHA256), vec![0; READ_BYTES], self.bytes);
+        let mut sum = Context::new(&SHA256);
+        let mut buffer = vec![0; READ_BYTES];
+        let mut left = self.bytes;
         while left > 0 {
             let chunk = &mut buffer[..left.min(READ_BYTES as u64) as usize];
             file.read_exact(chunk).map_err(refused)?;
@@ -79,8 +81,8 @@ impl SnapshotFile {
         }
         Err(FileError::Damaged(format!(
             "expected sha256 {}, got {}: {} has changed since it was saved",
-            hex(&expected),
-            hex(found.as_ref()),
+            hex::encode(expected),
+            hex::encode(found),
             self.path.display()
         )))
     }
@@ -89,8 +91,4 @@ impl SnapshotFile {
     pub fn open(&self) -> Result<Reader, FileError> {
         Reader::open(&self.path, self.bytes)
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

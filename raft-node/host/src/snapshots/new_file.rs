@@ -12,6 +12,8 @@ use std::{
 
 use rustix::fs::{Advice, fadvise};
 
+use crate::data_dir::sync_dir;
+
 /// Number of bytes written between two fsyncs. Syncing this much takes a few milliseconds on most disks.
 const SYNCED_BYTES: usize = 1 << 20;
 /// Maximum pause after an fsync. The writer pauses for as long as the fsync took, up to this limit.
@@ -74,7 +76,7 @@ impl NewFile {
         fs::rename(&self.part, &self.path)?;
         self.is_kept = true;
         let parent = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
+        sync_dir(parent.unwrap_or(Path::new(".")))
     }
 }
 

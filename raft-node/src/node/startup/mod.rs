@@ -12,7 +12,7 @@ use std::{
     os::unix::net::UnixListener,
     path::PathBuf,
     sync::{Arc, OnceLock, Weak, atomic::AtomicU64},
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant},
 };
 
 use api::{
@@ -543,7 +543,5 @@ fn peer_config(
 }
 
 fn seconds_since_epoch() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| since.as_secs())
+    host::unix_ms() as u64 / 1000
 }

@@ -129,7 +129,7 @@ impl Draft {
             steps.rewind()?;
             io::copy(&mut steps, named.as_file_mut())?;
             named.as_file().sync_all()?;
-            File::open(&self.directory)?.sync_all()?;
+            host::data_dir::sync_dir(&self.directory)?;
             path::absolute(named.keep()?.1)
         };
         Plan::open(save().map_err(|error| unwritable(&self.directory, &error))?)
