@@ -84,7 +84,7 @@ impl<E: Engine> Export<E> {
                 Ok(())
             })?;
             return Ok(Self {
-                changes: changes.finish()?,
+                changes: changes.finish(),
                 keys,
                 leases,
                 small: small(&view),
@@ -198,7 +198,9 @@ fn puts<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content, pac
 fn next_changes(sorted: &mut Sorted, mut left: Portion) -> io::Result<Option<Vec<Change>>> {
     let mut changes = Vec::new();
     while !left.is_used_up() {
-        let Some(change) = sorted.next()? else { break };
+        let Some(change) = sorted.next().transpose()? else {
+            break;
+        };
         left.take(change.row_bytes as usize);
         changes.push(change);
     }

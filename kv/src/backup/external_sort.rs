@@ -2,8 +2,6 @@
 //! because that would take as much disk space as the whole store.
 
 use std::{
-    cmp::Reverse,
-    collections::BinaryHeap,
     fs::File,
     io::{self, BufReader, BufWriter, Read, Seek, Write},
     path::{Path, PathBuf},
@@ -11,6 +9,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
+use itertools::Itertools as _;
 
 use crate::format::{
     layout::{self, revision_of},
@@ -31,6 +30,9 @@ pub struct Change {
     pub row_bytes: u32,
     pub key: Bytes,
 }
+
+/// Changes in the order of revisions. They are incomplete after an error.
+pub type Sorted = Box<dyn Iterator<Item = io::Result<Change>> + Send + Sync>;
 
 /// Collects changes in any order for sorting.
 pub struct Sorter {
@@ -88,7 +90,7 @@ impl Sorter {
     }
 
     /// Returns all changes in revision order.
-    pub fn finish(mut self) -> io::Result<Sorted> {
+    pub fn finish(mut self) -> Sorted {
         self.sort();
         let mut runs = vec![Run::InMemory {
             bytes: self.run.into(),
@@ -96,11 +98,10 @@ impl Sorter {
         }];
         let files = self.full.into_iter();
         runs.extend(files.map(|file| Run::OnDisk(BufReader::with_capacity(READ_BYTES, file))));
-        let mut next = BinaryHeap::with_capacity(runs.len());
-        for (number, run) in runs.iter_mut().enumerate() {
-            next.extend(run.next()?.map(|change| Reverse(Next(number, change))));
-        }
-        Ok(Sorted { runs, next })
+        // An error ends its run and sorts first, so that no later change is returned before it.
+        let runs = runs.into_iter().map(|run| run.take_while_inclusive(Result::is_ok));
+        let position = |change: &io::Result<Change>| change.as_ref().ok().map(|change| change.at);
+        Box::new(runs.kmerge_by(move |a, b| position(a) < position(b)))
     }
 }
 
@@ -113,8 +114,16 @@ enum Run {
     OnDisk(BufReader<File>),
 }
 
+impl Iterator for Run {
+    type Item = io::Result<Change>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.read().transpose()
+    }
+}
+
 impl Run {
-    fn next(&mut self) -> io::Result<Option<Change>> {
+    fn read(&mut self) -> io::Result<Option<Change>> {
         let (head, key) = match self {
             Self::InMemory { bytes, starts } => {
                 let Some(start) = starts.next() else { return Ok(None) };
@@ -140,46 +149,6 @@ impl Run {
             row_bytes: (&head[17..]).get_u32(),
             key,
         }))
-    }
-}
-
-/// The index of a sorted run, and the next change that the run yields.
-struct Next(usize, Change);
-
-impl PartialEq for Next {
-    fn eq(&self, other: &Self) -> bool {
-        self.1.at == other.1.at
-    }
-}
-
-impl Eq for Next {}
-
-impl PartialOrd for Next {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for Next {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.1.at.cmp(&other.1.at)
-    }
-}
-
-/// Changes in the order of revisions.
-pub struct Sorted {
-    runs: Vec<Run>,
-    next: BinaryHeap<Reverse<Next>>,
-}
-
-impl Sorted {
-    pub fn next(&mut self) -> io::Result<Option<Change>> {
-        let Some(Reverse(Next(number, change))) = self.next.pop() else {
-            return Ok(None);
-        };
-        let next = self.runs[number].next()?;
-        self.next.extend(next.map(|change| Reverse(Next(number, change))));
-        Ok(Some(change))
     }
 }
 
@@ -214,11 +183,26 @@ mod tests {
                     .expect("the write succeeds");
             }
             assert!(count < 1000 || sorter.full.len() > 10);
-            let mut sorted = sorter.finish().expect("the runs can be read");
+            let mut sorted = sorter.finish().map(|change| change.expect("the runs can be read"));
             for number in 0..count {
-                assert_eq!(sorted.next().expect("the runs can be read"), Some(change(number)));
+                assert_eq!(sorted.next(), Some(change(number)));
             }
-            assert_eq!(sorted.next().expect("the runs can be read"), None);
+            assert_eq!(sorted.next(), None);
         }
+    }
+
+    #[test]
+    fn unreadable_run_fails_before_any_later_change() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut sorter = Sorter::new(100, directory.path());
+        for main in 0..10 {
+            let at = Revision { main, sub: 0 };
+            sorter.add(at, false, 0, b"key").expect("the write succeeds");
+        }
+        // Cut the key of the second change.
+        let length = 2 * (HEAD_BYTES + b"key".len()) - 1;
+        sorter.full[0].set_len(length as u64).expect("the file is writable");
+        let revisions = sorter.finish().map(|change| change.ok().map(|change| change.at.main));
+        assert_eq!(revisions.take(2).collect_vec(), [Some(0), None]);
     }
 }
