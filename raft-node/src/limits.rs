@@ -239,6 +239,8 @@ pub const UNKNOWN_PEER_URLS_MAX: usize = 4;
 pub const PEER_HANDSHAKES_MAX: usize = 256;
 /// Maximum size of an HTTP request on the peer port, including headers.
 pub const PEER_HTTP_BYTES_MAX: usize = 8 << 10;
+/// Maximum number of headers in an HTTP message on the peer port. Members send 5 at most, and a proxy may add some.
+pub const PEER_HTTP_HEADERS_MAX: usize = 64;
 /// How long a sample of the members' status is reused, regardless of the number of subscribers.
 pub const STATUS_SAMPLE_EVERY: Duration = doctor::SAMPLE_REUSED_FOR;
 /// Number of status samples kept as baselines for rates and percentiles. Together they cover 10 s.

@@ -130,13 +130,12 @@ fn fetch(
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "timed out".to_owned(),
         _ => error.to_string(),
     })?;
-    let cluster_id = header(&head, CLUSTER_ID).and_then(|id| u64::from_str_radix(id, 16).ok());
-    let page = match (head.split(' ').nth(1), cluster_id) {
-        (Some("200"), Some(cluster_id)) => Page { cluster_id, body },
-        (Some("403"), Some(_)) => return Err(OTHER_SECRET.to_owned()),
+    let page = match (head.status, head.headers.cluster_id) {
+        (Some(200), Some(cluster_id)) => Page { cluster_id, body },
+        (Some(403), Some(_)) => return Err(OTHER_SECRET.to_owned()),
         _ => return Err(NOT_A_MEMBER.to_owned()),
     };
-    let check = |challenges: Challenges| secret.check(&challenges.of_response(&page.body), &proof_in(&head));
+    let check = |challenges: Challenges| secret.check(&challenges.of_response(&page.body), &head.headers.proof);
     let proven = challenges.map(check);
     Ok((page, proven))
 }
@@ -146,18 +145,18 @@ fn request(
     stream: Box<dyn Duplex>,
     (authority, path): (&str, &str),
     secret: &JoinSecret,
-) -> io::Result<(String, String, Option<Challenges>)> {
+) -> io::Result<(ResponseHead, String, Option<Challenges>)> {
     let mut stream = BufReader::new(stream.take(limits::PEER_PAGE_BYTES_MAX));
-    let mut send = |headers: String| -> io::Result<String> {
+    let mut send = |headers: String| -> io::Result<ResponseHead> {
         let request = format!("GET {path} HTTP/1.1\r\nHost: {authority}\r\n{headers}\r\n");
         stream.get_mut().get_mut().write_all(request.as_bytes())?;
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head)? > 0 {}
-        Ok(head)
+        Ok(ResponseHead::parse(&head))
     };
     let client = secret.first_challenge();
     let mut head = send(client.as_deref().map_or(CLOSE.to_owned(), |own| line(CHALLENGE, own)))?;
-    let challenges = client.zip(bytes_in(&head, CHALLENGE));
+    let challenges = client.zip(head.headers.challenge.take());
     let challenges = challenges.map(|(client, server)| Challenges { client, server });
     if let Some(challenges) = &challenges {
         head = send(line(PROOF, &secret.prove(&challenges.of_request(path)).encode_to_vec()) + CLOSE)?;
@@ -200,11 +199,49 @@ fn open_any<T>(
     Err(failure.unwrap_or_else(|| io::Error::other("its name has no address")))
 }
 
-fn header<'a>(head: &'a str, wanted: &str) -> Option<&'a str> {
-    head.lines().skip(1).find_map(|line| {
-        let (name, value) = line.split_once(':')?;
-        name.eq_ignore_ascii_case(wanted).then(|| value.trim())
-    })
+/// The headers that this module reads. One with a malformed value counts as absent.
+#[derive(Default)]
+struct Headers {
+    cluster_id: Option<u64>,
+    challenge: Option<Bytes>,
+    proof: SecretProof,
+}
+
+impl Headers {
+    fn of(headers: &[httparse::Header<'_>]) -> Self {
+        let text = |name: &str| {
+            let header = headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
+            str::from_utf8(header.value).ok()
+        };
+        let bytes = |name| STANDARD.decode(text(name)?).ok().map(Bytes::from);
+        let proof = bytes(PROOF).and_then(|bytes| SecretProof::decode(bytes).ok());
+        Self {
+            cluster_id: text(CLUSTER_ID).and_then(|id| u64::from_str_radix(id, 16).ok()),
+            challenge: bytes(CHALLENGE),
+            proof: proof.unwrap_or_default(),
+        }
+    }
+}
+
+/// The head of a response. It is empty if the server does not speak HTTP.
+#[derive(Default)]
+struct ResponseHead {
+    status: Option<u16>,
+    headers: Headers,
+}
+
+impl ResponseHead {
+    fn parse(head: &str) -> Self {
+        let mut headers = [httparse::EMPTY_HEADER; limits::PEER_HTTP_HEADERS_MAX];
+        let mut response = httparse::Response::new(&mut headers);
+        match response.parse(head.as_bytes()) {
+            Ok(httparse::Status::Complete(_)) => Self {
+                status: response.code,
+                headers: Headers::of(response.headers),
+            },
+            _ => Self::default(),
+        }
+    }
 }
 
 /// Formats a header with a binary value.
@@ -212,19 +249,11 @@ fn line(name: &str, value: &[u8]) -> String {
     format!("{name}: {}\r\n", STANDARD.encode(value))
 }
 
-fn bytes_in(head: &str, name: &str) -> Option<Bytes> {
-    STANDARD.decode(header(head, name)?).ok().map(Bytes::from)
-}
-
-fn proof_in(head: &str) -> SecretProof {
-    let proof = bytes_in(head, PROOF).and_then(|bytes| SecretProof::decode(bytes).ok());
-    proof.unwrap_or_default()
-}
-
 /// Serves `pages` for a member that has not started, and closes all other connections. At the limit on open
 /// connections it closes the oldest, so that idle ones cannot lock members out.
 pub async fn serve_pages(listener: Listener, secret: Arc<JoinSecret>, pages: Pages) -> Result<(), String> {
-    let (socket, mut requests) = (into_tokio(listener.socket)?, JoinSet::new());
+    let socket = into_tokio(listener.socket)?;
+    let mut requests = JoinSet::new();
     let mut oldest_first = VecDeque::<AbortHandle>::new();
     loop {
         let Ok((stream, _)) = socket.accept().await else {
@@ -238,9 +267,12 @@ pub async fn serve_pages(listener: Listener, secret: Arc<JoinSecret>, pages: Pag
         {
             oldest.abort();
         }
-        let (acceptor, secret, pages) = (listener.acceptor.clone(), Arc::clone(&secret), Arc::clone(&pages));
+        let acceptor = listener.acceptor.clone();
+        let secret = Arc::clone(&secret);
+        let pages = Arc::clone(&pages);
         let request = requests.spawn(timeout(host::limits::STARTUP_REQUEST_TIMEOUT, async move {
-            let (mut stream, mut first) = (acceptor.admit_here(stream).await?, [0; 4]);
+            let mut stream = acceptor.admit_here(stream).await?;
+            let mut first = [0; 4];
             stream.read_exact(&mut first).await?;
             if first != *b"GET " {
                 return Err(FrameError::Magic);
@@ -258,9 +290,8 @@ pub(super) async fn respond(
     pages: &Pages,
     mut stream: Stream,
 ) -> Result<(), FrameError> {
-    let head = read_head(&mut stream).await?;
-    let path = head.split([' ', '?', '\r']).next().unwrap_or_default().to_owned();
-    let challenges = bytes_in(&head, CHALLENGE).map(|client| Challenges {
+    let (path, headers) = read_request(&mut stream, b"GET ").await?;
+    let challenges = headers.challenge.map(|client| Challenges {
         client,
         server: secret::challenge(),
     });
@@ -270,7 +301,8 @@ pub(super) async fn respond(
         let response = format!("HTTP/1.1 401 Unauthorized\r\n{challenge}Content-Length: 0\r\n\r\n");
         stream.write_all(response.as_bytes()).await?;
         stream.flush().await?;
-        proven = secret.check(&challenges.of_request(&path), &proof_in(&read_head(&mut stream).await?));
+        let (_, headers) = read_request(&mut stream, b"").await?;
+        proven = secret.check(&challenges.of_request(&path), &headers.proof);
     }
     let cluster_id = match server {
         Server::Waiting => Some(0),
@@ -302,18 +334,24 @@ pub(super) async fn respond(
     Ok(())
 }
 
-async fn read_head(stream: &mut Stream) -> Result<String, FrameError> {
-    let mut head = BytesMut::new();
-    while !head.windows(4).any(|window| window == b"\r\n\r\n") {
+/// Reads the rest of a request that begins with `start`. Returns its path without the query, and its headers.
+async fn read_request(stream: &mut Stream, start: &[u8]) -> Result<(String, Headers), FrameError> {
+    let mut head = BytesMut::from(start);
+    loop {
+        frame::fill(stream, &mut head).await?;
+        let mut headers = [httparse::EMPTY_HEADER; limits::PEER_HTTP_HEADERS_MAX];
+        let mut request = httparse::Request::new(&mut headers);
+        if request.parse(&head).map_err(|_| FrameError::Magic)?.is_complete() {
+            let path = request.path.and_then(|target| target.split('?').next());
+            return Ok((path.unwrap_or_default().to_owned(), Headers::of(request.headers)));
+        }
         if head.len() > limits::PEER_HTTP_BYTES_MAX {
             return Err(FrameError::TooLong {
                 length: head.len(),
                 max: limits::PEER_HTTP_BYTES_MAX,
             });
         }
-        frame::fill(stream, &mut head).await?;
     }
-    Ok(String::from_utf8_lossy(&head).into_owned())
 }
 
 fn reply(status: &str, cluster_id: u64, headers: &str, (kind, body): (&str, &str)) -> String {

@@ -563,6 +563,7 @@ fn connection_that_sends_garbage_is_closed_and_counted_in_stats() {
         damaged.to_vec(),
         truncated,
         b"POST / HTTP/1.1\r\n\r\n".to_vec(),
+        b"GET /version SMTP\r\n\r\n".to_vec(),
         {
             let mut endless = b"GET /".to_vec();
             endless.extend(vec![b'a'; 20_000]);
@@ -627,6 +628,7 @@ fn peer_port_serves_version_over_http_and_404_for_unknown_paths() {
     );
     assert!(version.starts_with(&head), "{version}");
     assert!(version.ends_with("\r\n\r\n{\"etcdserver\":\"3.7.1\"}"));
+    assert_eq!(get("/version?pretty"), version);
     assert!(get("/raft").starts_with("HTTP/1.1 404 Not Found\r\n"));
 }
 

@@ -15,6 +15,8 @@ use tokio::{
 pub const TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a metrics page that is read over HTTP/1. etcd's has about 1 MB with `--metrics=extensive`.
 const PAGE_BYTES_MAX: u64 = 16 << 20;
+/// Maximum number of headers in a response. A member sends fewer than 10.
+const HEADERS_MAX: usize = 64;
 const VARIABLES: &str = "/debug/vars";
 
 /// Returns the metrics at `endpoint`, to which `client` is connected. They are empty if they are unavailable.
@@ -54,10 +56,14 @@ async fn plaintext(endpoint: &str, path: &str) -> Option<Vec<u8>> {
     let mut stream = TcpStream::connect(address).await.ok()?;
     let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes()).await.ok()?;
-    let mut response = String::new();
-    stream.take(PAGE_BYTES_MAX).read_to_string(&mut response).await.ok()?;
-    let (head, body) = response.split_once("\r\n\r\n")?;
-    (head.split(' ').nth(1) == Some("200")).then(|| body.into())
+    let mut bytes = Vec::new();
+    stream.take(PAGE_BYTES_MAX).read_to_end(&mut bytes).await.ok()?;
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut response = httparse::Response::new(&mut headers);
+    match response.parse(&bytes) {
+        Ok(httparse::Status::Complete(head_bytes)) if response.code == Some(200) => Some(bytes.split_off(head_bytes)),
+        _ => None,
+    }
 }
 
 /// Returns a Dipper member's version, flags and clock offset.
