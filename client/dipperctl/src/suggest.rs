@@ -4,6 +4,7 @@
 //! better than such a one.
 
 use clap::{Arg, Command};
+use display::nearest;
 
 /// Names that mean the same in different commands, or in other tools.
 const FLAG_SYNONYMS: &[&[&str]] = &[
@@ -26,15 +27,14 @@ pub fn flag<'a>(typed: &str, commands: &[&'a Command]) -> Option<&'a str> {
         .filter_map(Arg::get_long)
         .collect();
     // The flag of another command is no typo: `del --from` does not mean `--from-key`.
-    synonym(typed, &names, FLAG_SYNONYMS)
-        .or_else(|| correction(typed, &names).filter(|_| !has_flag(commands[0], typed)))
+    synonym(typed, &names, FLAG_SYNONYMS).or_else(|| nearest(typed, names).filter(|_| !has_flag(commands[0], typed)))
 }
 
 /// Returns a subcommand of `parent` for the unknown `typed`.
 pub fn command<'a>(typed: &str, parent: &'a Command) -> Option<&'a str> {
     let shown = parent.get_subcommands().filter(|command| !command.is_hide_set());
     let names: Vec<_> = shown.map(Command::get_name).collect();
-    synonym(typed, &names, COMMAND_SYNONYMS).or_else(|| correction(typed, &names))
+    synonym(typed, &names, COMMAND_SYNONYMS).or_else(|| nearest(typed, names))
 }
 
 fn has_flag(command: &Command, name: &str) -> bool {
@@ -45,19 +45,6 @@ fn has_flag(command: &Command, name: &str) -> bool {
 fn synonym<'a>(typed: &str, names: &[&'a str], groups: &[&[&str]]) -> Option<&'a str> {
     let group = groups.iter().find(|group| group.contains(&typed))?;
     names.iter().copied().find(|name| group.contains(name))
-}
-
-/// Returns the only name that starts with `typed`, or else the closest one with at most 1 typo per 5 letters.
-fn correction<'a>(typed: &str, names: &[&'a str]) -> Option<&'a str> {
-    let typed = typed.to_ascii_lowercase().replace('_', "-");
-    let longer: Vec<_> = names.iter().filter(|name| name.starts_with(&typed)).collect();
-    if let ([only], 3..) = (&longer[..], typed.len()) {
-        return Some(only);
-    }
-    // The first letter is rarely mistyped, and tells `--port` from `--sort`.
-    let alike = names.iter().filter(|name| name.chars().next() == typed.chars().next());
-    let (typos, name) = alike.map(|name| (strsim::osa_distance(&typed, name), *name)).min()?;
-    (typed.len() >= 3 && typos <= (name.len() / 5).max(1)).then_some(name)
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
 //! The flags of the audit log.
 
+use display::suggestion;
 use host::{
     StartError,
     audit::{Destination, Settings},
 };
 
-use super::{LogConfig, LogNote, LogOutput, flag_values::Values, nearest::suggestion, values::list};
+use super::{LogConfig, LogNote, LogOutput, flag_values::Values, values::list};
 
 /// Returns the settings, or `None` if the audit log is off. `log` is the configuration of the member's own log.
 pub fn read(values: &Values, log: &LogConfig, notes: &mut Vec<LogNote>) -> Result<Option<Settings>, StartError> {

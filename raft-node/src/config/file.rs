@@ -12,6 +12,7 @@
 
 use std::path::Path;
 
+use display::nearest;
 use host::{Cause, StartError};
 
 use super::{
@@ -19,7 +20,6 @@ use super::{
     document::{self, EXPANSION_MAX, Node, Part, TOO_MANY_ALIASES},
     given::{FlagMap, Value},
     json,
-    nearest::nearest,
     table::{FLAGS, Flag, Kind},
     text, values,
 };

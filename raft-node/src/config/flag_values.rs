@@ -4,9 +4,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use display::suggestion;
 use host::{ListenSocket, ListenUrl, StartError, Url, addresses::url};
 
-use super::{Effect, FLAGS, checks, given::Value, nearest::suggestion, values};
+use super::{Effect, FLAGS, checks, given::Value, values};
 
 /// Flags that also accept Unix sockets.
 const FOR_CLIENTS: [&str; 2] = ["listen-client-urls", "listen-client-http-urls"];

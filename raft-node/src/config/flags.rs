@@ -13,13 +13,13 @@ use clap::{
     Arg, ArgAction, ArgMatches, Command,
     error::{ContextKind, ContextValue, ErrorKind},
 };
+use display::suggestion;
 use host::{Cause, StartError};
 
 use super::{
     LogNote, backup, checks, file,
     given::{FlagMap, Value, variable},
     misspelled,
-    nearest::suggestion,
     table::{Effect, FLAGS, Flag},
     values,
 };

@@ -3,7 +3,9 @@
 //! Only `InitialCorruptCheck` has an effect. The other gates are listed so that Dipper accepts and rejects the same
 //! names as etcd.
 
-use super::{LogNote, nearest::suggestion, values::switch};
+use display::suggestion;
+
+use super::{LogNote, values::switch};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {

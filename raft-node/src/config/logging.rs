@@ -4,11 +4,12 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use display::suggestion;
 use host::StartError;
 use serde_json::Value as Json;
 use slog::Level;
 
-use super::{checks::bad_value, flag_values::Values, nearest::suggestion, values::switch};
+use super::{checks::bad_value, flag_values::Values, values::switch};
 
 /// A destination of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]

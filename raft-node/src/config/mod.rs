@@ -20,7 +20,6 @@ mod invisible;
 mod json;
 mod logging;
 mod misspelled;
-mod nearest;
 mod replaced;
 mod root_password;
 mod signing;
