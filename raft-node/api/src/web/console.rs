@@ -202,7 +202,8 @@ async fn route<M: Admin>(
             );
             return gateway::error_response(&Status::failed_precondition(why));
         }
-        return gateway::handle_post(context, rpc, request, bytes_max).await;
+        // A browser ignores the boundaries of chunks.
+        return gateway::handle_post(context, rpc, request, bytes_max, gateway::Delimiting::Plain).await;
     }
     if name == "cluster" && request.method() == Method::GET {
         let label = cluster_label::to_json(cluster_id, &web.cluster_token, context.member.view().membership());

@@ -38,7 +38,8 @@ use crate::{
     transport::incoming::Incoming,
 };
 use futures_util::stream;
-use text::{Delimiting, Text};
+pub(crate) use text::Delimiting;
+use text::Text;
 use tokio::time::{Instant, sleep_until};
 use tonic::{
     Code, Status,
@@ -96,33 +97,20 @@ pub(crate) async fn reply<M: Admin>(
     } else {
         Delimiting::Plain
     };
-    let (parts, body) = request.into_parts();
-    call_rpc(
-        context,
-        rpc,
-        metadata(&parts.headers),
-        (Body::new(body), bytes_max),
-        delimiting,
-    )
-    .await
+    handle_post(context, rpc, request, bytes_max, delimiting).await
 }
 
-/// Handles a POST request of the console for `rpc`. A browser ignores the boundaries of chunks.
+/// Handles a POST request for `rpc`, from a client of the gateway or from the console.
 pub(crate) async fn handle_post<M: Admin>(
     context: Context<M>,
     rpc: Rpc,
     request: http::Request<Incoming>,
     bytes_max: usize,
+    delimiting: Delimiting,
 ) -> HttpResponse {
     let (parts, body) = request.into_parts();
-    call_rpc(
-        context,
-        rpc,
-        metadata(&parts.headers),
-        (Body::new(body), bytes_max),
-        Delimiting::Plain,
-    )
-    .await
+    let metadata = metadata(&parts.headers);
+    call_rpc(context, rpc, metadata, (Body::new(body), bytes_max), delimiting).await
 }
 
 /// Calls `rpc` with the JSON objects in `body` and returns the JSON response.

@@ -34,7 +34,7 @@ use crate::{
 
 /// The way in which the pieces of a response are delimited.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Delimiting {
+pub enum Delimiting {
     /// The pieces contain the framing of one HTTP/1.1 chunk per message.
     Chunks,
     /// The pieces contain only the text.
