@@ -88,10 +88,7 @@ pub fn check_plaintext_is_meant(values: &Values, notes: &[LogNote]) -> Result<()
         let why = format!("its value is missing, and --backup-recipients was taken for it, so {outcome}");
         return Err(refusal(&value.origin, &why));
     }
-    refuse_unused(notes, "backup-recipients", outcome, |name| {
-        let is_near = |flag| strsim::damerau_levenshtein(name, flag) <= 3;
-        name.contains("recipient") || is_near("backup-recipients") || is_near("backup-recipients-file")
-    })
+    refuse_unused(notes, "backup-recipients", outcome)
 }
 
 /// Fails if the default of `--backup-keep` would prune backups although a setting shows that another number was meant.
@@ -101,10 +98,7 @@ pub fn check_keep_is_meant(values: &Values, notes: &[LogNote]) -> Result<(), Sta
         return Ok(());
     }
     let outcome = format!("all but {} backups would be deleted", keep.text);
-    refuse_unused(notes, "backup-keep", &outcome, |name| {
-        let has_verb = name.contains("keep") || name.contains("kep");
-        (name.contains("backup") && has_verb) || strsim::damerau_levenshtein(name, "backup-keep") <= 1
-    })
+    refuse_unused(notes, "backup-keep", &outcome)
 }
 
 fn is_recipients_flag(text: &str) -> bool {

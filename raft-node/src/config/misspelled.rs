@@ -40,25 +40,20 @@ const SHORT_WORD_BYTES: usize = 4;
 /// Fails if a setting without effect resembles a protective flag that is unset.
 pub fn check(values: &Values, notes: &[LogNote]) -> Result<(), StartError> {
     let mut unset = PROTECTIVE.iter().filter(|(flag, _)| !values.get(flag).given);
-    unset.try_for_each(|(flag, outcome)| refuse_unused(notes, flag, outcome, |name| is_near(name, flag)))
+    unset.try_for_each(|(flag, outcome)| refuse_unused(notes, flag, outcome))
 }
 
 /// Returns whether a variable without the prefix `ETCD_` sets nothing, but may have been meant to.
 pub fn has_wrong_prefix(variable: &str) -> bool {
     let name = variable.to_ascii_uppercase();
-    let is_protective = |name: &str| PROTECTIVE.iter().any(|(flag, _)| is_near(name, flag));
+    let is_protective = |name: &str| PROTECTIVE.iter().any(|(flag, _)| resembles(name, flag));
     let flag = as_flag(variable);
     (name.starts_with("ETCD_") || name.starts_with("DIPPER_")) && (flag.starts_with("backup") || is_protective(&flag))
 }
 
-/// Fails if a setting without effect resembles `flag`. `resembles` gets its name in the spelling of a flag.
-pub fn refuse_unused(
-    notes: &[LogNote],
-    flag: &str,
-    outcome: &str,
-    resembles: impl Fn(&str) -> bool,
-) -> Result<(), StartError> {
-    let is_meant = |name: &str| !is_service_link(name) && resembles(&as_flag(name));
+/// Fails if a setting without effect resembles `flag`.
+pub fn refuse_unused(notes: &[LogNote], flag: &str, outcome: &str) -> Result<(), StartError> {
+    let is_meant = |name: &str| !is_service_link(name) && resembles(&as_flag(name), flag);
     // Deployments of etcd may rely on the configuration file overriding etcd's flags.
     let is_own = FLAGS.iter().any(|known| known.name == flag && known.is_own());
     let problem = |note: &LogNote| match note {
@@ -90,9 +85,21 @@ pub fn refusal(origin: &str, why: &str) -> StartError {
     StartError::new(Cause::BadValue, format!("invalid value for {origin}: {why}"))
 }
 
-/// Returns whether `name` is within 2 edits of `flag`, with or without a last word that says that the value is a path.
-fn is_near(name: &str, flag: &str) -> bool {
-    is_misspelling(name, flag) || is_misspelling(without_path_word(name), without_path_word(flag))
+/// Returns whether `name`, in the spelling of a flag, was probably meant for `flag`.
+///
+/// It must be within 2 edits, with or without a last word that says that the value is a path. For two flags a telling
+/// word is enough, because they are checked only on a member that writes backups.
+fn resembles(name: &str, flag: &str) -> bool {
+    match flag {
+        "backup-recipients" => {
+            name.contains("recipient") || edits(name, flag) <= 3 || edits(name, "backup-recipients-file") <= 3
+        }
+        "backup-keep" => {
+            let has_verb = name.contains("keep") || name.contains("kep");
+            (name.contains("backup") && has_verb) || edits(name, flag) <= 1
+        }
+        _ => is_misspelling(name, flag) || is_misspelling(without_path_word(name), without_path_word(flag)),
+    }
 }
 
 fn is_misspelling(name: &str, flag: &str) -> bool {
