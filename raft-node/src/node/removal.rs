@@ -204,7 +204,7 @@ impl Removal {
     }
 }
 
-/// Returns whether `end` is a removal. Only one that a peer has confirmed is raised.
+/// Returns whether `end` proves that this member has left the cluster. A removal is raised only once it is confirmed.
 fn is_removal(end: &End) -> bool {
     matches!(end, End::Removed(_))
 }

@@ -30,7 +30,7 @@ impl RocksEngine {
         let mut visited = self.visited_blob_files.0.lock().expect(UNPOISONED);
         let (old, mut new): (Vec<_>, Vec<_>) = self.blob_files().into_iter().partition(|name| visited.contains(name));
         *visited = BTreeSet::from_iter(old);
-        // The newest files go first, because the scrub opens the others in the opposite order.
+        // Open the newest files first. The scrub starts at the oldest, so it would reach these last.
         for name in iter::from_fn(|| new.pop()).take(FILES_PER_CALL_MAX) {
             self.read_first_live_value(&name);
             visited.insert(name);

@@ -12,7 +12,7 @@ pub fn moves(cluster: &Cluster) -> Vec<Finding> {
     if !cluster.moves.is_empty() {
         return cluster.moves.iter().map(describe).collect();
     }
-    // Only root may read the prefixes, and only with a quorum.
+    // Fall back to the metrics, because only root may read the prefixes, and only with a quorum.
     let has = |series| series_values(cluster, series).any(|(_, moves)| moves > 0.0);
     let step = "Run dipperctl doctor as root to see the prefixes and the next step.";
     let finding = if has("dipper_moves_unfinished") {

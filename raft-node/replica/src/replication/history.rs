@@ -149,7 +149,7 @@ pub fn is_from_leader(message: &Message) -> bool {
     matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat | MsgSnapshot)
 }
 
-/// What this member has learned from the lineages of its peers.
+/// The findings from the peers' lineages: their commit indexes, and whether this member has diverged.
 #[derive(Default)]
 pub struct History {
     /// Whether this member has diverged. That is not stored, because the same leader shows it again after a restart.

@@ -149,7 +149,7 @@ impl StatusSamples {
             alarms: view.alarms().clone(),
             preferred_zones: view.membership().preferred_zones.clone(),
             drained_zones: view.membership().drained_zones.clone(),
-            // Every user can open the console, and a prefix is part of a key.
+            // The moves are left out, because their prefixes are parts of keys and every user can open the console.
             moves: Vec::new(),
             endpoints: Vec::new(),
         };

@@ -77,7 +77,8 @@ pub(super) fn inspect(
         return Err(refusal);
     }
     let checks_alarm = force.is_none() && summary.has_alarm && is_verdict_final();
-    // The flag's check compares this member's log with those of its peers.
+    // Leave the check of --force-new-cluster for later if an install or the replay may change its input: it compares
+    // this member's log and member table with those of its peers.
     let flag = force.filter(|force| matches!(force, Force::Flag) && !is_installing && is_verdict_final());
     // Opening the store loads every lease, so a normal start skips it.
     if summary.needs_rollback || !(checks_alarm || flag.is_some() || config.initial_corrupt_check) {
