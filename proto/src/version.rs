@@ -15,11 +15,17 @@
 //! | 9 | `CheckpointLeases`: the lease clock and the starts of long leases; `MoveStep`: moves of key prefixes |
 //! | 10 | `RaiseRevision`: raising the revision of a running cluster; peers must prove the join secret; a paused member may discard its state |
 //!
-//! Keepalive pongs on peer connections store nothing, so they do not wait for the cluster version. A member sends them
-//! to any peer whose handshake reports support for version 6.
+//! A member runs only beside this release and the last, so every peer supports [`OLDEST_PEER_VERSION`]. A cluster is
+//! still below that version when it is new or restored, or when all its members have skipped a release.
 
 /// The newest cluster version that this build supports. A cluster is raised to it once all members support it.
 pub const CLUSTER_VERSION: u32 = RAISE_REVISION_FROM;
+
+/// The newest cluster version that [`LAST_RELEASE`] supports. A peer that supports less is refused.
+pub const OLDEST_PEER_VERSION: u32 = 9;
+
+/// The only other release whose members run beside those of this build.
+pub const LAST_RELEASE: &str = "0.6.0";
 
 /// The version of a restored cluster. It never changes, because the members of one cluster may be restored by different
 /// releases and must have the same state.

@@ -225,13 +225,12 @@ pub const PEER_DUPLICATE_AFTER: Duration = Duration::from_secs(1);
 pub const PEER_DUPLICATE_REPORTED_FOR: Duration = Duration::from_secs(5);
 /// Number of refusals that are remembered, so that each is logged once for each process.
 pub const PEER_REFUSALS_LOGGED_MAX: usize = 64;
-/// Maximum size of a Welcome or Pong message. Both are below 200 bytes in practice. Earlier releases also apply this
-/// limit to a Hello.
+/// Maximum size of a Welcome or Pong message. Both are below 500 bytes in practice.
 pub const PEER_HANDSHAKE_BYTES_MAX: usize = 4 << 10;
 /// Maximum size of a Hello that includes the member table. At 8 bytes per ID, this holds 16,000 current and removed
 /// members.
 pub const PEER_HELLO_BYTES_MAX: usize = 128 << 10;
-/// Maximum total length of the URLs in a Hello, so that earlier releases can read it.
+/// Maximum total length of the URLs in a Hello.
 pub const PEER_ANNOUNCED_URL_BYTES_MAX: usize = 2 << 10;
 /// Maximum number of URLs at which an unknown member is asked for its report. Each may cost a timeout.
 pub const UNKNOWN_PEER_URLS_MAX: usize = 4;

@@ -474,6 +474,12 @@ fn identity(cluster: &Cluster, i: usize) -> (u64, u64, Vec<u8>) {
     (field("cluster") as u64, field("member") as u64, incarnation)
 }
 
+/// Returns the process ID of member `i`, which it sends even with a refusal.
+fn process_of(cluster: &Cluster, i: usize) -> u64 {
+    let address = cluster.member(i).peer_url.trim_start_matches("http://");
+    welcome(&raw::poke(address, &hello(&Hello::default()), Duration::from_secs(20))).process
+}
+
 #[test]
 fn garbage_and_unknown_peers_on_the_peer_port_are_rejected() {
     check_garbage_on_the_peer_port();
@@ -502,8 +508,16 @@ fn check_garbage_on_the_peer_port() -> u64 {
         to: own,
         incarnation: incarnation.into(),
         lane: Lane::Bulk.into(),
+        process: process_of(&cluster, 1),
         ..Hello::default()
     };
+    // A follower serves before it has dialled the other follower, whose process it accepts only afterwards.
+    for i in 0..3 {
+        let is_connected = |line: &&str| line.starts_with("etcd_network_active_peers{") && line.ends_with(" 1");
+        let has_peers = |cluster: &Cluster| cluster.metrics(i).lines().filter(is_connected).count() == 2;
+        let deadline = Instant::now() + Duration::from_secs(30);
+        cluster.await_condition(i, deadline, has_peers).unwrap();
+    }
 
     for seed in 0..20 {
         raw::poke(&address, &noise(seed, 4096), patience);
@@ -600,6 +614,7 @@ fn check_garbage_on_the_peer_port() -> u64 {
                 to: own,
                 incarnation: incarnation.clone().into(),
                 lane: lane.into(),
+                process: process_of(&cluster, from),
                 ..good.clone()
             };
             for frame_ in &frames {

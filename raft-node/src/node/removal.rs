@@ -88,7 +88,7 @@ impl Removal {
         let request = self
             .node
             .request_from_peer(id, format!("{DELAY_PAGE}{}", delay_max.as_millis()));
-        // A member of an earlier release has no such page, and leaves without a delay.
+        // A member that does not respond leaves without a delay.
         let page = timeout(OFFER_TIMEOUT, request).await.ok().flatten();
         Duration::from_millis(page.and_then(|page| page.parse().ok()).unwrap_or(0)).min(delay_max)
     }

@@ -14,6 +14,9 @@
 //! accepting the first vote or acknowledgement from that peer. A voter that lost its directory therefore cannot return
 //! under the same ID and vote twice in one term. Its peers reject it, and it exits.
 //!
+//! A peer that is older than the last release is refused in both directions. Only a Welcome has a version, so this
+//! member's own dial finds such a process, and its Hellos are never accepted because it stays unverified.
+//!
 //! Without a join secret or peer certificates, any host that reaches the peer port can claim to be a member.
 
 use std::{
@@ -27,7 +30,7 @@ use api::tls::Tls;
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use proto::{
-    BLOB_REFERENCES_FROM,
+    LAST_RELEASE, OLDEST_PEER_VERSION,
     node::{Hello, Lane, Refusal, SecretProof, Welcome},
     stream::{Duplex, Stream},
 };
@@ -54,6 +57,11 @@ pub(super) const MAGIC: [u8; 4] = *b"DIPP";
 
 /// The peer protocol version of this build. Connections with any other version are rejected.
 pub const PROTOCOL_VERSION: u32 = 1;
+
+/// The advice for a peer that has the expected member ID in another cluster. A restore derives member IDs from its
+/// flags, and the cluster ID also from the restored state.
+const RESTORE_ADVICE: &str =
+    "If these members were restored, restore all of them again with the same snapshot, flags and dipperctl";
 
 /// Why a dial failed.
 #[derive(Debug)]
@@ -164,18 +172,24 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
         };
         return Err(DialError::WrongPeer(format!("{address}: {why}")));
     }
+    let supported = welcome.version;
     if welcome.member_id == peer && welcome.refusal() != Refusal::OtherCluster {
+        if supported < OLDEST_PEER_VERSION {
+            // The first release reports no version.
+            link.set_version(supported.max(1));
+            link.route.send_modify(|route| route.mark_too_old(welcome.process));
+            let reason = format!("{address}: {}", too_old(peer));
+            return Err(DialError::Refused(Refusal::OtherProtocol, reason));
+        }
         link.route.send_modify(|route| route.reach(welcome.process));
     }
     let reason = || format!("member {peer:x} at {address}: {}", welcome.reason);
-    // The first release reports no version.
-    let supported = welcome.version.max(1);
     match welcome.refusal() {
         Refusal::Accepted if welcome.member_id != peer => Err(DialError::WrongPeer(format!(
             "{address} answers as member {:x}, not {peer:x}",
             welcome.member_id
         ))),
-        // An earlier release would accept a snapshot, and misread its records.
+        // The last release would accept a snapshot, and misread its records.
         Refusal::Accepted if supported < local.table.load().version => {
             link.set_version(supported);
             let reason = format!(
@@ -192,7 +206,7 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
             Ok((stream, welcome.process))
         }
         Refusal::OtherCluster if welcome.member_id == peer => {
-            let reason = format!("{}. {}", reason(), restore_advice(supported));
+            let reason = format!("{}. {RESTORE_ADVICE}", reason());
             Err(DialError::Refused(Refusal::OtherCluster, reason))
         }
         Refusal::Unverified => Err(DialError::Unverified(reason())),
@@ -205,19 +219,12 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
     }
 }
 
-/// Explains a peer that has the expected member ID in another cluster, and supports the cluster version `supported`.
-/// A restore derives member IDs from its flags, and the cluster ID also from the restored state.
-fn restore_advice(supported: u32) -> String {
-    let advice =
-        "If these members were restored, restore all of them again with the same snapshot, flags and dipperctl";
-    if supported >= BLOB_REFERENCES_FROM {
-        return advice.to_owned();
-    }
-    // Since 0.5.0, a restore that raises the revision also raises the auth revision.
+/// Explains the refusal of `member`, whose release is older than the last. Both sides log it.
+fn too_old(member: u64) -> String {
     format!(
-        "That member runs 0.4.0 or earlier, and this one {}. With authentication and a raised revision, these releases \
-         restore one snapshot differently. {advice}",
-        env!("CARGO_PKG_VERSION")
+        "member {member:x} runs a release before {LAST_RELEASE}, which cannot run beside {this}. Upgrade all such \
+         members to {LAST_RELEASE} first, or stop all members and start them with {this}",
+        this = env!("CARGO_PKG_VERSION")
     )
 }
 
@@ -346,6 +353,9 @@ pub(super) fn validate(local: &Local, hello: &Hello, from: IpAddr) -> Result<(Ar
         let reason = format!("member {:x} knows no other member {:x}", local.member_id, hello.from);
         return Err((Refusal::NotAMember, reason));
     };
+    if link.route.borrow().is_too_old(hello.process) {
+        return Err((Refusal::OtherProtocol, too_old(hello.from)));
+    }
     verify(local, &link, hello, from).map_err(|reason| (Refusal::Unverified, reason))?;
     local
         .learn(hello.from, &hello.incarnation)

@@ -39,7 +39,7 @@ use super::{
     handshake,
     http::{self, Server},
     link::{Accepted, Link},
-    liveness::{KEEPALIVE, KEEPALIVE_FROM},
+    liveness::KEEPALIVE,
     local::Local,
     secret::{OTHER_SECRET, Proven},
     snapshot_receiver,
@@ -237,11 +237,11 @@ fn count_refusal(local: &Local, hello: &Hello, refusal: Refusal, reason: &str) {
     }
 }
 
-/// Returns whether `process` gets `refusal` for the first time. That is assumed for an earlier release, which has no ID.
+/// Returns whether `process` gets `refusal` for the first time.
 fn is_first_refusal(local: &Local, process: u64, refusal: Refusal) -> bool {
     let mut logged = local.logged_refusals.lock().unwrap_or_else(PoisonError::into_inner);
     if logged.contains(&(process, refusal)) {
-        return process == 0;
+        return false;
     }
     logged.truncate(limits::PEER_REFUSALS_LOGGED_MAX - 1);
     logged.push_front((process, refusal));
@@ -318,7 +318,7 @@ async fn pump(
                 Some(_) => local.sink.frame(link.id, frame),
             }
         }
-        if lane == Lane::Bulk && heard - ponged >= limits::PEER_KEEPALIVE && link.last_version() >= KEEPALIVE_FROM {
+        if lane == Lane::Bulk && heard - ponged >= limits::PEER_KEEPALIVE {
             pong(stream, KEEPALIVE, local.timeouts_of(link).stall(lane)).await?;
             ponged = heard;
         }

@@ -22,8 +22,6 @@ use super::{handshake, link::Link, local::Local};
 
 /// The timestamp of a keepalive, which is a pong that answers no ping.
 pub(super) const KEEPALIVE: u64 = u64::MAX;
-/// The oldest version of a peer that is sent keepalives. Earlier releases would record them as round trips.
-pub(super) const KEEPALIVE_FROM: u32 = proto::ZONES_FROM;
 
 /// The timeouts of one outbound connection, and the time of its last pong.
 pub(super) struct Liveness<'a> {

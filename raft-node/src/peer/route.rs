@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::limits;
 
-/// The URLs of one peer, and the processes that have used its ID. A process ID of 0 stands for an earlier release.
+/// The URLs of one peer, and the processes that have used its ID.
 #[derive(Default)]
 pub(super) struct Route {
     /// The URLs at which automatic membership has found the peer.
@@ -31,6 +31,8 @@ pub(super) struct Route {
     reached: u64,
     /// The process that last accepted a dial.
     connected: u64,
+    /// The last process that responded to a dial with a release before the last.
+    too_old: u64,
     /// The processes that were refused, oldest first.
     claimants: VecDeque<Claimant>,
 }
@@ -106,9 +108,20 @@ impl Route {
         self.connected = process;
     }
 
-    /// Returns whether `process` may connect as the peer.
+    /// Records that `process` has responded to a dial, and runs a release before the last.
+    pub fn mark_too_old(&mut self, process: u64) {
+        self.too_old = process;
+        self.claimants.retain(|claimant| claimant.process != process);
+    }
+
+    /// Returns whether `process` is known to run a release before the last. The oldest ones send no process ID.
+    pub fn is_too_old(&self, process: u64) -> bool {
+        [0, self.too_old].contains(&process)
+    }
+
+    /// Returns whether `process`, which must have an ID, may connect as the peer.
     pub fn is_verified(&self, process: u64) -> bool {
-        [0, self.reached, self.connected].contains(&process)
+        [self.reached, self.connected].contains(&process)
     }
 
     /// Returns why the connection to `destination` must be closed, if it must.

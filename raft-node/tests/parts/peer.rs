@@ -29,8 +29,11 @@ use testkit::{files::require_open_files, ports::Port, wait::Wait};
 
 mod copies;
 mod secret;
+mod versions;
 
 const CLUSTER: u64 = 0xc1;
+/// The process ID of a hand-made peer.
+const PROCESS: u64 = 77;
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
@@ -252,8 +255,34 @@ fn hello() -> Hello {
         to: 1,
         incarnation: vec![2; 16].into(),
         lane: Lane::Urgent.into(),
+        process: PROCESS,
         ..Hello::default()
     }
+}
+
+/// Starts member 1 with a hand-made member 2 that supports `version`. That one responds to the first dial of each lane
+/// as a restarted member does, and then exits. Returns once the member has read a response.
+fn start_beside(seat: &mut MemberState, version: u32) -> Member {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let member = seat.start(&[(2, vec![format!("http://{}", listener.local_addr().unwrap())])]);
+    let welcome = Welcome {
+        protocol_version: PROTOCOL_VERSION,
+        member_id: 2,
+        refusal: Refusal::Unverified.into(),
+        version,
+        process: PROCESS,
+        ..Welcome::default()
+    };
+    for _ in [Lane::Urgent, Lane::Bulk] {
+        let mut stream = listener.accept().unwrap().0;
+        stream.read_exact(&mut [0; 4]).unwrap();
+        frame::read_blocking::<Hello>(&mut stream, 4096).unwrap();
+        let mut response = BytesMut::new();
+        frame::put(&mut response, &welcome);
+        stream.write_all(&response).unwrap();
+        let _reset = stream.read_to_end(&mut Vec::new());
+    }
+    member
 }
 
 fn handshake(address: SocketAddr, hello: &Hello) -> (TcpStream, Welcome) {
@@ -368,6 +397,7 @@ fn send_queue_to_stalled_peer_is_bounded_and_peer_is_disconnected() {
                     protocol_version: 1,
                     member_id: 2,
                     incarnation,
+                    version: proto::CLUSTER_VERSION,
                     ..Default::default()
                 },
             );
@@ -451,8 +481,7 @@ fn peer_that_refuses_connections_is_not_reported_down_while_it_still_sends_frame
 #[test]
 fn invalid_handshakes_are_rejected_with_a_reason() {
     let mut seat = MemberState::new(1);
-    let member = seat.start(&[(2, vec!["http://127.0.0.1:1".into()])]);
-    member.wait_stats(|stats| stats.peers.contains_key(&2));
+    let member = start_beside(&mut seat, proto::CLUSTER_VERSION);
     let cases = [
         (
             Hello {
@@ -550,7 +579,7 @@ fn peer_that_lost_its_data_dir_is_rejected_and_told_why() {
 
 #[test]
 fn connection_that_sends_garbage_is_closed_and_counted_in_stats() {
-    let (a, _b, first, second) = pair();
+    let (a, b, first, second) = pair();
     let mut oversized = b"DIPP".to_vec();
     oversized.extend([0xff; 8]);
     let mut damaged = BytesMut::from(&b"DIPP"[..]);
@@ -583,6 +612,7 @@ fn connection_that_sends_garbage_is_closed_and_counted_in_stats() {
         a.address,
         &Hello {
             lane: Lane::Bulk.into(),
+            process: handshake(b.address, &hello()).1.process,
             ..hello()
         },
     );

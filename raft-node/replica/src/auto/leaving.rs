@@ -144,7 +144,7 @@ fn compare(held: Option<(u64, &Lineage)>, peer: &RunningMember) -> Disposal {
     if cluster_id != peer.cluster_id {
         return Disposal::Keep;
     }
-    // A peer of an earlier release does not say what it holds.
+    // A peer that knows no term has no lineage to compare.
     let Some(theirs) = &peer.lineage else {
         return Disposal::SetAside;
     };

@@ -46,7 +46,7 @@ impl Raft {
         if !self.has_accepted_snapshot() || (self.last_index(), self.last_term()) != (at.index, at.term) {
             return;
         }
-        // An earlier release sends no lineage.
+        // A sender that knows no term sends no lineage.
         let sender = sender.unwrap_or_else(|| Lineage {
             forced_ms: self.terms.forced_ms,
             ..Lineage::default()

@@ -35,7 +35,7 @@ impl Pacer {
         let applied_by = |voter| match self.applied.get(&voter) {
             _ if voter != raft.id() && contacts.reachable_for(voter, now).is_none() => 0,
             Some(applied) => *applied,
-            // An earlier release reports only its log.
+            // Until its first report, a voter is judged by its log.
             None => raft.matched(voter).min(raft.committed()),
         };
         let mut indexes: Vec<u64> = raft.voters().into_iter().map(applied_by).collect();

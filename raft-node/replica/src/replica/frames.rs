@@ -30,7 +30,6 @@ impl<W> Replica<W> {
             return;
         }
         let is_heartbeat = has_message(&frame, MessageType::MsgHeartbeat);
-        let is_heartbeat_response = has_message(&frame, MessageType::MsgHeartbeatResponse);
         let stamp = Stamp {
             term_id: frame.term_id,
             lineage: frame.lineage,
@@ -70,8 +69,8 @@ impl<W> Replica<W> {
                     self.pacer.record(from, pace.applied);
                     self.placement.record_latency(from, pace.latency_ms, self.now);
                 }
-                if self.raft.leads() && (frame.member_space.is_some() || is_heartbeat_response) {
-                    self.space.record_follower(from, frame.member_space, self.now);
+                if let Some(space) = frame.member_space.filter(|_| self.raft.leads()) {
+                    self.space.record_follower(from, space, self.now);
                 }
                 self.raft_frame(from, &bytes, &stamp, frame.quorum_pace);
                 if self.raft.leader() == Some(from) {
@@ -149,7 +148,7 @@ impl<W> Replica<W> {
             MessageType::MsgTimeoutNow if self.refuses_leadership() => return,
             _ if !self.is_safe_after_restore(&mut message, stamp) => return,
             MessageType::MsgHeartbeat if message.term == self.raft.term() => {
-                // Under a leader of an earlier release, no member lags. Nor does one that is still starting.
+                // A member that is still starting does not lag.
                 let quorum = quorum.filter(|_| self.reads.is_serving).unwrap_or_default();
                 self.pace
                     .observe(quorum, message.commit, &self.raft, &self.timing, self.now);

@@ -56,7 +56,7 @@ pub fn kinship(own: &Lineage, peer: &Lineage, leads: bool) -> Kinship {
     }
 }
 
-/// The facts about its sender's history that a frame carries. A frame of an earlier release has none.
+/// The facts about its sender's history that a frame carries.
 #[derive(Default)]
 pub struct Stamp {
     /// The ID of the sender's term, if it sent the frame as leader, or else that of the entry that it acknowledges.

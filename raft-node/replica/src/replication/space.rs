@@ -45,7 +45,7 @@ pub struct Space {
     state: StateFate,
     /// The time since which only discarding the state would let this member resume.
     outgrown_since: Option<Time>,
-    /// The room of a quorum. It is `None` before the first leader, and under a leader of an earlier release.
+    /// The room of a quorum. It is `None` before the first leader.
     quorum: Option<Room>,
     backlog: CatchUp,
     /// The followers' reports to this leader.
@@ -189,10 +189,10 @@ impl Space {
         self.absent.clear();
     }
 
-    /// Records a follower's report. A member of an earlier release sends none, and raises the NOSPACE alarm instead.
-    pub fn record_follower(&mut self, id: MemberId, space: Option<MemberSpace>, now: Time) {
+    /// Records a follower's report.
+    pub fn record_follower(&mut self, id: MemberId, space: MemberSpace, now: Time) {
         let follower = Follower {
-            report: Some(space.unwrap_or_default()),
+            report: Some(space),
             heard_at: now,
         };
         self.followers.insert(id, follower);

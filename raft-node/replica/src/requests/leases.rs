@@ -24,7 +24,7 @@ use proto::node::{
 use super::{
     lease_clock::LeaseClock,
     lessor::{Lessor, Renewal},
-    read::{Read, ReadKind, ReadOrigin},
+    read::{Read, ReadKind},
 };
 use crate::{
     consensus::Raft,
@@ -278,12 +278,7 @@ fn expiry(term: u64, ids: Vec<i64>) -> Command {
     Command::from(Op::LeaseExpire(LeaseExpire { term, ids }))
 }
 
-/// Returns whether a renewal has waited long enough to get a response with `LEASE_UNDECIDED`. Always false for a peer
-/// that does not understand that value.
+/// Returns whether a renewal has waited long enough to get a response with `LEASE_UNDECIDED`.
 fn is_overdue<W>(read: &Read<W>, now: Time) -> bool {
-    let accepts_undecided = match read.origin {
-        ReadOrigin::Peer { accepts_undecided, .. } => accepts_undecided,
-        ReadOrigin::Local(_) | ReadOrigin::Boot => true,
-    };
-    accepts_undecided && now.saturating_sub(read.since) >= limits::RENEWAL_DECIDED_WITHIN
+    now.saturating_sub(read.since) >= limits::RENEWAL_DECIDED_WITHIN
 }

@@ -20,18 +20,15 @@ pub struct Read<W> {
 impl<W> Read<W> {
     /// Returns the read that a peer requests with `body`, or `None` if the request is about writes.
     pub fn of_peer(from: Requester, body: RequestBody, since: Time, deadline: Time) -> Option<Self> {
-        let (kind, accepts_undecided) = match body {
+        let kind = match body {
             RequestBody::Forward(_) | RequestBody::Withdraw(_) => return None,
-            RequestBody::ReadIndex(_) => (ReadKind::Index, false),
-            RequestBody::LeaseRenew(renew) => (ReadKind::Renew(renew.ids), renew.accepts_undecided),
-            RequestBody::LeaseRemaining(remaining) => (ReadKind::Remaining(remaining.id), false),
+            RequestBody::ReadIndex(_) => ReadKind::Index,
+            RequestBody::LeaseRenew(renew) => ReadKind::Renew(renew.ids),
+            RequestBody::LeaseRemaining(remaining) => ReadKind::Remaining(remaining.id),
         };
         Some(Self {
             kind,
-            origin: ReadOrigin::Peer {
-                from,
-                accepts_undecided,
-            },
+            origin: ReadOrigin::Peer(from),
             since,
             deadline,
         })
@@ -40,7 +37,7 @@ impl<W> Read<W> {
     /// Returns the peer that waits for the response, or `None` if the read is this member's own.
     pub fn requester(&self) -> Option<Requester> {
         match self.origin {
-            ReadOrigin::Peer { from, .. } => Some(from),
+            ReadOrigin::Peer(from) => Some(from),
             ReadOrigin::Local(_) | ReadOrigin::Boot => None,
         }
     }
@@ -49,7 +46,7 @@ impl<W> Read<W> {
     pub fn respond_with_ttls(self, seconds: Vec<i64>, index: u64, outbox: &mut Outbox, responses: &mut Responses<W>) {
         match self.origin {
             ReadOrigin::Local(waiter) => responses.push(waiter, Answer::Leases(seconds)),
-            ReadOrigin::Peer { from, .. } => {
+            ReadOrigin::Peer(from) => {
                 outbox.reply(from, Lane::Urgent, ReplyBody::LeaseTimes(LeaseTimes { seconds, index }));
             }
             ReadOrigin::Boot => {}
@@ -79,11 +76,7 @@ impl ReadKind {
 /// The requester of a read.
 pub enum ReadOrigin<W> {
     Local(W),
-    Peer {
-        from: Requester,
-        /// Whether the peer understands `LEASE_UNDECIDED`. Earlier releases do not.
-        accepts_undecided: bool,
-    },
+    Peer(Requester),
     /// A read that the member issues itself at startup. The member starts serving clients when this read completes.
     Boot,
 }

@@ -322,7 +322,7 @@ impl<W> Reads<W> {
         match read.origin {
             ReadOrigin::Local(waiter) => responses.push(waiter, Answer::Read),
             ReadOrigin::Boot => self.is_serving = true,
-            ReadOrigin::Peer { .. } => {}
+            ReadOrigin::Peer(_) => {}
         }
     }
 
@@ -411,7 +411,7 @@ fn answers<W>(failed: impl IntoIterator<Item = (Read<W>, Error)>) -> Vec<Failed<
         .into_iter()
         .filter_map(|(read, error)| match read.origin {
             ReadOrigin::Local(waiter) => Some((waiter, error)),
-            ReadOrigin::Peer { .. } | ReadOrigin::Boot => None,
+            ReadOrigin::Peer(_) | ReadOrigin::Boot => None,
         })
         .collect()
 }

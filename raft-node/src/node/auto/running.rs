@@ -183,7 +183,8 @@ fn mismatch(table: &Membership, declared: &[DeclaredMember]) -> Option<String> {
 /// prints this reason.
 fn outdated(node: &Node) -> Option<String> {
     let table = table(node);
-    let is_outdated = |id| (1..table.version).contains(&node.peers.last_version_of(id));
+    let needed = table.version.max(proto::OLDEST_PEER_VERSION);
+    let is_outdated = |id| (1..needed).contains(&node.peers.last_version_of(id));
     let member = table.members.iter().find(|member| is_outdated(member.id))?;
     let (id, urls) = (MemberId(member.id), member.peer_urls.join(","));
     Some(format!(

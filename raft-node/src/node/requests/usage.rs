@@ -86,9 +86,7 @@ pub fn page(
 fn request(peer: &Peer<'_>, path: &str) -> TopResponse {
     let cause = match peer.page(path).and_then(|page| read(&page)) {
         Ok(report) => return report,
-        Err(cause) if cause == NOT_A_MEMBER => {
-            "it is starting, has too many viewers, or runs an earlier release".to_owned()
-        }
+        Err(cause) if cause == NOT_A_MEMBER => "it is starting, or has too many viewers".to_owned(),
         Err(cause) => cause,
     };
     let name = match &peer.member.name[..] {

@@ -15,8 +15,7 @@ use crate::{
     peer::http_get,
 };
 
-/// How long a peer gets to serve its report. It rejects connections a moment before it can, and an earlier release never
-/// does.
+/// How long a peer gets to serve its report. It rejects connections a moment before it can.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_EVERY: Duration = Duration::from_millis(50);
 

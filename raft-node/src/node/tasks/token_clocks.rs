@@ -1,7 +1,7 @@
 //! Exchanges the clocks that measure the age of tokens ([`TokenClocks`]) with the other members.
 //!
 //! A request carries the sender's clock, and the response carries all clocks that the receiver knows. One exchange at
-//! startup therefore lets a member and its peers validate each other's tokens. Earlier releases respond with 404.
+//! startup therefore lets a member and its peers validate each other's tokens.
 
 use std::{sync::Arc, time::Duration};
 

@@ -106,11 +106,10 @@ fn recorded_handshake_is_accepted_by_neither_side() {
 
 #[test]
 fn stream_without_a_proof_ends_once_the_secret_is_required() {
-    let (mut seat, absent) = (seat(1, "right"), Port::reserve());
+    let mut seat = seat(1, "right");
     let secret = Arc::clone(&seat.credentials.secret);
     secret.set_agreed(None);
-    let member = seat.start(&[(2, vec![absent.url()])]);
-    member.wait_stats(|stats| stats.peers.contains_key(&2));
+    let member = start_beside(&mut seat, proto::OLDEST_PEER_VERSION);
     let (mut stream, _) = handshake(seat.address, &hello());
     write_frame(&mut stream, &raft("before".into()));
     member.wait(|heard| matches!(heard, Event::Frame(..)).then_some(()));
