@@ -219,7 +219,6 @@ impl TestCluster {
             }
         }
         command
-            // Servers before 0.5.0 ignore this variable, but would reject the flag.
             .env("ETCD_PREALLOCATE", "false")
             .args(["--name", &format!("m{index}")])
             .args(["--listen-client-urls", &client.url])

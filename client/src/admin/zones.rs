@@ -1,6 +1,6 @@
 //! Listing zones, choosing the leader's zone, and draining a zone for maintenance.
 //!
-//! etcd and earlier releases of Dipper return `Unimplemented`.
+//! etcd returns `Unimplemented`.
 
 use proto::cluster::{
     ZoneDrainRequest, ZoneListRequest, ZoneListResponse, ZonePreferRequest, cluster_client::ClusterClient,
@@ -9,8 +9,7 @@ use proto::cluster::{
 use super::cluster::{change, owned};
 use crate::{Client, Code, Error, transport::attempt::request_under};
 
-const UNSUPPORTED: &str = "zones are not enabled: a member runs etcd or a release of Dipper without zones. Upgrade all \
-                           members, and start them with --zone";
+const UNSUPPORTED: &str = "zones are not enabled: this member runs etcd, which has none";
 
 impl Client {
     /// Returns each member's zone and the preferred and drained zones, using a linearizable read. Dipper only.
@@ -54,8 +53,7 @@ impl Client {
     }
 }
 
-/// Replaces the text of `Unimplemented`. During an upgrade, even a client of an upgraded member can get that error,
-/// because changes go to the leader.
+/// Replaces the text of etcd's `Unimplemented`.
 fn explain_unsupported(error: Error) -> Error {
     match error {
         Error::Server { code, .. } if code == Code::Unimplemented => Error::from_text(code, UNSUPPORTED),

@@ -46,7 +46,7 @@ const CHANNEL_CAPACITY: usize = 2;
 pub(crate) enum OperationError {
     /// The status that a unary call would have returned.
     Status(Status),
-    /// The server (etcd or an older Dipper) does not support operation streams. The operation was not executed.
+    /// The server, such as etcd, does not support operation streams. The operation was not executed.
     Unsupported,
 }
 

@@ -68,7 +68,7 @@ pub(crate) async fn probe(endpoint: &Endpoint) -> Option<Report> {
     })
 }
 
-/// Returns the value that tells a cluster from one with the same IDs. etcd and earlier releases do not send it.
+/// Returns the value that tells a cluster from one with the same IDs. etcd does not send it.
 pub(crate) fn term_id<T>(response: &Response<T>) -> Option<u64> {
     response.metadata().get(proto::TERM_ID_KEY)?.to_str().ok()?.parse().ok()
 }

@@ -1,23 +1,10 @@
 //! The input of the checks: the members, their reports, and which of them are running.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{cmp::Ordering, collections::BTreeMap, time::Duration};
 
-use proto::{
-    BLOB_REFERENCES_FROM, COMPRESSION_FROM, FOLLOWS_FROM, INTEGRITY_FROM, LEASE_CLOCK_FROM, ZONES_FROM,
-    etcdserverpb::AlarmMember, node::PrefixMove,
-};
+use proto::{LAST_RELEASE, OLDEST_PEER_VERSION, etcdserverpb::AlarmMember, node::PrefixMove};
 
 use crate::{Metrics, Notices};
-
-/// The start of each earlier release's version, and the newest cluster version that it supports.
-const EARLIER_RELEASES: [(&str, u32); 6] = [
-    ("0.1.", INTEGRITY_FROM),
-    ("0.2.", FOLLOWS_FROM),
-    ("0.3.", ZONES_FROM),
-    ("0.4.", COMPRESSION_FROM),
-    ("0.5.", BLOB_REFERENCES_FROM),
-    ("0.6.", LEASE_CLOCK_FROM),
-];
 
 /// Two status samples of every member.
 #[derive(Debug, Default)]
@@ -79,8 +66,8 @@ impl NoReport {
     pub const FULL_DISK: &str = "its disk is full";
     /// The cause for a URL that leads to another cluster.
     pub const OTHER_CLUSTER: &str = "a member of another cluster responds at this URL";
-    /// The cause for a member whose peer port has no status page.
-    pub const EARLIER_RELEASE: &str = "it runs an earlier release, which does not report its status to peers";
+    /// The cause for a member of the last release, in a cluster that requires proof of the join secret.
+    pub const LAST_RELEASE: &str = "it runs the last release, which cannot prove the join secret";
 
     /// Returns the reason why the member waits to start, if it does.
     pub(crate) fn waiting_reason(&self) -> Option<&str> {
@@ -122,12 +109,12 @@ pub struct Status {
 /// A member's version, flags and clock offset, which should agree across members. etcd members do not report this data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberConfig {
-    /// The member's Dipper version. Empty for releases that do not report it.
+    /// The member's Dipper version. Empty for etcd.
     pub version: String,
     pub flags: BTreeMap<String, String>,
     /// The member's clock offset from the local clock, and its uncertainty, in milliseconds.
     pub clock_offset_ms: Option<(i64, i64)>,
-    /// The member's cluster, or 0 for releases that do not report it.
+    /// The member's cluster, or 0 if it reports none.
     pub cluster_id: u64,
     pub notices: Notices,
 }
@@ -211,7 +198,7 @@ impl Cluster {
         self.has_leader() && self.voters().filter(is_active).count() >= self.quorum()
     }
 
-    /// Returns whether any member exposes `series`. This tells Dipper from etcd, and releases from each other.
+    /// Returns whether any member exposes `series`.
     pub(crate) fn exposes(&self, series: &str) -> bool {
         self.reports().any(|(_, report)| report.now.get(series).is_some())
     }
@@ -220,20 +207,29 @@ impl Cluster {
         self.reports().any(|(_, report)| report.is_dipper())
     }
 
-    /// Returns whether the other members refuse `member`, because its release cannot read the cluster's data.
-    pub(crate) fn is_outdated(&self, member: &Member) -> bool {
-        let supported = match &member.report {
-            Ok(report) => report.config.as_ref().and_then(|config| {
-                let of_release = |(release, supported)| config.version.starts_with(release).then_some(supported);
-                EARLIER_RELEASES.into_iter().find_map(of_release)
-            }),
-            // Every release that supports a later version reports its status.
-            Err(no_report) => (no_report.cause == NoReport::EARLIER_RELEASE).then_some(ZONES_FROM),
-        };
-        let mut versions = self
+    /// Returns the highest cluster version that a member reports, or 0 if none does.
+    pub(crate) fn version(&self) -> u32 {
+        let versions = self
             .reports()
-            .map(|(_, report)| report.now.get("dipper_cluster_version"));
-        supported.is_some_and(|supported| versions.any(|version| version > Some(f64::from(supported))))
+            .filter_map(|(_, report)| report.now.get("dipper_cluster_version"));
+        versions.fold(0.0, f64::max) as u32
+    }
+
+    /// Returns whether other members refuse `member` because of its release.
+    pub(crate) fn is_outdated(&self, member: &Member) -> bool {
+        let order = match &member.report {
+            Ok(report) => report.compare_with_last_release(),
+            Err(no_report) => return no_report.cause == NoReport::LAST_RELEASE,
+        };
+        let has_newer = || {
+            self.reports()
+                .any(|(_, report)| report.compare_with_last_release() == Some(Ordering::Greater))
+        };
+        match order {
+            Some(Ordering::Less) => self.version() >= OLDEST_PEER_VERSION || has_newer(),
+            Some(Ordering::Equal) => self.version() > OLDEST_PEER_VERSION,
+            Some(Ordering::Greater) | None => false,
+        }
     }
 
     /// Returns the names of the members that most checks skip, because they sent no report or no metrics.
@@ -241,10 +237,6 @@ impl Cluster {
         let has_metrics = |member: &Member| member.report.as_ref().is_ok_and(|report| !report.now.is_empty());
         let unchecked = self.members.iter().filter(|member| !has_metrics(member));
         unchecked.map(|member| member.name.as_str()).collect()
-    }
-
-    pub(crate) fn can_recover(&self) -> bool {
-        self.reports().any(|(_, report)| report.can_recover())
     }
 
     /// Returns the distinct client URLs of the voters that can forward a change to the leader.
@@ -283,9 +275,13 @@ impl MemberReport {
         self.now.get("dipper_rolled_back") > Some(0.0)
     }
 
-    /// Returns whether the member supports `dipperctl recover`, which came in the same release as this gauge.
-    pub(crate) fn can_recover(&self) -> bool {
-        self.now.get("dipper_diverged_copies").is_some()
+    /// Compares the member's release with the last release. Returns `None` if it reports none, as etcd does.
+    pub(crate) fn compare_with_last_release(&self) -> Option<Ordering> {
+        let major_and_minor = |version: &str| {
+            let mut numbers = version.split('.').map(|number| number.parse::<u32>().ok());
+            numbers.next()?.zip(numbers.next()?)
+        };
+        Some(major_and_minor(&self.config.as_ref()?.version)?.cmp(&major_and_minor(LAST_RELEASE)?))
     }
 
     /// Returns a counter's increase per second between the samples. A missing series counts as 0.
@@ -301,11 +297,6 @@ impl MemberReport {
     /// Returns whether the member is known to run Dipper instead of etcd.
     pub fn is_dipper(&self) -> bool {
         self.now.get("dipper_ready").is_some()
-    }
-
-    /// Returns whether the member's cluster version supports zones.
-    pub fn supports_zones(&self) -> bool {
-        self.now.get("dipper_cluster_version") >= Some(f64::from(ZONES_FROM))
     }
 
     /// Returns the member's clock offset from the local clock, and its uncertainty, in milliseconds.

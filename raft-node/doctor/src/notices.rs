@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::NoReport;
 
-/// The facts that a member reports in words. They are empty for etcd and for earlier releases.
+/// The facts that a member reports in words. They are empty for etcd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Notices {
     /// The reason for each `kind` of `dipper_membership_problem` that is present.

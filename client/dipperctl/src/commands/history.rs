@@ -79,7 +79,7 @@ impl History {
         };
         let (key, range_end) = range.into_bounds("history command needs exactly one argument: a key or a prefix")?;
         let client = global.client()?;
-        let (retention, doubt_after) = Retention::probe(&client, (&key, &range_end), since, &self.location).await?;
+        let (retention, doubt_after) = Retention::probe(&client, &key, since, &self.location).await?;
         let search = Search {
             retention,
             doubt_after,
@@ -124,7 +124,7 @@ impl Retention {
     /// Also returns the first revision that may have been current at `since`, if a wrong clock leaves several.
     async fn probe(
         client: &Client,
-        (key, range_end): (&Bytes, &Bytes),
+        key: &Bytes,
         since: Option<u64>,
         location: &Location,
     ) -> Result<(Self, Option<i64>), Failure> {
@@ -136,8 +136,7 @@ impl Retention {
             if let Some(since) = since {
                 let found = client.revision_at(since).await?;
                 if found.revision > 0 {
-                    let Some(candidates) = clock_check::candidates(client, (key, range_end), since, &found).await?
-                    else {
+                    let Some(candidates) = clock_check::candidates(client, since, &found).await? else {
                         return Ok(Some(found.revision));
                     };
                     let first = candidates.first;

@@ -216,15 +216,7 @@ impl Get {
         let client = global.client()?;
         let mut restored = None;
         if let Some(moment) = moment {
-            let past = past::find(
-                &client,
-                (&request.key, &request.range_end),
-                moment,
-                &location,
-                None,
-                true,
-            )
-            .await?;
+            let past = past::find(&client, &request.key, moment, &location, None, true).await?;
             (request.revision, restored) = (past.revision, past.restored);
         }
         let response = if let Some(restored) = restored {

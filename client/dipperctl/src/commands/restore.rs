@@ -127,7 +127,7 @@ impl Restore {
                 "Warning: no key has the prefix {prefixes}. Check its spelling"
             ));
         }
-        revisions::warn_if_long(restored.revision, revisions::SHORTEN);
+        revisions::warn_if_long(restored.revision);
         for member in &members {
             let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();
             print_line(&format!(

@@ -8,9 +8,8 @@
 
 use std::fmt;
 
-use bytes::Bytes;
 use dipper_client::{
-    Client, Code, Error, ServerError,
+    Client, Error, ServerError,
     history::{RangeHistoryRequest, RevisionAtResponse},
 };
 
@@ -20,7 +19,7 @@ use crate::output::timestamp;
 const STEP_BACK_MAX_MS: u64 = 1_000;
 /// Largest amount by which a recorded time may be ahead of this host's clock. A later one is ignored as plainly wrong.
 const AHEAD_MAX_MS: u64 = 60_000;
-/// Number of pages before the revision that are all read. An older history is sampled, because pages hold values too.
+/// Number of pages before the revision that are all read. An older history is sampled.
 const WHOLE_PAGES: i64 = 16;
 
 /// The revisions that may have been current at a time.
@@ -44,63 +43,21 @@ impl fmt::Display for Candidates {
     }
 }
 
-/// Returns the candidates for `time_ms` if the revision that the cluster has `found` for it is in doubt. A member
-/// before 0.5.0 cannot list times alone, and sends the history of all keys, or that of `keys` if the user may not.
+/// Returns the candidates for `time_ms` if the revision that the cluster has `found` for it is in doubt.
 pub async fn candidates(
     client: &Client,
-    keys: (&Bytes, &Bytes),
-    time_ms: u64,
-    found: &RevisionAtResponse,
-) -> Result<Option<Candidates>, Error> {
-    let times = RangeHistoryRequest {
-        from_revision: found.revision,
-        ..RangeHistoryRequest::default()
-    };
-    if client
-        .range_history(&times)
-        .await
-        .is_ok_and(|page| !page.changes.is_empty())
-    {
-        return scan(client, (&times.key, &times.range_end), time_ms, found).await;
-    }
-    let all = Bytes::from_static(b"\0");
-    match scan(client, (&all, &all), time_ms, found).await {
-        Err(error) if error.row() == Some(&ServerError::PermissionDenied) => scan(client, keys, time_ms, found).await,
-        result => result,
-    }
-}
-
-async fn scan(
-    client: &Client,
-    (key, range_end): (&Bytes, &Bytes),
     time_ms: u64,
     found: &RevisionAtResponse,
 ) -> Result<Option<Candidates>, Error> {
     let plausible = 1..=doctor::unix_ms() as u64 + AHEAD_MAX_MS;
-    let mut request = RangeHistoryRequest {
-        key: key.clone(),
-        range_end: range_end.clone(),
-        from_revision: 0,
-    };
+    // A request without keys lists only the times.
+    let mut request = RangeHistoryRequest::default();
     let (mut latest_ms, mut first) = (0, None);
     loop {
         let page = match client.range_history(&request).await {
             // A compaction has overtaken the scan.
             Err(error) if error.row() == Some(&ServerError::Compacted) && request.from_revision > 0 => {
                 request.from_revision = 0;
-                continue;
-            }
-            // The page begins with a revision that is too large for one response. The others are enough of a sample.
-            Err(
-                error @ Error::Server {
-                    code: Code::ResourceExhausted,
-                    ..
-                },
-            ) if error.row().is_none() => {
-                if !(1..found.revision).contains(&request.from_revision) {
-                    break;
-                }
-                request.from_revision += 1;
                 continue;
             }
             result => result?,

@@ -46,13 +46,13 @@ pub struct Past {
     pub restored: Option<Scratch>,
 }
 
-/// Locates `moment` and prints it as understood. `key` and `range_end` are the keys that the command reads.
+/// Locates `moment` and prints it as understood. `key` is the first key that the command reads.
 ///
 /// `allow_unreachable` permits reading the archive without checking that it belongs to the cluster, if that does not
 /// respond. A command that writes must not set it.
 pub async fn find(
     client: &Client,
-    (key, range_end): (&Bytes, &Bytes),
+    key: &Bytes,
     moment: Moment,
     location: &Location,
     scratch: Option<PathBuf>,
@@ -65,7 +65,7 @@ pub async fn find(
             Ok(Ok(found)) => {
                 check_archive_agrees(client, key, moment.time_ms(), location).await?;
                 if let Some(ms) = moment.time_ms()
-                    && let Some(candidates) = clock_check::candidates(client, (key, range_end), ms, &found).await?
+                    && let Some(candidates) = clock_check::candidates(client, ms, &found).await?
                 {
                     let advice = "Choose one from `dipperctl history`, and use `get --rev` or `undo --revision`";
                     return Err(Failure::new(Exit::Error, format!("{candidates}. {advice}")));
@@ -250,7 +250,7 @@ pub fn is_unsupported(error: &Error) -> bool {
 /// Converts an error of the history API, explaining it if the server has none.
 pub fn explain_unsupported(error: Error) -> Failure {
     if is_unsupported(&error) {
-        let text = "this cluster does not record key history: that requires Dipper 0.2 or later";
+        let text = "this cluster does not record key history: that requires Dipper";
         return Failure::new(Exit::BadFeature, text);
     }
     error.into()

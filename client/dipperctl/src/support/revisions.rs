@@ -6,19 +6,19 @@ use host::backup::Import;
 use crate::output::print_note;
 
 /// The advice if the data or the archive already has long revisions.
-pub const SHORTEN: &str = "If you run such a client, see \"Shorten long revisions\" in docs/operate/backup.md";
+const SHORTEN: &str = "If you run such a client, see \"Shorten long revisions\" in docs/operate/backup.md";
 
 /// Returns the parser of `--bump-above`.
 pub fn parser() -> RangedI64ValueParser {
     RangedI64ValueParser::new().range(0..=Import::ABOVE_MAX)
 }
 
-/// Warns if `revision` is too long for some clients. `advice` says how to avoid that.
-pub fn warn_if_long(revision: i64, advice: &str) {
+/// Warns if `revision` is too long for some clients.
+pub fn warn_if_long(revision: i64) {
     if revision > doctor::LUA_REVISION_MAX {
         print_note(&format!(
             "Warning: revision {revision} has more than 14 digits. Lua clients such as Apache APISIX round it and miss \
-             changes, and clients with 32-bit revisions such as Vineyard fail. {advice}"
+             changes, and clients with 32-bit revisions such as Vineyard fail. {SHORTEN}"
         ));
     }
 }

@@ -37,7 +37,7 @@ fn explain(cluster: &Cluster, alarm: &AlarmMember) -> Finding {
             if intact.count() < cluster.quorum() || is_corrupt(cluster, 0) {
                 return finding.step("No quorum has intact data, so restore the cluster from a backup.");
             }
-            if !cluster.exposes("dipper_cluster_version") {
+            if !cluster.is_dipper() {
                 return finding.step("Then replace the member and disarm the alarm.");
             }
             finding

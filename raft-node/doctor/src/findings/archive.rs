@@ -133,13 +133,11 @@ fn freshness(cluster: &Cluster) -> Option<Finding> {
     );
     let seconds = newest("dipper_archive_restorable_timestamp_seconds");
     let time = seconds.and_then(|seconds| Timestamp::from_second(seconds as i64).ok());
-    let state = match revision.zip(time) {
+    let state = match revision.zip(time)? {
         // A member reads the archive only while the cluster has a leader.
-        Some((0.0, _)) if !cluster.has_leader() => return None,
-        Some((0.0, _)) => return Some(not_restorable(cluster, age, &step)),
-        Some((revision, time)) => format!("can restore up to {time} (revision {revision})"),
-        // Earlier releases report only the age.
-        None => "is enabled".to_owned(),
+        (0.0, _) if !cluster.has_leader() => return None,
+        (0.0, _) => return Some(not_restorable(cluster, age, &step)),
+        (revision, time) => format!("can restore up to {time} (revision {revision})"),
     };
     Some(if age > AGE_MAX_SECONDS {
         let name = &member.name;

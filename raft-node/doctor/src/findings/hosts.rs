@@ -104,13 +104,7 @@ pub fn load(cluster: &Cluster) -> Vec<Finding> {
     } else {
         format!("{total:.0} requests/s, of which {rate:.0} are {method}")
     };
-    // Releases before 0.5.0 have only the second counter, which covers one queue.
-    let refusals = [
-        "dipper_limit_refusals_total{limit=\"raft_queues\"}",
-        "dipper_queue_dropped_total{queue=\"raft\"}",
-    ];
-    let refuses =
-        |report: &MemberReport| !report.before.is_empty() && refusals.iter().any(|name| report.rate(name) > 0.0);
+    let refuses = |report: &MemberReport| report.rate("dipper_limit_refusals_total{limit=\"raft_queues\"}") > 0.0;
     let Some((member, _)) = cluster.reports().find(|(_, report)| refuses(report)) else {
         return vec![ok(check, format!("The cluster receives {text}"))];
     };

@@ -54,7 +54,7 @@ fn may_be_deadlocked(cluster: &Cluster) -> bool {
             .reports()
             .any(|(_, report)| report.is_fenced() || report.now.is_paused());
     // Unlike etcd's `--force-new-cluster`, `dipperctl recover` refuses to split a quorum that can still elect a leader.
-    cluster.can_recover() && !cluster.has_leader() && !is_explained
+    cluster.is_dipper() && !cluster.has_leader() && !is_explained
 }
 
 fn lag(cluster: &Cluster, member: &Member, report: &MemberReport) -> Option<Finding> {

@@ -169,19 +169,17 @@ fn scheduled_backups(cluster: &Cluster) -> Vec<Finding> {
         return problems;
     }
     let text = format!("Scheduled backups are enabled on {}", names.join(", "));
-    // Without a backup, the age counts from the member's start. Earlier releases do not tell the two cases apart.
-    let exists = "dipper_backup_exists";
+    // Without a backup, the age counts from the member's start.
     let written = cluster
         .reports()
-        .filter(|(_, report)| report.now.get(exists) > Some(0.0));
+        .filter(|(_, report)| report.now.get("dipper_backup_exists") > Some(0.0));
     let ages = written.filter_map(|(_, report)| report.now.get(BACKUP_AGE));
     vec![match ages.reduce(f64::min) {
         Some(age) => ok(
             "backups",
             format!("{text}. The newest is {} old", seconds(age.max(1.0))),
         ),
-        None if cluster.exposes(exists) => advice("backups", format!("{text}, but the first has not finished")),
-        None => ok("backups", text),
+        None => advice("backups", format!("{text}, but the first has not finished")),
     }]
 }
 
@@ -206,8 +204,7 @@ fn unpruned_backups(cluster: &Cluster) -> impl Iterator<Item = Finding> {
 
 fn backup_problem((member, report): (&Member, &MemberReport)) -> Option<Finding> {
     let (name, age) = (&member.name, report.now.get(BACKUP_AGE)?);
-    // Earlier releases do not report their interval.
-    let interval = report.now.get("dipper_backup_interval_seconds").unwrap_or(86400.0);
+    let interval = report.now.get("dipper_backup_interval_seconds")?;
     let text = if age > interval + BACKUP_DELAY_MAX_SECONDS {
         format!("No scheduled backup has succeeded for {} on {name}", seconds(age))
     } else if report.now.get("dipper_backup_failing") > Some(0.0) {

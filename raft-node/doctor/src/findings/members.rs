@@ -1,7 +1,11 @@
 //! Checks the quorum, each member's availability, and how many failures the cluster tolerates.
 
+use std::cmp::Ordering;
+
+use proto::LAST_RELEASE;
+
 use super::{Finding, advice, alarms::is_corrupt, bad, membership::is_automatic, ok, quoted_name, series_values};
-use crate::{Cluster, Command, Endpoint, Fix, Member, NoReport, cluster::Liveness};
+use crate::{Cluster, Command, Endpoint, Fix, Member, MemberReport, NoReport, cluster::Liveness};
 
 const CHECK: &str = "members";
 
@@ -17,13 +21,13 @@ pub fn availability(cluster: &Cluster) -> Vec<Finding> {
             "No quorum: {running} of {voters} voting members reachable, {} needed. Writes fail",
             cluster.quorum()
         );
-        findings.push(restore_quorum(bad(CHECK, text), cluster.can_recover()));
+        findings.push(restore_quorum(bad(CHECK, text), cluster.is_dipper()));
     } else if running < voters && running - fenced < cluster.quorum() {
         let text = format!(
             "No quorum: {running} of {voters} voting members reachable, of which {fenced} on an old copy of the data. \
              Writes fail"
         );
-        findings.push(restore_quorum(bad(CHECK, text), cluster.can_recover()));
+        findings.push(restore_quorum(bad(CHECK, text), cluster.is_dipper()));
     }
     for member in &cluster.members {
         if cluster.is_outdated(member) {
@@ -71,9 +75,20 @@ pub fn standby(cluster: &Cluster) -> Vec<Finding> {
 }
 
 fn outdated(member: &Member) -> Finding {
+    let (name, url) = (&member.name, &member.peer_url);
+    let order = member
+        .report
+        .as_ref()
+        .ok()
+        .and_then(MemberReport::compare_with_last_release);
+    if order == Some(Ordering::Less) {
+        let text = format!("{name} ({url}) runs an older release than {LAST_RELEASE}, so the newer members refuse it");
+        return bad(CHECK, text).step(format!(
+            "Upgrade all such members to {LAST_RELEASE} first, or stop all members and start them with the newest release."
+        ));
+    }
     let text = format!(
-        "{} ({}) runs an older release, which cannot read this cluster's data, so the other members refuse it",
-        member.name, member.peer_url
+        "{name} ({url}) runs an older release, which cannot read this cluster's data, so the other members refuse it"
     );
     bad(CHECK, text).step("Install the version of the other members on its host, and restart it.")
 }
@@ -106,7 +121,7 @@ pub fn without_members(endpoints: &[Endpoint]) -> Vec<Finding> {
         let finding = bad(CHECK, text).step(step);
         findings.push(restore_quorum(
             finding,
-            running.iter().any(|(_, report)| report.can_recover()),
+            running.iter().any(|(_, report)| report.is_dipper()),
         ));
     }
     findings.extend(running.iter().map(|(url, report)| {
@@ -146,16 +161,16 @@ fn waiting(member: &str, reason: &str) -> Finding {
         .step("Start all configured members, with the same list of members, join secret and token.")
 }
 
-fn restore_quorum(finding: Finding, can_recover: bool) -> Finding {
+fn restore_quorum(finding: Finding, is_dipper: bool) -> Finding {
     finding
         .step("Start the members that are down, with their data, or repair the network between the members.")
         .step("Members cannot be added, removed or replaced without a quorum.")
-        .steps(give_up(can_recover, "If they or their data are gone for good"))
+        .steps(give_up(is_dipper, "If they or their data are gone for good"))
 }
 
 /// Returns the steps that continue without a quorum, introduced by `condition`.
-pub(super) fn give_up(can_recover: bool, condition: &str) -> Vec<Fix> {
-    if !can_recover {
+pub(super) fn give_up(is_dipper: bool, condition: &str) -> Vec<Fix> {
+    if !is_dipper {
         let step = format!("{condition}, restart one survivor with --force-new-cluster. See docs/operate/recover.md.");
         return vec![Fix::Manual(step)];
     }
@@ -225,8 +240,8 @@ pub(super) fn replace(cluster: &Cluster, member: &Member, condition: &str) -> Ve
         let step = format!("{condition}, start it with an empty data directory. It then rejoins automatically.");
         return vec![Fix::Manual(step)];
     }
-    // etcd and Dipper's first release cannot replace a member, and no release replaces a learner.
-    if member.is_learner || !cluster.exposes("dipper_cluster_version") {
+    // etcd cannot replace a member, and Dipper replaces no learner.
+    if member.is_learner || !cluster.is_dipper() {
         let step = format!("{condition}, remove it, and afterwards add a new member as a learner:");
         return remove(cluster, member, &step);
     }

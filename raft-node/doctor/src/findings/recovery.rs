@@ -61,8 +61,8 @@ fn rollback(cluster: &Cluster, member: &Member, report: &MemberReport) -> Option
     }
     let finding = bad(CHECK, text)
         .step("All voting members are running, so they elect the one with the newest copy. Check again in a minute.")
-        .step("That needs every member to reach all peer URLs, and to run a release later than 0.3.0.");
-    Some(finding.steps(give_up(cluster.can_recover(), "If there is still no leader then")))
+        .step("That needs every member to reach all peer URLs.");
+    Some(finding.steps(give_up(cluster.is_dipper(), "If there is still no leader then")))
 }
 
 /// Warns if so many voters were rolled back that an acknowledged write may have been on none of the rest.

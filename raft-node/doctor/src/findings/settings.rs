@@ -1,6 +1,6 @@
 //! Checks that the members agree on the version and on the flags that must match.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::{Finding, ROLLING_RESTART, bad, ok};
 use crate::{Cluster, Member};
@@ -24,23 +24,11 @@ const COMMON_FLAGS: [&str; 15] = [
     "tls-min-version",
 ];
 
-/// Releases up to 0.5 report this value for the unset flag too, so it is not compared during an upgrade.
-const FORMER_DEFAULT: (&str, &str) = ("auto-compaction-retention", "1h");
-
 pub fn versions(cluster: &Cluster) -> Vec<Finding> {
     let check = "version";
     let dippers = cluster.reports().filter(|(_, report)| report.is_dipper());
-    let groups = group_by_value(dippers.filter_map(|(member, report)| {
-        let version = report.config.as_ref()?.version.as_str();
-        Some((
-            member,
-            if version.is_empty() {
-                "an earlier release"
-            } else {
-                version
-            },
-        ))
-    }));
+    let versions = dippers.filter_map(|(member, report)| Some((member, report.config.as_ref()?.version.as_str())));
+    let groups = group_by_value(versions);
     match groups.keys().collect::<Vec<_>>()[..] {
         [] => Vec::new(),
         [version] => vec![ok(check, format!("All checked members run {version}"))],
@@ -59,13 +47,11 @@ pub fn flags(cluster: &Cluster) -> Vec<Finding> {
         .filter_map(|(member, report)| Some((member, &report.config.as_ref()?.flags)))
         .filter(|(_, flags)| !flags.is_empty())
         .collect();
-    let configs = cluster.reports().filter_map(|(_, report)| report.config.as_ref());
-    let is_upgrading = configs.map(|config| &config.version).collect::<BTreeSet<_>>().len() > 1;
     let mismatches = COMMON_FLAGS.iter().filter_map(|flag| {
         // A release that does not know the flag has no value to compare.
         let values = member_flags.iter();
         let values = values.filter_map(|(member, flags)| Some((*member, flags.get(*flag)?.as_str())));
-        let groups = group_by_value(values.filter(|(_, value)| !is_upgrading || (*flag, *value) != FORMER_DEFAULT));
+        let groups = group_by_value(values);
         (groups.len() > 1).then(|| {
             bad(check, format!("--{flag} differs: {}", format_groups(&groups)))
                 .step(format!("Set the same --{flag} on every member."))

@@ -12,7 +12,7 @@ use proto::etcdserverpb::{AlarmMember, AlarmType};
 use super::*;
 use crate::{Command, Connection, MemberConfig, MemberReport, Metrics, NoReport, Status, unix_ms};
 
-const DIPPER: &str = "dipper_ready 1\ndipper_cluster_version 5\netcd_server_has_leader 1\n";
+const DIPPER: &str = "dipper_ready 1\ndipper_cluster_version 9\netcd_server_has_leader 1\n";
 const ETCD: &str = "etcd_server_has_leader 1\n";
 
 /// Returns a cluster whose leader is `m1`. Each element is a member's metrics, or `None` if it sent no report.
@@ -193,7 +193,12 @@ fn thresholds() {
         |transfers| format!("etcd_server_leader_changes_seen_total 9\ndipper_leader_transfers_seen_total {transfers}");
     let step_downs = |count| format!("dipper_slow_disk_step_downs_total {count}");
     let files = |open| format!("process_open_fds {open}\nprocess_max_fds 100");
-    let backup = |hours: u32| format!("dipper_backup_age_seconds {}", hours * 3600);
+    let backup = |hours: u32| {
+        format!(
+            "dipper_backup_interval_seconds 86400\ndipper_backup_age_seconds {}",
+            hours * 3600
+        )
+    };
     let certificate = |days: i64| {
         let expiry = unix_ms() / 1000 + days * 86_400;
         format!("dipper_certificate_ends_seconds{{side=\"peer\"}} {expiry}")
@@ -299,7 +304,8 @@ fn clock_skew_excludes_the_uncertainty() {
 
 #[test]
 fn rejected_requests_are_reported_with_the_busiest_method() {
-    let metrics = "grpc_server_started_total{grpc_method=\"Put\"} 200\ndipper_queue_dropped_total{queue=\"raft\"} 1";
+    let metrics =
+        "grpc_server_started_total{grpc_method=\"Put\"} 200\ndipper_limit_refusals_total{limit=\"raft_queues\"} 1";
     let mut cluster = cluster(&[Some(metrics)]);
     report_of(&mut cluster, 0).before = Metrics::parse(DIPPER.as_bytes());
     report_of(&mut cluster, 0).interval = Duration::from_secs(2);
@@ -375,20 +381,6 @@ fn encryption_is_reported_and_must_be_the_same_on_all_members() {
 }
 
 #[test]
-fn former_default_retention_differs_from_unset_only_within_one_release() {
-    for (version, retention, differs) in [("0.5.0", "1h", false), ("0.5.0", "2h", true), ("0.6.0", "1h", true)] {
-        let mut cluster = cluster(&[Some(DIPPER); 2]);
-        for (index, (version, retention)) in [("0.6.0", ""), (version, retention)].into_iter().enumerate() {
-            let config = config_of(&mut cluster, index);
-            config.version = version.to_owned();
-            config.flags = [("auto-compaction-retention".to_owned(), retention.to_owned())].into();
-        }
-        let is_reported = problems(&cluster).iter().any(|text| text.contains("retention differs"));
-        assert_eq!(is_reported, differs, "{retention} in {version}");
-    }
-}
-
-#[test]
 fn passed_check_names_the_members_that_it_skipped() {
     let files =
         format!("{DIPPER}process_open_fds 1\nprocess_max_fds 100\ngrpc_server_started_total{{grpc_method=\"Put\"}} 9");
@@ -404,20 +396,22 @@ fn passed_check_names_the_members_that_it_skipped() {
 
 #[test]
 fn member_of_an_older_release_is_named_instead_of_the_network() {
-    for (release, cluster_version, is_refused) in [
-        ("0.3.0", 7, true),
-        ("0.3.0", 6, false),
-        ("0.4.0", 8, true),
-        ("0.4.0", 7, false),
-        ("0.5.0", 9, true),
-        ("0.5.0", 8, false),
-        (env!("CARGO_PKG_VERSION"), proto::CLUSTER_VERSION, false),
+    let this = env!("CARGO_PKG_VERSION");
+    for (others, release, cluster_version, is_refused) in [
+        (this, "0.5.0", 8, true),
+        ("0.6.0", "0.5.0", 8, false),
+        ("0.6.0", "0.5.0", 9, true),
+        (this, "0.6.0", 9, false),
+        (this, "0.6.1", 10, true),
+        (this, this, proto::CLUSTER_VERSION, false),
     ] {
         let current = format!(
             "{DIPPER}dipper_cluster_version {cluster_version}\ndipper_membership_declared 3\n\
              etcd_network_active_peers{{Remote=\"3\"}} 0"
         );
-        let mut cluster = cluster(&[Some(&current), Some(&current), Some(DIPPER)]);
+        let behind = format!("{DIPPER}dipper_cluster_version 8");
+        let mut cluster = cluster(&[Some(&current), Some(&current), Some(&behind)]);
+        config_of(&mut cluster, 0).version = others.to_owned();
         cluster.members[2].is_learner = true;
         report_of(&mut cluster, 0).before = report_of(&mut cluster, 0).now.clone();
         report_of(&mut cluster, 2).status.leader = 0;
@@ -433,9 +427,9 @@ fn member_of_an_older_release_is_named_instead_of_the_network() {
         }
         cluster.members[2].report = Err(NoReport {
             url: String::new(),
-            cause: NoReport::EARLIER_RELEASE.to_owned(),
+            cause: NoReport::LAST_RELEASE.to_owned(),
         });
-        assert_eq!(names_cause(&cluster), cluster_version >= 7);
+        assert!(names_cause(&cluster));
     }
 }
 

@@ -27,13 +27,11 @@ use super::metrics::MetricsSource;
 use crate::{
     limits,
     node::{Node, others::Peer},
-    peer::{NOT_A_MEMBER, OTHER_SECRET, PROVES_NO_SECRET},
+    peer::{NOT_A_MEMBER, PROVES_NO_SECRET},
 };
 
 /// Path of the status page on the peer port.
 pub const PAGE: &str = doctor::STATUS_PAGE;
-/// A path on the peer port that every release serves, including releases that lack the status page.
-const VERSION: &str = "/version";
 
 pub struct StatusSamples {
     node: Arc<Node>,
@@ -195,12 +193,7 @@ fn sample_peer(other: &Peer<'_>, cluster_id: u64) -> Result<MemberReport, String
     let report = match other.page(PAGE) {
         Ok(page) if page.starts_with(NoReport::WAITING) => return Err(page),
         Ok(page) => read(&page, sent)?,
-        Err(why) if why == OTHER_SECRET => return Err(why),
-        Err(why) if why == PROVES_NO_SECRET => return Err(NoReport::EARLIER_RELEASE.to_owned()),
-        // Do not wait for a hung peer twice.
-        Err(why) if why != "timed out" && other.page(VERSION).is_ok() => {
-            return Err(NoReport::EARLIER_RELEASE.to_owned());
-        }
+        Err(why) if why == PROVES_NO_SECRET => return Err(NoReport::LAST_RELEASE.to_owned()),
         Err(why) if why == NOT_A_MEMBER => {
             return Err("it is starting or stopping, or another program listens at this URL".to_owned());
         }

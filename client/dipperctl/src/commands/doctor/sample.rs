@@ -68,10 +68,10 @@ async fn alarms(client: &Client) -> Result<Vec<AlarmMember>, Failure> {
     Ok(status.errors.iter().filter_map(|text| parse_alarm(text)).collect())
 }
 
-/// Returns the zones, without needing a quorum. There are none on etcd and on earlier releases, which lack the RPC.
+/// Returns the zones, without needing a quorum. There are none on etcd, which lacks the RPC.
 async fn zones(client: &Client, samples: &[Sample]) -> Result<ZoneListResponse, Failure> {
     let mut reports = samples.iter().flat_map(|sample| &sample.report);
-    if !reports.any(MemberReport::supports_zones) {
+    if !reports.any(MemberReport::is_dipper) {
         return Ok(ZoneListResponse::default());
     }
     Ok(client.zone_list_with(ZoneListRequest { linearizable: false }).await?)
@@ -129,7 +129,7 @@ async fn sample_all(global: &Global, members: &[MemberClient]) -> Result<Vec<Sam
     Ok(samples)
 }
 
-/// Returns the reports that one member collects from its peers. There are none on etcd and on earlier releases.
+/// Returns the reports that one member collects from its peers. There are none on etcd.
 async fn relayed_reports(
     global: &Global,
     members: &[MemberClient],

@@ -33,7 +33,7 @@ async fn sync_prefixes(source: &Client, target: &mut Target) -> Result<BTreeSet<
         prefix::status(&target.client, &target.prefixes),
         list(&target.client)
     )?;
-    // A member of an earlier release reports no leases.
+    // A source that cannot move prefixes reports no leases.
     if !wanted.is_supported {
         return Err(prefix::unsupported());
     }

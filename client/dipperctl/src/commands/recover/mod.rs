@@ -82,7 +82,7 @@ impl Recover {
         if self.bump_above.is_none() {
             check_archive_was_read(&plan)?;
         }
-        warn_of_revision(&plan, member);
+        revisions::warn_if_long(plan.raised_revision);
         if !self.yes {
             confirm(member, routes.cluster_id)?;
         }
@@ -131,18 +131,6 @@ fn check_archive_was_read(plan: &Plan) -> Result<(), Failure> {
          was restored or recovered after revision {1}, name the highest revision since then instead",
         plan.archive_error, plan.highest_revision
     )))
-}
-
-/// Warns if the plan's new revision is too long for some clients.
-fn warn_of_revision(plan: &Plan, chosen: &SurveyedMember) {
-    let uses_clock = plan.raised_revision > plan.highest_revision.saturating_add(Import::STEP);
-    let advice = if uses_clock && plan.highest_revision <= doctor::LUA_REVISION_MAX {
-        let name = name(chosen);
-        format!("{name} runs Dipper 0.5, which continues at the time. If you run such a client, upgrade {name} first")
-    } else {
-        revisions::SHORTEN.to_owned()
-    };
-    revisions::warn_if_long(plan.raised_revision, &advice);
 }
 
 fn confirm(chosen: &SurveyedMember, cluster_id: u64) -> Result<(), Failure> {

@@ -61,8 +61,7 @@ impl<'a> Routes<'a> {
             let advice = if failures.contains(AUDIT_LOG_FAILS) {
                 ""
             } else {
-                ". Use root's credentials, and the client URL of a member that runs with its data. A member of Dipper \
-                 0.3 or earlier must be upgraded first"
+                ". Use root's credentials, and the client URL of a member that runs with its data"
             };
             let text = format!("no endpoint can plan a recovery: {failures}{advice}");
             return Err(Failure::new(Exit::Error, text));
@@ -145,7 +144,7 @@ fn explain(error: Error) -> String {
         Error::Server {
             code: Code::Unimplemented,
             ..
-        } => "it runs etcd or an earlier release of Dipper, which need --force-new-cluster".to_owned(),
+        } => "it runs etcd, which needs --force-new-cluster".to_owned(),
         other if other.to_string().contains(proto::AUDIT_LOG_FAILS.text()) => AUDIT_LOG_FAILS.to_owned(),
         other => cause(other),
     }

@@ -233,9 +233,7 @@ impl Source {
 
 fn describe_error(error: Error) -> String {
     match &error {
-        Error::Server { code, .. } if *code == dipper_client::Code::Unimplemented => {
-            "top needs Dipper 0.2 or later".to_owned()
-        }
+        Error::Server { code, .. } if *code == dipper_client::Code::Unimplemented => "top needs Dipper".to_owned(),
         _ => cause(error),
     }
 }

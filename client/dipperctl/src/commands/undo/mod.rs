@@ -126,15 +126,7 @@ impl Undo {
         {
             return Err(refusal_to_repeat(&unfinished, global));
         }
-        let past = past::find(
-            client,
-            (&scope.key, &scope.range_end),
-            moment,
-            &self.location,
-            self.scratch_dir,
-            false,
-        )
-        .await?;
+        let past = past::find(client, &scope.key, moment, &self.location, self.scratch_dir, false).await?;
         let diff = Diff {
             client,
             scope: &scope,

@@ -48,7 +48,7 @@ pub async fn run(global: &Global, client: Client, zone: &str, options: Options) 
     let (up, down) = probe(&others).await;
     // Repeating the command only resumes the wait, so there is nothing to refuse.
     let is_resumed = before.drained.iter().any(|drained| drained == zone);
-    // Without labels the cluster refuses the drain and says why. Members of an older release would count as down here.
+    // Without labels the cluster refuses the drain and says why.
     let has_labels = !report::labels(&before).is_empty();
     if !down.is_empty() && !options.force && !is_resumed && has_labels {
         let text = format!(

@@ -61,7 +61,9 @@ fn stopped_continuous_backup_is_explained_by_the_flags_of_the_leader() {
 
 #[test]
 fn scheduled_backups_are_checked_beside_a_continuous_one() {
-    let cluster = cluster(&[Some("dipper_archive_age_seconds 0\ndipper_backup_age_seconds 108000")]);
+    let metrics =
+        "dipper_archive_age_seconds 0\ndipper_backup_interval_seconds 86400\ndipper_backup_age_seconds 108000";
+    let cluster = cluster(&[Some(metrics)]);
     assert_eq!(problems(&cluster), ["No scheduled backup has succeeded for 30 h on m1"]);
 }
 
@@ -91,7 +93,8 @@ fn weekly_backup_is_overdue_only_after_a_week() {
 
 #[test]
 fn archive_does_not_lag_behind_a_member_that_lags_itself() {
-    let leader = "dipper_archive_age_seconds 0\ndipper_archive_restorable_revision 9";
+    let leader = "dipper_archive_age_seconds 0\ndipper_archive_restorable_revision 9\n\
+                  dipper_archive_restorable_timestamp_seconds 1";
     for (state, verdict) in [
         ("dipper_ready 0", Verdict::Ok),
         ("dipper_catching_up 1", Verdict::Ok),

@@ -109,11 +109,7 @@ fn waiting_member_is_reported_once_with_its_reason() {
 
 #[test]
 fn lost_quorum_gets_the_recovery_that_the_members_support() {
-    for (metrics, step) in [
-        (CURRENT, RECOVER),
-        (DIPPER, "--force-new-cluster"),
-        (ETCD, "--force-new-cluster"),
-    ] {
+    for (metrics, step) in [(CURRENT, RECOVER), (ETCD, "--force-new-cluster")] {
         let (_, script) = find(&without_leader(&[Some(metrics), None, None]), "No quorum");
         assert!(
             script.starts_with("# Start the members that are down") && script.contains(step),
@@ -124,7 +120,7 @@ fn lost_quorum_gets_the_recovery_that_the_members_support() {
 
 #[test]
 fn running_quorum_that_elects_no_leader_gets_a_recovery_as_the_last_resort() {
-    let leaderless = "dipper_diverged_copies 0\netcd_server_has_leader 0\n";
+    let leaderless = "dipper_ready 0\netcd_server_has_leader 0\n";
     let script = |cluster: &Cluster| find(cluster, "m1 has no leader").1;
     let mut cluster = without_leader(&[Some(leaderless); 2]);
     assert!(script(&cluster).starts_with("# Check that a quorum") && script(&cluster).ends_with(RECOVER));

@@ -21,7 +21,7 @@ use crate::{
     support::retry::retry,
 };
 
-/// Returns a cluster's moves, and the leases of `prefixes`. The status is empty on etcd and on earlier releases.
+/// Returns a cluster's moves, and the leases of `prefixes`. The status is empty on etcd.
 pub async fn status(client: &Client, prefixes: &Prefixes) -> Result<MoveStatusResponse, Error> {
     let request = MoveStatusRequest {
         prefixes: prefixes.as_slice().to_vec(),
@@ -46,8 +46,8 @@ pub async fn source_status(source: &Client, prefixes: &Prefixes) -> Result<MoveS
 
 /// Returns the failure for a source that cannot move prefixes.
 pub fn unsupported() -> Failure {
-    let text = "--prefix needs a source whose members all run Dipper 0.6 or later, and whose cluster version has risen. \
-                Finish the upgrade and check it with `dipperctl doctor`. Move an etcd to Dipper whole first";
+    let text = "--prefix needs a Dipper source whose cluster version has risen. Start all its members, and check it \
+                with `dipperctl doctor`. Move an etcd to Dipper whole first";
     Failure::new(Exit::Error, text)
 }
 
