@@ -198,7 +198,7 @@ pub fn is_known_to_all(command: &Command, cluster_version: u32) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{AUTH_FROM, COMMAND_VERSION, LEASE_CLOCK_FROM, MEMBERS_CHANGE_FROM, RAISE_REVISION_FROM, ZONES_FROM};
+    use crate::{COMMAND_VERSION, LEASE_CLOCK_FROM, RAISE_REVISION_FROM};
 
     #[test]
     fn batch_version_is_highest_version_of_its_commands() {
@@ -215,9 +215,9 @@ mod tests {
         };
         assert_eq!(batch_version(&of(&["Put"])), 1);
         assert_eq!(batch_version(&of(&["Put", "RaiseVersion"])), 2);
-        assert_eq!(batch_version(&of(&["Put", "DismissMember"])), MEMBERS_CHANGE_FROM);
-        assert_eq!(batch_version(&of(&["Put", "ChangeAuth"])), AUTH_FROM);
-        assert_eq!(batch_version(&of(&["Put", "ChangeZones"])), ZONES_FROM);
+        assert_eq!(batch_version(&of(&["Put", "DismissMember"])), 3);
+        assert_eq!(batch_version(&of(&["Put", "ChangeAuth"])), 3);
+        assert_eq!(batch_version(&of(&["Put", "ChangeZones"])), 6);
         assert_eq!(batch_version(&of(&["Put", "CheckpointLeases"])), LEASE_CLOCK_FROM);
         assert_eq!(batch_version(&all), RAISE_REVISION_FROM);
     }

@@ -17,6 +17,9 @@
 //!
 //! A member runs only beside this release and the last, so every peer supports [`OLDEST_PEER_VERSION`]. A cluster is
 //! still below that version when it is new or restored, or when all its members have skipped a release.
+//!
+//! The constants for versions up to 8 only decide what a restore, or the replay of an old log, leaves in the state. A
+//! member that this build has opened can still run the last release, and send that state to an even older peer.
 
 /// The newest cluster version that this build supports. A cluster is raised to it once all members support it.
 pub const CLUSTER_VERSION: u32 = RAISE_REVISION_FROM;
@@ -34,25 +37,13 @@ pub const RESTORED_VERSION: u32 = 4;
 /// The newest version of a [`CommandBatch`](crate::node::CommandBatch) that this build can apply.
 pub const COMMAND_VERSION: u32 = 10;
 
-/// First cluster version with membership changes.
-pub const MEMBERS_CHANGE_FROM: u32 = 3;
-
-/// First cluster version with users and roles. An earlier release would not enforce permissions.
-pub const AUTH_FROM: u32 = 3;
-
 /// First cluster version in which a CORRUPT alarm stops only the affected member instead of all members.
 pub const INTEGRITY_FROM: u32 = 4;
-
-/// First cluster version in which every leader's entries name the forwarded requests that they hold.
-pub const ORIGINS_FROM: u32 = 4;
 
 /// The version of a cluster that follows, or once followed, another cluster.
 pub const FOLLOWS_FROM: u32 = 5;
 
-/// First cluster version with zone labels, preferred leader zones and drained zones.
-pub const ZONES_FROM: u32 = 6;
-
-/// First cluster version with compressed values.
+/// First cluster version whose state has compressed values.
 pub const COMPRESSION_FROM: u32 = 7;
 
 /// First cluster version in which replacing an out-of-line value neither copies nor reads it.

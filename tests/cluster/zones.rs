@@ -132,7 +132,6 @@ fn first_label_enables_zones_even_while_a_member_is_down() {
         block_on(client(&cluster, 0).zone_prefer(["b"])).unwrap().preferred,
         ["b"]
     );
-    assert!(!cluster.member(1).log_text().contains("--zone takes effect"));
 }
 
 #[test]

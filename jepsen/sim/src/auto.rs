@@ -366,7 +366,7 @@ impl World {
         node.cluster_id = cluster_id;
         node.founded = founders.map(|members| {
             Arc::new(Membership {
-                version: proto::INTEGRITY_FROM,
+                version: proto::RESTORED_VERSION,
                 ..initial_membership(cluster_id, members)
             })
         });

@@ -49,8 +49,8 @@ impl Tables {
             ..Member::default()
         });
         let table = Membership {
-            // Below the version of zones, so that runs with zones raise it during faults.
-            version: proto::INTEGRITY_FROM,
+            // As in a restored cluster, so that runs with zones or long leases raise it during faults.
+            version: proto::RESTORED_VERSION,
             ..initial_membership(7, members.collect())
         };
         Self::of(Arc::new(table))

@@ -231,9 +231,6 @@ pub trait Member: Send + Sync + 'static {
     }
     /// Returns whether `member` is reachable.
     fn is_reachable(&self, member: u64) -> bool;
-    /// Prepares the removal of the member with ID `gone`. If that member is unreachable and is the only one holding
-    /// back the cluster version, raises the version enough to allow membership changes.
-    fn raise_version_without(&self, gone: u64) -> impl Future<Output = Result<(), Error>> + Send;
     /// Lets the member with ID `leaving` delay its removal by up to `delay_max`, for its load balancer. Returns the delay.
     fn allow_removal_delay(&self, leaving: u64, delay_max: Duration) -> impl Future<Output = Duration> + Send;
     /// Removes this member, which is already draining, from the cluster. Succeeds only once the removal is committed.

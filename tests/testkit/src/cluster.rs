@@ -120,8 +120,7 @@ impl Cluster {
 
     /// Waits until every member has applied this build's cluster version.
     ///
-    /// A new cluster serves for about 100 ms before it raises its version. Until then it behaves like the first release:
-    /// for example, a write that was forwarded to a failed leader times out.
+    /// A new cluster serves for about 100 ms before it raises its version.
     pub fn await_version(&mut self) {
         let deadline = Instant::now() + READY_WITHIN;
         for i in 0..self.len() {

@@ -421,12 +421,18 @@ async fn follow_survives_compactions_at_the_latest_revision() {
 }
 
 #[tokio::test]
+#[ignore = "make test-compat: needs the last release"]
 async fn move_waits_for_the_cluster_version() {
     let source = source_with(&[]).await;
     let mut cluster = Cluster::prepare_dipper(3, &[]);
     let file = cluster.directory().join("snapshot").display().to_string();
     dipperctl(&["--endpoints", &source.url, "snapshot", "save", &file]);
-    // A restored cluster keeps its low version while one of its members has never started.
+    // Under a leader of the last release, a restored cluster keeps its low version while a member has never started.
+    cluster
+        .member_mut(0)
+        .arguments
+        .push("--election-timeout=20000".to_owned());
+    cluster.member_mut(1).binary = testkit::programs::last_release();
     cluster.restore_all(Path::new(DIPPERCTL), &["snapshot", "restore", &file]);
     cluster.restart(0);
     cluster.restart_ready(1);

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use kv::{Response as Applied, View};
 use prost::Message as _;
 use proto::{
-    AUTH_FROM, Code, Error,
+    Code, Error,
     etcdserverpb::{
         AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
         AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse, AuthRoleGetRequest, AuthRoleGetResponse,
@@ -20,7 +20,7 @@ use proto::{
     node::{ChangeAuth, EnableAuth, change_auth::Change, command::Op},
 };
 
-use super::membership::write_since;
+use super::membership::write_when_capable;
 use crate::{
     auth::{FAILED_WITHOUT_QUORUM, Scope, TOO_MANY, new_token_key},
     client_limits::Limit,
@@ -63,7 +63,7 @@ changes! {
 async fn change<M: Member>(member: &M, change: Change, caller: &Caller) -> Result<Option<ResponseHeader>, Error> {
     check_memory(member, &change)?;
     let op = Op::ChangeAuth(ChangeAuth { change: Some(change) });
-    match write_since(AUTH_FROM, member, op, caller).await? {
+    match write_when_capable(member, op, caller).await? {
         Applied::ChangeAuth(header) => Ok(Some(filled(member, header))),
         other => panic!("an auth change was applied as {other:?}"),
     }

@@ -12,7 +12,7 @@ use std::{sync::Arc, time::Duration};
 use host::random_member_id;
 use kv::{Principal, Response as Applied};
 use proto::{
-    Error, MEMBERS_CHANGE_FROM,
+    Error,
     node::{AddMember, DismissMember, Member as NodeMember, Membership, Reconfigure, command::Op, reconfigure::Change},
 };
 use tokio::time::{Instant, sleep};
@@ -66,7 +66,6 @@ pub async fn replace<M: Member>(
         replaces: id,
         ..NodeMember::default()
     };
-    member.raise_version_without(id).await?;
     add(member, new, caller).await
 }
 
@@ -75,7 +74,6 @@ pub async fn replace<M: Member>(
 pub async fn remove<M: Member>(member: &M, id: u64, caller: &Caller) -> Result<(), Error> {
     let current = members(member);
     let leaving = current.member(id).ok_or(Error::MemberNotFound)?;
-    member.raise_version_without(id).await?;
     let own = member.identity().member_id;
     let is_last = !leaving.is_learner && current.voters().count() == 1;
     let is_draining = !is_last && leaving.has_served() && (id == own || member.is_reachable(id));
@@ -124,22 +122,17 @@ pub async fn reconfigure<M: Member>(member: &M, to: Change, caller: &Caller) -> 
 
 /// Proposes a change to the replicated membership.
 pub async fn change<M: Member>(member: &M, op: Op, caller: &Caller) -> Result<(), Error> {
-    write_since(MEMBERS_CHANGE_FROM, member, op, caller).await.map(drop)
+    write_when_capable(member, op, caller).await.map(drop)
 }
 
-/// Proposes a command that requires cluster version `version`. Retries for up to `CLUSTER_VERSION_TIMEOUT`, because a
-/// new cluster raises its version shortly after startup, and the leader may apply that change later than this member.
-/// Fails if members that run an older release keep the cluster below `version`.
-pub async fn write_since<M: Member>(version: u32, member: &M, op: Op, caller: &Caller) -> Result<Applied, Error> {
+/// Proposes a command, and retries for up to `CLUSTER_VERSION_TIMEOUT` while the leader refuses it for the cluster
+/// version. A new or restored cluster raises its version only shortly after its first election.
+pub async fn write_when_capable<M: Member>(member: &M, op: Op, caller: &Caller) -> Result<Applied, Error> {
     let until = caller
         .deadline
         .min(Instant::now() + member.limits().scaled(CLUSTER_VERSION_TIMEOUT));
     loop {
-        let written = if members(member).version < version {
-            Err(Error::NotCapable)
-        } else {
-            write(member, op.clone(), caller).await
-        };
+        let written = write(member, op.clone(), caller).await;
         if !matches!(written, Err(Error::NotCapable)) || Instant::now() >= until {
             return written;
         }

@@ -3,21 +3,18 @@
 //! Changes are validated in `kv/src/store/apply/members.rs`. Each response describes the zones after the change.
 
 use proto::{
-    Error, ZONES_FROM,
+    Error,
     cluster::{ZoneDrainRequest, ZoneListRequest, ZoneListResponse, ZoneMember, ZonePreferRequest},
     node::{ChangeZones, Membership, ZoneNames, change_zones::Change, command::Op},
 };
 
-use super::membership::write_since;
+use super::membership::write_when_capable;
 use crate::{
     member::Member,
     rpc::{caller::Caller, response_header::header},
 };
 
-const NOT_ENABLED: Error = Error::FailedPrecondition(
-    "dipper: zones are not enabled: start the members with --zone, and check that all of them are running a release \
-     that supports it",
-);
+const NOT_ENABLED: Error = Error::FailedPrecondition("dipper: zones are not enabled: start the members with --zone");
 
 pub async fn list<M: Member>(member: &M, request: ZoneListRequest, caller: &Caller) -> Result<ZoneListResponse, Error> {
     if request.linearizable {
@@ -59,14 +56,14 @@ async fn change<M: Member>(member: &M, change: Change, caller: &Caller) -> Resul
             Change::Drain(_) => true,
             Change::Undrain(zone) => !table.drained_zones.contains(zone),
         };
-        table.version >= ZONES_FROM && (!needs_label || table.members.iter().any(|one| !one.zone.is_empty()))
+        !needs_label || table.members.iter().any(|one| !one.zone.is_empty())
     };
     // This member may lag, so it catches up before it refuses.
     if !is_enabled(member.view().membership()) && !is_enabled(caller.read_index(member).await?.membership()) {
         return Err(NOT_ENABLED);
     }
     let op = Op::ChangeZones(ChangeZones { change: Some(change) });
-    write_since(ZONES_FROM, member, op, caller).await?;
+    write_when_capable(member, op, caller).await?;
     Ok(response(member))
 }
 

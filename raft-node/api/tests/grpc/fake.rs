@@ -278,10 +278,6 @@ impl Member for Fake {
         Duration::ZERO
     }
 
-    async fn raise_version_without(&self, _: u64) -> Result<(), Error> {
-        Ok(())
-    }
-
     async fn leave_cluster(&self, deadline: Instant) -> Result<(), Error> {
         let change = Some(proto::node::reconfigure::Change::Remove(self.identity().member_id));
         let removal = proto::node::command::Op::Reconfigure(proto::node::Reconfigure { change });

@@ -10,11 +10,9 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, E
 use crate::log::EntryId;
 
 /// Returns the entry for a batch of commands. `origins` names the forwarded requests among them.
-pub(super) fn batch_entry(commands: Vec<Command>, origins: Vec<Origin>, time_ms: u64, cluster_version: u32) -> Entry {
+pub(super) fn batch_entry(commands: Vec<Command>, origins: Vec<Origin>, time_ms: u64) -> Entry {
     let mut batch = batch(commands, time_ms);
-    if cluster_version >= proto::COMPRESSION_FROM {
-        kv::compress_values(&mut batch);
-    }
+    kv::compress_values(&mut batch);
     Entry {
         data: batch.encode_to_vec().into(),
         context: Origins { origins }.encode_to_vec().into(),

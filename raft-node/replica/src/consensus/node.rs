@@ -283,17 +283,12 @@ impl Raft {
 
     /// Appends one entry with `command` and returns its ID, or `None` if raft-rs drops the proposal.
     pub fn propose(&mut self, command: Command) -> Option<EntryId> {
-        self.propose_batch(vec![command], Vec::new(), 0)
+        self.propose_batch(vec![command], Vec::new())
     }
 
-    /// Like [`Self::propose`], for the writes of clients. The entry uses the encodings that `cluster_version` allows.
-    pub fn propose_batch(
-        &mut self,
-        commands: Vec<Command>,
-        origins: Vec<Origin>,
-        cluster_version: u32,
-    ) -> Option<EntryId> {
-        self.append(batch_entry(commands, origins, self.wall_clock_ms, cluster_version))
+    /// Like [`Self::propose`], for the writes of clients.
+    pub fn propose_batch(&mut self, commands: Vec<Command>, origins: Vec<Origin>) -> Option<EntryId> {
+        self.append(batch_entry(commands, origins, self.wall_clock_ms))
     }
 
     /// Like [`Self::propose`], for an entry without commands.

@@ -128,7 +128,7 @@ pub fn initial_membership(cluster_id: u64, members: Vec<Member>) -> Membership {
     Membership {
         cluster_id,
         members,
-        // Dipper's first release reads the Raft configuration from this field.
+        // No member reads this field, but the state hash covers it, and founders of the last release write it.
         conf_state: Bytes::from(conf_state.write_to_bytes().expect("a ConfState can always be encoded")),
         ..Membership::default()
     }

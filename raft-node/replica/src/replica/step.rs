@@ -317,7 +317,6 @@ impl<W> Replica<W> {
             let to = Destination {
                 leader,
                 term: raft.term(),
-                cluster_version: table.version,
             };
             self.forwarder.forward(pending, to, outbox, now);
         }

@@ -10,7 +10,6 @@ use crate::{limits, member_id::MemberId, outbox::Outbox, time::Time};
 pub struct Destination {
     pub leader: MemberId,
     pub term: u64,
-    pub cluster_version: u32,
 }
 
 /// Decides when writes are forwarded, and when they are withdrawn.
@@ -25,7 +24,7 @@ pub struct Forwarder {
 impl Forwarder {
     /// Sends the waiting membership changes, one per request, and then the waiting writes.
     pub fn forward<W>(&mut self, pending: &mut Pending<W>, to: Destination, outbox: &mut Outbox, now: Time) {
-        let Destination { leader, term, .. } = to;
+        let Destination { leader, term } = to;
         if self.is_paused {
             return;
         }
@@ -36,7 +35,7 @@ impl Forwarder {
         let mut send = |pending: &mut Pending<W>, writes: Vec<Waiting<W>>| {
             let commands: Vec<_> = writes.iter().map(|write| write.command.clone()).collect();
             // The leader records the origin (member and request ID) of forwarded writes, but not of membership changes.
-            let is_named = to.cluster_version >= proto::ORIGINS_FROM && !commands.iter().any(reconfigures);
+            let is_named = !commands.iter().any(reconfigures);
             let origins_term = is_named.then_some(term);
             let request = outbox.new_request_id();
             pending.forwarded(request, origins_term, now, writes);

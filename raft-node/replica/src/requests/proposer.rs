@@ -112,7 +112,7 @@ impl Proposer {
             }
             bytes += batch.commands.iter().map(Command::encoded_len).sum::<usize>();
             writes += batch.commands.len();
-            if !batch.append(pending, raft, outbox, version) {
+            if !batch.append(pending, raft, outbox) {
                 break;
             }
         }
@@ -243,13 +243,13 @@ impl Proposer {
 impl<W> Batch<W> {
     /// Appends the batch and returns whether raft-rs has taken it. The result is sent to the peers that forwarded
     /// writes. Local writes are recorded as sent or are requeued.
-    fn append(self, pending: &mut Pending<W>, raft: &mut Raft, outbox: &mut Outbox, version: u32) -> bool {
+    fn append(self, pending: &mut Pending<W>, raft: &mut Raft, outbox: &mut Outbox) -> bool {
         let origins = self.forwarded.iter().map(|(offset, from)| Origin {
             member: from.member.0,
             request: from.request,
             offset: *offset as u32,
         });
-        let entry = raft.propose_batch(self.commands, origins.collect(), version);
+        let entry = raft.propose_batch(self.commands, origins.collect());
         for (offset, from) in self.forwarded {
             answer_forward(from, entry, offset, raft, outbox);
         }

@@ -5,34 +5,18 @@ use proto::COMPRESSION_FROM;
 use super::*;
 
 #[test]
-fn leader_compresses_values_only_from_version_7() {
+fn leader_compresses_large_values() {
     let value = "x".repeat(100_000);
-    for (version, through) in [COMPRESSION_FROM - 1, COMPRESSION_FROM]
-        .into_iter()
-        .flat_map(|version| [(version, 1), (version, 2)])
-    {
+    for through in [1, 2] {
         let mut trio = Trio::led();
-        trio.peer(1)
-            .replica
-            .members()
-            .set_table(Membership { version, ..founders() });
         trio.peer(3).apply_stalls = true;
         trio.propose(through, put(&value), 1);
         trio.run_until(trio.now + S / 2);
         assert!(matches!(trio.outcome(1), Some(Ok(_))));
 
         let data = trio.peer(3).unapplied.back().unwrap().entry.data.clone();
-        let is_compressed = version == COMPRESSION_FROM;
-        assert_eq!(
-            data.len() < 1_000,
-            is_compressed,
-            "version {version}, through member {through}"
-        );
-        // An earlier release refuses the entry by this version.
-        assert_eq!(
-            CommandBatch::decode(data).unwrap().version >= COMPRESSION_FROM,
-            is_compressed
-        );
+        assert!(data.len() < 1_000, "through member {through}");
+        assert_eq!(CommandBatch::decode(data).unwrap().version, COMPRESSION_FROM);
         trio.peer(3).apply_stalls = false;
         trio.turn(3);
         let request = RangeRequest {

@@ -302,7 +302,7 @@ fn joining_member_rejects_entries_and_requests_snapshot() {
 fn command_requiring_a_newer_cluster_version_is_rejected_before_it_reaches_the_log() {
     let mut trio = Trio::led();
     let mut old = founders();
-    old.version = proto::AUTH_FROM - 1;
+    old.version = 0;
     trio.peer(1).replica.members().set_table(old);
     let last = trio.status(1).last_index;
     let change = || Command::from(Op::ChangeAuth(proto::node::ChangeAuth::default()));

@@ -38,7 +38,7 @@ impl Sites {
             ..Member::default()
         };
         let table = Membership {
-            version: proto::ZONES_FROM,
+            version: proto::OLDEST_PEER_VERSION,
             preferred_zones: preferred.chars().map(String::from).collect(),
             ..initial_membership(7, zones.chars().zip(1..).map(member).collect())
         };

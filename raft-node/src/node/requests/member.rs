@@ -32,11 +32,7 @@ use super::{Service, usage};
 use crate::{
     driver::{View, Waiter},
     inbox::{Bounded, Priority::Weight, Wake},
-    node::{
-        audit,
-        recovery::lost_files,
-        tasks::{root_user, version},
-    },
+    node::{audit, recovery::lost_files, tasks::root_user},
 };
 
 impl Member for Service {
@@ -231,10 +227,6 @@ impl Member for Service {
 
     fn is_reachable(&self, member: u64) -> bool {
         self.node.is_peer_up(member)
-    }
-
-    async fn raise_version_without(&self, gone: u64) -> Result<(), Error> {
-        version::raise_without(&self.node, gone).await
     }
 
     async fn allow_removal_delay(&self, leaving: u64, delay_max: Duration) -> Duration {

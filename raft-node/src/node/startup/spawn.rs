@@ -93,10 +93,10 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
         runtime.spawn(joining::follow(node(), JoinUrls::of(config, &service.node.credentials)));
     }
     let automatic = service.auto.clone();
-    runtime.spawn(version::raise(node(), has_founded, move |table| {
+    runtime.spawn(version::raise(node(), move |table| {
         automatic.as_ref().is_some_and(|auto| auto.expects_more(table))
     }));
-    runtime.spawn(zone::keep_label(node(), config.zone.clone(), has_founded));
+    runtime.spawn(zone::keep_label(node(), config.zone.clone()));
     runtime.spawn(token_clocks::exchange(node(), Arc::clone(service.tokens.clocks())));
     runtime.spawn(token_key::make(node()));
     if let Some(password) = config.initial_root_password.clone() {

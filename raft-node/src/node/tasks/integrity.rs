@@ -19,7 +19,6 @@ use std::{
 use host::{MemberId, priority};
 use kv::IndexedHash;
 use proto::{
-    INTEGRITY_FROM,
     etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
     node::{Command, command::Op},
 };
@@ -101,8 +100,7 @@ pub async fn compare(node: Arc<Node>) {
     loop {
         sleep(limits::STATES_COMPARED_EVERY).await;
         let view = node.latest();
-        let is_due = node.published.status.load().is_leader() && view.membership().version >= INTEGRITY_FROM;
-        if !is_due || view.is_stopped() {
+        if !node.published.status.load().is_leader() || view.is_stopped() {
             unclear = 0;
             continue;
         }

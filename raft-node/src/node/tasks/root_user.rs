@@ -16,7 +16,7 @@ use api::auth::{Passwords, new_token_key};
 use host::audit::Fields;
 use kv::auth::{Auth, ROOT};
 use proto::{
-    AUTH_FROM, Error,
+    Error,
     etcdserverpb::{AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest},
     node::{ChangeAuth, Command, EnableAuth, change_auth::Change, command::Op},
 };
@@ -67,14 +67,9 @@ async fn propose_next_step(node: &Node, passwords: &Passwords, password: &RootPa
     let deadline = Instant::now() + node.limits.request_timeout;
     node.query(deadline, |waiter, deadline| Input::Read { waiter, deadline })
         .await?;
-    let (step, version) = {
-        let view = node.latest();
-        (next_step(view.auth()), view.membership().version)
+    let Some(step) = next_step(node.latest().auth()) else {
+        return Ok(());
     };
-    let Some(step) = step else { return Ok(()) };
-    if version < AUTH_FROM {
-        return Err(Error::NotCapable);
-    }
     let password = password.expose().ok_or(NO_FILE);
     let change = match step {
         Step::AddRole => Change::AddRole(AuthRoleAddRequest { name: ROOT.to_owned() }),

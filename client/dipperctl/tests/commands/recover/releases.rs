@@ -4,13 +4,13 @@
 
 use std::{fs, path::Path, thread, time::Duration};
 
-use proto::{CLUSTER_VERSION, INTEGRITY_FROM};
+use proto::{CLUSTER_VERSION, OLDEST_PEER_VERSION};
 use testkit::{programs, wait::Wait};
 
 use super::harness::{Site, WITHIN};
 use crate::members::{DIPPERCTL, wait_for};
 
-/// Longer than a leader needs to raise the version, including the 2 s for which it awaits members that start late.
+/// Longer than a leader needs to raise the version.
 const RAISE_TIME: Duration = Duration::from_secs(4);
 /// How long a removal delays the new formats.
 const REMOVAL_DELAY: Duration = Duration::from_mins(1);
@@ -20,7 +20,7 @@ const BUMP: [&str; 2] = ["--bump-revision=1000000000", "--mark-compacted"];
 fn new_formats_wait_for_an_initial_member_that_starts_late() {
     let mut site = Site::new(3, &[]);
     start_without_the_last_member(&mut site);
-    assert_version_stays(&site, INTEGRITY_FROM);
+    assert_version_stays(&site, OLDEST_PEER_VERSION);
     site.cluster.restart_ready(2);
     site.cluster.await_version();
 }
@@ -31,10 +31,10 @@ fn new_formats_wait_after_a_recovery_and_after_a_restart() {
     start_without_the_last_member(&mut site);
     site.lose(&[1], &[0]);
     site.run(0, "recover --yes");
-    assert_version_stays(&site, INTEGRITY_FROM);
+    assert_version_stays(&site, OLDEST_PEER_VERSION);
     site.cluster.kill(0);
     site.cluster.restart_ready(0);
-    assert_version_stays(&site, INTEGRITY_FROM);
+    assert_version_stays(&site, OLDEST_PEER_VERSION);
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn declared_members_of_the_last_release_rejoin_long_after_a_recovery() {
         site.cluster.member_mut(i).binary = programs::last_release();
     }
     let mut site = site.start();
-    wait_for("the last release's version", || version(&site) > INTEGRITY_FROM);
+    wait_for("the last release's version", || version(&site) == OLDEST_PEER_VERSION);
     let before = version(&site);
     site.lose(&[1, 2], &[0]);
     site.run(0, "recover --yes");
@@ -85,9 +85,9 @@ fn this_release_and_the_last_restore_one_cluster() {
         }
         assert_eq!(cluster_line(&site, 0), cluster_line(&site, 1), "{own:?}, {flags:?}");
         site.cluster.member_mut(2).binary = programs::last_release();
-        // The older member starts after the others could have raised the version.
+        // The older member starts after the others could have switched to the new formats.
         start_without_the_last_member(&mut site);
-        assert_version_stays(&site, INTEGRITY_FROM);
+        assert_version_stays(&site, OLDEST_PEER_VERSION);
         site.cluster.restart(2);
         site.await_ready(2);
     }
@@ -121,11 +121,11 @@ fn member_names_both_releases_if_the_fifth_has_restored_another_cluster() {
     site.await_log(0, releases);
 }
 
-/// Starts two members of three, and waits until they have enabled users and membership changes.
+/// Starts two members of three, and waits until they are at the last release's version.
 fn start_without_the_last_member(site: &mut Site) {
     (0..2).for_each(|i| site.cluster.restart(i));
     site.await_ready(0);
-    wait_for("a raised version", || version(site) >= INTEGRITY_FROM);
+    wait_for("a raised version", || version(site) >= OLDEST_PEER_VERSION);
 }
 
 fn version(site: &Site) -> u32 {
