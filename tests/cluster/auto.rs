@@ -62,7 +62,8 @@ impl Fleet {
 
     fn start(machines: usize, declared: usize, flags: &[&str]) -> Self {
         let mut fleet = Self::prepare(machines, declared, flags);
-        fleet.found(declared);
+        (0..declared).for_each(|i| fleet.cluster.restart(i));
+        fleet.await_whole(declared);
         fleet
     }
 
@@ -73,18 +74,9 @@ impl Fleet {
             let flag = format!("--wal-dir={}", wal_dir(&fleet.cluster, i).display());
             fleet.cluster.member_mut(i).arguments.push(flag);
         }
-        fleet.found(declared);
+        (0..declared).for_each(|i| fleet.cluster.restart(i));
+        fleet.await_whole(declared);
         fleet
-    }
-
-    /// Starts the declared members, and waits for the current cluster version. Below it, a write that was forwarded to a
-    /// leader that died waits for its whole timeout.
-    fn found(&mut self, declared: usize) {
-        (0..declared).for_each(|i| self.cluster.restart(i));
-        self.await_whole(declared);
-        for i in 0..declared {
-            self.await_metric(i, "dipper_cluster_version", f64::from(proto::CLUSTER_VERSION));
-        }
     }
 
     /// Starts three members, of which member `i` has a small disk.
