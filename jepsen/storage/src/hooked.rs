@@ -48,10 +48,6 @@ impl Engine for Hooked {
         self.rocks.multi_get(family, keys)
     }
 
-    fn enable_out_of_line_values(&self) {
-        self.rocks.enable_out_of_line_values();
-    }
-
     fn get_persisted(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         self.rocks.get_persisted(family, key)
     }

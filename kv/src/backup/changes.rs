@@ -145,7 +145,7 @@ fn change(rows: &impl Rows, at: Revision, row: &Bytes) -> ArchivedEvent {
 impl<E: Engine> Store<E> {
     /// Replays archived entries up to `last_revision`. An entry that does not continue the state is reported as damage.
     pub fn replay(&mut self, entries: &[ArchivedEntry], last_revision: i64) -> Result<(), FileError> {
-        self.begin_version(self.membership().version);
+        self.begin_version();
         self.write(|writer| {
             let done = entries
                 .iter()

@@ -124,7 +124,6 @@ impl Import {
         mut progress: impl FnMut(usize),
     ) -> Result<Imported, FileError> {
         let moved = moves(file, prefixes)?;
-        engine.enable_out_of_line_values();
         let mut loader = Loader {
             engine,
             options,

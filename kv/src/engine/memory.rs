@@ -31,7 +31,7 @@ type Versions = Vec<(u64, Option<Bytes>)>;
 
 #[derive(Debug, Default)]
 struct Tables {
-    rows: [BTreeMap<Bytes, Versions>; Family::KNOWN.len()],
+    rows: [BTreeMap<Bytes, Versions>; Family::ALL.len()],
     sequence: u64,
     flushed: u64,
     /// Number of live snapshots at each sequence number.

@@ -43,15 +43,13 @@ pub enum Family {
     Gone,
     /// All other rows, such as the applied index, leases, users and the membership. See `format::layout`.
     Meta,
-    /// Holds large values, which rows of `cur` and `ev` refer to. Created by [`Engine::enable_out_of_line_values`].
+    /// Holds large values, which rows of `cur` and `ev` refer to.
     Val,
 }
 
 impl Family {
-    /// The column families that every instance has, in discriminant order.
-    pub const ALL: [Self; 4] = [Self::Cur, Self::Ev, Self::Gone, Self::Meta];
-    /// All column families, including the optional `val`.
-    pub(crate) const KNOWN: [Self; 5] = [Self::Cur, Self::Ev, Self::Gone, Self::Meta, Self::Val];
+    /// All column families, in discriminant order.
+    pub const ALL: [Self; 5] = [Self::Cur, Self::Ev, Self::Gone, Self::Meta, Self::Val];
 
     /// Returns the name used on disk.
     pub fn name(self) -> &'static str {
@@ -282,10 +280,6 @@ pub trait Engine: Clone + Send + Sync + 'static {
 
     /// Returns the latest records of `keys`, which must be sorted.
     fn multi_get(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>>;
-
-    /// Creates the column family for out-of-line values if it is missing. Dipper's first release cannot open a database
-    /// that has this column family.
-    fn enable_out_of_line_values(&self) {}
 
     /// Applies all changes of `batch` atomically. The changes become durable with the next [`Engine::flush`].
     fn write(&self, batch: &Batch);

@@ -1,4 +1,4 @@
-//! The production engine: one RocksDB instance with up to 5 column families and no WAL.
+//! The production engine: one RocksDB instance with 5 column families and no WAL.
 //!
 //! The Raft log is the only log. Writes skip RocksDB's WAL, and `atomic_flush` keeps the column families consistent on
 //! disk. After a crash the engine reopens at a batch boundary, and the Raft log is replayed from there.
@@ -36,9 +36,6 @@ use rocksdb::{
     checkpoint::Checkpoint,
 };
 use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc};
-
-/// Upper bound on the size of an OPTIONS file and the MANIFEST record of a new column family.
-const OPTIONS_BYTES_MAX: usize = 256 << 10;
 
 /// Maximum number of SST files in the input of one compaction. A compaction temporarily needs that much free disk
 /// space.
@@ -90,8 +87,6 @@ pub struct VerifyProgress {
 #[derive(Clone)]
 pub struct RocksEngine {
     db: Arc<DB>,
-    /// Options for creating the `val` column family.
-    val_options: Arc<Options>,
     visited_blob_files: Arc<VisitedBlobFiles>,
     collector: Arc<Collector>,
     flush_gate: Arc<SnapshotGate>,
@@ -157,24 +152,13 @@ impl RocksEngine {
     /// Returns the size of the memtables, which their flush will write.
     pub fn memtable_bytes(&self) -> u64 {
         let bytes = |family| self.property(family, "rocksdb.cur-size-all-mem-tables");
-        Family::KNOWN.into_iter().map(bytes).sum()
+        Family::ALL.into_iter().map(bytes).sum()
     }
 
     /// Runs an `operation` that writes, and repeats it while the disk is full.
     fn with_space<T>(&self, operation: impl FnMut() -> Result<T, rocksdb::Error>) -> Result<T, rocksdb::Error> {
         self.when_full
             .run(|error: &rocksdb::Error| is_disk_full(error.as_ref()), operation)
-    }
-
-    /// Waits until RocksDB can write its OPTIONS file. Creating a column family cannot be repeated after that has failed.
-    fn await_space_for_options(&self) {
-        // RocksDB deletes a file of this name that a crash leaves behind.
-        let path = self.db.path().join("000000.dbtmp");
-        let write = || std::fs::write(&path, vec![0; OPTIONS_BYTES_MAX]).and(std::fs::remove_file(&path));
-        let is_full = |error: &std::io::Error| error.kind() == std::io::ErrorKind::StorageFull;
-        // RocksDB reports any other error itself.
-        drop(self.when_full.run(is_full, write));
-        drop(self.with_space(|| self.check_running()));
     }
 
     /// Fails while RocksDB refuses writes after an error. Call it before a flush or a compaction: RocksDB would queue
@@ -224,16 +208,6 @@ impl Engine for RocksEngine {
         debug_assert!(keys.is_sorted());
         let found = self.db.batched_multi_get_cf(&column(&self.db, family), keys, true);
         found.into_iter().map(|row| copied(family, row)).collect()
-    }
-
-    fn enable_out_of_line_values(&self) {
-        let name = Family::Val.name();
-        if self.db.cf_handle(name).is_none() {
-            self.await_space_for_options();
-            self.db
-                .create_cf(name, &self.val_options)
-                .unwrap_or_else(|error| failed(format_args!("making the family {name}"), &error));
-        }
     }
 
     fn write(&self, batch: &Batch) {
@@ -348,7 +322,7 @@ impl Engine for RocksEngine {
     fn disk_bytes(&self) -> u64 {
         let sizes = ["rocksdb.total-sst-files-size", "rocksdb.total-blob-file-size"];
         let sizes_of = |family| sizes.map(|name| self.property(family, name));
-        let rows_bytes: u64 = Family::KNOWN.into_iter().flat_map(sizes_of).sum();
+        let rows_bytes: u64 = Family::ALL.into_iter().flat_map(sizes_of).sum();
         rows_bytes + manifest::bytes(self.db.path())
     }
 

@@ -65,9 +65,7 @@ use crate::{
     engine::{Batch, Engine, Family, Rows},
     format::{
         event::{Before, EventRef},
-        hash,
-        large_values::OUT_OF_LINE_FROM,
-        layout,
+        hash, layout,
         record::Revision,
         state::{Applied, State},
     },
@@ -97,8 +95,6 @@ pub struct Store<E: Engine> {
     key_cache: KeyCache,
     reference_window: ReferenceWindow,
     reference_rules: ReferenceRules,
-    /// Whether the engine is set up for out-of-line values.
-    allows_blobs: bool,
     sweeper: Sweeper,
     /// The last compacted revision whose files were reclaimed. Reset when the hold or a sweep releases more.
     reclaimed: i64,
@@ -134,7 +130,6 @@ impl<E: Engine> Store<E> {
             key_cache: KeyCache::new(options.cached_keys, options.growth_max, state.keys_total == 0),
             reference_window: ReferenceWindow::new(state.revision + 1, options.reference_window_bytes),
             reference_rules,
-            allows_blobs: false,
             sweeper: Sweeper::new(options.step),
             reclaimed: -1,
             readers: Weak::new(),
@@ -326,12 +321,11 @@ impl<E: Engine> Store<E> {
         entries: &[LogEntry],
         awaited: impl Fn(usize) -> I,
     ) -> Vec<EntryOutcome> {
-        let version = self.membership().version;
         assert!(
             entries.len() <= 1 || entries.iter().all(|entry| !entry.changes_members),
             "a membership change must be applied alone"
         );
-        self.begin_version(version);
+        self.begin_version();
         let mut outcomes = Vec::with_capacity(entries.len());
         loop {
             let (first, mut bytes) = (outcomes.len(), 0);
@@ -348,13 +342,9 @@ impl<E: Engine> Store<E> {
         }
     }
 
-    /// Enables the storage features that a cluster version allows.
-    pub(crate) fn begin_version(&mut self, version: u32) {
-        self.reference_rules.version = version;
-        if version >= OUT_OF_LINE_FROM && !self.allows_blobs {
-            self.engine.enable_out_of_line_values();
-            self.allows_blobs = true;
-        }
+    /// Enables the storage features that the cluster version allows.
+    pub(crate) fn begin_version(&mut self) {
+        self.reference_rules.version = self.membership().version;
     }
 
     /// Returns a view of the state as of the last applied entry.
@@ -492,7 +482,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{MemoryEngine, PrevKv, engine::Rows};
+    use crate::{MemoryEngine, PrevKv, engine::Rows, format::large_values::OUT_OF_LINE_FROM};
 
     fn store() -> Store<MemoryEngine> {
         let mut store = Store::open(MemoryEngine::default(), StoreOptions::default());

@@ -248,6 +248,29 @@ fn missing_current_file_is_reported_as_damage() {
     assert!(what.contains("CURRENT is missing"), "{what}");
 }
 
+#[test]
+fn only_a_missing_val_family_is_created_and_not_by_a_read_only_open() {
+    for missing in Family::ALL {
+        let directory = tempfile::tempdir().unwrap();
+        let mut options = rocksdb::Options::default();
+        options.create_if_missing(true);
+        options.create_missing_column_families(true);
+        let others = Family::ALL.into_iter().filter(|family| *family != missing);
+        drop(rocksdb::DB::open_cf(&options, directory.path(), others.map(Family::name)).unwrap());
+        let is_created = || {
+            let names = rocksdb::DB::list_cf(&options, directory.path()).unwrap();
+            names.iter().any(|name| name == missing.name())
+        };
+
+        let is_old_format = missing == Family::Val;
+        let read_only = RocksEngine::open_read_only(directory.path(), &RocksOptions::default());
+        assert_eq!(read_only.is_ok(), is_old_format, "{missing:?}");
+        assert!(!is_created(), "{missing:?}");
+        assert_eq!(open(directory.path()).is_ok(), is_old_format, "{missing:?}");
+        assert_eq!(is_created(), is_old_format, "{missing:?}");
+    }
+}
+
 /// Verifies all checksums and returns the number of calls to `verify_checksums` that were needed.
 fn scrub(engine: &RocksEngine) -> Result<usize, FileError> {
     let (mut next, mut steps) = (Some(VerifyProgress::default()), 0);

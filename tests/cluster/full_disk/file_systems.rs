@@ -1,13 +1,9 @@
 //! File systems that report or allocate space differently from ext4.
 
-use std::{fs, thread, time::Duration};
+use std::fs;
 
 use host::disks::{Disks, available_bytes_beside};
-use kv::{
-    RocksEngine, RocksOptions,
-    engine::{Engine, SpaceWait},
-};
-use testkit::{Cluster, files, small_disk::SmallDisk, text::assert_contains, wait::Wait};
+use testkit::{Cluster, files, small_disk::SmallDisk, text::assert_contains};
 
 #[test]
 #[ignore = "make test-faults: needs root to mount a small disk"]
@@ -75,20 +71,4 @@ fn neither_database_preallocates_on_btrfs() {
             assert_contains(&options, &format!("allow_fallocate={preallocates}"));
         }
     }
-}
-
-/// A cluster does that once, when it switches to a format with out-of-line values.
-#[test]
-#[ignore = "make test-faults: needs root to mount a small disk"]
-fn new_column_family_waits_for_space() {
-    let directory = tempfile::tempdir().unwrap();
-    let disk = SmallDisk::mount(directory.path(), 200);
-    let engine = RocksEngine::open(&disk.path().join("kv"), &RocksOptions::default()).unwrap();
-    let wait = SpaceWait::default();
-    engine.wait_when_full(&wait);
-    disk.fill(0);
-    let creating = thread::spawn(move || engine.enable_out_of_line_values());
-    Wait::up_to(Duration::from_mins(1)).until("the wait", || wait.is_waiting() || creating.is_finished());
-    disk.empty();
-    creating.join().unwrap();
 }

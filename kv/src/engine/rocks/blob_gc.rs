@@ -5,7 +5,7 @@
 //! deletes in 1 GB of values, it rewrote half of the values. Collection is therefore enabled only while the garbage
 //! ratio is high, which bounds the write amplification.
 
-use super::{COMPACTION_FILES_MAX, Family, RocksEngine};
+use super::{COMPACTION_FILES_MAX, Family, RocksEngine, db::column};
 
 /// Maximum number of blob files that one call to `rewrite_values` rewrites, starting with the oldest. The rewritten
 /// files and the output of concurrent compactions must together fit in the disk space reserved for compaction.
@@ -17,9 +17,7 @@ impl RocksEngine {
     /// Rewrites some blob files if at least `garbage_ratio_min` (0 to 1) of their bytes is garbage. Call it
     /// periodically from a thread that may block. Returns whether it rewrote any.
     pub fn rewrite_values(&self, garbage_ratio_min: f64) -> bool {
-        let Some(values) = self.db.cf_handle(Family::Val.name()) else {
-            return false;
-        };
+        let values = column(&self.db, Family::Val);
         let property = |name: &str| self.property(Family::Val, name);
         let gone = property("rocksdb.live-blob-file-garbage-size") as f64;
         if gone == 0.0 || gone < garbage_ratio_min * property("rocksdb.live-blob-file-size") as f64 {
@@ -64,7 +62,6 @@ mod tests {
     /// Returns an engine with `FILES` blob files.
     fn filled(path: &Path) -> RocksEngine {
         let engine = RocksEngine::open(path, &RocksOptions::default()).expect("a new directory");
-        engine.enable_out_of_line_values();
         for file in 0..FILES {
             let mut batch = Batch::default();
             for value in 0..IN_EACH {

@@ -95,7 +95,6 @@ mod tests {
         let open = || RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap();
         let value = |file| Bytes::from(vec![file; VALUE_BYTES]);
         let engine = open();
-        engine.enable_out_of_line_values();
         // Only the middle one of each file's 3 values stays live.
         let mut deletes = Batch::default();
         for file in 0..FILES {

@@ -7,7 +7,7 @@ use rocksdb::{BoundColumnFamily, DBPinnableSlice, DBWithThreadMode, MultiThreade
 
 use crate::engine::{Family, FileError};
 
-/// The RocksDB handle type. Multi-threaded mode allows adding a column family while the instance is in use.
+/// The RocksDB handle type.
 pub(super) type DB = DBWithThreadMode<MultiThreaded>;
 
 /// Panics because the call that `doing` describes has failed.
@@ -23,10 +23,10 @@ pub(super) fn copied(family: Family, row: Result<Option<DBPinnableSlice<'_>>, ro
     row.map(|row| Bytes::copy_from_slice(&row))
 }
 
-/// Returns the instance's column families in discriminant order.
+/// Returns the instance's column families in discriminant order. One that is open read-only may lack `val`.
 pub(super) fn columns(db: &DB) -> impl Iterator<Item = (Family, Arc<BoundColumnFamily<'_>>)> {
     let column = |family: Family| Some((family, db.cf_handle(family.name())?));
-    Family::KNOWN.into_iter().filter_map(column)
+    Family::ALL.into_iter().filter_map(column)
 }
 
 pub(super) fn column(db: &DB, family: Family) -> Arc<BoundColumnFamily<'_>> {

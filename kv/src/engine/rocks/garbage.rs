@@ -141,7 +141,7 @@ impl RocksEngine {
         // RocksDB may begin with a flush. The gate opens once the driver sees that the writes are durable, so that cached
         // reads do not miss for the whole compaction.
         let is_unflushed = |family| self.property(family, "rocksdb.num-entries-active-mem-table") > 0;
-        if Family::KNOWN.into_iter().any(is_unflushed) {
+        if Family::ALL.into_iter().any(is_unflushed) {
             self.flush_gate.expect_automatic();
         }
         self.db
@@ -166,7 +166,7 @@ struct Span<'a> {
 
 impl<'a> Span<'a> {
     fn of(file: &'a LiveFile) -> Self {
-        let family = Family::KNOWN
+        let family = Family::ALL
             .into_iter()
             .find(|family| family.name() == file.column_family_name);
         Self {

@@ -52,7 +52,6 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             let open = || RocksEngine::open(directory.path(), &RocksOptions::default());
             let (engine, mut batch) = (open().unwrap(), Batch::default());
-            engine.enable_out_of_line_values();
             batch.put(Family::Val, vec![0xff].into(), vec![0; 10_000].into());
             engine.write(&batch);
             engine.flush();

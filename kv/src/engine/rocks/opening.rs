@@ -38,10 +38,14 @@ const TEXT_LOG_BYTES_MIN: usize = 512 << 10;
 const TEXT_LOG_FILES: usize = 4;
 
 impl RocksEngine {
-    /// Opens the RocksDB instance in `path`. Creates a new instance if `path` holds none.
+    /// Opens the RocksDB instance in `path`. Creates a new instance if `path` holds none, and adds `val` to one that an
+    /// earlier release has left without it.
     pub fn open(path: &Path, options: &RocksOptions) -> Result<Self, FileError> {
-        let instance = instance_options(options, is_new(path)?);
-        Self::open_with(path, options, |families| {
+        let is_new = is_new(path)?;
+        let mut instance = instance_options(options, is_new);
+        // The lack of any other column family is damage.
+        instance.create_missing_column_families(is_new || lacks_only_val(path));
+        Self::open_with(path, options, &Family::ALL, |families| {
             DB::open_cf_descriptors(&instance, path, families)
         })
     }
@@ -55,12 +59,17 @@ impl RocksEngine {
         }
         let instance = instance_options(options, false);
         let open = |families| DB::open_cf_descriptors_read_only(&instance, path, families, false);
-        Self::open_with(path, options, open).map(Some)
+        let mut families = Family::ALL.to_vec();
+        if lacks_only_val(path) {
+            families.retain(|family| *family != Family::Val);
+        }
+        Self::open_with(path, options, &families, open).map(Some)
     }
 
     fn open_with(
         path: &Path,
         options: &RocksOptions,
+        families: &[Family],
         open: impl FnOnce(Vec<ColumnFamilyDescriptor>) -> Result<DB, rocksdb::Error>,
     ) -> Result<Self, FileError> {
         let event_bytes = EVENT_BLOCK_CACHE_BYTES_MAX.min(options.block_cache_bytes / 4);
@@ -74,11 +83,8 @@ impl RocksEngine {
             }
             options
         };
-        // Ignore errors here: opening the instance reports them.
-        let found = DB::list_cf(&Options::default(), path).unwrap_or_default();
-        let exists = |family: &Family| Family::ALL.contains(family) || found.iter().any(|name| name == family.name());
-        let families = Family::KNOWN.into_iter().filter(exists);
-        let families = families.map(|family| ColumnFamilyDescriptor::new(family.name(), options_of(family)));
+        let families = families.iter();
+        let families = families.map(|family| ColumnFamilyDescriptor::new(family.name(), options_of(*family)));
         // After a full disk, RocksDB resumes only with space for the largest memtable, even that of this unused family.
         let mut unused = Options::default();
         unused.set_write_buffer_size(options.memtable_bytes);
@@ -88,7 +94,6 @@ impl RocksEngine {
         })?;
         let engine = Self {
             db: Arc::new(db),
-            val_options: Arc::new(options_of(Family::Val)),
             visited_blob_files: Arc::default(),
             collector,
             flush_gate: Arc::new(SnapshotGate::new()),
@@ -128,13 +133,21 @@ fn is_new(path: &Path) -> Result<bool, FileError> {
     }
 }
 
+/// Returns whether the instance in `path` has every column family but `val`, as below cluster version 4 in earlier
+/// releases.
+fn lacks_only_val(path: &Path) -> bool {
+    // Ignore errors here: opening the instance reports them.
+    let found = DB::list_cf(&Options::default(), path).unwrap_or_default();
+    let is_missing = |family: &Family| !found.iter().any(|name| name == family.name());
+    Family::ALL.into_iter().filter(is_missing).eq([Family::Val])
+}
+
 fn instance_options(options: &RocksOptions, is_new: bool) -> Options {
     // A flush would preallocate a whole SST file for each column family, however little it writes, and so fill a disk that
     // has room.
     let instance = Options::default().get_options_from_string("allow_fallocate=false");
     let mut instance = instance.expect("RocksDB knows the option");
     instance.create_if_missing(is_new);
-    instance.create_missing_column_families(is_new);
     instance.set_atomic_flush(true);
     instance.set_paranoid_checks(true);
     // With no open-file limit, RocksDB opens all SST files at startup, which detects corrupt footers early.

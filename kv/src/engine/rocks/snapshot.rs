@@ -232,7 +232,6 @@ mod tests {
         const VALUE_BYTES: usize = 256 << 10;
         let directory = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap();
-        engine.enable_out_of_line_values();
         let val = column(&engine.db, Family::Val);
         let keys: Vec<_> = (0..20).map(|key| Bytes::from(vec![key])).collect();
         for key in &keys {

@@ -90,7 +90,7 @@ pub(crate) struct Writer<'s, E: Engine> {
     key_cache: &'s mut KeyCache,
     pub(crate) state: State,
     base: E::Snapshot,
-    overlays: [BatchOverlay; Family::KNOWN.len()],
+    overlays: [BatchOverlay; Family::ALL.len()],
     /// The batch's events. They are kept here instead of in `overlays`.
     events: BatchEvents,
     changed_bytes: usize,
@@ -461,7 +461,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         for (key, row) in std::mem::take(&mut self.events).into_rows() {
             add(Family::Ev, key, row);
         }
-        for (family, overlay) in Family::KNOWN.into_iter().zip(std::mem::take(&mut self.overlays)) {
+        for (family, overlay) in Family::ALL.into_iter().zip(std::mem::take(&mut self.overlays)) {
             for (key, row) in overlay.into_changes() {
                 add(family, key, row);
             }

@@ -26,8 +26,8 @@
 //! | 10 | the lease clock, the starts of long leases, and moved key prefixes | version 9 of the cluster |
 //! | 11 | log entries that raise the revision | version 10 of the cluster |
 //!
-//! A directory in an older format is read without conversion. The version in FORMAT is raised just before the first
-//! record that needs the newer format is written. Until then, the previous release can still open the directory.
+//! A directory in an older format is read without conversion. A start raises FORMAT to the last release's format, so that
+//! no older release opens it again. It is raised further just before the first record that needs that is written.
 
 use std::{
     fmt,
@@ -43,22 +43,15 @@ use crate::{Cause, ClusterId, MemberId, StartError};
 
 /// The newest format version that this build reads.
 pub const FORMAT_VERSION: u64 = 11;
-/// The oldest format version that this build writes.
-pub const FIRST_FORMAT: u64 = 2;
+/// The newest format version that the last release reads, and the oldest that this build writes.
+pub const LAST_RELEASE_FORMAT: u64 = 10;
 
 /// Returns the format version that `cluster_version` requires.
 fn needed(cluster_version: u32) -> u64 {
-    match cluster_version {
-        0 | 1 => FIRST_FORMAT,
-        2 => 3,
-        3 => 4,
-        4 => 5,
-        5 => 6,
-        6 => 7,
-        7 => 8,
-        8 => 9,
-        9 => 10,
-        _ => 11,
+    if cluster_version <= proto::OLDEST_PEER_VERSION {
+        LAST_RELEASE_FORMAT
+    } else {
+        FORMAT_VERSION
     }
 }
 
@@ -189,7 +182,8 @@ impl FormatFile {
             .unwrap_or_else(|error| panic!("{error}"));
     }
 
-    pub(super) fn raise_for(&self, cluster_version: u32) -> Result<(), StartError> {
+    /// Like [`Self::raise_for_cluster_version`], but returns an error.
+    pub fn raise_for(&self, cluster_version: u32) -> Result<(), StartError> {
         self.change(|format| format.version = format.version.max(needed(cluster_version)))
     }
 

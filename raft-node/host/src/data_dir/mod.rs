@@ -77,7 +77,7 @@ pub use self::{
 use self::{
     directory::{check_free, is_empty, sync_ancestors},
     etcd_blocker::block_etcd,
-    format::{FIRST_FORMAT, Format, LogLocation},
+    format::{Format, LAST_RELEASE_FORMAT, LogLocation},
 };
 use crate::{Cause, ClusterId, MemberId, StartError};
 
@@ -227,9 +227,7 @@ impl<'a> MemberPaths<'a> {
     fn reopen(self, found: Format) -> Result<DataDir, StartError> {
         self.check_log_present(&found)?;
         let peers = KnownPeers::open(&self.data_dir.join("PEERS"))?;
-        let opened = self.into_data_dir(found, peers);
-        opened.format.raise_for(0)?;
-        Ok(opened)
+        Ok(self.into_data_dir(found, peers))
     }
 
     /// Fails if the log has moved, belongs to another member, or is missing.
@@ -254,7 +252,7 @@ impl<'a> MemberPaths<'a> {
         sync_ancestors(self.data_dir)?;
         self.wal_dir.map_or(Ok(()), sync_ancestors)?;
         let format = Format {
-            version: FIRST_FORMAT,
+            version: LAST_RELEASE_FORMAT,
             cluster,
             member,
             incarnation: Incarnation::random(),

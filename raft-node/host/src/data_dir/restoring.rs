@@ -13,7 +13,7 @@ use super::{
     DataDirLock, Incarnation, KnownPeers, MemberPaths, NewIdentity, check_separate,
     directory::{is_empty_except_lock, make_directory, sync_ancestors},
     etcd_blocker::{ETCD_BLOCKER, block_etcd},
-    format::{FIRST_FORMAT, Format, FormatFile},
+    format::{Format, FormatFile, LAST_RELEASE_FORMAT},
     lock_directory, remake,
 };
 use crate::{Cause, StartError};
@@ -89,7 +89,7 @@ impl<'a> Restoring<'a> {
         // A runbook for etcd may have called Dipper's `etcdutl` by mistake.
         block_etcd(paths.data_dir)?;
         let format = Format {
-            version: FIRST_FORMAT,
+            version: LAST_RELEASE_FORMAT,
             cluster: member.cluster,
             member: member.member,
             incarnation: Incarnation::random(),

@@ -154,6 +154,8 @@ impl Storage {
         logger: &Logger,
     ) -> Result<Self, StartError> {
         let disks = free_space(config, &mut data_dir)?;
+        // A start that the inspection has refused leaves the directory to the release that wrote it.
+        data_dir.format.raise_for(proto::OLDEST_PEER_VERSION)?;
         let (log, state_directory) = open_files(config, &data_dir, inspected, disks.shares(), logger)?;
         let hold = config
             .archive
