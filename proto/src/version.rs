@@ -1,6 +1,6 @@
 //! Cluster versions. A command, record or snapshot format that an earlier release cannot read is used only once the
 //! cluster version allows it. This permits rolling upgrades. A rollback stays possible until the last member has been
-//! upgraded.
+//! upgraded, and for as long as a member has `--hold-cluster-version`.
 //!
 //! | version | what it allows |
 //! |---|---|
@@ -29,6 +29,13 @@ pub const OLDEST_PEER_VERSION: u32 = 9;
 
 /// The only other release whose members run beside those of this build.
 pub const LAST_RELEASE: &str = "0.6.0";
+
+/// The features of [`CLUSTER_VERSION`], for operators. Doctor lists them while `--hold-cluster-version` delays them.
+pub const NEWEST_FEATURES: &[&str] = &[
+    "raising the revision (by follow --end, by move --abandon --force, and after the rollback of a quorum)",
+    "requiring the join secret on the peer port",
+    "resuming a paused member by replacing its state",
+];
 
 /// The version of a restored cluster. It never changes, because the members of one cluster may be restored by different
 /// releases and must have the same state.

@@ -61,6 +61,7 @@ mod tls;
 mod tracing;
 mod transcript;
 mod upgrade;
+mod upgrade_hold;
 mod users;
 mod wall_clock;
 mod wire;

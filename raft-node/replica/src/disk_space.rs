@@ -85,13 +85,15 @@ impl DiskSpace {
         let freed_bytes = self.state_bytes + self.incoming_bytes;
         let needed_bytes = (backlog.snapshot_bytes + kept(self.state, 4)).saturating_sub(freed_bytes);
         let may_discard = backlog.held_index > 0 && cluster.accepts_puts;
-        let for_discard = may_discard.then(|| missing(needed_bytes.max(PAUSE_FREE_BYTES), 3));
+        let for_discard = missing(needed_bytes.max(PAUSE_FREE_BYTES), 3);
         let wants_snapshot = for_snapshot == Some(0) && !self.is_stalled;
-        let ways = [for_replay(3), for_snapshot, for_discard];
+        let needs_discard = for_discard == 0 && !wants_snapshot && !self.is_stalled;
+        let ways = [for_replay(3), for_snapshot, may_discard.then_some(for_discard)];
         Some(Pause {
             missing_bytes: ways.into_iter().flatten().min().unwrap_or(0),
             wants_snapshot,
-            discards_state: for_discard == Some(0) && !wants_snapshot && !self.is_stalled,
+            discards_state: needs_discard && may_discard,
+            awaits_discard: needs_discard && !may_discard && cluster.accepts_puts && for_snapshot.is_some(),
         })
     }
 }
@@ -106,6 +108,8 @@ pub struct Pause {
     /// Whether the snapshot fits only in place of the member's state. The driver must then delete the state, keep the log,
     /// and restart with [`crate::Replica::without_state`].
     pub discards_state: bool,
+    /// Whether discarding the state would resume the member, but its leader does not allow that.
+    pub awaits_discard: bool,
 }
 
 #[cfg(test)]
@@ -195,6 +199,7 @@ mod tests {
             let pause = space.pause(cluster, backlog, true).unwrap();
             let case = (free, snapshot, held_index, accepts_puts);
             assert_eq!((pause.missing_bytes >> 20, pause.discards_state), expected, "{case:?}");
+            assert_eq!(pause.awaits_discard, held_index == 0, "{case:?}");
         }
     }
 

@@ -158,6 +158,8 @@ pub struct Config {
     pub ports: Ports,
     pub memory: MemoryBudget,
     pub preallocate: bool,
+    /// Whether this member keeps the cluster at the last release's version.
+    pub hold_cluster_version: bool,
     /// The storage quota. `None` disables it.
     pub quota_backend_bytes: Option<u64>,
     /// How much history automatic compaction keeps. `None` disables automatic compaction.
@@ -354,6 +356,7 @@ impl Config {
             drain_delay: drain_delay(values)?,
             ports: ports(values)?,
             memory: values.read("memory-budget", values::memory_budget)?,
+            hold_cluster_version: values.read("hold-cluster-version", values::switch)?,
             preallocate: values.read("preallocate", values::switch)?,
             quota_backend_bytes: quota(values.read("quota-backend-bytes", values::quota)?),
             auto_compaction: auto_compaction(values)?,

@@ -35,6 +35,7 @@ const OWN: &[&str] = &[
     "initial-cluster-file",
     "join-secret-file",
     "auto-restore",
+    "hold-cluster-version",
     "drain-delay",
     "memory-budget",
     "preallocate",
@@ -176,6 +177,8 @@ pub const FLAGS: &[Flag] = flags! {
     Read "max-learners" older "experimental-max-learners" "1" "Maximum number of learners in the cluster; at most 32";
     Read "force-new-cluster" "false"
         "Force a one-member cluster from this member's data after permanent quorum loss; see docs/operate/recover.md#--force-new-cluster";
+    Read "hold-cluster-version" "false"
+        "Keep the cluster at the last release's formats, so that all members can be rolled back; see docs/operate/deploy.md#hold-the-cluster-version";
     Read "heartbeat-interval" "30" "Milliseconds between leader heartbeats; if unset, raised on a slow network. Leave it unset; see docs/reference/limits.md#timing";
     Read "election-timeout" "500"
         "Milliseconds without a leader before an election; if unset, at least 5 heartbeats and 4 round trips. Leave it unset; see docs/reference/limits.md#timing";

@@ -175,8 +175,7 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
     let supported = welcome.version;
     if welcome.member_id == peer && welcome.refusal() != Refusal::OtherCluster {
         if supported < OLDEST_PEER_VERSION {
-            // The first release reports no version.
-            link.set_version(supported.max(1));
+            link.set_versions(&welcome);
             link.route.send_modify(|route| route.mark_too_old(welcome.process));
             let reason = format!("{address}: {}", too_old(peer));
             return Err(DialError::Refused(Refusal::OtherProtocol, reason));
@@ -191,7 +190,7 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
         ))),
         // The last release would accept a snapshot, and misread its records.
         Refusal::Accepted if supported < local.table.load().version => {
-            link.set_version(supported);
+            link.set_versions(&welcome);
             let reason = format!(
                 "member {peer:x} at {address} runs an older release, which cannot read this cluster's data. Upgrade it"
             );
@@ -199,7 +198,7 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
         }
         Refusal::Accepted => {
             local.learn(peer, &welcome.incarnation).map_err(DialError::WrongPeer)?;
-            link.set_version(supported);
+            link.set_versions(&welcome);
             let is_shared = local.secret.is_shared(&statement, &proof);
             link.shares_secret.store(is_shared, Ordering::Relaxed);
             link.route.send_modify(|route| route.connect(welcome.process));
@@ -398,6 +397,7 @@ pub(super) fn welcome(local: &Local, (hello, challenge): (&Hello, &[u8]), refusa
         refusal: refusal.into(),
         reason: reason.into(),
         version: proto::CLUSTER_VERSION,
+        held_version: local.held_version.unwrap_or(0),
         process: local.process,
         ..Welcome::default()
     };

@@ -28,7 +28,7 @@ use std::{
 use api::status::{LongHistogram, SlowHistogram};
 use bytes::{Buf, BytesMut};
 use prost::Message;
-use proto::node::{Lane, PeerFrame};
+use proto::node::{Lane, PeerFrame, Welcome};
 use tokio::{
     net::tcp::OwnedWriteHalf,
     sync::{Notify, watch},
@@ -118,6 +118,8 @@ pub(super) struct Link {
     connected_at: Mutex<Option<Instant>>,
     /// The newest cluster version that the peer supports, or 0 before the first handshake.
     version: AtomicU32,
+    /// The version at which the peer holds the cluster, or else `version`.
+    allowed_version: AtomicU32,
     /// Whether the process that last accepted a dial is configured with this member's join secret.
     pub shares_secret: AtomicBool,
     /// The latest round-trip time on the urgent lane in microseconds, or 0 before the first pong. Connection timeouts
@@ -145,6 +147,7 @@ impl Link {
             accepted: AtomicU32::new(0),
             connected_at: Mutex::default(),
             version: AtomicU32::new(0),
+            allowed_version: AtomicU32::new(0),
             shares_secret: AtomicBool::new(false),
             round_trip_us: AtomicU64::new(0),
             counts: Mutex::default(),
@@ -194,17 +197,29 @@ impl Link {
         self.was_dial_refused.load(Ordering::Relaxed) && self.accepted.load(Ordering::Relaxed) == 0
     }
 
-    /// Records the newest cluster version that the peer supports.
-    pub fn set_version(&self, version: u32) {
-        self.version.store(version, Ordering::Relaxed);
+    /// Records the cluster versions of the peer's Welcome.
+    pub fn set_versions(&self, welcome: &Welcome) {
+        // The first release reports no version.
+        let supported = welcome.version.max(1);
+        let allowed = if welcome.held_version == 0 {
+            supported
+        } else {
+            welcome.held_version
+        };
+        self.version.store(supported, Ordering::Relaxed);
+        self.allowed_version.store(allowed, Ordering::Relaxed);
     }
 
-    /// Returns the peer's newest supported cluster version, or 0 while it is disconnected.
-    pub fn version(&self) -> u32 {
-        if self.is_connected() { self.last_version() } else { 0 }
+    /// Returns the newest cluster version that the peer allows, or 0 while it is disconnected.
+    pub fn allowed_version(&self) -> u32 {
+        if self.is_connected() {
+            self.allowed_version.load(Ordering::Relaxed)
+        } else {
+            0
+        }
     }
 
-    /// Returns the version from the last handshake, or 0 if there was none.
+    /// Returns the version that the peer supported at the last handshake, or 0 if there was none.
     pub fn last_version(&self) -> u32 {
         self.version.load(Ordering::Relaxed)
     }

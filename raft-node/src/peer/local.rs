@@ -32,6 +32,7 @@ pub(super) struct Local {
     pub incarnation: [u8; 16],
     /// Random ID of this process. See `route`.
     pub process: u64,
+    pub held_version: Option<u32>,
     pub is_declared: IsDeclared,
     pub known: Mutex<Box<dyn Incarnations>>,
     pub table: ArcSwap<Membership>,

@@ -85,6 +85,8 @@ pub struct PeerConfig {
     pub peers: Vec<PeerUrls>,
     /// The member table. It is empty until a joining member has its first snapshot.
     pub table: Arc<Membership>,
+    /// The version above which this member keeps the cluster from rising, with `--hold-cluster-version`.
+    pub held_version: Option<u32>,
     /// The value of `--election-timeout`. Connection timeouts scale with it.
     pub election_timeout: Duration,
     pub known: Box<dyn Incarnations>,
@@ -134,6 +136,7 @@ impl PeerNet {
             member_id: config.member_id,
             incarnation: config.incarnation,
             process: host::random_member_id().0,
+            held_version: config.held_version,
             is_declared: config.is_declared,
             known: Mutex::new(config.known),
             table: ArcSwap::new(config.table),
@@ -214,9 +217,14 @@ impl PeerNet {
         }
     }
 
-    /// Returns the newest cluster version that a member supports, or 0 while it is disconnected.
-    pub fn version_of(&self, member: u64) -> u32 {
-        self.local.link(member).map_or(0, |link| link.version())
+    /// Returns the version at which this member holds the cluster, if it does.
+    pub fn held_version(&self) -> Option<u32> {
+        self.local.held_version
+    }
+
+    /// Returns the newest cluster version that a member allows, or 0 while it is disconnected.
+    pub fn version_allowed_by(&self, member: u64) -> u32 {
+        self.local.link(member).map_or(0, |link| link.allowed_version())
     }
 
     /// Returns the newest cluster version that `member` supported at its last handshake, even if it is disconnected

@@ -175,6 +175,7 @@ impl MemberState {
             credentials: self.credentials.clone(),
             peers: peers.to_vec(),
             table: Arc::clone(&self.table),
+            held_version: None,
             election_timeout: Duration::from_millis(500),
             known: Box::new(self.memory.clone()),
             frame_bytes_max: 4 << 20,

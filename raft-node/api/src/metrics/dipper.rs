@@ -178,6 +178,8 @@ pub(super) fn conditions(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.gauge("dipper_catching_up", help, u8::from(snapshot.is_catching_up));
     let help = "Whether the cluster follows another, and rejects writes from clients.";
     page.gauge("dipper_standby", help, u8::from(snapshot.is_standby));
+    let help = "Whether the member has --hold-cluster-version.";
+    page.gauge("dipper_cluster_version_held", help, u8::from(snapshot.holds_version));
     let moves = |is_counted: fn(&PrefixMove) -> bool| snapshot.moves.iter().filter(|moved| is_counted(moved)).count();
     let help = "Number of moves of key prefixes from this cluster to others.";
     page.gauge("dipper_moves", help, snapshot.moves.len());
@@ -196,6 +198,10 @@ pub(super) fn conditions(page: &mut Page, snapshot: &MetricsSnapshot) {
         help,
         pause.map_or(0, |pause| pause.missing_bytes),
     );
+    let help =
+        "Whether the paused member has space for a snapshot in place of its state, but may not delete that state.";
+    let awaits_discard = pause.is_some_and(|pause| pause.awaits_discard);
+    page.gauge("dipper_paused_until_discard", help, u8::from(awaits_discard));
     if let Some(headroom) = snapshot.disk_headroom {
         let help = "Space on the member's fullest disk that remains for writes that add data.";
         page.gauge("dipper_disk_headroom_bytes", help, headroom.bytes);

@@ -77,6 +77,8 @@ pub struct MetricsSnapshot {
     pub has_lost_files: bool,
     pub is_catching_up: bool,
     pub is_standby: bool,
+    /// Whether the member has `--hold-cluster-version`.
+    pub holds_version: bool,
     /// The key prefixes that have moved to other clusters.
     pub moves: Vec<proto::node::PrefixMove>,
     pub postponed_leases: u64,

@@ -117,7 +117,7 @@ fn bad(check: &'static str, text: impl AsRef<str>) -> Finding {
 /// Runs all checks and returns their findings, including those that passed. Such a finding names the members that its
 /// check had to skip.
 pub fn all(cluster: &Cluster) -> Vec<Finding> {
-    let checks: [fn(&Cluster) -> Vec<Finding>; 25] = [
+    let checks: [fn(&Cluster) -> Vec<Finding>; 26] = [
         identity::identity,
         members::availability,
         members::fault_tolerance,
@@ -128,6 +128,7 @@ pub fn all(cluster: &Cluster) -> Vec<Finding> {
         leader::leader,
         zones::zones,
         settings::versions,
+        settings::version_hold,
         settings::flags,
         alarms::alarms,
         hosts::disks,

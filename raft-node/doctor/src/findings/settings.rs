@@ -1,8 +1,10 @@
-//! Checks that the members agree on the version and on the flags that must match.
+//! Checks that the members agree on the version and on the flags that must match, and notes a held version.
 
 use std::collections::BTreeMap;
 
-use super::{Finding, ROLLING_RESTART, bad, ok};
+use proto::{LAST_RELEASE, NEWEST_FEATURES, OLDEST_PEER_VERSION};
+
+use super::{Finding, ROLLING_RESTART, advice, bad, ok, series_values};
 use crate::{Cluster, Member};
 
 /// Flags that must have the same value on all members.
@@ -38,6 +40,43 @@ pub fn versions(cluster: &Cluster) -> Vec<Finding> {
             vec![finding.step(ROLLING_RESTART)]
         }
     }
+}
+
+/// Notes the members that have `--hold-cluster-version`, and the features that wait for them.
+pub fn version_hold(cluster: &Cluster) -> Vec<Finding> {
+    let check = "version";
+    let names = |is_held: bool| {
+        let members = series_values(cluster, "dipper_cluster_version_held");
+        let members = members.filter(|(_, value)| (*value > 0.0) == is_held);
+        members
+            .map(|(member, _)| member.name.as_str())
+            .collect::<Vec<_>>()
+            .join(", ")
+    };
+    let holders = names(true);
+    if holders.is_empty() {
+        return Vec::new();
+    }
+    if cluster.version() > OLDEST_PEER_VERSION {
+        let text = format!(
+            "--hold-cluster-version on {holders} has no effect: the cluster already uses formats that {LAST_RELEASE} \
+             cannot read"
+        );
+        return vec![advice(check, text).step("Remove the setting, unless it should hold the next upgrade.")];
+    }
+    let text = format!(
+        "--hold-cluster-version on {holders} keeps a rollback to {LAST_RELEASE} possible. These features wait: {}",
+        NEWEST_FEATURES.join("; ")
+    );
+    let mut finding = advice(check, text);
+    let others = names(false);
+    if !others.is_empty() {
+        finding = finding.step(format!(
+            "Set it on {others} too. Otherwise the hold ends if the members that have it are removed."
+        ));
+    }
+    let step = "To finish the upgrade, remove the setting from every member. Only a backup then leads back.";
+    vec![finding.step(step).step(ROLLING_RESTART)]
 }
 
 pub fn flags(cluster: &Cluster) -> Vec<Finding> {

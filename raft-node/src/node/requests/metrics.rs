@@ -119,6 +119,7 @@ impl MetricsSource {
             diverged_copies: self.space.diverged_copies.borrow().clone(),
             has_lost_files: self.node.published.ending.loss().is_some(),
             is_catching_up: self.lifecycle.link() == Link::CatchingUp,
+            holds_version: self.node.peers.held_version().is_some(),
             is_standby: view.membership().follows,
             moves: view.moved().table().moves.clone(),
             postponed_leases: self.space.deletes.postponed_leases.load(Ordering::Relaxed),

@@ -523,6 +523,7 @@ fn peer_config(
         credentials: Credentials::default(),
         peers: others,
         table,
+        held_version: config.hold_cluster_version.then_some(proto::OLDEST_PEER_VERSION),
         election_timeout: config.election_timeout,
         known: Box::new(StoredIncarnations(data_dir.peers)),
         // Do not derive this from the local `max_request_bytes`: a peer may accept larger requests, and every entry

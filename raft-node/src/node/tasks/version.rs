@@ -7,11 +7,14 @@
 //! the last release. So does every member that should join or return: one that has never started, one that automatic
 //! membership declares, and one that was removed a moment ago. A paused member does not: its release is known, and it may
 //! need the new version in order to resume.
+//!
+//! A member with `--hold-cluster-version` counts as one of the last release. The flag cannot lower the version, so it has
+//! no effect on a cluster that is already above.
 
 use std::{sync::Arc, time::Duration};
 
 use proto::{
-    CLUSTER_VERSION, OLDEST_PEER_VERSION,
+    CLUSTER_VERSION, LAST_RELEASE, OLDEST_PEER_VERSION,
     node::{Command, Membership, RaiseVersion, command::Op},
 };
 use slog::{info, warn};
@@ -31,6 +34,10 @@ pub async fn raise(node: Arc<Node>, expects_more: impl Fn(&Membership) -> bool) 
     // The time of a removal is not stored, so all earlier ones count as new at a start. That includes those of a recovery.
     let mut removals_seen = 0;
     let mut replacement_due = Instant::now();
+    let held_version = node.peers.held_version();
+    if held_version.is_some() && node.latest().membership().version < CLUSTER_VERSION {
+        info!(node.logger, "holding the cluster version, so that all members can be rolled back"; "release" => LAST_RELEASE);
+    }
     while node.latest().membership().version < CLUSTER_VERSION {
         sleep(POLL_EVERY).await;
         let table = Arc::clone(node.latest().membership());
@@ -60,12 +67,18 @@ pub async fn raise(node: Arc<Node>, expects_more: impl Fn(&Membership) -> bool) 
             Err(error) => warn!(node.logger, "cannot raise the cluster's version now"; "error" => %error),
         }
     }
+    if held_version.is_some() {
+        warn!(
+            node.logger,
+            "--hold-cluster-version has no effect: the cluster already uses the formats of this release"
+        );
+    }
 }
 
-/// Returns the newest version that this member and all others in `table` support, or 0 if one is unreachable.
+/// Returns the newest version that this member and all others in `table` allow, or 0 if one is unreachable.
 fn common_version(node: &Node, table: &Membership) -> u32 {
     let others = table.members.iter().filter(|other| other.id != node.identity.member_id);
     others
-        .map(|other| node.peers.version_of(other.id))
-        .fold(CLUSTER_VERSION, u32::min)
+        .map(|other| node.peers.version_allowed_by(other.id))
+        .fold(node.peers.held_version().unwrap_or(CLUSTER_VERSION), u32::min)
 }

@@ -20,9 +20,9 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const NOT_SUPPORTED: &str = "this cluster cannot raise its revision yet, so it would reuse the revisions of the lost \
-    writes. Nothing was changed. That needs Dipper 0.7 on all members: upgrade and start them, or remove those that are \
-    lost, and run this command again. To continue without that, add --bump-revision 0, and then restart every client \
-    that keeps revisions, such as Kubernetes";
+    writes. Nothing was changed. That needs Dipper 0.7 on all members, and --hold-cluster-version on none: upgrade and \
+    start them, or remove those that are lost, and run this command again. To continue without that, add \
+    --bump-revision 0, and then restart every client that keeps revisions, such as Kubernetes";
 
 #[derive(Clone, Copy, Debug, Args)]
 pub struct Bump {
