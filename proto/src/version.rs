@@ -1,6 +1,6 @@
 //! Cluster versions. A command, record or snapshot format that an earlier release cannot read is used only once the
 //! cluster version allows it. This permits rolling upgrades. A rollback stays possible until the last member has been
-//! upgraded.
+//! upgraded, and for as long as a member has `--hold-cluster-version`.
 //!
 //! | version | what it allows |
 //! |---|---|
@@ -15,11 +15,27 @@
 //! | 9 | `CheckpointLeases`: the lease clock and the starts of long leases; `MoveStep`: moves of key prefixes |
 //! | 10 | `RaiseRevision`: raising the revision of a running cluster; peers must prove the join secret; a paused member may discard its state |
 //!
-//! Keepalive pongs on peer connections store nothing, so they do not wait for the cluster version. A member sends them
-//! to any peer whose handshake reports support for version 6.
+//! A member runs only beside this release and the last, so every peer supports [`OLDEST_PEER_VERSION`]. A cluster is
+//! still below that version when it is new or restored, or when all its members have skipped a release.
+//!
+//! The constants for versions up to 8 only decide what a restore, or the replay of an old log, leaves in the state. A
+//! member that this build has opened can still run the last release, and send that state to an even older peer.
 
 /// The newest cluster version that this build supports. A cluster is raised to it once all members support it.
 pub const CLUSTER_VERSION: u32 = RAISE_REVISION_FROM;
+
+/// The newest cluster version that [`LAST_RELEASE`] supports. A peer that supports less is refused.
+pub const OLDEST_PEER_VERSION: u32 = 9;
+
+/// The only other release whose members run beside those of this build.
+pub const LAST_RELEASE: &str = "0.6.0";
+
+/// The features of [`CLUSTER_VERSION`], for operators. Doctor lists them while `--hold-cluster-version` delays them.
+pub const NEWEST_FEATURES: &[&str] = &[
+    "raising the revision (by follow --end, by move --abandon --force, and after the rollback of a quorum)",
+    "requiring the join secret on the peer port",
+    "resuming a paused member by replacing its state",
+];
 
 /// The version of a restored cluster. It never changes, because the members of one cluster may be restored by different
 /// releases and must have the same state.
@@ -28,25 +44,13 @@ pub const RESTORED_VERSION: u32 = 4;
 /// The newest version of a [`CommandBatch`](crate::node::CommandBatch) that this build can apply.
 pub const COMMAND_VERSION: u32 = 10;
 
-/// First cluster version with membership changes.
-pub const MEMBERS_CHANGE_FROM: u32 = 3;
-
-/// First cluster version with users and roles. An earlier release would not enforce permissions.
-pub const AUTH_FROM: u32 = 3;
-
 /// First cluster version in which a CORRUPT alarm stops only the affected member instead of all members.
 pub const INTEGRITY_FROM: u32 = 4;
-
-/// First cluster version in which every leader's entries name the forwarded requests that they hold.
-pub const ORIGINS_FROM: u32 = 4;
 
 /// The version of a cluster that follows, or once followed, another cluster.
 pub const FOLLOWS_FROM: u32 = 5;
 
-/// First cluster version with zone labels, preferred leader zones and drained zones.
-pub const ZONES_FROM: u32 = 6;
-
-/// First cluster version with compressed values.
+/// First cluster version whose state has compressed values.
 pub const COMPRESSION_FROM: u32 = 7;
 
 /// First cluster version in which replacing an out-of-line value neither copies nor reads it.

@@ -1,8 +1,10 @@
-//! Checks that the members agree on the version and on the flags that must match.
+//! Checks that the members agree on the version and on the flags that must match, and notes a held version.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use super::{Finding, ROLLING_RESTART, bad, ok};
+use proto::{LAST_RELEASE, NEWEST_FEATURES, OLDEST_PEER_VERSION};
+
+use super::{Finding, ROLLING_RESTART, advice, bad, ok, series_values};
 use crate::{Cluster, Member};
 
 /// Flags that must have the same value on all members.
@@ -24,23 +26,11 @@ const COMMON_FLAGS: [&str; 15] = [
     "tls-min-version",
 ];
 
-/// Releases up to 0.5 report this value for the unset flag too, so it is not compared during an upgrade.
-const FORMER_DEFAULT: (&str, &str) = ("auto-compaction-retention", "1h");
-
 pub fn versions(cluster: &Cluster) -> Vec<Finding> {
     let check = "version";
     let dippers = cluster.reports().filter(|(_, report)| report.is_dipper());
-    let groups = group_by_value(dippers.filter_map(|(member, report)| {
-        let version = report.config.as_ref()?.version.as_str();
-        Some((
-            member,
-            if version.is_empty() {
-                "an earlier release"
-            } else {
-                version
-            },
-        ))
-    }));
+    let versions = dippers.filter_map(|(member, report)| Some((member, report.config.as_ref()?.version.as_str())));
+    let groups = group_by_value(versions);
     match groups.keys().collect::<Vec<_>>()[..] {
         [] => Vec::new(),
         [version] => vec![ok(check, format!("All checked members run {version}"))],
@@ -52,6 +42,43 @@ pub fn versions(cluster: &Cluster) -> Vec<Finding> {
     }
 }
 
+/// Notes the members that have `--hold-cluster-version`, and the features that wait for them.
+pub fn version_hold(cluster: &Cluster) -> Vec<Finding> {
+    let check = "version";
+    let names = |is_held: bool| {
+        let members = series_values(cluster, "dipper_cluster_version_held");
+        let members = members.filter(|(_, value)| (*value > 0.0) == is_held);
+        members
+            .map(|(member, _)| member.name.as_str())
+            .collect::<Vec<_>>()
+            .join(", ")
+    };
+    let holders = names(true);
+    if holders.is_empty() {
+        return Vec::new();
+    }
+    if cluster.version() > OLDEST_PEER_VERSION {
+        let text = format!(
+            "--hold-cluster-version on {holders} has no effect: the cluster already uses formats that {LAST_RELEASE} \
+             cannot read"
+        );
+        return vec![advice(check, text).step("Remove the setting, unless it should hold the next upgrade.")];
+    }
+    let text = format!(
+        "--hold-cluster-version on {holders} keeps a rollback to {LAST_RELEASE} possible. These features wait: {}",
+        NEWEST_FEATURES.join("; ")
+    );
+    let mut finding = advice(check, text);
+    let others = names(false);
+    if !others.is_empty() {
+        finding = finding.step(format!(
+            "Set it on {others} too. Otherwise the hold ends if the members that have it are removed."
+        ));
+    }
+    let step = "To finish the upgrade, remove the setting from every member. Only a backup then leads back.";
+    vec![finding.step(step).step(ROLLING_RESTART)]
+}
+
 pub fn flags(cluster: &Cluster) -> Vec<Finding> {
     let check = "flags";
     let member_flags: Vec<_> = cluster
@@ -59,13 +86,11 @@ pub fn flags(cluster: &Cluster) -> Vec<Finding> {
         .filter_map(|(member, report)| Some((member, &report.config.as_ref()?.flags)))
         .filter(|(_, flags)| !flags.is_empty())
         .collect();
-    let configs = cluster.reports().filter_map(|(_, report)| report.config.as_ref());
-    let is_upgrading = configs.map(|config| &config.version).collect::<BTreeSet<_>>().len() > 1;
     let mismatches = COMMON_FLAGS.iter().filter_map(|flag| {
         // A release that does not know the flag has no value to compare.
         let values = member_flags.iter();
         let values = values.filter_map(|(member, flags)| Some((*member, flags.get(*flag)?.as_str())));
-        let groups = group_by_value(values.filter(|(_, value)| !is_upgrading || (*flag, *value) != FORMER_DEFAULT));
+        let groups = group_by_value(values);
         (groups.len() > 1).then(|| {
             bad(check, format!("--{flag} differs: {}", format_groups(&groups)))
                 .step(format!("Set the same --{flag} on every member."))

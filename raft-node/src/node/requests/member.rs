@@ -32,11 +32,7 @@ use super::{Service, usage};
 use crate::{
     driver::{View, Waiter},
     inbox::{Bounded, Priority::Weight, Wake},
-    node::{
-        audit,
-        recovery::lost_files,
-        tasks::{root_user, version},
-    },
+    node::{audit, recovery::lost_files, tasks::root_user},
 };
 
 impl Member for Service {
@@ -237,10 +233,6 @@ impl Admin for Service {
             })
             .await?;
         Ok(())
-    }
-
-    async fn raise_version_without(&self, gone: u64) -> Result<(), Error> {
-        version::raise_without(&self.node, gone).await
     }
 
     async fn allow_removal_delay(&self, leaving: u64, delay_max: Duration) -> Duration {
