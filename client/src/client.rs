@@ -255,7 +255,7 @@ impl Client {
     /// * All other user, role, membership and maintenance calls ignore the namespace.
     #[must_use]
     #[doc(alias = "prefix")]
-    pub fn namespace<K>(&self, prefix: impl IntoBytes<K>) -> Self {
+    pub fn namespace(&self, prefix: impl IntoBytes) -> Self {
         Self {
             namespace: Namespace::nested(self.namespace.as_ref(), &prefix.into_shared()),
             ..self.clone()

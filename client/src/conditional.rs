@@ -39,7 +39,7 @@ impl Put<'_> {
 
     /// Writes the key if it has the value `expected`. Errors are as for [`Put::send`].
     #[doc(alias = "compare_and_swap", alias = "cas")]
-    pub async fn if_value<V>(self, expected: impl IntoBytes<V>) -> Result<Swap, Error> {
+    pub async fn if_value(self, expected: impl IntoBytes) -> Result<Swap, Error> {
         let condition = Compare::value(self.request.key.clone()).equal(expected.into_shared());
         self.send_if(condition).await
     }
@@ -73,9 +73,9 @@ impl Client {
     /// A change is never applied twice. If a response is lost and the client cannot prove what happened, this fails
     /// with [`Error::UnknownOutcome`]. After any other error, nothing was written, except that etcd can apply the write
     /// that exceeds its quota. Conflicts that last beyond the call deadline cause [`Error::Timeout`].
-    pub async fn update<K, V, T: IntoBytes<V>>(
+    pub async fn update<T: IntoBytes>(
         &self,
-        key: impl IntoBytes<K>,
+        key: impl IntoBytes,
         mut change: impl FnMut(Option<&[u8]>) -> Option<T>,
     ) -> Result<Option<KeyValue>, Error> {
         let key = key.into_shared();

@@ -2,49 +2,42 @@
 
 use std::{borrow::Cow, sync::Arc};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
-/// A key or value: anything that converts into [`Bytes`], or a reference to a string or to bytes, which is copied.
+/// A key or value: a string or bytes. An owned one is moved, and a borrowed one is copied.
 ///
 /// ```no_run
 /// # async fn read(client: dipper_client::Client, owned: String, borrowed: &str) -> Result<(), dipper_client::Error> {
 /// client.get("literal").await?;
+/// client.get(borrowed).await?;
 /// client.get(&owned).await?;
 /// client.get(owned).await?;
-/// // `Bytes` accepts a `&str` or `&[u8]` only if it is `'static`. Pass any other by reference.
-/// client.get(&borrowed).await?;
 /// # Ok(())
 /// # }
 /// ```
 ///
-/// The compiler infers `Kind`, which only keeps the two groups of implementations from overlapping.
-pub trait IntoBytes<Kind> {
+/// Implement it to pass your own types.
+pub trait IntoBytes {
     /// Performs the conversion.
     fn into_shared(self) -> Bytes;
 }
 
-#[derive(Debug)]
-pub enum Owned {}
-
-#[derive(Debug)]
-pub enum Borrowed {}
-
-impl<T: Into<Bytes>> IntoBytes<Owned> for T {
-    fn into_shared(self) -> Bytes {
-        self.into()
-    }
+macro_rules! impl_owned {
+    ($($owner:ty),*) => {
+        $(impl IntoBytes for $owner {
+            fn into_shared(self) -> Bytes {
+                self.into()
+            }
+        })*
+    };
 }
 
-impl<const N: usize> IntoBytes<Borrowed> for &[u8; N] {
-    fn into_shared(self) -> Bytes {
-        Bytes::copy_from_slice(self)
-    }
-}
+impl_owned!(String, Vec<u8>, Box<[u8]>, Bytes, BytesMut);
 
-// An implementation for every `&impl AsRef<[u8]>` would be ambiguous for references that also convert into `Bytes`.
+// An implementation for every `&impl AsRef<[u8]>` would exclude `Box<str>`, `Arc<str>` and `Cow<str>`.
 macro_rules! impl_borrowed {
     ($($referent:ty),*) => {
-        $(impl IntoBytes<Borrowed> for &$referent {
+        $(impl IntoBytes for &$referent {
             fn into_shared(self) -> Bytes {
                 Bytes::copy_from_slice(self[..].as_ref())
             }
@@ -52,22 +45,29 @@ macro_rules! impl_borrowed {
     };
 }
 
-impl_borrowed!(&str, String, Box<str>, Arc<str>, Cow<'_, str>, &[u8], Vec<u8>, Bytes);
+impl_borrowed!(str, &str, String, Box<str>, Arc<str>, Cow<'_, str>);
+impl_borrowed!([u8], &[u8], Vec<u8>, Bytes);
 
-/// The right-hand side of a [`Comparison`](crate::Comparison) with a field of type `V`: anything that converts into
-/// `V`, or for a value any [`IntoBytes`]. The compiler infers `Kind`.
-pub trait Operand<V, Kind> {
+impl<const N: usize> IntoBytes for &[u8; N] {
+    fn into_shared(self) -> Bytes {
+        Bytes::copy_from_slice(self)
+    }
+}
+
+/// The right-hand side of a [`Comparison`](crate::Comparison) with a field of type `V`: an integer, or for a value any
+/// [`IntoBytes`].
+pub trait Operand<V> {
     /// Performs the conversion.
     fn into_operand(self) -> V;
 }
 
-impl<V, T: Into<V>> Operand<V, Owned> for T {
-    fn into_operand(self) -> V {
+impl<T: Into<i64>> Operand<i64> for T {
+    fn into_operand(self) -> i64 {
         self.into()
     }
 }
 
-impl<T: IntoBytes<Borrowed>> Operand<Bytes, Borrowed> for T {
+impl<T: IntoBytes> Operand<Bytes> for T {
     fn into_operand(self) -> Bytes {
         self.into_shared()
     }

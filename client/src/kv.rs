@@ -23,7 +23,7 @@ use crate::{
 
 impl Client {
     /// Builds a request that sets `key` to `value`. Await it to send it.
-    pub fn put<K, V>(&self, key: impl IntoBytes<K>, value: impl IntoBytes<V>) -> Put<'_> {
+    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Put<'_> {
         let request = PutRequest {
             key: key.into_shared(),
             value: value.into_shared(),
@@ -35,7 +35,7 @@ impl Client {
     /// Builds a request that reads `key`, or a range starting at `key`. Await it to send it.
     ///
     /// Reads are linearizable by default. A missing key is not an error: the response's `kvs` is empty.
-    pub fn get<K>(&self, key: impl IntoBytes<K>) -> Get<'_> {
+    pub fn get(&self, key: impl IntoBytes) -> Get<'_> {
         Get {
             client: self,
             request: RangeRequest {
@@ -46,7 +46,7 @@ impl Client {
     }
 
     /// Builds a request that deletes `key`, or a range starting at `key`. Await it to send it.
-    pub fn delete<K>(&self, key: impl IntoBytes<K>) -> Delete<'_> {
+    pub fn delete(&self, key: impl IntoBytes) -> Delete<'_> {
         Delete {
             client: self,
             request: DeleteRangeRequest {
@@ -171,7 +171,7 @@ impl<'a> Get<'a> {
     }
 
     /// Selects all keys from the given key up to, but not including, `end`.
-    pub fn range_end<K>(mut self, end: impl IntoBytes<K>) -> Self {
+    pub fn range_end(mut self, end: impl IntoBytes) -> Self {
         self.request.range_end = end.into_shared();
         self
     }
@@ -369,7 +369,7 @@ impl Delete<'_> {
     }
 
     /// Selects all keys from the given key up to, but not including, `end`.
-    pub fn range_end<K>(mut self, end: impl IntoBytes<K>) -> Self {
+    pub fn range_end(mut self, end: impl IntoBytes) -> Self {
         self.request.range_end = end.into_shared();
         self
     }

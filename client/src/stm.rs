@@ -179,7 +179,7 @@ impl Log {
 impl StmKeys {
     /// Returns `key` as it was at the first read of this run. If the run has written the key, the result has the new
     /// value and lease, but no new revision.
-    pub async fn get<K>(&self, key: impl IntoBytes<K>) -> Result<Option<KeyValue>, Error> {
+    pub async fn get(&self, key: impl IntoBytes) -> Result<Option<KeyValue>, Error> {
         let key = key.into_shared();
         loop {
             let revision = {
@@ -202,17 +202,17 @@ impl StmKeys {
     }
 
     /// Sets `key` to `value` at the commit. A key that this run has read keeps its lease.
-    pub fn put<K, V>(&self, key: impl IntoBytes<K>, value: impl IntoBytes<V>) {
+    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) {
         self.write(key.into_shared(), value.into_shared(), None);
     }
 
     /// Like [`StmKeys::put`], but attaches the key to `lease`, or to none if that is 0.
-    pub fn put_with_lease<K, V>(&self, key: impl IntoBytes<K>, value: impl IntoBytes<V>, lease: i64) {
+    pub fn put_with_lease(&self, key: impl IntoBytes, value: impl IntoBytes, lease: i64) {
         self.write(key.into_shared(), value.into_shared(), Some(lease));
     }
 
     /// Deletes `key` at the commit.
-    pub fn delete<K>(&self, key: impl IntoBytes<K>) {
+    pub fn delete(&self, key: impl IntoBytes) {
         let key = key.into_shared();
         self.log().writes.insert(key, None);
     }

@@ -39,7 +39,7 @@ pub struct Comparison<V> {
 
 impl Compare {
     /// Compares the key's version: the number of writes since its creation, or 0 if it does not exist.
-    pub fn version<K>(key: impl IntoBytes<K>) -> Comparison<i64> {
+    pub fn version(key: impl IntoBytes) -> Comparison<i64> {
         Comparison {
             key: key.into_shared(),
             target: CompareTarget::Version,
@@ -48,7 +48,7 @@ impl Compare {
     }
 
     /// Compares the revision that created the key, or 0 if it does not exist.
-    pub fn create_revision<K>(key: impl IntoBytes<K>) -> Comparison<i64> {
+    pub fn create_revision(key: impl IntoBytes) -> Comparison<i64> {
         Comparison {
             key: key.into_shared(),
             target: CompareTarget::Create,
@@ -57,7 +57,7 @@ impl Compare {
     }
 
     /// Compares the revision that last modified the key, or 0 if it does not exist.
-    pub fn mod_revision<K>(key: impl IntoBytes<K>) -> Comparison<i64> {
+    pub fn mod_revision(key: impl IntoBytes) -> Comparison<i64> {
         Comparison {
             key: key.into_shared(),
             target: CompareTarget::Mod,
@@ -66,7 +66,7 @@ impl Compare {
     }
 
     /// Compares the key's lease ID, or 0 if it has no lease.
-    pub fn lease<K>(key: impl IntoBytes<K>) -> Comparison<i64> {
+    pub fn lease(key: impl IntoBytes) -> Comparison<i64> {
         Comparison {
             key: key.into_shared(),
             target: CompareTarget::Lease,
@@ -75,7 +75,7 @@ impl Compare {
     }
 
     /// Compares the key's value. The comparison is always false if the key does not exist.
-    pub fn value<K>(key: impl IntoBytes<K>) -> Comparison<Bytes> {
+    pub fn value(key: impl IntoBytes) -> Comparison<Bytes> {
         Comparison {
             key: key.into_shared(),
             target: CompareTarget::Value,
@@ -92,7 +92,7 @@ impl Compare {
 
     /// Requires the condition to hold for all keys from the given key up to, but not including, `end`.
     #[must_use]
-    pub fn range_end<K>(mut self, end: impl IntoBytes<K>) -> Self {
+    pub fn range_end(mut self, end: impl IntoBytes) -> Self {
         self.0.key = first_key(self.0.key);
         self.0.range_end = end.into_shared();
         self
@@ -105,22 +105,22 @@ impl Compare {
 
 impl<V> Comparison<V> {
     /// Requires the field to equal `value`.
-    pub fn equal<K>(self, value: impl Operand<V, K>) -> Compare {
+    pub fn equal(self, value: impl Operand<V>) -> Compare {
         self.relate(CompareResult::Equal, value.into_operand())
     }
 
     /// Requires the field to be greater than `value`.
-    pub fn greater<K>(self, value: impl Operand<V, K>) -> Compare {
+    pub fn greater(self, value: impl Operand<V>) -> Compare {
         self.relate(CompareResult::Greater, value.into_operand())
     }
 
     /// Requires the field to be less than `value`.
-    pub fn less<K>(self, value: impl Operand<V, K>) -> Compare {
+    pub fn less(self, value: impl Operand<V>) -> Compare {
         self.relate(CompareResult::Less, value.into_operand())
     }
 
     /// Requires the field to differ from `value`.
-    pub fn not_equal<K>(self, value: impl Operand<V, K>) -> Compare {
+    pub fn not_equal(self, value: impl Operand<V>) -> Compare {
         self.relate(CompareResult::NotEqual, value.into_operand())
     }
 
@@ -192,7 +192,7 @@ impl Txn<'_> {
     }
 
     /// Puts `key` if the conditions hold.
-    pub fn then_put<K, V>(self, key: impl IntoBytes<K>, value: impl IntoBytes<V>) -> Self {
+    pub fn then_put(self, key: impl IntoBytes, value: impl IntoBytes) -> Self {
         self.then(Op::RequestPut(PutRequest {
             key: key.into_shared(),
             value: value.into_shared(),
@@ -201,7 +201,7 @@ impl Txn<'_> {
     }
 
     /// Reads `key` if the conditions hold.
-    pub fn then_get<K>(self, key: impl IntoBytes<K>) -> Self {
+    pub fn then_get(self, key: impl IntoBytes) -> Self {
         self.then(Op::RequestRange(RangeRequest {
             key: key.into_shared(),
             ..Default::default()
@@ -209,7 +209,7 @@ impl Txn<'_> {
     }
 
     /// Deletes `key` if the conditions hold.
-    pub fn then_delete<K>(self, key: impl IntoBytes<K>) -> Self {
+    pub fn then_delete(self, key: impl IntoBytes) -> Self {
         self.then(Op::RequestDeleteRange(DeleteRangeRequest {
             key: key.into_shared(),
             ..Default::default()
@@ -217,7 +217,7 @@ impl Txn<'_> {
     }
 
     /// Reads `key` if the conditions do not hold.
-    pub fn or_else_get<K>(self, key: impl IntoBytes<K>) -> Self {
+    pub fn or_else_get(self, key: impl IntoBytes) -> Self {
         self.or_else(Op::RequestRange(RangeRequest {
             key: key.into_shared(),
             ..Default::default()

@@ -222,8 +222,12 @@ async fn elect(urls: Vec<String>) {
     let mut hear = async |count: usize| {
         for _ in 0..count {
             let by_service = soon(seen.message()).await.unwrap().unwrap().kv.unwrap();
-            let by_client = soon(seen_by_client.next()).await.unwrap().kvs.remove(0);
-            assert_eq!(by_service, by_client);
+            // The service does not report vacancies.
+            let by_client = match soon(seen_by_client.changed()).await.unwrap() {
+                None => soon(seen_by_client.changed()).await.unwrap(),
+                leader => leader,
+            };
+            assert_eq!(Some(&by_service), by_client.as_ref());
             observed_values.push(by_service.value);
         }
     };

@@ -31,7 +31,7 @@ const DEFAULT_PAGE_KEYS: i64 = 1000;
 impl Client {
     /// Builds a local copy of all keys that start with `prefix`. Await it to load the keys and get a [`Cache`].
     #[doc(alias = "informer", alias = "reflector")]
-    pub fn cache<K>(&self, prefix: impl IntoBytes<K>) -> CacheBuilder<'_> {
+    pub fn cache(&self, prefix: impl IntoBytes) -> CacheBuilder<'_> {
         CacheBuilder {
             client: self,
             prefix: prefix.into_shared(),

@@ -24,7 +24,7 @@ impl Client {
     /// leadership.resign().await
     /// # }
     /// ```
-    pub fn election<K>(&self, name: impl IntoBytes<K>) -> Election {
+    pub fn election(&self, name: impl IntoBytes) -> Election {
         Election {
             client: self.clone(),
             name: name.into_shared(),
@@ -68,7 +68,7 @@ impl Election {
     ///
     /// Fails if a request to the cluster fails, or if the lease is lost during the wait. The candidate is then
     /// withdrawn.
-    pub async fn campaign<V>(&self, value: impl IntoBytes<V>) -> Result<Leadership, Error> {
+    pub async fn campaign(&self, value: impl IntoBytes) -> Result<Leadership, Error> {
         let value = value.into_shared();
         let acquire = || Holder::acquire(&self.client, self.name.clone(), value.clone(), self.ttl_seconds);
         self.patience.retry(acquire).await.map(Leadership)
@@ -80,8 +80,8 @@ impl Election {
         Ok(first.kvs.into_iter().next())
     }
 
-    /// Returns an observer that reports the current leader, each value that a leader proclaims, and each new leader.
-    /// [`Leaders::changed`] also reports that there is no leader.
+    /// Returns an observer that reports the current leader, each value that a leader proclaims, each new leader, and
+    /// each vacancy.
     ///
     /// A leader that resigns before the observer has read its key is skipped.
     ///
@@ -114,7 +114,7 @@ impl Leadership {
     /// Changes the value that observers see, without a new election.
     ///
     /// Fails with [`ServerError::LeaseNotFound`](crate::ServerError::LeaseNotFound) if the leadership was lost.
-    pub async fn proclaim<V>(&self, value: impl IntoBytes<V>) -> Result<(), Error> {
+    pub async fn proclaim(&self, value: impl IntoBytes) -> Result<(), Error> {
         self.0.place.set_value(value.into_shared()).await
     }
 

@@ -26,7 +26,7 @@ impl Client {
     /// # }
     /// ```
     #[doc(alias = "mutex")]
-    pub fn lock<K>(&self, name: impl IntoBytes<K>) -> Lock<'_> {
+    pub fn lock(&self, name: impl IntoBytes) -> Lock<'_> {
         Lock {
             client: self,
             name: name.into_shared(),
@@ -36,7 +36,7 @@ impl Client {
     }
 
     /// Acquires the lock `name` if it is free. Shorthand for [`Lock::try_acquire`].
-    pub async fn try_lock<K>(&self, name: impl IntoBytes<K>) -> Result<Option<LockGuard>, Error> {
+    pub async fn try_lock(&self, name: impl IntoBytes) -> Result<Option<LockGuard>, Error> {
         self.lock(name).try_acquire().await
     }
 }

@@ -14,7 +14,7 @@ use crate::{Client, Error, IntoBytes, Watcher};
 
 impl Client {
     /// Observes the current and future leaders of the election `name`.
-    pub fn leaders<K>(&self, name: impl IntoBytes<K>) -> Leaders {
+    pub fn leaders(&self, name: impl IntoBytes) -> Leaders {
         Leaders {
             client: self.clone(),
             name: name.into_shared(),
@@ -41,28 +41,19 @@ impl Leaders {
     /// Waits for the next update and returns the leader's key and value, or `None` if there is no leader. The first
     /// call returns the current state. This is cancel safe.
     pub async fn changed(&mut self) -> Result<Option<KeyValue>, Error> {
-        Ok(self.next_update().await?.kvs.pop())
+        Ok(self.changed_response().await?.kvs.pop())
     }
 
-    /// Like [`Leaders::changed`], but keeps waiting while there is no leader, as etcd's observers do. The response has
-    /// exactly one key.
-    pub async fn next(&mut self) -> Result<RangeResponse, Error> {
-        loop {
-            let update = self.next_update().await?;
-            if !update.kvs.is_empty() {
-                return Ok(update);
-            }
-        }
-    }
-
-    /// Returns the results of [`Leaders::next`] as a [`Stream`], which ends after the first error.
-    pub fn into_stream(self) -> impl Stream<Item = Result<RangeResponse, Error>> + Send + Unpin {
+    /// Returns the results of [`Leaders::changed`] as a [`Stream`], which ends after the first error.
+    pub fn into_stream(self) -> impl Stream<Item = Result<Option<KeyValue>, Error>> + Send + Unpin {
         Box::pin(stream::try_unfold(self, |mut leaders| async move {
-            Ok(Some((leaders.next().await?, leaders)))
+            Ok(Some((leaders.changed().await?, leaders)))
         }))
     }
 
-    async fn next_update(&mut self) -> Result<RangeResponse, Error> {
+    /// Like [`Leaders::changed`], but returns the whole response with its header. It has the leader's key, or no key if
+    /// there is no leader.
+    pub async fn changed_response(&mut self) -> Result<RangeResponse, Error> {
         loop {
             if let Some(pending) = self.pending.pop_front() {
                 return Ok(pending);

@@ -51,12 +51,7 @@ impl Client {
     /// place.leave().await
     /// # }
     /// ```
-    pub async fn queue<K, V>(
-        &self,
-        name: impl IntoBytes<K>,
-        value: impl IntoBytes<V>,
-        ttl_seconds: i64,
-    ) -> Result<Place, Error> {
+    pub async fn queue(&self, name: impl IntoBytes, value: impl IntoBytes, ttl_seconds: i64) -> Result<Place, Error> {
         let (name, value) = (name.into_shared(), value.into_shared());
         let granted = self.grant_with_retries(ttl_seconds).await?;
         self.join_queue(name, value, &granted).await
@@ -217,7 +212,7 @@ impl Place {
     }
 
     /// Changes the value that observers see. Fails if the key was deleted.
-    pub async fn proclaim<V>(&mut self, value: impl IntoBytes<V>) -> Result<(), Error> {
+    pub async fn proclaim(&mut self, value: impl IntoBytes) -> Result<(), Error> {
         self.set_value(value.into_shared()).await
     }
 

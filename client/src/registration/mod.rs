@@ -23,7 +23,7 @@ impl Client {
     /// get a [`Registration`].
     ///
     /// The key should be unique to this process. The client needs permission to read and write it.
-    pub fn register<K, V>(&self, key: impl IntoBytes<K>, value: impl IntoBytes<V>) -> Register<'_> {
+    pub fn register(&self, key: impl IntoBytes, value: impl IntoBytes) -> Register<'_> {
         let register = Register {
             client: self,
             entries: Entries::new(),
@@ -46,7 +46,7 @@ pub struct Register<'a> {
 
 impl Register<'_> {
     /// Adds another key. All keys share one lease, and are written in one transaction.
-    pub fn and<K, V>(mut self, key: impl IntoBytes<K>, value: impl IntoBytes<V>) -> Self {
+    pub fn and(mut self, key: impl IntoBytes, value: impl IntoBytes) -> Self {
         let value = value.into_shared();
         self.entries.insert(key.into_shared(), Entry { value, generation: 1 });
         self
@@ -150,7 +150,7 @@ impl Registration {
     /// Fails with [`ServerError::KeyNotFound`](crate::ServerError::KeyNotFound) if `key` is not part of this
     /// registration. Fails with [`Error::UnknownOutcome`] at the call deadline, but the task still writes the value as
     /// soon as it can.
-    pub async fn set_value<K, V>(&self, key: impl IntoBytes<K>, value: impl IntoBytes<V>) -> Result<(), Error> {
+    pub async fn set_value(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<(), Error> {
         let (key, value) = (key.into_shared(), value.into_shared());
         if !self.entries.borrow().contains_key(&key) {
             return Err(key_not_found());

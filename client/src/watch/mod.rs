@@ -42,7 +42,7 @@ pub struct Watch<'a> {
 
 impl Client {
     /// Builds a watch on `key`, or on a range starting at `key`. Await it to get a [`Watcher`].
-    pub fn watch<K>(&self, key: impl IntoBytes<K>) -> Watch<'_> {
+    pub fn watch(&self, key: impl IntoBytes) -> Watch<'_> {
         // Fragmentation keeps each message below the gRPC size limit. The client reassembles the fragments.
         let request = WatchCreateRequest {
             key: key.into_shared(),
@@ -73,7 +73,7 @@ impl Watch<'_> {
     }
 
     /// Watches all keys from the given key up to, but not including, `end`.
-    pub fn range_end<K>(mut self, end: impl IntoBytes<K>) -> Self {
+    pub fn range_end(mut self, end: impl IntoBytes) -> Self {
         self.request.range_end = end.into_shared();
         self
     }

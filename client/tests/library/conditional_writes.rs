@@ -53,7 +53,7 @@ async fn check_everyday_calls(kind: Kind) {
     assert!(client.try_lock("lock").await.unwrap().is_none());
     assert_eq!(client.get("lock/").prefix().await.unwrap().count, 1);
     let holder = client.leaders("lock").into_stream().try_next().await.unwrap();
-    assert_eq!(holder.unwrap().kvs[0].key, guard.key());
+    assert_eq!(holder.unwrap().unwrap().key, guard.key());
     let token = guard.fencing_token();
     guard.unlock().await.unwrap();
     assert!(client.try_lock("lock").await.unwrap().unwrap().fencing_token() > token);

@@ -1,7 +1,7 @@
 //! `Client::election` against a real Dipper.
 
 use bytes::Bytes;
-use dipper_client::{Election, Leaders, Leadership, ServerError};
+use dipper_client::{Election, Leaders, Leadership, ServerError, prelude::*};
 use tokio::task::JoinHandle;
 
 use crate::local_server::{LONG_TTL_SECONDS, await_key_count, finish, start};
@@ -11,8 +11,13 @@ fn spawn_candidate(election: &Election, value: &'static str) -> JoinHandle<Leade
     tokio::spawn(async move { election.campaign(value).await.unwrap() })
 }
 
+/// Returns the value of the next leader, after at most one vacancy.
 async fn next_value(observer: &mut Leaders) -> Bytes {
-    finish(observer.next()).await.unwrap().kvs[0].value.clone()
+    let leader = match finish(observer.changed()).await.unwrap() {
+        None => finish(observer.changed()).await.unwrap(),
+        leader => leader,
+    };
+    leader.expect("a vacancy is reported once").value
 }
 
 #[tokio::test]
@@ -83,15 +88,16 @@ async fn deposed_leader_cannot_proclaim_or_write() {
 async fn observer_learns_that_there_is_no_leader() {
     let (_server, client) = start().await;
     let election = client.election("scheduler").ttl(LONG_TTL_SECONDS);
-    let (mut observer, mut like_etcd) = (election.observe(), election.observe());
+    let mut observer = election.observe();
+    let mut stream = election.observe().into_stream();
     assert_eq!(finish(observer.changed()).await, Ok(None));
+    assert_eq!(finish(stream.next()).await, Some(Ok(None)));
     for value in ["a", "b"] {
         let leadership = finish(election.campaign(value)).await.unwrap();
         assert_eq!(finish(observer.changed()).await.unwrap().unwrap().value, value);
-        assert_eq!(next_value(&mut like_etcd).await, value);
+        assert_eq!(finish(stream.next()).await.unwrap().unwrap().unwrap().value, value);
         leadership.resign().await.unwrap();
         assert_eq!(finish(observer.changed()).await, Ok(None));
-        let skipped = tokio::time::timeout(std::time::Duration::from_millis(200), like_etcd.next()).await;
-        assert!(skipped.is_err(), "{skipped:?}");
+        assert_eq!(finish(stream.next()).await, Some(Ok(None)));
     }
 }

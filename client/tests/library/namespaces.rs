@@ -245,10 +245,10 @@ async fn locks_and_elections_in_different_namespaces_are_independent() {
     let election = red.election("scheduler").ttl(LONG_TTL_SECONDS);
     let leadership = finish(election.campaign("a")).await.unwrap();
     let mut observer = election.observe();
-    assert_eq!(finish(observer.next()).await.unwrap().kvs[0].key, leadership.key());
+    assert_eq!(finish(observer.changed()).await.unwrap().unwrap().key, leadership.key());
     leadership.proclaim("b").await.unwrap();
-    let proclaimed = finish(observer.next()).await.unwrap();
-    assert_eq!(proclaimed.kvs[0].key, leadership.key());
-    assert_eq!(proclaimed.kvs[0].value, "b");
+    let proclaimed = finish(observer.changed()).await.unwrap().unwrap();
+    assert_eq!(proclaimed.key, leadership.key());
+    assert_eq!(proclaimed.value, "b");
     assert_eq!(blue.election("scheduler").leader().await.unwrap(), None);
 }

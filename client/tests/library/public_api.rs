@@ -1,12 +1,16 @@
-//! A program written against version 0.1.0 of this crate. It names every public item with its full type, so a breaking
-//! change fails to compile. Add to this code, but never change what it already uses.
+//! A program that follows the manual of the last release, 0.6.0, keeps working. This is such a program: it uses the items
+//! of that manual with their full types, so a breaking change fails to compile.
+//!
+//! Change what it uses only where users gain from the break, and give the upgrade step in the changelog. After a
+//! release, add its new items and delete those that its manual no longer has. Nothing is kept for older programs.
 //!
 //! At run time, the test checks only the requests that the builders produce. The `calls` module tests behaviour.
 
-use std::time::Duration;
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
+use bytes::{Bytes, BytesMut};
 use dipper_client::{
-    Batch, Client, ClientBuilder, Code, Compare, Comparison, ConnectOptions, Delete, Error, Get, KeepAlive,
+    Batch, Client, ClientBuilder, Code, Compare, Comparison, ConnectOptions, Delete, Error, Get, IntoBytes, KeepAlive,
     KeepAliveState, Leaders, Pages, Place, Put, ServerError, Snapshot, Txn, Watch, Watcher, Writes,
     authpb::{Permission, permission::Type},
     etcdserverpb as pb, mvccpb, prefix_end,
@@ -45,13 +49,13 @@ fn kind(error: &Error) -> String {
 
 async fn backups(client: &Client) -> Result<(), Error> {
     let mut snapshot: Snapshot = client.snapshot().await?;
-    let _: Option<Result<bytes::Bytes, Error>> = snapshot.next().await;
+    let _: Option<Result<Bytes, Error>> = snapshot.next().await;
     let _: (Option<u64>, &str) = (snapshot.bytes_left(), snapshot.version());
     Ok(())
 }
 
 async fn pages(client: &Client) -> Result<(), Error> {
-    let _: bytes::Bytes = client.page("/metrics").await?;
+    let _: Bytes = client.page("/metrics").await?;
     Ok(())
 }
 
@@ -59,11 +63,11 @@ async fn queues(client: &Client) -> Result<(), Error> {
     let mut place: Place = client.queue("name", "value", 10).await?;
     let _: () = place.wait().await?;
     let _: () = place.proclaim("value").await?;
-    let _: (&bytes::Bytes, i64) = (place.key(), place.revision());
+    let _: (&Bytes, i64) = (place.key(), place.revision());
     let _: Error = place.lost().await;
     let _: () = place.leave().await?;
     let mut leaders: Leaders = client.leaders("name");
-    let _: pb::RangeResponse = leaders.next().await?;
+    let _: Option<mvccpb::KeyValue> = leaders.changed().await?;
     Ok(())
 }
 
@@ -173,7 +177,7 @@ async fn users(client: &Client) -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn version_0_1_0_program_compiles_and_builds_same_requests() {
+async fn program_of_the_last_release_compiles_and_builds_the_same_requests() {
     assert_thread_safe::<(Client, Watcher, KeepAlive, Place, Leaders, Error)>();
     let brief = ConnectOptions {
         call_deadline: Duration::from_millis(100),
@@ -240,7 +244,6 @@ async fn version_0_1_0_program_compiles_and_builds_same_requests() {
     }
 }
 
-/// Uses the public items that were added after version 0.1.0.
 #[expect(dead_code, reason = "this only has to compile")]
 async fn locks_elections_and_namespaces(client: &Client) -> Result<(), Error> {
     use dipper_client::{Election, Leadership, Lock, LockGuard};
@@ -249,7 +252,7 @@ async fn locks_elections_and_namespaces(client: &Client) -> Result<(), Error> {
     let lock: Lock<'_> = client.lock("name").ttl(10);
     let _: LockGuard = lock.clone().acquire().await?;
     let guard: LockGuard = lock.await?;
-    let _: (Compare, &bytes::Bytes) = (guard.is_owner(), guard.key());
+    let _: (Compare, &Bytes) = (guard.is_owner(), guard.key());
     let _: (i64, i64, Error) = (guard.fencing_token(), guard.lease_id(), guard.lost().await);
     let _: () = guard.unlock().await?;
 
@@ -257,19 +260,17 @@ async fn locks_elections_and_namespaces(client: &Client) -> Result<(), Error> {
     let _: (Option<mvccpb::KeyValue>, Leaders) = (election.leader().await?, election.observe());
     let leader: Leadership = election.campaign("value").await?;
     let _: () = leader.proclaim("value").await?;
-    let _: (Compare, &bytes::Bytes) = (leader.is_leader(), leader.key());
+    let _: (Compare, &Bytes) = (leader.is_leader(), leader.key());
     let _: (i64, i64, Error) = (leader.fencing_token(), leader.lease_id(), leader.lost().await);
     leader.resign().await
 }
 
-/// Uses the public items that were added after version 0.2.0.
 #[expect(dead_code, reason = "this only has to compile")]
 fn auto_sync(builder: ClientBuilder) -> Result<Vec<String>, Error> {
     let builder: ClientBuilder = builder.auto_sync(Duration::from_secs(30));
     Ok(builder.lazy()?.active_endpoints())
 }
 
-/// Uses the zone API, which was added after version 0.2.0.
 #[expect(dead_code, reason = "this only has to compile")]
 async fn zones(client: &Client) -> Result<(), Error> {
     use dipper_client::cluster::{ZoneListRequest, ZoneListResponse, ZoneMember};
@@ -282,29 +283,9 @@ async fn zones(client: &Client) -> Result<(), Error> {
     Ok(())
 }
 
-/// Passes keys as programs could while the parameters were `impl Into<Bytes>`.
+/// Checks that the futures of calls can be spawned.
 #[expect(dead_code, reason = "this only has to compile")]
-fn keys_of_version_0_4_0<K: Into<bytes::Bytes> + Clone + Send + 'static>(client: Client, generic: K) {
-    struct Name;
-    impl From<&Name> for bytes::Bytes {
-        fn from(_: &Name) -> Self {
-            Self::new()
-        }
-    }
-    impl AsRef<[u8]> for Name {
-        fn as_ref(&self) -> &[u8] {
-            &[]
-        }
-    }
-    drop(client.put(generic.clone(), &Name));
-    drop(client.put(&b"k"[..], bytes::BytesMut::new()));
-    drop(["a", "b"].map(Compare::version));
-    tokio::spawn(async move { client.election("name").campaign(generic).await });
-}
-
-/// Checks that the calls that were added after version 0.4.0 can be spawned.
-#[expect(dead_code, reason = "this only has to compile")]
-fn new_calls_are_send(client: Client, key: String) {
+fn calls_are_send(client: Client, key: String) {
     use dipper_client::{Cache, CacheView, Registration, TestCluster, TestServer};
 
     assert_thread_safe::<(Cache, CacheView, Registration, TestCluster, TestServer)>();
@@ -319,40 +300,55 @@ fn new_calls_are_send(client: Client, key: String) {
         client.queue("name", "v", 1).await?.proclaim("v").await?;
         client.connection_state().await;
         client.try_lock(&key).await?;
-        client.put(&key, "v").if_value("old").await
+        let key = &key;
+        let registration = client.register(key, "v").wait_for_ready().await?;
+        registration.set_value(key, "w").await?;
+        client.election("name").observe().changed().await?;
+        let update = client.stm().when(Compare::value(key).equal(key));
+        update.run(|keys| async move { keys.get(key).await }).await?;
+        client.put(key, "v").if_value("old").await
     });
 }
 
-/// Passes operands as programs could while the parameter was `impl Into<V>`.
+/// Matches every variant of the other exhaustive enums, so that adding one breaks this test's build.
 #[expect(dead_code, reason = "this only has to compile")]
-fn operands_of_version_0_5_0<V>(comparison: Comparison<V>, generic: impl Into<V>, owned: String) -> [Compare; 5] {
-    [
-        comparison.equal(generic),
-        Compare::version("k").less(1_u8),
-        Compare::value("k").greater(vec![1]),
-        Compare::value("k").equal(&b"v"[..]),
-        Compare::value("k").not_equal(owned),
-    ]
-}
-
-/// Matches every variant of the exhaustive enums of version 0.5.0, so that adding one breaks this test's build.
-#[expect(dead_code, reason = "this only has to compile")]
-fn enums_of_version_0_5_0(event: &dipper_client::CacheEvent, swap: &dipper_client::Swap) {
+fn enums(event: &dipper_client::CacheEvent, swap: &dipper_client::Swap) {
     use dipper_client::{CacheEvent, Swap};
 
     let (CacheEvent::Reset(_) | CacheEvent::Changed(_)) = event;
     let (Swap::Written(_) | Swap::Conflict(_)) = swap;
 }
 
-/// Checks that the calls that were added after version 0.5.0 can be spawned.
-#[expect(dead_code, reason = "this only has to compile")]
-fn calls_after_version_0_5_0_are_send(client: Client, key: String) {
-    tokio::spawn(async move {
-        let key = &key;
-        let registration = client.register(key, "v").wait_for_ready().await?;
-        registration.set_value(key, "w").await?;
-        client.election("name").observe().changed().await?;
-        let update = client.stm().when(Compare::value(key).equal(key));
-        update.run(|keys| async move { keys.get(key).await }).await
-    });
+#[test]
+#[allow(
+    clippy::needless_borrows_for_generic_args,
+    reason = "the manual shows these references"
+)]
+fn every_documented_type_of_key_gives_the_same_comparison() {
+    fn compare(key: impl IntoBytes + Clone) -> Compare {
+        Compare::value(key.clone()).equal(key)
+    }
+    let owned = String::from("k");
+    let borrowed: &str = &owned;
+    for found in [
+        compare(owned.clone()),
+        compare(vec![b'k']),
+        compare(Box::<[u8]>::from(*b"k")),
+        compare(Bytes::from("k")),
+        compare(BytesMut::from("k")),
+        compare(b"k"),
+        compare(&b"k"[..]),
+        compare(&owned),
+        compare(&borrowed),
+        compare(&borrowed.as_bytes()),
+        compare(&Box::<str>::from("k")),
+        compare(&Arc::<str>::from("k")),
+        compare(&Cow::from("k")),
+        compare(&vec![b'k']),
+        compare(&Bytes::from("k")),
+    ] {
+        assert_eq!(found, compare("k"));
+        assert_ne!(found, compare("other"));
+    }
+    assert_eq!(Compare::version("k").less(1_u8), Compare::version("k").less(1_i64));
 }

@@ -68,7 +68,13 @@ impl Elect {
                 let mut leaders = global.client()?.leaders(name.into_vec());
                 loop {
                     tokio::select! {
-                        leader = leaders.next() => output.range(&leader?)?,
+                        response = leaders.changed_response() => {
+                            let response = response?;
+                            // etcdctl prints nothing while there is no leader.
+                            if !response.kvs.is_empty() {
+                                output.range(&response)?;
+                            }
+                        }
                         () = interrupts.next() => return Ok(()),
                     }
                 }

@@ -14,7 +14,7 @@
 use std::io::{BufRead, BufReader, Read, stdin};
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
-use dipper_client::{Compare, Comparison, etcdserverpb::request_op::Request};
+use dipper_client::{Compare, Comparison, Operand, etcdserverpb::request_op::Request};
 
 use super::keys::{Del, Get, Put};
 use crate::{
@@ -135,7 +135,7 @@ fn compare(line: &str) -> Result<Compare, Failure> {
     .ok_or_else(|| Failure::input(format!("invalid txn compare request: {line}")))
 }
 
-fn relate<V>(subject: Comparison<V>, op: &str, value: impl Into<V>) -> Option<Compare> {
+fn relate<V>(subject: Comparison<V>, op: &str, value: impl Operand<V>) -> Option<Compare> {
     Some(match op {
         "=" => subject.equal(value),
         "!=" => subject.not_equal(value),
