@@ -45,6 +45,7 @@ mod minority;
 mod misbehaviour;
 mod neighbours;
 mod offline_snapshot;
+mod old_clusters;
 mod old_formats;
 mod refused_files;
 mod rolled_back;

@@ -10,6 +10,7 @@ pub mod http;
 pub mod load;
 pub mod manual;
 pub mod member;
+pub mod old_data;
 pub mod ports;
 pub mod process;
 pub mod programs;

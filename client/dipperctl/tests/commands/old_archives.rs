@@ -6,7 +6,7 @@
 //!     identity     the private key of an encrypted archive, made for this fixture only
 //!     *.answers    the flags that restore one moment, one line for each way, and the member's state at that moment
 //! ```
-//! Fixtures are never regenerated. Each format change adds new ones.
+//! Fixtures are never regenerated. From 0.5.0 on, each release has one in `archives/VERSION`.
 
 use std::{
     fs,
@@ -19,10 +19,12 @@ use dipper_client::{
     Client, Compare, Error,
     authpb::{Permission, permission::Type},
     etcdserverpb::{AlarmType, LeaseGrantRequest, alarm_request::AlarmAction},
+    follow::MoveStatusRequest,
 };
 use testkit::{
     Cluster, Kind,
-    files::{copy_tree, files_below},
+    files::{copy_tree, entry_names, files_below},
+    old_data::{AGE_SECONDS, MOVES_FORMAT, Release, describe_moves, fixture},
     request,
     rpc::{block_on, runtime},
     state,
@@ -46,7 +48,7 @@ const LOGINS: &[(&str, &str)] = &[
     ("dan", "dan-1"),
 ];
 /// Maximum size of a fixture. It is small because fixtures are checked into the repository.
-const FIXTURE_BYTES_MAX: u64 = 100 << 10;
+const FIXTURE_BYTES_MAX: u64 = 150 << 10;
 
 /// `9c3444b` wrote this fixture.
 #[test]
@@ -72,19 +74,24 @@ fn archive_of_format_2_with_alarms_restores_the_recorded_states() {
     assert_restores("archive-v2-alarms");
 }
 
-fn fixture(name: &str) -> PathBuf {
-    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../raft-node/tests/fixtures");
-    fixtures.join(name)
+/// From 0.6.0 on, these archives have a moved prefix in the snapshot, and another in the change objects.
+#[test]
+fn archive_of_every_later_release_restores_the_recorded_states() {
+    let versions = entry_names(&fixture("archives"));
+    assert!(!versions.is_empty());
+    for version in versions {
+        assert_restores(&format!("archives/{}", version.display()));
+    }
 }
 
 fn assert_restores(name: &str) {
     let directory = tempfile::tempdir().unwrap();
-    let copy = directory.path().join(name);
+    let copy = directory.path().join("fixture");
     // The copy has new modification times, which a restore to a time must tolerate.
     copy_tree(&fixture(name), &copy);
     let (archive, identity) = (copy.join("archive"), copy.join("identity"));
     let mut source = vec!["--from", archive.to_str().unwrap()];
-    if name.ends_with("-encrypted") {
+    if identity.exists() {
         source.extend(["--identity", identity.to_str().unwrap()]);
     }
     dipperctl(&[&["snapshot", "verify"], &source[..]].concat());
@@ -111,45 +118,65 @@ fn assert_restores(name: &str) {
             cluster.restore_all(Path::new(DIPPERCTL), &arguments);
             cluster.start_all_and_probe("/readyz");
             let found = state::dump(cluster.client_url(0), history_from.parse().unwrap(), LOGINS);
+            let found = found + &moves(&cluster);
             let difference = similar::TextDiff::from_lines(expected, &found);
-            assert!(found == expected, "{moment}, {restore}:\n{}", difference.unified_diff());
+            assert!(
+                found == expected,
+                "{name}, {moment}, {restore}:\n{}",
+                difference.unified_diff()
+            );
         }
     }
 }
 
-/// Writes the fixture `$FIXTURE` with the `dipper` at `$RELEASE`. A name that ends in `-encrypted` selects encryption.
-/// Run it manually, once per format, for example:
-///
-/// ```text
-/// FIXTURE=archive-v2-alarms RELEASE=$(scripts/release fifth) \
-///     scripts/cargo test --workspace --test commands -- --ignored generate_archive_fixture
-/// ```
-/// A restore to a time in the future is refused. The existing fixtures were therefore written with libfaketime's clock
-/// set to 2025, so that they also restore on a machine whose clock is behind.
+/// Returns the moves of prefixes from the cluster, as text.
+fn moves(cluster: &Cluster) -> String {
+    // A client with a password also works while authentication is disabled.
+    let root = client(cluster, Some(LOGINS[0]));
+    describe_moves(&block_on(root.move_status(&MoveStatusRequest::default())).unwrap())
+}
+
+fn client(cluster: &Cluster, login: Option<(&str, &str)>) -> Client {
+    let _inside = runtime().enter();
+    let builder = Client::builder().endpoints([cluster.client_url(0)]);
+    let builder = match login {
+        Some((name, password)) => builder.user(name, password),
+        None => builder,
+    };
+    builder.lazy().unwrap()
+}
+
+/// Writes the fixture of a release. A name that ends in `-encrypted` selects encryption.
 #[test]
-#[ignore = "writes a fixture that the other tests read"]
+#[ignore = "scripts/save-fixtures runs it"]
 fn generate_archive_fixture() {
-    let name = std::env::var("FIXTURE").expect("FIXTURE names the fixture");
-    let binary = std::env::var_os("RELEASE")
-        .expect("RELEASE is the path of a dipper")
-        .into();
-    assert!(!fixture(&name).exists(), "a fixture is never written again");
-    let cluster = Cluster::start(Kind::Other { binary }, 1, &["--bcrypt-cost=4"]);
+    let release = Release::from_environment();
+    let fixture = fixture(&format!("archives/{}", release.name));
+    assert!(!fixture.exists(), "a fixture is never written again");
+    let mut cluster = release.prepare(1, &["--bcrypt-cost=4"]);
+    cluster.start_all();
     let directory = cluster.directory().join("fixture");
     fs::create_dir(&directory).unwrap();
-    let mut generator = Generator { cluster, directory };
+    let mut generator = Generator {
+        release,
+        cluster,
+        directory,
+    };
 
-    let anonymous = generator.client(None);
+    generator.move_away("early/", None);
+    let anonymous = client(&generator.cluster, None);
     let snapshot = block_on(write_before_snapshot(&anonymous)).unwrap();
-    generator.start_archiving(name.ends_with("-encrypted"));
+    generator.start_archiving();
     generator.record("snapshot", snapshot, &[&format!(" --revision={snapshot}"), &at_now()]);
 
-    let root = generator.client(Some(LOGINS[0]));
-    let anonymous = generator.client(None);
+    let root = client(&generator.cluster, Some(LOGINS[0]));
+    let anonymous = client(&generator.cluster, None);
+    block_on(set_alarm(&root, AlarmAction::Deactivate)).unwrap();
+    generator.move_away("late/", Some(LOGINS[0]));
+    let compacted = block_on(root.put("a", "3").send()).unwrap().header.unwrap().revision;
     let last = block_on(write_after_snapshot(&root, &anonymous)).unwrap();
     await_revision(&generator.archive(), last);
     // The archive does not record compactions, so a restored member has more history than its source.
-    let compacted = snapshot + 1;
     block_on(anonymous.compact(compacted)).unwrap();
     generator.record(
         "last-key-write",
@@ -163,11 +190,12 @@ fn generate_archive_fixture() {
     block_on(root.user_change_password("ann", "ann-3")).unwrap();
     block_on(root.lease_revoke(5)).unwrap();
     generator.record("newest", compacted, &[""]);
-    generator.finish(&fixture(&name));
+    generator.finish(&fixture);
 }
 
 /// A member of an earlier release, and the fixture that it is writing.
 struct Generator {
+    release: Release,
     cluster: Cluster,
     directory: PathBuf,
 }
@@ -177,20 +205,27 @@ impl Generator {
         self.directory.join("archive").display().to_string()
     }
 
-    fn client(&self, login: Option<(&str, &str)>) -> Client {
-        let _inside = runtime().enter();
-        let builder = Client::builder().endpoints([self.cluster.client_url(0)]);
-        let builder = match login {
-            Some((name, password)) => builder.user(name, password),
-            None => builder,
-        };
-        builder.lazy().unwrap()
+    /// Writes a key with `prefix`, and moves it to another cluster if the release can.
+    fn move_away(&self, prefix: &str, login: Option<(&str, &str)>) {
+        let client = client(&self.cluster, login);
+        block_on(client.put(format!("{prefix}1"), "1").send()).unwrap();
+        if self.release.format >= MOVES_FORMAT {
+            let is_supported = || {
+                block_on(client.move_status(&MoveStatusRequest::default()))
+                    .unwrap()
+                    .is_supported
+            };
+            wait_for("the cluster version", is_supported);
+            let root = login.map(|(name, password)| format!("{name}:{password}"));
+            self.release
+                .move_away(self.cluster.client_url(0), root.as_deref(), prefix);
+        }
     }
 
     /// Restarts the member with an archive, which begins with a snapshot of the current state.
-    fn start_archiving(&mut self, is_encrypted: bool) {
+    fn start_archiving(&mut self) {
         let mut flags = vec![format!("--backup-to={}", self.archive())];
-        if is_encrypted {
+        if self.release.name.ends_with("-encrypted") {
             let identity = self.directory.join("identity");
             let output = dipperctl(&["snapshot", "keygen", identity.to_str().unwrap()]);
             flags.push(format!("--backup-recipients={}", output.lines().next().unwrap()));
@@ -205,7 +240,10 @@ impl Generator {
     /// Writes the `.answers` file of the current state, which `snapshot restore` must reach with each of `flags`.
     fn record(&self, moment: &str, history_from: i64, flags: &[&str]) {
         let restores: String = flags.iter().map(|flag| format!("restore{flag}\n")).collect();
-        let state = state::dump(self.cluster.client_url(0), history_from, LOGINS);
+        let mut state = state::dump(self.cluster.client_url(0), history_from, LOGINS);
+        if self.release.format >= MOVES_FORMAT {
+            state += &moves(&self.cluster);
+        }
         let answers = format!("{restores}history from {history_from}\n{state}");
         fs::write(self.directory.join(moment).with_extension("answers"), answers).unwrap();
     }
@@ -217,16 +255,17 @@ impl Generator {
         let bytes = |file: &PathBuf| fs::metadata(self.directory.join(file)).unwrap().len();
         let bytes: u64 = files_below(&self.directory).iter().map(bytes).sum();
         assert!(bytes < FIXTURE_BYTES_MAX, "{bytes} bytes");
+        fs::create_dir_all(fixture.parent().unwrap()).unwrap();
         copy_tree(&self.directory, fixture);
     }
 }
 
-/// Returns the flag that restores the current time. Pauses keep that time apart from the changes around it.
+/// Returns the flag that restores the member's current time. Pauses keep that time apart from the changes around it.
 fn at_now() -> String {
     sleep(Duration::from_millis(300));
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     sleep(Duration::from_millis(300));
-    format!(" --at=@{}.{:03}", now.as_secs(), now.subsec_millis())
+    format!(" --at=@{}.{:03}", now.as_secs() - AGE_SECONDS, now.subsec_millis())
 }
 
 /// Writes every kind of state and enables authentication. Returns the revision.
@@ -261,8 +300,6 @@ async fn write_before_snapshot(client: &Client) -> Result<i64, Error> {
 
 /// Changes every kind of state and disables authentication. Returns the revision of the last put.
 async fn write_after_snapshot(root: &Client, client: &Client) -> Result<i64, Error> {
-    set_alarm(root, AlarmAction::Deactivate).await?;
-    root.put("a", "3").await?;
     root.put("a", "4").await?;
     root.delete("b/").prefix().await?;
     root.user_change_password("ann", "ann-2").await?;
