@@ -42,7 +42,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The upgrade tests build earlier releases from the history.
+          # The upgrade tests build the last release from the history.
           fetch-depth: 0
       # This also pins clippy and rustfmt. scripts/lint pins the linters that it installs.
       - uses: dtolnay/rust-toolchain@1.95.0
@@ -69,8 +69,7 @@ jobs:
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" ${{ matrix.command }}
           sudo chown -R "$USER" target ~/.cargo "$(go env GOCACHE)" "$(go env GOMODCACHE)"
         if: matrix.root
-      # Only these tests mix members of different cluster versions.
-      - run: make suite NAME=old-releases
+      - run: make suite NAME=long-tests
         if: matrix.name == 'test-compat' && env.SHARD == 'all'
 
   advisories:

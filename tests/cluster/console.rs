@@ -91,9 +91,9 @@ fn console_overview_counts_the_archive_as_a_backup() {
 }
 
 #[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn console_overview_omits_status_only_for_members_on_an_older_release() {
-    let binary = programs::second_release();
+#[ignore = "make test-compat: needs the last release"]
+fn console_overview_has_the_status_of_every_member_during_an_upgrade() {
+    let binary = programs::last_release();
     let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[]);
     let new = Cluster::prepare_dipper(1, &[]);
     for member in [0, 1] {
@@ -105,7 +105,7 @@ fn console_overview_omits_status_only_for_members_on_an_older_release() {
         cluster.restart_ready(member);
     }
     let page = |member| ask(cluster.client_url(member), "GET", "/console/", HOST, "", 1);
-    assert_eq!((page(0).status, page(1).status, page(2).status), (200, 404, 404));
+    assert_eq!((page(0).status, page(1).status, page(2).status), (200, 404, 200));
     let policy = page(0).header("content-security-policy").unwrap_or_default().to_owned();
     assert!(policy.contains("frame-ancestors 'none'"), "{policy}");
 
@@ -114,12 +114,9 @@ fn console_overview_omits_status_only_for_members_on_an_older_release() {
         .iter()
         .map(|(name, member)| (name.as_str(), member["silent"].as_str().unwrap_or_default()))
         .collect();
-    let earlier = "it runs an earlier release, which does not report its status to peers";
-    assert_eq!(silent, [("m0", ""), ("m1", ""), ("m2", earlier)]);
+    assert_eq!(silent, [("m0", ""), ("m1", ""), ("m2", "")]);
     assert!(
-        members[..2]
-            .iter()
-            .all(|(_, member)| member["memory_bytes"].is_string()),
+        members.iter().all(|(_, member)| member["memory_bytes"].is_string()),
         "{members:?}"
     );
 }

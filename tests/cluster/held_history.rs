@@ -1,7 +1,7 @@
-//! A data directory that holds compacted history for the archive stays usable by earlier releases, until the
+//! A data directory that holds compacted history for the archive stays usable by the last release, until the
 //! cluster version is raised.
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
 use testkit::{
     Cluster, Kind,
@@ -13,28 +13,7 @@ use testkit::{
 #[test]
 #[ignore = "make test-compat: needs the last release"]
 fn previous_release_opens_data_dir_that_retains_compacted_history_for_the_archive() {
-    roll_back_to(programs::last_release());
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn third_release_opens_data_dir_that_retains_compacted_history_for_the_archive() {
-    roll_back_to(programs::third_release());
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn fourth_release_opens_data_dir_that_retains_compacted_history_for_the_archive() {
-    roll_back_to(programs::fourth_release());
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn fifth_release_opens_data_dir_that_retains_compacted_history_for_the_archive() {
-    roll_back_to(programs::fifth_release());
-}
-
-fn roll_back_to(release: PathBuf) {
+    let release = programs::last_release();
     let archive = tempfile::tempdir().unwrap();
     let flag = format!("--backup-to={}", archive.path().display());
     let binary = release.clone();

@@ -1,17 +1,14 @@
-//! Rolling upgrades from each release to this build, under load.
+//! Rolling upgrades from the last release to this build, under load. `old_clusters` covers all earlier releases.
 //!
 //! Rollback is possible as long as at least one member still runs the old release. Once all members run this build, the
 //! cluster upgrades its data format. From then on, a release that cannot read that format refuses to start.
 
 use std::{
-    fs,
-    path::PathBuf,
-    thread,
+    fs, thread,
     time::{Duration, Instant},
 };
 
 use dipper_client::Client;
-use proto::Error;
 use testkit::{
     Cluster, Kind,
     copies::{State, add_lease_and_user},
@@ -26,16 +23,10 @@ use testkit::{
     wait::Wait,
 };
 
-use crate::zones::{await_labels, await_log, await_zones, refusal};
+use crate::zones::await_log;
 
-mod fifth_release;
+mod mixed;
 
-/// The data directory format of cluster version 4, at which the second to fourth releases stay.
-const OLD_FORMAT: u64 = 5;
-/// The data directory format of the fifth release.
-const FIFTH_FORMAT: u64 = 8;
-/// The data directory format of the sixth release.
-const SIXTH_FORMAT: u64 = 9;
 /// The data directory format of the last release.
 const LAST_FORMAT: u64 = 10;
 /// The data directory format once all members run this build.
@@ -62,127 +53,10 @@ pub fn await_format(cluster: &Cluster, format: u64) {
     Wait::up_to(RAISED_WITHIN).until("the version is raised", is_raised);
 }
 
-/// Adds a learner and returns the error message on failure. The first release cannot read this membership change, so it
-/// must be rejected while that release is in the cluster.
-fn add_member(url: &str) -> Result<(), String> {
-    let added = Rpc::connect(url).member_add("http://127.0.0.1:9", true);
-    added.map(drop).map_err(|status| status.message().to_owned())
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn rolling_upgrade_from_first_release_and_rollback_lose_no_writes() {
-    upgrade_from(&programs::first_release(), 2);
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn rolling_upgrade_from_second_release_and_rollback_lose_no_writes() {
-    upgrade_from(&programs::second_release(), OLD_FORMAT);
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn rolling_upgrade_from_third_release_and_rollback_lose_no_writes() {
-    upgrade_from(&programs::third_release(), OLD_FORMAT);
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn rolling_upgrade_from_fourth_release_and_rollback_lose_no_writes() {
-    upgrade_from(&programs::fourth_release(), OLD_FORMAT);
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn rolling_upgrade_from_fifth_release_and_rollback_lose_no_writes() {
-    upgrade_from(&programs::fifth_release(), FIFTH_FORMAT);
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn rolling_upgrade_from_sixth_release_and_rollback_lose_no_writes() {
-    upgrade_from(&programs::sixth_release(), SIXTH_FORMAT);
-}
-
 #[test]
 #[ignore = "make test-compat: needs the last release"]
-fn new_mixed_cluster_reaches_the_version_of_the_last_release() {
-    found_with_older_member(programs::last_release(), LAST_FORMAT);
-}
-
-#[test]
-#[ignore = "make test-compat: needs the last release"]
-fn rolling_upgrade_from_latest_release_and_rollback_lose_no_writes() {
-    upgrade_from(&programs::last_release(), LAST_FORMAT);
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn zone_flag_takes_effect_only_after_the_last_member_is_upgraded() {
-    const ZONES: &str = "--zone=m0=a,m1=b,m2=c";
-    const WAITING: &str = "--zone takes effect once every member";
-    let (previous, new) = (programs::third_release(), Kind::Dipper.binary());
-    let binary = previous.clone();
-    let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[]);
-    await_format(&cluster, OLD_FORMAT);
-    let start_with = |cluster: &mut Cluster, i: usize, binary: &PathBuf| {
-        let member = cluster.member_mut(i);
-        member.binary.clone_from(binary);
-        member.arguments.retain(|flag| flag != ZONES);
-        member.arguments.extend((*binary == new).then(|| ZONES.to_owned()));
-        cluster.restart_ready(i);
-    };
-    let switch = |cluster: &mut Cluster, i: usize, binary: &PathBuf| {
-        assert!(cluster.stop(i, STOPS_WITHIN).success());
-        start_with(cluster, i, binary);
-    };
-    switch(&mut cluster, 0, &new);
-    switch(&mut cluster, 1, &new);
-    await_log(&cluster, 1, "m2 (older release)");
-    thread::sleep(MIXED_FOR);
-    assert_eq!(cluster.member(1).log_text().matches(WAITING).count(), 1);
-    // The change goes to the leader, which may run either release. The list goes to the older release.
-    for refused in [
-        refusal(&cluster, 0, async |client| client.zone_prefer(["a"]).await),
-        refusal(&cluster, 2, async |client| client.zone_list().await),
-    ] {
-        assert!(refused.contains("zones are not enabled"), "{refused}");
-    }
-    // A member that has run with the flag can still be rolled back.
-    switch(&mut cluster, 1, &previous);
-    for i in 0..3 {
-        cluster.rpc(i).put(b"k", b"mixed").unwrap();
-        assert_eq!(format_of(&cluster, i), OLD_FORMAT);
-    }
-    add_lease_and_user(cluster.client_url(2), "app");
-    let mixed = State::of(cluster.client_url(2));
-    await_zones(&cluster, 0, |zones| zones.members.iter().all(|one| one.zone.is_empty()));
-
-    // A member that is down may return with an older release.
-    assert!(cluster.stop(2, STOPS_WITHIN).success());
-    switch(&mut cluster, 1, &new);
-    await_log(&cluster, 1, "m2 (unreachable)");
-    assert!((0..3).all(|i| format_of(&cluster, i) == OLD_FORMAT));
-    start_with(&mut cluster, 2, &new);
-    await_labels(&cluster, 0, &["a", "b", "c"]);
-    await_format(&cluster, FORMAT);
-    for i in 0..3 {
-        State::of(cluster.client_url(i)).assert_copies(&mixed);
-    }
-    assert!(cluster.stop(0, STOPS_WITHIN).success());
-    cluster.member_mut(0).binary = previous;
-    cluster.member_mut(0).arguments.retain(|flag| flag != ZONES);
-    assert_refuses_format(&mut cluster);
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn added_member_of_the_fourth_release_gets_no_data_until_it_is_upgraded() {
-    add_outdated_member(programs::fourth_release());
-}
-
-fn add_outdated_member(previous: PathBuf) {
+fn added_member_of_the_last_release_gets_no_data_until_it_is_upgraded() {
+    let previous = programs::last_release();
     // The log is truncated, so the leader would send a snapshot.
     let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=1"];
     let mut cluster = Cluster::start(Kind::Dipper, 3, &flags);
@@ -212,13 +86,9 @@ fn add_outdated_member(previous: PathBuf) {
 }
 
 #[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn new_cluster_with_a_member_of_the_fourth_release_reaches_version_4_and_enables_users() {
-    found_with_older_member(programs::fourth_release(), OLD_FORMAT);
-}
-
-/// Founds a cluster with one member of the release `previous`, whose data directories have the version `format`.
-fn found_with_older_member(previous: PathBuf, format: u64) {
+#[ignore = "make test-compat: needs the last release"]
+fn new_mixed_cluster_reaches_the_version_of_the_last_release() {
+    let previous = programs::last_release();
     let mut cluster = Cluster::prepare_dipper(3, &["--bcrypt-cost=4"]);
     // The older member must not lead, because it would raise the version itself.
     let older = cluster.member_mut(2);
@@ -228,7 +98,7 @@ fn found_with_older_member(previous: PathBuf, format: u64) {
     cluster.restart_ready(0);
     cluster.restart(1);
     cluster.await_ready(RAISED_WITHIN).unwrap();
-    await_format(&cluster, format);
+    await_format(&cluster, LAST_FORMAT);
     let urls = cluster.client_urls();
     write_large_values(&urls, &mut Vec::new());
     block_on(async {
@@ -243,17 +113,18 @@ fn found_with_older_member(previous: PathBuf, format: u64) {
     // A member that is down may return with an older release.
     assert!(cluster.stop(2, STOPS_WITHIN).success());
     thread::sleep(MIXED_FOR);
-    assert!((0..3).all(|i| format_of(&cluster, i) == format));
+    assert!((0..3).all(|i| format_of(&cluster, i) == LAST_FORMAT));
     cluster.member_mut(2).binary = Kind::Dipper.binary();
     cluster.restart(2);
     await_format(&cluster, FORMAT);
 }
 
 #[test]
-#[ignore = "make test-full: needs an earlier release"]
+#[ignore = "make test-compat: needs the last release"]
 fn last_older_member_can_rejoin_with_its_release_after_its_removal() {
-    let binary = programs::fourth_release();
+    let binary = programs::last_release();
     let mut cluster = Cluster::start(Kind::Other { binary }, 1, &[]);
+    await_format(&cluster, LAST_FORMAT);
     cluster.pin_version();
     assert!(cluster.stop(0, STOPS_WITHIN).success());
     cluster.member_mut(0).binary = Kind::Dipper.binary();
@@ -269,12 +140,12 @@ fn last_older_member_can_rejoin_with_its_release_after_its_removal() {
         client.member_remove(learner.id).await.unwrap();
     });
     thread::sleep(MIXED_FOR);
-    assert_eq!(format_of(&cluster, 0), OLD_FORMAT);
+    assert_eq!(format_of(&cluster, 0), LAST_FORMAT);
     fs::remove_dir_all(cluster.directory().join("m1")).unwrap();
     // The newcomer gets this binary, and publishes its client URL only if the leader replicates to it.
-    cluster.member_mut(0).binary = programs::fourth_release();
+    cluster.member_mut(0).binary = programs::last_release();
     cluster.pin_version();
-    assert_eq!(format_of(&cluster, 0), OLD_FORMAT);
+    assert_eq!(format_of(&cluster, 0), LAST_FORMAT);
 }
 
 /// Asserts that member 0, which is stopped and has the binary of an older release, does not start.
@@ -323,17 +194,17 @@ fn write_large_values(urls: &[String], writes: &mut Vec<Write>) {
     }
 }
 
-/// Upgrades from the release `previous`, whose data directories have the version `format`.
-fn upgrade_from(previous: &PathBuf, format: u64) {
-    let (binary, new) = (previous.clone(), Kind::Dipper.binary());
+#[test]
+#[ignore = "make test-compat: needs the last release"]
+fn rolling_upgrade_from_latest_release_and_rollback_lose_no_writes() {
+    let previous = &programs::last_release();
+    let new = Kind::Dipper.binary();
+    let binary = previous.clone();
     let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[SNAPSHOT_COUNT]);
-    await_format(&cluster, format);
+    await_format(&cluster, LAST_FORMAT);
     let urls = cluster.client_urls();
-    // The first release has no users.
-    let initial = (format >= OLD_FORMAT).then(|| {
-        add_lease_and_user(&urls[0], "app");
-        State::of(&urls[0]).without_keys()
-    });
+    add_lease_and_user(&urls[0], "app");
+    let initial = State::of(&urls[0]).without_keys();
     let writers = Writers::start(&urls, WRITERS);
     let mut writes = Vec::new();
     write_large_values(&urls, &mut writes);
@@ -348,7 +219,7 @@ fn upgrade_from(previous: &PathBuf, format: u64) {
         (0, &new),
     ];
     for (member, binary) in steps {
-        let is_early = (0..3).all(|i| format_of(&cluster, i) == format);
+        let is_early = (0..3).all(|i| format_of(&cluster, i) == LAST_FORMAT);
         assert!(is_early, "the format was upgraded too early");
         assert!(cluster.stop(member, STOPS_WITHIN).success());
         // Keep the member down long enough that it needs a snapshot to catch up.
@@ -357,16 +228,13 @@ fn upgrade_from(previous: &PathBuf, format: u64) {
         cluster.restart_ready(member);
         thread::sleep(MIXED_FOR);
         write_large_values(&urls, &mut writes);
-        if format < OLD_FORMAT && *binary == new && (0..3).any(|i| cluster.member(i).binary == *previous) {
-            assert_eq!(add_member(&urls[member]), Err(Error::NotCapable.text().to_owned()));
-        }
     }
     await_format(&cluster, FORMAT);
     write_large_values(&urls, &mut writes);
     writes.extend(writers.stop());
     assert!(cluster.stop(0, STOPS_WITHIN).success());
     cluster.member_mut(0).binary.clone_from(previous);
-    if format < FORMAT {
+    if LAST_FORMAT < FORMAT {
         assert_refuses_format(&mut cluster);
     } else {
         // The format is unchanged, so a rollback is still possible.
@@ -378,9 +246,7 @@ fn upgrade_from(previous: &PathBuf, format: u64) {
     cluster.restart_ready(0);
 
     assert_nothing_is_lost(&urls, &writes);
-    if let Some(initial) = initial {
-        State::of(&urls[0]).without_keys().assert_copies(&initial);
-    }
+    State::of(&urls[0]).without_keys().assert_copies(&initial);
 }
 
 fn assert_nothing_is_lost(urls: &[String], writes: &[Write]) {

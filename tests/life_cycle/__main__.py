@@ -17,19 +17,15 @@ from .steps import LifeCycle
 from .workload import BATCH_MEGABYTES, MEAN_BYTES_MAX, SMALL_BYTES, Workload
 
 KEYS_MIN = 1000
-# With fewer rounds, the pinned history is no larger than a few files.
-ROUNDS_MIN = 30
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="tests/life_cycle/run", description=__doc__)
-    parser.add_argument("previous", type=Path, help="the dipper of 0.4.0")
+    parser.add_argument("previous", type=Path, help="the dipper of the last release")
     parser.add_argument("dipper", type=Path, help="the dipper to test, with a dipperctl beside it")
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--megabytes", type=int, default=2000, help="total size of the values")
-    parser.add_argument(
-        "--rounds", type=int, default=40, help=f"deletes of {BATCH_MEGABYTES} MB that pin history; 0 skips that check"
-    )
+    parser.add_argument("--rounds", type=int, default=10, help=f"deletes of {BATCH_MEGABYTES} MB before the upgrade")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--logs", type=Path, default=TARGET / "life-cycle-logs", help="directory for the members' logs")
     arguments = parser.parse_args()
@@ -38,8 +34,6 @@ def main() -> None:
     mean_bytes = arguments.megabytes * 1e6 / arguments.keys
     if not SMALL_BYTES <= mean_bytes <= MEAN_BYTES_MAX:
         parser.error(f"--megabytes must give each key {SMALL_BYTES} to {MEAN_BYTES_MAX} bytes, not {mean_bytes:.0f}")
-    if arguments.rounds and arguments.rounds < ROUNDS_MIN:
-        parser.error(f"--rounds must be 0, or at least {ROUNDS_MIN}")
     # The caller's settings may name a real cluster or archive.
     for name in [name for name in os.environ if name.startswith(("ETCD", "DIPPER"))]:
         del os.environ[name]

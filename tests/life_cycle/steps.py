@@ -10,18 +10,9 @@ from lib.rpc import prefix
 
 from .cluster import STEP_SECONDS_MAX, megabytes
 from .model import listing
-from .workload import (
-    BATCH_MEGABYTES,
-    LIVE_ROUNDS,
-    RETAINED_ROUNDS,
-    Workload,
-    object_folder,
-)
+from .workload import RETAINED_ROUNDS, Workload, object_folder
 
 BUMP = 1_000_000_000
-# The retained deletes refer to batches that are this many rounds old. All earlier history is garbage.
-NEEDED_ROUNDS = LIVE_ROUNDS + RETAINED_ROUNDS
-FREED_SECONDS_MAX = 420
 UPDATED_KEYS = 2000
 
 
@@ -72,7 +63,7 @@ class LifeCycle:
         return f"states of {self.cluster.state_megabytes()} MB, {megabytes(self.cluster.directory):,} MB in all"
 
     def load(self) -> None:
-        """Loads and ages the previous release, and makes it pin history."""
+        """Loads and ages the previous release."""
         cluster, workload = self.cluster, self.workload
         self.model.add_tenant()
         for tenth in range(10):
@@ -90,7 +81,7 @@ class LifeCycle:
 
     def upgrade(self) -> None:
         cluster = self.cluster
-        versions, pinned = cluster.metric("dipper_cluster_version"), cluster.state_megabytes()
+        versions = cluster.metric("dipper_cluster_version")
         for member in cluster.members:
             self.workload.update(UPDATED_KEYS)
             check(cluster.metric("dipper_cluster_version") == versions, "a mixed cluster raised its version")
@@ -103,24 +94,10 @@ class LifeCycle:
             STEP_SECONDS_MAX,
         )
         if self.rounds:
-            self.await_freed(pinned)
-
-    def await_freed(self, pinned: list[int]) -> None:
-        # The job continues until the previous release's last delete is compacted. If it ended instead, even that release
-        # would free the space.
-        for _ in range(RETAINED_ROUNDS + 1):
-            self.workload.run_job()
-        # Only whole files are freed, so some of the garbage may stay.
-        freed_min = (self.rounds - NEEDED_ROUNDS) * BATCH_MEGABYTES // 2
-
-        def attempt() -> list[int]:
-            self.cluster.check_running()
-            freed = [before - now for before, now in zip(pinned, self.cluster.state_megabytes(), strict=True)]
-            require(min(freed) >= freed_min, f"the members freed {freed} of {pinned} MB")
-            return freed
-
-        log(f"freed {wait_for(f'each member to free {freed_min} MB', attempt, FREED_SECONDS_MAX)} MB")
-        self.workload.end_job()
+            # The job continues until the previous release's last delete is compacted.
+            for _ in range(RETAINED_ROUNDS + 1):
+                self.workload.run_job()
+            self.workload.end_job()
 
     def kill_all(self) -> None:
         def write() -> None:

@@ -11,7 +11,7 @@ FOLDERS = 20
 SMALL_BYTES, MEDIUM_BYTES, LARGE_BYTES = 100, 2000, 12_000
 MEAN_BYTES_MAX = 4000
 # The job's values are too small for blobs. Its live batches exceed the back-reference window, and each delete is too
-# large to embed the values. Every delete therefore references old events, which 0.4.0 then keeps.
+# large to embed the values. Every delete therefore references old events.
 BATCH_KEYS, BATCH_VALUE_BYTES = 2500, 8000
 BATCH_MEGABYTES = BATCH_KEYS * BATCH_VALUE_BYTES // 1_000_000
 LIVE_ROUNDS, RETAINED_ROUNDS = 4, 5

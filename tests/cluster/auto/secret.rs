@@ -110,7 +110,7 @@ fn rolling_restart_converts_to_manual_membership_and_back() {
 }
 
 #[test]
-#[ignore = "make test-full: needs an earlier release"]
+#[ignore = "make test-compat: needs the last release"]
 fn secret_is_required_only_after_the_last_member_is_upgraded() {
     let mut fleet = Fleet::prepare(3, 3, &[]);
     (0..3).for_each(|i| fleet.cluster.member_mut(i).binary = programs::last_release());

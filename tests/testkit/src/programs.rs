@@ -52,44 +52,9 @@ pub fn age() -> PathBuf {
     made_by("age", &[])
 }
 
-/// Returns the path of the first release's `dipper`.
-pub fn first_release() -> PathBuf {
-    made_by("release", &["first"])
-}
-
-/// Returns the path of the second release's `dipper`.
-pub fn second_release() -> PathBuf {
-    made_by("release", &["second"])
-}
-
-/// Returns the path of the third release's `dipper`, the last one without zones.
-pub fn third_release() -> PathBuf {
-    made_by("release", &["third"])
-}
-
-/// Returns the path of the fourth release's `dipper` (0.3.0), the last one whose clusters stay at version 4.
-pub fn fourth_release() -> PathBuf {
-    made_by("release", &["fourth"])
-}
-
-/// Returns the path of the fifth release's `dipper` (0.4.0), the last one whose clusters stay at version 7.
-pub fn fifth_release() -> PathBuf {
-    made_by("release", &["fifth"])
-}
-
-/// Returns the path of the sixth release's `dipper` (0.5.0), the last one whose clusters stay at version 8.
-pub fn sixth_release() -> PathBuf {
-    made_by("release", &["sixth"])
-}
-
 /// Returns the path of the latest release's `dipper`.
 pub fn last_release() -> PathBuf {
     made_by("release", &["last"])
-}
-
-/// Returns the path of the fifth release's `dipperctl`.
-pub fn fifth_dipperctl() -> PathBuf {
-    made_by("release", &["fifth", "dipperctl"])
 }
 
 /// Returns the path of the latest release's `dipperctl`.

@@ -550,28 +550,7 @@ fn verify_fails_if_the_archive_is_too_old_or_has_lost_an_object() {
 #[test]
 #[ignore = "make test-compat: needs the last release"]
 fn archive_written_by_the_previous_release_can_be_restored_and_appended_to() {
-    upgrade_and_roll_back(&programs::last_release());
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn archive_written_by_the_third_release_can_be_restored_and_appended_to() {
-    upgrade_and_roll_back(&programs::third_release());
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn archive_written_by_the_fourth_release_can_be_restored_and_appended_to() {
-    upgrade_and_roll_back(&programs::fourth_release());
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn archive_written_by_the_fifth_release_can_be_restored_and_appended_to() {
-    upgrade_and_roll_back(&programs::fifth_release());
-}
-
-fn upgrade_and_roll_back(release: &Path) {
+    let release = &programs::last_release();
     let mut archived = Archived::start(1, |cluster| cluster.member_mut(0).binary = release.into());
     archived.cluster.pin_version();
     wait_for("a snapshot", || {
@@ -585,7 +564,7 @@ fn upgrade_and_roll_back(release: &Path) {
     archived.cluster.member_mut(0).binary = programs::dipper();
     archived.cluster.restart_ready(0);
     archived.put_archived("new");
-    // Roll back, and upgrade again. The last archived entries are of a kind that earlier releases do not record.
+    // Roll back, and upgrade again. The last archived entries have no revision.
     archived.set_alarm(AlarmAction::Activate);
     archived.set_alarm(AlarmAction::Deactivate);
     archived.stop();

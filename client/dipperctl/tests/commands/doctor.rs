@@ -5,7 +5,7 @@ mod conditions;
 mod fixes;
 mod harness;
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use dipper_client::{Client, TestServer};
 use testkit::{Cluster, Kind, ports::Port, programs};
@@ -113,13 +113,6 @@ fn doctor_finds_a_dead_member_of_the_last_release() {
     check_dead_member_behind_a_shared_client_url(&Kind::Other { binary });
 }
 
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn doctor_finds_a_dead_member_of_the_fourth_release() {
-    let binary = programs::fourth_release();
-    check_dead_member_behind_a_shared_client_url(&Kind::Other { binary });
-}
-
 fn check_dead_member_behind_a_shared_client_url(kind: &Kind) {
     let mut cluster = start_advertising(kind, |cluster, _| cluster.client_url(0).to_owned());
     cluster.kill(2);
@@ -135,21 +128,11 @@ fn check_dead_member_behind_a_shared_client_url(kind: &Kind) {
 }
 
 #[test]
-#[ignore = "make test-full: needs an earlier release"]
+#[ignore = "make test-compat: needs the last release"]
 fn doctor_names_a_member_whose_release_is_too_old_for_the_cluster() {
-    check_outdated_member(&programs::fourth_release());
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn doctor_names_a_member_of_the_fifth_release_in_an_upgraded_cluster() {
-    check_outdated_member(&programs::fifth_release());
-}
-
-fn check_outdated_member(release: &Path) {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[STEADY]);
     let newcomer = cluster.add_newcomer(false);
-    cluster.member_mut(newcomer).binary = release.into();
+    cluster.member_mut(newcomer).binary = programs::last_release();
     cluster.restart(newcomer);
     let report = Doctor::at(cluster.client_url(0)).until_reports("runs an older release");
     assert!(report.find("peer link is broken").is_none(), "{report:#?}");
@@ -158,19 +141,8 @@ fn check_outdated_member(release: &Path) {
 #[test]
 #[ignore = "make test-compat: needs etcd"]
 fn doctor_tells_dead_from_unreachable_members_of_etcd() {
-    check_server_that_relays_no_reports(&Kind::etcd());
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn doctor_tells_dead_from_unreachable_members_of_the_third_release() {
-    let binary = programs::third_release();
-    check_server_that_relays_no_reports(&Kind::Other { binary });
-}
-
-fn check_server_that_relays_no_reports(kind: &Kind) {
     let closed = Port::reserve();
-    let mut cluster = start_advertising(kind, |_, _| closed.url());
+    let mut cluster = start_advertising(&Kind::etcd(), |_, _| closed.url());
     let doctor = Doctor::at(cluster.client_url(0));
     let report = doctor.until("both peers to be connected", |report| {
         let is_connected = |name| report.find(&format!("{name} is connected to the cluster")).is_some();
@@ -185,10 +157,7 @@ fn check_server_that_relays_no_reports(kind: &Kind) {
     });
     assert_eq!(report.problems_except(&LOAD_CHECKS).len(), 1, "{report:#?}");
     assert_writes_work(&["--endpoints", cluster.client_url(0)]);
-    let printed = harness::paste(&report.get("m2 is unreachable").accepted());
-    if !matches!(kind, Kind::Etcd { .. }) {
-        harness::start_replacement(&mut cluster, 2, &printed);
-    }
+    harness::paste(&report.get("m2 is unreachable").accepted());
     doctor.until_gone("m2 is unreachable");
     assert_writes_work(&["--endpoints", cluster.client_url(0)]);
 }

@@ -16,7 +16,7 @@ use dipper_client::{
 };
 use proto::recovery::{ContinueAlone, RecordChoice, recover_request::Step};
 use serde_json::Value;
-use testkit::{programs, request, rpc::block_on};
+use testkit::{request, rpc::block_on};
 
 use self::harness::{Site, WITHIN, state_at};
 use super::{
@@ -195,25 +195,6 @@ fn order_of_another_process_is_ignored() {
     site.await_log(0, "ignoring the order of dipperctl recover");
     site.lose(&[], &[0]);
     assert_eq!(site.times_forced(0), 0);
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn member_of_the_fourth_release_is_never_overruled_silently() {
-    let mut site = Site::new(4, &[]);
-    site.cluster.member_mut(1).binary = programs::fourth_release();
-    let mut site = site.start();
-    site.fill(0, "before");
-    let (revision, state) = site.state(0);
-    site.lose(&[2, 3], &[0]);
-    site.assert_fails(0, "recover --yes", "m1 may have the newest data");
-    site.assert_fails(1, "recover --yes", "earlier release");
-    let text = site.run(0, "recover --yes --member m0");
-    assert!(text.contains("later writes that m1, m2, m3 acknowledged"), "{text}");
-
-    site.cluster.stop(0, WITHIN);
-    site.cluster.restart_ready(0);
-    site.assert_raised(0, revision, &state);
 }
 
 /// Restores `revision` from `archive`, and returns the state.

@@ -107,20 +107,6 @@ fn members_reject_each_other_if_only_one_restore_has_raised_the_revision() {
     );
 }
 
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn member_names_both_releases_if_the_fifth_has_restored_another_cluster() {
-    let (_source, snapshot) = snapshot_with_auth();
-    let mut site = Site::new(2, &[]);
-    let arguments = [&[&snapshot[..]], &BUMP[..]].concat();
-    restore(&site, 0, Path::new(DIPPERCTL), &arguments);
-    restore(&site, 1, &programs::fifth_dipperctl(), &arguments);
-    site.cluster.member_mut(1).binary = programs::fifth_release();
-    (0..2).for_each(|i| site.cluster.restart(i));
-    let releases = concat!("runs 0.4.0 or earlier, and this one ", env!("CARGO_PKG_VERSION"));
-    site.await_log(0, releases);
-}
-
 /// Starts two members of three, and waits until they have enabled users and membership changes.
 fn start_without_the_last_member(site: &mut Site) {
     (0..2).for_each(|i| site.cluster.restart(i));

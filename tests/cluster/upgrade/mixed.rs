@@ -1,4 +1,4 @@
-//! Clusters with members of the fifth release, which cannot read events that refer to blobs.
+//! Members of the last release beside this build: the snapshots that they exchange, and a host that is rolled back.
 
 use std::{fs, path::Path, thread};
 
@@ -15,28 +15,13 @@ use testkit::{
     wait::Wait,
 };
 
-use super::{
-    FIFTH_FORMAT, FORMAT, MIXED_FOR, RAISED_WITHIN, STOPS_WITHIN, add_outdated_member, await_format, format_of,
-    found_with_older_member,
-};
+use super::{FORMAT, LAST_FORMAT, MIXED_FOR, RAISED_WITHIN, STOPS_WITHIN, await_format, format_of};
 use crate::zones::await_log;
 
 #[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn added_member_gets_no_data_until_it_is_upgraded() {
-    add_outdated_member(programs::fifth_release());
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn new_mixed_cluster_reaches_the_version_of_the_fifth_release() {
-    found_with_older_member(programs::fifth_release(), FIFTH_FORMAT);
-}
-
-#[test]
-#[ignore = "make test-full: needs an earlier release"]
-fn member_that_returns_with_the_fifth_release_gets_no_data_until_it_is_upgraded() {
-    let (previous, new) = (programs::fifth_release(), Kind::Dipper.binary());
+#[ignore = "make test-compat: needs the last release"]
+fn member_that_returns_with_the_last_release_gets_no_data_until_it_is_upgraded() {
+    let (previous, new) = (programs::last_release(), Kind::Dipper.binary());
     let mut cluster = Cluster::start(
         Kind::Other {
             binary: previous.clone(),
@@ -44,7 +29,7 @@ fn member_that_returns_with_the_fifth_release_gets_no_data_until_it_is_upgraded(
         3,
         &[],
     );
-    await_format(&cluster, FIFTH_FORMAT);
+    await_format(&cluster, LAST_FORMAT);
     switch(&mut cluster, 0, &new);
     switch(&mut cluster, 1, &new);
     assert!(cluster.stop(2, STOPS_WITHIN).success());
@@ -54,7 +39,7 @@ fn member_that_returns_with_the_fifth_release_gets_no_data_until_it_is_upgraded(
     cluster.restart_ready(2);
     await_format(&cluster, FORMAT);
 
-    // The host is rolled back with its disk, so the format does not stop the fifth release from starting.
+    // The host is rolled back with its disk, so the format does not stop the last release from starting.
     assert!(cluster.stop(2, STOPS_WITHIN).success());
     fs::remove_dir_all(&data_dir).unwrap();
     fs::rename(copy, data_dir).unwrap();
@@ -75,9 +60,9 @@ fn member_that_returns_with_the_fifth_release_gets_no_data_until_it_is_upgraded(
 }
 
 #[test]
-#[ignore = "make test-full: needs an earlier release"]
+#[ignore = "make test-compat: needs the last release"]
 fn mixed_cluster_exchanges_snapshots_with_replaced_large_values() {
-    let (previous, new) = (programs::fifth_release(), Kind::Dipper.binary());
+    let (previous, new) = (programs::last_release(), Kind::Dipper.binary());
     let mut cluster = Cluster::start(
         Kind::Other {
             binary: previous.clone(),
@@ -85,7 +70,7 @@ fn mixed_cluster_exchanges_snapshots_with_replaced_large_values() {
         2,
         &[],
     );
-    await_format(&cluster, FIFTH_FORMAT);
+    await_format(&cluster, LAST_FORMAT);
     switch(&mut cluster, 0, &new);
     let compacted = replace_large_values(&mut cluster);
 
@@ -99,11 +84,11 @@ fn mixed_cluster_exchanges_snapshots_with_replaced_large_values() {
         await_log(&cluster, newcomer, "installed a snapshot");
         assert_states_equal(&cluster, compacted);
     }
-    assert!((0..cluster.len()).all(|i| format_of(&cluster, i) == FIFTH_FORMAT));
+    assert!((0..cluster.len()).all(|i| format_of(&cluster, i) == LAST_FORMAT));
     switch(&mut cluster, 0, &previous);
     assert_states_equal(&cluster, compacted);
 
-    // After the upgrade, events refer to blobs that were written before it.
+    // After the upgrade, events refer to blobs that the last release has written.
     (0..3).for_each(|i| switch(&mut cluster, i, &new));
     await_format(&cluster, FORMAT);
     let rpc = cluster.rpc(0);
