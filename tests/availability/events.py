@@ -144,7 +144,7 @@ def zone_drain(scene: Scene) -> None:
         try:
             cluster.control("zone", "drain", "a", "--timeout=8s")
         except Failure as error:
-            # The command times out if a client stays, as Node's etcd3 and a client with one endpoint may.
+            # The command times out if a client stays, as Node's etcd3, jetcd and a client with one endpoint may.
             print(f"    {error}", flush=True)
             require(not any(machine.is_ready() for machine in zone), "zone a was not drained")
     else:

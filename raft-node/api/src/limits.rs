@@ -50,7 +50,7 @@ pub const REFUSAL_PAUSE: Duration = Duration::from_millis(100);
 /// Largest request that is refused with a reset. gRPC keeps 256 KiB or more of a request for its retry.
 pub const RESET_REQUEST_BYTES_MAX: u32 = 128 << 10;
 /// Time in which a refused request returns if its client has no other endpoint. It covers a round trip of 900 ms.
-pub const PROBE_RETURN_WITHIN: Duration = Duration::from_secs(1);
+pub const REFUSED_REQUEST_RETURNS_WITHIN: Duration = Duration::from_secs(1);
 /// Longest delay of a parked client's handshake. After 20 s, gRPC gives up and backs off for up to 2 minutes.
 pub const PARKED_FOR: Duration = Duration::from_secs(18);
 /// Time in which an evicted client without another endpoint has reconnected and reopened its streams.

@@ -8,11 +8,11 @@ use tokio::time::Instant;
 use super::{
     Link,
     library::{Library, Refusal},
-    probes::{Probe, Probes},
     refusals::{Attempt, Refusals},
+    trial::Trial,
 };
 use crate::{
-    limits::{BALANCER_NOTICES_AFTER, ELECTION_WAIT_MAX, EVICTION_INTERVAL_MIN, PROBE_RETURN_WITHIN, REFUSAL_PAUSE},
+    limits::{BALANCER_NOTICES_AFTER, ELECTION_WAIT_MAX, EVICTION_INTERVAL_MIN, REFUSAL_PAUSE},
     rpc::table::Rpc,
 };
 
@@ -28,17 +28,10 @@ pub(super) struct Facts {
     pub has_leader: bool,
     /// Whether the member has caught up once since its start, and so may serve its keys.
     pub has_served: bool,
-    /// Whether the member is drained and may begin a probe. Drained members take turns; see `probes`.
-    pub turn: Turn,
+    /// Whether the member is drained, and has evicted its clients.
+    pub is_drained: bool,
     pub drain_delay: Duration,
     pub request_timeout: Duration,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Turn {
-    NotDrained,
-    Own,
-    Other,
 }
 
 /// The connection that carries a request.
@@ -47,7 +40,7 @@ pub(super) struct Connection<'a> {
     pub connected_at: Instant,
     /// `None` unless the client has waited for its handshake. Only then is it known not to be a proxy, which would pass
     /// a reset on as an error.
-    pub probes: Option<&'a mut Probes>,
+    pub trial: Option<&'a mut Trial>,
 }
 
 /// A request that has not been executed.
@@ -82,14 +75,14 @@ pub(super) enum Action {
     Hold(Instant),
 }
 
-/// Returns what to do with `request`, and records a refusal in `refusals` or in the connection's probes.
+/// Returns what to do with `request`, and records a refusal in `refusals` or in the connection's trial.
 pub(super) fn decide(
     request: &mut Request,
     connection: Connection<'_>,
     refusals: &mut Refusals,
     facts: &Facts,
 ) -> Decision {
-    let is_direct = connection.probes.is_some();
+    let is_direct = connection.trial.is_some();
     let refusal = request.library.refusal(request.rpc, is_direct && request.is_small);
     // The client's endpoint may be a load balancer that has not noticed the fault yet, and would choose another member
     // for a new connection. Later, it might have none left.
@@ -106,10 +99,11 @@ pub(super) fn decide(
         return Action::Hold(until).closing_if(facts.link == Link::CutOff && may_reconnect);
     }
     if facts.link.is_useful() {
-        let is_probe = connection
-            .probes
-            .is_some_and(|probes| is_probe(request, refusal, probes, facts));
-        let action = if is_probe {
+        let attempt = request.attempt(refusal, &connection);
+        let trial = connection
+            .trial
+            .filter(|_| facts.is_drained && can_be_retried_often(request));
+        let action = if trial.is_some_and(|trial| trial.refuses(attempt, facts.now)) {
             Action::Refuse(refusal)
         } else {
             Action::Admit
@@ -148,20 +142,11 @@ fn outcome_known_at(request: &Request, refusal: Refusal, facts: &Facts) -> Optio
     Some(latest.map_or(until, |latest| latest.min(until)))
 }
 
-/// Returns whether a drained member refuses a request that it can serve, to see whether it returns.
-fn is_probe(request: &Request, refusal: Refusal, probes: &mut Probes, facts: &Facts) -> bool {
-    // Node's `etcd3` connects to each host on demand, so it cannot be parked.
-    let can_be_parked = matches!(request.library, Library::EtcdGo | Library::Java);
-    if facts.turn == Turn::NotDrained || !can_be_parked || !request.rpc.is_client_traffic() {
-        return false;
-    }
-    // A request with a short timeout might not survive a refusal.
-    let has_time = request.timeout.is_none_or(|timeout| timeout >= PROBE_RETURN_WITHIN / 2);
-    let probe = Probe {
-        fingerprint: request.fingerprint,
-        timeout: request.timeout.filter(|_| refusal == Refusal::GoError),
-    };
-    probes.refuses(probe, has_time && facts.turn == Turn::Own, facts.now)
+/// Returns whether an application's request survives a refusal by every drained member. Only etcd's Go client retries
+/// that often: gRPC itself retries once, and Node's `etcd3` 3 times.
+fn can_be_retried_often(request: &Request) -> bool {
+    let is_retried = !request.rpc.has_response_stream() || request.library.resumes(request.rpc);
+    request.library == Library::EtcdGo && request.rpc.is_client_traffic() && is_retried
 }
 
 /// Holds a request of Node's `etcd3` for most of its time. That library stops using even its only host after 3 errors,
@@ -188,13 +173,7 @@ fn turn_away(
     if follows_login && refusals.logins.take(connection.host, facts.now) {
         return Action::Admit.into();
     }
-    let attempt = Attempt {
-        fingerprint: request.fingerprint,
-        timeout: request.timeout,
-        refusal,
-        connected_at: connection.connected_at,
-    };
-    let count = refusals.refuse(attempt, facts.now);
+    let count = refusals.refuse(request.attempt(refusal, connection), facts.now);
     let is_go = matches!(refusal, Refusal::GoError | Refusal::GoStreamError);
     // This may be a new request with the same content, which a restart must not fail. The pauses make the client's
     // attempts last longer than etcd's request timeout.
@@ -234,6 +213,15 @@ impl Facts {
 }
 
 impl Request {
+    fn attempt(&self, refusal: Refusal, connection: &Connection<'_>) -> Attempt {
+        Attempt {
+            fingerprint: self.fingerprint,
+            timeout: self.timeout,
+            refusal,
+            connected_at: connection.connected_at,
+        }
+    }
+
     /// Returns the end of the longest hold, which leaves the client 1/3 of `timeout` for a retry.
     fn held_until(&self, timeout: Duration) -> Instant {
         self.arrived_at + timeout * 2 / 3

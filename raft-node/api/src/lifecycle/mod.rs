@@ -12,7 +12,7 @@
 //!   decision   whether a request is admitted, held or refused
 //!   library    recognizes the client libraries, each of which retries different failures
 //!   refusals   recognizes a refused request that returns
-//!   probes     finds out whether a drained member's client has another endpoint
+//!   trial      finds out whether a drained member's Go client has another endpoint
 //! ```
 //! Stock clients use every member that completes an HTTP/2 handshake, and none says whether it has other endpoints. So a
 //! member refuses a request, before executing it, in a way that the client retries. If the request returns, the client
@@ -21,9 +21,9 @@
 mod decision;
 mod follow;
 pub(crate) mod library;
-mod probes;
 mod refusals;
 pub(crate) mod steering;
+mod trial;
 
 use std::{
     future::pending,
@@ -306,7 +306,10 @@ impl Lifecycle {
         if link == before {
             return;
         }
-        self.update(|state| (state.link, state.link_since) = (link, Instant::now()));
+        self.update(|state| {
+            state.link = link;
+            state.link_since = Instant::now();
+        });
         match link {
             Link::CutOff => warn!(self.logger, "cut off from the leader: sending clients to other members"),
             Link::CatchingUp => info!(self.logger, "catching up: sending clients to other members"),
@@ -319,7 +322,8 @@ impl Lifecycle {
 
     pub(crate) fn set_drain(&self, drain: Drain) {
         self.update(|state| {
-            (state.drain, state.drain_since) = (drain, Instant::now());
+            state.drain = drain;
+            state.drain_since = Instant::now();
             match drain {
                 Drain::None => state.recalls += 1,
                 Drain::Unready => {}

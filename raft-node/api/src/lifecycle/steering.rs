@@ -5,8 +5,8 @@
 //! | Open connections | Get a GOAWAY | The same |
 //! | Open streams | End if the fault outlasts a blip, and their client resumes them | End |
 //! | A new connection | Waits for its handshake, until gRPC's `pick_first` has tried the next address | The same |
-//! | A request | Is refused if it needs a leader, unless it has returned | Is served, unless it is a probe |
-//! | A client with another endpoint | Keeps being refused | Is parked: its next handshake waits for [`PARKED_FOR`] |
+//! | A request | Is refused if it needs a leader, unless it has returned | Is served, unless its Go client is on trial |
+//! | A client with another endpoint | Keeps being refused | Is parked if it is Go's: its next handshake waits for [`PARKED_FOR`] |
 //!
 //! A client that sends a request or a PING without waiting for the handshake is served immediately. Such are
 //! `dipper-client`, proxies, browsers and HTTP/1.1 clients.
@@ -22,7 +22,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use proto::Error;
@@ -34,17 +34,17 @@ use tonic::Status;
 
 use super::{
     Drain, Lifecycle,
-    decision::{Action, Connection, Decision, Facts, Request, Turn, decide},
+    decision::{Action, Connection, Decision, Facts, Request, decide},
     library::{Library, Refusal},
     locked,
-    probes::{Probes, since_turn},
     refusals::Attempt,
+    trial::Trial,
 };
 use crate::{
     connections::Slot,
     limits::{
-        DRAINED_CONNECTION_IDLE_MAX, HANDSHAKE_DELAY, HANDSHAKE_DELAY_PER_ADDRESS, PARKED_FOR, PROBE_RETURN_WITHIN,
-        RENEWALS_MOVE_AFTER, RESET_REQUEST_BYTES_MAX,
+        DRAINED_CONNECTION_IDLE_MAX, HANDSHAKE_DELAY, HANDSHAKE_DELAY_PER_ADDRESS, PARKED_FOR,
+        REFUSED_REQUEST_RETURNS_WITHIN, RENEWALS_MOVE_AFTER, RESET_REQUEST_BYTES_MAX,
     },
     member::Member,
     rpc::table::Rpc,
@@ -82,8 +82,8 @@ pub(crate) struct Steering {
     /// GOAWAY.
     survives_goaway: AtomicBool,
     /// `None` unless the client has waited for its handshake.
-    probes: Option<Mutex<Probes>>,
-    probed: Notify,
+    trial: Option<Mutex<Trial>>,
+    decided: Notify,
     /// Whether the connection counts in [`Lifecycle::clients_remaining`], and whether it has had a request lately.
     is_counted: AtomicBool,
     is_active: AtomicBool,
@@ -103,16 +103,16 @@ impl Opening<'_> {
 impl Hold {
     /// Returns the hold of a new connection from `host`, if it must wait.
     pub fn begin<M: Member>(member: &M, host: IpAddr) -> Option<Self> {
-        let (lifecycle, now) = (member.lifecycle(), Instant::now());
+        let lifecycle = member.lifecycle();
+        let now = Instant::now();
         let state = Some(lifecycle.state()).filter(super::State::holds)?;
-        let table = Arc::clone(&member.members().borrow());
         let is_parked = state.drain == Drain::Evicted && locked(&lifecycle.refusals).parked.take(host, now);
         let time = if is_parked {
-            let own = member.identity().member_id;
-            PARKED_FOR.saturating_sub(since_turn(&table, own, SystemTime::now() + PARKED_FOR))
+            PARKED_FOR
         } else {
             // A minority of the voters may be unavailable, and come first in the client's list.
-            let skipped = (table.voters().count().saturating_sub(1) / 2).clamp(1, 3);
+            let voters = member.members().borrow().voters().count();
+            let skipped = (voters.saturating_sub(1) / 2).clamp(1, 3);
             HANDSHAKE_DELAY + HANDSHAKE_DELAY_PER_ADDRESS * skipped as u32
         };
         Some(Self {
@@ -139,8 +139,8 @@ impl Steering {
             connected_at: now,
             evictions: lifecycle.state().evictions,
             survives_goaway: AtomicBool::new(false),
-            probes: waited.map(|hold| Mutex::new(Probes::new(hold.is_parked, now))),
-            probed: Notify::new(),
+            trial: waited.map(|hold| Mutex::new(Trial::new(hold.is_parked, now))),
+            decided: Notify::new(),
             is_counted: AtomicBool::new(false),
             is_active: AtomicBool::new(false),
             is_parked: SetOnce::new(),
@@ -153,7 +153,7 @@ impl Steering {
     pub fn count_request(&self) {
         // A connection's requests all run on one thread, so this needs no read-modify-write.
         self.is_active.store(true, Relaxed);
-        if !self.is_counted.load(Relaxed) && !self.is_on_trial() {
+        if !self.is_counted.load(Relaxed) && !self.is_parked_again_soon() {
             self.is_counted.store(true, Relaxed);
             self.lifecycle.clients.fetch_add(1, Relaxed);
         }
@@ -202,14 +202,14 @@ impl Steering {
     }
 
     fn decide(&self, request: &mut Request, facts: &Facts) -> Decision {
-        let mut probes = self.probes.as_ref().map(locked);
+        let mut trial = self.trial.as_ref().map(locked);
         let connection = Connection {
             host: self.host,
             connected_at: self.connected_at,
-            probes: probes.as_deref_mut(),
+            trial: trial.as_deref_mut(),
         };
         let decision = decide(request, connection, &mut locked(&self.lifecycle.refusals), facts);
-        self.probed.notify_one();
+        self.decided.notify_one();
         decision
     }
 
@@ -232,7 +232,8 @@ impl Steering {
 
     /// Resolves when the connection must get a GOAWAY. The caller then calls [`Self::set_closing`].
     pub async fn closed(&self, slot: &Slot) {
-        let (lifecycle, evictions) = (&self.lifecycle, self.evictions);
+        let lifecycle = &self.lifecycle;
+        let evictions = self.evictions;
         let is_evicted = lifecycle.until(|state| {
             state.drain_eviction > evictions || (state.evictions > evictions && self.survives_goaway.load(Relaxed))
         });
@@ -281,23 +282,23 @@ impl Steering {
         library.stream_error()
     }
 
-    /// Resolves once the probes show that the client has another endpoint.
+    /// Resolves once the trial shows that the client has another endpoint.
     async fn has_other_endpoint(&self) {
-        let Some(probes) = &self.probes else {
+        let Some(trial) = &self.trial else {
             return pending().await;
         };
         loop {
             let conclusive_at = {
-                let probes = locked(probes);
+                let trial = locked(trial);
                 // A parked client that needs this member has requests waiting, and sends them right away.
-                let is_idle = probes.is_on_trial() && !probes.is_waiting() && !self.is_active.load(Relaxed);
-                let idle_until = is_idle.then(|| self.connected_at + PROBE_RETURN_WITHIN);
-                probes.conclusive_at().or(idle_until)
+                let is_idle = trial.was_parked && !self.is_active.load(Relaxed);
+                let idle_until = is_idle.then(|| self.connected_at + REFUSED_REQUEST_RETURNS_WITHIN);
+                trial.conclusive_at().or(idle_until)
             };
             match conclusive_at {
                 Some(at) if Instant::now() < at => sleep_until(at).await,
                 Some(_) if self.lifecycle.state().drain == Drain::Evicted => return,
-                _ => self.probed.notified().await,
+                _ => self.decided.notified().await,
             }
         }
     }
@@ -320,9 +321,9 @@ impl Steering {
     }
 
     /// Returns whether the client was parked and is about to be parked again, so that a drain need not wait for it.
-    fn is_on_trial(&self) -> bool {
-        let is_on_trial = self.probes.as_ref().is_some_and(|probes| locked(probes).is_on_trial());
-        is_on_trial && self.lifecycle.is_drained() && self.connected_at.elapsed() < PARKED_FOR / 2
+    fn is_parked_again_soon(&self) -> bool {
+        let was_parked = self.trial.as_ref().is_some_and(|trial| locked(trial).was_parked);
+        was_parked && self.lifecycle.is_drained() && self.connected_at.elapsed() < PARKED_FOR / 2
     }
 
     fn fingerprint(&self, request: &Opening<'_>) -> u64 {
@@ -343,24 +344,13 @@ fn facts<M: Member>(member: &M) -> Facts {
     let lifecycle = member.lifecycle();
     let state = lifecycle.state();
     let status = member.cluster_status();
-    let turn = if state.drain == Drain::Evicted {
-        let table = Arc::clone(&member.members().borrow());
-        let since_turn = since_turn(&table, member.identity().member_id, SystemTime::now());
-        if since_turn < PROBE_RETURN_WITHIN {
-            Turn::Own
-        } else {
-            Turn::Other
-        }
-    } else {
-        Turn::NotDrained
-    };
     Facts {
         now: Instant::now(),
         link: state.link,
         link_since: state.link_since,
         has_leader: status.leader != 0,
         has_served: status.serving,
-        turn,
+        is_drained: state.drain == Drain::Evicted,
         drain_delay: lifecycle.delay.get(),
         request_timeout: member.limits().request_timeout,
     }

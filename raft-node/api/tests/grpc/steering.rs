@@ -418,22 +418,33 @@ async fn member_that_stays_cut_off_ends_only_the_streams_that_resume() {
 #[tokio::test(flavor = "multi_thread")]
 async fn drained_member_keeps_serving_a_client_whose_requests_return() {
     let served = start_with_long_delay(&["a"], Vec::new());
-    for agent in [GO, JAVA] {
-        let (client, began, mut puts) = (Client::connect(&served, agent).await, Instant::now(), 0);
-        let mut probes = 0;
-        while probes < 3 {
-            let request = put("k", puts.to_string());
-            if client.call(PUT, &request).await != Outcome::Served {
-                probes += 1;
-                // The Go client pauses for this long before a retry.
-                sleep(Duration::from_millis(25)).await;
-                assert_eq!(client.call(PUT, &request).await, Outcome::Served);
-            }
-            puts += 1;
-            assert!(began.elapsed() < SOON);
-            sleep(Duration::from_millis(20)).await;
+    let client = Client::connect(&served, GO).await;
+    let began = Instant::now();
+    let mut puts = 0;
+    let mut refusals = 0;
+    while refusals < 3 {
+        let request = put("k", puts.to_string());
+        if client.call(PUT, &request).await != Outcome::Served {
+            refusals += 1;
+            // The Go client pauses for this long before a retry.
+            sleep(Duration::from_millis(25)).await;
+            assert_eq!(client.call(PUT, &request).await, Outcome::Served);
         }
-        assert!(served.fake.lifecycle.clients_remaining() > 0);
+        puts += 1;
+        assert!(began.elapsed() < SOON);
+        sleep(Duration::from_millis(20)).await;
+    }
+    assert!(served.fake.lifecycle.clients_remaining() > 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drained_member_refuses_nothing_to_a_library_that_retries_rarely() {
+    let served = start_with_long_delay(&["a"], Vec::new());
+    for agent in [JAVA, NODE] {
+        let client = Client::connect(&served, agent).await;
+        for key in ["a", "b", "c"] {
+            assert_eq!(client.call(PUT, &put(key, "v")).await, Outcome::Served);
+        }
     }
 }
 
@@ -447,7 +458,7 @@ async fn drained_member_parks_a_client_with_another_endpoint_until_it_is_needed(
         let served = start_with_long_delay(&["a"], Vec::new());
         served.fake.is_reachable.store(true, SeqCst);
         let client = Client::connect(&served, GO).await;
-        for key in ["a", "b"] {
+        for key in ["a", "b", "c"] {
             assert_eq!(client.call(PUT, &put(key, "v")).await, Outcome::Refused);
         }
         client.closed().await;

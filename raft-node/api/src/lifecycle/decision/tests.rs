@@ -16,7 +16,7 @@ struct Script {
     start: Instant,
     facts: Facts,
     refusals: Refusals,
-    probes: Option<Probes>,
+    trial: Option<Trial>,
     request: Request,
 }
 
@@ -32,12 +32,12 @@ impl Script {
                 link_since: start,
                 has_leader: matches!(link, Serving | CatchingUp | Learner),
                 has_served: link != Starting,
-                turn: Turn::NotDrained,
+                is_drained: false,
                 drain_delay: Duration::from_secs(10),
                 request_timeout: Duration::from_secs(6),
             },
             refusals: Refusals::new(start),
-            probes: Some(Probes::new(false, start)),
+            trial: Some(Trial::new(false, start)),
             request: Request {
                 library,
                 rpc: Rpc::Put,
@@ -49,6 +49,11 @@ impl Script {
                 refusal_due_at: None,
             },
         }
+    }
+
+    fn make_local(&mut self, rpc: Rpc) {
+        self.request.rpc = rpc;
+        self.request.is_local = true;
     }
 
     /// Decides on a new attempt of the request, whose deadline stays the same.
@@ -65,7 +70,7 @@ impl Script {
         let connection = Connection {
             host: Ipv4Addr::LOCALHOST.into(),
             connected_at: self.start,
-            probes: self.probes.as_mut(),
+            trial: self.trial.as_mut(),
         };
         let decision = decide(&mut self.request, connection, &mut self.refusals, &self.facts);
         let action = match decision.action {
@@ -80,11 +85,11 @@ impl Script {
 fn first_decision_follows_the_link_the_library_and_the_request() {
     type Variant = fn(&mut Script);
     let put: Variant = |_| {};
-    let proxied: Variant = |script| script.probes = None;
+    let proxied: Variant = |script| script.trial = None;
     let large: Variant = |script| script.request.is_small = false;
     let urgent: Variant = |script| script.request.timeout = Some(300 * MS);
-    let local: Variant = |script| (script.request.rpc, script.request.is_local) = (Rpc::Range, true);
-    let members: Variant = |script| (script.request.rpc, script.request.is_local) = (Rpc::MemberList, true);
+    let local: Variant = |script| script.make_local(Rpc::Range);
+    let members: Variant = |script| script.make_local(Rpc::MemberList);
     let watch: Variant = |script| script.request.rpc = Rpc::Watch;
     let renewal: Variant = |script| script.request.rpc = Rpc::LeaseKeepAlive;
     let table = [
@@ -189,22 +194,27 @@ fn login_that_has_returned_admits_one_stream_of_the_go_client() {
 }
 
 #[test]
-fn drained_member_probes_in_its_turn_the_clients_that_can_be_parked() {
-    for (turn, library, timeout_ms, is_direct, expected) in [
-        (Turn::Own, EtcdGo, TIMEOUT_MS, true, "Refuse(GoError)"),
-        (Turn::Own, Java, TIMEOUT_MS, true, "Refuse(Reset)"),
-        (Turn::Own, Node, TIMEOUT_MS, true, "Admit"),
-        (Turn::Own, EtcdGo, TIMEOUT_MS, false, "Admit"),
-        (Turn::Own, EtcdGo, 499, true, "Admit"),
-        (Turn::Other, EtcdGo, TIMEOUT_MS, true, "Admit"),
+fn drained_member_refuses_only_what_the_go_client_retries_often() {
+    for (library, rpc, timeout_ms, is_direct, expected) in [
+        (EtcdGo, Rpc::Put, TIMEOUT_MS, true, "Refuse(GoError)"),
+        (EtcdGo, Rpc::Watch, TIMEOUT_MS, true, "Refuse(GoStreamError)"),
+        (EtcdGo, Rpc::LeaseKeepAlive, TIMEOUT_MS, true, "Refuse(Reset)"),
+        (EtcdGo, Rpc::Observe, TIMEOUT_MS, true, "Admit"),
+        (EtcdGo, Rpc::MemberList, TIMEOUT_MS, true, "Admit"),
+        (EtcdGo, Rpc::Put, TIMEOUT_MS, false, "Admit"),
+        (EtcdGo, Rpc::Put, 499, true, "Admit"),
+        (Go, Rpc::Put, TIMEOUT_MS, true, "Admit"),
+        (Java, Rpc::Put, TIMEOUT_MS, true, "Admit"),
+        (Node, Rpc::Put, TIMEOUT_MS, true, "Admit"),
     ] {
         let mut script = Script::new(Serving, library);
-        script.facts.turn = turn;
+        script.facts.is_drained = true;
+        script.request.rpc = rpc;
         script.request.timeout = Some(timeout_ms * MS);
-        script.probes = script.probes.filter(|_| is_direct);
-        assert_eq!(script.wakes(0), expected, "{turn:?}, {library:?}, {timeout_ms} ms");
+        script.trial = script.trial.filter(|_| is_direct);
+        assert_eq!(script.wakes(0), expected, "{library:?}, {rpc:?}, {timeout_ms} ms");
         if expected != "Admit" {
-            assert_eq!(script.arrives(25), "Admit", "the retry of {library:?}");
+            assert_eq!(script.arrives(25), "Admit", "the retry of {rpc:?}");
         }
     }
 }
