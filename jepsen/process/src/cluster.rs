@@ -9,17 +9,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use requests::Clock;
 use tokio::runtime::Runtime;
 
 use super::{
     client::{Access, pinned},
-    clock::Clock,
     command::{Error, Result, failed},
     faultfs::FaultFs,
     footprint::Footprint,
-    load::Plan,
     member::{Member, System},
     network::{Network, Node, in_new_network},
+    plan::Plan,
     tasks::poll,
 };
 use checkers::history::{Fault, NEVER};

@@ -23,14 +23,14 @@ use proto::{
     v3electionpb::{CampaignRequest, LeaderKey, ResignRequest, election_client::ElectionClient},
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
+use requests::Clock;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, transport::Channel};
 
 use super::{
     client::{Transport, connect, endpoint},
-    clock::Clock,
     command::{Result, failed},
-    load::Plan,
+    plan::Plan,
     tasks,
 };
 use checkers::{promises::mutex::Hold, rng::Rng};

@@ -8,8 +8,8 @@ use super::{
     cluster::Cluster,
     command::{Error, Result, failed},
     contenders::Contenders,
-    load::Plan,
     permissions::{self, Permissions},
+    plan::Plan,
 };
 use checkers::{Anomaly, promises::mutex, rng::Rng};
 

@@ -9,15 +9,16 @@
 //! `missed event at the end` or `members and watches differ`. A watch that the server has closed cannot be checked, and
 //! fails the run.
 
-use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
+use std::time::Duration;
 
 use dipper_client::{Client, Error, ServerError};
-use tokio::time::{Instant, sleep};
+use requests::{Connection, Recorder};
+use tokio::time::{Instant, timeout_at};
 
 use super::{
     client::pinned,
     command::{Result, failed},
-    load::{Plan, Records, Requester},
+    plan::Plan,
 };
 use checkers::{
     describe,
@@ -27,40 +28,34 @@ use checkers::{
 const TIME_MAX: Duration = Duration::from_secs(15);
 
 pub struct Finale<'a> {
-    pub plan: &'a Rc<Plan>,
-    pub records: &'a Records,
-    pub next_process: &'a Rc<Cell<u32>>,
+    pub plan: &'a Plan,
+    pub recorder: &'a Recorder,
+    /// The connection of each member's all-keys watch.
+    pub watched: &'a [Connection],
 }
 
 impl Finale<'_> {
-    /// Runs the final phase on `members`. `seen` holds the revision that each member's all-keys watch has reached.
-    pub async fn play(&self, members: &[usize], seen: &[Rc<Cell<i64>>]) -> Result<()> {
+    /// Runs the final phase on `members`.
+    pub async fn play(&self, members: &[usize]) -> Result<()> {
         let revision = self.last_requests(members).await?;
-        self.await_watchers(members, seen, revision).await?;
+        self.await_watchers(members, revision).await?;
         self.hashes(members, revision).await?;
         // A lease expiry may have created a revision in the meantime, so wait until all watchers reach the newest
         // revision that any watcher has seen.
-        let newest = seen.iter().map(|seen| seen.get()).max().unwrap_or_default();
-        self.await_watchers(members, seen, newest).await
+        let delivered = self.watched.iter().map(|connection| *connection.delivered.borrow());
+        let newest = delivered.max().unwrap_or_default();
+        self.await_watchers(members, newest).await
     }
 
     /// Sends a put and a linearizable read of all keys through every member. Both must succeed.
     async fn last_requests(&self, members: &[usize]) -> Result<i64> {
         let mut newest = 0;
         for member in members {
-            let asker = Requester {
-                client: pinned(*member, &self.plan.access, TIME_MAX)?,
-                member: *member,
-                process: self.next_process.replace(self.next_process.get() + 1),
-                next_process: Rc::clone(self.next_process),
-                plan: Rc::clone(self.plan),
-                records: Rc::clone(self.records),
-                tally: Arc::default(),
-            };
+            let client = pinned(*member, &self.plan.access, TIME_MAX)?;
+            let connection = self.plan.connection(*member, client);
+            let process = self.recorder.new_process();
             for request in [last_put(*member), everything()] {
-                let operation = asker.send(request).await;
-                let outcome = operation.outcome.clone();
-                self.records.borrow_mut().push(Record::Operation(operation));
+                let (outcome, _) = self.recorder.send(&connection, process, &request).await;
                 newest = newest.max(match outcome {
                     Outcome::Ok(Reply::Put { revision, .. }) => revision,
                     Outcome::Ok(Reply::Range(range)) => range.revision,
@@ -73,48 +68,47 @@ impl Finale<'_> {
 
     /// Waits for the watchers of `members` to reach `revision`. Gives up only at a common deadline, so that every
     /// watcher has had the full time to catch up, as `Expectations::drained` requires.
-    async fn await_watchers(&self, members: &[usize], seen: &[Rc<Cell<i64>>], revision: i64) -> Result<()> {
+    async fn await_watchers(&self, members: &[usize], revision: i64) -> Result<()> {
         let deadline = Instant::now() + TIME_MAX;
         for member in members {
-            while seen[*member].get() < revision && Instant::now() < deadline {
-                sleep(Duration::from_millis(10)).await;
+            let connection = &self.watched[*member];
+            if timeout_at(deadline, connection.delivers(revision)).await.is_ok() {
+                continue;
             }
-            let seen = seen[*member].get();
-            if seen < revision && self.has_ended(*member) {
+            let history = self.recorder.history();
+            if has_ended(&history, *member) {
                 return failed(format!(
-                    "the watch of member {member} has ended at {seen} of {revision}; its last record: {}",
-                    self.last_of(*member)
-                        .map_or_else(String::new, |last| describe::record(&last))
+                    "the watch of member {member} has ended at {} of {revision}; its last record: {}",
+                    *connection.delivered.borrow(),
+                    last_of(&history, *member).map_or_else(String::new, describe::record)
                 ));
             }
         }
         Ok(())
     }
 
-    /// Returns whether the member's all-keys watch is closed. The checkers do not report missing events for a closed
-    /// watch.
-    fn has_ended(&self, member: usize) -> bool {
-        let last = self.last_of(member);
-        !matches!(last, Some(Record::Watch(watch)) if !matches!(watch.step, WatchStep::Canceled { .. } | WatchStep::Lost))
-    }
-
-    /// Returns the last record of the member's all-keys watch, whose watcher number is the member's index.
-    fn last_of(&self, member: usize) -> Option<Record> {
-        let records = self.records.borrow();
-        let is_its = |record: &&Record| matches!(record, Record::Watch(watch) if watch.watcher == member as u32);
-        records.iter().rev().find(is_its).cloned()
-    }
-
     async fn hashes(&self, members: &[usize], revision: i64) -> Result<()> {
         for member in members {
             let client = pinned(*member, &self.plan.access, TIME_MAX)?;
             match hash_of(&client, *member, revision).await {
-                Ok(last) => self.records.borrow_mut().push(Record::Final(last)),
+                Ok(last) => self.recorder.push(Record::Final(last), None),
                 Err(error) => return failed(format!("HashKV of member {member}: {error}")),
             }
         }
         Ok(())
     }
+}
+
+/// Returns whether the member's all-keys watch is closed. The checkers do not report missing events for a closed watch.
+fn has_ended(history: &[Record], member: usize) -> bool {
+    let last = last_of(history, member);
+    !matches!(last, Some(Record::Watch(watch)) if !matches!(watch.step, WatchStep::Canceled { .. } | WatchStep::Lost))
+}
+
+/// Returns the last record of the member's all-keys watch, whose watcher number is the member's index.
+fn last_of(history: &[Record], member: usize) -> Option<&Record> {
+    let is_its = |record: &&Record| matches!(record, Record::Watch(watch) if watch.watcher == member as u32);
+    history.iter().rev().find(is_its)
 }
 
 /// Returns the member's hash at `revision`. If the member has not reached `revision`, returns the hash at its current
@@ -155,9 +149,7 @@ fn everything() -> Request {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{client::Access, clock::Clock};
     use checkers::history::{Watch, WatchRequest};
-    use std::cell::RefCell;
 
     #[test]
     fn watch_that_is_still_open_is_not_treated_as_ended_even_without_events() {
@@ -177,7 +169,7 @@ mod tests {
             (vec![WatchStep::Progress { revision: 5 }, WatchStep::Lost], true),
             (vec![WatchStep::Progress { revision: 5 }, canceled], true),
         ];
-        for (steps, has_ended) in cases {
+        for (steps, expected) in cases {
             let of = |member: u32, step: &WatchStep| {
                 Record::Watch(Watch {
                     watcher: member,
@@ -190,22 +182,7 @@ mod tests {
             let mut history: Vec<Record> = steps.iter().map(|step| of(1, step)).collect();
             // A record of another member's watch must not affect the result.
             history.push(of(0, &WatchStep::Progress { revision: 5 }));
-            let plan = Plan {
-                clock: Clock::start(),
-                access: Access::default(),
-                members: 2,
-                starts: Vec::new(),
-                ids: Vec::new(),
-                clients: 0,
-                pause: Duration::ZERO,
-                call_deadline: Duration::ZERO,
-            };
-            let finale = Finale {
-                plan: &Rc::new(plan),
-                records: &Rc::new(RefCell::new(history)),
-                next_process: &Rc::default(),
-            };
-            assert_eq!(finale.has_ended(1), has_ended, "{steps:?}");
+            assert_eq!(has_ended(&history, 1), expected, "{steps:?}");
         }
     }
 }

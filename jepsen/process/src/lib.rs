@@ -15,7 +15,6 @@
 //! Requests come from `workload`, and `checkers` validates the history.
 
 pub mod client;
-pub mod clock;
 pub mod cluster;
 pub mod command;
 pub mod contenders;
@@ -35,6 +34,7 @@ pub mod memory;
 pub mod network;
 pub mod operators;
 pub mod permissions;
+pub mod plan;
 pub mod replacement;
 pub mod rot;
 pub mod scenario;

@@ -1,38 +1,35 @@
-//! The clients and watchers of a run. All run as closed loops on one thread in the clients' network namespace. Only
-//! that thread writes the history, so no lock is needed that would serialize concurrent operations.
+//! The clients and watchers of a run. All run as closed loops on one thread in the clients' network namespace.
 //!
 //! ```text
 //!   Running        each client sends one request at a time
 //!   Draining       each client completes its pending request
 //!   Finishing      the final reads and hashes (`finale`)
 //! ```
-//! After an unknown outcome, a client continues under a new process number. Requests come from `workload`.
+//! The crate `requests` runs the workloads and records their history.
 
 use std::{
-    cell::{Cell, RefCell},
-    rc::Rc,
     sync::{
         Arc,
-        atomic::{AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     thread,
     time::Duration,
 };
 
-use dipper_client::{Client, Writes};
-use requests::{Service, perform};
-use tokio::{sync::watch, task::JoinHandle, time::sleep};
+use dipper_client::Writes;
+use requests::{Connection, Driver, NoSpace, RecordedWatch, Recorder, Requester, Service, Watches, Watching};
+use tokio::{sync::watch, time::sleep};
 
 use super::{
-    client::{Access, Transport, connect},
-    clock::Clock,
+    client::{Transport, connect},
     command::{Result, failed},
     finale::Finale,
+    plan::Plan,
     tasks,
-    watcher::Watcher,
+    watcher::{self, AfterCompaction},
 };
 use checkers::{
-    history::{NEVER, Operation, Outcome, Record, Request, WatchRequest},
+    history::{Outcome, Record, WatchRequest},
     rng::Rng,
     workload::{self, Kind, Step},
 };
@@ -41,24 +38,6 @@ use checkers::{
 const REST: Duration = Duration::from_millis(400);
 /// Backoff after a failed request, so that a client does not spin.
 const AFTER_FAILURE: Duration = Duration::from_millis(10);
-/// Maximum number of open watches per client.
-const WATCHES_MAX: usize = 4;
-
-pub type Records = Rc<RefCell<Vec<Record>>>;
-
-/// The cluster's properties and the settings for generating load.
-#[derive(Clone, Debug)]
-pub struct Plan {
-    pub clock: Clock,
-    pub access: Access,
-    pub members: usize,
-    pub starts: Vec<Arc<AtomicU32>>,
-    pub ids: Vec<u64>,
-    pub clients: usize,
-    /// Pause between two requests of one client.
-    pub pause: Duration,
-    pub call_deadline: Duration,
-}
 
 /// The phase of a run. `Finishing` lists the members that must respond to the final requests.
 #[derive(Clone, Debug)]
@@ -118,7 +97,7 @@ impl Load {
         let (phase, phases) = watch::channel(Phase::Running);
         let tally = Arc::new(Tally::default());
         let counts = Arc::clone(&tally);
-        let thread = tasks::spawn(async move || run(plan, kinds, rng, phases, counts).await);
+        let thread = tasks::spawn(async move || run(&plan, &kinds, rng, phases, &counts).await);
         Self { tally, phase, thread }
     }
 
@@ -135,19 +114,53 @@ impl Load {
 }
 
 async fn run(
-    plan: Plan,
-    kinds: Vec<Kind>,
+    plan: &Plan,
+    kinds: &[Kind],
     mut rng: Rng,
     mut phases: watch::Receiver<Phase>,
-    tally: Arc<Tally>,
+    tally: &Tally,
 ) -> Result<Vec<Record>> {
-    let plan = Rc::new(plan);
-    let records: Records = Rc::default();
-    let (watching, seen) = start_watchers(&plan, &records);
-    let next_process = Rc::new(Cell::new(plan.clients as u32));
-    let next_watcher = Rc::new(Cell::new(plan.members as u32));
-    let mut asking = Vec::new();
-    for number in 0..plan.clients {
+    let recorder = Recorder::new(plan.clock, plan.ids.clone(), NoSpace::Failed);
+    let connections = connect_all(plan)?;
+    // Each member's first connection also watches all keys.
+    let watched = &connections[..plan.members];
+    let watch_all = |connection| watch_all_keys(&recorder, connection, plan);
+    let mut watches: Watches<'_> = watched.iter().map(watch_all).collect();
+    let mut requesters = Vec::new();
+    for (number, connection) in connections.iter().enumerate() {
+        let driver = ClosedLoop {
+            plan,
+            tally,
+            phases: phases.clone(),
+            pause: Duration::ZERO,
+            rng: rng.fork(),
+        };
+        requesters.push(Requester::new(
+            &recorder,
+            connection,
+            kind_of(number, plan, kinds),
+            driver,
+        ));
+    }
+    watches.during(requests::run_all(requesters)).await;
+    let ending = phases.wait_for(|phase| matches!(phase, Phase::Finishing(_)));
+    let Ok(Phase::Finishing(members)) = watches.during(ending).await.as_deref().cloned() else {
+        return failed("the run was abandoned");
+    };
+    let finale = Finale {
+        plan,
+        recorder: &recorder,
+        watched,
+    };
+    watches.during(finale.play(&members)).await?;
+    // Take the history before the watches are dropped, so that it shows them as still open.
+    let (history, _) = recorder.take();
+    Ok(history)
+}
+
+/// Returns a connection for each client, to the members in turn.
+fn connect_all(plan: &Plan) -> Result<Vec<Connection>> {
+    let connection = |number: usize| {
         let member = number % plan.members;
         // Alternate the transport among each member's clients. Alternating by `number` alone could give all clients of
         // a member the same transport.
@@ -156,44 +169,10 @@ async fn run(
         } else {
             Transport::Streams
         };
-        let asker = Requester {
-            client: connect(&[member], Writes::ToEndpoints, way, &plan.access, plan.call_deadline)?,
-            member,
-            process: number as u32,
-            next_process: Rc::clone(&next_process),
-            plan: Rc::clone(&plan),
-            records: Rc::clone(&records),
-            tally: Arc::clone(&tally),
-        };
-        let workload = workload::Client::new(kind_of(number, &plan, &kinds), number as u32);
-        let opened = OpenWatches {
-            next_watcher: Rc::clone(&next_watcher),
-            watches: Vec::new(),
-        };
-        let asks = asker.run(workload, rng.fork(), opened, phases.clone());
-        asking.push(tokio::task::spawn_local(asks));
-    }
-    for task in asking {
-        if let Err(error) = task.await {
-            return failed(format!("a client panicked: {error}"));
-        }
-    }
-    let ending = phases.wait_for(|phase| matches!(phase, Phase::Finishing(_))).await;
-    let Ok(Phase::Finishing(members)) = ending.as_deref().cloned() else {
-        return failed("the run was abandoned");
+        let client = connect(&[member], Writes::ToEndpoints, way, &plan.access, plan.call_deadline)?;
+        Ok(plan.connection(member, client))
     };
-    let finale = Finale {
-        plan: &plan,
-        records: &records,
-        next_process: &next_process,
-    };
-    finale.play(&members, &seen).await?;
-    // Take the history before aborting the watchers, so that the history shows the watches as still open.
-    let history = records.take();
-    for task in watching {
-        task.abort();
-    }
-    Ok(history)
+    (0..plan.clients).map(connection).collect()
 }
 
 /// Returns a client's workload. Workloads are assigned round-robin, member by member, so that every workload has a
@@ -208,131 +187,61 @@ pub fn kind_of(client: usize, plan: &Plan, kinds: &[Kind]) -> Kind {
     kinds[(of_members_before + turn) % kinds.len()]
 }
 
-/// Starts an all-keys watch on each member. Half of the watches request fragmented responses.
-fn start_watchers(plan: &Rc<Plan>, records: &Records) -> (Vec<JoinHandle<()>>, Vec<Rc<Cell<i64>>>) {
-    let mut tasks = Vec::new();
-    let mut all_seen = Vec::new();
-    for member in 0..plan.members {
-        let seen = Rc::new(Cell::new(0));
-        let watcher = Watcher {
-            number: member as u32,
-            member,
-            starts: Arc::clone(&plan.starts[member]),
-            request: WatchRequest {
-                progress_notify: true,
-                fragment: member % 2 == 0,
-                ..WatchRequest::everything()
-            },
-            token: plan.access.token.clone(),
-            clock: plan.clock,
-            records: Rc::clone(records),
-            seen: Rc::clone(&seen),
-            is_open: false,
-            survives_compactions: true,
+/// Starts a member's all-keys watch. Half of these watches request fragmented responses.
+fn watch_all_keys<'a>(recorder: &'a Recorder, connection: &'a Connection, plan: &'a Plan) -> Watching<'a> {
+    let request = WatchRequest {
+        progress_notify: true,
+        fragment: connection.member.is_multiple_of(2),
+        ..WatchRequest::everything()
+    };
+    let watch = recorder.full_watch(connection, request);
+    watcher::follow(watch, &plan.access, AfterCompaction::Resume)
+}
+
+/// Drives a workload as fast as its member responds, with a short pause between steps.
+struct ClosedLoop<'a> {
+    plan: &'a Plan,
+    tally: &'a Tally,
+    phases: watch::Receiver<Phase>,
+    /// The pause before the next step.
+    pause: Duration,
+    rng: Rng,
+}
+
+impl<'a> Driver<'a> for ClosedLoop<'a> {
+    const WATCHES_MAX: usize = 4;
+
+    async fn next(&mut self, workload: &mut workload::Client) -> Option<Step> {
+        sleep(self.pause).await;
+        if !matches!(*self.phases.borrow(), Phase::Running) {
+            return None;
+        }
+        let step = workload.next(&mut self.rng);
+        self.pause = if matches!(step, Step::Rest) {
+            REST
+        } else {
+            self.plan.pause
         };
-        tasks.push(tokio::task::spawn_local(watcher.run()));
-        all_seen.push(seen);
-    }
-    (tasks, all_seen)
-}
-
-pub struct Requester {
-    pub client: Client,
-    pub member: usize,
-    pub process: u32,
-    pub next_process: Rc<Cell<u32>>,
-    pub plan: Rc<Plan>,
-    pub records: Records,
-    pub tally: Arc<Tally>,
-}
-
-impl Requester {
-    async fn run(
-        mut self,
-        mut workload: workload::Client,
-        mut rng: Rng,
-        mut opened: OpenWatches,
-        phases: watch::Receiver<Phase>,
-    ) {
-        while matches!(*phases.borrow(), Phase::Running) {
-            let mut pause = self.plan.pause;
-            match workload.next(&mut rng) {
-                Step::Rest => pause = REST,
-                Step::Watch(request) => opened.watch(&self, request),
-                Step::Request(request) => {
-                    let operation = self.send(request).await;
-                    workload.done(&operation.request, &operation.outcome);
-                    if matches!(operation.outcome, Outcome::Unknown(_)) {
-                        self.process = self.next_process.replace(self.next_process.get() + 1);
-                    }
-                    if !matches!(operation.outcome, Outcome::Ok(_)) {
-                        pause = AFTER_FAILURE;
-                    }
-                    self.records.borrow_mut().push(Record::Operation(operation));
-                }
-            }
-            sleep(pause).await;
-        }
-        opened.close();
+        Some(step)
     }
 
-    pub async fn send(&self, request: Request) -> Operation {
-        let incarnation = self.plan.starts[self.member].load(Ordering::SeqCst);
-        let invoked = self.plan.clock.now();
-        let (outcome, service) = perform(&self.client, &request, &self.plan.ids).await;
-        self.tally.count(&outcome, service);
-        let is_unknown = matches!(outcome, Outcome::Unknown(_));
-        Operation {
-            process: self.process,
-            member: self.member as u32,
-            incarnation,
-            invoked,
-            returned: if is_unknown { NEVER } else { self.plan.clock.now() },
-            request,
-            outcome,
+    fn done(&mut self, _: &mut workload::Client, outcome: &Outcome, service: Service) {
+        self.tally.count(outcome, service);
+        if !matches!(outcome, Outcome::Ok(_)) {
+            self.pause = AFTER_FAILURE;
         }
     }
-}
 
-/// The watches that one client has opened. They are closed when the client stops.
-struct OpenWatches {
-    next_watcher: Rc<Cell<u32>>,
-    watches: Vec<JoinHandle<()>>,
-}
-
-impl OpenWatches {
-    /// Opens a watch. If the client already has `WATCHES_MAX` watches, closes the oldest first, so that one client
-    /// cannot overload a member.
-    fn watch(&mut self, asker: &Requester, request: WatchRequest) {
-        if self.watches.len() == WATCHES_MAX {
-            self.watches.remove(0).abort();
-        }
-        let watcher = Watcher {
-            number: self.next_watcher.replace(self.next_watcher.get() + 1),
-            member: asker.member,
-            starts: Arc::clone(&asker.plan.starts[asker.member]),
-            request,
-            token: asker.plan.access.token.clone(),
-            clock: asker.plan.clock,
-            records: Rc::clone(&asker.records),
-            seen: Rc::default(),
-            is_open: false,
-            survives_compactions: false,
-        };
-        self.watches.push(tokio::task::spawn_local(watcher.run()));
-    }
-
-    fn close(self) {
-        for watch in self.watches {
-            watch.abort();
-        }
+    fn follow(&self, watch: RecordedWatch<'a>) -> Watching<'a> {
+        watcher::follow(watch, &self.plan.access, AfterCompaction::End)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sets::Set;
+    use crate::{client::Access, sets::Set};
+    use requests::Clock;
     use std::collections::{BTreeMap, BTreeSet};
 
     fn plan(members: usize, clients: usize) -> Plan {

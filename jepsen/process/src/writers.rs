@@ -14,6 +14,7 @@ use std::{
 };
 
 use dipper_client::{Client, Writes};
+use requests::Clock;
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
@@ -21,7 +22,6 @@ use tokio::{
 
 use super::{
     client::{Access, Transport, connect},
-    clock::Clock,
     command::{Error, Result},
     tasks,
 };

@@ -13,11 +13,11 @@ use std::{
 };
 
 use dipper_client::{Client, ConnectOptions, Writes};
+use requests::Clock;
 use tokio::{sync::oneshot, task::JoinSet, time::MissedTickBehavior};
 
 use super::wan::{MEMBERS, Zone};
 use crate::{
-    clock::Clock,
     command::{Error, Result},
     network::{CLIENT_PORT, Network, Node, client_address, inside},
     tasks,

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, ops::Range};
 use checkers::history::operations;
 
 use super::{
-    recorder::{Recording, is_completed},
+    session::{Recording, is_completed},
     summary::Summary,
 };
 

@@ -7,7 +7,7 @@ use checkers::{
     shared::acknowledged_puts,
 };
 
-use super::recorder::{Recording, is_completed};
+use super::session::{Recording, is_completed};
 
 /// Minimum length of an outage, and minimum latency of a delayed request.
 const STALL_MIN_NS: u64 = 250_000_000;

@@ -12,7 +12,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::recorder::{RETRY_PAUSE, Recorder};
+use super::session::{RETRY_PAUSE, Session};
 use crate::output::print_note;
 
 /// Runs `command`, if there is one, with pauses of `interval` until `duration` has passed. A failure ends the run.
@@ -21,38 +21,39 @@ pub async fn inject(
     interval: Duration,
     duration: Duration,
     recovery_timeout: Duration,
-    recorder: &Recorder,
+    session: &Session,
 ) {
     let Some(command) = command else { return };
-    while recorder.pause(interval).await {
+    while session.pause(interval).await {
         print_note(&format!(
             "{:>4} s  running the fault command",
-            recorder.elapsed().as_secs()
+            session.elapsed().as_secs()
         ));
-        let from = recorder.now();
-        let result = run(command, duration, recovery_timeout, recorder).await;
-        recorder.push(Record::Fault(Fault {
+        let from = session.now();
+        let result = run(command, duration, recovery_timeout, session).await;
+        let fault = Fault {
             from,
-            until: recorder.now(),
+            until: session.now(),
             what: command.to_owned(),
-        }));
+        };
+        session.recorder.push(Record::Fault(fault), None);
         if let Err(error) = result {
-            recorder.doubt(format!("the fault command failed: {error}"));
-            recorder.stop();
+            session.doubt(format!("the fault command failed: {error}"));
+            session.stop();
         }
-        if recorder.elapsed() + interval >= duration {
+        if session.elapsed() + interval >= duration {
             return;
         }
     }
 }
 
-async fn run(command: &str, duration: Duration, limit: Duration, recorder: &Recorder) -> io::Result<()> {
-    let mut child = shell(command, &recorder.endpoints().join(",")).spawn()?;
+async fn run(command: &str, duration: Duration, limit: Duration, session: &Session) -> io::Result<()> {
+    let mut child = shell(command, &session.endpoints().join(",")).spawn()?;
     let id = child.id().and_then(|id| Pid::from_raw(id as i32));
     let group = id.expect("a child has an ID until it is awaited");
     let mut guard = TerminateOnDrop(Some(group));
     let overdue = async {
-        recorder.pause(duration.saturating_sub(recorder.elapsed())).await;
+        session.pause(duration.saturating_sub(session.elapsed())).await;
         sleep(limit).await;
     };
     tokio::select! {

@@ -1,9 +1,6 @@
 //! Runs every workload on every connection, and then collects the final state.
 
-use std::{
-    future::pending,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use checkers::{
     history::{Outcome, Put, Reply, Request, WatchRequest},
@@ -12,12 +9,13 @@ use checkers::{
     workload::{self, Kind, Step},
 };
 use futures_util::future::{FutureExt, join_all, select_all};
-use tokio::{
-    sync::watch,
-    time::{sleep, timeout},
-};
+use requests::{Connection, Driver, RecordedWatch, Requester, Service, Watching};
+use tokio::time::{sleep, timeout};
 
-use super::recorder::{Connection, OPERATIONS_MAX, RETRY_PAUSE, Recorder, WORKLOADS};
+use super::{
+    session::{OPERATIONS_MAX, RETRY_PAUSE, Session, WORKLOADS},
+    watcher,
+};
 
 /// Prefix of the keys that are attached to leases.
 const LEASED: &str = "lease/attached/";
@@ -25,85 +23,75 @@ const LEASED: &str = "lease/attached/";
 const REPLAYED_MAX: u64 = 100;
 const BURST_LENGTH: Duration = Duration::from_millis(10);
 
-/// Sends up to `rate` requests per second until the recorder is stopped, and waits for the pending ones.
-pub async fn run(recorder: &Recorder, connections: &[Connection], rate: u32, mut rng: Rng) {
+/// Sends up to `rate` requests per second until the session is stopped, and waits for the pending ones.
+pub async fn run(session: &Session, connections: &[Connection], rate: u32, mut rng: Rng) {
     let count = connections.len() * WORKLOADS.len();
     let mut requesters = Vec::new();
     for connection in connections {
         for (kind, _) in WORKLOADS {
-            let process = recorder.new_number();
-            let requester = Requester {
-                recorder,
+            let driver = Paced {
+                session,
                 connection,
-                process,
-                workload: workload::Client::new(kind, process),
+                period: Duration::from_secs(count as u64) / rate,
+                steps_left: OPERATIONS_MAX.div_ceil(count),
                 rng: rng.fork(),
             };
-            requesters.push(requester.run(Duration::from_secs(count as u64) / rate, OPERATIONS_MAX.div_ceil(count)));
+            requesters.push(Requester::new(&session.recorder, connection, kind, driver));
         }
     }
-    join_all(requesters).await;
+    requests::run_all(requesters).await;
 }
 
-/// A client with one request in flight, and at most one watch.
-struct Requester<'a> {
-    recorder: &'a Recorder,
+/// Drives a workload at a fixed rate, on a cluster that it shares with other clients.
+struct Paced<'a> {
+    session: &'a Session,
     connection: &'a Connection,
-    process: u32,
-    workload: workload::Client,
+    period: Duration,
+    steps_left: usize,
     rng: Rng,
 }
 
-impl Requester<'_> {
-    async fn run(mut self, period: Duration, steps_max: usize) {
-        let (recorder, connection) = (self.recorder, self.connection);
-        let mut watching = pending().boxed_local();
-        for _ in 0..steps_max {
-            // The clients start their requests in bursts, so that even at a low rate they overlap or follow closely.
-            let period_ns = period.as_nanos() as u64;
-            let offset = self.rng.between(Duration::ZERO, BURST_LENGTH.min(period / 4));
-            let pause = Duration::from_nanos(period_ns - recorder.now() % period_ns) + offset;
-            if !recorder.pause(pause).await {
-                return;
-            }
-            let requested = tokio::select! {
-                requested = self.step() => requested,
-                never = &mut watching => match never {},
-            };
-            if let Some(request) = requested {
-                watching = recorder.watch(connection, request, watch::Sender::new(0)).boxed_local();
-            }
-        }
-    }
+impl<'a> Driver<'a> for Paced<'a> {
+    const WATCHES_MAX: usize = 1;
 
-    /// Executes the workload's next step, or returns the watch that it requests.
-    async fn step(&mut self) -> Option<WatchRequest> {
-        match self.workload.next(&mut self.rng) {
+    async fn next(&mut self, workload: &mut workload::Client) -> Option<Step> {
+        self.steps_left = self.steps_left.checked_sub(1)?;
+        // The clients start their requests in bursts, so that even at a low rate they overlap or follow closely.
+        let period_ns = self.period.as_nanos() as u64;
+        let offset = self.rng.between(Duration::ZERO, BURST_LENGTH.min(self.period / 4));
+        let pause = Duration::from_nanos(period_ns - self.session.now() % period_ns) + offset;
+        if !self.session.pause(pause).await {
+            return None;
+        }
+        Some(match workload.next(&mut self.rng) {
             Step::Watch(request) => {
                 let recent = *self.connection.delivered.borrow() - self.rng.below(REPLAYED_MAX) as i64;
-                let start_revision = recent.max(self.recorder.first_revision);
-                return Some(WatchRequest {
-                    start_revision,
+                Step::Watch(WatchRequest {
+                    start_revision: recent.max(self.session.first_revision),
                     ..request
-                });
+                })
             }
-            // Forget the leases, so that they expire.
-            Step::Rest => self.workload.continue_as(self.workload.kind),
-            Step::Request(request) => {
-                let request = self.adapt(request);
-                let outcome = self.recorder.send(self.connection, self.process, &request).await;
-                self.workload.done(&request, &outcome);
-                if matches!(outcome, Outcome::Unknown(_)) {
-                    self.process = self.recorder.new_number();
-                }
-                if self.workload.kind == Kind::Lease && !matches!(outcome, Outcome::Ok(_)) {
-                    self.workload.continue_as(Kind::Lease);
-                }
+            Step::Rest => {
+                // Forget the leases, so that they expire.
+                workload.continue_as(workload.kind);
+                Step::Rest
             }
-        }
-        None
+            Step::Request(request) => Step::Request(self.adapt(request)),
+        })
     }
 
+    fn done(&mut self, workload: &mut workload::Client, outcome: &Outcome, _: Service) {
+        if workload.kind == Kind::Lease && !matches!(outcome, Outcome::Ok(_)) {
+            workload.continue_as(Kind::Lease);
+        }
+    }
+
+    fn follow(&self, watch: RecordedWatch<'a>) -> Watching<'a> {
+        watcher::follow(watch)
+    }
+}
+
+impl Paced<'_> {
     /// Adapts a request that was generated for a dedicated Dipper cluster.
     fn adapt(&mut self, mut request: Request) -> Request {
         match &mut request {
@@ -129,19 +117,19 @@ impl Requester<'_> {
 }
 
 /// Waits up to `limit` for the leases to expire, and as long for each connection's final read.
-pub async fn settle(recorder: &Recorder, connections: &[Connection], limit: Duration) {
+pub async fn settle(session: &Session, connections: &[Connection], limit: Duration) {
     let expiries = connections
         .iter()
         .map(|connection| await_expiry(connection).boxed_local());
     if timeout(limit, select_all(expiries)).await.is_err() {
-        recorder.doubt(format!(
+        session.doubt(format!(
             "no endpoint confirmed within {limit:?} that the leases had expired"
         ));
     }
     join_all(
         connections
             .iter()
-            .map(|connection| catch_up(recorder, connection, limit)),
+            .map(|connection| catch_up(session, connection, limit)),
     )
     .await;
 }
@@ -154,13 +142,14 @@ async fn await_expiry(connection: &Connection) {
 }
 
 /// Repeats the final read until the connection's watch has delivered its event.
-async fn catch_up(recorder: &Recorder, connection: &Connection, limit: Duration) {
-    let (began, mut has_served) = (Instant::now(), false);
-    let mut delivered = connection.delivered.subscribe();
+async fn catch_up(session: &Session, connection: &Connection, limit: Duration) {
+    let began = Instant::now();
+    let mut has_served = false;
     while began.elapsed() < limit {
-        let outcome = recorder.send(connection, recorder.new_number(), &final_read()).await;
+        let process = session.recorder.new_process();
+        let (outcome, _) = session.recorder.send(connection, process, &final_read()).await;
         if let Outcome::Ok(Reply::Txn { revision, .. }) = outcome {
-            let caught_up = delivered.wait_for(|delivered| *delivered >= revision);
+            let caught_up = connection.delivers(revision);
             if timeout(connection.client.deadline(), caught_up).await.is_ok() {
                 return;
             }
@@ -170,7 +159,7 @@ async fn catch_up(recorder: &Recorder, connection: &Connection, limit: Duration)
     }
     if has_served {
         let endpoint: String = connection.client.endpoints().collect();
-        recorder.doubt(format!(
+        session.doubt(format!(
             "{endpoint} accepts writes, but its watch did not deliver them within {limit:?}"
         ));
     }

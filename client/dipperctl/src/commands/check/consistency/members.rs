@@ -12,7 +12,7 @@ use dipper_client::{Client, Error, etcdserverpb::Member};
 use doctor::MemberConfig;
 use futures_util::future::join_all;
 
-use super::recorder::{Recording, Survey};
+use super::session::{Recording, Survey};
 use crate::{
     args::global::Global,
     failure::{Exit, Failure, explain},

@@ -2,10 +2,11 @@
 //!
 //! ```text
 //!   connect -> load and faults -> lease expiry, final reads -> delete the prefix -> summary -> page
-//!              `--------- recorder: every connection watches the prefix --------'
+//!              `-------------- every connection watches the prefix -------------'
 //! ```
 //!
-//! The workloads and checkers are those of the fault injection suite, and share no code with the server.
+//! The workloads, their runner and the checkers are those of the fault injection suite. The checkers share no code with
+//! the server.
 
 mod chart;
 mod effects;
@@ -13,9 +14,10 @@ mod faults;
 mod load;
 mod members;
 mod page;
-mod recorder;
 mod records;
+mod session;
 mod summary;
+mod watcher;
 
 use std::{
     convert::Infallible,
@@ -26,15 +28,19 @@ use std::{
     time::Duration,
 };
 
-use checkers::{history, rng::Rng};
+use checkers::{
+    history::{self, WatchRequest},
+    rng::Rng,
+};
 use clap::{Args, value_parser};
 use dipper_client::etcdserverpb::ResponseHeader;
-use futures_util::future::{FutureExt, join_all, select_ok};
+use futures_util::future::{FutureExt, select_ok};
+use requests::{Connection, Watches};
 use tokio::time::sleep;
 
 use self::{
     effects::seconds,
-    recorder::{Connection, OPERATIONS_MAX, Recorder, Recording, Survey},
+    session::{OPERATIONS_MAX, Recording, Session, Survey, outcomes},
     summary::{Summary, Verdict},
 };
 use crate::{
@@ -99,7 +105,8 @@ impl Consistency {
         members::warn_of_unreached(&before);
         let default_directory = || format!("consistency-{id:016x}").into();
         let directory = self.output_dir.clone().unwrap_or_else(default_directory);
-        let (history_file, page_file) = (directory.join("history.jsonl"), directory.join("report.html"));
+        let history_file = directory.join("history.jsonl");
+        let page_file = directory.join("report.html");
         fs::create_dir_all(&directory).map_err(cannot_write(&directory))?;
         // Fail before the run, and leave no earlier verdict that could be taken for this one.
         for file in [&history_file, &page_file] {
@@ -108,11 +115,11 @@ impl Consistency {
 
         let mut interrupts = Interrupts::new()?.with_hangups()?;
         print_note(&format!("Running workloads under {prefix:?} for {:?}", self.duration));
-        let recorder = Recorder::new(endpoints, prefix.clone(), header);
-        recorder.push_survey(before);
+        let session = Session::new(endpoints, prefix.clone(), header);
+        session.push_survey(before);
         let is_aborted = tokio::select! {
-            () = self.record(&recorder, &connections, Rng::new(id)) => false,
-            () = self.second_interrupt(&mut interrupts, &recorder) => true,
+            () = self.record(&session, &connections, Rng::new(id)) => false,
+            () = self.second_interrupt(&mut interrupts, &session) => true,
         };
         let deletes = connections
             .iter()
@@ -125,7 +132,7 @@ impl Consistency {
         if is_aborted {
             return Err(Failure::new(Exit::Interrupted, "interrupted"));
         }
-        report(&recorder.finish(), &history_file, &page_file)
+        report(&session.finish(), &history_file, &page_file)
     }
 
     fn validate(&self) -> Result<(), Failure> {
@@ -139,37 +146,40 @@ impl Consistency {
         Ok(())
     }
 
-    async fn record(&self, recorder: &Recorder, connections: &[Connection], rng: Rng) {
+    async fn record(&self, session: &Session, connections: &[Connection], rng: Rng) {
         let schedule = async {
             let faults = faults::inject(
                 self.fault_command.as_deref(),
                 self.fault_interval,
                 self.duration,
                 self.recovery_timeout,
-                recorder,
+                session,
             );
-            tokio::join!(recorder.pause(self.duration), faults);
-            recorder.stop();
+            tokio::join!(session.pause(self.duration), faults);
+            session.stop();
         };
         let phases = async {
             tokio::select! {
-                _ = async { tokio::join!(schedule, load::run(recorder, connections, self.rate, rng)) } => {}
-                never = show_progress(recorder) => match never {},
+                _ = async { tokio::join!(schedule, load::run(session, connections, self.rate, rng)) } => {}
+                never = show_progress(session) => match never {},
             }
             print_note("Waiting for leases to expire and for every endpoint to catch up");
-            load::settle(recorder, connections, self.recovery_timeout).await;
-            recorder.push_survey(survey(connections).await);
+            load::settle(session, connections, self.recovery_timeout).await;
+            session.push_survey(survey(connections).await);
         };
-        let watches = connections.iter().map(|connection| recorder.watch_prefix(connection));
-        tokio::select! {
-            biased;
-            _ = join_all(watches) => unreachable!("watches never end"),
-            () = phases => {}
-        }
+        let request = WatchRequest {
+            start_revision: session.first_revision,
+            ..WatchRequest::everything()
+        };
+        let mut watches: Watches<'_> = connections
+            .iter()
+            .map(|connection| watcher::follow(session.recorder.full_watch(connection, request.clone())))
+            .collect();
+        watches.during(phases).await;
     }
 
     /// Ends the workloads at the first signal, and returns at the second.
-    async fn second_interrupt(&self, interrupts: &mut Interrupts, recorder: &Recorder) {
+    async fn second_interrupt(&self, interrupts: &mut Interrupts, session: &Session) {
         interrupts.next().await;
         print_note("Finishing early. Interrupt again to skip the report");
         if self.fault_command.is_some() {
@@ -178,8 +188,8 @@ impl Consistency {
                 self.recovery_timeout
             ));
         }
-        recorder.doubt("the run was interrupted".to_owned());
-        recorder.stop();
+        session.doubt("the run was interrupted".to_owned());
+        session.stop();
         interrupts.next().await;
     }
 }
@@ -227,12 +237,12 @@ async fn survey(connections: &[Connection]) -> Survey {
 }
 
 /// Prints whole lines, because the fault command shares the terminal.
-async fn show_progress(recorder: &Recorder) -> Infallible {
+async fn show_progress(session: &Session) -> Infallible {
     let interval = Duration::from_secs(if io::stderr().is_terminal() { 5 } else { 15 });
     loop {
         sleep(interval).await;
-        let seconds = recorder.elapsed().as_secs();
-        print_note(&format!("{seconds:>4} s  {}", recorder.outcomes()));
+        let seconds = session.elapsed().as_secs();
+        print_note(&format!("{seconds:>4} s  {}", outcomes(&session.recorder.history())));
     }
 }
 
@@ -242,7 +252,9 @@ fn report(recording: &Recording, history_file: &Path, page_file: &Path) -> Resul
     let summary = Summary::of(recording);
     fs::write(page_file, page::render(recording, &summary)).map_err(cannot_write(page_file))?;
     for member in &summary.members {
-        let (label, role, version) = (member.label(), member.role_name(), member.version());
+        let label = member.label();
+        let role = member.role_name();
+        let version = member.version();
         let requests = member.requests;
         print_line(&escape(&format!(
             "Member {label}: {role}, {version}, {requests} requests"

@@ -16,8 +16,8 @@ use checkers::{
 use super::{
     chart,
     effects::seconds,
-    recorder::{Recording, is_completed},
     records::{self, Mentions},
+    session::{Recording, is_completed},
     summary::{Summary, meaning, sent_to, shorten},
 };
 use crate::output::timestamp;

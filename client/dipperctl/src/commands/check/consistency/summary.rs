@@ -13,7 +13,7 @@ use checkers::{
 use super::{
     effects::{self, Effect, seconds},
     members::{self, Coverage, Role},
-    recorder::{Recording, WORKLOADS},
+    session::{Recording, WORKLOADS, outcomes},
 };
 use crate::output::terminal::escape;
 
@@ -105,7 +105,7 @@ impl Summary {
             verdict,
             violations: smallest_of_each_kind(violations),
             figures: vec![
-                ("Requests", recording.outcomes()),
+                ("Requests", outcomes(&recording.history)),
                 ("Watch events", events.to_string()),
                 ("Fault commands", effects.len().to_string()),
                 ("Elections", elections.len().to_string()),

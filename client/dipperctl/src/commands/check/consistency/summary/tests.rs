@@ -114,7 +114,7 @@ fn expected_errors_and_delays_are_neither_failures_nor_evidence_of_a_fault() {
         write(SECOND, 1),
         (slow, 1),
     ]);
-    assert_eq!(recording.outcomes(), "3 completed, 0 failed, 0 unknown");
+    assert_eq!(outcomes(&recording.history), "3 completed, 0 failed, 0 unknown");
     let mut summary = Summary::of(&recording);
     assert!(has_remark(&summary, "caused no election"));
     summary.verdict = Verdict::Pass;
