@@ -27,7 +27,6 @@ pub mod faultfs;
 pub mod feature;
 pub mod finale;
 pub mod footprint;
-mod launch;
 pub mod load;
 pub mod member;
 pub mod memory;

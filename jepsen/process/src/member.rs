@@ -1,30 +1,31 @@
-//! A member's process: starting, stopping, killing and pausing it, and reading its state.
+//! A member in its network namespace. The testkit runs its process, and this module verifies that each signal took effect.
 //!
 //! Dipper and etcd take the same flags, so a `System` is little more than a binary and its timings. `fault` chooses the
 //! victims, and `cluster` sends requests to members.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs,
     os::unix::process::{CommandExt, ExitStatusExt},
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Child, Command, ExitStatus},
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
     },
-    thread,
     time::Duration,
 };
 
 use rustix::process::Signal;
+use testkit::member::Member as Process;
 
 use super::{
     command::{Error, Result, failed},
     footprint::{Footprint, Resource, creating, state},
-    launch::{self, Process, SIGNAL_POLL},
     network::{CLIENT_PORT, PEER_PORT, client_address, peer_address},
-    tasks::poll,
+    tasks::{SIGNAL_POLL, poll},
 };
+
+const STATE_CHANGES_WITHIN: Duration = Duration::from_secs(5);
 
 /// The system under test: its binary and flags.
 #[derive(Clone, Debug)]
@@ -98,7 +99,7 @@ impl Member {
     pub fn new(index: usize, namespace: &str, directory: &Path) -> Result<Self> {
         let data = directory.join(format!("m{index}"));
         fs::create_dir(&data)?;
-        let process = launch::prepare(
+        let process = Process::new(
             data.join("data"),
             directory.join(format!("m{index}.log")),
             format!("http://{}:{CLIENT_PORT}", client_address(index)),
@@ -126,23 +127,29 @@ impl Member {
 
     /// Starts the process. `cluster` lists the indexes of all members, including this one.
     pub fn start(&mut self, system: &System, cluster: &[usize], footprint: &Footprint) -> Result<()> {
-        assert!(self.process.child.is_none(), "member {} runs already", self.index);
-        let _creating = creating();
-        let log = OpenOptions::new().create(true).append(true).open(&self.process.log)?;
-        let child = self.command(system, cluster, log)?.spawn()?;
-        footprint.note(&Resource::Process(child.id()))?;
-        self.process.child = Some(child);
-        self.starts.fetch_add(1, Ordering::SeqCst);
-        Ok(())
-    }
-
-    /// Builds the command that starts the member. A shell joins the cgroup and then execs the binary, so the member
-    /// starts inside the cgroup and keeps the shell's pid.
-    fn command(&self, system: &System, cluster: &[usize], log: File) -> Result<Command> {
         let cluster: Vec<String> = cluster
             .iter()
             .map(|i| format!("m{i}=http://{}:{PEER_PORT}", peer_address(*i)))
             .collect();
+        let cluster_state = if self.joins { "existing" } else { "new" };
+        let mut arguments = self.process.identity_flags(&format!("m{}", self.index));
+        arguments.push(format!("--initial-cluster={}", cluster.join(",")));
+        arguments.push(format!("--initial-cluster-state={cluster_state}"));
+        arguments.extend(system.flags.iter().chain(&self.flags).cloned());
+        self.process.arguments = arguments;
+        self.process
+            .binary
+            .clone_from(self.binary.as_ref().unwrap_or(&system.binary));
+
+        let _creating = creating();
+        self.process.spawn_with(self.confined_command());
+        footprint.note(&Resource::Process(self.process.pid()))?;
+        self.starts.fetch_add(1, Ordering::SeqCst);
+        Ok(())
+    }
+
+    /// Returns a command that joins the member's cgroup and namespace, and then execs the binary under the same pid.
+    fn confined_command(&self) -> Command {
         let join = self
             .cgroup
             .as_ref()
@@ -153,21 +160,10 @@ impl Member {
             .arg(join)
             .args(["ip", "netns", "exec", &self.namespace, "env"])
             .args(&self.environment)
-            .arg(self.binary.as_ref().unwrap_or(&system.binary))
-            .args(launch::identity_flags(&self.process, &format!("m{}", self.index)))
-            .arg(format!("--initial-cluster={}", cluster.join(",")))
-            .arg(format!(
-                "--initial-cluster-state={}",
-                if self.joins { "existing" } else { "new" }
-            ))
-            .args(&system.flags)
-            .args(&self.flags)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
+            .arg(&self.process.binary)
             // Ctrl-C must reach only the harness, which stops the members itself.
             .process_group(0);
-        Ok(command)
+        command
     }
 
     pub fn pid(&self) -> Option<u32> {
@@ -218,12 +214,13 @@ impl Member {
     }
 
     fn await_state(&self, wanted: impl Fn(char) -> bool) -> Result<()> {
-        let pid = self.pid().expect("the process was just signalled");
-        for _ in 0..500 {
-            if state(pid).is_some_and(&wanted) {
-                return Ok(());
-            }
-            thread::sleep(SIGNAL_POLL);
+        let pid = self.process.pid();
+        if poll(STATE_CHANGES_WITHIN, SIGNAL_POLL, || {
+            state(pid).filter(|state| wanted(*state))
+        })
+        .is_some()
+        {
+            return Ok(());
         }
         failed(format!(
             "member {} is in state {:?} after a signal",

@@ -9,6 +9,9 @@ use tokio::{runtime::Builder, task::LocalSet};
 
 use super::command::{Result, failed};
 
+/// Interval between checks of a process's state after a signal.
+pub const SIGNAL_POLL: Duration = Duration::from_millis(2);
+
 /// Runs `work` on a new thread with its own runtime. The thread inherits the caller's network namespace.
 pub fn spawn<T: Send + 'static>(work: impl AsyncFnOnce() -> Result<T> + Send + 'static) -> JoinHandle<Result<T>> {
     thread::spawn(move || {

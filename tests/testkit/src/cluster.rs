@@ -172,31 +172,18 @@ impl Cluster {
         let initial_cluster = initial_cluster.join(",");
         let members = (0..members)
             .map(|i| {
-                let client_url = ports[i].url();
-                let peer_url = ports[members + i].url();
-                let data_dir = directory.path().join(format!("m{i}"));
-                let mut arguments = vec![
-                    format!("--name=m{i}"),
-                    format!("--data-dir={}", data_dir.display()),
-                    format!("--listen-client-urls={client_url}"),
-                    format!("--advertise-client-urls={client_url}"),
-                    format!("--listen-peer-urls={peer_url}"),
-                    format!("--initial-advertise-peer-urls={peer_url}"),
+                let mut member = lay_out(directory.path(), i, &ports[i], &ports[members + i]);
+                member.binary = kind.binary();
+                member.variables = kind.variables();
+                member.arguments.extend([
                     format!("--initial-cluster={initial_cluster}"),
                     "--initial-cluster-token=dipper-test".to_owned(),
                     "--initial-cluster-state=new".to_owned(),
-                ];
-                arguments.extend(kind.flags().iter().chain(flags).map(|&flag| flag.to_owned()));
-                Member {
-                    binary: kind.binary(),
-                    arguments,
-                    variables: kind.variables(),
-                    data_dir,
-                    log: directory.path().join(format!("m{i}.log")),
-                    client_url,
-                    peer_url,
-                    child: None,
-                }
+                ]);
+                member
+                    .arguments
+                    .extend(kind.flags().iter().chain(flags).map(|&flag| flag.to_owned()));
+                member
             })
             .collect();
         Cluster {
@@ -216,33 +203,17 @@ impl Cluster {
 
     /// Prepares an additional member and returns its index. Add its peer URL to the cluster before starting it.
     pub fn lay_out_newcomer(&mut self) -> usize {
-        let (i, ports) = (self.members.len(), reserve(2));
-        let first = &self.members[0];
-        let client_url = ports[0].url();
-        let peer_url = ports[1].url();
-        let data_dir = self.directory.path().join(format!("m{i}"));
-        let known = self.members.iter().enumerate();
-        let mut cluster: Vec<String> = known.map(|(i, member)| format!("m{i}={}", member.peer_url)).collect();
-        cluster.push(format!("m{i}={peer_url}"));
-        let member = Member {
-            binary: first.binary.clone(),
-            arguments: vec![
-                format!("--name=m{i}"),
-                format!("--data-dir={}", data_dir.display()),
-                format!("--listen-client-urls={client_url}"),
-                format!("--advertise-client-urls={client_url}"),
-                format!("--listen-peer-urls={peer_url}"),
-                format!("--initial-advertise-peer-urls={peer_url}"),
-                format!("--initial-cluster={}", cluster.join(",")),
-                "--initial-cluster-state=existing".to_owned(),
-            ],
-            variables: first.variables.clone(),
-            data_dir,
-            log: self.directory.path().join(format!("m{i}.log")),
-            client_url,
-            peer_url,
-            child: None,
-        };
+        let i = self.members.len();
+        let ports = reserve(2);
+        let mut member = lay_out(self.directory.path(), i, &ports[0], &ports[1]);
+        member.binary.clone_from(&self.members[0].binary);
+        member.variables.clone_from(&self.members[0].variables);
+        let all = self.members.iter().chain([&member]).enumerate();
+        let cluster: Vec<String> = all.map(|(i, member)| format!("m{i}={}", member.peer_url)).collect();
+        member.arguments.extend([
+            format!("--initial-cluster={}", cluster.join(",")),
+            "--initial-cluster-state=existing".to_owned(),
+        ]);
         self.members.push(member);
         self.ports.extend(ports);
         i
@@ -485,6 +456,15 @@ fn outside_runtime<T: Send>(call: impl FnOnce() -> T + Send) -> T {
         return call();
     }
     std::thread::scope(|scope| scope.spawn(call).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Returns the stopped member `i` in `directory`, with the flags that identify it.
+fn lay_out(directory: &Path, i: usize, client: &Port, peer: &Port) -> Member {
+    let name = format!("m{i}");
+    let log = directory.join(format!("{name}.log"));
+    let mut member = Member::new(directory.join(&name), log, client.url(), peer.url());
+    member.arguments = member.identity_flags(&name);
+    member
 }
 
 fn reserve(count: usize) -> Vec<Port> {

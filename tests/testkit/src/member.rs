@@ -28,15 +28,45 @@ pub struct Member {
 }
 
 impl Member {
+    /// Returns a stopped member. Its binary and arguments must be set before it starts.
+    pub fn new(data_dir: PathBuf, log: PathBuf, client_url: String, peer_url: String) -> Self {
+        Self {
+            binary: PathBuf::new(),
+            arguments: Vec::new(),
+            variables: Vec::new(),
+            data_dir,
+            log,
+            client_url,
+            peer_url,
+            child: None,
+        }
+    }
+
+    /// Returns the flags for the member's `name`, data directory and addresses.
+    pub fn identity_flags(&self, name: &str) -> Vec<String> {
+        vec![
+            format!("--name={name}"),
+            format!("--data-dir={}", self.data_dir.display()),
+            format!("--listen-client-urls={}", self.client_url),
+            format!("--advertise-client-urls={}", self.client_url),
+            format!("--listen-peer-urls={}", self.peer_url),
+            format!("--initial-advertise-peer-urls={}", self.peer_url),
+        ]
+    }
+
     /// Starts the member's process. Panics if it is already running.
     pub fn spawn(&mut self) {
+        self.spawn_with(Command::new(&self.binary));
+    }
+
+    /// Does the same with `command`, which must `exec` the binary with the arguments that are appended to its own.
+    pub fn spawn_with(&mut self, mut command: Command) {
         assert!(self.child.is_none(), "{} is already running", self.data_dir.display());
         let log = File::options()
             .create(true)
             .append(true)
             .open(&self.log)
             .expect("the member's log file");
-        let mut command = Command::new(&self.binary);
         // Dipper and etcd both read `ETCD_*` variables, so do not pass on those set in the test's environment.
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("ETCD_")) {
             command.env_remove(name);

@@ -11,13 +11,12 @@ use std::{
 };
 
 use rustix::process::Signal;
-use testkit::ports::Port;
+use testkit::{member::Member as Process, ports::Port};
 
 use super::{gateway::Gateway, ledger::Disk, plan::Volumes};
 use crate::{
     command::{Result, failed},
-    launch::{self, Process, SIGNAL_POLL},
-    tasks::poll,
+    tasks::{SIGNAL_POLL, poll},
 };
 
 /// Time after which the supervisor restarts a member that has exited.
@@ -63,9 +62,10 @@ impl Host {
     /// Creates a stopped host. Its log and its list are named after `stem`.
     pub fn new(name: &str, stem: &Path, volumes: Vec<PathBuf>, dipper: &Path, has_auth: bool) -> Result<Self> {
         volumes.iter().try_for_each(fs::create_dir_all)?;
-        let (client, peer) = (Port::reserve(), Port::reserve());
+        let client = Port::reserve();
+        let peer = Port::reserve();
         let log_path = stem.with_extension("log");
-        let mut process = launch::prepare(volumes[0].clone(), log_path.clone(), client.url(), peer.url());
+        let mut process = Process::new(volumes[0].clone(), log_path.clone(), client.url(), peer.url());
         dipper.clone_into(&mut process.binary);
         File::create(&log_path)?;
         Ok(Self {
@@ -97,7 +97,8 @@ impl Host {
 
     /// Starts the member, and restarts it whenever it exits.
     pub fn start(&mut self) -> Result<()> {
-        (self.start_at, self.is_in_service) = (Some(Instant::now()), true);
+        self.start_at = Some(Instant::now());
+        self.is_in_service = true;
         self.supervise()
     }
 
@@ -113,7 +114,8 @@ impl Host {
         let Some(start_at) = self.start_at else { return Ok(()) };
         match self.process.child.as_mut().map(Child::try_wait).transpose()? {
             Some(Some(_)) => {
-                (self.process.child, self.start_at) = (None, Some(Instant::now() + RESTART_AFTER));
+                self.process.child = None;
+                self.start_at = Some(Instant::now() + RESTART_AFTER);
                 self.last_words = fs::read_to_string(&self.process.log)?.lines().last().map(str::to_owned);
             }
             Some(None) if start_at.elapsed() > 5 * RESTART_AFTER => self.last_words = None,
@@ -127,7 +129,7 @@ impl Host {
         // An operator may have changed these since the last start.
         self.process.peer_url = self.peer.url();
         self.process.data_dir.clone_from(&self.volumes[0]);
-        let mut arguments = launch::identity_flags(&self.process, &self.name);
+        let mut arguments = self.process.identity_flags(&self.name);
         arguments.extend(self.volumes.get(1).map(|wal| format!("--wal-dir={}", wal.display())));
         arguments.extend(["--memory-budget=64MiB", "--bcrypt-cost=4"].map(String::from));
         // Fewer heartbeats save CPU time, and a busy machine causes fewer elections.
@@ -140,7 +142,8 @@ impl Host {
 
     /// Ends the process with `signal`, and keeps the supervisor from restarting it.
     pub fn stop(&mut self, signal: Signal) -> Result<()> {
-        (self.start_at, self.last_words) = (None, None);
+        self.start_at = None;
+        self.last_words = None;
         self.signal(signal);
         if signal == Signal::KILL && self.is_running() {
             self.disk.crash();

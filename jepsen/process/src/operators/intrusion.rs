@@ -11,8 +11,7 @@ use super::{
 };
 use crate::{
     command::{Result, failed},
-    launch::SIGNAL_POLL,
-    tasks::poll,
+    tasks::{SIGNAL_POLL, poll},
 };
 
 /// Time for the member to write its small files again.
