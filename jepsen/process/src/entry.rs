@@ -12,15 +12,20 @@ use std::{
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::{
-    command::{Error, Result, failed},
-    failover::{self, Case},
+    cluster::member::System,
     faultfs::console,
-    footprint,
-    member::System,
-    replacement,
-    scenario::{Run, Scenario},
-    sets::Set,
-    steady,
+    measurements::{
+        failover::{self, Case},
+        replacement, steady,
+    },
+    os::{
+        command::{Error, Result, failed},
+        footprint,
+    },
+    scenarios::{
+        scenario::{Run, Scenario},
+        sets::Set,
+    },
 };
 use checkers::history::{self, Record};
 

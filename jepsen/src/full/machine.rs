@@ -1,7 +1,7 @@
 //! Collects the date, commit and hardware of a run. Host names and paths are deliberately left out.
 
 use crate::results::{Began, Part};
-use dipper_process::command;
+use dipper_process::os::command;
 
 pub fn begin(commit: Option<String>, parts: &[Part]) -> Began {
     Began {

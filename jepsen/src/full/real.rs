@@ -8,13 +8,17 @@ use crate::{
 use checkers::{Anomaly, tally};
 use clap::ValueEnum as _;
 use dipper_process::{
-    command::{self, Error},
-    failover::{self, Case, Gaps},
-    fault::Fault,
-    member::System,
-    scenario::{Run, Scenario},
-    sets::Set,
-    steady,
+    cluster::member::System,
+    faults::fault::Fault,
+    measurements::{
+        failover::{self, Case, Gaps},
+        steady,
+    },
+    os::command::{self, Error},
+    scenarios::{
+        scenario::{Run, Scenario},
+        sets::Set,
+    },
 };
 use std::{
     collections::BTreeMap,

@@ -4,7 +4,7 @@
 
 use crate::results::{Failover, Mutant, Part, Real, ResultLine, Scenario, Seeds, Steady};
 use clap::ValueEnum as _;
-use dipper_process::failover::Case;
+use dipper_process::measurements::failover::Case;
 use sim::{mutant::SEEDED, scenarios};
 use std::collections::BTreeSet;
 

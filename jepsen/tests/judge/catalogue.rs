@@ -1,6 +1,6 @@
 //! Checks that the scenarios, injected bugs and files that CATALOGUE.md names exist.
 
-use dipper_process::sets::Set;
+use dipper_process::scenarios::sets::Set;
 use sim::{mutant::SEEDED, scenarios::ALL};
 use std::{collections::BTreeSet, path::Path};
 

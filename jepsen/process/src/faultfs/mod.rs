@@ -26,7 +26,7 @@ use std::{
 
 use fuser::{BackgroundSession, Config, MountOption, Session};
 
-use super::{
+use super::os::{
     command::{Error, Result},
     footprint::{Footprint, Resource},
 };

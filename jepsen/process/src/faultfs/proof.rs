@@ -18,7 +18,7 @@ use std::{
 };
 
 use super::{FaultFs, journal::Loss};
-use crate::{
+use crate::os::{
     command::{Result, failed},
     footprint::Footprint,
 };

@@ -14,7 +14,7 @@ use super::{
     releases::OUTDATED,
     site::Site,
 };
-use crate::command::{Result, failed};
+use crate::os::command::{Result, failed};
 
 /// An action that advice asks for. The order is that of increasing risk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -10,7 +10,7 @@ use super::{
     site::Site,
     steps::NOTES,
 };
-use crate::command::{Result, failed};
+use crate::os::command::{Result, failed};
 
 /// Number of revisions that a restore or a recovery skips.
 const STEP: u64 = 1_000_000_000;

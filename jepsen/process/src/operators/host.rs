@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use testkit::{member::Member as Process, ports::Port};
 
 use super::{gateway::Gateway, ledger::Disk, plan::Volumes};
-use crate::{
+use crate::os::{
     command::{Result, failed},
     tasks::{SIGNAL_POLL, poll},
 };

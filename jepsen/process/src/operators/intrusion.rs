@@ -9,7 +9,7 @@ use super::{
     plan::{Intrusion, Volumes},
     site::Site,
 };
-use crate::{
+use crate::os::{
     command::{Result, failed},
     tasks::{SIGNAL_POLL, poll},
 };

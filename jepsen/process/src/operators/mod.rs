@@ -41,7 +41,7 @@ use self::{
     releases::{Program, Programs},
     site::{Site, Totals},
 };
-use super::command::Result;
+use super::os::command::Result;
 use checkers::rng::parse_seeds;
 
 /// The arguments of `jepsen operators`.

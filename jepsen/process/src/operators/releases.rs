@@ -9,7 +9,7 @@ use super::{
     plan::{HOSTS, Release},
     site::Site,
 };
-use crate::command::{Result, failed};
+use crate::os::command::{Result, failed};
 
 /// The phrase with which a member's log and doctor report a member that cannot read the cluster's data.
 pub const OUTDATED: &str = "runs an older release";

@@ -18,7 +18,7 @@ use super::{
     site::Site,
     steps::empty,
 };
-use crate::command::{Result, failed};
+use crate::os::command::{Result, failed};
 
 /// Time that the cluster gets to heal before each run of doctor.
 const PATIENCE: Duration = Duration::from_secs(3);

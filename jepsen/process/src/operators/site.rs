@@ -19,7 +19,7 @@ use super::{
     plan::{HOSTS, Installed, Plan, Release},
     releases::Programs,
 };
-use crate::command::{Result, failed};
+use crate::os::command::{Result, failed};
 use checkers::rng::Rng;
 use testkit::ports::Port;
 

@@ -17,7 +17,7 @@ use super::{
     plan::{Event, File, Step, Typo, Volumes},
     site::{Site, list_of},
 };
-use crate::command::{Result, failed};
+use crate::os::command::{Result, failed};
 use testkit::ports::Port;
 
 /// Maximum time that [`Step::KillAt`] waits for its event. A removal waits until members have been connected for 5 s.

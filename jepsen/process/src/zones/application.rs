@@ -17,7 +17,7 @@ use requests::Clock;
 use tokio::{sync::oneshot, task::JoinSet, time::MissedTickBehavior};
 
 use super::wan::{MEMBERS, Zone};
-use crate::{
+use crate::os::{
     command::{Error, Result},
     network::{CLIENT_PORT, Network, Node, client_address, inside},
     tasks,

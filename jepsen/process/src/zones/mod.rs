@@ -23,9 +23,9 @@ use std::{
 use clap::{Args, ValueEnum, value_parser};
 
 use super::{
-    command::{Error, Result, failed},
+    cluster::member::System,
     entry::remove_worlds_on_signal,
-    member::System,
+    os::command::{Error, Result, failed},
 };
 use report::Measurement;
 use trial::Plan;

@@ -20,13 +20,14 @@ use super::{
     wan::{HOSTS, MEMBERS, Wan, Zone},
 };
 use crate::{
-    client::endpoint,
-    cluster::Cluster,
-    command::{Error, Result, failed},
-    failover::longest_gap_ms,
-    member::System,
-    network::in_new_network,
-    tasks,
+    clients::client::endpoint,
+    cluster::{Cluster, member::System},
+    measurements::failover::longest_gap_ms,
+    os::{
+        command::{Error, Result, failed},
+        network::in_new_network,
+        tasks,
+    },
 };
 use messages::text;
 

@@ -20,9 +20,11 @@ use std::{
 };
 
 use crate::{
-    command::{Result, failed, run_with},
-    delay::Delay,
-    network::{HUB_ADDRESS, Network, Node, client_address, peer_address},
+    faults::delay::Delay,
+    os::{
+        command::{Result, failed, run_with},
+        network::{HUB_ADDRESS, Network, Node, client_address, peer_address},
+    },
 };
 
 pub const MEMBERS: usize = 5;

@@ -2,6 +2,8 @@
 //!
 //! A `Cluster` must be used from a thread inside the clients' network namespace. See also `load` and `fault`.
 
+pub mod member;
+
 use std::{
     collections::BTreeSet,
     os::unix::process::ExitStatusExt,
@@ -12,15 +14,19 @@ use std::{
 use requests::Clock;
 use tokio::runtime::Runtime;
 
-use super::{
-    client::{Access, pinned},
-    command::{Error, Result, failed},
+use self::member::{Member, System};
+use crate::{
+    clients::{
+        client::{Access, pinned},
+        plan::Plan,
+    },
     faultfs::FaultFs,
-    footprint::Footprint,
-    member::{Member, System},
-    network::{Network, Node, in_new_network},
-    plan::Plan,
-    tasks::poll,
+    os::{
+        command::{Error, Result, failed},
+        footprint::Footprint,
+        network::{Network, Node, in_new_network},
+        tasks::poll,
+    },
 };
 use checkers::history::{Fault, NEVER};
 

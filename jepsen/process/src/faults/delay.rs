@@ -17,7 +17,7 @@ use std::{
 
 use nfq::{Message, Queue, Verdict};
 
-use super::{
+use crate::os::{
     command::{Error, Result, failed, need, run},
     network::inside,
 };
@@ -173,7 +173,7 @@ impl Ord for DelayedPacket {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
+    use crate::os::{
         footprint::Footprint,
         network::{Network, Node},
     };

@@ -12,10 +12,10 @@ use dipper_client::{
     etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
 };
 
-use super::{
-    client::{Access, Transport, connect, endpoint, pinned},
+use crate::{
+    clients::client::{Access, Transport, connect, endpoint, pinned},
     cluster::Cluster,
-    command::{self, Result, failed},
+    os::command::{self, Result, failed},
 };
 use checkers::Anomaly;
 

@@ -20,8 +20,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{
-    client::{Access, Transport, connect},
+use super::client::{Access, Transport, connect};
+use crate::os::{
     command::{Error, Result},
     tasks,
 };

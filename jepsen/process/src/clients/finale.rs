@@ -15,11 +15,8 @@ use dipper_client::{Client, Error, ServerError};
 use requests::{Connection, Recorder};
 use tokio::time::{Instant, timeout_at};
 
-use super::{
-    client::pinned,
-    command::{Result, failed},
-    plan::Plan,
-};
+use super::{client::pinned, plan::Plan};
+use crate::os::command::{Result, failed};
 use checkers::{
     describe,
     history::{Final, Outcome, Put, Range, Record, Reply, Request, WatchStep},

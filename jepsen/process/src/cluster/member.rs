@@ -18,7 +18,7 @@ use std::{
 use rustix::process::Signal;
 use testkit::member::Member as Process;
 
-use super::{
+use crate::os::{
     command::{Error, Result, failed},
     footprint::{Footprint, Resource, creating, state},
     network::{CLIENT_PORT, PEER_PORT, client_address, peer_address},

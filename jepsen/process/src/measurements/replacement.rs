@@ -13,13 +13,14 @@ use std::{
 
 use dipper_client::{Client, ConnectOptions, etcdserverpb::Member};
 
-use super::{
-    cluster::Cluster,
-    command::{Error, Result, failed},
-    failover::{Gaps, gaps},
-    member::System,
-    network::{CLIENT_PORT, PEER_PORT, client_address, peer_address},
-    writers::{MEMBERS, Write, Writers},
+use super::failover::{Gaps, gaps};
+use crate::{
+    clients::writers::{MEMBERS, Write, Writers},
+    cluster::{Cluster, member::System},
+    os::{
+        command::{Error, Result, failed},
+        network::{CLIENT_PORT, PEER_PORT, client_address, peer_address},
+    },
 };
 
 /// Number of clients. Together they send about 2,000 writes/s.

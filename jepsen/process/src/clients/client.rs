@@ -9,7 +9,7 @@ use std::time::Duration;
 use dipper_client::{Client, ConnectOptions, Writes};
 use tonic::transport::Endpoint;
 
-use super::{
+use crate::os::{
     command::{Error as WorldError, Result},
     network::{CLIENT_PORT, client_address},
 };

@@ -5,11 +5,13 @@
 use std::{path::PathBuf, time::Duration};
 
 use super::{
-    cluster::Cluster,
-    command::{Error, Result, failed},
     contenders::Contenders,
     permissions::{self, Permissions},
-    plan::Plan,
+};
+use crate::{
+    clients::plan::Plan,
+    cluster::Cluster,
+    os::command::{Error, Result, failed},
 };
 use checkers::{Anomaly, promises::mutex, rng::Rng};
 

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::{
+use super::{delay::Delay, memory, small_disk, wall_clock};
+use crate::{
     cluster::Cluster,
-    command::{Result, failed},
-    delay::Delay,
     faultfs::journal::Loss,
-    memory,
-    network::Node,
-    small_disk, wall_clock,
+    os::{
+        command::{Result, failed},
+        network::Node,
+    },
 };
 use checkers::rng::Rng;
 

@@ -12,14 +12,17 @@
 use std::time::Duration;
 
 use super::{
-    cluster::Cluster,
-    command::{Error, Result, failed},
     delay::Delay,
     evidence::{ActiveFault, Proof, Undo},
+    memory, rot, small_disk, wall_clock,
+};
+use crate::{
+    cluster::Cluster,
     faultfs::{FaultFs, journal::Loss},
-    memory,
-    network::{Cut, Node},
-    rot, small_disk, wall_clock,
+    os::{
+        command::{Error, Result, failed},
+        network::{Cut, Node},
+    },
 };
 use checkers::rng::Rng;
 

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::command::{Result, failed};
+use crate::os::command::{Result, failed};
 use checkers::rng::Rng;
 
 /// Returns whether `path` is a non-empty data file, and thus worth corrupting. The other files are text logs, lock

@@ -11,14 +11,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{
-    cluster::Cluster,
-    command::{Result, failed},
-    fault::Fault,
+use super::feature::{Exercise, Feature};
+use crate::{
+    clients::load::{Counts, Load},
+    cluster::{Cluster, member::System},
     faultfs::FaultFs,
-    feature::{Exercise, Feature},
-    load::{Counts, Load},
-    member::System,
+    faults::fault::Fault,
+    os::command::{Result, failed},
 };
 use checkers::{
     Anomaly, check_all,

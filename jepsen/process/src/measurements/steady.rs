@@ -5,11 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{
-    cluster::Cluster,
-    command::{Result, failed},
-    member::System,
-    writers::{MEMBERS, Writers},
+use crate::{
+    clients::writers::{MEMBERS, Writers},
+    cluster::{Cluster, member::System},
+    os::command::{Result, failed},
 };
 
 /// Number of clients, chosen to saturate the machine.

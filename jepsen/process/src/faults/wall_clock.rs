@@ -9,9 +9,9 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use super::{
-    command::{Error, Result, failed, run},
-    member::Member,
+use crate::{
+    cluster::member::Member,
+    os::command::{Error, Result, failed, run},
 };
 
 /// Paths where distributions install libfaketime.

@@ -3,10 +3,12 @@
 
 use std::{fs, path::PathBuf};
 
-use super::{
-    command::{Error, Result, failed},
-    footprint::{Footprint, Resource},
-    member::Member,
+use crate::{
+    cluster::member::Member,
+    os::{
+        command::{Error, Result, failed},
+        footprint::{Footprint, Resource},
+    },
 };
 
 const V1: &str = "/sys/fs/cgroup/memory";

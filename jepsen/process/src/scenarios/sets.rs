@@ -2,11 +2,10 @@
 //!
 //! The short set has one fault of each kind and is part of every test run. The full set has 40 scenarios.
 
-use super::{
-    fault::{Fault, Victims},
+use super::{feature::Feature, scenario::Scenario};
+use crate::{
     faultfs::journal::Loss,
-    feature::Feature,
-    scenario::Scenario,
+    faults::fault::{Fault, Victims},
 };
 use checkers::workload::Kind;
 

@@ -27,11 +27,15 @@ use requests::Clock;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, transport::Channel};
 
-use super::{
-    client::{Transport, connect, endpoint},
-    command::{Result, failed},
-    plan::Plan,
-    tasks,
+use crate::{
+    clients::{
+        client::{Transport, connect, endpoint},
+        plan::Plan,
+    },
+    os::{
+        command::{Result, failed},
+        tasks,
+    },
 };
 use checkers::{promises::mutex::Hold, rng::Rng};
 use messages::text;

@@ -22,11 +22,13 @@ use tokio::{sync::watch, time::sleep};
 
 use super::{
     client::{Transport, connect},
-    command::{Result, failed},
     finale::Finale,
     plan::Plan,
-    tasks,
     watcher::{self, AfterCompaction},
+};
+use crate::os::{
+    command::{Result, failed},
+    tasks,
 };
 use checkers::{
     history::{Outcome, Record, WatchRequest},
@@ -240,7 +242,7 @@ impl<'a> Driver<'a> for ClosedLoop<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{client::Access, sets::Set};
+    use crate::{clients::client::Access, scenarios::sets::Set};
     use requests::Clock;
     use std::collections::{BTreeMap, BTreeSet};
 

@@ -12,12 +12,11 @@
 
 use std::{collections::BTreeMap, thread, time::Duration};
 
-use super::{
-    cluster::Cluster,
-    command::{Result, failed},
-    fault::{Fault, Victims},
-    member::System,
-    writers::{MEMBERS, Pacing, Write, Writers},
+use crate::{
+    clients::writers::{MEMBERS, Pacing, Write, Writers},
+    cluster::{Cluster, member::System},
+    faults::fault::{Fault, Victims},
+    os::command::{Result, failed},
 };
 use checkers::rng::Rng;
 

@@ -6,10 +6,12 @@ use std::{fs, io::Write, path::PathBuf};
 
 use nix::sys::statvfs::statvfs;
 
-use super::{
-    command::{Error, Result, failed, need, run},
-    footprint::{Footprint, Resource},
-    member::Member,
+use crate::{
+    cluster::member::Member,
+    os::{
+        command::{Error, Result, failed, need, run},
+        footprint::{Footprint, Resource},
+    },
 };
 
 /// Size of the disk image. Members refuse writes when less than 256 MiB is free. The image is sparse, so only written
