@@ -184,7 +184,8 @@ fn connect_all(plan: &Plan) -> Result<Vec<Connection>> {
 ///   12 clients, 3 members, 6 workloads       member 0: a b c d    1: e f a b    2: c d e f
 /// ```
 pub fn kind_of(client: usize, plan: &Plan, kinds: &[Kind]) -> Kind {
-    let (member, turn) = (client % plan.members, client / plan.members);
+    let member = client % plan.members;
+    let turn = client / plan.members;
     let of_members_before = member * (plan.clients / plan.members) + member.min(plan.clients % plan.members);
     kinds[(of_members_before + turn) % kinds.len()]
 }

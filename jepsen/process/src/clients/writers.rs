@@ -79,7 +79,8 @@ impl Writers {
         pacing: impl Into<Pacing>,
     ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (stopped, pacing) = (Arc::clone(&stop), pacing.into());
+        let stopped = Arc::clone(&stop);
+        let pacing = pacing.into();
         let thread =
             tasks::spawn(async move || write_all(member_count, clock, is_etcd, clients, pacing, stopped).await);
         Self { stop, thread }
@@ -132,9 +133,11 @@ async fn write_all(
 }
 
 async fn write(client: usize, connection: Client, clock: Clock, pacing: Pacing, stop: Arc<AtomicBool>) -> Vec<Write> {
-    let (mut writes, mut overdue) = (Vec::new(), JoinSet::new());
+    let mut writes = Vec::new();
+    let mut overdue = JoinSet::new();
     while !stop.load(Ordering::Relaxed) {
-        let (connection, value) = (connection.clone(), writes.len().to_string());
+        let connection = connection.clone();
+        let value = writes.len().to_string();
         let mut write = Box::pin(async move {
             let outcome = connection.put(format!("w{client}"), value).send().await;
             Write {

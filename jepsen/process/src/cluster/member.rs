@@ -1,4 +1,4 @@
-//! A member in its network namespace. The testkit runs its process, and this module verifies that each signal took effect.
+//! A member in its network namespace. The testkit runs its process, and this module verifies each signal's effect.
 //!
 //! Dipper and etcd take the same flags, so a `System` is little more than a binary and its timings. `fault` chooses the
 //! victims, and `cluster` sends requests to members.

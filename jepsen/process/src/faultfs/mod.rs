@@ -102,7 +102,8 @@ impl FaultFs {
             return Err(Error::Skipped("there is no /dev/fuse".to_owned()));
         }
         let beside = |end: &str| at.with_extension(end);
-        let (backing, removed) = (beside("backing"), beside("removed"));
+        let backing = beside("backing");
+        let removed = beside("removed");
         fs::create_dir(&backing)?;
         fs::create_dir(&removed)?;
         let disk = Arc::new(Mutex::new(Disk::new(removed)));

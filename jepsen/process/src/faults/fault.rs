@@ -111,7 +111,8 @@ impl Fault {
             Self::Deaf(_) => cut(cluster, format!("{who} deaf to the others"), &one_way(&others, &inside)),
             Self::Mute(_) => cut(cluster, format!("{who} mute to the others"), &one_way(&inside, &others)),
             Self::OneLink => {
-                let (one, other) = (inside[0], all[(victims[0] + 1) % all.len()]);
+                let one = inside[0];
+                let other = all[(victims[0] + 1) % all.len()];
                 cut(
                     cluster,
                     format!("no link between {who} and its neighbour"),

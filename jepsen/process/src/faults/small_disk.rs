@@ -21,7 +21,8 @@ const SIZE: &str = "768M";
 /// Mounts a small disk for the member's data. Must be called before the member starts.
 pub fn arrange(member: &Member, footprint: &Footprint) -> Result<()> {
     need(&["mkfs.ext4", "losetup", "mount", "truncate"])?;
-    let (image, data) = (member.data.with_extension("img"), member.data.display());
+    let image = member.data.with_extension("img");
+    let data = member.data.display();
     run(&format!("truncate -s {SIZE} {}", image.display()))?;
     run(&format!("mkfs.ext4 -q -m 0 {}", image.display()))?;
     let device = run(&format!("losetup -f --show {}", image.display()))

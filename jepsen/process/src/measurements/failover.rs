@@ -120,7 +120,8 @@ impl Gaps {
     pub fn check(&self, case: Case) -> Result<()> {
         let max = case.gap_max().as_secs_f64() * 1000.0;
         let longest = |gaps: &[f64]| gaps.iter().copied().fold(0.0, f64::max);
-        let (cluster, client) = (longest(&self.cluster_ms), longest(&self.worst_client_ms));
+        let cluster = longest(&self.cluster_ms);
+        let client = longest(&self.worst_client_ms);
         if cluster > max {
             return failed(format!(
                 "{case:?}: no client was served for {cluster:.0} ms (limit {max:.0} ms)"

@@ -54,7 +54,8 @@ fn play(mut cluster: Cluster, is_killed: bool) -> Result<ClientImpact> {
     let began = cluster.clock.now();
     let writers = Writers::start_at(2 * MEMBERS, cluster.clock, false, CLIENTS, PAUSE);
     thread::sleep(CALM);
-    let (mut windows, mut took) = (Vec::new(), Vec::new());
+    let mut windows = Vec::new();
+    let mut took = Vec::new();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     for old in founders {
         let from = cluster.clock.now();
@@ -76,7 +77,8 @@ fn play(mut cluster: Cluster, is_killed: bool) -> Result<ClientImpact> {
 
 /// Replaces a member as an operator would: sends one request, then starts the new machine.
 fn replace(cluster: &mut Cluster, runtime: &tokio::runtime::Runtime, old: usize, is_killed: bool) -> Result<Duration> {
-    let (began, new) = (Instant::now(), old + MEMBERS);
+    let began = Instant::now();
+    let new = old + MEMBERS;
     if is_killed {
         cluster.members[old].kill()?;
     } else {
@@ -166,7 +168,8 @@ impl ClientImpact {
             .iter()
             .map(|took| format!("{:.1}", took.as_secs_f64()))
             .collect();
-        let (puts, took) = (self.puts_per_second, took.join(", "));
+        let puts = self.puts_per_second;
+        let took = took.join(", ");
         format!("{}   {puts:.0} puts a second   each took {took} s", self.gaps.line(how))
     }
 

@@ -69,7 +69,8 @@ impl Network {
                 &format!("ip -n {hub} -batch -"),
                 &format!("link set v{member} master br0\nlink set v{member} up\n"),
             )?;
-            let (peer, client) = (peer_address(member), client_address(member));
+            let peer = peer_address(member);
+            let client = client_address(member);
             run_with(
                 &format!("ip -n {name} -batch -"),
                 // Add the peer address first, because the kernel uses the first address as the source of outgoing
@@ -163,7 +164,8 @@ impl Network {
     /// Returns the fastest of 3 ping round trips. The time is measured in user space (`ping -U`), because the kernel's
     /// arrival timestamp excludes the NFQUEUE delay.
     pub fn round_trip_ms(&self, from: Node, to: usize) -> Option<f64> {
-        let (name, address) = (self.namespace(from), peer_address(to));
+        let name = self.namespace(from);
+        let address = peer_address(to);
         let output = run(&format!("ip netns exec {name} ping -U -q -c 3 -i 0.05 -w 1 {address}")).ok()?;
         output
             .split("min/avg/max/mdev = ")

@@ -179,7 +179,8 @@ impl Contender {
             if !self.shared.is_stopping.load(Ordering::Relaxed) && self.rng.permille(30) {
                 return Ok(None);
             }
-            (deadline, is_retry) = (DEADLINE_MAX.min(deadline * 2), true);
+            deadline = DEADLINE_MAX.min(deadline * 2);
+            is_retry = true;
             sleep(self.rng.between(Duration::ZERO, RETRY_PAUSE)).await;
         }
         failed(format!("{} was not acquired within {STUCK_AFTER:?}", self.name()))
@@ -187,7 +188,8 @@ impl Contender {
 
     /// Makes one Lock or Campaign call. For a lock, the result's `rev` is the revision in the response header.
     async fn attempt(&mut self, lease: i64, deadline: Duration) -> Option<LeaderKey> {
-        let (channel, name) = (self.any_member(), self.name().into());
+        let channel = self.any_member();
+        let name = self.name().into();
         // Half of the calls send their deadline to the server. For the other half, the server does not know the
         // deadline and the client cancels the call.
         let deadline = self.rng.permille(500).then_some(deadline);

@@ -172,7 +172,8 @@ impl Scenario {
             let before = load.tally.counts();
             thread::sleep(Duration::from_millis(500));
             let after = load.tally.counts();
-            let (good, bad) = (after.acknowledged - before.acknowledged, after.down - before.down);
+            let good = after.acknowledged - before.acknowledged;
+            let bad = after.down - before.down;
             if good > 0 && bad * 100 <= good + bad {
                 return Ok(());
             }

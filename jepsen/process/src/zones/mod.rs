@@ -92,7 +92,8 @@ impl Zones {
 
     fn measure(&self) -> Result<()> {
         let plans = self.plans()?;
-        let (mut measurements, mut problems) = (Vec::new(), Vec::new());
+        let mut measurements = Vec::new();
+        let mut problems = Vec::new();
         for (plan, outcome) in run_all(&plans, self.jobs) {
             match outcome {
                 Ok(measurement) => {

@@ -170,7 +170,8 @@ impl Trial {
         self.traffic.set_probing(true);
         thread::sleep(SETTLE_TIME);
         let old = self.await_leader()?;
-        let (lost, survivor) = (old.zone, old.zone.fallback());
+        let lost = old.zone;
+        let survivor = old.zone.fallback();
         let probes = [
             (survivor, Kind::Write),
             (Zone::Far, Kind::Write),
@@ -350,7 +351,8 @@ impl Trial {
 
     fn keep_logs(&self, directory: &Path) -> Result<()> {
         fs::create_dir_all(directory)?;
-        let (store, delay_ms) = (self.plan.store, self.plan.far_delay.as_millis());
+        let store = self.plan.store;
+        let delay_ms = self.plan.far_delay.as_millis();
         for member in self.cluster.members.iter().filter(|member| member.log().exists()) {
             let name = format!("{store}-{delay_ms}ms-m{}.log", member.index).to_lowercase();
             fs::copy(member.log(), directory.join(name))?;

@@ -104,7 +104,8 @@ impl Wan {
         let mut zones = HashMap::new();
         let mut rules = Vec::new();
         for zone in Zone::ALL {
-            let (own, foreign) = (zone.addresses(), zone.foreign_addresses());
+            let own = zone.addresses();
+            let foreign = zone.foreign_addresses();
             rules.push(format!("FORWARD -s {} -d {}", own.join(","), foreign.join(",")));
             for address in own {
                 let address: Ipv4Addr = address.parse().expect("the address is well formed");

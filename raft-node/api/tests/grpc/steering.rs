@@ -196,14 +196,16 @@ async fn member_that_falls_behind_sends_clients_away_until_it_keeps_up() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_write_fails_early_only_if_it_was_not_executed() {
-    let (served, time) = (Served::start(), Duration::from_millis(900));
+    let served = Served::start();
+    let time = Duration::from_millis(900);
     served.fake.writes_hang.store(true, SeqCst);
     for (link, wait, text) in [
         (Link::Serving, time, "timed out"),
         (Link::CutOff, time / 2, "try another"),
     ] {
         set_link(&served, link).await;
-        let (mut node, began) = (Client::connect(&served, NODE).await, Instant::now());
+        let mut node = Client::connect(&served, NODE).await;
+        let began = Instant::now();
         node.deadline = began + time;
         let response = node.open(PUT, &put("k", "v")).await.unwrap();
         testkit::text::assert_contains(Status::from_header_map(response.headers()).unwrap().message(), text);
@@ -215,7 +217,8 @@ async fn node_write_fails_early_only_if_it_was_not_executed() {
 async fn keep_alive_ends_when_its_renewal_stalls_on_a_member_that_is_catching_up() {
     let served = catching_up().await;
     let _stall = served.fake.renewing.lock().await;
-    let (client, began) = (Client::connect(&served, GO).await, Instant::now());
+    let client = Client::connect(&served, GO).await;
+    let began = Instant::now();
     let response = client.open("/etcdserverpb.Lease/LeaseKeepAlive", &LeaseKeepAliveRequest { id: 1 });
     let mut responses = response.await.unwrap().into_body();
     let trailers = timeout(SOON, responses.trailers()).await.unwrap().unwrap().unwrap();
@@ -350,7 +353,8 @@ async fn request_waits_for_an_election_and_is_refused_if_the_member_is_cut_off()
     set_link(&served, Link::Serving).await;
     for (end, outcome) in [(Link::Serving, Outcome::Served), (Link::CutOff, Outcome::Refused)] {
         set_link(&served, Link::Electing).await;
-        let (client, request) = (Client::connect(&served, GO).await, put("k", "v"));
+        let client = Client::connect(&served, GO).await;
+        let request = put("k", "v");
         let end = async {
             sleep(Duration::from_millis(100)).await;
             set_link(&served, end).await;
@@ -380,7 +384,8 @@ async fn member_that_stays_cut_off_ends_only_the_streams_that_resume() {
         .campaign(campaign)
         .await
         .unwrap();
-    let (java, election) = (Client::connect(&served, JAVA).await, LeaderRequest { name: "e".into() });
+    let java = Client::connect(&served, JAVA).await;
+    let election = LeaderRequest { name: "e".into() };
     let mut leaders = java
         .open("/v3electionpb.Election/Observe", &election)
         .await

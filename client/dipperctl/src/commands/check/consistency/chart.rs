@@ -23,7 +23,8 @@ pub fn draw(recording: &Recording, summary: &Summary) -> String {
     let end = recording.load_end.max(1);
     let x = |time: u64| (LEFT + WIDTH * time.min(end) as f64 / end as f64).round();
     let band = |class: &str, span: &Range<u64>| {
-        let (left, width) = (x(span.start), (x(span.end) - x(span.start)).max(2.0));
+        let left = x(span.start);
+        let width = (x(span.end) - x(span.start)).max(2.0);
         format!(r#"<path class="{class}" d="M{left} 0h{width}V{BOTTOM}H{left}z"/>"#)
     };
     let mut parts = Vec::new();
@@ -49,7 +50,8 @@ pub fn draw(recording: &Recording, summary: &Summary) -> String {
         ));
     }
     // At most one dot per pixel, which bounds the size of the page.
-    let (mut completed, mut failed) = (BTreeSet::new(), BTreeSet::new());
+    let mut completed = BTreeSet::new();
+    let mut failed = BTreeSet::new();
     for (_, operation) in operations(&recording.history).filter(|(_, operation)| operation.invoked <= end) {
         let x = x(operation.invoked);
         if is_completed(operation) {

@@ -55,7 +55,8 @@ pub fn of_faults(recording: &Recording, elections: &[u64], outages: &[Range<u64>
         Record::Fault(fault) => Some(fault),
         _ => None,
     });
-    let (mut failures, mut delays) = (Vec::new(), Vec::new());
+    let mut failures = Vec::new();
+    let mut delays = Vec::new();
     for operation in workload(recording) {
         if !is_completed(operation) {
             failures.push(operation.invoked);
@@ -97,7 +98,8 @@ pub fn puts_under_faults(recording: &Recording, effects: &[Effect]) -> Option<us
 
 /// Returns the times at which a response had a higher Raft term than all earlier ones.
 pub fn elections(recording: &Recording) -> Vec<u64> {
-    let (mut times, mut term) = (Vec::new(), recording.first_term);
+    let mut times = Vec::new();
+    let mut term = recording.first_term;
     for (operation, header) in recording.responses() {
         if header.raft_term > term {
             // A proxy may omit the term from some responses.

@@ -66,7 +66,8 @@ impl Summary {
         let (undecided, violations): (Vec<_>, Vec<_>) = anomalies.partition(|found| found.name == NOT_JUDGED);
         let lost = lost_writes(history).map(|keys| keys.iter().map(|(count, _)| count).sum::<i64>());
         let members = members::coverage(recording);
-        let (elections, outages) = (effects::elections(recording), effects::outages(recording));
+        let elections = effects::elections(recording);
+        let outages = effects::outages(recording);
         let effects = effects::of_faults(recording, &elections, &outages);
         let mut doubts = BTreeSet::from_iter(missing_load(recording, &effects));
         doubts.extend(members.iter().filter_map(untested_voter));
