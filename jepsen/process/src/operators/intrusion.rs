@@ -9,10 +9,9 @@ use super::{
     plan::{Intrusion, Volumes},
     site::Site,
 };
-use crate::{
+use crate::os::{
     command::{Result, failed},
-    launch::SIGNAL_POLL,
-    tasks::poll,
+    tasks::{SIGNAL_POLL, poll},
 };
 
 /// Time for the member to write its small files again.

@@ -23,9 +23,9 @@ use std::{
 use clap::{Args, ValueEnum, value_parser};
 
 use super::{
-    command::{Error, Result, failed},
+    cluster::member::System,
     entry::remove_worlds_on_signal,
-    member::System,
+    os::command::{Error, Result, failed},
 };
 use report::Measurement;
 use trial::Plan;
@@ -92,7 +92,8 @@ impl Zones {
 
     fn measure(&self) -> Result<()> {
         let plans = self.plans()?;
-        let (mut measurements, mut problems) = (Vec::new(), Vec::new());
+        let mut measurements = Vec::new();
+        let mut problems = Vec::new();
         for (plan, outcome) in run_all(&plans, self.jobs) {
             match outcome {
                 Ok(measurement) => {

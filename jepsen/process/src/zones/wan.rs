@@ -20,9 +20,11 @@ use std::{
 };
 
 use crate::{
-    command::{Result, failed, run_with},
-    delay::Delay,
-    network::{HUB_ADDRESS, Network, Node, client_address, peer_address},
+    faults::delay::Delay,
+    os::{
+        command::{Result, failed, run_with},
+        network::{HUB_ADDRESS, Network, Node, client_address, peer_address},
+    },
 };
 
 pub const MEMBERS: usize = 5;
@@ -102,7 +104,8 @@ impl Wan {
         let mut zones = HashMap::new();
         let mut rules = Vec::new();
         for zone in Zone::ALL {
-            let (own, foreign) = (zone.addresses(), zone.foreign_addresses());
+            let own = zone.addresses();
+            let foreign = zone.foreign_addresses();
             rules.push(format!("FORWARD -s {} -d {}", own.join(","), foreign.join(",")));
             for address in own {
                 let address: Ipv4Addr = address.parse().expect("the address is well formed");

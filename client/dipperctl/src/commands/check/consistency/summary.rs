@@ -13,7 +13,7 @@ use checkers::{
 use super::{
     effects::{self, Effect, seconds},
     members::{self, Coverage, Role},
-    recorder::{Recording, WORKLOADS},
+    session::{Recording, WORKLOADS, outcomes},
 };
 use crate::output::terminal::escape;
 
@@ -66,7 +66,8 @@ impl Summary {
         let (undecided, violations): (Vec<_>, Vec<_>) = anomalies.partition(|found| found.name == NOT_JUDGED);
         let lost = lost_writes(history).map(|keys| keys.iter().map(|(count, _)| count).sum::<i64>());
         let members = members::coverage(recording);
-        let (elections, outages) = (effects::elections(recording), effects::outages(recording));
+        let elections = effects::elections(recording);
+        let outages = effects::outages(recording);
         let effects = effects::of_faults(recording, &elections, &outages);
         let mut doubts = BTreeSet::from_iter(missing_load(recording, &effects));
         doubts.extend(members.iter().filter_map(untested_voter));
@@ -105,7 +106,7 @@ impl Summary {
             verdict,
             violations: smallest_of_each_kind(violations),
             figures: vec![
-                ("Requests", recording.outcomes()),
+                ("Requests", outcomes(&recording.history)),
                 ("Watch events", events.to_string()),
                 ("Fault commands", effects.len().to_string()),
                 ("Elections", elections.len().to_string()),
