@@ -2,7 +2,7 @@
 
 use std::{env, fs, io, path::PathBuf};
 
-const PROTOS: [&str; 21] = [
+const PROTOS: [&str; 23] = [
     "etcd/kv.proto",
     "etcd/auth.proto",
     "etcd/lease.proto",
@@ -16,6 +16,7 @@ const PROTOS: [&str; 21] = [
     "node/lineage.proto",
     "node/moves.proto",
     "node/peer.proto",
+    "node/restores.proto",
     "node/users.proto",
     "dipper/cluster.proto",
     "dipper/follow.proto",
@@ -23,6 +24,7 @@ const PROTOS: [&str; 21] = [
     "dipper/operations.proto",
     "dipper/overview.proto",
     "dipper/recovery.proto",
+    "dipper/restore.proto",
     "dipper/usage.proto",
 ];
 

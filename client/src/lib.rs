@@ -80,6 +80,7 @@ mod lease;
 mod namespace;
 mod registration;
 mod repeat;
+pub mod restore;
 mod stm;
 mod test_server;
 mod transport;

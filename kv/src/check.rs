@@ -12,7 +12,7 @@ use proto::{
         range_request::{SortOrder, SortTarget},
         request_op::Request,
     },
-    node::{Command, command::Op},
+    node::{Command, RestoreStep, RestoredKey, command::Op, restore_step::Step},
 };
 use std::collections::BTreeSet;
 
@@ -198,6 +198,14 @@ fn puts_cost(op: &Op) -> u64 {
             puts.map(|event| PUT_COST_BYTES + (event.key.len() + event.value.len()) as u64)
                 .sum()
         }
+        Op::RestoreStep(RestoreStep {
+            step: Some(Step::Load(load)),
+            ..
+        }) => {
+            let cost = |key: &RestoredKey| (key.key.len() + key.value.len()) as u64;
+            load.keys.iter().map(cost).sum()
+        }
+        Op::RestoreStep(_) => 0,
         other => panic!("no quota cost is defined for this command: {other:?}"),
     }
 }

@@ -67,6 +67,7 @@ pub use store::{
         budget::{SMALL_RESPONSE_BYTES, applied_without_response},
         follow::NOT_FOLLOWING,
         response::Response,
+        restore::RESTORE_ENDED,
         tally::Tally,
     },
     compress_values,

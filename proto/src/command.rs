@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use crate::node::{Command, command::Op};
+use crate::node::{Command, RestoreStep, command::Op, restore_step::Step};
 
 /// The properties of one kind of command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -162,6 +162,7 @@ commands! {
     CheckpointLeases  9      Members     Cluster  Nothing  Other        "member";
     MoveStep          9      Root        Keys     Nothing  Other        "move";
     RaiseRevision     10     Members     Cluster  Nothing  Other        "member";
+    RestoreStep       10     Root        Keys     Puts     Other        "restore";
 }
 
 impl Command {
@@ -174,6 +175,10 @@ impl Command {
                 let events = follow.entries.iter_mut().flat_map(|entry| &mut entry.events);
                 events.map(|event| &mut event.value).collect()
             }
+            Some(Op::RestoreStep(RestoreStep {
+                step: Some(Step::Load(load)),
+                ..
+            })) => load.keys.iter_mut().map(|key| &mut key.value).collect(),
             _ => Vec::new(),
         }
     }

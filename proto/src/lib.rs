@@ -37,7 +37,7 @@ pub use txn::{ReplicatedTxn, TXN_DEPTH_MAX, decode_txn};
 pub use version::{
     AUTH_FROM, BLOB_REFERENCES_FROM, CLUSTER_VERSION, COMMAND_VERSION, COMPRESSION_FROM, DISCARD_STATE_FROM,
     FOLLOWS_FROM, INTEGRITY_FROM, LEASE_CLOCK_FROM, MEMBERS_CHANGE_FROM, MOVES_FROM, ORIGINS_FROM, PEER_PROOFS_FROM,
-    RAISE_REVISION_FROM, RESTORED_VERSION, ZONES_FROM,
+    RAISE_REVISION_FROM, RESTORE_STEPS_FROM, RESTORED_VERSION, ZONES_FROM,
 };
 
 /// Code generated from `proto/etcd`, `proto/node` and `proto/dipper` into OUT_DIR.
@@ -83,6 +83,9 @@ mod generated {
         pub mod recovery {
             include!(concat!(env!("OUT_DIR"), "/dipper.recovery.rs"));
         }
+        pub mod restore {
+            include!(concat!(env!("OUT_DIR"), "/dipper.restore.rs"));
+        }
         pub mod usage {
             include!(concat!(env!("OUT_DIR"), "/dipper.usage.rs"));
         }
@@ -118,7 +121,7 @@ impl From<node::command::Op> for node::Command {
 
 pub use generated::{
     authpb, dipper::cluster, dipper::follow, dipper::history, dipper::node, dipper::operations, dipper::overview,
-    dipper::recovery, dipper::usage, etcdserverpb, leasepb, mvccpb, v3electionpb, v3lockpb,
+    dipper::recovery, dipper::restore, dipper::usage, etcdserverpb, leasepb, mvccpb, v3electionpb, v3lockpb,
 };
 
 /// An encoded `google.protobuf.FileDescriptorSet` of all .proto files in this crate.

@@ -1,6 +1,6 @@
 //! Queries on the replicated membership table.
 
-use crate::node::{Member, Membership};
+use crate::node::{Member, Membership, Restore, restore::Phase};
 
 impl Membership {
     /// Returns the member with this ID.
@@ -11,6 +11,23 @@ impl Membership {
     /// Returns the voting members.
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !member.is_learner)
+    }
+
+    /// Returns the restore that has closed the cluster to writes, if there is one.
+    pub fn unfinished_restore(&self) -> Option<&Restore> {
+        let is_unfinished = |restore: &&Restore| !matches!(restore.phase(), Phase::Finished | Phase::Abandoned);
+        self.restore.as_ref().filter(is_unfinished)
+    }
+
+    /// Returns whether the state is partial, because a restore has begun to clear it and has not finished.
+    pub fn is_cleared(&self) -> bool {
+        self.unfinished_restore()
+            .is_some_and(|restore| restore.phase() != Phase::Closed)
+    }
+
+    /// Returns whether leases expire. On a standby, its source expires them, and a restore must not lose their deletes.
+    pub fn expires_leases(&self) -> bool {
+        !self.follows && self.unfinished_restore().is_none()
     }
 
     /// Returns whether the member with this ID is in a drained zone.

@@ -76,7 +76,7 @@ fn affected<'a>(before: &Auth, change: &'a Change) -> (Vec<Bytes>, Option<&'a st
     }
 }
 
-fn difference<M: Message>(key: Bytes, old: Option<&M>, new: Option<&M>) -> Option<Difference> {
+pub(super) fn difference<M: Message>(key: Bytes, old: Option<&M>, new: Option<&M>) -> Option<Difference> {
     let [old, new] = [old, new].map(|row| row.map(|row| Bytes::from(row.encode_to_vec())));
     (old != new).then_some((key, old, new))
 }
@@ -187,11 +187,17 @@ impl Auth {
         if self.is_enabled() && name == ROOT {
             return Err(Error::InvalidAuthMgmt);
         }
-        let user = self.users.get(name.as_bytes()).ok_or(Error::UserNotFound)?;
-        self.groups.leave(name.as_bytes(), user.group);
-        self.bytes -= user_bytes(&user.row);
-        self.users.remove_mut(name.as_bytes());
+        self.user(name.as_bytes()).ok_or(Error::UserNotFound)?;
+        self.remove_user(name.as_bytes());
         Ok(())
+    }
+
+    pub(super) fn remove_user(&mut self, name: &[u8]) {
+        if let Some(user) = self.users.get(name) {
+            self.groups.leave(name, user.group);
+            self.bytes -= user_bytes(&user.row);
+            self.users.remove_mut(name);
+        }
     }
 
     fn change_password(&mut self, request: &AuthUserChangePasswordRequest) -> Result<(), Error> {

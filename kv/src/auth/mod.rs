@@ -6,7 +6,7 @@
 //!   when it is applied             may(principal, op), checking leases    the state may have changed since
 //!   before a View is read          may_read(principal, range)
 //! ```
-//! `change` applies changes to users and roles, `permissions` decides which requests a set of roles allows, `groups`
+//! `change` and `replace` apply changes to users and roles, `permissions` decides which requests a set of roles allows, `groups`
 //! shares those permissions between users, `key_ranges` holds the keys that a user may access, and `memory` estimates
 //! their size. The server authenticates clients, using the token key stored here.
 
@@ -15,6 +15,7 @@ mod groups;
 mod key_ranges;
 mod memory;
 mod permissions;
+mod replace;
 #[cfg(test)]
 mod tests;
 

@@ -66,6 +66,11 @@ impl<E: Engine> Export<E> {
     pub fn begin(latest: impl Fn() -> Arc<View<E>>, directory: &Path, pace: Pace<'_>) -> io::Result<Self> {
         loop {
             let view = latest();
+            if view.membership.is_cleared() {
+                return Err(io::Error::other(
+                    "a restore has cleared this state and has not finished. Run `dipperctl doctor`",
+                ));
+            }
             let mut changes = Sorter::new(view.shared.options.read_buffer_bytes / 4, directory);
             let mut keys = Content::default();
             let has_deletes = deletes(&view, &mut changes, &mut keys)?;

@@ -25,6 +25,7 @@
 //! | `external_sort` | sorts the exported keys by revision |
 //! | `import` | loads a snapshot file into an empty engine |
 //! | `changes` | extracts and replays the changes after a snapshot, for point-in-time restore |
+//! | `loads` | turns an imported state into the steps of a restore into a running cluster |
 //! | `status`, `history_hash` | the equivalents of `etcdutl snapshot status` and `etcdutl hashkv` |
 
 mod changes;
@@ -32,6 +33,7 @@ mod export;
 mod external_sort;
 mod history_hash;
 mod import;
+mod loads;
 mod status;
 
 pub use self::{
@@ -39,6 +41,7 @@ pub use self::{
     export::Export,
     history_hash::HistoryHash,
     import::{Import, Imported, selected_bytes},
+    loads::Loads,
     status::{Status, live_rows},
 };
 

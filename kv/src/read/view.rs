@@ -39,6 +39,10 @@ use proto::{
 };
 use std::sync::Arc;
 
+/// The error for a request that a restore has closed the cluster to. Clients of etcd wait it out and retry, and know that
+/// a write was not executed.
+pub(crate) const CLOSED_FOR_RESTORE: Error = Error::NoLeader;
+
 /// The state as of one applied entry.
 pub struct View<E: Engine> {
     pub(crate) snapshot: E::Snapshot,
@@ -189,6 +193,7 @@ impl<E: Engine> View<E> {
 
     /// Scans and hashes all keys that were live at `revision`. A `revision` of 0 means the latest revision.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
+        self.refuse_if_cleared()?;
         let at = range::at(revision, self.revision(), self.compact_revision())?;
         let sum = self.check_compacted(at, sum_of_rows(&self.snapshot, at))?;
         // As in etcd, report the requested revision, or the current one for 0.
@@ -256,7 +261,7 @@ impl<E: Engine> View<E> {
     /// Validates a range request and resolves its revision.
     pub(crate) fn resolve_revision(&self, request: &RangeRequest) -> Result<At, Error> {
         check::check_range(request)?;
-        self.refuse_if_corrupt()?;
+        self.refuse_if_unreadable()?;
         self.moved.check_read(request)?;
         range::at(request.revision, self.revision(), self.compact_revision())
     }
@@ -357,7 +362,17 @@ impl<E: Engine> View<E> {
         revision < recent.hold_floor.unwrap_or(recent.compact_revision)
     }
 
-    pub(crate) fn refuse_if_corrupt(&self) -> Result<(), Error> {
+    /// Fails if the keys and leases are partial, because a restore has begun to replace them.
+    pub fn refuse_if_cleared(&self) -> Result<(), Error> {
+        if self.membership.is_cleared() {
+            return Err(CLOSED_FOR_RESTORE);
+        }
+        Ok(())
+    }
+
+    /// Fails if the keys may be corrupt or partial.
+    pub(crate) fn refuse_if_unreadable(&self) -> Result<(), Error> {
+        self.refuse_if_cleared()?;
         if self.is_stopped() { Err(Error::Corrupt) } else { Ok(()) }
     }
 

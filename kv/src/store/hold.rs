@@ -164,6 +164,11 @@ impl HeldHistory {
         self.floor
     }
 
+    /// Makes the next [`Self::advance`] give up the history through `revision`, even if the archive lacks it.
+    pub(super) fn release_through(&self, revision: i64) {
+        self.limits.released.fetch_max(revision, Ordering::Relaxed);
+    }
+
     /// Advances the floor, and measures some more rows. Adds the resulting changes to `batch`. Returns whether
     /// unmeasured rows are left.
     pub(super) fn advance(&mut self, rows: &impl Rows, compacted: i64, batch: &mut Batch) -> bool {

@@ -64,7 +64,7 @@ impl Entry {
         if revision == self.revision {
             return;
         }
-        if matches!(command.op, Some(Op::RaiseRevision(_))) {
+        if matches!(command.op, Some(Op::RaiseRevision(_) | Op::RestoreStep(_))) {
             // No row covers the skipped revisions, so the archive finds a gap and continues with a snapshot.
             self.row.first = revision + 1;
             self.row.authors.clear();

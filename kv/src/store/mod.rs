@@ -50,7 +50,7 @@ use bytes::Bytes;
 use prost::Message;
 use proto::{
     COMPRESSION_FROM,
-    node::{CommandBatch, Lineage, Membership},
+    node::{Command, CommandBatch, Lineage, Membership, command::Op},
 };
 
 use self::{
@@ -149,6 +149,10 @@ impl<E: Engine> Store<E> {
         if let Some(held) = HeldHistory::open(hold, self.options.step, &rows, self.state.compact_revision, &mut batch) {
             self.engine.write(&batch);
             self.set_held(held);
+            if self.membership().is_cleared() {
+                // The stored floor may be from before the clear.
+                self.advance_hold();
+            }
         }
     }
 
@@ -288,6 +292,10 @@ impl<E: Engine> Store<E> {
     fn advance_hold(&mut self) -> bool {
         let Some(held) = &mut self.held else { return false };
         let (before, mut batch) = (held.floor(), Batch::default());
+        if self.registry.membership.is_cleared() {
+            // The restore deletes the values that the held events refer to.
+            held.release_through(self.state.compact_revision);
+        }
         let has_more = held.advance(&self.view.snapshot, self.state.compact_revision, &mut batch);
         if held.floor() != before {
             // Readers and the stored state learn of the new floor before anything below it is deleted.
@@ -342,7 +350,7 @@ impl<E: Engine> Store<E> {
             };
             let end = first + entries[first..].iter().take_while(fits).count();
             self.apply_batch(&entries[first..end], &awaited, &mut outcomes);
-            if end == entries.len() {
+            if outcomes.len() == entries.len() {
                 return outcomes;
             }
         }
@@ -373,7 +381,7 @@ impl<E: Engine> Store<E> {
     }
 
     /// Applies `entries` in one write batch and appends their outcomes to `outcomes`. The length of `outcomes` gives
-    /// the entry position that is passed to `awaited`.
+    /// the entry position that is passed to `awaited`. Stops after an entry with a step of a restore.
     fn apply_batch<I: IntoIterator<Item = usize>>(
         &mut self,
         entries: &[LogEntry],
@@ -381,8 +389,21 @@ impl<E: Engine> Store<E> {
         outcomes: &mut Vec<EntryOutcome>,
     ) {
         let mut compressed = CompressedValues::default();
-        let decode = |entry| entry::decode(entry, &mut compressed);
-        let batches: Vec<CommandBatch> = entries.iter().map(decode).collect();
+        let mut batches: Vec<CommandBatch> = Vec::with_capacity(entries.len());
+        for entry in entries {
+            let batch = entry::decode(entry, &mut compressed);
+            let is_restore_step = |command: &Command| matches!(command.op, Some(Op::RestoreStep(_)));
+            let is_last = batch.commands.iter().any(is_restore_step);
+            batches.push(batch);
+            if is_last {
+                break;
+            }
+        }
+        if self.membership().is_cleared() {
+            // The sweep must be complete before a load. Out-of-line values are stored by revision, so a late sweep of
+            // an old one could delete a restored one.
+            while self.sweep() {}
+        }
         if self.reference_rules.version < COMPRESSION_FROM {
             compressed = CompressedValues::default();
         }

@@ -30,7 +30,7 @@ use crate::{
     },
     services::{
         auth, cluster, election, follow, history, kv, lease, lock, lock_queue::LockQueue, maintenance, moves, overview,
-        recovery, snapshot, usage, zones,
+        recovery, restore, snapshot, usage, zones,
     },
     usage::{Request as RequestUsage, client_label},
     watch::session,

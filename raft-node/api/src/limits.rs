@@ -132,8 +132,8 @@ pub const OPERATIONS_BYTES_MAX: usize = 4 << 20;
 pub const OUTCOMES_CHUNK_BYTES: usize = 64 << 10;
 /// Bytes by which a request may exceed `--max-request-bytes` on the wire: etcd's allowance for gRPC framing.
 pub const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
-/// Maximum size of a `Follow` request to a following cluster, unless `--max-request-bytes` allows more. One revision
-/// can exceed the request that made it, as with `ignore_value`. Much larger log entries delay heartbeats.
+/// Maximum size of a `Follow` request to a following cluster, and of a step of a restore, unless `--max-request-bytes`
+/// allows more. One revision can exceed the request that made it, as with `ignore_value`. Much larger log entries delay heartbeats.
 pub const FOLLOW_REQUEST_BYTES_MAX: usize = 32 << 20;
 /// Maximum time that a denied request waits for this member to apply recent permission changes. Scales with
 /// `--election-timeout`.

@@ -80,6 +80,8 @@ pub fn row(rpc: Rpc) -> Row {
         Rpc::MoveStatus | Rpc::MoveChanges => admin(json!({"prefixes": [key("a/")]})),
         Rpc::MoveStep => admin(json!({"confirm": {"prefixes": [value(100_000)]}})),
         Rpc::RaiseRevision => admin(json!({"amount": 1, "abandons": {"prefixes": [value(100_000)]}})),
+        Rpc::RestoreStatus => admin(json!({"lists_leases": true})),
+        Rpc::RestoreStep => admin(json!({"id": 1, "load": {"keys": [{"key": key("a"), "value": value(100_000)}]}})),
         Rpc::MoveLeader => admin(json!({"targetID": unknown})),
         Rpc::AuthDisable => by(Sender::DeniedUser, json!({})),
         Rpc::Authenticate => user(json!({"name": "user", "password": "p".repeat(LARGE_BYTES)})),

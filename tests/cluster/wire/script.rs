@@ -272,6 +272,8 @@ fn dipper_only() -> Vec<Step> {
         ),
         error(Rpc::MoveStep, "without a step", json!({})),
         error(Rpc::RaiseRevision, "without an amount", json!({})),
+        ok(Rpc::RestoreStatus, "ok", json!({"lists_leases": true})),
+        error(Rpc::RestoreStep, "without a step", json!({})),
         ok(Rpc::RevisionAt, "any", json!({})),
         ok(Rpc::KeyHistory, "large", json!({"key": key("large")})),
         ok(Rpc::RangeHistory, "ok", under("few", json!({"from_revision": 2}))),

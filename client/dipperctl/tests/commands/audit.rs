@@ -22,7 +22,7 @@ use super::members::{DIPPERCTL, dipperctl, refusal, run, wait_for};
 const ALWAYS: &str = "MemberAdd MemberRemove MemberUpdate MemberPromote Alarm Defragment Snapshot MoveLeader Downgrade \
     AuthEnable Authenticate UserAdd UserDelete UserChangePassword UserGrantRole UserRevokeRole RoleAdd RoleDelete \
     RoleGrantPermission RoleRevokePermission MemberReplace ZonePrefer ZoneDrain ZoneUndrain Follow MoveStep \
-    RaiseRevision Recover AuthDisable";
+    RaiseRevision Recover RestoreStep AuthDisable";
 const NEVER: [Rpc; 5] = [Rpc::MemberList, Rpc::Status, Rpc::AuthStatus, Rpc::ZoneList, Rpc::Look];
 
 /// Returns all RPCs, with the one that disables authentication last.

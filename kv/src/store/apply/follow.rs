@@ -257,7 +257,7 @@ fn is_applicable<E: Engine>(writer: &Writer<'_, E>, events: &[ArchivedEvent]) ->
 
 /// Creates a lease or updates its TTL. A `ttl` of 0 revokes the lease, but has no effect while keys are attached to the
 /// lease.
-fn set_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, ttl: i64, changes: &mut Vec<LeaseChange>) {
+pub(super) fn set_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, ttl: i64, changes: &mut Vec<LeaseChange>) {
     let row = |ttl: i64| Bytes::copy_from_slice(&ttl.to_be_bytes());
     let before = writer.registry.leases.get(&id).copied();
     let keys = layout::lease_keys(id);

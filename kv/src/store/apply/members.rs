@@ -14,7 +14,7 @@ use prost::Message;
 use proto::{
     Error,
     node::{
-        AddMember, ChangeZones, LabelMember, Member, Membership, PublishMember, Reconfigure, UpdateMember,
+        AddMember, ChangeZones, LabelMember, Member, Membership, PublishMember, Reconfigure, Restore, UpdateMember,
         change_zones, reconfigure::Change,
     },
 };
@@ -150,6 +150,13 @@ pub(crate) fn end_following<E: Engine>(writer: &mut Writer<'_, E>) {
         membership.follows = false;
         membership.followed_prefixes.clear();
     });
+}
+
+/// Stores the record of the latest restore.
+pub(super) fn set_restore<E: Engine>(writer: &mut Writer<'_, E>, restore: &Restore) {
+    if writer.registry.membership.restore.as_ref() != Some(restore) {
+        change(writer, |membership| membership.restore = Some(restore.clone()));
+    }
 }
 
 /// Returns the membership with `own` as the only member and voter. All other IDs are marked as removed.

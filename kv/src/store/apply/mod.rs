@@ -17,6 +17,7 @@
 //! | `follow` | replays the changes of another cluster |
 //! | `moves` | moves key prefixes to another cluster |
 //! | `raise` | raises the revision after writes were lost |
+//! | `restore` | restores a backup into the running cluster |
 //! | `budget` | limits the memory of a response |
 //! | `tally` | counts applied commands for metrics |
 
@@ -28,6 +29,7 @@ pub(crate) mod members;
 mod moves;
 mod raise;
 pub(crate) mod response;
+pub(crate) mod restore;
 pub(crate) mod tally;
 mod txn;
 mod users;
@@ -39,7 +41,7 @@ use crate::{
     engine::Engine,
     format::{layout, state::header},
     history, integrity,
-    read::leases::LeaseChange,
+    read::{leases::LeaseChange, view::CLOSED_FOR_RESTORE},
     store::writer::{PrefetchKey, Writer},
 };
 use bytes::Bytes;
@@ -49,7 +51,7 @@ use proto::{
         AlarmMember, AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest,
         PutRequest, PutResponse, alarm_request::AlarmAction, compare::CompareTarget, request_op::Request,
     },
-    node::{Command, command::Op, move_step::Step},
+    node::{Command, RestoreStep, command::Op, move_step::Step, restore_step},
 };
 
 /// Applies one command from an entry of `term`. `budget` limits the key-value pairs in the response.
@@ -69,6 +71,10 @@ pub(crate) fn command<E: Engine>(
     if writer.registry.auth.is_enabled() {
         let attached = |lease, ranges: &KeyRanges| auth::is_attached_within(&*writer, lease, ranges);
         writer.registry.auth.may(&Principal::of(command), op, &attached)?;
+    }
+    let changes_keys = op.row().subject == Subject::Keys && !matches!(op, Op::RestoreStep(_));
+    if changes_keys && writer.registry.membership.unfinished_restore().is_some() {
+        return Err(CLOSED_FOR_RESTORE);
     }
     if writer.registry.membership.follows && op.row().is_write_of_clients() {
         return Err(follow::READ_ONLY);
@@ -113,6 +119,7 @@ pub(crate) fn command<E: Engine>(
             _ => moves::apply(writer, request, changes),
         },
         Op::RaiseRevision(request) => raise::apply(writer, request, &Principal::of(command), changes),
+        Op::RestoreStep(request) => restore::apply(writer, request, &Principal::of(command), changes),
     };
     writer.end_request();
     response
@@ -143,6 +150,13 @@ pub(crate) fn prefetch_keys(command: &Command, keys: &mut Vec<PrefetchKey>) {
                 value: event.is_delete,
             }));
         }
+        Some(Op::RestoreStep(RestoreStep {
+            step: Some(restore_step::Step::Load(load)),
+            ..
+        })) => keys.extend(load.keys.iter().map(|restored| PrefetchKey {
+            key: restored.key.clone(),
+            value: false,
+        })),
         _ => {}
     }
 }

@@ -1,13 +1,14 @@
 //! The results of applying a command.
 
 use crate::{read::range::Cost, store::apply::budget::applied_without_response};
+use bytes::Bytes;
 use proto::{
     Error,
     etcdserverpb::{
         AlarmResponse, CompactionResponse, DeleteRangeResponse, LeaseGrantResponse, LeaseRevokeResponse, PutResponse,
         ResponseHeader, ResponseOp, TxnResponse, response_op,
     },
-    node::{Place, PrefixMoves},
+    node::{Place, PrefixMoves, Restore},
 };
 
 /// The response to a command. Its header contains only the revision; the member fills in the other fields.
@@ -51,6 +52,17 @@ pub enum Response {
     },
     /// The revision was raised, now or by an earlier attempt. Contains the store's revision.
     RaiseRevision(i64),
+    /// A step of a restore was taken, now or by an earlier attempt.
+    RestoreStep {
+        /// The store's revision.
+        revision: i64,
+        /// The restore after the step.
+        restore: Box<Restore>,
+        /// The key at which the next `clear` continues.
+        next_key: Bytes,
+        /// Number of keys in the store.
+        keys: u64,
+    },
 }
 
 impl Response {

@@ -77,7 +77,7 @@ impl<E: Engine> View<E> {
 
     /// Executes a transaction like [`View::txn_read_only`], within the memory that `reserve` grants.
     pub fn txn_metered(&self, request: &TxnRequest, reserve: Reserve<'_>) -> Result<TxnResponse, Error> {
-        self.refuse_if_corrupt()?;
+        self.refuse_if_unreadable()?;
         check_txn(request, usize::MAX)?;
         self.moved.check_txn(&self.snapshot, request)?;
         read_only(self, request, reserve)

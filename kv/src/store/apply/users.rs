@@ -1,12 +1,15 @@
 //! Applies changes to users, roles and the authentication setting. The rules are in `auth::change`.
 
 use crate::{
-    auth::{Auth, Difference},
+    auth::{Auth, Difference, Principal},
     engine::Engine,
     format::state::header,
     store::{apply::response::Response, writer::Writer},
 };
-use proto::{Error, node::ChangeAuth};
+use proto::{
+    Error,
+    node::{ChangeAuth, RestoreUsers},
+};
 use std::sync::Arc;
 
 /// Applies a change and writes the records that it modifies.
@@ -16,6 +19,17 @@ pub(super) fn change<E: Engine>(writer: &mut Writer<'_, E>, request: &ChangeAuth
     let changed = writer.registry.auth.changed(change)?;
     store(writer, changed);
     Ok(Response::ChangeAuth(header(writer.revision())))
+}
+
+/// Sets and removes whole users and roles, for a restore.
+pub(super) fn replace<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    request: &RestoreUsers,
+    principal: &Principal,
+) -> Result<(), Error> {
+    let replaced = writer.registry.auth.replaced(request, principal)?;
+    store(writer, replaced);
+    Ok(())
 }
 
 /// Raises the auth revision along with the store's revision.

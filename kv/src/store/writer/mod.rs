@@ -22,6 +22,7 @@
 //! | `rows` | reads that merge both with the engine's snapshot |
 //! | `previous` | what a change needs to know of the record that it replaces |
 //! | `prefetch` | bulk reads into the overlay |
+//! | `without_events` | the changes of a restore |
 //! | `key_cache` | metadata of recently changed keys, which outlives the batch and lets most writes skip a read |
 
 mod batch_events;
@@ -30,6 +31,7 @@ mod overlay;
 mod prefetch;
 mod previous;
 mod rows;
+mod without_events;
 
 pub(crate) use self::prefetch::PrefetchKey;
 
@@ -113,6 +115,8 @@ pub(crate) struct Writer<'s, E: Engine> {
     /// Whether the batch has raised the revision. The event cache then restarts, or it would report that nothing
     /// happened in the skipped revisions.
     is_raised: bool,
+    /// Whether the batch has changed a key without an event, so that the rest of it must be one write.
+    is_atomic: bool,
     /// The change in key count for each gap of the count index.
     counted: BTreeMap<Bytes, i64>,
 }
@@ -186,6 +190,7 @@ impl<'s, E: Engine> Writer<'s, E> {
             recent_bytes: 0,
             recent_bytes_max: shared.options.event_cache_bytes.min(RECENT_BYTES_MAX),
             is_raised: false,
+            is_atomic: false,
             counted: BTreeMap::new(),
         }
     }
@@ -366,10 +371,7 @@ impl<'s, E: Engine> Writer<'s, E> {
             row = Some(self.write_blob(record, is.hash));
             event = event::without_value(&event);
         }
-        let bytes = |metadata: Option<KeyMetadata>| metadata.map_or(0, |metadata| metadata.live_bytes(key));
-        let hash = |metadata: Option<KeyMetadata>| metadata.map(|metadata| metadata.hash);
         let lease = |metadata: Option<KeyMetadata>| metadata.map_or(0, |metadata| metadata.lease);
-        let keys = i64::from(is.is_some()) - i64::from(was.live.is_some());
         // A rollback by a release up to 0.4.0 left a value both inline and in its blob.
         if let Some(live) = was.live
             && (live.is_blob || self.is_large(live.value_bytes as usize))
@@ -377,31 +379,35 @@ impl<'s, E: Engine> Writer<'s, E> {
             let value_key = value_key(live.modified, live.value_bytes as usize);
             self.set(Family::Meta, layout::replaced_at(at), Some(value_key));
         }
-        self.state.live_bytes += bytes(is) - bytes(was.live);
-        self.state.keys_total += keys;
-        self.state.rows_hash = self
-            .state
-            .rows_hash
-            .wrapping_sub(hash(was.live).unwrap_or(0))
-            .wrapping_add(hash(is).unwrap_or(0));
-        self.state.events_hash = hash::chained(self.state.events_hash, at, key, hash(is));
-        if keys != 0 {
-            let boundary = self.shared.read().count_index.boundary_of(key);
-            *self.counted.entry(boundary).or_default() += keys;
-        }
+        self.account(key, was.live, is);
+        self.state.events_hash = hash::chained(self.state.events_hash, at, key, is.map(|is| is.hash));
         self.attach(key, lease(was.live), lease(is));
-        self.key_cache.set(key, is);
-        let value_bytes = is.map_or(0, |is| is.value_bytes as usize);
-        self.shared.value_sizes.set(key, value_bytes);
         let event_key = layout::event_key_in(at, self.arena);
         let bytes = event_key.len() + event.len();
         self.events_bytes += bytes;
         self.changed_bytes += ROW_BYTES + bytes;
         self.events.push(event_key, event);
         self.set(Family::Cur, key.clone(), row);
-        if self.changed_bytes > self.options.write_bytes_max {
+        if self.changed_bytes > self.options.write_bytes_max && !self.is_atomic {
             self.write_partial_batch();
         }
+    }
+
+    /// Updates the totals, the count index and the caches for a key whose record changes from `was` to `is`.
+    fn account(&mut self, key: &Bytes, was: Option<KeyMetadata>, is: Option<KeyMetadata>) {
+        let bytes = |metadata: Option<KeyMetadata>| metadata.map_or(0, |metadata| metadata.live_bytes(key));
+        let hash = |metadata: Option<KeyMetadata>| metadata.map_or(0, |metadata| metadata.hash);
+        let keys = i64::from(is.is_some()) - i64::from(was.is_some());
+        self.state.live_bytes += bytes(is) - bytes(was);
+        self.state.keys_total += keys;
+        self.state.rows_hash = self.state.rows_hash.wrapping_sub(hash(was)).wrapping_add(hash(is));
+        if keys != 0 {
+            let boundary = self.shared.read().count_index.boundary_of(key);
+            *self.counted.entry(boundary).or_default() += keys;
+        }
+        self.key_cache.set(key, is);
+        let value_bytes = is.map_or(0, |is| is.value_bytes as usize);
+        self.shared.value_sizes.set(key, value_bytes);
     }
 
     fn is_large(&self, value_bytes: usize) -> bool {

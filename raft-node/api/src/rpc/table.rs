@@ -16,6 +16,8 @@
 //!   learner        learners serve it too; they reject all other RPCs, so that clients try another member
 //! ```
 
+use proto::node::Membership;
+
 /// Invokes the macro `$generate` with the RPC table as its input. Only `dispatch` resolves the handler paths.
 /// `define_rpc` below ignores them, so this module does not depend on the services.
 macro_rules! rpc_table {
@@ -116,6 +118,10 @@ macro_rules! rpc_table {
             }
             "dipper.recovery.Recovery" {
                 Recover unary root Always (async recovery::recover) learner;
+            }
+            "dipper.restore.Restoring" {
+                RestoreStatus unary root Data (charged restore::status);
+                RestoreStep unary root Always (async restore::step);
             }
             "dipper.usage.Usage" {
                 Top server_stream root Data (raw usage::handle) learner;
@@ -252,6 +258,7 @@ impl Rpc {
                 | "dipper.follow.Following"
                 | "dipper.history.History"
                 | "dipper.operations.Operations"
+                | "dipper.restore.Restoring"
         )
     }
 
@@ -266,6 +273,16 @@ impl Rpc {
             self,
             Self::Status | Self::MemberList | Self::ZoneList | Self::Look | Self::Recover | Self::Snapshot
         )
+    }
+
+    /// Returns whether this RPC now carries data that another cluster has accepted, so that the usual size limits do not
+    /// apply to it.
+    pub fn carries_copied_data(self, membership: &Membership) -> bool {
+        match self {
+            Self::Follow => membership.follows,
+            Self::RestoreStep => membership.unfinished_restore().is_some(),
+            _ => false,
+        }
     }
 
     /// Looks up an RPC by its path, `/package.Service/Method`.

@@ -25,6 +25,7 @@ pub(crate) async fn revision_at<M: Member>(
     call: &Call<'_, M>,
 ) -> Result<RevisionAtResponse, Error> {
     let view = call.caller.read_index(member).await?;
+    view.refuse_if_cleared()?;
     let (revision, time_ms) = match call
         .read(Effort::Scan, move |_| Ok(view.at_time(request.time_ms)))
         .await?
@@ -44,6 +45,7 @@ pub(crate) async fn key_history<M: Member>(
         return Err(Error::EmptyKey);
     }
     let view = call.caller.read_index(member).await?;
+    view.refuse_if_cleared()?;
     view.auth()
         .may_read(&call.caller.principal, &KeyRange::Key(request.key.clone()))?;
     view.moved().check(&KeyRange::Key(request.key.clone()))?;
@@ -71,6 +73,7 @@ pub(crate) async fn range_history<M: Member>(
     call: &Call<'_, M>,
 ) -> Result<RangeHistoryResponse, Error> {
     let view = call.caller.read_index(member).await?;
+    view.refuse_if_cleared()?;
     if request.key.is_empty() && request.range_end.is_empty() {
         return call
             .read(Effort::Scan, move |_| Ok(times(&view, request.from_revision)))

@@ -76,6 +76,7 @@ pub(crate) async fn leases<M: Member>(
     call: &Call<'_, M>,
 ) -> Result<LeaseLeasesResponse, Error> {
     let view = member.view();
+    view.refuse_if_cleared()?;
     let header = Some(header(member, view.revision()));
     let readable = view.auth().readable(&call.caller.principal)?;
     let read = move |reserve: Reserve<'_>| {
@@ -154,6 +155,7 @@ pub(crate) async fn time_to_live<M: Member>(
 ) -> Result<LeaseTimeToLiveResponse, Error> {
     let (id, caller) = (request.id, &call.caller);
     let view = caller.read_index(member).await?;
+    view.refuse_if_cleared()?;
     let ttl = member.lease_remaining(id, caller.deadline).await?;
     let readable = view.auth().readable(&caller.principal)?;
     let read = move |reserve: Reserve<'_>| {

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   kv, lease, auth, cluster, maintenance, lock, election   etcd's services
-//!   follow, history, moves, overview, recovery, usage, zones  Dipper's own services
+//!   follow, history, moves, overview, recovery, restore, usage, zones   Dipper's own services
 //!
 //!   snapshot       Maintenance.Snapshot
 //!   kv_memory      runs KV reads within the memory for their responses
@@ -28,6 +28,7 @@ pub mod membership;
 pub(crate) mod moves;
 pub(crate) mod overview;
 pub(crate) mod recovery;
+pub(crate) mod restore;
 pub(crate) mod snapshot;
 pub(crate) mod usage;
 pub(crate) mod validate;

@@ -79,6 +79,7 @@ pub(crate) async fn changes<M: Member>(
         None => KeyRange::From(first.from().clone()),
     };
     let view = call.caller.read_index(member).await?;
+    view.refuse_if_cleared()?;
     let closed = view.moved().overlapping(&prefixes);
     let last_revision = closed.map_or(view.revision(), |moved| moved.revision.min(view.revision()));
     if from > last_revision {

@@ -78,6 +78,7 @@ impl<M: Admin> SnapshotStream<M> {
             // A snapshot could silently lack acknowledged writes. The client can get a complete one from another member.
             return Err(error);
         }
+        member.view().refuse_if_cleared()?;
         member.back_up(self.deadline).await
     }
 

@@ -43,9 +43,10 @@ pub fn validity(limits: &Limits, op: &Op) -> Result<(), Error> {
 
 /// Rejects a command that is too large to replicate.
 pub fn size(limits: &Limits, command: &Command) -> Result<(), Error> {
-    // Exempt `Follow`: it wraps requests that the source cluster already accepted, and the wrapping could push them
-    // over the limit. The gRPC message size limit still applies.
-    if command.encoded_len() > limits.max_request_bytes && !matches!(command.op, Some(Op::Follow(_))) {
+    // Copied data is exempt: another cluster has accepted it, and the wrapping could push it over the limit. The gRPC
+    // message size limit still applies.
+    let is_copied = matches!(command.op, Some(Op::Follow(_) | Op::RestoreStep(_)));
+    if command.encoded_len() > limits.max_request_bytes && !is_copied {
         Err(Error::RequestTooLarge)
     } else {
         Ok(())

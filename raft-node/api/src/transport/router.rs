@@ -313,7 +313,7 @@ impl<M: Admin> RequestRouter<M> {
                 return Box::pin(async { Ok(origin_checks::not_grpc()) });
             }
             self.mark_client(rpc);
-            let bytes_max = if rpc == Rpc::Follow && self.context.member.view().membership().follows {
+            let bytes_max = if rpc.carries_copied_data(self.context.member.view().membership()) {
                 self.request_bytes_max.max(FOLLOW_REQUEST_BYTES_MAX)
             } else {
                 self.request_bytes_max

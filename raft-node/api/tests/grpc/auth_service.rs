@@ -139,6 +139,7 @@ fn matrix_row(rpc: Rpc) -> (Allowed, Vec<u8>) {
         Rpc::Follow | Rpc::MoveStatus | Rpc::MoveChanges | Rpc::MoveStep | Rpc::RaiseRevision => {
             (Allowed::Root, none())
         }
+        Rpc::RestoreStatus | Rpc::RestoreStep => (Allowed::Root, none()),
         // This lease already has a key in the queue, so the call does not wait.
         Rpc::Lock => {
             let (name, lease) = ("queue".into(), LEASE);

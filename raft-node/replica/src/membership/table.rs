@@ -28,8 +28,8 @@ pub struct Members {
 
 /// The differences between two member tables that matter outside of Raft.
 pub struct TableChange {
-    /// Whether this cluster has stopped replicating another cluster.
-    pub stops_following: bool,
+    /// Whether leases expire again, because the cluster has stopped following another one, or a restore has ended.
+    pub resumes_expiry: bool,
     /// Whether the preferred or the drained zones differ.
     pub changes_zones: bool,
 }
@@ -61,7 +61,8 @@ impl Members {
         let new = self.next.take_if(|_| durability.is_persisted(self.committed_in))?;
         let old = &self.table;
         let change = TableChange {
-            stops_following: old.follows && !new.follows,
+            // Both ends of a restore may lie between the two tables.
+            resumes_expiry: new.expires_leases() && (old.follows || old.restore != new.restore),
             changes_zones: old.preferred_zones != new.preferred_zones || old.drained_zones != new.drained_zones,
         };
         self.table = new;

@@ -162,8 +162,7 @@ impl<W> Replica<W> {
         let Some(change) = self.members.adopt(&mut self.raft, &self.durability) else {
             return;
         };
-        if change.stops_following {
-            // This cluster now expires leases itself.
+        if change.resumes_expiry {
             self.leases.promote(self.now);
         }
         if change.changes_zones {

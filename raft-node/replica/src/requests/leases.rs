@@ -132,9 +132,8 @@ impl Leases {
     }
 
     fn may_expire(&self, raft: &Raft, table: &Membership) -> bool {
-        // Wait until all entries of earlier terms are applied, because such an entry may revoke a lease. A cluster that
-        // replicates (follows) another cluster expires no leases, because the source cluster does that.
-        raft.leads() && raft.has_applied_in_term() && !table.follows && self.expiry_pause_ticks == 0
+        // Wait until all entries of earlier terms are applied, because such an entry may revoke a lease.
+        raft.leads() && raft.has_applied_in_term() && table.expires_leases() && self.expiry_pause_ticks == 0
     }
 
     fn propose_expiry(&mut self, ids: &[i64], raft: &mut Raft) {
@@ -160,7 +159,7 @@ impl Leases {
 
     /// Returns whether a lease expires at or before the time `then`.
     pub fn is_expiry_due(&self, table: &Membership, then: Time) -> bool {
-        !table.follows && self.lessor.is_due(then)
+        table.expires_leases() && self.lessor.is_due(then)
     }
 
     /// Pauses expiry after a process stall.
@@ -260,7 +259,9 @@ impl UnappliedLeases {
                 Op::LeaseGrant(grant) => self.last_entry.extend([(grant.id, index)]),
                 Op::LeaseRevoke(revoke) => self.last_entry.extend([(revoke.id, index)]),
                 Op::LeaseExpire(expire) => self.last_entry.extend(expire.ids.iter().map(|id| (*id, index))),
-                Op::Follow(_) | Op::MoveStep(_) | Op::RaiseRevision(_) => self.last_entry_for_all = index,
+                Op::Follow(_) | Op::MoveStep(_) | Op::RaiseRevision(_) | Op::RestoreStep(_) => {
+                    self.last_entry_for_all = index
+                }
                 _ => {}
             }
         }

@@ -84,6 +84,10 @@ impl HealthSource for Source {
 }
 
 fn read_one(view: &View) -> Result<(), Error> {
+    // The member stays ready during a restore, or a load balancer would cut off the command that finishes it.
+    if view.membership().is_cleared() {
+        return Ok(());
+    }
     let request = RangeRequest {
         key: vec![0].into(),
         limit: 1,

@@ -11,7 +11,7 @@ use proto::{
     etcdserverpb::{self as etcd, alarm_request::AlarmAction, request_op},
     follow::{MoveChangesRequest, MoveStatusRequest},
     history::{KeyHistoryRequest, RangeHistoryRequest},
-    node::{MoveStep, RaiseRevision, move_step, raise_revision::Cause},
+    node::{MoveStep, RaiseRevision, RestoreStep, move_step, raise_revision::Cause, restore_step},
     operations::operation,
     recovery::{RecoverRequest, recover_request::Step},
     v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
@@ -91,6 +91,8 @@ fn describe(rpc: Rpc, message: Bytes, has_succeeded: bool) -> Result<Fields, Dec
         MoveChanges (r: MoveChangesRequest) => prefixes(&r.prefixes).raw("at_revision", r.from_revision);
         MoveStep (r: MoveStep) => move_step(&r);
         RaiseRevision (r: RaiseRevision) => raise_revision(&r);
+        RestoreStatus => none();
+        RestoreStep (r: RestoreStep) => restore_step(&r);
         Recover (r: RecoverRequest) => recover(&r);
         UserAdd (r: etcd::AuthUserAddRequest) => user(&r.name);
         UserGet (r: etcd::AuthUserGetRequest) => user(&r.name);
@@ -241,6 +243,19 @@ fn raise_revision(request: &RaiseRevision) -> Fields {
     match &request.cause {
         Some(Cause::Abandons(moved)) => prefixes(&moved.prefixes).text("destination", &moved.destination),
         cause => Fields::default().raw("ends", cause.is_some()),
+    }
+}
+
+fn restore_step(request: &RestoreStep) -> Fields {
+    let step = |name: &str| Fields::default().id("restore_id", request.id).text("step", name);
+    match &request.step {
+        Some(restore_step::Step::Close(close)) => step("close").text("source", &close.source),
+        Some(restore_step::Step::Clear(_)) => step("clear"),
+        Some(restore_step::Step::Load(load)) => step("load").raw("count", load.keys.len()),
+        Some(restore_step::Step::Users(_)) => step("users"),
+        Some(restore_step::Step::Open(_)) => step("open"),
+        Some(restore_step::Step::Abandon(_)) => step("abandon"),
+        None => Fields::default(),
     }
 }
 

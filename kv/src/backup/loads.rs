@@ -1,0 +1,245 @@
+//! Turns a backup's state into the `load` steps of a restore into a running cluster, and decides which leases survive.
+//!
+//! | lease | result |
+//! |---|---|
+//! | has the same TTL and records in both states | keeps its ID, so its holder notices nothing |
+//! | any other lease of the running cluster | ends, so its holder's next renewal fails |
+//! | any other lease of the backup | gets a new ID that no client renews, and expires after its TTL |
+//!
+//! Otherwise a holder would keep renewing a lock that it has lost, or one that it has released.
+//!
+//! The running cluster's moved prefixes stay moved. The backup's keys in them become the old copy, or are left out if
+//! that was removed.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use proto::{
+    Prefixes,
+    node::{ChangedLease, PrefixMoves, RestoreLoad, RestoreOpen, RestoredKey},
+    restore::LeaseDigest,
+};
+
+use crate::{
+    engine::{Engine, Family, Rows, Snapshot},
+    format::{
+        layout,
+        record::{RecordRef, StoredRecord, row_hash},
+    },
+    history::values,
+    moved::leases_within,
+    options::Portion,
+    read::view::{LeaseRow, View},
+    store::apply::restore::record_of,
+};
+
+/// The size of one step. A step exceeds `bytes` only with a single key.
+const LOADED: Portion = Portion {
+    rows: 4096,
+    bytes: 1 << 20,
+};
+/// Number of keys after which a page of digests ends, so that it arrives within the request's deadline.
+const DIGESTED_KEYS: usize = 50_000;
+
+/// The `load` steps that fill a cleared cluster with a backup. Send all of [`Loads::next_leases`] before the first of
+/// [`Loads::next_keys`].
+pub struct Loads<E: Engine> {
+    backup: Arc<View<E>>,
+    /// The moved prefixes whose old copy was removed.
+    omitted: Prefixes,
+    /// The other moved prefixes.
+    copied: Prefixes,
+    /// The new ID of each changed lease, by its ID in the backup and whether the key is in `copied`.
+    new_ids: BTreeMap<(i64, bool), i64>,
+    /// The lease changes that were not returned yet, last first.
+    lease_changes: Vec<ChangedLease>,
+    ended_leases: usize,
+    /// The first key that was not returned yet, or `None` at the end.
+    next_key: Option<Bytes>,
+    open: RestoreOpen,
+}
+
+impl<E: Engine> Loads<E> {
+    /// Plans the restore of `backup` into a cluster with the leases `running` and the moved prefixes `moves`. `random`
+    /// supplies the new lease IDs. Reads all keys that have a lease.
+    pub fn new(
+        backup: Arc<View<E>>,
+        running: &[LeaseDigest],
+        moves: &PrefixMoves,
+        mut random: impl FnMut() -> u64,
+    ) -> Self {
+        let prefixes = |is_removed: bool| {
+            let moves = moves
+                .moves
+                .iter()
+                .filter(|moved| moved.removed_to.is_empty() != is_removed);
+            Prefixes::new(moves.flat_map(|moved| moved.prefixes.iter().cloned()))
+        };
+        let copied = prefixes(false);
+        let in_copy = leases_within(&backup.snapshot, &copied);
+        let in_copy: BTreeSet<i64> = in_copy.iter().map(|lease| lease.id).collect();
+        let leases = backup.lease_rows();
+        let mut ended: BTreeMap<i64, &LeaseDigest> = running.iter().map(|lease| (lease.id, lease)).collect();
+        let mut used: BTreeSet<i64> = leases.iter().map(|lease| lease.id).collect();
+        used.extend(ended.keys());
+        used.insert(0);
+        let mut new_ids = BTreeMap::new();
+        let mut lease_changes = Vec::new();
+        for lease in leases {
+            if ended
+                .get(&lease.id)
+                .is_some_and(|own| **own == backup.digest_of(lease, &mut 0))
+            {
+                ended.remove(&lease.id);
+                continue;
+            }
+            // A lease with a moved key never expires, so the other keys need a lease of their own.
+            let sides: &[bool] = if in_copy.contains(&lease.id) {
+                &[false, true]
+            } else {
+                &[false]
+            };
+            for &is_copied in sides {
+                let mut ids = std::iter::repeat_with(|| (random() >> 1) as i64);
+                let id = ids.find(|id| used.insert(*id)).expect("the iterator is endless");
+                new_ids.insert((lease.id, is_copied), id);
+                let ttl = lease.ttl.max(1);
+                lease_changes.push(ChangedLease { id, ttl });
+            }
+        }
+        let open = RestoreOpen {
+            leases: (running.len() - ended.len() + lease_changes.len()) as u64,
+            moves: Some(backup.moved.table().clone()),
+            ..RestoreOpen::default()
+        };
+        // The holders of the ended leases find out first.
+        lease_changes.extend(ended.keys().map(|&id| ChangedLease { id, ttl: 0 }));
+        Self {
+            backup,
+            omitted: prefixes(true),
+            copied,
+            new_ids,
+            lease_changes,
+            ended_leases: ended.len(),
+            next_key: Some(Bytes::new()),
+            open,
+        }
+    }
+
+    /// Returns the number of the running cluster's leases that the restore ends.
+    pub fn ended_leases(&self) -> usize {
+        self.ended_leases
+    }
+
+    /// Returns the next step that ends or creates leases, or `None` after the last.
+    pub fn next_leases(&mut self) -> Option<RestoreLoad> {
+        let rest = self.lease_changes.len().saturating_sub(LOADED.rows);
+        let leases = self.lease_changes.split_off(rest);
+        let keys = Vec::new();
+        (!leases.is_empty()).then_some(RestoreLoad { leases, keys })
+    }
+
+    /// Returns the next step that inserts keys, or `None` after the last. May read the disk.
+    pub fn next_keys(&mut self) -> Option<RestoreLoad> {
+        let from = self.next_key.take()?;
+        let snapshot = &self.backup.snapshot;
+        let mut pairs: Vec<(Bytes, StoredRecord)> = Vec::new();
+        let mut bytes = 0;
+        snapshot.visit_once(Family::Cur, &from, |key, row| {
+            if self.omitted.contains(key) {
+                return ControlFlow::Continue(());
+            }
+            let record = RecordRef::read(row);
+            bytes += key.len() + record.value.len();
+            let key = Bytes::copy_from_slice(key);
+            if pairs.len() == LOADED.rows || (bytes > LOADED.bytes && !pairs.is_empty()) {
+                self.next_key = Some(key);
+                return ControlFlow::Break(());
+            }
+            pairs.push((key, record.map(Bytes::copy_from_slice)));
+            ControlFlow::Continue(())
+        });
+        let records = pairs.iter_mut().map(|(_, record)| record);
+        values::load_all(records, |family, keys| snapshot.get_once(family, keys));
+        let keys: Vec<RestoredKey> = pairs
+            .into_iter()
+            .map(|(key, record)| self.restored(key, record))
+            .collect();
+        let leases = Vec::new();
+        (!keys.is_empty()).then_some(RestoreLoad { leases, keys })
+    }
+
+    /// Returns the step that opens the cluster once it has all loads that were returned.
+    pub fn into_open(self) -> RestoreOpen {
+        assert!(
+            self.lease_changes.is_empty() && self.next_key.is_none(),
+            "a restore opens only after all its loads"
+        );
+        self.open
+    }
+
+    /// Converts a loaded record, and adds it to the totals.
+    fn restored(&mut self, key: Bytes, record: StoredRecord) -> RestoredKey {
+        let record = record.loaded();
+        let new_id = self.new_ids.get(&(record.lease, self.copied.contains(&key)));
+        let restored = RestoredKey {
+            key,
+            create_revision: record.create_revision,
+            mod_revision: record.modified.main,
+            mod_position: record.modified.sub,
+            version: record.version,
+            lease: new_id.copied().unwrap_or(record.lease),
+            value: record.value,
+        };
+        let hash = row_hash(&restored.key, &record_of(&restored).encode());
+        self.open.keys += 1;
+        self.open.rows_hash = self.open.rows_hash.wrapping_add(hash);
+        restored
+    }
+}
+
+impl<E: Engine> View<E> {
+    /// Returns the next leases after the ID `after`, in the order of unsigned IDs. Reads all their keys.
+    pub fn lease_digests(&self, after: i64) -> Vec<LeaseDigest> {
+        let from = [&layout::lease(after)[..], &[0]].concat();
+        let rows = self.snapshot.scan(Family::Meta, &from, Some(&[layout::LEASE + 1]));
+        let mut keys = 0;
+        let mut digests = Vec::new();
+        for (key, row) in rows.take(LOADED.rows) {
+            digests.push(self.digest_of(LeaseRow::read(&key, &row), &mut keys));
+            if keys >= DIGESTED_KEYS {
+                break;
+            }
+        }
+        digests
+    }
+
+    /// Returns the digest of `lease`, and adds the number of its keys to `keys`.
+    fn digest_of(&self, lease: LeaseRow, keys: &mut usize) -> LeaseDigest {
+        let mut digest = LeaseDigest {
+            id: lease.id,
+            ttl: lease.ttl,
+            keys_hash: None,
+        };
+        if self.membership.is_cleared() {
+            return digest;
+        }
+        let prefix = layout::lease_keys(lease.id);
+        let mut sum = 0_u64;
+        for attached in self
+            .snapshot
+            .keys(Family::Meta, &prefix, Some(&layout::prefix_end(&prefix)))
+        {
+            let key = &attached[layout::LEASE_KEY_PREFIX_BYTES..];
+            let row = self.snapshot.get(Family::Cur, key).expect("an attached key exists");
+            sum = sum.wrapping_add(values::rehash(&self.snapshot, key, &row));
+            *keys += 1;
+        }
+        digest.keys_hash = Some(sum);
+        digest
+    }
+}

@@ -1,0 +1,79 @@
+//! The RPCs with which `dipperctl` restores a backup into this cluster. See `kv`'s `apply::restore`.
+
+use proto::{
+    Error, RESTORE_STEPS_FROM,
+    node::{RestoreStep, command::Op, restore_step::Step},
+    restore::{RestoreStatusRequest, RestoreStatusResponse, RestoreStepResponse},
+};
+
+use super::kv::write;
+use crate::{
+    auth::new_token_key,
+    limits::LEASE_TTL_MAX,
+    member::Member,
+    rpc::{call::Call, caller::Caller, metered_read::Effort, response_header::header},
+};
+
+pub async fn step<M: Member>(
+    member: &M,
+    mut request: RestoreStep,
+    caller: &Caller,
+) -> Result<RestoreStepResponse, Error> {
+    match &mut request.step {
+        Some(Step::Load(load)) if load.leases.iter().any(|lease| lease.ttl > LEASE_TTL_MAX) => {
+            return Err(Error::LeaseTTLTooLarge);
+        }
+        Some(Step::Open(open)) => {
+            if let Some(enable) = &mut open.enable_auth {
+                enable.token_key = new_token_key();
+            }
+        }
+        _ => {}
+    }
+    // A leader of the last release cannot even decode the command. This member may only lag.
+    let is_supported = || member.view().membership().version >= RESTORE_STEPS_FROM;
+    if !is_supported() {
+        caller.read_index(member).await?;
+    }
+    if !is_supported() {
+        return Err(Error::NotCapable);
+    }
+    match write(member, Op::RestoreStep(request), caller).await? {
+        ::kv::Response::RestoreStep {
+            revision,
+            restore,
+            next_key,
+            keys,
+        } => Ok(RestoreStepResponse {
+            header: Some(header(member, revision)),
+            restore: Some(*restore),
+            next_key,
+            keys,
+        }),
+        other => panic!("a step of a restore was applied as {other:?}"),
+    }
+}
+
+pub(crate) async fn status<M: Member>(
+    member: &M,
+    request: RestoreStatusRequest,
+    call: &Call<'_, M>,
+) -> Result<RestoreStatusResponse, Error> {
+    let view = call.caller.read_index(member).await?;
+    let mut response = RestoreStatusResponse {
+        header: Some(header(member, view.revision())),
+        is_supported: view.membership().version >= RESTORE_STEPS_FROM,
+        restore: view.membership().restore.clone(),
+        follows: view.membership().follows,
+        moves: Some(view.moved().table().clone()),
+        keys: view.keys_total(),
+        live_bytes: view.live_bytes(),
+        leases_total: view.leases_total() as u64,
+        leases: Vec::new(),
+    };
+    if request.lists_leases {
+        let read = call.read(Effort::LongScan, move |_| Ok(view.lease_digests(request.after_lease)));
+        response.leases = read.await?;
+    }
+    Ok(response)
+}
