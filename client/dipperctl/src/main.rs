@@ -41,7 +41,7 @@ use crate::{
         alarm, audit,
         auth::{self, role, user},
         bench, check, completion, defrag, doctor, downgrade, endpoint, follow, guard, history, keys, lease, lock, man,
-        member, mirror, offline, recover, snapshot, top, txn, undo, watch, zone,
+        member, mirror, offline, recover, restore, snapshot, top, txn, undo, watch, zone,
     },
     failure::{Exit, Failure},
     output::{Format, print_line, print_note},
@@ -125,6 +125,8 @@ enum Command {
     /// Save, inspect and restore snapshots
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
+    /// Replace the keys of the running cluster with those of a snapshot or an archive
+    Restore(Box<restore::Restore>),
     /// Copy keys to another cluster and keep mirroring their changes
     MakeMirror(mirror::MakeMirror),
     /// Replicate this cluster to another one, preserving revisions
@@ -189,6 +191,7 @@ impl Command {
             | Self::MakeMirror(_)
             | Self::Migrate(_)
             | Self::Move(_)
+            | Self::Restore(_)
             | Self::Version => Some(&[Format::Simple]),
             _ => None,
         }
@@ -321,6 +324,7 @@ fn dispatch(command: Command, global: &Global) -> Result<(), Failure> {
             Command::Downgrade(downgrade) => downgrade.run(global).await,
             Command::MoveLeader(move_leader) => move_leader.run(global).await,
             Command::Snapshot(snapshot) => snapshot.run(global).await,
+            Command::Restore(restore) => restore.run(global).await,
             Command::MakeMirror(mirror) => mirror.run(global).await,
             Command::Follow(follow) => follow.run(global).await,
             Command::Move(moving) => moving.run(global).await,

@@ -12,6 +12,7 @@ mod full;
 mod lease_clock;
 mod properties;
 mod raise;
+mod restore;
 mod scaling;
 mod space;
 

@@ -432,10 +432,10 @@ fn assert_events<E: Engine>(store: &Store<E>, model: &Model, ranges: &[RangeRequ
 }
 
 /// An engine that flushes after every write and records the state that a crash would leave.
-#[derive(Clone)]
-struct Recorder {
+#[derive(Clone, Default)]
+pub struct Recorder {
     inner: MemoryEngine,
-    images: Arc<Mutex<Vec<MemoryEngine>>>,
+    pub images: Arc<Mutex<Vec<MemoryEngine>>>,
 }
 
 impl Engine for Recorder {

@@ -60,6 +60,30 @@ impl State {
         self
     }
 
+    /// Returns the state as a restore into a running cluster must copy it: without its revision and its auth revision,
+    /// and with the TTL and keys of each lease in place of its ID.
+    #[must_use]
+    pub fn without_numbering(mut self) -> Self {
+        let is_lease = |line: &String| line.starts_with("lease ");
+        let mut leases: Vec<String> = self.lines.extract_if(.., |line| is_lease(line)).collect();
+        for line in &mut leases {
+            line.drain(..line.find(':').unwrap());
+        }
+        leases.sort();
+        for line in &mut self.lines {
+            if line.starts_with(AUTH_STATUS) {
+                line.truncate(line.find(", revision").unwrap());
+            } else if line.starts_with("  ")
+                && let Some(at) = line.rfind(" lease ")
+            {
+                line.truncate(at);
+            }
+        }
+        self.lines.extend(leases);
+        self.revision = 0;
+        self
+    }
+
     /// Returns the users, roles, alarms and leases, for a test whose clients are still writing keys without a lease.
     #[must_use]
     pub fn without_keys(mut self) -> Self {

@@ -211,17 +211,19 @@ fn inline_value(word: &OsStr) -> Option<String> {
     value.map(str::to_owned)
 }
 
+/// The commands that leave an abbreviation to the older command that shares it, as `guard` leaves `g` to `get`.
+const YIELDING: [&str; 2] = ["guard", "restore"];
+
 /// Returns the subcommand that has the name `word`, or else the only one whose name starts with it.
 fn subcommand<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Command> {
     command.find_subcommand(word).or_else(|| {
         let prefix = word.to_str()?;
-        // etcdctl's `g` is `get`, so `guard` has no abbreviations.
-        let may_shorten = |other: &&Command| !other.is_hide_set() && other.get_name() != "guard";
-        let mut matching = command
-            .get_subcommands()
-            .filter(may_shorten)
-            .filter(|other| other.get_name().starts_with(prefix));
-        matching.next().filter(|_| matching.next().is_none())
+        let matches = |other: &&Command| !other.is_hide_set() && other.get_name().starts_with(prefix);
+        let mut matching: Vec<&Command> = command.get_subcommands().filter(matches).collect();
+        if matching.len() > 1 {
+            matching.retain(|other| !YIELDING.contains(&other.get_name()));
+        }
+        matching.pop().filter(|_| matching.is_empty())
     })
 }
 

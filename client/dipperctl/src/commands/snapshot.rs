@@ -23,7 +23,7 @@ use super::{
     archive::{List, Verify},
     encryption::{Decrypt, Keygen, Plaintext},
     offline,
-    restore::Restore,
+    offline_restore::Restore,
 };
 use crate::{
     args::{global::Global, positional::one_file},
@@ -126,7 +126,7 @@ impl Save {
 }
 
 /// Returns the server's version. Without a quorum, it keeps the snapshot beside `path` and fails.
-async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
+pub async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
     let failed = |error: io::Error| Failure::new(Exit::Io, format!("{}: {error}", path.display()));
     let interrupted = |error: Error| Failure::new(Exit::Interrupted, Failure::from(error).message);
     let mut file = NewFile::create(path).map_err(failed)?;

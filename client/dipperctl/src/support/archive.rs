@@ -18,8 +18,12 @@ use host::{
     Cause, ClusterId, StartError,
     snapshots::{Import, Imported, restore::NewMember},
 };
+use host::{
+    resources::disks::free_bytes,
+    snapshots::{SnapshotFile, restore},
+};
 use indicatif::ProgressFinish;
-use kv::{RocksEngine, RocksOptions, Store, View};
+use kv::{RocksEngine, RocksOptions, Store, StoreOptions, View};
 use proto::{Prefixes, node::ArchivedEntry};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -57,6 +61,14 @@ impl Location {
         }
         let loaded = Identities::load(&self.identity)?;
         Ok(self.identities.get_or_init(|| loaded).clone())
+    }
+
+    /// Returns this archive without a choice of timeline.
+    pub fn without_cluster(&self) -> Self {
+        Self {
+            cluster: None,
+            ..self.clone()
+        }
     }
 
     /// Selects the latest of several timelines, unless `--cluster` is given or their order is in doubt.
@@ -135,6 +147,28 @@ pub struct Scratch {
 }
 
 impl Scratch {
+    /// Imports a snapshot into a new directory below `parent`, or below the system's temporary directory. Must be called
+    /// outside an async task.
+    pub fn of_snapshot(file: &SnapshotFile, parent: Option<&Path>) -> Result<Self, Failure> {
+        let directory = scratch_directory(parent)?;
+        if let Some(free) = free_bytes(directory.path()).filter(|free| *free < file.bytes() / 4 * 5) {
+            let text = format!(
+                "{} has {} free, which is too little to read a snapshot of {}. Choose another disk with --scratch-dir",
+                directory.path().parent().unwrap_or(directory.path()).display(),
+                display::bytes(free),
+                display::bytes(file.bytes())
+            );
+            return Err(Failure::new(Exit::Io, text));
+        }
+        let engine = RocksEngine::open(&directory.path().join("state"), &scratch_options())?;
+        let bar = bar(file.bytes(), "reading").with_finish(ProgressFinish::AndClear);
+        restore::import(&engine, &file.open()?, None, |bytes| bar.inc(bytes as u64))?;
+        Ok(Self {
+            store: Store::open(engine, StoreOptions::default()),
+            _directory: directory,
+        })
+    }
+
     pub fn view(&self) -> Arc<View<RocksEngine>> {
         self.store.view()
     }
@@ -271,7 +305,7 @@ impl Reader {
     }
 
     /// Fails if authentication was enabled after `target`. Unreadable later objects must not prevent a restore.
-    fn refuse_if_auth_follows(&self, target: &Target) -> Result<(), StartError> {
+    pub fn refuse_if_auth_follows(&self, target: &Target) -> Result<(), StartError> {
         match self.runtime.block_on(self.timeline.has_auth_after(target)) {
             Ok(false) => Ok(()),
             Ok(true) => Err(StartError::new(
@@ -293,7 +327,7 @@ impl Reader {
     /// Rebuilds the state at `target` in a new directory below `scratch`, or below the system's temporary directory.
     pub fn state_at(&self, target: &Target, scratch: Option<&Path>) -> Result<Scratch, Failure> {
         let (directory, progress) = (scratch_directory(scratch)?, show_progress());
-        let engine = RocksEngine::open(&directory.path().join("state"), &RocksOptions::default())?;
+        let engine = RocksEngine::open(&directory.path().join("state"), &scratch_options())?;
         let rebuild = self.timeline.rebuild(target, engine, directory.path(), &progress);
         Ok(Scratch {
             store: self.runtime.block_on(rebuild)?.0,
@@ -336,6 +370,14 @@ impl Reader {
             }
         }
         Ok(entries.gaps().to_vec())
+    }
+}
+
+/// Returns the options of a scratch store. It is mostly read once and in order, so a large cache would only take memory.
+fn scratch_options() -> RocksOptions {
+    RocksOptions {
+        block_cache_bytes: 32 << 20,
+        ..RocksOptions::default()
     }
 }
 

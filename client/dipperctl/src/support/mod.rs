@@ -3,7 +3,9 @@
 
 pub mod archive;
 pub mod clock_check;
+pub mod confirmation;
 pub mod endpoints;
+pub mod filling;
 pub mod interrupts;
 pub mod member_clients;
 pub mod member_id;

@@ -115,6 +115,7 @@ const DIPPER_ONLY: &[&str] = &[
     "history",
     "undo",
     "recover",
+    "restore",
     "member replace",
     "zone list",
     "zone prefer",

@@ -53,26 +53,31 @@ const SWITCHOVER_MS: u64 = 350;
 #[test]
 #[ignore = "make test-faults: runs seeds that the commit selects"]
 fn interrupted_moves_lose_no_write_and_copy_the_whole_state() {
-    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
-    let first = number("DIPPER_FIRST_SEED", 0);
     // Three consecutive seeds cover all keys, one prefix and two.
-    for seed in first..first + number("DIPPER_MOVE_SEEDS", 3) {
-        println!("seed {seed}; repeat with DIPPER_FIRST_SEED={seed} DIPPER_MOVE_SEEDS=1");
+    for seed in seeds("DIPPER_MOVE_SEEDS", 3) {
         tokio::runtime::Runtime::new()
             .unwrap()
             .block_on(Box::pin(run_seed(seed)));
     }
 }
 
-struct Dice(TestRng);
+/// Returns `count` seeds from `DIPPER_FIRST_SEED` on, or as many as `variable` says. Prints each when it is taken.
+pub fn seeds(variable: &str, count: u64) -> impl Iterator<Item = u64> {
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
+    let first = number("DIPPER_FIRST_SEED", 0);
+    let seeds = first..first + number(variable, count);
+    seeds.inspect(move |seed| println!("seed {seed}; repeat with DIPPER_FIRST_SEED={seed} {variable}=1"))
+}
+
+pub struct Dice(TestRng);
 
 impl Dice {
-    fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Self {
         let bytes = [seed.to_be_bytes(); 4].concat();
         Self(TestRng::from_seed(RngAlgorithm::ChaCha, &bytes))
     }
 
-    fn below(&mut self, end: u64) -> u64 {
+    pub fn below(&mut self, end: u64) -> u64 {
         self.0.next_u64() % end
     }
 }

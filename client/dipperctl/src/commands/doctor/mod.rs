@@ -12,6 +12,7 @@ use clap::Args;
 use doctor::{Cluster, Connection, Finding, Verdict};
 use futures_util::future::join;
 
+pub use self::sample::sample_cluster;
 use crate::{
     args::{global::Global, parse},
     failure::{Exit, Failure},
@@ -45,7 +46,7 @@ impl Doctor {
                 return Err(failure);
             }
         };
-        let cluster = sample::sample_cluster(&main, &members, self.watch).await?;
+        let cluster = sample_cluster(&main, &members, self.watch).await?;
         endpoints::sample_again(global, &mut endpoints).await?;
         let cluster = Cluster { endpoints, ..cluster };
         let findings = doctor::findings(&cluster);

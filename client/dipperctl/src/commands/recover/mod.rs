@@ -9,10 +9,7 @@
 mod report;
 mod route;
 
-use std::{
-    io::{self, IsTerminal, Write},
-    time::Duration,
-};
+use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
@@ -28,7 +25,7 @@ use crate::{
     args::global::Global,
     failure::{Exit, Failure},
     output::{Format, print_note},
-    support::revisions,
+    support::{confirmation::confirm, revisions},
 };
 
 /// Time for the chosen member to stop, replay its log and serve again.
@@ -84,7 +81,12 @@ impl Recover {
         }
         warn_of_revision(&plan, member);
         if !self.yes {
-            confirm(member, routes.cluster_id)?;
+            let question = format!(
+                "Make {} the only member of cluster {:016x}?",
+                name(member),
+                routes.cluster_id
+            );
+            confirm(&question, "nothing was changed", "recover")?;
         }
         announce(&routes, &plan).await?;
         let (last_term, last_index) = before.lineage.as_ref().map(Lineage::end).unwrap_or_default();
@@ -143,24 +145,6 @@ fn warn_of_revision(plan: &Plan, chosen: &SurveyedMember) {
         revisions::SHORTEN.to_owned()
     };
     revisions::warn_if_long(plan.raised_revision, &advice);
-}
-
-fn confirm(chosen: &SurveyedMember, cluster_id: u64) -> Result<(), Failure> {
-    if !io::stdin().is_terminal() {
-        let text = "nothing was changed: standard input is not a terminal. Add --yes to recover without confirmation";
-        return Err(failed(text.to_owned()));
-    }
-    let name = name(chosen);
-    write!(
-        io::stderr(),
-        "Make {name} the only member of cluster {cluster_id:016x}? [y/N] "
-    )?;
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    if ["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str()) {
-        return Ok(());
-    }
-    Err(failed("canceled: nothing was changed".to_owned()))
 }
 
 /// Tells every survivor which member was chosen.

@@ -16,11 +16,7 @@ mod plan;
 mod report;
 mod resume_command;
 
-use std::{
-    ffi::OsString,
-    io::{self, IsTerminal, Write},
-    path::PathBuf,
-};
+use std::{ffi::OsString, path::PathBuf};
 
 use clap::{ArgGroup, Args};
 use dipper_client::Client;
@@ -37,6 +33,7 @@ use crate::{
     output::{print_note, timestamp},
     support::{
         archive::Location,
+        confirmation::confirm,
         interrupts::Interrupts,
         past::{self, Moment},
     },
@@ -162,7 +159,8 @@ impl Undo {
             return Ok(None);
         }
         if !self.yes {
-            confirm(scope.cluster_id)?;
+            let question = format!("Write these changes to cluster {:016x}?", scope.cluster_id);
+            confirm(&question, "nothing was written", "write")?;
         }
         draft.save(&scope).map(Some)
     }
@@ -178,20 +176,6 @@ fn refusal_to_repeat(unfinished: &Plan, global: &Global) -> Failure {
         resume_command::build(&global.endpoints, std::env::args_os(), &unfinished.path)
     );
     Failure::new(Exit::Error, text)
-}
-
-fn confirm(cluster_id: u64) -> Result<(), Failure> {
-    if !io::stdin().is_terminal() {
-        let text = "nothing was written: standard input is not a terminal. Add --yes to write without confirmation";
-        return Err(Failure::new(Exit::Error, text));
-    }
-    write!(io::stderr(), "Write these changes to cluster {cluster_id:016x}? [y/N] ")?;
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    if ["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str()) {
-        return Ok(());
-    }
-    Err(Failure::new(Exit::Error, "canceled: nothing was written"))
 }
 
 /// Sends the rest of a plan, and deletes its file when every key has been handled.

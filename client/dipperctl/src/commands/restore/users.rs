@@ -1,0 +1,93 @@
+//! Decides whose users a restored cluster has.
+//!
+//! A cluster in use keeps its own, so that no revoked user returns. When the backup's replace them, the cluster's
+//! administrators stay as they are, so that the operator is not locked out. Authentication is never disabled.
+
+use std::collections::BTreeSet;
+
+use clap::ValueEnum;
+use dipper_client::{
+    Client,
+    restore::{RestoreStatusResponse, RestoreUsers},
+};
+use kv::{Auth, auth::ROOT};
+
+use crate::{failure::Failure, support::filling::is_cleared};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Users {
+    Cluster,
+    Backup,
+}
+
+/// The changes to the cluster's users.
+#[derive(Default)]
+pub struct UserPlan {
+    pub takes_backups: bool,
+    pub changes: RestoreUsers,
+    pub enables_auth: bool,
+    /// The cluster's users with the root role, if authentication is enabled.
+    administrators: Vec<String>,
+}
+
+impl UserPlan {
+    pub async fn new(
+        client: &Client,
+        status: &RestoreStatusResponse,
+        saved: &Auth,
+        chosen: Option<Users>,
+    ) -> Result<Self, Failure> {
+        let users = client.user_list().await?.users;
+        let takes_backups = match (chosen, &status.restore) {
+            (Some(chosen), _) => chosen == Users::Backup,
+            (None, Some(unfinished)) if is_cleared(status) => unfinished.takes_users,
+            (None, _) => status.header.unwrap_or_default().revision == 1 && users.iter().all(|name| name == ROOT),
+        };
+        if !takes_backups {
+            return Ok(Self::default());
+        }
+        let is_enabled = client.auth_status().await?.enabled;
+        let mut administrators = Vec::new();
+        for name in users.iter().filter(|_| is_enabled) {
+            if client.user_get(name).await?.roles.iter().any(|role| role == ROOT) {
+                administrators.push(name.clone());
+            }
+        }
+        let is_administrator = |name: &[u8]| administrators.iter().any(|own| own.as_bytes() == name);
+        let mut changes = saved.to_request();
+        changes.users.retain(|user| !is_administrator(&user.name));
+        let is_removed = |name: &String| saved.user(name.as_bytes()).is_none() && !is_administrator(name.as_bytes());
+        changes.removed_users = users.into_iter().filter(is_removed).map(Into::into).collect();
+        let kept_roles: BTreeSet<&[u8]> = saved.roles().map(|name| &name[..]).chain([ROOT.as_bytes()]).collect();
+        let roles = client.role_list().await?.roles.into_iter();
+        let removed_roles = roles.filter(|name| !kept_roles.contains(name.as_bytes()));
+        changes.removed_roles = removed_roles.map(Into::into).collect();
+        Ok(Self {
+            takes_backups,
+            changes,
+            enables_auth: saved.is_enabled() && !is_enabled,
+            administrators,
+        })
+    }
+
+    pub fn describe(&self) -> String {
+        if !self.takes_backups {
+            return "The cluster keeps its users and roles".to_owned();
+        }
+        let mut text = format!(
+            "The cluster takes {} users and {} roles from the backup, and loses {} users and {} roles",
+            self.changes.users.len(),
+            self.changes.roles.len(),
+            self.changes.removed_users.len(),
+            self.changes.removed_roles.len()
+        );
+        if !self.administrators.is_empty() {
+            let names = display::escape(&self.administrators.join(", "));
+            text = format!("{text}. These keep their passwords and the root role: {names}");
+        }
+        if self.enables_auth {
+            text += ". Authentication will be ENABLED, with the backup's passwords";
+        }
+        text
+    }
+}

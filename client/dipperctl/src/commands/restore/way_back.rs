@@ -1,0 +1,228 @@
+//! Makes sure that the state which a restore replaces can be restored again, with every acknowledged write.
+//!
+//! The archive of `--from` is enough if the members and this command both find the closed state in it. That saves the
+//! time of a snapshot, during which clients cannot write. In every other case, the command saves one.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use archive::Until;
+use bytes::Bytes;
+use dipper_client::{
+    Client,
+    restore::{Phase, RestoreStatusResponse},
+};
+use doctor::Metrics;
+use host::{resources::disks::free_bytes, snapshots::NewFile, unix_ms};
+use tokio::{sync::oneshot, task::spawn_blocking, time::sleep};
+
+use super::backup::{archive_arguments, quoted_path};
+use crate::{
+    args::global::Global,
+    commands::snapshot,
+    failure::{Exit, Failure},
+    output::{print_note, timestamp},
+    support::{
+        archive::{Location, runtime},
+        filling::{Filling, is_cleared},
+        past::{Live, with_archive},
+    },
+};
+
+/// How long the archiver may take to write the last changes. It needs 5 s at most while it is healthy.
+const ARCHIVE_AWAITED: Duration = Duration::from_secs(12);
+const ARCHIVE_POLL_EVERY: Duration = Duration::from_millis(100);
+/// Number of attempts to save the snapshot, whose member may fail meanwhile.
+const SAVE_ATTEMPTS: usize = 5;
+
+/// The planned way back.
+pub enum WayBack {
+    /// An unfinished restore has secured the state already. Holds the arguments that restore it.
+    Recorded(String),
+    Planned {
+        /// The file to save.
+        path: PathBuf,
+        /// The archive that may make the file unnecessary.
+        archive: Option<Location>,
+        /// Whether the members write an archive and keep up with it.
+        is_archived: bool,
+        is_empty: bool,
+    },
+}
+
+impl WayBack {
+    /// Chooses the place for the cluster's state, and fails if it cannot be saved there.
+    pub async fn prepare(
+        client: &Client,
+        status: &RestoreStatusResponse,
+        directory: Option<PathBuf>,
+        location: &Location,
+    ) -> Result<Self, Failure> {
+        if let Some(unfinished) = status.restore.as_ref().filter(|_| is_cleared(status)) {
+            return Ok(Self::Recorded(unfinished.way_back.clone()));
+        }
+        let age = metrics(client).await.get("dipper_archive_age_seconds");
+        let is_archived = age.is_some_and(|age| age < ARCHIVE_AWAITED.as_secs_f64());
+        let may_use_archive = is_archived && location.from.is_some() && directory.is_none();
+        let time = timestamp::format(unix_ms() as u64).replace([':', '-'], "");
+        let path = directory.unwrap_or_default().join(format!("before-restore-{time}.db"));
+        let is_empty = status.keys == 0;
+        if !may_use_archive && !is_empty {
+            check_file(&path, status.live_bytes)?;
+        }
+        Ok(Self::Planned {
+            path,
+            archive: may_use_archive.then(|| location.without_cluster()),
+            is_archived,
+            is_empty,
+        })
+    }
+
+    pub fn describe(&self) -> String {
+        match self {
+            Self::Recorded(arguments) if arguments.is_empty() => "The cluster was empty before".to_owned(),
+            Self::Recorded(arguments) => format!("The earlier state is in {}", display::escape(arguments)),
+            Self::Planned { is_empty: true, .. } => "The cluster is empty, so no state needs to be saved".to_owned(),
+            Self::Planned { path, archive, .. } => format!(
+                "The present state is saved first, {}in {}",
+                if archive.is_some() {
+                    "in the archive or else "
+                } else {
+                    ""
+                },
+                path.display()
+            ),
+        }
+    }
+
+    /// Secures the state that `filling` has closed. Returns the arguments of the `restore` that brings it back, which are
+    /// empty if the state is.
+    pub async fn secure(&self, filling: &Filling, client: &Client, global: &Global) -> Result<String, Failure> {
+        let restore = filling.closed.restore.clone().unwrap_or_default();
+        let (path, archive, is_archived) = match self {
+            Self::Planned {
+                path,
+                archive,
+                is_archived,
+                ..
+            } if restore.phase() == Phase::Closed => (path, archive, *is_archived),
+            Self::Recorded(_) if restore.phase() == Phase::Closed => {
+                let text = "another command has finished the earlier restore meanwhile";
+                return Err(Failure::new(Exit::Error, text));
+            }
+            _ => return Ok(restore.way_back),
+        };
+        if filling.closed.keys == 0 {
+            return Ok(String::new());
+        }
+        let revision = restore.closed_at.unwrap_or_default().revision;
+        // The clear discards the changes that the archive still lacks, so wait for it in either case.
+        let archived = async { is_archived && await_archive(client, revision).await };
+        let saved = save(filling, global, path);
+        let Some(location) = archive else {
+            return tokio::join!(saved, archived).0;
+        };
+        if archived.await {
+            match find_in_archive(client, location, revision).await {
+                Ok(arguments) => return Ok(arguments),
+                Err(failure) => print_note(&format!("The archive lacks the present state: {}", failure.message)),
+            }
+        }
+        check_file(path, 0)?;
+        saved.await
+    }
+}
+
+/// Fails unless a file of about `bytes` can be written at `path`.
+fn check_file(path: &Path, bytes: u64) -> Result<(), Failure> {
+    let refusal = |why: String| {
+        let text = format!(
+            "cannot save the present state at {}: {why}. Choose another directory with --undo-dir",
+            path.display()
+        );
+        Failure::new(Exit::Io, text)
+    };
+    let file = NewFile::create(path).map_err(|error| refusal(error.to_string()))?;
+    match free_bytes(file.part()) {
+        Some(free) if free < bytes / 4 * 5 => Err(refusal(format!(
+            "it takes about {}, and {} are free",
+            display::bytes(bytes / 4 * 5),
+            display::bytes(free)
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Returns a member's metrics, or none if it does not serve them.
+async fn metrics(client: &Client) -> Metrics {
+    Metrics::parse(&client.page("/metrics").await.unwrap_or_default())
+}
+
+/// Returns whether a member has found `revision` in its archive in time.
+async fn await_archive(client: &Client, revision: i64) -> bool {
+    let began = Instant::now();
+    while began.elapsed() < ARCHIVE_AWAITED {
+        let restorable = metrics(client).await.get("dipper_archive_restorable_revision");
+        if restorable.is_some_and(|restorable| restorable >= revision as f64) {
+            return true;
+        }
+        sleep(ARCHIVE_POLL_EVERY).await;
+    }
+    print_note("Warning: the cluster's archive lacks its last changes, and will have a gap there");
+    false
+}
+
+/// Returns the arguments that restore `revision` from the end of the cluster's own timeline in `location`.
+async fn find_in_archive(client: &Client, location: &Location, revision: i64) -> Result<String, Failure> {
+    let live = Live::probe(client, &Bytes::from_static(b"\0")).await?;
+    let given = location.clone();
+    with_archive(location, Some(live), move |reader| {
+        // Resolving the index also shows that the given keys can decrypt the newest changes.
+        let end = reader.resolve(reader.resolve(Until::End)?.pinned())?;
+        if end.revision != revision {
+            return Err(Failure::new(
+                Exit::Error,
+                format!("it ends at revision {}", end.revision),
+            ));
+        }
+        archive_arguments(&given, reader, &format!("--log-index {}", end.position().index))
+    })
+    .await
+}
+
+/// Saves a snapshot, and returns the argument that restores it.
+async fn save(filling: &Filling, global: &Global, path: &Path) -> Result<String, Failure> {
+    print_note(&format!("Saving the present state at {}", path.display()));
+    let mut attempts = 1;
+    while let Err(failure) = save_on_own_thread(global.clone(), path.to_owned()).await {
+        // Without a quorum, `snapshot::save` keeps a file that may lack writes.
+        drop(fs::remove_file(path.with_added_extension("stale")));
+        if failure.exit == Exit::Io || attempts == SAVE_ATTEMPTS {
+            let text = format!("cannot save the present state: {}", failure.message);
+            return Err(Failure::new(failure.exit, text));
+        }
+        print_note("The snapshot was cut off, saving it again");
+        attempts += 1;
+        filling.heartbeat().await?;
+    }
+    quoted_path(path)
+}
+
+/// Saves the snapshot on another thread, because its writes and fsync would delay the heartbeats.
+async fn save_on_own_thread(mut global: Global, path: PathBuf) -> Result<(), Failure> {
+    // --command-timeout is meant for single requests here.
+    global.command_timeout = None;
+    let (_keeps_running, dropped) = oneshot::channel::<()>();
+    let saved = spawn_blocking(move || {
+        runtime()?.block_on(async {
+            tokio::select! {
+                saved = snapshot::save(&global, &path) => saved.map(drop),
+                _ = dropped => Ok(()),
+            }
+        })
+    });
+    saved.await.expect("saving a snapshot does not panic")
+}
