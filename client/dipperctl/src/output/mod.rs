@@ -301,3 +301,9 @@ pub fn print(bytes: &[u8]) -> Result<(), Failure> {
         _ => error.into(),
     })
 }
+
+/// Returns `count` with `noun`, as in `1 key` or `2 keys`.
+pub fn counted(count: u64, noun: &str) -> String {
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{count} {noun}{plural}")
+}

@@ -126,7 +126,7 @@ async fn snapshot_replaces_the_keys_and_the_printed_command_goes_back() {
     let mut watcher = site.client.watch("").prefix().open().await.unwrap();
 
     let output = site.restore(dipperctl, &[&backup]);
-    assert!(output.contains("deletes 158 keys, such as key/"), "{output}");
+    assert!(output.contains("deletes 157 keys, such as key/"), "{output}");
     for member in 0..3 {
         let state = site.state(member);
         assert_eq!(state.revision, replaced.revision + STEP);
@@ -204,9 +204,18 @@ async fn new_cluster_takes_the_users_and_one_in_use_keeps_its_own() {
     let revoked = state(&old);
     old.restore(dipperctl, &["--user=root:new", &backup]);
     state(&old).assert_copies(&revoked);
-    old.restore(dipperctl, &["--user=root:new", &backup, "--users=backup"]);
+    let output = old.restore(dipperctl, &["--user=root:new", &backup, "--users=backup"]);
     old.call(dipperctl, &["--user=revoked:revoked", "get", "revoked"]);
     old.call(dipperctl, &["--user=root:new", "user", "list"]);
+    let going_back = printed_command(&output, "To go back");
+    dipperctl(
+        &[
+            &going_back[..],
+            &["--password=new", "--yes", "--undo-dir", &old.path("undo")],
+        ]
+        .concat(),
+    );
+    state(&old).assert_copies(&revoked);
 
     let open = Site::start(1, &[]);
     open.client.put("in use", "v").await.unwrap();

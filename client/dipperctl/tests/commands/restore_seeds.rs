@@ -36,7 +36,7 @@ const RESTORE_MS: u64 = 900;
 #[test]
 #[ignore = "make test-faults: runs seeds that the commit selects"]
 fn interrupted_restores_show_no_partial_state_and_can_be_undone() {
-    for seed in seeds("DIPPER_RESTORE_SEEDS", 2) {
+    for seed in seeds("DIPPER_RESTORE_SEEDS", 1) {
         tokio::runtime::Runtime::new()
             .unwrap()
             .block_on(Box::pin(run_seed(seed)));

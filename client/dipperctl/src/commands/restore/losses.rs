@@ -9,7 +9,7 @@ use proto::{Prefixes, node::PrefixMoves};
 use super::backup::Backup;
 use crate::{
     failure::Failure,
-    output::{print_note, progress::keys_bar, timestamp},
+    output::{counted, print_note, progress::keys_bar, timestamp},
     support::{filling::is_cleared, retry::retry},
 };
 
@@ -42,10 +42,10 @@ pub async fn print(client: &Client, status: &RestoreStatusResponse, backup: &Bac
     let own_moves = status.moves.clone().unwrap_or_default();
     let time = backup.time_ms.map(timestamp::format);
     print_note(&format!(
-        "The backup has {} keys ({}) and {} leases, at revision {}{}",
-        view.keys_total(),
+        "The backup has {} ({}) and {}, at revision {}{}",
+        counted(view.keys_total(), "key"),
         bytes(view.live_bytes()),
-        view.leases_total(),
+        counted(view.leases_total() as u64, "lease"),
         view.revision(),
         time.map_or_else(String::new, |time| format!(" of {time}"))
     ));
@@ -58,21 +58,21 @@ pub async fn print(client: &Client, status: &RestoreStatusResponse, backup: &Bac
         ));
     } else {
         print_note(&format!(
-            "Cluster {:016x} has {} keys ({}) and {} leases, at revision {}",
+            "Cluster {:016x} has {} ({}) and {}, at revision {}",
             header.cluster_id,
-            status.keys,
+            counted(status.keys, "key"),
             bytes(status.live_bytes),
-            status.leases_total,
+            counted(status.leases_total, "lease"),
             header.revision
         ));
         let [own, saved] = [&own_moves, view.moved().table()].map(prefixes_of);
         let moved = KeyRanges::new(own.ranges().chain(saved.ranges()));
         let losses = compare(client, &view, &moved, status.keys).await?;
         print_note(&format!(
-            "The restore discards the cluster's history, and:\n  deletes {}\n  reverts {}\n  recreates {} keys",
+            "The restore discards the cluster's history, and:\n  deletes {}\n  reverts {}\n  recreates {}",
             losses.deleted.describe(),
             losses.reverted.describe(),
-            losses.in_backup - losses.common
+            counted((losses.in_backup - losses.common).unsigned_abs(), "key")
         ));
     }
     print_moves(&own_moves, view.moved().table());
@@ -141,10 +141,11 @@ impl Tally {
 
     fn describe(&self) -> String {
         let examples = self.examples.join(", ");
+        let keys = counted(self.count, "key");
         match self.count as usize {
-            0 => "0 keys".to_owned(),
-            count @ ..=EXAMPLES_MAX => format!("{count} keys: {examples}"),
-            count => format!("{count} keys, such as {examples}"),
+            0 => keys,
+            1..=EXAMPLES_MAX => format!("{keys}: {examples}"),
+            _ => format!("{keys}, such as {examples}"),
         }
     }
 }

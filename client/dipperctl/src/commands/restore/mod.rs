@@ -31,7 +31,7 @@ use self::{
 use crate::{
     args::global::Global,
     failure::{Exit, Failure},
-    output::{print_line, print_note, shell},
+    output::{counted, print_line, print_note, shell},
     support::{
         confirmation::confirm,
         filling::{self, Filling, REOPENS_AFTER},
@@ -101,7 +101,8 @@ impl Restore {
         checks::one_cluster(global).await?;
         let status = filling::status(client).await?;
         checks::is_replaceable(client, &status).await?;
-        let way_back = WayBack::prepare(client, &status, self.undo_dir.clone(), &self.selection.location).await?;
+        let location = &self.selection.location;
+        let way_back = WayBack::prepare(client, &status, self.undo_dir.clone(), location, self.users).await?;
         let is_auth_enabled = client.auth_status().await?.enabled;
         let needs_auth = !is_auth_enabled && !self.allow_auth_disabled;
         let cluster_id = status.header.unwrap_or_default().cluster_id;
@@ -177,16 +178,16 @@ impl Plan {
         let cleared_at = Instant::now();
         let revision = Import::above(self.seen_revision).bumped(revision);
         filling.clear(revision, &way_back).await?;
-        let ended_leases = loads.ended_leases();
+        let ended_leases = counted(loads.ended_leases() as u64, "lease");
         let mut open = filling.load(loads, self.backup.state.view().keys_total()).await?;
         filling.set_users(&self.users.changes).await?;
         open.enable_auth = self.users.enables_auth.then(EnableAuth::default);
-        let keys = open.keys;
+        let keys = counted(open.keys as u64, "key");
         filling.open(open).await?;
         revisions::warn_if_long(revision, revisions::SHORTEN);
         let [writes, reads] = [closed_at, cleared_at].map(|since| display::seconds(since.elapsed().as_secs_f64()));
         print_line(&format!(
-            "restored {keys} keys at revision {revision}, and ended {ended_leases} leases; writes paused for {writes}, \
+            "restored {keys} at revision {revision}, and ended {ended_leases}; writes paused for {writes}, \
              and reads for {reads}"
         ))
     }

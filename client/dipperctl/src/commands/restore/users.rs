@@ -12,7 +12,7 @@ use dipper_client::{
 };
 use kv::{Auth, auth::ROOT};
 
-use crate::{failure::Failure, support::filling::is_cleared};
+use crate::{failure::Failure, output::counted, support::filling::is_cleared};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Users {
@@ -71,15 +71,15 @@ impl UserPlan {
     }
 
     pub fn describe(&self) -> String {
-        if !self.takes_backups {
+        if self.changes == RestoreUsers::default() && !self.enables_auth {
             return "The cluster keeps its users and roles".to_owned();
         }
         let mut text = format!(
-            "The cluster takes {} users and {} roles from the backup, and loses {} users and {} roles",
-            self.changes.users.len(),
-            self.changes.roles.len(),
-            self.changes.removed_users.len(),
-            self.changes.removed_roles.len()
+            "The cluster takes {} and {} from the backup, and loses {} and {}",
+            counted(self.changes.users.len() as u64, "user"),
+            counted(self.changes.roles.len() as u64, "role"),
+            counted(self.changes.removed_users.len() as u64, "user"),
+            counted(self.changes.removed_roles.len() as u64, "role")
         );
         if !self.administrators.is_empty() {
             let names = display::escape(&self.administrators.join(", "));

@@ -19,7 +19,10 @@ use doctor::Metrics;
 use host::{resources::disks::free_bytes, snapshots::NewFile, unix_ms};
 use tokio::{sync::oneshot, task::spawn_blocking, time::sleep};
 
-use super::backup::{archive_arguments, quoted_path};
+use super::{
+    backup::{archive_arguments, quoted_path},
+    users::Users,
+};
 use crate::{
     args::global::Global,
     commands::snapshot,
@@ -50,6 +53,7 @@ pub enum WayBack {
         /// Whether the members write an archive and keep up with it.
         is_archived: bool,
         is_empty: bool,
+        replaces_users: bool,
     },
 }
 
@@ -60,16 +64,20 @@ impl WayBack {
         status: &RestoreStatusResponse,
         directory: Option<PathBuf>,
         location: &Location,
+        users: Option<Users>,
     ) -> Result<Self, Failure> {
         if let Some(unfinished) = status.restore.as_ref().filter(|_| is_cleared(status)) {
             return Ok(Self::Recorded(unfinished.way_back.clone()));
         }
         let age = metrics(client).await.get("dipper_archive_age_seconds");
         let is_archived = age.is_some_and(|age| age < ARCHIVE_AWAITED.as_secs_f64());
-        let may_use_archive = is_archived && location.from.is_some() && directory.is_none();
+        let is_default_directory = directory.is_none();
         let time = timestamp::format(unix_ms() as u64).replace([':', '-'], "");
         let path = directory.unwrap_or_default().join(format!("before-restore-{time}.db"));
-        let is_empty = status.keys == 0;
+        let replaces_users = users == Some(Users::Backup);
+        let is_empty = status.keys == 0 && !replaces_users;
+        // The members report only the archive's revision, which says nothing of the last changes to users.
+        let may_use_archive = is_archived && location.from.is_some() && is_default_directory && !replaces_users;
         if !may_use_archive && !is_empty {
             check_file(&path, status.live_bytes)?;
         }
@@ -78,6 +86,7 @@ impl WayBack {
             archive: may_use_archive.then(|| location.without_cluster()),
             is_archived,
             is_empty,
+            replaces_users,
         })
     }
 
@@ -102,20 +111,21 @@ impl WayBack {
     /// empty if the state is.
     pub async fn secure(&self, filling: &Filling, client: &Client, global: &Global) -> Result<String, Failure> {
         let restore = filling.closed.restore.clone().unwrap_or_default();
-        let (path, archive, is_archived) = match self {
+        let (path, archive, is_archived, replaces_users) = match self {
             Self::Planned {
                 path,
                 archive,
                 is_archived,
+                replaces_users,
                 ..
-            } if restore.phase() == Phase::Closed => (path, archive, *is_archived),
+            } if restore.phase() == Phase::Closed => (path, archive, *is_archived, *replaces_users),
             Self::Recorded(_) if restore.phase() == Phase::Closed => {
                 let text = "another command has finished the earlier restore meanwhile";
                 return Err(Failure::new(Exit::Error, text));
             }
             _ => return Ok(restore.way_back),
         };
-        if filling.closed.keys == 0 {
+        if filling.closed.keys == 0 && !replaces_users {
             return Ok(String::new());
         }
         let revision = restore.closed_at.unwrap_or_default().revision;
@@ -123,7 +133,8 @@ impl WayBack {
         let archived = async { is_archived && await_archive(client, revision).await };
         let saved = save(filling, global, path);
         let Some(location) = archive else {
-            return tokio::join!(saved, archived).0;
+            let users = if replaces_users { " --users backup" } else { "" };
+            return Ok(tokio::join!(saved, archived).0? + users);
         };
         if archived.await {
             match find_in_archive(client, location, revision).await {
