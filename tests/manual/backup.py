@@ -15,12 +15,18 @@ ARCHIVE = f"{SHARE}/archive"
 STEP = 1_000_000_000
 
 
-def restore(cluster: Cluster, expected: str, step_4: str | None = None, archive: str | None = None) -> None:
-    show_revision, move_aside, from_file, start = BACKUP.blocks("Restore a cluster", 4)
+def restore(cluster: Cluster, expected: str, command: str | None = None) -> None:
+    """Restores the running cluster from the workstation."""
+    cluster.workstation.run(f"{command or BACKUP.block('Restore a cluster')} --yes")
+    cluster.check_value(expected)
+
+
+def restore_stopped(cluster: Cluster, expected: str) -> None:
+    show_revision, move_aside, from_file, start = BACKUP.blocks("Restore stopped members", 4)
     # The command fails if a member is down, but still shows the others.
     shown = re.findall(r'"Revision" : (\d+)', cluster.workstation.run(f"{show_revision} || true"))
-    highest = max([0, *map(int, shown), *(archived_revisions(cluster, archive) if archive else [])])
-    for commands in (f"HIGHEST={highest}", move_aside, step_4 or from_file):
+    highest = max([0, *map(int, shown)])
+    for commands in (f"HIGHEST={highest}", move_aside, from_file):
         cluster.on_all(commands)
     # In turn, because a start must not wait for the other hosts.
     for host in cluster.hosts:
@@ -37,8 +43,8 @@ def save(cluster: Cluster, value: str) -> None:
 def restore_twice(cluster: Cluster) -> None:
     save(cluster, "saved")
     revision = cluster.put("lost")
-    for _ in range(2):
-        restore(cluster, "saved")
+    for procedure in (restore, restore_stopped):
+        procedure(cluster, "saved")
         previous, revision = revision, cluster.put("lost")
         check(revision == previous + STEP + 1, f"after a restore, revision {revision} follows {previous}")
 
@@ -49,7 +55,7 @@ def restore_stopped_member(cluster: Cluster) -> None:
     cluster.on_all("rm backup.db")
     survivor.run(RECOVER.block("Save a snapshot without a quorum"))
     survivor.send("backup.db", cluster.hosts)
-    restore(cluster, "offline")
+    restore_stopped(cluster, "offline")
 
 
 def configure(cluster: Cluster) -> None:
@@ -101,7 +107,7 @@ def restore_to_time(cluster: Cluster) -> None:
     between = archived_time(cluster, ARCHIVE, "archived")
     verify = as_archive_reader(BACKUP.block("Check the archive"), ARCHIVE)
     workstation.run(verify)
-    step_4, separate = (
+    running, separate = (
         block.replace('"2026-12-20 10:00:00Z"', between) for block in BACKUP.blocks("Restore to a point in time", 2)
     )
     workstation.run(as_archive_reader(separate, ARCHIVE))
@@ -110,7 +116,7 @@ def restore_to_time(cluster: Cluster) -> None:
     value = wait_for("the separate member", lambda: workstation.run(read), timeout=60, interval=0.1)
     check(value == "archived", f"the separate member has {value!r}")
     workstation.run("kill -9 $!; wait $! || true")
-    restore(cluster, "archived", step_4, ARCHIVE)
+    restore(cluster, "archived", as_archive_reader(running, ARCHIVE))
     await_archived(cluster, ARCHIVE, cluster.put("restored"))
     workstation.run(verify)
 

@@ -49,7 +49,6 @@ def back_up_and_restore(source: Cluster, destination: Cluster) -> None:
     for cluster, file, value in ((destination, "pods.db", "pods"), (source, "main.db", "split")):
         cluster.put("lost")
         cluster.workstation.run(f"cp {file} backup.db")
-        cluster.workstation.send("backup.db", cluster.hosts)
         endpoints = ",".join(f"https://{host.address}:2379" for host in cluster.hosts)
         cluster.workstation.run(f"export ETCDCTL_ENDPOINTS={endpoints}")
         backup.restore(cluster, value)

@@ -193,17 +193,15 @@ impl Tutorial {
         self.check("put");
         self.await_archived("1 to 8");
         self.check("snapshot list");
+        let restore = self.next("restore");
+        let output = self.shell.run(&restore.command);
+        for shown in restore.output.split("...") {
+            assert!(output.contains(shown.trim()), "{shown} is not in {output}");
+        }
+        self.check("get");
         self.cluster.interrupt();
         let logs = self.shell.run("cat run/m[123].log");
         assert!(!logs.contains("second stop signal"), "{logs}");
-        self.check("rm");
-        let restore = self.next("snapshot restore");
-        let output = self.shell.run(&restore.command);
-        let last_line = self.next("");
-        assert_shown(&last_line, output.lines().last().unwrap());
-        self.make_run("make run");
-        self.check("get");
-        self.cluster.interrupt();
     }
 
     /// Takes the next step, whose command must contain `expected`.
