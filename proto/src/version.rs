@@ -13,7 +13,7 @@
 //! | 7 | compressed values, in log entries and in the state |
 //! | 8 | events that refer to the out-of-line value that they replace; hashes in the records of such values |
 //! | 9 | `CheckpointLeases`: the lease clock and the starts of long leases; `MoveStep`: moves of key prefixes |
-//! | 10 | `RaiseRevision`: raising the revision of a running cluster; peers must prove the join secret; a paused member may discard its state |
+//! | 10 | `RaiseRevision`: raising the revision of a running cluster; `RestoreStep`: restoring into one; peers must prove the join secret; a paused member may discard its state |
 //!
 //! A member runs only beside this release and the last, so every peer supports [`OLDEST_PEER_VERSION`]. A cluster is
 //! still below that version when it is new or restored, or when all its members have skipped a release.
@@ -32,6 +32,7 @@ pub const LAST_RELEASE: &str = "0.6.0";
 
 /// The features of [`CLUSTER_VERSION`], for operators. Doctor lists them while `--hold-cluster-version` delays them.
 pub const NEWEST_FEATURES: &[&str] = &[
+    "dipperctl restore, and filling an empty cluster by follow or move",
     "raising the revision (by follow --end, by move --abandon --force, and after the rollback of a quorum)",
     "requiring the join secret on the peer port",
     "resuming a paused member by replacing its state",
@@ -71,3 +72,6 @@ pub const RAISE_REVISION_FROM: u32 = 10;
 
 /// First cluster version in which a paused member may discard its state to make room for a snapshot.
 pub const DISCARD_STATE_FROM: u32 = 10;
+
+/// First cluster version in which a backup can be restored into the running cluster.
+pub const RESTORE_STEPS_FROM: u32 = 10;
