@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use super::{
     finding::Finding,
-    plan::{HOSTS, Release, Volumes},
+    plan::{HOSTS, Volumes},
     releases::OUTDATED,
     site::Site,
 };
@@ -282,12 +282,7 @@ impl Site {
         let seen = self.ledger.revision_max;
         let flag = self.flag_for_unseen_history(more)?;
         let more: Vec<&str> = more.iter().copied().chain(flag.as_deref()).collect();
-        // The `dipperctl` of 0.5.0 lacks the flag.
-        let release = if flag.is_some() {
-            Release::This
-        } else {
-            self.any_dipperctl()
-        };
+        let release = self.any_dipperctl();
         let output = self.dipperctl(release, &[&["recover", "--yes"], &more[..]].concat())?;
         (0..HOSTS).try_for_each(|host| self.read_log(host).map(drop))?;
         let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

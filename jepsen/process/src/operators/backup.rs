@@ -68,16 +68,7 @@ impl Site {
     /// Returns each declared host's release of `dipperctl`, and the flags with which all of them restore above `seen`.
     fn bump_above(&self, seen: u64) -> (Vec<Release>, Vec<String>) {
         let releases: Vec<Release> = self.installed[..self.size].iter().map(|host| host.dipperctl).collect();
-        // The `dipperctl` of 0.5.0 lacks `--bump-above`, and its `--bump-revision` has 32 bits.
-        if releases.contains(&Release::Last)
-            && let Ok(amount) = u32::try_from(seen + STEP)
-        {
-            return (
-                releases,
-                vec![format!("--bump-revision={amount}"), "--mark-compacted".to_owned()],
-            );
-        }
-        (vec![Release::This; self.size], vec![format!("--bump-above={seen}")])
+        (releases, vec![format!("--bump-above={seen}")])
     }
 
     /// Reads the plan of a recovery. Returns the flag that the manual asks for if no listed member has reached the
