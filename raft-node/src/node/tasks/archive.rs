@@ -128,12 +128,14 @@ pub async fn run(node: Arc<Node>, parts: Parts, archive: Archive, options: Optio
         () = archive_continuously(&node, parts, archive, options, &mut archiver) => {}
         () = progress.stopping.wait() => {}
     }
-    // Only a standby has no health.
-    if progress.metrics().is_none() && !node.latest().membership().follows {
-        warn!(node.logger, "{}", LAST_WRITES_UNARCHIVED; "error" => "the standby was opened too recently");
+    let is_idle = has_nothing_to_archive(&node);
+    // Only an idle archiver has no health.
+    if progress.metrics().is_none() && !is_idle {
+        warn!(node.logger, "{}", LAST_WRITES_UNARCHIVED; "error" => "the cluster was opened too recently");
     }
     // The changes of a corrupt member must not reach the archive.
     if let Some(archiver) = archiver.as_mut()
+        && !is_idle
         && !node.latest().is_marked_corrupt(node.identity.member_id)
         && let Err(error) = archiver.finish().await
     {
@@ -150,7 +152,7 @@ pub async fn finish(node: &Node, progress: &Progress, deadline: Instant) {
     }
 }
 
-/// Puts the archiver into `slot` once the member serves clients, and steps it.
+/// Puts a new archiver into `slot` whenever the cluster has its own state to archive, and steps it.
 async fn archive_continuously(
     node: &Arc<Node>,
     parts: Parts,
@@ -159,15 +161,6 @@ async fn archive_continuously(
     slot: &mut Option<Archiver<NodeSource>>,
 ) {
     let progress = Arc::clone(&parts.progress);
-    if node.latest().membership().follows {
-        progress.set(None);
-    }
-    tokio::select! {
-        is_writable = wait_until_writable(node, &parts) => if !is_writable {
-            return;
-        },
-        never = watch_for_other_writers(node, &archive, &progress) => match never {},
-    }
     let settings = Settings {
         cluster_id: node.identity.cluster_id,
         retention: options.retention,
@@ -181,27 +174,47 @@ async fn archive_continuously(
         parts,
         incarnation: options.incarnation,
     });
-    let archiver = slot.insert(Archiver::new(archive.clone(), source, settings));
     let mut leader = node.published.leader.subscribe();
-    progress.set(Some(archiver.health()));
     loop {
-        leader.mark_unchanged();
-        let delay = archiver.step().await;
-        if archive.is_unmarked_directory()
-            && archiver.health().restorable.is_some()
-            && let Err(error) = remember_directory(&archive, options.data_dir.clone()).await
-        {
-            warn!(node.logger, "cannot record that the archive is in use, trying again"; "error" => error);
+        if has_nothing_to_archive(node) {
+            progress.set(None);
         }
-        progress.set(Some(archiver.health()));
         tokio::select! {
-            () = sleep(delay) => {}
-            // A new leader takes over immediately.
-            changed = leader.changed() => if changed.is_err() {
+            is_writable = wait_until_writable(node, &source.parts) => if !is_writable {
                 return;
             },
+            never = watch_for_other_writers(node, &archive, &progress) => match never {},
         }
+        let archiver = slot.insert(Archiver::new(archive.clone(), Arc::clone(&source), settings.clone()));
+        progress.set(Some(archiver.health()));
+        while !has_nothing_to_archive(node) {
+            leader.mark_unchanged();
+            let delay = archiver.step().await;
+            if archive.is_unmarked_directory()
+                && archiver.health().restorable.is_some()
+                && let Err(error) = remember_directory(&archive, options.data_dir.clone()).await
+            {
+                warn!(node.logger, "cannot record that the archive is in use, trying again"; "error" => error);
+            }
+            progress.set(Some(archiver.health()));
+            tokio::select! {
+                () = sleep(delay) => {}
+                // A new leader takes over immediately.
+                changed = leader.changed() => if changed.is_err() {
+                    return;
+                },
+            }
+        }
+        // This cancels its jobs. The next archiver finds the same timeline, and starts without their backoff.
+        *slot = None;
     }
+}
+
+/// Returns whether the state is partial because of a restore, or is a standby's, whose changes are in the archive of the
+/// cluster that it follows.
+fn has_nothing_to_archive(node: &Node) -> bool {
+    let view = node.latest();
+    view.membership().follows || view.membership().is_cleared()
 }
 
 /// Makes this member refuse the archive's directory whenever it looks like an unmounted share, also after a restart.
@@ -214,13 +227,12 @@ async fn remember_directory(archive: &Archive, data_dir: PathBuf) -> Result<(), 
     Ok(())
 }
 
-/// Waits until the member serves clients and is no standby. Returns `false` if it shuts down first.
+/// Waits until the member serves clients and has a state to archive. Returns `false` if it shuts down first.
 async fn wait_until_writable(node: &Node, parts: &Parts) -> bool {
     if !node.wait_until_serving().await {
         return false;
     }
-    // A standby's changes are in the archive of the cluster that it follows. Its own starts when it accepts writes.
-    while node.latest().membership().follows {
+    while has_nothing_to_archive(node) {
         parts.progress.set(None);
         parts.history_hold.release_through(node.latest().revision());
         sleep(limits::ARCHIVE_STANDBY_POLL).await;
@@ -247,6 +259,18 @@ struct NodeSource {
     node: Arc<Node>,
     parts: Parts,
     incarnation: Incarnation,
+}
+
+impl NodeSource {
+    /// Returns whether the latest restore has replaced the state at `revision`.
+    fn was_replaced_at(&self, revision: i64) -> bool {
+        let view = self.node.latest();
+        let restore = view.membership().restore.as_ref();
+        let replaced = restore
+            .filter(|restore| restore.cleared_index > 0)
+            .and_then(|restore| restore.closed_at);
+        replaced.is_some_and(|place| place.revision == revision)
+    }
 }
 
 impl Source for NodeSource {
@@ -338,6 +362,10 @@ impl Source for NodeSource {
             Event::Expired { oldest_revision } => {
                 return info!(logger, "deleted snapshots and changes older than --backup-retention from the archive";
                     "oldest_revision" => oldest_revision);
+            }
+            Event::HistoryCompacted { revision } if self.was_replaced_at(revision) => {
+                return info!(logger, "the archive has every write before the restore, and continues with a snapshot";
+                    "revision" => revision);
             }
             Event::HistoryCompacted { revision } => {
                 return warn!(logger, "history was compacted before it was archived: there is a gap in the archive";

@@ -40,6 +40,8 @@ use crate::{
     node::{Node, audit, blocking::blocking},
 };
 
+const RESTORE_POLL_EVERY: Duration = Duration::from_millis(200);
+
 /// The age of the last good backup, and the failure count.
 #[derive(Debug)]
 pub struct History {
@@ -130,9 +132,15 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
         sleep(schedule.interval.saturating_sub(age)).await;
     }
     loop {
+        // A restore has made the state partial. The backup that is due follows its end.
+        while node.latest().membership().is_cleared() {
+            sleep(RESTORE_POLL_EVERY).await;
+        }
         let path = on_disk(&files, |files| files.unused_path(SystemTime::now())).await;
         let result = back_up(&node, &parts, path.clone(), recipients.as_ref()).await;
-        parts.history.is_failing.store(result.is_err(), Ordering::Relaxed);
+        let is_cleared = node.latest().membership().is_cleared();
+        let is_failing = result.is_err() && !is_cleared;
+        parts.history.is_failing.store(is_failing, Ordering::Relaxed);
         let delay = match result {
             Ok(Head { revision, bytes, .. }) => {
                 parts.history.note_good(Duration::ZERO);
@@ -147,6 +155,7 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
                 }
                 schedule.interval
             }
+            Err(_) if is_cleared => continue,
             Err(why) => {
                 parts.history.failures.fetch_add(1, Ordering::Relaxed);
                 error!(node.logger, "cannot write a backup"; "error" => why, "last_good_seconds_ago" =>
