@@ -302,6 +302,28 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="dipperMoveUnfinished", alertstate="firing", severity="critical", job="etcd"}', value: 1}
 
+  - name: a restore has not finished
+    interval: 1m
+    input_series:
+      - {series: 'dipper_restore_unfinished{job="etcd", instance="m1:2379"}', values: '1x60'}
+      - {series: 'dipper_restore_unfinished{job="etcd", instance="m2:2379"}', values: '1x60'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="dipperRestoreUnfinished", alertstate="firing", severity="critical", job="etcd"}', value: 1}
+
+  - name: a paused member has missed the end of a restore
+    interval: 1m
+    input_series:
+      - {series: 'dipper_restore_unfinished{job="etcd", instance="m1:2379"}', values: '1x60'}
+      - {series: 'dipper_paused{job="etcd", instance="m1:2379"}', values: '1x60'}
+      - {series: 'dipper_restore_unfinished{job="etcd", instance="m2:2379"}', values: '0x60'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="dipperRestoreUnfinished"}
+        eval_time: 30m
+        exp_samples: []
+
   - name: the state of a member is wrong
     interval: 1m
     input_series:

@@ -303,6 +303,18 @@ groups:
           description: >-
             Run `dipperctl doctor` as root, and resume or abandon the move (docs/reference/moved-keys.md#interruptions).
 
+      - alert: dipperRestoreUnfinished
+        # A member that lags may not have seen the restore end.
+        expr: max without (instance) (dipper_restore_unfinished unless dipper_paused == 1 unless dipper_catching_up == 1) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }}: the cluster is closed until a restore finishes, so its clients get `no leader`"
+          description: >-
+            Unless `dipperctl restore` is still running, run `dipperctl doctor` as root. It names the backup, and prints the
+            commands that finish the restore or go back (docs/reference/failures.md#during-a-restore).
+
       - alert: dipperLeasesCannotExpire
         expr: max without (instance) (dipper_leases_postponed) > 0
         for: 1m

@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use proto::{
     BLOB_REFERENCES_FROM, COMPRESSION_FROM, FOLLOWS_FROM, INTEGRITY_FROM, LEASE_CLOCK_FROM, ZONES_FROM,
-    etcdserverpb::AlarmMember, node::PrefixMove,
+    etcdserverpb::AlarmMember,
+    node::{PrefixMove, Restore},
 };
 
 use crate::{Metrics, Notices};
@@ -20,7 +21,7 @@ const EARLIER_RELEASES: [(&str, u32); 6] = [
 ];
 
 /// Two status samples of every member.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Cluster {
     pub members: Vec<Member>,
     pub alarms: Vec<AlarmMember>,
@@ -29,19 +30,21 @@ pub struct Cluster {
     pub drained_zones: Vec<String>,
     /// The key prefixes that have moved to other clusters. Empty if they could not be read.
     pub moves: Vec<PrefixMove>,
+    /// The latest restore into the running cluster. `None` if it could not be read.
+    pub restore: Option<Restore>,
     /// The endpoints that `dipperctl` was given. They may belong to other clusters.
     pub endpoints: Vec<Endpoint>,
 }
 
 /// An endpoint and its report, whose status is empty if the login failed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Endpoint {
     pub url: String,
     pub report: Result<MemberReport, NoReport>,
 }
 
 /// A member's identity and its report.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Member {
     pub id: u64,
     pub name: String,

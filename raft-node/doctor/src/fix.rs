@@ -21,6 +21,8 @@ pub enum Fix {
     Run(Command),
     /// `dipperctl recover`. It is printed as a comment, because only the operator knows that members are gone for good.
     Recover,
+    /// `dipperctl restore` with these arguments, which are quoted. It is printed as a comment, because it replaces all keys.
+    Restore(String),
 }
 
 /// A `dipperctl` command that resolves a finding. All of them need a quorum.
@@ -69,9 +71,13 @@ impl Connection {
             Fix::Run(command) if command.is_safe_to_paste() => self.command_line(command),
             Fix::Run(command) => disabled(&self.command_line(command)),
             Fix::Recover => disabled(&self.line("recover")),
+            Fix::Restore(arguments) => disabled(&self.line(&format!("restore {arguments}"))),
         };
         let mut lines: Vec<_> = fixes.iter().map(line).collect();
-        if fixes.iter().any(|fix| matches!(fix, Fix::Run(_) | Fix::Recover)) {
+        if fixes
+            .iter()
+            .any(|fix| matches!(fix, Fix::Run(_) | Fix::Recover | Fix::Restore(_)))
+        {
             lines.extend(self.hints.iter().copied().map(comment));
         }
         lines

@@ -3,6 +3,7 @@
 
 pub mod archive;
 pub mod clock_check;
+pub mod closed_cluster;
 pub mod confirmation;
 pub mod endpoints;
 pub mod filling;

@@ -3,7 +3,7 @@
 //!
 //! Values for which etcd has a metric are exported elsewhere, under etcd's name.
 
-use proto::node::PrefixMove;
+use proto::node::{PrefixMove, restore::Phase};
 
 use super::{ArchiveMetrics, BackupMetrics, MembershipMetrics, MetricsSnapshot, ZoneMetrics, exposition::Page};
 use crate::status::{Queue, Status};
@@ -178,6 +178,12 @@ pub(super) fn conditions(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.gauge("dipper_catching_up", help, u8::from(snapshot.is_catching_up));
     let help = "Whether the cluster follows another, and rejects writes from clients.";
     page.gauge("dipper_standby", help, u8::from(snapshot.is_standby));
+    let phase = snapshot.restore_phase;
+    let help = "Whether a restore has closed the cluster to writes.";
+    page.gauge("dipper_restore_unfinished", help, u8::from(phase.is_some()));
+    let help = "Whether the cluster serves no reads or writes until a restore finishes.";
+    let is_cleared = phase.is_some_and(|phase| phase != Phase::Closed);
+    page.gauge("dipper_restore_cleared", help, u8::from(is_cleared));
     let moves = |is_counted: fn(&PrefixMove) -> bool| snapshot.moves.iter().filter(|moved| is_counted(moved)).count();
     let help = "Number of moves of key prefixes from this cluster to others.";
     page.gauge("dipper_moves", help, snapshot.moves.len());

@@ -77,6 +77,8 @@ pub struct MetricsSnapshot {
     pub has_lost_files: bool,
     pub is_catching_up: bool,
     pub is_standby: bool,
+    /// The phase of the restore that has closed the cluster, if there is one.
+    pub restore_phase: Option<proto::node::restore::Phase>,
     /// The key prefixes that have moved to other clusters.
     pub moves: Vec<proto::node::PrefixMove>,
     pub postponed_leases: u64,

@@ -1,6 +1,8 @@
 //! The Overview service: reports the status of all members and any problems. The diagnosis comes from the `doctor`
 //! crate, which `dipperctl` also uses.
 
+use std::sync::Arc;
+
 use doctor::{Cluster, Connection, MemberReport, Verdict};
 use proto::{
     Error,
@@ -19,9 +21,16 @@ use crate::{
     web::origin_checks::{PLAIN, page},
 };
 
-pub async fn look<M: Admin>(member: &M, _: LookRequest, _: &Caller) -> Result<LookResponse, Error> {
-    let cluster = member.cluster_overview().await;
-    let connection = connection(&cluster, member.view().auth().is_enabled());
+pub async fn look<M: Admin>(member: &M, _: LookRequest, caller: &Caller) -> Result<LookResponse, Error> {
+    let mut cluster = member.cluster_overview().await;
+    let view = member.view();
+    // The record names the files and buckets of backups, so only root sees it.
+    if let Some(restore) = view.membership().unfinished_restore()
+        && view.auth().may_administer(&caller.principal).is_ok()
+    {
+        Arc::make_mut(&mut cluster).restore = Some(restore.clone());
+    }
+    let connection = connection(&cluster, view.auth().is_enabled());
     let findings = doctor::findings(&cluster).into_iter();
     Ok(LookResponse {
         findings: findings.map(|found| finding(found, &connection)).collect(),

@@ -3,7 +3,7 @@
 
 use jiff::Timestamp;
 
-use super::{Finding, ROLLING_RESTART, advice, bad, ok, quoted_name, series_values};
+use super::{Finding, ROLLING_RESTART, advice, bad, ok, quoted_name, restore, series_values};
 use crate::{Cluster, MemberReport, Metrics};
 
 const CHECK: &str = "backups";
@@ -31,8 +31,11 @@ pub fn findings(cluster: &Cluster) -> Vec<Finding> {
     }
     if cluster.exposes(AGE) {
         findings.extend(freshness(cluster));
+    } else if restore::is_cleared(cluster) {
+        let text = "The continuous backup (--backup-to) waits until the restore has finished";
+        findings.push(advice(CHECK, text).step("It then starts with a snapshot. Earlier times stay restorable."));
     } else {
-        // Only the members of a following cluster have the flag without the metrics.
+        // Otherwise only the members of a following cluster have the flag without the metrics.
         let text = "The continuous backup (--backup-to) starts once this cluster stops following and accepts writes";
         findings.push(advice(CHECK, text).step("Until then, check the backups of the cluster that it follows."));
     }

@@ -16,6 +16,7 @@ mod membership;
 mod moves;
 mod network;
 mod recovery;
+mod restore;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -119,8 +120,9 @@ fn bad(check: &'static str, text: impl AsRef<str>) -> Finding {
 /// Runs all checks and returns their findings, including those that passed. Such a finding names the members that its
 /// check had to skip.
 pub fn all(cluster: &Cluster) -> Vec<Finding> {
-    let checks: [fn(&Cluster) -> Vec<Finding>; 25] = [
+    let checks: [fn(&Cluster) -> Vec<Finding>; 26] = [
         identity::identity,
+        restore::restore,
         members::availability,
         members::fault_tolerance,
         members::standby,

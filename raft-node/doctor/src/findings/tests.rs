@@ -3,6 +3,7 @@
 mod backups;
 mod limits;
 mod recovery;
+mod restore;
 mod zones;
 
 use std::time::Duration;

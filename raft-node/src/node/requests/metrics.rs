@@ -120,6 +120,7 @@ impl MetricsSource {
             has_lost_files: self.node.published.ending.loss().is_some(),
             is_catching_up: self.lifecycle.link() == Link::CatchingUp,
             is_standby: view.membership().follows,
+            restore_phase: view.membership().unfinished_restore().map(proto::node::Restore::phase),
             moves: view.moved().table().moves.clone(),
             postponed_leases: self.space.deletes.postponed_leases.load(Ordering::Relaxed),
             disk_headroom: *self.space.disk_headroom.borrow(),

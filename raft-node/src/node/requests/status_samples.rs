@@ -151,6 +151,8 @@ impl StatusSamples {
             drained_zones: view.membership().drained_zones.clone(),
             // The moves are left out, because their prefixes are parts of keys and every user can open the console.
             moves: Vec::new(),
+            // Only root sees this, so it is added for each request.
+            restore: None,
             endpoints: Vec::new(),
         };
         Sample {

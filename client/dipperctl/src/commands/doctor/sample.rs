@@ -10,6 +10,7 @@ use dipper_client::{
     Client,
     cluster::{ZoneListRequest, ZoneListResponse},
     etcdserverpb::{AlarmMember, AlarmType, StatusResponse},
+    restore::{Restore, RestoreStatusRequest},
 };
 use doctor::{Cluster, Member, MemberReport, NoReport, Status};
 use futures_util::future::join_all;
@@ -50,6 +51,7 @@ pub async fn sample_cluster(global: &Global, members: &[MemberClient], watch: Du
     let client = client.with_deadline(global.options().call_deadline);
     let (alarms, zones) = (alarms(&client).await?, zones(&client, &now).await?);
     let moves = moves(&client, &now).await;
+    let restore = restore(&client, &now).await;
     let samples = members.iter().zip(before).zip(now);
     Ok(Cluster {
         members: samples
@@ -59,6 +61,7 @@ pub async fn sample_cluster(global: &Global, members: &[MemberClient], watch: Du
         preferred_zones: zones.preferred,
         drained_zones: zones.drained,
         moves,
+        restore,
         endpoints: Vec::new(),
     })
 }
@@ -86,6 +89,20 @@ async fn moves(client: &Client, samples: &[Sample]) -> Vec<PrefixMove> {
     }
     let status = client.move_status(&MoveStatusRequest::default()).await.ok();
     status.and_then(|status| status.moves).unwrap_or_default().moves
+}
+
+/// Returns the restore that has closed the cluster. Without it, as for a user other than root, the check falls back on the
+/// metrics.
+async fn restore(client: &Client, samples: &[Sample]) -> Option<Restore> {
+    let mut reports = samples.iter().flat_map(|sample| &sample.report);
+    if !reports.any(|report| report.now.get("dipper_restore_unfinished") > Some(0.0)) {
+        return None;
+    }
+    client
+        .restore_status(RestoreStatusRequest::default())
+        .await
+        .ok()?
+        .restore
 }
 
 /// Returns the directly reachable member that knows the most: it has a leader, and has applied the most entries.

@@ -1,0 +1,75 @@
+//! Explains a cluster that a restore has closed. Its clients see only `etcdserver: no leader`.
+
+use display::seconds;
+use proto::node::{Restore, restore::Phase};
+
+use super::{Finding, bad};
+use crate::{Cluster, Fix};
+
+const CHECK: &str = "restore";
+const CLEARED: &str = "Reads and writes fail with \"no leader\" until a restore finishes";
+
+pub fn restore(cluster: &Cluster) -> Vec<Finding> {
+    if let Some(restore) = &cluster.restore {
+        return Vec::from_iter(describe(restore));
+    }
+    // Fall back to the metrics, because only root may read the record, and only with a quorum.
+    let text = if is_cleared(cluster) {
+        format!("A restore has closed the cluster. {CLEARED}")
+    } else if is_set(cluster, "dipper_restore_unfinished") {
+        "A restore has closed the cluster to writes, which fail with \"no leader\"".to_owned()
+    } else {
+        return Vec::new();
+    };
+    let step = "Once the cluster has a leader, run dipperctl doctor as root to see the backup and the next step.";
+    vec![bad(CHECK, text).step(step)]
+}
+
+/// Returns whether a restore has made the state partial.
+pub(super) fn is_cleared(cluster: &Cluster) -> bool {
+    is_set(cluster, "dipper_restore_cleared")
+}
+
+/// Reads a gauge on the member that has applied the most entries. One that lags may not have seen the restore end.
+fn is_set(cluster: &Cluster, gauge: &str) -> bool {
+    let reports = cluster.reports().map(|(_, report)| report);
+    let values = reports.filter_map(|report| Some((report.status.applied_index, report.now.get(gauge)?)));
+    values
+        .max_by_key(|(index, _)| *index)
+        .is_some_and(|(_, value)| value > 0.0)
+}
+
+fn describe(restore: &Restore) -> Option<Finding> {
+    match restore.phase() {
+        Phase::Finished | Phase::Abandoned => None,
+        Phase::Closed => Some(closed(restore)),
+        Phase::Clearing | Phase::Loading => Some(cleared(restore)),
+    }
+}
+
+fn closed(restore: &Restore) -> Finding {
+    let text = format!(
+        "A restore of {} has closed the cluster to writes, which fail with \"no leader\". No key has changed yet",
+        restore.source
+    );
+    bad(CHECK, text).step(format!(
+        "Wait. If dipperctl restore has stopped, the cluster reopens unchanged within {}.",
+        seconds(restore.timeout_ms as f64 / 1000.0)
+    ))
+}
+
+fn cleared(restore: &Restore) -> Finding {
+    let text = format!(
+        "A restore of {} has begun to replace the keys, so the cluster cannot reopen as it was. {CLEARED}",
+        restore.source
+    );
+    let finding = bad(CHECK, text)
+        .step("Unless dipperctl restore is still running, finish the restore, on a host that can read the backup:")
+        .steps([Fix::Restore(restore.source.clone())]);
+    if restore.way_back.is_empty() {
+        return finding;
+    }
+    finding
+        .step("Or go back to the state before it:")
+        .steps([Fix::Restore(restore.way_back.clone())])
+}
