@@ -15,7 +15,7 @@ use crate::{
 /// Time without a new object after which no cluster is taken to write a timeline.
 const IDLE_AFTER_MS: u64 = 2 * HEARTBEAT_INTERVAL.as_millis() as u64;
 
-const CHOOSE: &str = "Choose one with `dipperctl snapshot list`, and restore it with `dipperctl snapshot restore`";
+const CHOOSE: &str = "Choose one with `dipperctl snapshot list`, and restore it with `dipperctl restore`";
 
 /// The time during which a timeline was written, in Unix milliseconds by its members' clocks.
 #[derive(Clone, Copy, Debug)]

@@ -137,6 +137,8 @@ pub struct Config {
     /// The settings of [`ClusterState::Auto`].
     pub auto: Option<AutoConfig>,
     pub initial_cluster_token: String,
+    /// If set, a cluster that this member founds is closed until a backup is restored into it, above this revision.
+    pub awaits_restore_above: Option<i64>,
     pub strict_reconfig_check: bool,
     pub max_learners: u32,
     pub force_new_cluster: bool,
@@ -259,7 +261,10 @@ impl Config {
     /// Returns the id of the cluster that these flags would bootstrap.
     pub fn cluster_id(&self) -> ClusterId {
         let ids: Vec<MemberId> = self.initial_cluster.iter().map(|member| member.id).collect();
-        ClusterId::of_initial(&ids)
+        match self.awaits_restore_above {
+            Some(revision) => ClusterId::of_closed(&ids, revision),
+            None => ClusterId::of_initial(&ids),
+        }
     }
 
     /// Returns this member's id in the cluster that these flags would bootstrap.
@@ -338,6 +343,7 @@ impl Config {
             initial_cluster_state: values.choose("initial-cluster-state", CLUSTER_STATES)?,
             auto: None,
             initial_cluster_token: values.text("initial-cluster-token").to_owned(),
+            awaits_restore_above: values.read("await-restore", values::switch)?.then_some(0),
             strict_reconfig_check: values.read("strict-reconfig-check", values::switch)?,
             max_learners: values.bounded("max-learners", 0, LEARNERS_MAX)? as u32,
             force_new_cluster: values.read("force-new-cluster", values::switch)?,

@@ -35,6 +35,7 @@ const OWN: &[&str] = &[
     "initial-cluster-file",
     "join-secret-file",
     "auto-restore",
+    "await-restore",
     "drain-delay",
     "memory-budget",
     "preallocate",
@@ -171,6 +172,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "initial-cluster-file" "" "With 'auto': file that replaces --initial-cluster, and is read again every second";
     Read "join-secret-file" "" "With 'auto': file with a secret that all members share; optional with peer certificates";
     Read "auto-restore" "false" "With 'auto': restore the archive of --backup-to if all members are empty; see docs/reference/failures.md#all-members-are-empty";
+    Read "await-restore" "false" "Found a new cluster closed, so that clients see no empty store before dipperctl restore; see docs/reference/failures.md#a-cluster-that-awaits-a-restore";
     Read "initial-cluster-token" "etcd-cluster" "Token that distinguishes clusters bootstrapped with the same URLs";
     Read "strict-reconfig-check" "true" "Reject membership changes that would leave no reachable quorum";
     Read "max-learners" older "experimental-max-learners" "1" "Maximum number of learners in the cluster; at most 32";

@@ -1,6 +1,5 @@
 //! Founding, joining and resizing.
 
-use host::Cause;
 use testkit::{ca::Authority, files::Started};
 
 use super::*;
@@ -200,14 +199,14 @@ fn wiped_cluster_restores_its_archive_only_if_configured_to() {
             std::fs::create_dir(&claimed).unwrap();
             std::fs::write(claimed.join("claim"), "\n").unwrap();
         }
-        (0..3).for_each(|i| fleet.cluster.restart(i));
         if round == "first" {
-            let founder = fleet.cluster.member_mut(0);
-            assert_eq!(founder.await_exit(WITHIN).code(), Some(1));
-            assert!(founder.log_text().contains(Cause::ArchiveHoldsCluster.phrase()));
-            founder.arguments.push("--auto-restore".to_owned());
-            founder.spawn();
+            (0..3).for_each(|i| fleet.cluster.restart(i));
+            (0..3).for_each(|i| fleet.await_metric(i, "dipper_restore_cleared", 1.0));
+            (0..3).for_each(|i| fleet.cluster.kill(i));
+            (0..3).for_each(|i| fleet.wipe(i));
+            fleet.cluster.member_mut(0).arguments.push("--auto-restore".to_owned());
         }
+        (0..3).for_each(|i| fleet.cluster.restart(i));
         fleet.await_whole(3);
         fleet.await_step("restore");
         // The second round chooses between two timelines.

@@ -43,8 +43,23 @@ fn describe(restore: &Restore) -> Option<Finding> {
     match restore.phase() {
         Phase::Finished | Phase::Abandoned => None,
         Phase::Closed => Some(closed(restore)),
+        // No command has begun this one.
+        _ if restore.id == 0 => Some(awaited()),
         Phase::Clearing | Phase::Loading => Some(cleared(restore)),
     }
+}
+
+fn awaited() -> Finding {
+    let text = format!(
+        "This cluster is new, and was founded closed because of --await-restore or because its archive holds a cluster. \
+         {CLEARED}"
+    );
+    bad(CHECK, text)
+        .step("Restore the archive of --backup-to, with --identity if it is encrypted:")
+        .steps([Fix::Restore("--from LOCATION".to_owned())])
+        .step("Or restore a snapshot:")
+        .steps([Fix::Restore("FILE".to_owned())])
+        .step("For an empty cluster, stop all members, delete their data, and start them with neither cause.")
 }
 
 fn closed(restore: &Restore) -> Finding {

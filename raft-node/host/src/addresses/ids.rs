@@ -40,6 +40,15 @@ impl ClusterId {
         Self(first_eight_bytes(hash_of(members)))
     }
 
+    /// Returns the ID of a cluster that is founded closed, to await a restore above `revision`. It differs from
+    /// [`Self::of_initial`], so that founders which disagree about their first state refuse each other.
+    pub fn of_closed(members: &[MemberId], revision: i64) -> Self {
+        let mut hash = hash_of(members);
+        hash.update(b"closed");
+        hash.update(revision.to_be_bytes());
+        Self(first_eight_bytes(hash))
+    }
+
     /// Returns the ID of a restored cluster. `state` is the hash of the restored data, and `prefixes` are
     /// those that it follows.
     pub fn of_restored(members: &[MemberId], state: u64, prefixes: &proto::Prefixes) -> Self {

@@ -1,4 +1,5 @@
-//! Founds a cluster from the archive of `--backup-to`, after all members have lost their data.
+//! Founds a cluster from the archive of `--backup-to`, after all members have lost their data. Without `--auto-restore`, the
+//! cluster is founded closed instead, for `dipperctl restore`.
 //!
 //! The first member chooses the timeline, and each founder restores its end. The cluster ID is derived from the restored
 //! state, so founders that somehow restored different states cannot form a cluster together. The others
@@ -22,26 +23,40 @@ use tokio::runtime::Runtime;
 use crate::{config::Config, limits};
 
 const SAME_ARCHIVE: &str = "Stop all members, give them the same --backup-to, and empty their data directories";
+const BY_HAND: &str = "Without --auto-restore, the members start closed, for `dipperctl restore`";
 
-/// Returns the timeline to restore for `members`, or `None` if the archive holds no cluster. The outer error is
-/// temporary, and the inner one needs an operator.
+/// The first state of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Founding {
+    Empty,
+    /// No client can read or write until a backup is restored into the running cluster. It must continue above this
+    /// revision, which clients of the lost cluster may have seen.
+    Closed(i64),
+    /// The end of this timeline.
+    Restored(u64),
+}
+
+/// Returns the first state for `members`, or `None` if the archive holds no cluster. The outer error is temporary, and
+/// the inner one needs an operator.
 pub fn choose(
     archive: &Archive,
     members: &[Member],
     may_restore: bool,
     runtime: &Runtime,
-) -> Result<Result<Option<u64>, StartError>, Error> {
+) -> Result<Result<Option<Founding>, StartError>, Error> {
     if !may_restore {
-        let advice = "Restore it with --auto-restore=true, or give the new cluster another --backup-to";
-        let is_empty = runtime.block_on(archive.timelines())?.is_empty();
-        return Ok(is_empty.then_some(None).ok_or_else(|| refusal(archive, advice)));
+        if runtime.block_on(archive.timelines())?.is_empty() {
+            return Ok(Ok(None));
+        }
+        let highest = runtime.block_on(archive.highest_revision())?;
+        return Ok(Ok(Some(Founding::Closed(highest))));
     }
     let peer_urls: Vec<_> = members.iter().flat_map(|member| member.peer_urls.clone()).collect();
     let latest = match runtime.block_on(archive.latest_timeline_for(&peer_urls)) {
         Ok(latest) => latest,
         Err(error @ Error::Storage(_)) => return Err(error),
         Err(error) => {
-            let advice = format!("It cannot be restored automatically: {error}");
+            let advice = format!("It cannot be restored automatically: {error}. {BY_HAND}");
             return Ok(Err(refusal(archive, &advice)));
         }
     };
@@ -52,7 +67,7 @@ pub fn choose(
              own --backup-to"
         )));
     }
-    Ok(Ok(latest.map(|timeline| timeline.id())))
+    Ok(Ok(latest.map(|timeline| Founding::Restored(timeline.id()))))
 }
 
 /// Checks that a member may help to found the empty cluster `cluster_id`. The errors are those of [`choose`].
@@ -86,10 +101,7 @@ pub fn restore(
 ) -> Result<(), StartError> {
     let failed = |error: Error| {
         let why = match error {
-            Error::Key(_) => {
-                "it is encrypted, and members hold no private key. Use `dipperctl snapshot restore --identity`"
-                    .to_owned()
-            }
+            Error::Key(_) => format!("it is encrypted, and members hold no private key. {BY_HAND}"),
             other => other.to_string(),
         };
         refusal(archive, &format!("Restoring it failed: {why}"))

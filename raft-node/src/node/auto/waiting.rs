@@ -19,13 +19,17 @@ use host::{
 };
 use proto::{
     PEER_PROOFS_FROM,
-    node::{Member, RunningMember, membership_report::State},
+    node::{Member, Membership, RunningMember, membership_report::State},
 };
 use replica::auto::{EmptyPlan, Poll, is_at, plan_empty};
 use slog::info;
 use tokio::runtime::Runtime;
 
-use super::{Automatic, Counted, Problem, Repeated, reports::describe, restore};
+use super::{
+    Automatic, Counted, Problem, Repeated,
+    reports::describe,
+    restore::{self, Founding},
+};
 use crate::{
     config::Config,
     limits,
@@ -206,14 +210,14 @@ impl Waiting {
         loop {
             let (poll, failures) = self.poll(Some(State::Empty(id.0)))?;
             match plan_empty(&auto.name, id.0, &poll, &earlier) {
-                EmptyPlan::Found(members) => match self.timeline_to_restore(config, &members) {
-                    Ok(timeline) => return Ok(self.found(config, (&members, &poll), timeline?, lock)?),
+                EmptyPlan::Found(members) => match self.choose_founding(config, &members) {
+                    Ok(founding) => return Ok(self.found(config, (&members, &poll), founding?, lock)?),
                     Err(error) => self.pause(&unreadable(&error), &failures),
                 },
-                EmptyPlan::Adopt(peer) => match self.timeline_to_adopt(config, &peer) {
-                    Ok(timeline) => {
+                EmptyPlan::Adopt(peer) => match self.adopt_founding(config, &peer) {
+                    Ok(founding) => {
                         let members = peer.table.unwrap_or_default().members;
-                        return Ok(self.found(config, (&members, &poll), timeline?, lock)?);
+                        return Ok(self.found(config, (&members, &poll), founding?, lock)?);
                     }
                     Err(error) => self.pause(&unreadable(&error), &failures),
                 },
@@ -238,37 +242,44 @@ impl Waiting {
         }
     }
 
-    fn timeline_to_restore(
+    /// Returns the first state of the cluster that this member founds. The errors are those of [`restore::choose`].
+    fn choose_founding(
         &self,
         config: &Config,
         members: &[Member],
-    ) -> Result<Result<Option<u64>, StartError>, archive::Error> {
-        match &config.archive {
-            Some((archive, _)) => restore::choose(archive, members, self.auto.config.restores, &self.runtime),
-            None => Ok(Ok(None)),
-        }
+    ) -> Result<Result<Founding, StartError>, archive::Error> {
+        let by_flag = config.awaits_restore_above.map_or(Founding::Empty, Founding::Closed);
+        let Some((archive, _)) = &config.archive else {
+            return Ok(Ok(by_flag));
+        };
+        let chosen = restore::choose(archive, members, self.auto.config.restores, &self.runtime)?;
+        Ok(chosen.map(|by_archive| by_archive.unwrap_or(by_flag)))
     }
 
-    /// Returns the timeline that the founder `peer` has restored.
-    fn timeline_to_adopt(
+    /// Returns the first state that the founder `peer` has chosen. It has applied no entry yet.
+    fn adopt_founding(
         &self,
         config: &Config,
         peer: &RunningMember,
-    ) -> Result<Result<Option<u64>, StartError>, archive::Error> {
-        match (&config.archive, peer.restored_from) {
-            (Some((archive, _)), 0) => {
-                Ok(restore::check_empty_start(archive, peer.cluster_id, &self.runtime)?.map(|()| None))
-            }
-            (_, timeline) => Ok(Ok((timeline != 0).then_some(timeline))),
+    ) -> Result<Result<Founding, StartError>, archive::Error> {
+        if peer.restored_from != 0 {
+            return Ok(Ok(Founding::Restored(peer.restored_from)));
         }
+        if let Some(restore) = peer.table.as_ref().and_then(Membership::unfinished_restore) {
+            return Ok(Ok(Founding::Closed(restore.closed_at.unwrap_or_default().revision)));
+        }
+        let Some((archive, _)) = &config.archive else {
+            return Ok(Ok(Founding::Empty));
+        };
+        Ok(restore::check_empty_start(archive, peer.cluster_id, &self.runtime)?.map(|()| Founding::Empty))
     }
 
-    /// Makes `members` the initial cluster, and restores `timeline` if there is one.
+    /// Makes `members` the initial cluster, and restores the timeline of `founding` if it has one.
     fn found(
         &self,
         config: &mut Config,
         (members, poll): (&[Member], &Poll),
-        timeline: Option<u64>,
+        founding: Founding,
         lock: DataDirLock,
     ) -> Result<Start, StartError> {
         let auto = &self.auto;
@@ -291,8 +302,13 @@ impl Waiting {
             })
         };
         config.initial_cluster = members.iter().map(initial).collect::<Result<_, StartError>>()?;
-        let Some(timeline) = timeline else {
-            info!(auto.logger, "all declared members are empty: founding a cluster"; "members" => members.len());
+        config.awaits_restore_above = match founding {
+            Founding::Closed(revision) => Some(revision),
+            Founding::Empty | Founding::Restored(_) => None,
+        };
+        let Founding::Restored(timeline) = founding else {
+            info!(auto.logger, "all declared members are empty: founding a cluster"; "members" => members.len(),
+                "awaits_restore" => config.awaits_restore_above.is_some());
             auto.count(Counted::Found);
             return Ok(Start::Found);
         };

@@ -23,7 +23,10 @@ use kv::{
     HistoryHold, RocksEngine, Store,
     engine::{FileError, SpaceWait},
 };
-use proto::node::Membership;
+use proto::{
+    RESTORE_STEPS_FROM,
+    node::{Membership, Place, Restore, restore::Phase},
+};
 use replica::{
     QueueBytes, Replica, ReplicaConfig, initial_membership,
     log::{
@@ -387,10 +390,20 @@ fn free_space(config: &Config, data_dir: &mut DataDir) -> Result<Disks, StartErr
 
 /// Returns the initial membership that the flags describe.
 fn membership(config: &Config) -> Membership {
-    initial_membership(
-        config.cluster_id().0,
-        config.initial_cluster.iter().map(InitialMember::entry).collect(),
-    )
+    let members = config.initial_cluster.iter().map(InitialMember::entry).collect();
+    let mut membership = initial_membership(config.cluster_id().0, members);
+    if let Some(revision) = config.awaits_restore_above {
+        // The version keeps out a release that would ignore the record, and serve the empty store.
+        membership.version = RESTORE_STEPS_FROM;
+        // This looks like a restore whose command died after it had cleared a state at that revision.
+        membership.restore = Some(Restore {
+            phase: Phase::Clearing.into(),
+            closed_at: Some(Place { revision, index: 0 }),
+            takes_users: true,
+            ..Restore::default()
+        });
+    }
+    membership
 }
 
 fn replica_config(member: MemberId, config: &Config, logger: &Logger) -> ReplicaConfig {

@@ -41,6 +41,13 @@ fn log(node: &Node, restore: &Restore) {
         "source" => restore.source.clone(),
     ));
     match restore.phase() {
+        // No command has begun this one.
+        _ if restore.id == 0 => {
+            warn!(
+                node.logger,
+                "this new cluster serves no reads or writes until `dipperctl restore` has filled it"
+            );
+        }
         Phase::Closed => warn!(logger, "a restore has closed the cluster to writes"),
         Phase::Clearing | Phase::Loading => {
             warn!(logger, "a restore is replacing the keys: the cluster serves no reads or writes until it finishes";

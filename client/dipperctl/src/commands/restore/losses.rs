@@ -49,7 +49,12 @@ pub async fn print(client: &Client, status: &RestoreStatusResponse, backup: &Bac
         view.revision(),
         time.map_or_else(String::new, |time| format!(" of {time}"))
     ));
-    if is_cleared(status) {
+    if status.restore.as_ref().is_some_and(|restore| restore.id == 0) {
+        print_note(&format!(
+            "Cluster {:016x} is new, and awaits a restore",
+            header.cluster_id
+        ));
+    } else if is_cleared(status) {
         let source = status.restore.as_ref().map_or("", |restore| &restore.source);
         print_note(&format!(
             "Cluster {:016x} is closed by an unfinished restore of {}, which this one replaces",

@@ -122,8 +122,11 @@ impl Restore {
         losses::print(client, &status, &backup).await?;
         print_note(&users.describe());
         print_note(&way_back.describe());
+        // A cluster that was founded closed has recorded the highest revision of its archive there.
+        let replaced = status.restore.as_ref().and_then(|restore| restore.closed_at);
+        let named = self.bump_above.max(replaced.map(|place| place.revision));
         Ok(Plan {
-            seen_revision: backup.highest_revision.max(self.bump_above.unwrap_or(0)),
+            seen_revision: backup.highest_revision.max(named.unwrap_or(0)),
             status,
             backup,
             users,
