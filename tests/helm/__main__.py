@@ -1,6 +1,8 @@
 """Starts Kubernetes in the sandbox, and runs the parts of the test."""
 
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from lib.common import Failure, log
@@ -10,7 +12,7 @@ from lib.kube.node import LOGS, Node
 
 from . import compose, faults, objects, options, recovery, rendering, restore, upgrades
 
-PARTS = {
+PARTS: dict[str, Callable[..., None]] = {
     "rendering": rendering.test,
     "objects": objects.test,
     "faults": faults.test,
@@ -28,9 +30,10 @@ def test(work: Path, dipper: Path, dipperctl: Path, parts: list[str]) -> None:
     node = Node()
     node.start(work, dipper, dipperctl)
     pod_logs.keep()
+    runnable = PARTS | {"restore": partial(restore.test, dipperctl)}
     for part in parts:
         try:
-            launcher.run_part(part, PARTS[part])
+            launcher.run_part(part, runnable[part])
         except Failure:
             node.check_running()
             (LOGS / "events.log").write_text(kubectl("events", "--all-namespaces"))

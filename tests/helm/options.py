@@ -5,9 +5,10 @@ import ssl
 from pathlib import Path
 
 from lib.certificates import issue
-from lib.common import check, check_refused, log, require, wait_for
+from lib.common import Json, check, check_refused, log, require, wait_for
+from lib.kube import state
 from lib.kube.gateway import Gateway
-from lib.kube.kubectl import create, is_ready, resource
+from lib.kube.kubectl import create, resource
 
 from . import recovery
 from .release import NAME, Release
@@ -43,19 +44,16 @@ def test_secrets() -> None:
         # The alert races with the connection's reset, so the error varies.
         check_refused(lambda: stranger.call("auth/status"), "Error")
 
-    log("lose all volumes")
-    wait_for("the archive", lambda: require_archived(release, writer.acknowledged[-1].revision))
-    release.uninstall()
-    release.kubectl("delete", "persistentvolumeclaim", *(f"data-{pod}" for pod in release.declared()))
-    release.apply({})
-    wait_for("the refusal to found a cluster", lambda: release.require_logged(release.declared(), "auto-restore"))
-    check(not any(map(is_ready, release.pods().values())), "a member is ready although it has no data")
+    log("lose all volumes, and restore the archive")
+    reinstall_without_volumes(release, writer.acknowledged[-1].revision, {})
+    release.await_closed()
+    release.kubectl("exec", f"{NAME}-0", "--", "dipperctl", "restore", "--from=/mnt/archive", "--yes")
+    release.await_redundancy()
+    for pod in release.declared():
+        writer.verify(release.member(pod))
 
-    log("restore the archive")
-    release.apply({"archive.autoRestore": True})
-    # A rolling update does not replace pods that are not ready.
-    release.kubectl("delete", "pods", "--all")
-    release.gateways.clear()
+    log("lose all volumes again, with autoRestore")
+    reinstall_without_volumes(release, state.read(release.service()).revision, {"archive.autoRestore": True})
     release.await_redundancy()
     for pod in release.declared():
         writer.verify(release.member(pod))
@@ -95,6 +93,15 @@ def create_secrets(release: Release) -> None:
     release.kubectl("create", "secret", "generic", "login", f"--from-literal=root={release.password}")
     release.tls = ssl.create_default_context(cafile=CERTIFICATES / "ca.crt")
     release.tls.load_cert_chain(CERTIFICATES / "client.crt", CERTIFICATES / "client.key")
+
+
+def reinstall_without_volumes(release: Release, revision: int, changes: dict[str, Json]) -> None:
+    """Waits until the archive has `revision`, and installs the release again on empty volumes."""
+    wait_for("the archive", lambda: require_archived(release, revision))
+    release.uninstall()
+    release.kubectl("delete", "persistentvolumeclaim", *(f"data-{pod}" for pod in release.declared()))
+    release.gateways.clear()
+    release.apply(changes)
 
 
 def require_archived(release: Release, revision: int) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from lib.common import CHART, Json, NotYet, require, run, wait_for
+from lib.common import CHART, Json, NotYet, check, require, run, wait_for
 from lib.kube import images
 from lib.kube.gateway import Gateway, decode
 from lib.kube.kubectl import create_namespace, get, is_ready, kubectl
@@ -144,6 +144,12 @@ class Release:
             header = self.member(pod).call("kv/range", key="AA==")["header"]
             require(header["member_id"] == voters[pod], f"{pod} is not member {voters[pod]}")
         return voters
+
+    def await_closed(self) -> None:
+        """Waits until all pods are ready, in a cluster that awaits a restore."""
+        self.await_readiness(dict.fromkeys(self.declared(), True))
+        for pod in self.declared():
+            check(self.metric(pod, "dipper_restore_cleared") == 1, f"{pod} is open")
 
     def await_redundancy(self) -> dict[str, str]:
         return wait_for("full redundancy", self.require_redundancy)

@@ -4,7 +4,6 @@
 """
 
 import json
-import shutil
 import tempfile
 from functools import partial
 from pathlib import Path
@@ -50,9 +49,8 @@ REFUSED = [
     ("extraEnv[0].name=ETCD_FORCE_NEW_CLUSTER,extraEnv[0].valueFrom.secretKeyRef.key=a", "run `dipperctl recover`"),
     ("extraEnv[0].name=ETCD_CONFIG_FILE,extraEnv[0].value=/a", "must not contain ETCD_CONFIG_FILE"),
     ("extraEnv[0].name=ETCD_DATA_DIR,extraEnv[0].value=/a", "must not contain ETCD_DATA_DIR"),
-    ("restore.path=a", "set both restore.existingClaim and restore.path"),
-    ("restore.existingClaim=a,restore.path=a", "a tool that only renders the chart"),
-    ("restore.bumpAbove=now", "want integer"),
+    ("restore.existingClaim=a,restore.path=a", "run `dipperctl restore`"),
+    ("restore.bumpAbove=1", "run `dipperctl restore`"),
     ("zoneFromNode=a", "want boolean"),
     ("zoneFromNode=true,extraArgs={--zone=a}", "must not contain --zone"),
     (r"zoneFromNode=true,podLabels.topology\.kubernetes\.io/zone=a", "must come from the node"),
@@ -133,6 +131,8 @@ ACCEPTED = [
     "resources.limits.memory=1024Mi,resources.limits.cpu=0.25",
     "resources.limits.memory=1073741824,extraArgs={--memory-budget=512MiB}",
     "resources=null",
+    "restore.existingClaim=,restore.path=,restore.bumpAbove=0",
+    "extraArgs={--await-restore}",
     "extraArgs={--drain-delay=25s,--wal-dir=/var/lib/dipper/wal,--backup-to=s3://localhost/b}",
     f"{CLAIM}=/backups/,extraArgs={{--backup-dir=/backups/a}}",
     "extraEnv[0].name=DIPPER_TTL,extraEnv[0].value=1s,extraArgs={--auto-compaction-retention=$(DIPPER_TTL)}",
@@ -178,22 +178,6 @@ ZONES = [
     ("replicaCount=5,extraEnv[0].name=ETCD_ZONE,extraEnv[0].value=a", 2, False),
 ]
 ZONE_VARIABLE = "name: ETCD_ZONE valueFrom: fieldRef: fieldPath: metadata.labels['topology.kubernetes.io/zone']"
-RESTORE = "restore.existingClaim=backups,restore.path=a"
-BUCKET = "archive.url=s3://localhost,archive.existingSecret=keys"
-CA_VOLUME = (
-    "extraVolumes[0].name=ca,extraVolumes[0].configMap.name=ca,"
-    "extraVolumeMounts[0].name=ca,extraVolumeMounts[0].mountPath=/ca"
-)
-# The argument of `--set`, the restore Job's flags for the revision, and its volumes beside the data and the snapshot.
-RESTORES: list[tuple[str, str, list[str]]] = [
-    ("replicaCount=3", "--bump-above=0", []),
-    ("restore.bumpAbove=null", "--bump-above=0", []),
-    ("restore.bumpAbove=1797760804210000,archive.existingClaim=a", "--bump-above=1797760804210000", []),
-    ("archive.existingClaim=a", "--bump-above=0 --bump-above-archive=/mnt/archive", ["archive"]),
-    ("archive.existingClaim=backups", "--bump-above=0 --bump-above-archive=/mnt/snapshot", []),
-    (f"{BUCKET},{CA_VOLUME}", "--bump-above=0 --bump-above-archive=s3://localhost", ["ca"]),
-    (f"{BUCKET},{CLAIM}=/backups", "--bump-above=0 --bump-above-archive=s3://localhost", []),
-]
 # `helm upgrade --reuse-values` from an older chart lacks these.
 OPTIONAL = [
     "global",
@@ -202,7 +186,6 @@ OPTIONAL = [
     "terminationGracePeriodSeconds",
     "topologySpreadConstraints",
     "persistence.annotations",
-    "restore.bumpAbove",
     "serviceAccount.create",
     "serviceAccount.name",
     "service.nodePort",
@@ -237,7 +220,6 @@ def test() -> None:
     check_zones()
     check_labels()
     check_spread()
-    check_restore_job()
     check_upgrades()
     check_as_dependency()
 
@@ -268,31 +250,6 @@ def check_spread() -> None:
     zones, nodes = field(render(setting), f"{POD} topologySpreadConstraints")
     check(zones == constraint | {"labelSelector": SELECTOR}, f"wrong constraint for zones: {zones}")
     check(nodes["topologyKey"] == "kubernetes.io/hostname", f"wrong constraint for nodes: {nodes}")
-
-
-def check_restore_job() -> None:
-    with tempfile.TemporaryDirectory() as directory:
-        chart = Path(shutil.copytree(CHART, Path(directory) / "chart"))
-        # Its checks refuse a restore without a cluster.
-        (chart / "templates/statefulset.yaml").unlink()
-
-        def pod(setting: str) -> Json:
-            return field(render(f"{RESTORE},{setting}", chart), f"Job/{NAME}-restore spec template spec")
-
-        for setting, expected, volumes in RESTORES:
-            spec = pod(setting)
-            (container,) = spec["containers"]
-            flags = " ".join(flag for flag in container["args"] if flag.startswith("--bump"))
-            check(flags == expected, f"with {setting}, the restore has the flags {flags}")
-            for listed in (spec["volumes"], container["volumeMounts"]):
-                names = [each["name"] for each in listed]
-                check(names == ["data", "snapshot", *volumes], f"with {setting}, the restore has the volumes {names}")
-            check("serviceAccountName" not in spec, "the restore needs an account that does not exist yet")
-        region = "extraEnv[0].name=AWS_REGION,extraEnv[0].value=a"
-        spec = pod(f"{BUCKET},{region},serviceAccount.create=false,serviceAccount.name=own")
-    paths = ("serviceAccountName", "containers 0 env 0 name", "containers 0 envFrom 0 secretRef name")
-    access = [field(spec, path) for path in paths]
-    check(access == ["own", "AWS_REGION", "keys"], f"the restore reaches the bucket with {access}")
 
 
 def check_upgrades() -> None:

@@ -1,80 +1,61 @@
-"""Restores a snapshot file into a new release, and checks that the leftover values never restore it again."""
+"""Restores a snapshot file into a new release through a port-forward, as docs/operate/helm.md does."""
 
-from lib.common import check, check_refused, log
+import re
+import tempfile
+from pathlib import Path
+
+from lib.common import check, check_refused, log, run, running, wait_until
 from lib.kube import state
 from lib.kube.gateway import encode
-from lib.kube.kubectl import create, resource
-from lib.kube.node import VOLUMES
 
 from .release import NAME, Release
 
 FIRST = f"{NAME}-0"
-RESTORE = {"restore.existingClaim": "backups", "restore.path": "daily/backup.db"}
 
 
-def test() -> None:
+def test(dipperctl: Path) -> None:
     source, release = Release("source"), Release("restore")
     source.install({"replicaCount": 1})
     state.populate(source.member(FIRST))
     saved = state.read(source.member(FIRST))
     source.kubectl("exec", FIRST, "--", "dipperctl", "snapshot", "save", "/var/lib/dipper/backup.db")
-    check_refused(lambda: source.apply(RESTORE), "an upgrade cannot restore")
     source.uninstall()
 
-    check_refused(lambda: release.apply(RESTORE), "cannot find the claim backups")
-    create_backups(release, (source.volume(FIRST) / "backup.db").read_bytes())
-    release.password = source.password
-    release.kubectl("create", "secret", "generic", "login", f"--from-literal=password={release.password}")
-    release.values["auth.existingSecret"] = "login"
-    fail_to_restore(release)
+    log("install a release that awaits a restore")
+    release.apply({"extraArgs": ["--await-restore"]})
+    release.password = release.secret(f"{NAME}-root", "password")
+    release.trust_generated_certificate()
+    release.await_closed()
+    check_refused(lambda: release.member(FIRST).call("kv/range", **state.ALL_KEYS), "no leader")
 
     log("restore the snapshot")
-    release.apply(RESTORE)
-    release.trust_generated_certificate()
+    restore_through_port_forward(release, dipperctl, source.volume(FIRST) / "backup.db")
     release.await_redundancy()
-    for pod in release.declared():
-        restored = state.check_continues(release.member(pod), saved)
-        check(restored.cluster_id != saved.cluster_id, "the copy has the original's cluster ID")
-    keep_leftover_values(release)
+    restored = state.read(release.member(FIRST))
+    check(without_lease_ids(restored) == without_lease_ids(saved), f"{saved} was restored as {restored}")
+    check(restored.revision == saved.revision + state.REVISION_BUMP, f"the revision is {restored.revision}")
 
-
-def create_backups(release: Release, snapshot: bytes) -> None:
-    """Creates the claim `backups` with the snapshot, and a damaged copy of it."""
-    directory = VOLUMES / "backups"
-    (directory / "daily").mkdir(parents=True)
-    (directory / "daily/backup.db").write_bytes(snapshot)
-    (directory / "daily/damaged.db").write_bytes(snapshot[:-1] + bytes([snapshot[-1] ^ 0xFF]))
-    shared = {"storageClassName": "", "accessModes": ["ReadOnlyMany"]}
-    volume = shared | {"capacity": {"storage": "1Gi"}, "hostPath": {"path": str(directory)}}
-    claim = shared | {"resources": {"requests": {"storage": "1Gi"}}, "volumeName": "backups"}
-    create(resource("PersistentVolume", "backups", spec=volume))
-    create(resource("PersistentVolumeClaim", "backups", release.namespace, spec=claim))
-
-
-def fail_to_restore(release: Release) -> None:
-    log("fail to restore a damaged snapshot")
-    damaged = RESTORE | {"restore.path": "daily/damaged.db"}
-    check_refused(lambda: release.apply(damaged), f"{NAME}-restore")
-    release.require_logged([f"job/{NAME}-restore"], "sha256")
-    # Helm now upgrades the failed release, which would run no hook and found an empty cluster.
-    check_refused(lambda: release.apply(RESTORE), "an upgrade cannot restore")
-    check(not release.pods(), "members were started without the snapshot")
-    release.uninstall()
-    release.kubectl("delete", f"job/{NAME}-restore", f"configmap/{NAME}-restore", f"persistentvolumeclaim/data-{FIRST}")
-
-
-def keep_leftover_values(release: Release) -> None:
-    log("upgrade and lose the restored volume, with the restore values still set")
+    log("lose a volume, with the flag still set")
     release.member(FIRST).call("kv/put", key=encode("after the restore"))
     current = state.read(release.member(FIRST))
-    release.apply({})
     release.lose_volumes(FIRST)
     release.await_redundancy()
     for pod in release.declared():
         check(state.read(release.member(pod)) == current, f"{pod} lacks the current state")
-
-    log("install again, with and without the volumes")
     release.uninstall()
-    check_refused(lambda: release.apply({}), "exists and may hold data")
-    release.kubectl("delete", "persistentvolumeclaim", *(f"data-{pod}" for pod in release.declared()))
-    check_refused(lambda: release.apply({}), "were used for an earlier installation")
+
+
+def restore_through_port_forward(release: Release, dipperctl: Path, snapshot: Path) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        ca, output = Path(directory) / "ca.crt", Path(directory) / "port-forward"
+        ca.write_text(release.secret(f"{NAME}-client-tls", "ca.crt"))
+        with running(output, "kubectl", f"--namespace={release.namespace}", "port-forward", f"service/{NAME}", ":2379"):
+            port = wait_until("the port-forward", lambda: re.search(r"127\.0\.0\.1:(\d+)", output.read_text()))[1]
+            access = f"--endpoints=https://localhost:{port}", f"--cacert={ca}", f"--user=root:{release.password}"
+            run(dipperctl, *access, "restore", snapshot, "--yes")
+
+
+def without_lease_ids(read: state.State) -> str:
+    """Returns the contents as text. A restore gives a new ID to a lease that the cluster does not have."""
+    [lease] = read.contents["leases"]
+    return str(read.contents).replace(lease["ID"], "LEASE")

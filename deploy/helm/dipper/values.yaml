@@ -78,18 +78,8 @@ archive:
   retention: 720h
   # age public keys to encrypt the archive to.
   recipients: []
-  # If all volumes are empty and the archive holds a cluster, restore it instead of refusing to start.
+  # If all volumes are empty and the archive holds a cluster, restore it instead of waiting for `dipperctl restore`.
   autoRestore: false
-
-# A snapshot file of Dipper or etcd that `helm install` restores, once, into a release that has no volumes yet.
-restore:
-  # The claim that holds the file. It is mounted read-only.
-  existingClaim: ""
-  # The file's path in that volume.
-  path: ""
-  # The highest revision that clients may have seen. The cluster continues 1,000,000,000 above it, or above the
-  # snapshot's if that is higher. 0 takes the highest revision in archive.url or archive.existingClaim, if set.
-  bumpAbove: 0
 
 # All fixed, because Kubernetes does not allow a StatefulSet's claims to change.
 persistence:

@@ -35,6 +35,10 @@
 {{- fail "archive.autoRestore cannot read an archive that is encrypted to archive.recipients, because members have no private key" -}}
 {{- end -}}
 {{- end -}}
+{{- /* `--reuse-values` brings these from an earlier chart, where they are empty by default. */ -}}
+{{- if .Values.restore | default dict | values | compact -}}
+{{- fail "the chart no longer has restore values. Remove them, or with --reuse-values add `--set restore.existingClaim=,restore.path=,restore.bumpAbove=0`. To restore a backup, run `dipperctl restore` (docs/operate/helm.md#restore-a-backup)" -}}
+{{- end -}}
 {{- include "dipper.checkUnused" . -}}
 {{- include "dipper.checkLabels" . -}}
 {{- include "dipper.checkService" . -}}

@@ -125,13 +125,6 @@ If tls.client.enabled is unset, an existing release keeps what it has, because a
 {{ end -}}
 {{- end -}}
 
-{{/* The snapshot file to restore as CLAIM/PATH, or nothing. */}}
-{{- define "dipper.restoreSource" -}}
-{{- with .Values.restore -}}
-{{ list .existingClaim .path | compact | join "/" }}
-{{- end -}}
-{{- end -}}
-
 {{- define "dipper.rootSecret" -}}
 {{ .Values.auth.existingSecret | default (printf "%s-root" (include "dipper.fullname" .)) }}
 {{- end -}}

@@ -108,7 +108,7 @@ spec:
 {{- toYaml $constraints -}}
 {{- end -}}
 
-{{/* The part of the pod spec that the restore Job shares with the members. */}}
+{{/* The part of the pod spec that is not about its container. */}}
 {{- define "dipper.podSettings" -}}
 automountServiceAccountToken: false
 # A Service named etcd would otherwise set ETCD_* variables, which dipper reads as flags.

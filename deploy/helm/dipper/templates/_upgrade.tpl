@@ -1,4 +1,4 @@
-{{/* Checks of an upgrade or a restore against the objects in the cluster. */}}
+{{/* Checks of an upgrade against the objects in the cluster. */}}
 
 {{/* Refuses an upgrade that would rename the members or their selector. Takes (list $ RUNNING-STATEFULSET). */}}
 {{- define "dipper.checkNames" -}}
@@ -79,36 +79,5 @@ another is down only if the ready pod has the higher ordinal.
 {{- if and $restarts $isRolling (not $areReplacedFirst) -}}
 {{- fail (printf "cannot restart the pods while pod %s is not ready: stopping another member could lose the quorum. Check `kubectl logs %s`, and try again once it is ready. If it needs this upgrade to become ready, set the StatefulSet's updateStrategy to OnDelete first (docs/operate/helm.md#upgrade-while-a-pod-is-down)" $pod $pod) -}}
 {{- end -}}
-{{- end -}}
-{{- end -}}
-
-{{/*
-Refuses to restore a snapshot more than once, or into a release that has volumes. Takes (list $ RUNNING-STATEFULSET).
-upgradeChecks does not turn this off.
-*/}}
-{{- define "dipper.checkRestore" -}}
-{{- $ := first . -}}
-{{- $name := include "dipper.fullname" $ -}}
-{{- $namespace := $.Release.Namespace -}}
-{{- $claim := $.Values.restore.existingClaim -}}
-{{- if not (and $claim $.Values.restore.path) -}}
-{{- fail "set both restore.existingClaim and restore.path" -}}
-{{- end -}}
-{{- if $.Release.IsInstall -}}
-{{- /* Argo CD runs install hooks at every sync, and its `lookup` finds nothing. */ -}}
-{{- if not (lookup "v1" "PersistentVolumeClaim" $namespace $claim) -}}
-{{- fail (printf "cannot find the claim %s of restore.existingClaim in namespace %s. Create it, and restore with `helm install`: a tool that only renders the chart cannot tell whether the snapshot was restored before" $claim $namespace) -}}
-{{- end -}}
-{{- range until 7 -}}
-{{- $volume := printf "data-%s-%d" $name . -}}
-{{- if lookup "v1" "PersistentVolumeClaim" $namespace $volume -}}
-{{- fail (printf "cannot restore a snapshot: the claim %s exists and may hold data. Remove the restore values to use the existing volumes, or restore under another release name" $volume) -}}
-{{- end -}}
-{{- end -}}
-{{- if lookup "v1" "ConfigMap" $namespace (print $name "-restore") -}}
-{{- fail (printf "the restore values were used for an earlier installation, and their snapshot lacks all later writes. Remove them, or confirm another restore with `kubectl delete configmap %s-restore`" $name) -}}
-{{- end -}}
-{{- else if ne (include "dipper.restoreSource" $) (dig "metadata" "annotations" "dipper/restored-from" "" (last .)) -}}
-{{- fail "an upgrade cannot restore a snapshot. Remove the restore values, or install a new release with them" -}}
 {{- end -}}
 {{- end -}}

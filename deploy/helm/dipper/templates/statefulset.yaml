@@ -8,9 +8,6 @@
 {{- if and $running .Values.upgradeChecks }}
 {{- include "dipper.checkUpgrade" (list . $running $checksum) }}
 {{- end }}
-{{- if include "dipper.restoreSource" . }}
-{{- include "dipper.checkRestore" (list . $running) }}
-{{- end }}
 {{- $scaledDownAt := dig "metadata" "annotations" "dipper/scaled-down-at" "" $running }}
 {{- if lt (int .Values.replicaCount) (int (dig "spec" "replicas" 0 $running)) }}
 {{- $scaledDownAt = now | unixEpoch }}
@@ -24,9 +21,6 @@ metadata:
     dipper/pod-checksum: {{ quote $checksum }}
     {{- with $scaledDownAt }}
     dipper/scaled-down-at: {{ quote . }}
-    {{- end }}
-    {{- with include "dipper.restoreSource" . }}
-    dipper/restored-from: {{ quote . }}
     {{- end }}
 spec:
   replicas: {{ int .Values.replicaCount }}
