@@ -110,6 +110,22 @@ def killed_move(stage: Stage) -> None:
             stage.await_metric("etcd_server_proposals_pending", "> 0")
 
 
+def awaited_restore(stage: Stage) -> None:
+    """One member that loses its data, and is founded again to await a restore."""
+    [member], snapshot = stage.members, stage.files / "snapshot.db"
+    stage.form()
+    stage.expect_healthy()
+    stage.control("snapshot", "save", str(snapshot))
+    with stage.expect("dipperRestoreUnfinished", doctor=["restore: This cluster is new"]):
+        stage.stop(member)
+        shutil.rmtree(member.data)
+        stage.initial_state = "new"
+        stage.add_flags("--await-restore")
+        stage.form()
+    stage.control("restore", str(snapshot), "--yes")
+    stage.expect_healthy()
+
+
 def overload(stage: Stage) -> None:
     """One member with the smallest memory budget and no quota."""
     [member] = stage.members
@@ -271,6 +287,7 @@ SCENARIOS: dict[Callable[[Stage], None], int] = {
     small_disk: 1,
     full_follower: 3,
     killed_move: 1,
+    awaited_restore: 1,
     overload: 1,
     zones: 3,
     rollbacks: 3,

@@ -11,6 +11,7 @@ mod consistency;
 mod contract;
 mod credentials;
 mod doctor;
+mod during_restore;
 mod encryption;
 mod endpoints;
 mod etcdctl_parity;

@@ -3,7 +3,7 @@
 mod access;
 mod disasters;
 mod flag;
-mod harness;
+pub mod harness;
 mod releases;
 mod revisions;
 mod running;

@@ -1,0 +1,100 @@
+//! Caches, leases, locks, elections and registrations, of `dipper-client` and of the server.
+
+use std::{thread, time::Duration};
+
+use dipper_client::{RegistrationState, ServerError};
+use testkit::{http::ask, rpc::runtime};
+
+use super::*;
+use crate::recover::harness::WITHIN;
+
+fn within<F: IntoFuture>(future: F) -> F::Output {
+    block_on(async { tokio::time::timeout(WITHIN, future).await.expect("timed out") })
+}
+
+#[test]
+fn helpers_of_the_client_recover_from_a_restore() {
+    let site = Site::new(3, &[]).start();
+    // These calls time out while the cluster is closed.
+    let client = &site.client(0).with_deadline(Duration::from_secs(3));
+    fill(&site, 0, "saved");
+    let released = within(client.lock("released").ttl(3)).unwrap();
+    let early = within(client.register("services/early", "1").ttl(30)).unwrap();
+    let backup = save(&site);
+    within(released.unlock()).unwrap();
+    fill(&site, 0, "lost");
+    let cache = within(client.cache("only/")).unwrap();
+    let idle = within(client.cache("idle/")).unwrap();
+    let lock = within(client.lock("lock").ttl(30)).unwrap();
+    let election = client.election("election").ttl(30);
+    let leadership = within(election.campaign("lost")).unwrap();
+    let mut leaders = election.observe();
+    assert!(within(leaders.changed()).unwrap().is_some());
+    let late = within(client.register("services/late", "2").ttl(30)).unwrap();
+
+    Stalled::close(&site).clear();
+    wait_for("the caches to notice", || {
+        cache.error().is_some() && idle.error().is_some()
+    });
+    assert!(cache.get("only/lost").is_some(), "a cache keeps its last state");
+    restore(&site, &backup);
+
+    for lost in [within(lock.lost()), within(leadership.lost())] {
+        assert_eq!(lost.row(), Some(&ServerError::LeaseNotFound));
+    }
+    let revision = site.state(0).0;
+    within(cache.wait_for(revision));
+    within(idle.wait_for(revision));
+    let keys: Vec<_> = cache.view().entries().map(|kv| kv.key.clone()).collect();
+    assert_eq!(keys, ["only/saved"]);
+    assert_eq!(within(leaders.changed()).unwrap(), None);
+    let next = within(client.lock("lock")).unwrap();
+    assert!(next.fencing_token() > lock.fencing_token());
+    assert!(!within(client.txn().when(lock.is_owner())).unwrap().succeeded);
+    // The backup's holder is gone, so its lock expires.
+    drop(within(client.lock("released")).unwrap());
+    for (key, registration) in [("services/early", early), ("services/late", late)] {
+        wait_for(key, || {
+            let lease_id = within(client.get(key)).unwrap().kvs.first().map_or(0, |kv| kv.lease);
+            registration.state() == RegistrationState::Registered { lease_id }
+        });
+    }
+}
+
+#[test]
+fn unchanged_lock_stays_held_and_no_lease_expires_while_closed() {
+    let site = Site::new(1, &[]).start();
+    let client = site.client(0);
+    let lock = within(client.lock("lock").ttl(10)).unwrap();
+    let backup = save(&site);
+    let unrenewed = within(client.lease_grant(3)).unwrap().id;
+    within(client.put("leased", "").lease(unrenewed)).unwrap();
+    let stalled = Stalled::close(&site);
+    thread::sleep(Duration::from_secs(4));
+    assert_eq!(within(client.get("leased")).unwrap().count, 1);
+    stalled.take(Step::Abandon(true));
+    wait_for("the expiry", || within(client.get("leased")).unwrap().count == 0);
+
+    restore(&site, &backup);
+    within(client.lease_keep_alive_once(lock.lease_id())).unwrap();
+    assert!(within(client.txn().when(lock.is_owner())).unwrap().succeeded);
+    within(lock.unlock()).unwrap();
+}
+
+#[test]
+fn waiting_lock_and_election_calls_end_when_the_cluster_is_cleared() {
+    let site = Site::new(1, &[]).start();
+    let client = site.client(0);
+    let _held = within(client.lock("name").ttl(60)).unwrap();
+    let waiters = ["/v3/lock/lock", "/v3/election/campaign"].map(|path| {
+        let url = site.cluster.client_url(0).to_owned();
+        runtime().spawn_blocking(move || ask(&url, "POST", path, "", r#"{"name":"bmFtZQ=="}"#, 1).lines.concat())
+    });
+    wait_for("the waiters", || {
+        within(client.get("name/").prefix()).unwrap().count == 3
+    });
+    Stalled::close(&site).clear();
+    for waiter in waiters {
+        assert_contains(&within(waiter).unwrap(), NO_LEADER);
+    }
+}
