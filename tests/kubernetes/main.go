@@ -4,6 +4,7 @@
 //	kubernetes test  lets people use it while the store is hurt, and compares what it says; prints a table
 //	kubernetes move  takes it from etcd to Dipper and back while it is used
 //	kubernetes split moves pods, leases and events to their own clusters under two API servers
+//	kubernetes restore  takes it back to a time with `dipperctl restore`, while it runs
 //	kubernetes undo  deletes a namespace, compacts, and restores it with `dipperctl undo`
 //	kubernetes decode  compares `dipperctl get --decode` with kubectl
 //	kubernetes fill  starts an API server on many large pods, over members with a memory limit
@@ -53,7 +54,7 @@ func main() {
 
 func run(ctx context.Context, arguments []string) error {
 	if len(arguments) == 0 {
-		return errors.New("wanted a command: up, test, move, split, undo, decode or fill")
+		return errors.New("wanted a command: up, test, move, split, restore, undo, decode or fill")
 	}
 	var over stores
 	flags := flag.NewFlagSet(arguments[0], flag.ContinueOnError)
@@ -78,6 +79,8 @@ func run(ctx context.Context, arguments []string) error {
 		return move(ctx, over, *binaries, *nodes, *pods)
 	case "split":
 		return split(ctx, over[0], *binaries, *pods)
+	case "restore":
+		return restore(ctx, over[0], *binaries, *nodes, *pods)
 	case "undo":
 		return undo(ctx, over[0], *binaries, *nodes)
 	case "decode":

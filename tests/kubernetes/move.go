@@ -7,7 +7,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strings"
 	"time"
 )
 
@@ -103,13 +102,4 @@ func (s *store) moveTo(ctx context.Context, programs programs, dipperctl string,
 	}
 	*s, *next = *next, *s
 	return s.startAll(ctx)
-}
-
-// argumentsTo returns the arguments of `dipperctl follow` or `move` from this store to one with the same CA.
-func (s *store) argumentsTo(command string, destination *store) []string {
-	arguments := []string{command, "--endpoints=" + strings.Join(s.urls(), ","), strings.Join(destination.urls(), ",")}
-	for flag, file := range map[string]string{"cacert": "ca.crt", "cert": "client.crt", "key": "client.key"} {
-		arguments = append(arguments, "--"+flag+"="+s.ca.path(file), "--dest-"+flag+"="+s.ca.path(file))
-	}
-	return arguments
 }

@@ -185,7 +185,7 @@ func (t *splitTrial) prepare(ctx context.Context, s *shard) error {
 
 // switchOver moves the keys, and sends the clients from `a` to `b`.
 func (t *splitTrial) switchOver(ctx context.Context, s *shard) error {
-	if err := t.dipperctl(ctx, t.arguments("move", s)); err != nil {
+	if err := t.plane.store.dipperctl(ctx, t.arguments("move", s)); err != nil {
 		return err
 	}
 	if err := errors.Join(t.balancer.admit(t.b), t.balancer.drain(t.a)); err != nil {
@@ -197,7 +197,7 @@ func (t *splitTrial) switchOver(ctx context.Context, s *shard) error {
 
 func (t *splitTrial) removeCopies(ctx context.Context) error {
 	for _, s := range t.shards {
-		if err := t.dipperctl(ctx, append(t.arguments("move", s), "--remove-copy")); err != nil {
+		if err := t.plane.store.dipperctl(ctx, append(t.arguments("move", s), "--remove-copy")); err != nil {
 			return err
 		}
 		if err := s.store.compare(ctx); err != nil {
@@ -229,15 +229,6 @@ func (t *splitTrial) removeCopies(ctx context.Context) error {
 // arguments returns those of `dipperctl follow` or `move` for a shard.
 func (t *splitTrial) arguments(command string, s *shard) []string {
 	return append(t.plane.store.argumentsTo(command, s.store), "--prefix="+s.prefix())
-}
-
-// dipperctl runs it, and prints its output.
-func (t *splitTrial) dipperctl(ctx context.Context, arguments []string) error {
-	output, err := runForOutput(ctx, t.plane.store.restorer, arguments)
-	for line := range strings.Lines(output) {
-		fmt.Print("      ", line)
-	}
-	return err
 }
 
 func (t *splitTrial) stop() {
