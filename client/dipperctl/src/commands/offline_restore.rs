@@ -17,10 +17,10 @@ use host::{
 use super::{encryption::Plaintext, other_hosts::print_commands_for_other_hosts};
 use crate::{
     args::{positional::one_file, prefixes::PrefixArgs, program},
-    failure::{Exit, Failure},
+    failure::Failure,
     output::{print_line, print_note, progress::bar, timestamp},
     support::{
-        archive::{Location, Reader, highest_revision},
+        archive::{Location, Reader},
         revisions,
     },
 };
@@ -72,9 +72,6 @@ pub struct Restore {
     /// that a member or the archive shows, the same on all hosts
     #[arg(long, value_name = "REVISION", value_parser = revisions::parser(), conflicts_with_all = NOT_WITH_BUMP_ABOVE)]
     bump_above: Option<i64>,
-    /// Like --bump-above, with the highest revision in this archive. Only for a cluster of one member
-    #[arg(long, value_name = "LOCATION", conflicts_with_all = NOT_WITH_BUMP_ABOVE)]
-    bump_above_archive: Option<String>,
     /// How much to increase the latest revision after restore [default: 1000000000]. 0 keeps the revision, which is safe
     /// only if the snapshot has every write
     #[arg(long)]
@@ -103,7 +100,7 @@ impl Restore {
         }
         let until = self.until()?;
         let members = self.members()?;
-        let requested = self.requested_import(members.len())?;
+        let requested = self.requested_import();
         let given = |path: &Option<PathBuf>| path.clone().filter(|path| !path.as_os_str().is_empty());
         let (data_dir, wal_dir) = (given(&self.data_dir), given(&self.wal_dir));
         // The server has the same default when it is called `etcd`.
@@ -162,46 +159,17 @@ impl Restore {
     }
 
     /// Returns the options that the flags ask for, or `None` if they leave the revision to the default.
-    fn requested_import(&self, members: usize) -> Result<Option<Import>, Failure> {
+    fn requested_import(&self) -> Option<Import> {
         if self.follow {
-            return Ok(Some(Import::default()));
+            return Some(Import::default());
         }
         if let Some(amount) = self.bump_revision {
-            return Ok(Some(Import {
+            return Some(Import {
                 bump_revision: i64::from(amount),
                 ..Import::default()
-            }));
+            });
         }
-        Ok(self.bump_above.max(self.archived_revision(members)?).map(Import::above))
-    }
-
-    /// Returns the highest revision in `--bump-above-archive`, if that is given.
-    fn archived_revision(&self, members: usize) -> Result<Option<i64>, Failure> {
-        let Some(location) = &self.bump_above_archive else {
-            return Ok(None);
-        };
-        let highest = highest_revision(location).map_err(|failure| {
-            let text = format!(
-                "cannot read --bump-above-archive: {}. Fix that, or name the revision with --bump-above instead",
-                failure.message
-            );
-            Failure::new(Exit::Error, text)
-        })?;
-        // A directory that is not mounted looks like the empty archive of a new installation.
-        if highest == 0 {
-            print_note(&format!(
-                "Warning: the archive {location} is empty or not mounted. If the cluster had later revisions than this \
-                 restore shows, restore again with --bump-above and the highest of them"
-            ));
-        }
-        // The old cluster, or the members that were restored first, may write to it before the next host reads it.
-        if members > 1 {
-            return Err(Failure::arguments(format!(
-                "--bump-above-archive could give each host another revision. Use --bump-above {} on every host",
-                highest.max(self.bump_above.unwrap_or(0))
-            )));
-        }
-        Ok(Some(highest))
+        self.bump_above.map(Import::above)
     }
 
     fn restore_file(&self, member: &NewMember<'_>, import: Import) -> Result<Imported, Failure> {

@@ -128,14 +128,6 @@ pub fn open(location: &str) -> Result<Archive, Failure> {
     Ok(Archive::open(location)?)
 }
 
-/// Returns the highest revision in the archive at `location`. Must be called outside a Tokio runtime.
-pub fn highest_revision(location: &str) -> Result<i64, Failure> {
-    if is_missing_directory(location) {
-        return Err(Failure::arguments(format!("{location}: no such directory")));
-    }
-    Ok(runtime()?.block_on(Archive::open(location)?.highest_revision())?)
-}
-
 fn is_missing_directory(location: &str) -> bool {
     !location.contains(":/") && !Path::new(location).is_dir()
 }

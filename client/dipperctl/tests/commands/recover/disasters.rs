@@ -231,7 +231,7 @@ fn writes_that_only_the_archive_holds_are_reported_until_dismissed() {
     site.assert_fails(0, "doctor", &format!("--cluster {timeline}"));
 
     let source = ["--from", &archive, "--cluster", &timeline];
-    site.restore(&[&source[..], &["--bump-above-archive", &archive]].concat());
+    site.restore(&source);
     site = site.start();
     site.assert_raised(0, revision, &state);
     await_archived(&archive, site.state(0).0);

@@ -133,35 +133,26 @@ fn second_restore_from_an_archive_repeats_no_revision_of_the_first() {
 }
 
 #[test]
-fn restore_of_a_file_continues_above_the_snapshot_the_archive_and_the_named_revision() {
-    let (site, archive) = archived_site();
-    let saved = fill_archived(&site, &archive, "before");
-    let (snapshot, to, empty) = (site.path("backup.db"), site.path("restored"), site.path("empty"));
+fn restore_of_a_file_continues_above_the_snapshot_and_the_named_revision() {
+    let site = Site::new(1, &[]).start();
+    site.fill(0, "before");
+    let saved = site.state(0).0;
+    let (snapshot, to) = (site.path("backup.db"), site.path("restored"));
     site.run(0, &format!("snapshot save {snapshot}"));
-    let archived = fill_archived(&site, &archive, "lost");
-    fs::create_dir(&empty).unwrap();
     let restore = |flags: &str| format!("snapshot restore {snapshot} --data-dir={to} {flags}");
-    let above_archive = format!("--bump-above-archive={archive}");
     for (flags, highest) in [
         ("--name=default".to_owned(), saved),
         ("--bump-revision=0".to_owned(), saved - STEP),
         ("--bump-above=0".to_owned(), saved),
         (format!("--bump-above={}", saved + 1), saved + 1),
-        (format!("--bump-above-archive={empty}"), saved),
-        (format!("{above_archive} --bump-above=1"), archived),
-        (format!("{above_archive} --bump-above={}", 5 * STEP), 5 * STEP),
+        (format!("--bump-above={}", 5 * STEP), 5 * STEP),
     ] {
         let text = site.run(0, &restore(&flags));
         assert_contains(&text, &format!("keys at revision {} ", highest + STEP));
-        let is_empty = flags.ends_with(&empty);
-        assert_eq!(text.contains("Warning"), is_empty, "{flags}: {text}");
-        assert_eq!(text.contains("is empty or not mounted"), is_empty, "{flags}: {text}");
+        assert!(!text.contains("Warning"), "{flags}: {text}");
         fs::remove_dir_all(&to).unwrap();
     }
-    let same_on_all = format!("--bump-above {archived} on every host");
     for (flags, reason) in [
-        (format!("{above_archive} {TWO_MEMBERS}"), same_on_all.as_str()),
-        (format!("{above_archive}-mistyped"), "no such directory"),
         ("--bump-above=-1".to_owned(), "--bump-above"),
         (format!("--bump-above={}", i64::MAX), "--bump-above"),
         ("--bump-above=1 --bump-revision=0".to_owned(), "--bump-revision"),
