@@ -52,6 +52,11 @@ var (
 		`{"apiVersion":"v1","kind":"ConfigMap"}`,
 		`{"data":{"changed":%q}}`,
 	}
+	orderKind = churnedKind{
+		orderResource,
+		`{"apiVersion":"shop.example.com/v1","kind":"Order"}`,
+		`{"spec":{"changed":%q}}`,
+	}
 )
 
 // churn creates, updates and deletes objects of one resource, one request at a time, and records the outcomes.

@@ -6,17 +6,9 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"path/filepath"
-	"time"
 )
 
-const (
-	moveSnapshot = "snapshot.db"
-	// progressWithin is twice the members' --watch-progress-notify-interval, with etcd's jitter of 10%.
-	progressWithin = 11 * time.Second
-)
-
-// move takes a Kubernetes from etcd to Dipper and back while it is used. No part of it is started again, and its watches go on.
+// move takes a Kubernetes from etcd to Dipper and back while it is used. No part of it is started again, and every informer follows.
 func move(ctx context.Context, over stores, binaries string, nodes, pods int) error {
 	if len(over) != 2 {
 		return errors.New("a move needs two stores: Dipper, then etcd")
@@ -29,32 +21,37 @@ func move(ctx context.Context, over stores, binaries string, nodes, pods int) er
 	defer end()
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	record, err := follow(ctx, plane.config)
+	watching, stopWatching := context.WithCancel(ctx)
+	defer stopWatching()
+	record, err := follow(watching, plane.config)
 	if err != nil {
 		return err
 	}
 	t := &trial{store: members, plane: plane, record: record, nodes: nodes, pods: pods}
 	go t.remindNodes(ctx)
-	to := func(programs programs, flags ...string) func(*store, context.Context) error {
-		return func(s *store, ctx context.Context) error { return s.moveTo(ctx, programs, dipper.restorer, flags) }
+	to := func(programs programs, prepare preparation) func(*store, context.Context) error {
+		return func(s *store, ctx context.Context) error { return s.moveTo(ctx, programs, dipper.restorer, prepare) }
 	}
 	writer, err := startWriter(ctx, plane.client)
 	if err != nil {
 		return err
 	}
 	defer writer.end()
-	for _, step := range []step{
+	informers, err := startInformers(ctx, plane.config)
+	if err != nil {
+		return err
+	}
+	for i, step := range []step{
 		{"nodes come", (*trial).addNodes, nil},
-		{"a deployment is scaled; the store moves to Dipper", (*trial).scale, to(dipper, "--follow")},
-		{"a rolling update; the store moves back to etcd", (*trial).update, to(etcd)},
-		{"nodes are drained", (*trial).drain, nil},
+		{"a deployment is scaled; the store moves to Dipper", (*trial).scale, to(dipper, followFirst)},
+		{"a rolling update; the store moves back to etcd", (*trial).update, to(etcd, restoreSnapshot)},
+		{"nodes are drained; one command moves the store to Dipper", (*trial).drain, to(dipper, startEmpty)},
 	} {
-		if step.meanwhile != nil {
-			if err := t.store.prepareMove(ctx); err != nil {
-				return fmt.Errorf("%s: %w", step.name, err)
-			}
+		if i == 3 {
+			// Without `follow`, idle watches resume before the snapshot, and end.
+			stopWatching()
 		}
-		if err := t.take(ctx, step); err != nil {
+		if err := errors.Join(t.take(ctx, step), informers.awaitEqual(ctx, allKeys(t.store))); err != nil {
 			return fmt.Errorf("%s: %w", step.name, err)
 		}
 		fmt.Printf("      longest time without a write: %d ms\n", writer.takeLongest().Milliseconds())
@@ -67,16 +64,8 @@ func move(ctx context.Context, over stores, binaries string, nodes, pods int) er
 	return plane.check()
 }
 
-// prepareMove saves the snapshot, and waits until idle watches have passed its revision, as docs/operate/migrate.md says.
-func (s *store) prepareMove(ctx context.Context) error {
-	if err := s.save(ctx, filepath.Join(s.directory, moveSnapshot)); err != nil {
-		return err
-	}
-	return sleep(ctx, progressWithin)
-}
-
 // moveTo does what docs/operate/migrate.md says: new members follow on other ports, and then take the client ports of the old ones.
-func (s *store) moveTo(ctx context.Context, programs programs, dipperctl string, restoreFlags []string) error {
+func (s *store) moveTo(ctx context.Context, programs programs, dipperctl string, prepare preparation) error {
 	next := &store{programs: programs, directory: s.directory, ca: s.ca}
 	// In the end these are the old members.
 	defer next.stop()
@@ -85,7 +74,7 @@ func (s *store) moveTo(ctx context.Context, programs programs, dipperctl string,
 			return err
 		}
 	}
-	if err := next.restore(ctx, filepath.Join(s.directory, moveSnapshot), restoreFlags...); err != nil {
+	if err := prepare(ctx, s, next); err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, stepWithin)

@@ -5,11 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/client-go/dynamic"
+	"k8s.io/client-go/rest"
 )
 
 // cacheWarmsWithin is how long a new API server must run before it can resume every watch of another one. An idle watch
@@ -21,6 +24,7 @@ type shard struct {
 	// As in --etcd-servers-overrides.
 	group, resource string
 	store           *store
+	isMoved         bool
 }
 
 func (s *shard) prefix() string { return "/registry/" + s.resource + "/" }
@@ -35,7 +39,7 @@ type splitTrial struct {
 	clients *splitClients
 }
 
-// split follows docs/operate/split.md for pods, leases and events while they are in use.
+// split follows docs/operate/split.md for pods, leases and events while they are in use, and then moves the pods back.
 func split(ctx context.Context, dipper programs, binaries string, pods int) error {
 	directory, err := os.MkdirTemp("", "dipper-kubernetes-")
 	if err != nil {
@@ -61,6 +65,12 @@ func split(ctx context.Context, dipper programs, binaries string, pods int) erro
 	if t.clients, err = startSplitClients(ctx, plane, pods); err != nil {
 		return err
 	}
+	if err := errors.Join(t.loadCustomResources(ctx, t.a), t.loadCustomResources(ctx, t.b)); err != nil {
+		return err
+	}
+	if err := t.clients.startWorkloads(ctx, plane); err != nil {
+		return err
+	}
 	// Leases move while the source has an old copy of the pods, and events after it has removed both.
 	for _, round := range [][]*shard{
 		{{resource: "pods"}, {group: "coordination.k8s.io", resource: "leases"}},
@@ -74,6 +84,9 @@ func split(ctx context.Context, dipper programs, binaries string, pods int) erro
 		if err := t.step(ctx, "the old copies are removed", "", t.removeCopies); err != nil {
 			return err
 		}
+	}
+	if err := t.moveBack(ctx, t.shards[0]); err != nil {
+		return fmt.Errorf("moving the pods back: %w", err)
 	}
 	return nil
 }
@@ -112,7 +125,28 @@ func (t *splitTrial) startAPI(ctx context.Context, server *apiServer) (err error
 	if err := t.plane.awaitAPI(ctx, server.process, server.port); err != nil {
 		return err
 	}
+	if err := t.loadCustomResources(ctx, server); err != nil {
+		return err
+	}
 	return t.balancer.awaitHealthy(ctx, server)
+}
+
+// loadCustomResources makes an API server build its watch caches of custom resources. It does that only at the first request
+// for each, and cannot resume a watch from before then.
+func (t *splitTrial) loadCustomResources(ctx context.Context, server *apiServer) error {
+	if t.clients == nil {
+		return nil
+	}
+	config := rest.CopyConfig(t.plane.config)
+	config.Host = fmt.Sprintf("https://127.0.0.1:%d", server.port)
+	client, err := dynamic.NewForConfig(config)
+	if err != nil {
+		return err
+	}
+	return await(ctx, readyWithin, server.name+" serves orders", func(ctx context.Context) (bool, error) {
+		_, err := client.Resource(orderResource).List(ctx, metav1.ListOptions{Limit: 1})
+		return err == nil, nil
+	})
 }
 
 func (t *splitTrial) moveOut(ctx context.Context, s *shard) error {
@@ -137,7 +171,7 @@ func (t *splitTrial) step(ctx context.Context, name, paused string, do func(cont
 	fmt.Println(name)
 	err := do(ctx)
 	if err == nil {
-		err = t.clients.check(ctx, paused)
+		err = errors.Join(t.clients.check(ctx, paused), t.clients.informers.awaitEqual(ctx, t.keyRanges()))
 	}
 	if err = errors.Join(err, t.plane.check()); err != nil {
 		return fmt.Errorf("%s: %w", name, err)
@@ -155,14 +189,7 @@ func (t *splitTrial) prepare(ctx context.Context, s *shard) error {
 			return err
 		}
 	}
-	snapshot := filepath.Join(source.directory, moveSnapshot)
-	if err := source.save(ctx, snapshot); err != nil {
-		return err
-	}
-	if err := s.store.restore(ctx, snapshot, "--follow", "--prefix="+s.prefix()); err != nil {
-		return err
-	}
-	follower, err := start(source.directory, "follow-"+s.resource, source.restorer, t.arguments("follow", s)...)
+	follower, err := startFollowing(ctx, source, s.store, "--prefix="+s.prefix())
 	if err != nil {
 		return err
 	}
@@ -188,11 +215,52 @@ func (t *splitTrial) switchOver(ctx context.Context, s *shard) error {
 	if err := t.plane.store.dipperctl(ctx, t.arguments("move", s)); err != nil {
 		return err
 	}
+	s.isMoved = true
+	return t.switchToB()
+}
+
+func (t *splitTrial) switchToB() error {
 	if err := errors.Join(t.balancer.admit(t.b), t.balancer.drain(t.a)); err != nil {
 		return err
 	}
 	t.a.process.stop()
 	return nil
+}
+
+// moveBack returns a resource to the source. No API server can be prepared for that, so informers may list again.
+func (t *splitTrial) moveBack(ctx context.Context, s *shard) error {
+	fmt.Println(s.resource + " move back")
+	if err := t.balancer.drain(t.b); err != nil {
+		return err
+	}
+	t.b.process.stop()
+	if err := s.store.dipperctl(ctx, append(s.store.argumentsTo("move", t.plane.store), "--prefix="+s.prefix(), "--yes")); err != nil {
+		return err
+	}
+	defer s.store.stop()
+	t.shards = slices.DeleteFunc(t.shards, func(other *shard) bool { return other == s })
+	if err := t.startAPI(ctx, t.b); err != nil {
+		return err
+	}
+	if err := t.switchToB(); err != nil {
+		return err
+	}
+	return errors.Join(
+		t.clients.informers.awaitEqual(ctx, t.keyRanges()), t.clients.checkWrites(ctx, s.resource), t.plane.check(), t.plane.store.compare(ctx))
+}
+
+// keyRanges returns the keys that each store serves.
+func (t *splitTrial) keyRanges() []keyRange {
+	moved := slices.DeleteFunc(slices.Clone(t.shards), func(s *shard) bool { return !s.isMoved })
+	slices.SortFunc(moved, func(a, b *shard) int { return strings.Compare(a.prefix(), b.prefix()) })
+	var ranges []keyRange
+	rest := allKeys(t.plane.store)[0]
+	for _, s := range moved {
+		end := clientv3.GetPrefixRangeEnd(s.prefix())
+		ranges = append(ranges, keyRange{rest.store, rest.from, s.prefix()}, keyRange{s.store, s.prefix(), end})
+		rest.from = end
+	}
+	return append(ranges, rest)
 }
 
 func (t *splitTrial) removeCopies(ctx context.Context) error {
@@ -226,7 +294,7 @@ func (t *splitTrial) removeCopies(ctx context.Context) error {
 	return t.plane.store.compare(ctx)
 }
 
-// arguments returns those of `dipperctl follow` or `move` for a shard.
+// arguments returns those of a `dipperctl` command from the source to a shard.
 func (t *splitTrial) arguments(command string, s *shard) []string {
 	return append(t.plane.store.argumentsTo(command, s.store), "--prefix="+s.prefix())
 }
