@@ -31,6 +31,8 @@ use crate::{
 const LAST_WRITES_UNARCHIVED: &str =
     "cannot archive the last writes: they are archived when a member with them is the leader again";
 
+const RESTORE_POLL_EVERY: Duration = Duration::from_millis(200);
+
 /// The archive's health and failure count.
 #[derive(Debug)]
 pub struct Progress {
@@ -189,7 +191,9 @@ async fn archive_continuously(
         progress.set(Some(archiver.health()));
         while !has_nothing_to_archive(node) {
             leader.mark_unchanged();
+            let failures = progress.failures.load(Ordering::Relaxed);
             let delay = archiver.step().await;
+            let has_failed = progress.failures.load(Ordering::Relaxed) > failures;
             if archive.is_unmarked_directory()
                 && archiver.health().restorable.is_some()
                 && let Err(error) = remember_directory(&archive, options.data_dir.clone()).await
@@ -199,6 +203,7 @@ async fn archive_continuously(
             progress.set(Some(archiver.health()));
             tokio::select! {
                 () = sleep(delay) => {}
+                () = until_restore_waits(node, archiver.health()), if !has_failed => {}
                 // A new leader takes over immediately.
                 changed = leader.changed() => if changed.is_err() {
                     return;
@@ -207,6 +212,24 @@ async fn archive_continuously(
         }
         // This cancels its jobs. The next archiver finds the same timeline, and starts without their backoff.
         *slot = None;
+    }
+}
+
+/// Resolves once a restore has closed the cluster at a revision that the archive lacks. Clients cannot write until the
+/// members report that revision as archived.
+async fn until_restore_waits(node: &Node, health: Health) {
+    loop {
+        sleep(RESTORE_POLL_EVERY).await;
+        let closed_at = node
+            .latest()
+            .membership()
+            .unfinished_restore()
+            .and_then(|restore| restore.closed_at);
+        if let (Some(closed_at), Some(archived)) = (closed_at, health.restorable)
+            && archived.revision < closed_at.revision
+        {
+            return;
+        }
     }
 }
 
