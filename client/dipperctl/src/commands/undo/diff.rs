@@ -8,6 +8,7 @@ use dipper_client::{
     etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest},
     mvccpb::KeyValue,
 };
+use host::snapshots::Import;
 use kv::{RangeChunks, RocksEngine};
 
 use super::{
@@ -141,7 +142,9 @@ impl Diff<'_> {
 
     /// Fails if a key that has not changed since the past revision differs in the archive.
     fn check_shared_history(&self, old: Option<&KeyValue>, current: Option<&KeyValue>) -> Result<(), Failure> {
-        let unchanged = current.filter(|kv| self.is_own_archive && kv.mod_revision <= self.past.revision);
+        // A restore or a recovery brings back keys with their old revisions, and shows as a step of the revision.
+        let is_continuous = self.is_own_archive && self.scope.start_revision - self.past.revision < Import::STEP;
+        let unchanged = current.filter(|kv| is_continuous && kv.mod_revision <= self.past.revision);
         match unchanged {
             Some(kv) if old.is_none_or(|old| old.value != kv.value) => Err(past::foreign_archive(&format!(
                 "key {} has not changed since revision {}, but differs in the archive",
