@@ -79,6 +79,8 @@ pub struct MetricsSnapshot {
     pub is_standby: bool,
     /// Whether the member has `--hold-cluster-version`.
     pub holds_version: bool,
+    /// The phase of the restore that has closed the cluster, if there is one.
+    pub restore_phase: Option<proto::node::restore::Phase>,
     /// The key prefixes that have moved to other clusters.
     pub moves: Vec<proto::node::PrefixMove>,
     pub postponed_leases: u64,

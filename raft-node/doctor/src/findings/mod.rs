@@ -16,6 +16,7 @@ mod membership;
 mod moves;
 mod network;
 mod recovery;
+mod restore;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -121,6 +122,7 @@ fn bad(check: &'static str, text: impl AsRef<str>) -> Finding {
 pub fn all(cluster: &Cluster) -> Vec<Finding> {
     let checks: [fn(&Cluster) -> Vec<Finding>; 26] = [
         identity::identity,
+        restore::restore,
         members::availability,
         members::fault_tolerance,
         members::standby,
