@@ -24,6 +24,8 @@ pub use proto::node::Author;
 pub use proto::node::ChangeAuth;
 /// A lease that was granted, was revoked or expired.
 pub use proto::node::ChangedLease;
+/// The users, roles and auth settings of the source cluster.
+pub use proto::node::CopiedUsers;
 /// The metadata of an [`ArchivedEntry`]: its time, authors, lease changes and auth changes.
 pub use proto::node::Journal;
 /// A position in the source cluster's history: a revision and a log index.

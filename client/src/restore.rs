@@ -4,7 +4,7 @@
 
 /// The record of a restore, and its steps.
 pub use proto::node::{
-    Restore, RestoreClear, RestoreClose, RestoreLoad, RestoreOpen, RestoreStep, RestoreUsers, RestoredKey,
+    Restore, RestoreClear, RestoreClose, RestoreLoad, RestoreOpen, RestoreStep, RestoreUsers, RestoredKey, Standby,
     restore::Phase, restore_step::Step,
 };
 use proto::restore::restoring_client::RestoringClient;

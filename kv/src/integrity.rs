@@ -15,7 +15,7 @@ use std::{
     ops::ControlFlow,
 };
 
-use proto::{INTEGRITY_FROM, etcdserverpb::AlarmType, node::Membership};
+use proto::{INTEGRITY_FROM, STANDBY_STEPS_FROM, etcdserverpb::AlarmType, move_alarm, node::Membership};
 
 use crate::{
     engine::{Family, Snapshot},
@@ -63,8 +63,10 @@ pub(crate) fn stops_cluster(alarms: impl Iterator<Item = (i32, u64)>, membership
     }
     let voters = membership.members.iter().filter(|member| !member.is_learner);
     let (healthy, others): (Vec<_>, Vec<_>) = voters.partition(|voter| !corrupt.contains(&voter.id));
+    let is_of_move = |id: &u64| move_alarm::is_of_move(*id) && membership.member(*id).is_none();
+    let is_moved = membership.version >= STANDBY_STEPS_FROM && corrupt.iter().any(is_of_move);
     // An alarm for member ID 0 means that the corrupt members could not be identified.
-    corrupt.contains(&0) || healthy.len() <= others.len()
+    is_moved || corrupt.contains(&0) || healthy.len() <= others.len()
 }
 
 /// Scans all live keys and sums their hashes. Calls `pause` after every [`STEP_BYTES`].

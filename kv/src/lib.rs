@@ -65,7 +65,7 @@ pub use store::{
     EntryOutcome, Flush, LogEntry, StateSummary, Store,
     apply::{
         budget::{SMALL_RESPONSE_BYTES, applied_without_response},
-        follow::NOT_FOLLOWING,
+        follow::{MOVE_ABANDONED, NOT_FOLLOWING},
         response::Response,
         restore::RESTORE_ENDED,
         tally::Tally,

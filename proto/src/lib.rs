@@ -14,6 +14,7 @@ pub mod duration;
 pub mod error;
 mod lineage;
 mod membership;
+pub mod move_alarm;
 mod prefixes;
 pub mod range;
 mod secrets;
@@ -37,7 +38,7 @@ pub use txn::{ReplicatedTxn, TXN_DEPTH_MAX, decode_txn};
 pub use version::{
     AUTH_FROM, BLOB_REFERENCES_FROM, CLUSTER_VERSION, COMMAND_VERSION, COMPRESSION_FROM, DISCARD_STATE_FROM,
     FOLLOWS_FROM, INTEGRITY_FROM, LEASE_CLOCK_FROM, MEMBERS_CHANGE_FROM, MOVES_FROM, ORIGINS_FROM, PEER_PROOFS_FROM,
-    RAISE_REVISION_FROM, RESTORE_STEPS_FROM, RESTORED_VERSION, ZONES_FROM,
+    RAISE_REVISION_FROM, RESTORE_STEPS_FROM, RESTORED_VERSION, STANDBY_STEPS_FROM, ZONES_FROM,
 };
 
 /// Code generated from `proto/etcd`, `proto/node` and `proto/dipper` into OUT_DIR.

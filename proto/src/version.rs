@@ -70,3 +70,7 @@ pub const DISCARD_STATE_FROM: u32 = 10;
 
 /// First cluster version in which a backup can be restored into the running cluster.
 pub const RESTORE_STEPS_FROM: u32 = 10;
+
+/// First cluster version in which a standby takes its source's users and counts abandoned moves, and in which the alarm
+/// of a move stops its source.
+pub const STANDBY_STEPS_FROM: u32 = 10;

@@ -330,7 +330,7 @@ fn member_that_followed() -> Cluster {
     };
     block_on(client(&cluster).follow(&FollowRequest {
         entries: vec![entry],
-        ends: false,
+        ..FollowRequest::default()
     }))
     .expect("it follows");
     await_format(&cluster, FORMAT_VERSION);

@@ -10,7 +10,8 @@ use proto::{
         AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest, AuthUserChangePasswordResponse,
         AuthUserDeleteRequest, AuthUserDeleteResponse, AuthUserGetRequest, AuthUserGetResponse,
         AuthUserGrantRoleRequest, AuthUserGrantRoleResponse, AuthUserListRequest, AuthUserListResponse,
-        AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse, auth_client::AuthClient,
+        AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse,
+        auth_client::AuthClient,
     },
 };
 
@@ -47,6 +48,12 @@ calls! {
 
     /// Returns whether authentication is enabled, and the auth revision, which counts changes to users and roles.
     read auth_status() auth_status AuthStatusRequest {} => AuthStatusResponse;
+
+    /// Checks a user's password. The client keeps its own credentials.
+    read authenticate(name: &str, password: &str) authenticate AuthenticateRequest {
+        name: name.to_owned(),
+        password: password.to_owned(),
+    } => AuthenticateResponse;
 
     /// Adds a user with a password.
     write user_add(name: &str, password: &str) user_add AuthUserAddRequest {

@@ -1,4 +1,4 @@
-//! Sets and removes whole users and roles, as a restore does.
+//! Sets and removes whole users and roles, as a restore does, or replaces them all with those of a standby's source.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use prost::Message;
 use proto::{
     Error,
     authpb::{self, Role},
-    node::{AuthUser, RestoreUsers},
+    node::{AuthUser, CopiedUsers, EnableAuth, RestoreUsers},
 };
 
 use super::{
@@ -15,7 +15,7 @@ use super::{
     change::{Difference, difference, state_row},
     memory::role_bytes,
 };
-use crate::format::layout;
+use crate::format::{layout, state::REVISION_MAX};
 
 const LOCKS_OUT: Error =
     Error::FailedPrecondition("dipper: with these users, root or the caller could no longer administer the cluster");
@@ -28,6 +28,61 @@ impl Auth {
             users: self.users.values().filter_map(|user| user.row.user.clone()).collect(),
             ..RestoreUsers::default()
         }
+    }
+
+    /// Returns the request that gives a standby this version.
+    pub fn to_copy(&self) -> CopiedUsers {
+        let RestoreUsers { roles, users, .. } = self.to_request();
+        CopiedUsers {
+            roles,
+            users,
+            auth_revision: self.revision(),
+            enable: self.is_enabled().then(EnableAuth::default),
+        }
+    }
+
+    /// Returns whether this version is a copy of another cluster's, without a later change.
+    pub fn is_copy(&self) -> bool {
+        self.state.copied_revision == self.state.revision
+    }
+
+    /// Returns the version that `copy` describes, and the records in which it differs. The caller may lose its access:
+    /// a user whom the source has revoked must not be able to prevent that.
+    pub(crate) fn copied(&self, copy: &CopiedUsers) -> Result<(Self, Vec<Difference>), Error> {
+        if !(1..=REVISION_MAX as u64).contains(&copy.auth_revision) {
+            return Err(Error::InvalidArgument("dipper: the auth revision is out of range"));
+        }
+        // A token of a changed password is recognized only by its lower auth revision. Otherwise all tokens must end.
+        let keeps_tokens = self.is_enabled() && !self.token_key().is_empty() && copy.auth_revision > self.revision();
+        let mut after = Self::default();
+        after.state.revision = copy.auth_revision;
+        after.state.copied_revision = copy.auth_revision;
+        for role in &copy.roles {
+            after.replace_role(&role.name, Some(role))?;
+        }
+        for user in &copy.users {
+            if let Some((name, old)) = self.users.get_key_value(&user.name).filter(|_| keeps_tokens) {
+                after.set_user(name.clone(), old.row.clone());
+            }
+            after.replace_user(user)?;
+        }
+        if let Some(enable) = &copy.enable {
+            let token_key = if keeps_tokens {
+                self.token_key()
+            } else {
+                &enable.token_key
+            };
+            after.state.token_key = Bytes::copy_from_slice(token_key);
+            after.state.is_enabled = true;
+        }
+        if after.may_administer(&Principal::MEMBER).is_err() {
+            return Err(LOCKS_OUT);
+        }
+        let roles = self.roles().chain(after.roles()).collect();
+        let users = self.users().chain(after.users()).collect();
+        let mut differences = self.differences_from(&after, roles, users);
+        differences.push(self.state_difference_from(&after));
+        Ok((after, differences))
     }
 
     /// Returns the version that results from `request`, and the records in which it differs.
@@ -59,6 +114,16 @@ impl Auth {
         if after.may_administer(&Principal::MEMBER).is_err() || after.may_administer(principal).is_err() {
             return Err(LOCKS_OUT);
         }
+        let mut differences = self.differences_from(&after, roles, users);
+        if differences.is_empty() {
+            return Ok((self.clone(), differences));
+        }
+        differences.push(self.state_difference_from(&after));
+        Ok((after, differences))
+    }
+
+    /// Returns the records of `roles` and `users` that are different in `after`.
+    fn differences_from(&self, after: &Self, roles: BTreeSet<&Bytes>, users: BTreeSet<&Bytes>) -> Vec<Difference> {
         let mut differences = Vec::new();
         for name in roles {
             differences.extend(difference(
@@ -68,16 +133,16 @@ impl Auth {
             ));
         }
         for name in users {
-            let [old, new] = [self, &after].map(|auth| auth.users.get(name).map(|user| &user.row));
+            let [old, new] = [self, after].map(|auth| auth.users.get(name).map(|user| &user.row));
             differences.extend(difference(layout::user(name), old, new));
         }
-        if differences.is_empty() {
-            return Ok((self.clone(), differences));
-        }
+        differences
+    }
+
+    fn state_difference_from(&self, after: &Self) -> Difference {
         let old = state_row(&self.state).map(|(_, row)| row);
         let new = after.state.encode_to_vec().into();
-        differences.push((Bytes::from_static(layout::AUTH), old, Some(new)));
-        Ok((after, differences))
+        (Bytes::from_static(layout::AUTH), old, Some(new))
     }
 
     fn replace_role(&mut self, name: &[u8], role: Option<&Role>) -> Result<(), Error> {

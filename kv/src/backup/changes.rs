@@ -53,7 +53,13 @@ impl<E: Engine> View<E> {
 
     /// Returns the changes of the entries after `place`, up to this view or about `bytes_max` bytes. May read the disk.
     pub fn changes_after(&self, place: &Place, bytes_max: usize) -> Result<Vec<ArchivedEntry>, Gap> {
-        if self.is_history_lost_after(place.revision) {
+        // A fill from an unwritten source replaces the users, but discards no history.
+        let cleared_index = self
+            .membership
+            .restore
+            .as_ref()
+            .map_or(0, |restore| restore.cleared_index);
+        if self.is_history_lost_after(place.revision) || place.index < cleared_index {
             return Err(Gap);
         }
         let after = layout::journal(Revision {

@@ -13,7 +13,7 @@ use proto::{
     etcdserverpb::{AlarmMember, AlarmType},
     leasepb,
     mvccpb::KeyValue,
-    node::{AuthState, AuthUser, Membership, PrefixMoves},
+    node::{AuthState, AuthUser, CopiedUsers, EnableAuth, Membership, PrefixMoves},
 };
 
 use super::{
@@ -334,20 +334,7 @@ fn other_rows(file: &Reader, bumped_to: Option<i64>) -> Result<Vec<(Bytes, Bytes
             found.push((layout::alarm(alarm.alarm, alarm.member_id), Bytes::new()));
         }
     }
-    let mut state = AuthState::default();
-    for row in rows(AUTH) {
-        let (key, mut value) = row?;
-        if key == AUTH_ENABLED {
-            state.is_enabled = value == [1][..];
-        } else if key == AUTH_REVISION {
-            let revision = value
-                .try_get_u64()
-                .ok()
-                .filter(|revision| *revision <= REVISION_MAX as u64);
-            state.revision = revision.ok_or_else(|| damaged("the revision of users"))?;
-        }
-    }
-    state.revision = state.revision.max(1);
+    let mut state = auth_state(file)?;
     for row in rows(AUTH_ROLES) {
         let (name, role) = row?;
         let role: authpb::Role = decoded(role, "a role")?;
@@ -366,6 +353,37 @@ fn other_rows(file: &Reader, bumped_to: Option<i64>) -> Result<Vec<(Bytes, Bytes
     }
     found.extend(auth::state_row(&state));
     Ok(found)
+}
+
+/// Returns the users, roles and auth settings of a snapshot, as a standby takes them.
+pub fn users_in(file: &Reader) -> Result<CopiedUsers, FileError> {
+    let state = auth_state(file)?;
+    let roles = file.rows(AUTH_ROLES.as_bytes()).map(|row| decoded(row?.1, "a role"));
+    let users = file.rows(AUTH_USERS.as_bytes()).map(|row| decoded(row?.1, "a user"));
+    Ok(CopiedUsers {
+        roles: roles.collect::<Result<_, _>>()?,
+        users: users.collect::<Result<_, _>>()?,
+        auth_revision: state.revision,
+        enable: state.is_enabled.then(EnableAuth::default),
+    })
+}
+
+fn auth_state(file: &Reader) -> Result<AuthState, FileError> {
+    let mut state = AuthState::default();
+    for row in file.rows(AUTH.as_bytes()) {
+        let (key, mut value) = row?;
+        if key == AUTH_ENABLED {
+            state.is_enabled = value == [1][..];
+        } else if key == AUTH_REVISION {
+            let revision = value
+                .try_get_u64()
+                .ok()
+                .filter(|revision| *revision <= REVISION_MAX as u64);
+            state.revision = revision.ok_or_else(|| damaged("the revision of users"))?;
+        }
+    }
+    state.revision = state.revision.max(1);
+    Ok(state)
 }
 
 /// Scans all keys once to compute the totals and hash in `state` and to index keys by lease.

@@ -10,6 +10,8 @@
 //!
 //! The running cluster's moved prefixes stay moved. The backup's keys in them become the old copy, or are left out if
 //! that was removed.
+//!
+//! A standby instead gets the backup's leases, moved prefixes and users as they are.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,6 +29,7 @@ use proto::{
 use crate::{
     engine::{Engine, Family, Rows, Snapshot},
     format::{
+        event::EventRef,
         layout,
         record::{RecordRef, StoredRecord, row_hash},
     },
@@ -49,6 +52,10 @@ const DIGESTED_KEYS: usize = 50_000;
 /// [`Loads::next_keys`].
 pub struct Loads<E: Engine> {
     backup: Arc<View<E>>,
+    /// The prefixes that a standby follows. Empty for all keys.
+    selected: Prefixes,
+    /// For a standby: the first event that was not searched for deletes yet. Otherwise, and at the end, `None`.
+    next_event: Option<Bytes>,
     /// The moved prefixes whose old copy was removed.
     omitted: Prefixes,
     /// The other moved prefixes.
@@ -120,11 +127,39 @@ impl<E: Engine> Loads<E> {
         lease_changes.extend(ended.keys().map(|&id| ChangedLease { id, ttl: 0 }));
         Self {
             backup,
+            selected: Prefixes::default(),
+            next_event: None,
             omitted: prefixes(true),
             copied,
             new_ids,
             lease_changes,
             ended_leases: ended.len(),
+            next_key: Some(Bytes::new()),
+            open,
+        }
+    }
+
+    /// Plans the fill of a standby that has the leases `running`, and follows the keys with `prefixes` or all keys. It
+    /// gets all leases, because later changes may attach its keys to any of them.
+    pub fn of_standby(backup: Arc<View<E>>, running: &[LeaseDigest], prefixes: &Prefixes) -> Self {
+        let mut ttls: BTreeMap<i64, i64> = running.iter().map(|lease| (lease.id, 0)).collect();
+        let leases = backup.lease_rows();
+        ttls.extend(leases.iter().map(|lease| (lease.id, lease.ttl.max(1))));
+        let open = RestoreOpen {
+            leases: leases.len() as u64,
+            moves: prefixes.is_empty().then(|| backup.moved.table().clone()),
+            users: Some(backup.auth().to_copy()),
+            ..RestoreOpen::default()
+        };
+        Self {
+            selected: prefixes.clone(),
+            next_event: Some(layout::revision_key(backup.revision())),
+            backup,
+            omitted: Prefixes::default(),
+            copied: Prefixes::default(),
+            new_ids: BTreeMap::new(),
+            ended_leases: ttls.len() - leases.len(),
+            lease_changes: ttls.into_iter().map(|(id, ttl)| ChangedLease { id, ttl }).collect(),
             next_key: Some(Bytes::new()),
             open,
         }
@@ -139,18 +174,23 @@ impl<E: Engine> Loads<E> {
     pub fn next_leases(&mut self) -> Option<RestoreLoad> {
         let rest = self.lease_changes.len().saturating_sub(LOADED.rows);
         let leases = self.lease_changes.split_off(rest);
-        let keys = Vec::new();
-        (!leases.is_empty()).then_some(RestoreLoad { leases, keys })
+        (!leases.is_empty()).then(|| RestoreLoad {
+            leases,
+            ..RestoreLoad::default()
+        })
     }
 
     /// Returns the next step that inserts keys, or `None` after the last. May read the disk.
     pub fn next_keys(&mut self) -> Option<RestoreLoad> {
+        if let Some(deletes) = self.next_deletes() {
+            return Some(deletes);
+        }
         let from = self.next_key.take()?;
         let snapshot = &self.backup.snapshot;
         let mut pairs: Vec<(Bytes, StoredRecord)> = Vec::new();
         let mut bytes = 0;
         snapshot.visit_once(Family::Cur, &from, |key, row| {
-            if self.omitted.contains(key) {
+            if self.omitted.contains(key) || !self.selected.selects(key) {
                 return ControlFlow::Continue(());
             }
             let record = RecordRef::read(row);
@@ -169,8 +209,37 @@ impl<E: Engine> Loads<E> {
             .into_iter()
             .map(|(key, record)| self.restored(key, record))
             .collect();
-        let leases = Vec::new();
-        (!keys.is_empty()).then_some(RestoreLoad { leases, keys })
+        (!keys.is_empty()).then(|| RestoreLoad {
+            keys,
+            ..RestoreLoad::default()
+        })
+    }
+
+    /// Returns the next step with deletes of the backup's last revision, or `None` after the last.
+    fn next_deletes(&mut self) -> Option<RestoreLoad> {
+        let from = self.next_event.take()?;
+        let mut left = LOADED;
+        let mut deleted = Vec::new();
+        for (at, row) in self.backup.snapshot.scan(Family::Ev, &from, None) {
+            let event = EventRef::read(&row);
+            if event.record().is_some() || !self.selected.selects(event.key) {
+                continue;
+            }
+            if left.is_used_up() {
+                self.next_event = Some(at);
+                break;
+            }
+            left.take(event.key.len());
+            deleted.push(RestoredKey {
+                key: Bytes::copy_from_slice(event.key),
+                mod_position: layout::revision_of(&at).sub,
+                ..RestoredKey::default()
+            });
+        }
+        (!deleted.is_empty()).then(|| RestoreLoad {
+            deleted,
+            ..RestoreLoad::default()
+        })
     }
 
     /// Returns the step that opens the cluster once it has all loads that were returned.
@@ -203,6 +272,24 @@ impl<E: Engine> Loads<E> {
 }
 
 impl<E: Engine> View<E> {
+    /// Returns the number of keys that `prefixes` select, and the bytes of their keys and values. Reads all keys, unless
+    /// there are no prefixes.
+    pub fn size_of(&self, prefixes: &Prefixes) -> (u64, u64) {
+        if prefixes.is_empty() {
+            return (self.keys_total(), self.live_bytes());
+        }
+        let mut keys = 0;
+        let mut bytes = 0;
+        self.snapshot.visit_once(Family::Cur, &[], |key, row| {
+            if prefixes.contains(key) {
+                keys += 1;
+                bytes += (key.len() + RecordRef::read(row).value.len()) as u64;
+            }
+            ControlFlow::Continue(())
+        });
+        (keys, bytes)
+    }
+
     /// Returns the next leases after the ID `after`, in the order of unsigned IDs. Reads all their keys.
     pub fn lease_digests(&self, after: i64) -> Vec<LeaseDigest> {
         let from = [&layout::lease(after)[..], &[0]].concat();

@@ -250,7 +250,9 @@ impl<E: Engine> View<E> {
         source: Source,
     ) -> Result<Result<i64, Compacted>, Unfilled> {
         let from_revision = builder.revision;
-        if from_revision < self.compact_revision() {
+        // A fill has not loaded all events of the current revision yet.
+        let is_partial = from_revision == self.revision() && self.membership.is_cleared();
+        if from_revision < self.compact_revision() || is_partial {
             return Ok(Err(Compacted {
                 compact_revision: self.compact_revision(),
             }));

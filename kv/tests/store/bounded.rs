@@ -172,7 +172,7 @@ fn replaying_auth_change_of_unknown_kind_returns_an_error() {
     };
     let follow = Op::Follow(Follow {
         entries: vec![entry],
-        ends: false,
+        ..Follow::default()
     });
     let outcome = apply(&mut store(true), vec![follow], &[0]);
     assert!(matches!(outcome.results[0], Err(Error::InvalidArgument(_))));

@@ -33,7 +33,10 @@ fn compressed_follow_commands_give_the_same_responses_and_state() {
     let origin = source.view().place();
     source.apply(&writes());
     let entries = source.view().changes_after(&origin, usize::MAX).unwrap();
-    let follow = Op::Follow(Follow { entries, ends: false });
+    let follow = Op::Follow(Follow {
+        entries,
+        ..Follow::default()
+    });
     let follower = Membership {
         follows: true,
         ..table(COMPRESSION_FROM)

@@ -697,7 +697,7 @@ proptest! {
             sent.extend(changes);
             // The second request simulates a delayed duplicate.
             let requests = [&sent[known.saturating_sub(again)..], &sent[..known / 2]];
-            let commands = requests.map(|entries| Op::Follow(Follow { entries: entries.to_vec(), ends: false }).into());
+            let commands = requests.map(|entries| Op::Follow(Follow { entries: entries.to_vec(), ..Follow::default() }).into());
             let batch = CommandBatch { version: COMMAND_VERSION, commands: commands.to_vec(), time_ms: 1, ..CommandBatch::default() };
             follower.apply(&[LogEntry { data: compressed(batch), ..entry.clone() }]);
             if entry.index % 3 == 0 {

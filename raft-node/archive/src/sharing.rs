@@ -85,7 +85,19 @@ impl Archive {
 
     /// Returns a timeline that a cluster is writing at the Unix time `now_ms`.
     pub async fn active_timeline(&self, now_ms: u64) -> Result<Option<u64>, Error> {
-        for id in self.timeline_ids().await? {
+        self.first_active(self.timeline_ids().await?, now_ms).await
+    }
+
+    /// Like [`Self::active_timeline`], but ignores the cluster `cluster_id`, as it was before it became a standby.
+    pub async fn active_timeline_of_others(&self, cluster_id: u64, now_ms: u64) -> Result<Option<u64>, Error> {
+        let mut ids = self.timeline_ids().await?;
+        let own = self.timelines_of(cluster_id).await?;
+        ids.retain(|id| own.iter().all(|timeline| timeline.id != *id));
+        self.first_active(ids, now_ms).await
+    }
+
+    async fn first_active(&self, ids: Vec<u64>, now_ms: u64) -> Result<Option<u64>, Error> {
+        for id in ids {
             let period = self.timeline(id).period().await?;
             // A timeline that is dated far in the future must not count until then.
             if period.is_some_and(|period| period.to_ms.abs_diff(now_ms) < IDLE_AFTER_MS) {

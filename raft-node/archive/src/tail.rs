@@ -40,7 +40,7 @@ impl Tail {
         while let Some(number) = self.next_number().await? {
             let object = self.timeline.read(number).await.map_err(|error| match error {
                 Error::Corrupt(why) => Error::Corrupt(format!(
-                    "{why}. Replace it with an intact copy, or restore the destination again"
+                    "{why}. Replace it with an intact copy, or fill the destination again with --refill"
                 )),
                 other => other,
             })?;
@@ -51,7 +51,7 @@ impl Tail {
             if starts_later || first.is_some_and(|journal| journal.first != self.position.revision + 1) {
                 return Err(Error::Missing(format!(
                     "the archive {} does not continue after revision {}: it has a gap there, its retention has passed, \
-                     or it belongs to another cluster. Restore the destination again",
+                     or it belongs to another cluster. Fill the destination again with --refill",
                     self.timeline.archive.name(),
                     self.position.revision
                 )));
@@ -82,7 +82,8 @@ impl Tail {
             && !self.timeline.exists(last_read).await?
         {
             let name = self.timeline.archive.name();
-            let text = format!("the archive {name} has lost objects that were read. Restore the destination again");
+            let text =
+                format!("the archive {name} has lost objects that were read. Fill the destination again with --refill");
             return Err(Error::Missing(text));
         }
         Ok(later.first().map(|object| object.number))

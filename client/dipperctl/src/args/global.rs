@@ -317,7 +317,7 @@ impl Global {
     }
 
     /// Returns the user name and password, prompting for the password if necessary.
-    fn user_and_password(&self) -> Result<Option<(&str, &str)>, Failure> {
+    pub fn user_and_password(&self) -> Result<Option<(&str, &str)>, Failure> {
         let Some(user) = self.user.as_ref().filter(|user| !user.0.is_empty()) else {
             return Ok(None);
         };

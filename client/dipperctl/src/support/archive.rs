@@ -24,7 +24,10 @@ use host::{
 };
 use indicatif::ProgressFinish;
 use kv::{RocksEngine, RocksOptions, Store, StoreOptions, View};
-use proto::{Prefixes, node::ArchivedEntry};
+use proto::{
+    Prefixes,
+    node::{ArchivedEntry, Place},
+};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
@@ -143,6 +146,8 @@ fn is_missing_directory(location: &str) -> bool {
 /// A past state in a temporary directory, which is removed on drop.
 pub struct Scratch {
     pub store: Store<RocksEngine>,
+    /// The position of the state's last change in its archive. It is 0 for a snapshot file.
+    pub place: Place,
     _directory: TempDir,
 }
 
@@ -165,6 +170,7 @@ impl Scratch {
         restore::import(&engine, &file.open()?, None, |bytes| bar.inc(bytes as u64))?;
         Ok(Self {
             store: Store::open(engine, StoreOptions::default()),
+            place: Place::default(),
             _directory: directory,
         })
     }
@@ -329,8 +335,10 @@ impl Reader {
         let (directory, progress) = (scratch_directory(scratch)?, show_progress());
         let engine = RocksEngine::open(&directory.path().join("state"), &scratch_options())?;
         let rebuild = self.timeline.rebuild(target, engine, directory.path(), &progress);
+        let (store, place) = self.runtime.block_on(rebuild)?;
         Ok(Scratch {
-            store: self.runtime.block_on(rebuild)?.0,
+            store,
+            place,
             _directory: directory,
         })
     }

@@ -25,6 +25,7 @@ const REMOVE_ATTEMPTS: usize = 10;
 
 /// Whether the command handles the signals itself, and so decides when to exit.
 static IS_HANDLED: AtomicBool = AtomicBool::new(false);
+static SURVIVES_HANGUPS: AtomicBool = AtomicBool::new(false);
 static HAS_CLEANUP_THREAD: AtomicBool = AtomicBool::new(false);
 /// The directories to remove after a signal.
 static DIRECTORIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
@@ -66,6 +67,13 @@ impl Interrupts {
     }
 }
 
+/// Makes the process survive the loss of its terminal from now on, such as a dropped SSH connection.
+pub fn survive_hangups() -> Result<(), Failure> {
+    SURVIVES_HANGUPS.store(true, Ordering::SeqCst);
+    // The handler outlives its listener.
+    Ok(signal(SignalKind::hangup()).map(drop)?)
+}
+
 /// Calls `create`, and removes its directory before a signal ends the process. A command that creates [`Interrupts`]
 /// must drop the directory itself. Must be called outside an async task.
 pub fn remove_on_interrupt(create: impl FnOnce() -> Result<TempDir, Failure>) -> Result<TempDir, Failure> {
@@ -93,7 +101,9 @@ pub fn clean_up_on_signal() -> Result<(), Failure> {
                     () = interrupts.next() => if !IS_HANDLED.load(Ordering::SeqCst) {
                         return;
                     },
-                    Some(()) = async { hangups.as_mut()?.recv().await } => return,
+                    Some(()) = async { hangups.as_mut()?.recv().await } => if !SURVIVES_HANGUPS.load(Ordering::SeqCst) {
+                        return;
+                    },
                 }
             }
         });

@@ -20,7 +20,8 @@ use proto::{
     Error, MOVES_FROM, Prefixes,
     etcdserverpb::DeleteRangeRequest,
     node::{
-        ArchivedEntry, ArchivedEvent, ChangedLease, ExtendHistory, Follow, Journal, PrefixMoves, change_auth::Change,
+        ArchivedEntry, ArchivedEvent, ChangedLease, ExtendHistory, Follow, Journal, Place, PrefixMoves,
+        change_auth::Change,
     },
 };
 
@@ -40,15 +41,18 @@ use crate::{
     },
 };
 
-/// The error for a `Follow` command on a cluster that is not following a source cluster.
+/// The error for a `Follow` command on a cluster that is not following a source cluster. Every release of `dipperctl`
+/// recognizes it by its text, so that must not change.
 pub const NOT_FOLLOWING: Error = Error::FailedPrecondition(
     "dipper: this cluster does not follow another one; `dipperctl snapshot restore --follow` makes one that does",
 );
+/// The error for a move that tries to open a standby after `dipperctl move --abandon`.
+pub const MOVE_ABANDONED: Error = Error::FailedPrecondition("dipper: another command has abandoned this move");
 pub(crate) const READ_ONLY: Error = Error::FailedPrecondition(
     "dipper: this cluster follows another one, and takes no writes before `dipperctl move` or `dipperctl follow --end`",
 );
 const STATE_MISMATCH: Error = Error::InvalidArgument(
-    "dipper: these changes do not fit the state of this cluster; restore it from a snapshot of their source",
+    "dipper: these changes do not fit the state of this cluster; fill it again with `dipperctl follow --refill`",
 );
 
 /// The error for an entry that cannot be replayed on this state.
@@ -75,14 +79,29 @@ pub(crate) fn apply<E: Engine>(
         replay(writer, entry, i64::MAX, changes).map_err(|_| STATE_MISMATCH)?;
         if place.index > 0 {
             replay_access(writer, entry, changes).map_err(|_| STATE_MISMATCH)?;
-            writer.registry.followed = place;
-            writer.set_with_state(Bytes::from_static(layout::FOLLOWED), Some(place.encode_to_vec().into()));
+            set_place(writer, place);
         }
     }
+    if let Some(copy) = &request.users {
+        users::copy(writer, copy)?;
+    }
+    if request.abandons_moves {
+        members::abandon_moves(writer);
+    }
     if request.ends {
+        let abandoned = writer.registry.membership.abandoned_moves;
+        if request.abandoned_moves.is_some_and(|known| known != abandoned) {
+            return Err(MOVE_ABANDONED);
+        }
         members::end_following(writer);
     }
     Ok(Response::Follow(writer.revision(), writer.registry.followed))
+}
+
+/// Stores the position in the source's archive up to which this cluster has its changes.
+pub(super) fn set_place<E: Engine>(writer: &mut Writer<'_, E>, place: Place) {
+    writer.registry.followed = place;
+    writer.set_with_state(Bytes::from_static(layout::FOLLOWED), Some(place.encode_to_vec().into()));
 }
 
 /// Lowers the compacted revision over revisions without events. A snapshot has no history, so a watch of a quiet prefix
@@ -92,6 +111,17 @@ pub(crate) fn extend_history<E: Engine>(writer: &mut Writer<'_, E>, request: Ext
     if writer.registry.membership.followed_prefixes.is_empty() {
         return Err(NOT_FOLLOWING);
     }
+    // The events from before a fill may still be stored, but their values are gone.
+    let replaced = writer
+        .registry
+        .membership
+        .restore
+        .as_ref()
+        .and_then(|fill| fill.closed_at);
+    let from = match replaced {
+        Some(place) if place.revision > 1 => from.max(place.revision + 1),
+        _ => from,
+    };
     if writer.state.compact_revision == compacted && (1..compacted).contains(&from) {
         writer.state.compact_revision = from;
     }

@@ -144,6 +144,19 @@ pub(crate) fn change_zones<E: Engine>(writer: &mut Writer<'_, E>, request: &Chan
     Ok(Response::ChangeMembers)
 }
 
+/// Starts to follow the keys with `prefixes` of another cluster, or all its keys.
+pub(super) fn begin_following<E: Engine>(writer: &mut Writer<'_, E>, prefixes: &[Bytes]) {
+    change(writer, |membership| {
+        membership.follows = true;
+        membership.followed_prefixes = prefixes.to_vec();
+    });
+}
+
+/// Keeps the moves that have begun their switch from opening this standby.
+pub(super) fn abandon_moves<E: Engine>(writer: &mut Writer<'_, E>) {
+    change(writer, |membership| membership.abandoned_moves += 1);
+}
+
 /// Stops following another cluster, which lets clients write.
 pub(crate) fn end_following<E: Engine>(writer: &mut Writer<'_, E>) {
     change(writer, |membership| {

@@ -18,7 +18,11 @@ use proto::{
 
 use super::{follow, leases, members, moves, response::Response, users};
 use crate::{
-    auth::Principal, engine::Engine, format::state::REVISION_MAX, read::leases::LeaseChange, store::writer::Writer,
+    auth::Principal,
+    engine::Engine,
+    format::state::REVISION_MAX,
+    read::{leases::LeaseChange, view::CLOSED_FOR_RESTORE},
+    store::writer::Writer,
 };
 
 const BAD_AMOUNT: Error = Error::InvalidArgument("dipper: the revision cannot be raised by this amount");
@@ -39,6 +43,9 @@ pub(super) fn apply<E: Engine>(
     }
     let follows = writer.registry.membership.follows;
     let is_due = match &request.cause {
+        Some(Cause::EndsFollowing(_)) if writer.registry.membership.unfinished_restore().is_some() => {
+            return Err(CLOSED_FOR_RESTORE);
+        }
         Some(Cause::EndsFollowing(_)) if follows => {
             members::end_following(writer);
             true

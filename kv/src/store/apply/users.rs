@@ -8,7 +8,7 @@ use crate::{
 };
 use proto::{
     Error,
-    node::{ChangeAuth, RestoreUsers},
+    node::{ChangeAuth, CopiedUsers, RestoreUsers},
 };
 use std::sync::Arc;
 
@@ -29,6 +29,13 @@ pub(super) fn replace<E: Engine>(
 ) -> Result<(), Error> {
     let replaced = writer.registry.auth.replaced(request, principal)?;
     store(writer, replaced);
+    Ok(())
+}
+
+/// Replaces all users, roles and auth settings with those of a standby's source.
+pub(super) fn copy<E: Engine>(writer: &mut Writer<'_, E>, copy: &CopiedUsers) -> Result<(), Error> {
+    let copied = writer.registry.auth.copied(copy)?;
+    store(writer, copied);
     Ok(())
 }
 

@@ -98,7 +98,7 @@ proptest! {
             let entries = source.view().changes_after(&place, usize::MAX).unwrap();
             place = source.view().place();
             for _ in 0..2 {
-                apply(&mut destination, Op::Follow(Follow { entries: entries.clone(), ends: false })).unwrap();
+                apply(&mut destination, Op::Follow(Follow { entries: entries.clone(), ..Follow::default() })).unwrap();
             }
             if entry.index % 3 == 0 {
                 destination.flush();
@@ -329,7 +329,15 @@ fn standby_replays_a_move_only_once_all_its_members_can() {
             ..Membership::default()
         });
         let (entries, ends) = (entries.clone(), false);
-        let is_replayed = apply(&mut standby, Op::Follow(Follow { entries, ends })).is_ok();
+        let is_replayed = apply(
+            &mut standby,
+            Op::Follow(Follow {
+                entries,
+                ends,
+                ..Follow::default()
+            }),
+        )
+        .is_ok();
         assert_eq!(is_replayed, version == proto::MOVES_FROM);
         assert_eq!(standby.view().moved() == source.view().moved(), is_replayed);
     }

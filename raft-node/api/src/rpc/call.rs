@@ -317,6 +317,11 @@ impl<M: Member> Context<M> {
 }
 
 impl<M: Member> Call<'_, M> {
+    /// Returns the user that the client's certificate names, even while authentication is disabled.
+    pub fn certificate_user(&self) -> Option<&Bytes> {
+        self.context.certificate_user()
+    }
+
     /// Returns the account for the memory of the call's response.
     pub(crate) fn account(&self) -> Account {
         self.context.account(&self.caller.principal.name)

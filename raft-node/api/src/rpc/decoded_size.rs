@@ -44,14 +44,28 @@ static MOVE_STEP: Shape = Shape::Message(
         (5, &STRINGS),
     ],
 );
-static FOLLOW: Shape = Shape::Message(0, 384, &[(1, &Shape::Message(256, 256, &[(2, &JOURNAL)]))]);
+static FOLLOW: Shape = Shape::Message(
+    0,
+    384,
+    &[(1, &Shape::Message(256, 256, &[(2, &JOURNAL)])), (3, &RESTORE_USERS)],
+);
 static JOURNAL: Shape = Shape::Message(0, 384, &[(5, &Shape::Message(0, 0, &[(12, &MOVES)]))]);
 static MOVES: Shape = Shape::Message(0, 512, &[(1, &STRINGS)]);
-static RESTORE_STEP: Shape = Shape::Message(0, 0, &[(4, &RESTORE_LOAD), (5, &RESTORE_USERS), (6, &RESTORE_OPEN)]);
-static RESTORE_LOAD: Shape = Shape::Message(512, 256, &[]);
+static RESTORE_STEP: Shape = Shape::Message(
+    0,
+    0,
+    &[
+        (2, &RESTORE_CLOSE),
+        (4, &RESTORE_LOAD),
+        (5, &RESTORE_USERS),
+        (6, &RESTORE_OPEN),
+    ],
+);
+static RESTORE_CLOSE: Shape = Shape::Message(0, 0, &[(7, &Shape::Message(256, 96, &[]))]);
+static RESTORE_LOAD: Shape = Shape::Message(1024, 256, &[]);
 static RESTORE_USERS: Shape = Shape::Message(1024, 256, &[(1, &PERMISSIONS), (2, &STRINGS)]);
 static PERMISSIONS: Shape = Shape::Message(256, 192, &[]);
-static RESTORE_OPEN: Shape = Shape::Message(0, 0, &[(5, &MOVES)]);
+static RESTORE_OPEN: Shape = Shape::Message(0, 0, &[(5, &MOVES), (8, &RESTORE_USERS)]);
 static RECOVER: Shape = Shape::Message(0, 0, &[(3, &Shape::Message(0, 1024, &[(2, &REPORT)]))]);
 static REPORT: Shape = Shape::Message(0, 0, &[(3, &MEMBERSHIP), (7, &STRINGS)]);
 static MEMBERSHIP: Shape = Shape::Message(0, 512, &[(2, &STRINGS), (5, &Shape::Numbers)]);

@@ -1,7 +1,7 @@
 //! The Following service: applies changes that `dipperctl` forwards from a source cluster to this follower cluster.
 
 use proto::{
-    Error, RAISE_REVISION_FROM,
+    Error, RAISE_REVISION_FROM, STANDBY_STEPS_FROM,
     follow::{FollowRequest, FollowResponse, RaiseRevisionResponse},
     node::{Follow, RaiseRevision, change_auth::Change, command::Op},
 };
@@ -15,8 +15,27 @@ use crate::{
 };
 
 pub async fn follow<M: Member>(member: &M, request: FollowRequest, caller: &Caller) -> Result<FollowResponse, Error> {
-    let FollowRequest { mut entries, ends } = request;
-    for journal in entries.iter_mut().filter_map(|entry| entry.journal.as_mut()) {
+    let mut follow = Follow {
+        entries: request.entries,
+        ends: request.ends,
+        users: request.users,
+        abandoned_moves: request.abandoned_moves,
+        abandons_moves: request.abandons_moves,
+    };
+    // A member of the last release would ignore these fields. This member may only lag.
+    if follow.users.is_some() || follow.abandoned_moves.is_some() || follow.abandons_moves {
+        let is_supported = || member.view().membership().version >= STANDBY_STEPS_FROM;
+        if !is_supported() {
+            caller.read_index(member).await?;
+        }
+        if !is_supported() {
+            return Err(Error::NotCapable);
+        }
+    }
+    if let Some(enable) = follow.users.as_mut().and_then(|users| users.enable.as_mut()) {
+        enable.token_key = new_token_key();
+    }
+    for journal in follow.entries.iter_mut().filter_map(|entry| entry.journal.as_mut()) {
         if journal.leases.iter().any(|lease| lease.ttl > LEASE_TTL_MAX) {
             return Err(Error::LeaseTTLTooLarge);
         }
@@ -27,7 +46,7 @@ pub async fn follow<M: Member>(member: &M, request: FollowRequest, caller: &Call
             }
         }
     }
-    match write(member, Op::Follow(Follow { entries, ends }), caller).await {
+    match write(member, Op::Follow(follow), caller).await {
         Ok(::kv::Response::Follow(revision, place)) => Ok(FollowResponse {
             header: Some(header(member, revision)),
             place: Some(place),

@@ -24,7 +24,8 @@ pub async fn step<M: Member>(
             return Err(Error::LeaseTTLTooLarge);
         }
         Some(Step::Open(open)) => {
-            if let Some(enable) = &mut open.enable_auth {
+            let copied = open.users.as_mut().and_then(|users| users.enable.as_mut());
+            for enable in open.enable_auth.iter_mut().chain(copied) {
                 enable.token_key = new_token_key();
             }
         }
@@ -70,6 +71,9 @@ pub(crate) async fn status<M: Member>(
         live_bytes: view.live_bytes(),
         leases_total: view.leases_total() as u64,
         leases: Vec::new(),
+        certificate_user: call.certificate_user().cloned().unwrap_or_default(),
+        has_copied_users: view.auth().is_copy(),
+        abandoned_moves: view.membership().abandoned_moves,
     };
     if request.lists_leases {
         let read = call.read(Effort::LongScan, move |_| Ok(view.lease_digests(request.after_lease)));

@@ -1,6 +1,9 @@
 //! Explains the active alarms.
 
-use proto::etcdserverpb::{AlarmMember, AlarmType};
+use proto::{
+    etcdserverpb::{AlarmMember, AlarmType},
+    move_alarm,
+};
 
 use super::{Finding, bad, maintenance::free_space, members::replace, membership::is_automatic, quoted_name};
 use crate::{Cluster, Command, Fix};
@@ -44,6 +47,14 @@ fn explain(cluster: &Cluster, alarm: &AlarmMember) -> Finding {
                 .steps(replace(cluster, member, "Once it is stopped"))
                 .step("After the member is replaced, run doctor again to clear the alarm.")
         }
+        (AlarmType::Corrupt, None) if move_alarm::is_of_move(alarm.member_id) => bad(
+            CHECK,
+            "CORRUPT alarm of dipperctl move: it has closed this cluster, which rejects writes",
+        )
+        .step(
+            "If the move has finished, use the new cluster. Otherwise repeat that command, which names the next step.",
+        )
+        .step("Do not disarm the alarm, because the new cluster may be open."),
         (AlarmType::Corrupt, None) => bad(
             CHECK,
             "CORRUPT alarm on the whole cluster: reads and writes are rejected",
@@ -66,7 +77,7 @@ fn explain(cluster: &Cluster, alarm: &AlarmMember) -> Finding {
 
 /// Returns whether the alarm names a member that has been removed, and therefore can never clear it.
 fn is_stale(cluster: &Cluster, alarm: &AlarmMember) -> bool {
-    alarm.member_id != 0 && cluster.member(alarm.member_id).is_none()
+    alarm.member_id != 0 && !move_alarm::is_of_move(alarm.member_id) && cluster.member(alarm.member_id).is_none()
 }
 
 fn stale(cluster: &Cluster, alarm: &AlarmMember) -> Finding {

@@ -134,6 +134,7 @@ pub async fn run(node: Arc<Node>, parts: Parts, archive: Archive, options: Optio
     }
     // The changes of a corrupt member must not reach the archive.
     if let Some(archiver) = archiver.as_mut()
+        && !node.latest().membership().follows
         && !node.latest().is_marked_corrupt(node.identity.member_id)
         && let Err(error) = archiver.finish().await
     {
@@ -159,47 +160,51 @@ async fn archive_continuously(
     slot: &mut Option<Archiver<NodeSource>>,
 ) {
     let progress = Arc::clone(&parts.progress);
-    if node.latest().membership().follows {
-        progress.set(None);
-    }
-    tokio::select! {
-        is_writable = wait_until_writable(node, &parts) => if !is_writable {
-            return;
-        },
-        never = watch_for_other_writers(node, &archive, &progress) => match never {},
-    }
-    let settings = Settings {
-        cluster_id: node.identity.cluster_id,
-        retention: options.retention,
-        recipients: options.recipients,
-        object_bytes: limits::ARCHIVE_OBJECT_BYTES,
-        snapshot_bytes_min: limits::ARCHIVE_SNAPSHOT_BYTES_MIN,
-        snapshot_interval: limits::ARCHIVE_SNAPSHOT_EVERY,
-    };
     let source = Arc::new(NodeSource {
         node: Arc::clone(node),
         parts,
         incarnation: options.incarnation,
     });
-    let archiver = slot.insert(Archiver::new(archive.clone(), source, settings));
-    let mut leader = node.published.leader.subscribe();
-    progress.set(Some(archiver.health()));
     loop {
-        leader.mark_unchanged();
-        let delay = archiver.step().await;
-        if archive.is_unmarked_directory()
-            && archiver.health().restorable.is_some()
-            && let Err(error) = remember_directory(&archive, options.data_dir.clone()).await
-        {
-            warn!(node.logger, "cannot record that the archive is in use, trying again"; "error" => error);
+        *slot = None;
+        if node.latest().membership().follows {
+            progress.set(None);
         }
-        progress.set(Some(archiver.health()));
         tokio::select! {
-            () = sleep(delay) => {}
-            // A new leader takes over immediately.
-            changed = leader.changed() => if changed.is_err() {
+            is_writable = wait_until_writable(node, &source.parts) => if !is_writable {
                 return;
             },
+            never = watch_for_other_writers(node, &archive, &progress) => match never {},
+        }
+        let settings = Settings {
+            cluster_id: node.identity.cluster_id,
+            retention: options.retention,
+            recipients: options.recipients.clone(),
+            object_bytes: limits::ARCHIVE_OBJECT_BYTES,
+            snapshot_bytes_min: limits::ARCHIVE_SNAPSHOT_BYTES_MIN,
+            snapshot_interval: limits::ARCHIVE_SNAPSHOT_EVERY,
+        };
+        let archiver = slot.insert(Archiver::new(archive.clone(), Arc::clone(&source), settings));
+        let mut leader = node.published.leader.subscribe();
+        progress.set(Some(archiver.health()));
+        // A fill makes a running cluster a standby.
+        while !node.latest().membership().follows {
+            leader.mark_unchanged();
+            let delay = archiver.step().await;
+            if archive.is_unmarked_directory()
+                && archiver.health().restorable.is_some()
+                && let Err(error) = remember_directory(&archive, options.data_dir.clone()).await
+            {
+                warn!(node.logger, "cannot record that the archive is in use, trying again"; "error" => error);
+            }
+            progress.set(Some(archiver.health()));
+            tokio::select! {
+                () = sleep(delay) => {}
+                // A new leader takes over immediately.
+                changed = leader.changed() => if changed.is_err() {
+                    return;
+                },
+            }
         }
     }
 }
@@ -236,7 +241,8 @@ async fn watch_for_other_writers(node: &Node, archive: &Archive, progress: &Prog
             continue;
         }
         // An unreadable storage leaves the last result. The archiver reports it once the standby is open.
-        if let Ok(active) = archive.active_timeline(unix_ms() as u64).await {
+        let active = archive.active_timeline_of_others(node.identity.cluster_id, unix_ms() as u64);
+        if let Ok(active) = active.await {
             *progress.active_elsewhere.lock().unwrap_or_else(PoisonError::into_inner) = active;
         }
         sleep(limits::ARCHIVE_STANDBY_CHECK_EVERY).await;
@@ -255,7 +261,7 @@ impl Source for NodeSource {
     }
 
     fn is_leader(&self) -> bool {
-        *self.node.published.leader.borrow() == self.node.identity.member_id
+        *self.node.published.leader.borrow() == self.node.identity.member_id && !self.node.latest().membership().follows
     }
 
     fn position(&self) -> Place {

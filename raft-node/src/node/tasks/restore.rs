@@ -46,6 +46,8 @@ fn log(node: &Node, restore: &Restore) {
             warn!(logger, "a restore is replacing the keys: the cluster serves no reads or writes until it finishes";
                 "phase" => restore.phase().as_str_name(), "way_back" => &restore.way_back);
         }
+        Phase::Finished if restore.standby.is_some() => info!(logger, "a fill has finished: the cluster is a standby";
+            "revision" => node.latest().revision()),
         Phase::Finished => info!(logger, "a restore has finished: the cluster is open";
             "revision" => node.latest().revision(), "way_back" => &restore.way_back),
         Phase::Abandoned => info!(logger, "a restore was abandoned: the cluster is open, and unchanged"),

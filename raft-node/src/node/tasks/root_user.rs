@@ -31,6 +31,8 @@ use crate::{
 
 const NO_FILE: Error = Error::Unavailable("the password file is missing. Put it back, and restart this member");
 const POLL_EVERY: Duration = Duration::from_millis(50);
+/// Interval at which a cluster that has its root user is checked for a fill.
+const FILL_POLL_EVERY: Duration = Duration::from_millis(500);
 /// Interval between warnings while the steps fail. Failures are normal for a moment, until the first election.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
@@ -46,7 +48,11 @@ enum Step {
 /// flag yet.
 pub async fn create(node: Arc<Node>, passwords: Arc<Passwords>, password: RootPassword) {
     let mut warned_at = Instant::now();
-    while next_step(node.latest().auth()).is_some() {
+    while next_step(node.latest().auth()).is_some() || may_take_other_users(&node) {
+        if next_step(node.latest().auth()).is_none() {
+            sleep(FILL_POLL_EVERY).await;
+            continue;
+        }
         if !is_awaited(&node) || !*node.published.serving.borrow() {
             sleep(POLL_EVERY).await;
             continue;
@@ -60,6 +66,12 @@ pub async fn create(node: Arc<Node>, passwords: Arc<Passwords>, password: RootPa
             sleep(POLL_EVERY).await;
         }
     }
+}
+
+/// Returns whether the cluster is a standby or can become one. Its source's users may bring it back to the first step.
+fn may_take_other_users(node: &Node) -> bool {
+    let view = node.latest();
+    view.revision() <= 1 || view.membership().follows
 }
 
 async fn propose_next_step(node: &Node, passwords: &Passwords, password: &RootPassword) -> Result<(), Error> {

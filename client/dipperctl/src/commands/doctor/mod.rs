@@ -3,7 +3,7 @@
 //! The checks themselves are in `raft-node/doctor`, which the web console uses too.
 
 mod endpoints;
-mod pages;
+pub mod pages;
 mod sample;
 
 use std::{env, time::Duration};

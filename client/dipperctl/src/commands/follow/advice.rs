@@ -8,7 +8,9 @@ use crate::failure::{Exit, Failure};
 pub fn diverged(why: &str) -> Failure {
     Failure::new(
         Exit::Error,
-        format!("{why}. Restore the destination from a new snapshot of the source"),
+        format!(
+            "{why}. Check the endpoints. To replace the standby's keys, add --refill; restore an etcd from a new snapshot"
+        ),
     )
 }
 

@@ -23,13 +23,11 @@ pub async fn follow(
     prefixes: &Prefixes,
     progress: &mut Progress,
 ) -> Result<(), Failure> {
-    let (timeline, location) = (source.timeline().await?, source.from.as_deref().unwrap_or_default());
+    let timeline = source.timeline().await?;
     let mut target = Target::find(destination, prefixes).await?;
     let Some(from) = target.archive_position() else {
-        let text = format!(
-            "the destination cannot follow this archive; create it with \
-             `dipperctl snapshot restore --follow --from {location}`"
-        );
+        let text =
+            "the destination was not filled from an archive. To replace its keys with the archive's, add --refill";
         return Err(Failure::new(Exit::Error, text));
     };
     let mut tail = Tail::after(timeline, from);

@@ -2,23 +2,25 @@
 //!
 //! All keys are read with one watch on each cluster, which etcd supports too. Prefixes are polled with `MoveChanges`.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, rc::Rc, time::Duration};
 
 use dipper_client::{
-    Client, Error, Watcher,
+    Client, Code, Error, Watcher,
     follow::{MoveChangesRequest, MoveChangesResponse},
     mvccpb::Event,
 };
 use futures_util::FutureExt;
 use prost::Message;
 use proto::Prefixes;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use super::{request_size::REQUEST_BYTES, revision::revision_of};
+use super::{request_size::REQUEST_BYTES, revision::revision_of, spool::Spool};
 use crate::support::retry::retry;
 
 /// Maximum time that [`Feed::next`] waits for a change.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which an empty spool is read again.
+const SPOOL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The changes of one cluster, in order.
 pub struct Feed {
@@ -35,6 +37,7 @@ pub struct Feed {
 enum Reader {
     Watch(Box<Watcher>),
     Poll(Prefixes),
+    Spool(Rc<Spool>),
 }
 
 impl Feed {
@@ -45,13 +48,22 @@ impl Feed {
         } else {
             Reader::Poll(prefixes.clone())
         };
-        Ok(Self {
+        Ok(Self::new(client, reader, revision))
+    }
+
+    /// Returns a feed of the changes after `revision`, which another feed of `client` pushes into `spool`.
+    pub fn of_spool(client: &Client, spool: Rc<Spool>, revision: i64) -> Self {
+        Self::new(client, Reader::Spool(spool), revision)
+    }
+
+    fn new(client: &Client, reader: Reader, revision: i64) -> Self {
+        Self {
             client: client.clone(),
             reader,
             received: VecDeque::new(),
             complete_revision: revision,
             latest_revision: revision,
-        })
+        }
     }
 
     /// Returns complete revisions of about one request's size, and the revision up to which that has returned all
@@ -98,6 +110,21 @@ impl Feed {
                 self.received.extend(page.events);
                 self.complete_revision = self.complete_revision.max(page.complete_revision);
                 self.latest_revision = page.last_revision;
+                return Ok(());
+            }
+            Reader::Spool(spool) => {
+                let (mut events, complete_revision) = spool.pop(REQUEST_BYTES).map_err(|error| Error::Server {
+                    code: Code::Internal,
+                    text: format!("cannot read the spooled changes from scratch space: {error}"),
+                    row: None,
+                })?;
+                if events.is_empty() {
+                    sleep(SPOOL_POLL_INTERVAL).await;
+                }
+                // The spool begins before the snapshot.
+                events.retain(|event| revision(event) > self.complete_revision);
+                self.received.extend(events);
+                self.complete_revision = self.complete_revision.max(complete_revision);
                 return Ok(());
             }
         };

@@ -21,13 +21,14 @@ use super::{
     compare::{self, KeyComparison},
     feed::Feed,
     leases, prefix,
+    progress::Progress,
     revision::revision_of,
     target::Target,
 };
 use crate::failure::Failure;
 
 /// Interval at which `follow` polls for the changes of prefixes once it has caught up.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which leases and compactions are copied. Watches report neither.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Replayed bytes after which compactions are copied sooner, because catching up fills the destination quickly.
@@ -71,8 +72,8 @@ impl Link {
 
     /// Opens a link without reading a key of the source, which may have closed them.
     pub async fn resume(source: Client, destination: Client, prefixes: &Prefixes) -> Result<Self, Failure> {
+        compare::check_distinct(&source, &destination).await?;
         let target = Target::find(destination, prefixes).await?;
-        compare::check_distinct(&source, &target.client).await?;
         let (revision, source_revision) = (target.revision(), revision_of(&source).await?);
         if source_revision < revision {
             return Err(diverged(&format!(
@@ -82,9 +83,14 @@ impl Link {
         let changes = Feed::open(&source, prefixes, revision).await;
         let mut changes = changes.map_err(|error| unless_compacted(error, revision))?;
         changes.latest_revision = source_revision;
+        Self::reading(changes, source, target).await
+    }
+
+    /// Opens a link that replays `changes`, which must begin after the destination's revision.
+    pub async fn reading(changes: Feed, source: Client, target: Target) -> Result<Self, Failure> {
         Ok(Self {
             changes,
-            applied: Feed::open(&target.client, prefixes, revision).await?,
+            applied: Feed::open(&target.client, &target.prefixes, target.revision()).await?,
             leases: leases::list(&target.client).await?,
             compactor: Compactor::new(),
             last_maintenance: Instant::now(),
@@ -116,6 +122,21 @@ impl Link {
         self.target.replay(&changes).await?;
         self.target.skip_to(complete_revision).await?;
         self.compare(&events).await
+    }
+
+    /// Replays changes up to the source's current revision, and returns how long that took.
+    pub async fn catch_up(&mut self, status: &str, progress: &mut Progress) -> Result<Duration, Failure> {
+        let began = Instant::now();
+        let revision = revision_of(&self.source).await?;
+        self.changes.latest_revision = self.changes.latest_revision.max(revision);
+        loop {
+            progress.report(format!("{}; {status}", self.lag()));
+            if self.target.revision() >= revision {
+                return Ok(began.elapsed());
+            }
+            self.step().await?;
+            self.maintain().await?;
+        }
     }
 
     /// Waits until the next step is due. Only a link that polls and has caught up needs that.

@@ -5,7 +5,7 @@
 //!                      ^                                                         |
 //!                      +------------------ compare events -------watch-----------+
 //! ```
-//! The destination starts from a snapshot of the source. Revision numbers stay identical, so clients can resume where
+//! An empty destination is first filled from a snapshot: see `fill`. Revision numbers stay identical, so clients can resume where
 //! they left off. This tool is stateless: after an interruption it resumes from the destination's revision.
 //!
 //! With `--prefix`, only some keys are copied, and the source goes on serving the others: see `prefix`.
@@ -16,8 +16,10 @@ mod archived;
 mod compaction;
 mod compare;
 mod deletes;
+mod download;
 mod etcd;
 mod feed;
+mod fill;
 mod interrupted_move;
 mod leases;
 mod link;
@@ -28,6 +30,8 @@ mod refusal;
 mod request_size;
 mod revision;
 mod shared_archive;
+mod spool;
+mod standby;
 mod switchover;
 mod target;
 mod transaction;
@@ -36,20 +40,16 @@ mod users;
 use std::time::Duration;
 
 use clap::Args;
-use dipper_client::{
-    Client,
-    follow::{FollowRequest, RaiseCause},
-};
 
-use self::{link::Link, prefix::PrefixSwitch, progress::Progress, raise::Bump};
+use self::{fill::FillArgs, link::Link, prefix::PrefixSwitch, progress::Progress, raise::Bump};
 use crate::{
     args::{
         global::{Destination, Global},
         parse::duration,
         prefixes::PrefixArgs,
     },
-    failure::Failure,
-    output::{print_line, print_note},
+    failure::{Exit, Failure},
+    output::print_note,
     support::archive::Location,
 };
 
@@ -59,8 +59,13 @@ pub struct Follow {
     #[command(flatten)]
     archive: Location,
     /// Stop following and enable writes on the destination in its current state; use this when the source is lost
-    #[arg(long, conflicts_with_all = ["from", "prefix"])]
+    #[arg(long, conflicts_with_all = ["from", "prefix", "refill"])]
     end: bool,
+    /// With --end: open the standby although its source is running
+    #[arg(long, requires = "end")]
+    force: bool,
+    #[command(flatten)]
+    fill: FillArgs,
     #[command(flatten)]
     bump: Bump,
     #[command(flatten)]
@@ -71,7 +76,8 @@ pub struct Follow {
 
 #[derive(Debug, Args)]
 #[allow(clippy::struct_excessive_bools)] // These are flags.
-#[command(mut_arg("bump_revision", |flag| flag.requires("abandon")))]
+#[command(mut_arg("bump_revision", |flag| flag.requires("abandon").requires("prefix")))]
+#[command(mut_arg("refill", |flag| flag.conflicts_with_all(["resume", "abandon", "remove_copy"])))]
 pub struct Move {
     /// Maximum write pause; if the switchover takes longer, abort it and re-enable writes on the source
     #[arg(long, default_value = "4s", value_parser = duration)]
@@ -80,16 +86,18 @@ pub struct Move {
     #[arg(long, conflicts_with = "max_pause")]
     resume: bool,
     #[command(flatten)]
+    fill: FillArgs,
+    #[command(flatten)]
     keys: PrefixArgs,
     /// With --prefix: move a prefix, or remove its old copy, even if it has no key
     #[arg(long, requires = "prefix")]
     allow_empty: bool,
-    /// With --prefix: give up an interrupted move, and let the source serve the keys again
-    #[arg(long, group = "forceable", requires = "prefix", conflicts_with_all = ["max_pause", "resume"])]
+    /// Give up an interrupted move, and let the source serve the keys again
+    #[arg(long, group = "forceable", conflicts_with_all = ["max_pause", "resume"])]
     abandon: bool,
-    /// With --abandon: the destination is lost for good, together with any write that it accepted. With --remove-copy:
+    /// With --prefix and --abandon: the destination is lost for good, together with any write that it accepted. With --remove-copy:
     /// the destination was restored from a backup that was taken after the move
-    #[arg(long, requires = "forceable")]
+    #[arg(long, requires = "forceable", requires = "prefix")]
     force: bool,
     #[command(flatten)]
     bump: Bump,
@@ -102,63 +110,80 @@ pub struct Move {
 
 #[derive(Debug, Args)]
 struct DestinationArgs {
-    /// Endpoints of a cluster created with `snapshot restore --follow`, or of an etcd restored from a snapshot of the
-    /// source
+    /// Endpoints of an empty Dipper cluster, of a standby, or of an etcd restored from a snapshot of the source
     destination: String,
     #[command(flatten)]
     credentials: Destination,
 }
 
 impl DestinationArgs {
-    fn client(self, global: &Global) -> Result<Client, Failure> {
-        global.for_destination(&self.destination, self.credentials)?.client()
+    fn global(self, global: &Global) -> Result<Global, Failure> {
+        global.for_destination(&self.destination, self.credentials)
     }
 }
 
 impl Follow {
     /// Follows the source until an error occurs or, with `--end`, enables writes on the destination and returns.
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let destination = self.to.client(global)?;
+        let to = self.to.global(global)?;
         if self.end {
-            // Check that the destination is following before changing its alarms.
-            destination.follow(&FollowRequest::default()).await?;
-            alarms::clear_inherited(&destination).await?;
-            let revision = if self.bump.keeps_revision() {
-                let end = FollowRequest {
-                    entries: Vec::new(),
-                    ends: true,
-                };
-                destination.follow(&end).await?.header.unwrap_or_default().revision
-            } else {
-                self.bump.raise(&destination, RaiseCause::EndsFollowing(true)).await?
-            };
-            return print_line(&format!("the destination now accepts writes after revision {revision}"));
+            return standby::end(global, &to, self.bump, self.force).await;
         }
-        let (mut progress, prefixes) = (Progress::new(), self.keys.prefixes());
+        self.fill.choose_scratch_directory();
+        let prefixes = self.keys.prefixes();
+        let destination = to.client()?;
         if self.archive.from.is_some() {
-            return archived::follow(&self.archive, destination, &prefixes, &mut progress).await;
+            if let Some(fill) = self.fill.find(&to, &prefixes).await? {
+                Box::pin(fill.copy_archive(&self.archive)).await?;
+            }
+            return archived::follow(&self.archive, destination, &prefixes, &mut Progress::new()).await;
         }
         let source = global.client()?;
         interrupted_move::check_source_is_open(&source, &destination).await?;
-        let mut link = Link::open(source.clone(), destination.clone(), &prefixes).await?;
+        if let Some(fill) = self.fill.find(&to, &prefixes).await? {
+            Box::pin(fill.copy_cluster(&source)).await?;
+        }
+        // Opening the link checks the source, whose users must not be copied before that.
+        let link = Link::open(source.clone(), destination.clone(), &prefixes).await?;
         if let Some(text) = prefix::find_empty(&source, &prefixes).await? {
             print_note(&format!("Warning: {text}"));
         }
-        let mut tasks = tokio::task::JoinSet::new();
-        tasks.spawn(users::warn_about_drift(source, destination));
-        loop {
-            link.step().await?;
-            link.maintain().await?;
-            progress.report(link.lag());
-            link.pace().await;
+        tokio::select! {
+            failed = Box::pin(replicate(link)) => failed,
+            never = Box::pin(users::follow(&source, &destination)) => match never {},
         }
+    }
+}
+
+/// Copies the source's keys, leases and compactions until an error occurs.
+async fn replicate(mut link: Link) -> Result<(), Failure> {
+    let mut progress = Progress::new();
+    loop {
+        link.step().await?;
+        link.maintain().await?;
+        progress.report(link.lag());
+        link.pace().await;
     }
 }
 
 impl Move {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let (source, destination) = (global.client()?, self.to.client(global)?);
+        let to = self.to.global(global)?;
+        let source = global.client()?;
+        let destination = to.client()?;
         let prefixes = self.keys.prefixes();
+        self.fill.choose_scratch_directory();
+        if !self.resume && !self.abandon && !self.remove_copy {
+            interrupted_move::check_source_is_open(&source, &destination).await?;
+            if let Some(fill) = self.fill.find(&to, &prefixes).await? {
+                if !self.allow_empty
+                    && let Some(text) = prefix::find_empty(&source, &prefixes).await?
+                {
+                    return Err(Failure::new(Exit::Error, format!("{text}, or add --allow-empty")));
+                }
+                Box::pin(fill.copy_cluster(&source)).await?;
+            }
+        }
         if !prefixes.is_empty() {
             let switch = PrefixSwitch {
                 source,
@@ -176,8 +201,11 @@ impl Move {
             };
         }
         if self.resume {
-            return interrupted_move::resume(source, destination).await;
+            Box::pin(interrupted_move::resume(source, destination)).await
+        } else if self.abandon {
+            Box::pin(interrupted_move::abandon(source, destination)).await
+        } else {
+            Box::pin(switchover::run(source, destination, self.max_pause)).await
         }
-        Box::pin(switchover::run(source, destination, self.max_pause)).await
     }
 }

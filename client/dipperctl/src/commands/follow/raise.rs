@@ -15,9 +15,9 @@ use crate::{
     support::{retry::retry, revisions},
 };
 
-/// How long to wait for the cluster version. A restored cluster raises it just after its members have started.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
-const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long to wait for the cluster version. A new cluster raises it just after its members have started.
+pub const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
+pub const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const NOT_SUPPORTED: &str = "this cluster cannot raise its revision yet, so it would reuse the revisions of the lost \
     writes. Nothing was changed. That needs Dipper 0.7 on all members: upgrade and start them, or remove those that are \

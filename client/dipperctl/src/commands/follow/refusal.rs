@@ -25,7 +25,7 @@ pub fn explain(error: Error, destination: &Client, events: &[ArchivedEvent]) -> 
     };
     let text = format!(
         "the destination rejected revision {} ({error}). Restart its members with {flag} or more and run this \
-         command again, or restore it from a new snapshot of the source",
+         command again, or start from a new snapshot: with --refill, or for an etcd with a restore",
         events.first().map_or(0, |event| event.revision)
     );
     Failure::new(Exit::Error, text)

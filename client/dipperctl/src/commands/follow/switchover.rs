@@ -9,21 +9,22 @@
 //!   open the destination for writes  closed    writable     the source stays closed: the outcome is unknown
 //! ```
 //! Every step with a closed source has a timeout. See `interrupted_move` for a source that an earlier run left closed.
+//!
+//! Concurrent commands and late requests cannot open both clusters. Each command that may open the destination first
+//! raises an alarm of its own on the source, and clears it only if it never asks for that. `move --abandon` clears the
+//! alarms of other commands, but first makes the destination refuse their requests.
 
 use std::time::{Duration, SystemTime};
 
 use dipper_client::{Client, etcdserverpb::alarm_request::AlarmAction};
 use proto::Prefixes;
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 
 use super::{
     advice::{diverged, with_advice},
-    alarms::{self, CLOSED},
+    alarms::{self, Closure},
     compare::KeyComparison,
-    interrupted_move::{self, check_still_closed, disarm_command, interrupted, until},
+    interrupted_move::{self, abandon_command, interrupted, until},
     link::Link,
     progress::Progress,
     revision::{linearizable_header, revision_of},
@@ -34,13 +35,16 @@ use super::{
 use crate::{
     failure::{Exit, Failure, explain},
     output::{print_line, print_note},
-    support::{interrupts::Interrupts, retry::retry},
+    support::{
+        interrupts::{Interrupts, survive_hangups},
+        retry::retry,
+    },
 };
 
 /// The source is closed once a round of catching up takes no longer than this.
 const CATCH_UP_THRESHOLD: Duration = Duration::from_millis(500);
 /// Rounds that have stopped getting shorter, as on a slow link, are accepted if this many fit in `--max-pause`. The
-/// switchover takes about 7 round trips, or 13 from an etcd 3.4 with authentication.
+/// switchover takes about 8 round trips, and a few more from etcd 3.4.
 const ROUNDS_PER_PAUSE: u32 = 16;
 /// How long to keep trying to reopen an unresponsive source.
 pub const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -66,30 +70,33 @@ impl Pause {
     }
 }
 
+/// Moves all keys of a source that is open.
 pub async fn run(source: Client, destination: Client, pause_max: Duration) -> Result<(), Failure> {
-    interrupted_move::check_source_is_open(&source, &destination).await?;
     let mut interrupts = Interrupts::new()?;
-    let open = async { prepare(Link::open(source, destination, &Prefixes::default()).await?, pause_max).await };
+    let open = async {
+        let link = Link::open(source, destination, &Prefixes::default()).await?;
+        let closure = Closure::new(&link.source, &link.target.client).await?;
+        Ok((prepare(link, pause_max).await?, closure))
+    };
     let prepared = tokio::select! {
         prepared = Box::pin(open) => prepared,
         () = interrupts.next() => Err(interrupted()),
     };
-    let (mut link, users) =
+    let ((mut link, users), mut closure) =
         prepared.map_err(|failure| with_advice(failure, "The source was not closed; keep the clients on it"))?;
-    // Another `move` may have closed the source meanwhile, and an abort would undo that.
+    // Another `move` may have closed the source meanwhile.
     interrupted_move::check_source_is_open(&link.source, &link.target.client).await?;
-    // Survive the loss of the terminal, such as a dropped SSH connection.
-    let _hangups = signal(SignalKind::hangup())?;
+    survive_hangups()?;
     print_note("closing the source; if this command is killed, run it again to see which cluster is open");
     let closed = Instant::now();
     let pause = Pause {
         began: SystemTime::now(),
         max: pause_max,
     };
-    close(&link, pause).await?;
-    let finished = until(closed + pause_max, &mut interrupts, finish(&mut link, &users)).await;
+    close(&link, &mut closure, pause).await?;
+    let finished = until(closed + pause_max, &mut interrupts, finish(&mut link, &closure, &users)).await;
     if let Err(failure) = finished.unwrap_or_else(|| Err(too_long(pause_max))) {
-        return Err(reopen(&link, pause, failure).await);
+        return Err(reopen(&link, &closure, pause, failure).await);
     }
     let opened = until(
         Instant::now() + OPEN_TIMEOUT,
@@ -97,9 +104,20 @@ pub async fn run(source: Client, destination: Client, pause_max: Duration) -> Re
         link.target.open_for_writes(),
     )
     .await;
-    opened
-        .unwrap_or_else(|| Err(interrupted_move::no_response("the destination", OPEN_TIMEOUT)))
-        .map_err(|failure| interrupted_move::unknown_outcome(failure, &link.source, &link.target.client))?;
+    match opened.unwrap_or_else(|| Err(interrupted_move::no_response("the destination", OPEN_TIMEOUT))) {
+        Ok(()) => {}
+        // The destination will refuse every copy of the request.
+        Err(failure) if failure.message.contains(kv::MOVE_ABANDONED.text()) => {
+            return Err(reopen(&link, &closure, pause, failure).await);
+        }
+        Err(failure) => {
+            return Err(interrupted_move::unknown_outcome(
+                failure,
+                &link.source,
+                &link.target.client,
+            ));
+        }
+    }
     let detail = format!("writes paused for {} ms", closed.elapsed().as_millis());
     interrupted_move::print_moved(link.target.revision(), &detail);
     Ok(())
@@ -116,18 +134,19 @@ pub async fn prepare(mut link: Link, pause_max: Duration) -> Result<(Link, Basel
     let (mut progress, mut keys) = (Progress::new(), KeyComparison::new(&link.target.prefixes));
     let compared = |keys: &KeyComparison| format!("{} keys compared", keys.compared);
     shared_archive::check(&link.target.client).await?;
-    users::compare_definitions(&link.source, &link.target.client).await?;
+    // This reports users that cannot be copied before the long comparison.
+    users::synchronize(&link.source, &link.target.client).await?;
     while !keys.is_done() {
-        catch_up(&mut link, &compared(&keys), &mut progress).await?;
+        link.catch_up(&compared(&keys), &mut progress).await?;
         keys.compare_page(&link.source, &link.target).await?;
     }
-    let users = users::compare(&link.source, &link.target.client, pause_max).await?;
+    let users = users::synchronize(&link.source, &link.target.client).await?;
     link.refresh_leases().await?;
     link.sync_leases().await?;
     alarms::check_destination(&link.target.client).await?;
     let (mut status, mut previous) = (compared(&keys), Duration::MAX);
     loop {
-        let round = catch_up(&mut link, &status, &mut progress).await?;
+        let round = link.catch_up(&status, &mut progress).await?;
         let pause = round * ROUNDS_PER_PAUSE;
         if round <= CATCH_UP_THRESHOLD || (round >= previous && pause <= pause_max) {
             break;
@@ -146,24 +165,9 @@ pub async fn prepare(mut link: Link, pause_max: Duration) -> Result<(Link, Basel
     Ok((link, users))
 }
 
-/// Replays changes up to the source's current revision, and returns how long that took.
-async fn catch_up(link: &mut Link, status: &str, progress: &mut Progress) -> Result<Duration, Failure> {
-    let (began, revision) = (Instant::now(), revision_of(&link.source).await?);
-    loop {
-        progress.report(format!("{}; {status}", link.lag()));
-        if link.target.revision() >= revision {
-            return Ok(began.elapsed());
-        }
-        link.step().await?;
-        link.maintain().await?;
-    }
-}
-
 /// Closes the source, or reopens it if that may have failed.
-async fn close(link: &Link, pause: Pause) -> Result<(), Failure> {
-    let source = &link.source;
-    // Never cancel this request: it could then arrive after the request that clears the alarm.
-    let Err(error) = alarms::set(source, CLOSED, AlarmAction::Activate).await else {
+async fn close(link: &Link, closure: &mut Closure, pause: Pause) -> Result<(), Failure> {
+    let Err(error) = closure.close().await else {
         return Ok(());
     };
     let mut failure = Failure::from(error.clone());
@@ -171,18 +175,18 @@ async fn close(link: &Link, pause: Pause) -> Result<(), Failure> {
     if error.is_unknown_outcome() {
         let advice = format!(
             "If that request arrives late and the source starts to reject writes, run {}",
-            disarm_command(source)
+            abandon_command(&link.source, &link.target.client)
         );
         failure = with_advice(failure, &advice);
     }
-    Err(reopen(link, pause, failure).await)
+    Err(reopen(link, closure, pause, failure).await)
 }
 
 /// Copies the rest of the closed source, and checks that it has stayed closed.
-async fn finish(link: &mut Link, users: &Baseline) -> Result<(), Failure> {
+async fn finish(link: &mut Link, closure: &Closure, users: &Baseline) -> Result<(), Failure> {
     let last = retry(&link.source, linearizable_header).await?.revision;
     let reached = copy_rest(link, last, users).await?;
-    check_still_closed(&link.source, last).await?;
+    closure.check_holds(last).await?;
     check_reached(reached, last)
 }
 
@@ -209,7 +213,7 @@ pub fn check_reached(reached: i64, last: i64) -> Result<(), Failure> {
 }
 
 /// Tries to re-enable writes on the source after `failure`, and adds the result to its message.
-async fn reopen(link: &Link, pause: Pause, failure: Failure) -> Failure {
+async fn reopen(link: &Link, closure: &Closure, pause: Pause, failure: Failure) -> Failure {
     let source = &link.source;
     let mode = destination_mode(link, pause).await;
     if mode.is_none() && pause.is_overdue() {
@@ -222,15 +226,15 @@ async fn reopen(link: &Link, pause: Pause, failure: Failure) -> Failure {
                     point its clients at the destination";
         return Failure::new(failure.exit, text);
     }
-    let reopening = retry(source, async |source| {
-        alarms::set(source, CLOSED, AlarmAction::Deactivate).await
-    });
-    let reopened = timeout(REOPEN_TIMEOUT, reopening).await;
+    let reopened = timeout(REOPEN_TIMEOUT, closure.set(AlarmAction::Deactivate)).await;
     // Also after an error, because the request may have been applied.
     if matches!(destination_mode(link, pause).await, Some(Mode::Open)) {
-        return Failure::new(failure.exit, close_again(source).await);
+        return Failure::new(failure.exit, close_again(closure).await);
     }
     let why = match reopened {
+        Ok(Ok(())) if alarms::closing(source).await.is_ok_and(|others| !others.is_empty()) => {
+            "another command has closed it too".to_owned()
+        }
         Ok(Ok(())) => return with_advice(failure, "The move was aborted; the source accepts writes"),
         Ok(Err(error)) => explain(&error),
         Err(_) => "it is unreachable".to_owned(),
@@ -238,7 +242,7 @@ async fn reopen(link: &Link, pause: Pause, failure: Failure) -> Failure {
     let advice = format!(
         "The move was aborted and the destination was not opened, but the source may still reject writes ({why}). \
          When the source is reachable, run {} to re-enable them",
-        disarm_command(source)
+        abandon_command(&link.source, &link.target.client)
     );
     with_advice(failure, &advice)
 }
@@ -253,11 +257,10 @@ async fn destination_mode(link: &Link, pause: Pause) -> Option<Mode> {
     }
 }
 
-/// Closes a source that was reopened although the destination is open, and returns the message for the operator.
-async fn close_again(source: &Client) -> String {
-    let closing = retry(source, async |source| {
-        alarms::set(source, CLOSED, AlarmAction::Activate).await
-    });
+/// Closes a source that was reopened although the destination is open, and returns the message for the operator. That
+/// takes `follow --end --force`, or a source that needs the shared alarm.
+async fn close_again(closure: &Closure) -> String {
+    let closing = closure.set(AlarmAction::Activate);
     let state = if matches!(timeout(REOPEN_TIMEOUT, closing).await, Ok(Ok(()))) {
         "The source was closed again"
     } else {

@@ -17,6 +17,7 @@ use super::{
     prefix, refusal,
     request_size::{REQUEST_BYTES, REVISION_EVENTS_MAX, encoded_len},
     revision::revision_of,
+    standby,
 };
 use crate::{
     failure::{Exit, Failure},
@@ -60,6 +61,8 @@ pub struct Target {
     /// The prefixes that the destination follows. Empty if it follows all keys.
     pub prefixes: Prefixes,
     revision: i64,
+    /// The number of abandoned moves at the time of connecting, if the destination counts them.
+    abandoned_moves: Option<u64>,
     kind: Kind,
 }
 
@@ -76,31 +79,37 @@ impl Target {
         let kind = match Mode::of(&client).await? {
             Mode::Following(place) => Kind::Dipper(place),
             Mode::Etcd => Kind::Etcd(Etcd::new(client.clone()).await?),
-            Mode::Open => return Err(Failure::new(Exit::Error, kv::NOT_FOLLOWING.text())),
+            Mode::Open => {
+                let text = "the destination holds data, and does not follow another cluster. Check the endpoints: \
+                            only a cluster that was never written to can be filled";
+                return Err(Failure::new(Exit::Error, text));
+            }
         };
         let followed = match kind {
             Kind::Dipper(_) => Prefixes::new(prefix::status(&client, &Prefixes::default()).await?.followed_prefixes),
             Kind::Etcd(_) => Prefixes::default(),
         };
         if followed != *prefixes {
-            return Err(Failure::arguments(if followed.is_empty() {
-                format!(
-                    "the destination has all keys. Omit --prefix, or restore it with `snapshot restore --follow{}`",
-                    prefix_flags(prefixes)
-                )
+            let text = if followed.is_empty() {
+                "the destination has all keys. Omit --prefix".to_owned()
             } else {
                 format!(
                     "the destination follows {followed}. Use exactly{}",
                     prefix_flags(&followed)
                 )
-            }));
+            };
+            return Err(Failure::arguments(format!(
+                "{text}, or replace a standby's keys with --refill"
+            )));
         }
+        let status = standby::status(&client).await?;
         retry(&client, alarms::clear_inherited).await?;
         let revision = revision_of(&client).await?;
         Ok(Self {
             client,
             prefixes: followed,
             revision,
+            abandoned_moves: status.is_supported.then_some(status.abandoned_moves),
             kind,
         })
     }
@@ -114,7 +123,7 @@ impl Target {
         matches!(self.kind, Kind::Etcd(_))
     }
 
-    /// Returns the archive position to resume from, if the destination was restored from an archive.
+    /// Returns the archive position to resume from, if the destination was filled from an archive.
     pub fn archive_position(&self) -> Option<Place> {
         match self.kind {
             Kind::Dipper(place) if place != Place::default() => Some(place),
@@ -208,14 +217,16 @@ impl Target {
         self.send(pending).await
     }
 
-    /// Enables client writes on the destination. Does nothing for etcd, which always accepts them.
+    /// Enables client writes on the destination. Does nothing for etcd, which always accepts them. Fails if a move was
+    /// abandoned since [`Self::find`].
     pub async fn open_for_writes(&self) -> Result<(), Failure> {
         if self.is_etcd() {
             return Ok(());
         }
         let end = FollowRequest {
-            entries: Vec::new(),
             ends: true,
+            abandoned_moves: self.abandoned_moves,
+            ..FollowRequest::default()
         };
         match retry(&self.client, async |client| client.follow(&end).await).await {
             // An earlier attempt succeeded, but its response was lost.
@@ -242,7 +253,10 @@ impl Target {
         let Some(last) = entries.last().and_then(|entry| entry.place) else {
             return Ok(());
         };
-        let request = FollowRequest { entries, ends: false };
+        let request = FollowRequest {
+            entries,
+            ..FollowRequest::default()
+        };
         // On a slow link the usual timeout would cancel every attempt of a large request.
         let client = match request.encoded_len() / REQUEST_BYTES {
             0 | 1 => self.client.clone(),

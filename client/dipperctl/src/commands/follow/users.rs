@@ -1,123 +1,201 @@
-//! Checks that two clusters have the same users, roles and passwords. Watches do not report them, so they are not
-//! replicated.
+//! Gives the destination the source's users, roles and passwords. Watches do not report their changes.
 //!
-//! Passwords cannot be read, but every password change increments the auth revision. etcd 3.4 has no RPC that returns
-//! it, so there it is read from a snapshot.
+//! Every change but `auth enable` increments the auth revision, so polling detects it. The password hashes are only in
+//! snapshots, so each change costs a download. An etcd, and a standby before cluster version 10, cannot take the
+//! hashes, and are only compared with the source.
 
 use std::{
     collections::BTreeSet,
-    io::{self, Write},
+    convert::Infallible,
     time::{Duration, Instant},
 };
 
-use bytes::Buf;
-use dipper_client::{Client, Code, Error};
-use kv::bolt::Reader;
+use dipper_client::{
+    Client, Error, ServerError,
+    follow::{CopiedUsers, FollowRequest},
+};
+use futures_util::future::join_all;
 use prost::Message;
-use tempfile::NamedTempFile;
+use tokio::time::sleep;
 
-use super::{advice::endpoints, revision::linearizable_header};
+use super::{advice::with_advice, download::download, revision::linearizable_header, standby};
 use crate::{
+    commands::doctor::pages,
     failure::{Exit, Failure},
-    output::{print_note, progress::bar},
-    support::retry::retry,
+    output::print_note,
+    support::{past::is_unsupported, retry::retry},
 };
 
-/// A snapshot is downloaded again during the write pause only if it took at most this fraction of `--max-pause`.
-const PAUSE_FRACTION: u32 = 8;
-/// Interval at which `follow` compares the auth revisions.
-const DRIFT_CHECK_INTERVAL: Duration = Duration::from_mins(1);
+/// Interval at which `follow` checks the auth revisions.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The same after a warning, and for a destination that is only compared.
+const SLOW_INTERVAL: Duration = Duration::from_mins(1);
+/// `follow` waits this many times as long as its last download took, so that frequent changes cost the source little.
+const PAUSE_PER_DOWNLOAD: u32 = 4;
+/// Bounds that wait, because an outage looks like a long download.
+const PAUSE_MAX: Duration = Duration::from_mins(5);
+/// The metric in which etcd 3.4 reports its auth revision.
+const REVISION_METRIC: &str = "etcd_debugging_auth_revision";
 
 /// Each user with its roles, and each role with its permissions.
 type Definitions = BTreeSet<(String, String)>;
 
+/// A version of a cluster's users, roles and auth settings.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct AuthState {
-    is_enabled: bool,
+pub struct Baseline {
+    pub is_enabled: bool,
     revision: u64,
 }
 
-/// The source's auth state at the last comparison, in a form that is quick to check during the write pause.
-pub enum Baseline {
-    /// Detects every change.
-    State(AuthState),
-    /// Detects every change except that of a password.
-    Definitions(Definitions),
-}
-
 impl Baseline {
+    /// The version of a cluster that never had a user or a role.
+    const UNUSED: Self = Self {
+        is_enabled: false,
+        revision: 1,
+    };
+
+    fn of(users: &CopiedUsers) -> Self {
+        Self {
+            is_enabled: users.enable.is_some(),
+            revision: users.auth_revision,
+        }
+    }
+
     pub async fn check_unchanged(&self, source: &Client) -> Result<(), Failure> {
-        let is_unchanged = match self {
-            Self::State(state) => auth_state(source).await? == *state,
-            Self::Definitions(definitions) => retry(source, users_of).await? == *definitions,
-        };
-        if is_unchanged {
+        if auth_state(source, Some(*self)).await? == *self {
             return Ok(());
         }
-        let text = "users, roles or passwords have changed during the move. Make the same changes at the destination \
-                    and run this command again";
+        let text = "users, roles or passwords have changed during the move. Run this command again";
         Err(Failure::new(Exit::Error, text))
     }
 }
 
-/// Checks that users, roles and passwords match.
-pub async fn compare(source: &Client, destination: &Client, pause_max: Duration) -> Result<Baseline, Failure> {
-    let status = retry(source, auth_status).await?;
-    let definitions = compare_definitions(source, destination).await?;
-    if definitions.is_empty() {
-        return Ok(status.map_or(Baseline::Definitions(definitions), Baseline::State));
-    }
-    let began = Instant::now();
-    let state = match status {
-        Some(state) => state,
-        None => read_from_snapshot(source).await?,
-    };
-    let is_quick = began.elapsed() <= pause_max / PAUSE_FRACTION;
-    if auth_state(destination).await? != state {
-        return Err(changed("a password, or whether authentication is on"));
-    }
-    if status.is_some() || is_quick {
-        return Ok(Baseline::State(state));
-    }
-    print_note(
-        "Warning: the snapshot of this etcd 3.4 takes too long to read again while writes are paused. A password that \
-         is changed from now on is not detected; change it at the destination too.",
-    );
-    Ok(Baseline::Definitions(definitions))
-}
-
-/// Warns periodically while one cluster has had more auth changes than the other. Never returns.
-pub async fn warn_about_drift(source: Client, destination: Client) {
+/// Keeps the destination's users equal to the source's. A failure is only a warning, so that the keys still follow.
+pub async fn follow(source: &Client, destination: &Client) -> Infallible {
     loop {
-        // The replication reports outages.
-        if let Ok((Some(ours), Some(theirs))) = tokio::try_join!(auth_status(&source), auth_status(&destination))
-            && (ours.is_enabled || theirs.is_enabled)
-            && ours != theirs
-        {
-            print_note(
-                "Warning: users, roles, passwords or the authentication switch have changed in only one cluster. Make \
-                 the same changes in the other, or follow the source's archive with --from",
-            );
-        }
-        tokio::time::sleep(DRIFT_CHECK_INTERVAL).await;
+        let began = Instant::now();
+        let pause = match synchronize(source, destination).await {
+            Ok(_)
+                if standby::status(destination)
+                    .await
+                    .is_ok_and(|status| status.is_supported) =>
+            {
+                CHECK_INTERVAL
+            }
+            Ok(_) => SLOW_INTERVAL,
+            Err(failure) => {
+                print_note(&format!("Warning: {}", failure.message));
+                SLOW_INTERVAL
+            }
+        };
+        sleep((began.elapsed() * PAUSE_PER_DOWNLOAD).clamp(pause, PAUSE_MAX)).await;
     }
 }
 
-/// Checks that users and roles match, without their passwords.
-pub async fn compare_definitions(source: &Client, destination: &Client) -> Result<Definitions, Failure> {
-    let (ours, theirs) = tokio::try_join!(retry(source, users_of), retry(destination, users_of))?;
-    if let Some((name, _)) = ours.symmetric_difference(&theirs).next() {
-        return Err(changed(name));
+/// Gives the destination the source's users, or fails if it cannot take them and has other ones. Returns their version.
+pub async fn synchronize(source: &Client, destination: &Client) -> Result<Baseline, Failure> {
+    let status = standby::status(destination).await?;
+    let present = auth_state(destination, None).await?;
+    let wanted = auth_state(source, Some(present)).await?;
+    if !status.is_supported || !status.follows {
+        return compare(source, destination, present == wanted).await.map(|()| wanted);
     }
-    Ok(ours)
+    if present == wanted && (status.has_copied_users || wanted == Baseline::UNUSED) {
+        return Ok(wanted);
+    }
+    let is_own_choice = !status.has_copied_users || present.revision == wanted.revision;
+    if present.is_enabled && !wanted.is_enabled && is_own_choice {
+        return Err(would_disable_auth());
+    }
+    let users = read_users(source).await?;
+    let copied = Baseline::of(&users);
+    if copied.revision < wanted.revision {
+        let text = "a member of the source sent a snapshot with stale users. Check it with `dipperctl doctor`";
+        return Err(Failure::new(Exit::Error, text));
+    }
+    let request = FollowRequest {
+        users: Some(users),
+        ..FollowRequest::default()
+    };
+    retry(destination, async |client| client.follow(&request).await).await?;
+    print_note(&format!(
+        "Copied the users and roles of auth revision {}",
+        copied.revision
+    ));
+    let advice = "The destination now has the source's users. Use a root user of the source in the --dest-* flags";
+    let admitted = standby::status(destination).await;
+    admitted.map_err(|error| with_advice(error.into(), advice))?;
+    Ok(copied)
 }
 
-fn changed(what: &str) -> Failure {
-    let text = format!(
-        "users or roles have changed since the snapshot ({what}). Make the same changes at the destination, or \
-         restore it from a new snapshot"
-    );
+/// Returns the failure for a destination whose authentication the source's users would turn off.
+pub fn would_disable_auth() -> Failure {
+    let text = "the destination has authentication enabled, but the source does not, and a standby takes its source's \
+                setting. Enable it on the source, or run `dipperctl auth disable` on the destination";
     Failure::new(Exit::Error, text)
+}
+
+/// Returns the version of a cluster's users. `expected` may save a request to etcd 3.4.
+pub async fn auth_state(client: &Client, expected: Option<Baseline>) -> Result<Baseline, Failure> {
+    match retry(client, Client::auth_status).await {
+        Ok(status) => Ok(Baseline {
+            is_enabled: status.enabled,
+            revision: status.auth_revision.max(1),
+        }),
+        Err(error) if is_unsupported(&error) => auth_state_of_etcd_3_4(client, expected).await,
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn auth_state_of_etcd_3_4(client: &Client, expected: Option<Baseline>) -> Result<Baseline, Failure> {
+    // At least the member that responds has then applied every change.
+    retry(client, linearizable_header).await?;
+    let quick = client.with_deadline(pages::TIMEOUT);
+    let metrics = join_all(client.endpoints().map(|endpoint| pages::metrics(&quick, endpoint))).await;
+    let revisions = metrics.iter().filter_map(|metrics| metrics.get(REVISION_METRIC));
+    let Some(revision) = revisions.map(|revision| (revision as u64).max(1)).max() else {
+        // Without the metric, only a snapshot has the revision. A cluster without users needs none.
+        let is_unused = expected.is_none_or(|expected| expected == Baseline::UNUSED);
+        if is_unused && retry(client, users_of).await?.is_empty() {
+            return Ok(Baseline::UNUSED);
+        }
+        return Ok(Baseline::of(&read_users(client).await?));
+    };
+    // `auth disable` increments the revision. The login below would fail, and etcd would log that.
+    if let Some(expected) = expected.filter(|expected| expected.is_enabled && expected.revision == revision) {
+        return Ok(expected);
+    }
+    let is_enabled = match retry(client, async |client| client.authenticate("", "").await).await {
+        Err(error) if error.row() == Some(&ServerError::AuthNotEnabled) => false,
+        Err(error) if error.row() != Some(&ServerError::AuthFailed) => return Err(error.into()),
+        _ => true,
+    };
+    Ok(Baseline { is_enabled, revision })
+}
+
+async fn read_users(client: &Client) -> Result<CopiedUsers, Failure> {
+    let downloaded = download(client, "reading the users").await.map_err(|mut failure| {
+        failure
+            .message
+            .insert_str(0, "cannot download a snapshot to read its users: ");
+        failure
+    })?;
+    Ok(kv::backup::users_in(&downloaded.snapshot.open()?)?)
+}
+
+/// Checks a destination that cannot take the source's users. Of the passwords, only the number of changes is compared.
+async fn compare(source: &Client, destination: &Client, is_same_version: bool) -> Result<(), Failure> {
+    let (ours, theirs) = tokio::try_join!(retry(source, users_of), retry(destination, users_of))?;
+    let what = match ours.symmetric_difference(&theirs).next() {
+        Some((name, _)) => name,
+        None if is_same_version || ours.is_empty() => return Ok(()),
+        None => "a password, or whether authentication is on",
+    };
+    let text = format!(
+        "users or roles differ ({what}), and only a standby of Dipper 0.7 or later can take the source's. Make the same \
+         changes in both clusters"
+    );
+    Err(Failure::new(Exit::Error, text))
 }
 
 async fn users_of(client: &Client) -> Result<Definitions, Error> {
@@ -140,73 +218,4 @@ async fn users_of(client: &Client) -> Result<Definitions, Error> {
         all.insert((format!("role {role:?}"), format!("{permissions:?}")));
     }
     Ok(all)
-}
-
-async fn auth_state(client: &Client) -> Result<AuthState, Failure> {
-    match retry(client, auth_status).await? {
-        Some(state) => Ok(state),
-        None => read_from_snapshot(client).await,
-    }
-}
-
-/// Returns `None` for etcd 3.4, which lacks the RPC.
-async fn auth_status(client: &Client) -> Result<Option<AuthState>, Error> {
-    match client.auth_status().await {
-        Ok(status) => Ok(Some(AuthState {
-            is_enabled: status.enabled,
-            revision: status.auth_revision,
-        })),
-        Err(Error::Server {
-            code: Code::Unimplemented,
-            ..
-        }) => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-async fn read_from_snapshot(client: &Client) -> Result<AuthState, Failure> {
-    let (file, bytes) = download(client).await.map_err(|Failure { exit, message }| {
-        let at = endpoints(client);
-        Failure::new(
-            exit,
-            format!("cannot download a snapshot of {at} to check its passwords: {message}"),
-        )
-    })?;
-    let mut state = AuthState {
-        is_enabled: false,
-        revision: 1,
-    };
-    for row in Reader::open(file.path(), bytes)?.rows(b"auth") {
-        let (key, mut value) = row?;
-        match &key[..] {
-            b"authEnabled" => state.is_enabled = value == [1][..],
-            b"authRevision" => state.revision = value.try_get_u64().unwrap_or_default().max(1),
-            _ => {}
-        }
-    }
-    Ok(state)
-}
-
-/// Downloads a snapshot into a private temporary file, and returns the file and its size.
-async fn download(client: &Client) -> Result<(NamedTempFile, u64), Failure> {
-    let failed = |error: io::Error| {
-        Failure::new(
-            Exit::Io,
-            format!("{error}. Set TMPDIR to a directory with space for it"),
-        )
-    };
-    let mut file = NamedTempFile::new().map_err(failed)?;
-    // A member sends its local state, so let it catch up first.
-    retry(client, linearizable_header).await?;
-    let mut snapshot = retry(client, Client::snapshot).await?;
-    let (bar, mut bytes) = (bar(0, "checking passwords"), 0);
-    while let Some(chunk) = snapshot.next().await {
-        let chunk = chunk?;
-        file.write_all(&chunk).map_err(failed)?;
-        bytes += chunk.len() as u64;
-        bar.set_length(bytes + snapshot.bytes_left().unwrap_or(0));
-        bar.set_position(bytes);
-    }
-    bar.finish_and_clear();
-    Ok((file, bytes))
 }

@@ -40,7 +40,7 @@ pub async fn one_cluster(global: &Global) -> Result<(), Failure> {
 
 /// Fails if the cluster is in a state that a restore must not end.
 pub async fn is_replaceable(client: &Client, status: &RestoreStatusResponse) -> Result<(), Failure> {
-    if status.follows {
+    if status.follows && !is_cleared(status) {
         return Err(refusal(
             "this cluster is a standby of another one. To restore into it, open it first with `dipperctl follow --end`",
         ));

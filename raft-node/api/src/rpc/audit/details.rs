@@ -28,11 +28,16 @@ pub fn of_request(rpc: Rpc, message: &Bytes, has_succeeded: bool) -> Fields {
     describe(rpc, message.clone(), has_succeeded).unwrap_or_default()
 }
 
-/// The one field of a `FollowRequest` that is worth decoding.
+/// The fields of a `FollowRequest` that are worth decoding.
 #[derive(Message)]
-struct FollowEnds {
+struct FollowSummary {
     #[prost(bool, tag = "2")]
     ends: bool,
+    /// Only its presence is decoded.
+    #[prost(message, optional, tag = "3")]
+    users: Option<()>,
+    #[prost(bool, tag = "5")]
+    abandons_moves: bool,
 }
 
 /// Decodes the message of each listed RPC as the given type, and evaluates the expression.
@@ -86,7 +91,7 @@ fn describe(rpc: Rpc, message: Bytes, has_succeeded: bool) -> Result<Fields, Dec
         ZonePrefer (r: ZonePreferRequest) => none().texts("zones", &r.zones);
         ZoneDrain | ZoneUndrain (r: ZoneDrainRequest) => none().texts("zones", &[r.zone]);
         Alarm (r: etcd::AlarmRequest) => alarm(&r);
-        Follow (r: FollowEnds) => none().raw("ends", r.ends);
+        Follow (r: FollowSummary) => follow(&r);
         MoveStatus (r: MoveStatusRequest) => prefixes(&r.prefixes);
         MoveChanges (r: MoveChangesRequest) => prefixes(&r.prefixes).raw("at_revision", r.from_revision);
         MoveStep (r: MoveStep) => move_step(&r);
@@ -243,6 +248,15 @@ fn raise_revision(request: &RaiseRevision) -> Fields {
     match &request.cause {
         Some(Cause::Abandons(moved)) => prefixes(&moved.prefixes).text("destination", &moved.destination),
         cause => Fields::default().raw("ends", cause.is_some()),
+    }
+}
+
+fn follow(request: &FollowSummary) -> Fields {
+    let fields = Fields::default().raw("ends", request.ends);
+    match (request.users, request.abandons_moves) {
+        (Some(()), _) => fields.text("step", "users"),
+        (None, true) => fields.text("step", "abandon"),
+        (None, false) => fields,
     }
 }
 

@@ -218,5 +218,15 @@ fn clear_alarms(store: &mut Store<MemoryEngine>) {
 }
 
 fn follow(store: &mut Store<MemoryEngine>, entries: Vec<ArchivedEntry>) {
-    assert_eq!(apply(store, vec![Op::Follow(Follow { entries, ends: false })], 0), None);
+    assert_eq!(
+        apply(
+            store,
+            vec![Op::Follow(Follow {
+                entries,
+                ..Follow::default()
+            })],
+            0
+        ),
+        None
+    );
 }

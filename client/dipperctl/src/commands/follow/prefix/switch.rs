@@ -19,10 +19,7 @@ use dipper_client::{
 };
 use doctor::prefix_flags;
 use proto::Prefixes;
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 
 use super::{
     super::{
@@ -42,7 +39,10 @@ use super::{
 use crate::{
     failure::{Exit, Failure},
     output::{print_line, print_note},
-    support::{interrupts::Interrupts, retry::retry},
+    support::{
+        interrupts::{Interrupts, survive_hangups},
+        retry::retry,
+    },
 };
 
 /// How long `--abandon` and `--remove-copy` wait for the destination to report its state.
@@ -91,8 +91,7 @@ impl PrefixSwitch {
             id = self.next_id() => wanted.id = id?,
             () = interrupts.next() => return Err(interrupted()),
         }
-        // Survive the loss of the terminal, such as a dropped SSH connection.
-        let _hangups = signal(SignalKind::hangup())?;
+        survive_hangups()?;
         print_note("closing the prefixes; if this command is killed, run it again to see which cluster is open");
         let closed = Instant::now();
         let close = async {
@@ -140,7 +139,7 @@ impl PrefixSwitch {
         // The run that closed the prefixes has compared their keys.
         let copy = async {
             let mut link = Link::resume(self.source.clone(), self.destination.clone(), &self.prefixes).await?;
-            let users = users::compare(&self.source, &self.destination, Duration::MAX).await?;
+            let users = users::synchronize(&self.source, &self.destination).await?;
             check_reached(copy_rest(&mut link, moved.revision, &users).await?, moved.revision)?;
             Ok(link)
         };
