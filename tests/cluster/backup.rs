@@ -112,18 +112,38 @@ fn restore_into(cluster: &Cluster, member: usize, snapshot: &Path, bump_revision
             bump_revision,
             ..Import::default()
         },
-        false,
     )
 }
 
-/// Like `restore_into`, but takes import options. `follows` corresponds to the `--follow` flag of the restore command.
-pub fn restore_with(
-    cluster: &Cluster,
-    member: usize,
-    snapshot: &Path,
-    import: Import,
-    follows: bool,
-) -> Result<i64, String> {
+/// Makes an unwritten cluster the standby of an unwritten source, with the steps of `dipperctl follow`.
+pub fn make_standby(cluster: &mut Cluster) {
+    use proto::node::{CopiedUsers, RestoreClear, RestoreClose, RestoreOpen, RestoreStep, Standby, restore_step::Step};
+    cluster.await_version();
+    let client = block_on(Client::builder().endpoints([cluster.client_url(0)]).connect()).unwrap();
+    let close = RestoreClose {
+        timeout_ms: 60_000,
+        standby: Some(Standby::default()),
+        ..RestoreClose::default()
+    };
+    let clear = RestoreClear {
+        revision: 1,
+        ..RestoreClear::default()
+    };
+    let open = RestoreOpen {
+        users: Some(CopiedUsers {
+            auth_revision: 1,
+            ..CopiedUsers::default()
+        }),
+        ..RestoreOpen::default()
+    };
+    for step in [Step::Close(close), Step::Clear(clear), Step::Open(open)] {
+        let step = Some(step);
+        block_on(client.restore_step(&RestoreStep { id: 1, step })).unwrap();
+    }
+}
+
+/// Like `restore_into`, but takes import options.
+pub fn restore_with(cluster: &Cluster, member: usize, snapshot: &Path, import: Import) -> Result<i64, String> {
     let arguments = cluster.member(member).arguments.iter().map(Into::into);
     let Ok(Parsed::Run { config, .. }) = Config::parse(arguments, std::iter::empty()) else {
         panic!("the member's flags do not parse")
@@ -131,9 +151,8 @@ pub fn restore_with(
     let config: Box<Config> = config;
     let file = SnapshotFile::find(snapshot).unwrap();
     file.verify(|_| {}).map_err(|error| error.to_string())?;
-    let all_keys = proto::Prefixes::default();
     let member = NewMember {
-        follows: follows.then_some(&all_keys),
+        follows: None,
         data_dir: &config.data_dir,
         wal_dir: config.wal_dir.as_deref(),
         name: &config.name,

@@ -12,7 +12,7 @@ use std::{
 };
 
 use crate::{
-    backup::{restore_with, save},
+    backup::{make_standby, save},
     upgrade::await_format,
     zones::{await_labels, await_zones},
 };
@@ -301,17 +301,14 @@ fn log_entry_from_newer_version_fails_startup_with_a_clear_error() {
     }
 }
 
-/// Returns a running member that was restored with `--follow`, received `a = 1` from another cluster, and then stopped
+/// Returns a running member that was made a standby, received `a = 1` from another cluster, and then stopped
 /// following with a raised revision, so it accepts writes. It is in the preferred zone `ZONE`.
 fn member_that_followed() -> Cluster {
-    let (mut source, mut cluster) = (member(), member());
+    let mut cluster = member();
     let client = |of: &Cluster| block_on(Client::builder().endpoints([of.client_url(0)]).connect()).expect("a client");
-    source.restart_ready(0);
-    let snapshot = source.directory().join("snapshot");
-    save(&client(&source), &snapshot);
-    restore_with(&cluster, 0, &snapshot, Import::default(), true).expect("a restore");
     cluster.member_mut(0).arguments.push(format!("--zone={ZONE}"));
     cluster.restart_ready(0);
+    make_standby(&mut cluster);
     await_labels(&cluster, 0, &[ZONE]);
     block_on(client(&cluster).zone_prefer([ZONE])).expect("a preferred zone");
     let put = ArchivedEvent {

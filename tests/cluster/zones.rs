@@ -254,16 +254,14 @@ fn recovered_clusters_have_their_own_labels_and_no_drained_zone() {
     await_zones(&source, 0, |zones| zones.drained == ["a"]);
     (0..3).for_each(|member| source.kill(member));
 
-    for follows in [false, true] {
-        let mut restored = Cluster::prepare_dipper(1, &["--zone=a"]);
-        restore_with(&restored, 0, &snapshot, Import::default(), follows).unwrap();
-        restored.restart_ready(0);
-        let admin = client(&restored, 0);
-        let zones = await_zones_of(&admin, |zones| labels(zones) == ["a"]);
-        assert!(zones.preferred.is_empty() && zones.drained.is_empty(), "{zones:?}");
-        assert_eq!(block_on(admin.zone_prefer(["a"])).unwrap().preferred, ["a"]);
-        assert_eq!(block_on(admin.put("k", "v").send()).is_err(), follows);
-    }
+    let mut restored = Cluster::prepare_dipper(1, &["--zone=a"]);
+    restore_with(&restored, 0, &snapshot, Import::default()).unwrap();
+    restored.restart_ready(0);
+    let admin = client(&restored, 0);
+    let zones = await_zones_of(&admin, |zones| labels(zones) == ["a"]);
+    assert!(zones.preferred.is_empty() && zones.drained.is_empty(), "{zones:?}");
+    assert_eq!(block_on(admin.zone_prefer(["a"])).unwrap().preferred, ["a"]);
+    block_on(admin.put("k", "v").send()).unwrap();
 
     source.member_mut(0).arguments.push("--force-new-cluster".to_owned());
     source.restart_ready(0);

@@ -7,6 +7,7 @@ use std::{
 };
 
 use dipper_client::{Client, Code, Error, etcdserverpb::request_op::Request};
+use rustix::process::{Pid, Signal, kill_process};
 use testkit::{
     Kind,
     copies::{State, add_lease_and_user},
@@ -90,12 +91,28 @@ pub async fn write_large_revisions(client: &Client) {
     client.put("large", vec![7; (3 << 19) - 200]).await.unwrap();
 }
 
-/// Starts three members from a snapshot of `source`, restored with `dipperctl snapshot restore --follow`.
-pub fn follower_of(source: &[&str]) -> Members {
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("snapshot").display().to_string();
-    dipperctl(&[source, &["snapshot", "save", &file]].concat());
-    Members::of(&Kind::Dipper, &[DIPPERCTL, "snapshot", "restore", &file, "--follow"])
+/// Runs `dipperctl follow` with `args` until it has filled its destination.
+pub fn fill(args: &[&str]) {
+    let mut command = Command::new("timeout");
+    command.args(["20m", DIPPERCTL, "follow"]).args(args);
+    let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut messages = Vec::new();
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let is_filled = lines.any(|line| {
+        messages.push(line.clone());
+        line.starts_with("at revision")
+    });
+    // `timeout` passes the signal on, and waits for the command.
+    kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+    child.wait().unwrap();
+    assert!(is_filled, "{args:?}: {messages:?}");
+}
+
+/// Starts three members, and fills them from the source that `args` select.
+pub fn follower_of(args: &[&str]) -> Members {
+    let destination = Members::of(&Kind::Dipper, &[]);
+    fill(&[args, &[&destination.endpoints()]].concat());
+    destination
 }
 
 /// Needs a multi-threaded runtime, so that the lease is renewed while the test thread blocks on `dipperctl`.
@@ -152,10 +169,7 @@ async fn standby_cluster_copies_users_and_change_authors_from_an_archive() {
     let client = source.client().with_deadline(TIMEOUT);
     client.put("first", "1").await.unwrap();
     await_revision(&archive, 2);
-    let destination = Members::of(
-        &Kind::Dipper,
-        &[DIPPERCTL, "snapshot", "restore", "--follow", "--from", &archive],
-    );
+    let destination = follower_of(&["--from", &archive]);
     let to = destination.endpoints();
     let follow = || Following::start(&["--from", &archive, &to, "--dest-user=root:secret"]);
     let mut following = follow();
@@ -206,7 +220,6 @@ async fn failed_move_leaves_the_source_writable() {
     let (source, unrelated) = (Members::start(), Members::start());
     let (client, from) = (source.client(), source.endpoints());
     client.put("a", "1").await.unwrap();
-    client.user_add("app", "one").await.unwrap();
     unrelated.client().put("a", "2").await.unwrap();
     let destination = follower_of(&["--endpoints", &from]);
     let to = destination.endpoints();
@@ -216,7 +229,7 @@ async fn failed_move_leaves_the_source_writable() {
         client.put("b", "1").await.unwrap();
         assert!(destination.client().put("b", "2").await.is_err());
     };
-    assert_move_fails(&[&from, &unrelated.endpoints()], "does not follow").await;
+    assert_move_fails(&[&from, &unrelated.endpoints()], "holds data").await;
     assert_move_fails(
         &[&unrelated.endpoints(), &to],
         "the clusters differ: the source has \"a\"",
@@ -228,10 +241,7 @@ async fn failed_move_leaves_the_source_writable() {
         "The move was aborted; the source accepts writes",
     )
     .await;
-    client.user_change_password("app", "two").await.unwrap();
-    assert_move_fails(&[&from, &to], "a password").await;
-    client.role_add("reader").await.unwrap();
-    assert_move_fails(&[&from, &to], "role \"reader\"").await;
+    client.put("c", "1").await.unwrap();
     client.compact(revision(&client).await).await.unwrap();
     assert_move_fails(&[&from, &to], "the source has compacted").await;
 }
@@ -245,7 +255,7 @@ async fn source_and_destination_use_separate_credentials() {
     add_lease_and_user(&source.urls[0], "app");
     client.auth_enable().await.unwrap();
     let as_root = ["--endpoints", &from, "--user=root:secret"];
-    let destination = follower_of(&as_root);
+    let destination = follower_of(&[&as_root[..], &["--dest-user=root:secret"]].concat());
     let to = destination.endpoints();
     for command in ["move", "make-mirror"] {
         let output = refusal(&[&[command, &to, "--dest-user=root:wrong"], &as_root[..]].concat());
@@ -269,7 +279,7 @@ async fn standby_that_stops_right_after_opening_archives_its_writes_or_says_that
     let archive = tempfile::tempdir().unwrap();
     let archive = archive.path().display().to_string();
     let mut standby = Single::start(Kind::Dipper).destination(&Kind::Dipper, &[&format!("--backup-to={archive}")]);
-    dipperctl(&["follow", "--end", "--bump-revision=0", &standby.url]);
+    dipperctl(&["follow", "--end", "--force", "--bump-revision=0", &standby.url]);
     standby.client.put("a", "1").await.unwrap();
     assert!(standby.cluster.stop(0, TIMEOUT).success());
     if !standby

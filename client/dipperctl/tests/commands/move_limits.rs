@@ -1,6 +1,6 @@
-//! `move` and `follow` at the limits of the two clusters: request sizes, quotas, history, and what etcd 3.4 reports.
+//! `move` and `follow` at the limits of the two clusters: request sizes, quotas, history, and the users of an etcd.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use dipper_client::{
     Client, ServerError,
@@ -13,8 +13,8 @@ use testkit::{
 };
 
 use super::{
-    follow::Following,
-    members::{DIPPERCTL, dipperctl, refusal, wait_for_async},
+    follow::{Following, fill},
+    members::{dipperctl, refusal, wait_for_async},
 };
 
 /// A cluster of one member.
@@ -36,17 +36,22 @@ impl Single {
         Self { cluster, client, url }
     }
 
-    /// Starts a destination from a snapshot of this cluster.
+    /// Starts a Dipper with `flags`, and fills it with `follow` and its `options`.
+    pub fn standby(&self, flags: &[&str], options: &[&str]) -> Self {
+        let standby = Self::of(Cluster::start(Kind::Dipper, 1, flags));
+        fill(&[&["--endpoints", &self.url, &standby.url], options].concat());
+        standby
+    }
+
+    /// Starts a standby of this cluster, or an etcd from its snapshot.
     pub fn destination(&self, kind: &Kind, flags: &[&str]) -> Self {
+        let Kind::Etcd { binary } = kind else {
+            return self.standby(flags, &[]);
+        };
         let mut cluster = Cluster::prepare(&std::env::temp_dir(), kind, 1, flags);
         let file = cluster.directory().join("snapshot").display().to_string();
         dipperctl(&["--endpoints", &self.url, "snapshot", "save", &file]);
-        match kind {
-            Kind::Etcd { binary } => {
-                cluster.restore_all(&binary.with_file_name("etcdutl"), &["snapshot", "restore", &file]);
-            }
-            _ => cluster.restore_all(Path::new(DIPPERCTL), &["snapshot", "restore", &file, "--follow"]),
-        }
+        cluster.restore_all(&binary.with_file_name("etcdutl"), &["snapshot", "restore", &file]);
         // The health checks fail under an alarm.
         cluster.start_all_and_probe("/version");
         Self::of(cluster)
@@ -155,7 +160,8 @@ async fn assert_nospace_stays_behind(to: &Kind) {
     // A member would clear an alarm with its own ID, because it is not really full.
     source.raise(AlarmType::Nospace, 7).await;
     let destination = source.destination(to, &[]);
-    assert_eq!(destination.client.alarms().await.unwrap().alarms.len(), 1);
+    let inherited = usize::from(matches!(to, Kind::Etcd { .. }));
+    assert_eq!(destination.client.alarms().await.unwrap().alarms.len(), inherited);
     source.move_to(&destination);
     destination.client.put("a", "2").await.unwrap();
 }
@@ -174,8 +180,8 @@ async fn etcd_destination_accepts_writes_after_move_from_a_source_with_a_nospace
 #[tokio::test]
 async fn move_to_a_full_destination_is_refused() {
     let source = Single::start(Kind::Dipper);
-    source.client.put("a", vec![1; 200_000]).await.unwrap();
     let destination = source.destination(&Kind::Dipper, &["--quota-backend-bytes=100000"]);
+    source.client.put("a", vec![1; 200_000]).await.unwrap();
     let output = source.refused_move_to(&destination);
     assert!(output.contains("the destination is out of space"), "{output}");
     assert!(output.contains("The source was not closed"), "{output}");
@@ -183,11 +189,11 @@ async fn move_to_a_full_destination_is_refused() {
 }
 
 #[tokio::test]
-#[ignore = "make test-compat: needs etcd 3.4"]
-async fn move_from_etcd_3_4_fails_if_a_password_changed_after_the_snapshot() {
-    let source = Single::start(Kind::etcd());
+#[ignore = "make test-compat: needs etcd 3.7"]
+async fn move_to_etcd_fails_if_a_password_changed_after_the_snapshot() {
+    let source = Single::start(Kind::Dipper);
     source.client.user_add("app", "leaked").await.unwrap();
-    let destination = source.destination(&Kind::Dipper, &[]);
+    let destination = source.destination(&Kind::etcd_37(), &[]);
     source.client.user_change_password("app", "new").await.unwrap();
     let output = source.refused_move_to(&destination);
     assert!(output.contains("(a password"), "{output}");

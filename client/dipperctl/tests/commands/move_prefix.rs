@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     archive::await_revision,
-    follow::Following,
+    follow::{Following, fill},
     members::{DIPPERCTL, dipperctl, refusal, run, wait_for, wait_for_async},
     move_limits::Single,
 };
@@ -51,7 +51,7 @@ pub fn copy_of(endpoints: &str, flags: &[&str]) -> Single {
 }
 
 fn pods_of(source: &Single) -> Single {
-    copy_of(&source.url, &["--follow", "--prefix=pods/"])
+    source.standby(&[], &["--prefix=pods/"])
 }
 
 fn arguments<'a>(source: &'a Single, option: &'a str, destination: &'a str) -> Vec<&'a str> {
@@ -97,7 +97,7 @@ async fn move_is_refused_until_the_destination_has_its_own_archive() {
     await_revision(&shared, 4);
     for option in ["", "--prefix=pods/"] {
         let option: Vec<_> = option.split_whitespace().collect();
-        let mut destination = copy_of(&source.url, &[&["--follow"], &option[..]].concat());
+        let mut destination = source.standby(&[], &option);
         let restart_with = |cluster: &mut Cluster, archive: &str| {
             cluster.kill(0);
             cluster.member_mut(0).set_flag("backup-to", archive);
@@ -320,7 +320,7 @@ async fn move_that_dies_after_its_confirmation_is_reported_until_it_is_resumed()
             source.client.move_step(&MoveStep { step: Some(step) }).await.unwrap();
         }
         if is_opened {
-            dipperctl(&["follow", "--end", &destination.url]);
+            dipperctl(&["follow", "--end", "--force", &destination.url]);
         }
         assert_eq!(destination.client.put("pods/a", "2").await.is_ok(), is_opened);
         let is_alerting = || source.cluster.metric(0, "dipper_moves_unfinished") > 0.0;
@@ -345,7 +345,7 @@ async fn move_that_dies_after_its_confirmation_is_reported_until_it_is_resumed()
 #[tokio::test]
 async fn move_that_cannot_work_is_refused_before_it_closes_a_key() {
     let source = source_with(&[]).await;
-    let (whole, destination) = (copy_of(&source.url, &["--follow"]), pods_of(&source));
+    let (whole, destination) = (source.standby(&[], &[]), pods_of(&source));
     assert_contains(
         &refusal(&arguments(&source, "", &whole.url)),
         "the destination has all keys",
@@ -360,7 +360,7 @@ async fn move_that_cannot_work_is_refused_before_it_closes_a_key() {
         "no move to remove",
     );
 
-    let misspelled = copy_of(&source.url, &["--follow", "--prefix=pod/"]);
+    let misspelled = source.standby(&[], &["--prefix=pod/"]);
     let empty = ["--endpoints", &source.url, "move", "--prefix=pod/", &misspelled.url];
     assert_contains(&refusal(&empty), "no key with the prefix \"pod/\"");
     dipperctl(&[&empty[..], &["--allow-empty", "--max-pause=1m"]].concat());
@@ -450,7 +450,8 @@ async fn prefix_follows_an_archive_and_then_moves() {
     let archive = directory.path().display().to_string();
     let source = source_with(&[&format!("--backup-to={archive}")]).await;
     await_revision(&archive, 4);
-    let destination = restore(&["--from", &archive, "--follow", "--prefix=pods/"]);
+    let destination = Single::start(Kind::Dipper);
+    fill(&["--from", &archive, "--prefix=pods/", &destination.url]);
     let mut following = Following::start(&["--from", &archive, "--prefix=pods/", &destination.url]);
     add_lease_and_user(&source.url, "app");
     let both = source.client.txn().then_put("nodes/b", "1").then_put("pods/c", "1");

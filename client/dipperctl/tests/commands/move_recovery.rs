@@ -12,12 +12,16 @@ use std::{
     thread,
 };
 
-use dipper_client::etcdserverpb::AlarmType;
+use dipper_client::{
+    etcdserverpb::{AlarmType, alarm_request::AlarmAction},
+    follow::FollowRequest,
+};
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::{
     Kind,
     copies::add_lease_and_user,
     process::{KillOnDrop, all_text},
+    request,
     text::assert_contains,
 };
 
@@ -28,9 +32,10 @@ use super::{
 
 const PAGE: &str = include_str!("../../../../docs/operate/migrate.md");
 
-/// The gRPC messages that close the source and that open the destination, with their length prefixes.
-const CLOSE_SOURCE: &[u8] = b"\0\0\0\0\x04\x08\x01\x18\x02";
-const OPEN_DESTINATION: &[u8] = b"\0\0\0\0\x02\x10\x01";
+/// The starts of the gRPC messages that close the source, reopen it and open the destination, with their length prefixes.
+const CLOSE_SOURCE: &[u8] = b"\0\0\0\0\x0e\x08\x01\x10";
+const REOPEN_SOURCE: &[u8] = b"\0\0\0\0\x0e\x08\x02\x10";
+const OPEN_DESTINATION: &[u8] = b"\0\0\0\0\x04\x10\x01\x20";
 
 /// Maximum number of connections that a relay accepts.
 const CONNECTIONS_MAX: usize = 10_000;
@@ -109,9 +114,13 @@ struct Moving(KillOnDrop);
 
 impl Moving {
     fn start(source: &str, destination: &str) -> Self {
+        Self::with_pause(source, destination, "--max-pause=2m")
+    }
+
+    fn with_pause(source: &str, destination: &str, max_pause: &str) -> Self {
         let mut command = Command::new(DIPPERCTL);
         command.args(["--endpoints", source, "move", destination]);
-        command.args(["--max-pause=2m", "--command-timeout=1m"]);
+        command.args([max_pause, "--command-timeout=1m"]);
         Self(KillOnDrop(command.stderr(Stdio::piped()).spawn().unwrap()))
     }
 
@@ -137,7 +146,11 @@ struct Pair {
 impl Pair {
     /// Starts a source, and a destination that is one revision behind.
     async fn start() -> Self {
-        let source = Single::start(Kind::Dipper);
+        Self::of(Kind::Dipper).await
+    }
+
+    async fn of(source: Kind) -> Self {
+        let source = Single::start(source);
         source.client.put("a", "1").await.unwrap();
         add_lease_and_user(&source.url, "app");
         let destination = source.destination(&Kind::Dipper, &[]);
@@ -185,9 +198,9 @@ fn sections() -> impl Iterator<Item = (&'static str, String)> {
 fn every_section_of_the_move_guide_that_has_commands_is_tested() {
     // tests/manual runs these.
     let elsewhere = [
-        "Make a following cluster",
-        "Follow",
+        "Before you start",
         "Switch",
+        "Follow",
         "Follow an archive",
         "When the source is lost",
         "Restore a snapshot of etcd",
@@ -214,7 +227,7 @@ async fn move_fails_but_can_be_resumed_if_the_destination_is_unreachable_during_
     assert_eq!(pair.open().await, ["destination"]);
     pair.run("Verify", true);
     let alarms = dipperctl(&["--endpoints", &pair.source.url, "alarm", "list"]);
-    assert_contains(&alarms, "memberID:0 alarm:CORRUPT");
+    assert_contains(&alarms, "alarm:CORRUPT");
     assert_contains(&pair.run("Finish the move", true), "already open");
     assert_contains(&pair.run("If the move stops", false), "the move finished at revision 3");
     assert_eq!(pair.open().await, ["destination"]);
@@ -251,10 +264,87 @@ async fn source_stays_read_only_if_another_command_promoted_the_destination() {
     let (pair, trigger) = (Pair::start().await, Trigger::at(CLOSE_SOURCE));
     let mut moving = Moving::start(&trigger.relay(&pair.source, Link::Stalls), &pair.destination.url);
     wait_for_async("the triggering request", async || trigger.is_reached()).await;
-    pair.run("When the source is lost", true);
+    assert_contains(&pair.run("When the source is lost", false), "is not lost");
+    dipperctl(&["follow", "--end", "--force", &pair.destination.url]);
     pair.destination.client.put("b", "1").await.unwrap();
     trigger.released.set(()).unwrap();
     assert_contains(&moving.failure().await, "the source stays closed");
+    assert_eq!(pair.open().await, ["destination"]);
+}
+
+#[tokio::test]
+async fn late_request_to_open_the_destination_fails_once_the_move_is_abandoned() {
+    let (pair, trigger) = (Pair::start().await, Trigger::at(OPEN_DESTINATION));
+    let mut moving = Moving::start(&pair.source.url, &trigger.relay(&pair.destination, Link::Stalls));
+    wait_for_async("the triggering request", async || trigger.is_reached()).await;
+    pair.run("Reopen the source", true);
+    pair.source.client.put("a", "3").await.unwrap();
+    trigger.released.set(()).unwrap();
+    moving.failure().await;
+    let late = FollowRequest {
+        ends: true,
+        abandoned_moves: Some(0),
+        ..FollowRequest::default()
+    };
+    pair.destination.client.follow(&late).await.unwrap_err();
+    assert_eq!(pair.open().await, ["source"]);
+    pair.run("Switch", true);
+    assert_contains(&pair.run("Reopen the source", false), "the move finished");
+    assert_eq!(pair.open().await, ["destination"]);
+    pair.source.assert_moved_to(&pair.destination);
+}
+
+/// A first `move` aborts, but its request to reopen the source arrives only after another command has finished the move.
+async fn assert_late_abort_leaves_the_source_closed(source: Kind, is_resumed: bool) {
+    let (pair, trigger) = (Pair::of(source).await, Trigger::at(REOPEN_SOURCE));
+    let source = trigger.relay(&pair.source, Link::Stalls);
+    let mut first = Moving::with_pause(&source, &pair.destination.url, "--max-pause=0s");
+    wait_for_async("the triggering request", async || trigger.is_reached()).await;
+    // The command must not get a chance to close the source again.
+    first.signal(Signal::STOP);
+    let late = pair.source.client.alarms().await.unwrap().alarms[0];
+    if is_resumed {
+        pair.run("Finish the move", true);
+    } else {
+        pair.run("Reopen the source", true);
+        pair.run("Switch", true);
+    }
+    first.0.kill().unwrap();
+    trigger.released.set(()).unwrap();
+    let request = request::alarm(AlarmAction::Deactivate, late.member_id, AlarmType::Corrupt);
+    pair.source.client.alarm_with(request).await.unwrap();
+    assert_eq!(pair.open().await, ["destination"]);
+    pair.source.assert_moved_to(&pair.destination);
+}
+
+#[tokio::test]
+async fn late_abort_of_a_move_does_not_reopen_the_source() {
+    for is_resumed in [false, true] {
+        assert_late_abort_leaves_the_source_closed(Kind::Dipper, is_resumed).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd 3.4 and 3.7"]
+async fn late_abort_of_a_move_does_not_reopen_an_etcd() {
+    assert_late_abort_leaves_the_source_closed(Kind::etcd(), true).await;
+    assert_late_abort_leaves_the_source_closed(Kind::etcd_37(), false).await;
+}
+
+#[tokio::test]
+async fn source_moves_to_only_one_of_two_destinations() {
+    let (pair, trigger) = (Pair::start().await, Trigger::at(CLOSE_SOURCE));
+    let other = pair.source.destination(&Kind::Dipper, &[]);
+    let mut moving = Moving::start(&trigger.relay(&pair.source, Link::Stalls), &other.url);
+    wait_for_async("the triggering request", async || trigger.is_reached()).await;
+    pair.run("Switch", true);
+    trigger.released.set(()).unwrap();
+    assert_contains(&moving.failure().await, "to a different cluster");
+    for option in ["--resume", "--abandon"] {
+        let output = refusal(&["--endpoints", &pair.source.url, "move", option, &other.url]);
+        assert_contains(&output, "for a move to another cluster");
+    }
+    other.client.put("a", "3").await.unwrap_err();
     assert_eq!(pair.open().await, ["destination"]);
 }
 
@@ -275,7 +365,7 @@ async fn resumed_move_copies_leases_that_the_destination_lacks() {
 async fn move_refuses_to_resume_with_an_open_destination_that_has_other_data() {
     let pair = Pair::start().await;
     // A raised revision would leave no history to compare.
-    dipperctl(&["follow", "--end", "--bump-revision=0", &pair.destination.url]);
+    dipperctl(&["follow", "--end", "--force", "--bump-revision=0", &pair.destination.url]);
     pair.destination.client.put("b", "1").await.unwrap();
     pair.source.raise(AlarmType::Corrupt, 0).await;
     assert_contains(&pair.run("Finish the move", false), "the clusters differ");
@@ -308,7 +398,10 @@ async fn move_refuses_to_resume_if_the_destination_lacks_revisions() {
         assert_contains(&output, "neither accepts writes");
         assert_contains(
             &output,
-            &format!("`dipperctl --endpoints {} alarm disarm`", pair.source.url),
+            &format!(
+                "--endpoints {} move --abandon {}`",
+                pair.source.url, pair.destination.url
+            ),
         );
     }
     assert!(pair.open().await.is_empty());
@@ -326,6 +419,6 @@ async fn destination_is_not_promoted_if_the_source_disconnects_while_being_made_
     let source = Trigger::at(CLOSE_SOURCE).relay(&pair.source, Link::Breaks);
     let output = refusal(&["--endpoints", &source, "move", &pair.destination.url]);
     assert_contains(&output, "the destination was not opened");
-    assert_contains(&output, &format!("`dipperctl --endpoints {source} alarm disarm`"));
+    assert_contains(&output, &format!("`dipperctl --endpoints {source} move --abandon"));
     assert_eq!(pair.open().await, ["source"]);
 }

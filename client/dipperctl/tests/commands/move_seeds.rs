@@ -7,7 +7,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{BufRead as _, BufReader},
-    path::Path,
     process::{Command, Stdio},
     sync::{
         Arc,
@@ -38,7 +37,8 @@ use tokio::{
 };
 
 use super::{
-    members::{DIPPERCTL, dipperctl, wait_for_async},
+    follow::fill,
+    members::{DIPPERCTL, wait_for_async},
     move_prefix::copy_of,
 };
 
@@ -49,6 +49,8 @@ const FAULTS: usize = 4;
 /// One-way delay between the command and the clusters, which stretches the switchover to about this many milliseconds.
 const DELAY: Duration = Duration::from_millis(10);
 const SWITCHOVER_MS: u64 = 350;
+/// The same for the steps of a fill.
+const FILL_MS: u64 = 200;
 
 #[test]
 #[ignore = "make test-faults: runs seeds that the commit selects"]
@@ -310,6 +312,27 @@ impl Move {
         (child.wait().unwrap().success(), messages)
     }
 
+    /// Fills the destination. The first attempt gets a fault.
+    async fn fill(&mut self, dice: &mut Dice) {
+        let mut arguments = self.arguments(None);
+        "follow".clone_into(&mut arguments[0]);
+        let mut child = KillOnDrop(
+            Command::new(DIPPERCTL)
+                .args(&arguments)
+                .stderr(Stdio::piped())
+                .spawn()
+                .unwrap(),
+        );
+        let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
+        assert!(lines.any(|line| line.unwrap().starts_with("Loading")));
+        sleep(Duration::from_millis(dice.below(FILL_MS))).await;
+        drop(child);
+        if dice.below(2) == 0 {
+            self.destination.crash(dice).await;
+        }
+        fill(&arguments[1..].iter().map(String::as_str).collect::<Vec<_>>());
+    }
+
     /// Runs the command and follows its advice until it succeeds.
     async fn complete(&mut self, dice: &mut Dice) {
         let mut option = None;
@@ -327,8 +350,7 @@ impl Move {
                 return;
             }
             option = if messages.contains("neither accepts writes") && self.prefixes.is_empty() {
-                dipperctl(&["--endpoints", &self.source.cluster.endpoints(), "alarm", "disarm"]);
-                None
+                Some("--abandon")
             } else if messages.contains("no move to resume") {
                 None
             } else if messages.contains("--abandon") && dice.below(2) == 0 && option.is_none() {
@@ -379,22 +401,17 @@ async fn run_seed(seed: u64) {
     });
     let watches = GROUPS.map(|group| Watch::start(group, &source.client));
     sleep(Duration::from_millis(500)).await;
-    let file = destination.directory().join("snapshot").display().to_string();
-    dipperctl(&["--endpoints", &source.cluster.endpoints(), "snapshot", "save", &file]);
-    for (group, watch) in GROUPS.iter().zip(&watches) {
-        watch.catch_up(group, &source.client).await;
-    }
     let flags: Vec<_> = prefixes.iter().map(|prefix| format!("--prefix={prefix}")).collect();
-    let mut restore = vec!["snapshot", "restore", &file, "--follow"];
-    restore.extend(flags.iter().map(String::as_str));
-    destination.restore_all(Path::new(DIPPERCTL), &restore);
-
     let mut moving = Move {
         destination: Side::start(destination),
         prefixes: flags.clone(),
         has_source_crashed: false,
         source,
     };
+    moving.fill(&mut dice).await;
+    for (group, watch) in GROUPS.iter().zip(&watches) {
+        watch.catch_up(group, &moving.source.client).await;
+    }
     moving.complete(&mut dice).await;
     stop.store(true, Relaxed);
     let mut acknowledged = BTreeMap::new();

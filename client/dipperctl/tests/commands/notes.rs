@@ -143,17 +143,6 @@ fn commands_that_wait_explain_why_nothing_happens() {
     await_output(endpoint, &mirror, &notes, |_| ());
 }
 
-#[tokio::test]
-async fn follow_warns_about_users_that_the_standby_lacks() {
-    let source = Single::start(Kind::Dipper);
-    let standby = source.destination(&Kind::Dipper, &[]);
-    for line in ["user add root:secret", "auth enable"] {
-        assert_eq!(ctl(&source.url, line, "").0, 0);
-    }
-    let follow = format!("follow --user root:secret {}", standby.url);
-    await_output(&source.url, &follow, &["changed in only one cluster"], |_| ());
-}
-
 #[test]
 fn top_without_statistics_prints_no_numbers() {
     let mut cluster = start(&Kind::Dipper, 1);

@@ -95,7 +95,7 @@ fn etcdctl_spellings_are_accepted() {
         assert_eq!(run(text).status.code(), Some(1), "{text}");
     }
     for (text, error) in [
-        ("follow| ADDRESS,\r", "does not follow"),
+        ("follow| ADDRESS,\r", "the same cluster"),
         ("move|, ", "the destination names no endpoint"),
     ] {
         let stderr = String::from_utf8(run(text).stderr).unwrap();

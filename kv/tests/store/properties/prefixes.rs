@@ -1,9 +1,12 @@
 //! Moves of key prefixes: the destination serves what the source did, and the source keeps its hands off them.
 
+use kv::backup::Loads;
 use proto::{
     Prefixes,
     mvccpb::KeyValue,
-    node::{ExtendHistory, MoveStep, PrefixMove, move_step},
+    node::{
+        ExtendHistory, MoveStep, PrefixMove, RestoreClear, RestoreClose, RestoreStep, Standby, move_step, restore_step,
+    },
 };
 
 use super::*;
@@ -46,21 +49,59 @@ fn events(store: &Store<MemoryEngine>, range: &KeyRange, mut from: i64) -> Vec<p
     events
 }
 
-/// Restores the backup in `path`. With prefixes, the result follows them.
-fn restore(path: &Path, prefixes: &Prefixes, options: StoreOptions) -> Store<MemoryEngine> {
-    let (engine, file) = (
-        MemoryEngine::new(),
-        Reader::open(path, path.metadata().unwrap().len()).unwrap(),
-    );
+/// Restores the backup in `path`.
+fn restore(path: &Path, options: StoreOptions) -> Store<MemoryEngine> {
+    let engine = MemoryEngine::new();
+    let file = Reader::open(path, path.metadata().unwrap().len()).unwrap();
     let members = |_| Membership {
         version: proto::RESTORED_VERSION,
-        follows: !prefixes.is_empty(),
-        followed_prefixes: prefixes.as_slice().to_vec(),
         ..Membership::default()
     };
-    let import = Import::default().run_selected(&engine, &options, (&file, prefixes), members, |_| {});
-    import.unwrap();
+    Import::default()
+        .run_with(&engine, &options, &file, members, |_| {})
+        .unwrap();
     recover(engine.crash(), options)
+}
+
+/// Fills `store` with the keys of `backup` that `prefixes` select, and crashes it after some steps. Unless `opens`, the
+/// fill stays unfinished.
+fn fill(
+    mut store: Store<MemoryEngine>,
+    backup: &Store<MemoryEngine>,
+    prefixes: &Prefixes,
+    options: StoreOptions,
+    opens: bool,
+) -> Store<MemoryEngine> {
+    let previous_id = store.membership().restore.as_ref().map_or(0, |previous| previous.id);
+    let close = RestoreClose {
+        previous_id,
+        standby: Some(Standby {
+            prefixes: prefixes.as_slice().to_vec(),
+            ..Standby::default()
+        }),
+        ..RestoreClose::default()
+    };
+    let clear = RestoreClear {
+        revision: backup.view().revision(),
+        ..RestoreClear::default()
+    };
+    let mut loads = Loads::of_standby(backup.view(), &store.view().lease_digests(0), prefixes);
+    let mut steps = vec![restore_step::Step::Close(close), restore_step::Step::Clear(clear)];
+    steps.extend(std::iter::from_fn(|| loads.next_leases()).map(restore_step::Step::Load));
+    steps.extend(std::iter::from_fn(|| loads.next_keys()).map(restore_step::Step::Load));
+    steps.extend(opens.then(|| restore_step::Step::Open(loads.into_open())));
+    for step in steps {
+        let step = RestoreStep {
+            id: previous_id + 1,
+            step: Some(step),
+        };
+        apply(&mut store, Op::RestoreStep(step)).unwrap();
+        if store.applied().index.is_multiple_of(3) {
+            store.flush();
+            store = recover(store.engine().crash(), options);
+        }
+    }
+    store
 }
 
 proptest! {
@@ -83,8 +124,18 @@ proptest! {
         let directory = tempfile::tempdir().unwrap();
         let backup = directory.path().join("backup");
         let mut place = export(&source, &backup);
-        let mut destination = restore(&backup, &prefixes, options);
-        prop_assert_eq!(destination.membership().version, proto::MOVES_FROM);
+        let backup = restore(&backup, options);
+        let mut destination = Store::open(MemoryEngine::new(), options);
+        destination.bootstrap(Membership { version: CLUSTER_VERSION, ..Membership::default() });
+        if seed % 2 == 0 {
+            // An unfinished fill of all keys must leave nothing behind.
+            destination = fill(destination, &backup, &Prefixes::default(), options, false);
+        }
+        let mut destination = fill(destination, &backup, &prefixes, options, true);
+        let all = KeyRange::From("\0".into());
+        let mut last_events = events(&backup, &all, place.revision);
+        last_events.retain(|event| prefixes.contains(&event.kv.as_ref().unwrap().key));
+        prop_assert_eq!(events(&destination, &all, place.revision), last_events);
 
         let changes = prefixes.ranges().flat_map(|range| events(&source, &range, 1));
         let from = changes.map(|event| event.kv.unwrap().mod_revision + 1).max().unwrap_or(1);
@@ -179,11 +230,11 @@ proptest! {
         left.retain(|kv| prefixes.contains(&kv.key));
         prop_assert_eq!(left, if is_abandoned { inside } else { Vec::new() });
 
-        let mut replayed = restore(&first, &Prefixes::default(), options);
+        let mut replayed = restore(&first, options);
         replayed.replay(&source.view().changes_after(&place, usize::MAX).unwrap(), i64::MAX).unwrap();
         prop_assert!(replayed.view().has_same_content(&source.view()));
         export(&source, &last);
-        let restored = restore(&last, &Prefixes::default(), options);
+        let restored = restore(&last, options);
         prop_assert!(restored.view().has_same_content(&source.view()));
         prop_assert_eq!(restored.membership().version, proto::MOVES_FROM);
     }

@@ -56,11 +56,8 @@ fn failing_backup_of_one_member_is_a_problem_until_one_succeeds() {
 fn standby_is_named_but_is_no_problem() {
     let source = Cluster::start(Kind::Dipper, 1, &[]);
     Doctor::at(source.client_url(0)).until_gone("standby");
-    let file = source.directory().join("snapshot.db").display().to_string();
-    dipperctl(&["--endpoints", source.client_url(0), "snapshot", "save", &file]);
-    let mut standby = Cluster::prepare_dipper(1, &[]);
-    standby.restore_all(DIPPERCTL.as_ref(), &["snapshot", "restore", &file, "--follow"]);
-    standby.start_all_and_probe("/readyz");
+    let standby = Cluster::start(Kind::Dipper, 1, &[]);
+    crate::follow::fill(&["--endpoints", source.client_url(0), standby.client_url(0)]);
     let report = Doctor::at(standby.client_url(0)).until_reports("This cluster is a standby");
     assert_eq!(report.problems_except(&LOAD_CHECKS), [""; 0]);
 }

@@ -9,17 +9,23 @@ use super::{
     await_archived,
     harness::{PASSWORD, STEP, Site, WITHIN},
 };
-use crate::members::{DIPPERCTL, wait_for};
+use crate::{follow::fill, members::wait_for};
 
-/// Returns a source with authentication and some keys, and a stopped standby of `size` members.
-fn source_and_standby(size: usize) -> (Site, Site) {
+/// Returns a source with authentication and some keys.
+fn source() -> Site {
     let source = Site::new(1, &["--bcrypt-cost=4"]).with_auth().start();
     source.fill(0, "before");
+    source
+}
+
+/// Returns a source, and a stopped standby of `size` members that the last release has made.
+fn source_and_standby(size: usize) -> (Site, Site) {
+    let source = source();
     let snapshot = source.path("backup.db");
     source.run(0, &format!("snapshot save {snapshot}"));
     let standby = Site::new(size, &["--bcrypt-cost=4"]);
     let restore = ["snapshot", "restore", &snapshot, "--follow"];
-    standby.cluster.restore_all(DIPPERCTL.as_ref(), &restore);
+    standby.cluster.restore_all(&programs::last_dipperctl(), &restore);
     (source, standby)
 }
 
@@ -32,16 +38,25 @@ fn end_following(standby: &Site) -> String {
 
 #[test]
 fn standby_that_opens_without_its_source_skips_the_revisions_that_it_lacks() {
-    let (source, mut standby) = source_and_standby(2);
-    let (revision, state) = source.state(0);
-    source.fill(0, "lost");
+    let mut source = source();
+    let mut standby = Site::new(2, &["--bcrypt-cost=4"]);
     let archive = standby.path("archive");
     standby.add_to_all(&format!("--backup-to={archive}"));
     let mut standby = standby.start();
+    let logins = [
+        format!("--user=root:{PASSWORD}"),
+        format!("--dest-user=root:{PASSWORD}"),
+    ];
+    let (from, to) = (source.cluster.endpoints(), standby.cluster.endpoints());
+    fill(&["--endpoints", &from, &logins[0], &logins[1], &to]);
+    let (revision, state) = source.state(0);
+    source.fill(0, "lost");
     // This client comes from the source, so it waits for a revision that the standby has yet to reach.
     let (client, seen) = (standby.client(1), source.state(0).0);
     let mut watcher = block_on(client.watch("key/1").start_revision(seen + 1).into_future()).unwrap();
 
+    source.assert_fails(0, &end_following(&standby), "is not lost");
+    source.cluster.kill(0);
     let raised = revision + STEP;
     assert_contains(
         &source.run(0, &end_following(&standby)),
@@ -60,6 +75,7 @@ fn standby_that_opens_without_its_source_skips_the_revisions_that_it_lacks() {
 }
 
 #[test]
+#[ignore = "make test-compat: needs the last release"]
 fn standby_with_a_member_that_never_started_opens_only_with_consent() {
     let (source, mut standby) = source_and_standby(3);
     (0..2).for_each(|i| standby.cluster.restart(i));
