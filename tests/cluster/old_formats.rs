@@ -12,7 +12,7 @@ use std::{
 };
 
 use crate::{
-    backup::{make_standby, save},
+    backup::make_standby,
     upgrade::await_format,
     zones::{await_labels, await_zones},
 };
@@ -21,7 +21,6 @@ use dipper_client::{
     follow::{ArchivedEntry, ArchivedEvent, FollowRequest, Journal, Place, RaiseCause, RaiseRevision},
 };
 use host::{Cause, data_dir::FORMAT_VERSION};
-use kv::backup::Import;
 use prost::Message as _;
 use proto::{
     COMMAND_VERSION,

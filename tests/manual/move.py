@@ -1,6 +1,6 @@
 """Follows docs/operate/migrate.md. The Rust tests in `move_recovery` also run its recovery commands after real failures."""
 
-from lib.common import check, check_refused
+from lib.common import check, check_refused, wait_until
 
 from . import backup, deploy
 from .cluster import SETTINGS, Cluster
@@ -12,18 +12,14 @@ ARCHIVE = f"{SHARE}/destination"
 
 def follow(source: Cluster, destination: Cluster) -> None:
     workstation = source.workstation
-    save, restore = MOVE.blocks("Make a following cluster", 2)
     source.put("copied")
-    for host in source.hosts:
-        Cluster(workstation, [host]).check_value("copied")
     # The page must set the credentials itself.
-    workstation.run(f"unset ETCDCTL_CACERT ETCDCTL_CERT ETCDCTL_KEY\n{save}")
-    workstation.send("source.db", destination.hosts)
+    workstation.run(f"unset ETCDCTL_CACERT ETCDCTL_CERT ETCDCTL_KEY\n{MOVE.block('Before you start')}")
     for host in destination.hosts:
         host.append(SETTINGS, f"ETCD_BACKUP_TO={ARCHIVE}\n")
-    destination.on_all(restore)
-    destination.check_value("copied")
+    destination.restart()
     workstation.run(f"{MOVE.block('Follow')} >follow.log 2>&1 &")
+    destination.await_value("copied")
     source.put("followed")
     destination.await_value("followed")
     workstation.run("kill $!; wait $! || true")
@@ -62,12 +58,12 @@ def follow_archive(source: Cluster, standby: Cluster) -> None:
     for host in standby.hosts:
         deploy.wipe(host)
         deploy.use_manual_membership(host)
-    between = backup.archived_time(source, ARCHIVE, "standby")
-    flags = MOVE.inline("--from ").replace(backup.BUCKET, ARCHIVE).replace("TIME", between)
-    standby.on_all(MOVE.blocks("Make a following cluster", 2)[1].replace("source.db", flags))
-    standby.check_value("standby")
+    standby.restart()
+    wait_until("the archive's first snapshot", lambda: backup.archived_revisions(source, ARCHIVE))
+    backup.await_archived(source, ARCHIVE, source.put("standby"))
     workstation.run("DESTINATION=$SOURCE")
     workstation.run(f"{backup.as_archive_reader(MOVE.block('Follow an archive'), ARCHIVE)} >follow.log 2>&1 &")
+    standby.await_value("standby")
     source.put("last")
     standby.await_value("last")
     workstation.run("sudo kill -9 $!; wait $! || true")

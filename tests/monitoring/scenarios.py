@@ -88,17 +88,24 @@ def full_follower(stage: Stage) -> None:
         faults.enter_context(repeating(stage.put))
 
 
+def make_standby(stage: Stage, *arguments: str) -> None:
+    """Runs `dipperctl follow` until it has filled its destination."""
+    output = stage.files / "follow"
+    with running(output, stage.dipperctl, "follow", *arguments):
+        wait_until("the fill", lambda: "behind the source" in output.read_text())
+
+
 def killed_move(stage: Stage) -> None:
     """One member, from which a prefix moves to another cluster."""
-    [member], snapshot, copy = stage.members, stage.files / "snapshot.db", stage.files / "copy"
+    [member] = stage.members
+    copy = stage.files / "copy"
     # The destination has the default ports, which are free on the sandbox's loopback interface.
     move = "move", "--prefix=pods/", "--max-pause=10s", "http://127.0.0.1:2379"
     output = stage.files / "move"
     stage.form()
     stage.put(b"pods/a")
-    stage.control("snapshot", "save", str(snapshot))
-    stage.control("snapshot", "restore", str(snapshot), "--follow", "--prefix=pods/", f"--data-dir={copy}")
     with running(stage.files / "destination", stage.dipperctl.with_name("dipper"), f"--data-dir={copy}"):
+        make_standby(stage, f"--endpoints={member.client_url}", "--prefix=pods/", "http://127.0.0.1:2379")
         stage.expect_healthy()
         with (
             stage.expect("dipperMoveUnfinished", doctor=["moves: .* has not finished"]),
@@ -198,10 +205,14 @@ def rollbacks(stage: Stage) -> None:
 def restores(stage: Stage) -> None:
     """Three members as a standby, and right after a restore."""
     [first, _, third], snapshot = stage.members, stage.files / "snapshot.db"
-    # Not `form`: its leader transfer and the two restores would add up to frequent leader changes.
+    # Not `form`: its leader transfer and the restore would add up to frequent leader changes.
     stage.start()
     stage.await_ready(*stage.members)
-    stage.put()
+    # The source has the default ports, which are free on the sandbox's loopback interface.
+    source = "--endpoints=http://127.0.0.1:2379"
+    with running(stage.files / "source.log", stage.dipperctl.with_name("dipper"), f"--data-dir={stage.files / 'source'}"):
+        run(stage.dipperctl, source, "--command-timeout=60s", "put", "key", "value")
+        make_standby(stage, source, first.client_url)
     run(stage.dipperctl, f"--endpoints={first.client_url}", "snapshot", "save", snapshot)
 
     def restore(*flags: str) -> None:
@@ -214,7 +225,6 @@ def restores(stage: Stage) -> None:
         stage.start()
         stage.await_ready(*stage.members)
 
-    restore("--follow")
     stage.await_metric("dipper_standby", "== 1")
     stage.expect_healthy(lambda: first.call("kv/range", key=b"key"))
     restore("--bump-revision=1000000", "--mark-compacted")

@@ -8,10 +8,7 @@ use std::{
 
 use testkit::{Kind, ports::Port, process::KillOnDrop};
 
-use super::{
-    members::{DIPPERCTL, one, run, start, wait_for},
-    move_limits::Single,
-};
+use super::members::{DIPPERCTL, one, run, start, wait_for};
 
 /// Runs a command line, and returns its exit code and standard error.
 fn ctl(endpoint: &str, line: &str, input: &str) -> (i32, String) {

@@ -6,7 +6,7 @@ use serde_json::Value;
 use testkit::{Cluster, Kind, http::ask, programs, proxy::Proxy, small_disk::SmallDisk};
 
 use super::harness::{Doctor, LOAD_CHECKS};
-use crate::members::{DIPPERCTL, dipperctl, wait_for};
+use crate::members::wait_for;
 
 fn await_verdict(cluster: &Cluster, text: &str, verdict: &str) {
     Doctor::at(cluster.client_url(0)).until(text, |report| {
