@@ -228,7 +228,7 @@ impl Moved {
 }
 
 /// Returns the end of a sentence about the keys of a move.
-pub(crate) fn whereabouts(moved: &PrefixMove) -> String {
+fn whereabouts(moved: &PrefixMove) -> String {
     let verb = if moved.is_confirmed { "have moved" } else { "are moving" };
     format!("{verb} to the cluster at {}", moved.destination)
 }

@@ -201,7 +201,6 @@ fn data_dir_with_keys_is_kept_after_member_is_removed_and_added_again() {
         wal_dir: None,
         name: &config.name,
         members: &config.initial_cluster,
-        follows: None,
     };
     let file = host::snapshots::SnapshotFile::find(&snapshot).unwrap();
     host::snapshots::restore::restore(&member, &file, Import::default(), |_| {}).unwrap();

@@ -152,7 +152,6 @@ pub fn restore_with(cluster: &Cluster, member: usize, snapshot: &Path, import: I
     let file = SnapshotFile::find(snapshot).unwrap();
     file.verify(|_| {}).map_err(|error| error.to_string())?;
     let member = NewMember {
-        follows: None,
         data_dir: &config.data_dir,
         wal_dir: config.wal_dir.as_deref(),
         name: &config.name,

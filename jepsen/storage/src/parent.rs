@@ -247,7 +247,6 @@ impl Parent {
             wal_dir: None,
             name: &member().name,
             members: &[member()],
-            follows: None,
         };
         fs::remove_dir_all(new.data_dir).unwrap();
         let snapshot = SnapshotFile::find(&self.generation.root.join("snapshot")).unwrap();
@@ -261,7 +260,7 @@ impl Parent {
             for entries in changes.chunks(10) {
                 store.replay(entries, i64::MAX).unwrap();
             }
-            restore.finish(store, Place::default(), import).unwrap();
+            restore.finish(store, import).unwrap();
         } else {
             restore::restore(&new, &snapshot, import, |_| {}).unwrap();
         }

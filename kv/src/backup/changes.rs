@@ -164,14 +164,8 @@ impl<E: Engine> Store<E> {
 
 impl<E: Engine> Store<E> {
     /// Completes a restore by making the state that of a new cluster, and flushes it for the next open. `members`
-    /// derives the membership from the state's hash. `place` is the archive position from which a following cluster
-    /// continues.
-    pub fn finish_restore(
-        mut self,
-        bump_revision: i64,
-        place: Place,
-        members: impl FnOnce(u64) -> Membership,
-    ) -> Imported {
+    /// derives the membership from the state's hash.
+    pub fn finish_restore(mut self, bump_revision: i64, members: impl FnOnce(u64) -> Membership) -> Imported {
         let mut batch = Batch::default();
         let state = self.view().bumped_state(bump_revision, &mut batch);
         if bump_revision > 0 {
@@ -181,13 +175,6 @@ impl<E: Engine> Store<E> {
         }
         let mut membership = members(hash::of_state(&state, &Membership::default()));
         require_version(&mut membership, self.view().moved());
-        if membership.follows {
-            batch.put(
-                Family::Meta,
-                Bytes::from_static(layout::FOLLOWED),
-                place.encode_to_vec().into(),
-            );
-        }
         batch.put(
             Family::Meta,
             Bytes::from_static(layout::MEMBERSHIP),

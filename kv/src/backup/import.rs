@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 use bytes::{Buf, Bytes};
 use prost::Message;
 use proto::{
-    MOVES_FROM, Prefixes, authpb,
+    MOVES_FROM, authpb,
     etcdserverpb::{AlarmMember, AlarmType},
     leasepb,
     mvccpb::KeyValue,
@@ -31,7 +31,7 @@ use crate::{
         record::{Record, RecordRef, Revision, row_hash, value_key},
         state::State,
     },
-    moved::{Moved, whereabouts},
+    moved::Moved,
     options::StoreOptions,
     store::writer::key_cache::KeyMetadata,
 };
@@ -108,27 +108,13 @@ impl Import {
         options: &StoreOptions,
         file: &Reader,
         members: impl FnOnce(u64) -> Membership,
-        progress: impl FnMut(usize),
-    ) -> Result<Imported, FileError> {
-        self.run_selected(engine, options, (file, &Prefixes::default()), members, progress)
-    }
-
-    /// Imports like [`Self::run_with`], but only the keys that `prefixes` [select](Prefixes::selects). All leases are
-    /// kept, because later changes may attach such keys to any of them.
-    pub fn run_selected<E: Engine>(
-        self,
-        engine: &E,
-        options: &StoreOptions,
-        (file, prefixes): (&Reader, &Prefixes),
-        members: impl FnOnce(u64) -> Membership,
         mut progress: impl FnMut(usize),
     ) -> Result<Imported, FileError> {
-        let moved = moves(file, prefixes)?;
+        let moved = moves(file)?;
         engine.enable_out_of_line_values();
         let mut loader = Loader {
             engine,
             options,
-            prefixes,
             batch: Batch::default(),
             bytes: 0,
             last: Vec::new(),
@@ -173,7 +159,6 @@ impl Import {
 struct Loader<'a, E> {
     engine: &'a E,
     options: &'a StoreOptions,
-    prefixes: &'a Prefixes,
     batch: Batch,
     bytes: usize,
     /// The changes of the revision currently being read.
@@ -209,7 +194,7 @@ impl<E: Engine> Loader<'_, E> {
         }
         let kv: KeyValue = decoded(value, "a key's row")?;
         // etcd's restore bumps the revision by writing a record with an empty key.
-        if kv.key.is_empty() || !self.prefixes.selects(&kv.key) {
+        if kv.key.is_empty() {
             return Ok(());
         }
         let key = Bytes::copy_from_slice(&kv.key);
@@ -275,21 +260,7 @@ fn compaction(file: &Reader, name: &str) -> Result<i64, FileError> {
     Ok(0)
 }
 
-/// Returns the bytes of the records of the keys with `prefixes`. Reads the whole file.
-pub fn selected_bytes(file: &Reader, prefixes: &Prefixes) -> Result<u64, FileError> {
-    let mut bytes = 0;
-    for row in file.rows(KEY.as_bytes()) {
-        let (key, value) = row?;
-        let size = key.len() + value.len();
-        if prefixes.selects(&decoded::<KeyValue>(value, "a key's row")?.key) {
-            bytes += size as u64;
-        }
-    }
-    Ok(bytes)
-}
-
-/// Returns the file's moves. A copy of some prefixes has none, and fails if those prefixes have moved.
-fn moves(file: &Reader, prefixes: &Prefixes) -> Result<Moved, FileError> {
+fn moves(file: &Reader) -> Result<Moved, FileError> {
     let mut table = PrefixMoves::default();
     for row in file.rows(META.as_bytes()) {
         let (key, value) = row?;
@@ -297,21 +268,12 @@ fn moves(file: &Reader, prefixes: &Prefixes) -> Result<Moved, FileError> {
             table = decoded(Bytes::copy_from_slice(&value), "the table of moved prefixes")?;
         }
     }
-    let moved = Moved::new(table);
-    match moved.overlapping(prefixes) {
-        Some(other) => Err(FileError::Refused(format!(
-            "this snapshot: the keys with the prefix {} {}. Use a snapshot of that cluster",
-            Prefixes::from(&other.prefixes[..]),
-            whereabouts(other)
-        ))),
-        None if prefixes.is_empty() => Ok(moved),
-        None => Ok(Moved::default()),
-    }
+    Ok(Moved::new(table))
 }
 
 /// Raises the version of a restored cluster with moves, so that a release that would serve their keys cannot open it.
 pub(super) fn require_version(membership: &mut Membership, moved: &Moved) {
-    if moved.is_used() || !membership.followed_prefixes.is_empty() {
+    if moved.is_used() {
         membership.version = membership.version.max(MOVES_FROM);
     }
 }

@@ -7,7 +7,7 @@ use kv::{
 };
 use proto::{
     etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest},
-    node::{Membership, Place, command::Op},
+    node::{Membership, command::Op},
 };
 
 type TestStore = Store<MemoryEngine>;
@@ -101,7 +101,7 @@ fn restore_with_a_revision_bump_keeps_the_index() {
     let store = store_with(400);
     let engine = store.engine().clone();
     let saved = engine.get(Family::Meta, b"f");
-    store.finish_restore(1_000, Place::default(), |_| Membership::default());
+    store.finish_restore(1_000, |_| Membership::default());
     let mut store = Store::open(engine.crash(), StoreOptions::default());
     store.flush();
     assert_eq!(store.engine().get(Family::Meta, b"f"), saved);

@@ -758,7 +758,7 @@ proptest! {
         for page in changes.chunks(3) {
             made.replay(page, last).unwrap();
         }
-        made.finish_restore(0, place, members);
+        made.finish_restore(0, members);
         let made = recover(engine.crash(), options(1000, 1000, 300, large).shrunk(seed)).view();
         prop_assert_eq!(made.revision(), last);
         assert!(made.verify_rows(|| {}));

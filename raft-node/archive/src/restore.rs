@@ -85,9 +85,9 @@ impl Timeline {
         let advance = begin("restoring", fetched.snapshot.bytes(), progress);
         let restore = Restore::begin(member, &fetched.snapshot)?;
         let mut store = restore.import(advance)?;
-        let reached = runtime.block_on(self.replay(&base, &target, &mut store, progress))?;
+        runtime.block_on(self.replay(&base, &target, &mut store, progress))?;
         accept(&store.view())?;
-        Ok(restore.finish(store, reached, import)?)
+        Ok(restore.finish(store, import)?)
     }
 
     /// Rebuilds the state at `target` in `engine`, which must be empty. Also returns the position of its last change.
@@ -184,7 +184,7 @@ impl Fetched {
     /// Imports the snapshot into an empty engine, and deletes its file.
     pub fn import<E: Engine>(self, engine: E, progress: OnProgress<'_>) -> Result<Store<E>, Error> {
         let advance = begin("restoring", self.snapshot.bytes(), progress);
-        restore::import(&engine, &self.snapshot.open()?, None, advance)?;
+        restore::import(&engine, &self.snapshot.open()?, advance)?;
         Ok(Store::open(engine, StoreOptions::default()))
     }
 }

@@ -347,9 +347,7 @@ impl<E: Engine, G> Pass<'_, E, G> {
             Membership::clone(state.store.membership()),
         );
         let start = || {
-            state
-                .store
-                .finish_restore(REVISION_BUMP, state.position, |_| membership);
+            state.store.finish_restore(REVISION_BUMP, |_| membership);
             Store::open(engine.clone(), StoreOptions::default()).flush();
             Store::open(engine, StoreOptions::default());
         };

@@ -1,4 +1,4 @@
-//! The `--prefix` flag of `snapshot restore --follow`, `follow` and `move`.
+//! The `--prefix` flag of `follow` and `move`.
 
 use bytes::Bytes;
 use clap::{Args, builder::NonEmptyStringValueParser};

@@ -16,7 +16,7 @@ use host::{
 
 use super::{encryption::Plaintext, other_hosts::print_commands_for_other_hosts};
 use crate::{
-    args::{positional::one_file, prefixes::PrefixArgs, program},
+    args::{positional::one_file, program},
     failure::{Exit, Failure},
     output::{print_line, print_note, progress::bar, timestamp},
     support::{
@@ -26,7 +26,10 @@ use crate::{
 };
 
 /// The other flags that decide the revision after a restore.
-const NOT_WITH_BUMP_ABOVE: [&str; 3] = ["bump_revision", "mark_compacted", "follow"];
+const NOT_WITH_BUMP_ABOVE: [&str; 2] = ["bump_revision", "mark_compacted"];
+
+const FOLLOW_REMOVED: &str = "snapshot restore no longer has --follow and --prefix. Start the destination empty, and \
+    run `dipperctl follow` or `dipperctl move`, with --prefix or --from as needed. They fill it themselves";
 
 #[derive(Debug, Args)]
 #[allow(clippy::struct_excessive_bools)] // These are independent flags.
@@ -82,11 +85,11 @@ pub struct Restore {
     /// Mark the latest revision after restore as compacted (required if --bump-revision > 0, disallowed otherwise)
     #[arg(long)]
     mark_compacted: bool,
-    /// Create a standby that follows the snapshot's source and rejects writes until `dipperctl move` switches over
-    #[arg(long, conflicts_with_all = ["revision", "bump_revision"])]
+    /// Removed; parsed only to name the replacement
+    #[arg(long, hide = true)]
     follow: bool,
-    #[command(flatten)]
-    keys: PrefixArgs,
+    #[arg(long, hide = true)]
+    prefix: Vec<String>,
     /// Ignored; accepted for compatibility with etcdutl
     #[arg(long, hide = true)]
     initial_memory_map_size: Option<u64>,
@@ -94,12 +97,11 @@ pub struct Restore {
 
 impl Restore {
     pub fn run(self) -> Result<(), Failure> {
+        if self.follow || !self.prefix.is_empty() {
+            return Err(Failure::arguments(FOLLOW_REMOVED));
+        }
         if self.bump_revision.is_some_and(|amount| amount > 0) != self.mark_compacted {
             return Err(Failure::arguments("--mark-compacted required if --revision-bump > 0"));
-        }
-        let prefixes = self.keys.prefixes();
-        if !prefixes.is_empty() && !self.follow {
-            return Err(Failure::arguments("--prefix needs --follow"));
         }
         let until = self.until()?;
         let members = self.members()?;
@@ -116,7 +118,6 @@ impl Restore {
             wal_dir: wal_dir.as_deref(),
             name: &self.name,
             members: &members,
-            follows: self.follow.then_some(&prefixes),
         };
         let (restored, last_change) = match &self.location.from {
             Some(_) => self.restore_archive(until, &member, requested)?,
@@ -125,11 +126,6 @@ impl Restore {
                 String::new(),
             ),
         };
-        if restored.keys == 0 && !prefixes.is_empty() {
-            print_note(&format!(
-                "Warning: no key has the prefix {prefixes}. Check its spelling"
-            ));
-        }
         revisions::warn_if_long(restored.revision, revisions::SHORTEN);
         for member in &members {
             let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();
@@ -163,9 +159,6 @@ impl Restore {
 
     /// Returns the options that the flags ask for, or `None` if they leave the revision to the default.
     fn requested_import(&self, members: usize) -> Result<Option<Import>, Failure> {
-        if self.follow {
-            return Ok(Some(Import::default()));
-        }
         if let Some(amount) = self.bump_revision {
             return Ok(Some(Import {
                 bump_revision: i64::from(amount),

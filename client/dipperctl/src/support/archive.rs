@@ -24,10 +24,7 @@ use host::{
 };
 use indicatif::ProgressFinish;
 use kv::{RocksEngine, RocksOptions, Store, StoreOptions, View};
-use proto::{
-    Prefixes,
-    node::{ArchivedEntry, Place},
-};
+use proto::node::{ArchivedEntry, Place};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
@@ -167,7 +164,7 @@ impl Scratch {
         }
         let engine = RocksEngine::open(&directory.path().join("state"), &scratch_options())?;
         let bar = bar(file.bytes(), "reading").with_finish(ProgressFinish::AndClear);
-        restore::import(&engine, &file.open()?, None, |bytes| bar.inc(bytes as u64))?;
+        restore::import(&engine, &file.open()?, |bytes| bar.inc(bytes as u64))?;
         Ok(Self {
             store: Store::open(engine, StoreOptions::default()),
             place: Place::default(),
@@ -291,11 +288,7 @@ impl Reader {
             return Ok(());
         };
         let ids: Vec<_> = member.members.iter().map(|member| member.id).collect();
-        let own = ClusterId::of_restored(
-            &ids,
-            state.restored_hash(revision - state.revision()),
-            &Prefixes::default(),
-        );
+        let own = ClusterId::of_restored(&ids, state.restored_hash(revision - state.revision()));
         if ids.len() > 1 && reached.keys().eq([&own.0]) {
             print_note(&format!(
                 "Warning: the cluster of this restore has already reached revision {highest}. Unless its other members \

@@ -16,7 +16,7 @@ use proptest::{
 use proto::{
     BLOB_REFERENCES_FROM, CLUSTER_VERSION, COMMAND_VERSION,
     etcdserverpb::{PutRequest, RangeRequest},
-    node::{Command, CommandBatch, Member, Membership, Place, RaiseVersion, command::Op},
+    node::{Command, CommandBatch, Member, Membership, RaiseVersion, command::Op},
 };
 
 use super::{
@@ -250,7 +250,7 @@ fn end(mut store: Store<MemoryEngine>, ending: Ending, model: &mut Model) -> Mem
         }
         Ending::Restore => {
             model.raise(BUMP);
-            store.finish_restore(BUMP as i64, Place::default(), |_| membership);
+            store.finish_restore(BUMP as i64, |_| membership);
         }
     }
     engine.crash()

@@ -40,15 +40,10 @@ impl ClusterId {
         Self(first_eight_bytes(hash_of(members)))
     }
 
-    /// Returns the ID of a restored cluster. `state` is the hash of the restored data, and `prefixes` are
-    /// those that it follows.
-    pub fn of_restored(members: &[MemberId], state: u64, prefixes: &proto::Prefixes) -> Self {
+    /// Returns the ID of a restored cluster. `state` is the hash of the restored data.
+    pub fn of_restored(members: &[MemberId], state: u64) -> Self {
         let mut hash = hash_of(members);
         hash.update(state.to_be_bytes());
-        for prefix in prefixes.as_slice() {
-            hash.update(prefix);
-            hash.update((prefix.len() as u64).to_be_bytes());
-        }
         Self(first_eight_bytes(hash))
     }
 }

@@ -112,7 +112,6 @@ pub fn restore(
         wal_dir: directories.wal_dir.as_deref(),
         name: &config.name,
         members: &config.initial_cluster,
-        follows: None,
     };
     let import = Import {
         bump_revision,

@@ -165,7 +165,8 @@ fn restore_of_a_file_continues_above_the_snapshot_the_archive_and_the_named_revi
         ("--bump-above=-1".to_owned(), "--bump-above"),
         (format!("--bump-above={}", i64::MAX), "--bump-above"),
         ("--bump-above=1 --bump-revision=0".to_owned(), "--bump-revision"),
-        ("--bump-above=1 --follow".to_owned(), "--follow"),
+        ("--follow".to_owned(), "`dipperctl follow` or `dipperctl move`"),
+        ("--prefix=pods/".to_owned(), "`dipperctl follow` or `dipperctl move`"),
     ] {
         site.assert_fails(0, &restore(&flags), reason);
     }

@@ -199,7 +199,7 @@ fn import(snapshot: &[u8], membership: Membership) -> Store<MemoryEngine> {
 /// Makes a restored state that of a new cluster, and starts it.
 fn finish((store, position): (Store<MemoryEngine>, Place), bump: i64, membership: Membership) -> Store<MemoryEngine> {
     let engine = store.engine().clone();
-    store.finish_restore(bump, position, |_| membership);
+    store.finish_restore(bump, |_| membership);
     open(engine.clone(), position.index).flush();
     open(engine.crash(), !position.index)
 }

@@ -28,7 +28,6 @@ pub fn import_etcd_restore(data_dir: &Path, wal_dir: Option<&Path>, logger: &Log
             wal_dir,
             name: &restore.cluster.name,
             members: &restore.cluster.members,
-            follows: None,
         };
         let partial = [restoring.paths.raft.clone(), restoring.paths.kv.clone()];
         let import = database.open().and_then(|file| Import::after_etcdutl(&file));

@@ -17,15 +17,12 @@ mod etcd_import;
 use std::path::Path;
 
 use kv::{
-    RocksEngine, Store, StoreOptions,
-    backup::{Import, Imported, selected_bytes},
+    RocksEngine, Store,
+    backup::{Import, Imported},
     bolt::Reader,
     engine::{Engine, FileError},
 };
-use proto::{
-    FOLLOWS_FROM, Prefixes, RESTORED_VERSION,
-    node::{Membership, Place},
-};
+use proto::{RESTORED_VERSION, node::Membership};
 use replica::{initial_membership, log::rocks::RocksLog};
 
 use self::directory::Restoring;
@@ -53,9 +50,6 @@ pub struct NewMember<'a> {
     pub name: &'a str,
     /// The members of the new cluster.
     pub members: &'a [InitialMember],
-    /// If set, the new cluster replicates (follows) the cluster that the snapshot came from, and rejects client writes.
-    /// It has only the keys with these prefixes, or all keys if there are none.
-    pub follows: Option<&'a Prefixes>,
 }
 
 /// Restores `snapshot` as it is, without a replay. The member's directories must be missing or empty.
@@ -68,22 +62,14 @@ pub fn restore(
     Restore::begin(member, snapshot)?.import_and_finish(import, progress)
 }
 
-/// Imports `snapshot` into an empty engine, as a state without members on which changes can be replayed. `follows` has
-/// the meaning of [`NewMember::follows`]. This needs no data directory, so it also fills a scratch store.
-pub fn import<E: Engine>(
-    engine: &E,
-    snapshot: &Reader,
-    follows: Option<&Prefixes>,
-    progress: impl FnMut(usize),
-) -> Result<(), FileError> {
-    let prefixes = follows.cloned().unwrap_or_default();
+/// Imports `snapshot` into an empty engine, as a state without members on which changes can be replayed. This needs
+/// no data directory, so it also fills a scratch store.
+pub fn import<E: Engine>(engine: &E, snapshot: &Reader, progress: impl FnMut(usize)) -> Result<(), FileError> {
     let no_members = |_| Membership {
-        version: first_version(follows),
-        followed_prefixes: prefixes.as_slice().to_vec(),
+        version: RESTORED_VERSION,
         ..Membership::default()
     };
-    let options = StoreOptions::default();
-    Import::default().run_selected(engine, &options, (snapshot, &prefixes), no_members, progress)?;
+    Import::default().run(engine, snapshot, no_members, progress)?;
     Ok(())
 }
 
@@ -104,14 +90,7 @@ impl<'a> Restore<'a> {
 
     fn begin_in(restoring: Restoring<'a>, member: &NewMember<'a>, snapshot: &SnapshotFile) -> Result<Self, StartError> {
         let paths = &restoring.paths;
-        let prefixes = member.prefixes();
-        let fits = check_free_space(&paths.kv, snapshot.bytes());
-        if prefixes.is_empty() {
-            fits?;
-        } else if fits.is_err() {
-            let bytes = snapshot.open().and_then(|file| selected_bytes(&file, &prefixes));
-            check_free_space(&paths.kv, bytes.map_err(snapshot_error)?)?;
-        }
+        check_free_space(&paths.kv, snapshot.bytes())?;
         let snapshot = snapshot.open().map_err(snapshot_error)?;
         let disks = Disks::find(&paths.kv, &paths.raft)
             .map_err(|error| StartError::refused(&FileError::refused(&paths.kv, "checking its disk", &error)))?;
@@ -133,17 +112,16 @@ impl<'a> Restore<'a> {
     /// Imports the snapshot, and returns the store on which the caller replays the later changes.
     pub fn import(&self, progress: impl FnMut(usize)) -> Result<Store<RocksEngine>, StartError> {
         let engine = self.open_store()?.engine().clone();
-        import(&engine, &self.snapshot, self.member.follows, progress).map_err(snapshot_error)?;
+        import(&engine, &self.snapshot, progress).map_err(snapshot_error)?;
         drop(engine);
         self.open_store()
     }
 
-    /// Raises the revision as `import` says, and makes `store` the state of the new cluster. `reached` is the position in
-    /// the source's log at which the replay ended.
-    pub fn finish(self, store: Store<RocksEngine>, reached: Place, import: Import) -> Result<Imported, StartError> {
+    /// Raises the revision as `import` says, and makes `store` the state of the new cluster.
+    pub fn finish(self, store: Store<RocksEngine>, import: Import) -> Result<Imported, StartError> {
         let revision = store.view().revision();
-        let membership = |state_hash| self.member.membership(state_hash, reached);
-        let imported = store.finish_restore(import.bumped(revision) - revision, reached, membership);
+        let membership = |state_hash| self.member.membership(state_hash);
+        let imported = store.finish_restore(import.bumped(revision) - revision, membership);
         self.seal()?;
         Ok(imported)
     }
@@ -151,9 +129,8 @@ impl<'a> Restore<'a> {
     /// Imports and finishes in one pass, which writes no events for a revision that the bump compacts.
     fn import_and_finish(self, import: Import, progress: impl FnMut(usize)) -> Result<Imported, StartError> {
         let engine = self.open_store()?.engine().clone();
-        let source = (&self.snapshot, &self.member.prefixes());
-        let membership = |state_hash| self.member.membership(state_hash, Place::default());
-        let imported = import.run_selected(&engine, &StoreOptions::default(), source, membership, progress);
+        let membership = |state_hash| self.member.membership(state_hash);
+        let imported = import.run(&engine, &self.snapshot, membership, progress);
         drop(engine);
         let imported = imported.map_err(snapshot_error)?;
         self.seal()?;
@@ -189,37 +166,13 @@ impl NewMember<'_> {
         self.members.iter().map(|member| member.id).collect()
     }
 
-    fn prefixes(&self) -> Prefixes {
-        self.follows.cloned().unwrap_or_default()
-    }
-
     /// Returns the member table of the new cluster, whose ID is derived from the final state.
-    fn membership(&self, state_hash: u64, followed: Place) -> Membership {
-        let follows = self.follows.is_some();
-        let prefixes = self.prefixes();
-        // Mix the follow setting, the source log position and the prefixes into the cluster ID. Members that disagree on
-        // one of them would apply the same entries differently, so they must reject each other.
-        let state = if follows {
-            state_hash ^ !followed.index
-        } else {
-            state_hash
-        };
-        let cluster = ClusterId::of_restored(&self.all_ids(), state, &prefixes);
+    fn membership(&self, state_hash: u64) -> Membership {
+        let cluster = ClusterId::of_restored(&self.all_ids(), state_hash);
         Membership {
-            version: first_version(self.follows),
-            follows,
-            followed_prefixes: prefixes.as_slice().to_vec(),
+            version: RESTORED_VERSION,
             ..initial_membership(cluster.0, self.members.iter().map(InitialMember::entry).collect())
         }
-    }
-}
-
-/// Returns the version at which a restored cluster starts.
-fn first_version(follows: Option<&Prefixes>) -> u32 {
-    if follows.is_some() {
-        FOLLOWS_FROM
-    } else {
-        RESTORED_VERSION
     }
 }
 
