@@ -54,7 +54,7 @@ def follow_pages(first: Cluster, second: Cluster) -> None:
 
     log("restore etcd's snapshot")
     move.migrate_with_downtime(first)
-    backup.restore(first, "of-etcd")
+    backup.restore_stopped(first, "of-etcd")
 
     log("open a standby")
     move.follow_archive(second, first)
