@@ -14,6 +14,7 @@ pub mod duration;
 pub mod error;
 mod lineage;
 mod membership;
+pub mod move_alarm;
 mod prefixes;
 pub mod range;
 mod secrets;
@@ -37,7 +38,7 @@ pub use txn::{ReplicatedTxn, TXN_DEPTH_MAX, decode_txn};
 pub use version::{
     BLOB_REFERENCES_FROM, CLUSTER_VERSION, COMMAND_VERSION, COMPRESSION_FROM, DISCARD_STATE_FROM, FOLLOWS_FROM,
     INTEGRITY_FROM, LAST_RELEASE, LEASE_CLOCK_FROM, MOVES_FROM, NEWEST_FEATURES, OLDEST_PEER_VERSION, PEER_PROOFS_FROM,
-    RAISE_REVISION_FROM, RESTORE_STEPS_FROM, RESTORED_VERSION,
+    RAISE_REVISION_FROM, RESTORE_STEPS_FROM, RESTORED_VERSION, STANDBY_STEPS_FROM,
 };
 
 /// Code generated from `proto/etcd`, `proto/node` and `proto/dipper` into OUT_DIR.

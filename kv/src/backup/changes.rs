@@ -53,7 +53,13 @@ impl<E: Engine> View<E> {
 
     /// Returns the changes of the entries after `place`, up to this view or about `bytes_max` bytes. May read the disk.
     pub fn changes_after(&self, place: &Place, bytes_max: usize) -> Result<Vec<ArchivedEntry>, Gap> {
-        if self.is_history_lost_after(place.revision) {
+        // A fill from an unwritten source replaces the users, but discards no history.
+        let cleared_index = self
+            .membership
+            .restore
+            .as_ref()
+            .map_or(0, |restore| restore.cleared_index);
+        if self.is_history_lost_after(place.revision) || place.index < cleared_index {
             return Err(Gap);
         }
         let after = layout::journal(Revision {
@@ -158,14 +164,8 @@ impl<E: Engine> Store<E> {
 
 impl<E: Engine> Store<E> {
     /// Completes a restore by making the state that of a new cluster, and flushes it for the next open. `members`
-    /// derives the membership from the state's hash. `place` is the archive position from which a following cluster
-    /// continues.
-    pub fn finish_restore(
-        mut self,
-        bump_revision: i64,
-        place: Place,
-        members: impl FnOnce(u64) -> Membership,
-    ) -> Imported {
+    /// derives the membership from the state's hash.
+    pub fn finish_restore(mut self, bump_revision: i64, members: impl FnOnce(u64) -> Membership) -> Imported {
         let mut batch = Batch::default();
         let state = self.view().bumped_state(bump_revision, &mut batch);
         if bump_revision > 0 {
@@ -175,13 +175,6 @@ impl<E: Engine> Store<E> {
         }
         let mut membership = members(hash::of_state(&state, &Membership::default()));
         require_version(&mut membership, self.view().moved());
-        if membership.follows {
-            batch.put(
-                Family::Meta,
-                Bytes::from_static(layout::FOLLOWED),
-                place.encode_to_vec().into(),
-            );
-        }
         batch.put(
             Family::Meta,
             Bytes::from_static(layout::MEMBERSHIP),

@@ -9,11 +9,11 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 use bytes::{Buf, Bytes};
 use prost::Message;
 use proto::{
-    MOVES_FROM, Prefixes, authpb,
+    MOVES_FROM, authpb,
     etcdserverpb::{AlarmMember, AlarmType},
     leasepb,
     mvccpb::KeyValue,
-    node::{AuthState, AuthUser, Membership, PrefixMoves},
+    node::{AuthState, AuthUser, CopiedUsers, EnableAuth, Membership, PrefixMoves},
 };
 
 use super::{
@@ -31,7 +31,7 @@ use crate::{
         record::{Record, RecordRef, Revision, row_hash, value_key},
         state::State,
     },
-    moved::{Moved, whereabouts},
+    moved::Moved,
     options::StoreOptions,
     store::writer::key_cache::KeyMetadata,
 };
@@ -108,26 +108,12 @@ impl Import {
         options: &StoreOptions,
         file: &Reader,
         members: impl FnOnce(u64) -> Membership,
-        progress: impl FnMut(usize),
-    ) -> Result<Imported, FileError> {
-        self.run_selected(engine, options, (file, &Prefixes::default()), members, progress)
-    }
-
-    /// Imports like [`Self::run_with`], but only the keys that `prefixes` [select](Prefixes::selects). All leases are
-    /// kept, because later changes may attach such keys to any of them.
-    pub fn run_selected<E: Engine>(
-        self,
-        engine: &E,
-        options: &StoreOptions,
-        (file, prefixes): (&Reader, &Prefixes),
-        members: impl FnOnce(u64) -> Membership,
         mut progress: impl FnMut(usize),
     ) -> Result<Imported, FileError> {
-        let moved = moves(file, prefixes)?;
+        let moved = moves(file)?;
         let mut loader = Loader {
             engine,
             options,
-            prefixes,
             batch: Batch::default(),
             bytes: 0,
             last: Vec::new(),
@@ -172,7 +158,6 @@ impl Import {
 struct Loader<'a, E> {
     engine: &'a E,
     options: &'a StoreOptions,
-    prefixes: &'a Prefixes,
     batch: Batch,
     bytes: usize,
     /// The changes of the revision currently being read.
@@ -208,7 +193,7 @@ impl<E: Engine> Loader<'_, E> {
         }
         let kv: KeyValue = decoded(value, "a key's row")?;
         // etcd's restore bumps the revision by writing a record with an empty key.
-        if kv.key.is_empty() || !self.prefixes.selects(&kv.key) {
+        if kv.key.is_empty() {
             return Ok(());
         }
         let key = Bytes::copy_from_slice(&kv.key);
@@ -274,21 +259,7 @@ fn compaction(file: &Reader, name: &str) -> Result<i64, FileError> {
     Ok(0)
 }
 
-/// Returns the bytes of the records of the keys with `prefixes`. Reads the whole file.
-pub fn selected_bytes(file: &Reader, prefixes: &Prefixes) -> Result<u64, FileError> {
-    let mut bytes = 0;
-    for row in file.rows(KEY.as_bytes()) {
-        let (key, value) = row?;
-        let size = key.len() + value.len();
-        if prefixes.selects(&decoded::<KeyValue>(value, "a key's row")?.key) {
-            bytes += size as u64;
-        }
-    }
-    Ok(bytes)
-}
-
-/// Returns the file's moves. A copy of some prefixes has none, and fails if those prefixes have moved.
-fn moves(file: &Reader, prefixes: &Prefixes) -> Result<Moved, FileError> {
+fn moves(file: &Reader) -> Result<Moved, FileError> {
     let mut table = PrefixMoves::default();
     for row in file.rows(META.as_bytes()) {
         let (key, value) = row?;
@@ -296,21 +267,12 @@ fn moves(file: &Reader, prefixes: &Prefixes) -> Result<Moved, FileError> {
             table = decoded(Bytes::copy_from_slice(&value), "the table of moved prefixes")?;
         }
     }
-    let moved = Moved::new(table);
-    match moved.overlapping(prefixes) {
-        Some(other) => Err(FileError::Refused(format!(
-            "this snapshot: the keys with the prefix {} {}. Use a snapshot of that cluster",
-            Prefixes::from(&other.prefixes[..]),
-            whereabouts(other)
-        ))),
-        None if prefixes.is_empty() => Ok(moved),
-        None => Ok(Moved::default()),
-    }
+    Ok(Moved::new(table))
 }
 
 /// Raises the version of a restored cluster with moves, so that a release that would serve their keys cannot open it.
 pub(super) fn require_version(membership: &mut Membership, moved: &Moved) {
-    if moved.is_used() || !membership.followed_prefixes.is_empty() {
+    if moved.is_used() {
         membership.version = membership.version.max(MOVES_FROM);
     }
 }
@@ -333,20 +295,7 @@ fn other_rows(file: &Reader, bumped_to: Option<i64>) -> Result<Vec<(Bytes, Bytes
             found.push((layout::alarm(alarm.alarm, alarm.member_id), Bytes::new()));
         }
     }
-    let mut state = AuthState::default();
-    for row in rows(AUTH) {
-        let (key, mut value) = row?;
-        if key == AUTH_ENABLED {
-            state.is_enabled = value == [1][..];
-        } else if key == AUTH_REVISION {
-            let revision = value
-                .try_get_u64()
-                .ok()
-                .filter(|revision| *revision <= REVISION_MAX as u64);
-            state.revision = revision.ok_or_else(|| damaged("the revision of users"))?;
-        }
-    }
-    state.revision = state.revision.max(1);
+    let mut state = auth_state(file)?;
     for row in rows(AUTH_ROLES) {
         let (name, role) = row?;
         let role: authpb::Role = decoded(role, "a role")?;
@@ -365,6 +314,37 @@ fn other_rows(file: &Reader, bumped_to: Option<i64>) -> Result<Vec<(Bytes, Bytes
     }
     found.extend(auth::state_row(&state));
     Ok(found)
+}
+
+/// Returns the users, roles and auth settings of a snapshot, as a standby takes them.
+pub fn users_in(file: &Reader) -> Result<CopiedUsers, FileError> {
+    let state = auth_state(file)?;
+    let roles = file.rows(AUTH_ROLES.as_bytes()).map(|row| decoded(row?.1, "a role"));
+    let users = file.rows(AUTH_USERS.as_bytes()).map(|row| decoded(row?.1, "a user"));
+    Ok(CopiedUsers {
+        roles: roles.collect::<Result<_, _>>()?,
+        users: users.collect::<Result<_, _>>()?,
+        auth_revision: state.revision,
+        enable: state.is_enabled.then(EnableAuth::default),
+    })
+}
+
+fn auth_state(file: &Reader) -> Result<AuthState, FileError> {
+    let mut state = AuthState::default();
+    for row in file.rows(AUTH.as_bytes()) {
+        let (key, mut value) = row?;
+        if key == AUTH_ENABLED {
+            state.is_enabled = value == [1][..];
+        } else if key == AUTH_REVISION {
+            let revision = value
+                .try_get_u64()
+                .ok()
+                .filter(|revision| *revision <= REVISION_MAX as u64);
+            state.revision = revision.ok_or_else(|| damaged("the revision of users"))?;
+        }
+    }
+    state.revision = state.revision.max(1);
+    Ok(state)
 }
 
 /// Scans all keys once to compute the totals and hash in `state` and to index keys by lease.

@@ -24,7 +24,7 @@ use host::{
 };
 use indicatif::ProgressFinish;
 use kv::{RocksEngine, RocksOptions, Store, StoreOptions, View};
-use proto::{Prefixes, node::ArchivedEntry};
+use proto::node::{ArchivedEntry, Place};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
@@ -135,6 +135,8 @@ fn is_missing_directory(location: &str) -> bool {
 /// A past state in a temporary directory, which is removed on drop.
 pub struct Scratch {
     pub store: Store<RocksEngine>,
+    /// The position of the state's last change in its archive. It is 0 for a snapshot file.
+    pub place: Place,
     _directory: TempDir,
 }
 
@@ -154,9 +156,10 @@ impl Scratch {
         }
         let engine = RocksEngine::open(&directory.path().join("state"), &scratch_options())?;
         let bar = bar(file.bytes(), "reading").with_finish(ProgressFinish::AndClear);
-        restore::import(&engine, &file.open()?, None, |bytes| bar.inc(bytes as u64))?;
+        restore::import(&engine, &file.open()?, |bytes| bar.inc(bytes as u64))?;
         Ok(Self {
             store: Store::open(engine, StoreOptions::default()),
+            place: Place::default(),
             _directory: directory,
         })
     }
@@ -277,11 +280,7 @@ impl Reader {
             return Ok(());
         };
         let ids: Vec<_> = member.members.iter().map(|member| member.id).collect();
-        let own = ClusterId::of_restored(
-            &ids,
-            state.restored_hash(revision - state.revision()),
-            &Prefixes::default(),
-        );
+        let own = ClusterId::of_restored(&ids, state.restored_hash(revision - state.revision()));
         if ids.len() > 1 && reached.keys().eq([&own.0]) {
             print_note(&format!(
                 "Warning: the cluster of this restore has already reached revision {highest}. Unless its other members \
@@ -321,8 +320,10 @@ impl Reader {
         let (directory, progress) = (scratch_directory(scratch)?, show_progress());
         let engine = RocksEngine::open(&directory.path().join("state"), &scratch_options())?;
         let rebuild = self.timeline.rebuild(target, engine, directory.path(), &progress);
+        let (store, place) = self.runtime.block_on(rebuild)?;
         Ok(Scratch {
-            store: self.runtime.block_on(rebuild)?.0,
+            store,
+            place,
             _directory: directory,
         })
     }

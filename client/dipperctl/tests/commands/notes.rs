@@ -8,10 +8,7 @@ use std::{
 
 use testkit::{Kind, ports::Port, process::KillOnDrop};
 
-use super::{
-    members::{DIPPERCTL, one, run, start, wait_for},
-    move_limits::Single,
-};
+use super::members::{DIPPERCTL, one, run, start, wait_for};
 
 /// Runs a command line, and returns its exit code and standard error.
 fn ctl(endpoint: &str, line: &str, input: &str) -> (i32, String) {
@@ -141,17 +138,6 @@ fn commands_that_wait_explain_why_nothing_happens() {
         "\"none/\" copied at revision 2: 0.",
     ];
     await_output(endpoint, &mirror, &notes, |_| ());
-}
-
-#[tokio::test]
-async fn follow_warns_about_users_that_the_standby_lacks() {
-    let source = Single::start(Kind::Dipper);
-    let standby = source.destination(&Kind::Dipper, &[]);
-    for line in ["user add root:secret", "auth enable"] {
-        assert_eq!(ctl(&source.url, line, "").0, 0);
-    }
-    let follow = format!("follow --user root:secret {}", standby.url);
-    await_output(&source.url, &follow, &["changed in only one cluster"], |_| ());
 }
 
 #[test]

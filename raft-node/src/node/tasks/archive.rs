@@ -271,7 +271,8 @@ async fn watch_for_other_writers(node: &Node, archive: &Archive, progress: &Prog
             continue;
         }
         // An unreadable storage leaves the last result. The archiver reports it once the standby is open.
-        if let Ok(active) = archive.active_timeline(unix_ms() as u64).await {
+        let active = archive.active_timeline_of_others(node.identity.cluster_id, unix_ms() as u64);
+        if let Ok(active) = active.await {
             *progress.active_elsewhere.lock().unwrap_or_else(PoisonError::into_inner) = active;
         }
         sleep(limits::ARCHIVE_STANDBY_CHECK_EVERY).await;
@@ -302,7 +303,7 @@ impl Source for NodeSource {
     }
 
     fn is_leader(&self) -> bool {
-        *self.node.published.leader.borrow() == self.node.identity.member_id
+        *self.node.published.leader.borrow() == self.node.identity.member_id && !self.node.latest().membership().follows
     }
 
     fn position(&self) -> Place {

@@ -199,7 +199,7 @@ fn import(snapshot: &[u8], membership: Membership) -> Store<MemoryEngine> {
 /// Makes a restored state that of a new cluster, and starts it.
 fn finish((store, position): (Store<MemoryEngine>, Place), bump: i64, membership: Membership) -> Store<MemoryEngine> {
     let engine = store.engine().clone();
-    store.finish_restore(bump, position, |_| membership);
+    store.finish_restore(bump, |_| membership);
     open(engine.clone(), position.index).flush();
     open(engine.crash(), !position.index)
 }
@@ -218,5 +218,15 @@ fn clear_alarms(store: &mut Store<MemoryEngine>) {
 }
 
 fn follow(store: &mut Store<MemoryEngine>, entries: Vec<ArchivedEntry>) {
-    assert_eq!(apply(store, vec![Op::Follow(Follow { entries, ends: false })], 0), None);
+    assert_eq!(
+        apply(
+            store,
+            vec![Op::Follow(Follow {
+                entries,
+                ..Follow::default()
+            })],
+            0
+        ),
+        None
+    );
 }
