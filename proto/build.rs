@@ -55,6 +55,8 @@ fn main() -> io::Result<()> {
     // `src/secrets.rs` implements a redacted `Debug` for the messages in `SECRET`.
     prost.skip_debug(SECRET);
     prost.type_attribute(".dipper.node.Lineage", "#[derive(Eq, Hash)]");
+    // Keep `Command` small.
+    prost.boxed(".dipper.node.PrefixMove.arrival");
     prost.extern_path(".dipper.node.ReplicatedTxn", "crate::ReplicatedTxn");
     let out = PathBuf::from(env::var("OUT_DIR").map_err(io::Error::other)?);
     fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;

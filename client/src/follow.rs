@@ -28,6 +28,8 @@ pub use proto::node::ChangedLease;
 pub use proto::node::Journal;
 /// A position in the source cluster's history: a revision and a log index.
 pub use proto::node::Place;
+/// The steps and the state of a move into a cluster that is in use.
+pub use proto::node::{Arrival, ArrivalLoad, ArrivedPrefix, ArrivingLease, Inherited};
 /// The steps of a move of key prefixes, and the moves as their source stores them.
 pub use proto::node::{ExtendHistory, MoveStep, PrefixMove, PrefixMoves, move_step::Step};
 /// The request of [`Client::raise_revision`], and the step that it takes.

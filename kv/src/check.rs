@@ -12,7 +12,7 @@ use proto::{
         range_request::{SortOrder, SortTarget},
         request_op::Request,
     },
-    node::{Command, RestoreStep, RestoredKey, command::Op, restore_step::Step},
+    node::{Command, MoveStep, RestoreStep, RestoredKey, command::Op, move_step, restore_step::Step},
 };
 use std::collections::BTreeSet;
 
@@ -205,7 +205,15 @@ fn puts_cost(op: &Op) -> u64 {
             let cost = |key: &RestoredKey| (key.key.len() + key.value.len()) as u64;
             load.keys.iter().map(cost).sum()
         }
-        Op::RestoreStep(_) => 0,
+        Op::MoveStep(MoveStep {
+            step: Some(move_step::Step::Load(load)),
+        }) => {
+            let pairs = load.changes.iter().filter_map(|change| change.kv.as_ref());
+            pairs
+                .map(|pair| PUT_COST_BYTES + (pair.key.len() + pair.value.len()) as u64)
+                .sum()
+        }
+        Op::RestoreStep(_) | Op::MoveStep(_) => 0,
         other => panic!("no quota cost is defined for this command: {other:?}"),
     }
 }

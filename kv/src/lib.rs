@@ -61,6 +61,7 @@ pub use read::{
     range_chunks::{RangeChunks, check_range_stream},
     view::{LeaseRow, View},
 };
+pub use store::apply::moves::NOT_CLOSED;
 pub use store::{
     EntryOutcome, Flush, LogEntry, StateSummary, Store,
     apply::{

@@ -7,6 +7,9 @@
 //! | uses a lease of the moved keys | refused | the lease is gone |
 //!
 //! No client therefore reads the stale copy, and no watch receives its deletes.
+//!
+//! Keys that are arriving from another cluster count as moved to it, with an old copy. Once they are served, their
+//! earlier revisions count as compacted.
 
 use std::{collections::BTreeSet, ops::ControlFlow};
 
@@ -47,13 +50,17 @@ pub struct Moved {
     prefixes: Vec<Prefixes>,
     /// The prefixes of all moves whose old copy still exists.
     copied: Prefixes,
+    /// Each prefix that has arrived, in the order of `table`.
+    arrived: Vec<Prefixes>,
 }
 
 impl Moved {
     pub(crate) fn new(table: PrefixMoves) -> Self {
         let prefixes = table.moves.iter().map(|moved| Prefixes::from(&moved.prefixes[..]));
         let copies = table.moves.iter().filter(|moved| moved.removed_at == 0);
+        let arrived = table.arrived.iter();
         Self {
+            arrived: arrived.map(|arrived| Prefixes::new([arrived.prefix.clone()])).collect(),
             prefixes: prefixes.collect(),
             copied: Prefixes::new(copies.flat_map(|moved| moved.prefixes.iter().cloned())),
             table,
@@ -75,6 +82,29 @@ impl Moved {
         self.table.last_id > 0
     }
 
+    /// Returns whether the table has a field that needs [`proto::ARRIVALS_FROM`].
+    pub(crate) fn needs_arrivals(&self) -> bool {
+        self.table != without_arrivals(&self.table)
+    }
+
+    /// Returns whether no key has moved or arrived, so that no request needs a check.
+    fn is_empty(&self) -> bool {
+        self.table.moves.is_empty() && self.table.arrived.is_empty()
+    }
+
+    /// Returns whether `range` includes keys that are being copied into this cluster.
+    pub fn is_arriving(&self, range: &KeyRange) -> bool {
+        self.moves()
+            .any(|(moved, prefixes)| moved.arrival.is_some() && prefixes.overlapping(range).is_some())
+    }
+
+    /// Returns the revision at which the last keys in `range` arrived, or 0 if that does not limit their history.
+    pub fn arrived_at(&self, range: &KeyRange) -> i64 {
+        let arrived = self.table.arrived.iter().zip(&self.arrived);
+        let within = arrived.filter(|(_, prefix)| prefix.overlapping(range).is_some());
+        within.map(|(arrived, _)| arrived.revision).max().unwrap_or(0)
+    }
+
     /// Returns the earliest move that has a key in common with `prefixes`.
     pub fn overlapping(&self, prefixes: &Prefixes) -> Option<&PrefixMove> {
         let mut moves = self.moves();
@@ -84,7 +114,7 @@ impl Moved {
     /// Fails if `range` may not be read, written or watched. Otherwise returns the oldest revision at which it may be
     /// read, or 0 if no move limits that.
     pub fn check(&self, range: &KeyRange) -> Result<i64, Error> {
-        let mut oldest = 0;
+        let mut oldest = self.arrived_at(range);
         for (moved, prefixes) in self.moves() {
             let Some(prefix) = prefixes.overlapping(range) else {
                 continue;
@@ -97,9 +127,13 @@ impl Moved {
                 )));
             }
             if moved.removed_at == 0 {
+                let end = match moved.arrival {
+                    Some(_) => "`dipperctl move` has finished",
+                    None => "`dipperctl move --remove-copy` has removed their old copy",
+                };
                 return Err(Error::Moved(format!(
                     "dipper: this range includes the keys with the prefix \"{prefix}\", which {}. Use a narrower range \
-                     until `dipperctl move --remove-copy` has removed their old copy",
+                     until {end}",
                     whereabouts(moved)
                 )));
             }
@@ -118,7 +152,7 @@ impl Moved {
 
     /// Fails if a read may not be served.
     pub(crate) fn check_read(&self, request: &RangeRequest) -> Result<(), Error> {
-        if self.table.moves.is_empty() {
+        if self.is_empty() {
             return Ok(());
         }
         let oldest = self.check(&KeyRange::new(request.key.clone(), request.range_end.clone()))?;
@@ -131,7 +165,7 @@ impl Moved {
     /// Fails if a command of a client uses a moved key or lease.
     pub(crate) fn check_command(&self, rows: &impl Rows, op: &Op) -> Result<(), Error> {
         match op {
-            _ if self.table.moves.is_empty() => Ok(()),
+            _ if self.is_empty() => Ok(()),
             Op::Put(put) => self.check_put(rows, put),
             Op::DeleteRange(delete) => self.check_delete(delete),
             Op::Txn(txn) => self.check_txn(rows, txn),
@@ -142,7 +176,7 @@ impl Moved {
 
     /// Fails if a compare or either branch uses a moved key or lease.
     pub(crate) fn check_txn(&self, rows: &impl Rows, txn: &TxnRequest) -> Result<(), Error> {
-        if self.table.moves.is_empty() {
+        if self.is_empty() {
             return Ok(());
         }
         for compare in &txn.compare {
@@ -229,8 +263,26 @@ impl Moved {
 
 /// Returns the end of a sentence about the keys of a move.
 pub(crate) fn whereabouts(moved: &PrefixMove) -> String {
+    if moved.arrival.is_some() {
+        return format!("are still moving here from the cluster at {}", moved.destination);
+    }
     let verb = if moved.is_confirmed { "have moved" } else { "are moving" };
     format!("{verb} to the cluster at {}", moved.destination)
+}
+
+/// Returns `table` as a member of release 0.6 decodes it.
+pub(crate) fn without_arrivals(table: &PrefixMoves) -> PrefixMoves {
+    let known = |moved: &PrefixMove| PrefixMove {
+        timeout_ms: 0,
+        source_id: 0,
+        arrival: None,
+        ..moved.clone()
+    };
+    PrefixMoves {
+        moves: table.moves.iter().map(known).collect(),
+        last_id: table.last_id,
+        arrived: Vec::new(),
+    }
 }
 
 /// Where the keys of a lease are, relative to some prefixes.
@@ -284,7 +336,7 @@ pub(crate) fn leases_within(rows: &impl Rows, prefixes: &Prefixes) -> Vec<LeaseS
 
 /// Returns whether a key with one of `prefixes` is attached to `lease`. Each seek skips the prefixes up to the lease's next
 /// key, so a lease whose keys are close together costs 1 or 2 seeks.
-fn has_key_within(rows: &impl Rows, lease: i64, prefixes: &Prefixes) -> bool {
+pub(crate) fn has_key_within(rows: &impl Rows, lease: i64, prefixes: &Prefixes) -> bool {
     let Some(last) = prefixes.as_slice().last() else {
         return false;
     };

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use crate::node::{Command, RestoreStep, command::Op, restore_step::Step};
+use crate::node::{Command, MoveStep, RestoreStep, command::Op, move_step, restore_step::Step};
 
 /// The properties of one kind of command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,7 +160,7 @@ commands! {
     LabelMember       6      Members     Cluster  Nothing  Other        "member";
     ChangeZones       6      Root        Cluster  Nothing  Other        "member";
     CheckpointLeases  9      Members     Cluster  Nothing  Other        "member";
-    MoveStep          9      Root        Keys     Nothing  Other        "move";
+    MoveStep          9      Root        Keys     Puts     Other        "move";
     RaiseRevision     10     Members     Cluster  Nothing  Other        "member";
     RestoreStep       10     Root        Keys     Puts     Other        "restore";
 }
@@ -179,8 +179,22 @@ impl Command {
                 step: Some(Step::Load(load)),
                 ..
             })) => load.keys.iter_mut().map(|key| &mut key.value).collect(),
+            Some(Op::MoveStep(MoveStep {
+                step: Some(move_step::Step::Load(load)),
+            })) => {
+                let pairs = load.changes.iter_mut().filter_map(|change| change.kv.as_mut());
+                pairs.map(|pair| &mut pair.value).collect()
+            }
             _ => Vec::new(),
         }
+    }
+}
+
+impl MoveStep {
+    /// Returns whether this is a step of a destination that is in use, which needs [`crate::ARRIVALS_FROM`].
+    pub fn is_of_arrival(&self) -> bool {
+        use move_step::Step::{Expect, Load, Open};
+        matches!(self.step, Some(Expect(_) | Load(_) | Open(_)))
     }
 }
 

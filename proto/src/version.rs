@@ -13,7 +13,7 @@
 //! | 7 | compressed values, in log entries and in the state |
 //! | 8 | events that refer to the out-of-line value that they replace; hashes in the records of such values |
 //! | 9 | `CheckpointLeases`: the lease clock and the starts of long leases; `MoveStep`: moves of key prefixes |
-//! | 10 | `RaiseRevision`: raising the revision of a running cluster; `RestoreStep`: restoring into one; peers must prove the join secret; a paused member may discard its state |
+//! | 10 | `RaiseRevision`: raising the revision of a running cluster; `RestoreStep`: restoring into one; moves that time out, or arrive in a cluster in use; peers must prove the join secret; a paused member may discard its state |
 //!
 //! Keepalive pongs on peer connections store nothing, so they do not wait for the cluster version. A member sends them
 //! to any peer whose handshake reports support for version 6.
@@ -70,3 +70,6 @@ pub const DISCARD_STATE_FROM: u32 = 10;
 
 /// First cluster version in which a backup can be restored into the running cluster.
 pub const RESTORE_STEPS_FROM: u32 = 10;
+
+/// First cluster version in which a move of prefixes can have a timeout, or a destination that is in use.
+pub const ARRIVALS_FROM: u32 = 10;

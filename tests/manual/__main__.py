@@ -63,6 +63,7 @@ def follow_pages(first: Cluster, second: Cluster) -> None:
     split.follow(first, second)
     split.switch(first, second)
     split.back_up_and_restore(first, second)
+    split.move_back(first, second)
 
     log("replace a member manually")
     deploy.replace_manually(first, second.hosts[0])

@@ -42,6 +42,14 @@ def switch(source: Cluster, destination: Cluster) -> None:
     check_refused(lambda: pod(source), destination.hosts[0].address)
 
 
+def move_back(source: Cluster, destination: Cluster) -> None:
+    destination.ctl(f"put {POD} returned")
+    command = SPLIT.block("Move a resource back")
+    source.workstation.run(f"(unset ETCDCTL_ENDPOINTS; {command} --yes)")
+    check(pod(source) == "returned", "the source lacks the pod that moved back")
+    check_refused(lambda: pod(destination), source.hosts[0].address)
+
+
 def back_up_and_restore(source: Cluster, destination: Cluster) -> None:
     source.put("split")
     destination.put("pods")

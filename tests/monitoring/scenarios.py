@@ -92,7 +92,7 @@ def killed_move(stage: Stage) -> None:
     """One member, from which a prefix moves to another cluster."""
     [member], snapshot, copy = stage.members, stage.files / "snapshot.db", stage.files / "copy"
     # The destination has the default ports, which are free on the sandbox's loopback interface.
-    move = "move", "--prefix=pods/", "--max-pause=10s", "http://127.0.0.1:2379"
+    move = "move", "--prefix=pods/", "--max-pause=1h", "http://127.0.0.1:2379"
     output = stage.files / "move"
     stage.form()
     stage.put(b"pods/a")

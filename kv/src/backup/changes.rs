@@ -9,13 +9,18 @@
 
 use bytes::Bytes;
 use prost::Message;
-use proto::node::{ArchivedEntry, ArchivedEvent, Journal, Membership, Place};
+use proto::node::{ArchivedEntry, ArchivedEvent, Inherited, Journal, Membership, Place};
 
 use super::{Imported, import::require_version};
 use crate::{
     Store,
     engine::{Batch, Engine, Family, FileError, Rows},
-    format::{event::EventRef, hash, layout, record::Revision, state::State},
+    format::{
+        event::{Before, EventRef},
+        hash, layout,
+        record::Revision,
+        state::State,
+    },
     history::{journal, values},
     mutants,
     read::view::View,
@@ -131,6 +136,14 @@ impl<E: Engine> View<E> {
 fn change(rows: &impl Rows, at: Revision, row: &Bytes) -> ArchivedEvent {
     let event = EventRef::read(row);
     let record = event.record().map(|record| values::load(rows, record.within(row)));
+    let is_new = matches!(event.before(), Before::Nothing | Before::Deleted(_));
+    let arrived = record
+        .as_ref()
+        .filter(|record| is_new && record.create_revision != at.main);
+    let inherited = arrived.map(|record| Inherited {
+        create_revision: record.create_revision,
+        version: record.version,
+    });
     let (value, lease) = record.map_or_else(Default::default, |record| (record.value, record.lease));
     ArchivedEvent {
         revision: at.main,
@@ -139,6 +152,7 @@ fn change(rows: &impl Rows, at: Revision, row: &Bytes) -> ArchivedEvent {
         value,
         lease,
         range_end: Bytes::new(),
+        inherited,
     }
 }
 

@@ -314,6 +314,9 @@ pub(super) fn require_version(membership: &mut Membership, moved: &Moved) {
     if moved.is_used() || !membership.followed_prefixes.is_empty() {
         membership.version = membership.version.max(MOVES_FROM);
     }
+    if moved.needs_arrivals() {
+        membership.version = membership.version.max(proto::ARRIVALS_FROM);
+    }
 }
 
 /// Returns the records of leases, alarms, users and roles.

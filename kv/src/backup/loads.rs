@@ -80,6 +80,11 @@ impl<E: Engine> Loads<E> {
             Prefixes::new(moves.flat_map(|moved| moved.prefixes.iter().cloned()))
         };
         let copied = prefixes(false);
+        // The backup may have only part of the keys that were arriving.
+        let backup_moves = backup.moved.table().moves.iter();
+        let arriving = backup_moves.filter(|moved| moved.arrival.is_some());
+        let arriving = arriving.flat_map(|moved| &moved.prefixes);
+        let omitted = Prefixes::new(prefixes(true).as_slice().iter().chain(arriving).cloned());
         let in_copy = leases_within(&backup.snapshot, &copied);
         let in_copy: BTreeSet<i64> = in_copy.iter().map(|lease| lease.id).collect();
         let leases = backup.lease_rows();
@@ -120,7 +125,7 @@ impl<E: Engine> Loads<E> {
         lease_changes.extend(ended.keys().map(|&id| ChangedLease { id, ttl: 0 }));
         Self {
             backup,
-            omitted: prefixes(true),
+            omitted,
             copied,
             new_ids,
             lease_changes,

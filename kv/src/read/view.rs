@@ -253,6 +253,15 @@ impl<E: Engine> View<E> {
         journal::origin(&self.snapshot, revision)
     }
 
+    /// Returns the first revision from `from` on that has an event, or else this view's revision unless `from` is later.
+    /// May read the disk.
+    pub fn next_changed_revision(&self, from: i64) -> i64 {
+        let start = layout::revision_key(from);
+        let next = self.snapshot.keys(Family::Ev, &start, None).next();
+        next.map_or(self.revision(), |key| layout::revision_of(&key).main)
+            .max(from)
+    }
+
     /// Returns the last revision created at or before `time_ms`. May read the disk, and takes longer for older times.
     pub fn at_time(&self, time_ms: u64) -> AtTime {
         journal::at_time(&self.snapshot, &self.state, time_ms)

@@ -71,12 +71,13 @@ impl Entry {
             self.revision = revision;
             return;
         }
+        self.row.skips_revisions |= matches!(&command.op, Some(Op::MoveStep(step)) if step.is_of_arrival());
         let is_expiry = matches!(command.op, Some(Op::LeaseExpire(_)));
         let is_same =
             |last: &Author| last.user == command.user && last.client == command.client && last.is_expiry == is_expiry;
         if !self.row.authors.last().is_some_and(is_same) {
             self.row.authors.push(Author {
-                behind: (self.revision + 1 - self.row.first) as u32,
+                behind: u32::try_from(self.revision + 1 - self.row.first).unwrap_or(u32::MAX),
                 user: command.user.clone(),
                 client: command.client.clone(),
                 is_expiry,

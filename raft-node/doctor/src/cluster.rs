@@ -1,6 +1,9 @@
 //! The input of the checks: the members, their reports, and which of them are running.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use proto::{
     BLOB_REFERENCES_FROM, COMPRESSION_FROM, FOLLOWS_FROM, INTEGRITY_FROM, LEASE_CLOCK_FROM, ZONES_FROM,
@@ -29,6 +32,8 @@ pub struct Cluster {
     pub drained_zones: Vec<String>,
     /// The key prefixes that have moved to other clusters. Empty if they could not be read.
     pub moves: Vec<PrefixMove>,
+    /// The clients that requested moved keys during the observation, by prefix.
+    pub clients_of_moved: BTreeMap<Vec<u8>, BTreeSet<String>>,
     /// The endpoints that `dipperctl` was given. They may belong to other clusters.
     pub endpoints: Vec<Endpoint>,
 }

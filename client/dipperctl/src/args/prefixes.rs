@@ -6,7 +6,7 @@ use proto::Prefixes;
 
 #[derive(Debug, Args)]
 pub struct PrefixArgs {
-    /// Only the keys with this prefix, to move them to a cluster of their own; can be repeated
+    /// Only the keys with this prefix, to move them to another cluster; can be repeated
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     prefix: Vec<String>,
 }

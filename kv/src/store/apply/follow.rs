@@ -17,16 +17,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    Error, MOVES_FROM, Prefixes,
+    ARRIVALS_FROM, Error, MOVES_FROM, Prefixes,
     etcdserverpb::DeleteRangeRequest,
     node::{
-        ArchivedEntry, ArchivedEvent, ChangedLease, ExtendHistory, Follow, Journal, PrefixMoves, change_auth::Change,
+        ArchivedEntry, ArchivedEvent, ChangedLease, ExtendHistory, Follow, Inherited, Journal, PrefixMoves,
+        change_auth::Change,
     },
 };
 
 use crate::{
     engine::{Engine, Family, Rows},
     format::{layout, record::Revision, state::REVISION_MAX},
+    moved::without_arrivals,
     read::leases::LeaseChange,
     store::{
         apply::{
@@ -115,8 +117,9 @@ pub(crate) fn replay<E: Engine>(
         return Err(StateMismatch);
     }
     let prefixes = Prefixes::from(&writer.registry.membership.followed_prefixes[..]);
+    let may_skip = !prefixes.is_empty() || (journal.skips_revisions && replays_arrivals(writer));
     // Revisions can be skipped only if the entry accounts for all of them.
-    if !prefixes.is_empty() && (journal.first > writer.revision() + 1 || place.revision > REVISION_MAX) {
+    if may_skip && (journal.first > writer.revision() + 1 || place.revision > REVISION_MAX) {
         return Err(StateMismatch);
     }
     // Grant leases first, because the events may attach keys to them.
@@ -126,23 +129,29 @@ pub(crate) fn replay<E: Engine>(
     for events in entry.events.chunk_by(|one, next| one.revision == next.revision) {
         let revision = events[0].revision;
         if revision > last_revision {
+            if may_skip {
+                writer.skip_to(last_revision.min(place.revision));
+            }
             return Ok(());
         }
         if revision <= writer.revision() {
             continue;
         }
-        if prefixes.is_empty() {
+        if !may_skip {
             replay_revision(writer, revision, events)?;
         } else if revision <= place.revision {
-            let followed = events.iter().filter(|event| prefixes.contains(&event.key));
+            let followed = events.iter().filter(|event| prefixes.selects(&event.key));
             writer.skip_to(revision - 1);
             replay_revision(writer, revision, &followed.cloned().collect::<Vec<_>>())?;
         } else {
             return Err(StateMismatch);
         }
     }
-    if !prefixes.is_empty() {
+    if may_skip {
         writer.skip_to(place.revision.min(last_revision));
+        if place.revision > last_revision {
+            return Ok(());
+        }
     }
     if place.revision > writer.revision() {
         return Err(StateMismatch);
@@ -168,6 +177,13 @@ pub(crate) fn replay<E: Engine>(
         writer.set_with_state(layout::journal(at), Some(journal.encode_to_vec().into()));
     }
     Ok(())
+}
+
+/// Returns whether the fields that came with arrivals count. A standby ignores them while one of its members may be of
+/// release 0.6, and so stops at the first skipped revision. A restore raises its version afterwards.
+fn replays_arrivals<E: Engine>(writer: &Writer<'_, E>) -> bool {
+    let membership = &writer.registry.membership;
+    !membership.follows || membership.version >= ARRIVALS_FROM
 }
 
 /// Replays an entry's changes to users, roles and moved prefixes.
@@ -201,7 +217,8 @@ fn replay_moves<E: Engine>(
     }
     let prefixes = Prefixes::from(&membership.followed_prefixes[..]);
     if prefixes.is_empty() {
-        moves::set_table(writer, table, changes);
+        let reduced = (!replays_arrivals(writer)).then(|| without_arrivals(table));
+        moves::set_table(writer, reduced.as_ref().unwrap_or(table), changes);
         return Ok(());
     }
     let mut confirmed = table.moves.iter().filter(|moved| moved.is_confirmed);
@@ -222,7 +239,8 @@ fn replay_revision<E: Engine>(
     }
     for event in events {
         if !event.is_delete {
-            writer.put(&event.key, event.value.clone(), event.lease);
+            let inherited = event.inherited.filter(|_| replays_arrivals(writer));
+            writer.put_inheriting(&event.key, event.value.clone(), event.lease, inherited);
         } else if event.lease != 0 {
             delete_attached(writer, event.lease);
         } else {
@@ -251,7 +269,11 @@ fn is_applicable<E: Engine>(writer: &Writer<'_, E>, events: &[ArchivedEvent]) ->
             return put.contains(&event.key) || writer.header(&event.key).is_some();
         }
         put.insert(&event.key);
-        !event.key.is_empty() && (event.lease == 0 || writer.registry.leases.contains_key(&event.lease))
+        let is_earlier = |inherited: Inherited| {
+            (1..event.revision).contains(&inherited.create_revision) && (1..=REVISION_MAX).contains(&inherited.version)
+        };
+        let is_valid = !event.key.is_empty() && (event.inherited.is_none_or(is_earlier) || !replays_arrivals(writer));
+        is_valid && (event.lease == 0 || writer.registry.leases.contains_key(&event.lease))
     })
 }
 

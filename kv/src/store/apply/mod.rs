@@ -16,17 +16,19 @@
 //! | `members` | membership changes |
 //! | `follow` | replays the changes of another cluster |
 //! | `moves` | moves key prefixes to another cluster |
+//! | `arrival` | copies key prefixes into a cluster that is in use |
 //! | `raise` | raises the revision after writes were lost |
 //! | `restore` | restores a backup into the running cluster |
 //! | `budget` | limits the memory of a response |
 //! | `tally` | counts applied commands for metrics |
 
+mod arrival;
 pub(crate) mod budget;
 mod compare;
 pub(crate) mod follow;
 mod leases;
 pub(crate) mod members;
-mod moves;
+pub(crate) mod moves;
 mod raise;
 pub(crate) mod response;
 pub(crate) mod restore;
@@ -51,7 +53,7 @@ use proto::{
         AlarmMember, AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest,
         PutRequest, PutResponse, alarm_request::AlarmAction, compare::CompareTarget, request_op::Request,
     },
-    node::{Command, RestoreStep, command::Op, move_step::Step, restore_step},
+    node::{Command, MoveStep, RestoreStep, command::Op, move_step::Step, restore_step},
 };
 
 /// Applies one command from an entry of `term`. `budget` limits the key-value pairs in the response.
@@ -116,6 +118,7 @@ pub(crate) fn command<E: Engine>(
         Op::MoveStep(request) => match request.step {
             Some(Step::ExtendHistory(request)) => follow::extend_history(writer, request),
             _ if writer.registry.membership.follows => Err(follow::READ_ONLY),
+            _ if request.is_of_arrival() => arrival::apply(writer, request, changes),
             _ => moves::apply(writer, request, changes),
         },
         Op::RaiseRevision(request) => raise::apply(writer, request, &Principal::of(command), changes),
@@ -157,6 +160,15 @@ pub(crate) fn prefetch_keys(command: &Command, keys: &mut Vec<PrefetchKey>) {
             key: restored.key.clone(),
             value: false,
         })),
+        Some(Op::MoveStep(MoveStep {
+            step: Some(Step::Load(load)),
+        })) => {
+            let pairs = load.changes.iter().filter_map(|change| change.kv.as_ref());
+            keys.extend(pairs.map(|pair| PrefetchKey {
+                key: pair.key.clone(),
+                value: false,
+            }));
+        }
         _ => {}
     }
 }

@@ -10,6 +10,7 @@
 //! `dipperctl` opens the destination only after `confirm`. The source's log orders `confirm` and `abandon`, and only the
 //! first succeeds, so concurrent commands and delayed requests cannot leave the keys writable in both clusters.
 //! `finish` records that the destination is open, which the source cannot see. Only the alert and doctor depend on it.
+//! The leader abandons a move that is not confirmed within its timeout.
 //!
 //! The leases of closed keys stay stored, but the lease timer is told that they have ended. They therefore neither
 //! expire nor renew: a client that was not redirected must not believe that it still holds a lock.
@@ -19,8 +20,8 @@ use std::{collections::BTreeSet, sync::Arc};
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    Error, Prefixes,
-    node::{MoveStep, PrefixMove, PrefixMoves, move_step::Step},
+    ARRIVALS_FROM, Error, Prefixes,
+    node::{ArrivedPrefix, MoveStep, PrefixMove, PrefixMoves, move_step::Step},
 };
 
 use super::{
@@ -38,7 +39,8 @@ use crate::{
 /// Maximum length of the endpoints that errors name.
 const DESTINATION_BYTES_MAX: usize = 1024;
 
-const NOT_CLOSED: Error = Error::FailedPrecondition("dipper: this move has not begun, or was abandoned");
+/// The error for a step of a move that is not in the table.
+pub const NOT_CLOSED: Error = Error::FailedPrecondition("dipper: this move has not begun, or was abandoned");
 
 /// Applies one of the source's steps of a move.
 pub(super) fn apply<E: Engine>(
@@ -49,13 +51,13 @@ pub(super) fn apply<E: Engine>(
     let mut table = writer.registry.moved.table().clone();
     let keys_before = writer.state.keys_total;
     match &request.step {
-        None | Some(Step::ExtendHistory(_)) => {
+        None | Some(Step::ExtendHistory(_) | Step::Expect(_) | Step::Load(_) | Step::Open(_)) => {
             return Err(Error::InvalidArgument(
                 "dipper: the request names no step for the source of a move",
             ));
         }
         Some(Step::Close(wanted)) => close(writer, &mut table, wanted, changes)?,
-        Some(Step::Confirm(wanted)) => find(&mut table, wanted).ok_or(NOT_CLOSED)?.is_confirmed = true,
+        Some(Step::Confirm(wanted)) => confirm(find(&mut table, wanted).ok_or(NOT_CLOSED)?),
         Some(Step::Finish(wanted)) => finish(find(&mut table, wanted).ok_or(NOT_CLOSED)?)?,
         Some(Step::Abandon(wanted)) => {
             if find(&mut table, wanted).is_some_and(|found| found.is_confirmed) {
@@ -66,7 +68,7 @@ pub(super) fn apply<E: Engine>(
             abandon(writer, &mut table, wanted, changes)?;
         }
         Some(Step::ForceAbandon(wanted)) => abandon(writer, &mut table, wanted, changes)?,
-        Some(Step::RemoveCopy(wanted)) => remove_copy(writer, find(&mut table, wanted).ok_or(NOT_CLOSED)?, changes)?,
+        Some(Step::RemoveCopy(wanted)) => remove(writer, &mut table, wanted, changes)?,
     }
     store_table(writer, &table);
     Ok(Response::MoveStep {
@@ -103,7 +105,7 @@ pub(super) fn set_table<E: Engine>(writer: &mut Writer<'_, E>, table: &PrefixMov
     store_table(writer, table);
 }
 
-fn store_table<E: Engine>(writer: &mut Writer<'_, E>, table: &PrefixMoves) {
+pub(super) fn store_table<E: Engine>(writer: &mut Writer<'_, E>, table: &PrefixMoves) {
     let old = Arc::clone(&writer.registry.moved);
     if old.table() == table {
         return;
@@ -127,6 +129,23 @@ fn close<E: Engine>(
     if find(table, wanted).is_some() {
         return Ok(());
     }
+    let prefixes = check_new(table, wanted)?;
+    let leases = leases_within(writer, &prefixes);
+    writer.registry.moved.check_movable(&prefixes, &leases)?;
+    stop_leases(writer, &leases, changes);
+    table.last_id = wanted.id;
+    let mut closed = new_move(wanted, writer.revision());
+    // A member of release 0.6 would not store these fields.
+    if writer.registry.membership.version >= ARRIVALS_FROM {
+        closed.timeout_ms = wanted.timeout_ms;
+        closed.source_id = wanted.source_id;
+    }
+    table.moves.push(closed);
+    Ok(())
+}
+
+/// Checks the ID and the form of a new move, and returns its prefixes.
+pub(super) fn check_new(table: &PrefixMoves, wanted: &PrefixMove) -> Result<Prefixes, Error> {
     if wanted.id != table.last_id + 1 {
         return Err(Error::FailedPrecondition(
             "dipper: this move was abandoned, or another one has begun meanwhile",
@@ -138,19 +157,25 @@ fn close<E: Engine>(
             "dipper: a move needs sorted prefixes that do not overlap, and a destination of at most 1,024 bytes",
         ));
     }
-    let leases = leases_within(writer, &prefixes);
-    writer.registry.moved.check_movable(&prefixes, &leases)?;
-    stop_leases(writer, &leases, changes);
-    table.last_id = wanted.id;
-    table.moves.push(PrefixMove {
+    Ok(prefixes)
+}
+
+/// Returns the first record of a move that closes its keys at `revision`.
+pub(super) fn new_move(wanted: &PrefixMove, revision: i64) -> PrefixMove {
+    PrefixMove {
         id: wanted.id,
         prefixes: wanted.prefixes.clone(),
         destination: wanted.destination.clone(),
         destination_id: wanted.destination_id,
-        revision: writer.revision(),
+        revision,
         ..PrefixMove::default()
-    });
-    Ok(())
+    }
+}
+
+fn confirm(moved: &mut PrefixMove) {
+    moved.is_confirmed = true;
+    moved.timeout_ms = 0;
+    moved.source_id = 0;
 }
 
 fn finish(moved: &mut PrefixMove) -> Result<(), Error> {
@@ -169,6 +194,11 @@ fn abandon<E: Engine>(
     wanted: &PrefixMove,
     changes: &mut Vec<LeaseChange>,
 ) -> Result<(), Error> {
+    if find(table, wanted).is_some_and(|found| found.arrival.is_some()) {
+        return Err(Error::FailedPrecondition(
+            "dipper: these keys are still moving here, and may be incomplete",
+        ));
+    }
     if find(table, wanted).is_some_and(|found| !found.removed_to.is_empty()) {
         return Err(Error::FailedPrecondition(
             "dipper: this move cannot be abandoned, because the removal of its old copy has begun",
@@ -183,6 +213,39 @@ fn abandon<E: Engine>(
         table.last_id = wanted.id;
     }
     Ok(())
+}
+
+/// Takes the next step of removing an old copy, or the keys of an arrival that is given up.
+fn remove<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    table: &mut PrefixMoves,
+    wanted: &PrefixMove,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<(), Error> {
+    let moved = find(table, wanted).ok_or(NOT_CLOSED)?;
+    // The source may confirm a complete copy, so the command must have seen it and abandoned that move.
+    let source_move_id = |moved: &PrefixMove| moved.arrival.as_ref().map_or(0, |arrival| arrival.source_move_id);
+    if ![0, source_move_id(wanted)].contains(&source_move_id(moved)) {
+        return Err(Error::FailedPrecondition(
+            "dipper: another command has completed the copy of these keys meanwhile",
+        ));
+    }
+    remove_copy(writer, moved, changes)?;
+    let removed_at = moved.removed_at;
+    let ended = moved.arrival.take_if(|_| removed_at > 0);
+    if ended.is_some_and(|arrival| !arrival.is_return) {
+        serve_from(table, wanted, removed_at);
+    }
+    Ok(())
+}
+
+/// Ends an arrival, whose prefixes can then be read at `revision` and later.
+pub(super) fn serve_from(table: &mut PrefixMoves, wanted: &PrefixMove, revision: i64) {
+    table.moves.retain(|moved| !is_same(moved, wanted));
+    for prefix in wanted.prefixes.iter().cloned() {
+        table.arrived.retain(|arrived| !arrived.prefix.starts_with(&prefix));
+        table.arrived.push(ArrivedPrefix { prefix, revision });
+    }
 }
 
 /// Deletes the next keys of the old copy, and the leases that have no others left.
@@ -232,8 +295,8 @@ fn stop_leases<E: Engine>(writer: &mut Writer<'_, E>, leases: &[LeaseSides], cha
     }
 }
 
-/// Tells the lease timer that the leases of an abandoned move have returned, with their full TTL.
-fn restart_leases<E: Engine>(writer: &Writer<'_, E>, moved: &PrefixMove, changes: &mut Vec<LeaseChange>) {
+/// Tells the lease timer that the leases of a move are served again, with their full TTL.
+pub(super) fn restart_leases<E: Engine>(writer: &Writer<'_, E>, moved: &PrefixMove, changes: &mut Vec<LeaseChange>) {
     for LeaseSides { id, .. } in leases_within(writer, &Prefixes::from(&moved.prefixes[..])) {
         if let Some(&ttl) = writer.registry.leases.get(&id) {
             changes.push(LeaseChange::Granted { id, ttl });
@@ -247,7 +310,7 @@ fn missing_from<'a>(table: &'a PrefixMoves, other: &'a PrefixMoves) -> impl Iter
     other.moves.iter().filter(is_missing)
 }
 
-fn find<'a>(table: &'a mut PrefixMoves, wanted: &PrefixMove) -> Option<&'a mut PrefixMove> {
+pub(super) fn find<'a>(table: &'a mut PrefixMoves, wanted: &PrefixMove) -> Option<&'a mut PrefixMove> {
     table.moves.iter_mut().find(|moved| is_same(moved, wanted))
 }
 

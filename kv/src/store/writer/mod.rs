@@ -64,7 +64,7 @@ use crate::{
     store::{compression::CompressedValues, registry::Registry},
 };
 use bytes::Bytes;
-use proto::BLOB_REFERENCES_FROM;
+use proto::{BLOB_REFERENCES_FROM, node::Inherited};
 use std::collections::BTreeMap;
 
 /// Memory overhead of a row beyond its key and value.
@@ -221,6 +221,11 @@ impl<'s, E: Engine> Writer<'s, E> {
 
     /// Sets a key.
     pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, lease: i64) {
+        self.put_inheriting(key, value, lease, None);
+    }
+
+    /// Sets a key. If that creates it, it takes the `inherited` creation revision and version.
+    pub(crate) fn put_inheriting(&mut self, key: &Bytes, value: Bytes, lease: i64, inherited: Option<Inherited>) {
         let live = self.metadata(key);
         let was = PreviousState {
             live,
@@ -232,10 +237,14 @@ impl<'s, E: Engine> Writer<'s, E> {
             },
         };
         let at = self.next_change();
+        let first = inherited.unwrap_or(Inherited {
+            create_revision: at.main,
+            version: 1,
+        });
         let record = Record {
-            create_revision: live.map_or(at.main, |live| live.create_revision),
+            create_revision: live.map_or(first.create_revision, |live| live.create_revision),
             modified: at,
-            version: live.map_or(1, |live| live.version + 1),
+            version: live.map_or(first.version, |live| live.version + 1),
             lease,
             value,
         };

@@ -1,5 +1,7 @@
 //! Moves of key prefixes: the destination serves what the source did, and the source keeps its hands off them.
 
+mod arrivals;
+
 use proto::{
     Prefixes,
     mvccpb::KeyValue,

@@ -184,7 +184,11 @@ pub(super) fn conditions(page: &mut Page, snapshot: &MetricsSnapshot) {
     let help = "Number of moves that have closed key prefixes, and whose destination is not known to be open.";
     page.gauge("dipper_moves_unfinished", help, moves(|moved| !moved.is_finished));
     let help = "Number of moves of key prefixes whose old copy this cluster still stores.";
-    page.gauge("dipper_moves_with_copy", help, moves(|moved| moved.removed_at == 0));
+    page.gauge(
+        "dipper_moves_with_copy",
+        help,
+        moves(|moved| moved.removed_at == 0 && moved.arrival.is_none()),
+    );
     let help = "Number of leases that this leader cannot expire, because no quorum has the disk space.";
     page.gauge("dipper_leases_postponed", help, snapshot.postponed_leases);
     let pause = snapshot.status.raft.pause;

@@ -42,11 +42,15 @@ static MOVE_STEP: Shape = Shape::Message(
         (3, &STRINGS),
         (4, &STRINGS),
         (5, &STRINGS),
+        (7, &STRINGS),
+        (8, &STRINGS),
+        (9, &Shape::Message(1024, 768, &[])),
+        (10, &STRINGS),
     ],
 );
 static FOLLOW: Shape = Shape::Message(0, 384, &[(1, &Shape::Message(256, 256, &[(2, &JOURNAL)]))]);
 static JOURNAL: Shape = Shape::Message(0, 384, &[(5, &Shape::Message(0, 0, &[(12, &MOVES)]))]);
-static MOVES: Shape = Shape::Message(0, 512, &[(1, &STRINGS)]);
+static MOVES: Shape = Shape::Message(0, 768, &[(1, &STRINGS)]);
 static RESTORE_STEP: Shape = Shape::Message(0, 0, &[(4, &RESTORE_LOAD), (5, &RESTORE_USERS), (6, &RESTORE_OPEN)]);
 static RESTORE_LOAD: Shape = Shape::Message(512, 256, &[]);
 static RESTORE_USERS: Shape = Shape::Message(1024, 256, &[(1, &PERMISSIONS), (2, &STRINGS)]);

@@ -94,7 +94,9 @@ pub(crate) async fn range_history<M: Member>(
 /// Reads a page of revisions with only their times, which `RevisionAt` gives to every user too.
 fn times<E: Engine>(view: &View<E>, from: i64) -> RangeHistoryResponse {
     const PAGE_REVISIONS: usize = 4096;
-    let mut revisions = from.max(view.compact_revision()).max(1)..=view.revision();
+    let from = from.max(view.compact_revision()).max(1);
+    // An arrival may have skipped billions of revisions.
+    let mut revisions = view.next_changed_revision(from)..=view.revision();
     let changes = revisions.by_ref().take(PAGE_REVISIONS).map(|revision| {
         let mut change = Change::default();
         change

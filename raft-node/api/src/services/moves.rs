@@ -1,15 +1,15 @@
-//! The RPCs with which `dipperctl` moves key prefixes from this cluster to another. See `kv`'s `apply::moves`.
+//! The RPCs with which `dipperctl` moves key prefixes between clusters. See `kv`'s `apply::moves` and `apply::arrival`.
 
 use ::kv::{Event, PrevKv, Reserve};
 use proto::{
     Error, KeyRange, Prefixes,
     follow::{MoveChangesRequest, MoveChangesResponse, MoveStatusRequest, MoveStatusResponse, MoveStepResponse},
-    node::{ChangedLease, MoveStep, command::Op},
+    node::{ChangedLease, MoveStep, command::Op, move_step::Step},
 };
 
 use super::kv::write;
 use crate::{
-    limits::{HISTORY_BYTES, LISTED_LEASE_BYTES},
+    limits::{HISTORY_BYTES, LEASE_TTL_MAX, LISTED_LEASE_BYTES},
     member::Member,
     rpc::{
         call::Call,
@@ -20,6 +20,17 @@ use crate::{
 };
 
 pub async fn step<M: Member>(member: &M, request: MoveStep, caller: &Caller) -> Result<MoveStepResponse, Error> {
+    if matches!(&request.step, Some(Step::Load(load)) if load.leases.iter().any(|lease| lease.ttl > LEASE_TTL_MAX)) {
+        return Err(Error::LeaseTTLTooLarge);
+    }
+    // A member of the last release cannot decode the steps of an arrival. This member may only lag.
+    let is_supported = || !request.is_of_arrival() || member.view().membership().version >= proto::ARRIVALS_FROM;
+    if !is_supported() {
+        caller.read_index(member).await?;
+    }
+    if !is_supported() {
+        return Err(Error::NotCapable);
+    }
     match write(member, Op::MoveStep(request), caller).await? {
         ::kv::Response::MoveStep { table, removed_keys } => Ok(MoveStepResponse {
             moves: Some(table),
@@ -47,6 +58,7 @@ pub(crate) async fn status<M: Member>(
     if prefixes.is_empty() {
         return Ok(response);
     }
+    response.watches = Some(member.watchers().count_within(&prefixes) as u64);
     let read = move |reserve: Reserve<'_>| {
         reserve(view.leases_total() * LISTED_LEASE_BYTES)?;
         let (leases, obstacle) = view.leases_within(&prefixes);
@@ -86,6 +98,9 @@ pub(crate) async fn changes<M: Member>(
         prefixes
             .ranges()
             .try_for_each(|range| view.moved().check(&range).map(drop))?;
+    }
+    if prefixes.ranges().any(|range| from <= view.moved().arrived_at(&range)) {
+        return Err(Error::Compacted);
     }
     let read = move |reserve: Reserve<'_>| {
         let (mut events, mut bytes, mut reserve) = (Vec::new(), 0, with_encoding(reserve));

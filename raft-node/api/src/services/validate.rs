@@ -45,7 +45,10 @@ pub fn validity(limits: &Limits, op: &Op) -> Result<(), Error> {
 pub fn size(limits: &Limits, command: &Command) -> Result<(), Error> {
     // Copied data is exempt: another cluster has accepted it, and the wrapping could push it over the limit. The gRPC
     // message size limit still applies.
-    let is_copied = matches!(command.op, Some(Op::Follow(_) | Op::RestoreStep(_)));
+    let is_copied = match &command.op {
+        Some(Op::MoveStep(step)) => step.is_of_arrival(),
+        op => matches!(op, Some(Op::Follow(_) | Op::RestoreStep(_))),
+    };
     if command.encoded_len() > limits.max_request_bytes && !is_copied {
         Err(Error::RequestTooLarge)
     } else {

@@ -1,4 +1,7 @@
-//! Lists the key prefixes that have moved to other clusters, and finds unfinished moves and leftover copies.
+//! Lists the key prefixes that have moved to other clusters, and finds unfinished moves, leftover copies and the clients
+//! that were left behind.
+
+use std::collections::BTreeSet;
 
 use display::{escape, quote};
 use proto::{Prefixes, node::PrefixMove};
@@ -10,7 +13,11 @@ const CHECK: &str = "moves";
 
 pub fn moves(cluster: &Cluster) -> Vec<Finding> {
     if !cluster.moves.is_empty() {
-        return cluster.moves.iter().map(describe).collect();
+        let clients = cluster
+            .moves
+            .iter()
+            .filter_map(|moved| describe_clients(cluster, moved));
+        return cluster.moves.iter().map(describe).chain(clients).collect();
     }
     // Fall back to the metrics, because only root may read the prefixes, and only with a quorum.
     let has = |series| series_values(cluster, series).any(|(_, moves)| moves > 0.0);
@@ -31,10 +38,42 @@ pub fn moves(cluster: &Cluster) -> Vec<Finding> {
     vec![finding]
 }
 
+/// Names the clients that still request the keys of a finished move here.
+fn describe_clients(cluster: &Cluster, moved: &PrefixMove) -> Option<Finding> {
+    let clients = moved
+        .prefixes
+        .iter()
+        .filter_map(|prefix| cluster.clients_of_moved.get(&prefix[..]));
+    let clients: BTreeSet<&str> = clients.flatten().map(String::as_str).collect();
+    if clients.is_empty() || !moved.is_finished {
+        return None;
+    }
+    let text = format!(
+        "These clients still request {}, which this cluster refuses: {}",
+        Prefixes::from(&moved.prefixes[..]),
+        Vec::from_iter(clients).join(", ")
+    );
+    Some(bad(CHECK, text).step(format!(
+        "Point them at {}. A Kubernetes API server needs --etcd-servers-overrides.",
+        escape(&moved.destination)
+    )))
+}
+
 fn describe(moved: &PrefixMove) -> Finding {
     let (prefixes, destination) = (Prefixes::from(&moved.prefixes[..]), &moved.destination);
     let flags = prefix_flags(&prefixes);
     let command = |flag: &str| escape(&format!("dipperctl move{flags} {flag} {}", quote(destination)));
+    if moved.arrival.is_some() {
+        let text = format!(
+            "The move of {prefixes} from {destination} into this cluster has not finished, so it refuses ranges that \
+             include them"
+        );
+        let command = format!("dipperctl --endpoints {} move{flags} ENDPOINTS", quote(destination));
+        return bad(CHECK, text).shell_step(
+            "Unless dipperctl move is still running, run it again with this cluster's endpoints, or add --abandon:",
+            escape(&command),
+        );
+    }
     if !moved.is_confirmed {
         let text =
             format!("The move of {prefixes} to {destination} has not finished, so no cluster accepts their writes");

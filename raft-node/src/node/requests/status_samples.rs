@@ -3,7 +3,7 @@
 //! The `doctor` crate runs its health checks on these samples.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     sync::{Arc, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
@@ -151,6 +151,7 @@ impl StatusSamples {
             drained_zones: view.membership().drained_zones.clone(),
             // The moves are left out, because their prefixes are parts of keys and every user can open the console.
             moves: Vec::new(),
+            clients_of_moved: BTreeMap::new(),
             endpoints: Vec::new(),
         };
         Sample {

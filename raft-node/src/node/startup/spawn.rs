@@ -22,8 +22,8 @@ use crate::{
         space::{alarm, delete_space, discard, monitor},
         tasks::{
             archive, backups, certificates, compaction, files, former_peers, integrity, join_secret, measure::measure,
-            publish::publish_member, rejections, replacement, restore, root_user, token_clocks, token_key, version,
-            watermarks, zone,
+            publish::publish_member, rejections, replacement, root_user, supervisor::supervise, token_clocks,
+            token_key, version, watermarks, zone,
         },
     },
 };
@@ -104,7 +104,8 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
     }
     runtime.spawn(audit::record_membership(node()));
     runtime.spawn(rejections::check(node()));
-    runtime.spawn(restore::supervise(node()));
+    runtime.spawn(supervise::<proto::node::Restore>(node()));
+    runtime.spawn(supervise::<proto::node::PrefixMove>(node()));
     runtime.spawn(former_peers::check(node(), config.auto_dir(), has_founded));
     runtime.spawn(join_secret::agree(node(), config.auto_dir()));
     runtime.spawn(replacement::finish(node(), Arc::clone(service)));

@@ -4,9 +4,8 @@
 //! (`version`), create the `root_user`, generate a restored cluster's token key (`token_key`), exchange token clocks
 //! (`token_clocks`), finish member replacements (`replacement`), reload `certificates`, write backups (`backups`,
 //! `archive`), detect corruption (`integrity`), maintain the storage's `files`, `measure` their size, store the peers'
-//! `watermarks`, check their `rejections` and the greetings of `former_peers`, agree on the `join_secret`, supervise a
-//! `restore`, and publish
-//! the member's `zone`.
+//! `watermarks`, check their `rejections` and the greetings of `former_peers`, agree on the `join_secret`, watch over a
+//! `restore` and the `moves` of prefixes (`supervisor`), and publish the member's `zone`.
 
 pub mod archive;
 pub mod backups;
@@ -17,11 +16,13 @@ pub mod former_peers;
 pub mod integrity;
 pub mod join_secret;
 pub mod measure;
+pub mod moves;
 pub mod publish;
 pub mod rejections;
 pub mod replacement;
 pub mod restore;
 pub mod root_user;
+pub mod supervisor;
 pub mod token_clocks;
 pub mod token_key;
 pub mod version;

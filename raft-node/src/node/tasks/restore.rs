@@ -1,45 +1,51 @@
 //! Logs the phases of a restore into the running cluster, and reopens the cluster if the restore's command dies before it
 //! has cleared anything.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
-use proto::node::{Command, Restore, RestoreStep, command::Op, restore::Phase, restore_step::Step};
-use slog::{info, warn};
-use tokio::time::{Instant, sleep};
+use proto::node::{Restore, RestoreStep, command::Op, restore::Phase, restore_step::Step};
+use slog::{Logger, info, warn};
 
+use super::supervisor::Supervised;
 use crate::node::Node;
 
-const POLL_EVERY: Duration = Duration::from_millis(200);
+impl Supervised for Restore {
+    fn all(node: &Node) -> BTreeMap<u64, Self> {
+        let restore = node.latest().membership().restore.clone();
+        restore.into_iter().map(|restore| (restore.id, restore)).collect()
+    }
 
-/// Runs as long as the member.
-pub async fn supervise(node: Arc<Node>) {
-    let latest = || node.latest().membership().restore.clone();
-    // A restore that ended before this start is not logged again.
-    let mut seen = latest().filter(|_| node.latest().membership().unfinished_restore().is_none());
-    let mut heard_at = Instant::now();
-    loop {
-        sleep(POLL_EVERY).await;
-        let Some(restore) = latest() else { continue };
-        // The command cannot send heartbeats without a leader, so each leader waits for the whole timeout.
-        if seen.as_ref() != Some(&restore) || !node.published.status.load().is_leader() {
-            heard_at = Instant::now();
+    fn has_ended(&self) -> bool {
+        matches!(self.phase(), Phase::Finished | Phase::Abandoned)
+    }
+
+    fn timeout(&self, _: &Node) -> Option<Duration> {
+        (self.phase() == Phase::Closed).then(|| Duration::from_millis(self.timeout_ms))
+    }
+
+    fn abandonment(&self) -> Op {
+        Op::RestoreStep(RestoreStep {
+            id: self.id,
+            step: Some(Step::Abandon(true)),
+        })
+    }
+
+    fn logger(&self, node: &Node) -> Logger {
+        node.logger.new(slog::o!(
+            "restore" => format!("{:016x}", self.id),
+            "source" => self.source.clone(),
+        ))
+    }
+
+    fn log_steps(&self, node: &Node, before: Option<&Self>) {
+        if before.is_none_or(|before| before.phase != self.phase) {
+            log(node, self);
         }
-        if seen.is_none_or(|seen| seen.id != restore.id || seen.phase != restore.phase) {
-            log(&node, &restore);
-        }
-        if restore.phase() == Phase::Closed && heard_at.elapsed() > Duration::from_millis(restore.timeout_ms) {
-            abandon(&node, &restore).await;
-            heard_at = Instant::now();
-        }
-        seen = Some(restore);
     }
 }
 
 fn log(node: &Node, restore: &Restore) {
-    let logger = node.logger.new(slog::o!(
-        "restore" => format!("{:016x}", restore.id),
-        "source" => restore.source.clone(),
-    ));
+    let logger = restore.logger(node);
     match restore.phase() {
         Phase::Closed => warn!(logger, "a restore has closed the cluster to writes"),
         Phase::Clearing | Phase::Loading => {
@@ -49,16 +55,5 @@ fn log(node: &Node, restore: &Restore) {
         Phase::Finished => info!(logger, "a restore has finished: the cluster is open";
             "revision" => node.latest().revision(), "way_back" => &restore.way_back),
         Phase::Abandoned => info!(logger, "a restore was abandoned: the cluster is open, and unchanged"),
-    }
-}
-
-async fn abandon(node: &Node, restore: &Restore) {
-    warn!(node.logger, "the command of a restore has stopped, reopening the cluster"; "timeout_ms" => restore.timeout_ms);
-    let step = RestoreStep {
-        id: restore.id,
-        step: Some(Step::Abandon(true)),
-    };
-    if let Err(error) = node.propose_own(Command::from(Op::RestoreStep(step))).await {
-        warn!(node.logger, "cannot abandon the restore now"; "error" => %error);
     }
 }

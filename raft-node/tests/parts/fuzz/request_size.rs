@@ -39,6 +39,7 @@ pub fn run(input: &[u8]) {
     });
     assert_within_estimate(Rpc::Watch, &message, decode::<WatchRequest>);
     assert_within_estimate(Rpc::Follow, &message, decode::<FollowRequest>);
+    assert_within_estimate(Rpc::MoveStep, &message, decode::<proto::node::MoveStep>);
     assert_within_estimate(Rpc::RestoreStep, &message, decode::<proto::node::RestoreStep>);
     assert_within_estimate(Rpc::Recover, &message, decode::<RecoverRequest>);
     assert_within_estimate(Rpc::MemberAdd, &message, decode::<MemberAddRequest>);

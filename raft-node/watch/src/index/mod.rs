@@ -21,7 +21,7 @@ use super::encoded_events::Encodings;
 use bytes::Bytes;
 use interval_tree::IntervalTree;
 use kv::{Auth, View, engine::Engine};
-use proto::KeyRange;
+use proto::{KeyRange, Prefixes};
 use runtime_waker::{Queued, RuntimeWaker};
 use std::{
     collections::{BTreeMap, HashMap},
@@ -179,6 +179,14 @@ impl Watchers {
     /// Returns the number of registered watches.
     pub fn watches(&self) -> usize {
         self.watches.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of watches that include a key with one of `prefixes`.
+    pub fn count_within(&self, prefixes: &Prefixes) -> usize {
+        let mut count = 0;
+        self.lock()
+            .each(&mut |registration| count += usize::from(prefixes.overlapping(&registration.range).is_some()));
+        count
     }
 
     /// Returns the client address, range and lag in revisions of up to `rows` watches with undelivered events, largest

@@ -3,6 +3,7 @@
 //! The checks themselves are in `raft-node/doctor`, which the web console uses too.
 
 mod endpoints;
+mod moved_clients;
 mod pages;
 mod sample;
 

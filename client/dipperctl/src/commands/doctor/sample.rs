@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use host::unix_ms;
 use tokio::time::{Instant, sleep_until};
 
-use super::pages;
+use super::{moved_clients, pages};
 use crate::{
     args::global::Global,
     failure::Failure,
@@ -41,7 +41,14 @@ pub async fn sample_cluster(global: &Global, members: &[MemberClient], watch: Du
         // Any sooner, the relaying member would return the same reports again.
         due = due.max(Instant::now() + doctor::SAMPLE_REUSED_FOR);
     }
-    sleep_until(due).await;
+    let observe = async {
+        let moves = match best_member(members, &before) {
+            Some((client, _)) => moves(client, &before).await,
+            None => Vec::new(),
+        };
+        moved_clients::observe(members, &moves, due).await
+    };
+    let (clients_of_moved, ()) = tokio::join!(observe, sleep_until(due));
     let now = sample_all(global, members).await?;
     let client = match best_member(members, &now) {
         Some((client, _)) => client.clone(),
@@ -59,6 +66,7 @@ pub async fn sample_cluster(global: &Global, members: &[MemberClient], watch: Du
         preferred_zones: zones.preferred,
         drained_zones: zones.drained,
         moves,
+        clients_of_moved,
         endpoints: Vec::new(),
     })
 }

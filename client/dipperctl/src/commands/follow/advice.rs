@@ -12,6 +12,11 @@ pub fn diverged(why: &str) -> Failure {
     )
 }
 
+/// Returns the failure for a command that does not fit the state of its clusters.
+pub fn refusal(text: impl Into<String>) -> Failure {
+    Failure::new(Exit::Error, text.into())
+}
+
 /// Appends a sentence to a failure's message.
 pub fn with_advice(Failure { exit, message }: Failure, advice: &str) -> Failure {
     Failure::new(exit, format!("{message}. {advice}"))

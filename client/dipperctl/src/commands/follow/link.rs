@@ -5,7 +5,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use dipper_client::{
     Client, Error, ServerError,
     follow::ArchivedEvent,
@@ -199,6 +198,6 @@ fn change(event: &Event) -> ArchivedEvent {
         is_delete: event.r#type() == EventType::Delete,
         value: kv.value,
         lease: kv.lease,
-        range_end: Bytes::new(),
+        ..ArchivedEvent::default()
     }
 }

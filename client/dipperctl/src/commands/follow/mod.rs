@@ -84,6 +84,9 @@ pub struct Move {
     /// With --prefix: move a prefix, or remove its old copy, even if it has no key
     #[arg(long, requires = "prefix")]
     allow_empty: bool,
+    /// With --prefix: do not ask before moving into a cluster that is in use, or to one without a watcher
+    #[arg(long, requires = "prefix")]
+    yes: bool,
     /// With --prefix: give up an interrupted move, and let the source serve the keys again
     #[arg(long, group = "forceable", requires = "prefix", conflicts_with_all = ["max_pause", "resume"])]
     abandon: bool,
@@ -139,6 +142,7 @@ impl Follow {
             return archived::follow(&self.archive, destination, &prefixes, &mut progress).await;
         }
         let source = global.client()?;
+        prefix::check_resources(&source, &destination, &prefixes).await?;
         interrupted_move::check_source_is_open(&source, &destination).await?;
         let mut link = Link::open(source.clone(), destination.clone(), &prefixes).await?;
         if let Some(text) = prefix::find_empty(&source, &prefixes).await? {
@@ -157,16 +161,19 @@ impl Follow {
 
 impl Move {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let (source, destination) = (global.client()?, self.to.client(global)?);
+        let destination_options = global.for_destination(&self.to.destination, self.to.credentials)?;
+        let (source, destination) = (global.client()?, destination_options.client()?);
         let prefixes = self.keys.prefixes();
         if !prefixes.is_empty() {
             let switch = PrefixSwitch {
                 source,
                 destination,
+                destination_options,
                 prefixes,
+                asks: !self.yes,
             };
             return if self.resume {
-                Box::pin(switch.resume()).await
+                Box::pin(switch.resume(self.max_pause)).await
             } else if self.abandon {
                 Box::pin(switch.abandon(self.force, self.bump)).await
             } else if self.remove_copy {

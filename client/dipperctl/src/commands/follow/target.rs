@@ -61,6 +61,8 @@ pub struct Target {
     pub prefixes: Prefixes,
     revision: i64,
     kind: Kind,
+    /// Whether the archive entry that is being replayed skips revisions.
+    skips_revisions: bool,
 }
 
 enum Kind {
@@ -102,6 +104,7 @@ impl Target {
             prefixes: followed,
             revision,
             kind,
+            skips_revisions: false,
         })
     }
 
@@ -199,6 +202,7 @@ impl Target {
                 // Too large for one request: send its leases and revisions first, then the entry without its events.
                 let leases = entry.journal.iter().flat_map(|journal| &journal.leases);
                 let granted: Vec<_> = leases.filter(|lease| lease.ttl > 0).copied().collect();
+                self.skips_revisions = entry.journal.as_ref().is_some_and(|journal| journal.skips_revisions);
                 self.set_leases(&granted).await?;
                 self.replay(&mem::take(&mut entry.events)).await?;
             }
@@ -232,6 +236,7 @@ impl Target {
             journal: Some(Journal {
                 first: self.revision + 1,
                 leases,
+                skips_revisions: self.skips_revisions,
                 ..Journal::default()
             }),
             events,

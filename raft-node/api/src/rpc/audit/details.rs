@@ -11,7 +11,7 @@ use proto::{
     etcdserverpb::{self as etcd, alarm_request::AlarmAction, request_op},
     follow::{MoveChangesRequest, MoveStatusRequest},
     history::{KeyHistoryRequest, RangeHistoryRequest},
-    node::{MoveStep, RaiseRevision, RestoreStep, move_step, raise_revision::Cause, restore_step},
+    node::{MoveStep, PrefixMove, RaiseRevision, RestoreStep, move_step, raise_revision::Cause, restore_step},
     operations::operation,
     recovery::{RecoverRequest, recover_request::Step},
     v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
@@ -232,11 +232,19 @@ fn move_step(request: &MoveStep) -> Fields {
         Some(move_step::Step::Abandon(moved)) => ("abandon", moved),
         Some(move_step::Step::ForceAbandon(moved)) => ("force_abandon", moved),
         Some(move_step::Step::RemoveCopy(moved)) => ("remove_copy", moved),
+        Some(move_step::Step::Expect(moved)) => return arrival_step("expect", moved),
+        Some(move_step::Step::Open(moved)) => return arrival_step("open", moved),
+        Some(move_step::Step::Load(_)) => return Fields::default().text("step", "load"),
         Some(move_step::Step::ExtendHistory(_)) => return Fields::default().text("step", "extend_history"),
         None => return Fields::default(),
     };
     let fields = prefixes(&moved.prefixes).text("step", step);
     fields.text("destination", &moved.destination)
+}
+
+fn arrival_step(step: &str, moved: &PrefixMove) -> Fields {
+    let fields = prefixes(&moved.prefixes).text("step", step);
+    fields.text("source", &moved.destination)
 }
 
 fn raise_revision(request: &RaiseRevision) -> Fields {

@@ -76,13 +76,14 @@ impl<M: Member> Session<M> {
         }
     }
 
-    /// Cancels a watch if its keys have moved, or if it would receive the deletes of their old copy.
+    /// Cancels a watch if its keys have moved, or if it would receive the deletes of their old copy or the loads of an
+    /// arrival.
     pub(super) fn cancel_if_moved(&mut self, watch_id: i64, view: &View<M::Engine>) {
         let Some(cursor) = self.cursors.get(&watch_id) else {
             return;
         };
         match view.moved().check(cursor.range()) {
-            Err(error) if self.move_notice == MoveNotice::Compaction => {
+            Err(error) if self.move_notice == MoveNotice::Compaction || view.moved().is_arriving(cursor.range()) => {
                 let compact_revision = view.moved().closed_at(cursor.range()) + 1;
                 self.cancel_as_compacted(watch_id, Compacted { compact_revision }, Some(&error));
             }

@@ -24,7 +24,12 @@ const FIRST_STEP: i64 = 16;
 pub async fn extend_history(source: &Client, destination: &Client, prefixes: &Prefixes) -> Result<(), Error> {
     let none = Prefixes::default();
     let compacted = status(destination, &none).await?.compact_revision;
-    let mut oldest = status(source, &none).await?.compact_revision.max(1);
+    let of_source = status(source, &none).await?;
+    let arrived = of_source.moves.unwrap_or_default().arrived.into_iter();
+    let arrived = arrived.filter(|arrived| Prefixes::new([arrived.prefix.clone()]).overlaps(prefixes));
+    let mut oldest = arrived.fold(of_source.compact_revision.max(1), |oldest, arrived| {
+        oldest.max(arrived.revision + 1)
+    });
     let (mut from, mut step) = (compacted + 1, FIRST_STEP);
     let mut progress = Progress::new();
     while from > oldest {

@@ -3,9 +3,15 @@
 //! | module | role |
 //! |---|---|
 //! | `history` | lets the watches of a quiet prefix resume on the destination |
+//! | `kubernetes` | knows which prefixes an API server can follow |
+//! | `arrival` | copies the keys into a destination that is in use |
+//! | `arrival_checks` | decides whether such a destination can take them |
 //! | `switch` | the switchover, and the commands that follow an interrupted or finished one |
 
+mod arrival;
+mod arrival_checks;
 mod history;
+mod kubernetes;
 mod switch;
 
 use bytes::Bytes;
@@ -15,7 +21,8 @@ use dipper_client::{
 };
 use proto::Prefixes;
 
-pub use self::{history::extend_history, switch::PrefixSwitch};
+pub use self::{history::extend_history, kubernetes::check_resources, switch::PrefixSwitch};
+use super::advice::refusal;
 use crate::{
     failure::{Exit, Failure},
     support::retry::retry,
@@ -51,8 +58,14 @@ pub fn unsupported() -> Failure {
     Failure::new(Exit::Error, text)
 }
 
-/// Fails if the keys with `prefixes` cannot move now.
+/// Fails if the keys with `prefixes` cannot move now, or if Kubernetes could not follow them.
 pub async fn check_source(source: &Client, prefixes: &Prefixes) -> Result<(), Failure> {
+    check_closable(source, prefixes).await?;
+    kubernetes::check_movable(source, prefixes).await
+}
+
+/// Fails if the source would refuse to close the keys with `prefixes`.
+async fn check_closable(source: &Client, prefixes: &Prefixes) -> Result<(), Failure> {
     let obstacle = source_status(source, prefixes).await?.obstacle;
     if !obstacle.is_empty() {
         return Err(Failure::new(Exit::Error, obstacle.trim_start_matches("dipper: ")));

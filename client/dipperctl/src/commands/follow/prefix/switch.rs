@@ -9,15 +9,24 @@
 //!   open the destination          refused                  writable      --resume
 //!   record that on the source     refused                  writable      --resume ends the alert
 //! ```
-//! The source accepts either the confirmation or the abandonment, so no two commands can open both clusters.
+//! The source accepts either the confirmation or the abandonment, so no two commands can open both clusters. If the
+//! command dies before the confirmation, the source abandons the move after `--max-pause`.
+//!
+//! `in_use` takes the same steps for a destination that follows no cluster.
 
-use std::time::Duration;
+mod in_use;
+
+use std::{
+    io::{self, IsTerminal},
+    time::Duration,
+};
 
 use dipper_client::{
     Client, Error,
-    follow::{PrefixMove, RaiseCause, Step},
+    follow::{MoveStatusRequest, PrefixMove, RaiseCause, Step},
 };
 use doctor::prefix_flags;
+use futures_util::future::join_all;
 use proto::Prefixes;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -37,12 +46,13 @@ use super::{
         target::Mode,
         users,
     },
-    empty_prefix, find_empty, source_status, take_step,
+    check_resources, empty_prefix, find_empty, refusal, source_status, take_step,
 };
 use crate::{
-    failure::{Exit, Failure},
+    args::global::Global,
+    failure::Failure,
     output::{print_line, print_note},
-    support::{interrupts::Interrupts, retry::retry},
+    support::{confirmation::confirm, interrupts::Interrupts, member_clients::member_clients, retry::retry},
 };
 
 /// How long `--abandon` and `--remove-copy` wait for the destination to report its state.
@@ -53,18 +63,32 @@ const ABORT_INSPECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// the command has exited.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 
+const CLOSING: &str = "closing the prefixes; if this command is killed, run it again to see which cluster is open";
+
 /// A move of some prefixes between two clusters.
 pub struct PrefixSwitch {
     pub source: Client,
     pub destination: Client,
+    pub destination_options: Global,
     pub prefixes: Prefixes,
+    /// Whether to ask the operator before a switch that clients may not be ready for.
+    pub asks: bool,
 }
 
 impl PrefixSwitch {
     /// Runs `move --prefix`. Unless `allows_empty`, every prefix must have a key.
     pub async fn run(&self, pause_max: Duration, allows_empty: bool) -> Result<(), Failure> {
+        if let Some(in_use) = self.destination_in_use().await? {
+            return Box::pin(self.run_in_use(in_use, pause_max, allows_empty)).await;
+        }
         self.next_id().await?;
         interrupted_move::check_source_is_open(&self.source, &self.destination).await?;
+        if check_resources(&self.source, &self.destination, &self.prefixes)
+            .await?
+            .are_watched()
+        {
+            self.check_watched().await?;
+        }
         let mut interrupts = Interrupts::new()?;
         let prepare = async {
             let link = Link::open(self.source.clone(), self.destination.clone(), &self.prefixes).await?;
@@ -81,33 +105,24 @@ impl PrefixSwitch {
         };
         let (mut link, users, destination_id) = prepared
             .map_err(|failure| with_advice(failure, "This command closed no keys; keep the clients on the source"))?;
-        let mut wanted = PrefixMove {
-            prefixes: self.prefixes.as_slice().to_vec(),
-            destination: endpoints(&self.destination),
-            destination_id,
-            ..PrefixMove::default()
-        };
-        tokio::select! {
-            id = self.next_id() => wanted.id = id?,
+        let wanted = tokio::select! {
+            wanted = self.new_move(destination_id, pause_max) => wanted?,
             () = interrupts.next() => return Err(interrupted()),
-        }
+        };
         // Survive the loss of the terminal, such as a dropped SSH connection.
         let _hangups = signal(SignalKind::hangup())?;
-        print_note("closing the prefixes; if this command is killed, run it again to see which cluster is open");
+        print_note(CLOSING);
         let closed = Instant::now();
         let close = async {
-            let table = take_step(&self.source, Step::Close(wanted.clone())).await?.moves;
-            let mut moves = table.into_iter().flat_map(|table| table.moves);
-            let last = moves
-                .find(|moved| moved.id == wanted.id)
-                .map_or(0, |moved| moved.revision);
+            let last = self.close(&wanted).await?;
             check_reached(copy_rest(&mut link, last, &users).await?, last)
         };
         let finished = until(closed + pause_max, &mut interrupts, Box::pin(close)).await;
         if let Err(failure) = finished.unwrap_or_else(|| Err(too_long(pause_max))) {
             return Err(self.abort(wanted, failure).await);
         }
-        self.confirm_and_open(&link, wanted.clone(), &mut interrupts).await?;
+        self.confirm_and_open(wanted.clone(), link.target.open_for_writes(), &mut interrupts)
+            .await?;
         let detail = format!("writes paused for {} ms", closed.elapsed().as_millis());
         self.finish(wanted).await;
         self.print_moved(link.target.revision(), &detail);
@@ -115,7 +130,10 @@ impl PrefixSwitch {
     }
 
     /// Runs `move --prefix --resume`.
-    pub async fn resume(&self) -> Result<(), Failure> {
+    pub async fn resume(&self, pause_max: Duration) -> Result<(), Failure> {
+        if let Some(in_use) = self.unfinished_arrival().await? {
+            return Box::pin(self.run_in_use(in_use, pause_max, true)).await;
+        }
         let moved = self.existing("resume").await?;
         // This request is not retried. With a wrong endpoint or CA, the keys would stay closed while the operator waits.
         let header = linearizable_header(&self.destination).await;
@@ -128,8 +146,19 @@ impl PrefixSwitch {
                 self.command("--abandon")
             )));
         }
+        // The destination may have been too slow for the first look.
+        if let Some(in_use) = self.arriving().await? {
+            return Box::pin(self.run_in_use(in_use, pause_max, true)).await;
+        }
         if matches!(Mode::of(&self.destination).await?, Mode::Open) {
             if !moved.is_confirmed {
+                if let Some(prefix) = empty_prefix(&self.destination, &self.prefixes).await? {
+                    return Err(refusal(format!(
+                        "the destination has no key with the prefix \"{}\". Run {}, and move the keys again",
+                        prefix.escape_ascii(),
+                        self.command("--abandon")
+                    )));
+                }
                 print_note("Warning: the destination was opened before the move was confirmed, and may lack changes");
                 take_step(&self.source, Step::Confirm(moved.clone())).await?;
             }
@@ -149,7 +178,7 @@ impl PrefixSwitch {
             self.command("--abandon")
         );
         let link = Box::pin(copy).await.map_err(|failure| with_advice(failure, &advice))?;
-        self.confirm_and_open(&link, moved.clone(), &mut Interrupts::new()?)
+        self.confirm_and_open(moved.clone(), link.target.open_for_writes(), &mut Interrupts::new()?)
             .await?;
         self.finish(moved).await;
         self.print_moved(link.target.revision(), "the destination is now open");
@@ -158,11 +187,17 @@ impl PrefixSwitch {
 
     /// Runs `move --prefix --abandon`. With `is_lost`, the operator vouches that the destination never returns.
     pub async fn abandon(&self, is_lost: bool, bump: Bump) -> Result<(), Failure> {
+        if is_lost && self.abandon_orphan().await? {
+            return Ok(());
+        }
+        if let Some(in_use) = self.unfinished_arrival().await? {
+            return self.abandon_arrival(in_use).await;
+        }
         let Some(moved) = self.find().await?.1 else {
             return print_line("the source serves these keys; there is no move to abandon");
         };
         let mode = self.mode(INSPECT_TIMEOUT).await;
-        if matches!(mode, Some(Mode::Open | Mode::Etcd)) {
+        if matches!(mode, Some(Mode::Open | Mode::Etcd)) && (moved.is_confirmed || self.destination_has_keys().await) {
             return Err(refusal(
                 "the destination accepts writes, so the source's copy may be stale. Point the clients at the destination",
             ));
@@ -212,7 +247,7 @@ impl PrefixSwitch {
     pub async fn remove_copy(&self, is_restored: bool, allows_empty: bool) -> Result<(), Failure> {
         let moved = self.existing("remove a copy of").await?;
         let is_open = matches!(self.mode(INSPECT_TIMEOUT).await, Some(Mode::Open));
-        if !moved.is_confirmed || !is_open {
+        if !moved.is_confirmed || !is_open || self.arriving().await?.is_some() {
             return Err(refusal(format!(
                 "the destination is unreachable or not open yet, so the source may have the only usable copy. {}",
                 self.advice_to_reach_destination()
@@ -230,19 +265,69 @@ impl PrefixSwitch {
                 moved.destination, moved.revision
             )));
         }
-        let (mut progress, mut keys) = (Progress::new(), 0);
-        loop {
-            let response = take_step(&self.source, Step::RemoveCopy(moved.clone())).await?;
-            keys += response.removed_keys;
-            let mut moves = response.moves.into_iter().flat_map(|table| table.moves);
-            if moves.any(|other| other.id == moved.id && other.removed_at > 0) {
-                return print_line(&format!(
-                    "removed {keys} keys; the source has no copy of {} left, and its next compaction frees their space",
-                    self.prefixes
-                ));
-            }
-            progress.report(format!("{keys} keys removed"));
+        let keys = remove_keys(&self.source, &moved).await?;
+        print_line(&format!(
+            "removed {keys} keys; the source has no copy of {} left, and its next compaction frees their space",
+            self.prefixes
+        ))
+    }
+
+    /// Warns if no client watches the keys on the destination, and asks on a terminal. A script goes on, because its
+    /// keys may have no watcher at that moment, and the move can be reversed.
+    async fn check_watched(&self) -> Result<(), Failure> {
+        let request = MoveStatusRequest {
+            prefixes: self.prefixes.as_slice().to_vec(),
+        };
+        let members = member_clients(&self.destination_options).await.unwrap_or_default();
+        let clients = members.iter().filter_map(|member| member.client.as_ref());
+        let statuses = join_all(clients.map(|client| client.move_status(&request))).await;
+        // Release 0.6 reports no watches.
+        if statuses.into_iter().filter_map(|status| status.ok()?.watches).max() != Some(0) {
+            return Ok(());
         }
+        print_note(&format!(
+            "Warning: no client watches {} on the destination, so no API server is prepared. After the switch, these \
+             resources are unavailable until one has started with the override. To prepare one, run `dipperctl follow` \
+             first (docs/operate/split.md#prepare-an-api-server)",
+            self.prefixes
+        ));
+        if self.asks && io::stdin().is_terminal() {
+            confirm("Switch anyway?", "no key was moved", "move")?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the destination may serve keys with the prefixes.
+    async fn destination_has_keys(&self) -> bool {
+        let empty = timeout(INSPECT_TIMEOUT, empty_prefix(&self.destination, &self.prefixes)).await;
+        !matches!(empty, Ok(Ok(Some(_))))
+    }
+
+    /// Returns the request that closes the prefixes for at most `pause_max`.
+    async fn new_move(&self, destination_id: u64, pause_max: Duration) -> Result<PrefixMove, Failure> {
+        Ok(PrefixMove {
+            id: self.next_id().await?,
+            prefixes: self.prefixes.as_slice().to_vec(),
+            destination: endpoints(&self.destination),
+            destination_id,
+            timeout_ms: u64::try_from(pause_max.as_millis()).unwrap_or(u64::MAX).max(1),
+            source_id: retry(&self.source, linearizable_header).await?.cluster_id,
+            ..PrefixMove::default()
+        })
+    }
+
+    /// Closes the prefixes on the source, and returns their last revision there.
+    async fn close(&self, wanted: &PrefixMove) -> Result<i64, Failure> {
+        let table = take_step(&self.source, Step::Close(wanted.clone())).await?.moves;
+        let mut moves = table.into_iter().flat_map(|table| table.moves);
+        let closed = moves.find(|moved| moved.id == wanted.id).unwrap_or_default();
+        if closed.timeout_ms == 0 && !closed.is_confirmed {
+            print_note(
+                "Warning: until all its members run Dipper 0.7, the source does not reopen the keys if this command is \
+                 killed",
+            );
+        }
+        Ok(closed.revision)
     }
 
     /// Checks a destination that has another ID than the cluster to which the keys moved. A restore changes the ID, but
@@ -298,6 +383,13 @@ impl PrefixSwitch {
         let table = status.moves.unwrap_or_default();
         for moved in table.moves {
             let theirs = Prefixes::from(&moved.prefixes[..]);
+            if moved.arrival.is_some() && theirs.overlaps(&self.prefixes) {
+                return Err(refusal(format!(
+                    "the keys with {theirs} are still moving into the source, from the cluster at {0}. To finish or \
+                     abandon that move, use --endpoints {0}",
+                    moved.destination
+                )));
+            }
             if theirs == self.prefixes {
                 return Ok((table.last_id, Some(moved)));
             }
@@ -324,15 +416,24 @@ impl PrefixSwitch {
 
     async fn confirm_and_open(
         &self,
-        link: &Link,
         moved: PrefixMove,
+        open: impl Future<Output = Result<(), Failure>>,
         interrupts: &mut Interrupts,
     ) -> Result<(), Failure> {
+        let mut is_abandoned = false;
         let open = async {
-            take_step(&self.source, Step::Confirm(moved)).await?;
-            link.target.open_for_writes().await
+            let confirmed = take_step(&self.source, Step::Confirm(moved)).await;
+            is_abandoned = confirmed.as_ref().is_err_and(is_not_closed);
+            confirmed?;
+            open.await
         };
         let opened = until(Instant::now() + OPEN_TIMEOUT, interrupts, Box::pin(open)).await;
+        if is_abandoned {
+            return Err(refusal(
+                "the move was abandoned before its confirmation, after --max-pause or by another command. The source \
+                 serves the keys. To move them, run the command again",
+            ));
+        }
         let opened = opened.unwrap_or_else(|| Err(no_response("a cluster", OPEN_TIMEOUT)));
         opened.map_err(|failure| self.unknown_outcome(failure))
     }
@@ -355,6 +456,11 @@ impl PrefixSwitch {
             let text = "another command has opened the destination";
             return self.unknown_outcome(Failure::new(failure.exit, text));
         }
+        self.reopen(moved, failure).await
+    }
+
+    /// Tries to make the source serve the keys again after `failure`, and adds the result to its message.
+    async fn reopen(&self, moved: PrefixMove, failure: Failure) -> Failure {
         match timeout(REOPEN_TIMEOUT, take_step(&self.source, Step::Abandon(moved))).await {
             Ok(Ok(_)) => with_advice(failure, "The move was aborted; the source serves the keys"),
             Ok(Err(error)) => self.unknown_outcome(with_advice(failure, &Failure::from(error).message)),
@@ -406,6 +512,25 @@ impl PrefixSwitch {
     }
 }
 
-fn refusal(text: impl Into<String>) -> Failure {
-    Failure::new(Exit::Error, text.into())
+/// Deletes the old copy of a move, or the keys of an arrival, and returns their number.
+async fn remove_keys(cluster: &Client, moved: &PrefixMove) -> Result<i64, Error> {
+    let mut progress = Progress::new();
+    let mut keys = 0;
+    loop {
+        let response = match take_step(cluster, Step::RemoveCopy(moved.clone())).await {
+            // The last step drops an arrival, and its response was lost.
+            Err(error) if is_not_closed(&error) && moved.arrival.is_some() => return Ok(keys),
+            response => response?,
+        };
+        keys += response.removed_keys;
+        let mut moves = response.moves.into_iter().flat_map(|table| table.moves);
+        if !moves.any(|other| other.id == moved.id && other.removed_at == 0) {
+            return Ok(keys);
+        }
+        progress.report(format!("{keys} keys removed"));
+    }
+}
+
+fn is_not_closed(error: &Error) -> bool {
+    matches!(error, Error::Server { text, .. } if text == kv::NOT_CLOSED.text())
 }
