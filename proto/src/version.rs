@@ -13,7 +13,7 @@
 //! | 7 | compressed values, in log entries and in the state |
 //! | 8 | events that refer to the out-of-line value that they replace; hashes in the records of such values |
 //! | 9 | `CheckpointLeases`: the lease clock and the starts of long leases; `MoveStep`: moves of key prefixes |
-//! | 10 | `RaiseRevision`: raising the revision of a running cluster; `RestoreStep`: restoring into one; peers must prove the join secret; a paused member may discard its state |
+//! | 10 | `RaiseRevision`: raising the revision of a running cluster; `RestoreStep`: restoring into one; moves that time out, or arrive in a cluster in use; peers must prove the join secret; a paused member may discard its state |
 //!
 //! A member runs only beside this release and the last, so every peer supports [`OLDEST_PEER_VERSION`]. A cluster is
 //! still below that version when it is new or restored, or when all its members have skipped a release.
@@ -33,6 +33,7 @@ pub const LAST_RELEASE: &str = "0.6.0";
 /// The features of [`CLUSTER_VERSION`], for operators. Doctor lists them while `--hold-cluster-version` delays them.
 pub const NEWEST_FEATURES: &[&str] = &[
     "dipperctl restore, and filling an empty cluster by follow or move",
+    "moving a prefix into a cluster that is in use, and reopening the keys of a move whose command has died",
     "raising the revision (by follow --end, by move --abandon --force, and after the rollback of a quorum)",
     "requiring the join secret on the peer port",
     "resuming a paused member by replacing its state",
@@ -79,3 +80,6 @@ pub const RESTORE_STEPS_FROM: u32 = 10;
 /// First cluster version in which a standby takes its source's users and counts abandoned moves, and in which the alarm
 /// of a move stops its source.
 pub const STANDBY_STEPS_FROM: u32 = 10;
+
+/// First cluster version in which a move of prefixes can have a timeout, or a destination that is in use.
+pub const ARRIVALS_FROM: u32 = 10;

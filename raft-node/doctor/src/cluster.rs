@@ -1,6 +1,10 @@
 //! The input of the checks: the members, their reports, and which of them are running.
 
-use std::{cmp::Ordering, collections::BTreeMap, time::Duration};
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use proto::{
     LAST_RELEASE, OLDEST_PEER_VERSION,
@@ -22,6 +26,8 @@ pub struct Cluster {
     pub moves: Vec<PrefixMove>,
     /// The latest restore into the running cluster. `None` if it could not be read.
     pub restore: Option<Restore>,
+    /// The clients that requested moved keys during the observation, by prefix.
+    pub clients_of_moved: BTreeMap<Vec<u8>, BTreeSet<String>>,
     /// The endpoints that `dipperctl` was given. They may belong to other clusters.
     pub endpoints: Vec<Endpoint>,
 }

@@ -120,7 +120,7 @@ fn bad(check: &'static str, text: impl AsRef<str>) -> Finding {
 /// Runs all checks and returns their findings, including those that passed. Such a finding names the members that its
 /// check had to skip.
 pub fn all(cluster: &Cluster) -> Vec<Finding> {
-    let checks: [fn(&Cluster) -> Vec<Finding>; 26] = [
+    let checks: [fn(&Cluster) -> Vec<Finding>; 27] = [
         identity::identity,
         restore::restore,
         members::availability,

@@ -3,7 +3,7 @@
 //! The `doctor` crate runs its health checks on these samples.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     sync::{Arc, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
@@ -151,6 +151,7 @@ impl StatusSamples {
             moves: Vec::new(),
             // Only root sees this, so it is added for each request.
             restore: None,
+            clients_of_moved: BTreeMap::new(),
             endpoints: Vec::new(),
         };
         Sample {

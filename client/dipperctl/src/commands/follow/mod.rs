@@ -92,6 +92,9 @@ pub struct Move {
     /// With --prefix: move a prefix, or remove its old copy, even if it has no key
     #[arg(long, requires = "prefix")]
     allow_empty: bool,
+    /// With --prefix: do not ask before moving into a cluster that is in use, or to one without a watcher
+    #[arg(long, requires = "prefix")]
+    yes: bool,
     /// Give up an interrupted move, and let the source serve the keys again
     #[arg(long, group = "forceable", conflicts_with_all = ["max_pause", "resume"])]
     abandon: bool,
@@ -139,6 +142,7 @@ impl Follow {
             return archived::follow(&self.archive, destination, &prefixes, &mut Progress::new()).await;
         }
         let source = global.client()?;
+        prefix::check_resources(&source, &destination, &prefixes).await?;
         interrupted_move::check_source_is_open(&source, &destination).await?;
         if let Some(fill) = self.fill.find(&to, &prefixes).await? {
             Box::pin(fill.copy_cluster(&source)).await?;
@@ -188,10 +192,12 @@ impl Move {
             let switch = PrefixSwitch {
                 source,
                 destination,
+                destination_options: to,
                 prefixes,
+                asks: !self.yes,
             };
             return if self.resume {
-                Box::pin(switch.resume()).await
+                Box::pin(switch.resume(self.max_pause)).await
             } else if self.abandon {
                 Box::pin(switch.abandon(self.force, self.bump)).await
             } else if self.remove_copy {

@@ -64,6 +64,8 @@ pub struct Target {
     /// The number of abandoned moves at the time of connecting, if the destination counts them.
     abandoned_moves: Option<u64>,
     kind: Kind,
+    /// Whether the archive entry that is being replayed skips revisions.
+    skips_revisions: bool,
 }
 
 enum Kind {
@@ -111,6 +113,7 @@ impl Target {
             revision,
             abandoned_moves: status.is_supported.then_some(status.abandoned_moves),
             kind,
+            skips_revisions: false,
         })
     }
 
@@ -208,6 +211,7 @@ impl Target {
                 // Too large for one request: send its leases and revisions first, then the entry without its events.
                 let leases = entry.journal.iter().flat_map(|journal| &journal.leases);
                 let granted: Vec<_> = leases.filter(|lease| lease.ttl > 0).copied().collect();
+                self.skips_revisions = entry.journal.as_ref().is_some_and(|journal| journal.skips_revisions);
                 self.set_leases(&granted).await?;
                 self.replay(&mem::take(&mut entry.events)).await?;
             }
@@ -243,6 +247,7 @@ impl Target {
             journal: Some(Journal {
                 first: self.revision + 1,
                 leases,
+                skips_revisions: self.skips_revisions,
                 ..Journal::default()
             }),
             events,
