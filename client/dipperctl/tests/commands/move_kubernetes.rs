@@ -9,7 +9,6 @@ use super::{
     members::{DIPPERCTL, refusal, run},
     move_in_use::cluster_with,
     move_limits::Single,
-    move_prefix::copy_of,
 };
 
 /// Runs `move`, and returns whether it succeeded, and its messages.
@@ -97,7 +96,7 @@ async fn operator_is_asked_and_a_script_is_warned_if_no_api_server_watches_the_d
     for (resource, is_watched, is_warned) in [("pods", false, true), ("leases", true, false), ("events", false, false)]
     {
         let prefix = format!("/registry/{resource}/");
-        let destination = copy_of(&source.url, &["--follow", "--prefix", &prefix]);
+        let destination = source.standby(&[], &["--prefix", &prefix]);
         let watched = if is_watched { prefix.clone() } else { "other".to_owned() };
         let _watcher = destination.client.watch(watched).prefix().await.unwrap();
         if is_warned {

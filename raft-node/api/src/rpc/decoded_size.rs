@@ -37,24 +37,25 @@ static MOVE_STEP: Shape = Shape::Message(
     0,
     0,
     &[
-        (1, &STRINGS),
-        (2, &STRINGS),
-        (3, &STRINGS),
-        (4, &STRINGS),
-        (5, &STRINGS),
-        (7, &STRINGS),
-        (8, &STRINGS),
+        (1, &PREFIX_MOVE),
+        (2, &PREFIX_MOVE),
+        (3, &PREFIX_MOVE),
+        (4, &PREFIX_MOVE),
+        (5, &PREFIX_MOVE),
+        (7, &PREFIX_MOVE),
+        (8, &PREFIX_MOVE),
         (9, &Shape::Message(1024, 768, &[])),
-        (10, &STRINGS),
+        (10, &PREFIX_MOVE),
     ],
 );
+static PREFIX_MOVE: Shape = Shape::Message(128, 96, &[]);
 static FOLLOW: Shape = Shape::Message(
     0,
     384,
-    &[(1, &Shape::Message(256, 256, &[(2, &JOURNAL)])), (3, &RESTORE_USERS)],
+    &[(1, &Shape::Message(384, 320, &[(2, &JOURNAL)])), (3, &RESTORE_USERS)],
 );
 static JOURNAL: Shape = Shape::Message(0, 384, &[(5, &Shape::Message(0, 0, &[(12, &MOVES)]))]);
-static MOVES: Shape = Shape::Message(0, 768, &[(1, &STRINGS)]);
+static MOVES: Shape = Shape::Message(0, 768, &[(1, &PREFIX_MOVE)]);
 static RESTORE_STEP: Shape = Shape::Message(
     0,
     0,

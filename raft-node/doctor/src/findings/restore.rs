@@ -42,6 +42,7 @@ fn is_set(cluster: &Cluster, gauge: &str) -> bool {
 fn describe(restore: &Restore) -> Option<Finding> {
     match restore.phase() {
         Phase::Finished | Phase::Abandoned => None,
+        _ if restore.standby.is_some() => Some(filling(restore)),
         Phase::Closed => Some(closed(restore)),
         // No command has begun this one.
         _ if restore.id == 0 => Some(awaited()),
@@ -60,6 +61,14 @@ fn awaited() -> Finding {
         .step("Or restore a snapshot:")
         .steps([Fix::Restore("FILE".to_owned())])
         .step("For an empty cluster, stop all members, delete their data, and start them with neither cause.")
+}
+
+fn filling(restore: &Restore) -> Finding {
+    let text = format!(
+        "This cluster is being filled from {}. Requests fail with \"no leader\" until that has finished",
+        restore.source
+    );
+    bad(CHECK, text).step("Unless dipperctl follow or move is still running, repeat that command.")
 }
 
 fn closed(restore: &Restore) -> Finding {
