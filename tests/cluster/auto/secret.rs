@@ -129,14 +129,16 @@ fn secret_is_required_only_after_the_last_member_is_upgraded() {
     fleet.wipe(2);
     fleet.cluster.member_mut(2).binary = programs::last_release();
     fleet.cluster.restart(2);
-    fleet.until("doctor names the release", |fleet| {
-        let mut doctor = std::process::Command::new(programs::built("dipperctl"));
-        let output = doctor
-            .args(["doctor", "--endpoints", fleet.cluster.client_url(0)])
-            .output();
-        let finding = format!("({}) runs an older release", fleet.cluster.member(2).peer_url);
-        testkit::process::all_text(&output.unwrap()).contains(&finding)
-    });
+    for dipperctl in [programs::built("dipperctl"), programs::last_dipperctl()] {
+        fleet.until("doctor names the release", |fleet| {
+            let mut doctor = std::process::Command::new(&dipperctl);
+            let output = doctor
+                .args(["doctor", "--endpoints", fleet.cluster.client_url(0)])
+                .output();
+            let finding = format!("({}) runs an older release", fleet.cluster.member(2).peer_url);
+            testkit::process::all_text(&output.unwrap()).contains(&finding)
+        });
+    }
     fleet.cluster.kill(2);
     upgrade(fleet.cluster.member_mut(2));
     fleet.cluster.restart(2);

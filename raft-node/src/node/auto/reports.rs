@@ -42,6 +42,7 @@ impl Automatic {
             token: self.token.clone(),
             declared: self.declared(),
             state,
+            version: proto::CLUSTER_VERSION,
         };
         let report = report.encode_to_vec();
         let sign = |key| STANDARD.encode(hmac::sign(key, &[challenge.as_bytes(), &report].concat()));

@@ -134,7 +134,7 @@ impl Poller {
         }
         auto.set_problem(Problem::Stuck, stuck_reason);
         // A member that is merely down is reported by the peer transport.
-        let cause = outdated(node)
+        let cause = outdated(node, &poll)
             .or(refusal)
             .or_else(|| (!failures.is_empty()).then(|| describe(&failures)));
         let reason = match (mismatch(&table(node), &poll.declared), &cause) {
@@ -181,11 +181,19 @@ fn mismatch(table: &Membership, declared: &[DeclaredMember]) -> Option<String> {
 
 /// Describes a member that cannot join, because its release is too old. The doctor of that release cannot tell, but it
 /// prints this reason.
-fn outdated(node: &Node) -> Option<String> {
+fn outdated(node: &Node, poll: &Poll) -> Option<String> {
     let table = table(node);
     let needed = table.version.max(proto::OLDEST_PEER_VERSION);
-    let is_outdated = |id| (1..needed).contains(&node.peers.last_version_of(id));
-    let member = table.members.iter().find(|member| is_outdated(member.id))?;
+    // A member that cannot prove the join secret never gets as far as a handshake, but it serves its report.
+    let reports_less = |declared: &&DeclaredMember| {
+        let report = poll.reports.get(&declared.name);
+        report.is_some_and(|report| report.version.max(proto::OLDEST_PEER_VERSION) < needed)
+    };
+    let mut members = table.members.iter();
+    let member = members.find(|member| {
+        let mut older = poll.declared.iter().filter(reports_less);
+        (1..needed).contains(&node.peers.last_version_of(member.id)) || older.any(|older| is_at(member, older))
+    })?;
     let (id, urls) = (MemberId(member.id), member.peer_urls.join(","));
     Some(format!(
         "member {id} ({urls}) runs an older release, which cannot read this cluster's data. Upgrade it"
