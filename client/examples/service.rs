@@ -22,7 +22,7 @@ async fn main() -> Result<(), Error> {
 pub async fn serve(client: &Client, name: &str, address: &str, shutdown: impl Future) -> Result<(), Error> {
     let config = client.cache("config/").wait_for_ready().await?;
     let peers = client.cache("api/").wait_for_ready().await?;
-    let register = client.register(format!("api/{name}"), &address);
+    let register = client.register(format!("api/{name}"), address);
     let registration = register.wait_for_ready().await?;
     let result = tokio::select! {
         () = route(&peers) => Ok(()),
@@ -72,7 +72,7 @@ async fn job(client: &Client, config: &Cache, leadership: &Leadership, name: &st
                 None => 0,
             };
             keys.put("job/runs", (runs + 1).to_string());
-            keys.put("job/last", &name);
+            keys.put("job/last", name);
             Ok::<_, Error>(runs + 1)
         });
         match run.await {

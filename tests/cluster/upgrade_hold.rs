@@ -114,7 +114,7 @@ fn last_release_takes_over_and_repairs_a_held_cluster_with_automatic_membership(
     }
     cluster.await_ready(Duration::from_mins(1)).unwrap();
     add_lease_and_user(cluster.client_url(0), "held");
-    cluster.rpc(0).put(b"large", &[7; 100_000]).unwrap();
+    cluster.rpc(0).put(b"large", &vec![7; 100_000]).unwrap();
     let state = State::of(cluster.client_url(0));
     let backup_flags = [
         format!("--backup-dir={}", backups.display()),

@@ -327,7 +327,7 @@ fn dispatch(command: Command, global: &Global) -> Result<(), Failure> {
             Command::Downgrade(downgrade) => downgrade.run(global).await,
             Command::MoveLeader(move_leader) => move_leader.run(global).await,
             Command::Snapshot(snapshot) => snapshot.run(global).await,
-            Command::Restore(restore) => restore.run(global).await,
+            Command::Restore(restore) => Box::pin(restore.run(global)).await,
             Command::MakeMirror(mirror) => mirror.run(global).await,
             Command::Follow(follow) => follow.run(global).await,
             Command::Move(moving) => moving.run(global).await,

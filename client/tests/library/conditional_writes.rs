@@ -27,7 +27,7 @@ async fn check_everyday_calls(kind: Kind) {
     let client = connect(&cluster.endpoints()).await.namespace("app/");
     let key = "k".to_owned();
     let lease = client.lease_grant(LONG_TTL_SECONDS).await.unwrap().id;
-    let put = |value: &str| client.put(&key, &value).lease(lease);
+    let put = |value: &str| client.put(&key, value).lease(lease);
 
     assert_eq!(put("a").if_value("").await, Ok(Swap::Conflict(None)));
     let Ok(Swap::Written(first)) = put("a").if_absent().await else {

@@ -83,7 +83,7 @@ async fn increment_under_lock(client: &Client, counter: &str) -> Result<bool, Er
     let Ok(Some(guard)) = client.lock(format!("{counter}-lock")).ttl(3).try_acquire().await else {
         return Ok(false);
     };
-    let old = number(client.get(&counter).await?.kvs.first());
+    let old = number(client.get(counter).await?.kvs.first());
     let write = client.txn().when(guard.is_owner());
-    Ok(write.then_put(&counter, (old + 1).to_string()).await?.succeeded)
+    Ok(write.then_put(counter, (old + 1).to_string()).await?.succeeded)
 }

@@ -13,7 +13,7 @@ use crate::{
 };
 
 async fn put(client: &Client, key: &str) -> i64 {
-    client.put(&key, "v").await.unwrap().header.unwrap().revision
+    client.put(key, "v").await.unwrap().header.unwrap().revision
 }
 
 #[tokio::test]

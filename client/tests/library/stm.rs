@@ -22,7 +22,7 @@ pub fn incremented(value: Option<&[u8]>) -> String {
 }
 
 pub async fn stored_number(client: &Client, key: &str) -> u64 {
-    number(client.get(&key).await.unwrap().kvs.first())
+    number(client.get(key).await.unwrap().kvs.first())
 }
 
 /// Increments two keys, which must be equal.
@@ -30,7 +30,7 @@ pub async fn increment_pair(keys: StmKeys, pair: [&str; 2]) -> Result<(), Error>
     let (first, second) = tokio::try_join!(keys.get(&pair[0]), keys.get(&pair[1]))?;
     assert_eq!(number(first.as_ref()), number(second.as_ref()), "a torn read");
     for key in pair {
-        keys.put(&key, (number(first.as_ref()) + 1).to_string());
+        keys.put(key, (number(first.as_ref()) + 1).to_string());
     }
     Ok(())
 }

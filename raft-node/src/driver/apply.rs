@@ -360,7 +360,7 @@ impl ApplyThread {
             }
             match done {
                 Done::Flushed(applied) => self.flushed(applied),
-                Done::Checkpoint(made) => self.checkpoint_made(made),
+                Done::Checkpoint(made) => self.checkpoint_made(*made),
             }
         }
         let now = Instant::now();

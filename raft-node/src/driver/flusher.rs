@@ -75,7 +75,7 @@ pub enum Done {
     /// The state is durable up to this entry.
     Flushed(Applied),
     /// The checkpoint's last entry and member table, or the error.
-    Checkpoint(Result<(Applied, Membership), String>),
+    Checkpoint(Box<Result<(Applied, Membership), String>>),
 }
 
 /// The apply thread's handle to the flush thread. Dropping it stops the thread.
@@ -260,7 +260,7 @@ impl<E: Engine> Worker<E> {
         let made = StateDirectory::remove(directory)
             .map_err(|error| format!("{}: {error}", directory.display()))
             .and_then(|()| engine::checkpoint(engine, directory));
-        self.report(Done::Checkpoint(made));
+        self.report(Done::Checkpoint(Box::new(made)));
     }
 
     fn run_flush(&mut self, flush: Flush<E>) {
@@ -485,7 +485,7 @@ mod tests {
         let first = Applied { index: 1, term: 1 };
         assert_eq!(
             flusher.wait(),
-            Some(Done::Checkpoint(Ok((first, Membership::default())))),
+            Some(Done::Checkpoint(Box::new(Ok((first, Membership::default()))))),
             "a checkpoint reports the last entry that it contains"
         );
     }

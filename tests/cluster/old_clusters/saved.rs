@@ -169,7 +169,9 @@ impl Saved {
             Tail::Dropped => [&[1, 2], &[0]],
         };
         for stage in stages {
-            stage.iter().for_each(|&i| cluster.restart(i));
+            for &i in stage {
+                cluster.restart(i);
+            }
             for &i in stage {
                 // Readiness includes a linearizable read, so the new leader has committed its whole log by then.
                 let is_ready = |cluster: &Cluster| matches!(cluster.http(i, "/readyz"), Ok((200, _)));

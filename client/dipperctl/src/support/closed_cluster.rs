@@ -19,7 +19,10 @@ pub fn may_explain(failure: &Failure) -> bool {
 pub async fn explain(mut failure: Failure, global: &Global) -> Failure {
     if is_closed(global).await {
         let hint = "A restore has closed the cluster, and has not finished. Run `dipperctl doctor` for the next step";
-        failure.message = format!("{}\n{hint}", failure.message).trim_start().to_owned();
+        if !failure.message.is_empty() {
+            failure.message.push('\n');
+        }
+        failure.message.push_str(hint);
     }
     failure
 }

@@ -1,4 +1,5 @@
 //! What the other features do during and after a restore into the running cluster.
+#![allow(clippy::float_cmp, reason = "these metrics are whole numbers")]
 
 mod archive;
 mod clients;

@@ -99,7 +99,9 @@ async fn run_seed(seed: u64) {
         written.keys.append(&mut moved.keys);
         written.leases.append(&mut moved.leases);
         let mut found = side.client.get("").from_key().await.unwrap().kvs;
-        found.iter_mut().for_each(|pair| pair.mod_revision = 0);
+        for pair in &mut found {
+            pair.mod_revision = 0;
+        }
         assert!(found.iter().eq(written.keys.values()), "{found:?}\n{:?}", written.keys);
         for &id in &written.leases {
             let request = LeaseTimeToLiveRequest { id, keys: false };
@@ -180,7 +182,7 @@ async fn complete(source: &mut Side, destination: &mut Side, dice: &mut Dice) {
         let (reach, mut reached) = watch::channel(String::new());
         let messages = tokio::task::spawn_blocking(move || {
             for line in lines {
-                reach.send_modify(|messages| *messages += &format!("{}\n", line.unwrap()));
+                reach.send_modify(|messages| *messages += &(line.unwrap() + "\n"));
             }
             reach.borrow().clone()
         });

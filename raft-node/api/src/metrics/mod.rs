@@ -40,6 +40,7 @@ pub use requests::{Handling, RequestMetrics, RpcMetrics};
 
 /// The data for one scrape, sampled at about the same time.
 #[derive(Clone, Debug, Default)]
+#[allow(clippy::struct_excessive_bools, reason = "each is an independent gauge")]
 pub struct MetricsSnapshot {
     /// The status that the driver published last.
     pub status: Arc<Status>,

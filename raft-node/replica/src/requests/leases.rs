@@ -260,7 +260,7 @@ impl UnappliedLeases {
                 Op::LeaseRevoke(revoke) => self.last_entry.extend([(revoke.id, index)]),
                 Op::LeaseExpire(expire) => self.last_entry.extend(expire.ids.iter().map(|id| (*id, index))),
                 Op::Follow(_) | Op::MoveStep(_) | Op::RaiseRevision(_) | Op::RestoreStep(_) => {
-                    self.last_entry_for_all = index
+                    self.last_entry_for_all = index;
                 }
                 _ => {}
             }

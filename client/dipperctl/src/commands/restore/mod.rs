@@ -92,7 +92,7 @@ impl Restore {
                 "restore",
             )?;
         }
-        plan.execute(&client, global).await
+        Box::pin(plan.execute(&client, global)).await
     }
 
     /// Reads the backup, checks that the cluster can take it, and prints the consequences.
@@ -167,9 +167,9 @@ impl Plan {
         filling.close().await?;
         let revision = filling.closed.header.unwrap_or_default().revision;
         print_note(&format!("Closed the cluster to writes at revision {revision}"));
-        let (way_back, loads) = filling
-            .keep_closed(async { tokio::try_join!(self.way_back.secure(filling, client, global), self.loads(client)) })
-            .await?;
+        let secure = Box::pin(self.way_back.secure(filling, client, global));
+        let prepare = async { tokio::try_join!(secure, Box::pin(self.loads(client))) };
+        let (way_back, loads) = filling.keep_closed(prepare).await?;
         // Printed first, because the process may be killed without a chance to print it.
         print_note(&format!(
             "Replacing the keys. If this is interrupted, the cluster stays closed until you run:\n  {}",
