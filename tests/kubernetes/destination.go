@@ -12,6 +12,21 @@ const progressWithin = 11 * time.Second
 // preparation starts the destination of a move, in one of the ways of docs/operate/migrate.md.
 type preparation func(ctx context.Context, source, destination *store) error
 
+// newDestination starts members of `programs` with this store's CA.
+func (s *store) newDestination(ctx context.Context, programs programs, prepare preparation) (*store, error) {
+	next := &store{programs: programs, directory: s.directory, ca: s.ca}
+	for range members {
+		if _, err := next.layOut(); err != nil {
+			return nil, err
+		}
+	}
+	if err := prepare(ctx, s, next); err != nil {
+		next.stop()
+		return nil, err
+	}
+	return next, nil
+}
+
 // startEmpty leaves the copy to `move`.
 func startEmpty(ctx context.Context, _, destination *store) error {
 	return destination.startAll(ctx)

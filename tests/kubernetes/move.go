@@ -29,9 +29,6 @@ func move(ctx context.Context, over stores, binaries string, nodes, pods int) er
 	}
 	t := &trial{store: members, plane: plane, record: record, nodes: nodes, pods: pods}
 	go t.remindNodes(ctx)
-	to := func(programs programs, prepare preparation) func(*store, context.Context) error {
-		return func(s *store, ctx context.Context) error { return s.moveTo(ctx, programs, dipper.restorer, prepare) }
-	}
 	writer, err := startWriter(ctx, plane.client)
 	if err != nil {
 		return err
@@ -41,17 +38,32 @@ func move(ctx context.Context, over stores, binaries string, nodes, pods int) er
 	if err != nil {
 		return err
 	}
-	for i, step := range []step{
-		{"nodes come", (*trial).addNodes, nil},
-		{"a deployment is scaled; the store moves to Dipper", (*trial).scale, to(dipper, followFirst)},
-		{"a rolling update; the store moves back to etcd", (*trial).update, to(etcd, restoreSnapshot)},
-		{"nodes are drained; one command moves the store to Dipper", (*trial).drain, to(dipper, startEmpty)},
+	if err := t.take(ctx, step{"nodes come", (*trial).addNodes, nil}); err != nil {
+		return err
+	}
+	for _, step := range []struct {
+		step
+		to      programs
+		prepare preparation
+		// Without a wait after the snapshot, idle watches resume before it, and end.
+		endsWatches bool
+	}{
+		{step{"a deployment is scaled; the store moves to Dipper", (*trial).scale, nil}, dipper, followFirst, false},
+		{step{"a rolling update; the store moves back to etcd", (*trial).update, nil}, etcd, restoreSnapshot, false},
+		{step{"nodes are drained; one command moves the store to Dipper", (*trial).drain, nil}, dipper, startEmpty, true},
 	} {
-		if i == 3 {
-			// Without `follow`, idle watches resume before the snapshot, and end.
+		next, err := t.store.newDestination(ctx, step.to, step.prepare)
+		if err != nil {
+			return fmt.Errorf("%s: %w", step.name, err)
+		}
+		// In the end these are the old members.
+		defer next.stop()
+		step.meanwhile = func(s *store, ctx context.Context) error { return s.moveTo(ctx, next, dipper.restorer) }
+		if step.endsWatches {
 			stopWatching()
 		}
-		if err := errors.Join(t.take(ctx, step), informers.awaitEqual(ctx, allKeys(t.store))); err != nil {
+		writer.takeLongest()
+		if err := errors.Join(t.take(ctx, step.step), informers.awaitEqual(ctx, allKeys(t.store))); err != nil {
 			return fmt.Errorf("%s: %w", step.name, err)
 		}
 		fmt.Printf("      longest time without a write: %d ms\n", writer.takeLongest().Milliseconds())
@@ -65,18 +77,7 @@ func move(ctx context.Context, over stores, binaries string, nodes, pods int) er
 }
 
 // moveTo does what docs/operate/migrate.md says: new members follow on other ports, and then take the client ports of the old ones.
-func (s *store) moveTo(ctx context.Context, programs programs, dipperctl string, prepare preparation) error {
-	next := &store{programs: programs, directory: s.directory, ca: s.ca}
-	// In the end these are the old members.
-	defer next.stop()
-	for range members {
-		if _, err := next.layOut(); err != nil {
-			return err
-		}
-	}
-	if err := prepare(ctx, s, next); err != nil {
-		return err
-	}
+func (s *store) moveTo(ctx context.Context, next *store, dipperctl string) error {
 	ctx, cancel := context.WithTimeout(ctx, stepWithin)
 	defer cancel()
 	command := exec.CommandContext(ctx, dipperctl, s.argumentsTo("move", next)...)
