@@ -85,14 +85,16 @@ impl Auth {
         Ok((after, differences))
     }
 
-    /// Returns the version that results from `request`, and the records in which it differs.
+    /// Returns the version that results from `request`, and the records in which it differs. Its auth revision is at least
+    /// the store's `revision`, so that no token of the backup's history is valid for a user whose password it sets.
     pub(crate) fn replaced(
         &self,
         request: &RestoreUsers,
         principal: &Principal,
+        revision: i64,
     ) -> Result<(Self, Vec<Difference>), Error> {
         let mut after = self.clone();
-        after.state.revision += 1;
+        after.state.revision = (self.revision() + 1).max(revision as u64);
         let mut roles = BTreeSet::new();
         let mut users = BTreeSet::new();
         for name in &request.removed_roles {

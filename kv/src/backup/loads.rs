@@ -6,7 +6,8 @@
 //! | any other lease of the running cluster | ends, so its holder's next renewal fails |
 //! | any other lease of the backup | gets a new ID that no client renews, and expires after its TTL |
 //!
-//! Otherwise a holder would keep renewing a lock that it has lost, or one that it has released.
+//! Otherwise a holder would keep renewing a lock that it has lost, or one that it has released. An unchanged lease ends
+//! too if a changed one precedes it in the queue of a lock or an election, because its holder may have led since.
 //!
 //! The running cluster's moved prefixes stay moved. The backup's keys in them become the old copy, or are left out if
 //! that was removed.
@@ -101,11 +102,9 @@ impl<E: Engine> Loads<E> {
         used.insert(0);
         let mut new_ids = BTreeMap::new();
         let mut lease_changes = Vec::new();
+        let kept = backup.surviving_leases(&leases, &ended);
         for lease in leases {
-            if ended
-                .get(&lease.id)
-                .is_some_and(|own| **own == backup.digest_of(lease, &mut 0))
-            {
+            if kept.contains(&lease.id) {
                 ended.remove(&lease.id);
                 continue;
             }
@@ -308,6 +307,38 @@ impl<E: Engine> View<E> {
             }
         }
         digests
+    }
+
+    /// Returns the IDs of those of this backup's `leases` that stay as they are in a cluster with the leases `running`.
+    fn surviving_leases(&self, leases: &[LeaseRow], running: &BTreeMap<i64, &LeaseDigest>) -> BTreeSet<i64> {
+        let is_unchanged = |lease: &&LeaseRow| {
+            let own = running.get(&lease.id);
+            own.is_some_and(|own| **own == self.digest_of(**lease, &mut 0))
+        };
+        let (unchanged, changed): (Vec<&LeaseRow>, Vec<&LeaseRow>) = leases.iter().partition(is_unchanged);
+        // The creation revision of the first changed key in each queue.
+        let mut first_changed: BTreeMap<Bytes, i64> = BTreeMap::new();
+        for (queue, created) in changed.iter().flat_map(|lease| self.queue_positions(lease.id)) {
+            let first = first_changed.entry(queue).or_insert(created);
+            *first = created.min(*first);
+        }
+        let is_overtaken =
+            |(queue, created): (Bytes, i64)| first_changed.get(&queue).is_some_and(|first| *first < created);
+        let ids = unchanged.iter().map(|lease| lease.id);
+        ids.filter(|id| !self.queue_positions(*id).into_iter().any(is_overtaken))
+            .collect()
+    }
+
+    /// Returns the queue and the creation revision of each key with which a lease holds or awaits a lock or a leadership.
+    /// etcd's clients name such a key after the lease.
+    fn queue_positions(&self, lease: i64) -> Vec<(Bytes, i64)> {
+        let suffix = format!("/{lease:x}");
+        let position = |key: Bytes| {
+            let queue = key.strip_suffix(suffix.as_bytes())?;
+            let row = self.snapshot.get(Family::Cur, &key)?;
+            Some((Bytes::copy_from_slice(queue), RecordRef::read(&row).create_revision))
+        };
+        self.lease_keys(lease).into_iter().filter_map(position).collect()
     }
 
     /// Returns the digest of `lease`, and adds the number of its keys to `keys`.

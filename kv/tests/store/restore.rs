@@ -60,7 +60,7 @@ impl Leader {
     fn apply_all(&mut self, ops: Vec<Op>) -> Vec<Result<Response, Error>> {
         let command = |op| Command {
             user: "root".into(),
-            auth_revision: 1_000,
+            auth_revision: u64::MAX - 1,
             ..Command::from(op)
         };
         let entry = LogEntry {
@@ -389,6 +389,29 @@ fn only_a_lease_with_the_same_records_keeps_its_id() {
 }
 
 #[test]
+fn holder_loses_its_lease_if_an_earlier_holder_returns() {
+    let history = || {
+        let places = [("first/1", 1), ("first/2", 2), ("other/3", 3)];
+        with(
+            places
+                .into_iter()
+                .flat_map(|(key, id)| [grant(id), put(key, "", id)])
+                .collect(),
+        )
+    };
+    let mut leader = history();
+    let resign = DeleteRangeRequest {
+        key: "first/1".into(),
+        ..DeleteRangeRequest::default()
+    };
+    leader.apply(Op::DeleteRange(resign)).unwrap();
+    leader.restore(1, &history());
+    let view = leader.store.view();
+    assert_eq!([1, 2, 3].map(|id| view.lease(id).is_some()), [false, false, true]);
+    assert_eq!(contents(&view), contents(&history().store.view()));
+}
+
+#[test]
 fn repeated_delayed_and_misplaced_steps_change_nothing() {
     let mut leader = with(vec![put("old", "1", 0)]);
     let backup = with(vec![put("new", "1", 0)]);
@@ -525,8 +548,14 @@ fn users_are_replaced_unless_that_locks_root_out() {
             let user = auth.user(name).unwrap();
             (str::from_utf8(name).unwrap(), (user.changed_at(), user.is_root()))
         });
-        let expected = [("changed", (3, false)), ("kept", (2, false)), ("root", (2, true))];
+        // Tokens of any earlier history have lower auth revisions.
+        let [first, second] = [RAISED as u64, 2 * RAISED as u64];
+        let expected = [
+            ("changed", (second, false)),
+            ("kept", (first, false)),
+            ("root", (first, true)),
+        ];
         assert_eq!(users.collect::<BTreeMap<_, _>>(), expected.into());
-        assert_eq!((auth.is_enabled(), auth.revision()), (true, 4));
+        assert_eq!((auth.is_enabled(), auth.revision()), (true, second + 1));
     }
 }

@@ -106,8 +106,8 @@ impl Plaintext {
         if path.is_dir() {
             let path = path.display();
             let text = format!(
-                "{path} is a directory, not a snapshot file. If it is an archive, use --from {path} with `snapshot \
-                 restore` or `snapshot verify`"
+                "{path} is a directory, not a snapshot file. If it is an archive, use --from {path} with `restore`, \
+                 `snapshot restore` or `snapshot verify`"
             );
             return Err(Failure::new(Exit::Error, text));
         }

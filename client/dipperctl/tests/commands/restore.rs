@@ -176,6 +176,24 @@ async fn archive_restores_a_revision_and_holds_the_way_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn file_is_restored_above_the_lost_cluster_in_the_members_archive() {
+    let directory = tempfile::tempdir().unwrap();
+    let archive = directory.path().display().to_string();
+    let flag = format!("--backup-to={archive}");
+    let mut lost = Site::start(1, &[&flag]);
+    await_revision(&archive, 1);
+    lost.write(1, 10).await;
+    let backup = lost.save("backup.db");
+    lost.write(2, 10).await;
+    let seen = lost.state(0).revision;
+    await_revision(&archive, seen);
+    lost.cluster.kill(0);
+    let new = Site::start(1, &[&flag]);
+    new.restore(dipperctl, &[&backup]);
+    assert_eq!(new.state(0).revision, seen + STEP);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn new_cluster_takes_the_users_and_one_in_use_keeps_its_own() {
     let old = Site::start(1, &[]);
     old.write(1, 10).await;

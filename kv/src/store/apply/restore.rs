@@ -315,6 +315,7 @@ fn open<E: Engine>(
         let change = Some(Change::Enable(enable.clone()));
         users::change(writer, &ChangeAuth { change })?;
     }
+    users::raise(writer);
     if let Some(table) = request.moves.as_ref().filter(|_| !writer.registry.moved.is_used()) {
         moves::set_table(writer, table, changes);
     }

@@ -27,7 +27,7 @@ pub(super) fn replace<E: Engine>(
     request: &RestoreUsers,
     principal: &Principal,
 ) -> Result<(), Error> {
-    let replaced = writer.registry.auth.replaced(request, principal)?;
+    let replaced = writer.registry.auth.replaced(request, principal, writer.revision())?;
     store(writer, replaced);
     Ok(())
 }

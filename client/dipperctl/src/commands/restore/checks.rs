@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use dipper_client::{Client, Code, Error, restore::RestoreStatusResponse};
 use display::bytes;
 use futures_util::future::join_all;
+use proto::recovery::{MakePlan, RecoverRequest, recover_request::Step};
 
 use crate::{
     args::global::Global,
@@ -16,6 +17,8 @@ use crate::{
 
 /// Time after which an endpoint that has not named its cluster is taken to be down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for a member to read its archive, which it gives up after 10 s.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Fails if the endpoints belong to different clusters, as they may in an outdated list.
 pub async fn one_cluster(global: &Global) -> Result<(), Failure> {
@@ -115,6 +118,27 @@ pub async fn has_space(global: &Global, status: &RestoreStatusResponse, live_byt
         ));
     }
     Ok(())
+}
+
+/// Returns the highest revision in the members' own archive, which may be that of a lost cluster. It is 0 if no member
+/// reports one. The plan of a recovery has it, and changes nothing.
+pub async fn archived_revision(global: &Global) -> i64 {
+    let plan = async |endpoint: &String| {
+        let client = global.client_of(&[endpoint]).ok()?;
+        let header = client.with_deadline(STATUS_TIMEOUT).status().await.ok()?.header?;
+        let request = RecoverRequest {
+            cluster_id: header.cluster_id,
+            member_id: header.member_id,
+            step: Some(Step::Plan(MakePlan::default())),
+        };
+        client.with_deadline(PLAN_TIMEOUT).recover(&request).await.ok()?.plan
+    };
+    for endpoint in &global.endpoints {
+        if let Some(plan) = plan(endpoint).await {
+            return plan.highest_revision;
+        }
+    }
+    0
 }
 
 fn refusal(text: impl Into<String>) -> Failure {

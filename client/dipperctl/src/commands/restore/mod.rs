@@ -102,11 +102,16 @@ impl Restore {
         let status = filling::status(client).await?;
         checks::is_replaceable(client, &status).await?;
         let location = &self.selection.location;
-        let way_back = WayBack::prepare(client, &status, self.undo_dir.clone(), location, self.users).await?;
+        let way_back = WayBack::prepare(global, &status, self.undo_dir.clone(), location, self.users).await?;
         let is_auth_enabled = client.auth_status().await?.enabled;
         let needs_auth = !is_auth_enabled && !self.allow_auth_disabled;
         let cluster_id = status.header.unwrap_or_default().cluster_id;
-        let backup = self.selection.read(cluster_id, needs_auth).await?;
+        let mut backup = self.selection.read(cluster_id, needs_auth).await?;
+        // The printed command must repeat the operator's decisions too.
+        backup.arguments += self.users.map_or("", Users::argument);
+        if self.allow_auth_disabled {
+            backup.arguments += " --allow-auth-disabled";
+        }
         let view = backup.state.view();
         // Reading the backup may have taken minutes.
         let status = filling::status(client).await?;
@@ -119,6 +124,7 @@ impl Restore {
                  restored data. Add --users backup to take the backup's users and enable it, or --allow-auth-disabled",
             ));
         }
+        let archived = checks::archived_revision(global).await;
         losses::print(client, &status, &backup).await?;
         print_note(&users.describe());
         print_note(&way_back.describe());
@@ -126,7 +132,7 @@ impl Restore {
         let replaced = status.restore.as_ref().and_then(|restore| restore.closed_at);
         let named = self.bump_above.max(replaced.map(|place| place.revision));
         Ok(Plan {
-            seen_revision: backup.highest_revision.max(named.unwrap_or(0)),
+            seen_revision: backup.highest_revision.max(archived).max(named.unwrap_or(0)),
             status,
             backup,
             users,

@@ -20,6 +20,16 @@ pub enum Users {
     Backup,
 }
 
+impl Users {
+    /// Returns the flag for this choice, to append to a command.
+    pub fn argument(self) -> &'static str {
+        match self {
+            Self::Cluster => " --users cluster",
+            Self::Backup => " --users backup",
+        }
+    }
+}
+
 /// The changes to the cluster's users.
 #[derive(Default)]
 pub struct UserPlan {
@@ -40,7 +50,8 @@ impl UserPlan {
         let users = client.user_list().await?.users;
         let takes_backups = match (chosen, &status.restore) {
             (Some(chosen), _) => chosen == Users::Backup,
-            (None, Some(unfinished)) if is_cleared(status) => unfinished.takes_users,
+            // A cluster was new if it took the users, and had no state to save.
+            (None, Some(unfinished)) if is_cleared(status) => unfinished.takes_users && unfinished.way_back.is_empty(),
             (None, _) => status.header.unwrap_or_default().revision == 1 && users.iter().all(|name| name == ROOT),
         };
         if !takes_backups {

@@ -6,7 +6,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use archive::Until;
@@ -16,8 +16,13 @@ use dipper_client::{
     restore::{Phase, RestoreStatusResponse},
 };
 use doctor::Metrics;
+use futures_util::future::{join_all, select_all};
 use host::{resources::disks::free_bytes, snapshots::NewFile, unix_ms};
-use tokio::{sync::oneshot, task::spawn_blocking, time::sleep};
+use tokio::{
+    sync::oneshot,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
 
 use super::{
     backup::{archive_arguments, quoted_path},
@@ -31,12 +36,16 @@ use crate::{
     support::{
         archive::{Location, runtime},
         filling::{Filling, is_cleared},
+        member_clients::member_clients,
         past::{Live, with_archive},
     },
 };
 
 /// How long the archiver may take to write the last changes. It needs 5 s at most while it is healthy.
 const ARCHIVE_AWAITED: Duration = Duration::from_secs(12);
+/// The age of an archive from which the command does not wait for it, as in the alert `dipperArchiveBehind`.
+const ARCHIVE_FAILING_AFTER: Duration = Duration::from_mins(1);
+const ARCHIVE_GAP: &str = "Warning: the cluster's archive lacks its last changes, and will have a gap there";
 const ARCHIVE_POLL_EVERY: Duration = Duration::from_millis(100);
 /// Number of attempts to save the snapshot, whose member may fail meanwhile.
 const SAVE_ATTEMPTS: usize = 5;
@@ -50,8 +59,8 @@ pub enum WayBack {
         path: PathBuf,
         /// The archive that may make the file unnecessary.
         archive: Option<Location>,
-        /// Whether the members write an archive and keep up with it.
-        is_archived: bool,
+        /// Clients of the members that report an archive which keeps up.
+        archivers: Vec<Client>,
         is_empty: bool,
         replaces_users: bool,
     },
@@ -60,7 +69,7 @@ pub enum WayBack {
 impl WayBack {
     /// Chooses the place for the cluster's state, and fails if it cannot be saved there.
     pub async fn prepare(
-        client: &Client,
+        global: &Global,
         status: &RestoreStatusResponse,
         directory: Option<PathBuf>,
         location: &Location,
@@ -69,22 +78,22 @@ impl WayBack {
         if let Some(unfinished) = status.restore.as_ref().filter(|_| is_cleared(status)) {
             return Ok(Self::Recorded(unfinished.way_back.clone()));
         }
-        let age = metrics(client).await.get("dipper_archive_age_seconds");
-        let is_archived = age.is_some_and(|age| age < ARCHIVE_AWAITED.as_secs_f64());
+        let archivers = archivers(global).await?;
         let is_default_directory = directory.is_none();
         let time = timestamp::format(unix_ms() as u64).replace([':', '-'], "");
         let path = directory.unwrap_or_default().join(format!("before-restore-{time}.db"));
         let replaces_users = users == Some(Users::Backup);
         let is_empty = status.keys == 0 && !replaces_users;
         // The members report only the archive's revision, which says nothing of the last changes to users.
-        let may_use_archive = is_archived && location.from.is_some() && is_default_directory && !replaces_users;
+        let may_use_archive =
+            !archivers.is_empty() && location.from.is_some() && is_default_directory && !replaces_users;
         if !may_use_archive && !is_empty {
             check_file(&path, status.live_bytes)?;
         }
         Ok(Self::Planned {
             path,
             archive: may_use_archive.then(|| location.without_cluster()),
-            is_archived,
+            archivers,
             is_empty,
             replaces_users,
         })
@@ -93,7 +102,10 @@ impl WayBack {
     pub fn describe(&self) -> String {
         match self {
             Self::Recorded(arguments) if arguments.is_empty() => "The cluster was empty before".to_owned(),
-            Self::Recorded(arguments) => format!("The earlier state is in {}", display::escape(arguments)),
+            Self::Recorded(arguments) => format!(
+                "`dipperctl restore {}` goes back to the earlier state",
+                display::escape(arguments)
+            ),
             Self::Planned { is_empty: true, .. } => "The cluster is empty, so no state needs to be saved".to_owned(),
             Self::Planned { path, archive, .. } => format!(
                 "The present state is saved first, {}in {}",
@@ -111,14 +123,14 @@ impl WayBack {
     /// empty if the state is.
     pub async fn secure(&self, filling: &Filling, client: &Client, global: &Global) -> Result<String, Failure> {
         let restore = filling.closed.restore.clone().unwrap_or_default();
-        let (path, archive, is_archived, replaces_users) = match self {
+        let (path, archive, archivers, replaces_users) = match self {
             Self::Planned {
                 path,
                 archive,
-                is_archived,
+                archivers,
                 replaces_users,
                 ..
-            } if restore.phase() == Phase::Closed => (path, archive, *is_archived, *replaces_users),
+            } if restore.phase() == Phase::Closed => (path, archive, archivers, *replaces_users),
             Self::Recorded(_) if restore.phase() == Phase::Closed => {
                 let text = "another command has finished the earlier restore meanwhile";
                 return Err(Failure::new(Exit::Error, text));
@@ -130,10 +142,10 @@ impl WayBack {
         }
         let revision = restore.closed_at.unwrap_or_default().revision;
         // The clear discards the changes that the archive still lacks, so wait for it in either case.
-        let archived = async { is_archived && await_archive(client, revision).await };
+        let archived = async { !archivers.is_empty() && await_archive(archivers, revision).await };
         let saved = save(filling, global, path);
         let Some(location) = archive else {
-            let users = if replaces_users { " --users backup" } else { "" };
+            let users = if replaces_users { Users::Backup.argument() } else { "" };
             return Ok(tokio::join!(saved, archived).0? + users);
         };
         if archived.await {
@@ -172,18 +184,34 @@ async fn metrics(client: &Client) -> Metrics {
     Metrics::parse(&client.page("/metrics").await.unwrap_or_default())
 }
 
-/// Returns whether a member has found `revision` in its archive in time.
-async fn await_archive(client: &Client, revision: i64) -> bool {
-    let began = Instant::now();
-    while began.elapsed() < ARCHIVE_AWAITED {
-        let restorable = metrics(client).await.get("dipper_archive_restorable_revision");
-        if restorable.is_some_and(|restorable| restorable >= revision as f64) {
-            return true;
-        }
-        sleep(ARCHIVE_POLL_EVERY).await;
+/// Returns a client of each member whose archive keeps up. A follower's report lags the leader's by seconds.
+async fn archivers(global: &Global) -> Result<Vec<Client>, Failure> {
+    let members = member_clients(global).await?;
+    let ages = members.into_iter().map(async |member| {
+        let client = member.client?;
+        Some((metrics(&client).await.get("dipper_archive_age_seconds")?, client))
+    });
+    let mut ages: Vec<(f64, Client)> = join_all(ages).await.into_iter().flatten().collect();
+    if !ages.is_empty() && ages.iter().all(|(age, _)| *age >= ARCHIVE_FAILING_AFTER.as_secs_f64()) {
+        print_note(ARCHIVE_GAP);
+        ages.clear();
     }
-    print_note("Warning: the cluster's archive lacks its last changes, and will have a gap there");
-    false
+    Ok(ages.into_iter().map(|(_, client)| client).collect())
+}
+
+/// Returns whether one of `archivers` has found `revision` in its archive in time.
+async fn await_archive(archivers: &[Client], revision: i64) -> bool {
+    let poll = async |client: &Client| {
+        while metrics(client).await.get("dipper_archive_restorable_revision") < Some(revision as f64) {
+            sleep(ARCHIVE_POLL_EVERY).await;
+        }
+    };
+    let first = select_all(archivers.iter().map(|client| Box::pin(poll(client))));
+    let is_archived = timeout(ARCHIVE_AWAITED, first).await.is_ok();
+    if !is_archived {
+        print_note(ARCHIVE_GAP);
+    }
+    is_archived
 }
 
 /// Returns the arguments that restore `revision` from the end of the cluster's own timeline in `location`.
