@@ -12,7 +12,8 @@ pub use proto::follow::RaiseRevisionResponse;
 use proto::follow::following_client::FollowingClient;
 /// The requests and responses of the `move_` methods.
 pub use proto::follow::{
-    MoveChangesRequest, MoveChangesResponse, MoveStatusRequest, MoveStatusResponse, MoveStepResponse,
+    ListMovedResponse, MoveChangesRequest, MoveChangesResponse, MoveStatusRequest, MoveStatusResponse,
+    MoveStepResponse, MovedPrefix,
 };
 /// The changes made by one log entry of the source cluster.
 pub use proto::node::ArchivedEntry;
@@ -67,6 +68,17 @@ impl Client {
         self.read(|endpoint, attempt| async move {
             let mut client = FollowingClient::new(endpoint.wire.clone()).max_decoding_message_size(usize::MAX);
             client.move_status(request_under(request.clone(), attempt)).await
+        })
+        .await
+    }
+
+    /// Returns the prefixes that a range leaves out because they have moved, as far as the user may read them. Dipper only.
+    pub async fn move_list(&self) -> Result<ListMovedResponse, Error> {
+        self.read(|endpoint, attempt| async move {
+            let mut client = FollowingClient::new(endpoint.wire.clone());
+            client
+                .list_moved(request_under(proto::follow::ListMovedRequest {}, attempt))
+                .await
         })
         .await
     }

@@ -1,22 +1,22 @@
-//! Refuses requests for keys that have moved to another cluster. `store::apply::moves` changes the table.
+//! Decides what requests see of keys that have moved to another cluster. `store::apply::moves` changes the table.
 //!
-//! | request | while the old copy exists | after its removal |
-//! |---|---|---|
-//! | inside the prefixes | refused | refused |
-//! | covers moved and other keys | refused | served, but compacted before the removal |
-//! | uses a lease of the moved keys | refused | the lease is gone |
+//! | request | result |
+//! |---|---|
+//! | inside the prefixes, or with a lease of their keys | refused |
+//! | a range that spans them | leaves them out at every revision; refused while the move can still be abandoned |
+//! | a watch that spans them | compacted at the move, so that its client lists again; later ones leave them out |
 //!
-//! No client therefore reads the stale copy, and no watch receives its deletes.
+//! No client therefore reads the old copy, receives its deletes, or can tell whether it exists.
 //!
-//! Keys that are arriving from another cluster count as moved to it, with an old copy. Once they are served, their
-//! earlier revisions count as compacted.
+//! Keys that are arriving from another cluster count as moved to it. Once they are served, their earlier revisions count
+//! as compacted.
 
 use std::{collections::BTreeSet, ops::ControlFlow};
 
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    Error, KeyRange, Prefixes,
+    CLUSTER_VERSION, Error, KeyRange, LEAVES_OUT_FROM, Prefixes,
     etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, request_op::Request},
     node::{PrefixMove, PrefixMoves, command::Op},
 };
@@ -48,6 +48,8 @@ pub struct Moved {
     table: PrefixMoves,
     /// The prefixes of each move in `table`.
     prefixes: Vec<Prefixes>,
+    /// The keys of all moves.
+    keys: KeyRanges,
     /// The prefixes of all moves whose old copy still exists.
     copied: Prefixes,
     /// Each prefix that has arrived, in the order of `table`.
@@ -57,11 +59,13 @@ pub struct Moved {
 impl Moved {
     pub(crate) fn new(table: PrefixMoves) -> Self {
         let prefixes = table.moves.iter().map(|moved| Prefixes::from(&moved.prefixes[..]));
+        let prefixes: Vec<Prefixes> = prefixes.collect();
         let copies = table.moves.iter().filter(|moved| moved.removed_at == 0);
         let arrived = table.arrived.iter();
         Self {
             arrived: arrived.map(|arrived| Prefixes::new([arrived.prefix.clone()])).collect(),
-            prefixes: prefixes.collect(),
+            keys: KeyRanges::new(prefixes.iter().flat_map(Prefixes::ranges)),
+            prefixes,
             copied: Prefixes::new(copies.flat_map(|moved| moved.prefixes.iter().cloned())),
             table,
         }
@@ -75,6 +79,16 @@ impl Moved {
     /// Returns the stored table.
     pub fn table(&self) -> &PrefixMoves {
         &self.table
+    }
+
+    /// Returns the keys that this cluster does not serve.
+    pub fn keys(&self) -> &KeyRanges {
+        &self.keys
+    }
+
+    /// Returns a value that changes whenever [`Self::keys`] do.
+    pub fn epoch(&self) -> (u64, usize) {
+        (self.table.last_id, self.table.moves.len())
     }
 
     /// Returns whether this cluster has ever begun a move, so that its state needs [`proto::MOVES_FROM`].
@@ -92,10 +106,10 @@ impl Moved {
         self.table.moves.is_empty() && self.table.arrived.is_empty()
     }
 
-    /// Returns whether `range` includes keys that are being copied into this cluster.
-    pub fn is_arriving(&self, range: &KeyRange) -> bool {
-        self.moves()
-            .any(|(moved, prefixes)| moved.arrival.is_some() && prefixes.overlapping(range).is_some())
+    /// Returns whether `range` has only keys that one move has taken out of this cluster.
+    pub fn has_left(&self, range: &KeyRange) -> bool {
+        let mut departures = self.moves().filter(|(moved, _)| moved.arrival.is_none());
+        departures.any(|(_, prefixes)| KeyRanges::new(prefixes.ranges()).cover(range))
     }
 
     /// Returns the revision at which the last keys in `range` arrived, or 0 if that does not limit their history.
@@ -111,9 +125,14 @@ impl Moved {
         moves.find(|(_, own)| own.overlaps(prefixes)).map(|(moved, _)| moved)
     }
 
-    /// Fails if `range` may not be read, written or watched. Otherwise returns the oldest revision at which it may be
-    /// read, or 0 if no move limits that.
+    /// Fails if `range` may not be read or watched. Otherwise returns the oldest revision at which it may be read, or 0
+    /// if no move limits that.
     pub fn check(&self, range: &KeyRange) -> Result<i64, Error> {
+        self.check_in(range, CLUSTER_VERSION)
+    }
+
+    /// Checks `range` for a command that is applied in the cluster `version`.
+    fn check_in(&self, range: &KeyRange, version: u32) -> Result<i64, Error> {
         let mut oldest = self.arrived_at(range);
         for (moved, prefixes) in self.moves() {
             let Some(prefix) = prefixes.overlapping(range) else {
@@ -126,20 +145,40 @@ impl Moved {
                     whereabouts(moved)
                 )));
             }
-            if moved.removed_at == 0 {
-                let end = match moved.arrival {
-                    Some(_) => "`dipperctl move` has finished",
-                    None => "`dipperctl move --remove-copy` has removed their old copy",
-                };
-                return Err(Error::Moved(format!(
-                    "dipper: this range includes the keys with the prefix \"{prefix}\", which {}. Use a narrower range \
-                     until {end}",
-                    whereabouts(moved)
-                )));
-            }
-            oldest = oldest.max(moved.removed_at);
+            let end = if !moved.is_confirmed {
+                "`dipperctl move` has finished"
+            } else if version >= LEAVES_OUT_FROM {
+                continue;
+            } else if moved.removed_at > 0 {
+                // A member of release 0.6 cannot leave keys out, and all members must agree on a command's result.
+                oldest = oldest.max(moved.removed_at);
+                continue;
+            } else {
+                "the upgrade has finished, or `dipperctl move --remove-copy` has removed their old copy"
+            };
+            return Err(Error::Moved(format!(
+                "dipper: this range includes the keys with the prefix \"{prefix}\", which {}. Use a narrower range \
+                 until {end}",
+                whereabouts(moved)
+            )));
         }
         Ok(oldest)
+    }
+
+    /// Returns the first revision at which a watch of `range` can start. The client of an earlier one may hold keys that
+    /// have left, or lack keys that have arrived.
+    pub fn first_watchable(&self, range: &KeyRange) -> i64 {
+        let spanned = self
+            .moves()
+            .filter(|(_, prefixes)| prefixes.overlapping(range).is_some());
+        let left_out_at = spanned.map(|(moved, _)| match moved.arrival {
+            // The beginning of an arrival has a revision of its own.
+            Some(_) => moved.revision,
+            // A move of release 0.6 that had no keys may not be followed by a revision.
+            None if moved.removed_at == moved.revision => moved.revision,
+            None => moved.revision + 1,
+        });
+        left_out_at.fold(self.arrived_at(range), i64::max) + 1
     }
 
     /// Returns the revision at which the latest move of keys in `range` closed them, or 0 if none has moved.
@@ -150,44 +189,44 @@ impl Moved {
         moves.map(|(moved, _)| moved.revision).max().unwrap_or(0)
     }
 
-    /// Fails if a read may not be served.
-    pub(crate) fn check_read(&self, request: &RangeRequest) -> Result<(), Error> {
+    /// Fails if a read may not be served in the cluster `version`.
+    pub(crate) fn check_read(&self, request: &RangeRequest, version: u32) -> Result<(), Error> {
         if self.is_empty() {
             return Ok(());
         }
-        let oldest = self.check(&KeyRange::new(request.key.clone(), request.range_end.clone()))?;
-        if (1..oldest).contains(&request.revision) {
+        let range = KeyRange::new(request.key.clone(), request.range_end.clone());
+        if (1..self.check_in(&range, version)?).contains(&request.revision) {
             return Err(Error::Compacted);
         }
         Ok(())
     }
 
-    /// Fails if a command of a client uses a moved key or lease.
-    pub(crate) fn check_command(&self, rows: &impl Rows, op: &Op) -> Result<(), Error> {
+    /// Fails if a command of a client uses a moved key or lease in the cluster `version`.
+    pub(crate) fn check_command(&self, rows: &impl Rows, op: &Op, version: u32) -> Result<(), Error> {
         match op {
             _ if self.is_empty() => Ok(()),
             Op::Put(put) => self.check_put(rows, put),
-            Op::DeleteRange(delete) => self.check_delete(delete),
-            Op::Txn(txn) => self.check_txn(rows, txn),
+            Op::DeleteRange(delete) => self.check_delete(delete, version),
+            Op::Txn(txn) => self.check_txn(rows, txn, version),
             Op::LeaseRevoke(revoke) => self.check_lease(rows, revoke.id),
             _ => Ok(()),
         }
     }
 
     /// Fails if a compare or either branch uses a moved key or lease.
-    pub(crate) fn check_txn(&self, rows: &impl Rows, txn: &TxnRequest) -> Result<(), Error> {
+    pub(crate) fn check_txn(&self, rows: &impl Rows, txn: &TxnRequest, version: u32) -> Result<(), Error> {
         if self.is_empty() {
             return Ok(());
         }
         for compare in &txn.compare {
-            self.check(&KeyRange::new(compare.key.clone(), compare.range_end.clone()))?;
+            self.check_in(&KeyRange::new(compare.key.clone(), compare.range_end.clone()), version)?;
         }
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {
-                Some(Request::RequestRange(range)) => self.check_read(range)?,
+                Some(Request::RequestRange(range)) => self.check_read(range, version)?,
                 Some(Request::RequestPut(put)) => self.check_put(rows, put)?,
-                Some(Request::RequestDeleteRange(delete)) => self.check_delete(delete)?,
-                Some(Request::RequestTxn(nested)) => self.check_txn(rows, nested)?,
+                Some(Request::RequestDeleteRange(delete)) => self.check_delete(delete, version)?,
+                Some(Request::RequestTxn(nested)) => self.check_txn(rows, nested, version)?,
                 None => {}
             }
         }
@@ -199,9 +238,9 @@ impl Moved {
         self.check_lease(rows, put.lease)
     }
 
-    fn check_delete(&self, delete: &DeleteRangeRequest) -> Result<(), Error> {
+    fn check_delete(&self, delete: &DeleteRangeRequest, version: u32) -> Result<(), Error> {
         let range = KeyRange::new(delete.key.clone(), delete.range_end.clone());
-        self.check(&range).map(drop)
+        self.check_in(&range, version).map(drop)
     }
 
     /// Fails if the lease `id` has moved with its keys.

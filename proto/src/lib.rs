@@ -33,12 +33,13 @@ pub use command::{Askers, CommandRow, Counted, Growth, Subject, batch_version, i
 pub use error::{Code, Error};
 pub use lineage::EXCERPT_TERMS;
 pub use prefixes::Prefixes;
-pub use range::KeyRange;
+pub use range::{KeyRange, prefix_end};
 pub use txn::{ReplicatedTxn, TXN_DEPTH_MAX, decode_txn};
 pub use version::{
     ARRIVALS_FROM, BLOB_REFERENCES_FROM, CLUSTER_VERSION, COMMAND_VERSION, COMPRESSION_FROM, DISCARD_STATE_FROM,
-    FOLLOWS_FROM, INTEGRITY_FROM, LAST_RELEASE, LEASE_CLOCK_FROM, MOVES_FROM, NEWEST_FEATURES, OLDEST_PEER_VERSION,
-    PEER_PROOFS_FROM, RAISE_REVISION_FROM, RESTORE_STEPS_FROM, RESTORED_VERSION, STANDBY_STEPS_FROM,
+    FOLLOWS_FROM, INTEGRITY_FROM, LAST_RELEASE, LEASE_CLOCK_FROM, LEAVES_OUT_FROM, MOVES_FROM, NEWEST_FEATURES,
+    OLDEST_PEER_VERSION, PEER_PROOFS_FROM, RAISE_REVISION_FROM, RESTORE_STEPS_FROM, RESTORED_VERSION,
+    STANDBY_STEPS_FROM,
 };
 
 /// Code generated from `proto/etcd`, `proto/node` and `proto/dipper` into OUT_DIR.

@@ -83,3 +83,7 @@ pub const STANDBY_STEPS_FROM: u32 = 10;
 
 /// First cluster version in which a move of prefixes can have a timeout, or a destination that is in use.
 pub const ARRIVALS_FROM: u32 = 10;
+
+/// First cluster version in which a write that spans moved keys leaves them out, although their old copy exists, and in
+/// which a confirmed move is followed by a revision.
+pub const LEAVES_OUT_FROM: u32 = 10;

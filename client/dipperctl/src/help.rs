@@ -76,7 +76,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("snapshot verify", "--from s3://backups/prod --latest"),
     ("snapshot keygen", "backup.key"),
     ("snapshot decrypt", "backup.db.age backup.db --identity backup.key"),
-    ("restore", "--from s3://backups/prod --at \"10m ago\""),
+    ("restore", "--from s3://backups/prod --at 2026-12-20T10:00:00Z"),
     ("make-mirror", "--prefix app/ 10.0.1.1:2379"),
     ("follow", "10.0.1.1:2379"),
     ("move", "10.0.1.1:2379"),

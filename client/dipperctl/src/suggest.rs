@@ -77,7 +77,7 @@ mod tests {
             let commands = [&program, program.find_subcommand(name).unwrap()];
             assert_eq!(flag(typed, &commands), wanted, "{name} --{typed}");
         }
-        for (typed, wanted) in [("membr", Some("member")), ("remove", Some("del")), ("restore", None)] {
+        for (typed, wanted) in [("membr", Some("member")), ("remove", Some("del")), ("repair", None)] {
             assert_eq!(command(typed, &program), wanted, "{typed}");
         }
     }

@@ -16,6 +16,9 @@ struct Interval {
 }
 
 impl KeyRanges {
+    /// The set without keys.
+    pub(crate) const NONE: Self = Self(Vec::new());
+
     /// Returns the union of `ranges`.
     pub fn new(ranges: impl Iterator<Item = KeyRange>) -> Self {
         let interval = |range: KeyRange| Interval {
@@ -70,6 +73,28 @@ impl KeyRanges {
         let ends = std::iter::once(Some(&[][..])).chain(self.0.iter().map(|interval| interval.to.as_deref()));
         let starts = self.0.iter().map(|interval| Some(&interval.from[..])).chain([None]);
         ends.zip(starts).filter_map(|(from, to)| Some((from?, to)))
+    }
+
+    /// Returns the parts of `[from, to)` that are not in the set, in order.
+    pub fn gaps_within<'a>(
+        &'a self,
+        from: &'a [u8],
+        to: Option<&'a [u8]>,
+    ) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> {
+        self.gaps().filter_map(move |(start, end)| {
+            let start = start.max(from);
+            let end = end.into_iter().chain(to).min();
+            end.is_none_or(|end| start < end).then_some((start, end))
+        })
+    }
+
+    /// Returns whether the set has a key in common with `[from, to)`.
+    pub fn overlap(&self, from: &[u8], to: Option<&[u8]>) -> bool {
+        let next = self
+            .0
+            .partition_point(|interval| interval.to.as_deref().is_some_and(|end| end <= from));
+        let start = self.0.get(next).map(|interval| from.max(&interval.from));
+        start.is_some_and(|start| to.is_none_or(|to| start < to))
     }
 
     /// Returns the last interval that starts at or before `key`.

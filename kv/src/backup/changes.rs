@@ -56,6 +56,27 @@ impl<E: Engine> View<E> {
         }
     }
 
+    /// Returns the place before the first entry that went beyond `revision`, or this view's place if none did. May read
+    /// the disk.
+    pub fn place_before(&self, revision: i64) -> Place {
+        let later = layout::journal(Revision {
+            main: revision.saturating_add(1),
+            sub: 0,
+        });
+        let next = self
+            .snapshot
+            .scan(Family::Meta, &later, Some(&[layout::JOURNAL + 1]))
+            .next();
+        let place = next.map_or(self.place(), |(key, row)| Place {
+            revision: journal::read(&row).first - 1,
+            index: (layout::revision_of(&key[1..]).sub as u64).saturating_sub(1),
+        });
+        Place {
+            revision: place.revision.min(revision),
+            ..place
+        }
+    }
+
     /// Returns the changes of the entries after `place`, up to this view or about `bytes_max` bytes. May read the disk.
     pub fn changes_after(&self, place: &Place, bytes_max: usize) -> Result<Vec<ArchivedEntry>, Gap> {
         // A fill from an unwritten source replaces the users, but discards no history.
@@ -201,6 +222,7 @@ impl<E: Engine> Store<E> {
         Imported {
             revision: state.revision,
             keys: state.keys_total,
+            moves: self.view().moved().table().moves.clone(),
         }
     }
 }

@@ -47,12 +47,14 @@ pub struct Import {
 }
 
 /// The result of an import.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Imported {
     /// The store's revision.
     pub revision: i64,
     /// Number of live keys.
     pub keys: i64,
+    /// The moves of keys to other clusters.
+    pub moves: Vec<proto::node::PrefixMove>,
 }
 
 impl Import {
@@ -151,6 +153,7 @@ impl Import {
         Ok(Imported {
             revision: state.revision,
             keys: state.keys_total,
+            moves: moved.table().moves.clone(),
         })
     }
 }

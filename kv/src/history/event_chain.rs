@@ -384,6 +384,7 @@ mod tests {
         const CHANGES: i64 = 1_000;
         let counted = after((1..=KEYS * CHANGES).map(|main| (Revision { main, sub: 0 }, main % KEYS)));
         let rows = CachedRows {
+            left_out: &crate::auth::KeyRanges::default(),
             rows: &counted,
             options: &counted.options(),
             historical_cache: &HistoricalCache::new(32 << 20),
@@ -421,6 +422,7 @@ mod tests {
         let historical_cache = HistoricalCache::new(32 << 20);
         historical_cache.pointers.push(&changes.collect::<Vec<_>>(), 1 << 20);
         let rows = CachedRows {
+            left_out: &crate::auth::KeyRanges::default(),
             rows: &counted,
             options: &counted.options(),
             historical_cache: &historical_cache,

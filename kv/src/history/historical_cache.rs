@@ -15,6 +15,7 @@
 )]
 
 use crate::{
+    auth::KeyRanges,
     engine::{Family, Rows, Snapshot},
     format::{
         event::{Before, EventRef},
@@ -263,6 +264,12 @@ pub(crate) trait HistoricalRows: Rows {
     fn options(&self) -> StoreOptions {
         StoreOptions::default()
     }
+
+    /// Returns the keys that the range of a request leaves out, because another cluster serves them.
+    fn left_out(&self) -> &KeyRanges {
+        static NONE: KeyRanges = KeyRanges::NONE;
+        &NONE
+    }
 }
 
 impl<S: Snapshot> HistoricalRows for S {}
@@ -272,6 +279,7 @@ pub(crate) struct CachedRows<'a, R> {
     pub(crate) rows: &'a R,
     pub(crate) historical_cache: &'a HistoricalCache,
     pub(crate) options: &'a StoreOptions,
+    pub(crate) left_out: &'a KeyRanges,
 }
 
 impl<R: Rows> Rows for CachedRows<'_, R> {
@@ -304,5 +312,9 @@ impl<R: Rows> HistoricalRows for CachedRows<'_, R> {
 
     fn options(&self) -> StoreOptions {
         *self.options
+    }
+
+    fn left_out(&self) -> &KeyRanges {
+        self.left_out
     }
 }

@@ -25,22 +25,26 @@ const KEYS_PER_STORED_REVISION: i64 = 4;
 impl<E: Engine> View<E> {
     /// Counts the keys of `range` that were live at `at`.
     pub(crate) fn count(&self, range: &KeyRange, at: At) -> Result<i64, MissingEvent> {
-        if range.is_empty() {
-            return Ok(0);
-        }
-        let (revision, rows, cache) = (self.revision_at(at), self.rows(), &self.shared.historical_cache);
-        let (from, end) = (range.from().clone(), range.to());
-        if let Some((next, keys)) = cache.remainder(revision, &from, end.as_deref())
-            && range::scan(&rows, &from, Some(&next), at).next().transpose()?.is_none()
+        let end = range.to();
+        let parts = self.moved.keys().gaps_within(range.from(), end.as_deref());
+        parts.map(|(from, to)| self.count_part(from, to, at)).sum()
+    }
+
+    /// Counts the keys of a range without moved keys.
+    fn count_part(&self, from: &[u8], end: Option<&[u8]>, at: At) -> Result<i64, MissingEvent> {
+        let revision = self.revision_at(at);
+        let rows = self.rows();
+        if let Some((next, keys)) = self.shared.historical_cache.remainder(revision, from, end)
+            && range::scan(&rows, from, Some(&next), at).next().transpose()?.is_none()
         {
             return Ok(keys);
         }
-        let Some(whole) = self.whole_gaps(&from, end.as_deref(), revision) else {
-            return range::walk(&rows, &from, end.as_deref(), at);
+        let Some(whole) = self.whole_gaps(from, end, revision) else {
+            return range::walk(&rows, from, end, at);
         };
-        let mut keys = whole.keys + range::walk(&rows, &from, Some(&whole.from), at)?;
+        let mut keys = whole.keys + range::walk(&rows, from, Some(&whole.from), at)?;
         if let Some(to) = &whole.to {
-            keys += range::walk(&rows, to, end.as_deref(), at)?;
+            keys += range::walk(&rows, to, end, at)?;
         }
         Ok(keys)
     }

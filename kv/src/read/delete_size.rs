@@ -85,8 +85,12 @@ impl<E: Engine> View<E> {
             ControlFlow::Continue(())
         };
         match deletion {
-            Deletion::Range(range) if range.is_empty() => {}
-            Deletion::Range(range) => rows.visit(Family::Cur, range.from(), range.to().as_deref(), add),
+            Deletion::Range(range) => {
+                let end = range.to();
+                for (from, to) in self.moved.keys().gaps_within(range.from(), end.as_deref()) {
+                    rows.visit(Family::Cur, from, to, &mut add);
+                }
+            }
             Deletion::Lease(id) => {
                 let prefix = layout::lease_keys(*id);
                 rows.visit(Family::Meta, &prefix, Some(&layout::prefix_end(&prefix)), |key, _| {

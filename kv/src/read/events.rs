@@ -3,9 +3,10 @@
 //!
 //! A page holds whole revisions. It ends when it reaches its size limit or has scanned many events, and the next page
 //! starts at `next_revision`. Recent events come from the event cache. Older ones are read from `ev`, with a new scan
-//! for each page.
+//! for each page. A page leaves out the events of keys that have moved to another cluster.
 
 use crate::{
+    auth::KeyRanges,
     engine::{Cached, Engine, Family, Rows, Snapshot},
     format::{
         event::{Before, Event, EventRef, PrevKv},
@@ -50,6 +51,7 @@ type Visit<'a> = &'a mut dyn FnMut(Event) -> Result<(), Error>;
 /// A page being read.
 struct PageBuilder<'a> {
     range: &'a KeyRange,
+    left_out: &'a KeyRanges,
     bytes: usize,
     bytes_max: usize,
     scanned: usize,
@@ -102,11 +104,11 @@ impl<E: Engine> View<E> {
         (bytes_max, prev_kv): (usize, PrevKv),
         visit: Visit<'_>,
     ) -> Result<Result<i64, Compacted>, Error> {
-        let builder = PageBuilder::new(range, from_revision, bytes_max, &mut *visit);
+        let builder = self.page_builder(range, from_revision, bytes_max, &mut *visit);
         let page = match self.recent_events(builder, prev_kv, Source::CacheOrDisk) {
             // The disk never misses, so no event has been visited yet.
             Err(Unfilled::CacheMiss) => {
-                self.stored_events(PageBuilder::new(range, from_revision, bytes_max, visit), prev_kv)
+                self.stored_events(self.page_builder(range, from_revision, bytes_max, visit), prev_kv)
             }
             page => page,
         };
@@ -117,6 +119,24 @@ impl<E: Engine> View<E> {
                 Err(compacted) => Ok(Err(compacted)),
             },
             Err(Unfilled::CacheMiss) => unreachable!("a scan needs no cache"),
+        }
+    }
+
+    fn page_builder<'a>(
+        &'a self,
+        range: &'a KeyRange,
+        from_revision: i64,
+        bytes_max: usize,
+        visit: Visit<'a>,
+    ) -> PageBuilder<'a> {
+        PageBuilder {
+            range,
+            left_out: self.moved.keys(),
+            bytes: 0,
+            bytes_max,
+            scanned: 0,
+            revision: from_revision,
+            visit,
         }
     }
 
@@ -200,7 +220,7 @@ impl<E: Engine> View<E> {
                 _ => Err(Error::RequestTooManyRequests),
             }
         };
-        let builder = PageBuilder::new(range, from_revision, bytes_max, &mut collect);
+        let builder = self.page_builder(range, from_revision, bytes_max, &mut collect);
         let next = self.recent_events(builder, prev_kv, Source::Memory).ok()?;
         Some(next.map(|next_revision| EventsPage { events, next_revision }))
     }
@@ -365,18 +385,7 @@ impl<E: Engine> View<E> {
     }
 }
 
-impl<'a> PageBuilder<'a> {
-    fn new(range: &'a KeyRange, from_revision: i64, bytes_max: usize, visit: Visit<'a>) -> Self {
-        Self {
-            range,
-            bytes: 0,
-            bytes_max,
-            scanned: 0,
-            revision: from_revision,
-            visit,
-        }
-    }
-
+impl PageBuilder<'_> {
     /// Fills the page from `changes`, which end at revision `last`, and returns the next revision. The page always covers
     /// at least one revision. Only changes to keys in the range are decoded.
     fn fill(
@@ -395,7 +404,8 @@ impl<'a> PageBuilder<'a> {
             }
             self.revision = revision;
             self.scanned += 1;
-            if self.range.contains(EventRef::read(&change.row).key) {
+            let key = EventRef::read(&change.row).key;
+            if self.range.contains(key) && !self.left_out.contains(key) {
                 let event = event(change)?;
                 self.bytes += event.bytes();
                 (self.visit)(event).map_err(Unfilled::Refused)?;

@@ -61,9 +61,11 @@ impl<E: Engine> View<E> {
             .collect()
     }
 
-    /// Returns the IDs of all leases, in order. May read the disk.
+    /// Returns the IDs of the leases that have not moved to another cluster, in order. May read the disk.
     pub fn leases(&self) -> Vec<i64> {
-        self.lease_rows().into_iter().map(|lease| lease.id).collect()
+        let moved = self.moved.leases(&self.snapshot);
+        let ids = self.lease_rows().into_iter().map(|lease| lease.id);
+        ids.filter(|id| !moved.contains(id)).collect()
     }
 
     /// Returns all leases, ordered by ID. May read the disk.

@@ -72,13 +72,17 @@ pub fn at(requested: i64, current: i64, compact: i64) -> Result<At, Error> {
     }
 }
 
-/// Returns the live keys of a range, in order.
+/// Returns the live keys of a range, in order. Like [`visit`] and [`walk`], it skips the keys that `rows` leave out.
 pub fn scan<'a, R: HistoricalRows>(
     rows: &'a R,
     from: &'a [u8],
     to: Option<&'a [u8]>,
     at: At,
 ) -> Box<dyn Iterator<Item = Result<Live, MissingEvent>> + 'a> {
+    if rows.left_out().overlap(from, to) {
+        let parts = rows.left_out().gaps_within(from, to);
+        return Box::new(parts.flat_map(move |(from, to)| scan(rows, from, to, at)));
+    }
     match at {
         At::Latest => Box::new(history::scan_latest(rows, from, to)),
         At::Revision(revision) => Box::new(history::scan_at(rows, from, to, revision)),
@@ -93,11 +97,20 @@ pub fn visit<R: HistoricalRows>(
     at: At,
     mut see: impl FnMut(&[u8], RecordRef<'_>) -> ControlFlow<()>,
 ) -> Result<(), MissingEvent> {
-    let At::Revision(revision) = at else {
-        rows.visit(Family::Cur, from, to, |key, row| see(key, RecordRef::read(row)));
+    if at == At::Latest {
+        let mut flow = ControlFlow::Continue(());
+        for (from, to) in rows.left_out().gaps_within(from, to) {
+            rows.visit(Family::Cur, from, to, |key, row| {
+                flow = see(key, RecordRef::read(row));
+                flow
+            });
+            if flow.is_break() {
+                break;
+            }
+        }
         return Ok(());
-    };
-    for live in history::scan_at(rows, from, to, revision) {
+    }
+    for live in scan(rows, from, to, at) {
         let (key, record) = live?;
         if see(&key, record.borrowed()).is_break() {
             break;
@@ -116,10 +129,11 @@ pub fn get<R: HistoricalRows>(rows: &R, key: &[u8], at: At) -> Result<Option<Sto
 
 /// Counts the live keys in `[from, to)` by scanning them.
 pub fn walk<R: HistoricalRows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result<i64, MissingEvent> {
-    match at {
+    let count = |(from, to)| match at {
         At::Latest => Ok(rows.count(Family::Cur, from, to) as i64),
         At::Revision(revision) => history::count_at(rows, from, to, revision),
-    }
+    };
+    rows.left_out().gaps_within(from, to).map(count).sum()
 }
 
 /// A rule for how many bytes a key-value pair counts toward a size limit.

@@ -134,6 +134,15 @@ impl<E: Engine> View<E> {
         &self.moved
     }
 
+    /// Returns this view as if no key had moved, so that it reads old copies and their history. Clients must not see it.
+    #[must_use]
+    pub fn with_old_copies(&self) -> Self {
+        Self {
+            moved: Arc::default(),
+            ..self.clone()
+        }
+    }
+
     /// Returns the active alarms.
     pub fn alarms(&self) -> Vec<AlarmMember> {
         self.alarms.to_vec()
@@ -183,6 +192,7 @@ impl<E: Engine> View<E> {
         match KeyRange::new(request.key.clone(), request.range_end.clone()) {
             KeyRange::Key(_) => self.fill_cached(&mut reply, request, at)?,
             range if range.is_empty() => {}
+            KeyRange::From(key) if self.moved.keys().overlap(&key, None) => return None,
             KeyRange::From(key) if request.count_only && at == At::Latest && key <= b"\0"[..] => {
                 reply.count = self.state.keys_total;
             }
@@ -271,7 +281,7 @@ impl<E: Engine> View<E> {
     pub(crate) fn resolve_revision(&self, request: &RangeRequest) -> Result<At, Error> {
         check::check_range(request)?;
         self.refuse_if_unreadable()?;
-        self.moved.check_read(request)?;
+        self.moved.check_read(request, proto::CLUSTER_VERSION)?;
         range::at(request.revision, self.revision(), self.compact_revision())
     }
 
@@ -327,6 +337,7 @@ impl<E: Engine> View<E> {
             rows: &self.snapshot,
             historical_cache: &self.shared.historical_cache,
             options: &self.shared.options,
+            left_out: self.moved.keys(),
         }
     }
 
@@ -340,12 +351,14 @@ impl<E: Engine> View<E> {
     /// Caches `keys` as the number of keys from `next` to the end of the range, so that the request for the next page
     /// need not count them again.
     pub(crate) fn cache_remainder(&self, request: &RangeRequest, at: At, next: Bytes, keys: i64) {
-        if range::is_in_order_of_keys(request) && !range::has_filter(request) {
-            let range = KeyRange::new(request.key.clone(), request.range_end.clone());
+        let to = KeyRange::new(request.key.clone(), request.range_end.clone()).to();
+        // The cache outlives a move, which changes the count without a new revision.
+        let is_stable = !self.moved.keys().overlap(&next, to.as_deref());
+        if is_stable && range::is_in_order_of_keys(request) && !range::has_filter(request) {
             self.shared.historical_cache.cache_remainder(PageRemainder {
                 revision: self.revision_at(at),
                 from: next,
-                to: range.to(),
+                to,
                 keys,
             });
         }

@@ -71,7 +71,8 @@ impl Entry {
             self.revision = revision;
             return;
         }
-        self.row.skips_revisions |= matches!(&command.op, Some(Op::MoveStep(step)) if step.is_of_arrival());
+        self.row.skips_revisions |= matches!(&command.op, Some(Op::MoveStep(step))
+            if step.is_of_arrival() || matches!(step.step, Some(proto::node::move_step::Step::Confirm(_))));
         let is_expiry = matches!(command.op, Some(Op::LeaseExpire(_)));
         let is_same =
             |last: &Author| last.user == command.user && last.client == command.client && last.is_expiry == is_expiry;

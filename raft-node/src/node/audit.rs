@@ -64,7 +64,8 @@ fn add_omission(file: &HeadFile, text: &str, logger: &Logger) {
 pub(super) fn record_if_restored(store: &Store<RocksEngine>, term: u64) {
     let table = store.membership();
     let ids: Vec<_> = table.members.iter().map(|member| MemberId(member.id)).collect();
-    if term == 0 && !store.is_empty() && table.cluster_id != ClusterId::of_initial(&ids).0 {
+    let has_data = !store.is_empty() && !table.is_cleared();
+    if term == 0 && has_data && table.cluster_id != ClusterId::of_initial(&ids).0 {
         record("Restore", Fields::default().raw("revision", store.view().revision()));
     }
 }

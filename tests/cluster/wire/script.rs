@@ -270,6 +270,7 @@ fn dipper_only() -> Vec<Step> {
             "ok",
             json!({"prefixes": [key("few/")], "from_revision": 2}),
         ),
+        ok(Rpc::ListMoved, "ok", json!({})),
         error(Rpc::MoveStep, "without a step", json!({})),
         error(Rpc::RaiseRevision, "without an amount", json!({})),
         ok(Rpc::RestoreStatus, "ok", json!({"lists_leases": true})),

@@ -23,7 +23,7 @@ use crate::{
     output::{Format, go_format::quoted, print_line, print_note, timestamp},
     support::{
         archive::Location,
-        clock_check,
+        clock_check, moved,
         past::{self, ARCHIVE_ADVICE, Live, Moment, explain_unsupported},
     },
 };
@@ -307,9 +307,15 @@ impl Search {
 
     /// Prints one line for each of the last `limit` changes in the range.
     async fn print_range(&self) -> Result<Vec<String>, Failure> {
+        let range = proto::KeyRange::new(self.key.clone(), self.range_end.clone());
+        let left_out = match self.retention {
+            Retention::ArchiveOnly => proto::Prefixes::default(),
+            _ => moved::print_left_out(&self.client, std::slice::from_ref(&range)).await,
+        };
         let mut listing = Listing {
             format: self.format,
             limit: self.limit,
+            left_out,
             count: 0,
             held: VecDeque::new(),
         };
@@ -317,7 +323,6 @@ impl Search {
             Retention::Complete(revision) => (Some(revision), Vec::new()),
             _ if self.location.from.is_none() => (Some(0), vec![self.retention.describe_gap()]),
             _ => {
-                let range = proto::KeyRange::new(self.key.clone(), self.range_end.clone());
                 let (since, last_revision) = (self.since, self.retention.last_archived_revision());
                 let read = past::with_archive(&self.location, self.retention.live(), move |reader| {
                     let add = |change: Change, is_since| if is_since { listing.add(&change) } else { Ok(()) };
@@ -399,12 +404,17 @@ fn gap_after(revision: i64) -> String {
 struct Listing {
     format: Format,
     limit: usize,
+    /// The prefixes that have moved, of which the archive still has changes.
+    left_out: proto::Prefixes,
     count: usize,
     held: VecDeque<String>,
 }
 
 impl Listing {
     fn add(&mut self, change: &Change) -> Result<(), Failure> {
+        if self.left_out.contains(&current_kv(change).key) {
+            return Ok(());
+        }
         self.count += 1;
         let line = summary(change, self.format);
         if self.limit == usize::MAX {

@@ -38,6 +38,7 @@ use crate::{
     },
     support::{
         archive::Location,
+        moved,
         past::{
             Moment, {self},
         },
@@ -219,7 +220,8 @@ impl Get {
             let past = past::find(&client, &request.key, moment, &location, None, true).await?;
             (request.revision, restored) = (past.revision, past.restored);
         }
-        let response = if let Some(restored) = restored {
+        let range = proto::KeyRange::new(request.key.clone(), request.range_end.clone());
+        let response = if let Some(restored) = &restored {
             let response = restored.view().range(&request);
             response.map_err(|error| Failure::new(Exit::Error, error.text()))?
         } else if is_stream {
@@ -242,6 +244,10 @@ impl Get {
         }
         for note in &notes {
             program::print_remark(note);
+        }
+        match restored {
+            Some(restored) => moved::print_left_out_of_backup(&restored.view().moved().table().moves, &range),
+            None => drop(moved::print_left_out(&client, &[range]).await),
         }
         Ok(())
     }
@@ -396,11 +402,14 @@ impl Del {
             ));
             tokio::time::sleep(RANGE_DELETE_DELAY).await;
         }
+        let range = proto::KeyRange::new(request.key.clone(), request.range_end.clone());
         let mut delete = client.delete(request.key).range_end(request.range_end);
         if request.prev_kv {
             delete = delete.prev_kv();
         }
-        output.delete(&delete.send().await?)
+        output.delete(&delete.send().await?)?;
+        moved::print_left_out(&client, &[range]).await;
+        Ok(())
     }
 
     pub fn request(self) -> Result<DeleteRangeRequest, Failure> {

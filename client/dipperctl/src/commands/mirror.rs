@@ -30,7 +30,7 @@ use crate::{
     },
     failure::Failure,
     output::{go_format::quoted, print_line},
-    support::retry::retry,
+    support::{moved, retry::retry},
 };
 
 /// Number of keys per page of the initial copy.
@@ -101,6 +101,8 @@ impl MakeMirror {
                 found.count
             ));
         }
+        let range = proto::KeyRange::new(mirror.from.clone(), dipper_client::prefix_end(&mirror.from));
+        moved::print_left_out(&mirror.source, &[range]).await;
         let mirrored = Arc::clone(&mirror.mirrored);
         tokio::spawn(async move {
             loop {

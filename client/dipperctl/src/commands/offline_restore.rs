@@ -21,7 +21,7 @@ use crate::{
     output::{print_line, print_note, progress::bar, timestamp},
     support::{
         archive::{Location, Reader},
-        revisions,
+        moved, revisions,
     },
 };
 
@@ -124,6 +124,7 @@ impl Restore {
             ),
         };
         revisions::warn_if_long(restored.revision);
+        moved::print_left_out_of_backup(&restored.moves, &moved::all_keys());
         for member in &members {
             let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();
             print_line(&format!(

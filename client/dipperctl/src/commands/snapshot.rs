@@ -29,7 +29,7 @@ use crate::{
     args::{global::Global, positional::one_file},
     failure::{Exit, Failure},
     output::{Format, json, print_line, print_note, progress::bar},
-    support::member_clients::cause,
+    support::{member_clients::cause, moved},
 };
 
 /// Time that `snapshot save` waits for a member to confirm a quorum. It covers a leader election.
@@ -118,6 +118,12 @@ impl Save {
         let path = one_file(&self.args, "snapshot save")?;
         let version = save(global, &path).await?;
         print_line(&format!("Snapshot saved at {}", path.display()))?;
+        if !moved::print_left_out(&global.client()?, &[moved::all_keys()])
+            .await
+            .is_empty()
+        {
+            crate::args::program::print_remark("Each cluster needs a snapshot of its own");
+        }
         if version.is_empty() {
             return Ok(());
         }

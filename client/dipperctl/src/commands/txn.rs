@@ -25,6 +25,7 @@ use crate::{
     },
     failure::Failure,
     output::{Format, go_format::unquoted, print_line},
+    support::moved,
 };
 
 /// Size of the buffer in which input after the last block is noticed.
@@ -61,9 +62,23 @@ impl Txn {
             txn = txn.or_else(operation(&line)?);
         }
         lines.check_nothing_follows()?;
-        global.check_request(&txn.clone().into_request())?;
-        output.txn(&txn.send().await?)
+        let request = txn.clone().into_request();
+        global.check_request(&request)?;
+        output.txn(&txn.send().await?)?;
+        moved::print_left_out(&client, &ranges_of(request)).await;
+        Ok(())
     }
+}
+
+/// Returns the ranges that the gets and deletes of `request` name.
+fn ranges_of(request: proto::etcdserverpb::TxnRequest) -> Vec<proto::KeyRange> {
+    let operations = request.success.into_iter().chain(request.failure);
+    let ranges = operations.filter_map(|operation| match operation.request? {
+        Request::RequestRange(get) => Some(proto::KeyRange::new(get.key, get.range_end)),
+        Request::RequestDeleteRange(delete) => Some(proto::KeyRange::new(delete.key, delete.range_end)),
+        Request::RequestPut(_) | Request::RequestTxn(_) => None,
+    });
+    ranges.collect()
 }
 
 struct Lines<I> {

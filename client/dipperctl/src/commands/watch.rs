@@ -21,6 +21,7 @@ use crate::{
     args::{global::Global, key_range::KeyRange, parse::words, program::print_remark, syntax},
     failure::{Exit, Failure, explain},
     output::{Format, Output, go_format::quoted, print_line, print_note, type_name},
+    support::moved,
 };
 
 /// Maximum number of watches per interactive session, as a guard against runaway scripts.
@@ -75,15 +76,18 @@ impl Watch {
             }
             return interactive(&client, output).await;
         }
-        let watcher = self.options.open(&client).await?;
+        let (watcher, range) = self.options.open(&client).await?;
         // Progress is only requested in interactive mode, so the sender is dropped immediately.
         let (_, progress) = watch::channel(());
-        follow(watcher, output, &self.options.exec, progress).await
+        let ended = follow(watcher, output, &self.options.exec, progress).await;
+        // A move of some of the keys ends the watch as compacted.
+        moved::print_left_out(&client, &[range]).await;
+        ended
     }
 }
 
 impl Options {
-    async fn open(&self, client: &Client) -> Result<Watcher, Failure> {
+    async fn open(&self, client: &Client) -> Result<(Watcher, proto::KeyRange), Failure> {
         let end = std::env::var_os("ETCDCTL_WATCH_RANGE_END").filter(|_| self.args.len() == 1 && !self.prefix);
         let mut args: Vec<_> = self.args.iter().cloned().chain(end).collect();
         if args.len() > 2 {
@@ -99,6 +103,7 @@ impl Options {
             from_key: false,
         }
         .into_bounds("bad number of arguments")?;
+        let range = proto::KeyRange::new(key.clone(), range_end.clone());
         let mut watch = client.watch(key).range_end(range_end).start_revision(self.rev);
         if self.prev_kv {
             watch = watch.prev_kv();
@@ -114,7 +119,8 @@ impl Options {
                 self.rev
             ));
         }
-        Ok(watcher)
+        moved::print_left_out(client, std::slice::from_ref(&range)).await;
+        Ok((watcher, range))
     }
 }
 
@@ -212,7 +218,7 @@ async fn interactive(client: &Client, output: Output) -> Result<(), Failure> {
                 let matches = syntax::parse(Line::command(), words.iter().cloned());
                 match matches.and_then(|matches| Line::from_arg_matches(&matches)) {
                     Ok(Line { options }) => {
-                        let watcher = options.open(client).await?;
+                        let (watcher, _) = options.open(client).await?;
                         let progress = progress.subscribe();
                         watches.spawn(async move { follow(watcher, output, &options.exec, progress).await });
                     }

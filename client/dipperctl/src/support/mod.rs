@@ -10,6 +10,7 @@ pub mod filling;
 pub mod interrupts;
 pub mod member_clients;
 pub mod member_id;
+pub mod moved;
 pub mod past;
 pub mod retry;
 pub mod revisions;

@@ -1,6 +1,7 @@
 //! End-to-end tests of `dipperctl`. They share one test binary, so that the server is linked only once.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod after_split;
 mod archive;
 mod archive_faults;
 mod audit;

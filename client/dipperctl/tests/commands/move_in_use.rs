@@ -99,7 +99,7 @@ async fn prefix_moves_into_a_cluster_in_use_and_back_without_disturbing_other_ke
         let (last, before) = (source.revision().await, destination.revision().await);
         let mut unrelated = destination.client.watch("nodes/").prefix().await.unwrap();
         let covering = destination.client.watch("").from_key().await;
-        assert_eq!(covering.is_ok(), round != 1);
+        assert!(covering.is_ok());
         assert_contains(&refusal(&arguments(source, "", destination)), "Add --yes");
         assert_contains(&move_pods(source, destination), "moved at revision");
 

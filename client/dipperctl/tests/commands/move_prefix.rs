@@ -169,10 +169,13 @@ async fn watches_end_on_the_source_resume_on_the_destination_and_never_see_the_r
     let mut across = client.watch("").from_key().await.unwrap();
     let mut outside = client.watch("nodes/").prefix().await.unwrap();
     move_pods(&source, &destination);
-    for watcher in [&mut inside, &mut across] {
-        assert_moved(timeout(WAIT, watcher.next()).await.unwrap().unwrap(), &destination.url);
-    }
-    assert_moved(client.get("").from_key().await, &destination.url);
+    assert_moved(timeout(WAIT, inside.next()).await.unwrap().unwrap(), &destination.url);
+    let ended = timeout(WAIT, across.next()).await.unwrap().unwrap();
+    assert!(matches!(ended, Err(Error::Compacted { .. })), "{ended:?}");
+    let listed = client.get("").from_key().await.unwrap();
+    assert_eq!((listed.count, listed.kvs.len()), (1, 1));
+    let after_list = listed.header.unwrap().revision + 1;
+    let mut new = client.watch("").from_key().start_revision(after_list).await.unwrap();
 
     let written = destination
         .client
@@ -182,18 +185,19 @@ async fn watches_end_on_the_source_resume_on_the_destination_and_never_see_the_r
         .header
         .unwrap()
         .revision;
-    assert_eq!(written, source.revision().await + 1);
+    // The source has skipped the revision after the move.
+    assert_eq!(written, source.revision().await);
     let resume = |from| destination.client.watch("pods/").prefix().start_revision(from);
     let batch = resume(deleted + 1).await.unwrap().next().await.unwrap().unwrap();
     assert_eq!(batch.events[0].kv.as_ref().unwrap().mod_revision, written);
     let missed = resume(deleted).await.unwrap().next().await.unwrap();
     assert!(matches!(missed, Err(Error::Compacted { .. })), "{missed:?}");
 
-    dipperctl(&arguments(&source, "--remove-copy", &destination.url));
-    assert_eq!(client.get("").from_key().await.unwrap().count, 1);
+    // A client that was disconnected during the move still has the pods in its cache.
     let mut old = client.watch("").from_key().start_revision(written).await.unwrap();
     assert!(matches!(old.next().await.unwrap(), Err(Error::Compacted { .. })));
-    let mut new = client.watch("").from_key().await.unwrap();
+    dipperctl(&arguments(&source, "--remove-copy", &destination.url));
+    assert_eq!(client.get("").from_key().await.unwrap().count, 1);
     client.put("nodes/z", "1").await.unwrap();
     for watcher in [&mut outside, &mut new] {
         let batch = timeout(WAIT, watcher.next()).await.unwrap().unwrap().unwrap();
@@ -292,9 +296,9 @@ async fn archive_restores_both_sides_of_a_move_that_was_taken_back() {
     move_pods(&source, &destination);
     destination.cluster.kill(0);
     dipperctl(&arguments(&source, "--abandon --force", &destination.url));
-    State::of(&source.url).assert_copies(&before.clone().bumped(1_000_000_000));
+    State::of(&source.url).assert_copies(&before.clone().bumped(1_000_000_001));
     source.client.put("pods/a", "back").await.unwrap();
-    let is_archived = async || source.cluster.metric(0, "dipper_archive_restorable_revision") > 1_000_000_004.0;
+    let is_archived = async || source.cluster.metric(0, "dipper_archive_restorable_revision") > 1_000_000_005.0;
     wait_for_async("the range after the gap", is_archived).await;
 
     let from = ["--from", &archive, "--bump-revision=0"];

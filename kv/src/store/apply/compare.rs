@@ -1,10 +1,10 @@
 //! Evaluates the compares of a transaction, following etcd's rules for missing keys and malformed operands.
 
 use crate::{
-    engine::Rows,
     format::record::{Record, StoredRecord},
-    history::{self, values},
+    history::{self, HistoricalRows, values},
     mutants,
+    read::range::{self, At},
 };
 use bytes::Bytes;
 use proto::{
@@ -21,7 +21,7 @@ pub(super) type Latest<'a> = dyn Fn(&[u8]) -> Option<Record> + 'a;
 
 /// Returns whether every key in the range of `compare` satisfies the comparison. A range without keys is treated as one
 /// missing key. Comparing the value of a missing key is false for every operator.
-pub(super) fn holds<R: Rows>(rows: &R, latest: &Latest<'_>, compare: &Compare) -> bool {
+pub(super) fn holds<R: HistoricalRows>(rows: &R, latest: &Latest<'_>, compare: &Compare) -> bool {
     let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
     let has_no_value = compare.target == CompareTarget::Value as i32 && !mutants::is("value-compare-missing");
     let missing = || !has_no_value && satisfies(compare, None);
@@ -45,7 +45,7 @@ pub(super) fn holds<R: Rows>(rows: &R, latest: &Latest<'_>, compare: &Compare) -
     }
     let end = range.to();
     let mut is_missing = true;
-    for live in history::scan_latest(rows, range.from(), end.as_deref()) {
+    for live in range::scan(rows, range.from(), end.as_deref(), At::Latest) {
         is_missing = false;
         if !live.is_ok_and(|(_, record)| satisfies(compare, Some(&compared(record)))) {
             return false;

@@ -81,7 +81,8 @@ pub(crate) fn command<E: Engine>(
     if writer.registry.membership.follows && op.row().is_write_of_clients() {
         return Err(follow::READ_ONLY);
     }
-    writer.registry.moved.check_command(&*writer, op)?;
+    let version = writer.registry.membership.version;
+    writer.registry.moved.check_command(&*writer, op, version)?;
     let response = match op {
         Op::Put(request) => put(writer, request, budget).map(Response::Put),
         Op::DeleteRange(request) => {

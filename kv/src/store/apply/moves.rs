@@ -20,7 +20,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    ARRIVALS_FROM, Error, Prefixes,
+    ARRIVALS_FROM, Error, LEAVES_OUT_FROM, Prefixes,
     node::{ArrivedPrefix, MoveStep, PrefixMove, PrefixMoves, move_step::Step},
 };
 
@@ -57,7 +57,7 @@ pub(super) fn apply<E: Engine>(
             ));
         }
         Some(Step::Close(wanted)) => close(writer, &mut table, wanted, changes)?,
-        Some(Step::Confirm(wanted)) => confirm(find(&mut table, wanted).ok_or(NOT_CLOSED)?),
+        Some(Step::Confirm(wanted)) => confirm(writer, find(&mut table, wanted).ok_or(NOT_CLOSED)?),
         Some(Step::Finish(wanted)) => finish(find(&mut table, wanted).ok_or(NOT_CLOSED)?)?,
         Some(Step::Abandon(wanted)) => {
             if find(&mut table, wanted).is_some_and(|found| found.is_confirmed) {
@@ -172,7 +172,11 @@ pub(super) fn new_move(wanted: &PrefixMove, revision: i64) -> PrefixMove {
     }
 }
 
-fn confirm(moved: &mut PrefixMove) {
+fn confirm<E: Engine>(writer: &mut Writer<'_, E>, moved: &mut PrefixMove) {
+    // A list without the keys needs a later revision than any list with them, so that only a watch after it can start.
+    if writer.registry.membership.version >= LEAVES_OUT_FROM {
+        writer.skip_to(moved.revision + 1);
+    }
     moved.is_confirmed = true;
     moved.timeout_ms = 0;
     moved.source_id = 0;

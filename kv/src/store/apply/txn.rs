@@ -31,7 +31,7 @@ use crate::{
 };
 use bytes::Bytes;
 use proto::{
-    Error, KeyRange,
+    CLUSTER_VERSION, Error, KeyRange,
     etcdserverpb::{
         DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
         ResponseHeader, ResponseOp, TxnRequest, TxnResponse, request_op::Request, response_op::Response,
@@ -39,7 +39,7 @@ use proto::{
     mvccpb::KeyValue,
     node::command::Op,
 };
-use std::slice;
+use std::{slice, sync::Arc};
 
 /// Assumed size of one key-value pair, used to decide whether a response could be too large and must be measured. This
 /// is the default request size limit, rounded up.
@@ -79,7 +79,7 @@ impl<E: Engine> View<E> {
     pub fn txn_metered(&self, request: &TxnRequest, reserve: Reserve<'_>) -> Result<TxnResponse, Error> {
         self.refuse_if_unreadable()?;
         check_txn(request, usize::MAX)?;
-        self.moved.check_txn(&self.snapshot, request)?;
+        self.moved.check_txn(&self.snapshot, request, CLUSTER_VERSION)?;
         read_only(self, request, reserve)
     }
 
@@ -98,7 +98,7 @@ impl<E: Engine> View<E> {
 fn path_in<E: Engine>(view: &View<E>, request: &TxnRequest) -> Path {
     let mut path = Path::new();
     let latest = |key: &[u8]| history::latest(&view.snapshot, key).map(|record| record.with(Bytes::new()));
-    choose(&view.snapshot, &latest, request, &mut path);
+    choose(&view.rows(), &latest, request, &mut path);
     path
 }
 
@@ -147,7 +147,7 @@ fn choose_now<E: Engine>(writer: &Writer<'_, E>, request: &TxnRequest, path: &mu
     choose(writer, &latest, request, path);
 }
 
-fn choose<R: Rows>(rows: &R, latest: &Latest<'_>, request: &TxnRequest, path: &mut Path) {
+fn choose<R: HistoricalRows>(rows: &R, latest: &Latest<'_>, request: &TxnRequest, path: &mut Path) {
     let succeeded = request.compare.iter().all(|compare| holds(rows, latest, compare));
     path.push(succeeded);
     for op in branch(request, succeeded) {
@@ -367,24 +367,27 @@ fn run_delete<E: Engine>(
 ) -> DeleteRangeResponse {
     let range = KeyRange::new(delete.key.clone(), delete.range_end.clone());
     let mut reply = DeleteRangeResponse::default();
-    let mut from = if let KeyRange::Key(key) = &range {
+    if let KeyRange::Key(key) = &range {
         let live = writer.get(Family::Cur, key).map(|row| (key.clone(), row));
         delete_all(writer, delete, live, &mut reply, budget);
-        None
     } else {
-        (!range.is_empty()).then(|| range.from().clone())
-    };
-    let end = range.to();
-    while let Some(start) = from.take() {
-        let (mut page, mut left) = (Vec::new(), writer.options.page);
-        for (key, row) in writer.scan(Family::Cur, &start, end.as_deref()) {
-            if !left.take(key.len() + row.len()) {
-                from = Some(key);
-                break;
+        let moved = Arc::clone(&writer.registry.moved);
+        let end = range.to();
+        for (from, to) in moved.keys().gaps_within(range.from(), end.as_deref()) {
+            let mut from = Some(Bytes::copy_from_slice(from));
+            while let Some(start) = from.take() {
+                let mut page = Vec::new();
+                let mut left = writer.options.page;
+                for (key, row) in writer.scan(Family::Cur, &start, to) {
+                    if !left.take(key.len() + row.len()) {
+                        from = Some(key);
+                        break;
+                    }
+                    page.push((key, row));
+                }
+                delete_all(writer, delete, page, &mut reply, budget);
             }
-            page.push((key, row));
         }
-        delete_all(writer, delete, page, &mut reply, budget);
     }
     if mutants::is("noop-delete-bumps") && reply.deleted == 0 {
         writer.next_change();
@@ -450,13 +453,15 @@ fn walk<E: Engine>(writer: &Writer<'_, E>, range: &KeyRange, at: At) -> Result<i
 }
 
 fn count<E: Engine>(writer: &Writer<'_, E>, range: &KeyRange) -> i64 {
-    let (from, end) = (range.from().clone(), range.to());
     let walk = |from: &[u8], to: Option<&[u8]>| writer.count(Family::Cur, from, to) as i64;
-    match writer.whole(&from, end.as_deref()) {
-        None => walk(&from, end.as_deref()),
+    let count_part = |(from, end)| match writer.whole(from, end) {
+        None => walk(from, end),
         Some(whole) => {
-            let after = whole.to.as_ref().map_or(0, |to| walk(to, end.as_deref()));
-            walk(&from, Some(&whole.from)) + whole.keys + after
+            let after = whole.to.as_ref().map_or(0, |to| walk(to, end));
+            walk(from, Some(&whole.from)) + whole.keys + after
         }
-    }
+    };
+    let end = range.to();
+    let parts = writer.left_out().gaps_within(range.from(), end.as_deref());
+    parts.map(count_part).sum()
 }

@@ -2,6 +2,7 @@
 
 use super::Writer;
 use crate::{
+    auth::KeyRanges,
     engine::{Engine, Family, Row, Rows},
     history::HistoricalRows,
     options::StoreOptions,
@@ -13,6 +14,10 @@ use std::{cmp::Ordering, iter::Peekable, ops::ControlFlow};
 impl<E: Engine> HistoricalRows for Writer<'_, E> {
     fn options(&self) -> StoreOptions {
         *self.options
+    }
+
+    fn left_out(&self) -> &KeyRanges {
+        self.registry.moved.keys()
     }
 }
 

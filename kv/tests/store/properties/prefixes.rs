@@ -4,7 +4,8 @@ mod arrivals;
 
 use kv::backup::Loads;
 use proto::{
-    Prefixes,
+    Prefixes, ReplicatedTxn,
+    etcdserverpb::{RequestOp, TxnRequest, request_op::Request, response_op},
     mvccpb::KeyValue,
     node::{
         ExtendHistory, MoveStep, PrefixMove, RestoreClear, RestoreClose, RestoreStep, Standby, move_step, restore_step,
@@ -212,7 +213,8 @@ proptest! {
         source.flush();
         source = recover(source.engine().crash(), options);
         for range in prefixes.ranges() {
-            prop_assert_eq!(events(&source, &range, place.revision + 1), Vec::new());
+            let stored = source.view().with_old_copies().events(&range, place.revision + 1, usize::MAX, PrevKv::Without);
+            prop_assert!(stored.unwrap().events.is_empty());
             prop_assert!(matches!(source.view().range(&read(&range, 0)), Err(Error::Moved(_))));
         }
         prop_assert_eq!(&source.view().leases_within(&prefixes).0, &leases);
@@ -228,7 +230,7 @@ proptest! {
             take(&mut source, move_step::Step::RemoveCopy(moved)).unwrap();
             prop_assert!(leases.iter().all(|lease| source.view().lease(lease.id).is_none()));
         }
-        let mut left = all_keys(&source);
+        let mut left = source.view().with_old_copies().range(&read(&KeyRange::From("\0".into()), 0)).unwrap().kvs;
         left.retain(|kv| prefixes.contains(&kv.key));
         prop_assert_eq!(left, if is_abandoned { inside } else { Vec::new() });
 
@@ -239,6 +241,98 @@ proptest! {
         let restored = restore(&last, options);
         prop_assert!(restored.view().has_same_content(&source.view()));
         prop_assert_eq!(restored.membership().version, proto::MOVES_FROM);
+    }
+}
+
+proptest! {
+    #![proptest_config(seeded(300))]
+
+    #[test]
+    fn requests_cannot_tell_whether_the_old_copy_exists(
+        steps in vec(step(), 1..40),
+        later in vec(step(), 1..30),
+        prefixes in prefixes(),
+        large in large(),
+        seed in any::<u64>(),
+    ) {
+        let steps: Vec<_> = steps.into_iter().filter(|step| !matches!(step, Step::Compact(_))).collect();
+        let (entries, _, model) = script(&steps, &[3]);
+        let options = options(1000, 1000, 300, large).shrunk(seed);
+        let moved = PrefixMove { id: 1, prefixes: prefixes.as_slice().to_vec(), ..PrefixMove::default() };
+        let mut stores = [(); 2].map(|()| start(MemoryEngine::new(), options));
+        for store in &mut stores {
+            store.apply(&entries);
+            if take(store, move_step::Step::Close(moved.clone())).is_err() {
+                return Ok(());
+            }
+            take(store, move_step::Step::Confirm(moved.clone())).unwrap();
+        }
+        let [kept, removed] = &mut stores;
+        let all = KeyRange::From("\0".into());
+        for revision in 1..=kept.view().revision() {
+            let request = read(&all, revision);
+            let mut expected = kept.view().with_old_copies().range(&request).unwrap().kvs;
+            expected.retain(|kv| !prefixes.contains(&kv.key));
+            let first = kept.view().range(&RangeRequest { limit: 1, ..request.clone() }).unwrap();
+            prop_assert_eq!((first.count as usize, first.more), (expected.len(), expected.len() > 1));
+            prop_assert_eq!(kept.view().range(&request).unwrap().kvs, expected);
+        }
+        take(removed, move_step::Step::RemoveCopy(moved)).unwrap();
+        let copy = |store: &Store<MemoryEngine>| {
+            let mut pairs = store.view().with_old_copies().range(&read(&all, 0)).unwrap().kvs;
+            pairs.retain(|kv| prefixes.contains(&kv.key));
+            pairs
+        };
+        let old_copy = copy(kept);
+        prop_assert_eq!(events(kept, &all, 1), events(removed, &all, 1));
+        prop_assert_eq!(kept.view().leases(), removed.view().leases());
+        prop_assert_eq!(all_keys(kept), all_keys(removed));
+
+        // Writes that span the prefixes, and any others, leave the copy alone.
+        for step in later.iter().filter(|step| !matches!(step, Step::Compact(_))) {
+            drop(apply(kept, command(step, &model).op.unwrap()));
+        }
+        let count = RangeRequest { count_only: true, ..read(&all, 0) };
+        let delete = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: true };
+        let served = all_keys(kept);
+        let operations = [Request::RequestRange(count), Request::RequestDeleteRange(delete)];
+        let success = operations.map(|request| RequestOp { request: Some(request) }).to_vec();
+        let Response::Txn(txn) = apply(kept, Op::Txn(ReplicatedTxn::new(TxnRequest { success, ..TxnRequest::default() }).unwrap())).unwrap() else {
+            panic!("not the response to a transaction");
+        };
+        let responses: Vec<_> = txn.responses.into_iter().flat_map(|op| op.response).collect();
+        let [response_op::Response::ResponseRange(counted), response_op::Response::ResponseDeleteRange(deleted)] = &responses[..] else {
+            panic!("{responses:?}");
+        };
+        prop_assert_eq!(counted.count as usize, served.len());
+        prop_assert_eq!(&deleted.prev_kvs, &served);
+        prop_assert_eq!(copy(kept), old_copy);
+    }
+}
+
+#[test]
+fn write_that_spans_the_old_copy_is_refused_while_a_member_may_be_of_release_0_6() {
+    for version in [proto::LEAVES_OUT_FROM - 1, proto::LEAVES_OUT_FROM] {
+        let mut store = Store::open(MemoryEngine::new(), StoreOptions::default());
+        store.bootstrap(Membership {
+            version,
+            ..Membership::default()
+        });
+        put_key(&mut store, "in/0".to_owned(), 1, 0);
+        let moved = move_of(1, ["in/".to_owned()]);
+        let delete = Op::DeleteRange(DeleteRangeRequest {
+            key: "a".into(),
+            range_end: "z".into(),
+            prev_kv: false,
+        });
+        take(&mut store, move_step::Step::Close(moved.clone())).unwrap();
+        assert!(matches!(apply(&mut store, delete.clone()), Err(Error::Moved(_))));
+        take(&mut store, move_step::Step::Confirm(moved)).unwrap();
+        let is_new = version == proto::LEAVES_OUT_FROM;
+        assert_eq!(apply(&mut store, delete).is_ok(), is_new);
+        assert_eq!(store.view().revision(), 2 + i64::from(is_new));
+        assert_eq!(store.view().keys_total(), 1);
+        assert_eq!(all_keys(&store), []);
     }
 }
 
@@ -345,11 +439,7 @@ fn old_copy_is_removed_in_bounded_steps_and_never_read() {
     take(&mut store, move_step::Step::Confirm(moved.clone())).unwrap();
     let all = KeyRange::From("\0".into());
     for (removed, leases) in [(500, 1), (500, 1), (200, 0)] {
-        let refused = store.view().range(&read(&all, 0)).unwrap_err();
-        assert!(
-            refused.text().contains("moved to the cluster at http://new:2379"),
-            "{refused}"
-        );
+        assert_eq!(all_keys(&store).len(), 1);
         let bytes = store.view().delete_bytes(&kv::Deletion::OldCopy(moved.id));
         assert_eq!(bytes / removed as u64 / 100, 1, "{bytes} bytes for {removed} keys");
         let response = take(&mut store, move_step::Step::RemoveCopy(moved.clone())).unwrap();
@@ -357,7 +447,9 @@ fn old_copy_is_removed_in_bounded_steps_and_never_read() {
         assert_eq!(store.view().leases_total(), leases);
     }
     assert_eq!(all_keys(&store).len(), 1);
-    assert_eq!(store.view().range(&read(&all, closed_at + 2)), Err(Error::Compacted));
+    assert_eq!(store.view().range(&read(&all, closed_at)).unwrap().count, 1);
+    assert_eq!(events(&store, &all, closed_at + 1), []);
+    assert_eq!(store.view().keys_total(), 1);
     assert!(
         store
             .view()

@@ -102,6 +102,7 @@ macro_rules! rpc_table {
                 Follow unary root Always (async follow::follow);
                 MoveStatus unary root Data (charged moves::status);
                 MoveChanges unary root Data (charged moves::changes);
+                ListMoved unary user Status (async moves::list) learner;
                 MoveStep unary root Always (async moves::step);
                 RaiseRevision unary root Always (async follow::raise_revision);
             }

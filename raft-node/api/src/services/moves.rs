@@ -3,8 +3,11 @@
 use ::kv::{Event, PrevKv, Reserve};
 use proto::{
     Error, KeyRange, Prefixes,
-    follow::{MoveChangesRequest, MoveChangesResponse, MoveStatusRequest, MoveStatusResponse, MoveStepResponse},
-    node::{ChangedLease, MoveStep, command::Op, move_step::Step},
+    follow::{
+        ListMovedRequest, ListMovedResponse, MoveChangesRequest, MoveChangesResponse, MoveStatusRequest,
+        MoveStatusResponse, MoveStepResponse, MovedPrefix,
+    },
+    node::{ChangedLease, MoveStep, change_auth::Change, command::Op, move_step::Step},
 };
 
 use super::kv::write;
@@ -75,6 +78,36 @@ pub(crate) async fn status<M: Member>(
     Ok(response)
 }
 
+/// Lists the prefixes that have left or arrived, if the caller may read one of their keys.
+#[allow(clippy::unused_async)] // Only an asynchronous handler gets the caller.
+pub async fn list<M: Member>(member: &M, _: ListMovedRequest, caller: &Caller) -> Result<ListMovedResponse, Error> {
+    let view = member.view();
+    let readable = view.auth().readable(&caller.principal)?;
+    let is_readable = |prefix: &[u8]| {
+        let end = proto::prefix_end(prefix);
+        readable
+            .as_ref()
+            .is_none_or(|keys| keys.overlap(prefix, end.as_deref()))
+    };
+    let table = view.moved().table();
+    let mut response = ListMovedResponse::default();
+    for moved in &table.moves {
+        for prefix in moved.prefixes.iter().filter(|prefix| is_readable(prefix)) {
+            response.moved.push(MovedPrefix {
+                prefix: prefix.clone(),
+                destination: moved.destination.clone(),
+                revision: moved.revision,
+                is_arriving: moved.arrival.is_some(),
+                is_closed: !moved.is_confirmed,
+                has_copy: moved.removed_at == 0,
+            });
+        }
+    }
+    let arrived = table.arrived.iter().filter(|arrived| is_readable(&arrived.prefix));
+    response.arrived = arrived.cloned().collect();
+    Ok(response)
+}
+
 /// Reads the next changes of the keys with some prefixes. Unlike a watch, it keeps the order of the changes to several
 /// prefixes, always tells how far it has read, and serves closed prefixes up to their last revision.
 pub(crate) async fn changes<M: Member>(
@@ -84,7 +117,7 @@ pub(crate) async fn changes<M: Member>(
 ) -> Result<MoveChangesResponse, Error> {
     let (prefixes, from) = (prefixes_of(&request.prefixes)?, request.from_revision.max(1));
     let (Some(first), Some(last)) = (prefixes.ranges().next(), prefixes.ranges().next_back()) else {
-        return Err(Error::EmptyKey);
+        return entries(member, from, call).await;
     };
     let range = match last.to() {
         Some(end) => KeyRange::Between(first.from().clone(), end),
@@ -102,6 +135,7 @@ pub(crate) async fn changes<M: Member>(
     if prefixes.ranges().any(|range| from <= view.moved().arrived_at(&range)) {
         return Err(Error::Compacted);
     }
+    let view = view.with_old_copies();
     let read = move |reserve: Reserve<'_>| {
         let (mut events, mut bytes, mut reserve) = (Vec::new(), 0, with_encoding(reserve));
         let mut add = |event: Event| {
@@ -124,10 +158,41 @@ pub(crate) async fn changes<M: Member>(
             events,
             complete_revision: last_revision.min(next - 1),
             last_revision,
+            ..MoveChangesResponse::default()
         })
     };
     let page = call.read(Effort::Scan, read).await;
     page.map_err(|error| explain_size(error, "the changes of one revision", "start from a newer snapshot"))
+}
+
+/// Reads the changes of all keys as the archive has them. A standby needs them across a move, which ends its watch.
+async fn entries<M: Member>(member: &M, from: i64, call: &Call<'_, M>) -> Result<MoveChangesResponse, Error> {
+    let view = call.caller.read_index(member).await?;
+    view.refuse_if_cleared()?;
+    let read = move |reserve: Reserve<'_>| {
+        let place = view.place_before(from - 1);
+        let mut entries = view
+            .changes_after(&place, HISTORY_BYTES)
+            .map_err(|_| Error::Compacted)?;
+        with_encoding(reserve)(entries.iter().map(prost::Message::encoded_len).sum())?;
+        // A standby of a live cluster copies the users as a whole, and takes no alarms.
+        for journal in entries.iter_mut().flat_map(|entry| &mut entry.journal) {
+            journal
+                .users
+                .retain(|user| matches!(user.change, Some(Change::Moves(_))));
+            journal.alarms.clear();
+        }
+        let reached = entries.last().and_then(|entry| entry.place).unwrap_or(place);
+        Ok(MoveChangesResponse {
+            complete_revision: reached.revision,
+            last_revision: view.revision(),
+            entries,
+            moves: (reached.revision == view.revision()).then(|| view.moved().table().clone()),
+            applied_index: view.applied().index,
+            ..MoveChangesResponse::default()
+        })
+    };
+    call.read(Effort::Scan, read).await
 }
 
 /// Returns the prefixes of a request. Their number is limited, because each costs time for every lease or event.

@@ -117,8 +117,8 @@ pub struct Session<M: Member> {
     /// The audit log's last line for the responses in `outbox`.
     receipt: Option<Receipt>,
     next_id: i64,
-    /// The ID of the last move of key prefixes against which all watches were checked.
-    last_move: u64,
+    /// The epoch of the moved keys against which all watches were checked.
+    moved_epoch: (u64, usize),
     move_notice: MoveNotice,
     progress: Progress,
 }
@@ -182,7 +182,7 @@ impl<M: Member> Session<M> {
             outbox: Outbox::default(),
             receipt: None,
             next_id: 0,
-            last_move: 0,
+            moved_epoch: (0, 0),
             move_notice,
             progress,
         }
@@ -344,8 +344,9 @@ impl<M: Member> Session<M> {
         let published = || member.view().revision();
         let (cursor, mut revision) = Cursor::open(member.watchers(), published, &self.stream, watch_id, range, request);
         // Check this last, so that `revision` is not later than the one at which the keys were closed.
-        if let Err(error) = member.view().moved().check(cursor.range()) {
-            if self.move_notice != MoveNotice::Compaction {
+        let view = member.view();
+        if let Err(error) = view.moved().check(cursor.range()) {
+            if self.move_notice != MoveNotice::Compaction && view.moved().has_left(cursor.range()) {
                 cursor.close(member.watchers());
                 self.memory.shrink(watch_bytes(cursor.range()));
                 return Err(grpc_go_errors::grpc_go_text(&error));

@@ -65,8 +65,7 @@ fn describe(moved: &PrefixMove) -> Finding {
     let command = |flag: &str| escape(&format!("dipperctl move{flags} {flag} {}", quote(destination)));
     if moved.arrival.is_some() {
         let text = format!(
-            "The move of {prefixes} from {destination} into this cluster has not finished, so it refuses ranges that \
-             include them"
+            "The move of {prefixes} from {destination} into this cluster has not finished, so it does not serve them"
         );
         let command = format!("dipperctl --endpoints {} move{flags} ENDPOINTS", quote(destination));
         return bad(CHECK, text).shell_step(

@@ -74,8 +74,8 @@ struct Index {
     /// The users and roles in the last published view. A change wakes all streams, so that they recheck their
     /// permissions.
     auth: Arc<Auth>,
-    /// The ID of the last move of key prefixes. A change wakes all streams too, so that they cancel the moved watches.
-    last_move: u64,
+    /// The epoch of the moved keys. A change wakes all streams too, so that they cancel the moved watches.
+    moved_epoch: (u64, usize),
     numbers: u64,
     keys: HashMap<Bytes, Group>,
     ranges: IntervalTree<Group>,
@@ -102,10 +102,10 @@ impl Watchers {
     pub fn published<E: Engine>(&self, view: &View<E>) {
         let mut index = self.lock();
         let mut woken = mem::take(&mut index.wake_on_publish);
-        let last_move = view.moved().table().last_id;
-        if !Arc::ptr_eq(&index.auth, view.auth()) || index.last_move != last_move {
+        let moved_epoch = view.moved().epoch();
+        if !Arc::ptr_eq(&index.auth, view.auth()) || index.moved_epoch != moved_epoch {
             // Wake every stream, so that it checks its watches again.
-            index.last_move = last_move;
+            index.moved_epoch = moved_epoch;
             index.auth = Arc::clone(view.auth());
             index.each(&mut |registration| woken.push(Arc::clone(&registration.stream)));
         }

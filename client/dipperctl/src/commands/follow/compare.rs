@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use dipper_client::{Client, Error, ServerError, etcdserverpb::RangeResponse, mvccpb::KeyValue};
+use kv::auth::KeyRanges;
 use prost::Message;
 use proto::{KeyRange, Prefixes};
 
@@ -32,6 +33,19 @@ impl KeyComparison {
             ranges: ranges.map(|range| (range.from().clone(), range.to())).collect(),
             limit: PAGE_KEYS_MIN,
             compared: 0,
+        }
+    }
+
+    /// Returns a comparison of the keys without `prefixes`.
+    pub fn outside(prefixes: &Prefixes) -> Self {
+        let left_out = KeyRanges::new(prefixes.ranges());
+        let gaps = left_out.gaps_within(&[], None);
+        let ranges = gaps.map(|(from, to)| (Bytes::copy_from_slice(from), to.map(Bytes::copy_from_slice)));
+        let mut ranges: Vec<_> = ranges.collect();
+        ranges.reverse();
+        Self {
+            ranges,
+            ..Self::new(prefixes)
         }
     }
 

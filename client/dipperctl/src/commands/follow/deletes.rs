@@ -5,6 +5,9 @@
 
 use bytes::Bytes;
 use dipper_client::{Client, Error, etcdserverpb::LeaseTimeToLiveRequest, follow::ArchivedEvent};
+use proto::{KeyRange, Prefixes};
+
+use crate::support::moved;
 
 /// Returns equivalent changes in the same order, with runs of deletes merged into a lease revocation or ranges.
 pub async fn coalesce_deletes(destination: &Client, revision: &[ArchivedEvent]) -> Result<Vec<ArchivedEvent>, Error> {
@@ -17,7 +20,19 @@ pub async fn coalesce_deletes(destination: &Client, revision: &[ArchivedEvent]) 
     let puts = revision.iter().filter(|event| !event.is_delete);
     let puts: Vec<&Bytes> = puts.map(|event| &event.key).collect();
     let mut coalesced = Vec::new();
-    for mut run in revision.chunk_by(is_next_delete) {
+    // A count leaves out moved keys, but the replay of a range would delete their old copy.
+    let moved = Prefixes::new(
+        moved::list(destination)
+            .await?
+            .moved
+            .into_iter()
+            .map(|moved| moved.prefix),
+    );
+    let is_adjacent = |one: &ArchivedEvent, next: &ArchivedEvent| {
+        let between = KeyRange::Between(one.key.clone(), next.key.clone());
+        is_next_delete(one, next) && moved.overlapping(&between).is_none()
+    };
+    for mut run in revision.chunk_by(is_adjacent) {
         while !run.is_empty() {
             let (range, rest) = run.split_at(count_contiguous(destination, run, &puts).await?);
             let range_end = if range.len() > 1 { end(range) } else { Bytes::new() };

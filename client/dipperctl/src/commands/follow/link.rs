@@ -19,7 +19,7 @@ use super::{
     compaction::Compactor,
     compare::{self, KeyComparison},
     feed::Feed,
-    leases, prefix,
+    leases, moves_of_source, prefix,
     progress::Progress,
     revision::revision_of,
     target::Target,
@@ -57,10 +57,12 @@ impl Link {
         }
         let link = Self::resume(source, destination, prefixes).await?;
         // Compare the first page of keys to detect a wrong source before anything is written.
-        if !KeyComparison::new(prefixes)
-            .compare_page(&link.source, &link.target)
-            .await?
-        {
+        let mut keys = if prefixes.is_empty() {
+            KeyComparison::outside(&moves_of_source::incomparable(&link.source, &link.target).await?)
+        } else {
+            KeyComparison::new(prefixes)
+        };
+        if !keys.compare_page(&link.source, &link.target).await? {
             return Err(compacted(link.target.revision()));
         }
         if !prefixes.is_empty() {
@@ -112,6 +114,15 @@ impl Link {
     /// Waits briefly for changes, replays them at the destination, and verifies the resulting events.
     pub async fn step(&mut self) -> Result<(), Failure> {
         let next = self.changes.next().await;
+        let revision = self.target.revision();
+        let may_lack_changes = match &next {
+            Err(error) => error.row() == Some(&ServerError::Compacted),
+            Ok((events, _)) if events.is_empty() => self.changes.latest_revision > revision,
+            Ok((events, _)) => !moves_of_source::are_contiguous(events, revision),
+        };
+        if may_lack_changes && self.cross_moves().await? {
+            return Ok(());
+        }
         let (events, complete_revision) = next.map_err(|error| unless_compacted(error, self.target.revision()))?;
         self.replayed_bytes += events.iter().map(Message::encoded_len).sum::<usize>() as u64;
         let changes: Vec<_> = events.iter().map(change).collect();
@@ -121,6 +132,23 @@ impl Link {
         self.target.replay(&changes).await?;
         self.target.skip_to(complete_revision).await?;
         self.compare(&events).await
+    }
+
+    /// Catches up from the journal of a source that has moved prefixes, and watches again. Returns whether it did.
+    async fn cross_moves(&mut self) -> Result<bool, Failure> {
+        if !self.target.prefixes.is_empty() {
+            return Ok(false);
+        }
+        if !Box::pin(moves_of_source::replay(&self.source, &mut self.target)).await? {
+            return Ok(false);
+        }
+        // Until a move is confirmed, the new watches end immediately.
+        sleep(POLL_INTERVAL).await;
+        let revision = self.target.revision();
+        self.changes = Feed::open(&self.source, &self.target.prefixes, revision).await?;
+        self.applied = Feed::open(&self.target.client, &self.target.prefixes, revision).await?;
+        self.leases = leases::list(&self.target.client).await?;
+        Ok(true)
     }
 
     /// Replays changes up to the source's current revision, and returns how long that took.
@@ -150,6 +178,12 @@ impl Link {
     pub async fn maintain(&mut self) -> Result<(), Failure> {
         let is_due = self.last_maintenance.elapsed() >= MAINTENANCE_INTERVAL;
         if is_due {
+            let is_standby_of_all = self.target.prefixes.is_empty() && !self.target.is_etcd();
+            if is_standby_of_all
+                && moves_of_source::table(&self.source).await? != moves_of_source::table(&self.target.client).await?
+            {
+                self.cross_moves().await?;
+            }
             self.sync_leases().await?;
             // The revision in a watch response is stale if the response was queued, or if its member is behind.
             self.changes.latest_revision = revision_of(&self.source).await?;

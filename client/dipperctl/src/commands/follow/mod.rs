@@ -23,6 +23,7 @@ mod fill;
 mod interrupted_move;
 mod leases;
 mod link;
+mod moves_of_source;
 mod prefix;
 mod progress;
 mod raise;

@@ -41,8 +41,14 @@ pub struct Diff<'a> {
 }
 
 impl Diff<'_> {
-    /// Adds a step to `draft`, and a line to `report`, for each key that differs.
-    pub async fn run(&self, draft: &mut Draft, report: &mut Report) -> Result<(), Failure> {
+    /// Adds a step to `draft`, and a line to `report`, for each key of a part of the scope that differs.
+    pub async fn run(
+        &self,
+        key: &Bytes,
+        range_end: &Bytes,
+        draft: &mut Draft,
+        report: &mut Report,
+    ) -> Result<(), Failure> {
         if self.is_own_archive && self.past.revision > self.scope.start_revision {
             let evidence = format!("the cluster has not reached revision {}", self.past.revision);
             return Err(past::foreign_archive(&evidence));
@@ -50,17 +56,17 @@ impl Diff<'_> {
         let mut old_keys = match &self.past.restored {
             Some(restored) => {
                 let request = RangeRequest {
-                    key: self.scope.key.clone(),
-                    range_end: self.scope.range_end.clone(),
+                    key: key.clone(),
+                    range_end: range_end.clone(),
                     ..RangeRequest::default()
                 };
-                let chunks = restored.view().range_chunks(request);
+                let chunks = restored.view().with_old_copies().range_chunks(request);
                 Keys::new(Pages::Archive(Box::new(chunks.map_err(|error| unreadable(&error))?)))
             }
-            None => Keys::new(self.pages_at(self.past.revision)),
+            None => Keys::new(self.pages_at(key, range_end, self.past.revision)),
         };
         // Each page is read at the latest revision, so that a compaction cannot abort a long scan.
-        let mut current_keys = Keys::new(self.pages_at(0));
+        let mut current_keys = Keys::new(self.pages_at(key, range_end, 0));
         let mut leases = HashMap::new();
         loop {
             let (old_key, current_key) = (old_keys.peek().await?, current_keys.peek().await?);
@@ -155,11 +161,11 @@ impl Diff<'_> {
         }
     }
 
-    fn pages_at(&self, revision: i64) -> Pages<'_> {
+    fn pages_at(&self, key: &Bytes, range_end: &Bytes, revision: i64) -> Pages<'_> {
         Pages::Cluster(ClusterPages {
             client: self.client,
-            from: Some(self.scope.key.clone()),
-            range_end: self.scope.range_end.clone(),
+            from: Some(key.clone()),
+            range_end: range_end.clone(),
             revision,
             limit: PAGE_KEYS_FIRST,
         })

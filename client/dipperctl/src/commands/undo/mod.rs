@@ -11,6 +11,7 @@
 
 mod apply;
 mod diff;
+mod elsewhere;
 mod outage;
 mod plan;
 mod report;
@@ -23,6 +24,7 @@ use dipper_client::Client;
 
 use self::{
     diff::Diff,
+    elsewhere::{Arguments, Elsewhere},
     outage::with_retries,
     plan::{Draft, Plan, Progress, Scope},
     report::Report,
@@ -124,6 +126,8 @@ impl Undo {
             return Err(refusal_to_repeat(&unfinished, global));
         }
         let past = past::find(client, &scope.key, moment, &self.location, self.scratch_dir, false).await?;
+        let keys = proto::KeyRange::new(scope.key.clone(), scope.range_end.clone());
+        let elsewhere = Elsewhere::find(client, keys, &past).await?;
         let diff = Diff {
             client,
             scope: &scope,
@@ -132,8 +136,30 @@ impl Undo {
             deleted_only: self.deleted_only,
             drop_expired_leases: self.drop_expired_leases,
         };
-        diff.run(&mut draft, report).await?;
+        let parts = elsewhere.parts();
+        for (key, range_end) in &parts {
+            diff.run(key, range_end, &mut draft, report).await?;
+        }
         report.planned(past.revision)?;
+        let flags = [
+            ("--deleted-only", self.deleted_only),
+            ("--drop-expired-leases", self.drop_expired_leases),
+        ];
+        let arguments = Arguments {
+            moment,
+            revision: past.revision,
+            location: &self.location,
+            flags: flags
+                .iter()
+                .filter(|(_, is_set)| *is_set)
+                .map(|(flag, _)| *flag)
+                .collect(),
+        };
+        elsewhere.print(client, &arguments).await?;
+        if parts.is_empty() {
+            let text = "nothing was written: all these keys were in another cluster. Choose a time after their move";
+            return Err(Failure::new(Exit::Error, text));
+        }
         if report.is_empty() {
             let advice = if scope.range_end.is_empty() {
                 "To restore all keys that start with it, add --prefix"

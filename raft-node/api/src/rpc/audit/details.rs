@@ -114,7 +114,7 @@ fn describe(rpc: Rpc, message: Bytes, has_succeeded: bool) -> Result<Fields, Dec
         // The name of a login is the line's user, and each request on a stream has its own line.
         Authenticate | Watch | LeaseKeepAlive | Stream => none();
         AuthEnable | AuthDisable | AuthStatus | UserList | RoleList | LeaseLeases => none();
-        Status | MemberList | ZoneList | Look | Top | RevisionAt => none();
+        Status | MemberList | ZoneList | Look | Top | RevisionAt | ListMoved => none();
         Snapshot | Defragment | Hash | HashKV | Downgrade => none();
     })
 }

@@ -41,7 +41,7 @@ impl MoveNotice {
 impl<M: Member> Session<M> {
     /// Returns the error that ends the stream, if a refused watch of the moved `range` blocks the client's other watches.
     pub(super) fn reopen_if_blocked(&self, range: &KeyRange) -> Result<(), Error> {
-        let is_moved = || self.context.member.view().moved().check(range).is_err();
+        let is_moved = || self.context.member.view().moved().has_left(range);
         if self.move_notice == MoveNotice::ReasonAndNewStream && is_moved() {
             return Err(Library::Node.stream_error());
         }
@@ -66,30 +66,33 @@ impl<M: Member> Session<M> {
         }
     }
 
-    /// Cancels the watches that a move affects, if one has begun since the last call.
+    /// Cancels the watches that a move affects, if one has begun or ended since the last call.
     pub(super) fn cancel_moved(&mut self, view: &View<M::Engine>) {
-        let last_move = view.moved().table().last_id;
-        if std::mem::replace(&mut self.last_move, last_move) != last_move {
+        let epoch = view.moved().epoch();
+        if std::mem::replace(&mut self.moved_epoch, epoch) != epoch {
             for watch_id in self.cursors.keys().copied().collect::<Vec<_>>() {
                 self.cancel_if_moved(watch_id, view);
             }
         }
     }
 
-    /// Cancels a watch if its keys have moved, or if it would receive the deletes of their old copy or the loads of an
-    /// arrival.
+    /// Cancels a watch if its keys have moved, or if it spans keys that have left or arrived since its last revision.
     pub(super) fn cancel_if_moved(&mut self, watch_id: i64, view: &View<M::Engine>) {
         let Some(cursor) = self.cursors.get(&watch_id) else {
             return;
         };
-        match view.moved().check(cursor.range()) {
-            Err(error) if self.move_notice == MoveNotice::Compaction || view.moved().is_arriving(cursor.range()) => {
-                let compact_revision = view.moved().closed_at(cursor.range()) + 1;
+        let moved = view.moved();
+        let range = cursor.range();
+        match moved.check(range) {
+            Err(error) if self.move_notice != MoveNotice::Compaction && moved.has_left(range) => {
+                self.cancel_with(watch_id, &error);
+            }
+            Err(error) => {
+                let compact_revision = moved.closed_at(range) + 1;
                 self.cancel_as_compacted(watch_id, Compacted { compact_revision }, Some(&error));
             }
-            Err(error) => self.cancel_with(watch_id, &error),
-            Ok(removed_at) if cursor.next() <= removed_at => {
-                let compact_revision = view.compact_revision().max(removed_at + 1);
+            Ok(_) if cursor.next() < moved.first_watchable(range) => {
+                let compact_revision = view.compact_revision().max(moved.first_watchable(range));
                 self.cancel_compacted(watch_id, Compacted { compact_revision });
             }
             Ok(_) => {}

@@ -100,6 +100,11 @@ impl FillArgs {
             } else {
                 status.header.unwrap_or_default().revision <= 1 && status.leases_total == 0
             };
+            if !is_due && self.refill {
+                let text = "the destination holds data, and does not follow another cluster. --refill replaces only a \
+                            standby's keys: check the endpoints";
+                return Err(Failure::new(Exit::Error, text));
+            }
             if !is_due {
                 return Ok(None);
             }

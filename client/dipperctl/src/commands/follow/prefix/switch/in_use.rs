@@ -205,7 +205,7 @@ impl PrefixSwitch {
         };
         print_note(&format!(
             "{keys} keys ({}) move into cluster {:x} at {}, which is in use.{old_copy} They get new revisions, so their \
-             clients must list them again. During the copy, that cluster refuses ranges that include {}",
+             clients must list them again. During the copy, that cluster serves no key with {}",
             display::bytes(bytes),
             found.id,
             endpoints(destination),
