@@ -65,6 +65,8 @@ fn members_start_with_an_invalid_list_and_report_it() {
 #[test]
 fn healthy_cluster_reports_a_different_secret_and_a_missing_member() {
     let mut fleet = Fleet::start(4, 3, &[]);
+    // A secret can be changed once all members have agreed on it.
+    fleet.await_peer_status(403);
     let (other, changed) = (fleet.cluster.directory().join("other"), 2);
     fs::write(&other, "fedcba9876543210").unwrap();
     let flag = format!("--join-secret-file={}", other.display());

@@ -22,7 +22,7 @@ impl Fleet {
     }
 
     /// Waits until the first three members respond to such a party with `status`.
-    fn await_peer_status(&mut self, status: u16) {
+    pub(super) fn await_peer_status(&mut self, status: u16) {
         self.until(&format!("the peer ports respond with {status}"), |fleet| {
             (0..3).all(|i| fleet.peer_status(i, "/members") == status)
         });
