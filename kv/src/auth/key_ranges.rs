@@ -75,6 +75,11 @@ impl KeyRanges {
         ends.zip(starts).filter_map(|(from, to)| Some((from?, to)))
     }
 
+    /// Returns the first key after `key`, which the set contains, that it does not contain.
+    pub(super) fn gap_after(&self, key: &[u8]) -> Option<&[u8]> {
+        self.around(key)?.to.as_deref()
+    }
+
     /// Returns the parts of `[from, to)` that are not in the set, in order.
     pub fn gaps_within<'a>(
         &'a self,

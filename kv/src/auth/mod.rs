@@ -336,13 +336,21 @@ impl User {
     }
 }
 
-/// Returns whether all keys attached to `lease` lie within `ranges` (see [`Attached`]). Costs one seek per gap in
-/// `ranges`, regardless of how many keys the lease has.
+/// Returns whether all keys attached to `lease` lie within `ranges` (see [`Attached`]). Each seek skips one of the
+/// ranges, so the cost is bounded both by the lease's keys and by the ranges.
 pub(crate) fn is_attached_within<R: Rows>(rows: &R, lease: i64, ranges: &KeyRanges) -> bool {
     let end = layout::prefix_end(&layout::lease_keys(lease));
-    ranges.gaps().all(|(from, to)| {
-        let low = layout::lease_key(lease, from);
-        let high = to.map_or_else(|| end.clone(), |to| layout::lease_key(lease, to));
-        rows.scan(Family::Meta, &low, Some(&high)).next().is_none()
-    })
+    let mut next = Some(&[][..]);
+    while let Some(from) = next {
+        let from = layout::lease_key(lease, from);
+        let Some((row, _)) = rows.scan(Family::Meta, &from, Some(&end)).next() else {
+            break;
+        };
+        let key = &row[layout::LEASE_KEY_PREFIX_BYTES..];
+        if !ranges.contains(key) {
+            return false;
+        }
+        next = ranges.gap_after(key);
+    }
+    true
 }
