@@ -30,6 +30,8 @@ use crate::{
 
 /// Number of changes to a single key that are shown without `--since` and `--limit`.
 const DEFAULT_LIMIT: usize = 10;
+/// Number of revisions in which the last changes of a range are searched first.
+const RECENT_REVISIONS_MIN: i64 = 256;
 /// Maximum number of changes to a single key that one request asks for.
 const PAGE_CHANGES_MAX: usize = 100;
 
@@ -342,26 +344,66 @@ impl Search {
                 }
             }
         };
-        let mut next_revision = from_revision;
-        while let Some(from_revision) = next_revision {
-            let request = RangeHistoryRequest {
-                key: self.key.clone(),
-                range_end: self.range_end.clone(),
-                from_revision,
-            };
-            let page = self.client.range_history(&request).await.map_err(explain_unsupported)?;
-            for change in page.changes.iter().filter(|change| self.is_since(change)) {
-                listing.add(change)?;
+        let mut is_partial = false;
+        if let Some(oldest) = from_revision {
+            let first = self.first_of_recent(oldest).await?;
+            is_partial = first > oldest;
+            let mut next = Some(first);
+            while let Some(from_revision) = next {
+                let changes;
+                (changes, next) = self.range_page(from_revision).await.map_err(explain_unsupported)?;
+                changes.iter().try_for_each(|change| listing.add(change))?;
             }
-            next_revision = Some(page.next_revision).filter(|next| *next != 0);
         }
         listing.held.iter().map(String::as_str).try_for_each(print_line)?;
-        if listing.count > self.limit {
+        if is_partial {
+            self.note_limit("there are older ones");
+        } else if listing.count > self.limit {
             self.note_limit(&format!("there are {} in all", listing.count));
         } else if listing.count == 0 && gaps.is_empty() {
             print_note(&self.describe_empty("keys with the prefix"));
         }
         Ok(gaps)
+    }
+
+    /// Returns a revision from which on the range has more than `limit` changes, or else `oldest`. It searches backward in
+    /// growing steps, so that a long history is not read for its last few changes.
+    async fn first_of_recent(&self, oldest: i64) -> Result<i64, Failure> {
+        if self.limit == usize::MAX {
+            return Ok(oldest);
+        }
+        let current = past::header(&self.client, &self.key).await?.revision;
+        let mut revisions = RECENT_REVISIONS_MIN.max(self.limit as i64 + 1);
+        while current - revisions > oldest.max(1) {
+            let first = current - revisions;
+            let mut count = 0;
+            let mut next = Some(first);
+            while let Some(from_revision) = next {
+                let changes;
+                (changes, next) = match self.range_page(from_revision).await {
+                    Err(error) if error.row() == Some(&ServerError::Compacted) => return Ok(oldest),
+                    page => page.map_err(explain_unsupported)?,
+                };
+                count += changes.len();
+                if count > self.limit {
+                    return Ok(first);
+                }
+            }
+            revisions = revisions.saturating_mul(4);
+        }
+        Ok(oldest)
+    }
+
+    /// Returns the range's changes to show from `from_revision` on, and the first revision of the next page.
+    async fn range_page(&self, from_revision: i64) -> Result<(Vec<Change>, Option<i64>), Error> {
+        let request = RangeHistoryRequest {
+            key: self.key.clone(),
+            range_end: self.range_end.clone(),
+            from_revision,
+        };
+        let mut page = self.client.range_history(&request).await?;
+        page.changes.retain(|change| self.is_since(change));
+        Ok((page.changes, Some(page.next_revision).filter(|next| *next != 0)))
     }
 
     fn note_limit(&self, others: &str) {

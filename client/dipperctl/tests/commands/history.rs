@@ -223,3 +223,28 @@ async fn get_reports_omitted_keys_and_ignored_arguments() {
         assert_eq!(run(etcdctl.to_str().unwrap()), (stdout, String::new()), "{args}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn last_changes_of_a_prefix_are_found_without_reading_its_whole_history() {
+    let (server, client) = one().await;
+    for key in ["quiet/a", "quiet/b", "quiet/c"] {
+        client.put(key, "1").await.unwrap();
+    }
+    for _ in 0..6 {
+        futures_util::future::try_join_all((0..200).map(|_| client.put("busy/a", "1").send()))
+            .await
+            .unwrap();
+    }
+    for (prefix, revisions, note) in [
+        ("busy/", [1203, 1204], "there are older ones"),
+        ("quiet/", [3, 4], "there are 3 in all"),
+    ] {
+        let line = format!("-w json history {prefix} --prefix --limit 2");
+        let (stdout, stderr) = streams(DIPPERCTL, server.client_url(0), &line);
+        let shown = stdout
+            .lines()
+            .map(|line| serde_json::from_str::<Value>(line).unwrap()["revision"].clone());
+        assert!(shown.eq(revisions), "{stdout}");
+        assert!(stderr.contains(note), "{stderr}");
+    }
+}
