@@ -118,10 +118,24 @@ impl EventCache {
         self.segments.back().map_or(self.start - 1, |segment| segment.last)
     }
 
+    /// Returns the event at `at` if it is cached.
+    pub fn get(&self, at: Revision) -> Option<&Change> {
+        let changes = &self.since(at.main)?.next()?.changes;
+        changes.get(changes.binary_search_by_key(&at, |change| change.at).ok()?)
+    }
+
+    /// Returns a lower bound for the number of events from `revision` on, without visiting their segments. It assumes
+    /// that every revision has an event.
+    pub fn events_since(&self, revision: i64) -> Option<usize> {
+        let Some(first) = self.since(revision)?.next() else {
+            return Some(0);
+        };
+        Some(first.between(revision, first.last).len() + (self.last() - first.last) as usize)
+    }
+
     /// Returns the encoded event at `at` if it is cached, and records the read.
     pub fn look_back(&self, at: Revision) -> Option<Bytes> {
-        let changes = &self.since(at.main)?.next()?.changes;
-        let row = &changes[changes.binary_search_by_key(&at, |change| change.at).ok()?].row;
+        let row = &self.get(at)?.row;
         self.record_read(at, row);
         Some(row.clone())
     }

@@ -29,6 +29,9 @@ use std::{borrow::Borrow, sync::Arc};
 /// fits with its previous value.
 const IN_MEMORY_EXCESS_BYTES_MAX: usize = 4 << 20;
 
+/// Number of cached events that can be scanned in the time of looking one up.
+const SCANNED_EVENTS_PER_LOOKUP: usize = 8;
+
 /// The events of consecutive revisions.
 #[derive(Clone, Debug, Default)]
 pub struct EventsPage {
@@ -167,7 +170,10 @@ impl<E: Engine> View<E> {
     /// read the disk.
     pub fn last_events(&self, key: &[u8], before: i64, count: usize, bytes_max: usize) -> (Vec<Event>, bool) {
         let (mut events, mut bytes) = (Vec::new(), 0);
-        let mut next = history::last_change(&self.snapshot, key);
+        // A later page continues at the last change of the previous one.
+        let mut next = self
+            .change_at(key, before)
+            .or_else(|| history::last_change(&self.snapshot, key));
         let mut newer = i64::MAX;
         while let Some(at) = next.or_else(|| self.delete_at_compaction(key, newer))
             && at.main >= self.compact_revision()
@@ -196,7 +202,15 @@ impl<E: Engine> View<E> {
     /// Finds a delete of `key` at the compacted revision, if that precedes `newer`. Its tombstone may be swept already.
     fn delete_at_compaction(&self, key: &[u8], newer: i64) -> Option<Revision> {
         let compacted = Some(self.compact_revision()).filter(|compacted| (1..newer).contains(compacted))?;
-        let [first, end] = [compacted, compacted + 1].map(layout::revision_key);
+        self.change_at(key, compacted)
+    }
+
+    /// Finds the last change of `key` in `revision`, if that has one and is not compacted.
+    fn change_at(&self, key: &[u8], revision: i64) -> Option<Revision> {
+        if !(self.compact_revision().max(1)..=self.revision()).contains(&revision) {
+            return None;
+        }
+        let [first, end] = [revision, revision + 1].map(layout::revision_key);
         let events = self.snapshot.scan(Family::Ev, &first, Some(&end));
         let (at, _) = events.filter(|(_, row)| EventRef::read(row).key == key).last()?;
         Some(layout::revision_of(&at))
@@ -280,21 +294,57 @@ impl<E: Engine> View<E> {
         if from_revision > self.revision() {
             return Ok(Ok(from_revision));
         }
-        // A lagging watch holds the cache's lock only briefly.
-        let count_max = self.shared.options.step.rows;
-        let segments = self.segments(from_revision, count_max).ok_or(Unfilled::CacheMiss)?;
-        let cut = segments.get(count_max - 1);
-        let last = cut.map_or(i64::MAX, |segment| segment.last).min(self.revision());
-        let changes = segments.iter().flat_map(|segment| segment.between(from_revision, last));
+        let scanned_max = self.shared.options.page_events_max;
         let mut incomplete = None;
         let event = |change: &Change| self.event(change, prev_kv, source, &mut incomplete);
-        let page = builder.fill(changes, self.shared.options.page_events_max, last, event)?;
+        let page = if let Some(changes) = self.cached_changes_of_key(builder.range, from_revision, source) {
+            builder.fill(changes.iter().rev(), scanned_max, self.revision(), event)?
+        } else {
+            // A lagging watch holds the cache's lock only briefly.
+            let count_max = self.shared.options.step.rows;
+            let segments = self.segments(from_revision, count_max).ok_or(Unfilled::CacheMiss)?;
+            let cut = segments.get(count_max - 1);
+            let last = cut.map_or(i64::MAX, |segment| segment.last).min(self.revision());
+            let changes = segments.iter().flat_map(|segment| segment.between(from_revision, last));
+            builder.fill(changes, scanned_max, last, event)?
+        };
         if incomplete.is_some()
             && let Err(compacted) = self.check_not_compacted(from_revision, incomplete)
         {
             return Ok(Err(compacted));
         }
         Ok(Ok(page))
+    }
+
+    /// Follows the changes of a single key back to `from_revision`, so that many watches of one key each do not all scan the
+    /// same events. Returns them newest first, or `None` if a scan is cheaper or they are not in memory.
+    fn cached_changes_of_key(&self, range: &KeyRange, from_revision: i64, source: Source) -> Option<Vec<Change>> {
+        let KeyRange::Key(key) = range else { return None };
+        let scanned = self.shared.read().event_cache.events_since(from_revision)?;
+        // The events of the compacted revision are not all linked to their keys.
+        if scanned < self.shared.options.skipped_events_max || from_revision <= self.compact_revision() {
+            return None;
+        }
+        let row_of = |family| match self.snapshot.get_cached(family, key) {
+            Cached::Hit(row) => Some(row),
+            Cached::Miss if source == Source::Memory => None,
+            Cached::Miss => Some(self.snapshot.get(family, key)),
+        };
+        let mut next = match row_of(Family::Cur)? {
+            Some(row) => Some(RecordRef::read(&row).modified),
+            None => row_of(Family::Gone)?.map(|row| layout::revision_of(&row)),
+        };
+        let changes_max = scanned.min(self.shared.options.page_events_max) / SCANNED_EVENTS_PER_LOOKUP;
+        let mut changes = Vec::new();
+        while let Some(at) = next.filter(|at| at.main >= from_revision) {
+            if changes.len() > changes_max {
+                return None;
+            }
+            let change = self.shared.read().event_cache.get(at)?.clone();
+            next = history::change_before(&change.row);
+            changes.push(change);
+        }
+        (!self.is_compacted_by_now(from_revision - 1)).then_some(changes)
     }
 
     /// Returns an error if `from_revision` was compacted during the read. A compaction can remove rows even from an

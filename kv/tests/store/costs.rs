@@ -4,12 +4,14 @@
 use bytes::Bytes;
 use kv::{
     MemoryEngine, PrevKv, Store, StoreOptions,
+    auth::KeyRanges,
     engine::{Batch, Engine, Family},
 };
 use proto::{
     KeyRange, ReplicatedTxn,
     etcdserverpb::{
-        CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+        CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
+        TxnRequest,
         compare::{CompareResult, CompareTarget},
         range_request::{SortOrder, SortTarget},
         request_op::Request,
@@ -158,6 +160,63 @@ fn a_resumed_watch_does_not_pay_for_the_events_of_other_keys() {
             assert!(page.events.iter().all(|event| event.prev.is_some()));
         });
         assert!(work.blobs == 4 && work.rows < 300, "{work:?}");
+    }
+}
+
+#[test]
+fn a_watch_of_one_key_does_not_scan_the_cached_events_of_others() {
+    let options = StoreOptions {
+        page_events_max: 100,
+        ..StoreOptions::default()
+    };
+    let mut store = Store::open(Counting(MemoryEngine::new()), options);
+    store.bootstrap(Membership::default());
+    apply(&mut store, (0..500).map(put));
+    apply(&mut store, [delete_all(), put(300)]);
+    let view = store.view();
+    let page = view.events_in_memory(&KeyRange::Key(key(300)), 2, usize::MAX, PrevKv::Without);
+    let page = page.unwrap().unwrap();
+    // A scan would have ended the page after 100 events.
+    let revisions: Vec<i64> = page.events.iter().map(|event| event.revision).collect();
+    assert_eq!(revisions, [302, 502, 503]);
+    assert_eq!(page.next_revision, 504);
+}
+
+#[test]
+fn a_page_of_the_history_of_a_key_does_not_read_the_later_pages() {
+    let mut store = stores().next().unwrap().store;
+    let first = store.view().revision() + 1;
+    apply(&mut store, (0..1_000).map(|_| put(1)));
+    let work = work(|| {
+        let (events, more) = store.view().last_events(&key(1), first + 20, 10, usize::MAX);
+        assert!(
+            events
+                .iter()
+                .map(|event| event.revision)
+                .eq((first + 10..first + 20).rev())
+                && more
+        );
+    });
+    assert!(work.rows < 100, "{work:?}");
+}
+
+#[test]
+fn checking_a_lease_does_not_seek_for_every_permission() {
+    let mut store = stores().next().unwrap().store;
+    let grant = Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 });
+    let attach = |number| {
+        Op::Put(PutRequest {
+            key: key(number),
+            lease: 7,
+            ..PutRequest::default()
+        })
+    };
+    apply(&mut store, [grant, attach(10), attach(500)]);
+    for (lacking, is_within) in [(9, true), (10, false), (500, false), (501, true)] {
+        let permitted = (0..1_000).filter(|number| *number != lacking);
+        let ranges = KeyRanges::new(permitted.map(|number| KeyRange::Key(key(number))));
+        let work = work(|| assert_eq!(store.view().is_attached_within(7, &ranges), is_within));
+        assert!(work.calls <= 3, "{work:?}");
     }
 }
 
