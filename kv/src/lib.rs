@@ -50,7 +50,7 @@ pub use format::{
 };
 pub use history::journal::{AtTime, Origin};
 pub use integrity::IndexedHash;
-pub use moved::{MOVED_PREFIXES_MAX, Moved, TOO_MANY_PREFIXES};
+pub use moved::{MOVED_PREFIXES_MAX, Moved, MovedEpoch, TOO_MANY_PREFIXES};
 pub use options::{Portion, Spacing, StoreOptions};
 pub use read::{
     delete_size::Deletion,

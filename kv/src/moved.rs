@@ -56,6 +56,15 @@ pub struct Moved {
     arrived: Vec<Prefixes>,
 }
 
+/// A value that changes whenever a move can end watches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MovedEpoch {
+    last_id: u64,
+    moves: usize,
+    /// Whether no revision has followed the last move yet.
+    is_at_move: bool,
+}
+
 impl Moved {
     pub(crate) fn new(table: PrefixMoves) -> Self {
         let prefixes = table.moves.iter().map(|moved| Prefixes::from(&moved.prefixes[..]));
@@ -86,9 +95,13 @@ impl Moved {
         &self.keys
     }
 
-    /// Returns a value that changes whenever [`Self::keys`] do.
-    pub fn epoch(&self) -> (u64, usize) {
-        (self.table.last_id, self.table.moves.len())
+    /// Returns the epoch at the store's `revision`.
+    pub fn epoch(&self, revision: i64) -> MovedEpoch {
+        MovedEpoch {
+            last_id: self.table.last_id,
+            moves: self.table.moves.len(),
+            is_at_move: self.table.moves.last().is_some_and(|moved| moved.revision >= revision),
+        }
     }
 
     /// Returns whether this cluster has ever begun a move, so that its state needs [`proto::MOVES_FROM`].
@@ -165,18 +178,17 @@ impl Moved {
         Ok(oldest)
     }
 
-    /// Returns the first revision at which a watch of `range` can start. The client of an earlier one may hold keys that
-    /// have left, or lack keys that have arrived.
-    pub fn first_watchable(&self, range: &KeyRange) -> i64 {
+    /// Returns the first revision at which a watch of `range` can start, at the store's `revision`. The client of an
+    /// earlier one may hold keys that have left, or lack keys that have arrived.
+    pub fn first_watchable(&self, range: &KeyRange, revision: i64) -> i64 {
         let spanned = self
             .moves()
             .filter(|(_, prefixes)| prefixes.overlapping(range).is_some());
         let left_out_at = spanned.map(|(moved, _)| match moved.arrival {
             // The beginning of an arrival has a revision of its own.
             Some(_) => moved.revision,
-            // A move of release 0.6 that had no keys may not be followed by a revision.
-            None if moved.removed_at == moved.revision => moved.revision,
-            None => moved.revision + 1,
+            // Before `LEAVES_OUT_FROM`, only the next write tells a list with the keys from one without. It ends both watches.
+            None => revision.min(moved.revision + 1),
         });
         left_out_at.fold(self.arrived_at(range), i64::max) + 1
     }

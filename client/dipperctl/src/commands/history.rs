@@ -81,13 +81,17 @@ impl History {
         };
         let (key, range_end) = range.into_bounds("history command needs exactly one argument: a key or a prefix")?;
         let client = global.client()?;
-        let (retention, doubt_after) = Retention::probe(&client, &key, since, &self.location).await?;
+        let range = proto::KeyRange::new(key.clone(), range_end.clone());
+        let (youngest_key, arrived_at) = moved::youngest_key(&client, &range).await;
+        let (retention, doubt_after) = Retention::probe(&client, &youngest_key, since, &self.location).await?;
         let search = Search {
             retention,
             doubt_after,
             client,
             key,
             range_end,
+            youngest_key,
+            arrived_at,
             since,
             limit,
             format: output.format,
@@ -162,7 +166,9 @@ impl Retention {
                 Self::Complete(revision)
             }
             Ok(None) => Self::Compacted(Live::probe(client, key).await?),
-            Err(error) if location.from.is_some() && past::warn_if_unreachable(&error) => Self::ArchiveOnly,
+            Err(error) if location.from.is_some() && (past::is_moved(&error) || past::warn_if_unreachable(&error)) => {
+                Self::ArchiveOnly
+            }
             Err(error) => return Err(explain_unsupported(error)),
         };
         Ok((retention, doubt_after))
@@ -196,6 +202,9 @@ struct Search {
     client: Client,
     key: Bytes,
     range_end: Bytes,
+    /// The key whose history in the cluster begins last, and the revision at which it moved there, or 0.
+    youngest_key: Bytes,
+    arrived_at: i64,
     since: Option<u64>,
     /// The revision after which changes may be later than `since`, whatever their recorded time.
     doubt_after: Option<i64>,
@@ -265,7 +274,7 @@ impl Search {
     async fn add_archived(&self, changes: &mut Vec<Change>) -> Result<Vec<String>, Failure> {
         let limit = self.limit;
         let (range, since) = (proto::KeyRange::Key(self.key.clone()), self.since);
-        let last_revision = self.retention.last_archived_revision();
+        let last_revision = self.retention.last_archived_revision().max(self.arrived_at);
         let read = past::with_archive(&self.location, self.retention.live(), move |reader| {
             let mut older = VecDeque::new();
             let coverage = archived::for_each_change(reader, &range, since, last_revision, |change, is_since| {
@@ -325,7 +334,7 @@ impl Search {
             Retention::Complete(revision) => (Some(revision), Vec::new()),
             _ if self.location.from.is_none() => (Some(0), vec![self.retention.describe_gap()]),
             _ => {
-                let (since, last_revision) = (self.since, self.retention.last_archived_revision());
+                let (since, last_revision) = (self.since, self.retention.last_archived_revision().max(self.arrived_at));
                 let read = past::with_archive(&self.location, self.retention.live(), move |reader| {
                     let add = |change: Change, is_since| if is_since { listing.add(&change) } else { Ok(()) };
                     let coverage = archived::for_each_change(reader, &range, since, last_revision, add)?;
@@ -431,7 +440,7 @@ impl Search {
     }
 
     async fn is_compacted(&self, revision: i64) -> Result<bool, Error> {
-        match past::is_compacted(&self.client, &self.key, revision).await {
+        match past::is_compacted(&self.client, &self.youngest_key, revision).await {
             Err(error) if error.row() == Some(&ServerError::FutureRev) => Ok(false),
             result => result,
         }

@@ -215,12 +215,13 @@ impl Get {
         }
         output.require(Format::EXCEPT_TABLE)?;
         let client = global.client()?;
+        let range = proto::KeyRange::new(request.key.clone(), request.range_end.clone());
         let mut restored = None;
         if let Some(moment) = moment {
-            let past = past::find(&client, &request.key, moment, &location, None, true).await?;
+            let (key, _) = moved::youngest_key(&client, &range).await;
+            let past = past::find(&client, &key, moment, &location, None, true).await?;
             (request.revision, restored) = (past.revision, past.restored);
         }
-        let range = proto::KeyRange::new(request.key.clone(), request.range_end.clone());
         let response = if let Some(restored) = &restored {
             let response = restored.view().range(&request);
             response.map_err(|error| Failure::new(Exit::Error, error.text()))?

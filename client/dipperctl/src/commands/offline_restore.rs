@@ -124,7 +124,11 @@ impl Restore {
             ),
         };
         revisions::warn_if_long(restored.revision);
-        moved::print_left_out_of_backup(&restored.moves, &moved::all_keys());
+        for moved in &restored.moves {
+            for prefix in &moved.prefixes {
+                moved::print_not_in_snapshot(prefix, &moved.destination, moved.removed_at == 0);
+            }
+        }
         for member in &members {
             let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();
             print_line(&format!(

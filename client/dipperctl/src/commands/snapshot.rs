@@ -118,12 +118,7 @@ impl Save {
         let path = one_file(&self.args, "snapshot save")?;
         let version = save(global, &path).await?;
         print_line(&format!("Snapshot saved at {}", path.display()))?;
-        if !moved::print_left_out(&global.client()?, &[moved::all_keys()])
-            .await
-            .is_empty()
-        {
-            crate::args::program::print_remark("Each cluster needs a snapshot of its own");
-        }
+        moved::print_for_snapshot(&global.client()?).await;
         if version.is_empty() {
             return Ok(());
         }

@@ -29,6 +29,9 @@ use crate::{
 /// The time after the last heartbeat at which the cluster reopens, unless it was cleared. It outlasts a request that
 /// waits for a dead leader.
 pub const REOPENS_AFTER: Duration = Duration::from_secs(15);
+/// How long to wait for the cluster version. A new cluster raises it just after its members have started.
+pub const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
+pub const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
 /// Number of concurrent loads. They overlap reading, replicating and applying.
 const LOADS_IN_FLIGHT: usize = 4;
@@ -50,7 +53,16 @@ pub struct Filling {
 /// Returns the state of the cluster, and fails unless the cluster and the client's user allow a restore.
 pub async fn status(client: &Client) -> Result<RestoreStatusResponse, Failure> {
     let unsupported = |text: &str| Err(Failure::new(Exit::BadFeature, text));
-    match client.restore_status(RestoreStatusRequest::default()).await {
+    let began = tokio::time::Instant::now();
+    let status = loop {
+        match client.restore_status(RestoreStatusRequest::default()).await {
+            Ok(status) if !status.is_supported && began.elapsed() < VERSION_TIMEOUT => {
+                tokio::time::sleep(VERSION_POLL_INTERVAL).await;
+            }
+            status => break status,
+        }
+    };
+    match status {
         Ok(status) if status.is_supported => Ok(status),
         Ok(_) => unsupported(
             "this cluster cannot load a backup while it runs, because it does not use the formats of 0.7 yet. \

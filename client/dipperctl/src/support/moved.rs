@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dipper_client::{
-    Client, Error,
+    Client, Code, Error,
     follow::{ListMovedResponse, PrefixMove},
 };
 use display::escape;
 use proto::{KeyRange, Prefixes};
 
-use super::past::is_unsupported;
 use crate::{args::program::print_remark, output::go_format::quoted};
 
 /// Maximum time by which the request for the moves delays a command.
@@ -19,7 +18,10 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the prefixes that have left the cluster or arrived in it. etcd has none, and release 0.6 does not list them.
 pub async fn list(client: &Client) -> Result<ListMovedResponse, Error> {
     match client.move_list().await {
-        Err(error) if is_unsupported(&error) => Ok(ListMovedResponse::default()),
+        Err(Error::Server {
+            code: Code::Unimplemented,
+            ..
+        }) => Ok(ListMovedResponse::default()),
         result => result,
     }
 }
@@ -46,9 +48,36 @@ pub fn print_left_out_of_backup(moves: &[PrefixMove], range: &KeyRange) {
     }
 }
 
-/// Returns the range of all keys.
-pub fn all_keys() -> KeyRange {
-    KeyRange::From(Bytes::new())
+/// Prints the prefixes that a new snapshot of the cluster cannot restore.
+pub async fn print_for_snapshot(client: &Client) {
+    for moved in list(&client.with_deadline(TIMEOUT)).await.unwrap_or_default().moved {
+        print_not_in_snapshot(&moved.prefix, &moved.destination, moved.has_copy);
+    }
+}
+
+/// Prints that the keys with `prefix` need a snapshot of their own cluster.
+pub fn print_not_in_snapshot(prefix: &[u8], destination: &str, has_copy: bool) {
+    let content = if has_copy {
+        "holds only their old copy, which a restored cluster does not serve"
+    } else {
+        "does not hold them"
+    };
+    print_remark(&format!(
+        "The keys with the prefix {} are in the cluster at {}, which needs its own snapshot. This one {content}",
+        quoted(prefix),
+        escape(destination)
+    ));
+}
+
+/// Returns a key of `range` whose history begins last, and the revision at which it arrived, or 0. The cluster has the
+/// whole range at the revisions at which it has that key.
+pub async fn youngest_key(client: &Client, range: &KeyRange) -> (Bytes, i64) {
+    let mut arrived = list(&client.with_deadline(TIMEOUT)).await.unwrap_or_default().arrived;
+    arrived.retain(|arrived| spans(range, &arrived.prefix));
+    match arrived.into_iter().max_by_key(|arrived| arrived.revision) {
+        Some(last) => (last.prefix.max(range.from().clone()), last.revision),
+        None => (range.from().clone(), 0),
+    }
 }
 
 /// Returns whether `range` has a key with `prefix`.

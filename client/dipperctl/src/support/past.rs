@@ -81,7 +81,9 @@ pub async fn find(
                 return Err(Failure::new(Exit::Error, format!("{missing}. {ARCHIVE_ADVICE}")));
             }
             Ok(Err(_)) => Some(Live::probe(client, key).await?),
-            Err(error) if location.from.is_some() && is_unsupported(&error) => Some(Live::probe(client, key).await?),
+            Err(error) if location.from.is_some() && (is_unsupported(&error) || is_moved(&error)) => {
+                Some(Live::probe(client, key).await?)
+            }
             Err(error) if allow_unreachable && location.from.is_some() && warn_if_unreachable(&error) => None,
             Err(error) if error.row() == Some(&ServerError::FutureRev) => {
                 // The revision may be one of the cluster that this one replaces.
@@ -205,7 +207,17 @@ pub async fn is_compacted(client: &Client, key: &Bytes, revision: i64) -> Result
 
 /// Returns the cluster's ID and current revision.
 pub async fn header(client: &Client, key: &Bytes) -> Result<ResponseHeader, Error> {
-    Ok(client.get(key.clone()).count_only().await?.header.unwrap_or_default())
+    let header = match client.get(key.clone()).count_only().await {
+        Err(error) if is_moved(&error) => client.status().await?.header,
+        response => response?.header,
+    };
+    Ok(header.unwrap_or_default())
+}
+
+/// Returns whether `error` means that the keys are in another cluster. The archive still has their past.
+pub fn is_moved(error: &Error) -> bool {
+    matches!(error, Error::Server { code: Code::FailedPrecondition, text, .. }
+        if text.starts_with("dipper: the keys with the prefix"))
 }
 
 /// Prints the time and revision that a command reads on standard error.

@@ -1,13 +1,16 @@
 //! The other commands on a cluster from which a prefix has moved.
 
-use dipper_client::Client;
+use dipper_client::{
+    Client, Error,
+    follow::{MoveStatusRequest, PrefixMove, Step},
+};
 use testkit::{Cluster, Kind, copies::State, process::all_text, text::assert_contains};
 
 use super::{
     archive::await_revision,
     follow::Following,
     members::{DIPPERCTL, dipperctl, run, wait_for_async},
-    move_in_use::cluster_with,
+    move_in_use::{cluster_with, take},
     move_limits::Single,
 };
 
@@ -43,6 +46,14 @@ async fn keys(client: &Client) -> Vec<String> {
     pairs.iter().map(|kv| kv.key.escape_ascii().to_string()).collect()
 }
 
+fn pods(id: u64) -> PrefixMove {
+    PrefixMove {
+        id,
+        prefixes: vec!["r/pods/".into()],
+        ..PrefixMove::default()
+    }
+}
+
 fn now() -> String {
     format!("{:.3}", jiff::Timestamp::now())
 }
@@ -51,10 +62,7 @@ fn now() -> String {
 async fn commands_say_what_they_left_out_with_and_without_the_old_copy() {
     let source = cluster_with(&KEYS, &[]).await;
     let destination = split(&source);
-    let note = format!(
-        "\"r/pods/\" are left out: they are in the cluster at {}",
-        destination.url
-    );
+    let note = format!("are in the cluster at {}", destination.url);
     let file = source.cluster.directory().join("snapshot").display().to_string();
     for round in 0..2 {
         let directory = source.cluster.directory().join(format!("restored-{round}"));
@@ -172,4 +180,91 @@ async fn standby_of_the_source_follows_a_move_its_removal_and_its_return() {
     move_pods(&destination, &source, "--max-pause=1m");
     assert_followed().await;
     assert_eq!(standbys[0].client.get("r/pods/a").await.unwrap().kvs[0].value, "3");
+}
+
+#[tokio::test]
+async fn standby_of_the_source_follows_a_move_that_is_abandoned() {
+    let source = cluster_with(&KEYS, &[]).await;
+    let standby = source.standby(&[], &[]);
+    let mut following = Following::start(&["--endpoints", &source.url, &standby.url]);
+    for id in 1..=3 {
+        for (step, is_refused) in [(Step::Close as fn(_) -> _, true), (Step::Abandon, false)] {
+            take(&source, step(pods(id))).await;
+            let is_followed = async || standby.client.get("r/pods/a").await.is_err() == is_refused;
+            wait_for_async("the standby to follow the step", is_followed).await;
+        }
+        source.client.put("r/pods/a", id.to_string()).await.unwrap();
+        following.wait_for_catch_up(&source.client, &standby.client).await;
+        State::of(&standby.url).assert_copies(&State::of(&source.url));
+    }
+}
+
+#[tokio::test]
+async fn watch_that_spans_a_move_in_the_last_format_ends_only_at_the_next_write() {
+    let mut held = Cluster::prepare_dipper(1, &["--hold-cluster-version"]);
+    held.restart_ready(0);
+    let source = Single::of(held);
+    let request = MoveStatusRequest::default();
+    let can_move = async || source.client.move_status(&request).await.unwrap().is_supported;
+    wait_for_async("the last release's version", can_move).await;
+    source.client.put("r/pods/a", "1").await.unwrap();
+    take(&source, Step::Close(pods(1))).await;
+    take(&source, Step::Confirm(pods(1))).await;
+    assert_eq!(source.revision().await, 2);
+    let mut watcher = source.client.watch("r/").prefix().start_revision(3).await.unwrap();
+    watcher.request_progress();
+    assert!(watcher.next().await.unwrap().unwrap().events.is_empty());
+    source.client.put("other", "1").await.unwrap();
+    assert!(matches!(watcher.next().await.unwrap(), Err(Error::Compacted { .. })));
+}
+
+#[tokio::test]
+async fn archive_shows_the_past_of_a_prefix_that_has_left_or_returned() {
+    let directory = tempfile::tempdir().unwrap();
+    let archive = directory.path().display().to_string();
+    let source = cluster_with(&[], &[&format!("--backup-to={archive}")]).await;
+    await_revision(&archive, 1);
+    for key in KEYS {
+        source.client.put(key, "1").await.unwrap();
+    }
+    source.client.delete("r/pods/a").await.unwrap();
+    let destination = split(&source);
+    for prefix in ["r/pods/", "r/"] {
+        if prefix == "r/" {
+            move_pods(&destination, &source, "--max-pause=1m");
+        }
+        source.client.put("r/nodes/a", "2").await.unwrap();
+        await_revision(&archive, source.revision().await);
+        for line in [
+            format!("get --prefix {prefix} --rev 5 --from {archive}"),
+            format!("history --prefix {prefix} --from {archive}"),
+        ] {
+            assert_contains(&output(&source, &line, ""), "r/pods/a");
+        }
+    }
+    output(
+        &source,
+        &format!("undo --prefix r/ --revision 5 --deleted-only --yes --from {archive}"),
+        "",
+    );
+    assert_eq!(keys(&source.client).await, KEYS);
+}
+
+#[tokio::test]
+async fn plan_of_a_restore_counts_a_prefix_that_has_returned() {
+    let source = cluster_with(&KEYS, &[]).await;
+    let destination = split(&source);
+    move_pods(&source, &destination, "--remove-copy");
+    let file = source.cluster.directory().join("snapshot").display().to_string();
+    output(&source, &format!("snapshot save {file}"), "");
+    move_pods(&destination, &source, "--max-pause=1m");
+    let plan = output(
+        &source,
+        &format!(
+            "restore {file} --dry-run --undo-dir {}",
+            source.cluster.directory().display()
+        ),
+        "",
+    );
+    assert_contains(&plan, "deletes 2 keys: r/pods/a, r/pods/b");
 }

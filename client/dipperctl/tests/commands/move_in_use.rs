@@ -51,7 +51,7 @@ async fn next_events(watcher: &mut Watcher) -> Result<Vec<Event>, Error> {
     Ok(timeout(WAIT, watcher.next()).await.unwrap().unwrap()?.events)
 }
 
-async fn take(cluster: &Single, step: Step) {
+pub async fn take(cluster: &Single, step: Step) {
     cluster.client.move_step(&MoveStep { step: Some(step) }).await.unwrap();
 }
 

@@ -118,7 +118,7 @@ pub struct Session<M: Member> {
     receipt: Option<Receipt>,
     next_id: i64,
     /// The epoch of the moved keys against which all watches were checked.
-    moved_epoch: (u64, usize),
+    moved_epoch: kv::MovedEpoch,
     move_notice: MoveNotice,
     progress: Progress,
 }
@@ -182,7 +182,7 @@ impl<M: Member> Session<M> {
             outbox: Outbox::default(),
             receipt: None,
             next_id: 0,
-            moved_epoch: (0, 0),
+            moved_epoch: kv::MovedEpoch::default(),
             move_notice,
             progress,
         }

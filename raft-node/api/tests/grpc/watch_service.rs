@@ -34,18 +34,22 @@ impl Stream {
     async fn open_as(served: &Served, agent: &str) -> Self {
         let endpoint = Endpoint::try_from(format!("http://{}", served.address)).unwrap();
         let channel = endpoint.user_agent(agent).unwrap().connect_lazy();
-        Self::open_on(channel, false).await.unwrap()
+        // etcd's Go client sends this header, unless `etcd grpc-proxy` has replaced its interceptor.
+        let version = agent
+            .starts_with("kube-apiserver")
+            .then_some(("client-api-version", "3.7"));
+        Self::open_on(channel, version).await.unwrap()
     }
 
     async fn try_open(served: &Served, require_leader: bool) -> Result<Self, Status> {
-        Self::open_on(served.channel.clone(), require_leader).await
+        Self::open_on(served.channel.clone(), require_leader.then_some(("hasleader", "true"))).await
     }
 
-    async fn open_on(channel: Channel, require_leader: bool) -> Result<Self, Status> {
+    async fn open_on(channel: Channel, header: Option<(&'static str, &str)>) -> Result<Self, Status> {
         let (requests, receive) = mpsc::channel(16);
         let mut request = tonic::Request::new(tokio_stream::wrappers::ReceiverStream::new(receive));
-        if require_leader {
-            request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+        if let Some((name, value)) = header {
+            request.metadata_mut().insert(name, value.parse().unwrap());
         }
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
         let responses = client.watch(request).await?.into_inner();
@@ -370,6 +374,7 @@ async fn watch_of_moved_keys_ends_in_a_form_that_its_library_reports() {
     for (agent, is_compacted) in [
         ("grpc-python/1.86.1 grpc-c/59.0.0", true),
         ("unknown", true),
+        ("grpc-go/1.82.1", true),
         ("kube-apiserver grpc-go/1.82.1", false),
         ("grpc-java-netty/1.82.0", false),
         ("dipper-client/0.6.0", false),
@@ -410,7 +415,7 @@ async fn watch_of_moved_keys_ends_in_a_form_that_its_library_reports() {
 #[tokio::test(flavor = "multi_thread")]
 async fn progress_is_reported_per_watch_after_the_member_has_canceled_one() {
     let served = Served::start();
-    let mut stream = Stream::open_as(&served, "grpc-go/1.82.1").await;
+    let mut stream = Stream::open_as(&served, "kube-apiserver grpc-go/1.82.1").await;
     for key in ["moved", "a", "b"] {
         stream.create(request::watch(key)).await;
     }

@@ -75,7 +75,7 @@ struct Index {
     /// permissions.
     auth: Arc<Auth>,
     /// The epoch of the moved keys. A change wakes all streams too, so that they cancel the moved watches.
-    moved_epoch: (u64, usize),
+    moved_epoch: kv::MovedEpoch,
     numbers: u64,
     keys: HashMap<Bytes, Group>,
     ranges: IntervalTree<Group>,
@@ -102,7 +102,7 @@ impl Watchers {
     pub fn published<E: Engine>(&self, view: &View<E>) {
         let mut index = self.lock();
         let mut woken = mem::take(&mut index.wake_on_publish);
-        let moved_epoch = view.moved().epoch();
+        let moved_epoch = view.moved().epoch(view.revision());
         if !Arc::ptr_eq(&index.auth, view.auth()) || index.moved_epoch != moved_epoch {
             // Wake every stream, so that it checks its watches again.
             index.moved_epoch = moved_epoch;

@@ -19,7 +19,9 @@ use super::{
     compaction::Compactor,
     compare::{self, KeyComparison},
     feed::Feed,
-    leases, moves_of_source, prefix,
+    leases,
+    moves_of_source::{self, Replayed},
+    prefix,
     progress::Progress,
     revision::revision_of,
     target::Target,
@@ -47,6 +49,8 @@ pub struct Link {
     replayed_bytes: u64,
     /// The value of `replayed_bytes` when the compactor last ran.
     checked_bytes: u64,
+    /// Whether the next step reads the journal of a source that has moved prefixes, instead of the watch.
+    may_be_in_move: bool,
 }
 
 impl Link {
@@ -84,7 +88,10 @@ impl Link {
         let changes = Feed::open(&source, prefixes, revision).await;
         let mut changes = changes.map_err(|error| unless_compacted(error, revision))?;
         changes.latest_revision = source_revision;
-        Self::reading(changes, source, target).await
+        Ok(Self {
+            may_be_in_move: true,
+            ..Self::reading(changes, source, target).await?
+        })
     }
 
     /// Opens a link that replays `changes`, which must begin after the destination's revision.
@@ -97,6 +104,7 @@ impl Link {
             last_maintenance: Instant::now(),
             replayed_bytes: 0,
             checked_bytes: 0,
+            may_be_in_move: false,
             source,
             target,
         })
@@ -113,6 +121,9 @@ impl Link {
 
     /// Waits briefly for changes, replays them at the destination, and verifies the resulting events.
     pub async fn step(&mut self) -> Result<(), Failure> {
+        if self.may_be_in_move && self.cross_moves().await? {
+            return Ok(());
+        }
         let next = self.changes.next().await;
         let revision = self.target.revision();
         let may_lack_changes = match &next {
@@ -136,14 +147,18 @@ impl Link {
 
     /// Catches up from the journal of a source that has moved prefixes, and watches again. Returns whether it did.
     async fn cross_moves(&mut self) -> Result<bool, Failure> {
+        self.may_be_in_move = false;
         if !self.target.prefixes.is_empty() {
             return Ok(false);
         }
-        if !Box::pin(moves_of_source::replay(&self.source, &mut self.target)).await? {
+        let Some(replayed) = Box::pin(moves_of_source::replay(&self.source, &mut self.target)).await? else {
             return Ok(false);
+        };
+        if replayed == Replayed::Closed {
+            self.may_be_in_move = true;
+            sleep(POLL_INTERVAL).await;
+            return Ok(true);
         }
-        // Until a move is confirmed, the new watches end immediately.
-        sleep(POLL_INTERVAL).await;
         let revision = self.target.revision();
         self.changes = Feed::open(&self.source, &self.target.prefixes, revision).await?;
         self.applied = Feed::open(&self.target.client, &self.target.prefixes, revision).await?;

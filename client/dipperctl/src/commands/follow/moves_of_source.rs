@@ -16,6 +16,14 @@ use proto::{
 use super::{advice::diverged, feed, prefix, target::Target};
 use crate::failure::Failure;
 
+/// The state in which a replay has left the standby.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Replayed {
+    Watchable,
+    /// A move is neither confirmed nor abandoned yet, so all keys cannot be watched.
+    Closed,
+}
+
 /// Returns the moves of a cluster.
 pub async fn table(client: &Client) -> Result<PrefixMoves, Error> {
     Ok(prefix::status(client, &Prefixes::default())
@@ -44,18 +52,18 @@ pub fn are_contiguous(events: &[Event], mut revision: i64) -> bool {
     })
 }
 
-/// Replays the source's journal up to its current revision. Returns false if the source has never moved keys, or if the
+/// Replays the source's journal up to its current revision. Returns `None` if the source has never moved keys, or if the
 /// journal has nothing for this destination.
-pub async fn replay(source: &Client, target: &mut Target) -> Result<bool, Failure> {
+pub async fn replay(source: &Client, target: &mut Target) -> Result<Option<Replayed>, Failure> {
     if table(source).await?.last_id == 0 {
-        return Ok(false);
+        return Ok(None);
     }
     let began = target.revision();
     loop {
         let page = match feed::changes(source, &Prefixes::default(), target.revision() + 1).await {
             // A member of release 0.6 takes the request for a mistake.
             Err(error) if matches!(error.row(), Some(ServerError::Compacted | ServerError::EmptyKey)) => {
-                return Ok(target.revision() > began);
+                return Ok((target.revision() > began).then_some(Replayed::Watchable));
             }
             page => page?,
         };
@@ -65,12 +73,13 @@ pub async fn replay(source: &Client, target: &mut Target) -> Result<bool, Failur
             if journals.any(|journal| !journal.users.is_empty()) {
                 return Err(diverged("etcd cannot follow the source's move of a prefix"));
             }
-            return Ok(false);
+            return Ok(None);
         }
         let Some(moves) = page.moves else {
             target.replay_entries(entries).await?;
             continue;
         };
+        let is_closed = moves.moves.iter().any(|moved| !moved.is_confirmed);
         // The table may have changed at a revision that the watch has passed.
         let place = Place {
             revision: page.last_revision,
@@ -91,6 +100,10 @@ pub async fn replay(source: &Client, target: &mut Target) -> Result<bool, Failur
             change: Some(Change::Moves(moves)),
         });
         target.replay_entries(entries).await?;
-        return Ok(true);
+        return Ok(Some(if is_closed {
+            Replayed::Closed
+        } else {
+            Replayed::Watchable
+        }));
     }
 }

@@ -1,7 +1,5 @@
 //! Raises the revision of a cluster that continues without the writes of a lost one.
 
-use std::time::Duration;
-
 use clap::Args;
 use dipper_client::{
     Client, Code, Error, ServerError,
@@ -10,14 +8,11 @@ use dipper_client::{
 use host::snapshots::Import;
 use tokio::time::{Instant, sleep};
 
+use crate::support::filling::{VERSION_POLL_INTERVAL, VERSION_TIMEOUT};
 use crate::{
     failure::{Exit, Failure},
     support::{retry::retry, revisions},
 };
-
-/// How long to wait for the cluster version. A new cluster raises it just after its members have started.
-pub const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
-pub const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const NOT_SUPPORTED: &str = "this cluster cannot raise its revision yet, so it would reuse the revisions of the lost \
     writes. Nothing was changed. That needs Dipper 0.7 on all members, and --hold-cluster-version on none: upgrade and \

@@ -70,9 +70,14 @@ pub async fn print(client: &Client, status: &RestoreStatusResponse, backup: &Bac
             counted(status.leases_total, "lease"),
             header.revision
         ));
-        let [own, saved] = [&own_moves, view.moved().table()].map(prefixes_of);
-        let moved = KeyRanges::new(own.ranges().chain(saved.ranges()));
-        let losses = compare(client, &view, &moved, status.keys).await?;
+        let moved = KeyRanges::new(prefixes_of(&own_moves).ranges());
+        // A cluster that has ever moved keys keeps its own moves.
+        let restored = if own_moves.last_id > 0 {
+            view.with_old_copies()
+        } else {
+            View::clone(&view)
+        };
+        let losses = compare(client, &restored, &moved, status.keys).await?;
         print_note(&format!(
             "The restore discards the cluster's history, and:\n  deletes {}\n  reverts {}\n  recreates {}",
             losses.deleted.describe(),

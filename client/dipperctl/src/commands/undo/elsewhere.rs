@@ -44,6 +44,16 @@ impl Elsewhere {
         let mut arrived: Vec<Bytes> = later.map(|arrived| arrived.prefix).collect();
         if let Some(restored) = &past.restored {
             let view = restored.view();
+            // Keys that this cluster served at that revision have left and returned since.
+            arrived.retain(|prefix| {
+                let request = proto::etcdserverpb::RangeRequest {
+                    key: prefix.clone(),
+                    range_end: dipper_client::prefix_end(prefix),
+                    count_only: true,
+                    ..Default::default()
+                };
+                !view.range(&request).is_ok_and(|found| found.count > 0)
+            });
             let confirmed = view.moved().table().moves.iter().filter(|moved| moved.is_confirmed);
             arrived.extend(confirmed.flat_map(|moved| moved.prefixes.iter().cloned()));
         }
@@ -98,12 +108,16 @@ impl Elsewhere {
             words.extend(arguments.flags.iter().map(|flag| (*flag).to_owned()));
             let words: Vec<String> = words.iter().map(|word| shell::quote(word)).collect();
             let fallback = match (is_before, &arguments.location.from) {
-                (true, Some(_)) => "",
-                (true, None) => ". If that cluster lacks the revision, add --from to the present command",
-                (false, _) => ". If that cluster has compacted the time, add --from with its own archive",
+                (true, Some(_)) => String::new(),
+                (true, None) => "\nIf that cluster lacks the revision, add --from to the present command".to_owned(),
+                (false, _) => format!(
+                    "\nIf that cluster's history begins later, use --revision={} instead of --to, or add --from with its \
+                     own archive if it has compacted that",
+                    moved.revision
+                ),
             };
             print_note(&format!(
-                "{}{fallback}. To undo their changes too, run:\n  {}",
+                "{}. To undo their changes too, run:\n  {}{fallback}",
                 moved::describe(&moved.prefix, &moved.destination),
                 words.join(" ")
             ));

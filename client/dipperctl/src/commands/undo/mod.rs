@@ -125,8 +125,13 @@ impl Undo {
         {
             return Err(refusal_to_repeat(&unfinished, global));
         }
-        let past = past::find(client, &scope.key, moment, &self.location, self.scratch_dir, false).await?;
         let keys = proto::KeyRange::new(scope.key.clone(), scope.range_end.clone());
+        // Only the archive has the past of keys that have moved away and back.
+        let key = match self.location.from {
+            Some(_) => crate::support::moved::youngest_key(client, &keys).await.0,
+            None => scope.key.clone(),
+        };
+        let past = past::find(client, &key, moment, &self.location, self.scratch_dir, false).await?;
         let elsewhere = Elsewhere::find(client, keys, &past).await?;
         let diff = Diff {
             client,
@@ -157,7 +162,7 @@ impl Undo {
         };
         elsewhere.print(client, &arguments).await?;
         if parts.is_empty() {
-            let text = "nothing was written: all these keys were in another cluster. Choose a time after their move";
+            let text = "nothing was written, because all these keys are left out";
             return Err(Failure::new(Exit::Error, text));
         }
         if report.is_empty() {

@@ -22,18 +22,18 @@ pub(super) enum MoveNotice {
     Reason,
     /// The same, and a refusal also ends the stream. Node's `etcd3` creates no further watch on it, but reopens it.
     ReasonAndNewStream,
-    /// The watch is canceled as compacted, which is the only cancellation that python-etcd3 and others report. The
-    /// client then lists the keys, and gets the refusal.
+    /// The watch is canceled as compacted, which is the only cancellation that python-etcd3 and others report, and that
+    /// `etcd grpc-proxy` forwards. The client then lists the keys, and gets the refusal.
     Compaction,
 }
 
 impl MoveNotice {
     pub(super) fn for_client(via: Via, metadata: &MetadataMap) -> Self {
         match Library::of(metadata.as_ref()) {
-            Library::EtcdGo | Library::Go | Library::Java => Self::Reason,
+            Library::EtcdGo | Library::Java => Self::Reason,
             Library::Node => Self::ReasonAndNewStream,
             _ if via == Via::Console || is_dipper_client(metadata.as_ref()) => Self::Reason,
-            Library::Grpc | Library::Unknown => Self::Compaction,
+            Library::Go | Library::Grpc | Library::Unknown => Self::Compaction,
         }
     }
 }
@@ -68,7 +68,7 @@ impl<M: Member> Session<M> {
 
     /// Cancels the watches that a move affects, if one has begun or ended since the last call.
     pub(super) fn cancel_moved(&mut self, view: &View<M::Engine>) {
-        let epoch = view.moved().epoch();
+        let epoch = view.moved().epoch(view.revision());
         if std::mem::replace(&mut self.moved_epoch, epoch) != epoch {
             for watch_id in self.cursors.keys().copied().collect::<Vec<_>>() {
                 self.cancel_if_moved(watch_id, view);
@@ -91,8 +91,10 @@ impl<M: Member> Session<M> {
                 let compact_revision = moved.closed_at(range) + 1;
                 self.cancel_as_compacted(watch_id, Compacted { compact_revision }, Some(&error));
             }
-            Ok(_) if cursor.next() < moved.first_watchable(range) => {
-                let compact_revision = view.compact_revision().max(moved.first_watchable(range));
+            Ok(_) if cursor.next() < moved.first_watchable(range, view.revision()) => {
+                let compact_revision = view
+                    .compact_revision()
+                    .max(moved.first_watchable(range, view.revision()));
                 self.cancel_compacted(watch_id, Compacted { compact_revision });
             }
             Ok(_) => {}

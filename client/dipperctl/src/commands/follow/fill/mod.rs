@@ -35,7 +35,6 @@ use super::{
     link::{Link, POLL_INTERVAL},
     prefix,
     progress::Progress,
-    raise::{VERSION_POLL_INTERVAL, VERSION_TIMEOUT},
     revision::{linearizable_header, revision_of},
     spool::Spool,
     standby,
@@ -48,7 +47,7 @@ use crate::{
     output::print_note,
     support::{
         archive::{Location, Scratch},
-        filling::{self, Filling, is_cleared},
+        filling::{self, Filling, VERSION_POLL_INTERVAL, VERSION_TIMEOUT, is_cleared},
         past::with_archive,
         retry::retry,
     },
