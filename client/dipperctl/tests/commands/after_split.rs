@@ -1,10 +1,13 @@
 //! The other commands on a cluster from which a prefix has moved.
 
+use std::time::Duration;
+
 use dipper_client::{
     Client, Error,
     follow::{MoveStatusRequest, PrefixMove, Step},
 };
 use testkit::{Cluster, Kind, copies::State, process::all_text, text::assert_contains};
+use tokio::time::timeout;
 
 use super::{
     archive::await_revision,
@@ -212,10 +215,10 @@ async fn watch_that_spans_a_move_in_the_last_format_ends_only_at_the_next_write(
     take(&source, Step::Confirm(pods(1))).await;
     assert_eq!(source.revision().await, 2);
     let mut watcher = source.client.watch("r/").prefix().start_revision(3).await.unwrap();
-    watcher.request_progress();
-    assert!(watcher.next().await.unwrap().unwrap().events.is_empty());
+    assert!(timeout(Duration::from_millis(500), watcher.next()).await.is_err());
     source.client.put("other", "1").await.unwrap();
-    assert!(matches!(watcher.next().await.unwrap(), Err(Error::Compacted { .. })));
+    let ended = timeout(Duration::from_mins(1), watcher.next()).await.unwrap().unwrap();
+    assert!(matches!(ended, Err(Error::Compacted { .. })), "{ended:?}");
 }
 
 #[tokio::test]
@@ -242,6 +245,7 @@ async fn archive_shows_the_past_of_a_prefix_that_has_left_or_returned() {
             assert_contains(&output(&source, &line, ""), "r/pods/a");
         }
     }
+    assert!(!output(&source, "history r/pods/b", "").contains("DELETE"));
     output(
         &source,
         &format!("undo --prefix r/ --revision 5 --deleted-only --yes --from {archive}"),

@@ -48,7 +48,7 @@ pub(crate) async fn key_history<M: Member>(
     view.refuse_if_cleared()?;
     view.auth()
         .may_read(&call.caller.principal, &KeyRange::Key(request.key.clone()))?;
-    view.moved().check(&KeyRange::Key(request.key.clone()))?;
+    let arrived_at = view.moved().check(&KeyRange::Key(request.key.clone()))?;
     let before = match request.before_revision {
         0 => i64::MAX,
         given => given,
@@ -58,7 +58,12 @@ pub(crate) async fn key_history<M: Member>(
         given => given as usize,
     };
     let read = move |reserve: Reserve<'_>| {
-        let (events, more) = view.last_events(&request.key, before, count, HISTORY_BYTES);
+        let (mut events, mut more) = view.last_events(&request.key, before, count, HISTORY_BYTES);
+        // The key's history begins with its arrival. Earlier events are those of moves, not of clients.
+        if let Some(first) = events.iter().position(|event| event.revision < arrived_at) {
+            events.truncate(first);
+            more = false;
+        }
         with_encoding(reserve)(events.iter().map(Event::bytes).sum())?;
         let changes = events.iter().map(|event| change(&view, event)).collect();
         Ok(KeyHistoryResponse { changes, more })
