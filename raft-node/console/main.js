@@ -1,6 +1,6 @@
 // Opens the view that the URL fragment names.
 
-import { clusterBadge, loadCluster, setPageTitle } from "./ui/cluster.js";
+import { clusterBadge, followCluster, setPageTitle } from "./ui/cluster.js";
 import { replace } from "./ui/dom.js";
 import { session } from "./ui/session.js";
 import { confirmDiscard, hasUnsavedWork } from "./ui/unsaved.js";
@@ -72,5 +72,5 @@ session.addEventListener("logout", () => {
 document.querySelector("#skip").onclick = () => (root.querySelector("[data-skip-target]") ?? root).focus();
 document.querySelector("#state").before(clusterBadge());
 
-loadCluster();
+followCluster();
 route();

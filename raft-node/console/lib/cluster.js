@@ -6,6 +6,7 @@
  * @property {import("./format.js").Int64} id
  * @property {string | null} name The cluster's token, if that reads as a name.
  * @property {string[]} members The members' names, sorted.
+ * @property {string} condition A name of `dipper.overview.Condition`.
  */
 
 /**

@@ -1,5 +1,6 @@
 // Reads the current user's permissions, so that views request and offer only what the member will allow.
 
+import { currentCondition } from "./condition.js";
 import { fromMessage, merge, prefixRange } from "./ranges.js";
 import { call, currentUser } from "./rpc.js";
 
@@ -26,11 +27,15 @@ const UNRESTRICTED = { isAdmin: true, read: [prefixRange("")], write: [prefixRan
 let cached = { version: "", permissions: UNRESTRICTED };
 
 /**
- * Reads the authentication status. The read is linearizable, so it fails if the member has lost its quorum.
+ * Reads the authentication status, and fails unless the member has current data. Every refresh of stored data therefore
+ * begins with this.
  * @type {(options: CallOptions) => Promise<AuthStatus>}
  */
 export async function readAuthStatus(options) {
+  // The read is linearizable, so it fails on a member that lacks a quorum or has fallen behind.
   const { header, enabled = false, authRevision } = await call("etcdserverpb.Auth/AuthStatus", {}, options);
+  const condition = currentCondition();
+  if (condition?.hasNoData) throw new Error(condition.text);
   return { isEnabled: enabled, revision: header.revision, version: `${enabled}/${authRevision}/${currentUser()}` };
 }
 

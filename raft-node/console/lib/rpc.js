@@ -1,6 +1,7 @@
 // RPCs to the member that serves the page, in the JSON gateway's format.
 
 import { readLabel } from "./cluster.js";
+import { currentCondition, setCondition } from "./condition.js";
 import { explainError } from "./errors.js";
 
 /**
@@ -52,7 +53,6 @@ let switchedTo = "";
 /** The successful responses that took at least 1 s. @type {{seconds: number, atMs: number}[]} */
 let slowResponses = [];
 let lastHeardMs = -Infinity;
-let isProbing = false;
 
 /** Counts the received parts of responses, and the successful probes. */
 export const traffic = { chunks: 0, probes: 0 };
@@ -222,26 +222,30 @@ export function slowestResponseSeconds() {
   return Math.max(0, ...slowResponses.map(({ seconds }) => seconds));
 }
 
-/** Checks in the background whether the member responds at all, and counts a success in `traffic`. */
+/**
+ * Checks whether the member responds at all, counts a success in `traffic`, and updates the member's condition.
+ * Returns the label if it is that of the page's cluster.
+ * @type {() => Promise<import("./cluster.js").ClusterLabel | undefined>}
+ */
 export async function probe() {
-  if (isProbing) return;
-  isProbing = true;
+  let label;
   try {
-    await readLabel(AbortSignal.timeout(READ_TIMEOUT_MS));
+    const found = await readLabel(AbortSignal.timeout(READ_TIMEOUT_MS));
     traffic.probes++;
     lastHeardMs = performance.now();
+    if (found && expectCluster(found.id)) label = found;
   } catch {
     // The missing success is the result.
-  } finally {
-    isProbing = false;
   }
+  setCondition(label?.condition);
+  return label;
 }
 
 /**
  * Binds the page to the first cluster that responds, and returns whether `id` is that cluster.
  * @type {(id: import("./format.js").Int64) => boolean}
  */
-export const expectCluster = (id) => (clusterId ||= id) === id;
+const expectCluster = (id) => (clusterId ||= id) === id;
 
 /** @type {(status: number, body: string) => RpcError} */
 function parseError(status, body) {
@@ -301,7 +305,9 @@ export const memberTimeMs = () => Date.now() + clockOffsetMs;
  * @type {(error: Error & Partial<RpcError>) => string}
  */
 export function describeError(error) {
-  const text = error.message.replace(/^(etcdserver|dipper): /, "").replace(/\.?$/, ".");
+  // etcd's texts do not tell a restore from an election, or a move from corruption.
+  const cause = /no leader|corrupt cluster|request timed out$/.test(error.message) && currentCondition()?.text;
+  const text = cause || error.message.replace(/^(etcdserver|dipper): /, "").replace(/\.?$/, ".");
   const sentence = text[0].toUpperCase() + text.slice(1);
   if (error.needsLogin) return currentUser() ? whyRejected() : "You are not logged in.";
   if (error.isOutcomeUnknown) return `${sentence} The change may or may not have been applied.`;

@@ -1,25 +1,21 @@
 // Shows which cluster this is: in the header, the tab's title, and every dialog.
 
-import { readLabel } from "../lib/cluster.js";
 import { formatId } from "../lib/format.js";
-import { expectCluster } from "../lib/rpc.js";
+import { probe } from "../lib/rpc.js";
 import { element, replace } from "./dom.js";
 
-const LABEL_TIMEOUT_MS = 15_000;
-const RETRY_MS = 2000;
+const PROBE_PAUSE_MS = 1000;
 const MEMBER_NAMES_MAX = 3;
 
 /** @type {import("../lib/cluster.js").ClusterLabel | undefined} */
 let label;
 let pageTitle = "";
 
-/** Loads the label, and keeps trying until that succeeds. Until then, the address stands for the cluster. */
-export async function loadCluster() {
-  const loaded = await readLabel(AbortSignal.timeout(LABEL_TIMEOUT_MS)).catch(() => undefined);
-  if (!loaded || !expectCluster(loaded.id)) {
-    setTimeout(loadCluster, RETRY_MS);
-    return;
-  }
+/** Probes the member as long as the page is open. Until it sends a label, the address stands for the cluster. */
+export async function followCluster() {
+  const loaded = await probe();
+  setTimeout(followCluster, PROBE_PAUSE_MS);
+  if (label || !loaded) return;
   label = loaded;
   document.documentElement.style.setProperty("--cluster-hue", String(BigInt(label.id) % 360n));
   document.documentElement.classList.add("has-cluster");

@@ -7,18 +7,22 @@
 //   none arrives, and no probe succeeds     stale, and the member has not responded
 //
 // The watchdog counts its own ticks instead of time, so that a busy or suspended page does not blame the member.
+//
+// While the member reports a condition, such as a pause, that replaces "Live" and explains a failure on every page.
 
+import { conditionEvents, currentCondition } from "../lib/condition.js";
 import { formatTime } from "../lib/format.js";
-import { describeError, memberTimeMs, probe, slowestResponseSeconds, traffic } from "../lib/rpc.js";
+import { describeError, memberTimeMs, slowestResponseSeconds, traffic } from "../lib/rpc.js";
 import { button, element, patch } from "./dom.js";
 import { promptLogin, session, suggestLogin } from "./session.js";
 
 /** @typedef {import("../lib/rpc.js").CallOptions} CallOptions */
 
 const TICK_MS = 1000;
-/** Ticks without a response after which the member is probed, and after which the view is stale on a fast link. */
-const PROBE_AFTER_TICKS = 2;
+/** Ticks without a response after which the view is stale on a fast link. */
 const STALE_AFTER_TICKS = 6;
+/** Ticks by which a member's last response to a probe can be later than its last response to a refresh. */
+const PROBE_LEAD_TICKS = 2;
 /** Bounds of the pause between refreshes. It grows with the time that a refresh takes, to limit the member's load. */
 const PAUSE_MS_MIN = 1000;
 const PAUSE_MS_MAX = 2000;
@@ -51,9 +55,8 @@ export function keepFresh(signal, refresh) {
       if (!own.signal.aborted) markFresh();
     } catch (error) {
       if (own.signal.aborted) return;
-      // The error stays on the page until a refresh succeeds. The watchdog only probes until then.
+      // The error stays on the page until a refresh succeeds.
       stopWatchdog();
-      stopWatchdog = watchdog(() => {});
       showState("Stale", describeError(error), updatedMs, error.needsLogin);
       if (error.needsLogin) suggestLogin();
     }
@@ -68,6 +71,12 @@ export function keepFresh(signal, refresh) {
     clearTimeout(pauseTimer);
     stopWatchdog();
   });
+  const onCondition = () => {
+    // A view that needs no quorum becomes fresh again with its next refresh.
+    if (currentCondition()) showState(updatedMs ? "Stale" : "Loading", undefined, updatedMs);
+    run();
+  };
+  conditionEvents.addEventListener("change", onCondition, { signal });
   session.addEventListener("login", run, { signal });
   showState("Loading");
   expectUpdate();
@@ -88,12 +97,12 @@ function watchdog(report) {
     ticksWithoutResponse = traffic.chunks === seen.chunks ? ticksWithoutResponse + 1 : 0;
     ticksWithoutProbe = traffic.probes === seen.probes ? ticksWithoutProbe + 1 : 0;
     seen = { ...traffic };
-    if (ticksWithoutResponse >= PROBE_AFTER_TICKS) probe();
     const patience = STALE_AFTER_TICKS + slowestResponseSeconds();
     if (++ticks < patience) return;
     const member = `The member at ${location.host}`;
+    const silence = patience - PROBE_LEAD_TICKS;
     if (ticksWithoutResponse < patience) report();
-    else if (ticksWithoutProbe >= patience) report(`${member} has not responded for at least ${patience} s.`);
+    else if (ticksWithoutProbe >= silence) report(`${member} has not responded for at least ${silence} s.`);
     else report(`${member} is up, but a request is taking long. The cluster may be overloaded or lack a quorum.`);
   }, TICK_MS);
   return () => clearInterval(timer);
@@ -101,18 +110,21 @@ function watchdog(report) {
 
 /** @type {(state: "Loading" | "Live" | "Stale", reason?: string, updatedMs?: number, needsLogin?: boolean) => void} */
 function showState(state, reason, updatedMs, needsLogin) {
+  const condition = currentCondition();
+  const isStale = state === "Stale";
   document.body.dataset.state = state.toLowerCase();
-  patch(document.querySelector("#state"), state === "Stale" && !updatedMs ? "No data" : state);
+  document.body.classList.toggle("has-condition", condition !== undefined);
+  patch(document.querySelector("#state"), condition?.name ?? (isStale && !updatedMs ? "No data" : state));
   patch(
     document.querySelector("#banner"),
-    reason &&
+    (isStale || condition) &&
       element(
         "p",
         {},
-        element("strong", {}, updatedMs ? "This page is out of date. " : "This page cannot be loaded. "),
-        `${reason} `,
-        updatedMs && `Last update: ${formatTime(updatedMs)}. `,
-        needsLogin ? button("Log in", promptLogin) : "Retrying…",
+        isStale && element("strong", {}, updatedMs ? "This page is out of date. " : "This page cannot be loaded. "),
+        [condition?.text, (needsLogin || !condition) && reason].map((text) => text && `${text} `),
+        isStale && updatedMs && `Last update: ${formatTime(updatedMs)}. `,
+        isStale && (needsLogin ? button("Log in", promptLogin) : "Retrying…"),
       ),
   );
 }

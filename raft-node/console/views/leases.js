@@ -3,6 +3,7 @@
 import { fromBase64 } from "../lib/bytes.js";
 import { formatCount, formatDuration, formatId, parseLeaseId, plural } from "../lib/format.js";
 import { keyLink, leaseLink } from "../lib/paths.js";
+import { readAuthStatus } from "../lib/permissions.js";
 import { call, Code, write } from "../lib/rpc.js";
 import { keySample, restoreHint } from "../keys/sample.js";
 import { formDialog, toast } from "../ui/dialog.js";
@@ -71,6 +72,7 @@ export function leasesView(root, signal) {
       patch(body, errorNotice(error));
       return;
     }
+    await readAuthStatus(options);
     try {
       patch(
         body,

@@ -1,5 +1,6 @@
 // The Overview page: the doctor's findings, the members, and charts of the last 15 minutes.
 
+import { CONDITIONS } from "../lib/condition.js";
 import { formatBytes, formatCount, formatDuration, formatId, formatLatency, plural } from "../lib/format.js";
 import { updateLoad, WINDOW_SECONDS } from "../lib/load.js";
 import { call, memberTimeMs } from "../lib/rpc.js";
@@ -182,14 +183,28 @@ function zoneCell(zone, { drained }) {
   return element("td", {}, zone || "–", badge);
 }
 
+/**
+ * Shows a member's role and condition. A voter with a condition does not follow the leader, so it has no role.
+ * @type {(member: any) => HTMLElement}
+ */
+function roleCell({ is_leader, is_learner, condition }) {
+  const role = is_leader ? "Leader" : is_learner ? "Learner" : !condition && "Follower";
+  return element(
+    "td",
+    {},
+    role && element("span", { class: is_leader ? "badge info" : "badge" }, role),
+    role && condition && " ",
+    condition && element("span", { class: "badge bad" }, CONDITIONS[condition]?.name ?? condition),
+  );
+}
+
 /** @type {(member: any) => HTMLElement[]} */
 function statusCells(member) {
   const now = memberTimeMs() / 1000;
   const [used, quota] = [Number(member.used_bytes ?? 0), Number(member.quota_bytes ?? 0)];
-  const role = member.is_leader ? "Leader" : member.is_learner ? "Learner" : "Follower";
   const validFor = member.certificate_ends - now;
   return [
-    element("td", {}, element("span", { class: member.is_leader ? "badge info" : "badge" }, role)),
+    roleCell(member),
     element(
       "td",
       {},

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use doctor::{Cluster, Connection, MemberReport, Verdict};
 use proto::{
     Error,
-    overview::{self, Finding, LookRequest, LookResponse},
+    etcdserverpb::{AlarmMember, AlarmType},
+    move_alarm,
+    overview::{self, Condition, Finding, LookRequest, LookResponse},
 };
 use tonic::{
     Code,
@@ -15,7 +17,7 @@ use tonic::{
 };
 
 use crate::{
-    member::Admin,
+    member::{Admin, Member},
     metrics::recent,
     rpc::{audit::Summary, call::Context, caller::Caller, request::Head, response_body::HttpResponse, table::Rpc},
     web::origin_checks::{PLAIN, page},
@@ -24,11 +26,15 @@ use crate::{
 pub async fn look<M: Admin>(member: &M, _: LookRequest, caller: &Caller) -> Result<LookResponse, Error> {
     let mut cluster = member.cluster_overview().await;
     let view = member.view();
-    // The record names the files and buckets of backups, so only root sees it.
-    if let Some(restore) = view.membership().unfinished_restore()
-        && view.auth().may_administer(&caller.principal).is_ok()
-    {
-        Arc::make_mut(&mut cluster).restore = Some(restore.clone());
+    // Only root sees these, because a restore names the files and buckets of backups, and a move names parts of keys.
+    if view.auth().may_administer(&caller.principal).is_ok() {
+        if let Some(restore) = view.membership().unfinished_restore() {
+            Arc::make_mut(&mut cluster).restore = Some(restore.clone());
+        }
+        let moves = &view.moved().table().moves;
+        if !moves.is_empty() {
+            Arc::make_mut(&mut cluster).moves.clone_from(moves);
+        }
     }
     let connection = connection(&cluster, view.auth().is_enabled());
     let findings = doctor::findings(&cluster).into_iter();
@@ -61,6 +67,55 @@ pub(crate) async fn members_page<M: Admin>(context: &Context<M>, headers: Header
     let cluster = context.member.cluster_overview().await;
     drop(call.end(Ok(()), |()| Summary::default()).await);
     page(StatusCode::OK, "application/json", doctor::members_page(&cluster))
+}
+
+/// Returns the condition of the responding member. Its own trouble comes first, because its view of the cluster may then
+/// be outdated.
+pub(crate) fn own_condition<M: Member>(member: &M) -> Condition {
+    let status = member.cluster_status();
+    let view = member.view();
+    let membership = view.membership();
+    let is_moved = |alarm: &AlarmMember| move_alarm::is_of_move(alarm.member_id);
+    if status.is_paused {
+        Condition::Paused
+    } else if status.is_leaderless {
+        Condition::NoLeader
+    } else if status.is_behind || !status.serving {
+        Condition::CatchingUp
+    } else if view.is_stopped() && view.alarms().iter().any(is_moved) {
+        Condition::Moved
+    } else if view.is_stopped() || is_corrupt(&view.alarms(), member.identity().member_id) {
+        Condition::Corrupt
+    } else if membership.is_cleared() {
+        Condition::Restoring
+    } else if membership.unfinished_restore().is_some() {
+        Condition::Closed
+    } else if membership.follows {
+        Condition::Standby
+    } else {
+        Condition::Normal
+    }
+}
+
+/// Returns the condition of the member `id` according to its report.
+fn reported_condition(cluster: &Cluster, id: u64, report: &MemberReport) -> Condition {
+    let is_set = |gauge: &str| report.now.get(gauge) > Some(0.0);
+    if is_set("dipper_paused") {
+        Condition::Paused
+    } else if report.status.leader == 0 {
+        Condition::NoLeader
+    } else if is_set("dipper_catching_up") || report.now.get("dipper_ready") == Some(0.0) {
+        Condition::CatchingUp
+    } else if is_corrupt(&cluster.alarms, id) {
+        Condition::Corrupt
+    } else {
+        Condition::Normal
+    }
+}
+
+fn is_corrupt(alarms: &[AlarmMember], id: u64) -> bool {
+    let mut alarms = alarms.iter();
+    alarms.any(|alarm| alarm.member_id == id && alarm.alarm() == AlarmType::Corrupt)
 }
 
 /// Returns how a suggested command connects. The member cannot know the operator's files or user name.
@@ -165,6 +220,7 @@ fn with_metrics(known: overview::Member, cluster: &Cluster, sampled: &MemberRepo
     let certificates = sampled.now.with_prefix("dipper_certificate_ends_seconds{");
     overview::Member {
         is_leader: sampled.status.leader == known.id,
+        condition: reported_condition(cluster, known.id, sampled).into(),
         version: sampled
             .config
             .as_ref()

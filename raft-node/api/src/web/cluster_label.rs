@@ -1,8 +1,8 @@
-//! Identifies the cluster to the console, which shows it on every page, including the login dialog.
+//! Tells the console which cluster this is, and the member's condition. It shows both on every page.
 //!
-//! The label needs no login. It reveals nothing that `/debug/vars` on the same port does not.
+//! The label needs no login. It reveals nothing that `/debug/vars`, `/health` and `/metrics` on the same port do not.
 
-use proto::node::Membership;
+use proto::{node::Membership, overview::Condition};
 use serde_json::json;
 
 /// The default of `--initial-cluster-token`, which tells no clusters apart.
@@ -12,11 +12,17 @@ const WORD_LETTERS_MAX: usize = 15;
 const WORD_DIGITS_MAX: usize = 4;
 
 /// Returns the label as JSON. `token` is the value of `--initial-cluster-token`.
-pub(super) fn to_json(cluster_id: u64, token: &str, membership: &Membership) -> String {
+pub(super) fn to_json(cluster_id: u64, token: &str, membership: &Membership, condition: Condition) -> String {
     let names = membership.members.iter().map(|member| member.name.as_str());
     let mut members: Vec<_> = names.filter(|name| !name.is_empty()).collect();
     members.sort_unstable();
-    json!({"id": cluster_id.to_string(), "name": name_of(token), "members": members}).to_string()
+    let label = json!({
+        "id": cluster_id.to_string(),
+        "name": name_of(token),
+        "members": members,
+        "condition": condition.as_str_name(),
+    });
+    label.to_string()
 }
 
 /// Returns the token if it reads as a name. A random token helps no reader, and its owner may regard it as a secret

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   GET  /console/                      the page, its styles and scripts
-//!   GET  /console/cluster               the cluster's label; also the page's liveness probe
+//!   GET  /console/cluster               the cluster's label and the member's condition; also a liveness probe
 //!   POST /console/rpc/SERVICE/METHOD    any RPC in the JSON gateway's format, authorized by the request's token
 //! ```
 //! Browsers send client certificates automatically and can reach anything on their network, so a malicious site could
@@ -24,6 +24,7 @@ use super::{
 use crate::{
     member::{Admin, Member},
     rpc::{call::Context, response_body::HttpResponse, table::Rpc},
+    services::overview::own_condition,
     transport::incoming::Incoming,
 };
 
@@ -70,6 +71,7 @@ static FILES: &[(&str, &str)] = embed![
     "keys/search.js",
     "lib/bytes.js",
     "lib/cluster.js",
+    "lib/condition.js",
     "lib/errors.js",
     "lib/format.js",
     "lib/kv.js",
@@ -206,7 +208,9 @@ async fn route<M: Admin>(
         return gateway::handle_post(context, rpc, request, bytes_max, gateway::Delimiting::Plain).await;
     }
     if name == "cluster" && request.method() == Method::GET {
-        let label = cluster_label::to_json(cluster_id, &web.cluster_token, context.member.view().membership());
+        let view = context.member.view();
+        let condition = own_condition(&*context.member);
+        let label = cluster_label::to_json(cluster_id, &web.cluster_token, view.membership(), condition);
         return page(StatusCode::OK, "application/json", label);
     }
     let name = if name.is_empty() { "index.html" } else { name };

@@ -147,9 +147,8 @@ impl StatusSamples {
             alarms: view.alarms().clone(),
             preferred_zones: view.membership().preferred_zones.clone(),
             drained_zones: view.membership().drained_zones.clone(),
-            // The moves are left out, because their prefixes are parts of keys and every user can open the console.
+            // Only root sees the moves and the restore, so they are added for each request.
             moves: Vec::new(),
-            // Only root sees this, so it is added for each request.
             restore: None,
             clients_of_moved: BTreeMap::new(),
             endpoints: Vec::new(),
