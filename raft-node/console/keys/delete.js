@@ -2,12 +2,13 @@
 
 import { fromBase64 } from "../lib/bytes.js";
 import { formatBytes, formatId, plural } from "../lib/format.js";
-import { deleteIfUnchanged, deletePrefixIfUnchanged, RANGE, toEntry } from "../lib/kv.js";
+import { deleteIfUnchanged, deleteRangesIfUnchanged, readRanges, toEntry } from "../lib/kv.js";
 import { folderLink, parentOf } from "../lib/paths.js";
 import { prefixRange, toRequest } from "../lib/ranges.js";
-import { call } from "../lib/rpc.js";
+import { partOf, readScope } from "../lib/scope.js";
 import { formDialog, toast } from "../ui/dialog.js";
 import { element, keyText, replace } from "../ui/dom.js";
+import { movedNotices } from "../ui/moved.js";
 import { keySample, restoreHint, SAMPLE_KEYS } from "./sample.js";
 
 /** @type {(entry: import("../lib/kv.js").Entry, onDeleted: () => void) => Promise<void>} */
@@ -44,12 +45,18 @@ export async function deleteKey(entry, onDeleted) {
  */
 export async function deleteFolder(folder, signal) {
   const [summary, action] = [element("div", { class: "stack" }), element("span")];
-  let revision, first;
+  let ranges, revision, first;
   const countAgain = async () => {
-    const request = { ...toRequest(prefixRange(folder)), keys_only: true, limit: SAMPLE_KEYS };
-    const { header, count = "0", kvs = [] } = await call(RANGE, request, { signal });
-    if (count === "0") throw new Error("There is nothing to delete: this folder has no keys.");
-    revision = header.revision;
+    const scope = await readScope({ signal });
+    const part = partOf(scope, prefixRange(folder));
+    if (part.isPartial) throw new Error("You have no permission to read all of this folder.");
+    const sample = (range) => ({ ...toRequest(range), keys_only: true, limit: SAMPLE_KEYS, revision: scope.revision });
+    const responses = await readRanges(part.ranges.map(sample), { signal });
+    const count = responses.reduce((sum, response) => sum + BigInt(response.count ?? 0), 0n);
+    if (count === 0n) throw new Error("There is nothing to delete: this folder has no keys in this cluster.");
+    const kvs = responses.flatMap((response) => response.kvs ?? []);
+    ranges = part.ranges;
+    revision = scope.revision;
     first = toEntry(fromBase64(kvs[0].key), kvs[0]);
     replace(action, `Delete ${plural(count, "key")}`);
     replace(
@@ -59,6 +66,7 @@ export async function deleteFolder(folder, signal) {
         kvs.map((kv) => fromBase64(kv.key)),
         count,
       ),
+      movedNotices("Not deleted: the keys", part.moves),
       restoreHint("them", " So can this command:"),
       element("p", { class: "sample" }, element("code", {}, undoCommand(folder, revision))),
     );
@@ -71,7 +79,7 @@ export async function deleteFolder(folder, signal) {
     action,
     isDangerous: true,
     async submit() {
-      const deleted = await deletePrefixIfUnchanged(folder, revision, first);
+      const deleted = await deleteRangesIfUnchanged(ranges, revision, first);
       if (deleted === undefined) {
         await countAgain();
         throw new Error("Nothing was deleted: the folder changed after the count. Review the new count.");

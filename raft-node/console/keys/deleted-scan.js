@@ -6,7 +6,7 @@
 import { fromBase64 } from "../lib/bytes.js";
 import { isCompacted, readChanges, toEntry } from "../lib/kv.js";
 import { clip, toRequest } from "../lib/ranges.js";
-import { Code, stream } from "../lib/rpc.js";
+import { call, Code, stream } from "../lib/rpc.js";
 
 /** @typedef {import("../lib/bytes.js").Bytes} Bytes */
 /** @typedef {import("../lib/ranges.js").KeyRange} KeyRange */
@@ -32,8 +32,12 @@ const OVERSIZED_PAGES_MAX = 3;
 const FIRST_CHANGE = 2n;
 
 export class DeletionScan {
-  /** The revision up to which the history is compacted, once the scan has reached it. @type {bigint | undefined} */
-  compactRevision;
+  /**
+   * The revision up to which there is no history, once the scan has reached it. The history of a range begins anew when
+   * keys arrive in it from another cluster.
+   * @type {{revision: bigint, cause: "compaction" | "arrival"} | undefined}
+   */
+  floor;
   /** Whether the scan cannot continue, because a revision is too large to read. */
   isBlocked = false;
   #ranges;
@@ -61,7 +65,7 @@ export class DeletionScan {
 
   /** The revisions that have been read without a gap. `oldest` is greater than `newest` if there are none. */
   get span() {
-    const retained = this.compactRevision === undefined ? FIRST_CHANGE : this.compactRevision + 1n;
+    const retained = this.floor ? this.floor.revision + 1n : FIRST_CHANGE;
     return { oldest: this.#unread.at(-1)?.to ?? retained, newest: this.#newest };
   }
 
@@ -88,7 +92,7 @@ export class DeletionScan {
       try {
         await this.#readPage(options);
       } catch (error) {
-        if (isCompacted(error)) await this.#skipCompacted(options);
+        if (isCompacted(error)) await this.#skipCompacted(error.range, options);
         else if (error.code !== Code.RESOURCE_EXHAUSTED) throw error;
         else if (++this.#oversizedPages < OVERSIZED_PAGES_MAX) this.#step = max(1n, this.#step / 32n);
         else this.isBlocked = true;
@@ -123,7 +127,11 @@ export class DeletionScan {
     const { from, to } = this.#unread.at(-1);
     const start = max(from, to - this.#step);
     const bounded = { ...options, bytesMax: PAGE_BYTES_MAX };
-    const pages = await Promise.all(this.#ranges.map((range) => readChanges(range, start, bounded)));
+    const read = (range) =>
+      readChanges(range, start, bounded).catch((error) => {
+        throw isCompacted(error) ? Object.assign(error, { range }) : error;
+      });
+    const pages = await Promise.all(this.#ranges.map(read));
     const end = pages.reduce((least, { next = to }) => min(least, next), to);
     const rest = [
       { from, to: start },
@@ -142,30 +150,39 @@ export class DeletionScan {
       if (event.kv.version === "1") this.#creations.set(key, max(revision, this.#creations.get(key) ?? 0n));
     } else if (!event.prev_kv) {
       // Only an event at the compacted revision lacks its previous value.
-      this.#dropUpTo(revision);
+      this.#dropUpTo(revision, "compaction");
     } else if (revision > (this.#deletions.get(key)?.revision ?? 0n)) {
       this.#deletions.set(key, { entry: toEntry(key, event.prev_kv), revision, origin });
     }
   }
 
-  /**
-   * Only a cancelled watch reports the compacted revision.
-   * @param {CallOptions} options
-   */
-  async #skipCompacted(options) {
-    const request = { create_request: { ...toRequest(this.#ranges[0]), start_revision: "1" } };
-    for await (const response of stream("etcdserverpb.Watch/Watch", request, options)) {
-      if (response.compact_revision) return this.#dropUpTo(BigInt(response.compact_revision));
-      if (response.canceled) throw new Error(response.cancel_reason);
-    }
+  /** @param {KeyRange} range @param {CallOptions} options */
+  async #skipCompacted(range, options) {
+    const start = await readHistoryStart(range, options);
+    // Without a key, the member lists the revisions that no compaction has removed.
+    const { changes } = await call("dipper.history.History/RangeHistory", {}, options);
+    if (BigInt(changes[0].event.kv.mod_revision) < start) this.#dropUpTo(start - 1n, "arrival");
+    else this.#dropUpTo(start, "compaction");
   }
 
-  /** @param {bigint} compactRevision */
-  #dropUpTo(compactRevision) {
-    this.compactRevision = compactRevision;
+  /** @param {bigint} revision @param {"compaction" | "arrival"} cause */
+  #dropUpTo(revision, cause) {
+    this.floor = { revision, cause };
     this.#unread = this.#unread
-      .map(({ from, to }) => ({ from: max(from, compactRevision + 1n), to }))
+      .map(({ from, to }) => ({ from: max(from, revision + 1n), to }))
       .filter(({ from, to }) => from < to);
+  }
+}
+
+/**
+ * Returns the oldest revision of a range whose history has been cut. Only a cancelled watch reports it.
+ * @type {(range: KeyRange, options: CallOptions) => Promise<bigint>}
+ */
+async function readHistoryStart(range, options) {
+  const request = { create_request: { ...toRequest(range), start_revision: "1" } };
+  for await (const response of stream("etcdserverpb.Watch/Watch", request, options)) {
+    if (response.compact_revision) return BigInt(response.compact_revision);
+    if (response.canceled) throw new Error(response.cancel_reason);
   }
 }
 

@@ -5,7 +5,9 @@ import { keyLink } from "../lib/paths.js";
 import { readAuthStatus } from "../lib/permissions.js";
 import { clip, covers, keyRange, prefixRange } from "../lib/ranges.js";
 import { call, memberTimeMs } from "../lib/rpc.js";
+import { isSame, partOf } from "../lib/scope.js";
 import { abbreviatedKey, button, element, errorNotice, guarded, keyText, notice, patch, replace } from "../ui/dom.js";
+import { movedNotices } from "../ui/moved.js";
 import { Pager } from "../ui/pager.js";
 import { ValueViewer } from "../values/viewer.js";
 import { DeletionScan } from "./deleted-scan.js";
@@ -22,13 +24,12 @@ const AGES_SECONDS = [7 * 86_400, 86_400, 6 * 3600, 3600, 1800, 600, 300, 60];
 /** @type {(folder: Bytes, signal: AbortSignal) => import("../views/keys.js").Panel} */
 export function deletedPanel(folder, signal) {
   const heading = element("h2", { tabindex: -1, "data-skip-target": true }, "Recently deleted");
-  const [tools, status, errors] = [
-    element("div", { class: "row" }),
-    element("div", { class: "stack" }),
-    element("div"),
-  ];
+  const tools = element("div", { class: "row" });
+  const status = element("div", { class: "stack" });
+  const omissions = element("div", { class: "stack" });
+  const errors = element("div");
   const list = deletionList(folder, () => renderTools());
-  let permissions, scan, running;
+  let part, writable, scan, running;
 
   const restore = guarded(errors, async () => {
     if (await restoreKeys(list.selected(), scan, signal)) start();
@@ -47,16 +48,19 @@ export function deletedPanel(folder, signal) {
     running = new AbortController();
     const options = { signal: AbortSignal.any([signal, running.signal]) };
     const showProgress = (text) => patch(status, element("p", { class: "muted" }, `Reading the history…${text}`));
-    const ranges = clip(permissions.read, prefixRange(folder));
+    const { ranges, isDenied, isPartial } = part;
     replace(errors);
-    if (ranges.length === 0) return patch(status, notice("warn", "You have no permission to read this folder."));
+    if (ranges.length === 0) {
+      patch(status, isDenied && notice("warn", "You have no permission to read this folder."));
+      return;
+    }
     try {
       showProgress("");
       scan ??= new DeletionScan(ranges, BigInt((await readAuthStatus(options)).revision));
       await scan.advance(options, () => showProgress(` revision ${scan.span.oldest}`));
       const period = await describePeriod(scan, options);
-      patch(status, summary(scan, period, !covers(permissions.read, prefixRange(folder)), advance));
-      list.show(scan.results().deletions, permissions.write);
+      patch(status, summary(scan, period, isPartial, advance));
+      list.show(scan.results().deletions, writable);
     } catch (error) {
       if (options.signal.aborted) return;
       replace(status);
@@ -77,12 +81,17 @@ export function deletedPanel(folder, signal) {
       toolbar,
       errors,
       status,
+      omissions,
       list.node,
     ),
     focus: () => heading.focus(),
-    async refresh(latest) {
-      if (JSON.stringify(latest) === JSON.stringify(permissions)) return;
-      permissions = latest;
+    async refresh(scope) {
+      const latest = partOf(scope, prefixRange(folder));
+      const latestWritable = clip(scope.write, prefixRange(folder));
+      if (isSame(latest, part) && isSame(latestWritable, writable)) return;
+      part = latest;
+      writable = latestWritable;
+      patch(omissions, movedNotices("Not searched: the keys", part.moves));
       start();
     },
   };
@@ -101,8 +110,11 @@ function summary(scan, period, isPartial, advance) {
   let limit = ["The search stopped there to limit the load, so older deletions are not listed."];
   if (scan.isBlocked) {
     limit = ["An earlier revision is too large for the console to read. Open a subfolder, or use ", undo, "."];
-  } else if (scan.isComplete && scan.compactRevision) {
-    const compacted = `The history up to revision ${scan.compactRevision} is compacted. `;
+  } else if (scan.isComplete && scan.floor?.cause === "arrival") {
+    const arrival = `Keys of this folder moved here from another cluster at revision ${scan.floor.revision}. `;
+    limit = [arrival, "Only a subfolder without them has an older history."];
+  } else if (scan.isComplete && scan.floor) {
+    const compacted = `The history up to revision ${scan.floor.revision} is compacted. `;
     limit = [compacted, undo, " can restore older keys from an archive."];
   } else if (scan.isComplete) {
     limit = ["That is the cluster's whole history."];

@@ -5,7 +5,9 @@ import { formatBytes, formatId } from "../lib/format.js";
 import { readEntry } from "../lib/kv.js";
 import { folderOf, leaseLink } from "../lib/paths.js";
 import { covers, keyRange } from "../lib/ranges.js";
+import { partOf } from "../lib/scope.js";
 import { button, download, element, notice, patch, replace } from "../ui/dom.js";
+import { movedNotices } from "../ui/moved.js";
 import { isKubernetesBinary } from "../values/kubernetes.js";
 import { ValueViewer } from "../values/viewer.js";
 import { deleteKey } from "./delete.js";
@@ -21,12 +23,16 @@ export function keyPanel(key, reload) {
   // The heading of a long key scrolls, so the keyboard must be able to reach it.
   const tabindex = key.length > LONG_KEY_BYTES ? 0 : -1;
   const heading = element("h2", { class: "key", tabindex, "data-skip-target": true }, escapeKey(key));
-  const [facts, actions, body] = [element("div"), element("div", { class: "row" }), element("div")];
+  const facts = element("div");
+  const actions = element("div", { class: "row" });
+  const omission = element("div");
+  const body = element("div");
   const viewer = new ValueViewer("Value", actions);
   /** @type {Entry | undefined} */
   let entry;
   let form;
-  let [canRead, canWrite] = [true, false];
+  let canRead = true;
+  let canWrite = false;
 
   /** Hides the value until it has been read again, because it is known to be outdated. */
   const onWritten = () => {
@@ -48,7 +54,7 @@ export function keyPanel(key, reload) {
   };
   const content = () => {
     if (form) return form.node;
-    if (!canRead) return notice("warn", "You have no permission to read this key.");
+    if (!canRead) return undefined;
     if (!entry) return element("p", { class: "muted" }, "Loading…");
     if (!entry.exists) return element("p", {}, "This key does not exist.");
     const shown = entry;
@@ -74,12 +80,19 @@ export function keyPanel(key, reload) {
     node: element(
       "div",
       { class: "stack" },
-      element("section", { class: "card stack", "aria-label": "Key" }, heading, body, facts),
+      element("section", { class: "card stack", "aria-label": "Key" }, heading, omission, body, facts),
       history.node,
     ),
     focus: () => heading.focus(),
-    async refresh({ read, write }, options) {
-      [canRead, canWrite] = [covers(read, keyRange(key)), covers(write, keyRange(key))];
+    async refresh(scope, options) {
+      const { ranges, isDenied, moves } = partOf(scope, keyRange(key));
+      canRead = ranges.length > 0;
+      canWrite = covers(scope.write, keyRange(key));
+      const denial = isDenied && notice("warn", "You have no permission to read this key.");
+      patch(omission, denial || movedNotices("Not available here: the keys", moves));
+      // A draft survives a move, so that the user can copy it.
+      if (isDenied) form = undefined;
+      if (!canRead) history.reset();
       entry = canRead ? await readEntry(key, options) : undefined;
       render();
       if (!entry) return;

@@ -3,10 +3,12 @@
 import { toFileName } from "../lib/bytes.js";
 import { formatBytes, formatCount, plural } from "../lib/format.js";
 import { countKeys, readPage } from "../lib/kv.js";
-import { END } from "../lib/ranges.js";
+import { END, prefixRange } from "../lib/ranges.js";
 import { Code } from "../lib/rpc.js";
+import { isSame, partOf, readScope } from "../lib/scope.js";
 import { openDialog, toast } from "../ui/dialog.js";
 import { button, download, element, errorNotice, replace } from "../ui/dom.js";
+import { movedNotices } from "../ui/moved.js";
 import { FILE_BYTES_MAX, formatFile, formatPair } from "./export-file.js";
 
 /** @typedef {import("../lib/ranges.js").KeyRange} KeyRange */
@@ -18,13 +20,10 @@ const RESPONSE_BYTES_WANTED = 4_000_000;
 /** Upper bound of the file's bytes outside its list of keys. */
 const HEADER_BYTES_MAX = 100;
 
-/**
- * `ranges` are the parts of the folder that the user can read, and `isPartial` is set if there are others.
- * @type {(folder: import("../lib/bytes.js").Bytes, ranges: KeyRange[], isPartial: boolean) => Promise<void>}
- */
-export async function exportFolder(folder, ranges, isPartial) {
+/** @type {(folder: import("../lib/bytes.js").Bytes) => Promise<void>} */
+export async function exportFolder(folder) {
   const running = new AbortController();
-  const status = element("div", {}, element("p", {}, "Counting keys…"));
+  const status = element("div", { class: "stack" }, element("p", {}, "Counting keys…"));
   const close = button("Cancel", () => dialog.close());
   const dialog = openDialog(
     "Export",
@@ -33,20 +32,31 @@ export async function exportFolder(folder, ranges, isPartial) {
   dialog.addEventListener("close", () => running.abort());
   try {
     const options = { signal: running.signal };
+    const readPart = async () => partOf(await readScope(options), prefixRange(folder));
+    const { ranges, isPartial, moves } = await readPart();
     const { count, revision } = await countKeys(ranges, options);
     const pairs = await readPairs(ranges, revision, options, (done) =>
       replace(status, element("p", {}, `Read ${formatCount(done)} of ${plural(count, "key")}…`)),
     );
+    // The member leaves a moved prefix out of a range without an error, even at an earlier revision.
+    if (ranges.length === 0 || !isSame(ranges, (await readPart()).ranges)) {
+      throw new Error("Nothing was exported: keys of this folder have moved, or your permissions changed. Try again.");
+    }
     const name = toFileName(folder, "-").replace(/[.-]+/g, "-").replace(/^-|-$/g, "") || "keys";
     download(`${name}-${revision}.json`, [formatFile(pairs, revision)]);
     const omission = isPartial ? " Keys that you cannot read are not included." : "";
-    toast(`Exported ${plural(pairs.length, "key")} at revision ${revision}.${omission}`);
-    dialog.close();
+    const result = `Exported ${plural(pairs.length, "key")} at revision ${revision}.${omission}`;
+    if (moves.length > 0) {
+      replace(status, element("p", {}, result), movedNotices("Not exported: the keys", moves));
+    } else {
+      toast(result);
+      dialog.close();
+    }
   } catch (error) {
     if (error.name === "AbortError") return;
     replace(status, errorNotice(error));
-    close.textContent = "Close";
   }
+  close.textContent = "Close";
 }
 
 /**

@@ -3,9 +3,11 @@
 import { plural } from "../lib/format.js";
 import { countKeys, isCompacted, readChanges } from "../lib/kv.js";
 import { deletedLink, folderLink } from "../lib/paths.js";
-import { clip, covers, END, prefixRange } from "../lib/ranges.js";
+import { clip, END, prefixRange } from "../lib/ranges.js";
 import { Code } from "../lib/rpc.js";
+import { isSame, partOf } from "../lib/scope.js";
 import { element, notice, patch } from "../ui/dom.js";
+import { movedNotices } from "../ui/moved.js";
 import { pageButtons } from "../ui/pager.js";
 import { readRows } from "./folder-rows.js";
 import { keyList } from "./list.js";
@@ -23,15 +25,17 @@ const HISTORY_BYTES_MAX = 3_000_000;
  * `poll` is called for every refresh of the page, and lists the folder again only if its key names may have changed.
  * @type {(folder: Bytes, signal: AbortSignal, reload: () => void) => {node: HTMLElement, focus: () => void,
  *   select: (key?: Bytes) => void, hasResult: (key: Bytes) => boolean,
- *   poll: (status: import("../lib/permissions.js").AuthStatus, read: KeyRange[], options: object) => Promise<void>}}
+ *   poll: (scope: import("../lib/scope.js").Scope, options: object) => Promise<void>}}
  */
 export function folderPanel(folder, signal, reload) {
-  const listing = element("div", {}, element("p", { class: "muted pad" }, "Loading…"));
+  const listing = element("div");
+  const omissions = element("div");
   const search = searchPanel(folder, signal, (isActive) => (listing.hidden = isActive));
-  const node = element("section", { class: "card flush", "aria-label": "Folder", tabindex: -1 }, search.node, listing);
+  const attributes = { class: "card flush", "aria-label": "Folder", tabindex: -1 };
+  const node = element("section", attributes, search.form, omissions, search.results, listing);
   /** The first key of each page up to the wanted one. */
   let starts = [""];
-  let loaded, selected;
+  let part, loaded, selected;
   let nextHistoryMs = 0;
 
   const turnTo = (wanted) => () => {
@@ -39,18 +43,20 @@ export function folderPanel(folder, signal, reload) {
     reload();
   };
   const render = () => {
-    if (!loaded) return;
-    const { rows, next, count, isPartial, isDenied, pages } = loaded;
+    if (!loaded) return patch(listing, element("p", { class: "muted pad" }, "Loading…"));
+    const { rows, next, count, pages } = loaded;
+    const { ranges, isPartial, isDenied } = part;
     patch(
       listing,
-      isDenied
-        ? notice(
-            "warn",
-            "You have no permission to read this folder. ",
-            folder && element("a", { href: folderLink("") }, "Show the keys that you can read."),
-          )
-        : element("p", { class: "list-status" }, plural(count, "key"), isPartial && " that you can read"),
-      !isDenied &&
+      isDenied &&
+        notice(
+          "warn",
+          "You have no permission to read this folder. ",
+          folder && element("a", { href: folderLink("") }, "Show the keys that you can read."),
+        ),
+      ranges.length > 0 &&
+        element("p", { class: "list-status" }, plural(count, "key"), isPartial && " that you can read"),
+      ranges.length > 0 &&
         rows.length === 0 &&
         element("p", { class: "pad" }, element("a", { href: deletedLink(folder) }, "Look for deleted keys")),
       rows.length > 0 && keyList("Keys and folders", rows, folder, selected),
@@ -68,12 +74,21 @@ export function folderPanel(folder, signal, reload) {
   const isStillCurrent = async (ranges, revision, options) => {
     if (performance.now() < nextHistoryMs) return true;
     const shown = clip(ranges, { from: starts.at(-1), to: loaded.next ?? END });
-    const { isSame, bytes } = await compareNames(shown, loaded.revision, options);
+    const { isUnchanged, bytes } = await compareNames(shown, loaded.revision, options);
     nextHistoryMs = performance.now() + (1000 * bytes) / HISTORY_BYTES_PER_SECOND;
-    if (isSame) loaded.revision = revision;
-    return isSame;
+    if (isUnchanged) loaded.revision = revision;
+    return isUnchanged;
+  };
+  /** Drops the names on display before it reads any, because they may have moved or be forbidden by now. */
+  const showPart = (latest) => {
+    if (!isSame(latest.ranges, part?.ranges)) loaded = undefined;
+    part = latest;
+    patch(omissions, movedNotices("Not listed: the keys", part.moves));
+    search.setPart(part);
+    render();
   };
 
+  render();
   return {
     node,
     focus,
@@ -83,14 +98,14 @@ export function folderPanel(folder, signal, reload) {
       search.select(key);
       render();
     },
-    async poll(status, read, options) {
-      const isSameView = loaded?.pages === starts && loaded.authVersion === status.version;
-      if (isSameView && loaded.revision === status.revision) return;
-      const ranges = clip(read, prefixRange(folder));
-      const isPartial = !covers(read, prefixRange(folder));
-      search.setRanges(ranges, isPartial);
+    async poll(scope, options) {
+      const latest = partOf(scope, prefixRange(folder));
+      if (!isSame(latest, part)) showPart(latest);
+      const isSameView = loaded?.pages === starts;
+      if (isSameView && loaded.revision === scope.revision) return;
+      const { ranges } = part;
       const { count } = await countKeys(ranges, options);
-      if (isSameView && count === loaded.count && (await isStillCurrent(ranges, status.revision, options))) return;
+      if (isSameView && count === loaded.count && (await isStillCurrent(ranges, scope.revision, options))) return;
       const readPage = (expected) => readRows(folder, ranges, { start: starts.at(-1), expected }, options);
       let page = await readPage(isSameView ? loaded.rows : []);
       // The keys of a later page may all have been deleted.
@@ -104,10 +119,7 @@ export function folderPanel(folder, signal, reload) {
         count,
         pages: starts,
         // The rows are read later, so a change in between is found by the next poll.
-        revision: status.revision,
-        authVersion: status.version,
-        isDenied: ranges.length === 0,
-        isPartial,
+        revision: scope.revision,
       };
       render();
       if (isOtherPage) listing.querySelector("ul")?.scrollTo(0, 0);
@@ -118,18 +130,18 @@ export function folderPanel(folder, signal, reload) {
 
 /**
  * Checks that no key in `ranges` was created or deleted after `revision`. `bytes` is about how much that downloaded.
- * @type {(ranges: KeyRange[], revision: string, options: object) => Promise<{isSame: boolean, bytes: number}>}
+ * @type {(ranges: KeyRange[], revision: string, options: object) => Promise<{isUnchanged: boolean, bytes: number}>}
  */
 async function compareNames(ranges, revision, options) {
   const read = (range) => readChanges(range, BigInt(revision) + 1n, { ...options, bytesMax: HISTORY_BYTES_MAX });
   const isUpdate = ({ event }) => event.type !== "DELETE" && event.kv.version !== "1";
   try {
     const pages = await Promise.all(ranges.map(read));
-    const isSame = pages.every(({ changes, next }) => next === undefined && changes.every(isUpdate));
-    return { isSame, bytes: JSON.stringify(pages.map(({ changes }) => changes)).length };
+    const isUnchanged = pages.every(({ changes, next }) => next === undefined && changes.every(isUpdate));
+    return { isUnchanged, bytes: JSON.stringify(pages.map(({ changes }) => changes)).length };
   } catch (error) {
-    if (error.code === Code.RESOURCE_EXHAUSTED) return { isSame: false, bytes: HISTORY_BYTES_MAX };
-    if (isCompacted(error)) return { isSame: false, bytes: 0 };
+    if (error.code === Code.RESOURCE_EXHAUSTED) return { isUnchanged: false, bytes: HISTORY_BYTES_MAX };
+    if (isCompacted(error)) return { isUnchanged: false, bytes: 0 };
     throw error;
   }
 }

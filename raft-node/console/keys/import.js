@@ -5,6 +5,7 @@ import { covers, keyRange } from "../lib/ranges.js";
 import { describeError } from "../lib/rpc.js";
 import { openDialog } from "../ui/dialog.js";
 import { button, element, errorNotice, field, keyText, notice, patch, replace } from "../ui/dom.js";
+import { movedNotices } from "../ui/moved.js";
 import { Pager } from "../ui/pager.js";
 import { trackDraft } from "../ui/unsaved.js";
 import { diffView, ValueViewer } from "../values/viewer.js";
@@ -24,8 +25,8 @@ const BADGES = {
   "Not applied": "bad",
 };
 
-/** @param {import("../lib/permissions.js").Permissions} permissions */
-export function importDialog({ read, write }) {
+/** @param {import("../lib/scope.js").Scope} scope */
+export function importDialog({ read, write, moves }) {
   const [body, actions] = [element("div", { class: "stack" }), element("div", { class: "actions" })];
   const close = button("Close", () => dialog.close());
   const picker = element("input", {
@@ -76,8 +77,11 @@ export function importDialog({ read, write }) {
               class: selected.some(({ base }) => base.exists) ? "primary danger" : "primary",
             }),
         );
-      const denied = parsed.keys.filter((key) => !isAllowed(key));
-      replace(body, fileWarnings(parsed, denied), preview(steps, onSelect));
+      const leftOut = parsed.keys.filter((key) => !isAllowed(key));
+      const moved = moves.filter(({ prefix }) => leftOut.some(({ key }) => key.startsWith(prefix)));
+      const denied = leftOut.filter(({ key }) => !moved.some(({ prefix }) => key.startsWith(prefix)));
+      const omissions = movedNotices("Left out: the keys", moved);
+      replace(body, fileWarnings(parsed, denied), omissions, preview(steps, onSelect));
     } catch (error) {
       if (!signal.aborted) replace(body, errorNotice(error));
     }

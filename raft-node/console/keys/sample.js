@@ -5,7 +5,7 @@ import { element, keyText } from "../ui/dom.js";
 
 export const SAMPLE_KEYS = 5;
 
-/** @type {(keys: import("../lib/bytes.js").Bytes[], total: string | number) => HTMLElement | false} */
+/** @type {(keys: import("../lib/bytes.js").Bytes[], total: bigint | number) => HTMLElement | false} */
 export function keySample(keys, total) {
   const shown = keys.slice(0, SAMPLE_KEYS);
   const rest = BigInt(total) - BigInt(shown.length);

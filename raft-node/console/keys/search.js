@@ -5,6 +5,7 @@ import { formatCount, formatTime, plural } from "../lib/format.js";
 import { readPage } from "../lib/kv.js";
 import { END } from "../lib/ranges.js";
 import { memberTimeMs } from "../lib/rpc.js";
+import { isSame } from "../lib/scope.js";
 import { button, element, errorNotice, patch } from "../ui/dom.js";
 import { pageButtons } from "../ui/pager.js";
 import { keyList } from "./list.js";
@@ -16,9 +17,9 @@ const KEYS_PER_REQUEST = 1000;
 
 /**
  * `onToggle` is told whether results are on display.
- * @type {(folder: Bytes, signal: AbortSignal, onToggle: (isActive: boolean) => void) => {node: HTMLElement,
- *   select: (key?: Bytes) => void, hasResult: (key?: Bytes) => boolean,
- *   setRanges: (ranges: import("../lib/ranges.js").KeyRange[], isPartial: boolean) => void}}
+ * @type {(folder: Bytes, signal: AbortSignal, onToggle: (isActive: boolean) => void) => {form: HTMLElement,
+ *   results: HTMLElement, select: (key?: Bytes) => void, hasResult: (key?: Bytes) => boolean,
+ *   setPart: (part: import("../lib/scope.js").Part) => void}}
  */
 export function searchPanel(folder, signal, onToggle) {
   const results = element("div");
@@ -78,15 +79,18 @@ export function searchPanel(folder, signal, onToggle) {
 
   const form = element("form", { class: "search", role: "search", onsubmit }, input, element("button", {}, "Search"));
   return {
-    node: element("div", {}, form, results),
+    form,
+    results,
     select(key) {
       selected = key;
       render();
     },
     hasResult: (key) => page?.matches.includes(key) ?? false,
-    setRanges(readable, hasOthers) {
-      [ranges, isPartial] = [readable, hasOthers];
+    setPart(part) {
+      const isOutdated = ranges !== undefined && !isSame(ranges, part.ranges);
+      ({ ranges, isPartial } = part);
       onRanges();
+      if (isOutdated && page) scan(page.query, [""]);
     },
   };
 }

@@ -1,7 +1,7 @@
 // Reads of keys, and conditional writes. The console never writes a key without comparing its revision.
 
 import { fromBase64, toBase64 } from "./bytes.js";
-import { clip, END, prefixRange, toRequest } from "./ranges.js";
+import { clip, END, toRequest } from "./ranges.js";
 import { call, write } from "./rpc.js";
 
 /** @typedef {import("./bytes.js").Bytes} Bytes */
@@ -21,7 +21,7 @@ import { call, write } from "./rpc.js";
  * @property {Int64 | undefined} lease
  */
 
-export const RANGE = "etcdserverpb.KV/Range";
+const RANGE = "etcdserverpb.KV/Range";
 const TXN = "etcdserverpb.KV/Txn";
 
 /** @type {(key: Bytes, kv?: any) => Entry} */
@@ -57,7 +57,8 @@ export async function readPage(ranges, from, request, options) {
  */
 export async function readRanges(requests, options) {
   const success = requests.map((request) => ({ request_range: request }));
-  return (await call(TXN, { success }, options)).responses.map((response) => response.response_range);
+  const { responses = [] } = await call(TXN, { success }, options);
+  return responses.map((response) => response.response_range);
 }
 
 /**
@@ -120,19 +121,18 @@ export async function deleteIfUnchanged(base) {
 }
 
 /**
- * Deletes all keys with a prefix unless one was created or modified after `revision`, or the key `witness` has
- * changed. A revision alone would also match the keys of a cluster that was founded again. Returns the number of
- * deleted keys, or undefined if the condition failed.
- * @type {(prefix: Bytes, revision: Int64, witness: Entry) => Promise<Int64 | undefined>}
+ * Deletes all keys in `ranges` unless one was created or modified after `revision`, or the key `witness` has changed. A
+ * revision alone would also match the keys of a cluster that was founded again. Returns the number of deleted keys, or
+ * undefined if the condition failed.
+ * @type {(ranges: KeyRange[], revision: Int64, witness: Entry) => Promise<bigint | undefined>}
  */
-export async function deletePrefixIfUnchanged(prefix, revision, witness) {
-  const range = toRequest(prefixRange(prefix));
+export async function deleteRangesIfUnchanged(ranges, revision, witness) {
+  const requests = ranges.map(toRequest);
+  const isOlder = (range) => ({ ...range, target: "MOD", result: "LESS", mod_revision: String(BigInt(revision) + 1n) });
   const { succeeded, responses } = await write(TXN, {
-    compare: [
-      { ...range, target: "MOD", result: "LESS", mod_revision: String(BigInt(revision) + 1n) },
-      isUnchanged(witness),
-    ],
-    success: [{ request_delete_range: range }],
+    compare: [...requests.map(isOlder), isUnchanged(witness)],
+    success: requests.map((range) => ({ request_delete_range: range })),
   });
-  return succeeded ? (responses[0].response_delete_range.deleted ?? "0") : undefined;
+  if (!succeeded) return undefined;
+  return responses.reduce((sum, response) => sum + BigInt(response.response_delete_range.deleted ?? 0), 0n);
 }

@@ -49,6 +49,16 @@ export function merge(ranges) {
 }
 
 /**
+ * Returns the parts of `ranges` that are outside all of `holes`.
+ * @type {(ranges: KeyRange[], holes: KeyRange[]) => KeyRange[]}
+ */
+export const subtract = (ranges, holes) =>
+  holes.reduce(
+    (rest, hole) => [...clip(rest, { from: FIRST, to: hole.from }), ...clip(rest, { from: hole.to, to: END })],
+    ranges,
+  );
+
+/**
  * Returns whether `ranges`, which must be merged, contain all of `range`.
  * @type {(ranges: KeyRange[], range: KeyRange) => boolean}
  */

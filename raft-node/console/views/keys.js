@@ -1,8 +1,8 @@
 // The Keys page: a folder on the left, and on the right a key, the form for a new one, or the deleted keys.
 
 import { deletedLink, folderLink, newKeyLink, parentOf, parseKeysPath } from "../lib/paths.js";
-import { readAuthStatus, readPermissions } from "../lib/permissions.js";
 import { clip, covers, prefixRange } from "../lib/ranges.js";
+import { isSame, partOf, readScope } from "../lib/scope.js";
 import { deleteFolder } from "../keys/delete.js";
 import { deletedPanel } from "../keys/deleted.js";
 import { keyPanel } from "../keys/detail.js";
@@ -14,13 +14,13 @@ import { button, element, guarded, keyText, patch, replace } from "../ui/dom.js"
 import { keepFresh } from "../ui/live.js";
 
 /** @typedef {import("../lib/bytes.js").Bytes} Bytes */
-/** @typedef {import("../lib/permissions.js").Permissions} Permissions */
+/** @typedef {import("../lib/scope.js").Scope} Scope */
 
 /**
- * A part of the page. `refresh` reads its data again, and is called whenever the cluster's revision has changed.
+ * A part of the page. `refresh` reads its data again, and is called whenever the revision or the scope has changed.
  * @typedef {object} Panel
  * @property {HTMLElement} node
- * @property {(permissions: Permissions, options: import("../lib/rpc.js").CallOptions) => Promise<void>} [refresh]
+ * @property {(scope: Scope, options: import("../lib/rpc.js").CallOptions) => Promise<void>} [refresh]
  * @property {() => void} [focus]
  */
 
@@ -39,22 +39,20 @@ export function keysView(root, signal) {
   );
   replace(root, page);
 
-  let folder, list, detail, loadedVersion, closeList, closeDetail;
+  let folder, list, detail, loadedScope, closeList, closeDetail;
   // Polling the revision is cheaper than a watch, which would send every value written anywhere below the folder.
   const refreshNow = keepFresh(signal, async (options) => {
-    const status = await readAuthStatus(options);
-    const version = `${status.revision}/${status.version}`;
-    const permissions = await readPermissions(status, options);
+    const scope = await readScope(options);
     options.signal.throwIfAborted();
-    patch(actions, folderActions(folder, permissions, errors, signal));
-    await Promise.all([
-      version !== loadedVersion && detail.refresh?.(permissions, options),
-      list.poll(status, permissions.read, options),
-    ]);
-    loadedVersion = version;
+    patch(actions, folderActions(folder, scope, errors, signal));
+    const isLoaded = isSame(scope, loadedScope);
+    // A refresh that fails halfway may have shown another scope.
+    if (!isLoaded) loadedScope = undefined;
+    await Promise.all([isLoaded || detail.refresh?.(scope, options), list.poll(scope, options)]);
+    loadedScope = scope;
   });
   const reload = () => {
-    loadedVersion = undefined;
+    loadedScope = undefined;
     refreshNow();
   };
 
@@ -95,21 +93,19 @@ function breadcrumbLinks(folder) {
   return element("ol", {}, element("li", {}, element("a", { href: folderLink("") }, "All keys")), links.reverse());
 }
 
-/** @type {(folder: Bytes, permissions: Permissions, errors: Element, signal: AbortSignal) => unknown[]} */
-function folderActions(folder, permissions, errors, signal) {
-  const { read, write } = permissions;
-  const range = prefixRange(folder);
-  const readable = clip(read, range);
+/** @type {(folder: Bytes, scope: Scope, errors: Element, signal: AbortSignal) => unknown[]} */
+function folderActions(folder, scope, errors, signal) {
+  const { ranges, isPartial } = partOf(scope, prefixRange(folder));
   // A conditional write needs read permission too.
-  const canWrite = readable.some((part) => clip(write, part).length > 0);
-  const canDelete = folder !== "" && covers(read, range) && covers(write, range);
+  const canWrite = ranges.some((range) => clip(scope.write, range).length > 0);
+  const canDelete = folder !== "" && !isPartial && canWrite && ranges.every((range) => covers(scope.write, range));
   return [
     canWrite && element("a", { class: "button primary", href: newKeyLink(folder) }, "New key"),
-    readable.length > 0 && [
+    ranges.length > 0 && [
       element("a", { class: "button", href: deletedLink(folder), "data-id": "deleted" }, "Recently deleted"),
-      button("Export", () => exportFolder(folder, readable, !covers(read, range)), { "data-id": "export" }),
+      button("Export", () => exportFolder(folder), { "data-id": "export" }),
     ],
-    canWrite && button("Import", () => importDialog(permissions), { "data-id": "import" }),
+    canWrite && button("Import", () => importDialog(scope), { "data-id": "import" }),
     canDelete &&
       button(
         "Delete folder",

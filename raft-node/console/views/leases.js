@@ -3,8 +3,8 @@
 import { fromBase64 } from "../lib/bytes.js";
 import { formatCount, formatDuration, formatId, parseLeaseId, plural } from "../lib/format.js";
 import { keyLink, leaseLink } from "../lib/paths.js";
-import { readAuthStatus } from "../lib/permissions.js";
 import { call, Code, write } from "../lib/rpc.js";
+import { readScope } from "../lib/scope.js";
 import { keySample, restoreHint } from "../keys/sample.js";
 import { formDialog, toast } from "../ui/dialog.js";
 import {
@@ -21,6 +21,7 @@ import {
   table,
 } from "../ui/dom.js";
 import { keepFresh } from "../ui/live.js";
+import { movedNotices } from "../ui/moved.js";
 import { Pager } from "../ui/pager.js";
 
 /** @typedef {import("../lib/format.js").Int64} Int64 */
@@ -72,12 +73,15 @@ export function leasesView(root, signal) {
       patch(body, errorNotice(error));
       return;
     }
-    await readAuthStatus(options);
+    const { moves } = await readScope(options);
     try {
-      patch(
-        body,
-        id ? leaseView(id, await readLease(id, options), pager, revoke) : await leaseList(pager, revoke, options),
-      );
+      const omissions = movedNotices("Not in this cluster: the leases of the keys", moves);
+      if (id) {
+        const lease = await readLease(id, options);
+        patch(body, leaseView(id, lease, pager, revoke), !lease && omissions);
+      } else {
+        patch(body, omissions, await leaseList(pager, revoke, options));
+      }
     } catch (error) {
       if (error.code !== Code.PERMISSION_DENIED) throw error;
       const needed = id
@@ -112,14 +116,17 @@ async function readLease(id, options) {
 /** @type {(pager: Pager, revoke: (id: Int64) => HTMLElement, options: CallOptions) => Promise<HTMLElement>} */
 async function leaseList(pager, revoke, options) {
   const { leases: all = [] } = await call(`${SERVICE}/LeaseLeases`, {}, options);
-  const leases = (await Promise.all(pager.slice(all).map(({ ID }) => readLease(ID, options)))).filter(Boolean);
+  const found = await Promise.all(pager.slice(all).map(({ ID }) => readLease(ID, options)));
+  const leases = found.filter(Boolean);
+  // A lease can expire or move after it was listed.
+  const count = all.length - (found.length - leases.length);
   const durationCell = (label, seconds) =>
     element("td", { class: "number", "data-label": label }, formatDuration(seconds));
-  if (all.length === 0) return element("p", { class: "card empty" }, "The cluster has no leases.");
+  if (count === 0) return element("p", { class: "card empty" }, "The cluster has no leases.");
   return element(
     "section",
     { class: "card flush records" },
-    element("h2", {}, plural(all.length, "lease")),
+    element("h2", {}, plural(count, "lease")),
     table(
       "Leases",
       ["ID", "Keys", ">Remaining", ">Granted TTL", ">Actions"],
@@ -179,7 +186,7 @@ function leaseView(id, lease, pager, revoke) {
             ),
           lease.keys.length > 0 && pager.buttons("keys"),
         ]
-      : element("p", {}, "This lease does not exist. It may have expired or been revoked."),
+      : element("p", {}, "This lease does not exist in this cluster. It may have expired or been revoked."),
   );
 }
 

@@ -4,10 +4,12 @@ import { CONDITIONS } from "../lib/condition.js";
 import { formatBytes, formatCount, formatDuration, formatId, formatLatency, plural } from "../lib/format.js";
 import { updateLoad, WINDOW_SECONDS } from "../lib/load.js";
 import { call, memberTimeMs } from "../lib/rpc.js";
+import { readMoves } from "../lib/scope.js";
 import { lineChart } from "../ui/chart.js";
 import { toast } from "../ui/dialog.js";
 import { button, element, numberCell, patch, table } from "../ui/dom.js";
 import { keepFresh } from "../ui/live.js";
+import { movedNotices } from "../ui/moved.js";
 
 /** @typedef {{preferred: string[], drained: string[]}} Zones Undefined if no member has a zone. */
 
@@ -33,7 +35,8 @@ export function overviewView(root, signal) {
   const head = (...children) => element("div", { class: "page-head" }, element("h1", {}, "Overview"), children);
   patch(root, element("div", { class: "stack" }, head()));
   keepFresh(signal, async (options) => {
-    const overview = await call("dipper.overview.Overview/Look", {}, options);
+    const look = call("dipper.overview.Overview/Look", {}, options);
+    const [overview, moves] = await Promise.all([look, readMoves(options)]);
     const { findings = [], members = [], asked, preferred_zones = [], drained_zones = [] } = overview;
     const zones = members.some(({ zone }) => zone) ? { preferred: preferred_zones, drained: drained_zones } : undefined;
     const atMs = performance.now();
@@ -43,7 +46,8 @@ export function overviewView(root, signal) {
       element(
         "div",
         { class: "stack" },
-        head(totals(members, zones)),
+        head(totals(members, zones, moves)),
+        movedNotices("Not served here: the keys", moves),
         health(findings, members),
         element("section", { class: "card flush" }, element("h2", {}, "Members"), memberTable(members, asked, zones)),
         element(
@@ -57,13 +61,14 @@ export function overviewView(root, signal) {
   });
 }
 
-/** @type {(members: any[], zones?: Zones) => HTMLElement | undefined} */
-function totals(members, zones) {
+/** @type {(members: any[], zones: Zones | undefined, moves: import("../lib/scope.js").Move[]) => unknown} */
+function totals(members, zones, moves) {
   const source = members.find((member) => member.is_leader) ?? members.find((member) => !member.silent);
   const parts = source && [
     plural(members.length, "member"),
     plural(source.keys, "key"),
     plural(source.leases, "lease"),
+    moves.some(({ hasCopy }) => hasCopy) && "including the copy of moved keys",
     !source.is_leader && `as last applied by ${source.name}`,
     zones?.preferred.length > 0 && `Preferred zones: ${zones.preferred.join(", ")}`,
     zones?.drained.length > 0 && `Drained zones: ${zones.drained.join(", ")}`,
