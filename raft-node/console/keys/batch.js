@@ -1,11 +1,14 @@
 // Compares imported or restored keys with the stored ones, and writes them in conditional transactions.
 
 import { toBase64 } from "../lib/bytes.js";
+import { formatBytes } from "../lib/format.js";
 import { putIfUnchanged, readRanges, toEntry } from "../lib/kv.js";
 import { Code } from "../lib/rpc.js";
+import { FILE_BYTES_MAX } from "./export-file.js";
 
 /** @typedef {import("../lib/bytes.js").Bytes} Bytes */
 /** @typedef {import("../lib/format.js").Int64} Int64 */
+/** @typedef {import("./deleted-scan.js").Deletion} Deletion */
 
 /**
  * @typedef {object} Step
@@ -23,6 +26,35 @@ import { Code } from "../lib/rpc.js";
  */
 const BATCH_KEYS_MAX = 128;
 const BATCH_BYTES_MAX = 1 << 20;
+/** Size of a response with values of unknown size, beyond which the request is halved. */
+const RESPONSE_BYTES_MAX = 20_000_000;
+
+/** @type {(error: any) => boolean} */
+const isReadTooLarge = (error) => error.isTooLarge || error.code === Code.RESOURCE_EXHAUSTED;
+
+/**
+ * Returns the deletions, each with the entry that it deleted. The browser holds as many of them as of an import.
+ * @type {(deletions: Deletion[], signal: AbortSignal) => Promise<Deletion[]>}
+ */
+export async function withEntries(deletions, signal) {
+  const entries = new Map();
+  let bytes = 0;
+  const read = async (batch) => {
+    const requests = batch.map(({ key, revision }) => ({ key: toBase64(key), revision: String(revision - 1n) }));
+    const responses = await readRanges(requests, { signal, bytesMax: RESPONSE_BYTES_MAX });
+    for (const [at, { key }] of batch.entries()) {
+      entries.set(key, toEntry(key, responses[at].kvs[0]));
+      bytes += entries.get(key).value.length;
+    }
+    if (bytes > FILE_BYTES_MAX) {
+      const limit = formatBytes(FILE_BYTES_MAX);
+      throw new Error(`Nothing was restored: the values exceed ${limit}. Select fewer keys, or use "dipperctl undo".`);
+    }
+  };
+  const incomplete = deletions.filter(({ entry }) => !entry);
+  await inBatches(incomplete, ({ key }) => key.length, read, isReadTooLarge);
+  return deletions.map((deletion) => ({ ...deletion, entry: deletion.entry ?? entries.get(deletion.key) }));
+}
 
 /**
  * Reads the stored state of all keys. Writes nothing.
@@ -41,8 +73,7 @@ export async function planWrites(keys, signal, onProgress) {
     }
     onProgress?.(steps.length);
   };
-  const isTooLarge = (error) => error.isTooLarge || error.code === Code.RESOURCE_EXHAUSTED;
-  await inBatches(keys, ({ key, value }) => key.length + value.length, compare, isTooLarge);
+  await inBatches(keys, ({ key, value }) => key.length + value.length, compare, isReadTooLarge);
   return steps;
 }
 

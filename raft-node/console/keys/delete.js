@@ -9,6 +9,7 @@ import { partOf, readScope } from "../lib/scope.js";
 import { formDialog, toast } from "../ui/dialog.js";
 import { element, keyText, replace } from "../ui/dom.js";
 import { movedNotices } from "../ui/moved.js";
+import { REVISION_DELETIONS_MAX } from "./deleted-page.js";
 import { keySample, restoreHint, SAMPLE_KEYS } from "./sample.js";
 
 /** @type {(entry: import("../lib/kv.js").Entry, onDeleted: () => void) => Promise<void>} */
@@ -67,7 +68,9 @@ export async function deleteFolder(folder, signal) {
         count,
       ),
       movedNotices("Not deleted: the keys", part.moves),
-      restoreHint("them", " So can this command:"),
+      count > REVISION_DELETIONS_MAX
+        ? element("p", { class: "muted" }, "Until the history is compacted, this command can restore them:")
+        : restoreHint("them", " So can this command:"),
       element("p", { class: "sample" }, element("code", {}, undoCommand(folder, revision))),
     );
   };
@@ -84,7 +87,8 @@ export async function deleteFolder(folder, signal) {
         await countAgain();
         throw new Error("Nothing was deleted: the folder changed after the count. Review the new count.");
       }
-      toast(`Deleted ${plural(deleted, "key")}. Recently deleted lists them.`);
+      const hint = deleted > REVISION_DELETIONS_MAX ? "" : " Recently deleted lists them.";
+      toast(`Deleted ${plural(deleted, "key")}.${hint}`);
       if (location.href === startUrl) location.hash = folderLink(parentOf(folder));
     },
   });

@@ -4,9 +4,10 @@
 // the end of the newest unread span of revisions, and adapts that distance to how much a page covers.
 
 import { fromBase64 } from "../lib/bytes.js";
-import { isCompacted, readChanges, toEntry } from "../lib/kv.js";
-import { clip, toRequest } from "../lib/ranges.js";
-import { call, Code, stream } from "../lib/rpc.js";
+import { isCompacted, toEntry } from "../lib/kv.js";
+import { clip } from "../lib/ranges.js";
+import { call } from "../lib/rpc.js";
+import { isOversized, readHistoryPage, watchOnce } from "./deleted-page.js";
 
 /** @typedef {import("../lib/bytes.js").Bytes} Bytes */
 /** @typedef {import("../lib/ranges.js").KeyRange} KeyRange */
@@ -14,7 +15,8 @@ import { call, Code, stream } from "../lib/rpc.js";
 
 /**
  * @typedef {object} Deletion
- * @property {import("../lib/kv.js").Entry} entry The key just before it was deleted.
+ * @property {Bytes} key
+ * @property {import("../lib/kv.js").Entry} [entry] The key just before it was deleted, unless the revision is too large.
  * @property {bigint} revision
  * @property {{time_ms?: string, user?: string, client?: string, is_expiry?: boolean}} origin
  */
@@ -24,8 +26,6 @@ const PAGES_MAX = 20;
 const DELETIONS_WANTED = 500;
 const STEP_REVISIONS_FIRST = 1000n;
 const STEP_REVISIONS_MAX = 65_536n;
-/** A page holds whole revisions, and one revision can delete any number of keys. */
-const PAGE_BYTES_MAX = 50_000_000;
 /** After a page that is too large, the scan approaches it in smaller steps, to find the newer deletions. */
 const OVERSIZED_PAGES_MAX = 3;
 /** An empty store is at revision 1. */
@@ -77,8 +77,8 @@ export class DeletionScan {
     const { oldest } = this.span;
     const all = [...this.#deletions.values()].filter(({ revision }) => revision >= oldest);
     const deletions = all
-      .filter(({ entry, revision }) => (this.#creations.get(entry.key) ?? 0n) <= revision)
-      .sort((a, b) => Number(b.revision - a.revision) || (a.entry.key < b.entry.key ? -1 : 1));
+      .filter(({ key, revision }) => (this.#creations.get(key) ?? 0n) <= revision)
+      .sort((a, b) => Number(b.revision - a.revision) || (a.key < b.key ? -1 : 1));
     return { deletions, recreatedCount: all.length - deletions.length };
   }
 
@@ -93,7 +93,7 @@ export class DeletionScan {
         await this.#readPage(options);
       } catch (error) {
         if (isCompacted(error)) await this.#skipCompacted(error.range, options);
-        else if (error.code !== Code.RESOURCE_EXHAUSTED) throw error;
+        else if (!isOversized(error)) throw error;
         else if (++this.#oversizedPages < OVERSIZED_PAGES_MAX) this.#step = max(1n, this.#step / 32n);
         else this.isBlocked = true;
       }
@@ -112,7 +112,7 @@ export class DeletionScan {
     for (const range of clip(this.#ranges, { from: sorted[0], to: `${sorted.at(-1)}\0` })) {
       for (let [from, pages] = [this.#newest + 1n, 0]; from; pages++) {
         if (pages === PAGES_MAX) throw outdated;
-        const page = await readChanges(range, from, { ...options, bytesMax: PAGE_BYTES_MAX }).catch((error) => {
+        const page = await readHistoryPage(range, from, options).catch((error) => {
           throw isCompacted(error) ? outdated : error;
         });
         for (const { event } of page.changes) if (event.type === "DELETE") deleted.add(fromBase64(event.kv.key));
@@ -126,9 +126,8 @@ export class DeletionScan {
   async #readPage(options) {
     const { from, to } = this.#unread.at(-1);
     const start = max(from, to - this.#step);
-    const bounded = { ...options, bytesMax: PAGE_BYTES_MAX };
     const read = (range) =>
-      readChanges(range, start, bounded).catch((error) => {
+      readHistoryPage(range, start, options).catch((error) => {
         throw isCompacted(error) ? Object.assign(error, { range }) : error;
       });
     const pages = await Promise.all(this.#ranges.map(read));
@@ -143,22 +142,23 @@ export class DeletionScan {
   }
 
   /** @param {any} change @param {bigint} end The first revision to ignore. */
-  #record({ event, ...origin }, end) {
+  #record({ event, lacksValue, ...origin }, end) {
     const [key, revision] = [fromBase64(event.kv.key), BigInt(event.kv.mod_revision)];
     if (revision >= end) return;
     if (event.type !== "DELETE") {
       if (event.kv.version === "1") this.#creations.set(key, max(revision, this.#creations.get(key) ?? 0n));
-    } else if (!event.prev_kv) {
+    } else if (!event.prev_kv && !lacksValue) {
       // Only an event at the compacted revision lacks its previous value.
       this.#dropUpTo(revision, "compaction");
     } else if (revision > (this.#deletions.get(key)?.revision ?? 0n)) {
-      this.#deletions.set(key, { entry: toEntry(key, event.prev_kv), revision, origin });
+      this.#deletions.set(key, { key, entry: event.prev_kv && toEntry(key, event.prev_kv), revision, origin });
     }
   }
 
   /** @param {KeyRange} range @param {CallOptions} options */
   async #skipCompacted(range, options) {
-    const start = await readHistoryStart(range, options);
+    // Only a cancelled watch reports where the history of a range begins.
+    const start = BigInt((await watchOnce(range, 1n, options)).compact_revision);
     // Without a key, the member lists the revisions that no compaction has removed.
     const { changes } = await call("dipper.history.History/RangeHistory", {}, options);
     if (BigInt(changes[0].event.kv.mod_revision) < start) this.#dropUpTo(start - 1n, "arrival");
@@ -171,18 +171,6 @@ export class DeletionScan {
     this.#unread = this.#unread
       .map(({ from, to }) => ({ from: max(from, revision + 1n), to }))
       .filter(({ from, to }) => from < to);
-  }
-}
-
-/**
- * Returns the oldest revision of a range whose history has been cut. Only a cancelled watch reports it.
- * @type {(range: KeyRange, options: CallOptions) => Promise<bigint>}
- */
-async function readHistoryStart(range, options) {
-  const request = { create_request: { ...toRequest(range), start_revision: "1" } };
-  for await (const response of stream("etcdserverpb.Watch/Watch", request, options)) {
-    if (response.compact_revision) return BigInt(response.compact_revision);
-    if (response.canceled) throw new Error(response.cancel_reason);
   }
 }
 

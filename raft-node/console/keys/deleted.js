@@ -10,6 +10,7 @@ import { abbreviatedKey, button, element, errorNotice, guarded, keyText, notice,
 import { movedNotices } from "../ui/moved.js";
 import { Pager } from "../ui/pager.js";
 import { ValueViewer } from "../values/viewer.js";
+import { withEntries } from "./batch.js";
 import { DeletionScan } from "./deleted-scan.js";
 import { describeOrigin } from "./history.js";
 import { restoreKeys } from "./restore.js";
@@ -28,7 +29,7 @@ export function deletedPanel(folder, signal) {
   const status = element("div", { class: "stack" });
   const omissions = element("div", { class: "stack" });
   const errors = element("div");
-  const list = deletionList(folder, () => renderTools());
+  const list = deletionList(folder, signal, () => renderTools());
   let part, writable, scan, running;
 
   const restore = guarded(errors, async () => {
@@ -109,7 +110,7 @@ function summary(scan, period, isPartial, advance) {
   const undo = element("code", {}, "dipperctl undo");
   let limit = ["The search stopped there to limit the load, so older deletions are not listed."];
   if (scan.isBlocked) {
-    limit = ["An earlier revision is too large for the console to read. Open a subfolder, or use ", undo, "."];
+    limit = ["An earlier revision deleted more keys than the console can list. Restore those with ", undo, "."];
   } else if (scan.isComplete && scan.floor?.cause === "arrival") {
     const arrival = `Keys of this folder moved here from another cluster at revision ${scan.floor.revision}. `;
     limit = [arrival, "Only a subfolder without them has an older history."];
@@ -147,10 +148,10 @@ async function describePeriod(scan, options) {
 
 /**
  * Creates the list, in which keys can be selected one by one or by revision.
- * @type {(folder: Bytes, onSelect: () => void) => {node: HTMLElement, selected: () => Deletion[],
+ * @type {(folder: Bytes, signal: AbortSignal, onSelect: () => void) => {node: HTMLElement, selected: () => Deletion[],
  *   show: (deletions: Deletion[], writable: import("../lib/ranges.js").KeyRange[]) => void}}
  */
-function deletionList(folder, onSelect) {
+function deletionList(folder, signal, onSelect) {
   const [rows, buttons] = [element("div"), element("div")];
   const selected = new Set();
   /** The checkboxes on display, each with the deletions that it selects. */
@@ -165,7 +166,7 @@ function deletionList(folder, onSelect) {
     }
     onSelect();
   };
-  const canWrite = ({ entry }) => covers(writable, keyRange(entry.key));
+  const canWrite = ({ key }) => covers(writable, keyRange(key));
   const checkbox = (label, candidates) => {
     const members = candidates.filter(canWrite);
     const onchange = () => {
@@ -183,11 +184,11 @@ function deletionList(folder, onSelect) {
       rows,
       deletions.length > 1 && element("label", { class: "check select-all" }, all, "Select all"),
       pager.slice(deletions).map((deletion, at, page) => {
-        const { revision, entry } = deletion;
+        const { revision, key } = deletion;
         const group = revision !== page[at - 1]?.revision && deletions.filter((other) => other.revision === revision);
         return [
           group && groupHeading(group, checkbox(`Select the keys of revision ${revision}`, group)),
-          keyRow(folder, entry, checkbox(`Select ${abbreviatedKey(entry.key)}`, [deletion]), canWrite(deletion)),
+          keyRow(folder, deletion, checkbox(`Select ${abbreviatedKey(key)}`, [deletion]), canWrite(deletion), signal),
         ];
       }),
     );
@@ -223,28 +224,30 @@ function groupHeading(group, checkbox) {
   );
 }
 
-/** @type {(folder: Bytes, entry: Deletion["entry"], checkbox: HTMLElement, canWrite: boolean) => HTMLElement} */
-function keyRow(folder, { key, value, lease }, checkbox, canWrite) {
+/** @type {(folder: Bytes, deletion: Deletion, checkbox: HTMLElement, canWrite: boolean, signal: AbortSignal) => Node} */
+function keyRow(folder, deletion, checkbox, canWrite, signal) {
+  const { key, entry } = deletion;
   const body = element("div", { class: "stack version" });
-  const content = () => {
+  const showValue = guarded(body, async () => {
+    const [complete] = await withEntries([deletion], signal);
     const viewer = new ValueViewer("Deleted value", element("a", { href: keyLink(key) }, "History"));
-    viewer.show(value);
-    return viewer.node;
-  };
+    viewer.show(complete.entry.value);
+    replace(body, viewer.node);
+  });
   return element(
     "div",
     { class: "deleted-key" },
     checkbox,
     element(
       "details",
-      { ontoggle: ({ target }) => replace(body, target.open && content()) },
+      { ontoggle: ({ target }) => (target.open ? showValue() : replace(body)) },
       element(
         "summary",
         { class: "change" },
         element("span", { class: "grow" }, keyText(key.slice(folder.length) || key)),
-        lease && element("span", { class: "badge" }, "Had a lease"),
+        entry?.lease && element("span", { class: "badge" }, "Had a lease"),
         !canWrite && element("span", { class: "badge" }, "Read-only"),
-        element("span", { class: "muted" }, formatBytes(value.length)),
+        entry && element("span", { class: "muted" }, formatBytes(entry.value.length)),
       ),
       body,
     ),

@@ -5,7 +5,7 @@ import { formatCount, plural } from "../lib/format.js";
 import { call, describeError } from "../lib/rpc.js";
 import { formDialog, toast } from "../ui/dialog.js";
 import { element, keyText, notice, replace } from "../ui/dom.js";
-import { applyWrites, planWrites } from "./batch.js";
+import { applyWrites, planWrites, withEntries } from "./batch.js";
 import { keySample } from "./sample.js";
 
 /** @typedef {import("./batch.js").Step} Step */
@@ -22,7 +22,10 @@ const CONCURRENT_LEASE_READS = 20;
 export async function restoreKeys(deletions, scan, signal) {
   const [content, action] = [element("div", { class: "stack" }), element("span")];
   const dropLeases = element("input", { type: "checkbox", onchange: () => render() });
-  let [remaining, plan, hasWritten, restoredCount] = [deletions, await planRestore(deletions, scan, signal), false, 0];
+  let remaining = await withEntries(deletions, signal);
+  let plan = await planRestore(remaining, scan, signal);
+  let hasWritten = false;
+  let restoredCount = 0;
   const chosen = () => plan.missing.filter(({ hadLease, lease }) => !hadLease || lease || dropLeases.checked);
   const render = () => {
     const hadFocus = document.activeElement === dropLeases;

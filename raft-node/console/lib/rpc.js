@@ -120,10 +120,7 @@ async function callOnce(method, request, options) {
   // Responses can overtake each other, so only a revision seen before the request is a lower bound.
   const revisionMin = newestRevision;
   let body = "";
-  for await (const chunk of post(method, request, options)) {
-    body += chunk;
-    if (body.length > options.bytesMax) throw new RpcError(Code.RESOURCE_EXHAUSTED, "The response is too large.");
-  }
+  for await (const chunk of post(method, request, options)) body += chunk;
   const response = JSON.parse(body);
   const { cluster_id, revision } = response.header ?? {};
   if (cluster_id && !expectCluster(cluster_id)) {
@@ -150,7 +147,8 @@ function throwIfSwitched() {
 export async function* stream(method, request, options) {
   let partial = "";
   for await (const chunk of post(method, request, options)) {
-    const lines = (partial + chunk).split("\n");
+    const lines = chunk.split("\n");
+    lines[0] = partial + lines[0];
     partial = lines.pop();
     for (const line of lines.filter(Boolean)) {
       const { result, error } = JSON.parse(line);
@@ -165,7 +163,7 @@ export async function* stream(method, request, options) {
  * Yields the body of a successful response as it arrives.
  * @type {(method: string, request: object, options: CallOptions) => AsyncGenerator<string>}
  */
-async function* post(method, request, { signal, isForStatus, timeoutMs = READ_TIMEOUT_MS }) {
+async function* post(method, request, { signal, isForStatus, timeoutMs = READ_TIMEOUT_MS, bytesMax = Infinity }) {
   signal?.throwIfAborted();
   throwIfSwitched();
   const headers = { "content-type": "application/json", "x-dipper-console": "1" };
@@ -190,10 +188,12 @@ async function* post(method, request, { signal, isForStatus, timeoutMs = READ_TI
     const seconds = Math.floor((performance.now() - startMs) / 1000);
     if (seconds > 0) slowResponses.push({ seconds, atMs: performance.now() });
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-    for (;;) {
+    for (let bytes = 0; ;) {
       const { value, done } = await reader.read();
       signal?.throwIfAborted();
       if (done) return;
+      bytes += value.length;
+      if (bytes > bytesMax) throw new RpcError(Code.RESOURCE_EXHAUSTED, "The response is too large.");
       traffic.chunks++;
       lastHeardMs = performance.now();
       clearTimeout(timer);

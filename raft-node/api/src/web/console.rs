@@ -54,6 +54,7 @@ static FILES: &[(&str, &str)] = embed![
     "index.html",
     "keys/batch.js",
     "keys/delete.js",
+    "keys/deleted-page.js",
     "keys/deleted-scan.js",
     "keys/deleted.js",
     "keys/detail.js",
