@@ -64,9 +64,15 @@ addEventListener("hashchange", async () => {
   route();
 });
 
-session.addEventListener("logout", () => {
+function reopenView() {
   closeView();
   route();
+}
+
+session.addEventListener("rejection", reopenView);
+session.addEventListener("logout", () => {
+  history.replaceState(null, "", `#${current.name}`);
+  reopenView();
 });
 
 document.querySelector("#skip").onclick = () => (root.querySelector("[data-skip-target]") ?? root).focus();

@@ -3,7 +3,7 @@
 import { formatBytes, formatCount, plural } from "../lib/format.js";
 import { covers, keyRange } from "../lib/ranges.js";
 import { describeError } from "../lib/rpc.js";
-import { openDialog } from "../ui/dialog.js";
+import { DISMISSED, openDialog, toast } from "../ui/dialog.js";
 import { button, element, errorNotice, field, keyText, notice, patch, replace } from "../ui/dom.js";
 import { movedNotices } from "../ui/moved.js";
 import { Pager } from "../ui/pager.js";
@@ -42,7 +42,7 @@ export function importDialog({ read, write, moves }) {
   dialog.addEventListener("close", () => {
     running.abort();
     // A browser may close a dialog although it refuses, but the outcome must still be shown.
-    if (picker.disabled) {
+    if (picker.disabled && dialog.returnValue !== DISMISSED) {
       document.body.append(dialog);
       dialog.showModal();
     }
@@ -100,6 +100,11 @@ export function importDialog({ read, write, moves }) {
       await applyWrites(steps, signal, () => (progress.value = steps.findIndex(({ outcome }) => !outcome)));
     } catch (error) {
       failure = error.name === "AbortError" ? "You stopped the import." : describeError(error);
+    }
+    if (dialog.returnValue === DISMISSED) {
+      const applied = steps.filter(({ outcome }) => outcome === "Applied").length;
+      toast(`The import ended after at least ${formatCount(applied)} of ${plural(steps.length, "key")}.`);
+      return;
     }
     picker.disabled = false;
     picker.value = "";

@@ -1,7 +1,7 @@
 // Reads the current user's permissions, so that views request and offer only what the member will allow.
 
 import { currentCondition } from "./condition.js";
-import { fromMessage, merge, prefixRange } from "./ranges.js";
+import { covers, fromMessage, merge, prefixRange } from "./ranges.js";
 import { call, currentUser } from "./rpc.js";
 
 /** @typedef {import("./ranges.js").KeyRange} KeyRange */
@@ -24,7 +24,11 @@ import { call, currentUser } from "./rpc.js";
 /** @type {Permissions} */
 const UNRESTRICTED = { isAdmin: true, read: [prefixRange("")], write: [prefixRange("")] };
 
-let cached = { version: "", permissions: UNRESTRICTED };
+/** Dispatches "loss" when the page may read less than before. */
+export const permissionEvents = new EventTarget();
+
+/** @type {{version: string, permissions?: Permissions}} */
+let cached = { version: "" };
 
 /**
  * Reads the authentication status, and fails unless the member has current data. Every refresh of stored data therefore
@@ -41,14 +45,17 @@ export async function readAuthStatus(options) {
 
 /** @type {(status: AuthStatus, options: CallOptions) => Promise<Permissions>} */
 export async function readPermissions({ isEnabled, version }, options) {
-  if (!isEnabled) return UNRESTRICTED;
   if (cached.version === version) return cached.permissions;
-  const roles = await readUserRoles(currentUser(), options);
+  const roles = isEnabled ? await readUserRoles(currentUser(), options) : ["root"];
   let permissions = UNRESTRICTED;
   if (!roles.includes("root")) {
     const grants = (await Promise.all(roles.map((role) => readRoleGrants(role, options)))).flat();
     const except = (type) => merge(grants.filter(({ permType = "READ" }) => permType !== type).map(fromMessage));
     permissions = { isAdmin: false, read: except("WRITE"), write: except("READ") };
+  }
+  const before = cached.permissions;
+  if ((before?.isAdmin && !permissions.isAdmin) || before?.read.some((range) => !covers(permissions.read, range))) {
+    permissionEvents.dispatchEvent(new Event("loss"));
   }
   cached = { version, permissions };
   return permissions;

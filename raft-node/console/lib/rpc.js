@@ -39,9 +39,12 @@ const LINEARIZABLE = new Set([AUTH_STATUS, "etcdserverpb.KV/Range", "etcdserverp
 const HISTORY = "dipper-history";
 /** Time for which a slow response is remembered. */
 const SLOW_FOR_MS = 30_000;
+const ANONYMOUS = { user: "", token: "", isForStatus: false };
 
 /** The token is kept only here, never in storage or a cookie, so closing or reloading the page logs out. */
-let credentials = { user: "", token: "", isForStatus: false };
+let credentials = ANONYMOUS;
+/** Increases when a user logs out or is replaced by another. */
+let sessionNumber = 0;
 let promptLogin = async () => false;
 let clockOffsetMs = 0;
 /** The ID of the cluster that the page shows, once it is known. */
@@ -102,12 +105,18 @@ export const write = (method, request) =>
 
 /** @type {(send: () => Promise<any>, isBackground?: boolean) => Promise<any>} */
 async function withLogin(send, isBackground) {
+  // One user's request is not sent in the name of the next, who does not see its response either.
+  const ownNumber = sessionNumber;
+  const throwIfReplaced = () => {
+    if (sessionNumber !== ownNumber) throw new DOMException("The user has changed.", "AbortError");
+  };
   for (;;) {
     try {
-      return await send();
+      return await send().finally(throwIfReplaced);
     } catch (error) {
       // An unauthenticated request was not executed, so retrying is safe.
       if (!error.needsLogin || isBackground || !(await promptLogin())) throw error;
+      throwIfReplaced();
     }
   }
 }
@@ -265,6 +274,7 @@ export async function logIn(user, password) {
   const request = { name: user, password };
   const attempt = async (isForStatus) => {
     const { token } = await call("etcdserverpb.Auth/Authenticate", request, { isBackground: true, isForStatus });
+    if (credentials.user && credentials.user !== user) sessionNumber++;
     credentials = { user, token, isForStatus };
   };
   try {
@@ -274,12 +284,13 @@ export async function logIn(user, password) {
     });
   } catch (error) {
     if (!/authentication is not enabled/.test(error.message)) throw error;
-    logOut();
+    credentials = ANONYMOUS;
   }
 }
 
 export function logOut() {
-  credentials = { user: "", token: "", isForStatus: false };
+  sessionNumber++;
+  credentials = ANONYMOUS;
 }
 
 /** Explains why the member has rejected the logged-in user's token. */

@@ -6,6 +6,8 @@ import { button, element, guarded, replace } from "./dom.js";
 /** @typedef {import("./dom.js").Child} Child */
 
 const TOAST_MS = 6000;
+/** The `returnValue` of a dialog that `dismissAll` has closed. */
+export const DISMISSED = "dismissed";
 
 let toastTimer;
 
@@ -64,6 +66,14 @@ export function formDialog({ title, content, action, cancel = "Cancel", isDanger
     };
     dialog.addEventListener("close", () => resolve(false));
   });
+}
+
+/** Removes all dialogs and confirmations, and returns whether a dialog was open. */
+export function dismissAll() {
+  const dialogs = document.querySelectorAll("dialog[open]");
+  for (const dialog of dialogs) dialog.close(DISMISSED);
+  replace(document.querySelector("#toast"));
+  return dialogs.length > 0;
 }
 
 /** @type {(text: string) => void} */

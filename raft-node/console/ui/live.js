@@ -58,7 +58,7 @@ export function keepFresh(signal, refresh) {
       // The error stays on the page until a refresh succeeds.
       stopWatchdog();
       showState("Stale", describeError(error), updatedMs, error.needsLogin);
-      if (error.needsLogin) suggestLogin();
+      if (error.needsLogin) suggestLogin({ hasData: updatedMs !== undefined });
     }
     if (own.signal.aborted) return;
     // Stops the remaining requests of a refresh that failed.
