@@ -5,13 +5,13 @@
 
 import { fromBase64 } from "../lib/bytes.js";
 import { isCompacted, toEntry } from "../lib/kv.js";
-import { clip } from "../lib/ranges.js";
-import { call } from "../lib/rpc.js";
+import { clip, prefixRange, subtract } from "../lib/ranges.js";
 import { isOversized, readHistoryPage, watchOnce } from "./deleted-page.js";
 
 /** @typedef {import("../lib/bytes.js").Bytes} Bytes */
 /** @typedef {import("../lib/ranges.js").KeyRange} KeyRange */
 /** @typedef {import("../lib/rpc.js").CallOptions} CallOptions */
+/** @typedef {import("../lib/scope.js").Part} Part */
 
 /**
  * @typedef {object} Deletion
@@ -32,14 +32,11 @@ const OVERSIZED_PAGES_MAX = 3;
 const FIRST_CHANGE = 2n;
 
 export class DeletionScan {
-  /**
-   * The revision up to which there is no history, once the scan has reached it. The history of a range begins anew when
-   * keys arrive in it from another cluster.
-   * @type {{revision: bigint, cause: "compaction" | "arrival"} | undefined}
-   */
-  floor;
+  /** The revision up to which the history is compacted, once the scan has reached it. @type {bigint | undefined} */
+  compactRevision;
   /** Whether the scan cannot continue, because a revision is too large to read. */
   isBlocked = false;
+  /** Each range with the revision at which its history begins. @type {(KeyRange & {since: bigint})[]} */
   #ranges;
   #newest;
   /** The unread revisions from `from` up to but excluding `to`, oldest first. @type {{from: bigint, to: bigint}[]} */
@@ -51,9 +48,9 @@ export class DeletionScan {
   /** The latest revision that created each key. @type {Map<Bytes, bigint>} */
   #creations = new Map();
 
-  /** @param {KeyRange[]} ranges @param {bigint} revision The newest revision to read. */
-  constructor(ranges, revision) {
-    this.#ranges = ranges;
+  /** @param {Part} part @param {bigint} revision The newest revision to read. */
+  constructor(part, revision) {
+    this.#ranges = splitAtArrivals(part);
     this.#newest = revision;
     this.#unread = revision < FIRST_CHANGE ? [] : [{ from: FIRST_CHANGE, to: revision + 1n }];
   }
@@ -65,7 +62,7 @@ export class DeletionScan {
 
   /** The revisions that have been read without a gap. `oldest` is greater than `newest` if there are none. */
   get span() {
-    const retained = this.floor ? this.floor.revision + 1n : FIRST_CHANGE;
+    const retained = this.compactRevision === undefined ? FIRST_CHANGE : this.compactRevision + 1n;
     return { oldest: this.#unread.at(-1)?.to ?? retained, newest: this.#newest };
   }
 
@@ -92,7 +89,7 @@ export class DeletionScan {
       try {
         await this.#readPage(options);
       } catch (error) {
-        if (isCompacted(error)) await this.#skipCompacted(error.range, options);
+        if (isCompacted(error)) this.#dropUpTo(await readCompactRevision(error.range, options));
         else if (!isOversized(error)) throw error;
         else if (++this.#oversizedPages < OVERSIZED_PAGES_MAX) this.#step = max(1n, this.#step / 32n);
         else this.isBlocked = true;
@@ -127,7 +124,7 @@ export class DeletionScan {
     const { from, to } = this.#unread.at(-1);
     const start = max(from, to - this.#step);
     const read = (range) =>
-      readHistoryPage(range, start, options).catch((error) => {
+      readHistoryPage(range, max(start, range.since), options).catch((error) => {
         throw isCompacted(error) ? Object.assign(error, { range }) : error;
       });
     const pages = await Promise.all(this.#ranges.map(read));
@@ -149,30 +146,41 @@ export class DeletionScan {
       if (event.kv.version === "1") this.#creations.set(key, max(revision, this.#creations.get(key) ?? 0n));
     } else if (!event.prev_kv && !lacksValue) {
       // Only an event at the compacted revision lacks its previous value.
-      this.#dropUpTo(revision, "compaction");
+      this.#dropUpTo(revision);
     } else if (revision > (this.#deletions.get(key)?.revision ?? 0n)) {
       this.#deletions.set(key, { key, entry: event.prev_kv && toEntry(key, event.prev_kv), revision, origin });
     }
   }
 
-  /** @param {KeyRange} range @param {CallOptions} options */
-  async #skipCompacted(range, options) {
-    // Only a cancelled watch reports where the history of a range begins.
-    const start = BigInt((await watchOnce(range, 1n, options)).compact_revision);
-    // Without a key, the member lists the revisions that no compaction has removed.
-    const { changes } = await call("dipper.history.History/RangeHistory", {}, options);
-    if (BigInt(changes[0].event.kv.mod_revision) < start) this.#dropUpTo(start - 1n, "arrival");
-    else this.#dropUpTo(start, "compaction");
-  }
-
-  /** @param {bigint} revision @param {"compaction" | "arrival"} cause */
-  #dropUpTo(revision, cause) {
-    this.floor = { revision, cause };
+  /** @param {bigint} compactRevision */
+  #dropUpTo(compactRevision) {
+    this.compactRevision = compactRevision;
     this.#unread = this.#unread
-      .map(({ from, to }) => ({ from: max(from, revision + 1n), to }))
+      .map(({ from, to }) => ({ from: max(from, compactRevision + 1n), to }))
       .filter(({ from, to }) => from < to);
   }
 }
+
+/**
+ * Gives the keys that arrived from another cluster ranges of their own, because a range that includes them has no
+ * earlier history for its other keys either.
+ * @type {(part: Part) => (KeyRange & {since: bigint})[]}
+ */
+function splitAtArrivals({ ranges, arrivals }) {
+  const pieces = [];
+  let rest = ranges;
+  for (const { prefix, revision } of arrivals.toSorted((a, b) => Number(BigInt(b.revision) - BigInt(a.revision)))) {
+    pieces.push(...clip(rest, prefixRange(prefix)).map((range) => ({ ...range, since: BigInt(revision) + 1n })));
+    rest = subtract(rest, [prefixRange(prefix)]);
+  }
+  return [...pieces, ...rest.map((range) => ({ ...range, since: FIRST_CHANGE }))];
+}
+
+/**
+ * Only a cancelled watch reports the compacted revision.
+ * @type {(range: KeyRange, options: CallOptions) => Promise<bigint>}
+ */
+const readCompactRevision = async (range, options) => BigInt((await watchOnce(range, 1n, options)).compact_revision);
 
 /** @type {(a: bigint, b: bigint) => bigint} */
 const min = (a, b) => (a < b ? a : b);

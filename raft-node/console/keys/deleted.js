@@ -7,7 +7,7 @@ import { clip, covers, keyRange, prefixRange } from "../lib/ranges.js";
 import { call, memberTimeMs } from "../lib/rpc.js";
 import { isSame, partOf } from "../lib/scope.js";
 import { abbreviatedKey, button, element, errorNotice, guarded, keyText, notice, patch, replace } from "../ui/dom.js";
-import { movedNotices } from "../ui/moved.js";
+import { describeArrival, movedNotices } from "../ui/moved.js";
 import { Pager } from "../ui/pager.js";
 import { ValueViewer } from "../values/viewer.js";
 import { withEntries } from "./batch.js";
@@ -49,7 +49,7 @@ export function deletedPanel(folder, signal) {
     running = new AbortController();
     const options = { signal: AbortSignal.any([signal, running.signal]) };
     const showProgress = (text) => patch(status, element("p", { class: "muted" }, `Reading the history…${text}`));
-    const { ranges, isDenied, isPartial } = part;
+    const { ranges, isDenied } = part;
     replace(errors);
     if (ranges.length === 0) {
       patch(status, isDenied && notice("warn", "You have no permission to read this folder."));
@@ -57,10 +57,10 @@ export function deletedPanel(folder, signal) {
     }
     try {
       showProgress("");
-      scan ??= new DeletionScan(ranges, BigInt((await readAuthStatus(options)).revision));
+      scan ??= new DeletionScan(part, BigInt((await readAuthStatus(options)).revision));
       await scan.advance(options, () => showProgress(` revision ${scan.span.oldest}`));
       const period = await describePeriod(scan, options);
-      patch(status, summary(scan, period, isPartial, advance));
+      patch(status, summary(scan, period, part, advance));
       list.show(scan.results().deletions, writable);
     } catch (error) {
       if (options.signal.aborted) return;
@@ -100,9 +100,9 @@ export function deletedPanel(folder, signal) {
 
 /**
  * Says what the scan found, how far back it looked, and why it stopped there.
- * @type {(scan: DeletionScan, period: string, isPartial: boolean, advance: () => void) => unknown[]}
+ * @type {(scan: DeletionScan, period: string, part: import("../lib/scope.js").Part, advance: () => void) => unknown[]}
  */
-function summary(scan, period, isPartial, advance) {
+function summary(scan, period, { isPartial, arrivals }, advance) {
   const { deletions, recreatedCount } = scan.results();
   const { oldest, newest } = scan.span;
   const found = deletions.length > 0 ? plural(deletions.length, "deleted key") : "No deleted keys";
@@ -111,11 +111,8 @@ function summary(scan, period, isPartial, advance) {
   let limit = ["The search stopped there to limit the load, so older deletions are not listed."];
   if (scan.isBlocked) {
     limit = ["An earlier revision deleted more keys than the console can list. Restore those with ", undo, "."];
-  } else if (scan.isComplete && scan.floor?.cause === "arrival") {
-    const arrival = `Keys of this folder moved here from another cluster at revision ${scan.floor.revision}. `;
-    limit = [arrival, "Only a subfolder without them has an older history."];
-  } else if (scan.isComplete && scan.floor) {
-    const compacted = `The history up to revision ${scan.floor.revision} is compacted. `;
+  } else if (scan.isComplete && scan.compactRevision) {
+    const compacted = `The history up to revision ${scan.compactRevision} is compacted. `;
     limit = [compacted, undo, " can restore older keys from an archive."];
   } else if (scan.isComplete) {
     limit = ["That is the cluster's whole history."];
@@ -125,6 +122,7 @@ function summary(scan, period, isPartial, advance) {
     recreatedCount > 0 &&
       element("p", { class: "muted" }, `Not listed: ${plural(recreatedCount, "key")} created again since.`),
     isPartial && element("p", { class: "muted" }, "Only the keys that you can read were searched."),
+    arrivals.filter(({ revision }) => BigInt(revision) >= oldest).map(describeArrival),
     !scan.isComplete && !scan.isBlocked && element("div", {}, button("Look further back", advance)),
   ];
 }

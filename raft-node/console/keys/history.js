@@ -92,8 +92,8 @@ export function historyPanel(key, owner) {
  */
 function explainEnd(oldest, hasExisted) {
   if (oldest?.event.kv.version === "1") return "The history goes back to the key's creation.";
-  if (oldest || hasExisted) return "Older changes were compacted, or made before the key came to this cluster.";
-  return "No history: the key never existed in this cluster, or was deleted before its history begins.";
+  if (oldest || hasExisted) return "Older changes were compacted, or made before the key moved here.";
+  return "No history: the key never existed here, or was deleted before the last compaction.";
 }
 
 /**

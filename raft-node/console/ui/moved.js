@@ -31,3 +31,13 @@ export function movedNotices(omission, moves) {
     );
   });
 }
+
+/** @type {(arrival: import("../lib/scope.js").Arrival) => HTMLElement} */
+export const describeArrival = ({ prefix, revision }) =>
+  element(
+    "p",
+    { class: "muted" },
+    "The keys with the prefix ",
+    keyText(prefix),
+    ` moved here at revision ${revision}. Their earlier history stayed in the other cluster.`,
+  );

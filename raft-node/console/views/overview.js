@@ -36,7 +36,9 @@ export function overviewView(root, signal) {
   patch(root, element("div", { class: "stack" }, head()));
   keepFresh(signal, async (options) => {
     const look = call("dipper.overview.Overview/Look", {}, options);
-    const [overview, moves] = await Promise.all([look, readMoves(options)]);
+    // A login without a quorum cannot list the moves, and sees only the findings about them.
+    const listed = readMoves(options).catch((error) => (error.needsLogin ? { moves: [] } : Promise.reject(error)));
+    const [overview, { moves }] = await Promise.all([look, listed]);
     const { findings = [], members = [], asked, preferred_zones = [], drained_zones = [] } = overview;
     const zones = members.some(({ zone }) => zone) ? { preferred: preferred_zones, drained: drained_zones } : undefined;
     const atMs = performance.now();
