@@ -36,7 +36,7 @@ export async function deleteKey(entry, onDeleted) {
     },
   });
   if (!isDeleted) return;
-  toast("Deleted the key.");
+  toast("The key is deleted.");
   onDeleted();
 }
 
@@ -54,7 +54,7 @@ export async function deleteFolder(folder, signal) {
     const sample = (range) => ({ ...toRequest(range), keys_only: true, limit: SAMPLE_KEYS, revision: scope.revision });
     const responses = await readRanges(part.ranges.map(sample), { signal });
     const count = responses.reduce((sum, response) => sum + BigInt(response.count ?? 0), 0n);
-    if (count === 0n) throw new Error("There is nothing to delete: this folder has no keys in this cluster.");
+    if (count === 0n) throw new Error("There is nothing left to delete: this folder has no keys in this cluster.");
     const kvs = responses.flatMap((response) => response.kvs ?? []);
     ranges = part.ranges;
     revision = scope.revision;

@@ -2,7 +2,7 @@
 
 import { escapeKey, parseEscaped } from "../lib/bytes.js";
 import { parseLeaseId } from "../lib/format.js";
-import { putIfUnchanged, readEntry, toEntry } from "../lib/kv.js";
+import { putOneIfUnchanged, toEntry } from "../lib/kv.js";
 import { folderLink, keyLink } from "../lib/paths.js";
 import { formDialog, toast } from "../ui/dialog.js";
 import { button, element, field, guarded, notice, replace } from "../ui/dom.js";
@@ -43,22 +43,20 @@ export function editForm(base, formatName, { onSaved, onCancel }) {
     const hadFocus = document.activeElement === editor;
     isSaving = editor.inert = cancel.disabled = true;
     try {
-      const revision = await putIfUnchanged([{ base: expected, value }]);
-      const latest = revision === undefined ? await readEntry(base.key) : undefined;
-      if (latest && !(latest.exists && latest.value === value)) {
+      const { conflict, revision, isRepeat } = await putOneIfUnchanged({ base: expected, value });
+      if (conflict) {
         replace(warning);
         replace(
           output,
           conflictView(
-            latest,
+            conflict,
             value,
-            guarded(output, () => saveOver(latest)),
+            guarded(output, () => saveOver(conflict)),
           ),
         );
         return;
       }
-      // The key can already have the value if the response to an earlier attempt was lost.
-      toast(latest ? `The key has this value since revision ${latest.modRevision}.` : `Saved in revision ${revision}.`);
+      toast(`${isRepeat ? "The key has this value since" : "Saved in"} revision ${revision}.`);
       onSaved();
     } finally {
       isSaving = editor.inert = cancel.disabled = false;
@@ -149,10 +147,10 @@ export function newKeyPanel(folder) {
       lease: lease.value ? parseLeaseId(lease.value) : undefined,
     };
     editor.inert = true;
-    const revision = await putIfUnchanged([put]).finally(() => (editor.inert = false));
-    if (revision === undefined) throw new Error("Not created: this key already exists.");
+    const { conflict, revision, isRepeat } = await putOneIfUnchanged(put).finally(() => (editor.inert = false));
+    if (conflict) throw new Error("Not created: this key already exists.");
     isCreated = true;
-    toast(`Created in revision ${revision}.`);
+    toast(`${isRepeat ? "The key has this value since" : "Created in"} revision ${revision}.`);
     if (node.isConnected) location.hash = keyLink(key);
   });
   const node = element(

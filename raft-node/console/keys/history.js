@@ -2,7 +2,7 @@
 
 import { escapeBytes, fromBase64, toBase64 } from "../lib/bytes.js";
 import { formatBytes, formatTime } from "../lib/format.js";
-import { putIfUnchanged, readEntry, toEntry } from "../lib/kv.js";
+import { putOneIfUnchanged, toEntry } from "../lib/kv.js";
 import { call } from "../lib/rpc.js";
 import { formDialog, toast } from "../ui/dialog.js";
 import { button, element, guarded, notice, patch, replace, segmented } from "../ui/dom.js";
@@ -147,13 +147,13 @@ function versionView(version, previous, canWrite, owner) {
     const needsLease = version.lease !== undefined && !current.exists;
     const lease = needsLease && (await isLeaseAlive(version.lease)) ? version.lease : undefined;
     if (needsLease && !lease && !(await confirmPermanent())) return;
-    const revision = await putIfUnchanged([{ base: current, value: version.value, lease }]);
-    if (revision !== undefined) {
+    const { conflict, revision } = await putOneIfUnchanged({ base: current, value: version.value, lease });
+    if (!conflict) {
       toast(`Restored the value of revision ${version.modRevision} in revision ${revision}.`);
       owner.onWritten();
       return;
     }
-    current = await readEntry(version.key);
+    current = conflict;
     render();
     replace(
       output,

@@ -112,12 +112,29 @@ export async function putIfUnchanged(puts) {
 }
 
 /**
- * Deletes a key if it is still as in `base`, and returns whether it was.
+ * Writes one value like `putIfUnchanged`. Returns the key's state if that is a conflict, and otherwise the revision
+ * since which the key has the value. `isRepeat` is set if it had that already, as when the browser or the user has sent
+ * the write again because its response was lost.
+ * @type {(put: {base: Entry, value: Bytes, lease?: Int64})
+ *   => Promise<{conflict?: Entry, revision?: Int64, isRepeat?: boolean}>}
+ */
+export async function putOneIfUnchanged(put) {
+  const revision = await putIfUnchanged([put]);
+  if (revision !== undefined) return { revision };
+  const latest = await readEntry(put.base.key);
+  const hasLease = put.base.exists || latest.lease === put.lease;
+  if (latest.exists && latest.value === put.value && hasLease) return { revision: latest.modRevision, isRepeat: true };
+  return { conflict: latest };
+}
+
+/**
+ * Deletes a key if it is still as in `base`, and returns whether it is gone. An earlier attempt may have deleted it.
  * @type {(base: Entry) => Promise<boolean>}
  */
 export async function deleteIfUnchanged(base) {
   const success = [{ request_delete_range: { key: toBase64(base.key) } }];
-  return Boolean((await write(TXN, { compare: [isUnchanged(base)], success })).succeeded);
+  const { succeeded } = await write(TXN, { compare: [isUnchanged(base)], success });
+  return succeeded || !(await readEntry(base.key)).exists;
 }
 
 /**
