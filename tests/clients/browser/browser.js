@@ -1,6 +1,7 @@
 "use strict";
 // Starts Chromium, and operates the console by roles and labels, as a user does.
 
+const assert = require("node:assert/strict");
 const { execFileSync } = require("node:child_process");
 const { chromium } = require("playwright-core");
 const { PASSWORD, TIMEOUT_MS, until } = require("./member.js");
@@ -86,6 +87,21 @@ class Tab {
   /** Waits until `text` is visible. */
   see(text, within = this.page) {
     return within.getByText(text).filter({ visible: true }).first().waitFor();
+  }
+
+  /** Asserts that the document does not contain `text`, even hidden. */
+  async lacks(text) {
+    assert.deepEqual(await this.page.getByText(text).allTextContents(), []);
+  }
+
+  /** Waits until the header shows `state`, such as "Live". */
+  seeState(state) {
+    return this.page.getByRole("banner").getByText(state, { exact: true }).waitFor();
+  }
+
+  async search(text) {
+    await this.page.getByRole("searchbox").fill(text);
+    await this.press("Search");
   }
 
   /** Waits until the folder or the search results list exactly `names`. */

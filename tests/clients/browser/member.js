@@ -2,19 +2,21 @@
 // Starts members, and reads and writes their data through the JSON gateway, independently of the console.
 
 const assert = require("node:assert/strict");
-const { spawn } = require("node:child_process");
+const { execFile, spawn } = require("node:child_process");
 const { once } = require("node:events");
 const fs = require("node:fs");
 const net = require("node:net");
 const os = require("node:os");
 const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
+const { promisify } = require("node:util");
 
 const TIMEOUT_MS = 30_000;
 const TXN_OPS_MAX = 128;
 const PASSWORD = "secret";
 
 /** @typedef {string | Buffer} Bytes Strings are encoded as UTF-8. */
+/** @typedef {(cleanUp: () => unknown) => void} Defer */
 
 /** @type {(bytes: Bytes) => string} */
 const base64 = (bytes) => Buffer.from(bytes).toString("base64");
@@ -43,10 +45,11 @@ class Member {
   /** The root user's token, once authentication is enabled. */
   token = "";
 
-  /** @param {string} url @param {number} pid */
-  constructor(url, pid) {
+  /** @param {string} url @param {number} pid @param {string} [directory] A directory on the member's disk. */
+  constructor(url, pid, directory) {
     this.url = url;
     this.pid = pid;
+    this.directory = directory;
   }
 
   /** @param {string} route @param {object} request */
@@ -58,10 +61,29 @@ class Member {
     return body;
   }
 
+  /** Sends an RPC that only the console's endpoint offers as JSON. @param {string} method @param {object} request */
+  async rpc(method, request = {}) {
+    const options = { method: "POST", headers: { "x-dipper-console": "1" }, body: JSON.stringify(request) };
+    const response = await fetch(`${this.url}/console/rpc/${method}`, options);
+    const body = await response.json();
+    assert.ok(response.ok, `${method}: ${JSON.stringify(body)}`);
+    return body;
+  }
+
   /** Returns the data of the Overview page. */
-  async look() {
-    const request = { method: "POST", headers: { "x-dipper-console": "1" }, body: "{}" };
-    return (await fetch(`${this.url}/console/rpc/dipper.overview.Overview/Look`, request)).json();
+  look() {
+    return this.rpc("dipper.overview.Overview/Look");
+  }
+
+  /** Runs the dipperctl that is beside the member's binary. @param {string[]} args */
+  ctl(...args) {
+    const program = path.join(path.dirname(process.env.BINARY), "dipperctl");
+    return promisify(execFile)(program, [`--endpoints=${this.url}`, ...args], { timeout: TIMEOUT_MS });
+  }
+
+  /** Moves a prefix to another cluster. @param {string} prefix @param {Member} destination @param {string[]} flags */
+  move(prefix, destination, ...flags) {
+    return this.ctl("move", "--yes", `--prefix=${prefix}`, ...flags, destination.url);
   }
 
   /** Returns the new revision. @param {Bytes} key @param {Bytes} value @param {string} [lease] */
@@ -146,23 +168,47 @@ function sharedCluster() {
 
 /**
  * Starts a one-member cluster. `defer` receives the function that stops it.
- * @type {(flags: string[], defer: (cleanUp: () => unknown) => void) => Promise<Member>}
+ * @type {(flags: string[], defer: Defer) => Promise<Member>}
  */
-async function startMember(flags, defer) {
-  const directory = fs.mkdtempSync(path.join(os.tmpdir(), "console-"));
-  const [client, peer] = await freeUrls(2);
-  const settings = {
-    name: "m0",
-    "data-dir": path.join(directory, "data"),
-    "listen-client-urls": client,
-    "advertise-client-urls": client,
-    "listen-peer-urls": peer,
-    "initial-advertise-peer-urls": peer,
-    "initial-cluster": `m0=${peer}`,
-    "bcrypt-cost": 4,
+const startMember = async (flags, defer) => (await startCluster([{ flags }], defer))[0];
+
+/**
+ * Starts a cluster. A member with `diskMebibytes` gets a tmpfs of that size in its own mount namespace, which needs root.
+ * @type {(members: {flags?: string[], diskMebibytes?: number, otherClientUrl?: string}[], defer: Defer)
+ *   => Promise<Member[]>}
+ */
+async function startCluster(members, defer) {
+  const urls = await freeUrls(2 * members.length);
+  const peers = members.map((_, at) => `m${at}=${urls[2 * at + 1]}`).join(",");
+  const startOne = async ({ flags = [], diskMebibytes, otherClientUrl }, at) => {
+    const directory = fs.mkdtempSync(path.join(os.tmpdir(), "console-"));
+    defer(() => fs.rmSync(directory, { recursive: true }));
+    const [client, peer] = urls.slice(2 * at);
+    const settings = {
+      name: `m${at}`,
+      "data-dir": path.join(directory, "data"),
+      "listen-client-urls": otherClientUrl ? `${client},${otherClientUrl}` : client,
+      "advertise-client-urls": client,
+      "listen-peer-urls": peer,
+      "initial-advertise-peer-urls": peer,
+      "initial-cluster": peers,
+      "bcrypt-cost": 4,
+    };
+    const command = [process.env.BINARY, ...Object.entries(settings).map(([name, value]) => `--${name}=${value}`)];
+    const mount = `mount -t tmpfs -o size=${diskMebibytes}m,mode=700 small-disk "$0" && exec "$@"`;
+    if (diskMebibytes) command.unshift("unshare", "--mount", "sh", "-c", mount, directory);
+    const pid = await runUntilHealthy([...command, ...flags], client, defer);
+    return new Member(client, pid, `/proc/${pid}/root${directory}`);
   };
-  const args = [...Object.entries(settings).map(([name, value]) => `--${name}=${value}`), ...flags];
-  const child = spawn(process.env.BINARY, args, { stdio: ["ignore", "ignore", "pipe"] });
+  return Promise.all(members.map(startOne));
+}
+
+/**
+ * Returns the process ID.
+ * @type {(command: string[], url: string, defer: Defer) => Promise<number>}
+ */
+async function runUntilHealthy([program, ...args], url, defer) {
+  const child = spawn(program, args, { stdio: ["ignore", "ignore", "pipe"] });
   const exited = once(child, "close");
   const kill = () => child.kill("SIGKILL");
   let log = "";
@@ -172,16 +218,15 @@ async function startMember(flags, defer) {
     kill();
     await exited;
     process.off("exit", kill);
-    fs.rmSync(directory, { recursive: true });
   });
   await until("the member is healthy", () => {
     assert.equal(child.exitCode, null, `the member exited:\n${log}`);
-    return fetch(`${client}/health`).then(
+    return fetch(`${url}/health`).then(
       ({ ok }) => ok,
       () => false,
     );
   });
-  return new Member(client, child.pid);
+  return child.pid;
 }
 
 /** @type {(count: number) => Promise<string[]>} */
@@ -193,4 +238,14 @@ async function freeUrls(count) {
   return urls;
 }
 
-module.exports = { base64, freeUrls, PASSWORD, prefixRange, sharedCluster, startMember, TIMEOUT_MS, until };
+module.exports = {
+  base64,
+  freeUrls,
+  PASSWORD,
+  prefixRange,
+  sharedCluster,
+  startCluster,
+  startMember,
+  TIMEOUT_MS,
+  until,
+};

@@ -3,10 +3,8 @@
 // data and is under light load. With SHOTS_ALL=1, it also takes every page in dark mode and on a phone, for review.
 // Set ETCD_INITIAL_CLUSTER_TOKEN=payments-prod to name the cluster, and install the font Inter.
 
-const { execFile } = require("node:child_process");
 const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
-const { promisify } = require("node:util");
 const { PHONE } = require("./browser.js");
 const { base64, prefixRange, until } = require("./member.js");
 
@@ -65,10 +63,9 @@ async function load(member, pauseMs, signal) {
   }
 }
 
-/** Runs the dipperctl that is beside the member's binary, and takes a picture of its output. */
+/** Runs dipperctl, and takes a picture of its output. */
 async function captureCommand(page, member, name, ...flags) {
-  const program = path.join(path.dirname(process.env.BINARY), "dipperctl");
-  const { stdout, stderr } = await promisify(execFile)(program, [`--endpoints=${member.url}`, name, ...flags]);
+  const { stdout, stderr } = await member.ctl(name, ...flags);
   const output = stderr + stdout;
   const terminal = await page.context().newPage();
   await terminal.setContent(`<pre style="margin: 0; padding: 16px; width: max-content; max-width: 1200px;

@@ -126,6 +126,65 @@ exports.tokenIsNotStoredAndLogoutClearsThePage = async ({ tab, page, start }) =>
   assert.equal(await page.getByText("confidential").count(), 0);
 };
 
+/** Starts a member with a secret key, the user admin with the root role, and the user ann who may read `public/`. */
+async function startWithUsers(start) {
+  const member = await start();
+  await member.putAll(["secret/plan", "public/plan"].map((key) => [key, `value of ${key}`]));
+  for (const name of ["admin", "ann"]) await member.addUser(name, [{ permType: "READ", ...prefixRange("public/") }]);
+  await member.enableAuth();
+  await member.call("auth/user/grant", { user: "admin", role: "root" });
+  return member;
+}
+
+exports.lostRoleRemovesItsKeysFromThePage = async ({ tab, start }) => {
+  const member = await startWithUsers(start);
+  await tab.open(member, "#keys/");
+  await tab.logIn("admin");
+  await tab.search("plan");
+  await tab.seeList(["public/plan", "secret/plan"]);
+  await tab.press("Import");
+  await tab.chooseImport(JSON.stringify({ kvs: [{ key: base64("secret/plan"), value: base64("other") }] }));
+  await tab.see("secret/plan", tab.dialog);
+  await member.call("auth/user/revoke", { name: "admin", role: "root" });
+  await tab.see("The dialog was closed");
+  await tab.seeList(["public/plan"]);
+  await tab.lacks("secret");
+
+  await member.call("auth/user/grant", { user: "admin", role: "root" });
+  await tab.link("secret/plan").click();
+  await tab.append(" draft");
+  await member.call("auth/user/revoke", { name: "admin", role: "root" });
+  await tab.see("no permission to read this key");
+  await tab.lacks(/value of|Revision \d/);
+};
+
+exports.nextUserGetsNothingOfThePreviousOne = async ({ tab, page, start }) => {
+  const member = await startWithUsers(start);
+  await member.call("auth/role/grant", { name: "ann", perm: { permType: "WRITE", ...prefixRange("secret/") } });
+  await tab.open(member, "#keys/");
+  await tab.logIn("admin");
+  await tab.search("plan");
+  await tab.link("secret/plan").click();
+  await tab.append(" draft");
+  await member.call("auth/user/changepw", { name: "admin", password: "changed" });
+  await tab.press("Save");
+  await tab.see("as the same user to keep your changes", tab.dialog);
+  const writes = [];
+  page.on("request", (request) => request.postData()?.includes("request_put") && writes.push(request));
+  await tab.logIn("ann");
+  await tab.seeList(["public/"]);
+  await tab.lacks(/secret|draft/);
+  assert.equal(new URL(page.url()).hash, "#keys");
+  assert.equal(await page.getByRole("searchbox").inputValue(), "");
+  assert.equal(writes.length, 0);
+
+  await tab.search("plan");
+  await tab.seeList(["public/plan"]);
+  await member.call("auth/user/delete", { name: "ann" });
+  await tab.see("Log in again", tab.dialog);
+  await tab.lacks("public");
+};
+
 exports.usersAndRolesAreManaged = async ({ tab, page, start }) => {
   const member = await start();
   await member.enableAuth();

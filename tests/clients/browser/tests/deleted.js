@@ -2,6 +2,7 @@
 // Listing and restoring recently deleted keys.
 
 const assert = require("node:assert/strict");
+const { isDeepStrictEqual } = require("node:util");
 const { prefixRange } = require("../member.js");
 
 const HISTORY = "**/rpc/dipper.history.History/RangeHistory";
@@ -108,9 +109,32 @@ exports.longHistoryIsSearchedNewestFirstInBoundedSteps = async ({ tab, page, sta
   await tab.see(/2 deleted keys in revisions 2 to 35.*whole history/);
   assert.ok(await page.getByLabel("Select d/new").isChecked());
 
-  await page.route(HISTORY, (route) => route.fulfill({ status: 429, json: { code: 8, message: "too large" } }));
+  const json = { code: 8, message: "the changes of one revision need more memory than this member allows" };
+  await page.route(HISTORY, (route) => route.fulfill({ status: 429, json }));
   await tab.press("Refresh");
-  await tab.see("too large for the console to read");
+  await tab.see(/2 deleted keys in revisions 2 to 35.*whole history/);
+  await page.route("**/Watch", (route) => route.fulfill({ status: 429, json }));
+  await tab.press("Refresh");
+  await tab.see("deleted more keys than the console can list");
+};
+
+exports.largeFlatFolderIsListedAndRestored = async ({ tab, page, start }) => {
+  const member = await start();
+  const pairs = Array.from({ length: 3000 }, (_, at) => [`flat/${at}`, `value ${at} `.padEnd(14_000, "x")]);
+  for (let at = 0; at < pairs.length; at += 100) await member.putAll(pairs.slice(at, at + 100));
+  const before = await member.dump("flat/");
+  await tab.open(member, "#keys/flat/");
+  await tab.press("Delete folder");
+  await tab.see("can restore them", tab.dialog);
+  await tab.confirm("Delete 3,000 keys");
+  await tab.open(member, "#keys/flat/?deleted");
+  await tab.see(/^3,000 keys deleted from 127\.0\.0\.1/);
+  await page.getByText("10", { exact: true }).click();
+  await tab.see("value 10 xxx");
+  await page.getByLabel("Select all").check();
+  await tab.press("Restore 3,000 keys");
+  await tab.confirm("Restore 3,000 keys");
+  assert.ok(isDeepStrictEqual(await member.dump("flat/"), before), "the restored keys differ");
 };
 
 exports.keyDeletedAgainIsNotRestoredWithItsOlderValue = async ({ tab, page, start }) => {

@@ -93,7 +93,7 @@ exports.overviewShowsMembersAndAFrozenPeer = async ({ tab, page, cluster }) => {
   await unreachable.waitFor({ state: "detached" });
 };
 
-exports.keysAreStaleWithoutAQuorum = async ({ tab, cluster }) => {
+exports.pagesAreStaleWithoutAQuorum = async ({ tab, cluster }) => {
   await tab.open(cluster[0], "#keys/absent");
   await tab.see("This key does not exist");
   await tab.see(/^Live$/);
@@ -101,6 +101,12 @@ exports.keysAreStaleWithoutAQuorum = async ({ tab, cluster }) => {
     cluster[2].whileFrozen(async () => {
       await tab.see(STALE);
       assert.doesNotMatch(await tab.page.getByRole("alert").first().innerText(), /not responded|unreachable/);
+      await tab.link("Overview").click();
+      await tab.page.getByRole("row", { name: "m0" }).getByRole("cell", { name: "No leader", exact: true }).waitFor();
+      await tab.seeState("No leader");
+      await tab.link("Leases").click();
+      await tab.see(/cannot be loaded.*cut off, or the cluster lacks a quorum/);
+      await tab.lacks("no leases");
     }),
   );
   await tab.see(/^Live$/);

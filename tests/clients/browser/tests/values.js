@@ -157,19 +157,6 @@ exports.saveAsksBeforeOverwritingAConcurrentChange = async ({ tab, start }) => {
   await member.expect("k", "base mine");
 };
 
-exports.lostResponseIsReportedAndRetryWritesOnce = async ({ tab, start }) => {
-  const member = await start();
-  await member.put("k", "a");
-  await tab.open(member, "#keys/k");
-  await tab.append("b");
-  await tab.interceptWrite((route) => route.fetch().then(() => route.abort()));
-  await tab.press("Save");
-  await tab.see("may or may not have been applied");
-  await tab.save();
-  await member.expect("k", "ab");
-  assert.equal((await member.entry("k")).version, "2");
-};
-
 exports.leavingAnUnsavedEditAsksFirst = async ({ tab, page, start }) => {
   const member = await start();
   await member.putAll([

@@ -1,0 +1,84 @@
+"use strict";
+// Members that have no current data, or reject writes. No page may call them live.
+
+const fs = require("node:fs");
+const path = require("node:path");
+const { startCluster, until } = require("../member.js");
+
+const SMALL_DISK_MEBIBYTES = 256;
+/** Free space with which a member pauses beside a healthy quorum. */
+const LOW_BYTES = 12 << 20;
+
+/** Checks that every page names the condition, and that none shows stored data or its absence. */
+async function expectOnEveryPage(tab, state, explanation) {
+  for (const name of ["Keys", "Users", "Leases"]) {
+    await tab.link(name).click();
+    await tab.seeState(state);
+    await tab.see(explanation, tab.page.getByRole("alert"));
+    await tab.see("This page cannot be loaded");
+    await tab.lacks(/no leases|No users|\d+ keys?$/);
+  }
+  for (const [name, text] of [
+    ["Requests", "Errors/s"],
+    ["Overview", /problems? found/],
+  ]) {
+    await tab.link(name).click();
+    await tab.see(text);
+    await tab.seeState(state);
+    await tab.see(explanation, tab.page.getByRole("alert"));
+  }
+}
+
+exports.pausedMemberIsNamedOnEveryPage = async ({ tab, page, defer }) => {
+  const [healthy, , paused] = await startCluster([{}, {}, { diskMebibytes: SMALL_DISK_MEBIBYTES }], defer);
+  await tab.open(paused, "#leases");
+  await tab.see("no leases");
+  const ballast = path.join(paused.directory, "ballast");
+  await until("the member refuses reads", async () => {
+    // The member frees space of its own before it pauses.
+    const { bavail, bsize } = fs.statfsSync(paused.directory);
+    fs.appendFileSync(ballast, Buffer.alloc(Math.max(0, bavail * bsize - LOW_BYTES)));
+    const isPaused = ({ message }) => message.includes("is paused");
+    return paused.rpc("etcdserverpb.Auth/AuthStatus").then(() => false, isPaused);
+  });
+  await healthy.call("lease/grant", { TTL: 3600 });
+  await tab.see(/out of date.*This member is paused/);
+  await expectOnEveryPage(tab, "Paused", "its disk is full");
+
+  await tab.open(healthy);
+  await page.getByRole("row", { name: "m2" }).getByRole("cell", { name: "Paused", exact: true }).waitFor();
+  await tab.seeState("Live");
+  await tab.open(paused, "#leases");
+  await tab.seeState("Paused");
+  fs.rmSync(ballast);
+  await tab.see(/^1 lease$/);
+  await tab.seeState("Live");
+};
+
+exports.corruptClusterIsNamedOnEveryPage = async ({ tab, start }) => {
+  const member = await start();
+  await member.put("k", "value");
+  await tab.open(member, "#keys/k");
+  await tab.see("Mod revision");
+  await member.call("maintenance/alarm", { action: "ACTIVATE", alarm: "CORRUPT" });
+  await tab.see(/out of date.*CORRUPT alarm/);
+  await tab.link("Overview").click();
+  await expectOnEveryPage(tab, "Corrupt", "CORRUPT alarm");
+  await tab.open(member, "#keys/k");
+  await member.call("maintenance/alarm", { action: "DEACTIVATE", alarm: "CORRUPT" });
+  await tab.see("Mod revision");
+  await tab.seeState("Live");
+};
+
+exports.clusterThatAwaitsARestoreIsNamedOnEveryPage = async ({ tab, start }) => {
+  await tab.open(await start("--await-restore"));
+  await expectOnEveryPage(tab, "Restoring", "until a restore has finished");
+};
+
+exports.clusterThatHasMovedIsNamedOnEveryPage = async ({ tab, start }) => {
+  const [source, destination] = await Promise.all([start(), start()]);
+  await source.put("k", "value");
+  await source.ctl("move", "--yes", destination.url);
+  await tab.open(source);
+  await expectOnEveryPage(tab, "Moved", "has closed this cluster");
+};
