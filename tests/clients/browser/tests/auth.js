@@ -168,7 +168,7 @@ exports.nextUserGetsNothingOfThePreviousOne = async ({ tab, page, start }) => {
   await tab.append(" draft");
   await member.call("auth/user/changepw", { name: "admin", password: "changed" });
   await tab.press("Save");
-  await tab.see("as the same user to keep your changes", tab.dialog);
+  await tab.see("Log in again", tab.dialog);
   const writes = [];
   page.on("request", (request) => request.postData()?.includes("request_put") && writes.push(request));
   await tab.logIn("ann");
