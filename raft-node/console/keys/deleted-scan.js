@@ -16,7 +16,7 @@ import { isOversized, readHistoryPage, watchOnce } from "./deleted-page.js";
 /**
  * @typedef {object} Deletion
  * @property {Bytes} key
- * @property {import("../lib/kv.js").Entry} [entry] The key just before it was deleted, unless the revision is too large.
+ * @property {import("../lib/kv.js").Entry} [entry] The key before its deletion, unless the revision is too large.
  * @property {bigint} revision
  * @property {{time_ms?: string, user?: string, client?: string, is_expiry?: boolean}} origin
  */

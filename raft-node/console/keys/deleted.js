@@ -222,7 +222,7 @@ function groupHeading(group, checkbox) {
   );
 }
 
-/** @type {(folder: Bytes, deletion: Deletion, checkbox: HTMLElement, canWrite: boolean, signal: AbortSignal) => Node} */
+/** @type {(folder: Bytes, deletion: Deletion, checkbox: Node, canWrite: boolean, signal: AbortSignal) => Node} */
 function keyRow(folder, deletion, checkbox, canWrite, signal) {
   const { key, entry } = deletion;
   const body = element("div", { class: "stack version" });

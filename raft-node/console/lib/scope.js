@@ -1,7 +1,7 @@
 // Finds the keys that the page can use: those that the user's roles allow, and that have not moved to another cluster.
 //
-// A moved prefix is cut out of the permissions, so a view never requests it and needs no case for it. The view only says
-// what it has left out.
+// A moved prefix is cut out of the permissions, so a view never requests it and needs no case for it. The view only
+// says what it has left out.
 
 import { fromBase64 } from "./bytes.js";
 import { readAuthStatus, readPermissions } from "./permissions.js";
