@@ -85,7 +85,7 @@ export function keyPanel(key, reload) {
     ),
     focus: () => heading.focus(),
     async refresh(scope, options) {
-      const { ranges, isDenied, moves } = partOf(scope, keyRange(key));
+      const { ranges, isDenied, moves, arrivals } = partOf(scope, keyRange(key));
       canRead = ranges.length > 0;
       canWrite = covers(scope.write, keyRange(key));
       const denial = isDenied && notice("warn", "You have no permission to read this key.");
@@ -97,7 +97,7 @@ export function keyPanel(key, reload) {
       render();
       if (!entry) return;
       form?.notify(entry);
-      await history.refresh(canWrite, options);
+      await history.refresh(canWrite, arrivals, options);
     },
   };
 }

@@ -12,26 +12,28 @@ import { isLeaseAlive } from "./restore.js";
 /** @typedef {import("../lib/bytes.js").Bytes} Bytes */
 /** @typedef {import("../lib/kv.js").Entry} Entry */
 /** @typedef {{current: () => Entry | undefined, onWritten: () => void, reload: () => void}} Owner */
+/** @typedef {import("../lib/scope.js").Arrival} Arrival */
 
 const CHANGES_PER_PAGE = 10;
 const [WITH_CURRENT, WITH_PREVIOUS, VALUE] = ["Diff with current", "Diff with previous", "Value"];
 
 /**
- * @type {(key: Bytes, owner: Owner)
- *   => {node: HTMLElement, reset: () => void, refresh: (canWrite: boolean, options: object) => Promise<void>}}
+ * @type {(key: Bytes, owner: Owner) => {node: HTMLElement, reset: () => void,
+ *   refresh: (canWrite: boolean, arrivals: Arrival[], options: object) => Promise<void>}}
  */
 export function historyPanel(key, owner) {
   const [newer, footer, errors] = [element("div"), element("div"), element("div")];
   let list = element("div");
-  let shownVersion;
+  let shownVersion, arrival;
 
-  const read = (before, options) =>
-    call(
-      "dipper.history.History/KeyHistory",
-      { key: toBase64(key), before_revision: before, count: CHANGES_PER_PAGE },
-      options,
-    );
-  const append = ({ changes = [], more }, canWrite) => {
+  const read = async (before, options) => {
+    const request = { key: toBase64(key), before_revision: before, count: CHANGES_PER_PAGE };
+    const { changes = [], more } = await call("dipper.history.History/KeyHistory", request, options);
+    // The changes up to an arrival lack those in the other cluster, and include the move's own deletes and writes.
+    const own = changes.filter(({ event }) => BigInt(event.kv.mod_revision) > BigInt(arrival?.revision ?? 0));
+    return { changes: own, more: more && own.length === changes.length };
+  };
+  const append = ({ changes, more }, canWrite) => {
     const own = list;
     // The oldest update holds the value that it replaced, even if the revision that wrote it has been compacted.
     const oldest = changes.at(-1)?.event;
@@ -42,7 +44,7 @@ export function historyPanel(key, owner) {
       own.dataset.isExtended = "true";
       if (own === list) append(page, canWrite);
     });
-    const end = explainEnd(changes.at(-1), own.firstChild !== null || owner.current()?.exists);
+    const end = explainEnd(changes.at(-1), own.firstChild !== null || owner.current()?.exists, arrival);
     patch(footer, more ? button("Show older", older) : element("p", { class: "muted" }, end));
   };
   const reset = () => {
@@ -67,12 +69,13 @@ export function historyPanel(key, owner) {
       errors,
     ),
     reset,
-    async refresh(canWrite, options) {
+    async refresh(canWrite, arrivals, options) {
+      arrival = arrivals.at(-1);
       // A missing key can be created and deleted between two refreshes, so its history is always read.
       const { exists, modRevision } = owner.current();
       if (exists && shownVersion === `${modRevision}/${canWrite}`) return;
       const page = await read("0", options);
-      const version = `${page.changes?.[0].event.kv.mod_revision ?? modRevision}/${canWrite}`;
+      const version = `${page.changes[0]?.event.kv.mod_revision ?? modRevision}/${canWrite}`;
       if (version === shownVersion) return;
       // Do not replace a list that the user is working with.
       if (list.querySelector("[open], :focus") || list.dataset.isExtended) {
@@ -88,12 +91,13 @@ export function historyPanel(key, owner) {
 
 /**
  * Says why the history ends at `oldest`, or why it is empty.
- * @type {(oldest: any | undefined, hasExisted: boolean) => string}
+ * @type {(oldest: any | undefined, hasExisted: boolean, arrival?: Arrival) => string}
  */
-function explainEnd(oldest, hasExisted) {
+function explainEnd(oldest, hasExisted, arrival) {
   if (oldest?.event.kv.version === "1") return "The history goes back to the key's creation.";
-  if (oldest || hasExisted) return "Older changes were compacted, or made before the key moved here.";
-  return "No history: the key never existed here, or was deleted before the last compaction.";
+  if (arrival) return `Older changes were compacted, or made before the move here at revision ${arrival.revision}.`;
+  if (oldest || hasExisted) return "Older changes were removed by a compaction.";
+  return "No history: the key never existed, or was deleted before the last compaction.";
 }
 
 /**

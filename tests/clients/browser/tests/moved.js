@@ -30,8 +30,9 @@ exports.openKeyFollowsAMoveAndItsReversal = async ({ tab, page, start }) => {
 
   await destination.move(PODS, source);
   await tab.see("new value", tab.value);
+  await tab.see("made before the move here at revision");
   await tab.seeList(["web"]);
-  await tab.lacks("have moved to");
+  await tab.lacks(/have moved to|Deleted from/);
 };
 
 exports.foldersAroundAMovedPrefixLeaveItOut = async ({ tab, page, start }) => {
