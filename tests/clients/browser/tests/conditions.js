@@ -75,10 +75,37 @@ exports.clusterThatAwaitsARestoreIsNamedOnEveryPage = async ({ tab, start }) => 
   await expectOnEveryPage(tab, "Restoring", "until a restore has finished");
 };
 
-exports.clusterThatHasMovedIsNamedOnEveryPage = async ({ tab, start }) => {
+exports.openKeyFollowsARestore = async ({ tab, start }) => {
+  const member = await start();
+  const snapshot = path.join(member.directory, "snapshot.db");
+  await member.put("a", "saved");
+  await member.ctl("snapshot", "save", snapshot);
+  await member.put("a", "changed");
+  await member.put("b", "");
+  await tab.open(member, "#keys/a");
+  await tab.see("changed", tab.value);
+  await tab.seeList(["a", "b"]);
+  await member.ctl("restore", "--yes", `--undo-dir=${member.directory}`, snapshot);
+  await tab.see("saved", tab.value);
+  await tab.seeList(["a"]);
+  await tab.seeState("Live");
+};
+
+exports.standbyAndClusterThatHasMovedAreNamed = async ({ tab, start }) => {
   const [source, destination] = await Promise.all([start(), start()]);
   await source.put("k", "value");
-  await source.ctl("move", "--yes", destination.url);
+  await tab.open(destination, "#keys/k");
+  const following = source.ctl("follow", destination.url);
+  const hasEnded = Promise.allSettled([following]);
+  try {
+    await tab.see("Mod revision");
+    await tab.seeState("Standby");
+  } finally {
+    following.child.kill();
+    await hasEnded;
+  }
+  await source.ctl("move", destination.url);
+  await tab.seeState("Live");
   await tab.open(source);
   await expectOnEveryPage(tab, "Moved", "has closed this cluster");
 };

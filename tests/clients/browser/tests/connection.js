@@ -64,7 +64,8 @@ exports.clientCertificateAdmitsTheBrowserButLogsNobodyIn = async (context) => {
   await member.put("k", "confidential");
   await member.enableAuth();
   const stranger = await openTab({ hasCertificate: false });
-  await assert.rejects(stranger.open(secure), /ERR_BAD_SSL_CLIENT_AUTH_CERT/);
+  // In TLS 1.3 the refusal follows the client's handshake, so Chromium may notice only the closed connection.
+  await assert.rejects(stranger.open(secure), /net::ERR_/);
 
   const tab = await openTab({ hasCertificate: true });
   await tab.open(secure, "#keys/k");
