@@ -67,11 +67,11 @@ export async function deleteFolder(folder, signal) {
         kvs.map((kv) => fromBase64(kv.key)),
         count,
       ),
-      movedNotices("Not deleted: the keys", part.moves),
       count > REVISION_DELETIONS_MAX
         ? element("p", { class: "muted" }, "Until the history is compacted, this command can restore them:")
         : restoreHint("them", " So can this command:"),
       element("p", { class: "sample" }, element("code", {}, undoCommand(folder, revision))),
+      movedNotices("Not deleted: the keys", part.moves),
     );
   };
   await countAgain();

@@ -106,7 +106,8 @@ function summary(scan, period, { isPartial, arrivals }, advance) {
   const { deletions, recreatedCount } = scan.results();
   const { oldest, newest } = scan.span;
   const found = deletions.length > 0 ? plural(deletions.length, "deleted key") : "No deleted keys";
-  const where = oldest <= newest ? ` in revisions ${oldest} to ${newest}${period}` : "";
+  const revisions = oldest < newest ? `revisions ${oldest} to ${newest}` : `revision ${newest}`;
+  const where = oldest <= newest ? ` in ${revisions}${period}` : "";
   const undo = element("code", {}, "dipperctl undo");
   let limit = ["The search stopped there to limit the load, so older deletions are not listed."];
   if (scan.isBlocked) {
