@@ -4,17 +4,19 @@
 // the end of the newest unread span of revisions, and adapts that distance to how much a page covers.
 
 import { fromBase64 } from "../lib/bytes.js";
-import { isCompacted, readChanges, toEntry } from "../lib/kv.js";
-import { clip, toRequest } from "../lib/ranges.js";
-import { Code, stream } from "../lib/rpc.js";
+import { isCompacted, toEntry } from "../lib/kv.js";
+import { clip, prefixRange, subtract } from "../lib/ranges.js";
+import { isOversized, readHistoryPage, watchOnce } from "./deleted-page.js";
 
 /** @typedef {import("../lib/bytes.js").Bytes} Bytes */
 /** @typedef {import("../lib/ranges.js").KeyRange} KeyRange */
 /** @typedef {import("../lib/rpc.js").CallOptions} CallOptions */
+/** @typedef {import("../lib/scope.js").Part} Part */
 
 /**
  * @typedef {object} Deletion
- * @property {import("../lib/kv.js").Entry} entry The key just before it was deleted.
+ * @property {Bytes} key
+ * @property {import("../lib/kv.js").Entry} [entry] The key before its deletion, unless the revision is too large.
  * @property {bigint} revision
  * @property {{time_ms?: string, user?: string, client?: string, is_expiry?: boolean}} origin
  */
@@ -24,8 +26,6 @@ const PAGES_MAX = 20;
 const DELETIONS_WANTED = 500;
 const STEP_REVISIONS_FIRST = 1000n;
 const STEP_REVISIONS_MAX = 65_536n;
-/** A page holds whole revisions, and one revision can delete any number of keys. */
-const PAGE_BYTES_MAX = 50_000_000;
 /** After a page that is too large, the scan approaches it in smaller steps, to find the newer deletions. */
 const OVERSIZED_PAGES_MAX = 3;
 /** An empty store is at revision 1. */
@@ -36,6 +36,7 @@ export class DeletionScan {
   compactRevision;
   /** Whether the scan cannot continue, because a revision is too large to read. */
   isBlocked = false;
+  /** Each range with the revision at which its history begins. @type {(KeyRange & {since: bigint})[]} */
   #ranges;
   #newest;
   /** The unread revisions from `from` up to but excluding `to`, oldest first. @type {{from: bigint, to: bigint}[]} */
@@ -47,9 +48,9 @@ export class DeletionScan {
   /** The latest revision that created each key. @type {Map<Bytes, bigint>} */
   #creations = new Map();
 
-  /** @param {KeyRange[]} ranges @param {bigint} revision The newest revision to read. */
-  constructor(ranges, revision) {
-    this.#ranges = ranges;
+  /** @param {Part} part @param {bigint} revision The newest revision to read. */
+  constructor(part, revision) {
+    this.#ranges = splitAtArrivals(part);
     this.#newest = revision;
     this.#unread = revision < FIRST_CHANGE ? [] : [{ from: FIRST_CHANGE, to: revision + 1n }];
   }
@@ -73,8 +74,8 @@ export class DeletionScan {
     const { oldest } = this.span;
     const all = [...this.#deletions.values()].filter(({ revision }) => revision >= oldest);
     const deletions = all
-      .filter(({ entry, revision }) => (this.#creations.get(entry.key) ?? 0n) <= revision)
-      .sort((a, b) => Number(b.revision - a.revision) || (a.entry.key < b.entry.key ? -1 : 1));
+      .filter(({ key, revision }) => (this.#creations.get(key) ?? 0n) <= revision)
+      .sort((a, b) => Number(b.revision - a.revision) || (a.key < b.key ? -1 : 1));
     return { deletions, recreatedCount: all.length - deletions.length };
   }
 
@@ -88,8 +89,8 @@ export class DeletionScan {
       try {
         await this.#readPage(options);
       } catch (error) {
-        if (isCompacted(error)) await this.#skipCompacted(options);
-        else if (error.code !== Code.RESOURCE_EXHAUSTED) throw error;
+        if (isCompacted(error)) this.#dropUpTo(await readCompactRevision(error.range, options));
+        else if (!isOversized(error)) throw error;
         else if (++this.#oversizedPages < OVERSIZED_PAGES_MAX) this.#step = max(1n, this.#step / 32n);
         else this.isBlocked = true;
       }
@@ -108,7 +109,7 @@ export class DeletionScan {
     for (const range of clip(this.#ranges, { from: sorted[0], to: `${sorted.at(-1)}\0` })) {
       for (let [from, pages] = [this.#newest + 1n, 0]; from; pages++) {
         if (pages === PAGES_MAX) throw outdated;
-        const page = await readChanges(range, from, { ...options, bytesMax: PAGE_BYTES_MAX }).catch((error) => {
+        const page = await readHistoryPage(range, from, options).catch((error) => {
           throw isCompacted(error) ? outdated : error;
         });
         for (const { event } of page.changes) if (event.type === "DELETE") deleted.add(fromBase64(event.kv.key));
@@ -122,8 +123,11 @@ export class DeletionScan {
   async #readPage(options) {
     const { from, to } = this.#unread.at(-1);
     const start = max(from, to - this.#step);
-    const bounded = { ...options, bytesMax: PAGE_BYTES_MAX };
-    const pages = await Promise.all(this.#ranges.map((range) => readChanges(range, start, bounded)));
+    const read = (range) =>
+      readHistoryPage(range, max(start, range.since), options).catch((error) => {
+        throw isCompacted(error) ? Object.assign(error, { range }) : error;
+      });
+    const pages = await Promise.all(this.#ranges.map(read));
     const end = pages.reduce((least, { next = to }) => min(least, next), to);
     const rest = [
       { from, to: start },
@@ -135,28 +139,16 @@ export class DeletionScan {
   }
 
   /** @param {any} change @param {bigint} end The first revision to ignore. */
-  #record({ event, ...origin }, end) {
+  #record({ event, lacksValue, ...origin }, end) {
     const [key, revision] = [fromBase64(event.kv.key), BigInt(event.kv.mod_revision)];
     if (revision >= end) return;
     if (event.type !== "DELETE") {
       if (event.kv.version === "1") this.#creations.set(key, max(revision, this.#creations.get(key) ?? 0n));
-    } else if (!event.prev_kv) {
+    } else if (!event.prev_kv && !lacksValue) {
       // Only an event at the compacted revision lacks its previous value.
       this.#dropUpTo(revision);
     } else if (revision > (this.#deletions.get(key)?.revision ?? 0n)) {
-      this.#deletions.set(key, { entry: toEntry(key, event.prev_kv), revision, origin });
-    }
-  }
-
-  /**
-   * Only a cancelled watch reports the compacted revision.
-   * @param {CallOptions} options
-   */
-  async #skipCompacted(options) {
-    const request = { create_request: { ...toRequest(this.#ranges[0]), start_revision: "1" } };
-    for await (const response of stream("etcdserverpb.Watch/Watch", request, options)) {
-      if (response.compact_revision) return this.#dropUpTo(BigInt(response.compact_revision));
-      if (response.canceled) throw new Error(response.cancel_reason);
+      this.#deletions.set(key, { key, entry: event.prev_kv && toEntry(key, event.prev_kv), revision, origin });
     }
   }
 
@@ -168,6 +160,27 @@ export class DeletionScan {
       .filter(({ from, to }) => from < to);
   }
 }
+
+/**
+ * Gives the keys that arrived from another cluster ranges of their own, because a range that includes them has no
+ * earlier history for its other keys either.
+ * @type {(part: Part) => (KeyRange & {since: bigint})[]}
+ */
+function splitAtArrivals({ ranges, arrivals }) {
+  const pieces = [];
+  let rest = ranges;
+  for (const { prefix, revision } of arrivals.toSorted((a, b) => Number(BigInt(b.revision) - BigInt(a.revision)))) {
+    pieces.push(...clip(rest, prefixRange(prefix)).map((range) => ({ ...range, since: BigInt(revision) + 1n })));
+    rest = subtract(rest, [prefixRange(prefix)]);
+  }
+  return [...pieces, ...rest.map((range) => ({ ...range, since: FIRST_CHANGE }))];
+}
+
+/**
+ * Only a cancelled watch reports the compacted revision.
+ * @type {(range: KeyRange, options: CallOptions) => Promise<bigint>}
+ */
+const readCompactRevision = async (range, options) => BigInt((await watchOnce(range, 1n, options)).compact_revision);
 
 /** @type {(a: bigint, b: bigint) => bigint} */
 const min = (a, b) => (a < b ? a : b);

@@ -5,9 +5,12 @@ import { keyLink } from "../lib/paths.js";
 import { readAuthStatus } from "../lib/permissions.js";
 import { clip, covers, keyRange, prefixRange } from "../lib/ranges.js";
 import { call, memberTimeMs } from "../lib/rpc.js";
+import { isSame, partOf } from "../lib/scope.js";
 import { abbreviatedKey, button, element, errorNotice, guarded, keyText, notice, patch, replace } from "../ui/dom.js";
+import { describeArrival, movedNotices } from "../ui/moved.js";
 import { Pager } from "../ui/pager.js";
 import { ValueViewer } from "../values/viewer.js";
+import { withEntries } from "./batch.js";
 import { DeletionScan } from "./deleted-scan.js";
 import { describeOrigin } from "./history.js";
 import { restoreKeys } from "./restore.js";
@@ -22,13 +25,12 @@ const AGES_SECONDS = [7 * 86_400, 86_400, 6 * 3600, 3600, 1800, 600, 300, 60];
 /** @type {(folder: Bytes, signal: AbortSignal) => import("../views/keys.js").Panel} */
 export function deletedPanel(folder, signal) {
   const heading = element("h2", { tabindex: -1, "data-skip-target": true }, "Recently deleted");
-  const [tools, status, errors] = [
-    element("div", { class: "row" }),
-    element("div", { class: "stack" }),
-    element("div"),
-  ];
-  const list = deletionList(folder, () => renderTools());
-  let permissions, scan, running;
+  const tools = element("div", { class: "row" });
+  const status = element("div", { class: "stack" });
+  const omissions = element("div", { class: "stack" });
+  const errors = element("div");
+  const list = deletionList(folder, signal, () => renderTools());
+  let part, writable, scan, running;
 
   const restore = guarded(errors, async () => {
     if (await restoreKeys(list.selected(), scan, signal)) start();
@@ -47,16 +49,19 @@ export function deletedPanel(folder, signal) {
     running = new AbortController();
     const options = { signal: AbortSignal.any([signal, running.signal]) };
     const showProgress = (text) => patch(status, element("p", { class: "muted" }, `Reading the history…${text}`));
-    const ranges = clip(permissions.read, prefixRange(folder));
+    const { ranges, isDenied } = part;
     replace(errors);
-    if (ranges.length === 0) return patch(status, notice("warn", "You have no permission to read this folder."));
+    if (ranges.length === 0) {
+      patch(status, isDenied && notice("warn", "You have no permission to read this folder."));
+      return;
+    }
     try {
       showProgress("");
-      scan ??= new DeletionScan(ranges, BigInt((await readAuthStatus(options)).revision));
+      scan ??= new DeletionScan(part, BigInt((await readAuthStatus(options)).revision));
       await scan.advance(options, () => showProgress(` revision ${scan.span.oldest}`));
       const period = await describePeriod(scan, options);
-      patch(status, summary(scan, period, !covers(permissions.read, prefixRange(folder)), advance));
-      list.show(scan.results().deletions, permissions.write);
+      patch(status, summary(scan, period, part, advance));
+      list.show(scan.results().deletions, writable);
     } catch (error) {
       if (options.signal.aborted) return;
       replace(status);
@@ -77,12 +82,17 @@ export function deletedPanel(folder, signal) {
       toolbar,
       errors,
       status,
+      omissions,
       list.node,
     ),
     focus: () => heading.focus(),
-    async refresh(latest) {
-      if (JSON.stringify(latest) === JSON.stringify(permissions)) return;
-      permissions = latest;
+    async refresh(scope) {
+      const latest = partOf(scope, prefixRange(folder));
+      const latestWritable = clip(scope.write, prefixRange(folder));
+      if (isSame(latest, part) && isSame(latestWritable, writable)) return;
+      part = latest;
+      writable = latestWritable;
+      patch(omissions, movedNotices("Not searched: the keys", part.moves));
       start();
     },
   };
@@ -90,17 +100,18 @@ export function deletedPanel(folder, signal) {
 
 /**
  * Says what the scan found, how far back it looked, and why it stopped there.
- * @type {(scan: DeletionScan, period: string, isPartial: boolean, advance: () => void) => unknown[]}
+ * @type {(scan: DeletionScan, period: string, part: import("../lib/scope.js").Part, advance: () => void) => unknown[]}
  */
-function summary(scan, period, isPartial, advance) {
+function summary(scan, period, { isPartial, arrivals }, advance) {
   const { deletions, recreatedCount } = scan.results();
   const { oldest, newest } = scan.span;
   const found = deletions.length > 0 ? plural(deletions.length, "deleted key") : "No deleted keys";
-  const where = oldest <= newest ? ` in revisions ${oldest} to ${newest}${period}` : "";
+  const revisions = oldest < newest ? `revisions ${oldest} to ${newest}` : `revision ${newest}`;
+  const where = oldest <= newest ? ` in ${revisions}${period}` : "";
   const undo = element("code", {}, "dipperctl undo");
   let limit = ["The search stopped there to limit the load, so older deletions are not listed."];
   if (scan.isBlocked) {
-    limit = ["An earlier revision is too large for the console to read. Open a subfolder, or use ", undo, "."];
+    limit = ["An earlier revision deleted more keys than the console can list. Restore those with ", undo, "."];
   } else if (scan.isComplete && scan.compactRevision) {
     const compacted = `The history up to revision ${scan.compactRevision} is compacted. `;
     limit = [compacted, undo, " can restore older keys from an archive."];
@@ -112,6 +123,7 @@ function summary(scan, period, isPartial, advance) {
     recreatedCount > 0 &&
       element("p", { class: "muted" }, `Not listed: ${plural(recreatedCount, "key")} created again since.`),
     isPartial && element("p", { class: "muted" }, "Only the keys that you can read were searched."),
+    arrivals.filter(({ revision }) => BigInt(revision) >= oldest).map(describeArrival),
     !scan.isComplete && !scan.isBlocked && element("div", {}, button("Look further back", advance)),
   ];
 }
@@ -135,10 +147,10 @@ async function describePeriod(scan, options) {
 
 /**
  * Creates the list, in which keys can be selected one by one or by revision.
- * @type {(folder: Bytes, onSelect: () => void) => {node: HTMLElement, selected: () => Deletion[],
+ * @type {(folder: Bytes, signal: AbortSignal, onSelect: () => void) => {node: HTMLElement, selected: () => Deletion[],
  *   show: (deletions: Deletion[], writable: import("../lib/ranges.js").KeyRange[]) => void}}
  */
-function deletionList(folder, onSelect) {
+function deletionList(folder, signal, onSelect) {
   const [rows, buttons] = [element("div"), element("div")];
   const selected = new Set();
   /** The checkboxes on display, each with the deletions that it selects. */
@@ -153,7 +165,7 @@ function deletionList(folder, onSelect) {
     }
     onSelect();
   };
-  const canWrite = ({ entry }) => covers(writable, keyRange(entry.key));
+  const canWrite = ({ key }) => covers(writable, keyRange(key));
   const checkbox = (label, candidates) => {
     const members = candidates.filter(canWrite);
     const onchange = () => {
@@ -171,11 +183,11 @@ function deletionList(folder, onSelect) {
       rows,
       deletions.length > 1 && element("label", { class: "check select-all" }, all, "Select all"),
       pager.slice(deletions).map((deletion, at, page) => {
-        const { revision, entry } = deletion;
+        const { revision, key } = deletion;
         const group = revision !== page[at - 1]?.revision && deletions.filter((other) => other.revision === revision);
         return [
           group && groupHeading(group, checkbox(`Select the keys of revision ${revision}`, group)),
-          keyRow(folder, entry, checkbox(`Select ${abbreviatedKey(entry.key)}`, [deletion]), canWrite(deletion)),
+          keyRow(folder, deletion, checkbox(`Select ${abbreviatedKey(key)}`, [deletion]), canWrite(deletion), signal),
         ];
       }),
     );
@@ -211,28 +223,30 @@ function groupHeading(group, checkbox) {
   );
 }
 
-/** @type {(folder: Bytes, entry: Deletion["entry"], checkbox: HTMLElement, canWrite: boolean) => HTMLElement} */
-function keyRow(folder, { key, value, lease }, checkbox, canWrite) {
+/** @type {(folder: Bytes, deletion: Deletion, checkbox: Node, canWrite: boolean, signal: AbortSignal) => Node} */
+function keyRow(folder, deletion, checkbox, canWrite, signal) {
+  const { key, entry } = deletion;
   const body = element("div", { class: "stack version" });
-  const content = () => {
+  const showValue = guarded(body, async () => {
+    const [complete] = await withEntries([deletion], signal);
     const viewer = new ValueViewer("Deleted value", element("a", { href: keyLink(key) }, "History"));
-    viewer.show(value);
-    return viewer.node;
-  };
+    viewer.show(complete.entry.value);
+    replace(body, viewer.node);
+  });
   return element(
     "div",
     { class: "deleted-key" },
     checkbox,
     element(
       "details",
-      { ontoggle: ({ target }) => replace(body, target.open && content()) },
+      { ontoggle: ({ target }) => (target.open ? showValue() : replace(body)) },
       element(
         "summary",
         { class: "change" },
         element("span", { class: "grow" }, keyText(key.slice(folder.length) || key)),
-        lease && element("span", { class: "badge" }, "Had a lease"),
+        entry?.lease && element("span", { class: "badge" }, "Had a lease"),
         !canWrite && element("span", { class: "badge" }, "Read-only"),
-        element("span", { class: "muted" }, formatBytes(value.length)),
+        entry && element("span", { class: "muted" }, formatBytes(entry.value.length)),
       ),
       body,
     ),

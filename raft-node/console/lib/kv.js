@@ -1,7 +1,7 @@
 // Reads of keys, and conditional writes. The console never writes a key without comparing its revision.
 
 import { fromBase64, toBase64 } from "./bytes.js";
-import { clip, END, prefixRange, toRequest } from "./ranges.js";
+import { clip, END, toRequest } from "./ranges.js";
 import { call, write } from "./rpc.js";
 
 /** @typedef {import("./bytes.js").Bytes} Bytes */
@@ -21,7 +21,7 @@ import { call, write } from "./rpc.js";
  * @property {Int64 | undefined} lease
  */
 
-export const RANGE = "etcdserverpb.KV/Range";
+const RANGE = "etcdserverpb.KV/Range";
 const TXN = "etcdserverpb.KV/Txn";
 
 /** @type {(key: Bytes, kv?: any) => Entry} */
@@ -57,7 +57,8 @@ export async function readPage(ranges, from, request, options) {
  */
 export async function readRanges(requests, options) {
   const success = requests.map((request) => ({ request_range: request }));
-  return (await call(TXN, { success }, options)).responses.map((response) => response.response_range);
+  const { responses = [] } = await call(TXN, { success }, options);
+  return responses.map((response) => response.response_range);
 }
 
 /**
@@ -111,28 +112,44 @@ export async function putIfUnchanged(puts) {
 }
 
 /**
- * Deletes a key if it is still as in `base`, and returns whether it was.
+ * Writes one value like `putIfUnchanged`. Returns the key's state if that is a conflict, and otherwise the revision
+ * since which the key has the value. `isRepeat` is set if it had that already, as when the browser or the user has sent
+ * the write again because its response was lost.
+ * @type {(put: {base: Entry, value: Bytes, lease?: Int64})
+ *   => Promise<{conflict?: Entry, revision?: Int64, isRepeat?: boolean}>}
+ */
+export async function putOneIfUnchanged(put) {
+  const revision = await putIfUnchanged([put]);
+  if (revision !== undefined) return { revision };
+  const latest = await readEntry(put.base.key);
+  const hasLease = put.base.exists || latest.lease === put.lease;
+  if (latest.exists && latest.value === put.value && hasLease) return { revision: latest.modRevision, isRepeat: true };
+  return { conflict: latest };
+}
+
+/**
+ * Deletes a key if it is still as in `base`, and returns whether it is gone. An earlier attempt may have deleted it.
  * @type {(base: Entry) => Promise<boolean>}
  */
 export async function deleteIfUnchanged(base) {
   const success = [{ request_delete_range: { key: toBase64(base.key) } }];
-  return Boolean((await write(TXN, { compare: [isUnchanged(base)], success })).succeeded);
+  const { succeeded } = await write(TXN, { compare: [isUnchanged(base)], success });
+  return succeeded || !(await readEntry(base.key)).exists;
 }
 
 /**
- * Deletes all keys with a prefix unless one was created or modified after `revision`, or the key `witness` has
- * changed. A revision alone would also match the keys of a cluster that was founded again. Returns the number of
- * deleted keys, or undefined if the condition failed.
- * @type {(prefix: Bytes, revision: Int64, witness: Entry) => Promise<Int64 | undefined>}
+ * Deletes all keys in `ranges` unless one was created or modified after `revision`, or the key `witness` has changed. A
+ * revision alone would also match the keys of a cluster that was founded again. Returns the number of deleted keys, or
+ * undefined if the condition failed.
+ * @type {(ranges: KeyRange[], revision: Int64, witness: Entry) => Promise<bigint | undefined>}
  */
-export async function deletePrefixIfUnchanged(prefix, revision, witness) {
-  const range = toRequest(prefixRange(prefix));
+export async function deleteRangesIfUnchanged(ranges, revision, witness) {
+  const requests = ranges.map(toRequest);
+  const isOlder = (range) => ({ ...range, target: "MOD", result: "LESS", mod_revision: String(BigInt(revision) + 1n) });
   const { succeeded, responses } = await write(TXN, {
-    compare: [
-      { ...range, target: "MOD", result: "LESS", mod_revision: String(BigInt(revision) + 1n) },
-      isUnchanged(witness),
-    ],
-    success: [{ request_delete_range: range }],
+    compare: [...requests.map(isOlder), isUnchanged(witness)],
+    success: requests.map((range) => ({ request_delete_range: range })),
   });
-  return succeeded ? (responses[0].response_delete_range.deleted ?? "0") : undefined;
+  if (!succeeded) return undefined;
+  return responses.reduce((sum, response) => sum + BigInt(response.response_delete_range.deleted ?? 0), 0n);
 }

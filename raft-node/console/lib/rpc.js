@@ -1,6 +1,7 @@
 // RPCs to the member that serves the page, in the JSON gateway's format.
 
 import { readLabel } from "./cluster.js";
+import { currentCondition, setCondition } from "./condition.js";
 import { explainError } from "./errors.js";
 
 /**
@@ -38,9 +39,12 @@ const LINEARIZABLE = new Set([AUTH_STATUS, "etcdserverpb.KV/Range", "etcdserverp
 const HISTORY = "dipper-history";
 /** Time for which a slow response is remembered. */
 const SLOW_FOR_MS = 30_000;
+const ANONYMOUS = { user: "", token: "", isForStatus: false };
 
 /** The token is kept only here, never in storage or a cookie, so closing or reloading the page logs out. */
-let credentials = { user: "", token: "", isForStatus: false };
+let credentials = ANONYMOUS;
+/** Increases when a user logs out or is replaced by another. */
+let sessionNumber = 0;
 let promptLogin = async () => false;
 let clockOffsetMs = 0;
 /** The ID of the cluster that the page shows, once it is known. */
@@ -52,7 +56,6 @@ let switchedTo = "";
 /** The successful responses that took at least 1 s. @type {{seconds: number, atMs: number}[]} */
 let slowResponses = [];
 let lastHeardMs = -Infinity;
-let isProbing = false;
 
 /** Counts the received parts of responses, and the successful probes. */
 export const traffic = { chunks: 0, probes: 0 };
@@ -102,12 +105,18 @@ export const write = (method, request) =>
 
 /** @type {(send: () => Promise<any>, isBackground?: boolean) => Promise<any>} */
 async function withLogin(send, isBackground) {
+  // One user's request is not sent in the name of the next, who does not see its response either.
+  const ownNumber = sessionNumber;
+  const throwIfReplaced = () => {
+    if (sessionNumber !== ownNumber) throw new DOMException("The user has changed.", "AbortError");
+  };
   for (;;) {
     try {
-      return await send();
+      return await send().finally(throwIfReplaced);
     } catch (error) {
       // An unauthenticated request was not executed, so retrying is safe.
       if (!error.needsLogin || isBackground || !(await promptLogin())) throw error;
+      throwIfReplaced();
     }
   }
 }
@@ -120,10 +129,7 @@ async function callOnce(method, request, options) {
   // Responses can overtake each other, so only a revision seen before the request is a lower bound.
   const revisionMin = newestRevision;
   let body = "";
-  for await (const chunk of post(method, request, options)) {
-    body += chunk;
-    if (body.length > options.bytesMax) throw new RpcError(Code.RESOURCE_EXHAUSTED, "The response is too large.");
-  }
+  for await (const chunk of post(method, request, options)) body += chunk;
   const response = JSON.parse(body);
   const { cluster_id, revision } = response.header ?? {};
   if (cluster_id && !expectCluster(cluster_id)) {
@@ -150,7 +156,8 @@ function throwIfSwitched() {
 export async function* stream(method, request, options) {
   let partial = "";
   for await (const chunk of post(method, request, options)) {
-    const lines = (partial + chunk).split("\n");
+    const lines = chunk.split("\n");
+    lines[0] = partial + lines[0];
     partial = lines.pop();
     for (const line of lines.filter(Boolean)) {
       const { result, error } = JSON.parse(line);
@@ -165,7 +172,7 @@ export async function* stream(method, request, options) {
  * Yields the body of a successful response as it arrives.
  * @type {(method: string, request: object, options: CallOptions) => AsyncGenerator<string>}
  */
-async function* post(method, request, { signal, isForStatus, timeoutMs = READ_TIMEOUT_MS }) {
+async function* post(method, request, { signal, isForStatus, timeoutMs = READ_TIMEOUT_MS, bytesMax = Infinity }) {
   signal?.throwIfAborted();
   throwIfSwitched();
   const headers = { "content-type": "application/json", "x-dipper-console": "1" };
@@ -190,10 +197,12 @@ async function* post(method, request, { signal, isForStatus, timeoutMs = READ_TI
     const seconds = Math.floor((performance.now() - startMs) / 1000);
     if (seconds > 0) slowResponses.push({ seconds, atMs: performance.now() });
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-    for (;;) {
+    for (let bytes = 0; ;) {
       const { value, done } = await reader.read();
       signal?.throwIfAborted();
       if (done) return;
+      bytes += value.length;
+      if (bytes > bytesMax) throw new RpcError(Code.RESOURCE_EXHAUSTED, "The response is too large.");
       traffic.chunks++;
       lastHeardMs = performance.now();
       clearTimeout(timer);
@@ -222,26 +231,30 @@ export function slowestResponseSeconds() {
   return Math.max(0, ...slowResponses.map(({ seconds }) => seconds));
 }
 
-/** Checks in the background whether the member responds at all, and counts a success in `traffic`. */
+/**
+ * Checks whether the member responds at all, counts a success in `traffic`, and updates the member's condition.
+ * Returns the label if it is that of the page's cluster.
+ * @type {() => Promise<import("./cluster.js").ClusterLabel | undefined>}
+ */
 export async function probe() {
-  if (isProbing) return;
-  isProbing = true;
+  let label;
   try {
-    await readLabel(AbortSignal.timeout(READ_TIMEOUT_MS));
+    const found = await readLabel(AbortSignal.timeout(READ_TIMEOUT_MS));
     traffic.probes++;
     lastHeardMs = performance.now();
+    if (found && expectCluster(found.id)) label = found;
   } catch {
     // The missing success is the result.
-  } finally {
-    isProbing = false;
   }
+  setCondition(label?.condition);
+  return label;
 }
 
 /**
  * Binds the page to the first cluster that responds, and returns whether `id` is that cluster.
  * @type {(id: import("./format.js").Int64) => boolean}
  */
-export const expectCluster = (id) => (clusterId ||= id) === id;
+const expectCluster = (id) => (clusterId ||= id) === id;
 
 /** @type {(status: number, body: string) => RpcError} */
 function parseError(status, body) {
@@ -261,6 +274,7 @@ export async function logIn(user, password) {
   const request = { name: user, password };
   const attempt = async (isForStatus) => {
     const { token } = await call("etcdserverpb.Auth/Authenticate", request, { isBackground: true, isForStatus });
+    if (credentials.user && credentials.user !== user) sessionNumber++;
     credentials = { user, token, isForStatus };
   };
   try {
@@ -270,12 +284,13 @@ export async function logIn(user, password) {
     });
   } catch (error) {
     if (!/authentication is not enabled/.test(error.message)) throw error;
-    logOut();
+    credentials = ANONYMOUS;
   }
 }
 
 export function logOut() {
-  credentials = { user: "", token: "", isForStatus: false };
+  sessionNumber++;
+  credentials = ANONYMOUS;
 }
 
 /** Explains why the member has rejected the logged-in user's token. */
@@ -301,7 +316,9 @@ export const memberTimeMs = () => Date.now() + clockOffsetMs;
  * @type {(error: Error & Partial<RpcError>) => string}
  */
 export function describeError(error) {
-  const text = error.message.replace(/^(etcdserver|dipper): /, "").replace(/\.?$/, ".");
+  // etcd's texts do not tell a restore from an election, or a move from corruption.
+  const cause = /no leader|corrupt cluster|request timed out$/.test(error.message) && currentCondition()?.text;
+  const text = cause || error.message.replace(/^(etcdserver|dipper): /, "").replace(/\.?$/, ".");
   const sentence = text[0].toUpperCase() + text.slice(1);
   if (error.needsLogin) return currentUser() ? whyRejected() : "You are not logged in.";
   if (error.isOutcomeUnknown) return `${sentence} The change may or may not have been applied.`;
