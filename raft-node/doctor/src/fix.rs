@@ -23,6 +23,8 @@ pub enum Fix {
     Recover,
     /// `dipperctl restore` with these arguments, which are quoted. It is printed as a comment, because it replaces all keys.
     Restore(String),
+    /// `dipperctl move` with these arguments, which are quoted. It is printed as a comment, because it may need more flags.
+    Move(String),
 }
 
 /// A `dipperctl` command that resolves a finding. All of them need a quorum.
@@ -72,11 +74,12 @@ impl Connection {
             Fix::Run(command) => disabled(&self.command_line(command)),
             Fix::Recover => disabled(&self.line("recover")),
             Fix::Restore(arguments) => disabled(&self.line(&format!("restore {arguments}"))),
+            Fix::Move(arguments) => disabled(&self.line(&format!("move {arguments}"))),
         };
         let mut lines: Vec<_> = fixes.iter().map(line).collect();
         if fixes
             .iter()
-            .any(|fix| matches!(fix, Fix::Run(_) | Fix::Recover | Fix::Restore(_)))
+            .any(|fix| matches!(fix, Fix::Run(_) | Fix::Recover | Fix::Restore(_) | Fix::Move(_)))
         {
             lines.extend(self.hints.iter().copied().map(comment));
         }

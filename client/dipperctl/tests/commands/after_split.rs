@@ -245,7 +245,7 @@ async fn archive_shows_the_past_of_a_prefix_that_has_left_or_returned() {
             assert_contains(&output(&source, &line, ""), "r/pods/a");
         }
     }
-    assert!(!output(&source, "history r/pods/b", "").contains("DELETE"));
+    assert!(!output(&source, "history r/pods/b", "").contains("deleted"));
     output(
         &source,
         &format!("undo --prefix r/ --revision 5 --deleted-only --yes --from {archive}"),

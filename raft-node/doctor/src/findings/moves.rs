@@ -7,7 +7,7 @@ use display::{escape, quote};
 use proto::{Prefixes, node::PrefixMove};
 
 use super::{Finding, advice, bad, ok, series_values};
-use crate::{Cluster, prefix_flags};
+use crate::{Cluster, Fix, prefix_flags};
 
 const CHECK: &str = "moves";
 
@@ -62,7 +62,13 @@ fn describe_clients(cluster: &Cluster, moved: &PrefixMove) -> Option<Finding> {
 fn describe(moved: &PrefixMove) -> Finding {
     let (prefixes, destination) = (Prefixes::from(&moved.prefixes[..]), &moved.destination);
     let flags = prefix_flags(&prefixes);
-    let command = |flag: &str| escape(&format!("dipperctl move{flags} {flag} {}", quote(destination)));
+    let command = |flag: &str| {
+        [Fix::Move(format!(
+            "{} {flag} {}",
+            flags.trim_start(),
+            quote(destination)
+        ))]
+    };
     if moved.arrival.is_some() {
         let text = format!(
             "The move of {prefixes} from {destination} into this cluster has not finished, so it does not serve them"
@@ -77,27 +83,22 @@ fn describe(moved: &PrefixMove) -> Finding {
         let text =
             format!("The move of {prefixes} to {destination} has not finished, so no cluster accepts their writes");
         return bad(CHECK, text)
-            .shell_step(
-                "Unless dipperctl move is still running, finish the move:",
-                command("--resume"),
-            )
-            .shell_step("Or serve the keys here again:", command("--abandon"));
+            .step("Unless dipperctl move is still running, finish the move:")
+            .steps(command("--resume"))
+            .step("Or serve the keys here again:")
+            .steps(command("--abandon"));
     }
     if !moved.is_finished {
         let text = format!(
             "The move of {prefixes} to {destination} is confirmed but has not finished, so both clusters may reject their writes"
         );
-        return bad(CHECK, text).shell_step(
-            "Finish the move, which opens the destination if necessary. Add its --dest-* flags, if it needs any:",
-            command("--resume"),
-        );
+        return bad(CHECK, text)
+            .step("Finish the move, which opens the destination if necessary. Add its --dest-* flags, if it needs any:")
+            .steps(command("--resume"));
     }
     let text = format!("{prefixes} moved to {destination} at revision {}", moved.revision);
     if moved.removed_at > 0 {
         return ok(CHECK, text);
     }
-    advice(CHECK, format!("{text}, but this cluster still stores the old copy")).shell_step(
-        "Remove it once all clients use the destination, and that has a backup. Add its --dest-* flags, if it needs any:",
-        command("--remove-copy"),
-    )
+    advice(CHECK, format!("{text}, but this cluster still stores the old copy")).step("Remove it once all clients use the destination, and that has a backup. Add its --dest-* flags, if it needs any:").steps(command("--remove-copy"))
 }

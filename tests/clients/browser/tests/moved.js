@@ -129,7 +129,7 @@ exports.overviewAndLeasesNameAMove = async ({ tab, page, start }) => {
   await tab.open(source, "#overview");
   await tab.see(omission("Not served here: the keys", PODS, destination));
   await tab.see("including the copy of moved keys");
-  await tab.see(/dipperctl move .*--remove-copy/);
+  await tab.see(/dipperctl --endpoints=\S+ move .*--remove-copy/);
   await tab.link("Leases").click();
   await tab.see(/^1 lease$/);
   assert.equal(await tab.button("Revoke").count(), 1);
