@@ -5,7 +5,7 @@
 
 use proto::Error;
 
-use super::state::Replica;
+use super::{pause::PAUSED, state::Replica};
 use crate::{
     elections::{campaign_order::CampaignOrder, stalls::hangs_without_entry},
     input::{Idle, Input},
@@ -373,7 +373,12 @@ impl<W> Replica<W> {
     fn expire(&mut self, now: Time) {
         let unsent = self.raft.leader().map_or(Error::NoLeader, |_| Error::Timeout);
         self.responses.fail_writes(self.pending.expire(now, &unsent));
-        self.responses.fail_reads(self.reads.expire(now, &unsent));
+        let unapplied = if self.space.is_paused() {
+            PAUSED
+        } else {
+            Error::TimeoutWaitAppliedIndex
+        };
+        self.responses.fail_reads(self.reads.expire(now, &unsent, &unapplied));
         self.transfer_requests.expire(now, &mut self.responses);
     }
 }

@@ -372,8 +372,9 @@ impl<W> Reads<W> {
         self.put_back(reads);
     }
 
-    /// Fails the reads that are past their deadline. A read that was not dispatched fails with `unsent`.
-    pub fn expire(&mut self, now: Time, unsent: &Error) -> Vec<Failed<W>> {
+    /// Fails the reads that are past their deadline. A read that was not dispatched fails with `unsent`, and one
+    /// whose read index was not applied with `unapplied`.
+    pub fn expire(&mut self, now: Time, unsent: &Error, unapplied: &Error) -> Vec<Failed<W>> {
         let late = |read: &Read<W>| read.deadline <= now;
         let mut failed: Vec<(Read<W>, Error)> = extract(&mut self.waiting, late)
             .into_iter()
@@ -395,7 +396,7 @@ impl<W> Reads<W> {
             failed.extend(
                 reads
                     .extract_if(.., |read| late(read))
-                    .map(|read| (read, Error::TimeoutWaitAppliedIndex)),
+                    .map(|read| (read, unapplied.clone())),
             );
         }
         self.confirmed.retain(|_, reads| !reads.is_empty());
