@@ -104,6 +104,8 @@ pub struct Standing {
 struct Voter {
     fitness: Fitness,
     replicating: Lag,
+    /// The last measurement of `replicating`.
+    lag: Time,
     healthy_since: Option<Time>,
     /// The time since which it has reached more voters than the leader.
     reaches_more_since: Option<Time>,
@@ -224,6 +226,11 @@ impl Placement {
         self.voters.get(&voter).is_some_and(|voter| voter.fitness.is_stopping)
     }
 
+    /// Returns how long another voter has lacked an entry of this leader.
+    pub fn lag_of(&self, voter: MemberId) -> Time {
+        self.voters.get(&voter).map_or(Time::ZERO, |voter| voter.lag)
+    }
+
     /// Returns the standing of another voter, if it is healthy.
     pub fn standing(&self, id: MemberId, table: &Membership) -> Option<Standing> {
         let voter = self.voters.get(&id).filter(|voter| voter.healthy_since.is_some())?;
@@ -274,12 +281,12 @@ impl Placement {
             let is_staying = facts.table.member(id.0).is_some_and(|member| !member.is_dismissed);
             let matched = raft.matched(id);
             let voter = self.voters.entry(id).or_default();
-            let lag = voter.replicating.measure(matched, raft.last_index(), now);
+            voter.lag = voter.replicating.measure(matched, raft.last_index(), now);
             let is_reachable = facts.contacts.reachable_for(id, now).is_some();
             let is_healthy = is_staying
                 && !voter.fitness.is_unfit
                 && matched > 0
-                && lag < timing.flags().scaled(limits::PLACEMENT_LAG_MAX) + timing.round_trip_to(id)
+                && voter.lag < timing.flags().scaled(limits::PLACEMENT_LAG_MAX) + timing.round_trip_to(id)
                 && is_reachable;
             voter.healthy_since = is_healthy.then(|| voter.healthy_since.unwrap_or(now));
             let reaches_more = voter.fitness.voters_reached > self.own.voters_reached;

@@ -6,7 +6,8 @@
 //! the last 5 s. The 5 s requirement does not apply to removing an unreachable member or to promoting a learner. Adding
 //! a replacement for another member is always allowed.
 //!
-//! These are etcd's rules, with reachability as the leader observes it, so a paused member is unreachable.
+//! These are etcd's rules, with reachability as the leader observes it, so a paused member is unreachable. In addition,
+//! a running voter stays while the others need a member that lags by 5 s, because every write would wait for that one.
 //! `--strict-reconfig-check=false` allows changes that put the quorum at risk.
 
 use proto::{
@@ -15,7 +16,13 @@ use proto::{
 };
 
 use super::table::Members;
-use crate::{consensus::Raft, elections::contacts::Contacts, limits, member_id::MemberId, time::Time};
+use crate::{
+    consensus::Raft,
+    elections::{contacts::Contacts, placement::Placement},
+    limits,
+    member_id::MemberId,
+    time::Time,
+};
 
 /// The result of checking a membership change.
 pub enum Verdict {
@@ -31,6 +38,7 @@ pub enum Verdict {
 pub struct ChangeRules<'a> {
     pub members: &'a Members,
     pub contacts: &'a Contacts,
+    pub placement: &'a Placement,
     /// Whether to reject a change that would leave no reachable quorum.
     pub is_strict: bool,
     pub now: Time,
@@ -127,10 +135,12 @@ impl ChangeRules<'_> {
         } else {
             limits::MEMBER_STABLE_FOR.min(since_it_leads)
         };
-        let stable_voters = reachable
+        let is_removal = matches!(change, Change::Remove(id) if table.voters().any(|voter| voter.id == *id));
+        let keeps_up = |id: MemberId| !is_removal || self.placement.lag_of(id) < limits::MEMBER_STABLE_FOR;
+        let stable_voters = voters
             .iter()
-            .flatten()
-            .filter(|reachable_for| **reachable_for >= long)
+            .zip(&reachable)
+            .filter(|(id, reachable_for)| **reachable_for >= Some(long) && keeps_up(**id))
             .count();
         if needs_stable_quorum && !are_enough(stable_voters) {
             return refused(Error::Unhealthy);

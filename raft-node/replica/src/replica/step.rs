@@ -326,6 +326,7 @@ impl<W> Replica<W> {
         let rules = ChangeRules {
             members: &self.members,
             contacts: &self.contacts,
+            placement: &self.placement,
             is_strict: self.checks_members,
             now: self.now,
         };
