@@ -54,7 +54,7 @@ macro_rules! rpc_table {
                 Alarm unary user Always (async maintenance::alarm) "maintenance/alarm";
                 Status unary user Status (sync maintenance::status) "maintenance/status" learner;
                 Defragment unary root Always (sync maintenance::defragment) "maintenance/defragment";
-                Hash unary root Data (sync maintenance::hash) "maintenance/hash";
+                Hash unary root Data (async maintenance::hash) "maintenance/hash";
                 HashKV unary root Data (charged maintenance::hash_kv) "maintenance/hashkv";
                 Snapshot server_stream root Always (raw snapshot::handle) "maintenance/snapshot" learner;
                 MoveLeader unary root Always (async maintenance::move_leader) "maintenance/transfer-leadership";

@@ -75,7 +75,8 @@ pub(crate) async fn leases<M: Member>(
     _: LeaseLeasesRequest,
     call: &Call<'_, M>,
 ) -> Result<LeaseLeasesResponse, Error> {
-    let view = member.view();
+    // etcd lists the member's own leases, however far it is behind.
+    let view = call.caller.read_index(member).await?;
     view.refuse_if_cleared()?;
     let header = Some(header(member, view.revision()));
     let readable = view.auth().readable(&call.caller.principal)?;

@@ -1,6 +1,8 @@
 //! The Maintenance service: operator requests to a single member. Defragment succeeds immediately because the store
 //! needs no defragmentation. Snapshot is in `snapshot`.
 
+use std::future::{Ready, ready};
+
 use super::kv::write;
 use crate::{
     member::{Admin, Member},
@@ -110,12 +112,12 @@ fn alarm_text(alarm: &AlarmMember) -> String {
 }
 
 /// Returns the same hash as `HashKV` at the current revision. etcd hashes its bbolt file.
-pub fn hash<M: Member>(member: &M, _: HashRequest) -> HashResponse {
+pub fn hash<M: Member>(member: &M, _: HashRequest, _: &Caller) -> Ready<Result<HashResponse, Error>> {
     let view = member.view();
-    HashResponse {
+    ready(view.refuse_if_cleared().map(|()| HashResponse {
         header: Some(header(member, view.revision())),
         hash: reported(view.hash_kv_maintained().hash),
-    }
+    }))
 }
 
 /// Returns at least 1. An empty store hashes to 0, and the JSON encoding would omit that value although clients expect

@@ -33,6 +33,14 @@ fn members<M: Member>(member: &M) -> Arc<Membership> {
     Arc::clone(member.view().membership())
 }
 
+/// Like [`members`], but catches up first if member `id` is unknown, because this member may only lag.
+async fn members_with<M: Member>(member: &M, id: u64, caller: &Caller) -> Result<Arc<Membership>, Error> {
+    if members(member).member(id).is_none() {
+        caller.read_index(member).await?;
+    }
+    Ok(members(member))
+}
+
 /// Assigns a random ID to `new` and adds it to the cluster.
 pub async fn add<M: Member>(member: &M, mut new: NodeMember, caller: &Caller) -> Result<NodeMember, Error> {
     new.id = random_member_id().0;
@@ -51,7 +59,7 @@ pub async fn replace<M: Admin>(
     peer_urls: Option<Vec<String>>,
     caller: &Caller,
 ) -> Result<NodeMember, Error> {
-    let current = members(member);
+    let current = members_with(member, id, caller).await?;
     // Only voters can be replaced. For a learner, remove it and add another.
     let replaced = current
         .voters()
@@ -72,7 +80,7 @@ pub async fn replace<M: Admin>(
 /// Removes member `id` and waits until the removal is committed. If that member is reachable, it drains its clients
 /// first.
 pub async fn remove<M: Admin>(member: &M, id: u64, caller: &Caller) -> Result<(), Error> {
-    let current = members(member);
+    let current = members_with(member, id, caller).await?;
     let leaving = current.member(id).ok_or(Error::MemberNotFound)?;
     let own = member.identity().member_id;
     let is_last = !leaving.is_learner && current.voters().count() == 1;
