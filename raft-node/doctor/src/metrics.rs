@@ -65,6 +65,13 @@ impl Metrics {
         hexadecimal_label(labels)
     }
 
+    /// Returns the member ID of each active alarm of `kind`, such as `NOSPACE`.
+    pub fn alarms<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = u64> {
+        let alarms = self.with_prefix("etcd_debugging_server_alarms{server_id=\"");
+        let of_kind = alarms.filter(move |(labels, _)| labels.contains(kind));
+        of_kind.filter_map(|(labels, _)| hexadecimal_label(labels))
+    }
+
     /// Returns whether the member has a leader, or `None` if it exposes no metrics.
     pub(crate) fn has_leader(&self) -> Option<bool> {
         self.get("etcd_server_has_leader").map(|value| value > 0.0)

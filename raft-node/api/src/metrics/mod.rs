@@ -181,6 +181,8 @@ pub struct StoreMetrics {
     pub live_bytes: u64,
     /// Size of the state machine's files.
     pub disk_bytes: u64,
+    /// Age of the oldest change that is not compacted, or 0 if that is unknown.
+    pub history_age_seconds: u64,
     /// Number of active leases.
     pub leases: u64,
     /// The cluster version, which determines the formats that all members can read.
@@ -396,6 +398,11 @@ fn store(page: &mut Page, store: &StoreMetrics, member_id: u64) {
         "dipper_store_disk_bytes",
         "Size of the state machine's files in bytes.",
         store.disk_bytes,
+    );
+    page.gauge(
+        "dipper_history_age_seconds",
+        "Age of the oldest change that is not compacted; 0 if there is none, or its time is unknown.",
+        store.history_age_seconds,
     );
     page.gauge("dipper_leases", "Number of active leases.", store.leases);
     page.gauge(

@@ -1,4 +1,4 @@
-//! Maintenance checks: storage quota, disk space, certificate expiry and backups.
+//! Maintenance checks: storage quota, disk space, history, certificate expiry and backups.
 
 use display::{bytes, seconds};
 
@@ -119,6 +119,26 @@ pub(super) fn free_space(cluster: &Cluster, finding: Finding) -> Finding {
         .step(reclaim)
         .step("Alternatively, raise --quota-backend-bytes on every member.")
         .step(ROLLING_RESTART)
+}
+
+/// Describes the history, which takes disk space but does not count against the quota.
+pub fn history(cluster: &Cluster) -> Vec<Finding> {
+    let newest = cluster.reports().max_by_key(|(_, report)| report.status.applied_index);
+    let text = newest.and_then(|(member, report)| describe_history(member, report));
+    Vec::from_iter(text.map(|text| ok("history", text)))
+}
+
+fn describe_history(member: &Member, report: &MemberReport) -> Option<String> {
+    let files = bytes(report.now.get("dipper_store_disk_bytes")? as u64);
+    let compacted = report.now.get("etcd_debugging_mvcc_compact_revision")?.max(1.0);
+    let revisions = (report.now.get("etcd_debugging_mvcc_current_revision")? - compacted).max(0.0);
+    let age = report.now.get("dipper_history_age_seconds").filter(|age| *age > 0.0);
+    let age = age.map_or(String::new(), |age| format!(", the oldest from {} ago", seconds(age)));
+    Some(format!(
+        "Revisions kept: {revisions}{age}. With them, the files of {} take {files} for {} of live data",
+        member.name,
+        bytes(report.status.used_bytes)
+    ))
 }
 
 pub fn certificates(cluster: &Cluster) -> Vec<Finding> {

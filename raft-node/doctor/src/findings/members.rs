@@ -48,7 +48,9 @@ pub fn availability(cluster: &Cluster) -> Vec<Finding> {
             [only] => format!("{} is running", only.name),
             all => format!("All {} members are running", all.len()),
         };
-        findings.push(ok(CHECK, text));
+        let learners = cluster.members.iter().filter(|member| member.is_learner);
+        let learners = learners.map(|member| format!(". {} is a learner", member.name));
+        findings.push(ok(CHECK, text + &learners.collect::<String>()));
     }
     findings.extend(without_metrics(cluster));
     let relayed = cluster

@@ -120,7 +120,7 @@ fn bad(check: &'static str, text: impl AsRef<str>) -> Finding {
 /// Runs all checks and returns their findings, including those that passed. Such a finding names the members that its
 /// check had to skip.
 pub fn all(cluster: &Cluster) -> Vec<Finding> {
-    let checks: [fn(&Cluster) -> Vec<Finding>; 27] = [
+    let checks: [fn(&Cluster) -> Vec<Finding>; 29] = [
         identity::identity,
         restore::restore,
         members::availability,
@@ -134,6 +134,7 @@ pub fn all(cluster: &Cluster) -> Vec<Finding> {
         settings::versions,
         settings::version_hold,
         settings::flags,
+        settings::initial_cluster,
         alarms::alarms,
         hosts::disks,
         network::network,
@@ -144,6 +145,7 @@ pub fn all(cluster: &Cluster) -> Vec<Finding> {
         hosts::open_files,
         maintenance::space,
         maintenance::disk_space,
+        maintenance::history,
         maintenance::certificates,
         maintenance::backups,
         archive::encryption,

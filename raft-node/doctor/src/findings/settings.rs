@@ -1,10 +1,12 @@
-//! Checks that the members agree on the version and on the flags that must match, and notes a held version.
+//! Checks that the members agree on the version and on the flags that must match, and notes a held version and an
+//! outdated `--initial-cluster`.
 
 use std::collections::BTreeMap;
 
+use display::quote;
 use proto::{LAST_RELEASE, NEWEST_FEATURES, OLDEST_PEER_VERSION};
 
-use super::{Finding, ROLLING_RESTART, advice, bad, ok, series_values};
+use super::{Finding, ROLLING_RESTART, advice, bad, membership::is_automatic, ok, series_values};
 use crate::{Cluster, Member};
 
 /// Flags that must have the same value on all members.
@@ -102,6 +104,46 @@ pub fn flags(cluster: &Cluster) -> Vec<Finding> {
         return vec![ok(check, "Cluster-wide flags match")];
     }
     mismatches
+}
+
+/// Notes an `--initial-cluster` that names a former member. A running member ignores the flag, but the manual's restore
+/// reads it. A list that only lacks later members is normal, as kubeadm writes it.
+pub fn initial_cluster(cluster: &Cluster) -> Vec<Finding> {
+    // The check of automatic membership compares the lists itself.
+    if is_automatic(cluster) {
+        return Vec::new();
+    }
+    let is_outdated = |list: &str| names_former_member(cluster, list);
+    let outdated = cluster
+        .reports()
+        .filter(|(_, report)| report.flag("initial-cluster").is_some_and(is_outdated));
+    let names: Vec<_> = outdated.map(|(member, _)| member.name.as_str()).collect();
+    if names.is_empty() {
+        return Vec::new();
+    }
+    let current = cluster
+        .voters()
+        .map(|voter| format!("{}={}", voter.name, voter.peer_url));
+    let text = format!(
+        "The --initial-cluster of {} names a former member, so a restore with it would not found this cluster",
+        names.join(", ")
+    );
+    let step = format!(
+        "Set it to {}. That needs no restart, but this note stays until the next one.",
+        quote(&current.collect::<Vec<_>>().join(","))
+    );
+    vec![advice("flags", text).step(step)]
+}
+
+/// Returns whether `list` has a name none of whose URLs belongs to a member.
+fn names_former_member(cluster: &Cluster, list: &str) -> bool {
+    let mut is_current = BTreeMap::<_, bool>::new();
+    for (name, url) in list.split(',').filter_map(|item| item.trim().split_once('=')) {
+        let has_url = |member: &Member| member.peer_url.eq_ignore_ascii_case(url.trim_end_matches('/'));
+        *is_current.entry(name).or_default() |= cluster.members.iter().any(has_url);
+    }
+    // A single name may be the flag's default.
+    is_current.len() > 1 && is_current.values().any(|is_current| !is_current)
 }
 
 /// Groups member names by the value that they report.

@@ -135,12 +135,17 @@ impl MetricsSource {
 
     fn store(&self, view: &View) -> StoreMetrics {
         let alarms = view.alarms();
+        let history_age_ms = match self.space.oldest_change_ms.load(Ordering::Relaxed) {
+            0 => 0,
+            oldest_ms => host::unix_ms().cast_unsigned().saturating_sub(oldest_ms),
+        };
         StoreMetrics {
             revision: view.revision(),
             compact_revision: view.compact_revision(),
             keys: view.keys_total(),
             live_bytes: view.live_bytes(),
             disk_bytes: self.space.disk_bytes.load(Ordering::Relaxed),
+            history_age_seconds: history_age_ms / 1000,
             leases: view.leases_total() as u64,
             cluster_version: view.membership().version.max(1),
             auth_revision: view.auth().revision(),

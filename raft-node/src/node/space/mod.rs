@@ -27,6 +27,8 @@ pub struct Space {
     pub state_root: PathBuf,
     /// The state's size on disk.
     pub disk_bytes: AtomicU64,
+    /// The Unix time in milliseconds of the oldest change that is not compacted, or 0 if that is unknown.
+    pub oldest_change_ms: AtomicU64,
     /// Whether this member has no room for writes that add data.
     pub disk_full: watch::Sender<bool>,
     pub disk_headroom: watch::Sender<Option<Headroom>>,
@@ -41,6 +43,7 @@ impl Space {
         Self {
             state_root,
             disk_bytes: AtomicU64::new(0),
+            oldest_change_ms: AtomicU64::new(0),
             disk_full: watch::Sender::new(false),
             disk_headroom: watch::Sender::new(None),
             deletes: Arc::new(DeleteSpace::new()),

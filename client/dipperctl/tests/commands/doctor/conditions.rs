@@ -3,7 +3,9 @@
 use std::{fs, process::Command, time::Duration};
 
 use serde_json::Value;
-use testkit::{Cluster, Kind, http::ask, programs, proxy::Proxy, small_disk::SmallDisk};
+use testkit::{
+    Cluster, Kind, http::ask, programs, proxy::Proxy, request, small_disk::SmallDisk, text::assert_contains,
+};
 
 use super::harness::{Doctor, LOAD_CHECKS};
 use crate::members::wait_for;
@@ -152,4 +154,35 @@ fn link_that_becomes_slow_is_a_problem() {
         proxy.set_round_trip_ms(300);
     }
     await_verdict(&cluster, "Peer round-trip time p99 is above", "BAD");
+}
+
+#[test]
+fn history_has_its_length_and_age() {
+    let cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    let (rpc, doctor) = (cluster.rpc(0), Doctor::at(cluster.client_url(0)));
+    for _ in 0..5 {
+        rpc.put(b"key", b"value").unwrap();
+    }
+    let report = doctor.until_reports("Revisions kept: 5, the oldest from ");
+    assert_contains(&report.get("Revisions kept").text, "the files of m0 take ");
+    rpc.compact(request::compact(6)).unwrap();
+    doctor.until_reports("Revisions kept: 0. ");
+}
+
+#[test]
+fn initial_cluster_that_names_a_replaced_member_is_noted() {
+    const NOTE: &str = "names a former member";
+    let mut cluster = Cluster::start(Kind::Dipper, 2, &[]);
+    let doctor = Doctor::at(cluster.client_url(0));
+    let (rpc, old) = (cluster.rpc(0), cluster.member_id(1));
+    let new = cluster.add_newcomer(true);
+    cluster.restart(new);
+    let report = doctor.until_reports("All 3 members are running");
+    assert!(report.find(NOTE).is_none(), "{report:#?}");
+
+    wait_for("the promotion", || rpc.member_promote(cluster.member_id(new)).is_ok());
+    wait_for("the removal", || rpc.member_remove(old).is_ok());
+    let report = doctor.until_reports(&format!("The --initial-cluster of m0, m2 {NOTE}"));
+    let list = format!("m0={},m2={}", cluster.member(0).peer_url, cluster.member(new).peer_url);
+    assert_contains(&report.get(NOTE).script.concat(), &list);
 }
