@@ -11,7 +11,7 @@ use std::{
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use dipper_client::{Client, Code, Error};
+use dipper_client::{Client, Code, Error, ServerError};
 use futures_util::future::{join_all, select_ok};
 use host::{
     data_dir::LogUse,
@@ -216,6 +216,13 @@ async fn choose_member(global: &Global) -> Result<(Client, Option<String>), Fail
 /// Makes a linearizable read. A cluster that a move has closed, or that has moved the key, still lists its alarms.
 async fn confirm_quorum(client: &Client) -> Result<(), Error> {
     match client.get("health").count_only().send().await {
+        // A learner serves no such read, but makes one itself before it sends the snapshot.
+        Err(error) if error.row() == Some(&ServerError::NotSupportedForLearner) => {
+            match client.status().await?.leader {
+                0 => Err(error),
+                _ => Ok(()),
+            }
+        }
         Err(Error::Server {
             code: Code::DataLoss | Code::FailedPrecondition,
             ..
