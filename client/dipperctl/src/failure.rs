@@ -29,6 +29,8 @@ pub enum Exit {
 pub struct Failure {
     pub exit: Exit,
     pub message: String,
+    /// The errors that the command has printed itself, from which `support::obstacles` also recognizes a state.
+    pub printed: String,
 }
 
 impl Failure {
@@ -36,7 +38,14 @@ impl Failure {
         Self {
             exit,
             message: message.into(),
+            printed: String::new(),
         }
+    }
+
+    /// Records the errors that the command has already printed.
+    pub fn after_printing(mut self, errors: impl IntoIterator<Item = String>) -> Self {
+        self.printed = errors.into_iter().collect::<Vec<_>>().join("\n");
+        self
     }
 
     pub fn arguments(message: impl Into<String>) -> Self {
@@ -86,12 +95,18 @@ impl From<FileError> for Failure {
 /// Returns the message that etcdctl prints for `error`, followed by the cause of a connection error.
 pub fn explain(error: &Error) -> String {
     match error {
-        Error::Timeout { cause } | Error::Unavailable { cause } if without_endpoints(cause).contains("ertificate") => {
+        Error::Timeout { cause } | Error::Unavailable { cause } if is_rejected_certificate(cause) => {
             format!("{TLS_FAILED}{cause}")
         }
         Error::Timeout { cause } | Error::Unavailable { cause } => format!("{DEADLINE_EXCEEDED}{cause}"),
         other => other.to_string(),
     }
+}
+
+/// Returns whether the cause of a connection error is that one side has rejected the other's certificate.
+pub fn is_rejected_certificate(cause: &str) -> bool {
+    let cause = without_endpoints(cause);
+    cause.contains("ertificate") || cause.contains("UnknownCA")
 }
 
 /// Returns the cause of a connection error without the endpoints that the client appends to it.

@@ -45,7 +45,7 @@ use crate::{
     },
     failure::{Exit, Failure},
     output::{Format, print_line, print_note},
-    support::closed_cluster,
+    support::obstacles,
 };
 
 #[derive(Debug, Parser)]
@@ -278,7 +278,7 @@ fn run(Arguments { global, command }: Arguments) -> Result<(), Failure> {
     } else {
         global
     };
-    dispatch(command, &global)
+    dispatch(command, &global).map_err(|failure| obstacles::explain(failure, &global))
 }
 
 fn dispatch(command: Command, global: &Global) -> Result<(), Failure> {
@@ -300,9 +300,7 @@ fn dispatch(command: Command, global: &Global) -> Result<(), Failure> {
         other => other,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // This command prints the error of each endpoint itself.
-    let hides_cause = matches!(command, Command::Endpoint(_));
-    let result = runtime.block_on(async {
+    runtime.block_on(async {
         match command {
             Command::Put(put) => put.run(global).await,
             Command::Get(get) => get.run(global).await,
@@ -346,11 +344,5 @@ fn dispatch(command: Command, global: &Global) -> Result<(), Failure> {
                 unreachable!("commands that need no runtime returned above")
             }
         }
-    });
-    match result {
-        Err(failure) if hides_cause || closed_cluster::may_explain(&failure) => {
-            Err(runtime.block_on(closed_cluster::explain(failure, global)))
-        }
-        other => other,
-    }
+    })
 }

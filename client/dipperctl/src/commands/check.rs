@@ -18,7 +18,7 @@ use crate::{
     args::{global::Global, program::print_remark},
     failure::{Exit, Failure},
     output::{print_line, print_note},
-    support::endpoints::EndpointSelection,
+    support::{endpoints::EndpointSelection, obstacles::probe_write},
 };
 
 const PERF_DURATION: Duration = Duration::from_mins(1);
@@ -149,13 +149,15 @@ impl Datascale {
     }
 }
 
-/// Fails if `prefix` contains keys, because a check deletes all keys under its prefix.
+/// Fails if `prefix` contains keys, because a check deletes all keys under its prefix, or if it cannot be written.
 async fn ensure_unused(prefix: &str, global: &Global) -> Result<(), Failure> {
-    let found = global.client()?.get(prefix.to_owned()).prefix().limit(1).send().await?;
+    let client = global.client()?;
+    let found = client.get(prefix.to_owned()).prefix().limit(1).send().await?;
     if !found.kvs.is_empty() {
         let why = format!("prefix {prefix:?} has keys. Delete with 'dipperctl del --prefix {prefix}' first");
         return Err(Failure::input(why));
     }
+    probe_write(&client, &format!("{prefix}probe")).await?;
     Ok(())
 }
 

@@ -36,7 +36,7 @@ impl Defrag {
 
 /// Defragments one endpoint at a time, like etcdctl, because an etcd member is busy while it defragments.
 pub async fn defragment(selection: &EndpointSelection, global: &Global) -> Result<(), Failure> {
-    let mut failed = false;
+    let mut errors = Vec::new();
     for endpoint in selection.endpoints(global).await? {
         let (client, began) = (global.client_of(&[&endpoint])?, Instant::now());
         match client.defragment().await {
@@ -45,16 +45,14 @@ pub async fn defragment(selection: &EndpointSelection, global: &Global) -> Resul
                 print_line(&format!("Finished defragmenting etcd member[{endpoint}]. took {took}"))?;
             }
             Err(error) => {
-                print_note(&format!(
-                    "Failed to defragment etcd member[{endpoint}]. ({})",
-                    explain(&error)
-                ));
-                failed = true;
+                let error = explain(&error);
+                print_note(&format!("Failed to defragment etcd member[{endpoint}]. ({error})"));
+                errors.push(error);
             }
         }
     }
-    if failed {
-        return Err(Failure::new(Exit::Error, ""));
+    if !errors.is_empty() {
+        return Err(Failure::new(Exit::Error, "").after_printing(errors));
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use crate::{
     args::global::Global,
     failure::{Exit, Failure, explain},
     output::{Fields, Format, Output, go_format, json, print_line, print_note},
-    support::{endpoints::EndpointSelection, member_id::member_id},
+    support::{endpoints::EndpointSelection, member_id::member_id, obstacles::NOT_TAKEN_OVER},
 };
 
 #[derive(Debug, Args)]
@@ -77,7 +77,8 @@ async fn health(clients: &[(Client, String)], output: Output) -> Result<(), Fail
     let checks = futures_util::future::join_all(checks).await;
     print_health(&checks, output)?;
     if checks.iter().any(|check| check.error.is_some()) {
-        return Err(Failure::new(Exit::Error, "unhealthy cluster"));
+        let errors = checks.into_iter().filter_map(|check| check.error);
+        return Err(Failure::new(Exit::Error, "unhealthy cluster").after_printing(errors));
     }
     Ok(())
 }
@@ -177,7 +178,7 @@ async fn status(clients: &[(Client, String)], output: Output) -> Result<(), Fail
         |fields| fields.each(successes(clients, &responses), record),
         |output| output.rows(&STATUS_HEADERS, &rows, &json::array(&objects)),
     )?;
-    fail_quietly_if(responses.iter().any(Result::is_err))
+    fail_quietly_after(&responses)
 }
 
 /// Returns each endpoint that responded, with its response.
@@ -236,13 +237,13 @@ fn status_row(endpoint: &str, status: &StatusResponse) -> Vec<String> {
     ]
 }
 
-/// Returns exit code 1 if `failed` is true. The error has no message, because each failure has already been printed.
-fn fail_quietly_if(failed: bool) -> Result<(), Failure> {
-    if failed {
-        Err(Failure::new(Exit::Error, ""))
-    } else {
-        Ok(())
+/// Returns exit code 1 if a response is an error. The failure has no message, because each error has been printed.
+fn fail_quietly_after<T>(responses: &[Result<T, Error>]) -> Result<(), Failure> {
+    if responses.iter().all(Result::is_ok) {
+        return Ok(());
     }
+    let errors = responses.iter().filter_map(|response| response.as_ref().err());
+    Err(Failure::new(Exit::Error, "").after_printing(errors.map(explain)))
 }
 
 async fn hash_kv(clients: &[(Client, String)], revision: i64, output: Output) -> Result<(), Failure> {
@@ -282,7 +283,7 @@ async fn hash_kv(clients: &[(Client, String)], revision: i64, output: Output) ->
         |fields| fields.each(successes(clients, &responses), record),
         |output| output.rows(&["endpoint", "hash", "hash revision"], &rows, &json::array(&objects)),
     )?;
-    fail_quietly_if(responses.iter().any(Result::is_err))
+    fail_quietly_after(&responses)
 }
 
 #[derive(Debug, Args)]
@@ -317,7 +318,7 @@ fn not_moved(error: Error, target: u64) -> Failure {
              `dipperctl member list` and `dipperctl doctor`"
         ),
         Error::UnknownOutcome { cause } => format!(
-            "member {target:x} has not taken over: {cause}. Find the leader with `dipperctl endpoint status --cluster`"
+            "member {target:x} {NOT_TAKEN_OVER}: {cause}. Find the leader with `dipperctl endpoint status --cluster`"
         ),
         other => return other.into(),
     };

@@ -4,7 +4,9 @@
 //! `progress` requests a progress notification on every watch.
 
 use std::{
+    convert::Infallible,
     ffi::OsString,
+    future::pending,
     os::unix::{ffi::OsStrExt, process::ExitStatusExt},
 };
 
@@ -21,7 +23,7 @@ use crate::{
     args::{global::Global, key_range::KeyRange, parse::words, program::print_remark, syntax},
     failure::{Exit, Failure, explain},
     output::{Format, Output, go_format::quoted, print_line, print_note, type_name},
-    support::moved,
+    support::{moved, obstacles},
 };
 
 /// Maximum number of watches per interactive session, as a guard against runaway scripts.
@@ -79,7 +81,10 @@ impl Watch {
         let (watcher, range) = self.options.open(&client).await?;
         // Progress is only requested in interactive mode, so the sender is dropped immediately.
         let (_, progress) = watch::channel(());
-        let ended = follow(watcher, output, &self.options.exec, progress).await;
+        let ended = tokio::select! {
+            ended = follow(watcher, output, &self.options.exec, progress) => ended,
+            never = warn_of_delay(&client) => match never {},
+        };
         // A move of some of the keys ends the watch as compacted.
         moved::print_left_out(&client, &[range]).await;
         ended
@@ -124,10 +129,20 @@ impl Options {
     }
 }
 
+/// Warns if the only endpoint lags, because its watch would look like a quiet one. With more, the client changes members.
+async fn warn_of_delay(client: &Client) -> Infallible {
+    if client.endpoints().count() == 1
+        && let Some(line) = obstacles::find_at_member(client).await
+    {
+        print_remark(&format!("Warning: changes arrive late, or only after retrying. {line}"));
+    }
+    pending().await
+}
+
 /// Reports a watch canceled by the server, in etcdctl's wording.
 fn canceled(reason: &str) -> Failure {
     print_note(&format!("watch was canceled ({reason})"));
-    Failure::new(Exit::Interrupted, "watch is canceled by the server")
+    Failure::new(Exit::Interrupted, "watch is canceled by the server").after_printing([reason.to_owned()])
 }
 
 /// Prints events until the watch fails, and returns that error.

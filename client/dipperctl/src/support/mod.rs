@@ -3,7 +3,6 @@
 
 pub mod archive;
 pub mod clock_check;
-pub mod closed_cluster;
 pub mod confirmation;
 pub mod endpoints;
 pub mod filling;
@@ -11,6 +10,7 @@ pub mod interrupts;
 pub mod member_clients;
 pub mod member_id;
 pub mod moved;
+pub mod obstacles;
 pub mod past;
 pub mod retry;
 pub mod revisions;

@@ -7,7 +7,11 @@ use std::{
 
 use dipper_client::{Client, Code, Error, ServerError};
 
-use crate::{failure::explain, output::print_note};
+use super::obstacles;
+use crate::{
+    failure::{explain, is_rejected_certificate},
+    output::print_note,
+};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A call that has used up a deadline of this length gets no longer one.
@@ -28,8 +32,7 @@ pub async fn retry<T>(client: &Client, mut call: impl AsyncFnMut(&Client) -> Res
                     client = client.with_deadline(2 * deadline);
                 }
                 if !mem::replace(&mut has_warned, true) {
-                    let endpoints = client.endpoints().collect::<Vec<_>>().join(",");
-                    print_note(&format!("{endpoints} is unavailable, retrying: {}", explain(&error)));
+                    Box::pin(warn(&client, &error)).await;
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -38,9 +41,19 @@ pub async fn retry<T>(client: &Client, mut call: impl AsyncFnMut(&Client) -> Res
     }
 }
 
+async fn warn(client: &Client, error: &Error) {
+    let endpoints = client.endpoints().collect::<Vec<_>>().join(",");
+    let text = explain(error);
+    print_note(&format!("{endpoints} is unavailable, retrying: {text}"));
+    for line in obstacles::find(client, &text).await {
+        print_note(&line);
+    }
+}
+
 fn is_transient(error: &Error) -> bool {
     match error {
-        Error::Unavailable { .. } | Error::Timeout { .. } | Error::UnknownOutcome { .. } => true,
+        Error::Unavailable { cause } | Error::Timeout { cause } => !is_rejected_certificate(cause),
+        Error::UnknownOutcome { .. } => true,
         Error::Server { code, row, .. } => {
             matches!(code, Code::Unavailable | Code::DeadlineExceeded)
                 || *row == Some(ServerError::RequestTooManyRequests)

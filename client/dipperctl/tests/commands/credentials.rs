@@ -1,10 +1,17 @@
-//! Credentials stay inside TLS when a command contacts the URLs that members advertise.
+//! Credentials stay inside TLS when a command contacts the URLs that members advertise, and a rejected certificate
+//! ends a command.
 
 use std::time::Duration;
 
-use testkit::{Cluster, proxy::Proxy};
+use testkit::{
+    Cluster, Kind,
+    ca::Authority,
+    http::connects,
+    proxy::Proxy,
+    text::{assert_contains, assert_lacks},
+};
 
-use crate::members::dipperctl;
+use crate::members::{dipperctl, refusal, wait_for};
 
 /// The first byte of a TLS connection.
 const HANDSHAKE: u8 = 0x16;
@@ -48,5 +55,43 @@ fn password_is_never_sent_to_an_advertised_url_in_plaintext() {
         seen.dedup();
         assert_eq!(seen, [HANDSHAKE], "{line}: {output:?}");
         assert!(output.status.success() || !line.ends_with("--cluster"), "{output:?}");
+    }
+}
+
+#[test]
+fn follow_ends_at_a_rejected_certificate() {
+    let source = Cluster::start(Kind::Dipper, 1, &[]);
+    let mut destination = Cluster::prepare_dipper(1, &[]);
+    let [own, foreign] = ["own", "foreign"].map(|name| Authority::new(destination.directory(), name));
+    let (server, stranger) = (own.certify("server", 1), foreign.certify("client", 2));
+    let url = format!("https://{}", destination.address(0));
+    destination.member_mut(0).arguments.extend([
+        format!("--listen-client-urls={url}"),
+        format!("--advertise-client-urls={url}"),
+        format!("--cert-file={}", server.certificate.display()),
+        format!("--key-file={}", server.key.display()),
+        format!("--trusted-ca-file={}", own.file().display()),
+        "--client-cert-auth".to_owned(),
+    ]);
+    destination.restart(0);
+    wait_for("the client port", || connects(destination.client_url(0)));
+    let trusts = |authority: &Authority| format!("--dest-cacert={}", authority.file().display());
+    let as_stranger = vec![
+        trusts(&own),
+        format!("--dest-cert={}", stranger.certificate.display()),
+        format!("--dest-key={}", stranger.key.display()),
+    ];
+    for flags in [vec![trusts(&foreign)], as_stranger] {
+        let mut arguments = vec![
+            "--endpoints",
+            source.client_url(0),
+            "--command-timeout=2s",
+            "follow",
+            &url,
+        ];
+        arguments.extend(flags.iter().map(String::as_str));
+        let text = refusal(&arguments);
+        assert_contains(&text, "Error: TLS handshake failed");
+        assert_lacks(&text, "retrying: TLS handshake failed");
     }
 }

@@ -4,7 +4,7 @@
 //! measures event fan-out, `lease` measures lease expiry, and `keep_alive` measures lease renewal. `processes` reads
 //! resource usage from `/proc`, and `report` prints the results.
 //!
-//! There is no pass or fail verdict. To compare two systems, alternate between them on the same machine.
+//! A run fails only if all of its requests do. To compare two systems, alternate between them on the same machine.
 
 mod channel;
 mod keep_alive;
@@ -27,7 +27,11 @@ use self::{
     processes::Usage,
     report::{Measured, Report},
 };
-use crate::{args::global::Global, failure::Failure, output::print_note};
+use crate::{
+    args::global::Global,
+    failure::{Exit, Failure},
+    output::print_note,
+};
 
 #[derive(Debug, Args)]
 pub struct Bench {
@@ -64,12 +68,17 @@ impl Bench {
         let output = global.output()?;
         let report = |(outcome, client, servers): Measured, pids: &[u32]| {
             let servers = (!pids.is_empty()).then_some(servers);
-            Report {
+            let report = Report {
                 outcome,
                 client,
                 servers,
+            };
+            report.print(output.format)?;
+            if report.outcome.done() == 0 && !report.outcome.errors.is_empty() {
+                let errors = report.outcome.errors.into_keys();
+                return Err(Failure::new(Exit::Error, "every request has failed").after_printing(errors));
             }
-            .print(output.format)
+            Ok(())
         };
         let (settings, kind) = match &self.operation {
             Operation::Put(settings) => (settings.clone(), Kind::Put),

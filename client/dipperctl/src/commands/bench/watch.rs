@@ -35,7 +35,7 @@ use super::{channel::connect, load::Outcome, processes::Usage, report::Measured,
 use crate::{
     args::global::Global,
     failure::{Exit, Failure},
-    output::{print_line, print_note},
+    output::print_line,
 };
 
 /// Maximum wait for the next event. After this long, the run assumes that an event was lost and fails.
@@ -47,7 +47,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Clone, Debug, Args)]
 pub struct Settings {
     /// Key to watch and write
-    #[arg(default_value = "bench-watch")]
+    // With the ID `key`, its value would also be that of the global `--key`.
+    #[arg(id = "watched", value_name = "KEY", default_value = "bench-watch")]
     pub key: String,
     /// Watch all keys with this prefix
     #[arg(long)]
@@ -164,7 +165,8 @@ impl Run {
             tokio::select! {
                 _ = &mut ended => {}
                 Some(failed) = streams.join_next() => {
-                    return Err(Failure::new(Exit::Error, format!("a watch stream ended early: {failed:?}")));
+                    let why = failed.unwrap_or_else(|error| error.to_string());
+                    return Err(Failure::new(Exit::Error, format!("a watch stream ended early: {why}")));
                 }
             }
             streams.abort_all();
@@ -179,12 +181,14 @@ impl Run {
         })
     }
 
-    async fn read_stream(self: Arc<Self>, number: usize, channel: Channel, sender: mpsc::Sender<Outcome>) {
+    /// Reads one stream, and returns why it has ended.
+    async fn read_stream(self: Arc<Self>, number: usize, channel: Channel, sender: mpsc::Sender<Outcome>) -> String {
         let mut guard = OutcomeGuard(Outcome::new(), sender);
-        if let Err(status) = self.follow(number, channel, &mut guard.0).await {
-            guard.0.count_error(&status.to_string(), 1);
-            print_note(&format!("stream {number}: {status}"));
-        }
+        let Err(status) = self.follow(number, channel, &mut guard.0).await else {
+            return "the member has closed it".to_owned();
+        };
+        guard.0.count_error(&status.to_string(), 1);
+        status.message().to_owned()
     }
 
     async fn follow(&self, number: usize, channel: Channel, outcome: &mut Outcome) -> Result<(), tonic::Status> {

@@ -20,7 +20,7 @@ pub fn refusal(text: impl Into<String>) -> Failure {
 }
 
 /// Appends a sentence to a failure's message.
-pub fn with_advice(Failure { exit, message }: Failure, advice: &str) -> Failure {
+pub fn with_advice(Failure { exit, message, .. }: Failure, advice: &str) -> Failure {
     Failure::new(exit, format!("{message}. {advice}"))
 }
 

@@ -21,6 +21,7 @@ use super::detector::Owner;
 use crate::{
     args::global::Global,
     failure::{Failure, explain},
+    support::obstacles,
 };
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,7 +79,11 @@ impl<'a> MemberList<'a> {
     pub async fn refresh(&mut self) -> (Targets, Vec<String>) {
         let mut notes = Vec::new();
         if let Err(error) = self.read_members().await {
-            notes.push(format!("cannot read the member list: {error}"));
+            notes.push(format!("cannot read the member list, retrying: {error}"));
+            // Only at the start, so that a member's trouble never delays the refresh of addresses.
+            if self.members.is_empty() {
+                notes.extend(obstacles::find(&self.client, &error).await);
+            }
         }
         self.resolve().await;
         let mut by_address = BTreeMap::new();

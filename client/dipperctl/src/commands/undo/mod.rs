@@ -199,7 +199,7 @@ fn refusal_to_repeat(unfinished: &Plan, global: &Global) -> Failure {
 /// Sends the rest of a plan, and deletes its file when every key has been handled.
 async fn execute(mut plan: Plan, client: &Client, global: &Global, report: &Report) -> Result<(), Failure> {
     let resume = resume_command::build(&global.endpoints, std::env::args_os(), &plan.path);
-    let stopped = |Failure { exit, message }, progress: Progress| {
+    let stopped = |Failure { exit, message, .. }, progress: Progress| {
         let (done, steps) = (progress.restored + progress.refused, progress.steps);
         let text = format!("{message}. The undo stopped after {done} of {steps} keys. Continue with:\n  {resume}");
         Failure::new(exit, text)

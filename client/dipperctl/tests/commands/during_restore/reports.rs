@@ -1,6 +1,8 @@
 //! Doctor, the console, metrics, health checks and error messages.
 
-use testkit::http::ask;
+use std::time::Duration;
+
+use testkit::{http::ask, proxy::Proxy};
 
 use super::*;
 use crate::{members::refusal, recover::harness::PASSWORD};
@@ -80,6 +82,23 @@ fn closed_cluster_explains_itself_and_shows_the_backups_only_to_root() {
 
     restore(&site, &backup);
     assert_eq!(site.cluster.metric(0, "dipper_restore_unfinished"), 0.0);
+}
+
+#[test]
+fn write_whose_deadline_passes_during_an_attempt_names_the_restore() {
+    let site = Site::new(1, &[]).start();
+    Stalled::close(&site);
+    // The client pauses for at most 100 ms between attempts, so its deadline would nearly always end one.
+    let link = Proxy::start(site.cluster.address(0), Duration::from_millis(400));
+    let text = refusal(&[
+        "--endpoints",
+        &link.url(),
+        "--command-timeout=3s",
+        "put",
+        "key",
+        "closed",
+    ]);
+    assert_contains(&text, HINT);
 }
 
 #[test]

@@ -47,7 +47,7 @@ use crate::{
     args::{global::Global, parse},
     failure::{Exit, Failure},
     output::{print_line, print_note, terminal::escape},
-    support::interrupts::Interrupts,
+    support::{interrupts::Interrupts, obstacles::probe_write},
 };
 
 /// Minimum number of connections, so that requests are concurrent and reach several members behind a load balancer.
@@ -207,9 +207,8 @@ async fn connect(
     let count = endpoints.len().max(count_min);
     for (index, endpoint) in endpoints.iter().enumerate().cycle().take(count) {
         let client = global.client_of(&[endpoint])?.namespace(prefix.to_owned());
-        // Deleting a missing key with `prev_kv` needs both permissions, and changes nothing.
-        let probe = client.delete("probe").prev_kv().await.map_err(|error| {
-            let Failure { exit, message } = error.into();
+        let probe = probe_write(&client, "probe").await.map_err(|error| {
+            let Failure { exit, message, .. } = error.into();
             Failure::new(
                 exit,
                 format!("cannot read and write {prefix:?} at {endpoint}: {message}"),
