@@ -129,7 +129,7 @@ impl Options {
     }
 }
 
-/// Warns if the only endpoint lags, because its watch would look like a quiet one. With more, the client changes members.
+/// Warns if the only endpoint lags, because its watch would look like a quiet one. A client with more moves away.
 async fn warn_of_delay(client: &Client) -> Infallible {
     if client.endpoints().count() == 1
         && let Some(line) = obstacles::find_at_member(client).await

@@ -48,6 +48,7 @@ mod restore_directory;
 mod restore_seeds;
 mod spellings;
 mod standby_users;
+mod states;
 mod top;
 mod tutorial;
 mod undo;
