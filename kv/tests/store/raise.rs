@@ -69,7 +69,8 @@ fn move_is_taken_back_with_one_raise() {
         results.iter().map(Result::is_ok).collect::<Vec<_>>(),
         [false, true, true, true]
     );
-    assert_eq!(store.view().revision(), 2 + AMOUNT);
+    // The confirmation and the put take one revision each.
+    assert_eq!(store.view().revision(), 3 + AMOUNT);
 }
 
 #[test]

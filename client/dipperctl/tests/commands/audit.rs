@@ -23,7 +23,14 @@ const ALWAYS: &str = "MemberAdd MemberRemove MemberUpdate MemberPromote Alarm De
     AuthEnable Authenticate UserAdd UserDelete UserChangePassword UserGrantRole UserRevokeRole RoleAdd RoleDelete \
     RoleGrantPermission RoleRevokePermission MemberReplace ZonePrefer ZoneDrain ZoneUndrain Follow MoveStep \
     RaiseRevision Recover RestoreStep AuthDisable";
-const NEVER: [Rpc; 5] = [Rpc::MemberList, Rpc::Status, Rpc::AuthStatus, Rpc::ZoneList, Rpc::Look];
+const NEVER: [Rpc; 6] = [
+    Rpc::MemberList,
+    Rpc::Status,
+    Rpc::AuthStatus,
+    Rpc::ZoneList,
+    Rpc::Look,
+    Rpc::ListMoved,
+];
 
 /// Returns all RPCs, with the one that disables authentication last.
 fn all_rpcs() -> impl Iterator<Item = Rpc> {

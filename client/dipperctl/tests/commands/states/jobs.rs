@@ -145,7 +145,7 @@ fn compaction(scene: &Scene) -> Result<(), String> {
 fn members_are_kept(scene: &Scene) -> Result<(), String> {
     let members = scene.cluster.rpc(scene.witness()).local_member_list().unwrap().members;
     let voters = members.iter().filter(|one| !one.is_learner);
-    if BTreeSet::from_iter(voters.map(|one| one.id)) == scene.voter_ids.iter().copied().collect() {
+    if voters.map(|one| one.id).collect::<BTreeSet<_>>() == scene.voter_ids.iter().copied().collect() {
         return Ok(());
     }
     Err(format!("the voters have changed: {members:?}"))

@@ -41,7 +41,7 @@ pub fn open_all(scene: &Scene) -> Vec<Cell> {
         };
         json!({"name": row.action.text(), "texts": texts})
     });
-    let wanted = Value::from_iter(wanted).to_string();
+    let wanted = wanted.collect::<Value>().to_string();
     let output = stdout(Command::new(script).args([scene.subject_url(), &wanted]));
     let pages: Vec<Value> = serde_json::from_str(&output).unwrap();
     assert_eq!(pages.len(), rows.len(), "{output}");

@@ -5,7 +5,7 @@ use proto::etcdserverpb::{
     AuthRoleGetRequest, AuthRoleListRequest, AuthUserGetRequest, AuthUserListRequest, LeaseGrantRequest,
 };
 use testkit::{
-    request::{self, IntoOp as _, PutExt as _},
+    request::{self, IntoOp, PutExt as _},
     rpc::{Rpc, block_on, call},
 };
 
@@ -62,7 +62,7 @@ pub fn write_old(url: &str) -> i64 {
         .into_iter()
         .chain(leased)
         .chain([request::put(MOVED_KEY, MOVED_VALUE)]);
-    let written = rpc.txn(request::txn(puts.map(|put| put.into_op()).collect()));
+    let written = rpc.txn(request::txn(puts.map(IntoOp::into_op).collect()));
     let ttl = SHORT_TTL;
     rpc.lease_grant(LeaseGrantRequest { ttl, id: SHORT_LEASE }).unwrap();
     written.unwrap().header.unwrap().revision
@@ -86,7 +86,7 @@ pub fn write_new(url: &str) -> i64 {
         request::put("vote/100", NEW_VALUE).lease(LEASE),
         request::put("new-leased", "").lease(NEW_LEASE),
     ];
-    let written = rpc.txn(request::txn(puts.map(|put| put.into_op()).into()));
+    let written = rpc.txn(request::txn(puts.map(IntoOp::into_op).into()));
     written.unwrap().header.unwrap().revision
 }
 
