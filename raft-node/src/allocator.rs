@@ -3,6 +3,7 @@
 //! mimalloc does not replace `malloc`, because it then crashes with preloaded libraries such as libfaketime.
 
 mod c_heaps;
+mod rust_heaps;
 
 use std::{
     alloc::{GlobalAlloc, Layout},
@@ -13,7 +14,7 @@ use std::{
 use host::resources::memory::MemoryBudget;
 use mimalloc::MiMalloc;
 
-pub use self::c_heaps::{keep_for_writes, release_freed_memory};
+pub use self::c_heaps::keep_for_writes;
 
 /// Budget below which freed pages are returned immediately. mimalloc otherwise keeps them for 1 s, which saves page
 /// faults but holds tens of megabytes under load.
@@ -63,8 +64,16 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        unsafe { MiMalloc.dealloc(block, layout) }
+        unsafe { MiMalloc.dealloc(block, layout) };
+        rust_heaps::release_if_requested();
     }
+}
+
+/// Returns retained memory to the kernel. A thread that sleeps returns its own after it wakes. This takes a few
+/// milliseconds and makes the next allocations slower, so call it only after a burst.
+pub fn release_freed_memory() {
+    rust_heaps::request_release();
+    c_heaps::release();
 }
 
 /// Configures the allocators. Must be called before the member's threads are spawned.
@@ -84,5 +93,43 @@ pub fn configure(memory: MemoryBudget) {
     } else {
         // A flush frees two memtables.
         c_heaps::keep_freed_memory(2 * memory.memtable_bytes());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs::File, os::unix::fs::FileExt, thread};
+
+    use super::*;
+
+    pub(super) fn is_resident(address: usize) -> bool {
+        let mut entry = [0; 8];
+        let at = address / rustix::param::page_size() * entry.len();
+        let pages = File::open("/proc/self/pagemap").unwrap();
+        pages.read_exact_at(&mut entry, at as u64).unwrap();
+        u64::from_ne_bytes(entry) >> 63 == 1
+    }
+
+    /// Fills and frees a block, and returns the address of its last byte.
+    #[allow(unsafe_code)]
+    fn use_block(bytes: usize) -> usize {
+        let layout = Layout::array::<u8>(bytes).unwrap();
+        // SAFETY: the block has this layout, and is not used after it is freed.
+        unsafe {
+            let block = Allocator.alloc(layout);
+            std::hint::black_box(block).write_bytes(1, bytes);
+            Allocator.dealloc(block, layout);
+            block.addr() + bytes - 1
+        }
+    }
+
+    #[test]
+    fn thread_releases_its_empty_pages_at_the_request_of_another() {
+        use_block(8);
+        let freed = use_block(8 << 10);
+        assert!(is_resident(freed), "the page was not kept");
+        thread::spawn(rust_heaps::request_release).join().unwrap();
+        use_block(8);
+        assert!(!is_resident(freed), "the page was not released");
     }
 }

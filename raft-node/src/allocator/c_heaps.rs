@@ -48,9 +48,8 @@ pub fn keep_for_writes() {
     }
 }
 
-/// Returns all retained memory of all threads to the kernel. This takes a few milliseconds and makes the next
-/// allocations slower, so call it only after a burst.
-pub fn release_freed_memory() {
+/// Returns the free memory of all heaps to the kernel.
+pub(super) fn release() {
     let anchors = {
         let mut anchors = ANCHORS.lock().unwrap_or_else(PoisonError::into_inner);
         if !anchors.is_empty() {
@@ -58,10 +57,9 @@ pub fn release_freed_memory() {
         }
         mem::take(&mut *anchors)
     };
-    // SAFETY: both calls only return unused pages to the kernel, and any thread may make them at any time.
+    // SAFETY: this only returns unused pages to the kernel, and any thread may call it at any time.
     #[allow(unsafe_code)]
     unsafe {
-        libmimalloc_sys::mi_collect(true);
         libc::malloc_trim(0);
     }
     // Drop the anchors last, because `malloc_trim` coalesces free blocks, which may extend the free end of a heap.
@@ -96,21 +94,14 @@ fn keep_at_heap_ends(bytes: c_int) {
 
 #[cfg(test)]
 mod tests {
-    use std::{env, fs::File, os::unix::fs::FileExt, process::Command};
+    use std::{env, process::Command};
 
     use super::*;
+    use crate::allocator::tests::is_resident;
 
     /// Environment variable that marks the test's child process. The test needs its own process because allocator
     /// settings are global.
     const IS_ALONE: &str = "DIPPER_TEST_IS_ALONE";
-
-    fn is_resident(address: usize) -> bool {
-        let mut entry = [0; 8];
-        let at = address / rustix::param::page_size() * entry.len();
-        let pages = File::open("/proc/self/pagemap").unwrap();
-        pages.read_exact_at(&mut entry, at as u64).unwrap();
-        u64::from_ne_bytes(entry) >> 63 == 1
-    }
 
     #[test]
     fn memory_freed_by_another_thread_stays_resident_until_explicitly_released() {
@@ -132,7 +123,7 @@ mod tests {
             };
             let freed = thread::spawn(fill_and_free).join().unwrap();
             assert!(is_resident(freed), "burst {burst} was not kept");
-            release_freed_memory();
+            release();
             assert!(!is_resident(freed), "burst {burst} was not given back");
         }
     }
