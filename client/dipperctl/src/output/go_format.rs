@@ -36,11 +36,12 @@ pub fn quoted(bytes: &[u8]) -> String {
 
 /// Formats every byte as `\xNN`, for `--hex`.
 pub fn hex(bytes: &[u8]) -> String {
-    let mut out = String::with_capacity(bytes.len() * 4);
-    for byte in bytes {
-        push(&mut out, format_args!("\\x{byte:02x}"));
-    }
-    out
+    let digit = |nibble: u8| b"0123456789abcdef"[usize::from(nibble)];
+    let escapes: Vec<_> = bytes
+        .iter()
+        .map(|byte| [b'\\', b'x', digit(byte >> 4), digit(byte & 15)])
+        .collect();
+    String::from_utf8(escapes.into_flattened()).expect("the escapes are ASCII")
 }
 
 /// Parses a double-quoted literal like Go's `strconv.Unquote`, except for the rarely used octal escapes.

@@ -63,7 +63,13 @@ impl Object {
 
     /// Adds base64-encoded bytes unless they are empty.
     pub fn bytes(self, name: &str, value: &[u8]) -> Self {
-        self.some(name, (!value.is_empty()).then(|| base64(value)))
+        if value.is_empty() {
+            return self;
+        }
+        let mut object = self.raw(name, '"');
+        BASE64_STANDARD.encode_string(value, &mut object.text);
+        object.text.push('"');
+        object
     }
 
     /// Adds an array unless it is empty.
@@ -143,12 +149,24 @@ fn key_values(kvs: &[KeyValue]) -> Vec<String> {
 }
 
 pub fn range(response: &RangeResponse) -> String {
-    Object::new()
+    range_pieces(response).collect()
+}
+
+/// Encodes a range response one pair at a time.
+pub fn range_pieces(response: &RangeResponse) -> impl Iterator<Item = String> {
+    const PAIRS: &str = "PAIRS";
+    let outline = Object::new()
         .header(response.header.as_ref())
-        .list("kvs", &key_values(&response.kvs))
+        .some("kvs", (!response.kvs.is_empty()).then(|| format!("[{PAIRS}]")))
         .number("more", response.more)
         .number("count", response.count)
-        .end()
+        .end();
+    let (start, end) = outline.split_once(PAIRS).unwrap_or((&outline, ""));
+    let pairs = response.kvs.iter().flat_map(|kv| [",".to_owned(), key_value(kv)]);
+    [start.to_owned()]
+        .into_iter()
+        .chain(pairs.skip(1))
+        .chain([end.to_owned()])
 }
 
 pub fn put(response: &PutResponse) -> String {

@@ -1,6 +1,6 @@
 //! Prints responses in the format chosen by `--write-out`, as etcdctl does.
 //!
-//! Each response is rendered to a buffer and written once, so a closed pipe causes one error and no partial line.
+//! A response is rendered to a buffer and written once, or in large pieces, so a closed pipe causes one error.
 //!
 //! The submodules provide the encodings that commands build their output from: `json`, `fields`, `table`,
 //! `go_format`, `terminal`, `timestamp` and `progress`.
@@ -30,6 +30,9 @@ use prost::Message;
 pub use self::fields::{Fields, type_name};
 use self::go_format::hex;
 use crate::failure::{Exit, Failure, check_message_size};
+
+/// Minimum size of the writes of a large output.
+const PRINTED_BYTES_MIN: usize = 64 << 10;
 
 /// An output format, selected with `--write-out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,7 +131,11 @@ impl Output {
     }
 
     pub fn range(self, response: &RangeResponse) -> Result<(), Failure> {
-        let text = |output: Self| output.text(|| self.simple_kvs(&response.kvs), || json::range(response));
+        let text = |output: Self| match output.format {
+            Format::Simple => print_pieces(response.kvs.chunks(1).map(|kv| self.simple_kvs(kv))),
+            Format::Json => print_pieces(json::range_pieces(response).chain(["\n".to_owned()])),
+            other => Err(other.unsupported()),
+        };
         self.response(response, |fields| fields.range(response), text)
     }
 
@@ -300,6 +307,19 @@ pub fn print(bytes: &[u8]) -> Result<(), Failure> {
         io::ErrorKind::BrokenPipe => Failure::new(Exit::Io, ""),
         _ => error.into(),
     })
+}
+
+/// Prints an output that may be too large to hold in memory a second time.
+fn print_pieces(pieces: impl Iterator<Item = impl AsRef<[u8]>>) -> Result<(), Failure> {
+    let mut buffer = Vec::new();
+    for piece in pieces {
+        buffer.extend_from_slice(piece.as_ref());
+        if buffer.len() >= PRINTED_BYTES_MIN {
+            print(&buffer)?;
+            buffer.clear();
+        }
+    }
+    print(&buffer)
 }
 
 /// Returns `count` with `noun`, as in `1 key` or `2 keys`.
