@@ -15,6 +15,7 @@
 //! (`historical_cache`). The search for a key ends as soon as either method finds it.
 
 use crate::{
+    arena::Arena,
     engine::{Family, Rows},
     format::{
         event::{Before, EventRef},
@@ -24,7 +25,7 @@ use crate::{
     history::historical_cache::{HistoricalRows, RecordLocations},
 };
 use bytes::Bytes;
-use std::{cmp::Ordering, collections::VecDeque, iter::Peekable, ops::ControlFlow, sync::Arc};
+use std::{cmp::Ordering, collections::VecDeque, iter::Peekable, mem, ops::ControlFlow, sync::Arc};
 
 /// Maximum number of keys that a historical scan resolves in one batch. The batch size starts at 1 and doubles as the
 /// caller consumes more keys.
@@ -70,7 +71,7 @@ pub fn record_at<R: HistoricalRows>(rows: &R, key: &[u8], revision: i64) -> Resu
         },
     };
     let next = [key, &[0]].concat();
-    match HistoricalRead::new(rows, revision, key, Some(&next)).follow(key, record, at)? {
+    match HistoricalRead::new(rows, revision, key, Some(&next)).follow(key, record, at, None)? {
         KeyAtRevision::Known(record) => Ok(record),
         KeyAtRevision::InEvent(then) => read_record(rows, then).map(Some),
     }
@@ -125,22 +126,38 @@ pub fn count_at<R: HistoricalRows>(
     to: Option<&[u8]>,
     revision: i64,
 ) -> Result<i64, MissingEvent> {
-    let (mut reader, mut keys) = (HistoricalRead::new(rows, revision, from, to), Ok(0));
-    let mut was_live = |family, key: &[u8], row: &[u8]| {
-        let last = match (family == Family::Cur).then(|| RecordRef::read(row)) {
-            Some(record) if record.create_revision.min(record.modified.main) <= revision => return Ok(true),
-            Some(record) => record.modified,
-            None => layout::revision_of(row),
-        };
-        Ok(!matches!(reader.follow(key, None, last)?, KeyAtRevision::Known(None)))
+    let mut reader = HistoricalRead::new(rows, revision, from, to);
+    let mut count_live = |changes: Vec<LastChange>| {
+        let mut found = reader.locate_all(changes).into_iter();
+        found.try_fold(0, |keys, (then, _)| {
+            Ok(keys + i64::from(!matches!(then?, KeyAtRevision::Known(None))))
+        })
     };
+    let mut keys = Ok(0);
+    let mut changes = Vec::new();
+    let mut arena = Arena::default();
     for family in [Family::Cur, Family::Gone] {
         rows.visit(family, from, to, |key, row| {
-            keys = keys.and_then(|keys| Ok(keys + i64::from(was_live(family, key, row)?)));
+            let last = match (family == Family::Cur).then(|| RecordRef::read(row)) {
+                Some(record) if record.create_revision.min(record.modified.main) <= revision => {
+                    keys = keys.map(|keys| keys + 1);
+                    return ControlFlow::Continue(());
+                }
+                Some(record) => record.modified,
+                None => layout::revision_of(row),
+            };
+            if last.main > revision {
+                arena.reserve(key.len()).extend_from_slice(key);
+                changes.push((arena.take(), None, last));
+            }
+            if changes.len() == AHEAD_MAX {
+                keys = keys.and_then(|keys| Ok(keys + count_live(mem::take(&mut changes))?));
+            }
             keys.map_or(ControlFlow::Break(()), |_| ControlFlow::Continue(()))
         });
+        keys?;
     }
-    keys
+    Ok(keys? + count_live(changes)?)
 }
 
 type LastChange = (Bytes, Option<StoredRecord>, Revision);
@@ -207,18 +224,14 @@ impl<'a, R: HistoricalRows> HistoricalRead<'a, R> {
     /// Finds the record of each key in `changes` at the requested revision, and omits keys that were not live then. The
     /// events that hold those records are read in one batch, in revision order.
     fn follow_all(&mut self, changes: Vec<LastChange>) -> Vec<Result<Live, MissingEvent>> {
-        let mut found: Vec<_> = changes
-            .into_iter()
-            .map(|(key, record, at)| (self.follow(&key, record, at), key))
-            .collect();
+        let mut found = self.locate_all(changes);
         let location = |then: &Result<KeyAtRevision, MissingEvent>| match then {
             Ok(KeyAtRevision::InEvent(then)) => Some(*then),
             _ => None,
         };
         let mut event_revisions: Vec<_> = found.iter().filter_map(|(then, _)| location(then)).collect();
         event_revisions.sort_unstable();
-        let rows: Vec<_> = event_revisions.iter().map(|then| layout::event_key(*then)).collect();
-        let rows = self.rows.get_all(Family::Ev, &rows);
+        let rows = self.read_events(&event_revisions);
         for (then, _) in &mut found {
             if let Some(at) = location(then) {
                 let row = event_revisions
@@ -239,21 +252,55 @@ impl<'a, R: HistoricalRows> HistoricalRead<'a, R> {
         live.collect()
     }
 
+    /// Calls [`Self::follow`] for each key. A range delete or a transaction often changes keys in their order. Such
+    /// events are adjacent, so one scan reads them faster than the historical-read cache could index them.
+    fn locate_all(&mut self, changes: Vec<LastChange>) -> Vec<(Result<KeyAtRevision, MissingEvent>, Bytes)> {
+        let mut adjacent = Vec::new();
+        for run in changes.chunk_by(|(.., a), (.., b)| a.main == b.main && a.sub + 1 == b.sub) {
+            if run.len() > 1 && run[0].2.main > self.revision {
+                adjacent.extend(run.iter().map(|(.., at)| *at));
+            }
+        }
+        adjacent.sort_unstable();
+        let mut rows = self.read_events(&adjacent);
+        let locate = |(key, record, at): LastChange| {
+            let row = adjacent
+                .binary_search(&at)
+                .ok()
+                .and_then(|position| rows[position].take());
+            (self.follow(&key, record, at, row), key)
+        };
+        changes.into_iter().map(locate).collect()
+    }
+
+    /// Reads the events at `revisions`, which must be sorted.
+    fn read_events(&self, revisions: &[Revision]) -> Vec<Option<Bytes>> {
+        if revisions.is_empty() {
+            return Vec::new();
+        }
+        let keys: Vec<_> = revisions.iter().map(|at| layout::event_key(*at)).collect();
+        self.rows.get_all(Family::Ev, &keys)
+    }
+
     /// Returns the state of `key` at the requested revision, by following its changes backward. `record` and `at`
-    /// describe the key's latest change.
+    /// describe the key's latest change, and `event` is its row if the caller has read it.
     fn follow(
         &mut self,
         key: &[u8],
         mut record: Option<StoredRecord>,
         mut at: Revision,
+        mut event: Option<Bytes>,
     ) -> Result<KeyAtRevision, MissingEvent> {
         self.newest = self.newest.max(at.main);
         while at.main > self.revision {
-            at = self.skip_back(key, at);
-            if at.main <= self.revision {
-                return Ok(KeyAtRevision::InEvent(at));
+            if event.is_none() {
+                at = self.skip_back(key, at);
+                if at.main <= self.revision {
+                    return Ok(KeyAtRevision::InEvent(at));
+                }
+                event = self.rows.get(Family::Ev, &layout::event_key(at));
             }
-            let row = self.rows.get(Family::Ev, &layout::event_key(at)).ok_or(MissingEvent)?;
+            let row = event.take().ok_or(MissingEvent)?;
             let previous = match EventRef::read(&row).before() {
                 Before::Nothing => return Ok(KeyAtRevision::Known(None)),
                 Before::Deleted(then) => {
@@ -318,7 +365,6 @@ pub(crate) fn record_of(then: Revision, row: &Bytes) -> StoredRecord {
 mod tests {
     use super::*;
     use crate::{
-        arena::Arena,
         engine::{Batch, Engine, Row, memory::MemoryEngine},
         format::{event::encode_event, record::Record},
         history::{
