@@ -55,7 +55,7 @@ pub use options::{Portion, Spacing, StoreOptions};
 pub use read::{
     delete_size::Deletion,
     encoded_range::{EncodedRange, RangeTail},
-    events::{Compacted, EventsPage},
+    events::{Compacted, EventFilter, EventsPage},
     leases::LeaseChange,
     range::{REPLY_BYTES_MAX, Reserve, too_large},
     range_chunks::{RangeChunks, check_range_stream},

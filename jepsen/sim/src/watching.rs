@@ -10,7 +10,7 @@ use checkers::{
     expectations::Expectations,
     history::{Record, Watch, WatchRequest, WatchStep},
 };
-use dipper_watch::{Cursor, Outbox, Stream, requested_range};
+use dipper_watch::{Cursor, EncodedPage, Outbox, Stream, requested_range};
 use prost::Message;
 use proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use std::sync::Arc;
@@ -171,7 +171,7 @@ impl World {
             open.cursor.range(),
             open.cursor.next(),
             PAGE_BYTES,
-            open.cursor.event_options().prev_kv(),
+            open.cursor.filter(),
         ) {
             Ok(page) => page,
             Err(compacted) => {
@@ -179,7 +179,7 @@ impl World {
                 return false;
             }
         };
-        let encoded = open.cursor.event_options().encode(&page, view.revision(), &encodings);
+        let encoded = EncodedPage::new(&page, open.cursor.filter().prev_kv, view.revision(), &encodings);
         let header = ResponseHeader {
             revision: encoded.header_revision(),
             ..ResponseHeader::default()

@@ -157,9 +157,9 @@ pub trait Rows {
 
 /// The result of a read that must not touch the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cached {
+pub enum Cached<T = Bytes> {
     /// The result was available in memory.
-    Hit(Option<Bytes>),
+    Hit(Option<T>),
     /// The read may have to wait for the disk.
     Miss,
 }

@@ -160,6 +160,10 @@ impl<'a> EventRef<'a> {
         Some(record.with(blob.unwrap_or(record.value)))
     }
 
+    pub(crate) fn is_put(&self) -> bool {
+        self.record.is_some()
+    }
+
     /// Returns the key's previous state.
     pub(crate) fn before(&self) -> Before<'a> {
         self.tail().0

@@ -46,6 +46,8 @@ pub struct Segment {
     /// The revision of the last event.
     pub last: i64,
     bytes: usize,
+    /// Number of events in this segment and all earlier ones.
+    pushed: usize,
 }
 
 impl Segment {
@@ -63,6 +65,8 @@ pub struct EventCache {
     start: i64,
     bytes: usize,
     bytes_max: usize,
+    /// Number of events that were ever added.
+    pushed: usize,
     /// Age in revisions of the oldest event that a reader has requested since the last batch.
     looked_back: AtomicI64,
     /// Age in revisions up to which events are kept for readers. It is a decaying maximum of `looked_back`.
@@ -77,6 +81,7 @@ impl EventCache {
             start,
             bytes: 0,
             bytes_max,
+            pushed: 0,
             looked_back: AtomicI64::new(0),
             stretch: 0,
         }
@@ -95,7 +100,13 @@ impl EventCache {
         changes.shrink_to_fit();
         let bytes = changes.iter().map(Change::bytes).sum();
         self.bytes += bytes;
-        let segment = Segment { changes, last, bytes };
+        self.pushed += changes.len();
+        let segment = Segment {
+            changes,
+            last,
+            bytes,
+            pushed: self.pushed,
+        };
         self.segments.push_back(Arc::new(segment));
         while let Some(oldest) = self.segments.front() {
             let age = last - oldest.last;
@@ -124,13 +135,11 @@ impl EventCache {
         changes.get(changes.binary_search_by_key(&at, |change| change.at).ok()?)
     }
 
-    /// Returns a lower bound for the number of events from `revision` on, without visiting their segments. It assumes
-    /// that every revision has an event.
-    pub fn events_since(&self, revision: i64) -> Option<usize> {
-        let Some(first) = self.since(revision)?.next() else {
-            return Some(0);
-        };
-        Some(first.between(revision, first.last).len() + (self.last() - first.last) as usize)
+    /// Returns the number of events after the cached event `at`, without visiting their segments.
+    pub fn events_after(&self, at: Revision) -> Option<usize> {
+        let segment = self.since(at.main)?.next()?;
+        let later = segment.changes.len() - segment.changes.partition_point(|change| change.at <= at);
+        Some(later + self.pushed - segment.pushed)
     }
 
     /// Returns the encoded event at `at` if it is cached, and records the read.

@@ -42,5 +42,5 @@ pub(crate) use self::{
         scan_latest,
     },
     historical_cache::HistoricalRows,
-    range_events::events_in,
+    range_events::{changes_after, events_in, last_changes},
 };

@@ -13,6 +13,7 @@ use crate::{
         record::{RecordRef, Revision},
     },
 };
+use bytes::Bytes;
 use proto::KeyRange;
 use std::{iter, ops::ControlFlow, vec};
 
@@ -38,17 +39,28 @@ pub(crate) fn events_in<'a>(
         skipped += usize::from(!range.contains(EventRef::read(&row).key));
         // The events of the compacted revision are not all linked to their keys.
         if skipped >= skipped_max && at.main > compacted {
-            located = changes_after(rows, range, at, skipped as i64).map(Vec::into_iter);
+            let look_up = |at| rows.get(Family::Ev, &layout::event_key(at));
+            let lookups_max = skipped / EVENTS_PER_LOOKUP as usize;
+            let last = last_changes(rows, range, at, skipped);
+            located = last
+                .and_then(|last| changes_after(last, at, lookups_max, look_up))
+                .map(Vec::into_iter);
             skipped_max = 4 * skipped;
         }
         Some(Change { at, row })
     })
 }
 
-/// Returns the revisions of all changes to `range` that follow `after`, in order. Returns `None` if finding them takes
-/// longer than scanning `budget` events.
-fn changes_after(rows: &impl Rows, range: &KeyRange, after: Revision, mut budget: i64) -> Option<Vec<Revision>> {
+/// Returns the last change of each key of `range` that has changed since `after`. Returns `None` if the range has more
+/// than `keys_max` keys and tombstones.
+pub(crate) fn last_changes(
+    rows: &impl Rows,
+    range: &KeyRange,
+    after: Revision,
+    keys_max: usize,
+) -> Option<Vec<Revision>> {
     let mut changes = Vec::new();
+    let mut keys = 0;
     for family in [Family::Cur, Family::Gone] {
         rows.visit(family, range.from(), range.to().as_deref(), |_, row| {
             let last = match family {
@@ -56,20 +68,35 @@ fn changes_after(rows: &impl Rows, range: &KeyRange, after: Revision, mut budget
                 _ => layout::revision_of(row),
             };
             changes.extend((last > after).then_some(last));
-            budget -= 1;
-            if budget < 0 {
+            keys += 1;
+            if keys > keys_max {
                 return ControlFlow::Break(());
             }
             ControlFlow::Continue(())
         });
+        if keys > keys_max {
+            return None;
+        }
     }
+    Some(changes)
+}
+
+/// Follows keys backward from their last `changes`, and returns all their changes after `after`, in order. Calls
+/// `look_up` once for each. Returns `None` if they are more than `lookups_max`, or if an event is missing.
+pub(crate) fn changes_after(
+    mut changes: Vec<Revision>,
+    after: Revision,
+    lookups_max: usize,
+    mut look_up: impl FnMut(Revision) -> Option<Bytes>,
+) -> Option<Vec<Revision>> {
+    changes.retain(|last| *last > after);
     let mut followed = 0;
-    while changes.len() as i64 * EVENTS_PER_LOOKUP <= budget {
+    while changes.len() <= lookups_max {
         let Some(at) = changes.get(followed) else {
             changes.sort_unstable();
             return Some(changes);
         };
-        let earlier = change_before(&rows.get(Family::Ev, &layout::event_key(*at))?);
+        let earlier = change_before(&look_up(*at)?);
         changes.extend(earlier.filter(|earlier| *earlier > after));
         followed += 1;
     }

@@ -23,14 +23,39 @@ use crate::{
 };
 use bytes::Bytes;
 use proto::{Error, KeyRange};
-use std::{borrow::Borrow, sync::Arc};
+use std::{borrow::Borrow, ops::ControlFlow, sync::Arc};
 
 /// Maximum bytes by which the last revision takes a page from [`View::events_in_memory`] over its size. The largest put
 /// fits with its previous value.
 const IN_MEMORY_EXCESS_BYTES_MAX: usize = 4 << 20;
 
-/// Number of cached events that can be scanned in the time of looking one up.
-const SCANNED_EVENTS_PER_LOOKUP: usize = 8;
+/// Number of cached events that can be scanned in the time of looking one up, or of visiting a key.
+const EVENTS_PER_STEP: usize = 8;
+/// Time of reading a range's keys on another thread, as a multiple of the time of reading one cached key.
+const RANGE_READ_FACTOR: usize = 32;
+/// Number of other keys' events per own event, from which a watch may cost less by following its keys.
+const QUIET_RATIO: usize = 16;
+
+/// The events that a reader wants, and their content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EventFilter {
+    /// Whether to include puts.
+    pub puts: bool,
+    /// Whether to include deletes.
+    pub deletes: bool,
+    /// Whether events include the previous value.
+    pub prev_kv: PrevKv,
+}
+
+impl From<PrevKv> for EventFilter {
+    fn from(prev_kv: PrevKv) -> Self {
+        Self {
+            puts: true,
+            deletes: true,
+            prev_kv,
+        }
+    }
+}
 
 /// The events of consecutive revisions.
 #[derive(Clone, Debug, Default)]
@@ -55,9 +80,13 @@ type Visit<'a> = &'a mut dyn FnMut(Event) -> Result<(), Error>;
 struct PageBuilder<'a> {
     range: &'a KeyRange,
     left_out: &'a KeyRanges,
+    filter: EventFilter,
     bytes: usize,
     bytes_max: usize,
     scanned: usize,
+    scanned_max: usize,
+    /// Number of scanned events outside `range`.
+    skipped: usize,
     revision: i64,
     visit: Visit<'a>,
 }
@@ -87,10 +116,10 @@ impl<E: Engine> View<E> {
         range: &KeyRange,
         from_revision: i64,
         bytes_max: usize,
-        prev_kv: PrevKv,
+        filter: impl Into<EventFilter>,
     ) -> Result<EventsPage, Compacted> {
         let mut events = Vec::new();
-        let next = self.visit_events(range, from_revision, (bytes_max, prev_kv), &mut |event| {
+        let next = self.visit_events(range, from_revision, bytes_max, filter.into(), &mut |event| {
             events.push(event);
             Ok(())
         });
@@ -104,14 +133,15 @@ impl<E: Engine> View<E> {
         &self,
         range: &KeyRange,
         from_revision: i64,
-        (bytes_max, prev_kv): (usize, PrevKv),
+        bytes_max: usize,
+        filter: EventFilter,
         visit: Visit<'_>,
     ) -> Result<Result<i64, Compacted>, Error> {
-        let builder = self.page_builder(range, from_revision, bytes_max, &mut *visit);
-        let page = match self.recent_events(builder, prev_kv, Source::CacheOrDisk) {
+        let builder = self.page_builder(range, from_revision, bytes_max, filter, &mut *visit);
+        let page = match self.recent_events(builder, Source::CacheOrDisk) {
             // The disk never misses, so no event has been visited yet.
             Err(Unfilled::CacheMiss) => {
-                self.stored_events(self.page_builder(range, from_revision, bytes_max, visit), prev_kv)
+                self.stored_events(self.page_builder(range, from_revision, bytes_max, filter, visit))
             }
             page => page,
         };
@@ -130,22 +160,27 @@ impl<E: Engine> View<E> {
         range: &'a KeyRange,
         from_revision: i64,
         bytes_max: usize,
+        filter: EventFilter,
         visit: Visit<'a>,
     ) -> PageBuilder<'a> {
         PageBuilder {
             range,
             left_out: self.moved.keys(),
+            filter,
             bytes: 0,
             bytes_max,
             scanned: 0,
+            scanned_max: self.shared.options.page_events_max,
+            skipped: 0,
             revision: from_revision,
             visit,
         }
     }
 
     /// Fills a page from `ev`.
-    fn stored_events(&self, builder: PageBuilder<'_>, prev_kv: PrevKv) -> Result<Result<i64, Compacted>, Unfilled> {
+    fn stored_events(&self, builder: PageBuilder<'_>) -> Result<Result<i64, Compacted>, Unfilled> {
         let from_revision = builder.revision;
+        let prev_kv = builder.filter.prev_kv;
         let from = layout::revision_key(from_revision);
         let skipped_max = self.shared.options.skipped_events_max;
         let changes = history::events_in(
@@ -156,12 +191,9 @@ impl<E: Engine> View<E> {
             skipped_max,
         );
         let mut incomplete = None;
-        let page = builder.fill(
-            changes,
-            self.shared.options.page_events_max,
-            self.revision(),
-            |change| self.event(change, prev_kv, Source::Disk, &mut incomplete),
-        )?;
+        let page = builder.fill(changes, self.revision(), |change| {
+            self.event(change, prev_kv, Source::Disk, &mut incomplete)
+        })?;
         Ok(self.check_not_compacted(from_revision, incomplete).map(|()| page))
     }
 
@@ -223,7 +255,7 @@ impl<E: Engine> View<E> {
         range: &KeyRange,
         from_revision: i64,
         bytes_max: usize,
-        prev_kv: PrevKv,
+        filter: impl Into<EventFilter>,
     ) -> Option<Result<EventsPage, Compacted>> {
         let (mut events, mut bytes) = (Vec::new(), 0);
         let mut collect = |event: Event| {
@@ -234,8 +266,8 @@ impl<E: Engine> View<E> {
                 _ => Err(Error::RequestTooManyRequests),
             }
         };
-        let builder = self.page_builder(range, from_revision, bytes_max, &mut collect);
-        let next = self.recent_events(builder, prev_kv, Source::Memory).ok()?;
+        let builder = self.page_builder(range, from_revision, bytes_max, filter.into(), &mut collect);
+        let next = self.recent_events(builder, Source::Memory).ok()?;
         Some(next.map(|next_revision| EventsPage { events, next_revision }))
     }
 
@@ -277,12 +309,7 @@ impl<E: Engine> View<E> {
     }
 
     /// Fills a page from the event cache, or returns `CacheMiss` if the requested events were evicted.
-    fn recent_events(
-        &self,
-        builder: PageBuilder<'_>,
-        prev_kv: PrevKv,
-        source: Source,
-    ) -> Result<Result<i64, Compacted>, Unfilled> {
+    fn recent_events(&self, builder: PageBuilder<'_>, source: Source) -> Result<Result<i64, Compacted>, Unfilled> {
         let from_revision = builder.revision;
         // A fill has not loaded all events of the current revision yet.
         let is_partial = from_revision == self.revision() && self.membership.is_cleared();
@@ -294,20 +321,11 @@ impl<E: Engine> View<E> {
         if from_revision > self.revision() {
             return Ok(Ok(from_revision));
         }
-        let scanned_max = self.shared.options.page_events_max;
+        let prev_kv = builder.filter.prev_kv;
         let mut incomplete = None;
-        let event = |change: &Change| self.event(change, prev_kv, source, &mut incomplete);
-        let page = if let Some(changes) = self.cached_changes_of_key(builder.range, from_revision, source) {
-            builder.fill(changes.iter().rev(), scanned_max, self.revision(), event)?
-        } else {
-            // A lagging watch holds the cache's lock only briefly.
-            let count_max = self.shared.options.step.rows;
-            let segments = self.segments(from_revision, count_max).ok_or(Unfilled::CacheMiss)?;
-            let cut = segments.get(count_max - 1);
-            let last = cut.map_or(i64::MAX, |segment| segment.last).min(self.revision());
-            let changes = segments.iter().flat_map(|segment| segment.between(from_revision, last));
-            builder.fill(changes, scanned_max, last, event)?
-        };
+        let page = self.fill_from_cache(builder, source, |change| {
+            self.event(change, prev_kv, source, &mut incomplete)
+        })?;
         if incomplete.is_some()
             && let Err(compacted) = self.check_not_compacted(from_revision, incomplete)
         {
@@ -316,35 +334,87 @@ impl<E: Engine> View<E> {
         Ok(Ok(page))
     }
 
-    /// Follows the changes of a single key back to `from_revision`, so that many watches of one key each do not all scan the
-    /// same events. Returns them newest first, or `None` if a scan is cheaper or they are not in memory.
-    fn cached_changes_of_key(&self, range: &KeyRange, from_revision: i64, source: Source) -> Option<Vec<Change>> {
-        let KeyRange::Key(key) = range else { return None };
-        let scanned = self.shared.read().event_cache.events_since(from_revision)?;
-        // The events of the compacted revision are not all linked to their keys.
-        if scanned < self.shared.options.skipped_events_max || from_revision <= self.compact_revision() {
-            return None;
-        }
-        let row_of = |family| match self.snapshot.get_cached(family, key) {
-            Cached::Hit(row) => Some(row),
-            Cached::Miss if source == Source::Memory => None,
-            Cached::Miss => Some(self.snapshot.get(family, key)),
-        };
-        let mut next = match row_of(Family::Cur)? {
-            Some(row) => Some(RecordRef::read(&row).modified),
-            None => row_of(Family::Gone)?.map(|row| layout::revision_of(&row)),
-        };
-        let changes_max = scanned.min(self.shared.options.page_events_max) / SCANNED_EVENTS_PER_LOOKUP;
-        let mut changes = Vec::new();
-        while let Some(at) = next.filter(|at| at.main >= from_revision) {
-            if changes.len() > changes_max {
-                return None;
+    /// Scans the event cache, and returns the next revision. Like [`history::events_in`], it changes to following the
+    /// range's keys if that is cheaper, so that many narrow watches do not all scan the same events.
+    fn fill_from_cache(
+        &self,
+        mut builder: PageBuilder<'_>,
+        source: Source,
+        mut event: impl FnMut(&Change) -> Result<Event, Unfilled>,
+    ) -> Result<i64, Unfilled> {
+        let options = &self.shared.options;
+        let from_revision = builder.revision;
+        let mut skipped_max = options.skipped_events_max;
+        let mut next = from_revision;
+        while next <= self.revision() {
+            // A lagging watch holds the cache's lock only briefly.
+            let count_max = skipped_max.min(options.step.rows);
+            let segments = match self.segments(next, count_max) {
+                Some(segments) => segments,
+                None if next == from_revision => return Err(Unfilled::CacheMiss),
+                None => break,
+            };
+            let cut = segments.get(count_max - 1);
+            let last = cut.map_or(i64::MAX, |segment| segment.last).min(self.revision());
+            for change in segments.iter().flat_map(|segment| segment.between(next, last)) {
+                if let ControlFlow::Break(next) = builder.add(change, self.revision(), &mut event)? {
+                    return Ok(next);
+                }
+                if builder.skipped >= skipped_max {
+                    if let Some(later) = self.cached_changes_after(&builder, change.at, source)? {
+                        return builder.fill(later.iter(), self.revision(), event);
+                    }
+                    skipped_max *= 4;
+                }
             }
-            let change = self.shared.read().event_cache.get(at)?.clone();
-            next = history::change_before(&change.row);
-            changes.push(change);
+            next = last + 1;
         }
-        (!self.is_compacted_by_now(from_revision - 1)).then_some(changes)
+        Ok(next)
+    }
+
+    /// Finds the cached changes of the page's range that follow `after`, by following its keys. Returns `None` if a scan
+    /// may be cheaper.
+    fn cached_changes_after(
+        &self,
+        builder: &PageBuilder<'_>,
+        after: Revision,
+        source: Source,
+    ) -> Result<Option<Vec<Change>>, Unfilled> {
+        let unscanned = self.shared.read().event_cache.events_after(after).unwrap_or(0);
+        let is_quiet = builder.skipped >= QUIET_RATIO * (builder.scanned - builder.skipped);
+        // The events of the compacted revision are not all linked to their keys.
+        if !is_quiet || unscanned < builder.skipped || after.main <= self.compact_revision() {
+            return Ok(None);
+        }
+        let steps_max = builder.skipped.div_ceil(EVENTS_PER_STEP);
+        let last_changes = match self.cached_last_change(builder.range) {
+            Cached::Hit(last) => Some(last.into_iter().collect()),
+            Cached::Miss if unscanned < RANGE_READ_FACTOR * self.shared.options.skipped_events_max => None,
+            Cached::Miss if source == Source::Memory => return Err(Unfilled::CacheMiss),
+            Cached::Miss => history::last_changes(&self.snapshot, builder.range, after, steps_max),
+        };
+        let mut changes = Vec::new();
+        let look_up = |at| {
+            let change = self.shared.read().event_cache.get(at)?.clone();
+            changes.push(change.clone());
+            Some(change.row)
+        };
+        let found = last_changes.and_then(|last| history::changes_after(last, after, steps_max, look_up));
+        changes.sort_unstable_by_key(|change| change.at);
+        Ok(found.map(|_| changes))
+    }
+
+    /// Returns the last change of a range of one key, if that needs no disk read.
+    fn cached_last_change(&self, range: &KeyRange) -> Cached<Revision> {
+        let KeyRange::Key(key) = range else { return Cached::Miss };
+        match self.snapshot.get_cached(Family::Cur, key) {
+            Cached::Hit(Some(row)) => Cached::Hit(Some(RecordRef::read(&row).modified)),
+            Cached::Hit(None) => match self.snapshot.get_cached(Family::Gone, key) {
+                Cached::Hit(row) => Cached::Hit(row.map(|row| layout::revision_of(&row))),
+                Cached::Miss => Cached::Miss,
+            },
+            Cached::Miss => Cached::Miss,
+        }
     }
 
     /// Returns an error if `from_revision` was compacted during the read. A compaction can remove rows even from an
@@ -436,31 +506,53 @@ impl<E: Engine> View<E> {
 }
 
 impl PageBuilder<'_> {
-    /// Fills the page from `changes`, which end at revision `last`, and returns the next revision. The page always covers
-    /// at least one revision. Only changes to keys in the range are decoded.
+    /// Fills the page from `changes`, which end at revision `last`, and returns the next revision.
     fn fill(
         mut self,
         changes: impl Iterator<Item = impl Borrow<Change>>,
-        scanned_max: usize,
         last: i64,
         mut event: impl FnMut(&Change) -> Result<Event, Unfilled>,
     ) -> Result<i64, Unfilled> {
         for change in changes {
-            let change = change.borrow();
-            let revision = change.at.main;
-            let is_full = self.bytes >= self.bytes_max || self.scanned >= scanned_max;
-            if revision != self.revision && is_full {
-                return Ok(if mutants::is("watch-drops") { last + 1 } else { revision });
-            }
-            self.revision = revision;
-            self.scanned += 1;
-            let key = EventRef::read(&change.row).key;
-            if self.range.contains(key) && !self.left_out.contains(key) {
-                let event = event(change)?;
-                self.bytes += event.bytes();
-                (self.visit)(event).map_err(Unfilled::Refused)?;
+            if let ControlFlow::Break(next) = self.add(change.borrow(), last, &mut event)? {
+                return Ok(next);
             }
         }
         Ok(last + 1)
+    }
+
+    /// Adds `change` if it is wanted, or breaks with the next revision if the page is full. A page covers at least one
+    /// revision. Only wanted changes are decoded.
+    fn add(
+        &mut self,
+        change: &Change,
+        last: i64,
+        event: &mut impl FnMut(&Change) -> Result<Event, Unfilled>,
+    ) -> Result<ControlFlow<i64>, Unfilled> {
+        let revision = change.at.main;
+        let is_full = self.bytes >= self.bytes_max || self.scanned >= self.scanned_max;
+        if revision != self.revision && is_full {
+            return Ok(ControlFlow::Break(if mutants::is("watch-drops") {
+                last + 1
+            } else {
+                revision
+            }));
+        }
+        self.revision = revision;
+        self.scanned += 1;
+        let stored = EventRef::read(&change.row);
+        let is_wanted = if stored.is_put() {
+            self.filter.puts
+        } else {
+            self.filter.deletes
+        };
+        if !self.range.contains(stored.key) {
+            self.skipped += 1;
+        } else if is_wanted && !self.left_out.contains(stored.key) {
+            let event = event(change)?;
+            self.bytes += event.bytes();
+            (self.visit)(event).map_err(Unfilled::Refused)?;
+        }
+        Ok(ControlFlow::Continue(()))
     }
 }

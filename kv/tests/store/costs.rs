@@ -164,22 +164,46 @@ fn a_resumed_watch_does_not_pay_for_the_events_of_other_keys() {
 }
 
 #[test]
-fn a_watch_of_one_key_does_not_scan_the_cached_events_of_others() {
+fn a_narrow_watch_does_not_scan_the_cached_events_of_others() {
     let options = StoreOptions {
-        page_events_max: 100,
+        page_events_max: 1_000,
         ..StoreOptions::default()
     };
     let mut store = Store::open(Counting(MemoryEngine::new()), options);
     store.bootstrap(Membership::default());
-    apply(&mut store, (0..500).map(put));
-    apply(&mut store, [delete_all(), put(300)]);
+    apply(&mut store, (0..1_500).map(put));
+    apply(&mut store, [delete_all(), put(1_300)]);
     let view = store.view();
-    let page = view.events_in_memory(&KeyRange::Key(key(300)), 2, usize::MAX, PrevKv::Without);
-    let page = page.unwrap().unwrap();
-    // A scan would have ended the page after 100 events.
-    let revisions: Vec<i64> = page.events.iter().map(|event| event.revision).collect();
-    assert_eq!(revisions, [302, 502, 503]);
-    assert_eq!(page.next_revision, 504);
+    let of_key = view.events_in_memory(&KeyRange::Key(key(1_300)), 2, usize::MAX, PrevKv::Without);
+    let range = KeyRange::new(key(1_300), key(1_301));
+    assert!(view.events_in_memory(&range, 2, usize::MAX, PrevKv::Without).is_none());
+    let of_range = view.events(&range, 2, usize::MAX, PrevKv::Without);
+    for page in [of_key.unwrap().unwrap(), of_range.unwrap()] {
+        // A scan would have ended the page after 1,000 events.
+        let revisions: Vec<i64> = page.events.iter().map(|event| event.revision).collect();
+        assert_eq!(revisions, [1_302, 1_502, 1_503]);
+        assert_eq!(page.next_revision, 1_504);
+    }
+}
+
+#[test]
+fn a_watch_does_not_read_the_values_of_filtered_events() {
+    let Pods { mut store, keys, old } = stores().next().unwrap();
+    apply(&mut store, [delete_all()]);
+    let view = restarted(store).view();
+    let filter = kv::EventFilter {
+        puts: false,
+        deletes: true,
+        prev_kv: PrevKv::Without,
+    };
+    let range = KeyRange::From(Bytes::new());
+    let work = work(|| {
+        assert_eq!(
+            view.events(&range, old + 1, usize::MAX, filter).unwrap().events.len(),
+            keys
+        )
+    });
+    assert_eq!(work.blobs, 0);
 }
 
 #[test]

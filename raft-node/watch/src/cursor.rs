@@ -10,7 +10,7 @@ use super::{
     index::{Registration, Stream, Watchers},
 };
 use crate::limits::WATCH_BYTES;
-use kv::{Compacted, Event, EventsPage, PrevKv, Reserve, View, engine::Engine};
+use kv::{Compacted, EventFilter, EventsPage, PrevKv, Reserve, View, engine::Engine};
 use proto::{
     Error, KeyRange,
     etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse, watch_create_request::FilterType},
@@ -39,20 +39,12 @@ pub struct Cursor {
 
 /// The options from the create request.
 struct Options {
-    events: EventOptions,
+    events: EventFilter,
     fragment: bool,
     progress: bool,
 }
 
-/// A watch's event filters and `prev_kv` option.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EventOptions {
-    puts: bool,
-    deletes: bool,
-    prev_kv: PrevKv,
-}
-
-/// A page of events, filtered and encoded. Watches with the same range, position and `EventOptions` share it.
+/// A page of events, filtered and encoded. Watches with the same range, position and `EventFilter` share it.
 #[derive(Clone)]
 pub struct EncodedPage {
     events: SharedEvents,
@@ -93,59 +85,42 @@ impl EncodedPage {
     pub fn is_empty(&self) -> bool {
         self.events.is_empty()
     }
-}
 
-impl EventOptions {
-    /// Returns whether events include the previous value.
-    pub fn prev_kv(self) -> PrevKv {
-        self.prev_kv
-    }
-
-    /// Filters and encodes a page that was read from a view at `revision`.
-    pub fn encode(self, page: &EventsPage, revision: i64, encodings: &Encodings) -> EncodedPage {
-        let mut wanted = page.events.iter().filter(|event| self.wants(event));
-        EncodedPage {
-            events: encodings.of(wanted.clone(), self.prev_kv),
-            last_event_revision: wanted.next_back().map(|event| event.revision),
+    /// Encodes a page that was read from a view at `revision`.
+    pub fn new(page: &EventsPage, prev_kv: PrevKv, revision: i64, encodings: &Encodings) -> Self {
+        Self {
+            events: encodings.of(page.events.iter(), prev_kv),
+            last_event_revision: page.events.last().map(|event| event.revision),
             next_revision: page.next_revision,
             revision,
         }
     }
 
-    /// Reads, filters and encodes a page within the memory that `reserve` grants. May read the disk.
+    /// Reads and encodes a page within the memory that `reserve` grants. May read the disk.
     pub fn read<E: Engine>(
-        self,
         view: &View<E>,
-        (range, from): (&KeyRange, i64),
+        range: &KeyRange,
+        from: i64,
+        filter: EventFilter,
         page_bytes: usize,
         encodings: &Encodings,
         reserve: Reserve<'_>,
-    ) -> Result<Result<EncodedPage, Compacted>, Error> {
+    ) -> Result<Result<Self, Compacted>, Error> {
         let (mut events, mut bytes) = (Vec::new(), 0);
         let mut last_event_revision = None;
-        let next = view.visit_events(range, from, (page_bytes, self.prev_kv), &mut |event| {
-            if self.wants(&event) {
-                let encoded = encodings.of_one(&event, self.prev_kv);
-                bytes += encoded.uncharged_bytes();
-                events.push(encoded);
-                last_event_revision = Some(event.revision);
-            }
+        let next = view.visit_events(range, from, page_bytes, filter, &mut |event| {
+            let encoded = encodings.of_one(&event, filter.prev_kv);
+            bytes += encoded.uncharged_bytes();
+            events.push(encoded);
+            last_event_revision = Some(event.revision);
             reserve(bytes)
         })?;
-        Ok(next.map(|next_revision| EncodedPage {
+        Ok(next.map(|next_revision| Self {
             events: events.into(),
             last_event_revision,
             next_revision,
             revision: view.revision(),
         }))
-    }
-
-    fn wants(self, event: &Event) -> bool {
-        if event.record.is_some() {
-            self.puts
-        } else {
-            self.deletes
-        }
     }
 }
 
@@ -185,13 +160,13 @@ impl Cursor {
         // Read the revision after registering, so that it covers every event for which the index will not mark this
         // watch.
         let revision = published();
-        let event_options = EventOptions {
+        let filter = EventFilter {
             puts: !request.filters.contains(&(FilterType::Noput as i32)),
             deletes: !request.filters.contains(&(FilterType::Nodelete as i32)),
             prev_kv: if request.prev_kv { PrevKv::With } else { PrevKv::Without },
         };
         let options = Options {
-            events: event_options,
+            events: filter,
             fragment: request.fragment,
             progress: request.progress_notify,
         };
@@ -245,7 +220,7 @@ impl Cursor {
     }
 
     /// Returns the watch's filters and `prev_kv` option.
-    pub fn event_options(&self) -> EventOptions {
+    pub fn filter(&self) -> EventFilter {
         self.options.events
     }
 

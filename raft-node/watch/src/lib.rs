@@ -18,7 +18,7 @@ mod index;
 pub mod limits;
 pub mod wake;
 
-pub use cursor::{Cursor, EncodedPage, EventOptions, requested_range, watch_bytes};
+pub use cursor::{Cursor, EncodedPage, requested_range, watch_bytes};
 pub use encoded_events::{Encodings, SharedEvents};
 pub use events_response::{Chunk, Chunks, EventsResponse, Outbox, Packing};
 pub use index::{Registration, Stream, Watchers};

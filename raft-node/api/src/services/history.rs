@@ -130,7 +130,7 @@ fn page<E: Engine>(
     // The current revision, and the number of changes and bytes before it.
     let mut current = (from, 0, 0);
     let mut reserve = with_encoding(reserve);
-    let next = view.visit_events(range, from, (HISTORY_BYTES, PrevKv::With), &mut |event| {
+    let next = view.visit_events(range, from, HISTORY_BYTES, PrevKv::With.into(), &mut |event| {
         if event.revision != current.0 {
             current = (event.revision, changes.len(), bytes);
         }

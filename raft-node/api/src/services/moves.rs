@@ -151,7 +151,7 @@ pub(crate) async fn changes<M: Member>(
             cached.ok_or(Error::Compacted)?.into_iter().try_for_each(add)?;
             view.revision() + 1
         } else {
-            let next = view.visit_events(&range, from, (HISTORY_BYTES, PrevKv::Without), &mut add)?;
+            let next = view.visit_events(&range, from, HISTORY_BYTES, PrevKv::Without.into(), &mut add)?;
             next.map_err(|_| Error::Compacted)?
         };
         Ok(MoveChangesResponse {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kv::{Reserve, View};
+use kv::{EventFilter, Reserve, View};
 use proto::{Error, KeyRange};
 use tokio::time::{Instant, sleep};
 
@@ -15,7 +15,7 @@ use crate::{
         response_header::header,
     },
 };
-use dipper_watch::{Cursor, EncodedPage, Encodings, EventOptions};
+use dipper_watch::{Cursor, EncodedPage, Encodings};
 
 impl<M: Member> Session<M> {
     /// Pulls one page for each lagging watch, longest waiting first. Stops early when the outbox is full, a page is
@@ -33,9 +33,8 @@ impl<M: Member> Session<M> {
             let mut page = if let Some((_, page)) = last.take().filter(|(previous, _)| *previous == key) {
                 page
             } else {
-                let prev_kv = key.event_options.prev_kv();
-                match view.events_in_memory(&key.range, key.from, WATCH_PAGE_BYTES, prev_kv) {
-                    Some(Ok(page)) => key.event_options.encode(&page, view.revision(), self.encodings()),
+                match view.events_in_memory(&key.range, key.from, WATCH_PAGE_BYTES, key.filter) {
+                    Some(Ok(page)) => EncodedPage::new(&page, key.filter.prev_kv, view.revision(), self.encodings()),
                     Some(Err(compacted)) => return self.cancel_compacted(watch_id, compacted),
                     None => return self.catch_up(watch_id, view).await,
                 }
@@ -61,9 +60,8 @@ impl<M: Member> Session<M> {
         let from = key.from;
         let watch_bytes = self.context.member.limits().memory.watch_bytes();
         let read = move |reserve: Reserve<'_>| {
-            let options = key.event_options;
             let page_bytes = encodings.catch_up_bytes(watch_bytes);
-            options.read(&view, (&key.range, from), page_bytes, &encodings, reserve)
+            EncodedPage::read(&view, &key.range, from, key.filter, page_bytes, &encodings, reserve)
         };
         self.page_memory.release();
         // The wait is short, because the stream handles no request meanwhile.
@@ -126,7 +124,7 @@ impl<M: Member> Session<M> {
 struct PageKey {
     range: KeyRange,
     from: i64,
-    event_options: EventOptions,
+    filter: EventFilter,
 }
 
 impl PageKey {
@@ -134,7 +132,7 @@ impl PageKey {
         Self {
             range: cursor.range().clone(),
             from: cursor.next(),
-            event_options: cursor.event_options(),
+            filter: cursor.filter(),
         }
     }
 }
