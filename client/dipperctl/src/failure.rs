@@ -8,6 +8,8 @@ use prost::Message;
 const DEADLINE_EXCEEDED: &str = "context deadline exceeded: ";
 /// Start of the message for a rejected certificate, which a longer timeout would not fix.
 const TLS_FAILED: &str = "TLS handshake failed: ";
+/// What rustls reports if the server responds in plaintext.
+const NOT_TLS: &str = "InvalidContentType";
 
 /// etcdctl's exit codes (`pkg/cobrautl`), which scripts depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +97,10 @@ impl From<FileError> for Failure {
 /// Returns the message that etcdctl prints for `error`, followed by the cause of a connection error.
 pub fn explain(error: &Error) -> String {
     match error {
-        Error::Timeout { cause } | Error::Unavailable { cause } if is_rejected_certificate(cause) => {
+        Error::Timeout { cause } | Error::Unavailable { cause } if cause.contains(NOT_TLS) => {
+            format!("{TLS_FAILED}{cause}. If the port serves plaintext, use http://")
+        }
+        Error::Timeout { cause } | Error::Unavailable { cause } if is_tls_mismatch(cause) => {
             format!("{TLS_FAILED}{cause}")
         }
         Error::Timeout { cause } | Error::Unavailable { cause } => format!("{DEADLINE_EXCEEDED}{cause}"),
@@ -103,10 +108,11 @@ pub fn explain(error: &Error) -> String {
     }
 }
 
-/// Returns whether the cause of a connection error is that one side has rejected the other's certificate.
-pub fn is_rejected_certificate(cause: &str) -> bool {
+/// Returns whether the cause of a connection error is that one side has rejected the other's certificate, or does not
+/// speak TLS.
+pub fn is_tls_mismatch(cause: &str) -> bool {
     let cause = without_endpoints(cause);
-    cause.contains("ertificate") || cause.contains("UnknownCA")
+    cause.contains("ertificate") || cause.contains("UnknownCA") || cause.contains(NOT_TLS)
 }
 
 /// Returns the cause of a connection error without the endpoints that the client appends to it.

@@ -30,11 +30,13 @@ use crate::{
         range_size,
         shared::Shared,
     },
+    store::apply::follow::READ_ONLY,
 };
 use bytes::Bytes;
 use proto::{
     Error, KeyRange,
     etcdserverpb::{AlarmMember, AlarmType, RangeRequest, RangeResponse},
+    move_alarm,
     node::Membership,
 };
 use std::sync::Arc;
@@ -390,6 +392,23 @@ impl<E: Engine> View<E> {
             return Err(CLOSED_FOR_RESTORE);
         }
         Ok(())
+    }
+
+    /// Fails on a standby, and on a cluster that a move has closed. Another cluster expires their leases, so a renewal here
+    /// would make the holder of a lock believe in a lease that it has lost.
+    pub fn refuse_if_leases_are_elsewhere(&self) -> Result<(), Error> {
+        let is_of_move = |alarm: &AlarmMember| {
+            alarm.alarm == AlarmType::Corrupt as i32
+                && move_alarm::is_of_move(alarm.member_id)
+                && self.membership.member(alarm.member_id).is_none()
+        };
+        if self.alarms.iter().any(is_of_move) {
+            Err(Error::Corrupt)
+        } else if self.membership.follows {
+            Err(READ_ONLY)
+        } else {
+            Ok(())
+        }
     }
 
     /// Fails if the keys may be corrupt or partial.

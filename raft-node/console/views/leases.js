@@ -115,6 +115,8 @@ async function readLease(id, options) {
 
 /** @type {(pager: Pager, revoke: (id: Int64) => HTMLElement, options: CallOptions) => Promise<HTMLElement>} */
 async function leaseList(pager, revoke, options) {
+  // A member lists the leases that it has seen, so make it catch up first.
+  await call("etcdserverpb.Cluster/MemberList", { linearizable: true }, options);
   const { leases: all = [] } = await call(`${SERVICE}/LeaseLeases`, {}, options);
   const found = await Promise.all(pager.slice(all).map(({ ID }) => readLease(ID, options)));
   const leases = found.filter(Boolean);

@@ -3,7 +3,7 @@
 
 use clap::{Args, Subcommand};
 use dipper_client::{
-    Error, KeepAliveState, ServerError,
+    Client, Error, KeepAliveState, ServerError,
     etcdserverpb::{LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse},
 };
 
@@ -11,6 +11,7 @@ use crate::{
     args::{global::Global, parse::parse_i64, program::print_remark},
     failure::{Exit, Failure, explain},
     output::{Fields, Format, Output, json, print_done, print_line},
+    support::obstacles,
 };
 
 #[derive(Debug, Subcommand)]
@@ -137,11 +138,12 @@ impl TimeToLive {
     async fn run(&self, global: &Global, output: Output) -> Result<(), Failure> {
         let id = self.id.parse("lease timetolive command needs lease ID as argument")?;
         let request = LeaseTimeToLiveRequest { id, keys: self.keys };
-        let response = global
-            .client()?
+        let client = global.client()?;
+        let response = client
             .lease_time_to_live(request)
             .await
             .map_err(|error| bad_connection(&error))?;
+        refuse_if_moved(&client).await?;
         let fields = |fields: Fields| {
             lease_fields(fields.header(response.header.as_ref()), response.id, response.ttl)
                 .raw("GrantedTTL", response.granted_ttl)
@@ -184,12 +186,19 @@ fn time_to_live_json(response: &LeaseTimeToLiveResponse) -> String {
         .end()
 }
 
+async fn refuse_if_moved(client: &Client) -> Result<(), Failure> {
+    if obstacles::is_moved(client).await {
+        return Err(Failure::new(Exit::Error, obstacles::MOVED));
+    }
+    Ok(())
+}
+
 async fn list(global: &Global, output: Output) -> Result<(), Failure> {
-    let list = global
-        .client()?
-        .lease_list()
-        .await
-        .map_err(|error| bad_connection(&error))?;
+    let client = global.client()?;
+    // A member lists the leases that it has seen, so make it catch up first.
+    client.member_list().await.map_err(|error| bad_connection(&error))?;
+    let list = client.lease_list().await.map_err(|error| bad_connection(&error))?;
+    refuse_if_moved(&client).await?;
     let count = list.leases.len();
     let ids: Vec<_> = list.leases.iter().map(|lease| format!("\n{:016x}", lease.id)).collect();
     let leases: Vec<_> = list

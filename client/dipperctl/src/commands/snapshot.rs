@@ -26,10 +26,10 @@ use super::{
     offline_restore::Restore,
 };
 use crate::{
-    args::{global::Global, positional::one_file},
+    args::{global::Global, positional::one_file, program::print_remark},
     failure::{Exit, Failure},
     output::{Format, json, print_line, print_note, progress::bar},
-    support::{member_clients::cause, moved},
+    support::{member_clients::cause, moved, obstacles},
 };
 
 /// Time that `snapshot save` waits for a member to confirm a quorum. It covers a leader election.
@@ -118,7 +118,12 @@ impl Save {
         let path = one_file(&self.args, "snapshot save")?;
         let version = save(global, &path).await?;
         print_line(&format!("Snapshot saved at {}", path.display()))?;
-        moved::print_for_snapshot(&global.client()?).await;
+        let client = global.client()?;
+        moved::print_for_snapshot(&client).await;
+        if obstacles::is_moved(&client).await {
+            let warning = "Warning: the snapshot lacks the writes since a move, and `snapshot restore` keeps its alarm";
+            print_remark(&format!("{warning}. {}", obstacles::MOVED));
+        }
         if version.is_empty() {
             return Ok(());
         }

@@ -8,6 +8,7 @@ use std::{
     ffi::OsString,
     future::pending,
     os::unix::{ffi::OsStrExt, process::ExitStatusExt},
+    time::Duration,
 };
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser};
@@ -25,6 +26,9 @@ use crate::{
     output::{Format, Output, go_format::quoted, print_line, print_note, type_name},
     support::{moved, obstacles},
 };
+
+/// Interval between the checks whether a move has closed the cluster.
+const MOVE_CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// Maximum number of watches per interactive session, as a guard against runaway scripts.
 const WATCHES_MAX: usize = 1000;
@@ -83,7 +87,7 @@ impl Watch {
         let (_, progress) = watch::channel(());
         let ended = tokio::select! {
             ended = follow(watcher, output, &self.options.exec, progress) => ended,
-            never = warn_of_delay(&client) => match never {},
+            never = warn_of_silence(&client) => match never {},
         };
         // A move of some of the keys ends the watch as compacted.
         moved::print_left_out(&client, &[range]).await;
@@ -129,13 +133,18 @@ impl Options {
     }
 }
 
-/// Warns if the only endpoint lags, because its watch would look like a quiet one. A client with more moves away.
-async fn warn_of_delay(client: &Client) -> Infallible {
+/// Warns of the states in which a watch would look like a quiet one.
+async fn warn_of_silence(client: &Client) -> Infallible {
+    // A client with more endpoints moves away from one that lags.
     if client.endpoints().count() == 1
         && let Some(line) = obstacles::find_at_member(client).await
     {
         print_remark(&format!("Warning: changes arrive late, or only after retrying. {line}"));
     }
+    while !obstacles::is_moved(client).await {
+        tokio::time::sleep(MOVE_CHECK_EVERY).await;
+    }
+    print_remark(&format!("Warning: no more changes arrive here. {}", obstacles::MOVED));
     pending().await
 }
 

@@ -50,6 +50,14 @@ pub async fn member_clients(global: &Global) -> Result<Vec<MemberClient>, Failur
         let text = format!("{problem} at {}: {}{advice}", global.endpoints.join(", "), cause(error));
         Failure::new(Exit::Error, text)
     })?;
+    // `etcd grpc-proxy` lists itself, without an ID.
+    if list.members.iter().any(|member| member.id == 0) {
+        let text = format!(
+            "{} is a proxy that hides the members. Set --endpoints to the members' client URLs",
+            global.endpoints.join(" or ")
+        );
+        return Err(Failure::new(Exit::Error, text));
+    }
     let reachable = reachable_endpoints(global).await?;
     // Sort by name, because ID order is meaningless to the user.
     list.members.sort_by(|a, b| a.name.cmp(&b.name));

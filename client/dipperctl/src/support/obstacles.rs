@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use dipper_client::{
     Client, Compare, Error, ServerError,
-    etcdserverpb::{MemberListRequest, TxnResponse},
+    etcdserverpb::{AlarmMember, AlarmType, MemberListRequest, TxnResponse},
 };
 use doctor::Metrics;
 use futures_util::future::join_all;
@@ -30,13 +30,21 @@ const ERRORS: [ServerError; 6] = [
     ServerError::Compacted,
 ];
 /// The same, in the client's words. A deadline that passes during an attempt hides the errors of the earlier attempts.
-const OWN_ERRORS: [&str; 4] = ["no response within", "transport error", "Active Alarm", "alarm CORRUPT"];
+const OWN_ERRORS: [&str; 5] = [
+    "no response within",
+    "transport error",
+    "Active Alarm",
+    "alarm CORRUPT",
+    "may lack a quorum",
+];
 /// The errors that the state of any member can cause.
 const PEER_ERRORS: [ServerError; 2] = [ServerError::Unhealthy, ServerError::BadLeaderTransferee];
 /// The same, in the words of `move-leader`.
 pub const NOT_TAKEN_OVER: &str = "has not taken over";
 
 const UNHEALTHY: &str = "A voter is down, or has been reachable for less than 5 s. Run `dipperctl doctor`";
+pub const MOVED: &str =
+    "A move has closed the cluster. Use its destination, or run `dipperctl doctor` if it has not finished";
 const NO_SPACE: &str = "The cluster has reached its quota, or its disks are full (NOSPACE). Run `dipperctl doctor`";
 
 /// Adds a line to `failure` for each state that may have caused it. Must be called outside a Tokio runtime.
@@ -76,6 +84,30 @@ pub async fn find(client: &Client, error: &str) -> Vec<String> {
 /// Describes the state of the member of `client`, if that keeps it from serving.
 pub async fn find_at_member(client: &Client) -> Option<String> {
     describe_member(client, &metrics(client).await?)
+}
+
+/// Returns the active alarms. They are read from a status response, because the Alarm RPC needs a quorum.
+pub async fn alarms(client: &Client) -> Result<Vec<AlarmMember>, Error> {
+    let status = client.status().await?;
+    Ok(status.errors.iter().filter_map(|text| parse_alarm(text)).collect())
+}
+
+/// Parses an element of a status response's errors, such as `memberID:7 alarm:NOSPACE`.
+fn parse_alarm(text: &str) -> Option<AlarmMember> {
+    let field = |name: &str| text.split_whitespace().find_map(|word| word.strip_prefix(name));
+    Some(AlarmMember {
+        alarm: AlarmType::from_str_name(field("alarm:")?)?.into(),
+        member_id: field("memberID:").map_or(Some(0), |id| id.parse().ok())?,
+    })
+}
+
+/// Returns whether the cluster is known to be closed by a move. It still serves watches, leases and snapshots then, as
+/// etcd does under an alarm, but they are outdated.
+pub async fn is_moved(client: &Client) -> bool {
+    let alarms = alarms(&client.with_deadline(TIMEOUT_MIN)).await.unwrap_or_default();
+    alarms
+        .iter()
+        .any(|alarm| alarm.alarm() == AlarmType::Corrupt && move_alarm::is_of_move(alarm.member_id))
 }
 
 /// Fails if `key` cannot be read and written, as under an alarm, and changes nothing.
@@ -157,7 +189,7 @@ fn of_cluster(metrics: &Metrics) -> Option<&'static str> {
     if is_set(metrics, "dipper_restore_unfinished") {
         Some("A restore has closed the cluster, and has not finished. Run `dipperctl doctor` for the next step")
     } else if metrics.alarms("CORRUPT").any(move_alarm::is_of_move) {
-        Some("A move has closed the cluster. Use its destination, or run `dipperctl doctor` if it has not finished")
+        Some(MOVED)
     } else if metrics.alarms("CORRUPT").next().is_some() {
         Some("The cluster has a CORRUPT alarm. Run `dipperctl doctor` for the next step")
     } else if metrics.alarms("NOSPACE").next().is_some() {

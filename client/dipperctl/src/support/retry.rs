@@ -9,7 +9,7 @@ use dipper_client::{Client, Code, Error, ServerError};
 
 use super::obstacles;
 use crate::{
-    failure::{explain, is_rejected_certificate},
+    failure::{explain, is_tls_mismatch},
     output::print_note,
 };
 
@@ -52,7 +52,7 @@ async fn warn(client: &Client, error: &Error) {
 
 fn is_transient(error: &Error) -> bool {
     match error {
-        Error::Unavailable { cause } | Error::Timeout { cause } => !is_rejected_certificate(cause),
+        Error::Unavailable { cause } | Error::Timeout { cause } => !is_tls_mismatch(cause),
         Error::UnknownOutcome { .. } => true,
         Error::Server { code, row, .. } => {
             matches!(code, Code::Unavailable | Code::DeadlineExceeded)

@@ -214,6 +214,11 @@ async fn check_passes_through_etcds_caching_proxy() {
     // The proxy delays keep-alives, which slows the lease workload.
     check.await_version(&client_of(&cluster), 3 * ENOUGH, None).await;
     check.expect(PASS, &["a proxy hides the member list"]).await;
+    let diagnosis = crate::members::refusal(&["--endpoints", &port.address(), "doctor"]);
+    assert!(
+        diagnosis.contains("is a proxy") && !diagnosis.contains("quorum"),
+        "{diagnosis}"
+    );
 }
 
 #[tokio::test]

@@ -94,4 +94,13 @@ fn follow_ends_at_a_rejected_certificate() {
         assert_contains(&text, "Error: TLS handshake failed");
         assert_lacks(&text, "retrying: TLS handshake failed");
     }
+    let plaintext = format!("https://{}", source.address(0));
+    let text = refusal(&[
+        "--endpoints",
+        source.client_url(0),
+        "--command-timeout=2s",
+        "follow",
+        &plaintext,
+    ]);
+    assert_contains(&text, "use http://");
 }

@@ -75,8 +75,8 @@ pub(crate) async fn leases<M: Member>(
     _: LeaseLeasesRequest,
     call: &Call<'_, M>,
 ) -> Result<LeaseLeasesResponse, Error> {
-    // etcd lists the member's own leases, however far it is behind.
-    let view = call.caller.read_index(member).await?;
+    // The list is local, as in etcd. etcdctl sets no deadline, so it would retry for minutes without a quorum.
+    let view = member.view();
     view.refuse_if_cleared()?;
     let header = Some(header(member, view.revision()));
     let readable = view.auth().readable(&call.caller.principal)?;
@@ -372,6 +372,8 @@ async fn renewed<M: Member>(
     // new.
     let header = header(member, member.view().revision());
     let ttls = member.lease_renew(ids.to_vec(), deadline).await?;
+    // Refusing only now keeps the leases alive through a move that is abandoned.
+    member.view().refuse_if_leases_are_elsewhere()?;
     let response = |(id, ttl)| LeaseKeepAliveResponse {
         header: Some(header),
         id,

@@ -9,7 +9,7 @@ use dipper_client::follow::{MoveStatusRequest, PrefixMove};
 use dipper_client::{
     Client,
     cluster::{ZoneListRequest, ZoneListResponse},
-    etcdserverpb::{AlarmMember, AlarmType, StatusResponse},
+    etcdserverpb::StatusResponse,
     restore::{Restore, RestoreStatusRequest},
 };
 use doctor::{Cluster, Member, MemberReport, NoReport, Status};
@@ -21,7 +21,10 @@ use super::{moved_clients, pages};
 use crate::{
     args::global::Global,
     failure::Failure,
-    support::member_clients::{MemberClient, cause},
+    support::{
+        member_clients::{MemberClient, cause},
+        obstacles,
+    },
 };
 
 /// Timeout for relayed reports. The relaying member may wait twice for a peer that hangs.
@@ -56,7 +59,7 @@ pub async fn sample_cluster(global: &Global, members: &[MemberClient], watch: Du
         None => global.client()?,
     };
     let client = client.with_deadline(global.options().call_deadline);
-    let (alarms, zones) = (alarms(&client).await?, zones(&client, &now).await?);
+    let (alarms, zones) = (obstacles::alarms(&client).await?, zones(&client, &now).await?);
     let moves = moves(&client, &now).await;
     let restore = restore(&client, &now).await;
     let samples = members.iter().zip(before).zip(now);
@@ -72,12 +75,6 @@ pub async fn sample_cluster(global: &Global, members: &[MemberClient], watch: Du
         clients_of_moved,
         endpoints: Vec::new(),
     })
-}
-
-/// Returns the active alarms. They are read from a status response, because the Alarm RPC needs a quorum.
-async fn alarms(client: &Client) -> Result<Vec<AlarmMember>, Failure> {
-    let status = client.status().await?;
-    Ok(status.errors.iter().filter_map(|text| parse_alarm(text)).collect())
 }
 
 /// Returns the zones, without needing a quorum. There are none on etcd, which lacks the RPC.
@@ -220,13 +217,4 @@ pub fn to_status(status: &StatusResponse) -> Status {
         // A negative quota means that there is none.
         quota_bytes: status.db_size_quota.try_into().unwrap_or(0),
     }
-}
-
-/// Parses an element of a status response's errors, such as `memberID:7 alarm:NOSPACE`.
-fn parse_alarm(text: &str) -> Option<AlarmMember> {
-    let field = |name: &str| text.split_whitespace().find_map(|word| word.strip_prefix(name));
-    Some(AlarmMember {
-        alarm: AlarmType::from_str_name(field("alarm:")?)?.into(),
-        member_id: field("memberID:").map_or(Some(0), |id| id.parse().ok())?,
-    })
 }

@@ -31,8 +31,12 @@ pub enum State {
 pub enum Class {
     /// A linearizable read of keys.
     Read,
-    /// A read of past changes, or of leases. It stays possible under a CORRUPT alarm, as a watch does in etcd.
+    /// A read of past changes, or of a lease. It stays possible under a CORRUPT alarm, as a watch does in etcd.
     History,
+    /// Like `History`, but by a command that refuses the outdated leases of a cluster that has moved.
+    CurrentLeases,
+    /// A list of the leases that the member has seen, as in etcd.
+    LocalLeases,
     /// A serializable read, which may be stale.
     LocalRead,
     Watch,
@@ -89,7 +93,7 @@ impl State {
     /// Returns whether an operation of `class` gives its result. Otherwise it must be refused.
     pub fn serves(self, class: Class) -> bool {
         use Class::*;
-        let is_local = class.is_of_operator() || matches!(class, LocalRead | ClientStatus);
+        let is_local = class.is_of_operator() || matches!(class, LocalRead | LocalLeases | ClientStatus);
         let reads_keys = matches!(class, Read | LocalRead | ReadMoved | Health);
         let changes_keys = matches!(class, Put | PutMoved | Delete | Move | Restore);
         match self {
@@ -101,15 +105,15 @@ impl State {
             Self::CutOff | Self::NoQuorum => is_local,
             Self::Paused => class.is_of_operator(),
             Self::NoSpace => !matches!(class, Put | PutMoved | Health),
-            Self::Corrupt | Self::ClosedByMove => {
-                !reads_keys && !changes_keys && !matches!(class, Compact | RestoreStep)
-            }
+            Self::Corrupt => !reads_keys && !changes_keys && !matches!(class, Compact | RestoreStep),
+            Self::ClosedByMove => Self::Corrupt.serves(class) && !matches!(class, Renew | CurrentLeases),
             Self::Drained => true,
-            Self::Following => !changes_keys,
+            Self::Following => !changes_keys && class != Renew,
             Self::MovedPrefix => !matches!(class, ReadMoved | PutMoved),
             Self::Restoring => {
-                let needs_keys =
-                    reads_keys || changes_keys || matches!(class, History | Watch | Compact | Backup | Hash);
+                let reads_leases = matches!(class, CurrentLeases | LocalLeases);
+                let reads_state = matches!(class, History | Watch | Compact | Backup | Hash);
+                let needs_keys = reads_keys || changes_keys || reads_leases || reads_state;
                 class == Restore || !needs_keys
             }
             Self::HalfUpgraded => !matches!(class, NewChange | RestoreStep | Restore),
