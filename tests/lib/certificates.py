@@ -4,10 +4,16 @@ from pathlib import Path
 
 from .common import run
 
+# The arguments of `openssl req -newkey`.
+ECDSA = ("ec", "-pkeyopt", "ec_paramgen_curve:P-256")
+RSA = ("rsa:2048",)
 
-def issue(directory: Path, name: str, *extensions: str, subject: str = "", ca: str = "ca") -> None:
+
+def issue(
+    directory: Path, name: str, *extensions: str, subject: str = "", ca: str = "ca", algorithm: tuple[str, ...] = ECDSA
+) -> None:
     """Writes NAME.crt and NAME.key, signed by `ca` in the same directory. A CA signs its own certificate."""
-    options = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", f"/CN={subject or name}"]
+    options = ["-newkey", *algorithm, "-nodes", "-subj", f"/CN={subject or name}"]
     if name != ca:
         options += ["-CA", f"{ca}.crt", "-CAkey", f"{ca}.key", "-addext", "basicConstraints=critical,CA:FALSE"]
     for extension in extensions:

@@ -1,14 +1,18 @@
 """A gRPC client for bulk data, where the JSON gateway would cost more than the store. Needs scripts/python-grpc."""
 
 import random
+import sys
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 import grpc  # type: ignore
 import rpc_pb2  # type: ignore
 import rpc_pb2_grpc  # type: ignore
+from google.protobuf.message_factory import GetMessageClass  # type: ignore
 
-from .common import NotYet
+from .common import REPOSITORY, Failure, NotYet
 from .members import Member
 
 Message = Any
@@ -28,16 +32,36 @@ CHANNEL_OPTIONS = [
 ]
 
 
+@dataclass(frozen=True)
+class Method:
+    """An RPC's HTTP/2 path and message classes."""
+
+    path: str
+    request: Any
+    response: Any
+    is_streaming: bool
+
+
 class Client:
     """A connection to one member. A request's fields are keyword arguments, and its nested messages are dicts."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: Member, credentials: grpc.ChannelCredentials | None = None) -> None:
         self.name = member.name
-        self.channel = grpc.insecure_channel(member.client_url.removeprefix("http://"), CHANNEL_OPTIONS)
+        self.metadata: list[tuple[str, str]] = []
+        address = member.client_url.partition("://")[2]
+        if credentials:
+            self.channel = grpc.secure_channel(address, credentials, CHANNEL_OPTIONS)
+        else:
+            self.channel = grpc.insecure_channel(address, CHANNEL_OPTIONS)
         self.kv = rpc_pb2_grpc.KVStub(self.channel)
 
     def close(self) -> None:
         self.channel.close()
+
+    def log_in(self, name: str, password: str) -> None:
+        self.metadata = []
+        token = self.request("Authenticate", name=name, password=password).token
+        self.metadata = [("token", token)]
 
     def range(self, **fields: object) -> Message:
         return self.call("Range", rpc_pb2.RangeRequest(**fields))
@@ -68,13 +92,51 @@ class Client:
     def watch(self, watches: Iterable[dict[str, Any]]) -> Any:
         """Creates the watches on one stream. Returns an iterator of responses, which the caller must `cancel`."""
         requests = (rpc_pb2.WatchRequest(create_request=watch) for watch in watches)
-        return rpc_pb2_grpc.WatchStub(self.channel).Watch(requests, timeout=TIMEOUT_SECONDS)
+        return rpc_pb2_grpc.WatchStub(self.channel).Watch(requests, timeout=TIMEOUT_SECONDS, metadata=self.metadata)
+
+    def request(self, method: str, /, **fields: object) -> Message:
+        """Calls a unary method of any service, such as `LeaseGrant`."""
+        return self.call(method, find_method(method).request(**fields))
+
+    def begin(self, method: str, /, **fields: object) -> Any:
+        """Like `request`, but returns a future, or an iterator if the method streams its responses."""
+        found = find_method(method)
+        stub = self.stub(found)
+        start = stub if found.is_streaming else stub.future
+        return start(found.request(**fields), timeout=TIMEOUT_SECONDS, metadata=self.metadata)
 
     def call(self, method: str, request: Message) -> Message:
         try:
-            return getattr(self.kv, method)(request, timeout=TIMEOUT_SECONDS)
+            return self.stub(find_method(method))(request, timeout=TIMEOUT_SECONDS, metadata=self.metadata)
         except grpc.RpcError as error:
             raise NotYet(f"{self.name}: {method}: {error.code().name}: {error.details()}") from None
+
+    def stub(self, method: Method) -> Any:
+        create = self.channel.unary_stream if method.is_streaming else self.channel.unary_unary
+        return create(method.path, method.request.SerializeToString, method.response.FromString)
+
+
+@cache
+def find_method(name: str) -> Method:
+    """Returns the method with this name, which is unique among etcd's services."""
+    for module in service_modules():
+        for service in module.DESCRIPTOR.services_by_name.values():
+            if method := service.methods_by_name.get(name):
+                return Method(
+                    path=f"/{service.full_name}/{name}",
+                    request=GetMessageClass(method.input_type),
+                    response=GetMessageClass(method.output_type),
+                    is_streaming=method.server_streaming,
+                )
+    raise Failure(f"etcd's API has no method {name}")
+
+
+def service_modules() -> Iterator[Any]:
+    yield rpc_pb2
+    # scripts/python-grpc generates no stubs for these services. gRPC compiles them from the files in sys.path.
+    sys.path.append(str(REPOSITORY / "proto/etcd"))
+    yield grpc.protos("lock.proto")
+    yield grpc.protos("election.proto")
 
 
 def prefix(key: bytes) -> dict[str, bytes]:
