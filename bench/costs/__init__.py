@@ -1,0 +1,1 @@
+"""The cost table: CPU time of each kind of request and command, on Dipper and on etcd."""
