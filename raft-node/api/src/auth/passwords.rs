@@ -36,13 +36,12 @@ pub const TOO_MANY: Error = Error::Unavailable("auth: too many password checks a
 
 /// Name of the queue for hashing new passwords. Verification jobs use the user's stored hash as their queue name.
 const NEW: Bytes = Bytes::new();
+/// Name of the queue for the logins of unknown users.
+const UNKNOWN: Bytes = Bytes::from_static(b"unknown");
 
 /// Hashes and verifies passwords on dedicated threads.
 pub struct Passwords {
     cost: u32,
-    /// Hash of a random password. Logins of unknown users are verified against this hash, so that response times do not
-    /// reveal which users exist.
-    dummy_hash: Bytes,
     cache: Arc<VerifiedCache>,
     queues: Arc<FairQueues>,
 }
@@ -66,21 +65,12 @@ impl Passwords {
                 .spawn(move || work(&queues))?;
         }
         let no_randomness = || io::Error::other("cannot get random bytes from the operating system");
-        let mut secret = [0; 32];
-        getrandom::fill(&mut secret).map_err(|_| no_randomness())?;
-        let dummy_hash = hashed(secret, cost).map_err(|error| io::Error::other(error.text().to_owned()))?;
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).map_err(|_| no_randomness())?;
         let cache = Arc::new(VerifiedCache {
             key,
             digests: RwLock::default(),
         });
-        let dummy_hash = dummy_hash.into();
-        Ok(Self {
-            cost,
-            dummy_hash,
-            cache,
-            queues,
-        })
+        Ok(Self { cost, cache, queues })
     }
 
     /// Hashes a new password.
@@ -97,9 +87,9 @@ impl Passwords {
         // Truncate the password to the bytes that bcrypt reads, so that long queued passwords cannot exhaust memory.
         let password = password.as_bytes()[..password.len().min(BYTES_MAX)].to_vec();
         let Some(hash) = hash else {
-            let hash = self.dummy_hash.clone();
-            let compare = move || matches(&password, &hash);
-            return self.run(self.dummy_hash.clone(), compare).await.map(|_| false);
+            // Hashing takes as long as verifying, so response times do not reveal which users exist.
+            let cost = self.cost;
+            return self.run(UNKNOWN, move || hashed(password, cost)).await.map(|_| false);
         };
         if self.cache.has(&hash, &password) {
             return Ok(true);
