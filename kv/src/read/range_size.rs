@@ -227,13 +227,21 @@ fn visit<R: HistoricalRows>(
     if range.is_empty() {
         return Ok(());
     }
-    range::visit(rows, range.from(), range.to().as_deref(), at, |key, record| {
+    let mut see_if_passes = |key: &[u8], record: RecordRef<'_>| {
         if range::passes(request, record.create_revision, record.modified.main) {
             see(key, record)
         } else {
             ControlFlow::Continue(())
         }
-    })
+    };
+    let KeyRange::Key(key) = &range else {
+        return range::visit(rows, range.from(), range.to().as_deref(), at, see_if_passes);
+    };
+    // A lookup costs much less than a scan.
+    if let Some(record) = range::get(rows, key, at)? {
+        let _ = see_if_passes(key, record.borrowed());
+    }
+    Ok(())
 }
 
 fn stop_if(is_done: bool) -> ControlFlow<()> {
