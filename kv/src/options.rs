@@ -24,8 +24,7 @@ pub struct StoreOptions {
     pub response_bytes_max: usize,
     /// Maximum bytes per engine write, and per prefetch of the rows that a batch needs.
     pub write_bytes_max: usize,
-    /// Minimum size of a value that is stored out of line, as a blob. It must not be lower than in an earlier release
-    /// that may open the state, because releases up to 0.4.0 free a replaced blob only if it has their minimum size.
+    /// Minimum size of a value that is stored out of line, as a blob.
     pub out_of_line_bytes_min: usize,
     /// Maximum total size of the entries that are decoded together. The last entry may exceed the limit. Decoded
     /// commands can take 40 times as much memory as their encoding.

@@ -27,7 +27,9 @@ use crate::{
     engine::{Batch, Engine, Family, FileError, Snapshot},
     format::{
         event::{self, Before},
-        hash, layout,
+        hash,
+        large_values::INLINE_BYTES_MAX,
+        layout,
         record::{Record, RecordRef, Revision, row_hash, value_key},
         state::State,
     },
@@ -100,7 +102,12 @@ impl Import {
         members: impl FnOnce(u64) -> Membership,
         progress: impl FnMut(usize),
     ) -> Result<Imported, FileError> {
-        self.run_with(engine, &StoreOptions::default(), file, members, progress)
+        // An import holds the hash of each out-of-line value in memory, so it keeps their number low.
+        let options = StoreOptions {
+            out_of_line_bytes_min: INLINE_BYTES_MAX,
+            ..StoreOptions::default()
+        };
+        self.run_with(engine, &options, file, members, progress)
     }
 
     /// Imports like [`Self::run`], with the thresholds of `options`.

@@ -21,8 +21,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 /// First cluster version that allows out-of-line values. Every release that supports this version can read them.
 pub(crate) const OUT_OF_LINE_FROM: u32 = 4;
 
-/// Minimum size of an out-of-line value, unless a test lowers it.
-pub(crate) const OUT_OF_LINE_BYTES_MIN: usize = 8 << 10;
+/// Minimum size of an out-of-line value, unless a test lowers it. Compactions and scans of keys skip such a value, but
+/// reading it takes a second lookup. At 1 KiB, that costs gets more than it saves puts.
+pub(crate) const OUT_OF_LINE_BYTES_MIN: usize = 2 << 10;
+
+/// Size below which an import, and releases up to 0.6.0, store a value inline.
+pub(crate) const INLINE_BYTES_MAX: usize = 8 << 10;
 
 const MARKER: u8 = 255;
 

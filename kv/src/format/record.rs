@@ -118,17 +118,20 @@ impl<V> Record<V> {
     }
 }
 
+impl<V: AsRef<[u8]>> Record<V> {
+    /// Appends the record's whole form to `row`.
+    pub(crate) fn encode_into(&self, row: &mut BytesMut) {
+        self.encode_header(WHOLE, row);
+        row.put_slice(self.value.as_ref());
+    }
+}
+
 impl Record {
     /// Encodes the record in its whole form.
     pub fn encode(&self) -> Bytes {
         let mut row = BytesMut::with_capacity(HEADER_BYTES_MAX + self.value.len());
         self.encode_into(&mut row);
         row.freeze()
-    }
-
-    pub(super) fn encode_into(&self, row: &mut BytesMut) {
-        self.encode_header(WHOLE, row);
-        row.put_slice(&self.value);
     }
 
     pub(super) fn encoded_len(&self) -> usize {

@@ -4,13 +4,29 @@
 //! Blobs are deleted by ordinary writes, so a snapshot has every blob that its uncompacted rows refer to.
 
 use crate::{
-    engine::{Family, Rows, Snapshot, codec, corrupt},
+    engine::{Cached, Family, Rows, Snapshot, codec, corrupt},
     format::record::{Record, RecordRef, StoredRecord, Value, row_hash},
 };
 use bytes::Bytes;
 
 /// Maximum number of blobs per batched lookup.
 const LOOKUP_VALUES: usize = 32;
+/// Size up to which a cached blob is decompressed on a thread that must not block.
+const CACHED_BYTES_MAX: usize = 8 << 10;
+
+/// Returns `record` with its value, unless that is large or may need the disk.
+pub(crate) fn load_cached(snapshot: &impl Snapshot, record: StoredRecord) -> Option<StoredRecord> {
+    if !record.value.is_blob() {
+        return Some(record);
+    }
+    if record.value.len() > CACHED_BYTES_MAX {
+        return None;
+    }
+    match snapshot.get_cached(Family::Val, &record.value_key()) {
+        Cached::Hit(blob) => Some(record.with(Value::Inline(expanded(&record, blob)))),
+        Cached::Miss => None,
+    }
+}
 
 /// Returns `record` with its value.
 pub(crate) fn load(rows: &impl Rows, record: StoredRecord) -> Record {

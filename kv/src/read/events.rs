@@ -480,9 +480,9 @@ impl<E: Engine> View<E> {
         if stored.is_none() {
             stored = self.stored_record(then, source)?;
         }
-        let Some(stored) = stored else { return Ok(None) };
-        if stored.value.is_blob() && source == Source::Memory {
-            return Err(Unfilled::CacheMiss);
+        let Some(mut stored) = stored else { return Ok(None) };
+        if source == Source::Memory {
+            stored = values::load_cached(&self.snapshot, stored).ok_or(Unfilled::CacheMiss)?;
         }
         let record = values::load(&self.snapshot, stored);
         // A replaced value can be of any age, but the cache grows only for those in the back-reference window.

@@ -10,6 +10,7 @@
 //! | `value_sizes` | remembers the sizes of recently written values |
 //! | `delete_size` | computes the disk space that a delete needs |
 //! | `count`, `count_index` | count the keys of a range without scanning all of them |
+//! | `hash_scan` | hashes all keys of a revision |
 //! | `events` | reads pages of events for watches |
 //! | `leases` | reads leases and their keys |
 //! | `shared` | the caches and the count index that the store shares with its views |
@@ -22,6 +23,7 @@ pub(crate) mod count_index;
 pub(crate) mod delete_size;
 pub(crate) mod encoded_range;
 pub(crate) mod events;
+mod hash_scan;
 pub(crate) mod key_value_ref;
 pub(crate) mod leases;
 pub(crate) mod range;

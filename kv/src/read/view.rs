@@ -14,11 +14,11 @@ use crate::{
     format::{
         hash::{self, HashKv},
         layout,
-        record::{StoredRecord, row_hash},
+        record::StoredRecord,
         state::{Applied, State, header},
     },
     history::{
-        HistoricalRows, MissingEvent,
+        MissingEvent,
         historical_cache::{CachedRows, PageRemainder},
         journal::{self, AtTime, Origin},
         values,
@@ -26,6 +26,7 @@ use crate::{
     integrity::{self, IndexedHash},
     moved::Moved,
     read::{
+        hash_scan::sum_of_rows,
         range::{self, At, Cost, Failure, REPLY_BYTES_MAX, Reserve, UNMEASURED_BYTES_MAX},
         range_size,
         shared::Shared,
@@ -207,7 +208,7 @@ impl<E: Engine> View<E> {
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
         self.refuse_if_cleared()?;
         let at = range::at(revision, self.revision(), self.compact_revision())?;
-        let sum = self.check_compacted(at, sum_of_rows(&self.snapshot, at))?;
+        let sum = self.check_compacted(at, sum_of_rows(&self.snapshot, at, self.shared.options.step))?;
         // As in etcd, report the requested revision, or the current one for 0.
         let hash_revision = if revision == 0 { self.revision() } else { revision };
         Ok(HashKv {
@@ -422,23 +423,17 @@ impl<E: Engine> View<E> {
         let Cached::Hit(row) = self.snapshot.get_cached(Family::Cur, &request.key) else {
             return None;
         };
-        let record = row.as_ref().map(StoredRecord::decode);
+        let mut record = row.as_ref().map(StoredRecord::decode);
+        if let Some(stored) = record.take_if(|_| !request.keys_only && !request.count_only) {
+            record = Some(values::load_cached(&self.snapshot, stored)?);
+        }
         let is_conclusive = match (at, &record) {
-            (_, Some(record)) if record.value.is_blob() && !request.keys_only && !request.count_only => false,
             (At::Latest, _) => true,
             (At::Revision(revision), Some(record)) => record.modified.main <= revision,
             (At::Revision(_), None) => false,
         };
         is_conclusive.then(|| range::fill_single(&self.snapshot, reply, request, record))
     }
-}
-
-/// Scans the live keys at a revision and sums their hashes.
-fn sum_of_rows<R: HistoricalRows>(rows: &R, at: At) -> Result<u64, MissingEvent> {
-    range::scan(rows, &[], None, at).try_fold(0_u64, |sum, live| {
-        let (key, record) = live?;
-        Ok(sum.wrapping_add(row_hash(&key, &values::load(rows, record).encode())))
-    })
 }
 
 /// Returns the lease clock in `rows`, or `None` before the first checkpoint.

@@ -91,7 +91,7 @@ fn event_cache_grows_only_for_small_previous_values() {
         reference_window_bytes: 64 << 20,
         ..StoreOptions::default()
     };
-    for (bytes, grows) in [(6 << 10, true), (64 << 10, false)] {
+    for (bytes, grows) in [(1_900, true), (64 << 10, false)] {
         let mut store = open(table(COMPRESSION_FROM), options);
         // Each previous value is 24 MiB old. The cache holds 16 MiB unless it grows.
         let keys = (24 << 20) / bytes;

@@ -44,8 +44,8 @@ fn predicted_size_of_a_delete_is_a_close_upper_bound() {
         (8, 16, 8, 0, true),
         (8, 256, 8, 0, false),
         (8, 256, 8, i64::MAX, true),
-        (8, 16, 7_000, 0, false),
-        (8, 16, 7_000, 0, true),
+        (8, 16, 2_000, 0, false),
+        (8, 16, 2_000, 0, true),
         (8, 16, 10_000, 0, true),
         (7, 16, 10_000, 0, true),
     ] {

@@ -18,6 +18,7 @@ use super::{
 };
 
 const LEASE: i64 = 7;
+const TXN_OPS_MAX: usize = 128;
 
 /// The sizes of incompressible keys and values, and how many of them make a batch.
 #[derive(Clone, Copy)]
@@ -34,8 +35,14 @@ const LONG_KEYS: Shape = Shape {
 };
 const INLINE_VALUES: Shape = Shape {
     key_bytes: 8,
-    value_bytes: 7_000,
-    keys: 128,
+    value_bytes: 1_900,
+    keys: 480,
+};
+/// The shortest values that are stored out of line.
+const MEDIUM_VALUES: Shape = Shape {
+    key_bytes: 8,
+    value_bytes: 2_100,
+    keys: 480,
 };
 const LARGE_VALUES: Shape = Shape {
     key_bytes: 8,
@@ -59,7 +66,9 @@ fn put_batch(rpc: &Rpc, batch: u64, shape: Shape, lease: i64) -> Result<(), Stat
         let put = request::put(key, noise(!number, shape.value_bytes));
         PutRequest { lease, ..put }.into_op()
     });
-    rpc.txn(request::txn(puts.collect())).map(drop)
+    let puts: Vec<_> = puts.collect();
+    puts.chunks(TXN_OPS_MAX)
+        .try_for_each(|puts| rpc.txn(request::txn(puts.to_vec())).map(drop))
 }
 
 fn delete_batches(batches: Range<u64>) -> DeleteRangeRequest {
@@ -115,8 +124,8 @@ fn assert_compaction_ends_nospace(mut small: Small) {
 
 #[test]
 #[ignore = "make test-faults: needs root to mount a small disk"]
-fn long_keys_and_old_inline_values_can_be_deleted_at_once() {
-    for shape in [LONG_KEYS, INLINE_VALUES] {
+fn long_keys_and_old_short_values_can_be_deleted_at_once() {
+    for shape in [LONG_KEYS, INLINE_VALUES, MEDIUM_VALUES] {
         let small = full_of_old(shape);
         delete_all(&small.rpc());
         assert_compaction_ends_nospace(small);
@@ -209,7 +218,10 @@ fn lease_whose_deletes_do_not_fit_expires_only_when_they_do() {
         rpc.lease_grant(LeaseGrantRequest { ttl: 20, id }).unwrap();
     }
     (0..BATCHES).for_each(|batch| put_batch(&rpc, batch, INLINE_VALUES, LEASE).unwrap());
-    for (batch, value_bytes, lease) in [(BATCHES, 7_000, ONE_KEY_LEASE), (BATCHES + 1, 8, LOCK_LEASE)] {
+    for (batch, value_bytes, lease) in [
+        (BATCHES, INLINE_VALUES.value_bytes, ONE_KEY_LEASE),
+        (BATCHES + 1, 8, LOCK_LEASE),
+    ] {
         let shape = Shape {
             key_bytes: 8,
             value_bytes,

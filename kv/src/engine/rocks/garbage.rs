@@ -16,7 +16,7 @@ use super::{
     collector::{Inspection, UNPOISONED},
     column, columns,
 };
-use crate::format::large_values::OUT_OF_LINE_BYTES_MIN;
+use crate::format::large_values::INLINE_BYTES_MAX;
 
 /// Minimum garbage that is worth the fsyncs of a rewrite.
 const GARBAGE_BYTES_MIN: u64 = 256 << 10;
@@ -103,7 +103,7 @@ impl RocksEngine {
         let row_bytes = span
             .files(files)
             .filter_map(|other| (other.size as u64).checked_div(other.num_entries));
-        let row_bytes_max = row_bytes.fold(OUT_OF_LINE_BYTES_MIN as u64, u64::max);
+        let row_bytes_max = row_bytes.fold(INLINE_BYTES_MAX as u64, u64::max);
         let upper = span.files(files).filter(|other| other.level <= file.level);
         let ratio_max = ratio(upper.map(|other| other.num_entries * row_bytes_max).sum());
         if ratio_max < ratio_min && !is_uncounted {
