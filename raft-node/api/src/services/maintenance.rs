@@ -76,6 +76,12 @@ pub fn status<M: Member>(member: &M, _: StatusRequest) -> StatusResponse {
     if cluster.leader == 0 {
         errors.push(Error::NoLeader.text().to_owned());
     }
+    if cluster.is_paused {
+        errors.push(replica::PAUSED.text().to_owned());
+    }
+    if view.membership().is_cleared() {
+        errors.push("dipper: this cluster serves no keys until a restore has finished".to_owned());
+    }
     errors.extend(view.alarms().iter().map(alarm_text));
     // Size, size in use and quota all count live bytes. etcdctl divides by the size, so it must never be 0.
     let size = view.live_bytes().max(1) as i64;

@@ -186,10 +186,13 @@ impl Cell {
         };
         // A standby accepts changes of users, so that a password can be rotated. `follow` then overwrites them.
         let is_overwritten = state == State::Following && self.row.class == Class::Change;
+        let serves_no_keys = matches!(state, State::Paused | State::Restoring);
         if *ending != expected {
             Some(format!("should have {expected:?}"))
         } else if !self.row.is_shown_by(text) {
             Some(format!("does not show {:?}", self.row.shown))
+        } else if serves_no_keys && self.row.action.text() == "endpoint status" && !self.has_any(state.names()) {
+            Some("reports health that the member lacks".to_owned())
         } else if state == State::MovedPrefix && self.row.class != Class::Backup && text.contains(MOVED_VALUE) {
             Some("shows a key that has moved".to_owned())
         } else if !is_overwritten && self.has_effect(contents) == Some(false) {
