@@ -201,7 +201,7 @@ fn a_watch_does_not_read_the_values_of_filtered_events() {
         assert_eq!(
             view.events(&range, old + 1, usize::MAX, filter).unwrap().events.len(),
             keys
-        )
+        );
     });
     assert_eq!(work.blobs, 0);
 }

@@ -300,7 +300,7 @@ proptest! {
         let Response::Txn(txn) = apply(kept, Op::Txn(ReplicatedTxn::new(TxnRequest { success, ..TxnRequest::default() }).unwrap())).unwrap() else {
             panic!("not the response to a transaction");
         };
-        let responses: Vec<_> = txn.responses.into_iter().flat_map(|op| op.response).collect();
+        let responses: Vec<_> = txn.responses.into_iter().filter_map(|op| op.response).collect();
         let [response_op::Response::ResponseRange(counted), response_op::Response::ResponseDeleteRange(deleted)] = &responses[..] else {
             panic!("{responses:?}");
         };
