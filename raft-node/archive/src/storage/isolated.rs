@@ -9,6 +9,7 @@ use std::{
     fmt, io,
     sync::{Arc, LazyLock},
     thread,
+    time::Duration,
 };
 
 use async_trait::async_trait;
@@ -24,6 +25,9 @@ use tokio::{runtime::Runtime, task::JoinSet};
 
 /// Maximum number of threads for file I/O and DNS, and thus of threads that a hung share can hold.
 const BLOCKING_THREADS_MAX: usize = 32;
+/// Idle time after which such a thread exits. Tokio wakes idle threads in turn, so with a longer time than between two
+/// writes of the archive, all threads of the largest burst would stay, with their memory.
+const BLOCKING_THREAD_IDLE: Duration = Duration::from_millis(200);
 /// Maximum number of a stream's items that are handed between threads at a time.
 const BATCH_ITEMS_MAX: usize = 256;
 
@@ -31,6 +35,7 @@ static RUNTIME: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .thread_keep_alive(BLOCKING_THREAD_IDLE)
         .thread_name("storage")
         .on_thread_start(|| IS_STORAGE_THREAD.set(true))
         .enable_all()
