@@ -31,7 +31,6 @@ use crate::{
         range_size,
         shared::Shared,
     },
-    store::apply::follow::READ_ONLY,
 };
 use bytes::Bytes;
 use proto::{
@@ -45,6 +44,10 @@ use std::sync::Arc;
 /// The error for a request that a restore has closed the cluster to. Clients of etcd wait it out and retry, and know that
 /// a write was not executed.
 pub(crate) const CLOSED_FOR_RESTORE: Error = Error::NoLeader;
+/// The error for a write to a standby.
+pub(crate) const READ_ONLY: Error = Error::FailedPrecondition(
+    "dipper: this cluster follows another one, and takes no writes before `dipperctl move` or `dipperctl follow --end`",
+);
 
 /// The state as of one applied entry.
 pub struct View<E: Engine> {

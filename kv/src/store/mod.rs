@@ -559,7 +559,7 @@ mod tests {
         let (view, range) = (store.view(), KeyRange::new("k".into(), Bytes::new()));
         let (mut next, mut pages, mut replaced) = (3, 0, Vec::new());
         while next <= view.revision() {
-            let page = view.events_in_memory(&range, next, usize::MAX, PrevKv::With);
+            let page = view.events_in_memory(&range, next, 4 << 20, PrevKv::With);
             let page = page.expect("the events are cached").expect("not compacted");
             replaced.extend(
                 page.events

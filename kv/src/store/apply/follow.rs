@@ -49,9 +49,6 @@ pub const NOT_FOLLOWING: Error = Error::FailedPrecondition(
 );
 /// The error for a move that tries to open a standby after `dipperctl move --abandon`.
 pub const MOVE_ABANDONED: Error = Error::FailedPrecondition("dipper: another command has abandoned this move");
-pub(crate) const READ_ONLY: Error = Error::FailedPrecondition(
-    "dipper: this cluster follows another one, and takes no writes before `dipperctl move` or `dipperctl follow --end`",
-);
 const STATE_MISMATCH: Error = Error::InvalidArgument(
     "dipper: these changes do not fit the state of this cluster; fill it again with `dipperctl follow --refill`",
 );

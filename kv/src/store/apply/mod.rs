@@ -43,7 +43,10 @@ use crate::{
     engine::Engine,
     format::{layout, state::header},
     history, integrity,
-    read::{leases::LeaseChange, view::CLOSED_FOR_RESTORE},
+    read::{
+        leases::LeaseChange,
+        view::{CLOSED_FOR_RESTORE, READ_ONLY},
+    },
     store::writer::{PrefetchKey, Writer},
 };
 use bytes::Bytes;
@@ -79,7 +82,7 @@ pub(crate) fn command<E: Engine>(
         return Err(CLOSED_FOR_RESTORE);
     }
     if writer.registry.membership.follows && op.row().is_write_of_clients() {
-        return Err(follow::READ_ONLY);
+        return Err(READ_ONLY);
     }
     let version = writer.registry.membership.version;
     writer.registry.moved.check_command(&*writer, op, version)?;
@@ -118,7 +121,7 @@ pub(crate) fn command<E: Engine>(
         Op::Follow(request) => follow::apply(writer, request, changes),
         Op::MoveStep(request) => match request.step {
             Some(Step::ExtendHistory(request)) => follow::extend_history(writer, request),
-            _ if writer.registry.membership.follows => Err(follow::READ_ONLY),
+            _ if writer.registry.membership.follows => Err(READ_ONLY),
             _ if request.is_of_arrival() => arrival::apply(writer, request, changes),
             _ => moves::apply(writer, request, changes),
         },

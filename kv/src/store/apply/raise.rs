@@ -16,12 +16,15 @@ use proto::{
     node::{RaiseRevision, raise_revision::Cause},
 };
 
-use super::{follow, leases, members, moves, response::Response, users};
+use super::{leases, members, moves, response::Response, users};
 use crate::{
     auth::Principal,
     engine::Engine,
     format::state::REVISION_MAX,
-    read::{leases::LeaseChange, view::CLOSED_FOR_RESTORE},
+    read::{
+        leases::LeaseChange,
+        view::{CLOSED_FOR_RESTORE, READ_ONLY},
+    },
     store::writer::Writer,
 };
 
@@ -51,7 +54,7 @@ pub(super) fn apply<E: Engine>(
             true
         }
         Some(Cause::EndsFollowing(_)) => false,
-        Some(Cause::Abandons(_)) if follows => return Err(follow::READ_ONLY),
+        Some(Cause::Abandons(_)) if follows => return Err(READ_ONLY),
         Some(Cause::Abandons(moved)) => moves::take_back(writer, moved, changes)?,
         // A standby must keep the revisions of its source, which sends the lost changes again.
         None if follows => false,

@@ -40,7 +40,7 @@ use crate::{
         state::REVISION_MAX,
     },
     options::Portion,
-    read::leases::LeaseChange,
+    read::{leases::LeaseChange, view::READ_ONLY},
     store::writer::Writer,
 };
 
@@ -149,7 +149,7 @@ fn begin<E: Engine>(writer: &Writer<'_, E>, id: u64, request: &RestoreClose) -> 
 fn check_restorable<E: Engine>(writer: &Writer<'_, E>) -> Result<(), Error> {
     let membership = &writer.registry.membership;
     if membership.follows && !membership.is_cleared() {
-        return Err(follow::READ_ONLY);
+        return Err(READ_ONLY);
     }
     if writer
         .registry
