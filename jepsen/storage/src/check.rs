@@ -18,7 +18,7 @@ use crate::{
 /// The share of garbage at which a member rewrites files.
 pub const GARBAGE_RATIO: f64 = 1.0 / 3.0;
 /// Size from which a value is stored out of line.
-const LARGE_BYTES: usize = 8 << 10;
+const LARGE_BYTES: usize = 2 << 10;
 /// Allowance for the numbers in a row and for its share of indexes.
 const ROW_BYTES: usize = 64;
 /// Allowance for garbage that is not worth a rewrite.

@@ -125,7 +125,7 @@ impl Workload {
     fn mixed_put(&mut self, number: usize) -> PutRequest {
         let bytes = match self.random.below(200) {
             0 => self.random.below(200_000),
-            1..=16 => self.random.pick(&[8191, 8192, 8193, 12_000]),
+            1..=16 => self.random.pick(&[2047, 2048, 2049, 8191, 8192, 8193, 12_000]),
             17..=60 => self.random.below(2000),
             _ => self.random.below(50),
         };
