@@ -126,7 +126,7 @@ impl Operations for Null {
             });
             Ok(OperationsResponse {
                 outcomes: outcomes.collect(),
-                closing: false,
+                ..OperationsResponse::default()
             })
         });
         Ok(Response::new(Box::pin(answered)))

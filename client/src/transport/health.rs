@@ -117,7 +117,11 @@ impl Health {
 
     /// Records whether a response comes from a drained member.
     pub fn record_headers(&self, headers: &HeaderMap) {
-        let is_drained = headers.contains_key(DRAINED);
+        self.record_drained(headers.contains_key(DRAINED));
+    }
+
+    /// Records whether the member is drained. The start of a drain moves its watches and keep-alives.
+    pub fn record_drained(&self, is_drained: bool) {
         if self.is_drained() != is_drained && !self.is_drained.swap(is_drained, Relaxed) && is_drained {
             self.evict_streams(Eviction::ToBetterEndpoint);
         }

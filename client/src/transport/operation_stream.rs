@@ -31,7 +31,7 @@ use tonic::{Code, Status, Streaming, metadata::MetadataValue};
 
 use crate::{
     error::{LEADER_HINT, NotSent, with_sources},
-    transport::{attempt::Attempt, wire::Wire},
+    transport::{attempt::Attempt, health::Health, wire::Wire},
 };
 
 /// Maximum total size of the operations in one message. A single larger operation is still sent.
@@ -296,7 +296,7 @@ async fn run(shared: Arc<Shared>, wire: Wire) {
 
 async fn serve(shared: &Shared, wire: Wire) -> StreamEnd {
     let (requests, messages) = mpsc::channel(CHANNEL_CAPACITY);
-    let mut client = OperationsClient::new(wire).max_decoding_message_size(usize::MAX);
+    let mut client = OperationsClient::new(wire.clone()).max_decoding_message_size(usize::MAX);
     let responses = match client.stream(ReceiverStream::new(messages)).await {
         Ok(responses) => responses.into_inner(),
         Err(status) if status.code() == Code::Unimplemented => return StreamEnd::Unsupported,
@@ -306,11 +306,12 @@ async fn serve(shared: &Shared, wire: Wire) -> StreamEnd {
         // Nothing was sent, so all pending operations are still queued.
         Err(status) => return StreamEnd::OpenFailed(with_sources(&status)),
     };
-    exchange(shared, requests, responses).await
+    exchange(shared, wire.health(), requests, responses).await
 }
 
 async fn exchange(
     shared: &Shared,
+    health: &Health,
     requests: mpsc::Sender<OperationsRequest>,
     mut responses: Streaming<OperationsResponse>,
 ) -> StreamEnd {
@@ -322,6 +323,10 @@ async fn exchange(
             biased;
             response = responses.message() => match response {
                 Ok(Some(response)) => {
+                    if response.drained {
+                        // A drained member gets only unary calls, whose headers show the end of the drain.
+                        health.record_drained(true);
+                    }
                     if response.closing || rejects_token(&response) {
                         // Half-close the stream. Operations in flight still get responses. Queued operations are sent
                         // to another member, or over a new stream with a fresh token.

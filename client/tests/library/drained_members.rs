@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use dipper_client::{Client, ConnectOptions, KeepAliveState, Writes};
 use h2::{RecvStream, SendStream, client::SendRequest, server::SendResponse};
-use testkit::ports::Port;
+use testkit::{Cluster, ports::Port};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::Notify,
@@ -132,7 +132,7 @@ async fn client_leaves_a_drained_member_and_returns_after_the_undrain() {
         assert!(drain.streams.load(Relaxed) >= if streams { 1 } else { 2 });
 
         drain.is_on.store(true, Relaxed);
-        // An open operation stream gets no header, but any other call does.
+        // The proxy marks only the headers of new calls, not the messages of an open operation stream.
         client.status().await.unwrap();
         assert_ne!(reader(&client).await, near_id);
         let written = client.put("k", "v").await.unwrap().header.unwrap();
@@ -167,4 +167,30 @@ async fn drained_member_is_used_if_no_other_is_reachable_even_after_its_goaway()
             drain.go_away.notify_waiters();
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_that_uses_only_its_operation_stream_leaves_a_drained_member() {
+    // The member closes the stream only after its drain delay.
+    let mut cluster = Cluster::prepare_dipper(3, &["--drain-delay=1m"]);
+    for i in 0..3 {
+        cluster.member_mut(i).arguments.push(format!("--zone=z{i}"));
+    }
+    cluster.start_all();
+    let urls = [0, 1, 2].map(|i| cluster.client_url(i));
+    let options = ConnectOptions {
+        streams: true,
+        ..unhedged()
+    };
+    let client = Client::connect(urls, options).await.unwrap();
+    let used_id = reader(&client).await;
+    let used = (0..3).find(|i| cluster.member_id(*i) == used_id).unwrap();
+
+    let operator = Client::connect(urls, unhedged()).await.unwrap();
+    let zone = format!("z{used}");
+    wait_for("the drain", async || operator.zone_drain(&zone).await.is_ok()).await;
+    let is_unready = async || cluster.http(used, "/readyz").unwrap().0 == 503;
+    wait_for("the member to be unready", is_unready).await;
+    reader(&client).await;
+    assert_ne!(reader(&client).await, used_id);
 }

@@ -159,8 +159,12 @@ impl<M: Member> Source for Session<M> {
                     return Some(Err(status));
                 }
                 self.tracker.sent(1, 0);
-                let closing = false;
-                return Some(Ok((OperationsResponse { outcomes, closing }, self.done_claim.take())));
+                let response = OperationsResponse {
+                    outcomes,
+                    closing: false,
+                    drained: self.context.member.lifecycle().is_avoided(),
+                };
+                return Some(Ok((response, self.done_claim.take())));
             }
             if self.requests.is_none() && self.in_flight.is_empty() {
                 self.tracker.end(Code::Ok);
@@ -171,7 +175,8 @@ impl<M: Member> Source for Session<M> {
                 biased;
                 _ = shutdown_reason(&mut self.shutdown) => {
                     self.shutdown = None;
-                    return Some(Ok((OperationsResponse { outcomes: Vec::new(), closing: true }, None)));
+                    let response = OperationsResponse { closing: true, ..OperationsResponse::default() };
+                    return Some(Ok((response, None)));
                 }
                 () = self.mailbox.arrived() => {}
                 Some((id, result)) = self.reads.next() => self.end(id, result),

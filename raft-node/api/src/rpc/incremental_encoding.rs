@@ -214,6 +214,7 @@ mod tests {
         let response = OperationsResponse {
             outcomes: outcomes.collect(),
             closing: true,
+            drained: true,
         };
         let pieces: Vec<Bytes> = response.clone().into_pieces(None).collect();
         assert!(pieces.iter().all(|piece| (1..2 * PIECE_BYTES).contains(&piece.len())));
