@@ -9,6 +9,9 @@
 //!
 //! An advertised URL is meant for the members' own network. From the client's network it may lead nowhere, or to
 //! another cluster, as `localhost:2379` does behind a port-forward. That is why new URLs are verified.
+//!
+//! An offline restore changes the cluster ID. The client follows the new cluster if a configured endpoint leads to it,
+//! and no endpoint leads to the old one any more.
 
 use std::{sync::Arc, time::Duration};
 
@@ -64,7 +67,7 @@ impl Drop for AutoSync {
 struct Syncer {
     route: Arc<Route>,
     options: Arc<ConnectOptions>,
-    /// The cluster ID of the first list.
+    /// The cluster ID of the last list.
     cluster_id: Option<u64>,
     /// The endpoints of the voters in the last list.
     adopted: Vec<Arc<Endpoint>>,
@@ -93,7 +96,7 @@ impl Syncer {
                 result => result,
             };
             match result {
-                Ok(list) if self.is_from_voter(list.get_ref(), &list.get_ref().members) => {
+                Ok(list) if self.accepts(&endpoint, list.get_ref()).await => {
                     self.cluster_id = list.get_ref().header.map(|header| header.cluster_id);
                     self.route.succeeded(&endpoint);
                     return Some(list);
@@ -105,6 +108,24 @@ impl Syncer {
             }
         }
         None
+    }
+
+    /// Returns whether `list` comes from a voter of this cluster, or of the one that has replaced it.
+    async fn accepts(&self, from: &Arc<Endpoint>, list: &MemberListResponse) -> bool {
+        if !is_from_voter(list, &list.members) {
+            return false;
+        }
+        if self.is_from_this_cluster(list) {
+            return true;
+        }
+        if !self.route.configured().contains(&from.name) {
+            return false;
+        }
+        let endpoints = self.route.endpoints();
+        let others = endpoints.iter().filter(|other| !Arc::ptr_eq(other, from));
+        let probes = others.map(|other| self.member_list(other, MemberListRequest { linearizable: false }));
+        let mut responses = join_all(probes).await.into_iter().flatten();
+        !responses.any(|response| self.is_from_this_cluster(response.get_ref()))
     }
 
     /// Replaces the client's endpoints with those of the voters in `list` and the configured ones.
@@ -151,7 +172,10 @@ impl Syncer {
         }
         while let Some((response, candidate)) = probes.next().await {
             let response = response.ok().filter(|response| term_id(response) == term_id(list));
-            if response.is_some_and(|response| self.is_from_voter(response.get_ref(), &list.get_ref().members)) {
+            if let Some(response) = response.map(Response::into_inner)
+                && self.is_from_this_cluster(&response)
+                && is_from_voter(&response, &list.get_ref().members)
+            {
                 return Some(candidate);
             }
         }
@@ -173,12 +197,9 @@ impl Syncer {
         endpoints
     }
 
-    /// Returns whether `response` comes from this cluster, and from one of the voters in `members`.
-    fn is_from_voter(&self, response: &MemberListResponse, members: &[Member]) -> bool {
-        response.header.is_some_and(|header| {
-            let is_sender = |member: &Member| member.id == header.member_id && !member.is_learner;
-            self.cluster_id.is_none_or(|id| id == header.cluster_id) && members.iter().any(is_sender)
-        })
+    fn is_from_this_cluster(&self, response: &MemberListResponse) -> bool {
+        let cluster_id = response.header.map(|header| header.cluster_id);
+        self.cluster_id.is_none() || self.cluster_id == cluster_id
     }
 
     /// Sends one `MemberList` request, without retries.
@@ -203,6 +224,14 @@ impl Syncer {
             }
         }
     }
+}
+
+/// Returns whether `response` comes from one of the voters in `members`.
+fn is_from_voter(response: &MemberListResponse, members: &[Member]) -> bool {
+    let sender = response.header.map(|header| header.member_id);
+    members
+        .iter()
+        .any(|member| Some(member.id) == sender && !member.is_learner)
 }
 
 /// Returns whether `member` votes and has started. A member publishes its name and client URLs on its first start.

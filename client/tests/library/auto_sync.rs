@@ -206,6 +206,21 @@ async fn list_of_a_partitioned_removed_or_foreign_member_is_ignored() {
 }
 
 #[tokio::test]
+async fn sync_continues_with_the_cluster_id_of_a_restore() {
+    let [seed, second, added] = mocks().await;
+    seed.set_list(&[seed.voter(), second.voter()]);
+    let client = builder(&[&seed.url]).auto_sync(INTERVAL).lazy().unwrap();
+    await_endpoints(&client, &[&seed.url, &second.url]).await;
+
+    let restored = [seed.voter(), second.voter(), added.voter()];
+    for mock in [&added, &second, &seed] {
+        mock.state.lock().unwrap().header.cluster_id = FOREIGN_CLUSTER_ID;
+        mock.set_list(&restored);
+    }
+    await_endpoints(&client, &[&seed.url, &second.url, &added.url]).await;
+}
+
+#[tokio::test]
 async fn removed_members_are_disconnected_and_configured_ones_remain_a_fallback() {
     let [seed, second, third] = mocks().await;
     let set_lists = |members: &[pb::Member]| {
