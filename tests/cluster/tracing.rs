@@ -112,7 +112,7 @@ fn traced<T>(message: T) -> Request<T> {
 fn start_in_namespace(flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::prepare_dipper(3, flags);
     for member in 0..3 {
-        let attributes = "service.namespace=shop,service.name=other".to_owned();
+        let attributes = "service.namespace=shop%2C%20EU,service.name=other".to_owned();
         let variables = &mut cluster.member_mut(member).variables;
         variables.push(("OTEL_RESOURCE_ATTRIBUTES".to_owned(), attributes));
     }
@@ -161,7 +161,10 @@ fn put_is_traced_from_the_client_to_apply_on_every_member() {
         .iter()
         .map(|(service, span)| (service.as_str(), hex(&span.trace_id)))
         .unzip();
-    assert_eq!((services, traces), (["shop/etcd"].into(), [TRACE.to_owned()].into()));
+    assert_eq!(
+        (services, traces),
+        (["shop, EU/etcd"].into(), [TRACE.to_owned()].into())
+    );
     let one = |name: &str| {
         &spans
             .iter()

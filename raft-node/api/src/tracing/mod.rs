@@ -41,9 +41,10 @@ use opentelemetry_sdk::{
     Resource,
     error::OTelSdkResult,
     propagation::TraceContextPropagator,
-    resource::EnvResourceDetector,
+    resource::{EnvResourceDetector, ResourceDetector as _},
     trace::{Sampler, SdkTracer, SdkTracerProvider, Span, SpanData, SpanExporter as Exporter},
 };
+use percent_encoding::percent_decode_str;
 use slog::{Logger, info, warn};
 use tokio::runtime::Builder;
 
@@ -93,6 +94,16 @@ struct Enabled {
     member: String,
 }
 
+/// Returns the attributes in `OTEL_RESOURCE_ATTRIBUTES`, whose values the SDK leaves percent-encoded.
+fn attributes_of_environment() -> Vec<KeyValue> {
+    let detected = EnvResourceDetector::new().detect();
+    let decoded = detected.iter().map(|(key, value)| {
+        let value = percent_decode_str(&value.as_str()).decode_utf8_lossy().into_owned();
+        KeyValue::new(key.clone(), value)
+    });
+    decoded.collect()
+}
+
 impl Tracer {
     /// Starts exporting spans on a dedicated thread that runs until the process exits.
     pub fn start(settings: &Settings, member: MemberId, logger: &Logger) -> Result<Self, String> {
@@ -112,7 +123,7 @@ impl Tracer {
         };
         // As in etcd, the flags override `OTEL_RESOURCE_ATTRIBUTES`.
         let mut resource = Resource::builder_empty()
-            .with_detector(Box::new(EnvResourceDetector::new()))
+            .with_attributes(attributes_of_environment())
             .with_service_name(settings.service_name.clone());
         if !settings.instance_id.is_empty() {
             resource = resource.with_attribute(KeyValue::new("service.instance.id", settings.instance_id.clone()));
