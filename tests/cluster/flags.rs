@@ -172,6 +172,26 @@ fn check_flag_reports_startup_errors_without_side_effects() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs root for a network namespace"]
+fn check_flag_names_a_port_that_only_the_service_can_bind() {
+    let cluster = Cluster::prepare_dipper(1, &[]);
+    let mut command = Command::new("unshare");
+    command.args(["--net", "setpriv", "--bounding-set=-net_bind_service"]);
+    command.arg(&cluster.member(0).binary).args([
+        "--check",
+        "--listen-client-urls=http://0.0.0.0:81",
+        "--advertise-client-urls=http://127.0.0.1:81",
+        "--listen-peer-urls=http://0.0.0.0:0",
+    ]);
+    let found = command.current_dir(cluster.directory()).output().unwrap();
+    let expected = "Not checked: http://0.0.0.0:81, for which the member needs CAP_NET_BIND_SERVICE";
+    assert!(
+        found.status.success() && text(&found.stdout).contains(expected),
+        "{found:?}"
+    );
+}
+
+#[test]
 fn check_flag_exits_with_the_same_code_as_a_failed_startup() {
     let cluster = Cluster::prepare_dipper(1, &[]);
     for (flag, code) in [

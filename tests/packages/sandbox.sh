@@ -42,8 +42,8 @@ dipperctl put before upgrade >/dev/null
 cp /etc/default/dipper /tmp/settings
 
 # The manual's check before an upgrade accepts these settings, and refuses a broken line.
-# Port 81 needs the drop-in's capability, so the workaround of docs/reference/known-issues.md replaces sudo.
-as_service='setpriv --reuid dipper --regid dipper --init-groups --inh-caps +net_bind_service --ambient-caps +net_bind_service'
+# The check lacks the capability that the drop-in grants for port 81. The test system has no sudo.
+as_service='setpriv --reuid dipper --regid dipper --init-groups'
 sed -n '/^## Upgrade/,/^## /s/^\$ //p' /test/deploy.md |
     sed "s|dipper_[0-9.]*_amd64.deb|/test/this.deb|; s/^sudo -u dipper/$as_service/" >/tmp/check.sh
 bash -e /tmp/check.sh >/dev/null

@@ -203,16 +203,27 @@ fn taken_ports(config: &Config) -> Vec<&str> {
 fn ports(config: &Config, taken: &[&str]) -> Result<String, StartError> {
     // All ports stay bound until the end, so that two flags with the same port conflict.
     let mut reserved = Vec::new();
+    // The service may have a capability that this process lacks.
+    let mut privileged = Vec::new();
     for (flag, urls) in listen_flags(config) {
         let mut urls = urls.clone();
+        privileged.extend(urls.extract_if(.., |url| listen::is_privileged(url)));
         urls.retain(|listen| !taken.contains(&listen.url.as_str()));
         reserved.push(listen::reserve(flag, &urls, None, config.ports)?);
     }
     for socket in &config.listen_client_sockets {
         creatable(&socket.path, "listening on it")?;
     }
-    Ok(match taken {
+    let summary = match taken {
         [] => "free".to_owned(),
         urls => format!("the member is running, and is assumed to hold {}", urls.join(", ")),
+    };
+    let privileged: Vec<&str> = privileged.iter().map(|listen| listen.url.as_str()).collect();
+    Ok(match &privileged[..] {
+        [] => summary,
+        urls => format!(
+            "{summary}. Not checked: {}, for which the member needs CAP_NET_BIND_SERVICE",
+            urls.join(", ")
+        ),
     })
 }

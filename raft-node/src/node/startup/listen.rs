@@ -141,6 +141,11 @@ pub fn is_taken(listen: &ListenUrl) -> bool {
     socket(listen.addr, Ports::Own).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
+/// Returns whether this process lacks the capability to bind the port of `listen`.
+pub fn is_privileged(listen: &ListenUrl) -> bool {
+    socket(listen.addr, Ports::Own).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+}
+
 fn is_same_port(known: &ListenUrl, listen: &ListenUrl) -> bool {
     listen.addr.port() != 0 && known.addr == listen.addr && known.url.is_tls() != listen.url.is_tls()
 }
