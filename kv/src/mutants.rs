@@ -2,7 +2,8 @@
 //!
 //! The bugs exist only in builds with the `mutants` feature and are off by default. A simulation enables a bug for its
 //! thread, and `dipper-mutant` enables a bug for its whole process. The `dipper` binary never enables a bug, so all
-//! tests can share one build. Without the feature, as in every release, [`is`] is `false` at compile time.
+//! tests can share one build. Without the feature, [`is`] is `false` at compile time. So it is in a release profile,
+//! because `--workspace` enables the feature for the server too.
 //!
 //! | name | what breaks |
 //! |---|---|
@@ -59,6 +60,10 @@
     reason = "keeps the name of a seeded bug, in builds for tests"
 )]
 
+/// Whether the profile inherits from `release`.
+#[cfg(feature = "mutants")]
+const IS_RELEASE: bool = matches!(env!("DIPPER_BASE_PROFILE").as_bytes(), b"release");
+
 #[cfg(feature = "mutants")]
 thread_local! {
     /// The bug that is enabled for this thread, and the counter for [`draw`].
@@ -98,7 +103,7 @@ pub const fn draw() -> usize {
 /// Returns whether the bug `name` is enabled for this thread or process.
 #[cfg(feature = "mutants")]
 pub fn is(name: &str) -> bool {
-    HERE.get().0.or_else(|| EVERYWHERE.get().map(String::as_str)) == Some(name)
+    !IS_RELEASE && HERE.get().0.or_else(|| EVERYWHERE.get().map(String::as_str)) == Some(name)
 }
 
 /// Returns false, because this build has no injected bugs.
