@@ -8,8 +8,8 @@
 //!   .dipper-<member id>-<tag>-peers                see `writers`, which also explains the tag
 //! ```
 //! Backups are pruned in the order in which they were written. That is the order of their names unless the wall clock
-//! was set back, and only then does the order file exist. The names carry no sequence number, and the tag comes last,
-//! because operators' scripts sort them.
+//! was set back. The order file exists only then, or to tell the member's encrypted backups from those that an operator's
+//! script has encrypted. The names carry no sequence number, and the tag comes last, because operators' scripts sort them.
 
 use std::{
     collections::BTreeSet,
@@ -73,8 +73,8 @@ impl BackupFiles {
         }
     }
 
-    /// Names new backups `.db.age`, and prunes those together with plaintext ones. Without this call such files are
-    /// ignored, because an operator's own script may have encrypted them.
+    /// Names new backups `.db.age`, and prunes those together with plaintext ones. Without this call such a file is
+    /// pruned only if the order file lists it, because an operator's own script may have encrypted the others.
     pub fn encrypted(mut self) -> Self {
         self.suffix = ENCRYPTED_SUFFIX;
         self
@@ -139,16 +139,18 @@ impl BackupFiles {
     /// names.
     pub fn oldest_first(&self) -> io::Result<Vec<String>> {
         let mut unlisted = self.own_names(Kind::Backup)?;
+        let mut encrypted = self.own_names(Kind::Ignored)?;
         let order = unless_missing(fs::read(self.writer.order_path(&self.directory)))?;
         let order = String::from_utf8_lossy(&order);
-        let mut names: Vec<_> = order.lines().filter_map(|name| unlisted.take(name)).collect();
+        let take = |name| unlisted.take(name).or_else(|| encrypted.take(name));
+        let mut names: Vec<_> = order.lines().filter_map(take).collect();
         names.extend(unlisted);
         Ok(names)
     }
 
     fn record_order(&self, names: &[String]) -> io::Result<()> {
         let path = self.writer.order_path(&self.directory);
-        if names.is_sorted() {
+        if names.is_sorted() && !names.iter().any(|name| name.ends_with(ENCRYPTED_SUFFIX)) {
             return unless_missing(fs::remove_file(path));
         }
         let mut file = NewFile::create(&path)?;
@@ -274,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn encrypted_backups_are_pruned_only_while_encryption_is_enabled() {
+    fn encrypted_backups_are_pruned_after_encryption_ends_unless_an_operator_encrypted_them() {
         let directory = tempfile::tempdir().unwrap();
         let plain = BackupFiles::new(directory.path().to_owned(), WRITER);
         let encrypted = plain.clone().encrypted();
@@ -282,9 +284,14 @@ mod tests {
         assert!(written[1].ends_with("dipper-a-19700103T000000Z-00000001.db.age"));
         assert_eq!(encrypted.prepare().unwrap(), Some(day(2)));
         written.extend([3, 4].map(|number| back_up(&encrypted, day(number), 2)));
-        written.push(back_up(&plain, day(5), 1));
+        written.push(back_up(&plain, day(5), 2));
         let kept: Vec<_> = written.iter().map(|path| path.exists()).collect();
-        assert_eq!(kept, [false, false, true, true, true]);
+        assert_eq!(kept, [false, false, false, true, true]);
+
+        let by_operator = written[4].with_extension("db.age");
+        fs::rename(&written[4], &by_operator).unwrap();
+        back_up(&plain, day(6), 1);
+        assert_eq!([written[3].exists(), by_operator.exists()], [false, true]);
     }
 
     #[test]
