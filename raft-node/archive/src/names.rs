@@ -6,6 +6,11 @@ use proto::node::Place;
 
 use crate::Incarnation;
 
+/// Returns the prefix of all objects of a timeline.
+pub fn root(timeline: u64) -> Path {
+    Path::from(format!("{timeline:016x}"))
+}
+
 /// Returns the prefix of a timeline's change objects.
 pub fn changes(timeline: u64) -> Path {
     Path::from(format!("{timeline:016x}/changes"))

@@ -2,12 +2,14 @@
 //!
 //! Age is measured in the timeline's `elapsed_ms`, a sum of monotonic intervals, so no wall clock can cause a deletion.
 //! Time during which nothing was archived may be left out of that sum, which only delays deletions.
+//!
+//! An earlier timeline of the cluster expires as a whole, once the current one covers the retention period.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::{Error, Timeline, names, names::SnapshotName};
+use crate::{Error, Timeline, names, names::SnapshotName, timeline::stored_ms};
 
 impl Timeline {
     /// Deletes everything before the newest snapshot whose `elapsed_ms` is at most `expired_ms`, but keeps `base`.
@@ -52,6 +54,54 @@ impl Timeline {
             .remove(paths.filter(|path| *path < marker).collect())
             .await?;
         Ok(Some(kept.position().revision))
+    }
+
+    /// Returns the timelines that this one has succeeded, and that nothing has been added to for `retention_ms`. The
+    /// caller has checked that this timeline is older than that.
+    pub(crate) async fn expired_predecessors(&self, retention_ms: u64) -> Result<Vec<Self>, Error> {
+        let mut expired = Vec::new();
+        for id in self.archive.timeline_ids().await? {
+            let other = self.archive.timeline(id);
+            if id == self.id || !self.succeeds(&other).await? || self.archive.exists(&names::lost_writes(id)).await? {
+                continue;
+            }
+            // A cluster at the same URLs whose clock is wrong can look like a predecessor, so the storage must agree.
+            if other.last_stored_ms().await?.saturating_add(retention_ms) < self.last_stored_ms().await? {
+                expired.push(other);
+            }
+        }
+        Ok(expired)
+    }
+
+    /// Returns the storage's time of the newest snapshot, or of a change object after it.
+    async fn last_stored_ms(&self) -> Result<u64, Error> {
+        let Some(newest) = self.snapshots().await?.pop() else {
+            return Ok(0);
+        };
+        let before = names::change_object(self.id, newest.name.number.saturating_sub(1));
+        let prefix = names::changes(self.id);
+        let times = self
+            .archive
+            .list_unsorted(&prefix, Some(&before), |object| Some(stored_ms(&object)));
+        Ok(times.await?.into_iter().fold(newest.stored_ms, u64::max))
+    }
+
+    /// Deletes the whole timeline. If that is interrupted, the rest still restores, and a later cleanup finds it.
+    pub(crate) async fn delete(&self) -> Result<(), Error> {
+        if let Some(newest) = self.snapshots().await?.pop() {
+            self.delete_expired(u64::MAX, newest.name).await?;
+        }
+        let objects = self.list_from(0).await?;
+        if let (Some(first), Some(last)) = (objects.first(), objects.last()) {
+            self.delete_objects(first.number..last.number + 1).await?;
+        }
+        for prefix in [names::snapshots(self.id), names::root(self.id)] {
+            let paths = self
+                .archive
+                .list_unsorted(&prefix, None, |object| Some(object.location));
+            self.archive.remove(paths.await?).await?;
+        }
+        Ok(())
     }
 
     /// Returns the [`SnapshotName::order`] before which snapshots and objects have expired, or zeros.

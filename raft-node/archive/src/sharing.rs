@@ -126,6 +126,14 @@ impl Timeline {
         Ok(None)
     }
 
+    /// Returns whether this timeline began after `other` had ended, and a member of each had the same peer URL.
+    pub(crate) async fn succeeds(&self, other: &Self) -> Result<bool, Error> {
+        let (Some(own), Some(earlier)) = (self.period().await?, other.period().await?) else {
+            return Ok(false);
+        };
+        Ok(earlier.to_ms <= own.from_ms && !self.peer_urls().await?.is_disjoint(&other.peer_urls().await?))
+    }
+
     /// Returns `None` without a snapshot. The end is found by a binary search, so lost objects can make it too early.
     async fn period(&self) -> Result<Option<Period>, Error> {
         let snapshots = self.snapshots().await?;

@@ -70,6 +70,11 @@ pub enum Event {
         /// The revision of the oldest snapshot that remains.
         oldest_revision: i64,
     },
+    /// An earlier timeline of the cluster, all of which was older than the retention, was deleted.
+    TimelineExpired {
+        /// The timeline's ID.
+        id: u64,
+    },
     /// The leader could not archive changes.
     WriteFailed(Error),
     /// A follower could not check the archive.

@@ -143,6 +143,10 @@ impl Jobs {
                     if let Some(oldest_revision) = timeline.delete_expired(expired_ms, base).await? {
                         source.report(Event::Expired { oldest_revision });
                     }
+                    for earlier in timeline.expired_predecessors(retention_ms).await? {
+                        earlier.delete().await?;
+                        source.report(Event::TimelineExpired { id: earlier.id });
+                    }
                     Ok(())
                 });
             }

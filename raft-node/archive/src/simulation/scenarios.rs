@@ -8,7 +8,7 @@ use super::{
     storage::Request,
     suggested_index,
 };
-use crate::{Error, Event, Source, Tail, Until, encryption, names::SnapshotName};
+use crate::{Error, Event, Source, Tail, Until, encryption, names, names::SnapshotName};
 
 /// Returns a world that has archived writes for 20 s.
 async fn started(configure: impl FnOnce(&mut crate::Settings)) -> World {
@@ -335,6 +335,51 @@ async fn members_report_the_timeline_of_a_concurrent_cluster_until_it_is_moved_a
         }
         second.run(310, false).await;
         assert_eq!(shared_with(&second), [None; 3]);
+    }
+}
+
+#[tokio::test]
+async fn retention_deletes_an_earlier_timeline_only_if_it_is_this_clusters_and_has_no_lost_writes() {
+    const RESTORE: &str = "a restore";
+    const LOST_WRITES: &str = "lost writes";
+    const SLOW_TWIN: &str = "a running twin whose clock is a day behind";
+    for (case, url, is_concurrent) in [
+        (RESTORE, "a", false),
+        (LOST_WRITES, "a", false),
+        ("a former cluster on other hosts", "b", false),
+        ("a twin that has stopped since", "a", true),
+        (SLOW_TWIN, "a", true),
+    ] {
+        let mut first = World::new(1, |_| {});
+        first.cluster.state().peer_urls = vec!["a".to_owned()];
+        if case == SLOW_TWIN {
+            for member in &mut first.cluster.state().members {
+                member.clock_offset_ms = -DAY_MS;
+            }
+        }
+        first.run(150, true).await;
+        let mut second = second_cluster(&mut first, url, is_concurrent).await;
+        second.settings.retention = Some(Duration::from_mins(5));
+        second.restart_all();
+        if case == LOST_WRITES {
+            let (archive, marker) = (second.storage.archive(), names::lost_writes(CLUSTER_ID));
+            archive.create(&marker, "\n".into()).await.expect("the write succeeds");
+        }
+        let earlier = format!("{CLUSTER_ID:016x}/");
+        let before = first.paths(&earlier);
+        for (seconds, is_deleted) in [(240, false), (200, case == RESTORE)] {
+            for _ in 0..seconds {
+                if case == SLOW_TWIN {
+                    first.tick(false).await;
+                }
+                second.tick(false).await;
+            }
+            let left = first.paths(&earlier);
+            assert_eq!(left.is_empty(), is_deleted, "{case}");
+            assert!(is_deleted || before.iter().all(|path| left.contains(path)), "{case}");
+        }
+        let own = second.timeline_in(&second.frozen(), CLUSTER_ID + 1);
+        assert_eq!(second.restore_from(&own, Until::End).await, Ok(second.revision()));
     }
 }
 

@@ -387,6 +387,10 @@ impl Source for NodeSource {
                 return info!(logger, "deleted snapshots and changes older than --backup-retention from the archive";
                     "oldest_revision" => oldest_revision);
             }
+            Event::TimelineExpired { id } => {
+                return info!(logger, "deleted an earlier timeline older than --backup-retention from the archive";
+                    "timeline" => format!("{id:016x}"));
+            }
             Event::HistoryCompacted { revision } if self.was_replaced_at(revision) => {
                 return info!(logger, "the archive has every write before the restore, and continues with a snapshot";
                     "revision" => revision);
