@@ -221,6 +221,18 @@ pub trait Member: Send + Sync + 'static {
     fn is_learner(&self) -> bool {
         self.role() == Role::Learner
     }
+    /// Returns whether this member is paused and has no state, from which it could tell its role or its users.
+    fn is_paused_without_state(&self) -> bool {
+        self.cluster_status().is_paused && self.view().membership().members.is_empty()
+    }
+    /// Returns the error with which this member refuses requests while it is paused.
+    fn pause_error(&self) -> Error {
+        if self.is_paused_without_state() {
+            replica::PAUSED_WITHOUT_STATE
+        } else {
+            replica::PAUSED
+        }
+    }
     /// Returns whether `member` is reachable.
     fn is_reachable(&self, member: u64) -> bool;
     /// Wakes the Raft thread to process queued requests. Each client-serving runtime calls this when it becomes idle.

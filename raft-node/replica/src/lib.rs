@@ -63,7 +63,7 @@ pub use membership::{
 };
 pub use mix::mix;
 pub use output::{Answer, Committed, Install, LEASE_UNDECIDED, Outgoing, Output, SnapshotToSend, Watermarks, Write};
-pub use replica::{PAUSED, Replica};
+pub use replica::{PAUSED, PAUSED_WITHOUT_STATE, Replica};
 pub use replication::{
     history::{Kinship, kinship},
     rollback::{covers, has_lost},

@@ -13,6 +13,8 @@ use super::{
     quorum::{LOW_BYTES, assert_whole, is_paused, start},
 };
 
+const DISCARDS: &str = "discarding this member's state";
+const HAS_DISCARDED: &str = "this member has discarded its state";
 /// The start of an HTTP/2 connection, with empty settings. gRPC sends no request until it has the server's.
 const HTTP2_HANDSHAKE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 const JSON_RANGE: &[u8] =
@@ -71,12 +73,10 @@ fn membership_changes_count_a_paused_member_as_down() {
     rpc.put(b"after", b"v").unwrap();
 }
 
-#[test]
-#[ignore = "make test-faults: needs root to mount a small disk"]
-fn member_whose_history_leaves_no_room_for_a_snapshot_resumes_after_a_compaction() {
+/// Starts three members and compacts their history, after which a snapshot fits the last one only in place of its state.
+fn with_outgrown_member() -> (Cluster, Vec<SmallDisk>) {
     const KEYS: u64 = 40;
-    const DISCARDS: &str = "discarding this member's state";
-    let (mut cluster, _disks) = start([4 * DISK_MEBIBYTES, 4 * DISK_MEBIBYTES, 120]);
+    let (cluster, disks) = start([4 * DISK_MEBIBYTES, 4 * DISK_MEBIBYTES, 120]);
     let rpc = cluster.rpc(0);
     // The small member needs three times the entries that it has missed in order to replay them.
     for number in 0..4 * KEYS {
@@ -87,13 +87,40 @@ fn member_whose_history_leaves_no_room_for_a_snapshot_resumes_after_a_compaction
         !cluster.member(2).log_text().contains(DISCARDS),
         "the history does not fit"
     );
-
     compact(&rpc);
+    (cluster, disks)
+}
+
+#[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
+fn member_without_state_or_leader_says_that_it_waits_for_a_leader() {
+    let (mut cluster, _disks) = with_outgrown_member();
+    Wait::up_to(2 * ROOM_WITHIN).until("the member discards its state", || {
+        cluster.member(2).log_text().contains(DISCARDS)
+    });
+    cluster.kill(0);
+    cluster.kill(1);
+    WAIT.until("the member has restarted", || {
+        cluster.member(2).log_text().contains(HAS_DISCARDED)
+    });
+    let status = WAIT.until_ok(|| cluster.rpc(2).status());
+    let names_leader = |error: &String| error.contains("paused until a leader sends it the data");
+    assert!(
+        !status.is_learner && status.errors.iter().any(names_leader),
+        "{status:?}"
+    );
+
+    cluster.restart(0);
+    cluster.restart(1);
+    assert_whole(&mut cluster);
+}
+
+#[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
+fn member_whose_history_leaves_no_room_for_a_snapshot_resumes_after_a_compaction() {
+    let (mut cluster, _disks) = with_outgrown_member();
     Wait::up_to(2 * ROOM_WITHIN).until("the member has discarded its state", || {
-        cluster
-            .member(2)
-            .log_text()
-            .contains("this member has discarded its state")
+        cluster.member(2).log_text().contains(HAS_DISCARDED)
     });
     WAIT.until_ok(|| cluster.http(2, "/livez"));
     assert_whole(&mut cluster);

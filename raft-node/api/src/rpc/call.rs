@@ -288,6 +288,10 @@ impl<M: Member> Context<M> {
             return Err(Error::NoLeader);
         }
         if self.member.awaits_root_user() {
+            // The user root is in the state that a paused member has discarded.
+            if self.member.is_paused_without_state() {
+                return Err(self.member.pause_error());
+            }
             return Err(AWAITS_ROOT_USER);
         }
         let view = self.member.view();

@@ -77,7 +77,7 @@ pub fn status<M: Member>(member: &M, _: StatusRequest) -> StatusResponse {
         errors.push(Error::NoLeader.text().to_owned());
     }
     if cluster.is_paused {
-        errors.push(replica::PAUSED.text().to_owned());
+        errors.push(member.pause_error().text().to_owned());
     }
     if view.membership().is_cleared() {
         errors.push("dipper: this cluster serves no keys until a restore has finished".to_owned());
@@ -97,7 +97,7 @@ pub fn status<M: Member>(member: &M, _: StatusRequest) -> StatusResponse {
         raft_applied_index: applied_index,
         errors,
         db_size_in_use: size,
-        is_learner: member.is_learner(),
+        is_learner: member.is_learner() && !member.is_paused_without_state(),
         storage_version: proto::ETCD_CLUSTER_VERSION.to_owned(),
         db_size_quota: member.limits().quota_bytes.map_or(-1, |bytes| bytes as i64),
         downgrade_info: Some(DowngradeInfo::default()),

@@ -297,7 +297,7 @@ impl<M: Admin> RequestRouter<M> {
         }
         // `dipper-client` moves on after an error too, and `dipperctl` prints the reason.
         if is_dipper_client(request.headers()) {
-            return Some(self.refuse(rpc, request, &replica::PAUSED));
+            return Some(self.refuse(rpc, request, &self.context.member.pause_error()));
         }
         self.context.connection.close();
         Some(Box::pin(pending()))

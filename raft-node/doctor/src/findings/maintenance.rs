@@ -84,6 +84,9 @@ fn paused(cluster: &Cluster, member: &Member, report: &MemberReport) -> Finding 
     let text = format!("{} is paused, because its disk is full{consequence}", member.name);
     let step = match report.now.get("dipper_disk_missing_bytes").unwrap_or(0.0) as u64 {
         _ if lacks_inodes(report) => format!("{FREE_INODES} The member then resumes automatically."),
+        0 if report.status.leader == 0 => {
+            "It has enough space now, and resumes once it reaches a leader. Start the other members.".to_owned()
+        }
         0 => "It has enough space now, and is about to resume.".to_owned(),
         missing => {
             let otherwise = if spare_voters.is_some() {

@@ -20,5 +20,5 @@ mod restored;
 mod state;
 mod step;
 
-pub use pause::PAUSED;
+pub use pause::{PAUSED, PAUSED_WITHOUT_STATE};
 pub use state::Replica;

@@ -10,6 +10,11 @@ use crate::{limits, member_id::MemberId, status::Departure, time::Time};
 pub const PAUSED: Error =
     Error::Unavailable("dipper: this member is paused, because its disk is full: use another member");
 
+/// The same for a member that has discarded its state. Its disk may have space by now.
+pub const PAUSED_WITHOUT_STATE: Error = Error::Unavailable(
+    "dipper: this member is paused until a leader sends it the data for which its disk was too full: use another member",
+);
+
 impl<W> Replica<W> {
     /// Updates the room of the quorum, and pauses or resumes this member.
     pub(super) fn check_space(&mut self) {

@@ -52,7 +52,7 @@ impl HealthSource for Source {
         const CATCHING_UP: Error = Error::Unavailable("dipper: this member is catching up with the leader");
         lost_files::refuse_if_lost(&self.0.node)?;
         if self.0.node.is_left_behind() {
-            return Err(replica::PAUSED);
+            return Err(self.0.pause_error());
         }
         // Until the first leader is known, a read would wait for its whole timeout.
         if self.0.lifecycle.link() == Link::Starting && !self.status().has_leader() {

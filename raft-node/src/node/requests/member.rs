@@ -89,7 +89,7 @@ impl Member for Service {
     async fn read_index(&self, deadline: Instant) -> Result<Arc<View>, Error> {
         // The read would wait for entries that this member does not take.
         if self.lifecycle.is_down() {
-            return Err(replica::PAUSED);
+            return Err(self.pause_error());
         }
         self.node.read_index(deadline).await
     }
@@ -213,7 +213,7 @@ impl Member for Service {
 impl Admin for Service {
     async fn back_up(&self, deadline: Instant) -> Result<Outgoing, Error> {
         if self.node.is_left_behind() {
-            return Err(replica::PAUSED);
+            return Err(self.pause_error());
         }
         let published = Arc::clone(&self.node.published);
         self.backups.begin(move || published.view.load_full(), deadline).await
