@@ -62,7 +62,9 @@ impl Directory {
             blocking(move || {
                 new_file::create_root(&path)?;
                 let root = path.canonicalize()?;
-                let files = LocalFileSystem::new_with_prefix(&root)?.with_fsync(true);
+                // As in a bucket, a prefix ends with its last object. An empty directory would count as a timeline.
+                let files = LocalFileSystem::new_with_prefix(&root)?.with_automatic_cleanup(true);
+                let files = files.with_fsync(true);
                 Ok(Opened { root, files })
             })
         };

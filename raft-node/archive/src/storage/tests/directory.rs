@@ -41,6 +41,7 @@ async fn objects_are_created_once_and_read_back() {
     assert_eq!(archive.directories().await.unwrap(), ["d"]);
     let paths = ["d/absent", "d/empty", "d/large"].map(path);
     archive.remove(paths.into()).await.unwrap();
+    assert!(archive.directories().await.unwrap().is_empty());
     assert!(!archive.exists(&path("d/empty")).await.unwrap());
     assert!(matches!(archive.read(&path("d/large")).await, Err(Error::Missing(_))));
     assert_eq!(fs::read_dir(root.join("d")).unwrap().count(), 0);
