@@ -11,7 +11,7 @@ use dipper_client::{Client, Error, etcdserverpb::LeaseGrantRequest};
 use testkit::{
     Cluster, Kind,
     files::copy_tree,
-    old_data::{AGE_SECONDS, MOVES_FORMAT, Release},
+    old_data::{AGE_SECONDS, Release},
     request,
     rpc::{block_on, runtime},
     values::noise,
@@ -20,7 +20,7 @@ use testkit::{
 
 use super::{
     assert_same_text,
-    saved::{HISTORY_FORMAT, LOGINS, ROLES, Saved, Tail, ZONES_FORMAT, client, packed},
+    saved::{LOGINS, ROLES, Saved, Tail, client, packed},
     state,
 };
 use crate::{backup::save, upgrade::await_format, zones::await_labels};
@@ -42,8 +42,8 @@ fn generate_cluster_fixture() {
     let release = Release::from_environment();
     assert!(!packed(&release.name).exists(), "a fixture is never written again");
     let saved = Saved::new(release.format);
-    let mut cluster = found(&release, &saved);
-    let members = fill(&release, &saved, &mut cluster);
+    let mut cluster = found(&release);
+    let members = fill(&release, &mut cluster);
     let members = kill_under_load(&saved, &mut cluster, members);
     for (role, i) in ROLES.into_iter().zip(members) {
         saved.add_member(role, cluster.member(i));
@@ -57,54 +57,31 @@ fn generate_cluster_fixture() {
 }
 
 /// Starts three members, and waits until they use the release's newest format.
-fn found(release: &Release, saved: &Saved) -> Cluster {
-    let flags: &[&str] = if saved.has_users() { &["--bcrypt-cost=4"] } else { &[] };
-    let mut cluster = release.prepare(3, flags);
-    if release.format >= ZONES_FORMAT {
-        (0..3).for_each(|i| cluster.member_mut(i).set_flag("zone", ZONES[i]));
-    }
-    if release.format == HISTORY_FORMAT {
-        // Only a cluster that has followed another one reaches this format.
-        let mut source = release.prepare(1, &[]);
-        source.start_all();
-        source.rpc(0).put(b"followed", b"1").unwrap();
-        release.start_following(source.client_url(0), &[], &mut cluster, &[]);
-        release.dipperctl(&["follow", "--end", &cluster.endpoints()]);
-    } else {
-        cluster.start_all();
-    }
+fn found(release: &Release) -> Cluster {
+    let mut cluster = release.prepare(3, &["--bcrypt-cost=4"]);
+    (0..3).for_each(|i| cluster.member_mut(i).set_flag("zone", ZONES[i]));
+    cluster.start_all();
     await_format(&cluster, release.format);
-    if release.format >= ZONES_FORMAT {
-        await_labels(&cluster, 0, &ZONES[..3]);
-    }
+    await_labels(&cluster, 0, &ZONES[..3]);
     cluster
 }
 
 /// Writes every kind of state. Returns the members that remain.
-fn fill(release: &Release, saved: &Saved, cluster: &mut Cluster) -> [usize; 3] {
+fn fill(release: &Release, cluster: &mut Cluster) -> [usize; 3] {
     let anonymous = client(cluster, 1, None);
-    if release.format >= MOVES_FORMAT {
-        block_on(anonymous.put("moved/1", compressible("moved")).send()).unwrap();
-        release.move_away(cluster.client_url(1), None, "moved/");
-    }
+    block_on(anonymous.put("moved/1", compressible("moved")).send()).unwrap();
+    release.move_away(cluster.client_url(1), None, "moved/");
     let compacted = block_on(write_old_keys(&anonymous)).unwrap();
     // A restart puts these writes into SSTs and blob files, and empties the back-reference window.
     (0..3).for_each(|i| assert!(cluster.stop(i, WITHIN).success()));
     cluster.start_all();
-    let mut members = [0, 1, 2];
-    if saved.has_users() {
-        members[0] = replace_first_member(release, cluster);
-    }
+    let members = [replace_first_member(cluster), 1, 2];
     let anonymous = client(cluster, 1, None);
     block_on(write_new_keys(&anonymous, compacted)).unwrap();
-    if release.format >= ZONES_FORMAT {
-        block_on(anonymous.zone_prefer(&ZONES[1..3])).unwrap();
-    }
-    if saved.has_users() {
-        block_on(enable_auth(&anonymous)).unwrap();
-    }
+    block_on(anonymous.zone_prefer(&ZONES[1..3])).unwrap();
+    block_on(enable_auth(&anonymous)).unwrap();
     // The leader moves to a preferred zone, and checkpoints the long leases every 10 s.
-    sleep(Duration::from_secs(if release.format >= ZONES_FORMAT { 12 } else { 0 }));
+    sleep(Duration::from_secs(12));
     members
 }
 
@@ -159,13 +136,11 @@ async fn enable_auth(client: &Client) -> Result<(), Error> {
 }
 
 /// Adds a learner, promotes it and removes member 0. Returns the new member.
-fn replace_first_member(release: &Release, cluster: &mut Cluster) -> usize {
+fn replace_first_member(cluster: &mut Cluster) -> usize {
     let removed = cluster.member_id(0);
     let newcomer = cluster.add_newcomer(true);
     cluster.member_mut(newcomer).set_flag("bcrypt-cost", "4");
-    if release.format >= ZONES_FORMAT {
-        cluster.member_mut(newcomer).set_flag("zone", ZONES[newcomer]);
-    }
+    cluster.member_mut(newcomer).set_flag("zone", ZONES[newcomer]);
     cluster.restart(newcomer);
     let has_state = |cluster: &Cluster| cluster.rpc(newcomer).status().is_ok_and(|status| status.leader != 0);
     let deadline = Instant::now() + WITHIN;
@@ -235,7 +210,7 @@ fn record(release: &Release, saved: &Saved, tail: Tail) {
         assert_same_text("another member", &other, &first);
     }
     saved.write(tail.file(), &first);
-    if saved.has_users() && matches!(tail, Tail::Kept) {
+    if matches!(tail, Tail::Kept) {
         save(&saved.client(&cluster, 0), &saved.path("backup.db"));
         saved.write("backup.answers", &state::describe_backup(saved, &cluster, 0));
     }

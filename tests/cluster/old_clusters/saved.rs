@@ -38,6 +38,8 @@ const USERS_FORMAT: u64 = 5;
 /// The format of the first release with standbys and the history service.
 pub const HISTORY_FORMAT: u64 = 6;
 pub const ZONES_FORMAT: u64 = 7;
+/// The first directory format with long leases that keep their age, and with moved prefixes.
+pub const MOVES_FORMAT: u64 = 10;
 /// The users and passwords to try. The first is root's, and the last is outdated.
 pub const LOGINS: &[(&str, &str)] = &[("root", "root-1"), ("ann", "ann-2"), ("ann", "ann-1")];
 /// The flags whose values each run chooses.

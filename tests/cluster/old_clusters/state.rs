@@ -7,13 +7,13 @@ use std::fmt::Write as _;
 use dipper_client::{Client, Error, etcdserverpb::LeaseTimeToLiveRequest, follow::MoveStatusRequest, mvccpb::KeyValue};
 use testkit::{
     Cluster,
-    old_data::{MOVES_FORMAT, describe_moves},
+    old_data::describe_moves,
     rpc::{CALL_WITHIN, block_on},
     state::dump,
     values,
 };
 
-use super::saved::{HISTORY_FORMAT, LOGINS, Saved, ZONES_FORMAT};
+use super::saved::{HISTORY_FORMAT, LOGINS, MOVES_FORMAT, Saved, ZONES_FORMAT};
 
 /// The `history_from` at which [`dump`] reads no history.
 const NO_HISTORY: i64 = -1;

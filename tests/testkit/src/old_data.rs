@@ -14,14 +14,12 @@ use crate::{Cluster, Kind, process::stdout};
 /// How far the clocks of a fixture's members are behind. The fixture's times are then past even on a machine with a
 /// wrong clock, and a test sees aged data from the first day.
 pub const AGE_SECONDS: u64 = 2 * 365 * 86_400;
-/// The first directory format with long leases that keep their age, and with moved prefixes.
-pub const MOVES_FORMAT: u64 = 10;
 
 /// The release that writes a fixture.
 pub struct Release {
     /// The name of the fixture, usually the release's version.
     pub name: String,
-    /// The release's newest directory format, which tells its features.
+    /// The release's newest directory format.
     pub format: u64,
     pub dipper: PathBuf,
 }
@@ -50,23 +48,13 @@ impl Release {
         stdout(Command::new(self.dipper.with_file_name("dipperctl")).args(arguments));
     }
 
-    /// Starts `destination` as a follower of the cluster at `source`. `login` and `flags` are added to the commands
-    /// that save and restore the snapshot.
-    pub fn start_following(&self, source: &str, login: &[&str], destination: &mut Cluster, flags: &[&str]) {
-        let file = destination.directory().join("source.db").display().to_string();
-        self.dipperctl(&[&["--endpoints", source, "snapshot", "save", &file], login].concat());
-        let restore = [&["snapshot", "restore", &file, "--follow"], flags].concat();
-        destination.restore_all(&self.dipper.with_file_name("dipperctl"), &restore);
-        destination.start_all_and_probe("/readyz");
-    }
-
     /// Moves the keys with `prefix` from the cluster at `source` to a temporary one, and removes their old copy.
     /// `root` is `NAME:PASSWORD` if authentication is enabled.
     pub fn move_away(&self, source: &str, root: Option<&str>, prefix: &str) {
         let login = root.map_or(Vec::new(), |root| vec!["--user", root]);
         let destination_login = root.map_or(Vec::new(), |root| vec!["--dest-user", root]);
         let mut destination = self.prepare(1, &[]);
-        self.start_following(source, &login, &mut destination, &["--prefix", prefix]);
+        destination.start_all_and_probe("/readyz");
         for option in ["--max-pause=1m", "--remove-copy"] {
             let command = ["--endpoints", source, "move", "--prefix", prefix, option];
             self.dipperctl(&[&command[..], &login, &destination_login, &[destination.client_url(0)]].concat());

@@ -24,7 +24,7 @@ use dipper_client::{
 use testkit::{
     Cluster, Kind,
     files::{copy_tree, entry_names, files_below},
-    old_data::{AGE_SECONDS, MOVES_FORMAT, Release, describe_moves, fixture},
+    old_data::{AGE_SECONDS, Release, describe_moves, fixture},
     request,
     rpc::{block_on, runtime},
     state,
@@ -205,21 +205,19 @@ impl Generator {
         self.directory.join("archive").display().to_string()
     }
 
-    /// Writes a key with `prefix`, and moves it to another cluster if the release can.
+    /// Writes a key with `prefix`, and moves it to another cluster.
     fn move_away(&self, prefix: &str, login: Option<(&str, &str)>) {
         let client = client(&self.cluster, login);
         block_on(client.put(format!("{prefix}1"), "1").send()).unwrap();
-        if self.release.format >= MOVES_FORMAT {
-            let is_supported = || {
-                block_on(client.move_status(&MoveStatusRequest::default()))
-                    .unwrap()
-                    .is_supported
-            };
-            wait_for("the cluster version", is_supported);
-            let root = login.map(|(name, password)| format!("{name}:{password}"));
-            self.release
-                .move_away(self.cluster.client_url(0), root.as_deref(), prefix);
-        }
+        let is_supported = || {
+            block_on(client.move_status(&MoveStatusRequest::default()))
+                .unwrap()
+                .is_supported
+        };
+        wait_for("the cluster version", is_supported);
+        let root = login.map(|(name, password)| format!("{name}:{password}"));
+        self.release
+            .move_away(self.cluster.client_url(0), root.as_deref(), prefix);
     }
 
     /// Restarts the member with an archive, which begins with a snapshot of the current state.
@@ -240,10 +238,7 @@ impl Generator {
     /// Writes the `.answers` file of the current state, which `snapshot restore` must reach with each of `flags`.
     fn record(&self, moment: &str, history_from: i64, flags: &[&str]) {
         let restores: String = flags.iter().map(|flag| format!("restore{flag}\n")).collect();
-        let mut state = state::dump(self.cluster.client_url(0), history_from, LOGINS);
-        if self.release.format >= MOVES_FORMAT {
-            state += &moves(&self.cluster);
-        }
+        let state = state::dump(self.cluster.client_url(0), history_from, LOGINS) + &moves(&self.cluster);
         let answers = format!("{restores}history from {history_from}\n{state}");
         fs::write(self.directory.join(moment).with_extension("answers"), answers).unwrap();
     }
