@@ -78,7 +78,8 @@ def check_scanner_fields(sbom: dict[str, Any]) -> None:
     packages = [one for one in sbom["components"] if one.get("purl", "").startswith("pkg:deb/")]
     assert set(owned) == {one["bom-ref"] for one in packages}
     assert all(one["properties"][0]["name"] == "aquasecurity:trivy:SrcName" for one in packages)
-    assert {one["name"] for one in sbom["components"] if "cpe" in one} == {"aws-lc", "lz4"}
+    identified = {one["name"] for one in sbom["components"] if "cpe" in one}
+    assert identified == {"aws-lc", "libstdcxx", "lz4", "mimalloc", "rocksdb", "rust", "xxhash"}, identified
 
 
 def check_binaries(sbom, programs):
