@@ -45,14 +45,21 @@ jobs:
           # The upgrade tests build the last release from the history.
           fetch-depth: 0
       # This also pins clippy and rustfmt. scripts/lint pins the linters that it installs.
-      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: dtolnay/rust-toolchain@1.100.1
         with:
           components: clippy, rustfmt
       - uses: actions/setup-go@v5
         if: matrix.root
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache-dependency-path: "**/go.sum"
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v4
+        if: matrix.root
+        with:
+          node-version: 26
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest@0.9.132,cargo-deny@0.19.0,shellcheck@0.9.0

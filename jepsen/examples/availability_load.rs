@@ -52,7 +52,7 @@ async fn send_requests(client: &Client, prefix: &str) {
 async fn put(client: Client, number: u64, key: String) -> Option<String> {
     let sent = now_ms();
     let result = client.put(key.clone(), key.clone()).await;
-    let failure = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
+    let failure = result.as_ref().err().map_or_default(ToString::to_string);
     report(&format!("put {number} {sent} {failure}"));
     result.is_ok().then_some(key)
 }

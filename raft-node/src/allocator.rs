@@ -5,11 +5,7 @@
 mod c_heaps;
 mod rust_heaps;
 
-use std::{
-    alloc::{GlobalAlloc, Layout},
-    ops::Range,
-    sync::atomic::{AtomicBool, Ordering},
-};
+use std::alloc::{GlobalAlloc, Layout};
 
 use host::resources::memory::MemoryBudget;
 use mimalloc::MiMalloc;
@@ -19,34 +15,16 @@ pub use self::c_heaps::keep_for_writes;
 /// Budget below which freed pages are returned immediately. mimalloc otherwise keeps them for 1 s, which saves page
 /// faults but holds tens of megabytes under load.
 const TIGHT_BUDGET_BYTES: u64 = 256 << 20;
-/// mimalloc's `mi_option_purge_delay`. `libmimalloc_sys` has no constant for this option.
-const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
-/// Block sizes for which mimalloc keeps 4 MiB per size class and thread. Requests of mixed sizes fill tens of megabytes
-/// that way.
-const POOLED_BYTES: Range<usize> = (64 << 10) + 1..(512 << 10) + 1;
-
-static IS_TIGHT: AtomicBool = AtomicBool::new(false);
-
-/// The global allocator: mimalloc, which suits small allocations on many threads. With a tight budget, it pads blocks
-/// of [`POOLED_BYTES`] so that mimalloc frees them individually. The padding is never touched, so it uses no memory.
+/// The global allocator: mimalloc, which suits small allocations on many threads, with the hook of [`rust_heaps`].
 pub struct Allocator;
 
-#[inline]
-fn padded(layout: Layout) -> Layout {
-    if POOLED_BYTES.contains(&layout.size()) && IS_TIGHT.load(Ordering::Relaxed) {
-        return Layout::from_size_align(POOLED_BYTES.end, layout.align()).unwrap_or(layout);
-    }
-    layout
-}
-
-// SAFETY: every block comes from mimalloc with the requested alignment and at least the requested size. mimalloc finds
-// a block's size from its address, so the padding does not matter when the block is resized or freed.
+// SAFETY: every call is passed on to mimalloc unchanged.
 #[allow(unsafe_code)]
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        unsafe { MiMalloc.alloc(padded(layout)) }
+        unsafe { MiMalloc.alloc(layout) }
     }
 
     #[inline]
@@ -56,10 +34,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        unsafe {
-            let resized = Layout::from_size_align_unchecked(size, layout.align());
-            MiMalloc.realloc(block, layout, padded(resized).size())
-        }
+        unsafe { MiMalloc.realloc(block, layout, size) }
     }
 
     #[inline]
@@ -82,11 +57,10 @@ pub fn configure(memory: MemoryBudget) {
     // p99: 12 ms with huge pages, 8 ms without). Only a sandbox makes the call fail, and the member works either way.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     if memory.bytes() < TIGHT_BUDGET_BYTES {
-        IS_TIGHT.store(true, Ordering::Relaxed);
         // SAFETY: these calls only store settings, and no other thread allocates yet.
         #[allow(unsafe_code)]
         unsafe {
-            libmimalloc_sys::mi_option_set(PURGE_DELAY, 0);
+            libmimalloc_sys::mi_option_set(libmimalloc_sys::mi_option_purge_delay, 0);
             // This is the initial value. Setting it stops the C library from moving large blocks into per-thread heaps.
             libc::mallopt(libc::M_MMAP_THRESHOLD, 128 << 10);
         }

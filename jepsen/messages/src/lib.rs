@@ -115,7 +115,7 @@ pub fn key_value(kv: &mvccpb::KeyValue) -> KeyValue {
 pub fn event(event: &mvccpb::Event) -> Event {
     Event {
         is_delete: event.r#type == mvccpb::event::EventType::Delete as i32,
-        kv: event.kv.as_ref().map(key_value).unwrap_or_default(),
+        kv: event.kv.as_ref().map_or_default(key_value),
         prev_kv: event.prev_kv.as_ref().map(key_value),
     }
 }

@@ -329,7 +329,7 @@ impl World {
         let (name, poll, repairs) = (name(machine), &round.poll, own.repairs);
         match self.nodes[index].auto.phase {
             Phase::Empty => {
-                let earlier = earlier.map(|round| round.poll).unwrap_or_default();
+                let earlier = earlier.map_or_default(|round| round.poll);
                 self.act_as_empty(index, plan_empty(&name, id_of(index), poll, &earlier));
             }
             Phase::Damaged { .. } if is_removed(&name, self.identity(index), poll) => {
@@ -370,7 +370,7 @@ impl World {
                 ..initial_membership(cluster_id, members)
             })
         });
-        node.voters = node.founded.as_deref().map(voters).unwrap_or_default();
+        node.voters = node.founded.as_deref().map_or_default(voters);
         self.restart_as(index, Phase::Data);
     }
 

@@ -68,7 +68,7 @@ pub fn advance(state: &mut ArchiverState, entries: &[ArchivedEntry]) {
     let last_comparable = entries.iter().rposition(|entry| !changes_only_alarms(entry));
     for entry in &entries[last_comparable.unwrap_or(0)..] {
         if !changes_only_alarms(entry) {
-            state.journal_digest = entry.journal.as_ref().map(journal_digest).unwrap_or_default();
+            state.journal_digest = entry.journal.as_ref().map_or_default(journal_digest);
             (state.before_alarms, state.before_alarms_digest) = (None, Bytes::new());
         } else if !state.journal_digest.is_empty() {
             (state.before_alarms, state.before_alarms_digest) = (state.to, std::mem::take(&mut state.journal_digest));

@@ -120,8 +120,7 @@ fn has_prefix(path: &Path, prefix: &str) -> bool {
 fn as_partial(incoming: &Path, path: PathBuf) -> io::Result<Option<PathBuf>> {
     let name = path
         .file_name()
-        .map(|name| name.to_string_lossy().into_owned())
-        .unwrap_or_default();
+        .map_or_default(|name| name.to_string_lossy().into_owned());
     if name.starts_with(PARTIAL) {
         return Ok(Some(path));
     }

@@ -331,7 +331,7 @@ impl RoundTrips {
     pub fn observe(&mut self, took: Duration) {
         let units = took.as_micros().div_ceil(100).max(1);
         // The smallest n with 2^n >= units.
-        let bucket = (u128::BITS - (units - 1).leading_zeros()) as usize;
+        let bucket = (units - 1).bit_width() as usize;
         self.buckets[bucket.min(RTT_BUCKETS - 1)] += 1;
         self.sum += took;
         self.last = Some(took);

@@ -86,8 +86,8 @@ impl JoinSecret {
     pub(super) fn prove(&self, statement: &Statement) -> SecretProof {
         let sign = |key: SecretKey| Bytes::copy_from_slice(hmac::sign(&hmac_key(&key), &statement.0).as_ref());
         SecretProof {
-            configured: self.configured.map(sign).unwrap_or_default(),
-            agreed: self.agreed().map(sign).unwrap_or_default(),
+            configured: self.configured.map_or_default(sign),
+            agreed: self.agreed().map_or_default(sign),
         }
     }
 

@@ -435,7 +435,7 @@ impl Pair {
 
 impl Opened {
     fn is_due(&self, event: &Event) -> bool {
-        let key = event.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default();
+        let key = event.kv.as_ref().map_or_default(|kv| kv.key.clone());
         // 0 is NOPUT, 1 is NODELETE.
         let filter = i32::from(event.r#type == EventType::Delete as i32);
         // In a watch, an empty key means the smallest key.

@@ -40,7 +40,7 @@ def build_dipper(work: Path, dipper: Path, dipperctl: Path) -> tuple[Path, Path]
 
 
 def build_pause(work: Path, name: str) -> Path:
-    run("gcc", "-static", "-Os", "-o", work / "pause", Path(__file__).with_name("pause.c"))
+    run("gcc", "-std=c23", "-static", "-Os", "-o", work / "pause", Path(__file__).with_name("pause.c"))
     return build_static(work, name, work / "pause", {"Entrypoint": ["/bin/pause"], "User": "65535:65535"})
 
 

@@ -2,8 +2,7 @@
 #include <signal.h>
 #include <unistd.h>
 
-static void stop(int number) {
-    (void)number;
+static void stop(int) {
     _exit(0);
 }
 

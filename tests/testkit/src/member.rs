@@ -177,9 +177,7 @@ impl Member {
 
     /// Returns the whole log so far.
     pub fn log_text(&self) -> String {
-        std::fs::read(&self.log)
-            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
-            .unwrap_or_default()
+        std::fs::read(&self.log).map_or_default(|bytes| String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// Returns the last `TAIL_BYTES` of the log, for a failure's message. It cannot be searched, because timing decides

@@ -117,11 +117,7 @@ fn sorted<'a>(
     let mut inputs = Vec::new();
     for path in paths {
         let input = Input::open(path, &ProgressBar::hidden())?;
-        inputs.push((
-            Verifier::seq_of(&input.line),
-            path,
-            Some(input).filter(|_| !path.is_file()),
-        ));
+        inputs.push((Verifier::seq_of(&input.line), path, (!path.is_file()).then_some(input)));
     }
     inputs.sort_by_key(|(seq, ..)| *seq);
     let open = |(_, path, input): (_, &'a PathBuf, Option<_>)| input.map_or_else(|| Input::open(path, progress), Ok);

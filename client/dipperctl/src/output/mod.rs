@@ -193,7 +193,7 @@ impl Output {
 
     /// Like [`Self::line`], but prints zero or more lines in the simple format.
     pub fn lines(self, simple: &[String], json: &str) -> Result<(), Failure> {
-        let lines = || simple.iter().flat_map(|line| line.bytes().chain([b'\n'])).collect();
+        let lines = || simple.iter().flat_map(|line| line.bytes().chain(*b"\n")).collect();
         self.text(lines, || json.to_owned())
     }
 

@@ -21,16 +21,14 @@ use std::{
 };
 
 use fuser::{
-    AccessFlags, BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
-    LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
-    ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    AccessFlags, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
+    LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
+    ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr, WriteFlags,
 };
 
 use super::{Disk, lock, tree::Tree};
 
 const UNCACHED: Duration = Duration::ZERO;
-/// The `fallocate` mode that reserves space without growing the file. This file system treats such a call as a no-op.
-const KEEP_SIZE: i32 = 1;
 
 pub struct Server {
     disk: Arc<Mutex<Disk>>,
@@ -181,25 +179,16 @@ impl Filesystem for Server {
         &self,
         _: &Request,
         number: INodeNo,
-        mode: Option<u32>,
-        _uid: Option<u32>,
-        _gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        _mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: SetAttr,
         handle: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let done = self.path(number).and_then(|path| {
-            if let Some(mode) = mode {
-                fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
+            if let Some(mode) = changes.mode {
+                fs::set_permissions(&path, fs::Permissions::from_mode(mode.bits().into()))?;
             }
-            size.map_or(Ok(()), |size| self.cut(&path, handle, size))?;
+            changes.size.map_or(Ok(()), |size| self.cut(&path, handle, size))?;
             self.attributes(&path)
         });
         match done {
@@ -208,10 +197,20 @@ impl Filesystem for Server {
         }
     }
 
-    fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        umask: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let done = self.child(parent, name).and_then(|path| {
             fs::create_dir(&path)?;
-            fs::set_permissions(&path, fs::Permissions::from_mode(mode & !umask))?;
+            fs::set_permissions(&path, fs::Permissions::from_mode((mode - umask).bits().into()))?;
             lock(&self.disk).journal.created(&path);
             self.tree().forget(&path);
             self.attributes(&path)
@@ -251,6 +250,7 @@ impl Filesystem for Server {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         if !flags.is_empty() {
@@ -278,17 +278,29 @@ impl Filesystem for Server {
         }
     }
 
-    fn open(&self, _: &Request, number: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, number: INodeNo, _: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         match self.path(number).and_then(|path| self.open_file(&path, None)) {
             Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
             Err(error) => reply.error(error.into()),
         }
     }
 
-    fn create(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, _: i32, reply: ReplyCreate) {
+    fn create(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        umask: Mode,
+        _: OpenFlags,
+        _kill_suid_gid: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyCreate,
+    ) {
         let done = self.child(parent, name).and_then(|path| {
             let is_new = path.symlink_metadata().is_err();
-            let handle = self.open_file(&path, Some(mode & !umask))?;
+            let handle = self.open_file(&path, Some((mode - umask).bits().into()))?;
             if is_new {
                 lock(&self.disk).journal.created(&path);
                 self.tree().forget(&path);
@@ -424,13 +436,14 @@ impl Filesystem for Server {
         handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        if mode == KEEP_SIZE {
+        // Reserving space without growing the file is a no-op here.
+        if mode == FallocateFlags::FALLOC_FL_KEEP_SIZE {
             return reply.ok();
         }
-        if mode != 0 {
+        if !mode.is_empty() {
             return reply.error(Errno::EOPNOTSUPP);
         }
         let done = self.path(number).and_then(|path| {

@@ -133,10 +133,7 @@ pub(super) fn backups(page: &mut Page, backups: Option<BackupMetrics>, archive: 
             "Number of failed attempts to write, read or clean up --backup-to.",
             archive.failures,
         );
-        let timeline = archive
-            .lost_writes_in
-            .map(|id| format!("{id:016x}"))
-            .unwrap_or_default();
+        let timeline = archive.lost_writes_in.map_or_default(|id| format!("{id:016x}"));
         let help = "Whether this timeline of --backup-to holds writes that the cluster lacks.";
         let mut family = page.family("dipper_archive_lost_writes", "gauge", help);
         family.series(&[("timeline", &timeline)], u8::from(!timeline.is_empty()));

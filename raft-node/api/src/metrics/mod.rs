@@ -115,7 +115,7 @@ impl ZoneMetrics {
         };
         let leader = status.raft.leader.and_then(|leader| membership.member(leader.0));
         Self {
-            label: own.map(|own| own.zone.clone()).unwrap_or_default(),
+            label: own.map_or_default(|own| own.zone.clone()),
             is_drained: membership.is_drained(status.member_id),
             is_leader_in_best_zone: leader.map(|leader| is_best(leader.id)),
         }

@@ -36,9 +36,9 @@ impl UsageRecord {
 fn key_of(rpc: Rpc, message: &Bytes) -> Bytes {
     match rpc {
         // These requests all store the key in the same protobuf field, so decoding as `PutRequest` finds the key.
-        Rpc::Range | Rpc::RangeStream | Rpc::Put | Rpc::DeleteRange => PutRequest::decode(message.clone())
-            .map(|request| request.key)
-            .unwrap_or_default(),
+        Rpc::Range | Rpc::RangeStream | Rpc::Put | Rpc::DeleteRange => {
+            PutRequest::decode(message.clone()).map_or_default(|request| request.key)
+        }
         Rpc::Txn => key_of_txn(message),
         _ => Bytes::new(),
     }

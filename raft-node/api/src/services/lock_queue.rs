@@ -176,7 +176,7 @@ impl<M: Member> LockQueue<M> {
         let key = Bytes::from([&key_prefix(&name)[..], hex(lease).as_bytes()].concat());
         let put = PutRequest {
             key: key.clone(),
-            value: value.unwrap_or_else(|| expected.as_ref().map(|kv| kv.value.clone()).unwrap_or_default()),
+            value: value.unwrap_or_else(|| expected.as_ref().map_or_default(|kv| kv.value.clone())),
             lease,
             ..PutRequest::default()
         };

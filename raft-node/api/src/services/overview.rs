@@ -221,11 +221,7 @@ fn with_metrics(known: overview::Member, cluster: &Cluster, sampled: &MemberRepo
     overview::Member {
         is_leader: sampled.status.leader == known.id,
         condition: reported_condition(cluster, known.id, sampled).into(),
-        version: sampled
-            .config
-            .as_ref()
-            .map(|start| start.version.clone())
-            .unwrap_or_default(),
+        version: sampled.config.as_ref().map_or_default(|start| start.version.clone()),
         started: sampled
             .now
             .get("process_start_time_seconds")

@@ -462,7 +462,7 @@ impl<M: Member> Session<M> {
         self.outbox.push(WatchResponse {
             canceled: true,
             compact_revision,
-            cancel_reason: reason.map(grpc_go_errors::grpc_go_text).unwrap_or_default(),
+            cancel_reason: reason.map_or_default(grpc_go_errors::grpc_go_text),
             ..response
         });
     }

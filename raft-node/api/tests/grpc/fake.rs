@@ -120,7 +120,7 @@ pub fn lifecycle(drain_delay: Duration) -> Arc<Lifecycle> {
 /// Decrements `left` and returns `true`, or returns `false` if `left` is already 0.
 fn take_one(left: &AtomicU64) -> bool {
     let less = |left: u64| left.checked_sub(1);
-    left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok()
+    left.try_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok()
 }
 
 impl Fake {

@@ -321,7 +321,7 @@ impl<S: Source> Archiver<S> {
                 elapsed_since_ms: unmoved.map_or(now_ms, |open| open.elapsed_since_ms),
                 is_compacted: false,
                 is_heartbeat_due: true,
-                peer_urls: previous.map(|open| open.peer_urls).unwrap_or_default(),
+                peer_urls: previous.map_or_default(|open| open.peer_urls),
             }
         });
         Ok(())

@@ -96,7 +96,8 @@ fn io_failures_are_not_reported_as_damage() {
         let result = identities.decrypt_stream(file[..length].chain(Disconnected), &mut io::sink(), |_| {});
         assert!(matches!(result, Err(Error::Storage(_))), "{result:?}");
     }
-    let result = identities.decrypt_stream(&file[..], &mut &mut [0_u8; 10][..], |_| {});
+    let mut too_short = std::io::Cursor::new([0_u8; 10]);
+    let result = identities.decrypt_stream(&file[..], &mut too_short, |_| {});
     assert!(matches!(result, Err(Error::Storage(_))), "{result:?}");
 }
 

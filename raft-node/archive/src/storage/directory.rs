@@ -83,7 +83,7 @@ impl Directory {
     }
 
     fn list_after(&self, prefix: Option<&Path>, offset: String) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (this, prefix) = (self.clone(), prefix.map(Path::to_string).unwrap_or_default());
+        let (this, prefix) = (self.clone(), prefix.map_or_default(Path::to_string));
         let list = async move {
             let root = this.open().await?.root.clone();
             let objects = blocking(move || list_files(&root, prefix, &offset)).await?;

@@ -112,7 +112,7 @@ impl AutoDir {
 
     fn enter(&self, record: &mut AutoRecord, phase: Phase) {
         (record.phase, record.incarnation) = (phase, incarnation_in(&self.data_dir));
-        record.log_incarnation = self.wal_dir.as_deref().map(incarnation_in).unwrap_or_default();
+        record.log_incarnation = self.wal_dir.as_deref().map_or_default(incarnation_in);
     }
 
     /// Returns the phase that is recorded for the data that the directory holds now.
@@ -315,7 +315,7 @@ impl AutoDir {
 /// Returns the incarnation of `directory`, or an empty string if it cannot be read.
 fn incarnation_in(directory: &Path) -> String {
     let format = format_in(directory);
-    format.map(|format| format.incarnation.to_string()).unwrap_or_default()
+    format.map_or_default(|format| format.incarnation.to_string())
 }
 
 /// Durably moves a member's data from `directory` to `target`, without replacing anything there.

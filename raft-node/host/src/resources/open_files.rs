@@ -78,7 +78,7 @@ mod tests {
         for limit in [OPEN_FILES_MIN, 4096, 65_536, 1 << 20, u64::MAX] {
             let shares = Shares::of(limit);
             assert!(shares.connections as u64 <= limit / 2, "{limit}");
-            let tables = shares.state_files.map_or(STATE_FILES_UNBOUNDED, |tables| tables);
+            let tables = shares.state_files.unwrap_or(STATE_FILES_UNBOUNDED);
             assert!(tables as u64 <= limit / 4, "{limit}");
         }
         assert_eq!(Shares::of(u64::MAX).connections, CONNECTIONS_MAX);

@@ -52,7 +52,7 @@ fn batch(commands: Vec<Command>, time_ms: u64) -> CommandBatch {
 pub(super) fn first_of_term(term_id: u64, command: Option<Command>) -> Bytes {
     let batch = CommandBatch {
         term_id,
-        ..command.map(|command| batch(vec![command], 0)).unwrap_or_default()
+        ..command.map_or_default(|command| batch(vec![command], 0))
     };
     batch.encode_to_vec().into()
 }

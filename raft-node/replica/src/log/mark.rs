@@ -86,8 +86,8 @@ impl Mark {
             self.term,
             self.vote,
         ];
-        for (to, number) in slot.chunks_exact_mut(8).zip(numbers) {
-            to.copy_from_slice(&number.to_le_bytes());
+        for (to, number) in slot.as_chunks_mut().0.iter_mut().zip(numbers) {
+            *to = number.to_le_bytes();
         }
         let crc = crc32fast::hash(&slot[..CRC_AT]);
         slot[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
@@ -140,9 +140,10 @@ impl MarkFile {
             let (found, expected) = (content.len(), SLOT_BYTES * SLOT_COUNT);
             return Err(damaged(format!("it has {found} bytes, expected {expected}")));
         }
-        let newest = content
-            .chunks_exact(SLOT_BYTES)
-            .filter_map(Mark::decode)
+        let (slots, _) = content.as_chunks::<SLOT_BYTES>();
+        let newest = slots
+            .iter()
+            .filter_map(|slot| Mark::decode(slot))
             .max_by_key(|(sequence, _)| *sequence);
         let (sequence, written) = newest.ok_or_else(|| damaged("it has no slot with a valid checksum".to_owned()))?;
         Ok(Some(MarkFile {

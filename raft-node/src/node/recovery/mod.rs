@@ -106,7 +106,7 @@ impl Recovery {
 
     pub async fn survey(&self, node: &Node, relayed: Vec<RunningMember>) -> Result<Survey, Error> {
         let (own, credentials) = (self.report(node), node.credentials.clone());
-        let declared = self.auto.as_ref().map(|auto| auto.declared()).unwrap_or_default();
+        let declared = self.auto.as_ref().map_or_default(|auto| auto.declared());
         let timeout = node.limits.election_timeout.max(limits::SURVEY_TIMEOUT_MIN);
         node.blocking(move || Survey::gather(own, relayed, &declared, (credentials, (timeout, timeout))))
             .await

@@ -67,7 +67,7 @@ impl StatusSamples {
             let known = sample.cluster.members.iter().find(|known| known.id == member)?;
             known.report.as_ref().ok()
         });
-        first.map(|member_report| member_report.now.clone()).unwrap_or_default()
+        first.map_or_default(|member_report| member_report.now.clone())
     }
 
     /// Returns the status of all members, now and a few seconds ago. Concurrent callers share one sample.

@@ -55,7 +55,7 @@ impl DeleteSpace {
     fn claim(&self, bytes: u64) -> Result<Claim<'_>, Error> {
         let room = self.room();
         let add = |claimed: u64| (bytes <= room.saturating_sub(claimed)).then_some(claimed + bytes);
-        match self.in_flight.fetch_update(Relaxed, Relaxed, add) {
+        match self.in_flight.try_update(Relaxed, Relaxed, add) {
             Ok(_) => Ok(Claim { space: self, bytes }),
             Err(claimed) => Err(Error::ResourceExhausted(format!(
                 "dipper: deleting these keys needs {} KiB of disk space, and the cluster has only {} KiB for it: \
@@ -76,7 +76,7 @@ pub struct Claim<'a> {
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
         let spend = |room: u64| Some(room.saturating_sub(self.bytes));
-        let _ = self.space.room.fetch_update(Relaxed, Relaxed, spend);
+        let _ = self.space.room.try_update(Relaxed, Relaxed, spend);
         self.space.in_flight.fetch_sub(self.bytes, Relaxed);
     }
 }

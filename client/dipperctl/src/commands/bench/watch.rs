@@ -239,7 +239,7 @@ impl Run {
             self.confirmed
                 .fetch_add(usize::from(response.created), Ordering::Relaxed);
             for event in &response.events {
-                let value = event.kv.as_ref().map(|kv| kv.value.as_ref()).unwrap_or_default();
+                let value = event.kv.as_ref().map_or_default(|kv| kv.value.as_ref());
                 if let Some(sent) = value.first_chunk() {
                     let sent = Duration::from_nanos(u64::from_be_bytes(*sent));
                     // Historical events carry timestamps from an earlier run, so measure their latency from the start

@@ -22,7 +22,7 @@ const VARIABLES: &str = "/debug/vars";
 /// Returns the metrics at `endpoint`, to which `client` is connected. They are empty if they are unavailable.
 pub async fn metrics(client: &Client, endpoint: &str) -> Metrics {
     let page = get(client, endpoint, "/metrics").await;
-    page.map(|page| Metrics::parse(&page)).unwrap_or_default()
+    page.map_or_default(|page| Metrics::parse(&page))
 }
 
 async fn get(client: &Client, endpoint: &str, path: &str) -> Option<Vec<u8>> {

@@ -128,7 +128,7 @@ fn to_member(member: &MemberClient, zones: &ZoneListResponse, before: Sample, mu
         name: member.name(),
         has_started: !member.listed.client_ur_ls.is_empty(),
         is_learner: member.listed.is_learner,
-        zone: labelled.map(|labelled| labelled.zone.clone()).unwrap_or_default(),
+        zone: labelled.map_or_default(|labelled| labelled.zone.clone()),
         endpoint: member.endpoint.clone(),
         peer_url: member.listed.peer_ur_ls.first().cloned().unwrap_or_default(),
         is_relayed: now.is_relayed && now.report.is_ok(),

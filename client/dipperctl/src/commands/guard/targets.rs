@@ -122,7 +122,7 @@ impl<'a> MemberList<'a> {
         let found = join_all(urls.iter().map(|url| look_up(url))).await;
         let taken: BTreeSet<SocketAddr> = found.iter().flatten().flatten().copied().collect();
         // A dead pod loses its name. Its last addresses are guarded until another member has them.
-        let last = |url: &String| self.resolved.get(url).map(|last| last - &taken).unwrap_or_default();
+        let last = |url: &String| self.resolved.get(url).map_or_default(|last| last - &taken);
         let resolved = urls.into_iter().zip(found);
         let resolved = resolved.map(|(url, addresses)| (url.clone(), addresses.unwrap_or_else(|| last(url))));
         self.resolved = resolved.collect();

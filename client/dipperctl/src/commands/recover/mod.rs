@@ -89,7 +89,7 @@ impl Recover {
             confirm(&question, "nothing was changed", "recover")?;
         }
         announce(&routes, &plan).await?;
-        let (last_term, last_index) = before.lineage.as_ref().map(Lineage::end).unwrap_or_default();
+        let (last_term, last_index) = before.lineage.as_ref().map_or_default(Lineage::end);
         let step = ContinueAlone {
             last_term,
             last_index,

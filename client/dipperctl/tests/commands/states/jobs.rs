@@ -88,7 +88,7 @@ impl Jobs {
 /// Checks that the jobs resume after the state, and that automatic membership repairs what the cells have changed.
 pub fn faults_afterwards(scene: &Scene) -> Vec<String> {
     let is_whole = || {
-        let members = scene.peer().member_list().map(|list| list.members).unwrap_or_default();
+        let members = scene.peer().member_list().map_or_default(|list| list.members);
         let voters = members.iter().filter(|one| !one.is_learner && !one.name.is_empty());
         !scene.is_automatic() || voters.count() == VOTERS
     };

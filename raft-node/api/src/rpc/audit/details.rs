@@ -68,7 +68,7 @@ fn describe(rpc: Rpc, message: Bytes, has_succeeded: bool) -> Result<Fields, Dec
         Range | RangeStream (r: etcd::RangeRequest) => range(&r);
         Put (r: etcd::PutRequest) => put(&r);
         DeleteRange (r: etcd::DeleteRangeRequest) => delete(&r);
-        Txn => proto::decode_txn(message)?.map(|r| txn(&r)).unwrap_or_default();
+        Txn => proto::decode_txn(message)?.map_or_default(|r| txn(&r));
         Compact (r: etcd::CompactionRequest) => none().raw("at_revision", r.revision);
         KeyHistory (r: KeyHistoryRequest) => keys(&r.key, &[]);
         RangeHistory (r: RangeHistoryRequest) => keys(&r.key, &r.range_end);
@@ -151,7 +151,7 @@ pub fn of_watch(range: &proto::KeyRange, start_revision: i64) -> Fields {
 /// Returns the name in an encoded login.
 pub fn login_name(message: &Bytes) -> Bytes {
     let request = etcd::AuthenticateRequest::decode(message.clone());
-    request.map(|request| request.name.into()).unwrap_or_default()
+    request.map_or_default(|request| request.name.into())
 }
 
 /// Returns whether an encoded `AlarmRequest` changes nothing.

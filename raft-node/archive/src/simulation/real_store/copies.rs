@@ -149,7 +149,7 @@ fn check_move(cluster: &Cluster, snapshot: &[u8], at_snapshot: &Dump) {
         revision: event.revision,
         key: event.key.clone(),
         is_delete: event.record.is_none(),
-        value: event.record.as_ref().map(|new| new.value.clone()).unwrap_or_default(),
+        value: event.record.as_ref().map_or_default(|new| new.value.clone()),
         lease: event.record.as_ref().map_or(0, |new| new.lease),
         ..ArchivedEvent::default()
     });

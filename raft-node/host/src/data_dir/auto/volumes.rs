@@ -103,7 +103,7 @@ impl Volume {
         let Some(DamagedMember { cluster_id, id }) = self.ids else {
             return format!("{path} holds files of an unknown member");
         };
-        let name = self.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
+        let name = self.name.as_ref().map_or_default(|name| format!(" ({name})"));
         let (member, cluster) = (MemberId(id), ClusterId(cluster_id));
         format!("{path} holds files of member {member}{name} of cluster {cluster}")
     }

@@ -147,9 +147,8 @@ impl RocksLog {
         tuning: LogOptions,
     ) -> Result<RocksLog, FileError> {
         // This closes the read-only instance, so that the WAL is not held in memory twice.
-        let (mut expected, last, torn_rows) = inspected
-            .map(|InspectedLog { log, torn_rows }| (log.recovered.clone(), log.last, torn_rows))
-            .unwrap_or_default();
+        let (mut expected, last, torn_rows) =
+            inspected.map_or_default(|InspectedLog { log, torn_rows }| (log.recovered.clone(), log.last, torn_rows));
         with_explanation(directory, |complaints| {
             let mark_file = MarkFile::open_or_create(directory)?;
             // Create a database only if MARK is empty. Otherwise the member would forget its earlier votes and entries.
