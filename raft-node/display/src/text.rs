@@ -1,13 +1,20 @@
 //! Makes arbitrary text, such as a member's name, safe for a terminal and for a shell.
 
+use icu_properties::{
+    CodePointMapData,
+    props::{GeneralCategory, GeneralCategoryGroup},
+};
+
 /// Returns whether a terminal shows `char` as a visible character or a plain space, like Go's `strconv.IsPrint`.
 /// Control characters (C0 and C1) and format characters, such as bidirectional overrides, are not printable.
 pub fn is_printable(char: char) -> bool {
     if char.is_ascii() {
         return !char.is_ascii_control();
     }
-    // `escape_debug` has the Unicode table. It also escapes a combining mark, but only at the start of a string.
-    String::from_iter([' ', char]).escape_debug().nth(1) == Some(char)
+    let category = CodePointMapData::<GeneralCategory>::new().get(char);
+    !GeneralCategoryGroup::Other
+        .union(GeneralCategoryGroup::Separator)
+        .contains(category)
 }
 
 /// Escapes every unprintable character except the tab.
