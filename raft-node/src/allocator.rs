@@ -53,9 +53,7 @@ pub fn release_freed_memory() {
 
 /// Configures the allocators. Must be called before the member's threads are spawned.
 pub fn configure(memory: MemoryBudget) {
-    // A member's memory grows in small steps, and zeroing a 2 MiB page stalls the Raft or apply thread for 1 ms (put
-    // p99: 12 ms with huge pages, 8 ms without). Only a sandbox makes the call fail, and the member works either way.
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    disable_huge_pages();
     if memory.bytes() < TIGHT_BUDGET_BYTES {
         // SAFETY: these calls only store settings, and no other thread allocates yet.
         #[allow(unsafe_code)]
@@ -67,6 +65,19 @@ pub fn configure(memory: MemoryBudget) {
     } else {
         // A flush frees two memtables.
         c_heaps::keep_freed_memory(2 * memory.memtable_bytes());
+    }
+}
+
+/// A member's memory grows in small steps, and zeroing a 2 MiB page stalls the Raft or apply thread for 1 ms (put p99:
+/// 12 ms with huge pages, 8 ms without).
+fn disable_huge_pages() {
+    // Only a sandbox makes the call fail, and the member works either way.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    // Otherwise mimalloc returns freed memory only in whole huge pages.
+    // SAFETY: this call only stores a setting.
+    #[allow(unsafe_code)]
+    unsafe {
+        libmimalloc_sys::mi_option_set(libmimalloc_sys::mi_option_allow_thp, 0);
     }
 }
 
@@ -99,6 +110,7 @@ mod tests {
 
     #[test]
     fn thread_releases_its_empty_pages_at_the_request_of_another() {
+        disable_huge_pages();
         use_block(8);
         let freed = use_block(8 << 10);
         assert!(is_resident(freed), "the page was not kept");
