@@ -10,11 +10,11 @@ pub fn dipper() -> PathBuf {
     built("dipper")
 }
 
-/// Returns the path of a binary of this workspace. Cargo puts binaries in the parent of the test executable's
-/// directory.
+/// Returns the path of a binary of this workspace. Cargo puts it in `PROFILE`, and a test executable in
+/// `PROFILE/build/PACKAGE/HASH/out`.
 pub fn built(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("the path of the test executable");
-    let binary = test.ancestors().nth(2).expect("cargo's output directory").join(name);
+    let binary = test.ancestors().nth(5).expect("cargo's output directory").join(name);
     assert!(
         binary.is_file(),
         "{} is not built: run `cargo test` from the workspace root, without -p",

@@ -44,7 +44,7 @@ async fn objects_are_created_once_and_read_back() {
     assert!(archive.directories().await.unwrap().is_empty());
     assert!(!archive.exists(&path("d/empty")).await.unwrap());
     assert!(matches!(archive.read(&path("d/large")).await, Err(Error::Missing(_))));
-    assert_eq!(fs::read_dir(root.join("d")).unwrap().count(), 0);
+    assert!(!root.join("d").exists(), "the empty directory stays");
 }
 
 #[tokio::test]
