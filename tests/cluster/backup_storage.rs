@@ -86,26 +86,18 @@ fn unavailable_storage_is_an_error_with_the_check_flag_but_member_still_starts()
 
 #[test]
 fn panic_in_the_storage_client_does_not_stop_the_member() {
-    // The mock also plays the credentials service. The client panics when it puts this key into a header.
     let s3 = S3::start();
-    let credentials = r#"{"AccessKeyId": "a\nb", "SecretAccessKey": "s", "Token": "t",
-        "Expiration": "2999-01-01T00:00:00Z"}"#;
-    s3.inject(|_| Some(Fault::Respond(200, credentials.to_owned())));
-    let mut cluster = prepare(S3::LOCATION, &s3, &[("AWS_METADATA_ENDPOINT", &s3.endpoint())]);
-    let token = cluster.directory().join("token");
-    std::fs::write(&token, "token").unwrap();
-    let variables = &mut cluster.member_mut(0).variables;
-    variables.retain(|(name, _)| !name.contains("ACCESS_KEY"));
-    variables.extend([
-        (
-            "AWS_CONTAINER_CREDENTIALS_FULL_URI".into(),
-            format!("{}/credentials", s3.endpoint()),
-        ),
-        (
-            "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE".into(),
-            token.display().to_string(),
-        ),
-    ]);
+    let mut cluster = prepare(S3::LOCATION, &s3, &[]);
+    cluster.member_mut(0).set_flag("backup-retention", "1s");
+    cluster.restart_ready(0);
+    cluster.member_mut(0).await_log("wrote a snapshot", WITHIN);
+    // A new cluster deletes the timeline of this one. The client panics if a bulk delete reports an error for a key that
+    // was not in the request.
+    cluster.kill(0);
+    std::fs::remove_dir_all(&cluster.member(0).data_dir).unwrap();
+    let body = "<DeleteResult><Error><Key>other</Key><Code>c</Code><Message>m</Message></Error></DeleteResult>";
+    s3.inject(|request| request.is_delete().then(|| Fault::Respond(200, body.to_owned())));
+    cluster.member_mut(0).set_flag("initial-cluster-token", "second");
     cluster.restart_ready(0);
     cluster
         .member_mut(0)

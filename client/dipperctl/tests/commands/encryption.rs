@@ -363,11 +363,11 @@ fn stdout_of(program: &Path, args: &[&str]) -> String {
 async fn keys_and_backups_are_compatible_with_age_and_etcdutl() {
     let (age, etcd) = (programs::age(), programs::etcd_37());
     let (age_keygen, etcdutl) = (age.with_file_name("age-keygen"), etcd.with_file_name("etcdutl"));
-    for (our_flags, their_flags) in [(&[][..], &[][..]), (&["--post-quantum"], &["-pq"])] {
+    for (our_flags, their_flag) in [(&[][..], "-pq=false"), (&["--post-quantum"], "-pq")] {
         let scratch = Scratch::new();
         let (ours, theirs) = (scratch.keygen("ours", our_flags), scratch.path("theirs"));
         assert_eq!(stdout_of(&age_keygen, &["-y", &ours.file]), ours.public);
-        stdout_of(&age_keygen, &[their_flags, &["-o", &theirs]].concat());
+        stdout_of(&age_keygen, &[their_flag, "-o", &theirs]);
         let their_public = stdout_of(&age_keygen, &["-y", &theirs]);
         let (backup, expected) = scheduled_backup(&scratch, &format!("{},{their_public}", ours.public)).await;
 
