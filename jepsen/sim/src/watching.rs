@@ -135,7 +135,7 @@ impl World {
         self.step(number, WatchStep::Created { revision });
     }
 
-    /// Processes notifications, fetches the new events, and occasionally sends a progress notification.
+    /// Occasionally sends a progress notification, then processes notifications and fetches the new events.
     fn follow(&mut self, number: usize) {
         // During faults the client reads only a few pages. After healing it catches up fully.
         let pages = if self.is_faulty {
@@ -143,6 +143,10 @@ impl World {
         } else {
             u64::MAX
         };
+        // The timer fires first, so that it often finds events that are still to be sent.
+        if self.watchers[number].open.is_some() && self.rng.permille(100) {
+            self.send_progress(number);
+        }
         for _ in 0..pages {
             let Some(open) = &mut self.watchers[number].open else {
                 return;
@@ -153,9 +157,6 @@ impl World {
             if !open.cursor.is_lagging() || !self.pull(number) {
                 break;
             }
-        }
-        if self.rng.permille(100) {
-            self.send_progress(number);
         }
     }
 
