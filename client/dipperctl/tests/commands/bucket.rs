@@ -184,6 +184,7 @@ fn restore(bucket: &Bucket, data_dir: &Path, as_of: &[&str]) -> i64 {
         .envs(bucket.variables())
         .args(["snapshot", "restore", "--from", "s3://backups/of/it", "--data-dir"])
         .arg(data_dir)
+        .args(["--bump-revision", "0"])
         .args(as_of)
         .output()
         .unwrap();
