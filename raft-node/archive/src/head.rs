@@ -183,6 +183,11 @@ impl Head {
         self.last_snapshot.filter(|name| name.number == self.span_number())
     }
 
+    /// Returns whether [`Self::start_span`] has begun a span that has no object yet.
+    pub fn is_span_unrecorded(&self) -> bool {
+        self.defect.is_none() && self.last_checksum.is_empty()
+    }
+
     /// Lets a new span start at its base snapshot instead of an abandoned one. Returns false if it already does.
     pub fn skip_to_base(&mut self) -> bool {
         let is_later = |base: &SnapshotName| self.last_checksum.is_empty() && base.position.index > self.to().index;

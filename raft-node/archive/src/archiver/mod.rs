@@ -158,6 +158,8 @@ impl<S: Source> Archiver<S> {
     /// A follower's step.
     async fn check(&mut self) -> Result<Duration, Error> {
         self.was_leader = false;
+        // Only a leader can record a new span. The next one starts its own, and the storage has none until then.
+        self.open.take_if(|open| open.head.is_span_unrecorded());
         self.synchronize(false).await?;
         let Some(open) = &self.open else {
             self.health.update(self.source.clock(), None, false);

@@ -152,6 +152,26 @@ async fn snapshot_needed_after_an_archive_gap_is_still_taken_after_a_restart() {
 }
 
 #[tokio::test]
+async fn deposed_leader_does_not_report_a_span_that_it_could_not_record() {
+    let mut world = World::new(1, |_| {});
+    world.run(1, true).await;
+    world.refuse(&[Request::Put]);
+    world.run(10, true).await;
+    assert_eq!(
+        [world.paths("/snapshots/").len(), world.paths("/changes/").len()],
+        [1, 0]
+    );
+    world.cluster.state().leader = None;
+    world.run(10, false).await;
+    let reported = |member| world.health(member).expect("it runs").restorable;
+    assert_eq!([0, 1, 2].map(reported), [None; 3]);
+    world.refuse(&[]);
+    world.cluster.state().leader = Some(1);
+    world.assert_recovers(30).await;
+    assert_eq!(world.timeline().spans().await.map(|spans| spans.len()), Ok(1));
+}
+
+#[tokio::test]
 async fn restore_accepts_a_time_in_an_idle_period_but_rejects_a_time_after_the_archive_ends() {
     let mut world = started(|_| {}).await;
     world.run(100, false).await;

@@ -270,7 +270,7 @@ fn every_point_reported_as_restorable_restores_the_expected_state() {
         REGRESSIONS
             .into_iter()
             .chain(0..32)
-            .chain([1_573, 4_076, 5_184, 9_716, 335_660]),
+            .chain([1_573, 4_076, 5_184, 9_716, 335_660, 718_025]),
         run_seed,
     );
 }

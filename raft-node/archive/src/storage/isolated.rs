@@ -1,6 +1,6 @@
 //! Runs the storage library on threads of its own, so that it can neither block nor crash a member.
 //!
-//! The library panics on some credentials and responses, and makes some blocking file system calls on the calling
+//! The library panics on some malformed responses, and makes some blocking file system calls on the calling
 //! thread. It shares no state with the rest of the process, so a panic here only fails the operation.
 
 use std::{
