@@ -62,8 +62,7 @@ impl Fleet {
 
     fn start(machines: usize, declared: usize, flags: &[&str]) -> Self {
         let mut fleet = Self::prepare(machines, declared, flags);
-        (0..declared).for_each(|i| fleet.cluster.restart(i));
-        fleet.await_whole(declared);
+        fleet.found(declared);
         fleet
     }
 
@@ -74,8 +73,7 @@ impl Fleet {
             let flag = format!("--wal-dir={}", wal_dir(&fleet.cluster, i).display());
             fleet.cluster.member_mut(i).arguments.push(flag);
         }
-        (0..declared).for_each(|i| fleet.cluster.restart(i));
-        fleet.await_whole(declared);
+        fleet.found(declared);
         fleet
     }
 
@@ -86,6 +84,13 @@ impl Fleet {
         disk.serve(fleet.cluster.member_mut(i));
         fleet.cluster.start_all();
         (fleet, disk)
+    }
+
+    /// Starts the first `count` machines, and waits until they are a cluster that uses this release's formats.
+    fn found(&mut self, count: usize) {
+        (0..count).for_each(|i| self.cluster.restart(i));
+        self.await_whole(count);
+        self.cluster.await_version();
     }
 
     fn declare(&self, count: usize) {

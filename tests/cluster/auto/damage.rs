@@ -145,7 +145,6 @@ fn entry_that_every_member_would_fail_to_decode_is_not_damage() {
 /// Returns a stopped cluster with some history and a copy of each data directory, and member 2's ID.
 fn stopped_fleet() -> (Fleet, u64) {
     let mut fleet = Fleet::start(3, 3, &["--preallocate=false"]);
-    fleet.cluster.await_version();
     let (rpc, id) = (fleet.rpc(2), fleet.ids(2).unwrap().1);
     rpc.put(b"small", b"first").unwrap();
     rpc.put(b"deleted", b"value").unwrap();

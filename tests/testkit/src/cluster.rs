@@ -118,12 +118,15 @@ impl Cluster {
         }
     }
 
-    /// Waits until every member has applied this build's cluster version.
+    /// Waits until every running member has applied this build's cluster version.
     ///
     /// A new cluster serves for about 100 ms before it raises its version.
     pub fn await_version(&mut self) {
         let deadline = Instant::now() + READY_WITHIN;
         for i in 0..self.len() {
+            if self.members[i].child.is_none() {
+                continue;
+            }
             let is_raised = |cluster: &Self| cluster.metric(i, "dipper_cluster_version") >= CLUSTER_VERSION.into();
             if let Err(why) = self.await_condition(i, deadline, is_raised) {
                 panic!("the cluster did not raise its version: {why}");
