@@ -48,6 +48,22 @@ impl Timeline {
 
     /// Returns the last intact object among `numbers`.
     pub(crate) async fn last_intact(&self, numbers: Range<u64>) -> Result<Option<ChangeObject>, Error> {
+        let probed_from = numbers.end.saturating_sub(self.archive.thresholds.probes_max);
+        let probed = self.last_intact_of(probed_from.max(numbers.start)..numbers.end).await?;
+        if probed.is_some() || probed_from <= numbers.start {
+            return Ok(probed);
+        }
+        // Any number of objects may be lost, and each would take a request.
+        let listed = self.list_from(numbers.start).await?;
+        let earlier = listed.iter().map(|object| object.number);
+        self.last_intact_of(earlier.filter(|number| *number < probed_from))
+            .await
+    }
+
+    async fn last_intact_of(
+        &self,
+        numbers: impl DoubleEndedIterator<Item = u64>,
+    ) -> Result<Option<ChangeObject>, Error> {
         for number in numbers.rev() {
             if let Some(object) = if_intact(self.read(number).await)? {
                 return Ok(Some(object));

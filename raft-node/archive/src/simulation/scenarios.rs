@@ -657,6 +657,24 @@ async fn listing_and_restoring_read_few_objects_of_a_long_archive() {
 }
 
 #[tokio::test]
+async fn restore_does_not_request_each_of_many_lost_objects() {
+    let mut world = started(|settings| settings.snapshot_interval = Duration::from_mins(30)).await;
+    world.run(1_900, true).await;
+    world.assert_recovers(10).await;
+    let snapshots = world.timeline().snapshots().await.expect("the listing succeeds");
+    let lost = 10..snapshots.last().expect("a snapshot").name.number;
+    for number in lost.clone() {
+        let path = names::change_object(CLUSTER_ID, number);
+        world.storage.state().objects.remove(&path);
+    }
+    let frozen = world.frozen();
+    let timeline = world.timeline_in(&frozen, CLUSTER_ID);
+    assert_eq!(world.restore_from(&timeline, Until::End).await, Ok(world.revision()));
+    let cost = frozen.state().cost;
+    assert!(cost < lost.clone().count() / 2, "{cost} with {lost:?} lost");
+}
+
+#[tokio::test]
 async fn election_right_after_the_first_snapshot_leaves_no_gap() {
     let mut world = World::new(1, |_| {});
     while world.paths("/snapshots/").is_empty() {
