@@ -21,6 +21,9 @@ KEY_BYTES = 1000
 KEYS = 500
 VALUE_BYTES = 1000
 COMPACTIONS = 8
+# The paused member receives the writes of these through its log. They are enough for a flush, without which its log's
+# files would not complete a cycle of flushes and compactions in a run.
+COMPACTIONS_AFTER_PAUSE = 2
 PUTS_PER_COMPACTION = 12
 # The large values of 8 rounds make an archive snapshot due, after which retention can delete objects.
 LARGE_PUTS_PER_COMPACTION = 4
@@ -66,10 +69,12 @@ class Workload:
             list(pool.map(self.visit, range(VISITORS)))
         self.counts.update(connections=VISITORS, logins=VISITORS, leases=VISITORS, watches=VISITORS * WATCHES_PER_VISITOR)
         self.fail_over(cluster.paused)
-        for _ in range(COMPACTIONS):
+        for _ in range(COMPACTIONS - COMPACTIONS_AFTER_PAUSE):
             self.write_and_compact()
         cluster.send(cluster.paused, how=signal.SIGCONT)
         self.sessions[cluster.paused].call("KV.Range", pb.RangeRequest(key=b"-"))
+        for _ in range(COMPACTIONS_AFTER_PAUSE):
+            self.write_and_compact()
         self.save_backup(cluster.members[self.rounds % 2])
         self.restart(cluster.restarted)
         cluster.check_running()
