@@ -4,7 +4,7 @@ The load writes and reads over calls and over streams, watches, lets leases expi
 Kubernetes does. soak_verdict.py describes the logs and computes the verdict from them.
 """
 
-import argparse, json, os, pathlib, shutil, signal, subprocess, sys, time
+import argparse, json, os, pathlib, shutil, signal, subprocess, sys, tempfile, time
 from concurrent.futures import ThreadPoolExecutor
 
 from cluster import Cluster
@@ -37,13 +37,14 @@ class Load:
     def __init__(self, bench: Bench, name: str, logs: pathlib.Path) -> None:
         rate, flags = LOADS[name]
         command = bench.command("bench", name, *flags, "--rate", str(rate), "--total", str(rate * bench.seconds))
-        self.name, self.log, self.buffer = name, logs / f"{name}.log", os.memfd_create(name)
+        self.name, self.log, self.buffer = name, logs / f"{name}.log", tempfile.TemporaryFile(dir="/dev/shm")
         with open(logs / f"{name}.json", "w") as summary:
             self.process = subprocess.Popen(command, stdout=summary, stderr=self.buffer)
 
     def save_log(self) -> None:
         with self.log.open("ab") as log:
-            log.write(os.pread(self.buffer, os.fstat(self.buffer).st_size - log.tell(), log.tell()))
+            buffer = self.buffer.fileno()
+            log.write(os.pread(buffer, os.fstat(buffer).st_size - log.tell(), log.tell()))
 
 
 def soak(bench: Bench, logs: pathlib.Path) -> None:

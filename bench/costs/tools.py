@@ -1,12 +1,12 @@
 """Runs command line tools, and adds up their CPU time."""
 
 import os
-import selectors
 import shlex
 import shutil
 import signal
 import subprocess
 import tempfile
+import threading
 from pathlib import Path
 
 from lib.common import Failure, check, wait_until
@@ -92,6 +92,7 @@ class Tools:
 
 def wait_until_exit(pid: int) -> None:
     """Waits for at most TIMEOUT_SECONDS, and does not reap the process."""
-    with os.fdopen(os.pidfd_open(pid)) as handle, selectors.DefaultSelector() as selector:
-        selector.register(handle, selectors.EVENT_READ)
-        check(selector.select(TIMEOUT_SECONDS), f"the tool did not exit within {TIMEOUT_SECONDS} s")
+    waiter = threading.Thread(target=os.waitid, args=(os.P_PID, pid, os.WEXITED | os.WNOWAIT), daemon=True)
+    waiter.start()
+    waiter.join(TIMEOUT_SECONDS)
+    check(not waiter.is_alive(), f"the tool did not exit within {TIMEOUT_SECONDS} s")
