@@ -79,9 +79,17 @@ class SavedRuns(unittest.TestCase):
                 run.save(path)
             return Results.load(paths)
 
-    def test_later_run_replaces_only_its_store(self):
-        combined = self.combine(results(line((1, 2), (3, 4))), results(line((5, 6))))
-        self.assertEqual(combined, results(line((5, 6), (3, 4))))
+    def test_repeated_row_gets_the_median_of_each_store_and_size(self):
+        combined = self.combine(results(line((1, 20), (3, 4))), results(line((5, 90))), results(line((9, 10))))
+        self.assertEqual(combined, results(line((5, 20), (3, 4))))
+
+    def test_failure_in_one_run_is_not_hidden_by_the_others(self):
+        combined = self.combine(results(line((1, None))), results(line((1, 2))), results(line((1, 2))))
+        self.assertEqual(report.faults(combined), ["scene.row could not run"])
+
+    def test_run_with_other_earlier_rows_replaces_the_figures(self):
+        alone = Line("scene.row", "heading", cells={DIPPER: [Cell(5, context=1), Cell(6, context=1)]})
+        self.assertEqual(self.combine(results(line((1, 2))), results(alone)), results(alone))
 
     def test_runs_of_different_seeds_are_refused(self):
         with self.assertRaisesRegex(ValueError, "--seed 1"):

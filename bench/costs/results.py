@@ -1,9 +1,11 @@
 """The figures of a run, and their JSON file."""
 
 import json
+from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
+from statistics import median
 
 DIPPER = "dipper"
 ETCD = "etcd"
@@ -20,6 +22,13 @@ class Cell:
     checksum: int | None = None
     # Identifies the earlier rows of the scene. They can change the data, so only cells of one context are comparable.
     context: int = 0
+
+    @staticmethod
+    def median(cells: Sequence["Cell"]) -> "Cell":
+        """Returns the last cell, with the median of all that are comparable to it. One failure fails the result."""
+        figures = [cell.cpu_ms for cell in cells if cell.context == cells[-1].context]
+        measured = [figure for figure in figures if figure is not None]
+        return replace(cells[-1], cpu_ms=median(measured) if measured == figures else None)
 
 
 @dataclass
@@ -53,15 +62,18 @@ class Results:
 
     @staticmethod
     def load(paths: Sequence[Path]) -> "Results":
-        """Combines saved runs. If several have a row of the same store, the last one counts."""
+        """Combines saved runs. If several have a row of the same store, their median counts."""
         runs = [json.loads(path.read_text()) for path in paths]
         results = Results(runs[0]["seed"], runs[0]["scale"])
+        repeats: dict[tuple[str, str], list[list[Cell]]] = defaultdict(list)
         for path, run in zip(paths, runs, strict=True):
             if (run["seed"], run["scale"]) != (results.seed, results.scale):
                 raise ValueError(f"{path} was not measured with --seed {results.seed} --scale {results.scale}")
             for name, fields in run["lines"].items():
                 cells = fields.pop("cells")
-                line = results.lines.setdefault(name, Line(**fields))
+                results.lines.setdefault(name, Line(**fields))
                 for store, saved in cells.items():
-                    line.cells[store] = [Cell(**cell) for cell in saved]
+                    repeats[name, store].append([Cell(**cell) for cell in saved])
+        for (name, store), by_run in repeats.items():
+            results.lines[name].cells[store] = [Cell.median(of_size) for of_size in zip(*by_run, strict=True)]
         return results
