@@ -8,9 +8,9 @@ import argparse, math, pathlib, subprocess, sys, time
 
 from cluster import Cluster, Null, wait_idle
 from drawing import chart
-from large import FLAGS
 from load import PUT, Bench
 
+FLAGS = ("--quota-backend-bytes", str(64 << 30))
 FLAT = 1.5
 
 

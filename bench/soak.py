@@ -10,9 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from cluster import Cluster
 from drawing import chart
 from load import PUT, Bench, sound
-from pods import allocated_bytes
 from soak_verdict import GROWTH_MAX, MEMBERS, report
 from stalls import Bystander
+from usage import allocated_bytes
 
 WATCHERS = 200
 # Every request is logged, so that the verdict can detect an incomplete log.
