@@ -194,6 +194,8 @@ function leaseView(id, lease, pager, revoke) {
 
 function grantLease() {
   const ttl = element("input", { required: true, inputmode: "numeric", pattern: "[1-9][0-9]{0,9}", value: "60" });
+  // The page chooses the ID, so that a request that is sent again cannot grant a second lease.
+  const id = String(crypto.getRandomValues(new BigUint64Array(1))[0] >> 1n);
   formDialog({
     title: "Grant lease",
     content: field(
@@ -203,8 +205,12 @@ function grantLease() {
     ),
     action: "Grant",
     async submit() {
-      const { ID } = await write(`${SERVICE}/LeaseGrant`, { TTL: ttl.value });
-      location.hash = leaseLink(ID);
+      try {
+        await write(`${SERVICE}/LeaseGrant`, { ID: id, TTL: ttl.value });
+      } catch (error) {
+        if (!/lease already exists/.test(error.message)) throw error;
+      }
+      location.hash = leaseLink(id);
     },
   });
 }

@@ -57,3 +57,14 @@ exports.grantedLeaseCanBeAttachedToANewKey = async ({ tab, page, start }) => {
   await tab.see("21–25 of 25");
   assert.equal(await tab.button("Revoke").count(), 5);
 };
+
+exports.resentGrantCreatesOneLease = async ({ tab, page, start }) => {
+  const member = await start();
+  await tab.open(member, "#leases");
+  await page.route("**/LeaseGrant", (route) => route.fetch().then(() => route.continue()));
+  await tab.press("Grant lease");
+  await page.getByLabel("TTL in seconds").fill("900");
+  await tab.confirm("Grant");
+  await tab.see("15 min");
+  assert.equal((await member.call("lease/leases")).leases.length, 1);
+};
