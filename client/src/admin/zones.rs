@@ -9,7 +9,8 @@ use proto::cluster::{
 use super::cluster::{change, owned};
 use crate::{Client, Code, Error, transport::attempt::request_under};
 
-const UNSUPPORTED: &str = "zones are not enabled: this member runs etcd, which has none";
+const UNSUPPORTED: &str =
+    "zones are not enabled: this endpoint is etcd or its gRPC proxy. Use the client URLs of Dipper members";
 
 impl Client {
     /// Returns each member's zone and the preferred and drained zones, using a linearizable read. Dipper only.

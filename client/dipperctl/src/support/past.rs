@@ -262,7 +262,8 @@ pub fn is_unsupported(error: &Error) -> bool {
 /// Converts an error of the history API, explaining it if the server has none.
 pub fn explain_unsupported(error: Error) -> Failure {
     if is_unsupported(&error) {
-        let text = "this cluster does not record key history: that requires Dipper";
+        let text =
+            "this endpoint has no key history: it is etcd or its gRPC proxy. Use the client URLs of Dipper members";
         return Failure::new(Exit::BadFeature, text);
     }
     error.into()

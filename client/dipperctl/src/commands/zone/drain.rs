@@ -198,7 +198,8 @@ fn clients_left(member: &ZoneMember, own: &ZoneListResponse) -> Option<String> {
     }
     match own.clients_remaining {
         0 => None,
-        1 => Some(format!("{} has 1 client connection", name(member))),
+        // A member also reports 1 while clients can still arrive.
+        1 => Some(format!("{} may still have a client", name(member))),
         count => Some(format!("{} has {count} client connections", name(member))),
     }
 }
@@ -240,6 +241,7 @@ mod tests {
         for (own, wanted) in [
             (zones(2, &[], 0), Some("m1 has not applied the drain yet")),
             (zones(2, &["a"], 3), Some("m1 has 3 client connections")),
+            (zones(2, &["a"], 1), Some("m1 may still have a client")),
             (zones(2, &["a"], 0), None),
         ] {
             assert_eq!(clients_left(&own.members[0], &own).as_deref(), wanted);
