@@ -84,7 +84,7 @@ def create_secrets(release: Release) -> None:
     """Creates the Secrets `login` and `members`, and gives the release's clients the matching credentials."""
     CERTIFICATES.mkdir()
     domain = f"{release.namespace}.svc.cluster.local"
-    issue(CERTIFICATES, "ca", "keyUsage=keyCertSign")
+    issue(CERTIFICATES, "ca")
     issue(CERTIFICATES, "tls", f"subjectAltName=DNS:*.{NAME}-headless.{domain},DNS:{NAME}.{domain}")
     issue(CERTIFICATES, "client", "extendedKeyUsage=clientAuth")
     files = [f"--from-file={CERTIFICATES / name}" for name in ("ca.crt", "tls.crt", "tls.key")]

@@ -14,7 +14,10 @@ def issue(
 ) -> None:
     """Writes NAME.crt and NAME.key, signed by `ca` in the same directory. A CA signs its own certificate."""
     options = ["-newkey", *algorithm, "-nodes", "-subj", f"/CN={subject or name}"]
-    if name != ca:
+    if name == ca:
+        # Python's default TLS context refuses a CA without a key usage. Some servers use their CA's own certificate.
+        options += ["-addext", "keyUsage=keyCertSign,digitalSignature"]
+    else:
         options += ["-CA", f"{ca}.crt", "-CAkey", f"{ca}.key", "-addext", "basicConstraints=critical,CA:FALSE"]
     for extension in extensions:
         options += ["-addext", extension]

@@ -16,7 +16,7 @@ def use_tls(algorithm: tuple[str, ...]) -> Step:
 
     def configure(store: Store) -> None:
         directory = store.directory
-        issue(directory, "ca", "keyUsage=keyCertSign", algorithm=algorithm)
+        issue(directory, "ca", algorithm=algorithm)
         issue(directory, "host", "subjectAltName=IP:127.0.0.1", algorithm=algorithm)
         member = TlsMember(store.member, directory / "ca.crt", directory / "host.crt", directory / "host.key")
         store.cluster.members = [member]
