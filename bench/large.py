@@ -25,7 +25,7 @@ from lib.members import Member, Members, on_loopback, reserved_ports
 from usage import Monitor, Usage
 
 # Peak disk space of a run in GB: a part per GB of pods, and a fixed part. It covers three members, the history and the backup.
-DISK_GB = {"dipper": (3.0, 3.0), "etcd": (7.0, 10.0)}
+DISK_GB = {"dipper": (3.0, 3.0), "etcd": (10.0, 10.0)}
 # The share of the pods that is written twice, as history to compact. At 30 GB, that is about 5 minutes of updates.
 HISTORY_SHARE = 0.1
 # etcd keeps its last 5,000 entries in memory, so large transactions would distort its memory use.
