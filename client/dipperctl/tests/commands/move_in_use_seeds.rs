@@ -34,7 +34,7 @@ use tokio::{
 
 use super::{
     members::{DIPPERCTL, dipperctl},
-    move_seeds::{Dice, seeds},
+    move_seeds::{Dice, crash_members, seeds},
 };
 
 /// The prefixes that move. `b/` lies between them, and both clusters have keys of their own in it.
@@ -145,13 +145,11 @@ impl Side {
     /// Kills the leader or all members, and starts them again.
     async fn crash(&mut self, dice: &mut Dice) {
         let victims = match self.cluster.leader().filter(|_| dice.below(2) == 0) {
-            Some(leader) => leader..leader + 1,
-            None => 0..self.cluster.len(),
+            Some(leader) => vec![leader],
+            None => (0..self.cluster.len()).collect(),
         };
         self.has_crashed = true;
-        victims.clone().for_each(|member| self.cluster.kill(member));
-        sleep(Duration::from_millis(dice.below(1_000))).await;
-        victims.for_each(|member| self.cluster.restart(member));
+        crash_members(&mut self.cluster, &victims, Duration::from_millis(dice.below(1_000))).await;
         self.cluster.await_ready(LIMIT).unwrap();
     }
 

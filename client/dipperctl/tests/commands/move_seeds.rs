@@ -84,6 +84,20 @@ impl Dice {
     }
 }
 
+/// Kills `victims`, starts them again after `downtime`, and waits until each accepts connections. A quorum does not imply
+/// that, and the members of a closed cluster are never ready.
+pub async fn crash_members(cluster: &mut Cluster, victims: &[usize], downtime: Duration) {
+    for &member in victims {
+        cluster.kill(member);
+    }
+    sleep(downtime).await;
+    for &member in victims {
+        cluster.restart(member);
+    }
+    let responds = |member: &usize| cluster.http(*member, "/version").is_ok();
+    wait_for_async("the restarted members", async || victims.iter().all(responds)).await;
+}
+
 /// A cluster, which the command reaches through proxies.
 struct Side {
     cluster: Cluster,
@@ -114,13 +128,8 @@ impl Side {
     /// Kills one member or all, and starts them again.
     async fn crash(&mut self, dice: &mut Dice) {
         let all = self.cluster.len();
-        let victims = [0..all, 0..1, all - 1..all][dice.below(3) as usize].clone();
-        victims.clone().for_each(|member| self.cluster.kill(member));
-        sleep(Duration::from_millis(dice.below(1_500))).await;
-        victims.clone().for_each(|member| self.cluster.restart(member));
-        let responds = |member| self.cluster.http(member, "/version").is_ok();
-        wait_for_async("the restarted members", async || victims.clone().all(responds)).await;
-        // The members of a closed cluster are never ready.
+        let victims: Vec<usize> = [0..all, 0..1, all - 1..all][dice.below(3) as usize].clone().collect();
+        crash_members(&mut self.cluster, &victims, Duration::from_millis(dice.below(1_500))).await;
         wait_for_async("a quorum", async || self.client.alarms().await.is_ok()).await;
     }
 

@@ -21,7 +21,7 @@ use tokio::time::sleep;
 
 use super::{
     members::{DIPPERCTL, dipperctl, wait_for_async},
-    move_seeds::{Dice, seeds},
+    move_seeds::{Dice, crash_members, seeds},
     restore::{Site, printed_command},
 };
 
@@ -146,13 +146,7 @@ async fn restore(
         if fault == 0 {
             child.0.kill().unwrap();
         }
-        for member in &victims {
-            site.cluster.kill(*member);
-        }
-        sleep(Duration::from_millis(dice.below(1_500))).await;
-        for member in &victims {
-            site.cluster.restart(*member);
-        }
+        crash_members(&mut site.cluster, &victims, Duration::from_millis(dice.below(1_500))).await;
     }
     wait_for_async("the command's end", async || child.0.try_wait().unwrap().is_some()).await;
     wait_for_async("a quorum", async || site.client.alarms().await.is_ok()).await;
