@@ -20,6 +20,7 @@ fn put(member: &Fixture, arguments: &str) -> i64 {
 }
 
 #[tokio::test]
+#[ignore = "make test-faults: needs libfaketime"]
 async fn time_is_refused_and_history_is_complete_where_the_clock_was_behind() {
     let mut member = Fixture::with_archive();
     let id = member.client.status().await.unwrap().header.unwrap().cluster_id;
@@ -68,6 +69,7 @@ async fn time_is_refused_and_history_is_complete_where_the_clock_was_behind() {
 }
 
 #[tokio::test]
+#[ignore = "make test-faults: needs libfaketime"]
 async fn change_that_is_dated_in_the_future_leaves_later_times_usable() {
     let mut member = Fixture::start(Kind::Dipper, &[]);
     restart(&mut member, 86_400);
