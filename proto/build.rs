@@ -57,6 +57,8 @@ fn main() -> io::Result<()> {
     prost.type_attribute(".dipper.node.Lineage", "#[derive(Eq, Hash)]");
     // Keep `Command` small.
     prost.boxed(".dipper.node.PrefixMove.arrival");
+    prost.boxed(".dipper.node.Follow.opening");
+    prost.boxed(".dipper.node.MoveStep.step.receive");
     prost.extern_path(".dipper.node.ReplicatedTxn", "crate::ReplicatedTxn");
     let out = PathBuf::from(env::var("OUT_DIR").map_err(io::Error::other)?);
     fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;

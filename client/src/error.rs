@@ -83,6 +83,14 @@ impl Error {
         }
     }
 
+    /// Returns the name of the error, if it is one of Dipper's own that a program can act on.
+    pub fn reason(&self) -> Option<proto::Reason> {
+        match self {
+            Self::Server { text, .. } => proto::Reason::of_text(text),
+            _ => None,
+        }
+    }
+
     /// Returns true for [`Error::UnknownOutcome`]: the write may or may not have been applied.
     pub fn is_unknown_outcome(&self) -> bool {
         matches!(self, Self::UnknownOutcome { .. })

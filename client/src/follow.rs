@@ -33,6 +33,8 @@ pub use proto::node::Journal;
 pub use proto::node::Place;
 /// The steps and the state of a move into a cluster that is in use.
 pub use proto::node::{Arrival, ArrivalLoad, ArrivedPrefix, ArrivingLease, Inherited};
+/// The cluster that serves the keys, and the records of moves.
+pub use proto::node::{Custody, Opening, Receive, Transfer, Transfers};
 /// The steps of a move of key prefixes, and the moves as their source stores them.
 pub use proto::node::{ExtendHistory, MoveStep, PrefixMove, PrefixMoves, move_step::Step};
 /// The request of [`Client::raise_revision`], and the step that it takes.

@@ -127,7 +127,7 @@ pub mod prelude {
 /// The type of keys and values.
 pub use bytes::Bytes;
 /// The protobuf request and response types, and [`ServerError`], the enum of known server errors.
-pub use proto::{Error as ServerError, authpb, cluster, etcdserverpb, history, mvccpb, usage};
+pub use proto::{Error as ServerError, Reason, authpb, cluster, etcdserverpb, history, mvccpb, usage};
 /// The version of rustls that [`Tls::from_rustls`] takes.
 pub use rustls;
 /// The gRPC status code of an [`Error::Server`].

@@ -9,7 +9,7 @@ pub use proto::node::{
 };
 use proto::restore::restoring_client::RestoringClient;
 /// The requests and responses of the `restore_` methods.
-pub use proto::restore::{LeaseDigest, RestoreStatusRequest, RestoreStatusResponse, RestoreStepResponse};
+pub use proto::restore::{ArchiveCheck, LeaseDigest, RestoreStatusRequest, RestoreStatusResponse, RestoreStepResponse};
 
 use crate::{Client, Error, transport::attempt::request_under};
 

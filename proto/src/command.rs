@@ -193,8 +193,14 @@ impl Command {
 impl MoveStep {
     /// Returns whether this is a step of a destination that is in use, which needs [`crate::ARRIVALS_FROM`].
     pub fn is_of_arrival(&self) -> bool {
-        use move_step::Step::{Expect, Load, Open};
-        matches!(self.step, Some(Expect(_) | Load(_) | Open(_)))
+        use move_step::Step::{Expect, Load, Open, Receive};
+        matches!(self.step, Some(Expect(_) | Load(_) | Open(_) | Receive(_)))
+    }
+
+    /// Returns whether this step needs [`crate::TRANSFERS_FROM`].
+    pub fn needs_transfers(&self) -> bool {
+        use move_step::Step::{Announce, EndLeaseGrace, Receive};
+        matches!(self.step, Some(Announce(_) | Receive(_) | EndLeaseGrace(_)))
     }
 }
 

@@ -8,6 +8,7 @@ mod backoff;
 #[cfg(any(feature = "server", feature = "client"))]
 pub mod codec;
 mod command;
+mod custody;
 #[cfg(any(feature = "server", feature = "client"))]
 pub mod cutoff;
 pub mod duration;
@@ -17,6 +18,7 @@ mod membership;
 pub mod move_alarm;
 mod prefixes;
 pub mod range;
+mod reason;
 mod secrets;
 #[cfg(any(feature = "server", feature = "client"))]
 pub mod socket;
@@ -30,16 +32,18 @@ mod version;
 
 pub use backoff::Backoff;
 pub use command::{Askers, CommandRow, Counted, Growth, Subject, batch_version, is_known_to_all};
+pub use custody::{Access, CLOSED_FOR_RESTORE, LEASE_GRACE_MAX, MovePhase};
 pub use error::{Code, Error};
 pub use lineage::EXCERPT_TERMS;
 pub use prefixes::Prefixes;
 pub use range::{KeyRange, prefix_end};
+pub use reason::Reason;
 pub use txn::{ReplicatedTxn, TXN_DEPTH_MAX, decode_txn};
 pub use version::{
     ARRIVALS_FROM, BLOB_REFERENCES_FROM, CLUSTER_VERSION, COMMAND_VERSION, COMPRESSION_FROM, DISCARD_STATE_FROM,
     FOLLOWS_FROM, INTEGRITY_FROM, LAST_RELEASE, LEASE_CLOCK_FROM, LEAVES_OUT_FROM, MOVES_FROM, NEWEST_FEATURES,
     OLDEST_PEER_VERSION, PEER_PROOFS_FROM, RAISE_REVISION_FROM, RESTORE_STEPS_FROM, RESTORED_VERSION,
-    STANDBY_STEPS_FROM,
+    STANDBY_STEPS_FROM, TRANSFERS_FROM,
 };
 
 /// Code generated from `proto/etcd`, `proto/node` and `proto/dipper` into OUT_DIR.

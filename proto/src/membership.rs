@@ -1,5 +1,7 @@
 //! Queries on the replicated membership table.
 
+use std::time::Duration;
+
 use crate::node::{Member, Membership, Restore, restore::Phase};
 
 impl Membership {
@@ -28,6 +30,12 @@ impl Membership {
     /// Returns whether leases expire. On a standby, its source expires them, and a restore must not lose their deletes.
     pub fn expires_leases(&self) -> bool {
         !self.follows && self.unfinished_restore().is_none()
+    }
+
+    /// Returns the time that a new leader adds to each TTL, because the leases have just come from an etcd that still
+    /// confirms renewals.
+    pub fn lease_grace(&self) -> Duration {
+        Duration::from_millis(self.transfers.as_ref().map_or(0, |transfers| transfers.lease_grace_ms))
     }
 
     /// Returns whether the member with this ID is in a drained zone.

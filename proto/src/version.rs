@@ -14,6 +14,7 @@
 //! | 8 | events that refer to the out-of-line value that they replace; hashes in the records of such values |
 //! | 9 | `CheckpointLeases`: the lease clock and the starts of long leases; `MoveStep`: moves of key prefixes |
 //! | 10 | `RaiseRevision`: raising the revision of a running cluster; `RestoreStep`: restoring into one; moves that time out, or arrive in a cluster in use; peers must prove the join secret; a paused member may discard its state |
+//! | 11 | records of moves on both clusters; a grace period for the leases that came from etcd; raising the revision of a source that is reopened |
 //!
 //! A member runs only beside this release and the last, so every peer supports [`OLDEST_PEER_VERSION`]. A cluster is
 //! still below that version when it is new or restored, or when all its members have skipped a release.
@@ -22,21 +23,19 @@
 //! member that this build has opened can still run the last release, and send that state to an even older peer.
 
 /// The newest cluster version that this build supports. A cluster is raised to it once all members support it.
-pub const CLUSTER_VERSION: u32 = RAISE_REVISION_FROM;
+pub const CLUSTER_VERSION: u32 = TRANSFERS_FROM;
 
 /// The newest cluster version that [`LAST_RELEASE`] supports. A peer that supports less is refused.
-pub const OLDEST_PEER_VERSION: u32 = 9;
+pub const OLDEST_PEER_VERSION: u32 = 10;
 
 /// The only other release whose members run beside those of this build.
-pub const LAST_RELEASE: &str = "0.6.0";
+pub const LAST_RELEASE: &str = "0.7.0";
 
 /// The features of [`CLUSTER_VERSION`], for operators. Doctor lists them while `--hold-cluster-version` delays them.
 pub const NEWEST_FEATURES: &[&str] = &[
-    "dipperctl restore, and filling an empty cluster by follow or move",
-    "moving a prefix into a cluster that is in use, and reopening the keys of a move whose command has died",
-    "raising the revision (by follow --end, by move --abandon --force, and after the rollback of a quorum)",
-    "requiring the join secret on the peer port",
-    "resuming a paused member by replacing its state",
+    "the record of a move, by which move --remove-copy and --resume recognize the destination",
+    "the grace period of the leases that a move brings from etcd",
+    "raising the revision of a whole cluster that move --abandon --force reopens",
 ];
 
 /// The version of a restored cluster. It never changes, because the members of one cluster may be restored by different
@@ -87,3 +86,6 @@ pub const ARRIVALS_FROM: u32 = 10;
 /// First cluster version in which a write that spans moved keys leaves them out, although their old copy exists, and in
 /// which a confirmed move is followed by a revision.
 pub const LEAVES_OUT_FROM: u32 = 10;
+
+/// First cluster version in which both clusters keep a record of a move, and leases can have a grace period.
+pub const TRANSFERS_FROM: u32 = 11;

@@ -88,9 +88,9 @@ impl<E: Engine> Loads<E> {
             Prefixes::new(moves.flat_map(|moved| moved.prefixes.iter().cloned()))
         };
         let copied = prefixes(false);
-        // The backup may have only part of the keys that were arriving.
+        // Keys that were arriving stay with their record, which only a cluster without moves takes from the backup.
         let backup_moves = backup.moved.table().moves.iter();
-        let arriving = backup_moves.filter(|moved| moved.arrival.is_some());
+        let arriving = backup_moves.filter(|moved| moved.arrival.is_some() && moves.last_id > 0);
         let arriving = arriving.flat_map(|moved| &moved.prefixes);
         let omitted = Prefixes::new(prefixes(true).as_slice().iter().chain(arriving).cloned());
         let in_copy = leases_within(&backup.snapshot, &copied);
@@ -124,7 +124,7 @@ impl<E: Engine> Loads<E> {
         }
         let open = RestoreOpen {
             leases: (running.len() - ended.len() + lease_changes.len()) as u64,
-            moves: Some(backup.moved.table().clone()),
+            moves: Some(without_timeouts(backup.moved.table())),
             ..RestoreOpen::default()
         };
         // The holders of the ended leases find out first.
@@ -273,6 +273,17 @@ impl<E: Engine> Loads<E> {
         self.open.rows_hash = self.open.rows_hash.wrapping_add(hash);
         restored
     }
+}
+
+/// Returns `table` without the timeouts after which a leader abandons a move. The move may have been confirmed since the
+/// backup, and a cluster that is founded again with the same flags has the same ID.
+fn without_timeouts(table: &PrefixMoves) -> PrefixMoves {
+    let mut table = table.clone();
+    for moved in &mut table.moves {
+        moved.timeout_ms = 0;
+        moved.source_id = 0;
+    }
+    table
 }
 
 impl<E: Engine> View<E> {

@@ -37,17 +37,13 @@ use proto::{
     Error, KeyRange,
     etcdserverpb::{AlarmMember, AlarmType, RangeRequest, RangeResponse},
     move_alarm,
-    node::Membership,
+    node::{Custody, Membership, Transfers},
 };
 use std::sync::Arc;
 
-/// The error for a request that a restore has closed the cluster to. Clients of etcd wait it out and retry, and know that
-/// a write was not executed.
-pub(crate) const CLOSED_FOR_RESTORE: Error = Error::NoLeader;
+pub(crate) use proto::CLOSED_FOR_RESTORE;
 /// The error for a write to a standby.
-pub(crate) const READ_ONLY: Error = Error::FailedPrecondition(
-    "dipper: this cluster follows another one, and takes no writes before `dipperctl move` or `dipperctl follow --end`",
-);
+pub(crate) const READ_ONLY: Error = proto::Reason::ReadOnly.error();
 
 /// The state as of one applied entry.
 pub struct View<E: Engine> {
@@ -249,6 +245,29 @@ impl<E: Engine> View<E> {
     pub fn is_marked_corrupt(&self, member: u64) -> bool {
         let is_corrupt = |alarm: &AlarmMember| alarm.alarm == AlarmType::Corrupt as i32 && alarm.member_id == member;
         self.alarms.iter().any(is_corrupt) && !self.is_stopped()
+    }
+
+    /// Returns which cluster serves the keys that have not moved by prefix.
+    pub fn custody(&self) -> Custody {
+        self.membership.custody(&self.alarms)
+    }
+
+    /// Returns the receipts of moves, and the departures that have closed keys, each with its revision.
+    pub fn transfers(&self) -> Transfers {
+        let mut transfers = self.membership.transfers.clone().unwrap_or_default();
+        transfers.departures.retain_mut(|departure| {
+            let closed_at = if departure.prefixes.is_empty() {
+                let mut alarms = self.membership.alarms_of_moves(&self.alarms);
+                alarms.any(|id| id == departure.move_id).then_some(self.revision())
+            } else {
+                let mut moves = self.moved.table().moves.iter();
+                let moved = moves.find(|moved| moved.id == departure.move_id && moved.prefixes == departure.prefixes);
+                moved.map(|moved| moved.revision)
+            };
+            departure.revision = closed_at.unwrap_or(0);
+            closed_at.is_some()
+        });
+        transfers
     }
 
     /// Returns whether CORRUPT alarms stop the whole cluster from serving.

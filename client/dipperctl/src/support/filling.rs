@@ -92,6 +92,7 @@ pub async fn lease_digests(client: &Client) -> Result<Vec<LeaseDigest>, Failure>
         let request = RestoreStatusRequest {
             lists_leases: true,
             after_lease: digests.last().map_or(0, |last| last.id),
+            ..RestoreStatusRequest::default()
         };
         let page = retry(client, async |client| client.restore_status(request).await).await?;
         if page.leases.is_empty() {

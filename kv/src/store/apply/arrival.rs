@@ -18,13 +18,14 @@ use std::collections::BTreeSet;
 use proto::{
     ARRIVALS_FROM, Error, Prefixes,
     mvccpb::{KeyValue, event::EventType},
-    node::{Arrival, ArrivalLoad, Inherited, MoveStep, PrefixMove, PrefixMoves, move_step::Step},
+    node::{Arrival, ArrivalLoad, Inherited, MoveStep, PrefixMove, PrefixMoves, Receive, move_step::Step},
 };
 
 use super::{
     follow::set_lease,
     moves::{check_new, find, new_move, restart_leases, serve_from, store_table},
     response::Response,
+    transfers,
 };
 use crate::{
     engine::{Engine, Family, Rows},
@@ -52,6 +53,7 @@ pub(super) fn apply<E: Engine>(
         Some(Step::Expect(wanted)) => expect(writer, &mut table, wanted)?,
         Some(Step::Load(request)) => load(writer, &mut table, request, changes)?,
         Some(Step::Open(wanted)) => open(writer, &mut table, wanted, changes)?,
+        Some(Step::Receive(request)) => receive(writer, &mut table, request, changes)?,
         other => panic!("not a step of an arrival: {other:?}"),
     }
     store_table(writer, &table);
@@ -200,6 +202,27 @@ fn put<E: Engine>(writer: &mut Writer<'_, E>, pair: &KeyValue, changes: &mut Vec
     };
     writer.put_inheriting(&pair.key, pair.value.clone(), pair.lease, Some(inherited));
     writer.end_request();
+}
+
+/// Opens an arrival, and stores the receipt of its move.
+fn receive<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    table: &mut PrefixMoves,
+    request: &Receive,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<(), Error> {
+    let wanted = request.arrival.clone().unwrap_or_default();
+    let receipt = transfers::checked(request.receipt.as_ref())?;
+    // The step is a repetition.
+    let Some(moved) = find(table, &wanted) else {
+        return Ok(());
+    };
+    if moved.completed_by() != Some(receipt.move_id) || moved.prefixes != receipt.prefixes {
+        return Err(ENDED);
+    }
+    open(writer, table, &wanted, changes)?;
+    transfers::add_receipt(writer, receipt);
+    Ok(())
 }
 
 fn open<E: Engine>(

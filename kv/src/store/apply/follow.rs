@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    ARRIVALS_FROM, Error, MOVES_FROM, Prefixes,
+    ARRIVALS_FROM, Error, MOVES_FROM, Prefixes, Reason,
     etcdserverpb::DeleteRangeRequest,
     node::{
         ArchivedEntry, ArchivedEvent, ChangedLease, ExtendHistory, Follow, Inherited, Journal, Place, PrefixMoves,
@@ -36,19 +36,16 @@ use crate::{
             leases::{delete_attached, forget_start},
             members, moves,
             response::Response,
-            txn, users,
+            transfers, txn, users,
         },
         writer::Writer,
     },
 };
 
-/// The error for a `Follow` command on a cluster that is not following a source cluster. Every release of `dipperctl`
-/// recognizes it by its text, so that must not change.
-pub const NOT_FOLLOWING: Error = Error::FailedPrecondition(
-    "dipper: this cluster does not follow another one; `dipperctl snapshot restore --follow` makes one that does",
-);
+/// The error for a `Follow` command on a cluster that is not following a source cluster.
+pub const NOT_FOLLOWING: Error = Reason::NotFollowing.error();
 /// The error for a move that tries to open a standby after `dipperctl move --abandon`.
-pub const MOVE_ABANDONED: Error = Error::FailedPrecondition("dipper: another command has abandoned this move");
+pub const MOVE_ABANDONED: Error = Reason::MoveAbandoned.error();
 const STATE_MISMATCH: Error = Error::InvalidArgument(
     "dipper: these changes do not fit the state of this cluster; fill it again with `dipperctl follow --refill`",
 );
@@ -90,6 +87,9 @@ pub(crate) fn apply<E: Engine>(
         let abandoned = writer.registry.membership.abandoned_moves;
         if request.abandoned_moves.is_some_and(|known| known != abandoned) {
             return Err(MOVE_ABANDONED);
+        }
+        if let Some(opening) = &request.opening {
+            transfers::open_standby(writer, opening)?;
         }
         members::end_following(writer);
     }

@@ -239,7 +239,7 @@ fn reconfigured<E: Engine>(writer: &mut Writer<'_, E>, how: impl FnOnce(&mut Mem
     });
 }
 
-fn change<E: Engine>(writer: &mut Writer<'_, E>, how: impl FnOnce(&mut Membership)) {
+pub(super) fn change<E: Engine>(writer: &mut Writer<'_, E>, how: impl FnOnce(&mut Membership)) {
     let mut membership = (*writer.registry.membership).clone();
     how(&mut membership);
     writer.set_with_state(

@@ -17,6 +17,7 @@
 //! | `follow` | replays the changes of another cluster |
 //! | `moves` | moves key prefixes to another cluster |
 //! | `arrival` | copies key prefixes into a cluster that is in use |
+//! | `transfers` | records where keys have gone, and where they came from |
 //! | `raise` | raises the revision after writes were lost |
 //! | `restore` | restores a backup into the running cluster |
 //! | `budget` | limits the memory of a response |
@@ -33,6 +34,7 @@ mod raise;
 pub(crate) mod response;
 pub(crate) mod restore;
 pub(crate) mod tally;
+mod transfers;
 mod txn;
 mod users;
 
@@ -51,7 +53,7 @@ use crate::{
 };
 use bytes::Bytes;
 use proto::{
-    Error, Subject,
+    Error, Subject, TRANSFERS_FROM,
     etcdserverpb::{
         AlarmMember, AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest,
         PutRequest, PutResponse, alarm_request::AlarmAction, compare::CompareTarget, request_op::Request,
@@ -122,6 +124,9 @@ pub(crate) fn command<E: Engine>(
         Op::MoveStep(request) => match request.step {
             Some(Step::ExtendHistory(request)) => follow::extend_history(writer, request),
             _ if writer.registry.membership.follows => Err(READ_ONLY),
+            _ if request.needs_transfers() && version < TRANSFERS_FROM => Err(Error::NotCapable),
+            Some(Step::Announce(ref departure)) => transfers::announce(writer, departure),
+            Some(Step::EndLeaseGrace(_)) => Ok(transfers::end_lease_grace(writer)),
             _ if request.is_of_arrival() => arrival::apply(writer, request, changes),
             _ => moves::apply(writer, request, changes),
         },

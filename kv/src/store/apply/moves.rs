@@ -20,7 +20,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    ARRIVALS_FROM, Error, LEAVES_OUT_FROM, Prefixes,
+    ARRIVALS_FROM, Error, LEAVES_OUT_FROM, Prefixes, Reason,
     node::{ArrivedPrefix, MoveStep, PrefixMove, PrefixMoves, move_step::Step},
 };
 
@@ -40,7 +40,7 @@ use crate::{
 const DESTINATION_BYTES_MAX: usize = 1024;
 
 /// The error for a step of a move that is not in the table.
-pub const NOT_CLOSED: Error = Error::FailedPrecondition("dipper: this move has not begun, or was abandoned");
+pub const NOT_CLOSED: Error = Reason::MoveNotFound.error();
 
 /// Applies one of the source's steps of a move.
 pub(super) fn apply<E: Engine>(
@@ -51,7 +51,16 @@ pub(super) fn apply<E: Engine>(
     let mut table = writer.registry.moved.table().clone();
     let keys_before = writer.state.keys_total;
     match &request.step {
-        None | Some(Step::ExtendHistory(_) | Step::Expect(_) | Step::Load(_) | Step::Open(_)) => {
+        None
+        | Some(
+            Step::ExtendHistory(_)
+            | Step::Expect(_)
+            | Step::Load(_)
+            | Step::Open(_)
+            | Step::Announce(_)
+            | Step::Receive(_)
+            | Step::EndLeaseGrace(_),
+        ) => {
             return Err(Error::InvalidArgument(
                 "dipper: the request names no step for the source of a move",
             ));

@@ -7,16 +7,17 @@
 //! |---|---|
 //! | a standby opens without its source | the cluster still follows |
 //! | a move is taken back from its lost destination | the move still exists |
+//! | a cluster is reopened after the destination of all its keys was lost | the alarm of that move is still active |
 //! | a quorum was rolled back, which the leader reports in the first entry of its term | the cluster follows no other |
 //!
-//! The command also ends the first two conditions, so repeating it raises nothing.
+//! The command also ends the first three conditions, so repeating it raises nothing.
 
 use proto::{
-    Error,
+    Error, TRANSFERS_FROM,
     node::{RaiseRevision, raise_revision::Cause},
 };
 
-use super::{leases, members, moves, response::Response, users};
+use super::{leases, members, moves, response::Response, transfers, users};
 use crate::{
     auth::Principal,
     engine::Engine,
@@ -56,6 +57,10 @@ pub(super) fn apply<E: Engine>(
         Some(Cause::EndsFollowing(_)) => false,
         Some(Cause::Abandons(_)) if follows => return Err(READ_ONLY),
         Some(Cause::Abandons(moved)) => moves::take_back(writer, moved, changes)?,
+        Some(Cause::ClearsAlarm(_)) if writer.registry.membership.version < TRANSFERS_FROM => {
+            return Err(Error::NotCapable);
+        }
+        Some(Cause::ClearsAlarm(id)) => transfers::clear_alarm(writer, *id) && !follows,
         // A standby must keep the revisions of its source, which sends the lost changes again.
         None if follows => false,
         None => {

@@ -23,14 +23,14 @@
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    Error, Prefixes,
+    Error, Prefixes, Reason,
     node::{
         ChangeAuth, Place, Restore, RestoreClear, RestoreClose, RestoreLoad, RestoreOpen, RestoreStep, RestoredKey,
         Standby, change_auth::Change, restore::Phase, restore_step::Step,
     },
 };
 
-use super::{follow, members, moves, response::Response, users};
+use super::{follow, members, moves, response::Response, transfers, users};
 use crate::{
     auth::Principal,
     engine::{Engine, Family, Row, Rows},
@@ -56,8 +56,7 @@ const TEXT_BYTES_MAX: usize = 4096;
 const STANDBY_BYTES_MAX: usize = 64 << 10;
 
 /// The error for a step of a restore that is not the latest one, or that was abandoned.
-pub const RESTORE_ENDED: Error =
-    Error::FailedPrecondition("dipper: this restore was abandoned, or another one has begun meanwhile");
+pub const RESTORE_ENDED: Error = Reason::RestoreEnded.error();
 const OUT_OF_ORDER: Error = Error::FailedPrecondition("dipper: this step does not fit the phase of the restore");
 const NOT_EMPTY: Error =
     Error::FailedPrecondition("dipper: this cluster has been written to, so it cannot become a standby");
@@ -205,6 +204,7 @@ fn clear<E: Engine>(writer: &mut Writer<'_, E>, restore: &mut Restore, request: 
         if request.revision > writer.revision() {
             writer.raise_to(request.revision);
         }
+        transfers::forget_receipts(writer);
         match &restore.standby {
             Some(standby) => members::begin_following(writer, &standby.prefixes),
             None => members::end_following(writer),

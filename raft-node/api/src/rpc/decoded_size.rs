@@ -46,13 +46,19 @@ static MOVE_STEP: Shape = Shape::Message(
         (8, &PREFIX_MOVE),
         (9, &Shape::Message(1024, 768, &[])),
         (10, &PREFIX_MOVE),
+        (11, &PREFIX_MOVE),
+        (12, &Shape::Message(512, 0, &[(1, &PREFIX_MOVE), (2, &PREFIX_MOVE)])),
     ],
 );
 static PREFIX_MOVE: Shape = Shape::Message(128, 96, &[]);
 static FOLLOW: Shape = Shape::Message(
     0,
     384,
-    &[(1, &Shape::Message(384, 320, &[(2, &JOURNAL)])), (3, &RESTORE_USERS)],
+    &[
+        (1, &Shape::Message(384, 320, &[(2, &JOURNAL)])),
+        (3, &RESTORE_USERS),
+        (6, &Shape::Message(256, 0, &[(1, &PREFIX_MOVE)])),
+    ],
 );
 static JOURNAL: Shape = Shape::Message(0, 384, &[(5, &Shape::Message(0, 0, &[(12, &MOVES)]))]);
 static MOVES: Shape = Shape::Message(0, 768, &[(1, &PREFIX_MOVE)]);

@@ -1,9 +1,9 @@
 //! The Following service: applies changes that `dipperctl` forwards from a source cluster to this follower cluster.
 
 use proto::{
-    Error, RAISE_REVISION_FROM, STANDBY_STEPS_FROM,
+    Error, LEASE_GRACE_MAX, RAISE_REVISION_FROM, STANDBY_STEPS_FROM, TRANSFERS_FROM,
     follow::{FollowRequest, FollowResponse, RaiseRevisionResponse},
-    node::{Follow, RaiseRevision, change_auth::Change, command::Op},
+    node::{Follow, RaiseRevision, Transfer, change_auth::Change, command::Op, raise_revision::Cause},
 };
 
 use super::kv::write;
@@ -21,16 +21,19 @@ pub async fn follow<M: Member>(member: &M, request: FollowRequest, caller: &Call
         users: request.users,
         abandoned_moves: request.abandoned_moves,
         abandons_moves: request.abandons_moves,
+        opening: request.opening.map(Box::new),
     };
-    // A member of the last release would ignore these fields. This member may only lag.
     if follow.users.is_some() || follow.abandoned_moves.is_some() || follow.abandons_moves {
-        let is_supported = || member.view().membership().version >= STANDBY_STEPS_FROM;
-        if !is_supported() {
-            caller.read_index(member).await?;
+        require_version(member, caller, STANDBY_STEPS_FROM).await?;
+    }
+    if let Some(opening) = &mut follow.opening {
+        require_version(member, caller, TRANSFERS_FROM).await?;
+        if opening.lease_grace_ms > LEASE_GRACE_MAX.as_millis() as u64 {
+            return Err(Error::InvalidArgument(
+                "dipper: the grace period of leases is at most 1 hour",
+            ));
         }
-        if !is_supported() {
-            return Err(Error::NotCapable);
-        }
+        opening.receipt.iter_mut().for_each(set_time);
     }
     if let Some(enable) = follow.users.as_mut().and_then(|users| users.enable.as_mut()) {
         enable.token_key = new_token_key();
@@ -69,14 +72,30 @@ pub async fn raise_revision<M: Member>(
             "dipper: the request names no cause for raising the revision",
         ));
     }
-    // A leader of an earlier release cannot even decode the command.
-    if member.view().membership().version < RAISE_REVISION_FROM {
-        return Err(Error::NotCapable);
-    }
+    let version = match request.cause {
+        Some(Cause::ClearsAlarm(_)) => TRANSFERS_FROM,
+        _ => RAISE_REVISION_FROM,
+    };
+    require_version(member, caller, version).await?;
     match write(member, Op::RaiseRevision(request), caller).await? {
         ::kv::Response::RaiseRevision(revision) => Ok(RaiseRevisionResponse {
             header: Some(header(member, revision)),
         }),
         other => panic!("a RaiseRevision command was applied as {other:?}"),
     }
+}
+
+/// Fails unless the cluster has reached `version`, below which members would ignore a field or fail to decode a step.
+pub(super) async fn require_version<M: Member>(member: &M, caller: &Caller, version: u32) -> Result<(), Error> {
+    let is_reached = || member.view().membership().version >= version;
+    // This member may only lag.
+    if !is_reached() {
+        caller.read_index(member).await?;
+    }
+    if is_reached() { Ok(()) } else { Err(Error::NotCapable) }
+}
+
+/// Dates the record of a move by this member's clock.
+pub(super) fn set_time(transfer: &mut Transfer) {
+    transfer.time_ms = host::unix_ms() as u64;
 }

@@ -10,7 +10,10 @@ use proto::{
     node::{ChangedLease, MoveStep, change_auth::Change, command::Op, move_step::Step},
 };
 
-use super::kv::write;
+use super::{
+    follow::{require_version, set_time},
+    kv::write,
+};
 use crate::{
     limits::{HISTORY_BYTES, LEASE_TTL_MAX, LISTED_LEASE_BYTES},
     member::Member,
@@ -22,17 +25,19 @@ use crate::{
     },
 };
 
-pub async fn step<M: Member>(member: &M, request: MoveStep, caller: &Caller) -> Result<MoveStepResponse, Error> {
+pub async fn step<M: Member>(member: &M, mut request: MoveStep, caller: &Caller) -> Result<MoveStepResponse, Error> {
     if matches!(&request.step, Some(Step::Load(load)) if load.leases.iter().any(|lease| lease.ttl > LEASE_TTL_MAX)) {
         return Err(Error::LeaseTTLTooLarge);
     }
-    // A member of the last release cannot decode the steps of an arrival. This member may only lag.
-    let is_supported = || !request.is_of_arrival() || member.view().membership().version >= proto::ARRIVALS_FROM;
-    if !is_supported() {
-        caller.read_index(member).await?;
+    if request.needs_transfers() {
+        require_version(member, caller, proto::TRANSFERS_FROM).await?;
+    } else if request.is_of_arrival() {
+        require_version(member, caller, proto::ARRIVALS_FROM).await?;
     }
-    if !is_supported() {
-        return Err(Error::NotCapable);
+    match &mut request.step {
+        Some(Step::Announce(departure)) => set_time(departure),
+        Some(Step::Receive(receive)) => receive.receipt.iter_mut().for_each(set_time),
+        _ => {}
     }
     match write(member, Op::MoveStep(request), caller).await? {
         ::kv::Response::MoveStep { table, removed_keys } => Ok(MoveStepResponse {

@@ -6,7 +6,7 @@ use proto::{
     restore::{RestoreStatusRequest, RestoreStatusResponse, RestoreStepResponse},
 };
 
-use super::kv::write;
+use super::{follow::require_version, kv::write};
 use crate::{
     auth::new_token_key,
     limits::LEASE_TTL_MAX,
@@ -31,14 +31,7 @@ pub async fn step<M: Member>(
         }
         _ => {}
     }
-    // A leader of the last release cannot even decode the command. This member may only lag.
-    let is_supported = || member.view().membership().version >= RESTORE_STEPS_FROM;
-    if !is_supported() {
-        caller.read_index(member).await?;
-    }
-    if !is_supported() {
-        return Err(Error::NotCapable);
-    }
+    require_version(member, caller, RESTORE_STEPS_FROM).await?;
     match write(member, Op::RestoreStep(request), caller).await? {
         ::kv::Response::RestoreStep {
             revision,
@@ -74,6 +67,10 @@ pub(crate) async fn status<M: Member>(
         certificate_user: call.certificate_user().cloned().unwrap_or_default(),
         has_copied_users: view.auth().is_copy(),
         abandoned_moves: view.membership().abandoned_moves,
+        custody: Some(view.custody().into()),
+        transfers: Some(view.transfers()),
+        cluster_version: view.membership().version,
+        ..RestoreStatusResponse::default()
     };
     if request.lists_leases {
         let read = call.read(Effort::LongScan, move |_| Ok(view.lease_digests(request.after_lease)));

@@ -25,6 +25,7 @@
 //! | 9 | events may refer to the large value that they replace | version 8 of the cluster |
 //! | 10 | the lease clock, the starts of long leases, and moved key prefixes | version 9 of the cluster |
 //! | 11 | log entries that raise the revision | version 10 of the cluster |
+//! | 12 | records of moves, and the grace period of leases | version 11 of the cluster |
 //!
 //! A directory in an older format is read without conversion. A start raises FORMAT to the last release's format, so that
 //! no older release opens it again. It is raised further just before the first record that needs that is written.
@@ -42,9 +43,9 @@ use super::{
 use crate::{Cause, ClusterId, MemberId, StartError};
 
 /// The newest format version that this build reads.
-pub const FORMAT_VERSION: u64 = 11;
+pub const FORMAT_VERSION: u64 = 12;
 /// The newest format version that the last release reads, and the oldest that this build writes.
-pub const LAST_RELEASE_FORMAT: u64 = 10;
+pub const LAST_RELEASE_FORMAT: u64 = 11;
 
 /// Returns the format version that `cluster_version` requires.
 fn needed(cluster_version: u32) -> u64 {

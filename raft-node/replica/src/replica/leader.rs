@@ -37,7 +37,7 @@ impl<W> Replica<W> {
             self.departures
                 .record(self.raft.term(), last_elected, self.timing.current(), now);
         }
-        self.leases.leader_changed(&self.raft, now);
+        self.leases.leader_changed(&self.raft, self.members.table(), now);
         if leader == own {
             self.contacts.restart(now);
             self.leader_timers = LeaderTimers::default();

@@ -163,7 +163,7 @@ impl<W> Replica<W> {
             return;
         };
         if change.resumes_expiry {
-            self.leases.promote(self.now);
+            self.leases.promote(self.members.table(), self.now);
         }
         if change.changes_zones {
             self.placement.forget_failures();

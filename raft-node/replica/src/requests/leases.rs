@@ -64,15 +64,15 @@ impl Leases {
     }
 
     /// Restarts every TTL, because this member is now responsible for expiry.
-    pub fn promote(&mut self, now: Time) {
-        self.lessor.promote(now);
+    pub fn promote(&mut self, table: &Membership, now: Time) {
+        self.lessor.promote(now, table.lease_grace());
     }
 
     /// Restarts every TTL if this member now leads. Otherwise forgets the proposed expiries.
-    pub fn leader_changed(&mut self, raft: &Raft, now: Time) {
+    pub fn leader_changed(&mut self, raft: &Raft, table: &Membership, now: Time) {
         self.clock.leader_changed(raft, now);
         if raft.leads() {
-            self.promote(now);
+            self.promote(table, now);
         } else {
             self.lessor.expiry_failed();
         }

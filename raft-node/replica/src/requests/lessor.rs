@@ -47,11 +47,11 @@ impl Lessor {
         }
     }
 
-    /// Restarts every lease's TTL. Called when this member becomes leader.
-    pub fn promote(&mut self, now: Time) {
+    /// Restarts every lease's TTL, and adds `grace` to it until its next renewal. Called when this member becomes leader.
+    pub fn promote(&mut self, now: Time, grace: Duration) {
         self.by_end.clear();
         for (id, lease) in &mut self.leases {
-            lease.ends = end(now, lease.ttl);
+            lease.ends = end(now + grace, lease.ttl);
             lease.expiring = false;
             self.by_end.insert((lease.ends, *id));
         }
@@ -103,9 +103,9 @@ impl Lessor {
     /// Returns the remaining TTL of a lease in seconds, rounded down as in etcd. Returns -1 if the lease does not
     /// exist.
     pub fn remaining(&self, id: i64, now: Time) -> i64 {
-        self.leases
-            .get(&id)
-            .map_or(-1, |lease| lease.ends.saturating_sub(now).as_secs() as i64)
+        // Clients never see more than the granted TTL, even during a grace period.
+        let seconds = |lease: &Lease| lease.ttl.min(lease.ends.saturating_sub(now).as_secs() as i64);
+        self.leases.get(&id).map_or(-1, seconds)
     }
 
     /// Returns whether any lease expires at or before the time `then`.
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!(lessor.remaining(7, 2 * S), 4);
         assert_eq!(lessor.renew(7, 4 * S), Renewal::Renewed(5));
         assert!(lessor.take_expired(8 * S, 10).is_empty());
-        lessor.promote(8 * S);
+        lessor.promote(8 * S, Duration::ZERO);
         assert!(lessor.take_expired(12 * S, 10).is_empty());
         assert_eq!(lessor.take_expired(13 * S, 10), [7]);
         assert!(lessor.take_expired(14 * S, 10).is_empty(), "proposed once");

@@ -21,9 +21,9 @@ use crate::{
         requests::{Service, status_samples},
         space::{alarm, delete_space, discard, monitor},
         tasks::{
-            archive, backups, certificates, compaction, files, former_peers, integrity, join_secret, measure::measure,
-            publish::publish_member, rejections, replacement, root_user, supervisor::supervise, token_clocks,
-            token_key, version, watermarks, zone,
+            archive, backups, certificates, compaction, files, former_peers, integrity, join_secret,
+            lease_grace::LeaseGrace, measure::measure, publish::publish_member, rejections, replacement, root_user,
+            supervisor::supervise, token_clocks, token_key, version, watermarks, zone,
         },
     },
 };
@@ -106,6 +106,7 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
     runtime.spawn(rejections::check(node()));
     runtime.spawn(supervise::<proto::node::Restore>(node()));
     runtime.spawn(supervise::<proto::node::PrefixMove>(node()));
+    runtime.spawn(supervise::<LeaseGrace>(node()));
     runtime.spawn(former_peers::check(node(), config.auto_dir(), has_founded));
     runtime.spawn(join_secret::agree(node(), config.auto_dir()));
     runtime.spawn(replacement::finish(node(), Arc::clone(service)));

@@ -5,7 +5,7 @@
 //! (`token_clocks`), finish member replacements (`replacement`), reload `certificates`, write backups (`backups`,
 //! `archive`), detect corruption (`integrity`), maintain the storage's `files`, `measure` their size, store the peers'
 //! `watermarks`, check their `rejections` and the greetings of `former_peers`, agree on the `join_secret`, watch over a
-//! `restore` and the `moves` of prefixes (`supervisor`), and publish the member's `zone`.
+//! `restore`, the `moves` of prefixes and a `lease_grace` (`supervisor`), and publish the member's `zone`.
 
 pub mod archive;
 pub mod backups;
@@ -15,6 +15,7 @@ pub mod files;
 pub mod former_peers;
 pub mod integrity;
 pub mod join_secret;
+pub mod lease_grace;
 pub mod measure;
 pub mod moves;
 pub mod publish;

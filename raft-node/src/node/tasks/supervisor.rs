@@ -1,6 +1,6 @@
 //! Logs the steps of the commands that close keys to clients, and reopens the keys if such a command dies.
 //!
-//! The replicated state has a record of each command. `restore` and `moves` say what their records mean.
+//! The replicated state has a record of each command. `restore`, `moves` and `lease_grace` say what their records mean.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -32,6 +32,12 @@ pub trait Supervised: PartialEq + Sized {
     /// Logs the steps since the record was `before`.
     fn log_steps(&self, node: &Node, before: Option<&Self>);
 
+    /// Logs that the record has stayed unchanged for `timeout`.
+    fn log_timeout(&self, node: &Node, timeout: Duration) {
+        let logger = self.logger(node);
+        warn!(logger, "the command that closed the keys has stopped, reopening them"; "timeout" => ?timeout);
+    }
+
     /// Logs why the record is gone.
     fn log_removal(&self, _node: &Node) {}
 }
@@ -54,10 +60,9 @@ pub async fn supervise<T: Supervised>(node: Arc<Node>) {
             let unchanged = before.filter(|(before, _)| *before == record && node.published.status.load().is_leader());
             let mut changed_at = unchanged.map_or_else(Instant::now, |(_, changed_at)| changed_at);
             if let Some(timeout) = record.timeout(&node).filter(|timeout| changed_at.elapsed() > *timeout) {
-                let logger = record.logger(&node);
-                warn!(logger, "the command that closed the keys has stopped, reopening them"; "timeout" => ?timeout);
+                record.log_timeout(&node, timeout);
                 if let Err(error) = node.propose_own(Command::from(record.abandonment())).await {
-                    warn!(logger, "cannot reopen the keys now"; "error" => %error);
+                    warn!(record.logger(&node), "cannot propose that now, trying again later"; "error" => %error);
                 }
                 changed_at = Instant::now();
             }

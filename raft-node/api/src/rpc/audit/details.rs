@@ -239,6 +239,14 @@ fn move_step(request: &MoveStep) -> Fields {
         Some(move_step::Step::RemoveCopy(moved)) => ("remove_copy", moved),
         Some(move_step::Step::Expect(moved)) => return arrival_step("expect", moved),
         Some(move_step::Step::Open(moved)) => return arrival_step("open", moved),
+        Some(move_step::Step::Receive(receive)) => {
+            return arrival_step("open", receive.arrival.as_ref().unwrap_or(&PrefixMove::default()));
+        }
+        Some(move_step::Step::Announce(departure)) => {
+            let fields = prefixes(&departure.prefixes).text("step", "announce");
+            return fields.text("destination", &departure.other_endpoints);
+        }
+        Some(move_step::Step::EndLeaseGrace(_)) => return Fields::default().text("step", "end_lease_grace"),
         Some(move_step::Step::Load(_)) => return Fields::default().text("step", "load"),
         Some(move_step::Step::ExtendHistory(_)) => return Fields::default().text("step", "extend_history"),
         None => return Fields::default(),
@@ -255,6 +263,7 @@ fn arrival_step(step: &str, moved: &PrefixMove) -> Fields {
 fn raise_revision(request: &RaiseRevision) -> Fields {
     match &request.cause {
         Some(Cause::Abandons(moved)) => prefixes(&moved.prefixes).text("destination", &moved.destination),
+        Some(Cause::ClearsAlarm(id)) => Fields::default().id("member_id", *id),
         cause => Fields::default().raw("ends", cause.is_some()),
     }
 }
