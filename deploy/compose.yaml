@@ -14,7 +14,7 @@
 name: dipper
 
 x-member: &member
-  image: ${DIPPER_IMAGE:-localhost/dipper:0.7.0}
+  image: ${DIPPER_IMAGE:-localhost/dipper:0.8.0}
   restart: unless-stopped
   read_only: true
   cap_drop: [ALL]

@@ -22,7 +22,7 @@ spec:
       type: RuntimeDefault
   containers:
   - name: guard
-    image: localhost/dipper:0.7.0
+    image: localhost/dipper:0.8.0
     imagePullPolicy: IfNotPresent
     command:
     - dipperctl

@@ -21,7 +21,7 @@ spec:
       type: RuntimeDefault
   containers:
   - name: dipper
-    image: localhost/dipper:0.7.0
+    image: localhost/dipper:0.8.0
     imagePullPolicy: IfNotPresent
     command:
     - dipper
