@@ -29,7 +29,7 @@ export function updateLoad(members, nowMs) {
 
   const merge = (member) => {
     const reported = reportedSamples(member, nowMs);
-    const replacedFromMs = (reported[0]?.atMs ?? Infinity) - (member.load ? SAME_SAMPLE_MS : 0);
+    const replacedFromMs = (reported[0]?.atMs ?? Infinity) - SAME_SAMPLE_MS;
     const earlier = (samplesById.get(member.ID) ?? []).filter(({ atMs }) => atMs < replacedFromMs);
     return [...earlier, ...reported].filter(({ atMs }) => nowMs - atMs <= WINDOW_SECONDS * 1000);
   };
@@ -39,17 +39,12 @@ export function updateLoad(members, nowMs) {
 
 /** @type {(member: any, nowMs: number) => Sample[]} */
 function reportedSamples(member, nowMs) {
-  const sample = (ageSeconds, valueOf) => ({
+  const { load } = member;
+  return (load?.age_seconds ?? []).map((ageSeconds, at) => ({
     atMs: nowMs - ageSeconds * 1000,
-    calls_per_second: valueOf("calls_per_second") ?? 0,
-    processor: valueOf("processor") ?? 0,
-    write_seconds: valueOf("write_seconds") ?? 0,
-    sync_seconds: valueOf("sync_seconds") ?? 0,
-  });
-  const { load, silent, changes_per_second } = member;
-  if (load) return (load.age_seconds ?? []).map((age, at) => sample(age, (name) => load[name][at]));
-  if (silent) return [];
-  // An older member has only current values. While nothing is written, its latencies are those since its start.
-  const current = sample(0, (name) => member[name]);
-  return [changes_per_second ? current : { ...current, write_seconds: 0, sync_seconds: 0 }];
+    calls_per_second: load.calls_per_second[at] ?? 0,
+    processor: load.processor[at] ?? 0,
+    write_seconds: load.write_seconds[at] ?? 0,
+    sync_seconds: load.sync_seconds[at] ?? 0,
+  }));
 }

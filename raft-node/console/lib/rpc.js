@@ -133,7 +133,7 @@ async function callOnce(method, request, options) {
   const response = JSON.parse(body);
   const { cluster_id, revision } = response.header ?? {};
   if (cluster_id && !expectCluster(cluster_id)) {
-    // An older member does not check the expected cluster.
+    // The member cannot check the expected cluster if a proxy drops the header, or the page was not bound yet.
     switchedTo ||= "another cluster";
   } else if (revision && LINEARIZABLE.has(method)) {
     // A cluster that is founded again with the same flags has the same ID.

@@ -27,8 +27,8 @@ const CHARTS = [
   { title: "WAL fsync p99", unit: "ms", valueOf: (sample) => milliseconds(sample.sync_seconds), empty: "No writes" },
   { title: "CPU", unit: "cores", valueOf: (sample) => sample.processor },
 ];
-/** Marks a command that needs a decision, a value or another host. Older members put one space before dipperctl. */
-const COMMENTED_COMMAND = /^#( {3}| (?=dipperctl --endpoints=))/;
+/** Marks a command that needs a decision, a value or another host. */
+const COMMENTED_COMMAND = /^# {3}/;
 
 /** @type {import("../main.js").View} */
 export function overviewView(root, signal) {
@@ -252,10 +252,6 @@ function chartGaps(members) {
   const now = memberTimeMs() / 1000;
   const reasons = [
     [({ silent }) => silent, (names) => `No current samples from ${names}.`],
-    [
-      ({ silent, load }) => !silent && !load,
-      (names) => `An older version keeps no samples, so the charts start when this page opened for ${names}.`,
-    ],
     [
       ({ load, started }) => load && now - started < WINDOW_SECONDS,
       (names) => `Samples begin at a member's last start, which was less than 15 minutes ago for ${names}.`,

@@ -78,8 +78,6 @@ impl NoReport {
     pub const FULL_DISK: &str = "its disk is full";
     /// The cause for a URL that leads to another cluster.
     pub const OTHER_CLUSTER: &str = "a member of another cluster responds at this URL";
-    /// The cause for a member of the last release, in a cluster that requires proof of the join secret.
-    pub const LAST_RELEASE: &str = "it runs the last release, which cannot prove the join secret";
 
     /// Returns the reason why the member waits to start, if it does.
     pub(crate) fn waiting_reason(&self) -> Option<&str> {
@@ -229,10 +227,8 @@ impl Cluster {
 
     /// Returns whether other members refuse `member` because of its release.
     pub(crate) fn is_outdated(&self, member: &Member) -> bool {
-        let order = match &member.report {
-            Ok(report) => report.compare_with_last_release(),
-            Err(no_report) => return no_report.cause == NoReport::LAST_RELEASE,
-        };
+        let report = member.report.as_ref().ok();
+        let order = report.and_then(MemberReport::compare_with_last_release);
         let has_newer = || {
             self.reports()
                 .any(|(_, report)| report.compare_with_last_release() == Some(Ordering::Greater))

@@ -10,7 +10,7 @@
 //!   configured   agreed   admits   when
 //!   B            B        B        normally
 //!   B            A        A or B   the secret is being changed
-//!   B            none     any      the cluster is new, is being upgraded, or is leaving manual membership
+//!   B            none     any      the cluster is new, has skipped a release, or is leaving manual membership
 //!   none         any      any      manual membership, or peer certificates instead of a secret
 //! ```
 
@@ -25,7 +25,8 @@ use proto::node::SecretProof;
 /// The error for a peer that has refused this member's proof, or has failed its own.
 pub const OTHER_SECRET: &str = "it does not have the same --join-secret-file";
 /// The error for a peer that has ignored this member's challenge.
-pub const PROVES_NO_SECRET: &str = "it runs an older release, which cannot prove the join secret. Upgrade it";
+pub const PROVES_NO_SECRET: &str =
+    "it does not prove the join secret. Check that it runs a supported release of Dipper";
 
 /// A key that is derived from a join secret.
 pub type SecretKey = [u8; 32];

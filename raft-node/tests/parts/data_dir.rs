@@ -247,7 +247,7 @@ fn file_that_blocks_etcd_is_in_new_directories_and_in_those_past_a_rollback() {
     let root = tempfile::tempdir().unwrap();
     let (data_dir, blocker) = (root.path().join("data"), root.path().join("data/proxy"));
     let (opened, lock) = open(&data_dir, None);
-    // Without the file, the directory is as the last release has created it.
+    // Without the file, the directory is as releases before 0.7.0 created it.
     fs::remove_file(&blocker).unwrap();
     opened.format.raise_for_cluster_version(proto::LEASE_CLOCK_FROM);
     assert!(!blocker.exists());

@@ -220,9 +220,7 @@ impl Restore {
             Until::End | Until::Index(_) => {}
         }
         if is_relative {
-            // An earlier release on another host raises the revision only on request.
-            let bump = requested.is_none().then_some("--bump-above=0");
-            print_commands_for_other_hosts(member, reader.id(), until, bump);
+            print_commands_for_other_hosts(member, reader.id(), until);
         }
         let import = requested.unwrap_or_else(|| match member.members {
             [_] => Import::above(reader.highest_revisions().into_values().max().unwrap_or(0)),

@@ -11,8 +11,8 @@ const REPLACED: [&str; 4] = ["--at", "--cluster", "--name", "--initial-advertise
 /// Flags that a restore ignores and that may hold a password.
 const SECRET: [&str; 2] = ["--user", "--password"];
 
-/// Prints one command per other member, which restores `timeline` to `until`, with the flag `added`.
-pub fn print_commands_for_other_hosts(own: &NewMember<'_>, timeline: u64, until: Until, added: Option<&str>) {
+/// Prints one command per other member, which restores `timeline` to `until`.
+pub fn print_commands_for_other_hosts(own: &NewMember<'_>, timeline: u64, until: Until) {
     let moment = match until {
         Until::Time(time_ms) => Some(format!("--at={}", timestamp::format(time_ms))),
         Until::Revision(revision) => Some(format!("--revision={revision}")),
@@ -26,8 +26,7 @@ pub fn print_commands_for_other_hosts(own: &NewMember<'_>, timeline: u64, until:
     let given = std::env::args_os()
         .skip(1)
         .map(|word| word.to_string_lossy().into_owned());
-    let mut common = without_flags(given);
-    common.extend(added.map(str::to_owned));
+    let common = without_flags(given);
     for member in others {
         let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();
         let flags = [

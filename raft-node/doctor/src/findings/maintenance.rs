@@ -100,15 +100,7 @@ fn paused(cluster: &Cluster, member: &Member, report: &MemberReport) -> Finding 
             )
         }
     };
-    let finding = bad("space", text).step(step);
-    let awaits_discard = report.now.get("dipper_paused_until_discard") > Some(0.0);
-    if awaits_discard && cluster.version() < proto::DISCARD_STATE_FROM && spare_voters.is_some() {
-        return finding.step(
-            "Finishing the upgrade also resumes it, because it may then replace its state with a snapshot. That needs \
-             this release on all members, and --hold-cluster-version on none.",
-        );
-    }
-    finding
+    bad("space", text).step(step)
 }
 
 /// Appends the steps that bring a cluster below its quota.

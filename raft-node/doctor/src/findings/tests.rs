@@ -400,11 +400,11 @@ fn passed_check_names_the_members_that_it_skipped() {
 fn member_of_an_older_release_is_named_instead_of_the_network() {
     let this = env!("CARGO_PKG_VERSION");
     for (others, release, cluster_version, is_refused) in [
-        (this, "0.5.0", 8, true),
-        ("0.6.0", "0.5.0", 8, false),
-        ("0.6.0", "0.5.0", 9, true),
-        (this, "0.6.0", 9, false),
-        (this, "0.6.1", 10, true),
+        (this, "0.6.0", 9, true),
+        ("0.7.0", "0.6.0", 9, false),
+        ("0.7.0", "0.6.0", 10, true),
+        (this, "0.7.0", 10, false),
+        (this, "0.7.1", 11, true),
         (this, this, proto::CLUSTER_VERSION, false),
     ] {
         let current = format!(
@@ -427,11 +427,6 @@ fn member_of_an_older_release_is_named_instead_of_the_network() {
         for blame in ["peer link is broken", "m3 has no leader", "Start the missing members"] {
             assert_eq!(everything.contains(blame), !is_refused, "{blame}: {everything}");
         }
-        cluster.members[2].report = Err(NoReport {
-            url: String::new(),
-            cause: NoReport::LAST_RELEASE.to_owned(),
-        });
-        assert!(names_cause(&cluster));
     }
 }
 

@@ -43,7 +43,7 @@ impl<W> Replica<W> {
         if self.requests_earlier_terms(from, &stamp) {
             return;
         }
-        self.notice_pause(from, frame.member_space, matches!(frame.body, Some(Body::Raft(_))));
+        self.notice_pause(from, frame.member_space);
         // These frames do not show that the sender takes part in Raft, so they do not count as contact.
         match frame.body {
             Some(Body::Watermark(watermark)) => return self.rollback.record_watermark(from, watermark),

@@ -64,13 +64,10 @@ impl<W> Replica<W> {
         held.map_or(0, |held| self.raft.committed().min(*held))
     }
 
-    /// Records whether the sender of a frame is paused. A paused member says so in every frame, but one of 0.6.0 only in
-    /// its Raft messages, of which only its leader gets a steady supply.
-    pub(super) fn notice_pause(&mut self, from: MemberId, space: Option<MemberSpace>, is_raft_message: bool) {
+    /// Records whether the sender of a frame is paused. A paused member says so in every frame.
+    pub(super) fn notice_pause(&mut self, from: MemberId, space: Option<MemberSpace>) {
         let is_paused = space.is_some_and(|space| space.is_paused);
-        if is_paused || is_raft_message || !self.raft.leads() {
-            self.contacts.record_pause(from, is_paused, self.now);
-        }
+        self.contacts.record_pause(from, is_paused, self.now);
     }
 
     /// Returns whether `message` is dropped, because its response would only queue behind a log write that waits for

@@ -4,8 +4,8 @@
 //!   GET /membership/CHALLENGE  ->  {"report": BASE64, "proof": BASE64}      proof = HMAC-SHA256(secret, challenge, report)
 //! ```
 //! The proof shows that the sender knows `--join-secret-file`, and the random challenge prevents replay. Without a secret,
-//! both sides have verified each other's certificate. Unlike the peer port's own proof, this one is also sent by 0.6.0, and
-//! accepts no earlier secret.
+//! both sides have verified each other's certificate. Unlike the peer port's own proof, this one accepts no
+//! earlier secret.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -187,7 +187,7 @@ fn outdated(node: &Node, poll: &Poll) -> Option<String> {
     // A member that cannot prove the join secret never gets as far as a handshake, but it serves its report.
     let reports_less = |declared: &&DeclaredMember| {
         let report = poll.reports.get(&declared.name);
-        report.is_some_and(|report| report.version.max(proto::OLDEST_PEER_VERSION) < needed)
+        report.is_some_and(|report| report.version < needed)
     };
     let mut members = table.members.iter();
     let member = members.find(|member| {

@@ -224,7 +224,8 @@ impl Waiting {
                 EmptyPlan::Join(peer) => {
                     info!(auto.logger, "joining a cluster"; "cluster" => %ClusterId(peer.cluster_id), "member" => %id);
                     auto.count(Counted::Join);
-                    // The member must not take its first snapshot from a stranger.
+                    // The member must not take its first snapshot from a stranger. A cluster below this version may
+                    // run a release that proves nothing. The handshake then reports its release, not its secret.
                     if peer
                         .table
                         .as_ref()

@@ -28,7 +28,7 @@ use super::metrics::MetricsSource;
 use crate::{
     limits,
     node::{Node, others::Peer},
-    peer::{NOT_A_MEMBER, PROVES_NO_SECRET},
+    peer::NOT_A_MEMBER,
 };
 
 /// Path of the status page on the peer port.
@@ -196,7 +196,6 @@ fn sample_peer(other: &Peer<'_>, cluster_id: u64) -> Result<MemberReport, String
     let report = match other.page(PAGE) {
         Ok(page) if page.starts_with(NoReport::WAITING) => return Err(page),
         Ok(page) => read(&page, sent)?,
-        Err(why) if why == PROVES_NO_SECRET => return Err(NoReport::LAST_RELEASE.to_owned()),
         Err(why) if why == NOT_A_MEMBER => {
             return Err("it is starting or stopping, or another program listens at this URL".to_owned());
         }

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use host::data_dir::{FormatFile, discarded_state::DiscardedState};
-use proto::DISCARD_STATE_FROM;
+use host::data_dir::discarded_state::DiscardedState;
 use slog::warn;
 use tokio::time::sleep;
 
@@ -15,7 +14,7 @@ use crate::{
 };
 
 /// Waits for the decision, activates an empty state, and restarts the member.
-pub async fn when_due(node: Arc<Node>, space: Arc<Space>, format: FormatFile) {
+pub async fn when_due(node: Arc<Node>, space: Arc<Space>) {
     let log = loop {
         sleep(limits::SPACE_POLL_EVERY).await;
         let status = node.published.status.load();
@@ -27,11 +26,7 @@ pub async fn when_due(node: Arc<Node>, space: Arc<Space>, format: FormatFile) {
         table: (**node.published.members.borrow()).clone(),
         log,
     };
-    let activated = blocking(move || {
-        // An earlier release would take the empty state for this member's data.
-        format.raise_for_cluster_version(DISCARD_STATE_FROM);
-        discarded.activate(&space.state_root)
-    });
+    let activated = blocking(move || discarded.activate(&space.state_root));
     match activated.await {
         Ok(()) => warn!(
             node.logger,

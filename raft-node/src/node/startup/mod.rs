@@ -211,7 +211,6 @@ impl Prepared {
         let (log, has_founded) = (opened.log.reader(), opened.has_founded);
         let history_hold = opened.state_directory.history_hold().clone();
         let (incarnation, watermarks) = (opened.data_dir.incarnation.0, opened.data_dir.watermarks_file());
-        let format = opened.data_dir.format.clone();
         opened.data_dir.watch_files();
         let recovery = Recovery::open(&opened.data_dir, config, auto.clone());
         let core = Core::start(
@@ -251,7 +250,6 @@ impl Prepared {
             history_hold,
             certificates: core.certificates,
             disks: core.disks,
-            format,
             log,
             has_founded,
             client_addresses,

@@ -2,10 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use host::{
-    data_dir::{FormatFile, WatermarksFile},
-    resources::disks::Disks,
-};
+use host::{data_dir::WatermarksFile, resources::disks::Disks};
 use kv::HistoryHold;
 use proto::node::PublishMember;
 use replica::log::rocks::RocksReader;
@@ -31,7 +28,6 @@ use crate::{
 /// The results of startup that the tasks need.
 pub struct StartupResults {
     pub disks: Disks,
-    pub format: FormatFile,
     pub log: RocksReader,
     /// Keeps compacted history until it is archived. Inactive without `--backup-to`.
     pub history_hold: HistoryHold,
@@ -49,7 +45,6 @@ pub struct StartupResults {
 pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: StartupResults) {
     let StartupResults {
         disks,
-        format,
         log,
         history_hold,
         certificates,
@@ -84,7 +79,7 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
         config.auto_dir(),
     ));
     runtime.spawn(monitor::count_diverged_copies(space(), config.auto_dir()));
-    runtime.spawn(discard::when_due(node(), space(), format));
+    runtime.spawn(discard::when_due(node(), space()));
     runtime.spawn(alarm::keep(node(), space()));
     runtime.spawn(watermarks::store(node(), watermarks));
     if let Some(auto) = service.auto.clone() {

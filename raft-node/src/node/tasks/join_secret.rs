@@ -4,7 +4,6 @@
 use std::{sync::Arc, time::Duration};
 
 use host::data_dir::AutoDir;
-use proto::PEER_PROOFS_FROM;
 use slog::{info, warn};
 use tokio::time::sleep;
 
@@ -45,6 +44,5 @@ fn is_shared_by_all(node: &Node) -> bool {
     let view = node.latest();
     let table = view.membership();
     let has_secret = |id| id == node.identity.member_id || node.peers.shares_secret(id);
-    // Until that version, a member may be rolled back to a release that proves nothing.
-    table.version >= PEER_PROOFS_FROM && table.members.iter().all(|member| has_secret(member.id))
+    table.members.iter().all(|member| has_secret(member.id))
 }

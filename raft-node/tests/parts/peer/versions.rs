@@ -12,7 +12,7 @@ fn peer_before_the_last_release_is_refused_with_the_release_to_upgrade_through()
         let member = start_beside(&mut seat, version);
         let (mut stream, welcome) = handshake(seat.address, &Hello { process, ..hello() });
         assert_eq!(welcome.refusal(), Refusal::OtherProtocol, "version {version}");
-        let advice = "Upgrade all such members to 0.6.0 first, or stop all members";
+        let advice = "Upgrade all such members to 0.7.0 first, or stop all members";
         assert!(welcome.reason.contains(advice), "{welcome:?}");
         assert_eq!(stream.read(&mut [0; 1]).unwrap(), 0, "refused and closed");
         assert!(seat.memory.all().is_empty());

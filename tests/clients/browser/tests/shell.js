@@ -87,7 +87,7 @@ async function openDeleteFolder(tab, first) {
     });
 }
 
-exports.olderMemberOfAnotherClusterGetsNoWrite = async ({ tab, start }) => {
+exports.otherClusterBehindAHeaderDroppingProxyGetsNoWrite = async ({ tab, start }) => {
   const [first, second] = await Promise.all([start(), start()]);
   for (const key of ["other", "app/a", "app/b"]) await second.put(key, "");
   const switchTo = await openDeleteFolder(tab, first);

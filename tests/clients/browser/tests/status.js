@@ -180,18 +180,17 @@ exports.latencyChartsHaveNoValueWhileNothingIsWritten = async ({ tab, page, star
   }
 };
 
-exports.chartsSurviveARestartAndAnOlderMember = async ({ tab, page, start }) => {
+exports.chartsSurviveARestart = async ({ tab, page, start }) => {
   const samples = (ages) => ({
     age_seconds: ages,
     ...Object.fromEntries(["calls_per_second", "processor"].map((name) => [name, ages.map(() => 1)])),
     ...Object.fromEntries(["write_seconds", "sync_seconds"].map((name) => [name, ages.map(() => 0)])),
   });
-  const older = { ID: "2", name: "old", calls_per_second: 7, write_seconds: 0.032 };
+  const steady = { ID: "2", name: "steady", load: samples([5, 0]) };
   let restarting = { load: samples([610, 605, 600]) };
-  await page.route(LOOK, (route) => route.fulfill({ json: { members: [{ ID: "1", name: "new", ...restarting }, older] } }));
+  await page.route(LOOK, (route) => route.fulfill({ json: { members: [{ ID: "1", name: "new", ...restarting }, steady] } }));
   await tab.open(await start());
-  await tab.see("the charts start when this page opened for old.");
-  await tab.see("old 7");
+  await tab.see("steady 1");
   await tab.see("No writes", page.getByRole("figure", { name: "Write latency" }));
   const commands = async () => (await chartLines(page, "Requests"))[0].replace(/[^ML]/g, "");
   assert.equal(await commands(), "MLL");
@@ -245,7 +244,7 @@ exports.zonesAppearOnlyWithLabels = async ({ tab, page, start }) => {
 
 exports.onlyCommandsOfAFindingLookLikeCommands = async ({ tab, page, start }) => {
   const member = await start();
-  const mend = ["# First, some advice:", "dipperctl member list", "#   rm -r copy", "# dipperctl --endpoints=a recover"];
+  const mend = ["# First, some advice:", "dipperctl member list", "#   rm -r copy", "#   dipperctl --endpoints=a recover"];
   const findings = [{ about: "check", verdict: "BAD", text: "text", mend }];
   await page.route(LOOK, (route) => route.fulfill({ json: { findings } }));
   await page.context().grantPermissions(["clipboard-read", "clipboard-write"]);

@@ -127,7 +127,7 @@ fn effects(plan: &Plan, chosen: &SurveyedMember, kept: &RunningMember) -> Vec<St
     });
     effects.push(if plan.is_automatic {
         "The other members are removed, and rejoin when they run. One that may hold lost writes keeps its data in \
-         diverged/, unless it runs Dipper 0.3 or earlier."
+         diverged/."
             .to_owned()
     } else {
         "The other members are removed, and exit. Their data stays in place. Add them again with 'dipperctl member add'."

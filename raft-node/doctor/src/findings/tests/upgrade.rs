@@ -12,7 +12,7 @@ fn hold_is_noted_with_its_members_and_the_features_that_wait() {
     let held = metrics(proto::OLDEST_PEER_VERSION, true);
     let free = metrics(proto::OLDEST_PEER_VERSION, false);
     let partly = cluster(&[Some(&held), Some(&free), Some(&held)]);
-    let (verdict, script) = find(&partly, "--hold-cluster-version on m1, m3 keeps a rollback to 0.6.0");
+    let (verdict, script) = find(&partly, "--hold-cluster-version on m1, m3 keeps a rollback to 0.7.0");
     assert!(
         verdict == Verdict::Advice && script.contains("Set it on m2 too"),
         "{script}"
@@ -28,24 +28,10 @@ fn hold_is_noted_with_its_members_and_the_features_that_wait() {
 }
 
 #[test]
-fn paused_member_is_told_only_if_finishing_the_upgrade_resumes_it() {
-    for (version, awaits_discard, is_told) in [(9, 1, true), (9, 0, false), (10, 1, false)] {
-        let healthy = metrics(version, false);
-        let paused =
-            format!("dipper_paused 1\ndipper_disk_missing_bytes 5000000\ndipper_paused_until_discard {awaits_discard}");
-        let (_, script) = find(
-            &cluster(&[Some(&healthy), Some(&healthy), Some(&paused)]),
-            "m3 is paused",
-        );
-        assert_eq!(script.contains("Finishing the upgrade"), is_told, "{script}");
-    }
-}
-
-#[test]
 fn member_before_the_last_release_gets_the_release_to_upgrade_through() {
     let mut cluster = cluster(&[Some(DIPPER); 2]);
     config_of(&mut cluster, 0).version = env!("CARGO_PKG_VERSION").to_owned();
-    config_of(&mut cluster, 1).version = "0.5.0".to_owned();
-    let (_, script) = find(&cluster, "m2 (http://m2:2380) runs an older release than 0.6.0");
-    assert!(script.contains("Upgrade all such members to 0.6.0 first"), "{script}");
+    config_of(&mut cluster, 1).version = "0.6.0".to_owned();
+    let (_, script) = find(&cluster, "m2 (http://m2:2380) runs an older release than 0.7.0");
+    assert!(script.contains("Upgrade all such members to 0.7.0 first"), "{script}");
 }
