@@ -18,13 +18,18 @@ use crate::{
 };
 use dipper_client::{
     Client,
-    follow::{ArchivedEntry, ArchivedEvent, FollowRequest, Journal, Place, RaiseCause, RaiseRevision},
+    follow::{
+        ArchivedEntry, ArchivedEvent, FollowRequest, Journal, MoveStep, Opening, Place, RaiseCause, RaiseRevision,
+        Step, Transfer,
+    },
+    restore::RestoreStatusRequest,
 };
 use host::{Cause, data_dir::FORMAT_VERSION};
 use prost::Message as _;
 use proto::{
     COMMAND_VERSION,
-    etcdserverpb::{AlarmRequest, LeaseGrantRequest, LeaseTimeToLiveRequest},
+    etcdserverpb::{AlarmRequest, AlarmType, LeaseGrantRequest, LeaseTimeToLiveRequest, alarm_request::AlarmAction},
+    move_alarm,
     node::{Command, CommandBatch},
 };
 use raft::eraftpb::Entry;
@@ -40,8 +45,6 @@ use testkit::{
 
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
 const RAISED_WITHIN: Duration = Duration::from_secs(20);
-/// The format version that older directories are upgraded to.
-const RAISED_TO: u64 = 11;
 /// Maximum size of a fixture. It is small because fixtures are checked into the repository.
 const FIXTURE_BYTES_MAX: u64 = 200 << 10;
 /// The member's advertised peer URL. Member and cluster IDs are derived from it, so it must match the URL that the
@@ -55,6 +58,9 @@ const LEASE: i64 = 7;
 const LEASE_SECONDS: i64 = 8_000_000_000;
 /// The zone of the member, and the preferred zone, in fixtures from format 7 on.
 const ZONE: &str = "east";
+/// The clusters that the keys came from, and were about to move to, in fixtures from format 12 on.
+const SOURCE_ID: u64 = 0xa1;
+const DESTINATION_ID: u64 = 0xb2;
 /// The keys whose large values were written before `COMPACTED`, in fixtures from format 9 on.
 const OLD_BLOBS: [&str; 3] = ["old-deleted", "old-kept", "old-overwritten"];
 
@@ -181,7 +187,7 @@ fn data_dir_of_every_format_version_opens_and_returns_the_recorded_responses() {
             // the new data for corruption. A single member can raise it without waiting for peers.
             let format = || fs::read_to_string(cluster.member(0).data_dir.join("FORMAT")).expect("FORMAT");
             let began = Instant::now();
-            while !format().contains(&says(version.max(RAISED_TO))) {
+            while !format().contains(&says(FORMAT_VERSION)) {
                 assert!(began.elapsed() < RAISED_WITHIN, "{}", format());
                 thread::sleep(Duration::from_millis(20));
             }
@@ -219,6 +225,39 @@ fn data_dir_of_format_9_returns_replaced_blobs_whose_events_are_compacted() {
             "{key}"
         );
     }
+}
+
+#[test]
+fn data_dir_of_format_12_keeps_its_records_of_moves() {
+    let mut cluster = member_with_fixture(12);
+    cluster.restart_ready(0);
+    let client = client(&cluster);
+    // A departure is reported only while its move has closed the cluster.
+    close_for_move(&cluster);
+    let status = block_on(client.restore_status(RestoreStatusRequest::default())).expect("the status");
+    let transfers = status.transfers.expect("the records");
+    let others = |records: &[Transfer]| records.iter().map(|record| record.other_id).collect::<Vec<_>>();
+    assert_eq!(others(&transfers.receipts), [SOURCE_ID]);
+    assert_eq!(others(&transfers.departures), [DESTINATION_ID]);
+}
+
+fn client(cluster: &Cluster) -> Client {
+    block_on(Client::builder().endpoints([cluster.client_url(0)]).connect()).expect("a client")
+}
+
+/// Returns the ID of the fixture's move of all keys.
+fn move_id() -> u64 {
+    move_alarm::id(DESTINATION_ID, 0)
+}
+
+/// Activates the alarm of the fixture's move.
+fn close_for_move(cluster: &Cluster) {
+    let request = AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: move_id(),
+        alarm: AlarmType::Corrupt.into(),
+    };
+    block_on(cluster.rpc(0).maintenance.clone().alarm(request)).expect("the alarm of a move");
 }
 
 fn old_blob(key: &str) -> String {
@@ -300,11 +339,11 @@ fn log_entry_from_newer_version_fails_startup_with_a_clear_error() {
     }
 }
 
-/// Returns a running member that was made a standby, received `a = 1` from another cluster, and then stopped
-/// following with a raised revision, so it accepts writes. It is in the preferred zone `ZONE`.
+/// Returns a running member that was made a standby, received `a = 1` from another cluster, and was opened by a
+/// move. It was then closed by a move of its own, and reopened with a raised revision. It is in the preferred
+/// zone `ZONE`.
 fn member_that_followed() -> Cluster {
     let mut cluster = member();
-    let client = |of: &Cluster| block_on(Client::builder().endpoints([of.client_url(0)]).connect()).expect("a client");
     cluster.member_mut(0).arguments.push(format!("--zone={ZONE}"));
     cluster.restart_ready(0);
     make_standby(&mut cluster);
@@ -330,12 +369,48 @@ fn member_that_followed() -> Cluster {
     }))
     .expect("it follows");
     await_format(&cluster, FORMAT_VERSION);
+    open_with_receipt(&cluster);
+    abandon_own_move(&cluster);
+    cluster
+}
+
+/// Opens the standby of `make_standby`, which is at revision 2, as a move does.
+fn open_with_receipt(cluster: &Cluster) {
+    let receipt = Transfer {
+        move_id: move_alarm::id(1, 0),
+        other_id: SOURCE_ID,
+        revision: 2,
+        ..Transfer::default()
+    };
+    let opening = Opening {
+        receipt: Some(receipt),
+        fill_id: 1,
+        lease_grace_ms: 0,
+    };
+    let request = FollowRequest {
+        ends: true,
+        opening: Some(opening),
+        ..FollowRequest::default()
+    };
+    block_on(client(cluster).follow(&request)).expect("an open cluster");
+}
+
+/// Announces a move of all keys, closes the cluster, and reopens it one revision later.
+fn abandon_own_move(cluster: &Cluster) {
+    let client = client(cluster);
+    let departure = Transfer {
+        move_id: move_id(),
+        other_id: DESTINATION_ID,
+        ..Transfer::default()
+    };
+    let step = Some(Step::Announce(departure));
+    block_on(client.move_step(&MoveStep { step })).expect("a departure");
+    close_for_move(cluster);
     let raise = RaiseRevision {
         amount: 1,
-        cause: Some(RaiseCause::EndsFollowing(true)),
+        cause: Some(RaiseCause::ClearsAlarm(move_id())),
     };
-    block_on(client(&cluster).raise_revision(&raise)).expect("a raised revision");
-    cluster
+    block_on(client.raise_revision(&raise)).expect("a raised revision");
 }
 
 /// Writes the fixture for the current format. Run it manually, once per format, with

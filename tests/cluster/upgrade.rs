@@ -28,9 +28,9 @@ use crate::zones::await_log;
 mod mixed;
 
 /// The data directory format of the last release.
-const LAST_FORMAT: u64 = 10;
+pub const LAST_FORMAT: u64 = 11;
 /// The data directory format once all members run this build.
-const FORMAT: u64 = 11;
+const FORMAT: u64 = 12;
 const WRITERS: usize = 16;
 const STOPS_WITHIN: Duration = Duration::from_secs(20);
 /// How long the load runs after each upgrade or rollback step. It is longer than a leader needs to raise the cluster

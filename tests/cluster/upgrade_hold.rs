@@ -8,6 +8,10 @@ use std::{
     time::Duration,
 };
 
+use dipper_client::{
+    Client, Error,
+    follow::{MoveStep, Step, Transfer},
+};
 use host::data_dir::FORMAT_VERSION;
 use proto::OLDEST_PEER_VERSION;
 use testkit::{
@@ -17,21 +21,19 @@ use testkit::{
     load::{Write, Writers, assert_dense, assert_final_state, assert_hashes_equal, history, judge},
     process::all_text,
     programs,
+    rpc::block_on,
     state::dump,
     text::assert_contains,
     wait::Wait,
 };
 
 use crate::{
-    upgrade::{await_format, format_of},
+    upgrade::{LAST_FORMAT, await_format, format_of},
     zones::await_log,
 };
 
 const HOLD: &str = "--hold-cluster-version";
-/// The last release rejects the flag, but only warns of the variable.
 const HOLD_VARIABLE: &str = "ETCD_HOLD_CLUSTER_VERSION";
-/// The data directory format of the last release.
-const LAST_FORMAT: u64 = 10;
 const STOPS_WITHIN: Duration = Duration::from_secs(20);
 const WAIT: Wait = Wait::up_to(Duration::from_mins(1));
 /// Longer than a leader needs to raise the version, so that a premature raise is noticed.
@@ -91,6 +93,8 @@ fn held_upgrade_rolls_back_on_all_members_and_is_finished_later() {
     cluster.member_mut(1).variables.retain(|variable| *variable != hold);
     restart_with(&mut cluster, 1, programs::dipper());
     await_format(&cluster, FORMAT_VERSION);
+    cluster.await_version();
+    announce_move(&cluster, 0).unwrap();
     writes.extend(writers.stop());
     assert_nothing_is_lost(&urls, &writes);
 }
@@ -128,8 +132,6 @@ fn last_release_takes_over_and_repairs_a_held_cluster_with_automatic_membership(
 
     (0..3).for_each(|i| cluster.kill(i));
     for i in 0..3 {
-        // The manual's step for a directory that this release has created.
-        fs::remove_file(cluster.member(i).data_dir.join("proxy")).unwrap();
         cluster.member_mut(i).binary = programs::last_release();
     }
     cluster.start_all();
@@ -147,12 +149,14 @@ fn single_member_holds_its_new_cluster_until_the_flag_is_removed() {
     assert_is_held(&cluster);
     assert_contains(
         &dipperctl(&cluster, &["doctor"]),
-        "on m0 keeps a rollback to 0.6.0 possible",
+        "on m0 keeps a rollback to 0.7.0 possible",
     );
 
     cluster.member_mut(0).arguments.retain(|flag| flag != HOLD);
     restart_with(&mut cluster, 0, programs::dipper());
     await_format(&cluster, FORMAT_VERSION);
+    cluster.await_version();
+    announce_move(&cluster, 0).unwrap();
 }
 
 #[test]
@@ -201,7 +205,23 @@ fn assert_is_held(cluster: &Cluster) {
     thread::sleep(RAISE_TIME);
     for i in members() {
         assert_eq!((version(i), format_of(cluster, i)), (OLDEST_PEER_VERSION, LAST_FORMAT));
+        let refusal = announce_move(cluster, i).unwrap_err();
+        assert_contains(&format!("{refusal:?}"), proto::Error::NotCapable.text());
     }
+}
+
+/// Records a move through member `i`, which needs the newest cluster version. The record closes no keys.
+fn announce_move(cluster: &Cluster, i: usize) -> Result<(), Error> {
+    let departure = Transfer {
+        prefixes: vec!["moved/".into()],
+        move_id: 1,
+        ..Transfer::default()
+    };
+    let step = Some(Step::Announce(departure));
+    block_on(async {
+        let client = Client::builder().endpoints([cluster.client_url(i)]).connect().await?;
+        client.move_step(&MoveStep { step }).await.map(drop)
+    })
 }
 
 /// Checks the history against `writes`, and returns the whole state, which all members must have.

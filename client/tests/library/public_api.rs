@@ -1,4 +1,4 @@
-//! A program that follows the manual of the last release, 0.6.0, keeps working. This is such a program: it uses the items
+//! A program that follows the manual of the last release, 0.7.0, keeps working. This is such a program: it uses the items
 //! of that manual with their full types, so a breaking change fails to compile.
 //!
 //! Change what it uses only where users gain from the break, and give the upgrade step in the changelog. After a

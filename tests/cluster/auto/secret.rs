@@ -111,18 +111,20 @@ fn rolling_restart_converts_to_manual_membership_and_back() {
 
 #[test]
 #[ignore = "make test-compat: needs the last release"]
-fn secret_is_required_only_after_the_last_member_is_upgraded() {
+fn secret_stays_required_during_an_upgrade() {
     let mut fleet = Fleet::prepare(3, 3, &[]);
     (0..3).for_each(|i| fleet.cluster.member_mut(i).binary = programs::last_release());
     fleet.cluster.start_all();
+    fleet.await_peer_status(403);
     let upgrade = |member: &mut Member| member.binary = programs::dipper();
     fleet.restart_with(0, upgrade);
     fleet.restart_with(1, upgrade);
     fleet.restart_with(0, |member| member.binary = programs::last_release());
     fleet.restart_with(2, upgrade);
-    assert_eq!(fleet.peer_status(2, "/members"), 200);
+    assert_eq!([0, 1, 2].map(|i| fleet.peer_status(i, "/members")), [403; 3]);
     fleet.restart_with(0, upgrade);
     fleet.await_peer_status(403);
+    fleet.cluster.await_version();
 
     // A replacement with the last release gets no data until it is upgraded.
     let id = fleet.ids(2).unwrap().1;

@@ -1,13 +1,10 @@
 //! The other commands on a cluster from which a prefix has moved.
 
-use std::time::Duration;
-
 use dipper_client::{
-    Client, Error,
-    follow::{MoveStatusRequest, PrefixMove, Step},
+    Client,
+    follow::{PrefixMove, Step},
 };
 use testkit::{Cluster, Kind, copies::State, process::all_text, text::assert_contains};
-use tokio::time::timeout;
 
 use super::{
     archive::await_revision,
@@ -200,25 +197,6 @@ async fn standby_of_the_source_follows_a_move_that_is_abandoned() {
         following.wait_for_catch_up(&source.client, &standby.client).await;
         State::of(&standby.url).assert_copies(&State::of(&source.url));
     }
-}
-
-#[tokio::test]
-async fn watch_that_spans_a_move_in_the_last_format_ends_only_at_the_next_write() {
-    let mut held = Cluster::prepare_dipper(1, &["--hold-cluster-version"]);
-    held.restart_ready(0);
-    let source = Single::of(held);
-    let request = MoveStatusRequest::default();
-    let can_move = async || source.client.move_status(&request).await.unwrap().is_supported;
-    wait_for_async("the last release's version", can_move).await;
-    source.client.put("r/pods/a", "1").await.unwrap();
-    take(&source, Step::Close(pods(1))).await;
-    take(&source, Step::Confirm(pods(1))).await;
-    assert_eq!(source.revision().await, 2);
-    let mut watcher = source.client.watch("r/").prefix().start_revision(3).await.unwrap();
-    assert!(timeout(Duration::from_millis(500), watcher.next()).await.is_err());
-    source.client.put("other", "1").await.unwrap();
-    let ended = timeout(Duration::from_mins(1), watcher.next()).await.unwrap().unwrap();
-    assert!(matches!(ended, Err(Error::Compacted { .. })), "{ended:?}");
 }
 
 #[tokio::test]

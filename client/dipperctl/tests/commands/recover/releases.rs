@@ -71,19 +71,14 @@ fn declared_members_of_the_last_release_rejoin_long_after_a_recovery() {
 fn this_release_and_the_last_restore_one_cluster() {
     let (_source, snapshot) = snapshot_with_auth();
     let last = programs::last_dipperctl();
-    let above = ["--bump-above=0"];
-    for (own, flags) in [
-        (&above[..], &above[..]),
-        (&[], &above),
-        (&BUMP, &BUMP),
-        (&["--bump-revision=0"], &[]),
-    ] {
+    for flags in [&[][..], &["--bump-above=0"], &BUMP, &["--bump-revision=0"]] {
+        let arguments = [&[&snapshot[..]], flags].concat();
         let mut site = Site::new(3, &[]);
-        restore(&site, 0, Path::new(DIPPERCTL), &[&[&snapshot[..]], own].concat());
+        restore(&site, 0, Path::new(DIPPERCTL), &arguments);
         for i in 1..3 {
-            restore(&site, i, &last, &[&[&snapshot[..]], flags].concat());
+            restore(&site, i, &last, &arguments);
         }
-        assert_eq!(cluster_line(&site, 0), cluster_line(&site, 1), "{own:?}, {flags:?}");
+        assert_eq!(cluster_line(&site, 0), cluster_line(&site, 1), "{flags:?}");
         site.cluster.member_mut(2).binary = programs::last_release();
         // The older member starts after the others could have switched to the new formats.
         start_without_the_last_member(&mut site);
@@ -94,12 +89,11 @@ fn this_release_and_the_last_restore_one_cluster() {
 }
 
 #[test]
-#[ignore = "make test-compat: needs the last release"]
 fn members_reject_each_other_if_only_one_restore_has_raised_the_revision() {
     let (_source, snapshot) = snapshot_with_auth();
     let mut site = Site::new(2, &[]);
     restore(&site, 0, Path::new(DIPPERCTL), &[&snapshot]);
-    restore(&site, 1, &programs::last_dipperctl(), &[&snapshot]);
+    restore(&site, 1, Path::new(DIPPERCTL), &[&snapshot, "--bump-revision=0"]);
     (0..2).for_each(|i| site.cluster.restart(i));
     site.await_log(
         0,

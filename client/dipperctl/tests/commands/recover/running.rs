@@ -3,7 +3,7 @@
 use std::fs;
 
 use dipper_client::Error;
-use testkit::{files, programs, rpc::block_on, text::assert_contains};
+use testkit::{files, rpc::block_on, text::assert_contains};
 
 use super::{
     await_archived,
@@ -16,17 +16,6 @@ fn source() -> Site {
     let source = Site::new(1, &["--bcrypt-cost=4"]).with_auth().start();
     source.fill(0, "before");
     source
-}
-
-/// Returns a source, and a stopped standby of `size` members that the last release has made.
-fn source_and_standby(size: usize) -> (Site, Site) {
-    let source = source();
-    let snapshot = source.path("backup.db");
-    source.run(0, &format!("snapshot save {snapshot}"));
-    let standby = Site::new(size, &["--bcrypt-cost=4"]);
-    let restore = ["snapshot", "restore", &snapshot, "--follow"];
-    standby.cluster.restore_all(&programs::last_dipperctl(), &restore);
-    (source, standby)
 }
 
 fn end_following(standby: &Site) -> String {
@@ -72,33 +61,6 @@ fn standby_that_opens_without_its_source_skips_the_revisions_that_it_lacks() {
     standby = standby.start();
     (0..2).for_each(|i| standby.assert_raised(i, revision, &state));
     await_archived(&archive, raised);
-}
-
-#[test]
-#[ignore = "make test-compat: needs the last release"]
-fn standby_with_a_member_that_never_started_opens_only_with_consent() {
-    let (source, mut standby) = source_and_standby(3);
-    (0..2).for_each(|i| standby.cluster.restart(i));
-    assert_opens_only_with_consent(&source, &standby);
-}
-
-#[test]
-#[ignore = "make test-compat: needs the last release"]
-fn standby_with_a_member_of_the_last_release_opens_only_with_consent() {
-    for old in 0..2 {
-        let (source, mut standby) = source_and_standby(2);
-        standby.cluster.member_mut(old).binary = programs::last_release();
-        assert_opens_only_with_consent(&source, &standby.start());
-    }
-}
-
-fn assert_opens_only_with_consent(source: &Site, standby: &Site) {
-    standby.await_ready(0);
-    source.assert_fails(0, &end_following(standby), "cannot raise its revision yet");
-    block_on(standby.client(0).put("refused", "v").into_future()).unwrap_err();
-    source.run(0, &format!("{} --bump-revision=0", end_following(standby)));
-    assert_eq!(standby.state(0), source.state(0));
-    standby.fill(0, "after");
 }
 
 #[test]

@@ -56,7 +56,7 @@ pub enum Class {
     Change,
     /// A change that needs the newest cluster version.
     NewChange,
-    /// A step of a restore, which needs that version too.
+    /// A step of a restore.
     RestoreStep,
     /// A whole restore, up to its question.
     Restore,
@@ -116,7 +116,7 @@ impl State {
                 let needs_keys = reads_keys || changes_keys || reads_leases || reads_state;
                 class == Restore || !needs_keys
             }
-            Self::HalfUpgraded => !matches!(class, NewChange | RestoreStep | Restore),
+            Self::HalfUpgraded => class != NewChange,
         }
     }
 
@@ -161,7 +161,7 @@ impl State {
             Self::ClosedByMove => &["move has closed", "dipperctl move"],
             Self::MovedPrefix => &["have moved", "moved to"],
             Self::Restoring => &["A restore", "until a restore"],
-            Self::HalfUpgraded => &["different versions", "does not use the formats"],
+            Self::HalfUpgraded => &["different versions"],
         }
     }
 

@@ -151,7 +151,7 @@ fn first_row(rpc: Rpc, state: State) -> Row {
         Rpc::ListMoved => row(ClientStatus, none),
         Rpc::MoveChanges => row(History, json!({"prefixes": [key], "from_revision": "$NEW_REVISION"})).shows(NEW_VALUE),
         Rpc::MoveStep => row(Move, json!({"confirm": {"prefixes": [bytes("unknown/")]}})).fails_with("has not begun"),
-        Rpc::RaiseRevision => row(NewChange, json!({"ends_following": true})).fails_with("by this amount"),
+        Rpc::RaiseRevision => row(NewChange, json!({"clears_alarm": 1})).fails_with("by this amount"),
         Rpc::RevisionAt => row(History, json!({"time_ms": "99999999999999"})),
         Rpc::KeyHistory => row(History, json!({"key": key})).shows(NEW_VALUE),
         Rpc::RangeHistory => row(History, range).shows(NEW_VALUE),
