@@ -6,6 +6,8 @@
 //! Each command has an alarm of its own. A request that clears one therefore never undoes another command's, however
 //! late it arrives.
 
+use crate::etcdserverpb::{AlarmMember, AlarmType};
+
 const TAG: u64 = 0x6d_6f76;
 const TAG_SHIFT: u32 = 40;
 const DESTINATION_MASK: u64 = 0xffff;
@@ -24,4 +26,11 @@ pub fn is_of_move(member_id: u64) -> bool {
 /// Returns whether `member_id` is that of a move to the cluster `destination_id`.
 pub fn is_of_move_to(member_id: u64, destination_id: u64) -> bool {
     member_id >> RANDOM_BITS == id(destination_id, 0) >> RANDOM_BITS
+}
+
+impl AlarmMember {
+    /// Returns whether this alarm has the form of one with which a move closes its source.
+    pub fn is_of_move(&self) -> bool {
+        self.alarm() == AlarmType::Corrupt && is_of_move(self.member_id)
+    }
 }

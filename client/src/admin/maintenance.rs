@@ -60,14 +60,16 @@ impl Client {
         .await
     }
 
-    /// Deactivates all active alarms and returns them.
+    /// Deactivates the active alarms and returns them.
+    ///
+    /// Skips the alarm with which `dipperctl move` has closed the cluster, because the destination may be open.
     pub async fn disarm_alarms(&self) -> Result<AlarmResponse, Error> {
         let active = self.alarms().await?;
         let mut disarmed = AlarmResponse {
             alarms: Vec::new(),
             ..active
         };
-        for alarm in active.alarms {
+        for alarm in active.alarms.into_iter().filter(|alarm| !alarm.is_of_move()) {
             let request = AlarmRequest {
                 action: AlarmAction::Deactivate.into(),
                 member_id: alarm.member_id,

@@ -4,16 +4,19 @@ use clap::Subcommand;
 use dipper_client::etcdserverpb::{AlarmMember, AlarmResponse};
 
 use crate::{
-    args::global::Global,
+    args::{global::Global, program::print_remark},
     failure::Failure,
     output::{Fields, Format, Output, json},
 };
+
+const MOVE_ALARM_KEPT: &str = "Warning: the CORRUPT alarm of a move stays active, because the destination may be open. \
+    If the destination is lost, reopen this cluster with `dipperctl move --abandon --force DESTINATION`";
 
 #[derive(Debug, Subcommand)]
 pub enum Alarm {
     /// List active alarms
     List,
-    /// Disarm all alarms
+    /// Disarm all alarms, except that of a move
     Disarm,
 }
 
@@ -22,7 +25,12 @@ impl Alarm {
         let (client, output) = (global.client()?, global.output()?.require(Format::EXCEPT_TABLE)?);
         let alarms = match self {
             Self::List => client.alarms().await?,
-            Self::Disarm => client.disarm_alarms().await?,
+            Self::Disarm => {
+                if client.alarms().await?.alarms.iter().any(AlarmMember::is_of_move) {
+                    print_remark(MOVE_ALARM_KEPT);
+                }
+                client.disarm_alarms().await?
+            }
         };
         print(&alarms, output)
     }

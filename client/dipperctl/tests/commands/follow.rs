@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use super::{
     archive::await_revision,
-    members::{DIPPERCTL, Members, dipperctl, refusal, wait_for_async},
+    members::{DIPPERCTL, Members, dipperctl, refusal, reopen_moved, wait_for_async},
     move_limits::Single,
 };
 
@@ -270,7 +270,7 @@ async fn source_and_destination_use_separate_credentials() {
         .concat(),
     );
     assert!(output.contains("moved at revision 2"), "{output}");
-    dipperctl(&[&["alarm", "disarm"], &as_root[..]].concat());
+    reopen_moved(&source.urls[0], Some(("root", "secret")));
     state_as_root(&destination).assert_copies(&state_as_root(&source));
 }
 

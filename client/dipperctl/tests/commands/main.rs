@@ -37,6 +37,7 @@ mod move_limits;
 mod move_prefix;
 mod move_recovery;
 mod move_seeds;
+mod moved_source;
 mod moving;
 mod notes;
 mod offline;

@@ -4,15 +4,18 @@ use std::{
     io::Write as _,
     path::Path,
     process::{Command, Output, Stdio},
+    thread,
     time::Duration,
 };
 
-use dipper_client::Client;
+use dipper_client::{Client, etcdserverpb::alarm_request::AlarmAction};
 use testkit::{
     Cluster, Kind,
     copies::State,
     http::{Answer, ask},
     process::all_text,
+    request,
+    rpc::block_on,
     wait::Wait,
 };
 
@@ -174,4 +177,21 @@ pub async fn restored(data_dir: &Path) -> State {
     let (member, client) = start_member(&["--data-dir", data_dir.to_str().unwrap()]);
     client.get("any").await.unwrap();
     State::of(member.client_url(0))
+}
+
+/// Clears all alarms of the cluster at `url`, including that of a move, so that a test can read the old state. `login`
+/// is a user and a password. Blocks, and may be called from an async test.
+pub fn reopen_moved(url: &str, login: Option<(&str, &str)>) {
+    let reopen = async {
+        let mut builder = Client::builder().endpoints([url]);
+        if let Some((user, password)) = login {
+            builder = builder.user(user, password);
+        }
+        let client = builder.lazy().unwrap().with_deadline(Duration::from_mins(1));
+        for alarm in client.alarms().await.unwrap().alarms {
+            let request = request::alarm(AlarmAction::Deactivate, alarm.member_id, alarm.alarm());
+            client.alarm_with(request).await.unwrap();
+        }
+    };
+    thread::scope(|scope| scope.spawn(|| block_on(reopen)).join().unwrap());
 }

@@ -14,7 +14,7 @@ use testkit::{
 
 use super::{
     follow::{Following, fill},
-    members::{dipperctl, refusal, wait_for_async},
+    members::{dipperctl, refusal, reopen_moved, wait_for_async},
 };
 
 /// A cluster of one member.
@@ -68,7 +68,7 @@ impl Single {
 
     /// Reopens this cluster after a move, and checks that `destination` has its whole state.
     pub fn assert_moved_to(&self, destination: &Self) {
-        dipperctl(&["--endpoints", &self.url, "alarm", "disarm"]);
+        reopen_moved(&self.url, None);
         State::of(&destination.url).assert_copies(&State::of(&self.url));
     }
 

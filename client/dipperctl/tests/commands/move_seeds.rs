@@ -38,7 +38,7 @@ use tokio::{
 
 use super::{
     follow::fill,
-    members::{DIPPERCTL, wait_for_async},
+    members::{DIPPERCTL, reopen_moved, wait_for_async},
     move_prefix::copy_of,
 };
 
@@ -477,7 +477,7 @@ async fn compare_states(moving: &Move, prefixes: &[&str]) {
         source, destination, ..
     } = moving;
     if prefixes.is_empty() {
-        source.client.disarm_alarms().await.unwrap();
+        reopen_moved(source.client.endpoints().next().unwrap(), None);
         return destination.state().assert_copies(&source.state());
     }
     let (mut moved, mut kept) = (

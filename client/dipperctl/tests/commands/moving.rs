@@ -26,7 +26,7 @@ use tokio::{
 
 use super::{
     follow::{Following, follower_of, revision, write_large_revisions},
-    members::{Members, dipperctl, dipperctl_within, refusal, wait_for_async},
+    members::{Members, dipperctl, dipperctl_within, refusal, reopen_moved, wait_for_async},
 };
 
 /// Puts per second for each writer.
@@ -175,7 +175,7 @@ async fn move_under_load(rate: u32, source: &Members, restored: impl FnOnce(&str
             .await;
         assert_eq!(found.unwrap().granted_ttl, ttl);
     }
-    client.disarm_alarms().await.unwrap();
+    reopen_moved(&source.urls[0], None);
     match moved {
         Some(moved) => moved.assert_copies(&State::of(&source.urls[0])),
         None => assert_same_keys(&client, &destination_client, moved_at).await,

@@ -48,6 +48,9 @@ fn check(state: State) {
     cells.extend(run_concurrently(&scene, refused));
     cells.extend(served.into_iter().map(|row| run(&scene, row)));
 
+    if state == State::ClosedByMove {
+        super::members::reopen_moved(scene.subject_url(), None);
+    }
     scene.leave();
     let contents = seed::contents(&scene.cluster.rpc(VOTERS - 1));
     faults.extend(cells.iter().filter_map(|cell| cell.fault(state, &contents)));

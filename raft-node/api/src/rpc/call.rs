@@ -190,6 +190,7 @@ impl<M: Member> Context<M> {
             deadline: self.deadline(client_timeout(metadata).map(|timeout| timeout + extension)),
             requires_leader: requires_leader(metadata),
             fails_over: is_dipper_client(metadata.as_ref()) || self.via == Via::Console,
+            is_dipper_client: is_dipper_client(metadata.as_ref()) && self.via == Via::Grpc,
             accepts_status_token: rpc == Rpc::Authenticate && metadata.contains_key(proto::STATUS_LOGIN_KEY),
             principal: Principal::default(),
             trace,

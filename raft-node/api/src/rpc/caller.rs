@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 /// The sender, deadline and trace context of a request, as passed to every handler.
 #[derive(Clone, Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Caller {
     /// The time at which the request times out.
     pub deadline: Instant,
@@ -17,6 +18,8 @@ pub struct Caller {
     pub requires_leader: bool,
     /// Whether the client prefers "no leader" to waiting for one, because it repeats its requests automatically.
     pub fails_over: bool,
+    /// Whether `dipper-client` has sent the request. The console does not count.
+    pub is_dipper_client: bool,
     /// Whether a login accepts a token for status requests only, if this member has no quorum.
     pub accepts_status_token: bool,
     /// The authenticated user. Empty while authentication is disabled.
@@ -43,6 +46,7 @@ impl Caller {
             deadline,
             requires_leader: false,
             fails_over: false,
+            is_dipper_client: false,
             accepts_status_token: false,
             principal: Principal::MEMBER,
             trace: Trace::default(),

@@ -28,7 +28,8 @@ pub fn defragment<M: Member>(_: &M, _: DefragmentRequest) -> DefragmentResponse 
     DefragmentResponse { header: None }
 }
 
-/// Lists, activates or deactivates alarms. Activating `NONE` is a no-op, so it is not proposed.
+/// Lists, activates or deactivates alarms. Activating `NONE` is a no-op, so it is not proposed. So is
+/// deactivating the alarm of a move, unless `dipper-client` requests it.
 pub async fn alarm<M: Member>(member: &M, request: AlarmRequest, caller: &Caller) -> Result<AlarmResponse, Error> {
     let none = request.alarm == AlarmType::None as i32;
     if request.action != AlarmAction::Get as i32 {
@@ -59,7 +60,18 @@ pub async fn alarm<M: Member>(member: &M, request: AlarmRequest, caller: &Caller
     if request.action == AlarmAction::Deactivate as i32 {
         // Without a quorum, the write would stay queued after its client has given up. It could then clear an alarm that
         // is raised later, such as the one with which `dipperctl move` closes a cluster.
-        caller.read_index(member).await?;
+        let view = caller.read_index(member).await?;
+        let alarm = AlarmMember {
+            member_id: request.member_id,
+            alarm: request.alarm,
+        };
+        // The destination may be open. An error would keep `etcdctl alarm disarm` from clearing the remaining alarms.
+        if !caller.is_dipper_client && view.membership().alarms_of_moves(&[alarm]).next().is_some() {
+            return Ok(AlarmResponse {
+                header: Some(header(member, view.revision())),
+                alarms: Vec::new(),
+            });
+        }
     }
     match write(member, Op::Alarm(request), caller).await? {
         Applied::Alarm(reply) => Ok(AlarmResponse {

@@ -203,3 +203,21 @@ async fn member_that_never_leaves_is_removed_within_the_deadline() {
             .all(|member| member.id != OTHER)
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_dipper_client_clears_the_alarm_of_a_move() {
+    let served = Served::start();
+    let of_move = proto::move_alarm::id(7, 0);
+    let mut foreign = MaintenanceClient::new(served.channel.clone());
+    for (id, cleared) in [(of_move, 0), (UNKNOWN_ID, 1)] {
+        let request = |action| request::alarm(action, id, AlarmType::Corrupt);
+        foreign.alarm(request(AlarmAction::Activate)).await.unwrap();
+        let response = foreign.alarm(request(AlarmAction::Deactivate)).await.unwrap();
+        assert_eq!(response.into_inner().alarms.len(), cleared);
+        assert_eq!(served.fake.view().alarms().len(), 1);
+    }
+    let mut own = MaintenanceClient::new(served.dipper_client_channel());
+    let request = request::alarm(AlarmAction::Deactivate, of_move, AlarmType::Corrupt);
+    own.alarm(request).await.unwrap();
+    assert!(served.fake.view().alarms().is_empty());
+}
