@@ -15,6 +15,7 @@ use proto::{
     Error,
     node::{Command, Lineage, Membership, command::Op},
     recovery::{RecoverRequest, RecoverResponse},
+    restore::ArchiveCheck,
     usage::{Order, TopResponse},
 };
 use std::{future::Future, sync::Arc, time::Duration};
@@ -247,6 +248,14 @@ pub trait Admin: Member {
     /// Returns whether this member's files were deleted, so that only a backup from its process can save the data.
     fn has_lost_files(&self) -> bool {
         false
+    }
+    /// Returns the space on this member's fullest disk that remains for writes that add data, if that is known.
+    fn disk_headroom_bytes(&self) -> Option<u64> {
+        None
+    }
+    /// Reads this member's archive, if it has one.
+    fn check_archive(&self, _deadline: Instant) -> impl Future<Output = Option<ArchiveCheck>> + Send {
+        std::future::ready(None)
     }
     /// Transfers leadership to the voter `target` and waits until it leads. Works only on the leader.
     fn move_leader(&self, target: u64, deadline: Instant) -> impl Future<Output = Result<(), Error>> + Send;

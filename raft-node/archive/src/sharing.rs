@@ -24,6 +24,13 @@ struct Period {
     to_ms: u64,
 }
 
+impl Period {
+    /// Returns whether the timeline is still written. One that is dated far in the future does not count until then.
+    fn is_active(self, now_ms: u64) -> bool {
+        self.to_ms.abs_diff(now_ms) < IDLE_AFTER_MS
+    }
+}
+
 impl Archive {
     /// Returns the timeline that continues all others, or `None` if the archive is empty. Fails with
     /// [`Error::Missing`] unless the end of every timeline is known, one is the latest by both time and revision, and
@@ -85,22 +92,39 @@ impl Archive {
 
     /// Returns a timeline that a cluster is writing at the Unix time `now_ms`.
     pub async fn active_timeline(&self, now_ms: u64) -> Result<Option<u64>, Error> {
-        self.first_active(self.timeline_ids().await?, now_ms).await
-    }
-
-    /// Like [`Self::active_timeline`], but ignores the cluster `cluster_id`, as it was before it became a standby.
-    pub async fn active_timeline_of_others(&self, cluster_id: u64, now_ms: u64) -> Result<Option<u64>, Error> {
-        let mut ids = self.timeline_ids().await?;
-        let own = self.timelines_of(cluster_id).await?;
-        ids.retain(|id| own.iter().all(|timeline| timeline.id != *id));
-        self.first_active(ids, now_ms).await
-    }
-
-    async fn first_active(&self, ids: Vec<u64>, now_ms: u64) -> Result<Option<u64>, Error> {
-        for id in ids {
+        for id in self.timeline_ids().await? {
             let period = self.timeline(id).period().await?;
-            // A timeline that is dated far in the future must not count until then.
-            if period.is_some_and(|period| period.to_ms.abs_diff(now_ms) < IDLE_AFTER_MS) {
+            if period.is_some_and(|period| period.is_active(now_ms)) {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Like [`Self::active_timeline`], for a member of the cluster `cluster_id` at `peer_urls` that has run since the Unix
+    /// time `started_ms`.
+    ///
+    /// Ignores that cluster's timelines, and those from before a wipe, which may have another cluster ID: they list one
+    /// of the URLs, and ended before the member started. Running clusters can have equal URLs, such as `localhost`.
+    pub async fn active_timeline_of_others(
+        &self,
+        cluster_id: u64,
+        peer_urls: &[String],
+        started_ms: u64,
+        now_ms: u64,
+    ) -> Result<Option<u64>, Error> {
+        let own = self.timelines_of(cluster_id).await?;
+        for id in self.timeline_ids().await? {
+            if own.iter().any(|timeline| timeline.id == id) {
+                continue;
+            }
+            let timeline = self.timeline(id);
+            let Some(period) = timeline.period().await?.filter(|period| period.is_active(now_ms)) else {
+                continue;
+            };
+            let listed = timeline.peer_urls().await?;
+            let is_former = period.to_ms <= started_ms && peer_urls.iter().any(|url| listed.contains(url));
+            if !is_former {
                 return Ok(Some(id));
             }
         }

@@ -47,6 +47,7 @@ mod replace;
 mod restore;
 mod restore_directory;
 mod restore_seeds;
+mod restore_status;
 mod spellings;
 mod standby_users;
 mod states;

@@ -10,7 +10,7 @@ use super::{follow::require_version, kv::write};
 use crate::{
     auth::new_token_key,
     limits::LEASE_TTL_MAX,
-    member::Member,
+    member::{Admin, Member},
     rpc::{call::Call, caller::Caller, metered_read::Effort, response_header::header},
 };
 
@@ -48,7 +48,7 @@ pub async fn step<M: Member>(
     }
 }
 
-pub(crate) async fn status<M: Member>(
+pub(crate) async fn status<M: Admin>(
     member: &M,
     request: RestoreStatusRequest,
     call: &Call<'_, M>,
@@ -70,11 +70,21 @@ pub(crate) async fn status<M: Member>(
         custody: Some(view.custody().into()),
         transfers: Some(view.transfers()),
         cluster_version: view.membership().version,
+        leases_max: member.limits().memory.leases_max() as u64,
+        disk_headroom_bytes: member.disk_headroom_bytes(),
         ..RestoreStatusResponse::default()
     };
+    if request.copies_users {
+        // The request was admitted under an older view, in which authentication may have been disabled.
+        view.auth().may_administer(&call.caller.principal)?;
+        response.users = Some(view.auth().to_copy());
+    }
     if request.lists_leases {
         let read = call.read(Effort::LongScan, move |_| Ok(view.lease_digests(request.after_lease)));
         response.leases = read.await?;
+    }
+    if request.checks_archive {
+        response.archive = member.check_archive(call.caller.deadline).await;
     }
     Ok(response)
 }

@@ -343,6 +343,25 @@ async fn empty_members_choose_the_latest_timeline_only_if_it_cannot_be_another_c
 }
 
 #[tokio::test]
+async fn timeline_from_before_a_wipe_is_not_another_clusters() {
+    let mut world = World::new(1, |_| {});
+    world.cluster.state().peer_urls = vec!["a".to_owned()];
+    world.run(20, true).await;
+    let (archive, now_ms) = (world.timeline().archive, world.now_ms());
+    let after_ms = now_ms + 2_000;
+    for (case, cluster_id, url, started_ms, expected) in [
+        ("the same cluster", CLUSTER_ID, "b", 0, None),
+        ("a wiped cluster", CLUSTER_ID + 1, "a", after_ms, None),
+        ("another cluster", CLUSTER_ID + 1, "b", after_ms, Some(CLUSTER_ID)),
+        ("another host with that URL", CLUSTER_ID + 1, "a", 0, Some(CLUSTER_ID)),
+    ] {
+        let urls = [url.to_owned()];
+        let active = archive.active_timeline_of_others(cluster_id, &urls, started_ms, after_ms);
+        assert_eq!(active.await, Ok(expected), "{case}");
+    }
+}
+
+#[tokio::test]
 async fn members_report_the_timeline_of_a_concurrent_cluster_until_it_is_moved_away() {
     for is_concurrent in [false, true] {
         let mut first = started(|_| {}).await;

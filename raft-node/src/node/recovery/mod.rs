@@ -58,6 +58,11 @@ impl Recovery {
         })
     }
 
+    /// Returns the archive of `--backup-to`.
+    pub fn archive(&self) -> Option<&Archive> {
+        self.archive.as_ref()
+    }
+
     fn choice(&self) -> MutexGuard<'_, (ChoiceFile, u64)> {
         self.choice.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -20,6 +20,7 @@ use proto::{
     Error,
     node::{Command, Membership, command::Op},
     recovery::{RecoverRequest, RecoverResponse},
+    restore::ArchiveCheck,
     usage::{Order, TopResponse},
 };
 use replica::{Answer, Input, MemberId};
@@ -32,7 +33,11 @@ use super::{Service, usage};
 use crate::{
     driver::{View, Waiter},
     inbox::{Bounded, Priority::Weight, Wake},
-    node::{audit, recovery::lost_files, tasks::root_user},
+    node::{
+        audit,
+        recovery::lost_files,
+        tasks::{archive, root_user},
+    },
 };
 
 impl Member for Service {
@@ -221,6 +226,15 @@ impl Admin for Service {
 
     fn has_lost_files(&self) -> bool {
         self.node.published.ending.loss().is_some()
+    }
+
+    fn disk_headroom_bytes(&self) -> Option<u64> {
+        self.space.disk_headroom.borrow().map(|headroom| headroom.bytes)
+    }
+
+    async fn check_archive(&self, deadline: Instant) -> Option<ArchiveCheck> {
+        let progress = &self.metrics.archive_progress;
+        Some(archive::check(&self.node, self.recovery.archive()?, progress, deadline).await)
     }
 
     async fn move_leader(&self, target: u64, deadline: Instant) -> Result<(), Error> {

@@ -15,7 +15,10 @@ use api::metrics::ArchiveMetrics;
 use archive::{Archive, Archiver, Clock, Compacted, Event, Export, Health, Incarnation, Recipients, Settings, Source};
 use host::{data_dir, snapshots::Backups, unix_ms};
 use kv::{HistoryHold, backup::Gap};
-use proto::node::{ArchivedEntry, Journal, Place};
+use proto::{
+    node::{ArchivedEntry, Journal, Place},
+    restore::ArchiveCheck,
+};
 use slog::{info, warn};
 use tokio::{
     sync::{SetOnce, watch},
@@ -263,7 +266,7 @@ async fn wait_until_writable(node: &Node, parts: &Parts) -> bool {
     true
 }
 
-/// Checks whether another cluster writes to a standby's archive, so that `dipperctl move` can refuse to open it.
+/// Checks whether another cluster writes to a standby's archive, for the metric `dipper_archive_shared`.
 async fn watch_for_other_writers(node: &Node, archive: &Archive, progress: &Progress) -> Infallible {
     loop {
         if !node.latest().membership().follows {
@@ -271,12 +274,51 @@ async fn watch_for_other_writers(node: &Node, archive: &Archive, progress: &Prog
             continue;
         }
         // An unreadable storage leaves the last result. The archiver reports it once the standby is open.
-        let active = archive.active_timeline_of_others(node.identity.cluster_id, unix_ms() as u64);
-        if let Ok(active) = active.await {
+        if let Ok(active) = other_writer(node, archive, progress).await {
             *progress.active_elsewhere.lock().unwrap_or_else(PoisonError::into_inner) = active;
         }
         sleep(limits::ARCHIVE_STANDBY_CHECK_EVERY).await;
     }
+}
+
+/// Reads the archive for a command that is about to open or restore this cluster, or gives up at `deadline`.
+pub async fn check(node: &Node, archive: &Archive, progress: &Progress, deadline: Instant) -> ArchiveCheck {
+    let read = async {
+        let (active, highest_revision) =
+            tokio::try_join!(other_writer(node, archive, progress), archive.highest_revision())?;
+        // The archiver also finds a cluster that has the same ID as this one.
+        let health = *progress.health.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok::<_, archive::Error>(ArchiveCheck {
+            error: String::new(),
+            shared_with: active.or(health.and_then(|health| health.shared_with)),
+            highest_revision,
+        })
+    };
+    let deadline = deadline.min(Instant::now() + limits::RECOVERY_ARCHIVE_TIMEOUT);
+    let error = match timeout_at(deadline, read).await {
+        Ok(Ok(check)) => return check,
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("{} did not respond in time", archive.name()),
+    };
+    ArchiveCheck {
+        error,
+        ..ArchiveCheck::default()
+    }
+}
+
+/// Returns a timeline that another cluster is writing to `archive`.
+async fn other_writer(node: &Node, archive: &Archive, progress: &Progress) -> Result<Option<u64>, archive::Error> {
+    let clock = progress.clock();
+    let started_ms = clock.wall_ms.saturating_sub(clock.monotonic_ms);
+    archive
+        .active_timeline_of_others(node.identity.cluster_id, &peer_urls(node), started_ms, clock.wall_ms)
+        .await
+}
+
+fn peer_urls(node: &Node) -> Vec<String> {
+    let view = node.latest();
+    let members = view.membership().members.iter();
+    members.flat_map(|member| member.peer_urls.clone()).collect()
 }
 
 struct NodeSource {
@@ -318,9 +360,7 @@ impl Source for NodeSource {
     }
 
     fn peer_urls(&self) -> Vec<String> {
-        let view = self.node.latest();
-        let members = view.membership().members.iter();
-        members.flat_map(|member| member.peer_urls.clone()).collect()
+        peer_urls(&self.node)
     }
 
     async fn catch_up(&self) -> bool {

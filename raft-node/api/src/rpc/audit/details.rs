@@ -14,6 +14,7 @@ use proto::{
     node::{MoveStep, PrefixMove, RaiseRevision, RestoreStep, move_step, raise_revision::Cause, restore_step},
     operations::operation,
     recovery::{RecoverRequest, recover_request::Step},
+    restore::RestoreStatusRequest,
     v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
     v3lockpb::{LockRequest, UnlockRequest},
 };
@@ -96,7 +97,7 @@ fn describe(rpc: Rpc, message: Bytes, has_succeeded: bool) -> Result<Fields, Dec
         MoveChanges (r: MoveChangesRequest) => prefixes(&r.prefixes).raw("at_revision", r.from_revision);
         MoveStep (r: MoveStep) => move_step(&r);
         RaiseRevision (r: RaiseRevision) => raise_revision(&r);
-        RestoreStatus => none();
+        RestoreStatus (r: RestoreStatusRequest) => restore_status(r);
         RestoreStep (r: RestoreStep) => restore_step(&r);
         Recover (r: RecoverRequest) => recover(&r);
         UserAdd (r: etcd::AuthUserAddRequest) => user(&r.name);
@@ -157,6 +158,11 @@ pub fn login_name(message: &Bytes) -> Bytes {
 /// Returns whether an encoded `AlarmRequest` changes nothing.
 pub fn lists_alarms(message: &Bytes) -> bool {
     etcd::AlarmRequest::decode(message.clone()).is_ok_and(|request| request.action == AlarmAction::Get as i32)
+}
+
+/// Returns whether a `RestoreStatus` request asks for the users, with their password hashes.
+pub fn copies_users(message: &Bytes) -> bool {
+    RestoreStatusRequest::decode(message.clone()).is_ok_and(|request| request.copies_users)
 }
 
 /// Names a lease as etcdctl prints it, with leading zeros.
@@ -274,6 +280,14 @@ fn follow(request: &FollowSummary) -> Fields {
         (Some(()), _) => fields.text("step", "users"),
         (None, true) => fields.text("step", "abandon"),
         (None, false) => fields,
+    }
+}
+
+fn restore_status(request: RestoreStatusRequest) -> Fields {
+    if request.copies_users {
+        Fields::default().text("step", "copy_users")
+    } else {
+        Fields::default()
     }
 }
 

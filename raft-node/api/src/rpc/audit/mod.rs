@@ -50,6 +50,7 @@ impl Duty {
             Audited::Always if rpc == Rpc::Authenticate && (is_exempt || is_status_login) => Self::BestEffort,
             Audited::Always if rpc == Rpc::Alarm && details::lists_alarms(message) => Self::DenialOnly,
             Audited::Always => Self::Required,
+            Audited::Data if rpc == Rpc::RestoreStatus && details::copies_users(message) => Self::Required,
             Audited::Data if !is_exempt => Self::Required,
             Audited::Data | Audited::Status | Audited::Each => Self::DenialOnly,
         }
@@ -239,6 +240,23 @@ impl Receipt {
             Ok(())
         } else {
             Err(NOT_RECORDED)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_of_the_users_is_recorded_even_for_an_exempt_user() {
+        for (copies_users, expected) in [(false, Duty::DenialOnly), (true, Duty::Required)] {
+            let request = proto::restore::RestoreStatusRequest {
+                copies_users,
+                ..proto::restore::RestoreStatusRequest::default()
+            };
+            let message = prost::Message::encode_to_vec(&request).into();
+            assert_eq!(Duty::of(Rpc::RestoreStatus, &message, true, false), expected);
         }
     }
 }
