@@ -8,7 +8,7 @@ use crate::{
     Error, Reason,
     etcdserverpb::{AlarmMember, AlarmType},
     move_alarm,
-    node::{Custody, Membership, PrefixMove, Restore, restore::Phase},
+    node::{Custody, Membership, PrefixMove, Restore, Transfer, Transfers, restore::Phase},
 };
 
 /// The error for a request that a restore has closed the cluster to. Clients of etcd wait it out and retry, and know that
@@ -94,6 +94,15 @@ impl Membership {
         let corrupt = alarms.iter().filter(|alarm| alarm.alarm == AlarmType::Corrupt as i32);
         let ids = corrupt.map(|alarm| alarm.member_id);
         ids.filter(|id| move_alarm::is_of_move(*id) && self.member(*id).is_none())
+    }
+}
+
+impl Transfers {
+    /// Returns the latest departure that is not limited to prefixes.
+    pub fn into_departure_of_all_keys(self) -> Option<Transfer> {
+        self.departures
+            .into_iter()
+            .rfind(|departure| departure.prefixes.is_empty())
     }
 }
 

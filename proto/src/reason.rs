@@ -1,6 +1,6 @@
 //! The names of Dipper's own errors that a tool acts on.
 //!
-//! Like etcd's errors, each is identified by its text, in this one table. A response therefore carries nothing new, and
+//! Like etcd's errors, each is identified by the start of its text, in this one table. A response therefore carries nothing new, and
 //! the name also works through a proxy and with members of the last release. Never change a text.
 
 use crate::Error;
@@ -15,7 +15,7 @@ macro_rules! reasons {
         }
 
         impl Reason {
-            /// Returns the error that a member sends.
+            /// Returns the error that a member sends, without the details that some errors continue with.
             pub const fn error(self) -> Error {
                 match self {
                     $(Self::$name => Error::$kind($text),)*
@@ -24,10 +24,9 @@ macro_rules! reasons {
 
             /// Returns the name of the error with this message.
             pub fn of_text(text: &str) -> Option<Self> {
-                match text {
-                    $($text => Some(Self::$name),)*
-                    _ => None,
-                }
+                [$(($text, Self::$name)),*]
+                    .into_iter()
+                    .find_map(|(start, reason)| text.starts_with(start).then_some(reason))
             }
         }
     };
@@ -44,6 +43,8 @@ reasons! {
     MoveAbandoned FailedPrecondition "dipper: another command has abandoned this move",
     /// The table of moves lacks the move.
     MoveNotFound FailedPrecondition "dipper: this move has not begun, or was abandoned",
+    /// A move has closed the cluster, which ends its watches. The text may continue with the destination.
+    ClusterMoved FailedPrecondition "dipper: all keys of this cluster have moved",
     /// The restore is not the latest one, or was abandoned.
     RestoreEnded FailedPrecondition "dipper: this restore was abandoned, or another one has begun meanwhile",
 }

@@ -37,7 +37,7 @@ use proto::{
     Error, KeyRange,
     etcdserverpb::{AlarmMember, AlarmType, RangeRequest, RangeResponse},
     move_alarm,
-    node::{Custody, Membership, Transfers},
+    node::{Custody, Membership, Transfer, Transfers},
 };
 use std::sync::Arc;
 
@@ -250,6 +250,16 @@ impl<E: Engine> View<E> {
     /// Returns which cluster serves the keys that have not moved by prefix.
     pub fn custody(&self) -> Custody {
         self.membership.custody(&self.alarms)
+    }
+
+    /// Returns the member ID of the alarm with which a move has closed the cluster.
+    pub fn move_alarm_id(&self) -> Option<u64> {
+        self.membership.alarms_of_moves(&self.alarms).next()
+    }
+
+    /// Returns the record of the move that has closed the cluster, if that was announced.
+    pub fn departure(&self) -> Option<Transfer> {
+        self.transfers().into_departure_of_all_keys()
     }
 
     /// Returns the receipts of moves, and the departures that have closed keys, each with its revision.

@@ -285,3 +285,7 @@ pub const USAGE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 pub const HISTORY_CHANGES: usize = 10;
 /// Size at which no further changes are added to a history response. The first change is added whatever its size.
 pub const HISTORY_BYTES: usize = 1 << 20;
+
+/// Time for which a cluster that a move has closed keeps its watches open. Until then the move may be aborted, or a script
+/// may stop this cluster, so that the watches resume on the destination. The move also reads its last changes by a watch.
+pub const MOVED_WATCH_DELAY: Duration = Duration::from_secs(10);

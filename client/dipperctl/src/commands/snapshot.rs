@@ -26,7 +26,7 @@ use super::{
     offline_restore::Restore,
 };
 use crate::{
-    args::{global::Global, positional::one_file, program::print_remark},
+    args::{global::Global, positional::one_file},
     failure::{Exit, Failure},
     output::{Format, json, print_line, print_note, progress::bar},
     support::{member_clients::cause, moved, obstacles},
@@ -55,7 +55,7 @@ pub enum Snapshot {
 
 #[derive(Debug, Args)]
 pub struct Save {
-    /// The file to write. Without a quorum, the command writes FILE.stale instead, and fails
+    /// The file to write. Without a quorum or after a move, the command writes FILE.stale instead, and fails
     args: Vec<PathBuf>,
     /// Read the data directory of a stopped member instead of contacting the cluster
     #[arg(long)]
@@ -120,10 +120,6 @@ impl Save {
         print_line(&format!("Snapshot saved at {}", path.display()))?;
         let client = global.client()?;
         moved::print_for_snapshot(&client).await;
-        if obstacles::is_moved(&client).await {
-            let warning = "Warning: the snapshot lacks the writes since a move, and `snapshot restore` keeps its alarm";
-            print_remark(&format!("{warning}. {}", obstacles::MOVED));
-        }
         if version.is_empty() {
             return Ok(());
         }
@@ -131,7 +127,7 @@ impl Save {
     }
 }
 
-/// Returns the server's version. Without a quorum, it keeps the snapshot beside `path` and fails.
+/// Returns the server's version. Without a quorum or after a move, it keeps the snapshot beside `path` and fails.
 pub async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
     let failed = |error: io::Error| Failure::new(Exit::Io, format!("{}: {error}", path.display()));
     let interrupted = |error: Error| Failure::new(Exit::Interrupted, Failure::from(error).message);
@@ -147,6 +143,7 @@ pub async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
         // Unlike a timer around the request, the client's own deadline reports why its attempts have failed.
         client = client.with_deadline(time_left());
     }
+    let was_moved = no_quorum.is_none() && obstacles::has_move_alarm(&client).await.map_err(interrupted)?;
     let snapshot = match no_quorum {
         // Behind a load balancer, the request may reach another member than the one that confirmed the quorum.
         None => client.snapshot_with_leader().await,
@@ -168,13 +165,22 @@ pub async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
         let text = "the snapshot was corrupted in transit (checksum mismatch). Save it again";
         return Err(Failure::new(Exit::Interrupted, text));
     }
-    let Some(why) = no_quorum else {
+    // A move may also have closed the cluster between the first check and the snapshot.
+    if no_quorum.is_none() && !was_moved && !obstacles::is_moved(&client).await {
         file.keep().map_err(failed)?;
         return Ok(snapshot.version().to_owned());
-    };
+    }
     // A backup script sees only the exit code, and `path` may hold its last good backup.
     let stale = path.with_added_extension("stale");
     file.keep_as(&stale).map_err(failed)?;
+    let Some(why) = no_quorum else {
+        let text = format!(
+            "the snapshot lacks the writes since a move, and `snapshot restore` keeps its alarm. It was saved as {}.\n{}",
+            stale.display(),
+            obstacles::MOVED
+        );
+        return Err(Failure::new(Exit::Error, text));
+    };
     let text = format!(
         "no endpoint could confirm a quorum ({why}), so the snapshot may lack acknowledged writes. It was saved as {}.\n\
          If the quorum can be restored, save the snapshot again afterwards. Otherwise stop each member that\n\

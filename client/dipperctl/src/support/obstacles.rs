@@ -101,13 +101,15 @@ fn parse_alarm(text: &str) -> Option<AlarmMember> {
     })
 }
 
-/// Returns whether the cluster is known to be closed by a move. It still serves watches, leases and snapshots then, as
-/// etcd does under an alarm, but they are outdated.
+/// Returns whether the cluster is known to be closed by a move. It still serves leases and snapshots to this client
+/// then, but they are outdated.
 pub async fn is_moved(client: &Client) -> bool {
-    let alarms = alarms(&client.with_deadline(TIMEOUT_MIN)).await.unwrap_or_default();
-    alarms
-        .iter()
-        .any(|alarm| alarm.alarm() == AlarmType::Corrupt && move_alarm::is_of_move(alarm.member_id))
+    has_move_alarm(&client.with_deadline(TIMEOUT_MIN)).await == Ok(true)
+}
+
+/// Returns whether a move has closed the cluster.
+pub async fn has_move_alarm(client: &Client) -> Result<bool, Error> {
+    Ok(alarms(client).await?.iter().any(AlarmMember::is_of_move))
 }
 
 /// Fails if `key` cannot be read and written, as under an alarm, and changes nothing.

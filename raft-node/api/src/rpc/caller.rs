@@ -3,8 +3,8 @@
 use super::leaderless::promptly;
 use crate::{member::Member, tracing::Trace};
 use bytes::Bytes;
-use kv::{Principal, View};
-use proto::Error;
+use kv::{Principal, View, engine::Engine};
+use proto::{Error, node::Custody};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -38,6 +38,15 @@ impl Caller {
         } else {
             member.read_index(self.deadline).await
         }
+    }
+
+    /// Fails if a move has closed the cluster, whose frozen state would look current. Dipper's own tools need that state,
+    /// and recognize the move.
+    pub fn refuse_if_moved<E: Engine>(&self, view: &View<E>) -> Result<(), Error> {
+        if !self.is_dipper_client && view.custody() == Custody::Moved {
+            return Err(Error::Corrupt);
+        }
+        Ok(())
     }
 
     /// Returns a `Caller` for an internal request, which comes from the member itself instead of a client.

@@ -157,6 +157,7 @@ pub(crate) async fn time_to_live<M: Member>(
     let (id, caller) = (request.id, &call.caller);
     let view = caller.read_index(member).await?;
     view.refuse_if_cleared()?;
+    caller.refuse_if_moved(&view)?;
     let ttl = member.lease_remaining(id, caller.deadline).await?;
     let readable = view.auth().readable(&caller.principal)?;
     let read = move |reserve: Reserve<'_>| {

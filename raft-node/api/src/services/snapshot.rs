@@ -7,18 +7,17 @@
 //! files, because any other member's data can be saved from its directory.
 
 use host::snapshots::{CHECKSUM_BYTES, Outgoing, refused};
-use kv::Principal;
 use proto::{
     ETCD_CLUSTER_VERSION, Error,
     etcdserverpb::{SnapshotRequest, SnapshotResponse},
 };
-use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::{
     member::Admin,
     rpc::{
         call::Context,
+        caller::Caller,
         counters::CallTracker,
         lazy_stream::Source,
         leaderless::promptly,
@@ -42,17 +41,14 @@ pub(crate) async fn handle<M: Admin>(request: Request<M>) -> Result<ResponseBody
     if has_status_token && !head.context.member.has_lost_files() {
         return Err(call.refuse(&UNCONFIRMED_PASSWORD).await);
     }
-    let (deadline, requires_leader) = (call.caller.deadline, call.caller.requires_leader);
-    let principal = call.caller.principal.clone();
+    let caller = call.caller.clone();
     let tracker = call.into_stream().await?;
     // Send the response headers immediately. Scanning many keys takes time, and a client that gets no response may try
     // another member.
     Ok(ResponseBody::stream(SnapshotStream {
         context: head.context,
         tracker,
-        principal,
-        deadline,
-        requires_leader,
+        caller,
         outgoing: None,
     }))
 }
@@ -60,9 +56,7 @@ pub(crate) async fn handle<M: Admin>(request: Request<M>) -> Result<ResponseBody
 struct SnapshotStream<M: Admin> {
     context: Context<M>,
     tracker: CallTracker,
-    principal: Principal,
-    deadline: Instant,
-    requires_leader: bool,
+    caller: Caller,
     outgoing: Option<Outgoing>,
 }
 
@@ -70,16 +64,17 @@ impl<M: Admin> SnapshotStream<M> {
     async fn begin(&self) -> Result<Outgoing, Error> {
         let member = &self.context.member;
         // Without a leader there is no read index to wait for.
-        let must_be_current = || self.requires_leader || member.cluster_status().leader != 0;
+        let must_be_current = || self.caller.requires_leader || member.cluster_status().leader != 0;
         if must_be_current()
-            && let Err(error) = promptly(&**member, member.read_index(self.deadline)).await
+            && let Err(error) = promptly(&**member, member.read_index(self.caller.deadline)).await
             && must_be_current()
         {
             // A snapshot could silently lack acknowledged writes. The client can get a complete one from another member.
             return Err(error);
         }
         member.view().refuse_if_cleared()?;
-        member.back_up(self.deadline).await
+        self.caller.refuse_if_moved(&member.view())?;
+        member.back_up(self.caller.deadline).await
     }
 
     async fn next_piece(&mut self) -> Result<Option<SnapshotResponse>, Error> {
@@ -90,7 +85,11 @@ impl<M: Admin> SnapshotStream<M> {
         let Some(blob) = outgoing.next().await.transpose().map_err(|error| refused(&error))? else {
             return Ok(None);
         };
-        self.context.member.view().auth().may_administer(&self.principal)?;
+        self.context
+            .member
+            .view()
+            .auth()
+            .may_administer(&self.caller.principal)?;
         let outgoing = self.outgoing.insert(outgoing);
         Ok(Some(SnapshotResponse {
             // Like etcd, send no header.

@@ -14,7 +14,7 @@ mod progress;
 mod pull;
 
 use self::{
-    moved::MoveNotice,
+    moved::{Closure, MoveNotice},
     page_memory::{Lacking, PageMemory},
     progress::Progress,
 };
@@ -120,6 +120,8 @@ pub struct Session<M: Member> {
     /// The epoch of the moved keys against which all watches were checked.
     moved_epoch: kv::MovedEpoch,
     move_notice: MoveNotice,
+    /// Set while a move has closed the whole cluster.
+    closure: Option<Closure>,
     progress: Progress,
 }
 
@@ -184,6 +186,7 @@ impl<M: Member> Session<M> {
             next_id: 0,
             moved_epoch: kv::MovedEpoch::default(),
             move_notice,
+            closure: None,
             progress,
         }
     }
@@ -207,6 +210,7 @@ impl<M: Member> Session<M> {
             },
             () = self.stream.woken() => {}
             () = &mut self.progress.timer => self.send_due_progress(),
+            () = Closure::delay_ends(self.closure.as_mut()) => {}
             () = ready(()), if has_pending_work => {}
         }
         if self.closing.is_some() {
@@ -233,11 +237,13 @@ impl<M: Member> Session<M> {
             self.cancel_denied();
         }
         self.cancel_moved(&view);
+        self.track_closure(&view);
         if self.lacking.is_none() {
             self.pull(view).await;
             self.page_memory.release();
         }
         self.respond_to_progress();
+        self.cancel_if_closed();
         Ok(())
     }
 

@@ -8,10 +8,13 @@ use host::{
 };
 use proto::{
     Error,
-    etcdserverpb::{SnapshotRequest, SnapshotResponse, kv_client::KvClient, maintenance_client::MaintenanceClient},
+    etcdserverpb::{
+        AlarmType, LeaseTimeToLiveRequest, SnapshotRequest, SnapshotResponse, alarm_request::AlarmAction,
+        kv_client::KvClient, lease_client::LeaseClient, maintenance_client::MaintenanceClient,
+    },
 };
 use std::{sync::atomic::Ordering, time::Duration};
-use testkit::request::put;
+use testkit::request::{alarm, put};
 use tonic::{Code, Streaming};
 
 async fn pieces(served: &Served) -> Streaming<SnapshotResponse> {
@@ -95,4 +98,20 @@ async fn snapshot_that_requires_a_leader_is_never_taken_from_unconfirmed_state()
             .await
             .is_err()
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn moved_cluster_shows_its_frozen_state_only_to_dipper_client() {
+    let served = Served::start();
+    let mut own = MaintenanceClient::new(served.dipper_client_channel());
+    let close = alarm(AlarmAction::Activate, proto::move_alarm::id(7, 0), AlarmType::Corrupt);
+    own.alarm(close).await.unwrap();
+    assert_eq!(refusal(pieces(&served).await.message().await), row(&Error::Corrupt));
+    let request = LeaseTimeToLiveRequest { id: 1, keys: false };
+    let refused = LeaseClient::new(served.channel.clone())
+        .lease_time_to_live(request)
+        .await;
+    assert_eq!(refusal(refused), row(&Error::Corrupt));
+    let mut stream = own.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
+    assert!(stream.message().await.unwrap().is_some());
 }

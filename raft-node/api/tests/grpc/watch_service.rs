@@ -6,11 +6,11 @@ use api::{member::Limits, rpc::Rpc};
 use proto::{
     Error, ReplicatedTxn,
     etcdserverpb::{
-        WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        watch_client::WatchClient, watch_request::RequestUnion,
+        AlarmType, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+        alarm_request::AlarmAction, watch_client::WatchClient, watch_request::RequestUnion,
     },
     mvccpb::{Event, event::EventType},
-    node::{Command, MoveStep, PrefixMove, command::Op, move_step::Step},
+    node::{Command, MoveStep, PrefixMove, Transfer, command::Op, move_step::Step},
 };
 use std::{sync::atomic::Ordering, time::Duration};
 use testkit::request::{self, IntoOp, WatchExt};
@@ -409,6 +409,48 @@ async fn watch_of_moved_keys_ends_in_a_form_that_its_library_reports() {
             assert!(!stream.create(request::watch("other")).await.canceled, "{agent}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn moved_cluster_ends_its_watches_after_a_delay_and_their_last_events() {
+    let served = Served::start();
+    let move_id = proto::move_alarm::id(7, 0);
+    let apply = |op| drop(served.fake.apply(Command::from(op)).unwrap());
+    let mut idle = Stream::open_as(&served, "kube-apiserver grpc-go/1.82.1").await;
+    let mut python = Stream::open_as(&served, "grpc-python/1.86.1").await;
+    idle.create(request::watch("idle")).await;
+    let last = put(&served, "key", "1");
+    let step = Some(Step::Announce(Transfer {
+        move_id,
+        other_endpoints: "http://new:2379".to_owned(),
+        ..Transfer::default()
+    }));
+    apply(Op::MoveStep(MoveStep { step }));
+    let closed = std::time::Instant::now();
+    apply(Op::Alarm(request::alarm(
+        AlarmAction::Activate,
+        move_id,
+        AlarmType::Corrupt,
+    )));
+    let from_last = WatchCreateRequest {
+        start_revision: last,
+        ..request::watch("key")
+    };
+    python.create(from_last.clone()).await;
+    assert_eq!(python.next().await.events.len(), 1);
+
+    let ended = idle.next().await;
+    assert!(closed.elapsed() >= Duration::from_secs(10));
+    assert!(
+        ended.canceled && ended.cancel_reason.ends_with("http://new:2379"),
+        "{ended:?}"
+    );
+    assert_eq!((header_revision(&ended), ended.compact_revision), (last, 0));
+    assert_eq!(python.next().await.compact_revision, last + 1);
+    // The stream has already waited, but a new watch still gets its events.
+    idle.create(from_last).await;
+    assert_eq!(idle.next().await.events.len(), 1);
+    assert!(idle.next().await.canceled);
 }
 
 /// etcd's Go client can panic at a stream-wide notification that follows such a cancellation.

@@ -27,7 +27,7 @@ use host::{
     resources::disks::available_bytes_beside,
     snapshots::{Backups, Cipher, Head, Schedule},
 };
-use proto::node::Membership;
+use proto::node::{Custody, Membership};
 use slog::{error, info, warn};
 use tokio::time::sleep;
 
@@ -176,6 +176,10 @@ fn forced_ms(node: &Node) -> u64 {
 
 /// Prunes the backups of removed members, and reports the old backups that remain.
 async fn prune_stranded(node: &Node, history: &History, files: &BackupFiles, schedule: &Schedule) {
+    // No new backup replaces them.
+    if node.latest().custody() == Custody::Moved {
+        return;
+    }
     let (membership, schedule) = (Membership::clone(node.latest().membership()), schedule.clone());
     let (peers, forced_ms) = (Arc::clone(&node.peers), forced_ms(node));
     let prune = move |files: &BackupFiles| {
@@ -210,6 +214,9 @@ async fn back_up(node: &Node, parts: &Parts, path: PathBuf, recipients: Option<&
         return Err(format!(
             "no quorum has confirmed that this member's state is current ({error}). Run `dipperctl doctor`"
         ));
+    }
+    if node.latest().custody() == Custody::Moved {
+        return Err("a move has closed the cluster, so its state is not current. Back up the destination".to_owned());
     }
     let published = Arc::clone(&node.published);
     let (directory, state) = (path.parent().map(Path::to_owned), parts.state_root.clone());

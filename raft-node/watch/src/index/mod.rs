@@ -21,7 +21,7 @@ use super::encoded_events::Encodings;
 use bytes::Bytes;
 use interval_tree::IntervalTree;
 use kv::{Auth, View, engine::Engine};
-use proto::{KeyRange, Prefixes};
+use proto::{KeyRange, Prefixes, node::Custody};
 use runtime_waker::{Queued, RuntimeWaker};
 use std::{
     collections::{BTreeMap, HashMap},
@@ -76,6 +76,8 @@ struct Index {
     auth: Arc<Auth>,
     /// The epoch of the moved keys. A change wakes all streams too, so that they cancel the moved watches.
     moved_epoch: kv::MovedEpoch,
+    /// Whether a move has closed the cluster. A change wakes all streams too.
+    is_moved: bool,
     numbers: u64,
     keys: HashMap<Bytes, Group>,
     ranges: IntervalTree<Group>,
@@ -103,9 +105,11 @@ impl Watchers {
         let mut index = self.lock();
         let mut woken = mem::take(&mut index.wake_on_publish);
         let moved_epoch = view.moved().epoch(view.revision());
-        if !Arc::ptr_eq(&index.auth, view.auth()) || index.moved_epoch != moved_epoch {
+        let is_moved = view.custody() == Custody::Moved;
+        if !Arc::ptr_eq(&index.auth, view.auth()) || index.moved_epoch != moved_epoch || index.is_moved != is_moved {
             // Wake every stream, so that it checks its watches again.
             index.moved_epoch = moved_epoch;
+            index.is_moved = is_moved;
             index.auth = Arc::clone(view.auth());
             index.each(&mut |registration| woken.push(Arc::clone(&registration.stream)));
         }

@@ -2,14 +2,21 @@
 //!
 //! The destination continues at the revision at which the source closed the keys, and uses the later ones for changes of
 //! its own. A watch that learned such a revision from the source would skip those changes when it resumes there.
+//!
+//! A cluster that has moved all its keys stays at its final revision. It cancels its watches after
+//! [`MOVED_WATCH_DELAY`], each once it has been sent all events.
+
+use std::{future::pending, pin::Pin};
 
 use kv::{Compacted, View};
-use proto::{Error, KeyRange};
+use proto::{Error, KeyRange, Reason};
+use tokio::time::{Sleep, sleep};
 use tonic::metadata::MetadataMap;
 
 use super::Session;
 use crate::{
     lifecycle::library::Library,
+    limits::MOVED_WATCH_DELAY,
     member::Member,
     rpc::{audit::Via, metadata::is_dipper_client},
 };
@@ -38,7 +45,81 @@ impl MoveNotice {
     }
 }
 
+/// A stream's record of the move that has closed the whole cluster.
+pub(super) struct Closure {
+    /// The member ID of the move's alarm.
+    alarm_id: u64,
+    /// `None` once it has passed.
+    delay: Option<Pin<Box<Sleep>>>,
+}
+
+impl Closure {
+    /// Resolves once, when the delay of `closure` passes.
+    pub(super) async fn delay_ends(closure: Option<&mut Self>) {
+        if let Some(closure) = closure
+            && let Some(delay) = &mut closure.delay
+        {
+            delay.await;
+            closure.delay = None;
+        } else {
+            pending::<()>().await;
+        }
+    }
+}
+
 impl<M: Member> Session<M> {
+    /// Starts the delay when a move has closed the cluster, and drops it when that move is abandoned.
+    pub(super) fn track_closure(&mut self, view: &View<M::Engine>) {
+        let alarm_id = view.move_alarm_id();
+        if alarm_id != self.closure.as_ref().map(|closure| closure.alarm_id) {
+            self.closure = alarm_id.map(|alarm_id| Closure {
+                alarm_id,
+                delay: Some(Box::pin(sleep(MOVED_WATCH_DELAY))),
+            });
+        }
+    }
+
+    /// Cancels the watches that have had all their events, if the cluster has been closed for the whole delay.
+    pub(super) fn cancel_if_closed(&mut self) {
+        let Some(Closure { alarm_id, delay: None }) = self.closure else {
+            return;
+        };
+        let view = self.context.member.view();
+        if view.move_alarm_id() != Some(alarm_id) {
+            return;
+        }
+        // Only then are all marks set.
+        let watchers = self.context.member.watchers();
+        if watchers.notified() < view.revision() {
+            return watchers.wake_after(&self.stream, view.revision());
+        }
+        let complete = self
+            .cursors
+            .iter()
+            .filter(|(_, cursor)| cursor.progress_from().is_some());
+        let complete: Vec<_> = complete.map(|(watch_id, _)| *watch_id).collect();
+        if complete.is_empty() {
+            return;
+        }
+        let error = Reason::ClusterMoved.error();
+        let error = match view.departure() {
+            Some(departure) => Error::Moved(format!(
+                "{} to the cluster at {}",
+                error.text(),
+                departure.other_endpoints
+            )),
+            None => error,
+        };
+        for watch_id in complete {
+            if self.move_notice == MoveNotice::Compaction {
+                let compact_revision = view.revision() + 1;
+                self.cancel_as_compacted(watch_id, Compacted { compact_revision }, Some(&error));
+            } else {
+                self.cancel_with(watch_id, &error);
+            }
+        }
+    }
+
     /// Returns the error that ends the stream, if a refused watch of the moved `range` blocks the client's other watches.
     pub(super) fn reopen_if_blocked(&self, range: &KeyRange) -> Result<(), Error> {
         let is_moved = || self.context.member.view().moved().has_left(range);
