@@ -15,6 +15,7 @@ mod raise;
 mod restore;
 mod scaling;
 mod space;
+mod transfers;
 
 use bytes::Bytes;
 use kv::LogEntry;

@@ -24,7 +24,7 @@ use proto::{
     },
 };
 
-use crate::{compressed, properties::Recorder};
+use crate::{compressed, properties::Recorder, transfers};
 
 const RAISED: i64 = 1_000_000_000;
 const LARGE_BYTES: usize = 9_000;
@@ -558,4 +558,36 @@ fn users_are_replaced_unless_that_locks_root_out() {
         assert_eq!(users.collect::<BTreeMap<_, _>>(), expected.into());
         assert_eq!((auth.is_enabled(), auth.revision()), (true, second + 1));
     }
+}
+
+#[test]
+fn clear_deletes_the_receipts_of_moves() {
+    let mut leader = with(transfers::arrival());
+    leader.apply(transfers::receive(transfers::SOURCE_MOVE_ID)).unwrap();
+    leader.close(1);
+    assert_eq!(leader.store.view().transfers().receipts.len(), 1);
+    leader.clear(1);
+    assert_eq!(leader.store.view().transfers().receipts, []);
+}
+
+#[test]
+fn restored_move_has_no_timeout() {
+    let backup = with(vec![transfers::step(move_step::Step::Close(PrefixMove {
+        timeout_ms: 5000,
+        source_id: 7,
+        ..transfers::first_move()
+    }))]);
+    let mut leader = Leader::new();
+    leader.restore(1, &backup);
+    let view = leader.store.view();
+    let moved = &view.moved().table().moves[0];
+    assert_eq!((moved.timeout_ms, moved.source_id), (0, 0));
+}
+
+#[test]
+fn restored_arrival_has_its_keys() {
+    let mut leader = Leader::new();
+    leader.restore(1, &with(transfers::arrival()));
+    leader.apply(transfers::receive(transfers::SOURCE_MOVE_ID)).unwrap();
+    assert_eq!(leader.store.view().range(&range("k1", "")).unwrap().kvs.len(), 1);
 }

@@ -1,4 +1,5 @@
-//! Tests that a long lease keeps its age across leaders, and its renewals. The simulator covers restarts and expiry.
+//! Tests that a long lease keeps its age across leaders, and its renewals, and that a grace period extends a lease. The
+//! simulator covers restarts and expiry.
 
 use super::*;
 
@@ -194,4 +195,29 @@ fn cluster_of_an_earlier_version_gets_no_checkpoints_until_it_is_raised() {
     trio.run_all(25 * S);
     trio.move_leader_to(2);
     assert!((TTL_S - 26..=TTL_S - 20).contains(&trio.remaining_at(2)));
+}
+
+#[test]
+fn grace_period_outlasts_the_ttl_under_each_leader_until_the_first_renewal() {
+    let mut trio = Trio::new(config);
+    for id in IDS {
+        let mut store = Store::open(MemoryEngine::new(), StoreOptions::default());
+        let mut table = founders();
+        table.transfers.get_or_insert_default().lease_grace_ms = 30_000;
+        store.bootstrap(table);
+        *trio.peer(id) = Peer::new(id, MemoryLog::new(), store);
+    }
+    for _ in 0..60 {
+        trio.tick(1);
+        trio.settle();
+    }
+    trio.grant_for(2);
+    for leader in [2, 1] {
+        trio.move_leader_to(leader);
+        trio.run_all(20 * S);
+        assert_eq!(trio.remaining_at(leader), 2);
+    }
+    assert_eq!(trio.renew_if(|_| true), Some(Answer::Leases(vec![2])));
+    trio.run_all(5 * S);
+    assert_eq!(trio.remaining_at(1), -1);
 }
